@@ -74,6 +74,8 @@ _WITH_PADDING = 4 / 3
 """See `one_per_row` in model/data/batch_format.py."""
 _CPU_PEAK, _CPU_PEAK_WITH_CHECKPOINTING = 1.25, 1.75
 """In main memory, free pieces that are too small to be used add this much to a training step."""
+_MAX_HEAP_ARRAY_BYTES = 128 << 20
+"""Temporary attention weights up to this size fragment the heap (`reuse_freed_memory`), so they count twice."""
 
 
 class Shortage(NamedTuple):
@@ -127,6 +129,7 @@ class MemoryEstimate:
     def _loss_check_bytes(self) -> int:
         """The bootstrap node's weights stay in their files, so it needs only the activations of a layer, and the logits."""
         layer, _ = replace(self, device="cpu", precision=FP32)._saved_bytes(self._shapes(None))
+        layer += self._temporary_attention_bytes(self._shapes(None))
         num_sequences = max(1, CHECKED_BATCH_TOKENS // self.manifest.inner.sequence_tokens)
         return int(num_sequences * layer + 2 * 4 * CHECKED_BATCH_TOKENS * self.manifest.model.vocab_size)
 
@@ -289,10 +292,18 @@ class MemoryEstimate:
         layer, all_layers = self._saved_bytes(part)
         hidden = 4 * self.manifest.inner.sequence_tokens * self.manifest.model.hidden_size
         kept = 3 * hidden + (layer + len(part.layers) * hidden if savings.checkpointing else all_layers)
-        kept -= self.offloaded_bytes(savings)
+        kept += self._temporary_attention_bytes(part) - self.offloaded_bytes(savings)
         if on_cpu:
+            kept += min(self._temporary_attention_bytes(part), _MAX_HEAP_ARRAY_BYTES)
             return micro_batch_size * kept * (_CPU_PEAK_WITH_CHECKPOINTING if savings.checkpointing else _CPU_PEAK)
         return micro_batch_size * (kept + (layer / 2 if self.has_fused_attention else layer))
+
+    def _temporary_attention_bytes(self, part: ModelPart) -> float:
+        """Eager attention has several copies of one sequence's attention weights at a time, besides the saved ones."""
+        if not isinstance(part, WrappedModel):
+            return 0.0
+        per_pair = part.findings.peak_pair_bytes - part.findings.largest_layer.per_pair_bytes
+        return max(0.0, per_pair) * self.manifest.inner.sequence_tokens**2
 
     def _saved_bytes(self, part: ModelPart) -> tuple[float, float]:
         """What the largest layer keeps of one sequence for the backward pass, and what all layers keep."""

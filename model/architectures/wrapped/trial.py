@@ -44,6 +44,7 @@ class Findings(BaseModel, frozen=True):
         has_cache: whether generating with the model's cache works.
         keeps_apart: whether positions that begin again keep packed conversations from seeing each other.
         logit_scale, logit_cap: the logits are cap · tanh(scale · the head's output / cap). A cap of 0 means none.
+        peak_pair_bytes: the most memory per pair of tokens during a forward pass without gradients.
     """
 
     shape: dict[str, int | str]
@@ -54,6 +55,7 @@ class Findings(BaseModel, frozen=True):
     logit_cap: float
     all_layers: ActivationSize
     largest_layer: ActivationSize
+    peak_pair_bytes: float
 
 
 def installed_version() -> str:

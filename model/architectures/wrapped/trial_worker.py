@@ -38,6 +38,8 @@ MEMORY_BYTES = 2 << 30
 CPU_S = 300
 _MEASURED_TOKENS = 250
 """Hardly any model has this width, so an array that is this long in two dimensions has a value for each pair of tokens."""
+_MAX_EXTRA_KEYS = 5
+"""Attention weights may have further columns, such as the sink of gpt-oss."""
 _FIRST_TOKENS, _ALL_TOKENS = 7, 16
 _TOLERANCE = 1e-3
 _PROBES = 1e-3, 1e9, 7.0, -40.0
@@ -58,7 +60,10 @@ def examine(settings: Mapping[str, Any]) -> Findings:
         has_cache = _has_cache(module, ids[:, :_ALL_TOKENS])
         keeps_apart = _keeps_apart(module, ids[:, :_ALL_TOKENS])
         scale, cap = _logit_function(module, ids[:, :_ALL_TOKENS])
-        sizes = _activation_sizes(module, ids, weights, is_packed=keeps_apart)
+        options = {"position_ids": _packed_positions(ids.shape[1])} if keeps_apart else {}
+        with torch.no_grad(), _AttentionPeak(ids.shape[1]) as peak:
+            run_network(module, ids, **options)
+        sizes = _activation_sizes(module, ids, weights, options)
     if not torch.equal(weights, original_weights):
         raise DataError("its forward pass changes its weights")
     return Findings(
@@ -73,6 +78,7 @@ def examine(settings: Mapping[str, Any]) -> Findings:
             per_pair_bytes=sum(each.per_pair_bytes for each in sizes),
         ),
         largest_layer=max(sizes, key=lambda each: each.of_sequence(1024)),
+        peak_pair_bytes=peak.num_bytes / ids.shape[1] ** 2,
     )
 
 
@@ -203,7 +209,7 @@ def _logit_function(module: Any, ids: Tensor) -> tuple[float, float]:
     return scale, cap
 
 
-def _activation_sizes(module: Any, ids: Tensor, weights: Tensor, *, is_packed: bool) -> list[ActivationSize]:
+def _activation_sizes(module: Any, ids: Tensor, weights: Tensor, options: dict[str, Tensor]) -> list[ActivationSize]:
     """What autograd saves before the first layer, and then in each layer. The arrays are counted, but not kept."""
     num_tokens = ids.shape[1]
     seen = {_identity(weights)}
@@ -212,14 +218,35 @@ def _activation_sizes(module: Any, ids: Tensor, weights: Tensor, *, is_packed: b
     def count(tensor: Tensor) -> None:
         if (key := _identity(tensor)) not in seen:
             seen.add(key)
-            is_per_pair = tensor.shape[-2:] == (num_tokens, num_tokens)
+            is_per_pair = _is_per_pair(tensor, num_tokens)
             sizes[-1][is_per_pair] += tensor.untyped_storage().nbytes() / num_tokens ** (1 + is_per_pair)
 
     for layer in layers_of(module):
         layer.register_forward_pre_hook(lambda layer, inputs: sizes.append([0.0, 0.0]))
     with torch.autograd.graph.saved_tensors_hooks(count, lambda nothing: weights):
-        run_network(module, ids, **{"position_ids": _packed_positions(num_tokens)} if is_packed else {})
+        run_network(module, ids, **options)
     return [ActivationSize(per_token_bytes=each[0], per_pair_bytes=each[1]) for each in sizes]
+
+
+class _AttentionPeak(TorchDispatchMode):
+    """Measures the most memory that attention weights and masks take at one time."""
+
+    def __init__(self, num_tokens: int) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self.num_bytes = 0
+        self._num_tokens = num_tokens
+        self._sizes: dict[Any, int] = {}
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        result = func(*args, **kwargs or {})
+        if isinstance(result, Tensor) and _is_per_pair(result, self._num_tokens):
+            self._sizes[_identity(result)] = result.untyped_storage().nbytes()
+            self.num_bytes = max(self.num_bytes, sum(size for key, size in self._sizes.items() if not key.expired()))
+        return result
+
+
+def _is_per_pair(tensor: Tensor, num_tokens: int) -> bool:
+    return tensor.ndim > 1 and all(0 <= size - num_tokens <= _MAX_EXTRA_KEYS for size in tensor.shape[-2:])
 
 
 def _identity(tensor: Tensor) -> object:

@@ -74,6 +74,7 @@ _SPECIAL_CASES: dict[str, dict[str, Any]] = {
     },
     "ministral": _COMMON | _WINDOWS,
     "gemma4": _WHOLE_GEMMA4,
+    "gptj": FAMILIES["gpt2"] | {"rotary_dim": 8},
     "gpt_oss": _COMMON | _WINDOWS | {"num_local_experts": 4, "num_experts_per_tok": 2},
 }
 """Only single tests use these families."""

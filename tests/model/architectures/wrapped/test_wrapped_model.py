@@ -1,5 +1,7 @@
 """A wrapped model computes what `transformers` computes."""
 
+from dataclasses import replace
+from itertools import accumulate
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +22,8 @@ from model.training.memory_estimate import MemoryEstimate
 from model.training.mixed_precision import MixedPrecision
 from model.training.optimizer import parameter_groups
 from model.training.recipe import Recipe
-from tests.model.architectures.wrapped.families import FAMILIES, load, run_of, trials_in_this_process
+from model.training.savings import Savings
+from tests.model.architectures.wrapped.families import FAMILIES, load, publish, run_of, trials_in_this_process
 from tests.node.runs import Run
 
 pytestmark = pytest.mark.slow
@@ -144,3 +147,29 @@ def test_the_trial_measures_what_a_real_pass_keeps(pair: tuple[Run, Any]) -> Non
     estimate = MemoryEstimate(pair[0][0].manifest)
     sizes = [estimate.needed_bytes(micro_batch_size=size) for size in (100, 200)]
     assert sizes[1] - sizes[0] > 100 * model.findings.all_layers.of_sequence(16)
+
+
+def peak_bytes(model: WrappedModel, tokens: Tensor, *, trains: bool) -> int:
+    """The peak of torch's allocator."""
+    with torch.autograd.profiler.profile(profile_memory=True) as profile, torch.set_grad_enabled(trains):
+        loss = model.loss(tokens)
+        if trains:
+            torch.autograd.backward(loss)
+    events = sorted(profile.kineto_results.events(), key=lambda event: event.start_ns())
+    return int(max(accumulate(event.nbytes() for event in events)))
+
+
+@pytest.mark.parametrize("family", ["gpt_oss", "gptj"])
+def test_the_estimate_covers_eager_attention_on_a_long_sequence(tmp_path: Path, family: str) -> None:
+    publish(tmp_path / "model", family, max_position_embeddings=1024)
+    run = run_of(tmp_path, family, inner__sequence_tokens=1024, heldout_tokens=1025)
+    model = model_of(run)
+    assert model.network.config._attn_implementation == "eager"
+    tokens = TOKENS[:1].repeat(1, 41)
+    peer = MemoryEstimate(run[0].manifest)
+    loss_check_bytes = replace(peer, has_bootstrap_node=True).program_bytes - 2 * peer.program_bytes
+    assert 1 <= loss_check_bytes / peak_bytes(model, tokens, trains=False) < 1.5
+    # A training process needs up to three times the peak, because its heap is fragmented.
+    assert 1.5 <= peer.needed_bytes() / peak_bytes(model, tokens, trains=True) < 4
+    enable_activation_checkpointing(model)
+    assert 3 <= peer.needed_bytes(savings=Savings(checkpointing=True)) / peak_bytes(model, tokens, trains=True) < 4
