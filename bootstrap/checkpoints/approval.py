@@ -337,17 +337,6 @@ class Approval:
     def _local_losses(self) -> LocalLosses | None:
         return pooled_losses(self._judges()) if self._manifest.has_local_data else None
 
-    def _local_objection(self, ref: SnapshotRef) -> str:
-        """Only final weights must be the best. Until then, peers with other data may join, and need the newest weights."""
-        local = self._local_losses()
-        if local is None or not self._is_final(ref) or (earlier := best(read_approved(self._folder), local)) is None:
-            return ""
-        loss = local.of(ref.root)
-        lowest = earlier.loss(local) or 0.0
-        if loss is None or loss <= lowest + loss_tolerance(lowest) + loss_noise(local.num_tokens):
-            return ""
-        return f"its loss on local data is {loss:.3f}, but an earlier one has {lowest:.3f}"
-
     async def _check(self, parts: list[SnapshotRef], offers: dict[int, _OfferedSnapshot]) -> None:
         node = self._node
         source = next(iter(offers.values())).source
@@ -358,7 +347,7 @@ class Approval:
         try:
             with self._machine.computing():
                 loss = await self._measure(parts)
-            problem = self._objection(parts, loss, source=source) or self._local_objection(parts[0])
+            problem = self._objection(parts, loss, source=source)
         except CheckpointError as error:
             loss, problem = None, str(error).removeprefix("weights: ").partition(";")[0]
         name = _invitation_name(source)
@@ -489,16 +478,12 @@ class Approval:
         if loss is None and not is_trusted:
             return "it is from a public peer, and this node cannot measure its loss"
         kept = read_approved(self._folder)
-        is_local = self._manifest.has_local_data and loss is not None and loss < MAX_LOSS
-        guessing_loss = self._manifest.guessing_loss
-        is_intact = is_local and works_on_local_data(parts[0].root, self._judges(), guessing_loss=guessing_loss)
-        if loss is not None and best(kept) is None and not is_intact:
-            untrained_loss = max(guessing_loss, self._initial_loss)
-            limit = (1.0 + MAX_RISE) * untrained_loss + self._noise_nats * is_trusted
-            if is_local:
-                limit = untrained_loss + damage_margin(untrained_loss, guessing_loss)
+        if self._manifest.has_local_data and is_trusted:
+            return self._damage(parts[0], loss, kept) or self._local_objection(parts[0], kept)
+        if loss is not None and best(kept) is None:
+            limit = (1.0 + MAX_RISE) * self._untrained_loss + self._noise_nats * is_trusted
             if not loss <= limit:  # true for NaN
-                return f"its loss is {loss:.3f}, but random guessing has {guessing_loss:.3f}"
+                return f"its loss is {loss:.3f}, but random guessing has {self._manifest.guessing_loss:.3f}"
         new = self._measured(parts, loss, noise=self._noise_nats * is_trusted)
         if not is_trusted:  # its round was checked before, and no amendment excuses a higher loss
             new = replace(new, num_units=MAX_TOTAL_TOKENS, is_final=False, amended_limit=-math.inf)
@@ -506,13 +491,42 @@ class Approval:
             held = self._measured(each.approved.parts, each.approved.loss, noise=self._noise_nats)
             if each is not current(kept):  # it may be the final model of a shorter run
                 held = replace(held, is_final=False)
-            if is_intact or (is_local and (loss or 0.0) < (held.loss or 0.0)):  # neither is damaged, so they tie
-                held = replace(held, loss=loss)
             if not wins(new, held):
                 if loss is None or held.loss is None or loss <= held.loss:
                     return "an earlier one has more training"
                 return f"its loss is {loss:.3f}, but an earlier one has {held.loss:.3f}"
         return ""
+
+    @property
+    def _untrained_loss(self) -> float:
+        return max(self._manifest.guessing_loss, self._initial_loss)
+
+    def _damage(self, ref: SnapshotRef, loss: float | None, kept: list[KeptCheckpoint]) -> str:
+        """The only objection that public text can raise in a run on local data."""
+        guessing_loss = self._manifest.guessing_loss
+        earlier = best(kept)
+        lowest = self._untrained_loss if earlier is None else earlier.approved.loss or 0.0
+        is_intact = works_on_local_data(ref.root, self._judges(), guessing_loss=guessing_loss)
+        limit = MAX_LOSS if is_intact else lowest + damage_margin(lowest, guessing_loss)
+        if loss is None or loss < limit:  # false for NaN
+            return ""
+        return f"its loss on public text is {loss:.3f}, which is above the limit of {limit:.3f}"
+
+    def _local_objection(self, ref: SnapshotRef, kept: list[KeptCheckpoint]) -> str:
+        """Only final weights must be the best. Until then, peers with other data may join, and need the newest weights."""
+        if (newest := current(kept)) is None:
+            return ""
+        # Undamaged weights count as equally good on public text.
+        if not wins(self._version(ref).with_loss(0.0), self._version(newest.approved.parts[0]).with_loss(0.0)):
+            return "an earlier one has more training"
+        local = pooled_losses(self._judges())
+        loss = local.of(ref.root)
+        if loss is None or not self._is_final(ref) or (earlier := best(kept, local)) is None:
+            return ""
+        lowest = earlier.loss(local) or 0.0
+        if loss <= lowest + loss_tolerance(lowest) + loss_noise(local.num_tokens):
+            return ""
+        return f"its loss on local data is {loss:.3f}, but an earlier one has {lowest:.3f}"
 
     def _measured(self, parts: list[SnapshotRef], loss: float | None, *, noise: float) -> ModelVersion:
         """The version of a whole model, which is that of its least trained part."""

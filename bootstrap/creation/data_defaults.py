@@ -7,6 +7,7 @@ import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from model.data.dataset import HELDOUT_FRACTION
 from model.data.packing import best_fit
 from model.training.batch_size import ENOUGH_STEPS
 
@@ -18,10 +19,6 @@ MIN_HELDOUT_TOKENS = 512
 MIN_PRIVATE_TOKENS = 2048
 MIN_HELDOUT_CONVERSATIONS = 8
 """The limit for short runs does not shrink a set below these sizes."""
-HELDOUT_FRACTION = 0.08
-"""Conversations are held out whole, so this leaves some room below `heldout_limit`."""
-MIN_CONVERSATIONS_TO_HOLD_OUT = 21
-"""Of fewer, `heldout_limit` allows at most one. Its loss says little, and the model would never learn it."""
 NUM_SEQUENCES = 512
 """Small data is divided into about this many sequences, so that the run has enough steps."""
 NUM_SEQUENCES_FROM_SCRATCH = 2048
@@ -59,11 +56,6 @@ def choose_heldout_size(data_tokens: int) -> HeldoutSize:
 def affordable_heldout_tokens(run_tokens: float) -> int:
     """The largest public held-out set with which a run of this length can afford a curve."""
     return int(min(max(HELDOUT_RUN_FRACTION * run_tokens, MIN_HELDOUT_TOKENS), HELDOUT_TOKENS))
-
-
-def heldout_limit(amount: int) -> int:
-    """The most tokens or conversations that both held-out sets may take of this amount: under a tenth."""
-    return (amount - 1) // 10
 
 
 def choose_sample_tokens(run_tokens: float, *, heldout_tokens: int = 0) -> float:

@@ -8,17 +8,14 @@ from typing import NamedTuple
 import numpy as np
 
 from bootstrap.creation.data_defaults import (
-    HELDOUT_FRACTION,
     HELDOUT_TOKENS,
-    MIN_CONVERSATIONS_TO_HOLD_OUT,
     MIN_HELDOUT_CONVERSATIONS,
     MIN_PRIVATE_TOKENS,
     affordable_heldout_tokens,
     choose_heldout_size,
-    heldout_limit,
 )
 from model.data.batches import has_sequence
-from model.data.dataset import hold_out, split_position
+from model.data.dataset import HELDOUT_FRACTION, MIN_EXAMPLES_TO_HOLD_OUT, heldout_limit, hold_out, split_position
 from model.data.shards import boundary, token_dtype
 from model.data.token_counts import TokenCounts
 from model.data.token_file import Piece, TokenFile
@@ -119,7 +116,7 @@ class HeldoutChooser:
     def _limited_part(self, source: HeldoutSource, wanted_tokens: int) -> HeldoutPart:
         """Under a tenth of the source's tokens, and of its conversations."""
         counts = source.counts
-        if counts.is_chat and counts.num_conversations < MIN_CONVERSATIONS_TO_HOLD_OUT:
+        if counts.is_chat and counts.num_conversations < MIN_EXAMPLES_TO_HOLD_OUT:
             return HeldoutPart([])
         chosen = choose_heldout_size(sum(each.counts.num_tokens for each in self.sources))
         most = heldout_limit(counts.num_tokens)

@@ -9,7 +9,8 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from bootstrap.creation.data_defaults import MIN_CONVERSATIONS_TO_HOLD_OUT, choose_heldout_size
+from bootstrap.creation.data_defaults import choose_heldout_size
+from model.data.dataset import MIN_EXAMPLES_TO_HOLD_OUT
 from model.data.packing import has_conversations
 from model.data.shards import boundary, decode_tokens
 from model.data.token_counts import TokenCounts
@@ -27,7 +28,7 @@ def is_too_small_to_hold_out(counts: Sequence[TokenCounts]) -> bool:
     """Whether these sources are so few short conversations that they are memorized by default."""
     return (
         all(each.is_chat for each in counts)
-        and sum(each.num_conversations for each in counts) < MIN_CONVERSATIONS_TO_HOLD_OUT
+        and sum(each.num_conversations for each in counts) < MIN_EXAMPLES_TO_HOLD_OUT
         and sum(each.num_tokens for each in counts) <= MAX_DEFAULT_TOKENS
     )
 

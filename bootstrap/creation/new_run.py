@@ -192,6 +192,8 @@ def make_run(
             encoder, data.notes = for_frozen_head(encoder, head)
             del head
         stored = data.store(draft, encoder, store, private=private, length=lambda sized: _length(request, sized))
+        if draft.has_local_data:  # `store` has seen only the public text
+            stored = stored.model_copy(update={"memorizes": request.memorize})
         has_chat = bool(chat_template) or any(result.counts.num_conversations for result in data.results)
         has_chat = has_chat or bool(own and own.conversation_tokens)
         spec = _tokenizer_spec(_with_system_prompt(encoder, data), blob=store.put(tokenizer_json), has_chat=has_chat)
@@ -382,6 +384,7 @@ def _draft(request: RunRequest, config: ModelSpec | TransformersSpec, *, weights
             heldout_tokens=max(request.heldout_tokens or HELDOUT_TOKENS, inner.sequence_tokens + 1),
             train_tokens=0,
             train_on=request.train_on,
+            memorizes=request.memorize,
         ),
         "inner": inner,
         "sync": SyncSpec(**sync),

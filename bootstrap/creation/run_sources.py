@@ -26,7 +26,7 @@ class RunSource(NamedTuple):
 
 
 def run_sources(data: Sequence[str], heldout: str | None, *, memorize: bool = False) -> list[RunSource]:
-    """The sources of `data`, and then those that are only held out. With `memorize`, none is held out or tested.
+    """The sources of `data`, and then those that are only held out. With `memorize`, none of `data` is tested.
 
     Raises:
         UserError: the options contradict each other.
@@ -34,9 +34,8 @@ def run_sources(data: Sequence[str], heldout: str | None, *, memorize: bool = Fa
     """
     if "local" in data and len(data) > 1:
         raise UserError("--data local cannot be mixed with other data; use only one of them")
-    if memorize and (heldout is not None or "local" in data):
-        other = "--data local" if "local" in data else "--heldout"
-        raise UserError(f"--memorize measures the loss on the training data, so it excludes {other}; use only one")
+    if memorize and heldout is not None and "local" not in data:
+        raise UserError("--memorize measures the loss on the training data, so it excludes --heldout; use only one")
     if "local" in data and heldout is None:
         raise UserError("a run with --data local needs text for testing the model; name public text with --heldout")
     trained = [] if "local" in data else parse_sources(data)

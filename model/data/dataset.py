@@ -12,6 +12,16 @@ from collections.abc import Iterable, Iterator
 
 from model.data.token_file import Piece, TokenFile
 
+HELDOUT_FRACTION = 0.08
+"""Conversations are held out whole, so this leaves some room below `heldout_limit`."""
+MIN_EXAMPLES_TO_HOLD_OUT = 21
+"""Of fewer, `heldout_limit` allows at most one. Its loss says little, and the model would never learn it."""
+
+
+def heldout_limit(amount: int) -> int:
+    """The most tokens or conversations that may be held out of this amount: under a tenth."""
+    return (amount - 1) // 10
+
 
 def hold_out(
     file: TokenFile, source: int, num_tokens: int, *, max_tokens: int, max_documents: float = math.inf

@@ -1,12 +1,14 @@
 """Tokenises a volunteer's local data, and holds out a part. The training tokens stay in memory."""
 
 import hashlib
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
 
+from model.data.dataset import HELDOUT_FRACTION, MIN_EXAMPLES_TO_HOLD_OUT, heldout_limit
 from model.data.encoding import Encoded, Encoder
 from model.data.reading.options import ReadOptions
 from model.data.reading.report import ReadReport
@@ -21,9 +23,6 @@ MAX_TOKENS_PER_BYTE = 2
 """Real tokenizers make at most about one token of a byte. A hostile one could repeat the volunteer's text, which would
 defeat `--noise` (docs/privacy.md)."""
 _MAX_ADDED_TOKENS = 16
-HELDOUT_FRACTION = 0.08
-MIN_EXAMPLES_TO_HOLD_OUT = 21
-"""Fewer examples are probably a list of facts, and the model would never learn a held-out one."""
 MAX_MEASURED_TOKENS = 4096
 """Every snapshot is measured. So no example is added to the held-out set once it has this size."""
 _PASSAGE_TOKENS = 128
@@ -81,23 +80,25 @@ def read_local_data(
     return [*documents.values()], "; ".join(lines)
 
 
-def split_local_data(documents: Sequence[Encoded], *, sequence_tokens: int) -> LocalSplit:
-    """Hold out the examples with the lowest hashes. Data that is too small for that is measured on itself.
+def split_local_data(documents: Sequence[Encoded], *, sequence_tokens: int, memorize: bool = False) -> LocalSplit:
+    """Hold out the examples with the lowest hashes. Data that is too small or is memorized is measured on itself.
 
-    The choice depends only on the content, so it survives a restart, and adding files does not hold out a trained
-    example. Conversations with the same question stay together.
+    The choice depends only on the content, so it survives a restart, and adding files seldom holds out a trained
+    example. Conversations with the same question stay together. They are trained if they exceed `heldout_limit`.
     """
     examples = [*_examples(documents)]
     ranked = sorted((each for each in examples if len(each[1]) > 1), key=lambda example: example[0])
-    threshold = max([HELDOUT_FRACTION, *sorted({key for key, _ in ranked})[:2]])  # at least two examples
-    held = _up_to_limit(each for each in ranked if each[0] <= threshold)
+    sizes: Counter[float] = Counter()
+    for key, tokens in ranked:
+        sizes[key] += len(tokens)
+    max_tokens = heldout_limit(sizes.total())
+    small = [key for key, size in sizes.items() if size <= max_tokens]
+    wanted = {*small[:2], *(key for key in small if key <= HELDOUT_FRACTION)}  # at least two examples
+    held = _up_to_limit(each for each in ranked if each[0] in wanted)
     hashes = {key for key, _ in held}
     training = [tokens for key, tokens in examples if key not in hashes]
-    is_held_out = (
-        len(examples) >= MIN_EXAMPLES_TO_HOLD_OUT
-        and len(training) >= 2 / 3 * len(examples)  # one question may have very many answers
-        and sum(map(len, training)) > sequence_tokens
-    )
+    is_large = len(examples) >= MIN_EXAMPLES_TO_HOLD_OUT and sum(map(len, training)) > sequence_tokens
+    is_held_out = bool(held) and is_large and not memorize
     if not is_held_out:
         training = [tokens for _, tokens in examples]
         held = _up_to_limit(ranked)
@@ -118,12 +119,14 @@ def _examples(documents: Iterable[Encoded]) -> Iterator[tuple[float, Tokens]]:
 
 
 def _up_to_limit(examples: Iterable[tuple[float, Tokens]]) -> list[tuple[float, Tokens]]:
-    """The first MAX_MEASURED_TOKENS in whole examples."""
+    """The first MAX_MEASURED_TOKENS in whole examples, or in whole windows of a long conversation."""
     chosen = []
     num_tokens = 0
-    for example in examples:
-        chosen.append(example)
-        num_tokens += len(example[1])
+    for key, tokens in examples:
+        ends = np.flatnonzero(tokens == boundary(tokens.dtype)) + 1
+        size = min(ends[ends >= MAX_MEASURED_TOKENS], default=len(tokens))
+        chosen.append((key, tokens[:size]))
+        num_tokens += size
         if num_tokens >= MAX_MEASURED_TOKENS:
             break
     return chosen

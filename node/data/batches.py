@@ -327,12 +327,14 @@ async def _hold_out(
         tokens = np.concatenate([document.tokens for document in documents])
         text = "With --noise, no loss is measured on your data, so it has no say in the choice of the final model"
     else:
-        length = node.facts.manifest.inner.sequence_tokens
-        tokens, measured, is_held_out = await asyncio.to_thread(split_local_data, documents, sequence_tokens=length)
+        manifest = node.facts.manifest
+        tokens, measured, is_held_out = await asyncio.to_thread(
+            split_local_data, documents, sequence_tokens=manifest.inner.sequence_tokens, memorize=manifest.memorizes
+        )
         heldout = LocalHeldout("local held-out" if is_held_out else "local training-set", measured)
         text = f"Held out {len(measured):,} tokens of your data to measure the loss; they stay on this machine"
         if not is_held_out:
-            text = "Your data is too small to hold any out, so the loss is measured on the training set"
+            text = "Your data is small or must be memorized, so all of it is trained, and the loss is measured on it"
     node.events.info("local_data_split", text)
     if node.resources.folder is not None:
         with contextlib.suppress(OSError):  # an export then says that its loss is on public text

@@ -24,7 +24,7 @@ def little_change_warning(manifest: Manifest, *, before: float | None, after: fl
 
 def may_need_memorizing(manifest: Manifest) -> bool:
     """Whether `--memorize` is a possible remedy if the held-out loss of this run does not fall."""
-    return manifest.shard_index is not None and not manifest.memorizes
+    return manifest.kind != "custom" and not manifest.memorizes
 
 
 def _warning(manifest: Manifest, *, before: float | None, after: float | None, num_steps: int) -> str:

@@ -2,7 +2,7 @@
 
     language model   the held-out loss is far above its best, or has risen above that of random guessing
     custom model     it is far above the first one, in relation to its size and its fall so far
-    local data       the held-out loss is that on the peer's own data; with --noise, public text must show damage
+    local data       the loss on the peer's own data, or with --noise on public text, has risen by `damage_margin`
     any model        it is not finite, or the rounds are discarded because the weights are not finite
 
 One such measurement may be a spike, so NUM_IN_A_ROW are needed, except at the end of a run. A held-out loss that rises
@@ -92,9 +92,17 @@ class LossHistory:
     def count_final_loss(self, loss: float, *, train_loss: float | None, manifest: Manifest) -> None:
         """Count the loss at the end of the run. A good one changes nothing, because it may be that of an earlier model."""
         train_loss = self.last_train if train_loss is None else train_loss  # a restarted peer may have taken no step
-        if self._is_too_high(loss, train_loss, manifest):
+        if self._is_too_high(loss, train_loss, manifest) and not self._has_improved(loss):
             self.num_too_high = NUM_IN_A_ROW
             self.too_high = loss if math.isfinite(loss) else None
+
+    def _has_improved(self, loss: float) -> bool:
+        """Whether this loss is below the first one, and near the best one."""
+        return (
+            self.first is not None
+            and self.best is not None
+            and -math.inf < loss < min(self.first, self.best + NOISE_NATS)
+        )
 
     def _has_recovered(self, loss: float, manifest: Manifest) -> bool:
         """A diverged loss also falls with the learning rate at the end of a run, but the model stays bad."""
@@ -109,11 +117,12 @@ class LossHistory:
             return False
         if not manifest.has_known_loss_scale:
             return loss > self.first + MAX_CUSTOM_RISE * max(1.0, abs(self.first), self.first - self.best)
-        if manifest.has_local_data and train_loss is None:  # with --noise, there is no training loss
-            return loss > self.best + damage_margin(self.best, manifest.guessing_loss)
-        if loss > max(self.best, manifest.guessing_loss) + NOISE_NATS:
+        max_rise = MAX_RISE_NATS
+        if manifest.has_local_data:  # averaging with a peer that has other data raises both losses
+            max_rise = damage_margin(self.best, manifest.guessing_loss)
+        elif loss > max(self.best, manifest.guessing_loss) + NOISE_NATS:
             return True
-        if loss <= self.best + MAX_RISE_NATS:
+        if loss <= self.best + max_rise:
             return False
         return train_loss is None or self.lowest_train is None or train_loss > self.lowest_train + MAX_TRAIN_RISE_NATS
 

@@ -35,7 +35,8 @@ class LocalHeldout:
 
     def add_loss(self, root: str, loss: float) -> LocalLosses:
         """Note the loss of a snapshot, and return all losses for this peer's record."""
-        self.losses[root[:ROOT_PREFIX_CHARS]] = loss if loss < MAX_LOSS else MAX_LOSS  # also for NaN
+        # A member can craft weights whose loss encodes tokens of this data. Each further digit would reveal more.
+        self.losses[root[:ROOT_PREFIX_CHARS]] = round(loss, 3) if loss < MAX_LOSS else MAX_LOSS  # also for NaN
         while len(self.losses) > MAX_LOCAL_LOSSES:
             del self.losses[max([*self.losses][:-_NUM_NEWEST], key=self.losses.__getitem__)]
         return LocalLosses(num_tokens=int((self.tokens >= 0).sum()), losses=self.losses)

@@ -31,7 +31,7 @@ NO_AUDITS = (
 def overfitting_notices(manifest: Manifest, curve: Curve, *, max_round: int) -> list[str]:
     """A notice if the held-out loss of the trusted peers is rising. Rounds after `max_round` are ignored."""
     best = _best_before_rise(_trusted_losses(curve, max_round))
-    if best is None or manifest.evaluation_set != "held-out":
+    if best is None or manifest.memorizes or manifest.has_local_data:
         return []
     # The bootstrap node cannot measure the loss of a custom model, so it does not know the best checkpoint.
     lowest = f"{best.loss:.4g}" if manifest.kind == "custom" else f"{best.loss:.3f}"

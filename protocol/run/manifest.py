@@ -235,7 +235,8 @@ class DataSpec(Section):
     heldout_tokens: int = Field(ge=17, le=4_194_304)
     """Number of held-out tokens."""
     memorizes: bool = False
-    """Whether the model must learn every example. Then nothing is held out, and heldout is a sample of the training data."""
+    """Whether the model must learn every example. Then nothing is held out, and heldout is a sample of the training data,
+    unless kind is local."""
     train_tokens: int = Field(ge=0, lt=2**63)
     """Number of training tokens in all shards; 0 when kind is local."""
     expected_tokens: int = Field(default=0, ge=0, le=MAX_TOTAL_TOKENS)

@@ -84,7 +84,7 @@ def test_a_validation_split_is_unused_and_a_given_length_stays(tmp_path: Path) -
     assert made.manifest.num_epochs == 2
 
 
-@pytest.mark.parametrize("other", [{"heldout": "stdlib"}, {"heldout_tokens": 500}, {"data": ["local"]}])
+@pytest.mark.parametrize("other", [{"heldout": "stdlib"}, {"heldout_tokens": 500}])
 def test_options_that_hold_data_out_are_refused(tmp_path: Path, other: dict[str, Any]) -> None:
     with pytest.raises(UserError, match=r"--memorize .* excludes --"):
         prepare(tmp_path, "stdlib", memorize=True, **other)

@@ -1,5 +1,6 @@
 """`--epochs`, `--tokens` and `--days`, and the warnings of `init` about them."""
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -115,3 +116,21 @@ def test_a_short_run_on_local_data_gets_enough_steps(tmp_path: Path, tokens: int
     made = make_run(request, BlobStore(tmp_path / "blobs"))
     assert (made.inner.sequence_tokens, made.inner.step_sequences) == (length, batch)
     assert choose_batch_size(made, tokens_per_s=1e5, run_tokens=tokens, local_sequences=6).sequences == 1
+
+
+def test_local_data_can_be_memorized(tmp_path: Path) -> None:
+    corpus = str(write_corpus(tmp_path / "text"))
+    request = RunRequest(
+        name="local",
+        organiser=ORGANISER.peer_id,
+        model="1m",
+        data=["local"],
+        own_data=corpus,
+        heldout=corpus,
+        must_end=True,
+        overrides={"model.vocab_size": 300},
+    )
+    usual = make_run(request, BlobStore(tmp_path / "blobs"))
+    memorizing = make_run(replace(request, memorize=True), BlobStore(tmp_path / "blobs"))
+    assert (usual.memorizes, memorizing.memorizes, memorizing.evaluation_set) == (False, True, "public-text")
+    assert memorizing.sync.total_tokens > 2 * usual.sync.total_tokens

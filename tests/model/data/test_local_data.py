@@ -57,3 +57,20 @@ def test_passages_of_a_single_text_are_held_out(size: int) -> None:
     assert ids(training) ^ ids(measured) == set(range(size))
     assert len(ids(measured)) <= MAX_MEASURED_TOKENS
     assert [*heldout_batches(measured, sequence_tokens=1024, num_sequences=1)]
+
+
+def long_chat(question: bytes) -> Encoded:
+    """A conversation in 5,000 windows."""
+    return Encoded(np.concatenate([chat.tokens for chat in chats(5000)]), b"", 1, 1, question=Question(question))
+
+
+def test_a_conversation_that_is_most_of_the_data_is_trained_whatever_its_hash() -> None:
+    for number in range(30):
+        split = split_local_data([*chats(30), long_chat(b"%d" % number)], sequence_tokens=16)
+        assert split.is_held_out
+        assert len(split.training) > 20_000
+
+
+def test_only_the_first_windows_of_a_long_conversation_are_measured() -> None:
+    split = split_local_data([long_chat(b"")], sequence_tokens=16)
+    assert ids(split.measured) == set(range(MAX_MEASURED_TOKENS // 4))

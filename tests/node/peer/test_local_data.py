@@ -1,13 +1,17 @@
 """In a run on local data, losses on that data choose the model, and public text only detects damage."""
 
+import asyncio
 import random
 from pathlib import Path
 
 import pytest
 import torch
 
+from bootstrap.checkpoints.approval import LOCAL_LOSSES_S
+from node.learners.full_model_learner import FullModelLearner
 from node.rounds.training_state import TrainingState
 from node.runtime.local_heldout import read_local_heldout
+from protocol.errors import UserError
 from protocol.run.model_version import has_ended
 from tests.bootstrap.stories import story
 from tests.node.runs import Run, changed
@@ -15,9 +19,9 @@ from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import virtual
 
 
-def local_swarm(run: Run, folder: Path, *, rounds: int = 8) -> VirtualSwarm:
+def local_swarm(run: Run, folder: Path, *, rounds: int = 8, memorizes: bool = False) -> VirtualSwarm:
     local = changed(run, data__kind="local", data__index=None, data__train_tokens=0, sync__total_rounds=rounds)
-    return VirtualSwarm(local, folder)
+    return VirtualSwarm(changed(local, data__memorizes=memorizes), folder)
 
 
 def diary(folder: Path, letters: str) -> Path:
@@ -110,3 +114,59 @@ async def test_with_noise_nothing_is_measured_on_local_data_and_public_text_dete
     assert (record.local_losses, record.train_loss, summary.evaluation_set) == (None, None, "public-text")
     assert "worse" not in summary.little_change
     assert read_local_heldout(swarm.folder("a"), swarm.signed.manifest) is None
+
+
+def test_a_run_that_memorizes_holds_nothing_out(run: Run, tmp_path: Path) -> None:
+    swarm = local_swarm(run, tmp_path, memorizes=True)
+    swarm.train("a", local_data=diary(tmp_path, "QZ"), max_rounds=1)
+    assert swarm.summaries["a"].evaluation_set == "local training-set"
+
+
+@pytest.mark.parametrize("is_ema_better", [False, True])
+def test_local_data_chooses_between_the_weights_and_their_ema(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_ema_better: bool
+) -> None:
+    def erase_one(state: TrainingState) -> None:
+        state._ema = state.replica.base.clone()
+        (state.replica.base if is_ema_better else state._ema).zero_()
+
+    monkeypatch.setattr(TrainingState, "end_training", erase_one)
+    # Public text ranks the two in the opposite order.
+    monkeypatch.setattr(FullModelLearner, "evaluate", lambda self, weights: 6.0 - self.local_loss(weights))
+    swarm = local_swarm(run, tmp_path)
+    swarm.train("a", local_data=diary(tmp_path, "QZ"))
+    assert swarm.weights("a").any()
+
+
+@pytest.mark.slow
+@virtual
+async def test_a_peer_with_noise_neither_delays_the_end_nor_reports_a_loss_after_a_restart_without_it(
+    run: Run, tmp_path: Path
+) -> None:
+    swarm = local_swarm(run, tmp_path, rounds=4)
+    started_s = asyncio.get_running_loop().time()
+    async with swarm.organiser():
+        async with story() as tasks:
+            swarm.start(tasks, "a", local_data=diary(tmp_path, "QZ"))
+            swarm.start(tasks, "b", local_data=diary(tmp_path, "JX"), noise=0.2)
+        assert asyncio.get_running_loop().time() - started_s < LOCAL_LOSSES_S
+        assert all(summary.is_handed_over for summary in swarm.summaries.values())
+        with pytest.RaisesGroup(pytest.RaisesExc(UserError, match="protected its text")):
+            await swarm.live("b", local_data=diary(tmp_path, "JX"))
+    assert swarm.peers["b"].session.announcement.local_losses is None
+
+
+@virtual
+async def test_a_peer_whose_weights_have_diverged_recovers(run: Run, tmp_path: Path) -> None:
+    swarm = local_swarm(changed(run, inner__lr=0.003), tmp_path, rounds=0)
+    async with story() as tasks:
+        swarm.start(tasks, "a", "b", "c", "diverged", local_data=diary(tmp_path, "QZ"), step_s=1.4)
+        await swarm.until("diverged", "exchange", round=2)
+        learner = swarm.peers["diverged"].learner
+        assert learner is not None
+        learner.state.replica.base.mul_(30.0)
+        learner.flat.theta.mul_(30.0)
+        await swarm.until("diverged", "snapshot_adopted")
+        swarm.stop()
+    assert swarm.events("diverged", "diverged_from_swarm")
+    assert swarm.weights("diverged").norm() < 2 * swarm.weights("a").norm()

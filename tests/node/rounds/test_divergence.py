@@ -18,7 +18,7 @@ from protocol.run.manifest import Manifest
 from protocol.simulated.virtual_time import run_virtual
 from tests.bootstrap.stories import STEP_S, story, swarm_of
 from tests.llm_node.cli.runner import done, refused
-from tests.node.runs import Run
+from tests.node.runs import Run, changed
 from tests.node.status.samples import custom_manifest, manifest, status_of
 from tests.node.virtual_swarm import VirtualSwarm
 
@@ -75,6 +75,21 @@ def test_overfitting_is_no_divergence_for_a_peer_that_restarts_after_the_last_ro
         history.count_loss(loss, train_loss=0.1, manifest=manifest())
     history.count_final_loss(4.0, train_loss=None, manifest=manifest())
     assert not history.has_diverged
+
+
+@pytest.mark.parametrize(("final", "has_diverged"), [(8.94, False), (10.0, True), (math.nan, True)])
+def test_a_final_loss_above_guessing_has_diverged_only_if_it_rose(final: float, has_diverged: bool) -> None:
+    history = LossHistory()
+    for loss in (10.15, 8.94):
+        history.count_loss(loss, train_loss=loss, manifest=manifest())
+    history.count_final_loss(final, train_loss=final, manifest=manifest())
+    assert history.has_diverged == has_diverged
+
+
+def test_a_rise_from_averaging_with_other_local_data_is_no_divergence(run: Run) -> None:
+    local = changed(run, data__kind="local", data__index=None, data__train_tokens=0)[0].manifest
+    assert not any(verdicts([3.0, 0.1, 1.5, 1.4, 1.3], local))
+    assert verdicts([3.0, 0.1, 5.0, 5.0, 5.0], local)[-1]
 
 
 def test_rounds_that_are_all_discarded_have_diverged() -> None:

@@ -41,3 +41,7 @@ def test_the_lowest_and_the_newest_losses_of_a_long_run_fit_into_a_record() -> N
     assert (len(losses.losses), losses.of("0" * 64), losses.of("f" * 64)) == (MAX_LOCAL_LOSSES, 0.1, MAX_LOSS)
     largest = largest_record(identity(1)).model_copy(update={"local_losses": losses, "commitment": None})
     assert len(pack_record(largest, identity(1))) <= MAX_VALUE_BYTES
+
+
+def test_a_reported_loss_has_few_digits() -> None:
+    assert LocalHeldout("", np.arange(5)).add_loss("last", math.pi).of("last") == 3.142
