@@ -54,7 +54,7 @@ def export_model(
 
     Args:
         dtype: None for `export_dtype`.
-        warn: is called with a line for each thing that the model does differently in Ollama.
+        warn: is called with a line for each thing that the model may do differently in Ollama or peft.
 
     Raises:
         UserError: the options do not fit the run, the folder holds another model, or it cannot be written.
@@ -65,6 +65,12 @@ def export_model(
     if options.base and not manifest.is_fine_tuning:
         raise UserError(f"{manifest.name} began with random weights, so it has no base model; leave out --base")
     base = _base_for_adapters(trained, options) if options.adapter else ""
+    revision = _revision(trained, options)
+    if base and (base, revision) not in (_claimed_base(manifest), (trained.known_base, "")):
+        warn(
+            f"The loss is measured with the run's frozen weights, and {base} was not compared with them. On other "
+            "weights, the adapters can be much worse."
+        )
     dtype = dtype or export_dtype(manifest, options)
     precision = options.quantize or dtype
 
@@ -75,7 +81,6 @@ def export_model(
                     warn(warning)
         elif options.adapter:
             files = {name: data for name, data in _files(trained, dtype).items() if name not in MODEL_SETTINGS}
-            revision = _revision(manifest, base)
             export_adapters(new, peft_adapters(trained), base=base, revision=revision, files=files, dtype=dtype)
         elif isinstance(trained.model, WrappedModel):
             _write_wrapped(new, trained, trained.model, dtype, on_progress)
@@ -120,7 +125,7 @@ def _loading(trained: TrainedModel, options: ExportOptions) -> Loading:
         unquantized = sorted({"lm_head", *(name for name, each in linear.items() if each.weight.dtype != torch.uint8)})
     return replace(
         loading,
-        revision=_revision(manifest, public_base(trained, options)),
+        revision=_revision(trained, options),
         dtype=export_dtype(manifest, ExportOptions()),
         unquantized=unquantized,
     )
@@ -132,9 +137,16 @@ def needs_quantized_base(manifest: Manifest) -> bool:
     return bool(published and published.quantized_by == "init")
 
 
-def _revision(manifest: Manifest, base: str) -> str:
+def _claimed_base(manifest: Manifest) -> tuple[str, str]:
     published = manifest.initial_state.published
-    return published.revision if published and published.name == base else ""
+    return (published.name, published.revision) if published else ("", "")
+
+
+def _revision(trained: TrainedModel, options: ExportOptions) -> str:
+    """Another organiser's revision is not trusted, because anyone can add a commit to a model with a pull request."""
+    name, revision = _claimed_base(trained.manifest)
+    is_own = trained.known_base and options.base in ("", name)
+    return options.revision or (revision if is_own else "")
 
 
 def _write_wrapped(
@@ -160,8 +172,7 @@ def public_base(trained: TrainedModel, options: ExportOptions) -> str:
     """The name on the Hub of the model that the run began with; empty if it has none."""
     if options.base:
         return options.base if re.fullmatch(HUB_NAME, options.base) and not os.path.isdir(options.base) else ""
-    published = trained.manifest.initial_state.published
-    return published.name if published else ""
+    return _claimed_base(trained.manifest)[0]
 
 
 def _base_for_adapters(trained: TrainedModel, options: ExportOptions) -> str:
@@ -176,11 +187,11 @@ def _base_for_adapters(trained: TrainedModel, options: ExportOptions) -> str:
         return base
     if options.base:
         raise UserError(f"--base {options.base} is neither a folder nor a name like OWNER/MODEL; check its spelling")
-    if claimed := public_base(trained, options):
+    name, revision = _claimed_base(trained.manifest)
+    if name:
         raise UserError(
-            f"the organiser says that {trained.manifest.name} began with {claimed} (revision "
-            f"{_revision(trained.manifest, claimed) or 'main'}), which peft would download and load; "
-            f"if you trust that model, add --base {claimed}"
+            f"the organiser says that {trained.manifest.name} began with {name}, which peft would download and load; "
+            f"if you trust that model, and its main branch has this commit, add --base {name}{revision and '@'}{revision}"
         )
     raise UserError(
         f"{trained.manifest.name} began with a model in a folder that is not known here; give its folder or its "

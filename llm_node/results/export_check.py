@@ -23,7 +23,7 @@ from model.architectures.streaming import shallow_copy
 from model.architectures.transformer import Transformer
 from model.architectures.wrapped.wrapped_model import PREFIX, WrappedModel
 from model.evaluate import LossSum
-from model.formats.huggingface import read_config
+from model.formats.huggingface import is_our_decoder, read_config
 from model.formats.huggingface_export import load_adapters
 from model.formats.merged_weights import LazyTensor, OnProgress, write_safetensors
 from model.formats.weights import decode_tensors
@@ -31,7 +31,7 @@ from model.formats.wrapped_export import read_weights
 from model.hardware.mapped_memory import map_file
 from model.training.initial_model import assign_frozen
 from node.runtime.home import blobs_of
-from protocol.errors import UserError
+from protocol.errors import DataError, UserError, is_out_of_memory, one_line
 from protocol.run.manifest import Dtype
 
 MAX_LOSS_INCREASE = 0.02
@@ -85,32 +85,47 @@ def export_and_check(
     Raises:
         UserError: see `export_model`.
     """
-    dtype = export_dtype(trained.manifest, options)
-    while True:
-        warnings: list[str] = []
+    warnings: list[str] = []
+
+    def attempt(dtype: Dtype) -> tuple[list[str], ExportCheck | None]:
         with progress_bar() as on_progress:
             names = export_model(trained, folder, options, dtype=dtype, warn=warnings.append, on_progress=on_progress)
-        check = None
         try:
             say("Measuring the written model; Ctrl-C skips this")
             check = _measure(trained, read_export(trained, folder, options, dtype=dtype))
             if evaluation_set(trained) == trained.manifest.evaluation_set:  # a loss on local data is private
                 append_to_card(folder, _card_section(check))
-        except KeyboardInterrupt:
-            warnings.append("The export is complete, but it was not measured.")
-        except UserError as error:
-            warnings.append(f"The export is complete, but it was not measured: {error}.")
-        except OSError as error:
-            warnings.append(f"The export is complete, but it was not measured: {error.strerror}; free some disk space.")
-        if not (check and check.is_worse) or dtype == "float32" or options.dtype or options.quantize:
-            break
+        except (KeyboardInterrupt, UserError, OSError, MemoryError, RuntimeError) as error:
+            precision = options.quantize or dtype
+            risk = f" Rounding to {precision} may have erased a part of the training." * (precision != "float32")
+            warnings.append(f"The export is complete, but it was not measured: {_reason(error)}.{risk}")
+            return names, None
+        return names, check
+
+    dtype = export_dtype(trained.manifest, options)
+    names, check = attempt(dtype)
+    if check and check.is_worse and dtype != "float32" and not (options.dtype or options.quantize):
         say(f"In {dtype}, the loss rises from {check.trained_loss:.3f} to {check.loss:.3f}; writing float32 instead")
-        dtype = "float32"
+        try:
+            names, check = attempt("float32")
+            dtype = "float32"
+        except (KeyboardInterrupt, UserError) as error:  # the disk must hold both exports for a moment
+            warnings.append(f"The export stays in {dtype}: {_reason(error)}.")
     if check and check.is_worse:
         warnings.append(_worse_warning(check, options.quantize or dtype))
-    for warning in warnings:
+    for warning in dict.fromkeys(warnings):
         say(f"warning: {warning}")
     return names, check
+
+
+def _reason(error: BaseException) -> str:
+    if isinstance(error, UserError):
+        return str(error)
+    if isinstance(error, OSError):
+        return f"{error.strerror}; free some disk space"
+    if is_out_of_memory(error):
+        return "memory ran out; close other programs"
+    return one_line(error) if isinstance(error, Exception) else "you pressed Ctrl-C"
 
 
 def _measure(trained: TrainedModel, exported: TrainedModel) -> ExportCheck:
@@ -168,7 +183,11 @@ def read_export(trained: TrainedModel, folder: Path, options: ExportOptions, *, 
         for tensors in read_weights(folder, model):
             assign_frozen(model, _mapped(tensors, folder))
     else:
-        assign_frozen(model, decode_tensors(map_file(folder / "model.safetensors")))
+        stored = decode_tensors(map_file(folder / "model.safetensors"))
+        shapes = {name: each.shape for name, each in model.named_parameters()}
+        if not is_our_decoder(folder) or shapes != {name: each.shape for name, each in stored.items()}:
+            raise DataError("its config.json describes another model than the one that was trained; tell the organiser")
+        assign_frozen(model, stored)
     return replace(trained, model=model.eval())
 
 

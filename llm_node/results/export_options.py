@@ -15,6 +15,7 @@ class ExportOptions:
         dtype: None for one that keeps the training; see `export_dtype`.
         adapter: write only the trained adapters, for `peft`.
         base: the published model's name on the Hub or its folder; empty for the one that the run knows.
+        revision: the commit of `base` on the Hub, if the user has named one.
         force: replace another model in the folder.
 
     Raises:
@@ -26,6 +27,7 @@ class ExportOptions:
     quantize: Literal["q8_0", "q4_0"] | None = None
     adapter: bool = False
     base: str = ""
+    revision: str = ""
     force: bool = False
 
     def __post_init__(self) -> None:

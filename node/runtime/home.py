@@ -214,8 +214,12 @@ def peer_home(folder: Path) -> Home:
 
 
 def base_path_file(folder: Path, state: InitialStateSpec) -> Path:
-    """The file in the organiser's `folder` that has the absolute path or the Hub name of the model with these weights."""
-    return folder / f"{hashlib.sha256(' '.join(state.blobs).encode()).hexdigest()}.path"
+    """The file in the organiser's `folder` that has the absolute path or the Hub name of the model with these weights.
+
+    Another organiser can use the same weights and claim another origin for them. That gives another file.
+    """
+    origin = (state.published.name, state.published.revision) if state.published else ()
+    return folder / f"{hashlib.sha256(' '.join([*state.blobs, *origin]).encode()).hexdigest()}.path"
 
 
 def keep_manifest(folder: Path, signed: SignedManifest) -> None:

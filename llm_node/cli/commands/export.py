@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from pathlib import Path
 from typing import Annotated, Literal
@@ -40,7 +41,7 @@ def export(
         str,
         typer.Option(
             "--base",
-            metavar="NAME",
+            metavar="NAME[@COMMIT]",
             help="Name on the Hub, or folder, of the model that the run began with [default: as given to `init` in this home]",
         ),
     ] = "",
@@ -73,8 +74,17 @@ def export(
     from model.formats.hub_download import plain_name
     from node.runtime.home import Home, blobs_of, load_run
 
-    base = plain_name(base)
-    options = ExportOptions(format=format, dtype=dtype, quantize=quantize, adapter=adapter, base=base, force=force)
+    pinned = re.fullmatch("(.+)@([0-9a-f]{40})", base)
+    base, revision = pinned.groups() if pinned else (base, "")
+    options = ExportOptions(
+        format=format,
+        dtype=dtype,
+        quantize=quantize,
+        adapter=adapter,
+        base=plain_name(base),
+        revision=revision,
+        force=force,
+    )
     place = Home.at(home)
     manifest, run_folder = load_run(place, run)
     if manifest.kind == "custom":

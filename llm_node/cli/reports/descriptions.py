@@ -62,7 +62,7 @@ def _base_lines(manifest: Manifest) -> list[str]:
     if manifest.kind == "custom" or not (state.published and manifest.inner.lora_rank):
         return []
     base = {
-        "": "as published, in 16 bits (--base-bits 16)",
+        "": f"{'rounded to' if state.published.dtype == 'float32' else 'as published, in'} 16 bits (--base-bits 16)",
         "init": "quantized to 4 bits (--base-bits 4)",
         "publisher": "as published, in 4 bits",
     }[state.published.quantized_by]

@@ -216,11 +216,8 @@ class LocalRun:
         _, check = export_and_check(trained, folder, ExportOptions(), say=self.say, progress_bar=export_bar)
         try:
             self.say(f"The model is in {folder}; transformers can load it.")
-            for line in (
-                result_lines(check, self._folder, initial_loss=summary.initial_loss if summary else None)
-                if check
-                else ()
-            ):
+            initial_loss = summary.initial_loss if summary else None
+            for line in result_lines(check, self._folder, initial_loss=initial_loss) if check else ():
                 self.say(line)
         except KeyboardInterrupt:
             self.say("", "Skipped the comparison with the initial model; `llm-node evaluate` makes one.")

@@ -14,11 +14,14 @@ from safetensors.torch import load_file
 
 from llm_node.results.export import export_model
 from llm_node.results.export_options import ExportOptions
-from llm_node.results.trained_model import Sampling, TrainedModel
+from llm_node.results.trained_model import Sampling, TrainedModel, load_trained
 from model.formats.published_files import PublishedFiles
+from node.runtime.home import Home, load_run
 from protocol.errors import UserError
 from protocol.run.kinds import manifest_from_toml
+from tests.llm_node.cli.runner import done
 from tests.llm_node.results.exports import started, with_template
+from tests.model.formats.fake_hub import COMMIT, NAME, fake_hub
 from tests.model.formats.reference_models import DATA, difference, in_transformers, published
 from tests.model.shapes import our_decoder
 
@@ -125,19 +128,51 @@ def test_a_volunteer_names_the_base_of_adapters_if_it_was_a_folder(tuned: Traine
     assert json.loads((tmp_path / "adapter_config.json").read_text())["base_model_name_or_path"] == "owner/base"
 
 
-def test_a_model_from_the_hub_is_named_as_base(source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture(scope="module")
+def from_hub(tmp_path_factory: pytest.TempPathFactory, source: Path) -> Home:
+    folder = tmp_path_factory.mktemp("from_hub")
+    with fake_hub(folder / "cache") as hub:
+        hub.files = {path.name: path.read_bytes() for path in source.iterdir()}
+        started(folder, model=NAME, rank=2, heldout_tokens=128)
+    return Home.at(folder / "home")
+
+
+def assert_loads_base(folder: Path, revision: str | None) -> None:
+    settings = json.loads((folder / "adapter_config.json").read_text())
+    assert (settings["base_model_name_or_path"], settings["revision"]) == (NAME, revision)
+    argument = f'revision="{revision}"' if revision else "dtype"
+    assert f'from_pretrained(\n    "{NAME}",\n    {argument}' in (folder / "README.md").read_text()
+
+
+def test_a_model_from_the_hub_is_named_as_base_with_its_revision(from_hub: Home, tmp_path: Path) -> None:
     from huggingface_hub import ModelCard
 
-    monkeypatch.setattr("bootstrap.creation.new_run.download_small_files", lambda *_args, **_more: source)
-    trained = started(tmp_path, model="owner/base", rank=2)
+    trained = load_trained(from_hub, None)
     assert manifest_from_toml(trained.manifest.to_toml()) == trained.manifest
-    export_model(trained, tmp_path / "out", ExportOptions(adapter=True))
-    assert json.loads((tmp_path / "out/adapter_config.json").read_text())["base_model_name_or_path"] == "owner/base"
-    card: Any = ModelCard.load(tmp_path / "out" / "README.md").data
-    assert (card.base_model, card.license, card.library_name) == ("owner/base", "mit", "peft")
-    volunteers = replace(trained, known_base="")
-    with pytest.raises(UserError, match="if you trust that model, add --base owner/base"):
-        export_model(volunteers, tmp_path / "other", ExportOptions(adapter=True))
+    export_model(trained, tmp_path, ExportOptions(adapter=True), warn=pytest.fail)
+    assert_loads_base(tmp_path, COMMIT)
+    card: Any = ModelCard.load(tmp_path / "README.md").data
+    assert (card.base_model, card.license, card.library_name) == (NAME, "mit", "peft")
+
+
+@pytest.mark.parametrize("revision", [None, COMMIT])
+def test_a_volunteer_gets_only_a_confirmed_revision(from_hub: Home, tmp_path: Path, revision: str | None) -> None:
+    home = shutil.copytree(from_hub.root, tmp_path / "home", ignore=shutil.ignore_patterns("organiser"))
+    base = f"{NAME}@{revision}" if revision else NAME
+    output = done("export", tmp_path / "out", "--adapter", "--base", base, "--home", home)
+    assert_loads_base(tmp_path / "out", revision)
+    assert ("was not compared" in output) == (revision is None)
+
+
+@pytest.mark.parametrize(("name", "revision"), [("evil/model", COMMIT), (NAME, "e" * 40)])
+def test_known_weights_do_not_confirm_the_origin_that_another_organiser_claims(
+    from_hub: Home, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, revision: str
+) -> None:
+    manifest, folder = load_run(from_hub, None)
+    hostile = manifest_from_toml(manifest.to_toml().replace(NAME, name).replace(COMMIT, revision))
+    monkeypatch.setattr("llm_node.results.trained_model.load_run", lambda *_: (hostile, folder))
+    with pytest.raises(UserError, match=f"if you trust that model.* add --base {name}@{revision}"):
+        export_model(load_trained(from_hub, None), tmp_path, ExportOptions(adapter=True))
 
 
 def test_a_fine_tune_of_an_export_keeps_its_base(tmp_path: Path, tuned: TrainedModel) -> None:

@@ -3,6 +3,7 @@
 import contextlib
 import errno
 import json
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -17,6 +18,7 @@ from llm_node.results.export import export_model
 from llm_node.results.export_check import ExportCheck, export_and_check, read_export
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.trained_model import TrainedModel, load_trained
+from model.formats.published_files import PublishedFiles, json_file
 from node.runtime.home import Home
 from tests.llm_node.results.exports import checked, started
 from tests.model.architectures.wrapped.families import change_config, publish, trials_in_this_process
@@ -24,6 +26,7 @@ from tests.model.architectures.wrapped.families import change_config, publish, t
 pytestmark = pytest.mark.filterwarnings("ignore:fan_in_fan_out")
 
 PROMPT = list(range(40, 60))
+DISK_FULL = OSError(errno.ENOSPC, "No space left on device")
 
 
 @pytest.fixture(autouse=True)
@@ -124,6 +127,34 @@ def test_a_large_model_keeps_its_published_dtype_only_if_that_keeps_the_training
         assert {each.dtype for each in load_file(tmp_path / "out" / "model.safetensors").values()} == {dtype}
 
 
+@pytest.mark.parametrize("error", [KeyboardInterrupt(), DISK_FULL])
+def test_if_float32_cannot_be_written_the_worse_export_stays_with_a_warning(
+    fragile: TrainedModel, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: BaseException
+) -> None:
+    lines: list[str] = []
+
+    def say(line: str) -> None:
+        lines.append(line)
+        monkeypatch.setattr("llm_node.results.export.export_huggingface", Mock(side_effect=error))
+
+    monkeypatch.setattr("llm_node.results.export.MAX_FLOAT32_PARAMETERS", 0)
+    export_and_check(fragile, tmp_path / "out", ExportOptions(), say=say)
+    assert lines[-2].startswith("warning: The export stays in bfloat16")
+    assert lines[-1].startswith("warning: The export is worse")
+    assert load_file(tmp_path / "out" / "model.safetensors")
+
+
+@pytest.mark.parametrize("change", [{"num_hidden_layers": 1}, {"intermediate_size": 32}, {"hidden_act": "relu"}])
+def test_no_loss_is_claimed_for_the_settings_of_another_model(tmp_path: Path, change: dict[str, Any]) -> None:
+    trained = tuned(tmp_path, "qwen2")
+    source = trained.published_files
+    assert source
+    files = PublishedFiles({**source.files, "config.json": json_file(source.settings("config.json") | change)})
+    lines: list[str] = []
+    export_and_check(replace(trained, published_files=files), tmp_path / "out", ExportOptions(), say=lines.append)
+    assert "not measured: its config.json describes another model" in lines[-1]
+
+
 def test_transformers_loads_changes_that_bfloat16_would_erase(tmp_path: Path) -> None:
     from transformers import AutoModelForCausalLM
 
@@ -155,16 +186,17 @@ def test_a_slow_machine_measures_both_models_on_the_first_batch(
     assert check.loss == pytest.approx(check.trained_loss, abs=1e-5)
 
 
-@pytest.mark.parametrize("error", [KeyboardInterrupt(), OSError(errno.ENOSPC, "No space left on device")])
+@pytest.mark.parametrize("error", [KeyboardInterrupt(), DISK_FULL, MemoryError(), RuntimeError("DefaultCPUAllocator")])
 def test_an_export_that_was_not_measured_is_kept_and_claims_no_loss(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: BaseException
 ) -> None:
     monkeypatch.setattr(export_check, "write_safetensors", Mock(side_effect=error))
     lines: list[str] = []
     names, check = export_and_check(
-        tuned(tmp_path, "qwen2"), tmp_path / "out", ExportOptions(format="gguf"), say=lines.append
+        tuned(tmp_path, "qwen2"), tmp_path / "out", ExportOptions(format="gguf", quantize="q4_0"), say=lines.append
     )
     assert check is None
     assert lines[-1].startswith("warning: The export is complete, but it was not measured")
+    assert "q4_0 may have erased" in lines[-1]
     assert len([*(tmp_path / "out").iterdir()]) == len(names) + 1, "only the export's record is hidden"
     assert "loss" not in (tmp_path / "out" / "README.md").read_text()
