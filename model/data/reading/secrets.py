@@ -19,10 +19,15 @@ DOUBTFUL = "doubtful"
 """The kind of a place that is reported, but not changed."""
 _MAX_MATCH_CHARS = 17_000
 _PLACEHOLDER = re.compile(
-    r"^[\W_]*$|^\$\w+$|^[<\[{%].*[>\]}%]$|^\$[({]|^your[-_]|^(password|none|null|true|false|str(ing)?|bytes|bool)\W*$",
+    r"^[\W_]*$|^\$[a-z_]+$|^[<\[{%].*[>\]}%]$|^\$[({]|^your[-_]|^(password|none|null|true|false|str(ing)?|bytes|bool)\W*$",
     re.IGNORECASE,
 )
-_CODE = re.compile(r"[a-z_.]+[(\[].*|(\w+(\.[a-z_]+)+|[a-z_]*(pass|pwd|secret|token|key)[a-z_]*)[):]*", re.IGNORECASE)
+_CODE = re.compile(
+    r"""[a-z_.]+ [(\[] [^!@\#]*  # a call or an index
+    | \w+ (\.[a-z_]+)+ [):]*  # an attribute
+    | [a-z_]* (?-i:(?<![a-z])|(?=[A-Z])) (pass|pwd|secret|token|key) [a-z_]* [):]*  # api_key or apiKey, but not monkey""",
+    re.IGNORECASE | re.VERBOSE,
+)
 _SECRET_NAME = re.compile(
     r"(password|passwd|passphrase|pwd|secret|(\b|_|db)pass"
     r"|(api|secret|access|private|account|auth|refresh|signing|crypt\w*)[-_ ]?(key|token))$",
@@ -42,8 +47,15 @@ class _Secret(NamedTuple):
 
 def _looks_random(value: str) -> bool:
     """Random text changes between digits, upper case and lower case more often than names such as Secp256k1PrivateKey."""
-    runs = re.findall("[A-Za-z0-9+/-]{20,}", value)
-    return any(3 * len(re.findall("[A-Z]?[a-z]+|[A-Z]+|[0-9]+", run)) > len(run) for run in runs)
+    runs = re.findall("[A-Za-z0-9+/_-]{20,}", value)
+    changes_often = any(3 * len(re.findall("[A-Z]?[a-z]+|[A-Z]+|[0-9]+", run)) > len(run) for run in runs)
+    # Hexadecimal and base32 change less often, but a name in one case would have separators.
+    return changes_often or any(map(_may_be_random, re.findall("[a-z0-9]{20,}|[A-Z0-9]{20,}", value)))
+
+
+def _may_be_random(value: str) -> bool:
+    """A weaker test, which is enough for a report."""
+    return len(value) >= 16 and " " not in value and len(re.findall("[0-9][A-Za-z]|[A-Z]{2}[a-z]", value)) >= 2
 
 
 def _classify_key(match: re.Match[str]) -> str:
@@ -58,7 +70,8 @@ def _classify_token(match: re.Match[str]) -> str:
 
 def _classify_password(match: re.Match[str]) -> str:
     value = match["secret"]
-    if _looks_random(value) and re.fullmatch(r"[\w+/=.~-]+", value):
+    is_path = "/" in value and re.search(r"\.[a-z]{2,4}$|://", value)
+    if _looks_random(value) and not is_path and re.fullmatch(r"[\w+/=.:~-]+", value):
         return "a generated password or key"
     return "" if _PLACEHOLDER.search(value) else DOUBTFUL
 
@@ -66,7 +79,9 @@ def _classify_password(match: re.Match[str]) -> str:
 def _classify_assignment(match: re.Match[str]) -> str:
     is_random = _looks_random(match["secret"])
     if not _SECRET_NAME.search(match.string, max(match.start() - 12, 0), match.end("name")):
-        return DOUBTFUL if is_random else ""
+        if is_random and match["name"] == "TOKEN":  # an environment variable, such as BOT_TOKEN
+            return _classify_password(match)
+        return DOUBTFUL if is_random or _may_be_random(match["secret"]) else ""
     ends_line = match.string[match.end() : match.end() + 1] in "\r\n"
     is_setting = ends_line and match["operator"] != " = " and not re.search(r"[()\[]", match["secret"])
     is_code = not (is_random or is_setting or match["quote"]) and _CODE.fullmatch(match["secret"])
