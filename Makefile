@@ -88,7 +88,7 @@ check: .venv/extra-check         ## code style, types, and imports between packa
 docs: .venv/docs                 ## the documentation site, in build/site; a broken link is an error
 	@$(BIN)/python -m mkdocs build --strict --config-file .ci/mkdocs.yml $(ARGS)
 
-NAMES ?= attack audits churn clock faults finetune gpu_step joining learning library methods outcomes partial pipeline scale schedule size soak speedup sync training
+NAMES ?= attack audits churn clock delivery faults finetune gpu_step joining learning library methods partial pipeline scale schedule size soak speedup sync training
 bench: .venv/extra-bench         ## the benchmarks, or some: make bench NAMES="sync scale"
 	@for name in $(NAMES); do $(BIN)/python -m tests.benchmarks.$$name --json $(ARGS) || exit 1; done
 

@@ -26,8 +26,8 @@ from model.training.batch_size import BatchSize
 from node.audits.proof import AuditModel, area_under_curve, audited_span, encode_proof
 from node.learners.full_model_learner import FullModelLearner
 from protocol.blobs.store import BlobStore
+from tests.benchmarks.delivery_runs.cases import REAL_MODEL
 from tests.benchmarks.harness import arguments_for, finish
-from tests.benchmarks.outcomes import MODEL
 from tests.benchmarks.speedup_runs.rows import ADAMW, FAST, Row
 from tests.benchmarks.speedup_runs.setup import Setup
 from tests.node.learners.learners import batches_of, device_learner
@@ -81,7 +81,9 @@ def lora_row(folder: Path) -> dict[str, Any]:
     (data := folder / "chats.jsonl").write_text("\n".join(lines[:NUM_CONVERSATIONS]))
     store = BlobStore(folder / "blobs")
     overrides = {"inner.lora_rank": 16, "inner.sequence_tokens": 96}
-    request = RunRequest(name="audits", organiser=ORGANISER.peer_id, model=MODEL, data=[str(data)], overrides=overrides)
+    request = RunRequest(
+        name="audits", organiser=ORGANISER.peer_id, model=REAL_MODEL, data=[str(data)], overrides=overrides
+    )
     manifest = make_run(request, store)
     learner = device_learner(manifest, heldout=torch.zeros(0).numpy(), store=store)
     windows = batches_of(manifest, store)

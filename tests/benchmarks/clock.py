@@ -62,7 +62,7 @@ MODELS = {
 """By task. Lone runs of the same length start in this order, so that the baseline runs beside `scratch_one`."""
 SCRATCH_TOKENS = 300_000
 LONE_LENGTHS = (0.6, 1.0)
-TABLE = Path(__file__).parent / "outcome_runs" / "requests.csv"
+TABLE = Path(__file__).parent / "delivery_runs" / "requests.csv"
 _LOSS_UNITS = {"scratch": "bits per byte", "adapters": "nats per answer"}
 
 

@@ -41,16 +41,16 @@ from model.training.savings import Savings
 from node.runtime.compute import release_freed_memory, reuse_freed_memory
 from protocol.blobs.store import BlobStore
 from protocol.run.kinds import manifest_from_toml
+from tests.benchmarks.delivery_runs.judges import TransformersJudge, accuracy
+from tests.benchmarks.delivery_runs.tasks import TABLE_QUESTIONS
 from tests.benchmarks.harness import Line, arguments_for, finish
 from tests.benchmarks.learning_runs.commands import NETWORK, Command
-from tests.benchmarks.outcome_runs.tasks import table_task
-from tests.benchmarks.outcomes import right_fractions
 from tests.benchmarks.size_runs.meter import MachineMeter
 from tests.model.formats.real_models import download
 from tests.net.process import ROOT
 
 LARGE, MEDIUM = "HuggingFaceTB/SmolLM2-1.7B-Instruct", "HuggingFaceTB/SmolLM2-360M-Instruct"
-TABLE = Path(__file__).parent / "outcome_runs" / "requests.csv"
+TABLE = Path(__file__).parent / "delivery_runs" / "requests.csv"
 _TASK = f"--data={TABLE}", "--prompt-column=request", "--answer-column=category", "--lora=16"
 _TRAIN = "train", *_TASK, "--output=model", "--http=127.0.0.1:0", *NETWORK
 _NUM_GRADIENTS = 3
@@ -72,7 +72,7 @@ def training_figures(peer: Command) -> Line:
 
 
 def right_answers(folder: Path) -> Line:
-    return {"right": round(right_fractions(folder / "model", table_task().questions)[0], 3)}
+    return {"right": round(accuracy(TransformersJudge(folder / "model"), TABLE_QUESTIONS), 3)}
 
 
 def alone(folder: Path, *, memory_gib: float) -> Line:
@@ -80,7 +80,7 @@ def alone(folder: Path, *, memory_gib: float) -> Line:
     home = folder / "organiser"
     with MachineMeter() as meter:
         peer = run(meter, home, *_TRAIN, f"--model={LARGE}", "--epochs=1", f"--memory={memory_gib}")
-        run(meter, home, "chat", next(iter(table_task().questions)))
+        run(meter, home, "chat", next(iter(TABLE_QUESTIONS)))
     return meter.figures(home) | training_figures(peer) | right_answers(folder)
 
 

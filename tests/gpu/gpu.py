@@ -16,7 +16,8 @@ from tests.gpu.emulated.spec import KIND, GpuSpec
 from tests.gpu.real_gpu import limit_memory, watch
 
 _ROOT = Path(__file__).parents[2]
-_VARIABLE = "LLM_NODE_TEST_GPU"
+_VARIABLE = "TEST_GPU"
+"""Without the prefix LLM_NODE, because `train` hides such variables from its bootstrap node."""
 _RECORDERS: list[Recorder] = []
 
 

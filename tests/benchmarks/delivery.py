@@ -1,0 +1,100 @@
+"""Does the user get the model that the swarm has trained? Runs the real commands with all valid pairs of features.
+
+    python -m tests.benchmarks.delivery [--json] [--cases pairs full qlora private int8 fp32 rounding wrapped,4bit,two]
+
+`pairs` stands for the generated cases (delivery_runs/cases.py), which use a small trained base. Only transformers, peft
+and llama.cpp judge the exports, so llama-server must be on PATH. The files of a failing case stay in build/delivery.
+
+The last line is one JSON object with the numbers of `cases` and `failures`, the named rows, and the other cases under
+`generated`. `int8_cost` is the `exported_loss` of the row `int8` minus that of `fp32`. Each case has
+
+    trained_loss     as the peer has measured it
+    printed_loss     as the command has printed it for the merged export
+    exported_loss    of that export in transformers, on the same conversations
+    after            the accuracy of that export
+    exports          these three for each format
+    problems         empty if the case has passed (delivery_runs/checks.py)
+"""
+
+import os
+import shutil
+from concurrent.futures import ProcessPoolExecutor
+from multiprocessing import get_context
+
+from model.hardware.devices import cpu_description
+from tests.benchmarks.delivery_runs.cases import REAL_MODEL, ROWS, DeliveryCase, pairwise_cases
+from tests.benchmarks.delivery_runs.checks import MAX_LOSS_GAP, check_case
+from tests.benchmarks.delivery_runs.small_base import small_base
+from tests.benchmarks.harness import Line, arguments_for, finish
+from tests.model.formats.real_models import download
+from tests.net.process import ROOT
+
+FOLDER = ROOT / "build" / "delivery"
+CI_LLAMA_CPP = "~/.cache/llm-node-ci/llama.cpp/bin"
+"""Where .ci/run installs it."""
+
+
+def prepare_model(kind: str) -> str:
+    """The value of `--model`."""
+    if kind == "real":
+        download(REAL_MODEL)
+        return REAL_MODEL
+    return str(small_base(kind, FOLDER / "bases"))
+
+
+def measure(name: str, case: DeliveryCase, model: str) -> Line:
+    folder = FOLDER / name.replace(",", "_")
+    shutil.rmtree(folder, ignore_errors=True)
+    folder.mkdir(parents=True)
+    result = check_case(case, model=model, folder=folder)
+    verdict = f"FAILED, see {folder}" if result["problems"] else "passed"
+    lines = [f"{name}: {verdict}; {result['seconds']} s; trained loss {result.get('trained_loss')}"]
+    lines += [f"{format}: {figures}" for format, figures in result["exports"].items()]
+    print("\n  ".join(lines + result["problems"]), flush=True)
+    if not result["problems"]:
+        shutil.rmtree(folder)
+    return result
+
+
+def select_cases(names: list[str], *, seed: int) -> dict[str, DeliveryCase]:
+    cases = {name: ROWS.get(name) or DeliveryCase.parse(name) for name in names if name != "pairs"}
+    return cases | {str(case): case for case in pairwise_cases(seed) if "pairs" in names}
+
+
+def summarize(results: dict[str, Line]) -> Line:
+    """It also counts as a failure if int8 gives a clearly worse model."""
+    summary: Line = {"cases": len(results), "failures": sum(bool(result["problems"]) for result in results.values())}
+    if all("exported_loss" in results.get(row, {}) for row in ("int8", "fp32")):
+        summary["int8_cost"] = round(results["int8"]["exported_loss"] - results["fp32"]["exported_loss"], 4)
+        summary["failures"] += summary["int8_cost"] > MAX_LOSS_GAP
+    return summary
+
+
+def main() -> None:
+    """Run and print."""
+    parser = arguments_for(__doc__)
+    parser.add_argument("--cases", nargs="+", default=[*ROWS, "pairs"], help="pairs, a row, or levels with commas")
+    parser.add_argument("--seed", type=int, default=0, help="chooses the cases that cover the pairs")
+    parser.add_argument("--jobs", type=int, default=2, help="cases at a time")
+    arguments = parser.parse_args()
+    try:
+        cases = select_cases(arguments.cases, seed=arguments.seed)
+    except ValueError as error:
+        parser.error(f"--cases: {error}")
+    os.environ["PATH"] += os.pathsep + os.path.expanduser(CI_LLAMA_CPP)
+    os.environ.update(OMP_NUM_THREADS="1", HF_HUB_DISABLE_PROGRESS_BARS="1", HF_HUB_DISABLE_TELEMETRY="1")
+    if not shutil.which("llama-server"):
+        parser.error("llama-server is not on PATH; .ci/run shows how to install llama.cpp from conda-forge")
+    with ProcessPoolExecutor(arguments.jobs, mp_context=get_context("spawn")) as pool:
+        kinds = sorted({case.model for case in cases.values()})
+        models = dict(zip(kinds, pool.map(prepare_model, kinds), strict=True))
+        measured = pool.map(measure, cases, cases.values(), [models[case.model] for case in cases.values()])
+        results = dict(zip(cases, measured, strict=True))
+    summary = summarize(results)
+    print(summary)
+    rows = {name: results.pop(name) for name in ROWS if name in results}
+    finish({**summary, **rows, "generated": results, "cpu": cpu_description()}, arguments)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,1 @@
+"""The parts of the benchmark `delivery`. Start with cases.py, and then read checks.py."""

@@ -1,0 +1,220 @@
+"""Runs the real commands of a case, and keeps what they print.
+
+A case uses `train`, unless it needs an option that only `join` has. Then it uses `init`, `bootstrap` and `join`.
+
+The small model would be trained before a friend has joined or a round has ended. So its rounds are short, its peers
+pause after each step, and they wait for each other to start.
+"""
+
+import contextlib
+import functools
+import json
+import os
+import re
+import signal
+import sys
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+from llm_node.cli.main import main
+from node.learners.full_model_learner import FullModelLearner
+from node.learners.pipeline.steps import PipelineSteps
+from tests.benchmarks.delivery_runs.cases import DeliveryCase
+from tests.benchmarks.delivery_runs.tasks import Task, pretraining_conversations, write_conversations
+from tests.events import check_names
+from tests.gpu.emulated.spec import KIND, GpuSpec
+from tests.gpu.gpu import Gpu
+from tests.net.process import PATIENCE_S, ROOT, Event, Fork, main_with_pauses
+from tests.waiting import eventually, eventually_blocking
+
+RUN_TOKENS = 40_000
+"""The length of a run with the small model."""
+_NETWORK = "--listen=/ip4/127.0.0.1/tcp/0", "--no-port-mapping"
+_FORMAT_OPTIONS = {"merged": [], "adapter": ["--adapter"], "gguf": ["--format=gguf"]}
+
+
+class CaseRun(contextlib.ExitStack):
+    """The processes of one case. Leaving the `with` block kills them. A command that fails raises AssertionError.
+
+    Args:
+        model: the value of `--model`.
+        folder: takes the data, the homes, the exports, and a log of each command.
+    """
+
+    def __init__(self, case: DeliveryCase, task: Task, *, model: str, folder: Path) -> None:
+        super().__init__()
+        self.case = case
+        self.folder = folder
+        self._model = model
+        self._temporary = Path(self.enter_context(tempfile.TemporaryDirectory()))
+        self._processes: dict[str, Fork] = {}
+        self._peers = ["first"] if case.peers == "one" else ["first", "friend"]
+        write_conversations(folder / "shared.jsonl", task.conversations)
+        for number, peer in enumerate(self._peers):
+            write_conversations(folder / f"{peer}.jsonl", task.conversations[number :: len(self._peers)])
+
+    @property
+    def uses_train(self) -> bool:
+        return self.case.machine != "little" and self.case.precision == "auto"
+
+    @property
+    def exporting_home(self) -> Path:
+        """Only the owner of local data can measure an export on it."""
+        return self.folder / ("first" if self.case.data == "local" and not self.uses_train else "organiser")
+
+    def train(self) -> None:
+        """Run the case until all peers have ended."""
+        if self.uses_train:
+            own_data = ["--own-data=first.jsonl"] * (self.case.data == "local")
+            first = ["train", *self._run_options(), *own_data, "--output=merged", "--http=127.0.0.1:0", *_NETWORK]
+            first += ["--home=organiser", "--threads=1"]
+        else:
+            self._start("init", ["init", *self._run_options(), "--home=organiser"])
+            self._finish("init")
+            self._start("bootstrap", ["bootstrap", "run.toml", "--home=organiser", *_NETWORK])
+            first = [*self._join("first"), *self._machine_options()]
+        self._start_peer("first", first)
+        if "friend" in self._peers:
+            self._start_peer("friend", self._join("friend"))
+        if self.case.course == "resumed":
+            self._wait(lambda: self.trained_tokens() > RUN_TOKENS / 4 and self.events("first", "step"), "first")
+            (self.folder / "first.ready").unlink()  # otherwise the friend could finish the run alone
+            self._processes["first"].send_signal(signal.SIGINT)
+            self._finish("first", exit_codes=(0, 130))
+            (self.folder / "first.log").rename(self.folder / "interrupted.log")
+            self._start_peer("first", first)
+        for peer in self._peers:
+            self._finish(peer)
+
+    def export(self, format: str) -> str:
+        """Write the export into the folder with the format's name. Returns what the command has printed."""
+        if format == "merged" and self.uses_train:
+            return self._log("first")
+        base = [f"--base={self._model}"] * (format == "adapter" and self.exporting_home.name != "organiser")
+        self._start(format, ["export", format, *_FORMAT_OPTIONS[format], *base, f"--home={self.exporting_home}"])
+        self._finish(format)
+        return self._log(format)
+
+    def events(self, node: str, name: str) -> list[Event]:
+        """The events with this name, of "first", "friend", or the bootstrap node "organiser"."""
+        check_names(name)
+        home = "organiser/runs/*/peer" if node == "first" and self.uses_train else node
+        text = "".join(file.read_text() for file in self.folder.glob(f"{home}/runs/*/events.jsonl"))
+        return [event for event in map(json.loads, text.split("\n")[:-1]) if event["event"] == name]
+
+    def trained_tokens(self) -> int:
+        steps = [step for peer in self._peers for step in self.events(peer, "step")]
+        return sum(step["tokens"] for step in steps if not step.get("stage"))
+
+    def _run_options(self) -> list[str]:
+        case = self.case
+        options = {
+            "scratch": ["--from-scratch"],
+            "adapters": ["--lora=16"],
+            "4bit": ["--base-bits=4"],
+            "shared": ["--data=shared.jsonl"],
+            "local": ["--data=local", f"--heldout={self._public_data()}"],
+            "memorized": ["--data=shared.jsonl", "--memorize"],
+            "stages": ["--stages=2"],
+            case.outer: [f"--outer-optimizer={case.outer}"],
+        }
+        chosen = [option for level in case.levels for option in options.get(level, [])]
+        return [f"--model={self._model}", *chosen, *_schedule_options(case)]
+
+    def _public_data(self) -> Path:
+        """Its loss rises during fine-tuning, so it must not choose the final model."""
+        if self.case.model == "real":
+            return ROOT / "LICENSE"
+        return write_conversations(self.folder / "public.jsonl", pretraining_conversations()[:60])
+
+    def _machine_options(self) -> list[str]:
+        """`--memory` cannot make the small model stream, because the program needs far more memory than the weights."""
+        return [f"--precision={self.case.precision}", *["--save-memory"] * (self.case.machine == "little")]
+
+    def _join(self, peer: str) -> list[str]:
+        host = "first" if self.uses_train else "bootstrap"
+        link = self._wait(lambda: re.search(r"(llmnode1\w+)\s", self._log(host)), host)[1]
+        data = [f"--data={peer}.jsonl"] * (self.case.data == "local")
+        return ["join", f"--peer={link}", *data, f"--home={peer}", "--threads=1", *_NETWORK]
+
+    def _start_peer(self, peer: str, arguments: list[str]) -> None:
+        program: Callable[[], None] = main if self.case.model == "real" else main_with_pauses
+        # The emulated GPU is so slow that it might get no stage beside a CPU.
+        if self.case.machine == "gpu" and (peer == "first" or self.case.peers == "stages"):
+            program = Gpu(spec=GpuSpec(), kind=KIND, folder=self.folder / f"{peer}-gpu").program
+        self._start(peer, arguments, functools.partial(_step_together, program, peer=peer, peers=self._peers))
+
+    def _start(self, name: str, arguments: list[str], program: Callable[[], None] = main) -> None:
+        log = self.folder / f"{name}.log"
+        log.touch()
+        program = functools.partial(_run_in_folder, program, self.folder)
+        process = self._processes[name] = Fork(arguments, temporary=self._temporary, errors=log, program=program)
+        process.stdout.close()
+        self.callback(process.wait)
+        self.callback(process.kill)
+
+    def _wait(self, condition: Callable[[], Any], name: str) -> Any:
+        """The first true value of `condition`, which must come before the command `name` ends or another one fails."""
+
+        def poll() -> Any:
+            codes = {command: process.returncode for command, process in self._processes.items()}
+            if found := condition():
+                return found
+            for command, code in codes.items():
+                assert code is None or (code == 0 and command != name), self._last_words(command)
+            return None
+
+        return eventually_blocking(poll, timeout_s=PATIENCE_S, poll_s=0.2)
+
+    def _finish(self, name: str, exit_codes: tuple[int, ...] = (0,)) -> None:
+        self._wait(lambda: self._processes[name].returncode in exit_codes, name)
+
+    def _last_words(self, name: str) -> str:
+        return f"{name} has ended with exit code {self._processes[name].returncode}: {self._log(name)[-300:].strip()}"
+
+    def _log(self, name: str) -> str:
+        return (self.folder / f"{name}.log").read_text(errors="replace")
+
+
+def _schedule_options(case: DeliveryCase) -> list[str]:
+    """The length, the rounds and the learning rate. All other settings keep their defaults."""
+    if case.model == "real":
+        # With the default interval, there would be no earlier model to choose.
+        return {"shared": ["--epochs=1"], "local": ["--set=sync.snapshot_interval_s=40"]}.get(case.data, [])
+    rounds = ["--set=sync.planned_round_s=2", "--set=sync.snapshot_interval_s=6"]
+    if case.weights == "barely":
+        return [*rounds, "--set=inner.lr=1e-6"]
+    # The default rates for fine-tuning suit models that are hundreds of times as large.
+    rates = {"all": ["--set=inner.lr=3e-4"], "adapters": ["--set=inner.lr=2.5e-3"] * (case.data == "memorized")}
+    return [*rounds, f"--tokens={RUN_TOKENS}", *rates.get(case.weights, [])]
+
+
+def _run_in_folder(program: Callable[[], None], folder: Path) -> None:
+    os.chdir(folder)
+    os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
+    print("$", *sys.argv, flush=True)
+    program()
+
+
+def _step_together(program: Callable[[], None], *, peer: str, peers: list[str]) -> None:
+    """Run a peer that takes steps only while all other peers are ready to train."""
+
+    def waiting(step: Callable[..., Any]) -> Callable[..., Any]:
+        async def wait_and_step(*arguments: Any) -> Any:
+            await eventually(are_all_ready)
+            return await step(*arguments)
+
+        return wait_and_step
+
+    announce_once = functools.cache(Path(f"{peer}.ready").touch)
+
+    def are_all_ready() -> bool:
+        announce_once()
+        return all(Path(f"{name}.ready").exists() for name in peers if name != peer)
+
+    for kind in (FullModelLearner, PipelineSteps):
+        mock.patch.object(kind, "step", waiting(kind.step)).start()
+    program()

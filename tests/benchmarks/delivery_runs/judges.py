@@ -1,0 +1,96 @@
+"""Measures an export with the programs that its user has: transformers, peft and llama.cpp.
+
+A sample is one conversation. As in a shard, a token that does not count in the loss is `~id`.
+"""
+
+import contextlib
+import io
+import re
+import statistics
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from tests.benchmarks.delivery_runs.tasks import Questions
+from tests.model.formats.llama_cpp import Request, llama_server
+
+MAX_ANSWER_TOKENS = 40
+
+
+class TransformersJudge:
+    """Loads an export by running the code in its model card, which uses peft for adapters."""
+
+    def __init__(self, folder: Path) -> None:
+        (code,) = re.findall(r"```python\n(.*?)```", (folder / "README.md").read_text(), re.DOTALL)
+        variables: dict[str, Any] = {}
+        with contextlib.chdir(folder), contextlib.redirect_stdout(io.StringIO()):
+            exec(code, variables)
+        self._model = variables["model"]
+        self._tokenizer = variables["tokenizer"]
+
+    @torch.no_grad()
+    def log_probabilities(self, tokens: list[int], positions: list[int]) -> list[float]:
+        scores = self._model(input_ids=torch.tensor([tokens[:-1]])).logits[0].float().log_softmax(-1)
+        return [float(scores[position - 1, tokens[position]]) for position in positions]
+
+    def answers(self, questions: Questions) -> list[str]:
+        self._tokenizer.padding_side = "left"
+        conversations = [[{"role": "user", "content": question}] for question in questions]
+        inputs = self._tokenizer.apply_chat_template(
+            conversations, add_generation_prompt=True, padding=True, return_tensors="pt"
+        )
+        tokens = self._model.generate(**inputs, max_new_tokens=MAX_ANSWER_TOKENS, do_sample=False)
+        return list(self._tokenizer.batch_decode(tokens[:, inputs["input_ids"].shape[1] :], skip_special_tokens=True))
+
+
+class LlamaCppJudge:
+    """Asks llama-server, which uses the tokenizer and the chat template in the GGUF file."""
+
+    def __init__(self, request: Request) -> None:
+        self._request = request
+
+    def log_probabilities(self, tokens: list[int], positions: list[int]) -> list[float]:
+        return [self._log_probability(tokens[:position], tokens[position]) for position in positions]
+
+    def _log_probability(self, prompt: list[int], token: int) -> float:
+        """The bias forces the server to choose the token. The reported probability is that without the bias."""
+        bias = [[token, 1000]]
+        answer = self._request("/completion", prompt=prompt, n_predict=1, temperature=0, n_probs=1, logit_bias=bias)
+        (step,) = answer["completion_probabilities"]
+        assert step["id"] == token
+        return float(step["logprob"])
+
+    def answers(self, questions: Questions) -> list[str]:
+        return [self._answer(question) for question in questions]
+
+    def _answer(self, question: str) -> str:
+        prompt = self._request("/apply-template", messages=[{"role": "user", "content": question}])["prompt"]
+        return str(self._request("/completion", prompt=prompt, n_predict=MAX_ANSWER_TOKENS, temperature=0)["content"])
+
+
+Judge = TransformersJudge | LlamaCppJudge
+
+
+@contextlib.contextmanager
+def judge_of(folder: Path) -> Iterator[Judge]:
+    if file := next(folder.glob("*.gguf"), None):
+        with llama_server(file) as request:
+            yield LlamaCppJudge(request)
+    else:
+        yield TransformersJudge(folder)
+
+
+def mean_loss(judge: Judge, samples: list[list[int]]) -> float:
+    scores = []
+    for sample in samples:
+        positions = [position for position, token in enumerate(sample) if position and token >= 0]
+        scores += judge.log_probabilities([max(token, ~token) for token in sample], positions)
+    return -statistics.fmean(scores)
+
+
+def accuracy(judge: Judge, questions: Questions) -> float:
+    """The fraction of right answers, with greedy decoding."""
+    answers = judge.answers(questions)
+    return statistics.fmean(is_right(answer) for is_right, answer in zip(questions.values(), answers, strict=True))

@@ -1,1 +1,0 @@
-"""The tasks and the rival of the benchmark `outcomes`."""
