@@ -213,9 +213,10 @@ class Approval:
             if ref in self._refused or (ref == held and not self._is_final(ref)):
                 return False
             if self._is_final(ref):
+                if held is not None and self._is_final(held):  # its peer waits until the two are compared
+                    return held.root != ref.root
                 others = [versions.of(r.ledger, round=r.round) for r in trusted.values() if r.ledger is not None]
-                is_new = held is None or held.root != ref.root or not self._is_final(held)
-                return is_new and has_final_model([self._version(ref), *(replace(v, is_final=False) for v in others)])
+                return has_final_model([self._version(ref), *(replace(v, is_final=False) for v in others)])
             if not ref.ledger.num_steps and self._machine.is_shared():  # the own peer has measured the initial weights
                 return False
             is_newer = held is None or (not self._is_final(held) and wins(self._version(ref), self._version(held)))
