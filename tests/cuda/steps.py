@@ -31,6 +31,7 @@ from model.training.device_backend import DeviceBackend
 from model.training.learning_rate import RateFactors
 from model.training.memory_estimate import MemoryEstimate
 from model.training.recipe import Recipe
+from model.training.savings import Savings
 from model.training.trainer import FullModelTrainer
 from model.training.weight_files import WeightFiles
 from protocol.run.manifest import InitialStateSpec, Manifest, PublishedSpec
@@ -200,8 +201,10 @@ def _estimate(case: Case, manifest: Manifest) -> MemoryEstimate:
 
 
 def _recipe(case: Case, estimate: MemoryEstimate, *, compiles: bool) -> Recipe:
-    """What `choose_recipe` makes of the estimate."""
+    """What `choose_recipe` makes of the estimate. Cases with 4 bits save memory as a large model must, even if more would fit."""
     savings = estimate.cheapest_savings(None)
+    if case.lora_bits == 4 and not savings.checkpointing:
+        savings = Savings(quantized_state=True, checkpointing=True)
     assert estimate.fits(savings=savings), "the case is too large for the card"
     assert estimate.problem() is None
     return Recipe(
