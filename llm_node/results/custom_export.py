@@ -37,7 +37,7 @@ def export_custom(
         weights, approved = assemble(manifest, run_folder, store, round=round)
         round = approved.round
         has_diverged = swarm_has_diverged(manifest, run_folder)
-    dtype = options.dtype or "float32"
+    dtype = options.dtype
     for name, tensor in weights.items():  # rounding could make a small variance negative
         weights[name] = in_dtype(name, tensor.abs() if name.endswith(RUNNING_STATISTICS[1]) else tensor, dtype)
 

@@ -37,23 +37,18 @@ from model.formats.wrapped_export import adapted_names, auto_class, export_weigh
 from protocol.errors import NoGgufError, UserError
 from protocol.run.manifest import HUB_NAME, Dtype, Manifest
 
-MAX_FLOAT32_PARAMETERS = 10**9
-"""See `export_dtype`."""
-
 
 def export_model(
     trained: TrainedModel,
     folder: Path,
     options: ExportOptions,
     *,
-    dtype: Dtype | None = None,
     warn: Callable[[str], None] = lambda _: None,
     on_progress: OnProgress | None = None,
 ) -> list[str]:
     """Write an export, and return the names of its files. After an error, `folder` is as it was before.
 
     Args:
-        dtype: None for `export_dtype`.
         warn: is called with a line for each thing that the model may do differently in Ollama or peft.
 
     Raises:
@@ -71,7 +66,7 @@ def export_model(
             f"The loss is measured with the run's frozen weights, and {base} was not compared with them. On other "
             "weights, the adapters can be much worse."
         )
-    dtype = dtype or export_dtype(manifest, options)
+    dtype = options.dtype
     precision = options.quantize or dtype
 
     def write(new: Path) -> None:
@@ -92,7 +87,7 @@ def export_model(
         (new / CARD_FILE).write_text(card, encoding="utf-8")
 
     kind = "adapter" if options.adapter else options.format
-    identity = f"{manifest.run_id} {kind} {options.quantize or options.dtype or 'default'}"
+    identity = f"{manifest.run_id} {kind} {precision}"
     return write_folder(folder, write, identity=identity, force=options.force)
 
 
@@ -123,12 +118,7 @@ def _loading(trained: TrainedModel, options: ExportOptions) -> Loading:
         matrices = {name: each for name, each in _layers(trained).items() if each.get_parameter("weight").ndim == 2}
         linear = {name: each for name, each in matrices.items() if not isinstance(each, nn.Embedding)}
         unquantized = sorted({"lm_head", *(name for name, each in linear.items() if each.weight.dtype != torch.uint8)})
-    return replace(
-        loading,
-        revision=_revision(trained, options),
-        dtype=export_dtype(manifest, ExportOptions()),
-        unquantized=unquantized,
-    )
+    return replace(loading, revision=_revision(trained, options), unquantized=unquantized)
 
 
 def needs_quantized_base(manifest: Manifest) -> bool:
@@ -197,23 +187,6 @@ def _base_for_adapters(trained: TrainedModel, options: ExportOptions) -> str:
         f"{trained.manifest.name} began with a model in a folder that is not known here; give its folder or its "
         "name on the Hub with --base, or export without --adapter"
     )
-
-
-def export_bytes(manifest: Manifest) -> int:
-    """The size of the weights in an export with the default options."""
-    return manifest.num_parameters * (4 if export_dtype(manifest, ExportOptions()) == "float32" else 2)
-
-
-def export_dtype(manifest: Manifest, options: ExportOptions) -> Dtype:
-    """The default is float32, because fine-tuning changes most weights by less than one step of bfloat16.
-
-    Adapters make larger changes. So a large model with merged adapters is first tried in its published dtype.
-    """
-    published = manifest.initial_state.published
-    is_large_merge = (
-        manifest.inner.lora_rank and not options.adapter and manifest.num_parameters > MAX_FLOAT32_PARAMETERS
-    )
-    return options.dtype or (published.dtype if published and is_large_merge else "float32")
 
 
 def _files(trained: TrainedModel, dtype: Dtype) -> dict[str, bytes]:

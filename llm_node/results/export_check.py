@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from llm_node.results.evaluation import batch_losses, evaluation_set, heldout_tokens, mean_loss, text_batches
-from llm_node.results.export import export_dtype, export_model, gguf_contents, peft_adapters
+from llm_node.results.export import export_model, gguf_contents, peft_adapters
 from llm_node.results.export_folder import GGUF_FILE, append_to_card, temporary_folder
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.trained_model import TrainedModel
@@ -32,7 +32,6 @@ from model.hardware.mapped_memory import map_file
 from model.training.initial_model import assign_frozen
 from node.runtime.home import blobs_of
 from protocol.errors import DataError, UserError, is_out_of_memory, one_line
-from protocol.run.manifest import Dtype
 
 MAX_LOSS_INCREASE = 0.02
 """Nats per token. An export that loses more is clearly worse than the trained weights."""
@@ -74,7 +73,7 @@ def export_and_check(
     say: Callable[[str], None],
     progress_bar: Callable[[], AbstractContextManager[OnProgress | None]] = nullcontext,
 ) -> tuple[list[str], ExportCheck | None]:
-    """Write and measure an export. If a default of 16 bits loses training, the export is written again in float32.
+    """Write and measure an export.
 
     Args:
         say: is called with lines for the user, including warnings.
@@ -86,34 +85,21 @@ def export_and_check(
         UserError: see `export_model`.
     """
     warnings: list[str] = []
-
-    def attempt(dtype: Dtype) -> tuple[list[str], ExportCheck | None]:
-        with progress_bar() as on_progress:
-            names = export_model(trained, folder, options, dtype=dtype, warn=warnings.append, on_progress=on_progress)
-        try:
-            say("Measuring the written model; Ctrl-C skips this")
-            check = _measure(trained, read_export(trained, folder, options, dtype=dtype))
-            if evaluation_set(trained) == trained.manifest.evaluation_set:  # a loss on local data is private
-                append_to_card(folder, _card_section(check))
-        except (KeyboardInterrupt, UserError, OSError, MemoryError, RuntimeError) as error:
-            precision = options.quantize or dtype
-            risk = f" Rounding to {precision} may have erased a part of the training." * (precision != "float32")
-            warnings.append(f"The export is complete, but it was not measured: {_reason(error)}.{risk}")
-            return names, None
-        return names, check
-
-    dtype = export_dtype(trained.manifest, options)
-    names, check = attempt(dtype)
-    if check and check.is_worse and dtype != "float32" and not (options.dtype or options.quantize):
-        say(f"In {dtype}, the loss rises from {check.trained_loss:.3f} to {check.loss:.3f}; writing float32 instead")
-        try:
-            names, check = attempt("float32")
-            dtype = "float32"
-        except (KeyboardInterrupt, UserError) as error:  # the disk must hold both exports for a moment
-            warnings.append(f"The export stays in {dtype}: {_reason(error)}.")
+    with progress_bar() as on_progress:
+        names = export_model(trained, folder, options, warn=warnings.append, on_progress=on_progress)
+    precision = options.quantize or options.dtype
+    try:
+        say("Measuring the written model; Ctrl-C skips this")
+        check = _measure(trained, read_export(trained, folder, options))
+        if evaluation_set(trained) == trained.manifest.evaluation_set:  # a loss on local data is private
+            append_to_card(folder, _card_section(check))
+    except (KeyboardInterrupt, UserError, OSError, MemoryError, RuntimeError) as error:
+        check = None
+        risk = f" Rounding to {precision} may have erased a part of the training." * (precision != "float32")
+        warnings.append(f"The export is complete, but it was not measured: {_reason(error)}.{risk}")
     if check and check.is_worse:
-        warnings.append(_worse_warning(check, options.quantize or dtype))
-    for warning in dict.fromkeys(warnings):
+        warnings.append(_worse_warning(check, precision))
+    for warning in warnings:
         say(f"warning: {warning}")
     return names, check
 
@@ -160,7 +146,7 @@ def _worse_warning(check: ExportCheck, precision: str) -> str:
     )
 
 
-def read_export(trained: TrainedModel, folder: Path, options: ExportOptions, *, dtype: Dtype) -> TrainedModel:
+def read_export(trained: TrainedModel, folder: Path, options: ExportOptions) -> TrainedModel:
     """The model that `export_model` has written with these arguments. Adapters get the run's frozen weights.
 
     Raises:
@@ -176,7 +162,9 @@ def read_export(trained: TrainedModel, folder: Path, options: ExportOptions, *, 
         from model.formats.gguf_export import read_gguf  # other formats do not need the package gguf
 
         settings, weights = gguf_contents(trained)
-        found = read_gguf(folder / GGUF_FILE, settings=settings, weights=weights, precision=options.quantize or dtype)
+        found = read_gguf(
+            folder / GGUF_FILE, settings=settings, weights=weights, precision=options.quantize or options.dtype
+        )
         prefix = PREFIX if isinstance(model, WrappedModel) else ""
         assign_frozen(model, _mapped({prefix + name: each for name, each in found.items()}, folder))
     elif isinstance(model, WrappedModel):

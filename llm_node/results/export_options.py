@@ -12,7 +12,7 @@ class ExportOptions:
     """What `llm-node export` writes. By default, this is the full model for `transformers`.
 
     Attributes:
-        dtype: None for one that keeps the training; see `export_dtype`.
+        dtype: fine-tuning changes most weights by less than one step of bfloat16, so the default is float32.
         adapter: write only the trained adapters, for `peft`.
         base: the published model's name on the Hub or its folder; empty for the one that the run knows.
         revision: the commit of `base` on the Hub, if the user has named one.
@@ -23,7 +23,7 @@ class ExportOptions:
     """
 
     format: Literal["huggingface", "gguf"] = "huggingface"
-    dtype: Dtype | None = None
+    dtype: Dtype = "float32"
     quantize: Literal["q8_0", "q4_0"] | None = None
     adapter: bool = False
     base: str = ""
@@ -33,7 +33,7 @@ class ExportOptions:
     def __post_init__(self) -> None:
         if self.quantize and self.format != "gguf":
             raise UserError("--quantize is only for GGUF files; add --format gguf")
-        if self.quantize and self.dtype:
+        if self.quantize and self.dtype != "float32":
             raise UserError("--quantize and --dtype both set the precision; leave out one of them")
         if self.adapter and self.format == "gguf":
             raise UserError("a GGUF file has the full model with the adapters merged in; leave out --adapter")

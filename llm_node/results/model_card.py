@@ -36,7 +36,6 @@ class Loading:
 
     auto_class: str = "AutoModelForCausalLM"
     revision: str = ""
-    dtype: str = "auto"
     unquantized: list[str] | None = None
 
 
@@ -229,7 +228,7 @@ def _adapter_code(base: str, loading: Loading) -> str:
     arguments = [json.dumps(base) if base else "peft.PeftConfig.from_pretrained(path).base_model_name_or_path"]
     if loading.revision:
         arguments.append(f'revision="{loading.revision}"')
-    arguments.append(f'dtype="{loading.dtype}"')
+    arguments.append('dtype="float32"')
     if loading.unquantized is not None:
         arguments.append(
             "quantization_config=transformers.BitsAndBytesConfig(\n"

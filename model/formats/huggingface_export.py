@@ -8,7 +8,7 @@ that a run began with (`kept_files`), or are made from the manifest (`built_file
 import json
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
 from model.architectures.lora import SCALE, AdaptedLinear
 from model.architectures.wrapped.safe_settings import without_code
@@ -56,14 +56,16 @@ def kept_files(source: PublishedFiles, *, dtype: Dtype) -> dict[str, bytes]:
     if "tokenizer.json" in files:
         checked_document(files["tokenizer.json"])
     config = source.settings("config.json")
-    if (changed := _with_dtype(config, dtype)) != config:
+    # Without any dtype, `transformers` would take that of the first tensor, which may belong to a vision part.
+    missing = {} if config.get("dtype") or config.get("torch_dtype") else {"torch_dtype": dtype}
+    if (changed := _with_dtype(config, dtype) | missing) != config:
         files["config.json"] = json_file(changed)
     return files
 
 
-def _with_dtype(config: Mapping[str, Any], dtype: Dtype, *, is_part: bool = False) -> dict[str, Any]:
-    parts = {key: _with_dtype(each, dtype, is_part=True) for key, each in config.items() if isinstance(each, dict)}
-    keys = config.keys() & {"dtype", "torch_dtype"} or ([] if is_part else ["torch_dtype"])
+def _with_dtype(config: Mapping[str, Any], dtype: Dtype) -> dict[str, Any]:
+    parts = {key: _with_dtype(each, dtype) for key, each in config.items() if isinstance(each, dict)}
+    keys = [key for key in ("dtype", "torch_dtype") if config.get(key) in get_args(Dtype)]
     return {**config, **parts, **dict.fromkeys(keys, dtype)}
 
 

@@ -7,7 +7,8 @@
     rival       the same epoch with transformers, peft and bitsandbytes
     streaming   gradients of that model, whose layers leave the page cache after each use; `ratio` is the speed over that
                 with all weights in memory. Both use activation checkpointing, but only the first gives freed memory back.
-    llama_8b    random 4-bit weights: `init`, two short steps of a friend with `--memory 3.7`, and that friend's two exports
+    llama_8b    random 4-bit weights: `init`, two short steps of a friend with `--memory 3.7`, and that friend's two
+                exports in bf16
 
 The last line is one JSON object. The rows have
 
@@ -156,7 +157,7 @@ def llama_8b(folder: Path) -> Line:
             friend = run(meter, home, "join", f"--peer={bootstrap.wait_for_link()}", "--memory=3.7", *NETWORK)
             print(bootstrap.output())
         for format in ("huggingface", "gguf"):
-            run(meter, home, "export", "model", f"--format={format}")
+            run(meter, home, "export", "model", f"--format={format}", "--dtype=bfloat16")
             shutil.rmtree(folder / "model")
     return meter.figures(home) | training_figures(friend) | {"organiser": organisers.figures(bootstrap.home)}
 

@@ -24,13 +24,9 @@ def export(
         typer.Option("--format", help="huggingface for transformers; gguf for llama.cpp and Ollama."),
     ] = "huggingface",
     dtype: Annotated[
-        Literal["float32", "float16", "bfloat16"] | None,
-        typer.Option(
-            "--dtype",
-            help="Precision of the weights [default: float32; a model of over 1B parameters with --lora keeps its published "
-            "dtype, unless that raises the loss]",
-        ),
-    ] = None,
+        Literal["float32", "float16", "bfloat16"],
+        typer.Option("--dtype", help="Precision of the weights. 16 bits can erase a part of the training."),
+    ] = "float32",
     quantize: Annotated[
         Literal["q8_0", "q4_0"] | None, typer.Option("--quantize", help="Use 8 or 4 bits per weight in a GGUF file.")
     ] = None,

@@ -36,7 +36,6 @@ from llm_node.cli.whole_run.child_nodes import ChildNode, ending_all_children
 from llm_node.cli.whole_run.memory_advice import check_memory
 from llm_node.results.evaluation import evaluation_set, heldout_tokens, mean_loss, starting_model
 from llm_node.results.examples import write_examples
-from llm_node.results.export import export_bytes
 from llm_node.results.export_check import ExportCheck, export_and_check
 from llm_node.results.export_folder import check_room, folder_for_run
 from llm_node.results.export_options import ExportOptions
@@ -235,7 +234,7 @@ def run_training(
     run.say(*run.report, "")
     folder = folder_for_run(wanted, run.manifest.run_id, may_rename=output is None)
     home_bytes = 0 if has_trained(home, run.manifest) else checkpoints_bytes(run.manifest)
-    check_room(folder, export_bytes(run.manifest), home=home.root, home_bytes=home_bytes)
+    check_room(folder, 4 * run.manifest.num_parameters, home=home.root, home_bytes=home_bytes)
     summary = None
     with ending_all_children():
         if not has_ended(home, run.manifest):

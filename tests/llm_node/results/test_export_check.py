@@ -10,16 +10,15 @@ from unittest.mock import Mock
 
 import pytest
 import torch
-from safetensors.torch import load_file
 from torch.nn import functional as F
 
 from llm_node.results import export_check
 from llm_node.results.export import export_model
 from llm_node.results.export_check import ExportCheck, export_and_check, read_export
 from llm_node.results.export_options import ExportOptions
-from llm_node.results.trained_model import TrainedModel, load_trained
+from llm_node.results.trained_model import TrainedModel
+from model.formats.huggingface_export import kept_files
 from model.formats.published_files import PublishedFiles, json_file
-from node.runtime.home import Home
 from tests.llm_node.results.exports import checked, started
 from tests.model.architectures.wrapped.families import change_config, publish, trials_in_this_process
 
@@ -117,31 +116,15 @@ def test_a_worse_export_gets_a_warning_with_the_remedy(
     assert remedy in lines[-1]
 
 
-def test_a_large_model_keeps_its_published_dtype_only_if_that_keeps_the_training(
-    fragile: TrainedModel, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("llm_node.results.export.MAX_FLOAT32_PARAMETERS", 0)
-    robust = load_trained(Home.at(tmp_path / "home"), None)
-    for trained, dtype in [(fragile, torch.float32), (robust, torch.bfloat16)]:
-        assert not checked(trained, tmp_path / "out").is_worse
-        assert {each.dtype for each in load_file(tmp_path / "out" / "model.safetensors").values()} == {dtype}
+def test_the_default_keeps_merged_adapters_that_rounding_would_erase(fragile: TrainedModel, tmp_path: Path) -> None:
+    assert not checked(fragile, tmp_path / "out").is_worse
 
 
-@pytest.mark.parametrize("error", [KeyboardInterrupt(), DISK_FULL])
-def test_if_float32_cannot_be_written_the_worse_export_stays_with_a_warning(
-    fragile: TrainedModel, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: BaseException
-) -> None:
-    lines: list[str] = []
-
-    def say(line: str) -> None:
-        lines.append(line)
-        monkeypatch.setattr("llm_node.results.export.export_huggingface", Mock(side_effect=error))
-
-    monkeypatch.setattr("llm_node.results.export.MAX_FLOAT32_PARAMETERS", 0)
-    export_and_check(fragile, tmp_path / "out", ExportOptions(), say=say)
-    assert lines[-2].startswith("warning: The export stays in bfloat16")
-    assert lines[-1].startswith("warning: The export is worse")
-    assert load_file(tmp_path / "out" / "model.safetensors")
+def test_the_dtype_of_each_part_is_replaced_and_the_settings_of_other_programs_stay() -> None:
+    others = {"transformers.js_config": {"dtype": "q4"}}
+    source = PublishedFiles({"config.json": json_file({"text_config": {"dtype": "bfloat16"}} | others)})
+    written = json.loads(kept_files(source, dtype="float32")["config.json"])
+    assert written == {"torch_dtype": "float32", "text_config": {"dtype": "float32"}, **others}
 
 
 @pytest.mark.parametrize("change", [{"num_hidden_layers": 1}, {"intermediate_size": 32}, {"hidden_act": "relu"}])
@@ -171,7 +154,7 @@ def test_the_weights_come_from_the_disk(tmp_path: Path, adapter: bool) -> None:
     export_model(trained, tmp_path / "out", options)
     (path,) = (tmp_path / "out").glob("*.safetensors")
     path.write_bytes(path.read_bytes()[:-128] + bytes(128))
-    damaged = read_export(trained, tmp_path / "out", options, dtype="float32")
+    damaged = read_export(trained, tmp_path / "out", options)
     intact_logits, damaged_logits = (each.model.reader(len(PROMPT))(PROMPT) for each in (trained, damaged))
     assert not torch.allclose(intact_logits, damaged_logits, atol=1e-4)
 
