@@ -17,11 +17,17 @@ function losses({ curve: { points }, run }) {
   return isUsable ? heldOut : points.map((p) => p.train_loss).filter((value) => value !== null);
 }
 
+// A loss near zero can double by chance, so a rise must also be large beside the fall so far.
+function isSetback(values) {
+  const best = Math.min(...values);
+  return values.at(-1) - best > SETBACK * Math.max(Math.abs(best), values[0] - best);
+}
+
 // A custom loss may be negative, so a change in percent would mean nothing.
 function customLearning(values, run) {
   if (values.length < 2) return values.length || run.has_loss ? ["Too early", "to tell"] : ["Unknown", "no loss is reported"];
   const [first, now, best] = [values[0], values.at(-1), Math.min(...values)];
-  if (now - best > SETBACK * Math.max(Math.abs(best), first - best)) return ["Setback", `loss ${loss(now)}, at best ${loss(best)}`];
+  if (isSetback(values)) return ["Setback", `loss ${loss(now)}, at best ${loss(best)}`];
   if (first - now <= MIN_CHANGE * Math.abs(first)) return ["Not yet", "loss no lower than at the start"];
   return ["Yes", `loss down from ${loss(first)} to ${loss(now)}`];
 }
@@ -35,7 +41,7 @@ function learning(status) {
   const now = values.at(-1);
   const best = Math.min(...values);
   const fall = 1 - now / values[0];
-  if (best > 0 && now > best * (1 + SETBACK)) return ["Setback", `error ${percent(now / best - 1)} above its best`];
+  if (best > 0 && isSetback(values)) return ["Setback", `error ${percent(now / best - 1)} above its best`];
   if (fall < MIN_CHANGE) return ["Not yet", "error no lower than at the start"];
   return ["Yes", `error down ${percent(fall)} since the start`];
 }

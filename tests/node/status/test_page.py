@@ -288,7 +288,8 @@ async def test_a_swarm_of_500_peers_is_drawn_and_its_lists_are_short_at_first(br
 
 
 @pytest.mark.parametrize(
-    ("losses", "verdict"), [([6.0, 3.0], "Yes"), ([6.0, 6.0], "Not yet"), ([6.0, 3.0, 4.0], "Setback")]
+    ("losses", "verdict"),
+    [([6.0, 3.0], "Yes"), ([6.0, 6.0], "Not yet"), ([6.0, 3.0, 4.0], "Setback"), ([6.0, 0.04, 0.09], "Yes")],
 )
 async def test_the_page_says_whether_the_model_learns(
     browser: BrowserContext, losses: list[float], verdict: str
