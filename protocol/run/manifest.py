@@ -424,7 +424,7 @@ class PublishedSpec(Section):
     dtype: Dtype
     """Precision of its published weights that are not quantized."""
     quantized_by: Literal["", "publisher", "init"] = ""
-    """Who has quantized its linear layers to 4 bits (NF4); empty if they are not quantized. Do not edit this; use
+    """The origin of its 4-bit (NF4) linear layers; empty if they are not quantized. Do not edit this; use
     `init --base-bits`."""
     licence: str = Field(default="", pattern=r"^[a-z0-9._-]{0,64}$")
     """The licence that its model card names; empty if that is unknown."""
