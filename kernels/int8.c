@@ -8,12 +8,11 @@
 int is_supported(void) { return 0; }
 #else
 
-int is_supported(void) { return __builtin_cpu_supports("avx2"); }
+int is_supported(void) { return __builtin_cpu_supports("avx2") && __builtin_cpu_supports("fma"); }
 
-#pragma GCC target("avx2")
+#pragma GCC target("avx2,fma,f16c") /* every CPU with the first two has the third */
 #include <immintrin.h>
 #include <stdint.h>
-#include <string.h>
 
 #define INLINE static inline __attribute__((always_inline))
 #define UNROLLED _Pragma("GCC unroll 8")
@@ -21,6 +20,7 @@ int is_supported(void) { return __builtin_cpu_supports("avx2"); }
 
 /* These must equal the constants in kernels/int8.py. */
 enum { BLOCK = 64 };
+enum { FP32, FP16, BF16 };
 static const float LARGEST = 127.0f;
 static const float LEAST_PEAK = 1e-30f;
 
@@ -68,16 +68,25 @@ INLINE float round_row(const __m256 *row, __m256 peak, int8_t *out, int64_t widt
     return scale;
 }
 
+INLINE __m128i load_16_bytes(const void *from) { return _mm_loadu_si128(from); }
+
+/* Eight values of an array, in fp32. */
+INLINE __m256 load(const void *x, int64_t at, int64_t dtype) {
+    if (dtype == FP32) return _mm256_loadu_ps((const float *)x + at);
+    __m128i bits = load_16_bytes((const uint16_t *)x + at);
+    return dtype == FP16 ? _mm256_cvtph_ps(bits) : (__m256)_mm256_slli_epi32(_mm256_cvtepu16_epi32(bits), 16);
+}
+
 /* Rounds each row of x [rows, width], after it is multiplied by `factors` [width], or rotated if they are NULL. */
-void round_rows(const float *x, const float *factors, int8_t *values, float *scales, int64_t rows, int64_t width,
-                int64_t threads) {
-#pragma omp parallel for num_threads(threads)
+void round_rows(const void *x, const float *factors, int8_t *values, float *scales, int64_t rows, int64_t width,
+                int64_t dtype, int64_t threads) {
+#pragma omp parallel for num_threads(threads) schedule(guided)
     for (int64_t r = 0; r < rows; r++) {
         __m256 row[width / 8];
         __m256 peak = _mm256_set1_ps(LEAST_PEAK);
         for (int64_t at = 0; at < width; at += BLOCK) {
             __m256 v[8];
-            UNROLLED for (int i = 0; i < 8; i++) v[i] = _mm256_loadu_ps(x + r * width + at + 8 * i);
+            UNROLLED for (int i = 0; i < 8; i++) v[i] = load(x, r * width + at + 8 * i, dtype);
             if (factors) {
                 UNROLLED for (int i = 0; i < 8; i++) v[i] *= _mm256_loadu_ps(factors + at + 8 * i);
             } else {
@@ -90,8 +99,8 @@ void round_rows(const float *x, const float *factors, int8_t *values, float *sca
 }
 
 /* Rounds each column of x [rows, width], after it is multiplied by `factors` [rows]. */
-void round_columns(const float *x, const float *factors, int8_t *values, float *scales, int64_t rows, int64_t width,
-                   int64_t threads) {
+void round_columns(const void *x, const float *factors, int8_t *values, float *scales, int64_t rows, int64_t width,
+                   int64_t dtype, int64_t threads) {
     const int64_t share = (width / BLOCK + threads - 1) / threads * BLOCK;
 #pragma omp parallel for num_threads(threads)
     for (int64_t first = 0; first < width; first += share) {
@@ -100,7 +109,7 @@ void round_columns(const float *x, const float *factors, int8_t *values, float *
         for (int64_t i = 0; i < count; i++) peaks[i] = _mm256_set1_ps(LEAST_PEAK);
         for (int64_t r = 0; r < rows; r++)
             for (int64_t i = 0; i < count; i++)
-                peaks[i] = larger(peaks[i], _mm256_loadu_ps(x + r * width + first + 8 * i) * factors[r]);
+                peaks[i] = larger(peaks[i], load(x, r * width + first + 8 * i, dtype) * factors[r]);
         for (int64_t i = 0; i < count; i++) {
             _mm256_storeu_ps(scales + first + 8 * i, peaks[i] / LARGEST);
             inverses[i] = 1.0f / (peaks[i] / LARGEST);
@@ -109,7 +118,7 @@ void round_columns(const float *x, const float *factors, int8_t *values, float *
             for (int64_t i = 0; i < count; i += 4) {
                 const int64_t at = r * width + first + 8 * i;
                 __m256 v[4];
-                UNROLLED for (int j = 0; j < 4; j++) v[j] = _mm256_loadu_ps(x + at + 8 * j) * factors[r] * inverses[i + j];
+                UNROLLED for (int j = 0; j < 4; j++) v[j] = load(x, at + 8 * j, dtype) * factors[r] * inverses[i + j];
                 store_int8(values + at, v[0], v[1], v[2], v[3]);
             }
     }
@@ -139,46 +148,70 @@ void rescale(void *sums, const float *row_scales, const float *column_scales, in
 
    It has the usual blocks (Goto and van de Geijn 2008). A tile of sums stays in registers, DEPTH rows of a panel of B
    in the L1 cache, and BLOCK_ROWS rows of A in the L2 cache. Both are first copied as pairs of 16-bit values that are
-   neighbours in the inner dimension. One instruction multiplies eight such pairs, and adds the two products of each. */
+   neighbours in the inner dimension. One instruction multiplies eight such pairs, and adds the two products of each.
 
-enum { TILE_ROWS = 6, TILE_COLUMNS = 16, BLOCK_ROWS = 96, DEPTH = 512 };
+   A task computes one block of the result, and makes its own copies. So threads never wait for each other. */
 
-/* Copies `count` lines whose `depth` values follow each other. A pair's place is line · per_line + pair · per_pair. */
-INLINE void pair_along(int16_t *restrict to, int64_t per_line, int64_t per_pair, const int8_t *restrict from,
-                       int64_t stride, int64_t count, int64_t depth) {
-    for (int64_t line = 0; line < count; line++, from += stride, to += 2 * per_line) {
-        for (int64_t pair = 0; pair < depth / 2; pair++) {
-            to[2 * pair * per_pair] = from[2 * pair];
-            to[2 * pair * per_pair + 1] = from[2 * pair + 1];
-        }
-        if (depth % 2) {
-            to[(depth - 1) * per_pair] = from[depth - 1];
-            to[(depth - 1) * per_pair + 1] = 0;
+enum { TILE_ROWS = 6, TILE_COLUMNS = 16, BLOCK_ROWS = 192, BLOCK_COLUMNS = 256, DEPTH = 512 };
+enum { PANEL_DEPTH = DEPTH + 2 }; /* with a power of two, all panels would compete for the same cache sets */
+
+/* Copies `count` rows of A. A pair's place is row · DEPTH / 2 + pair. */
+INLINE void copy_block(int16_t *restrict to, const int8_t *restrict from, int64_t stride, int64_t count, int64_t depth) {
+    for (int64_t r = 0; r < count; r++, from += stride, to += DEPTH)
+        for (int64_t k = 0; k < depth; k++) to[k] = from[k];
+}
+
+/* The same for an A that is stored transposed. A pair's place is row + pair · BLOCK_ROWS. */
+INLINE void copy_transposed_block(int16_t *restrict to, const int8_t *restrict from, int64_t stride, int64_t count,
+                                  int64_t depth) {
+    for (int64_t k = 0; k < depth; k += 2, from += 2 * stride, to += 2 * BLOCK_ROWS) {
+        const int8_t *next = k + 1 < depth ? from + stride : from;
+        for (int64_t r = 0; r < count; r++) {
+            to[2 * r] = from[r];
+            to[2 * r + 1] = next[r];
         }
     }
 }
 
-/* Copies `count` lines that lie side by side. A pair's place is line + pair · per_pair. */
-INLINE void pair_across(int16_t *restrict to, int64_t per_pair, const int8_t *restrict from, int64_t stride,
-                        int64_t count, int64_t depth) {
-    static const int8_t zeros[BLOCK_ROWS];
-    for (int64_t k = 0; k < depth; k += 2, from += 2 * stride, to += 2 * per_pair) {
-        const int8_t *next = k + 1 < depth ? from + stride : zeros;
-        for (int64_t line = 0; line < count; line++) {
-            to[2 * line] = from[line];
-            to[2 * line + 1] = next[line];
+/* Copies `width` columns of B into panels. In a panel, a pair's place is column + pair · TILE_COLUMNS. */
+INLINE void copy_panels(int16_t *panels, const int8_t *b, int64_t stride, int64_t width, int64_t depth) {
+    for (int64_t k = 0; k < depth; k += 2, b += 2 * stride)
+        for (int64_t column = 0; column < width; column += TILE_COLUMNS) {
+            __builtin_prefetch(b + 8 * stride + column);
+            __builtin_prefetch(b + 9 * stride + column);
+            __m128i first = load_16_bytes(b + column);
+            __m128i second = k + 1 < depth ? load_16_bytes(b + stride + column) : _mm_setzero_si128();
+            __m256i *to = (__m256i *)(panels + column * PANEL_DEPTH) + k;
+            to[0] = _mm256_cvtepi8_epi16(_mm_unpacklo_epi8(first, second));
+            to[1] = _mm256_cvtepi8_epi16(_mm_unpackhi_epi8(first, second));
         }
-    }
+}
+
+/* The same for a B that is stored transposed. Interleaving three times transposes 8 × 8 pairs. */
+INLINE void copy_transposed_panels(int16_t *panels, const int8_t *b, int64_t stride, int64_t width, int64_t depth) {
+    for (int64_t column = 0; column < width; column += 8)
+        for (int64_t k = 0; k < depth; k += 16) {
+            __m128i v[4][8];
+            UNROLLED for (int i = 0; i < 8; i++) v[0][i] = load_16_bytes(b + (column + i) * stride + k);
+            UNROLLED for (int step = 0; step < 3; step++)
+                UNROLLED for (int i = 0; i < 4; i++) {
+                    v[step + 1][2 * i] = _mm_unpacklo_epi16(v[step][i], v[step][i + 4]);
+                    v[step + 1][2 * i + 1] = _mm_unpackhi_epi16(v[step][i], v[step][i + 4]);
+                }
+            const int64_t in_panel = column % TILE_COLUMNS;
+            __m256i *to = (__m256i *)(panels + (column - in_panel) * PANEL_DEPTH + 2 * in_panel) + k;
+            UNROLLED for (int i = 0; i < 8; i++) to[2 * i] = _mm256_cvtepi8_epi16(v[3][i]);
+        }
 }
 
 /* Computes one tile, and writes its first `rows` rows to `sums` or adds them. */
-INLINE void multiply_tile(const int16_t *a, int64_t per_line, int64_t per_pair, const int16_t *b, int64_t pairs,
+INLINE void multiply_tile(const int16_t *a, int64_t per_row, int64_t per_pair, const int16_t *b, int64_t pairs,
                           int32_t *sums, int64_t width, int64_t rows, int adds) {
     __m256i tile[TILE_ROWS][2] = {0};
     for (int64_t pair = 0; pair < pairs; pair++, a += 2 * per_pair, b += 2 * TILE_COLUMNS) {
         __m256i left = _mm256_loadu_si256((const __m256i *)b), right = _mm256_loadu_si256((const __m256i *)b + 1);
         UNROLLED for (int r = 0; r < TILE_ROWS; r++) {
-            __m256i of_a = _mm256_broadcastd_epi32(_mm_loadu_si32(a + 2 * r * per_line));
+            __m256i of_a = _mm256_broadcastd_epi32(_mm_loadu_si32(a + 2 * r * per_row));
             tile[r][0] = _mm256_add_epi32(tile[r][0], _mm256_madd_epi16(of_a, left));
             tile[r][1] = _mm256_add_epi32(tile[r][1], _mm256_madd_epi16(of_a, right));
             __asm__("" : "+x"(tile[r][0]), "+x"(tile[r][1])); /* otherwise gcc multiplies ahead and lacks registers */
@@ -192,43 +225,38 @@ INLINE void multiply_tile(const int16_t *a, int64_t per_line, int64_t per_pair, 
         }
 }
 
-INLINE void multiply_block(const int16_t *a, int64_t per_line, int64_t per_pair, const int16_t *b, int64_t depth,
-                           int32_t *sums, int64_t width, int64_t rows, int adds) {
-    for (int64_t column = 0; column < width; column += TILE_COLUMNS)
+INLINE void multiply_block(const int16_t *a, int64_t per_row, int64_t per_pair, const int16_t *b, int64_t depth,
+                           int32_t *sums, int64_t width, int64_t rows, int64_t columns, int adds) {
+    for (int64_t column = 0; column < columns; column += TILE_COLUMNS)
         for (int64_t r = 0; r < rows; r += TILE_ROWS)
-            multiply_tile(a + 2 * r * per_line, per_line, per_pair, b + column * DEPTH, (depth + 1) / 2,
+            multiply_tile(a + 2 * r * per_row, per_row, per_pair, b + column * PANEL_DEPTH, (depth + 1) / 2,
                           sums + r * width + column, width, rows - r, adds);
 }
 
-/* sums [rows, width] = a [rows, inner] · b [inner, width]. Each of a and b may be stored transposed. `panels` has
-   width · DEPTH values. */
-void multiply(const int8_t *a, const int8_t *b, int32_t *sums, int16_t *panels, int64_t rows, int64_t inner, int64_t width,
-              int64_t a_is_transposed, int64_t b_is_transposed, int64_t threads) {
-#pragma omp parallel num_threads(threads)
-    {
-        int16_t block[BLOCK_ROWS * DEPTH];
-        memset(block, 0, sizeof block); /* the last tile may read more rows than there are */
-        for (int64_t k = 0; k < inner; k += DEPTH) {
-            const int64_t depth = MIN(DEPTH, inner - k);
-#pragma omp for
-            for (int64_t column = 0; column < width; column += TILE_COLUMNS) {
-                int16_t *panel = panels + column * DEPTH;
-                if (b_is_transposed) pair_along(panel, 1, TILE_COLUMNS, b + column * inner + k, inner, TILE_COLUMNS, depth);
-                else pair_across(panel, TILE_COLUMNS, b + k * width + column, width, TILE_COLUMNS, depth);
-            }
-#pragma omp for schedule(dynamic)
-            for (int64_t r = 0; r < rows; r += BLOCK_ROWS) {
-                const int64_t count = MIN(BLOCK_ROWS, rows - r);
+/* sums [rows, width] = a [rows, inner] · b [inner, width]. Each of a and b may be stored transposed; if b is, `inner` is a
+   multiple of 16. A task computes `task_rows` ≤ BLOCK_ROWS rows of `task_columns` ≤ BLOCK_COLUMNS columns. */
+void multiply(const int8_t *a, const int8_t *b, int32_t *sums, int64_t rows, int64_t inner, int64_t width,
+              int64_t a_is_transposed, int64_t b_is_transposed, int64_t task_rows, int64_t task_columns, int64_t threads) {
+#pragma omp parallel for num_threads(threads) collapse(2) schedule(dynamic)
+    for (int64_t left = 0; left < width; left += task_columns)
+        for (int64_t top = 0; top < rows; top += task_rows) {
+            /* Values of `block` beyond the edge of A are multiplied by zero, or their sums are not stored. */
+            _Alignas(64) int16_t block[BLOCK_ROWS * DEPTH], panels[BLOCK_COLUMNS * PANEL_DEPTH];
+            const int64_t count = MIN(task_rows, rows - top), columns = MIN(task_columns, width - left);
+            int32_t *corner = sums + top * width + left;
+            for (int64_t k = 0; k < inner; k += DEPTH) {
+                const int64_t depth = MIN(DEPTH, inner - k);
+                if (b_is_transposed) copy_transposed_panels(panels, b + left * inner + k, inner, columns, depth);
+                else copy_panels(panels, b + k * width + left, width, columns, depth);
                 if (a_is_transposed) {
-                    pair_across(block, BLOCK_ROWS, a + k * rows + r, rows, count, depth);
-                    multiply_block(block, 1, BLOCK_ROWS, panels, depth, sums + r * width, width, count, k > 0);
+                    copy_transposed_block(block, a + k * rows + top, rows, count, depth);
+                    multiply_block(block, 1, BLOCK_ROWS, panels, depth, corner, width, count, columns, k > 0);
                 } else {
-                    pair_along(block, DEPTH / 2, 1, a + r * inner + k, inner, count, depth);
-                    multiply_block(block, DEPTH / 2, 1, panels, depth, sums + r * width, width, count, k > 0);
+                    copy_block(block, a + top * inner + k, inner, count, depth);
+                    multiply_block(block, DEPTH / 2, 1, panels, depth, corner, width, count, columns, k > 0);
                 }
             }
         }
-    }
 }
 
 #endif

@@ -28,10 +28,13 @@ from torch.nn import functional as F
 from kernels.native import library_named
 
 _BLOCK = 64
+_DTYPES = torch.float32, torch.float16, torch.bfloat16
 _LARGEST = 127.0
 _LEAST_PEAK = 1e-30
-_DEPTH = 512
+_TILE_ROWS = 6
 _TILE_COLUMNS = 16
+_BLOCK_ROWS = 192
+_BLOCK_COLUMNS = 256
 """These must equal the constants in kernels/int8.c."""
 _PARITIES = 0x6996966996696996
 """Bit i is 1 if the number i has an odd number of bits set."""
@@ -50,7 +53,14 @@ def rounded(x: Tensor) -> Rounded:
     """Rotate and round the rows of `x` [M, K]. A row that is not finite gets a scale that is not finite."""
     if _is_native(x, x.shape[1]):
         return Rounded(*_round_natively(x, None))
-    return Rounded(*_round_rows(_rotated(x).float()))
+    if not x.is_cpu or torch.compiler.is_compiling():
+        return Rounded(*_round_rows(_rotated(x).float()))
+    # A CPU rounds in fp32, and a peer that streams has no room for a whole matrix in that dtype.
+    result = Rounded(torch.empty(x.shape, dtype=torch.int8), torch.empty(len(x)))
+    for start in range(0, len(x), _BLOCK_ROWS):
+        rows = slice(start, start + _BLOCK_ROWS)
+        result.values[rows], result.scales[rows] = _round_rows(_rotated(x[rows].float()))
+    return result
 
 
 def times_transposed(a: Rounded, b: Rounded, *, dtype: torch.dtype) -> Tensor:
@@ -133,10 +143,11 @@ def _call(name: str, *arguments: Tensor | int | None) -> None:
 def _round_natively(x: Tensor, factors: Tensor | None) -> tuple[Tensor, Tensor]:
     """Round the rows of `x` [M, N] times `factors` [N]; without factors, those of the rotated `x`."""
     is_transposed = factors is not None and not x.is_contiguous()
-    stored = (x.T if is_transposed else x).float().contiguous()
+    stored = (x.T if is_transposed else x).contiguous()
     values = torch.empty(stored.shape, dtype=torch.int8)
     scales = torch.empty(len(x), dtype=torch.float32)
-    _call("round_columns" if is_transposed else "round_rows", stored, factors, values, scales, *stored.shape)
+    kernel = "round_columns" if is_transposed else "round_rows"
+    _call(kernel, stored, factors, values, scales, *stored.shape, _DTYPES.index(x.dtype))
     return values.T if is_transposed else values, scales
 
 
@@ -149,12 +160,21 @@ def _rescale_natively(sums: Tensor, row_scales: Tensor, column_scales: Tensor | 
 def _multiply_natively(a: Tensor, b: Tensor) -> Tensor:
     if more_columns := -b.shape[1] % _TILE_COLUMNS:
         return _multiply_natively(a, F.pad(b, (0, more_columns)))[:, : b.shape[1]]
+    b = b.contiguous() if len(b) % _TILE_COLUMNS else b  # the kernel transposes only whole tiles
     sums = torch.empty(len(a), b.shape[1], dtype=torch.int32)
-    panels = torch.empty(b.shape[1] * _DEPTH, dtype=torch.int16)
     are_transposed = [not each.is_contiguous() for each in (a, b)]
     stored = [each if each.is_contiguous() else each.T.contiguous() for each in (a, b)]
-    _call("multiply", *stored, sums, panels, *a.shape, b.shape[1], *are_transposed)
+    _call("multiply", *stored, sums, *a.shape, b.shape[1], *are_transposed, *_task_shape(*sums.shape))
     return sums
+
+
+def _task_shape(num_rows: int, num_columns: int) -> tuple[int, int]:
+    """The rows and columns of the result that one task computes. Larger tasks copy less, but every thread should get at
+    least two, so that a fast core can take work from a slow one."""
+    num_row_blocks = max(1, math.ceil(num_rows / _BLOCK_ROWS))
+    tiles_down = math.ceil(num_rows / (num_row_blocks * _TILE_ROWS))
+    tiles_across = num_row_blocks * num_columns // (2 * torch.get_num_threads() * _TILE_COLUMNS)
+    return max(1, tiles_down) * _TILE_ROWS, min(max(1, tiles_across) * _TILE_COLUMNS, _BLOCK_COLUMNS)
 
 
 @functools.cache

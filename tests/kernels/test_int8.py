@@ -60,11 +60,29 @@ def test_the_native_kernels_agree_with_torch(monkeypatch: pytest.MonkeyPatch) ->
 
 @needs_native
 @pytest.mark.usefixtures("six_threads")
-@pytest.mark.parametrize(("rows", "inner", "width"), [(1, 1, 1), (5, 513, 72), (197, 1100, 64)])
+@pytest.mark.parametrize(
+    ("rows", "inner", "width"), [(0, 16, 16), (1, 1, 1), (5, 513, 72), (197, 1104, 64), (385, 32, 1072)]
+)
 def test_the_native_product_is_exact_in_every_layout(rows: int, inner: int, width: int) -> None:
     a, b = ((100 * random(*shape)).clamp(-127, 127).to(torch.int8) for shape in ((rows, inner), (inner, width)))
     for left, right in itertools.product((a, a.T.contiguous().T), (b, b.T.contiguous().T)):
         assert torch.equal(int8._multiply_natively(left, right), a.int() @ b.int())
+
+
+@pytest.mark.parametrize("shape", [(1, 2048), (84, 2048), (144, 8192), (1024, 256)])
+def test_few_tokens_give_each_of_32_threads_two_tasks(shape: tuple[int, int], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torch, "get_num_threads", lambda: 32)
+    rows, columns = int8._task_shape(*shape)
+    assert math.ceil(shape[0] / rows) * math.ceil(shape[1] / columns) >= 64
+
+
+@pytest.mark.usefixtures("_either")
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
+def test_16_bit_matrices_are_rounded_like_the_same_values_in_fp32(dtype: torch.dtype) -> None:
+    weight, grad = random(448, 128).to(dtype), random(448, 64, seed=1).to(dtype)
+    found = int8.rounded(weight)
+    assert all(map(torch.equal, found, int8.rounded(weight.float())))
+    assert error(int8.times(grad.T, found).float(), grad.float().T @ weight.float()) < 0.015
 
 
 @pytest.mark.usefixtures("_either")

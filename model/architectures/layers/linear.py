@@ -1,8 +1,8 @@
 """A linear layer that can compute all three of its products in int8 (kernels/int8.py).
 
 In int8, the backward pass keeps only the rounded input, which has one byte per value. The weight is rounded again in
-each pass. That costs a few percent, but no copy can become outdated by an average, and losses are measured with the
-exact weights. The compiler may keep the rounded weight until the backward pass.
+each pass. On a CPU that costs as much as 20 more tokens, but no copy can become outdated by an average, and losses are
+measured with the exact weights. The compiler may keep the rounded weight until the backward pass.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from kernels import int8
 from kernels.int8 import Rounded
-from model.architectures.layers.frozen_matrix import PIECE_VALUES, frozen_product
+from model.architectures.layers.frozen_matrix import frozen_product
 from model.architectures.layers.precision import product_dtype
 
 
@@ -61,25 +61,12 @@ class _Int8Product(torch.autograd.Function):
     def forward(ctx: Any, input: Tensor, values: Tensor, scales: Tensor, weight: Tensor) -> Tensor:
         is_weight_trained = ctx.needs_input_grad[3]
         ctx.save_for_backward(values if is_weight_trained else None, scales, weight)
-        return int8.times_transposed(Rounded(values, scales), _rounded_weight(weight), dtype=product_dtype(input))
+        return int8.times_transposed(Rounded(values, scales), int8.rounded(weight), dtype=product_dtype(input))
 
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
         values, scales, weight = ctx.saved_tensors
         grad = grads[0].contiguous()
-        of_input = int8.times(grad, _rounded_weight(weight)) if ctx.needs_input_grad[0] else None
+        of_input = int8.times(grad, int8.rounded(weight)) if ctx.needs_input_grad[0] else None
         of_weight = int8.times(grad.T, Rounded(values, scales)) if ctx.needs_input_grad[3] else None
         return of_input, None, None, of_weight
-
-
-def _rounded_weight(weight: Tensor) -> Rounded:
-    if weight.dtype == torch.float32 or not weight.is_cpu or torch.compiler.is_compiling():
-        return int8.rounded(weight)
-    # A CPU rounds in fp32, and a peer that streams has no room for a whole matrix in that dtype.
-    values = torch.empty(weight.shape, dtype=torch.int8)
-    scales = torch.empty(len(weight))
-    num_rows = max(1, PIECE_VALUES // weight.shape[1])
-    for start in range(0, len(weight), num_rows):
-        rows = slice(start, start + num_rows)
-        values[rows], scales[rows] = int8.rounded(weight[rows].float())
-    return Rounded(values, scales)
