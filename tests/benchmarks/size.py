@@ -1,16 +1,17 @@
 """Can people fine-tune a model that is larger than their memory?
 
-    python -m tests.benchmarks.size [--json] [--rows real unlimited streaming rival llama_8b]
+    python -m tests.benchmarks.size [--json] [--rows real unlimited streaming rival matmul llama_8b]
 
     real        `train` with SmolLM2-1.7B and `--memory 2` for one epoch of the `table` data, and then `chat`
     unlimited   the same without `--memory`
-    rival       the same epoch with transformers, peft and bitsandbytes
+    rival       the same epoch with transformers, peft and bitsandbytes; `real_over_rival` compares their speeds
+    matmul      GOPS of our int8 kernel for 84 tokens and that model's largest matrix, with one thread and with all
     streaming   gradients of that model, whose layers leave the page cache after each use; `ratio` is the speed over that
                 with all weights in memory. Both use activation checkpointing, but only the first gives freed memory back.
     llama_8b    random 4-bit weights: `init`, two short steps of a friend with `--memory 3.7`, and that friend's two
                 exports in bf16
 
-The last line is one JSON object. The rows have
+The last line is one JSON object. The rows with a model have
 
     peak_gb        anonymous memory of all processes of one machine together, so without the page cache
     disk_gb        of the home; for `rival`, of the published model
@@ -26,6 +27,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import timeit
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -34,6 +36,7 @@ from unittest import mock
 import psutil
 import torch
 
+from kernels import int8
 from model.architectures.streaming import _CpuLayerStream
 from model.hardware.devices import cpu_description
 from model.training.device_backend import DeviceBackend
@@ -93,6 +96,25 @@ def rival(folder: Path) -> Line:
         meter.pids.append(process.pid)
         tokens_per_s = float(process.communicate()[0].split()[-1])
     return meter.figures(model) | {"tokens_per_s": round(tokens_per_s, 1)}
+
+
+def matmul(_: Path) -> Line:
+    inputs, weight = (torch.randint(-127, 128, (rows, 2048), dtype=torch.int8) for rows in (84, 8192))
+    num_threads = torch.get_num_threads()
+
+    def gops(threads: int) -> float:
+        torch.set_num_threads(threads)
+        seconds = timeit.timeit(lambda: int8._multiply_natively(inputs, weight.T), number=5) / 5
+        return 2 * len(inputs) * weight.numel() / seconds / 1e9
+
+    pairs = [(gops(1), gops(num_threads)) for _ in range(30)]
+    one, every = map(statistics.median, zip(*pairs, strict=True))
+    return {
+        "one_thread": round(one),
+        "all_threads": round(every),
+        "threads": num_threads,
+        "ratio": round(every / one, 2),
+    }
 
 
 def streaming(folder: Path) -> Line:
@@ -167,6 +189,7 @@ ROWS: dict[str, Callable[[Path], Line]] = {
     "real": partial(alone, memory_gib=2),
     "unlimited": partial(alone, memory_gib=0),
     "rival": rival,
+    "matmul": matmul,
     "llama_8b": llama_8b,
 }
 
@@ -174,7 +197,9 @@ ROWS: dict[str, Callable[[Path], Line]] = {
 def main() -> None:
     """Run and print."""
     parser = arguments_for(__doc__)
-    parser.add_argument("--rows", nargs="+", choices=ROWS, default=["streaming", "real", "unlimited"])
+    parser.add_argument(
+        "--rows", nargs="+", choices=ROWS, default=["streaming", "real", "unlimited", "rival", "matmul"]
+    )
     arguments = parser.parse_args()
     rows = {}
     for row in arguments.rows:
@@ -182,7 +207,10 @@ def main() -> None:
             rows[row] = ROWS[row](Path(folder))
         print(f"{row}: {rows[row]}", flush=True)
         release_freed_memory()
-    finish({**rows, "cpu": cpu_description()}, arguments)
+    line: Line = {**rows, "cpu": cpu_description()}
+    if {"real", "rival"} <= rows.keys():
+        line["real_over_rival"] = round(rows["real"]["tokens_per_s"] / rows["rival"]["tokens_per_s"], 2)
+    finish(line, arguments)
 
 
 if __name__ == "__main__":
