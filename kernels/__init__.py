@@ -2,6 +2,7 @@
 
 Start with lattice.py, the 4-bit format of the weights, and lattice_ops.py, which averages weights in this format.
 rotated.py is the format of activations and gradients in pipelines. int8.py has the matrix products of training.
+blockwise.py has the formats of bitsandbytes.
 """
 
 from kernels.name_clash import hide_hugging_face_kernels

@@ -351,7 +351,7 @@ CompileOption = Annotated[
     typer.Option(
         "--compile/--no-compile",
         rich_help_panel=MACHINE_SECTION,
-        help="Compile the layers for a GPU. It has no effect on a CPU.",
+        help="Compile the layers for a GPU, unless the run ends too soon to gain from it. It has no effect on a CPU.",
     ),
 ]
 RunOption = Annotated[

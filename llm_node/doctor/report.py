@@ -1,7 +1,7 @@
 """`llm-node doctor --report`: what the developers need to know about a volunteer's hardware.
 
-For the CPU and for each model of GPU, every precision is compared with the CPU's fp32 and timed. The report has no names
-of users or machines, no addresses and no paths.
+For the CPU and for each model of GPU, every precision is timed and gets a peer's check, and so does QLoRA with streaming.
+The report has no names of users or machines, no addresses and no paths.
 """
 
 import itertools
@@ -9,10 +9,12 @@ import logging
 import platform
 import re
 from collections.abc import Iterator
+from dataclasses import replace
 from importlib import metadata
 
 import torch
 
+from kernels.blockwise import has_bitsandbytes
 from llm_node.doctor.finding import Finding
 from model.architectures.layers.precision import DTYPES, Precision
 from model.hardware.devices import (
@@ -28,8 +30,9 @@ from model.hardware.devices import (
 )
 from model.hardware.wsl import is_wsl
 from model.training.choose_precision import candidates, likely_precision
-from model.training.layer_trial import ComputeMode, LayerTrial
-from model.training.moments import has_bitsandbytes
+from model.training.recipe import Recipe
+from model.training.recipe_trial import RecipeTrial
+from model.training.savings import Savings
 from model.training.speed_trial import TRIAL_PRESET, standard_trial
 from node.units import gibibytes
 from protocol.errors import is_out_of_memory, one_line
@@ -45,7 +48,7 @@ def report() -> Iterator[Finding]:
     system = "WSL" if is_wsl() else platform.system()
     versions = [f"{system} {platform.machine()}", *gpu_software(), *_versions("bitsandbytes", "triton")]
     yield Finding("system", "ok", ", ".join(versions))
-    yield Finding("trial", "ok", f"one layer of the {TRIAL_PRESET} preset, forward and backward; a CPU uses one core")
+    yield Finding("trial", "ok", f"the {TRIAL_PRESET} preset, shrunken, with packing; a CPU is timed on one core")
     for device in (torch.device("cpu"), *{gpu_model(gpu): gpu for gpu in reversed(all_gpus())}.values()):
         try:
             yield from _of_device(device)
@@ -64,25 +67,37 @@ def _of_device(device: torch.device) -> Iterator[Finding]:
     trial = standard_trial(device)
     check = "cpu" if is_cpu(device) else "gpu"
     yield Finding(check, "ok", cpu_description() if is_cpu(device) else _gpu_description(device))
-    precisions = [*map(Precision, DTYPES.values()), *candidates(trial, "int8")]
-    right = {}
-    for precision, compiles in itertools.product(precisions, (False,) if is_cpu(device) else (False, True)):
-        mode = ComputeMode(precision, compiles)
-        if _is_too_slow(trial, precision):
-            yield Finding(check, "ok", f"{mode}: not tried, since a product is much slower than in fp32")
-        elif (verdict := trial.check(mode)).problem:
-            yield Finding(check, "warning", _without_paths(f"{mode}: {verdict.problem}"), "none; it is not used")
-        else:
-            right[mode] = verdict.error
-    for mode, speed in trial.tokens_per_s([*right]).items():
-        yield Finding(check, "ok", f"{mode}: {speed:,.0f} tokens/s, error {100 * right[mode]:.2f} %")
+    if has_bitsandbytes(device):
+        yield Finding(check, "ok", "bitsandbytes: correct in 4 and 8 bits")
+    else:
+        yield Finding(check, "warning", "bitsandbytes: missing or wrong", "none; slower code replaces it")
+    cases = [(trial, Recipe(precision=each)) for each in (*map(Precision, DTYPES.values()), *candidates(trial, "int8"))]
+    streaming = Savings(checkpointing=True, num_streamed_layers=trial.model.num_layers)
+    cases += [
+        (replace(trial, lora_rank=16, base_bits=4), Recipe(precision=likely_precision(device), savings=streaming))
+    ]
+    for (trial, recipe), compiles in itertools.product(cases, (False,) if is_cpu(device) else (False, True)):
+        yield _of_recipe(check, trial, replace(recipe, device=device, compiles_layers=compiles))
+
+
+def _of_recipe(check: str, trial: RecipeTrial, recipe: Recipe) -> Finding:
+    mode = recipe.mode + ", adapters on a 4-bit base" * (trial.base_bits == 4)
+    if _is_too_slow(trial, recipe.precision):
+        return Finding(check, "ok", f"{mode}: not tried, since a product is much slower than in fp32")
+    if (found := trial.check(recipe)).problem:
+        return Finding(check, "warning", _without_paths(f"{mode}: {found.problem}"), "none; it is not used")
+    if trial.lora_rank:  # `speeds` leaves out the savings
+        return Finding(check, "ok", f"{mode}: error {100 * found.error:.2f} %")
+    speed = (
+        trial.speeds([recipe.precision], compiles=recipe.compiles_layers)[recipe.precision] / trial.model.num_parameters
+    )
+    return Finding(check, "ok", f"{mode}: {speed:,.0f} tokens/s, error {100 * found.error:.2f} %")
 
 
 def _gpu_description(device: torch.device) -> str:
     abilities = {
         "bf16": has_bf16(device),
         "fused attention": has_fused_attention(device, likely_precision(device).dtype),
-        "8-bit optimizer state": has_bitsandbytes(device),
     }
     memory = gibibytes(total_bytes(device)) if has_own_memory(device) else "shares main memory"
     return f"{gpu_model(device)}, {memory}; " + ", ".join(
@@ -90,7 +105,7 @@ def _gpu_description(device: torch.device) -> str:
     )
 
 
-def _is_too_slow(trial: LayerTrial, precision: Precision) -> bool:
+def _is_too_slow(trial: RecipeTrial, precision: Precision) -> bool:
     dtype = torch.int8 if precision.int8 else precision.dtype
     return is_cpu(trial.device) and trial.product_s(dtype) > _MAX_SLOWDOWN * trial.product_s(torch.float32)
 

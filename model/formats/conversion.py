@@ -13,7 +13,8 @@ from typing import NamedTuple, Self
 import torch
 from torch import Tensor, nn
 
-from model.architectures.layers.frozen_matrix import NF4_BLOCK, NF4_BYTES, PIECE_VALUES, SCALES_SUFFIX
+from kernels.blockwise import NF4_BLOCK
+from model.architectures.layers.frozen_matrix import NF4_BYTES, PIECE_VALUES, SCALES_SUFFIX
 from model.architectures.layers.linear import Linear
 from model.architectures.transformer import Transformer
 from model.formats.published_nf4 import Nf4Weight, nf4_codes, nf4_scales, unreadable_layout

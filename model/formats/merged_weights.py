@@ -12,7 +12,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor, nn
 
-from model.architectures.layers.frozen_matrix import NF4_BLOCK, PIECE_VALUES
+from kernels.blockwise import NF4_BLOCK
+from model.architectures.layers.frozen_matrix import PIECE_VALUES
 from model.architectures.lora import SCALE, AdaptedLinear, adapters_of
 from model.formats.weights import encode_header, in_dtype, tensor_chunks
 from model.hardware.mapped_memory import release_pages

@@ -13,18 +13,15 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from model.architectures.layers.frozen_matrix import NF4_BLOCK, PIECE_VALUES
+from kernels.blockwise import NF4_BLOCK, NF4_LEVELS
+from model.architectures.layers.frozen_matrix import PIECE_VALUES
 from protocol.errors import DataError
 
 STATE_SUFFIX = ".quant_state.bitsandbytes__nf4"
 PART_SUFFIXES = STATE_SUFFIX, ".absmax", ".quant_map", ".nested_absmax", ".nested_quant_map"
 """The tensors that belong to a weight have its name, followed by these."""
 _BLOCK_SIZES = 64, 128, 256, 512, 1024, 2048, 4096
-_LEVELS = np.array([
-    -1.0, -0.6961928009986877, -0.5250730514526367, -0.39491748809814453, -0.28444138169288635, -0.18477343022823334,
-    -0.09105003625154495, 0.0, 0.07958029955625534, 0.16093020141124725, 0.24611230194568634, 0.33791524171829224,
-    0.44070982933044434, 0.5626170039176941, 0.7229568362236023, 1.0,
-], dtype=np.float32)  # fmt: skip
+_LEVELS = np.array(NF4_LEVELS, dtype=np.float32)
 
 
 class Nf4Weight(NamedTuple):

@@ -1,22 +1,24 @@
 """Chooses the precision by measuring it on the device, and makes sure that its gradients are right.
 
-A single matrix product first shows which precisions are worth a trial (model/training/layer_trial.py). If a mode
-gives wrong results, the next safer one is tried: first without compiling, then without int8, then in fp32.
+A single matrix product first shows which precisions are worth timing (model/training/recipe_trial.py). They are timed without
+compiling, so at most one is compiled. If a recipe gives wrong results, a safer one is tried: without int8, then in fp32.
 """
 
 from __future__ import annotations
 
 import functools
 import logging
-from collections.abc import Iterator
+from collections.abc import Callable
+from dataclasses import replace
+from typing import NamedTuple
 
 import torch
 
 from model.architectures.layers.precision import DTYPES, FP32, Precision
 from model.hardware.devices import has_bf16, is_cpu
-from model.training.layer_trial import ComputeMode, LayerTrial, TrialResult
+from model.training.recipe import PLAIN_RECIPE, Recipe
+from model.training.recipe_trial import RecipeTrial
 from protocol.errors import UserError
-from protocol.run.manifest import ModelSpec, TransformersSpec
 
 logger = logging.getLogger(__name__)
 
@@ -24,30 +26,35 @@ LEAST_GAIN = 1.05
 """A less precise candidate must be this much faster."""
 CLEAR_GAIN = 1.5
 """A GPU prefers bf16, which needs no loss scaling, and then fp16, which needs less memory than fp32. Another dtype
-must multiply this much faster."""
+must multiply this much faster. So must int8 in compiled layers, where rounding its inputs costs little."""
+MIN_COMPILED_S = 300.0
+"""Compiling takes about a minute (docs/log.md). If it saves a fifth of each step, it pays after this much training."""
 
 
-@functools.cache
-def choose_precision(
-    shape: ModelSpec | TransformersSpec, device: torch.device, *, wanted: str, compiles: bool, sequence_tokens: int
-) -> ComputeMode:
-    """The fastest mode whose results are right. It is measured once per process.
+class PrecisionChoice(NamedTuple):
+    """The fastest precision without compiling, and with it; None if the layers are not to be compiled."""
+
+    eager: Precision
+    compiled: Precision | None = None
+
+
+def choose_precision(trial: RecipeTrial, wanted: str, *, left_s: Callable[[float], float] | None) -> PrecisionChoice:
+    """Choose by speeds that are measured once per process.
 
     Args:
         wanted: auto, or the owner's choice: fp32, bf16, fp16 or int8.
-        compiles: whether the layers may be compiled.
-
-    Raises:
-        UserError: the device computes wrong results even in fp32.
+        left_s: how long the run would still take if this device made so many tokens per second; None forbids compiling.
     """
-    trial = LayerTrial(shape, device, sequence_tokens=sequence_tokens)
     precisions = candidates(trial, wanted)
-    if is_cpu(device) and precisions == [FP32] and not compiles:  # it would be compared with itself
-        return ComputeMode(FP32)
-    best, _ = fastest_correct(trial, precisions, compiles=compiles)
-    if compiles:
-        torch.compiler.reset()  # after a second shape, torch would generate slower code for all shapes
-    return best
+    if len(precisions) == 1 and left_s is None:
+        return PrecisionChoice(precisions[0])
+    speeds = measured_speeds(trial, *precisions)
+    best = functools.reduce(lambda best, other: other if speeds[other] > LEAST_GAIN * speeds[best] else best, speeds)
+    if left_s is None or left_s(speeds[best] / trial.model.num_parameters) < MIN_COMPILED_S:
+        return PrecisionChoice(best)
+    last = precisions[-1]
+    gains_from_int8 = last.int8 and CLEAR_GAIN * _product_s(trial, torch.int8) < _product_s(trial, last.dtype)
+    return PrecisionChoice(best, last if gains_from_int8 else best)
 
 
 def likely_precision(device: torch.device | str, wanted: str = "auto") -> Precision:
@@ -57,53 +64,50 @@ def likely_precision(device: torch.device | str, wanted: str = "auto") -> Precis
     return FP32 if is_cpu(device) else Precision(torch.bfloat16 if has_bf16(device) else torch.float16)
 
 
-def candidates(trial: LayerTrial, wanted: str = "auto") -> list[Precision]:
+def candidates(trial: RecipeTrial, wanted: str = "auto") -> list[Precision]:
     """The precisions that are worth a trial, the most precise one first."""
     if wanted in DTYPES:
         return [Precision(DTYPES[wanted])]
-    product_s = functools.cache(trial.product_s)
+    product_s = functools.partial(_product_s, trial)
     if is_cpu(trial.device):
         dtypes = [torch.float32, *[torch.bfloat16] * (product_s(torch.bfloat16) < product_s(torch.float32))]
     else:
         preferred = [*[torch.bfloat16] * has_bf16(trial.device), torch.float16, torch.float32]
         least_s = min(map(product_s, preferred))
         dtypes = [next(dtype for dtype in preferred if product_s(dtype) <= CLEAR_GAIN * least_s)]
+    if trial.base_bits == 4:  # see `AdaptedLinear.forward`
+        return [*map(Precision, dtypes)]
     if wanted == "int8":
         return [Precision(dtype, int8=True) for dtype in dtypes]
     with_int8 = [Precision(dtype, int8=True) for dtype in dtypes if product_s(torch.int8) < product_s(dtype)]
     return [*map(Precision, dtypes), *with_int8]
 
 
-def fastest_correct(trial: LayerTrial, precisions: list[Precision], *, compiles: bool) -> tuple[ComputeMode, float]:
-    """The fastest mode whose results are right, and its tokens per second. Each wrong one gets a warning.
+def checked_recipe(trial: RecipeTrial, choice: PrecisionChoice, plan: Callable[[Precision], Recipe]) -> Recipe:
+    """The fastest recipe whose results are right. Each is checked once per process, and gets a warning if it is wrong.
+
+    Args:
+        plan: gives the recipe for a precision and the memory that is free now.
 
     Raises:
-        UserError: all are wrong.
+        UserError: the device computes wrong results even in fp32.
     """
 
-    @functools.cache
-    def verdict(mode: ComputeMode) -> TrialResult:
-        found = trial.check(mode)
-        is_reported_elsewhere = mode == ComputeMode(FP32) or (mode.compiles and trial.has_compiling_failed)
-        if found.problem and not is_reported_elsewhere:
-            logger.warning(
-                "%s fails in %s (%s), so that mode is not used; please send us the output of `llm-node doctor --report`",
-                *(trial.device, mode, found.problem),
-            )
-        return found
+    def problem(recipe: Recipe) -> str:
+        savings = replace(recipe.savings, quantized_state=False)  # kernels/blockwise.py checks that
+        mode = Recipe(device=trial.device, precision=recipe.precision, compiles_layers=recipe.compiles_layers)
+        return _problem(trial, replace(mode, savings=savings))
 
-    def first_correct(precision: Precision) -> ComputeMode:
-        for mode in _with_fallbacks(precision, compiles=compiles):
-            if not (mode.compiles and trial.has_compiling_failed) and not verdict(mode).problem:
-                return mode
-        raise cannot_train(trial.device, verdict(ComputeMode(FP32)).problem)
+    def first_correct(fastest: Precision) -> Recipe:
+        for precision in (fastest, Precision(fastest.dtype), FP32):
+            # A check may load libraries, which leave less memory. So the recipe is planned again.
+            if not (reason := problem(plan(precision)) or problem(recipe := plan(precision))):
+                return recipe
+        raise cannot_train(trial.device, reason)
 
-    right = [*map(first_correct, precisions)]
-    if trial.has_compiling_failed:  # perhaps only for a later precision
-        right = [*map(first_correct, precisions)]
-    speeds = trial.tokens_per_s([*dict.fromkeys(right)])
-    best = functools.reduce(lambda best, other: other if speeds[other] > LEAST_GAIN * speeds[best] else best, speeds)
-    return best, speeds[best]
+    if choice.compiled and not problem(compiled := replace(first_correct(choice.compiled), compiles_layers=True)):
+        return compiled
+    return first_correct(choice.eager)
 
 
 def cannot_train(device: torch.device, reason: str) -> UserError:
@@ -114,8 +118,25 @@ def cannot_train(device: torch.device, reason: str) -> UserError:
     )
 
 
-def _with_fallbacks(precision: Precision, *, compiles: bool) -> Iterator[ComputeMode]:
-    for each in dict.fromkeys((precision, Precision(precision.dtype), FP32)):
-        if compiles:
-            yield ComputeMode(each, compiles=True)
-        yield ComputeMode(each)
+@functools.cache
+def measured_speeds(trial: RecipeTrial, *precisions: Precision) -> dict[Precision, float]:
+    """See `RecipeTrial.speeds`."""
+    return trial.speeds(precisions)
+
+
+@functools.cache
+def _product_s(trial: RecipeTrial, dtype: torch.dtype) -> float:
+    return trial.product_s(dtype)
+
+
+@functools.cache
+def _problem(trial: RecipeTrial, recipe: Recipe) -> str:
+    if recipe == PLAIN_RECIPE and not (trial.lora_rank or trial.is_packed):  # it would be compared with itself
+        return ""
+    found = trial.check(recipe)
+    if found.problem and not found.has_compiling_failed and (recipe.precision != FP32 or recipe.compiles_layers):
+        logger.warning(
+            "%s fails in %s (%s), so that mode is not used; please send us the output of `llm-node doctor --report`",
+            *(trial.device, recipe.mode, found.problem),
+        )
+    return found.problem

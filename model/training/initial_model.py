@@ -114,13 +114,18 @@ def initial_model(
     """
     model = model_shapes(manifest, stage)
     _set_initial_weights(model, manifest, store)
+    apply_recipe(model, recipe)
+    return model
+
+
+def apply_recipe(model: ModelPart, recipe: Recipe) -> None:
+    """Turn on the recipe's savings, and move the model to its device."""
     if recipe.savings.checkpointing:
         enable_activation_checkpointing(model)
     if recipe.savings.bf16_weights:
         for parameter in model.parameters():
             parameter.data = parameter.data.bfloat16()
     place(model, recipe.device, num_streamed=recipe.savings.num_streamed_layers, frozen_dtype=recipe.frozen_dtype)
-    return model
 
 
 def unplaced_initial_model(manifest: Manifest, store: BlobStore | None) -> LanguageModel:
@@ -130,6 +135,12 @@ def unplaced_initial_model(manifest: Manifest, store: BlobStore | None) -> Langu
     return model
 
 
+def allocate(model: ModelPart) -> None:
+    """Give main memory to the parameters that are on the meta device."""
+    empty = {name: torch.empty(each.shape) for name, each in model.named_parameters() if each.is_meta}
+    model.load_state_dict(empty, strict=False, assign=True)
+
+
 def _set_initial_weights(model: ModelPart, manifest: Manifest, store: BlobStore | None) -> None:
     state = manifest.initial_state
     if state.files:
@@ -137,8 +148,7 @@ def _set_initial_weights(model: ModelPart, manifest: Manifest, store: BlobStore 
         if isinstance(model, WrappedModel):
             load_buffers(model, manifest, store)
         WeightFiles(model, manifest, store).load()
-    empty = {name: torch.empty(each.shape) for name, each in model.named_parameters() if each.is_meta}
-    model.load_state_dict(empty, strict=False, assign=True)
+    allocate(model)
     if manifest.inner.lora_rank or not state.files:
         initialise(model, state.seed)
     if (

@@ -92,7 +92,7 @@ class MemoryEstimate:
 
     Args:
         free_bytes: main memory that training may use.
-        has_fused_attention, has_bitsandbytes: see the functions of these names.
+        has_fused_attention: see the function of this name.
         num_threads: the threads for training on a CPU.
         has_noise: whether noise protects the text, which needs a second gradient (model/training/privacy.py).
         usable_fraction: the fraction of the device's free memory with which steps are planned (node/peer/memory_budget.py).
@@ -105,7 +105,6 @@ class MemoryEstimate:
     device: torch.device | str = "cpu"
     precision: Precision = FP32
     has_fused_attention: bool = True
-    has_bitsandbytes: bool = True
     num_threads: int = 1
     has_noise: bool = False
     usable_fraction: float = 1.0
@@ -440,7 +439,7 @@ class MemoryEstimate:
             if is_cpu(self.device):  # if the frozen weights fit beside the checkpoints, the page cache keeps them
                 possible = [each for each in possible if not each.checkpointing]
             possible += streaming
-        return [each for each in possible if self.has_bitsandbytes or not each.quantized_state]
+        return possible
 
     def most_savings(self, stage: int | None) -> Savings:
         """The combination that needs the least memory."""
@@ -457,7 +456,7 @@ class MemoryEstimate:
         """
         fitting = (savings for savings in self.possible_savings(stage) if self.fits(stage, savings=savings))
         savings = next(fitting, None) or self.most_savings(stage)
-        if stage is None and self.has_bitsandbytes and not is_cpu(self.device):
+        if stage is None and not is_cpu(self.device):
             size = self.micro_batch_size(savings)
             smaller = replace(savings, quantized_state=True)
             if size * self.manifest.inner.sequence_tokens < BUSY_GPU_TOKENS and self.micro_batch_size(smaller) > size:

@@ -14,23 +14,24 @@ from collections.abc import Mapping
 import torch
 from torch import Tensor
 
-from protocol.errors import is_out_of_memory
+from kernels.blockwise import STATE_BLOCK, dequantize_8bit, dynamic_levels, quantize_8bit
 
 State = dict[str, Tensor]
 """The state of one parameter. An 8-bit moment `name` has its scales under `name_scales`."""
 
 MEAN, MEAN_SQUARE, MOMENTUM = "exp_avg", "exp_avg_sq", "momentum_buffer"
-_BLOCK = 256
 _LEAST_VALUES = 4096
 """Smaller parameters keep 32 bits."""
 PIECE_VALUES = 1 << 24
-"""Large moments are converted in pieces of this size, a multiple of _BLOCK."""
+"""Large moments are converted in pieces of this size, a multiple of STATE_BLOCK."""
 _ALL = slice(0, None)
 
 
 def moment_bytes(num_values: int, *, bits: int) -> int:
     """The size of one moment of a parameter."""
-    return num_values + 4 * -(-num_values // _BLOCK) if bits == 8 and num_values >= _LEAST_VALUES else 4 * num_values
+    return (
+        num_values + 4 * -(-num_values // STATE_BLOCK) if bits == 8 and num_values >= _LEAST_VALUES else 4 * num_values
+    )
 
 
 def pieces_of(parameter: Tensor) -> list[slice]:
@@ -55,7 +56,7 @@ class Moments:
             return {name: torch.zeros(shape, device=self._device)}
         return {
             name: torch.zeros(shape, dtype=torch.uint8, device=self._device),
-            f"{name}_scales": torch.zeros(-(-shape.numel() // _BLOCK), device=self._device),
+            f"{name}_scales": torch.zeros(-(-shape.numel() // STATE_BLOCK), device=self._device),
         }
 
     def read(self, state: Mapping[str, Tensor], name: str, piece: slice = _ALL) -> Tensor:
@@ -63,12 +64,7 @@ class Moments:
         stored = state[name].view(-1)[piece].to(self._device)
         if stored.dtype != torch.uint8:
             return stored
-        from bitsandbytes.functional import dequantize_blockwise  # takes seconds to load
-
-        scales = _scales(state, name, piece).to(self._device)
-        values: Tensor = dequantize_blockwise(
-            stored, absmax=scales, code=self._levels[_is_square(name)], blocksize=_BLOCK
-        )
+        values = dequantize_8bit(stored, _scales(state, name, piece).to(self._device), self._levels[_is_square(name)])
         return values.square_() if _is_square(name) else values
 
     def write(self, state: State, name: str, values: Tensor, piece: slice = _ALL) -> None:
@@ -78,11 +74,9 @@ class Moments:
             if values.untyped_storage() is not stored.untyped_storage():
                 stored.copy_(values)
             return
-        from bitsandbytes.functional import quantize_blockwise
-
-        values = values.sqrt() if _is_square(name) else values
-        scales = _scales(state, name, piece)
-        quantize_blockwise(values, code=self._levels[_is_square(name)], absmax=scales, out=stored, blocksize=_BLOCK)
+        codes, scales = quantize_8bit(values.sqrt() if _is_square(name) else values, self._levels[_is_square(name)])
+        stored.copy_(codes)
+        _scales(state, name, piece).copy_(scales)
 
     def converted(self, saved: Mapping[str, Tensor]) -> State:
         """A copy of a state from any device and in any format, on this device and in this format."""
@@ -96,21 +90,7 @@ class Moments:
     @functools.cached_property
     def _levels(self) -> dict[bool, Tensor]:
         """The 256 levels, by whether the moment is a mean square, which needs no sign."""
-        from bitsandbytes.functional import create_dynamic_map
-
-        return {is_square: create_dynamic_map(signed=not is_square).to(self._device) for is_square in (False, True)}
-
-
-def has_bitsandbytes(device: torch.device) -> bool:
-    """Whether bitsandbytes works on the device, and gives back what was stored. This tries it out."""
-    values = torch.linspace(-1.0, 1.0, _LEAST_VALUES)
-    try:
-        moments = Moments(device, bits=8)
-        return torch.allclose(moments.read(moments.converted({MEAN: values}), MEAN).cpu(), values, atol=0.02)
-    except (RuntimeError, ImportError, OSError) as error:  # it has no library for some GPUs
-        if is_out_of_memory(error):
-            raise
-        return False
+        return {is_square: dynamic_levels(is_signed=not is_square).to(self._device) for is_square in (False, True)}
 
 
 def _is_square(name: str) -> bool:
@@ -118,4 +98,4 @@ def _is_square(name: str) -> bool:
 
 
 def _scales(state: Mapping[str, Tensor], name: str, piece: slice) -> Tensor:
-    return state[f"{name}_scales"][piece.start // _BLOCK : piece.stop and piece.stop // _BLOCK]
+    return state[f"{name}_scales"][piece.start // STATE_BLOCK : piece.stop and piece.stop // STATE_BLOCK]

@@ -41,6 +41,11 @@ class Recipe:
     is_sharded: bool = False
     compiles_layers: bool = False
 
+    @property
+    def mode(self) -> str:
+        """What a check of this recipe covers, for messages."""
+        return ", ".join([str(self.precision), *["compiled"] * self.compiles_layers, *self.savings.names()])
+
     def frozen_dtype(self, stored: torch.dtype) -> torch.dtype:
         """The dtype in which the device keeps frozen weights that were published in `stored`.
 

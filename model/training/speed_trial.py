@@ -1,14 +1,16 @@
 """Trains one layer for a moment, to find out whether a device really works and how fast it is."""
 
+from dataclasses import replace
 from typing import NamedTuple
 
 import torch
 
 from model.architectures.layers.precision import Precision
 from model.architectures.presets import PRESETS
-from model.hardware.devices import empty_cache, is_cpu, num_cores, select_device
-from model.training.choose_precision import candidates, cannot_train, fastest_correct
-from model.training.layer_trial import LayerTrial
+from model.hardware.devices import is_cpu, num_cores, select_device
+from model.training.choose_precision import candidates, cannot_train, checked_recipe, choose_precision, measured_speeds
+from model.training.recipe import PLAIN_RECIPE, Recipe
+from model.training.recipe_trial import RecipeTrial
 from protocol.errors import OutOfMemoryError, is_out_of_memory, one_line
 from protocol.run.manifest import Manifest
 
@@ -24,15 +26,12 @@ class Speed(NamedTuple):
     precision: Precision
 
 
-def standard_trial(device: torch.device) -> LayerTrial:
+def standard_trial(device: torch.device) -> RecipeTrial:
     """The trial with which devices are compared."""
     select_device(device)
-    return LayerTrial(PRESETS[TRIAL_PRESET], device, sequence_tokens=TRIAL_SEQUENCE_TOKENS)
-
-
-def _trial_of_run(device: torch.device, manifest: Manifest) -> LayerTrial:
-    select_device(device)
-    return LayerTrial(manifest.model, device, sequence_tokens=manifest.inner.sequence_tokens)
+    return RecipeTrial(
+        device=device, model=PRESETS[TRIAL_PRESET], sequence_tokens=TRIAL_SEQUENCE_TOKENS, is_packed=True
+    )
 
 
 def measure_speed(device: torch.device, manifest: Manifest | None = None) -> Speed:
@@ -47,13 +46,16 @@ def measure_speed(device: torch.device, manifest: Manifest | None = None) -> Spe
         UserError: the device fails, or its results are wrong.
     """
     try:
-        trial = _trial_of_run(device, manifest) if manifest and is_cpu(device) else standard_trial(device)
-        mode, tokens_per_s = fastest_correct(trial, candidates(trial), compiles=False)
+        trial = standard_trial(device)
+        if manifest and is_cpu(device):
+            trial = replace(trial, model=manifest.model, sequence_tokens=manifest.inner.sequence_tokens)
+        if is_cpu(device) and (problem := trial.check(PLAIN_RECIPE).problem):  # all other checks rely on this
+            raise cannot_train(device, problem)
+        choice = choose_precision(trial, "auto", left_s=None)
+        precision = checked_recipe(trial, choice, lambda each: Recipe(device=device, precision=each)).precision
+        speed = measured_speeds(trial, *dict.fromkeys([*candidates(trial), precision]))[precision]
     except (RuntimeError, AssertionError, MemoryError) as error:
         if is_out_of_memory(error):
             raise OutOfMemoryError(f"{device} has no free memory for a test; close the programs that use it") from None
         raise cannot_train(device, one_line(error)) from None
-    flops = FLOPS_PER_WEIGHT * trial.shape.num_parameters * tokens_per_s * (num_cores() if is_cpu(device) else 1)
-    del trial
-    empty_cache(device)
-    return Speed(flops, mode.precision)
+    return Speed(FLOPS_PER_WEIGHT * speed * (num_cores() if is_cpu(device) else 1), precision)

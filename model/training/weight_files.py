@@ -13,8 +13,9 @@ from collections.abc import Iterator, Mapping
 import torch
 from torch import Tensor
 
+from kernels.blockwise import NF4_BLOCK
 from model.architectures.language_model import ModelPart
-from model.architectures.layers.frozen_matrix import NF4_BLOCK, SCALES_SUFFIX, FrozenMatrix
+from model.architectures.layers.frozen_matrix import SCALES_SUFFIX, FrozenMatrix
 from model.architectures.lora import AdaptedLinear, adapters_of
 from model.architectures.streaming import frozen_matrices
 from model.architectures.wrapped.wrapped_model import WrappedModel

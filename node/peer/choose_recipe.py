@@ -1,39 +1,51 @@
 """Chooses how this machine trains: precision, compiling, micro-batch size, and what it gives up to save memory."""
 
+import functools
 import logging
 from collections.abc import Collection
 from dataclasses import replace
 
 import torch
 
+from model.architectures.layers.precision import Precision
 from model.hardware.devices import empty_cache, has_fused_attention, is_cpu, num_cores, select_device
 from model.training.batch_size import largest_batch_size
-from model.training.choose_precision import choose_precision
+from model.training.choose_precision import PrecisionChoice, checked_recipe, choose_precision
 from model.training.memory_estimate import MemoryEstimate
-from model.training.moments import has_bitsandbytes
 from model.training.recipe import Recipe
+from model.training.recipe_trial import RecipeTrial
 from model.training.savings import NO_SAVINGS, Savings
 from model.training.speed_trial import measure_speed
 from node.learners.cluster.memory import ClusterEstimate
 from node.peer.options import PeerOptions
+from node.swarm.time_left import ENDLESS, WorkLeft
 from protocol.errors import UserError
 from protocol.run.records import StageMemory
 
 logger = logging.getLogger(__name__)
 
 
-def choose_recipe(options: PeerOptions, estimate: MemoryEstimate) -> Recipe:
-    """Choose a recipe from the owner's options and the free memory, and configure torch for it.
+def choose_recipe(options: PeerOptions, estimate: MemoryEstimate, work_left: WorkLeft = ENDLESS) -> Recipe:
+    """Choose a recipe from the owner's options and the free memory, check it, and configure torch for it.
 
     Call this on the compute thread, because some of torch's settings hold per thread.
 
     Raises:
         UserError: the owner's micro-batch size does not fit into memory, or the device computes wrong results.
     """
-    estimate, compiles_layers = _with_precision(options, estimate)
+    trial, choice = _measure(options, estimate, work_left)
+    if isinstance(estimate, ClusterEstimate):  # its ranks get dequantized weights
+        trial = replace(trial, base_bits=16)
+    in_precision = functools.cache(functools.partial(_with_precision, estimate))
+    recipe = checked_recipe(trial, choice, lambda precision: _plan(options, in_precision(precision)))
+    _warn_of_savings(options, recipe.savings)
+    return recipe
+
+
+def _plan(options: PeerOptions, estimate: MemoryEstimate) -> Recipe:
     if isinstance(estimate, ClusterEstimate):
         estimate = replace(estimate, is_sharded=options.saves_memory or not _fits_on_each_rank(estimate))
-    savings = _choose_savings(options, estimate)
+    savings = estimate.most_savings(None) if options.saves_memory else estimate.cheapest_savings(None)
     return Recipe(
         device=torch.device(estimate.device),
         precision=estimate.precision,
@@ -43,27 +55,22 @@ def choose_recipe(options: PeerOptions, estimate: MemoryEstimate) -> Recipe:
         averages_on_disk=estimate.missing_main_memory_bytes() > 0,
         noise=options.noise,
         is_sharded=isinstance(estimate, ClusterEstimate) and estimate.is_sharded,
-        compiles_layers=compiles_layers,
     )
 
 
 class StageRecipes:
     """The recipes with which this machine can train stages. Create it on the compute thread, like `choose_recipe`."""
 
-    def __init__(self, options: PeerOptions, estimate: MemoryEstimate) -> None:
-        self._estimate, compiles_layers = _with_precision(options, estimate)
-        self._saves_memory = options.saves_memory
-        self._memories: dict[Recipe, StageMemory] = {}
-        """The cheapest comes first."""
-        for savings in self._estimate.possible_savings(0):
-            recipe = Recipe(
-                device=torch.device(estimate.device),
-                precision=self._estimate.precision,
-                micro_batch_size=estimate.manifest.pipeline.microbatch_sequences,
-                savings=savings,
-                compiles_layers=compiles_layers,
-            )
-            self._memories[recipe] = self._estimate.stage_memory(savings)
+    def __init__(self, options: PeerOptions, estimate: MemoryEstimate, work_left: WorkLeft) -> None:
+        self._options = options
+        self._estimate = estimate
+        self._trial, self._choice = _measure(options, estimate, work_left)
+        self._recipe = Recipe(
+            device=self._trial.device, micro_batch_size=estimate.manifest.pipeline.microbatch_sequences
+        )
+        self._memories: dict[Savings, StageMemory] = {}
+        """In the precision of `_recipe`. The cheapest comes first."""
+        self._plan([], self._choice.compiled or self._choice.eager)
 
     @property
     def most_room(self) -> StageMemory:
@@ -75,22 +82,25 @@ class StageRecipes:
 
     def cheapest(self, stages: Collection[int]) -> Recipe:
         """The fastest recipe in which these stages fit, or else that of `most_room`."""
-        fitting = [recipe for recipe, memory in self._memories.items() if memory.fits(stages)]
-        if fitting and not self._saves_memory:
-            return fitting[0]
-        return next(recipe for recipe, memory in self._memories.items() if memory is self.most_room)
+        fitting = [savings for savings, memory in self._memories.items() if memory.fits(stages)]
+        if not fitting or self._options.saves_memory:
+            fitting = [savings for savings, memory in self._memories.items() if memory is self.most_room]
+        return replace(self._recipe, savings=fitting[0])
 
     def choose(self, stages: Collection[int]) -> Recipe:
         """Like `cheapest`, but this makes sure that the recipe works. Call it on the compute thread."""
-        recipe = self.cheapest(stages)
-        if _lacks_bitsandbytes(recipe.savings, self._estimate):
-            self._memories = {
-                each: memory for each, memory in self._memories.items() if not each.savings.quantized_state
-            }
-            return self.choose(stages)
-        if recipe != next(iter(self._memories)) and not self._saves_memory:
-            _warn_of_savings(recipe.savings)
-        return recipe
+        self._recipe = checked_recipe(self._trial, self._choice, functools.partial(self._plan, stages))
+        precision = self._recipe.precision
+        self._choice = PrecisionChoice(precision, precision if self._recipe.compiles_layers else None)
+        _warn_of_savings(self._options, self._recipe.savings)
+        return self._recipe
+
+    def _plan(self, stages: Collection[int], precision: Precision) -> Recipe:
+        if precision != self._recipe.precision or not self._memories:
+            estimate = _with_precision(self._estimate, precision)
+            self._memories = {savings: estimate.stage_memory(savings) for savings in estimate.possible_savings(0)}
+            self._recipe = replace(self._recipe, precision=precision)
+        return replace(self.cheapest(stages), compiles_layers=False)
 
     def measure_flops(self) -> float:
         """The operations per second in a short trial. Call this on the compute thread."""
@@ -99,43 +109,28 @@ class StageRecipes:
         return flops * min(self._estimate.num_threads / num_cores(), 1.0) if is_cpu(device) else flops
 
 
-def _with_precision(options: PeerOptions, estimate: MemoryEstimate) -> tuple[MemoryEstimate, bool]:
-    """Configure torch. Returns the estimate with the measured precision, and whether to compile the layers."""
-    device = torch.device(estimate.device)
+def _measure(
+    options: PeerOptions, estimate: MemoryEstimate, work_left: WorkLeft
+) -> tuple[RecipeTrial, PrecisionChoice]:
+    """Configure torch, and find the fastest precision."""
+    trial = RecipeTrial.of_run(estimate.manifest, torch.device(estimate.device))
     torch.set_num_threads(estimate.num_threads)
-    select_device(device)
-    precision, compiles_layers = choose_precision(
-        estimate.manifest.model,
-        device,
-        wanted=options.precision,
-        compiles=options.compiles and not is_cpu(device),
-        sequence_tokens=estimate.manifest.inner.sequence_tokens,
-    )
-    if estimate.manifest.stored_bits == 4:  # see `AdaptedLinear.forward`
-        precision = replace(precision, int8=False)
+    select_device(trial.device)
+    num_devices = estimate.num_ranks if isinstance(estimate, ClusterEstimate) else 1
+    may_compile = options.compiles and not is_cpu(trial.device)
+    left_s = (lambda tokens_per_s: work_left.training_s(num_devices * tokens_per_s)) if may_compile else None
+    return trial, choose_precision(trial, options.precision, left_s=left_s)
+
+
+def _with_precision(estimate: MemoryEstimate, precision: Precision) -> MemoryEstimate:
+    device = torch.device(estimate.device)
     empty_cache(device)
-    is_fused = has_fused_attention(device, precision.dtype)
-    return replace(estimate, precision=precision, has_fused_attention=is_fused), compiles_layers
+    return replace(estimate, precision=precision, has_fused_attention=has_fused_attention(device, precision.dtype))
 
 
-def _choose_savings(options: PeerOptions, estimate: MemoryEstimate) -> Savings:
-    savings = estimate.most_savings(None) if options.saves_memory else estimate.cheapest_savings(None)
-    if _lacks_bitsandbytes(savings, estimate):
-        return _choose_savings(options, replace(estimate, has_bitsandbytes=False))
-    if savings != estimate.possible_savings(None)[0] and not options.saves_memory:
-        _warn_of_savings(savings)
-    return savings
-
-
-def _lacks_bitsandbytes(savings: Savings, estimate: MemoryEstimate) -> bool:
-    is_lacking = savings.quantized_state and not has_bitsandbytes(torch.device(estimate.device))
-    if is_lacking:
-        logger.warning("bitsandbytes does not work on %s, so the optimizer's state keeps 32 bits", estimate.device)
-    return is_lacking
-
-
-def _warn_of_savings(savings: Savings) -> None:
-    logger.warning("there is little free memory, so this peer uses %s", " and ".join(savings.names()))
+def _warn_of_savings(options: PeerOptions, savings: Savings) -> None:
+    if savings != NO_SAVINGS and not options.saves_memory:
+        logger.warning("there is little free memory, so this peer uses %s", " and ".join(savings.names()))
 
 
 def _fits_on_each_rank(estimate: ClusterEstimate) -> bool:

@@ -21,6 +21,7 @@ from node.peer.options import PeerOptions
 from node.peer.workload import Workload
 from node.swarm.session import Session
 from node.swarm.swarm_node import HeartbeatCallback
+from node.swarm.time_left import WorkLeft
 from protocol.errors import TransportError
 
 DATA_TIMEOUT_S = 120.0
@@ -62,7 +63,7 @@ class LanguageModelWorkload(Workload):
     async def prepare(self) -> None:
         self._data = await open_data(self._session, self._options)
 
-    async def choose(self, chooser: Callable[[PeerOptions, MemoryEstimate], T]) -> T:
+    async def choose(self, chooser: Callable[[PeerOptions, MemoryEstimate, WorkLeft], T]) -> T:
         """Begin a training phase, and call `chooser` (choose_recipe.py) with the memory that is free now."""
         session = self._session
         has_trained = session.progress.session_tokens > 0
@@ -75,7 +76,7 @@ class LanguageModelWorkload(Workload):
                 f"Checking the results and the speed of {options.device}; with compiling, this can take a few minutes",
                 device=options.device,
             )
-        return await session.compute.run(chooser, options, self._memory.estimate)
+        return await session.compute.run(chooser, options, self._memory.estimate, session.run.work_left)
 
     def note_recipe(self, recipe: Recipe) -> None:
         """Tell `use_freed_memory` how this phase trains."""

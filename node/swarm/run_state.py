@@ -7,6 +7,7 @@ from averaging.defence.reputations import Reputations
 from node.swarm.announcement import Announcement
 from node.swarm.progress import Progress
 from node.swarm.round_clock import RoundClock
+from node.swarm.time_left import WorkLeft
 from protocol.discovery.directory import Directory
 from protocol.identity import PeerId
 from protocol.run.control import Approved
@@ -181,6 +182,19 @@ class RunState:
         fraction = tokens_per_s / (self._counted_tokens_per_s() or tokens_per_s)
         run_s = self.facts.times.elapsed_s(self.facts.total_rounds or math.inf)
         return min(fraction * (length.total_tokens or math.inf), tokens_per_s * run_s)
+
+    @property
+    def work_left(self) -> WorkLeft:
+        """What is left of the run. This is known before this peer trains."""
+        facts = self.facts
+        round = run_time(
+            facts.control, self.directory.trainers.values(), manifest=self.manifest, now_s=self.unix_time()
+        ).round
+        return WorkLeft(
+            tokens=facts.ledger.tokens_left if facts.ledger.units.total else math.inf,
+            limit_s=facts.times.between_s(max(round, self._progress.round), facts.total_rounds or math.inf),
+            others_tokens_per_s=max(0.0, self._counted_tokens_per_s() - self.tokens_per_s),
+        )
 
     @property
     def is_end_agreed(self) -> bool:

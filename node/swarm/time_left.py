@@ -1,4 +1,7 @@
-"""Estimates the time that a run needs besides its remaining steps, for the terminal and the status page."""
+"""Estimates the time that a run still needs, for its steps and besides them."""
+
+import math
+from typing import NamedTuple
 
 from protocol.run.run_facts import RunFacts
 
@@ -8,6 +11,21 @@ FORWARD_FRACTION = 0.5
 """Evaluating a token takes up to this fraction of the time of training on it. Adapters come close to that."""
 AGREEMENT_S = 12.0
 """Four heartbeats: the end, the result, its approval, and leaving."""
+
+
+class WorkLeft(NamedTuple):
+    """The tokens and the seconds after which a run ends, and the speed of the other peers together."""
+
+    tokens: float = math.inf
+    limit_s: float = math.inf
+    others_tokens_per_s: float = 0.0
+
+    def training_s(self, tokens_per_s: float) -> float:
+        """How long a peer of this speed would still train."""
+        return min(self.limit_s, self.tokens / max(tokens_per_s + self.others_tokens_per_s, 1e-9))
+
+
+ENDLESS = WorkLeft()
 
 
 def curve_part(done_fraction: float) -> int:

@@ -41,9 +41,9 @@ from model.data.batch_format import token_ids
 from model.data.packing import pack
 from model.data.shards import ShardIndex, Tokens, boundary, decode_tokens
 from model.hardware.devices import cpu_description
-from model.training.layer_trial import LayerTrial
 from model.training.optimizer import CLIP_NORM
 from model.training.optimizer_table import BETAS
+from model.training.recipe_trial import RecipeTrial
 from node.peer.choose_recipe import choose_recipe
 from node.peer.options import PeerOptions
 from node.runtime.compute import reuse_freed_memory
@@ -179,7 +179,7 @@ def rival(task: Task, variant: Json, *, num_steps: int) -> Any:
     from trl import SFTConfig, SFTTrainer
 
     inner = task.manifest.inner
-    trial = LayerTrial(task.manifest.model, torch.device("cpu"), sequence_tokens=inner.sequence_tokens)
+    trial = RecipeTrial.of_run(task.manifest, torch.device("cpu"))
     settings = SFTConfig(
         output_dir=str(task.folder / "trl"),
         max_steps=num_steps,

@@ -42,7 +42,7 @@ from model.data.batches import Windows
 from model.data.shards import ShardIndex, decode_tokens
 from model.hardware.devices import cpu_description
 from model.hardware.memory import LOADED_LATER_BYTES
-from model.training.layer_trial import LayerTrial
+from model.training.recipe_trial import RecipeTrial
 from node.peer.choose_recipe import choose_recipe
 from node.peer.options import PeerOptions
 from node.runtime.compute import reuse_freed_memory
@@ -171,7 +171,7 @@ def fastest_plain(config: ModelSpec, inner: InnerSpec) -> tuple[str, Loop]:
     """The name and the loop of the rival's fastest variant. Each variant is compared with the fastest one so far."""
     best: tuple[str, Loop] | None = None
     hopeless = set()
-    trial = LayerTrial(config, torch.device("cpu"), sequence_tokens=inner.sequence_tokens)
+    trial = RecipeTrial(model=config, device=torch.device("cpu"), sequence_tokens=inner.sequence_tokens)
     is_bf16_usable = trial.product_s(torch.bfloat16) < 3 * trial.product_s(torch.float32)
     precisions = ["fp32", "bf16"] if is_bf16_usable else ["fp32"]
     for compiles, precision, micro_batch_size in itertools.product((False, True), precisions, (1, 4)):

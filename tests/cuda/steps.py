@@ -21,7 +21,9 @@ import torch
 from torch import Tensor
 
 from bootstrap.creation.new_run import planned_run
-from model.architectures.layers.frozen_matrix import NF4_BLOCK, SCALES_SUFFIX
+from kernels import blockwise
+from kernels.blockwise import NF4_BLOCK
+from model.architectures.layers.frozen_matrix import SCALES_SUFFIX
 from model.architectures.layers.precision import DTYPES, Precision
 from model.architectures.presets import PRESETS
 from model.data.batch_format import START
@@ -159,6 +161,8 @@ def _start_afresh() -> None:
     config.triton.autotune_pointwise = False
     config.test_configs.force_filter_reduction_configs = True
     config.shape_padding = False
+    blockwise._operators()
+    blockwise._works_on[torch.device("cuda", 0)] = True  # the stub computes nothing that could be compared
     torch.compiler.reset()
     counters.clear()
     gc.collect()

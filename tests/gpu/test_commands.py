@@ -52,6 +52,8 @@ def test_the_report_has_each_precision_and_no_personal_data(gpu: Gpu, tmp_path: 
     results = dict(line.split(": ", 1) for line in lines)
     assert heading.startswith("Unusual GPU, 8.0 GiB; bf16: no")
     assert re.fullmatch(r"[\d,]+ tokens/s, error 0\.\d\d %", results["fp16"])
+    assert results["bitsandbytes"].startswith("correct")
+    assert results["fp16, activation checkpointing, layer streaming, adapters on a 4-bit base"].startswith("error 0.")
     assert "NOT_SUPPORTED" in results["bf16"]
     assert "compiling failed" in results["fp16, compiled"]
     assert all("not exact" in text for name, text in results.items() if "int8" in name)

@@ -1,19 +1,24 @@
 """The checks and choices before a peer first trains on a GPU."""
 
 import logging.handlers
+from unittest import mock
 
 import pytest
 import torch
 
 from bootstrap.creation.new_run import planned_run
+from model.architectures import streaming
 from model.architectures.layers.precision import Precision
 from model.architectures.presets import PRESETS
-from model.training.choose_precision import choose_precision
 from model.training.memory_estimate import MemoryEstimate
+from node.peer.choose_recipe import StageRecipes, choose_recipe
+from node.peer.options import PeerOptions
+from node.swarm.time_left import ENDLESS
 from protocol.errors import UserError
 from tests.gpu.emulated.spec import GpuSpec
 from tests.gpu.gpu import Gpu
 from tests.gpu.scenarios import in_own_process, on
+from tests.model.architectures.wrapped.families import run_of
 
 pytestmark = [pytest.mark.net, pytest.mark.slow]
 
@@ -22,8 +27,11 @@ ALL_BYTES = 1 << 50
 
 def choice_and_warnings(gpu: Gpu, wanted: str, *, compiles: bool = False) -> tuple[str, list[str]]:
     logging.getLogger().addHandler(handler := logging.handlers.BufferingHandler(100))
-    setting = choose_precision(PRESETS["1m"], gpu.device, wanted=wanted, compiles=compiles, sequence_tokens=64)
-    return str(setting), [record.getMessage() for record in handler.buffer]
+    options = PeerOptions(device=str(gpu.device), threads=1, precision=wanted, compiles=compiles)
+    manifest = planned_run("1m", overrides={"inner.sequence_tokens": 64})
+    return choose_recipe(options, options.estimate_memory(manifest)).mode, [
+        record.getMessage() for record in handler.buffer
+    ]
 
 
 @on(GpuSpec())
@@ -58,6 +66,31 @@ def test_a_compiler_with_wrong_results_is_not_used(gpu: Gpu) -> None:
 def test_a_gpu_that_is_wrong_in_fp32_does_not_train(gpu: Gpu) -> None:
     with pytest.raises(UserError, match=r"cannot train \(its gradient differs"):
         choice_and_warnings(gpu, "fp32")
+
+
+@on(GpuSpec(), real=False)
+@in_own_process
+def test_a_peer_that_would_stream_the_wrong_layer_does_not_train(gpu: Gpu) -> None:
+    manifest = run_of(gpu.folder, "llama", inner__lora_rank=4, base_bits=4)[0].manifest
+    manifest = manifest.model_copy(update={"optional_model": PRESETS["1m"]})
+    options = PeerOptions(device=str(gpu.device), threads=1, saves_memory=True)
+    copy = streaming._GpuLayerStream._copy
+    with (
+        mock.patch.object(streaming._GpuLayerStream, "_copy", lambda stream, number: copy(stream, number % 2)),
+        pytest.raises(UserError, match=r"cannot train \(its gradient differs"),
+    ):
+        choose_recipe(options, options.estimate_memory(manifest))
+
+
+@on(GpuSpec(wrong_in="bf16"))
+@pytest.mark.expects_warning("fails in bf16, activation checkpointing")
+@in_own_process
+def test_stages_are_checked_with_their_savings(gpu: Gpu) -> None:
+    options = PeerOptions(device=str(gpu.device), threads=1, precision="bf16", saves_memory=True, compiles=True)
+    manifest = planned_run("1m", overrides={"pipeline.stages": 2, "inner.sequence_tokens": 64})
+    recipes = StageRecipes(options, options.estimate_memory(manifest), ENDLESS)
+    assert recipes.choose([1]).mode.startswith("fp32, compiled")
+    assert recipes.choose([1]) == recipes.cheapest([1])
 
 
 @on(GpuSpec(memory_bytes=ALL_BYTES), real=False)

@@ -17,10 +17,9 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
+from kernels.blockwise import NF4_BLOCK, dequantize_nf4
 from model.architectures.layers.precision import product_dtype
 
-NF4_BLOCK = 64
-"""This many values of 4 bits share a scale."""
 NF4_BYTES = 0.5 + 4 / NF4_BLOCK
 """Bytes per value, with the scales."""
 SCALES_SUFFIX = "_scales"
@@ -67,13 +66,7 @@ def frozen_product(input: Tensor, values: Tensor, scales: Tensor | None = None) 
 def _restored(values: Tensor, scales: Tensor | None, dtype: torch.dtype) -> Tensor:
     if scales is None:
         return values.to(dtype)
-    import bitsandbytes  # noqa: F401  # registers the operator
-
-    # The function of this name in bitsandbytes needs an object with the device and dtype, which compiled code cannot change.
-    # Each block is a row, because version 0.50 decodes shorter rows wrongly on CPUs.
-    shape = (len(scales), NF4_BLOCK)
-    blocks: Tensor = torch.ops.bitsandbytes.dequantize_4bit(values.view(-1, 1), scales, NF4_BLOCK, "nf4", shape, dtype)
-    return blocks.view(len(values), -1)
+    return dequantize_nf4(values, scales, dtype).view(len(values), -1)
 
 
 def _is_converted_in_pieces(values: Tensor, other: Tensor) -> bool:

@@ -45,6 +45,7 @@ class Findings(BaseModel, frozen=True):
         keeps_apart: whether positions that begin again keep packed conversations from seeing each other.
         logit_scale, logit_cap: the logits are cap · tanh(scale · the head's output / cap). A cap of 0 means none.
         peak_pair_bytes: the most memory per pair of tokens during a forward pass without gradients.
+        small_settings: the result of `shrink_settings` as JSON; empty if that gives no small model that works.
     """
 
     shape: dict[str, int | str]
@@ -56,6 +57,7 @@ class Findings(BaseModel, frozen=True):
     all_layers: ActivationSize
     largest_layer: ActivationSize
     peak_pair_bytes: float
+    small_settings: str = ""
 
 
 def installed_version() -> str:

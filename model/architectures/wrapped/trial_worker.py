@@ -5,6 +5,7 @@ of one short random vector, and a product with a weight matrix is replaced by pi
 trial looks at: the shapes, what autograd saves, and which tokens influence which.
 """
 
+import contextlib
 import hashlib
 import json
 import resource
@@ -18,6 +19,7 @@ from torch.multiprocessing.reductions import StorageWeakRef
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from model.architectures.layers.linear import Linear
+from model.architectures.shrinking import shrink_settings
 from model.architectures.wrapped.network import (
     Head,
     build_network,
@@ -44,6 +46,7 @@ _FIRST_TOKENS, _ALL_TOKENS = 7, 16
 _TOLERANCE = 1e-3
 _PROBES = 1e-3, 1e9, 7.0, -40.0
 _DEFAULT_CONTEXT = 2048
+_MAX_SMALL_PARAMETERS = 12_000_000
 
 
 def examine(settings: Mapping[str, Any]) -> Findings:
@@ -79,7 +82,22 @@ def examine(settings: Mapping[str, Any]) -> Findings:
         ),
         largest_layer=max(sizes, key=lambda each: each.of_sequence(1024)),
         peak_pair_bytes=peak.num_bytes / ids.shape[1] ** 2,
+        small_settings=_small_settings(settings, ids),
     )
+
+
+@torch.no_grad()
+def _small_settings(settings: Mapping[str, Any], ids: Tensor) -> str:
+    """See `Findings`. These settings too must first be tried within the limits of this process."""
+    with contextlib.suppress(Exception), quiet_and_offline():  # the code of any family can raise anything
+        small = shrink_settings(settings)
+        module = build_network(small).module
+        if sum(each.numel() for each in module.parameters()) <= _MAX_SMALL_PARAMETERS:
+            for name, parameter in [*module.named_parameters(remove_duplicate=False)]:
+                set_tensor(module, name, nn.Parameter(torch.zeros(parameter.shape)))
+            run_network(module, ids)
+            return json.dumps(small)
+    return ""
 
 
 def _shape(module: Any) -> dict[str, int | str]:

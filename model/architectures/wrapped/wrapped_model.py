@@ -39,18 +39,22 @@ PREFIX = "network."
 class WrappedModel(nn.Module):
     """The text part of a model. Its parameters are on the meta device until weights are loaded with `assign=True`.
 
+    Args:
+        is_shrunken: whether to build it from `Findings.small_settings`.
+
     Raises:
         DataError: see `check_spec`.
     """
 
-    def __init__(self, config: TransformersSpec) -> None:
+    def __init__(self, config: TransformersSpec, *, is_shrunken: bool = False) -> None:
         super().__init__()
         self.config = config
         self.findings = check_spec(config)
         self.compiler = LayerCompiler()
         """Turn it on to compile the loss, and the layers if the model keeps packed conversations apart. Other models get
         batches of any length. Many have recurrent layers, whose loops would be compiled again for each length."""
-        network = copy.deepcopy(_template(config.settings, self.findings.plain_layers))
+        settings = self.findings.small_settings if is_shrunken else config.settings
+        network = copy.deepcopy(_template(settings, self.findings.plain_layers))
         self.network = network.module
         self.transposed = network.transposed
         self._head_name = name_of(next(each for each in self.modules() if isinstance(each, Head)), self)
@@ -161,7 +165,7 @@ class WrappedModel(nn.Module):
         return read
 
 
-@functools.lru_cache(maxsize=1)
+@functools.lru_cache(maxsize=2)
 def _template(settings: str, plain_layers: tuple[str, ...]) -> Network:
     """Memory estimates need many models, and a copy is made faster than a new one."""
     return build_network(json.loads(settings), plain_layers=plain_layers)

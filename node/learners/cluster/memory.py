@@ -63,7 +63,7 @@ class ClusterEstimate(MemoryEstimate):
         return self.bytes_beside_gpu(None)
 
     def possible_savings(self, stage: int | None) -> list[Savings]:
-        return [each for each in CHEAPEST_FIRST if self.has_bitsandbytes or not each.quantized_state]
+        return [*CHEAPEST_FIRST]
 
     def micro_batch_size(self, savings: Savings = NO_SAVINGS) -> int:
         most = math.ceil(largest_batch_size(self.manifest) / self.num_ranks)

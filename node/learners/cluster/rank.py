@@ -10,6 +10,7 @@ from __future__ import annotations
 import signal
 import sys
 from collections.abc import Callable
+from dataclasses import replace
 from datetime import timedelta
 from typing import Any
 
@@ -17,7 +18,8 @@ import torch
 from torch import distributed as dist
 
 from model.hardware.devices import all_gpus, is_cpu, select_device
-from model.training.layer_trial import ComputeMode, LayerTrial
+from model.training.recipe import Recipe
+from model.training.recipe_trial import RecipeTrial
 from node.learners.cluster.rank_model import RankModel, RankPlan
 from node.learners.cluster.replicated_model import ReplicatedModel
 from node.learners.cluster.torchrun import RankPlace
@@ -92,12 +94,14 @@ class Rank:
         """Rank 0 has chosen the precision on its own GPU. The others must compute correctly in it, too."""
         if not self._place.rank or self._group is not None:
             return
-        mode = ComputeMode(plan.precision, plan.compiles_layers)
-        trial = LayerTrial(plan.manifest.model, device, sequence_tokens=plan.manifest.inner.sequence_tokens)
-        if (problem := trial.check(mode).problem) and not trial.has_compiling_failed:
+        recipe = Recipe(
+            device=device, precision=plan.precision, savings=plan.savings, compiles_layers=plan.compiles_layers
+        )
+        found = replace(RecipeTrial.of_run(plan.manifest, device), base_bits=16).check(recipe)
+        if found.problem and not found.has_compiling_failed:
             raise UserError(
-                f"the GPU of rank {self._place.rank} cannot train in {mode} ({problem}); join without that GPU, or with "
-                "another --precision and --no-compile"
+                f"the GPU of rank {self._place.rank} cannot train in {recipe.mode} ({found.problem}); join without "
+                "that GPU, or with another --precision and --no-compile"
             )
 
     def call(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:

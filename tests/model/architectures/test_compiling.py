@@ -11,6 +11,7 @@ import pytest
 import torch
 from torch import Tensor
 
+from kernels import blockwise
 from model.architectures import compiling
 from model.architectures.initial_weights import initialise
 from model.architectures.language_model import LanguageModel
@@ -54,10 +55,14 @@ def use_backend(monkeypatch: pytest.MonkeyPatch, backend: Callable[..., Any] | s
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["plain", "int8", "adapters", "int8 adapters", "4-bit adapters"])
+@pytest.mark.parametrize(
+    "kind", ["plain", "int8", "adapters", "int8 adapters", "4-bit adapters", "4-bit adapters in torch"]
+)
 def test_all_layers_share_one_graph_without_breaks(monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
     """The loss has another one."""
     graphs = []
+    if "in torch" in kind:
+        monkeypatch.setitem(blockwise._works_on, torch.device("cpu"), value=False)
 
     def counting(graph: Any, _: object) -> Any:
         graphs.append(graph)

@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Sequence
+from unittest import mock
 
 import pytest
 import torch
@@ -9,31 +10,58 @@ import torch
 from model.architectures.layers.precision import DTYPES
 from model.architectures.presets import PRESETS
 from model.training import choose_precision
-from model.training.choose_precision import candidates, fastest_correct
-from model.training.layer_trial import ComputeMode, LayerTrial, TrialResult
+from model.training.choose_precision import checked_recipe
+from model.training.recipe import Recipe
+from model.training.recipe_trial import RecipeTrial, TrialResult
+from node.swarm.time_left import ENDLESS, WorkLeft
 from protocol.errors import UserError
 
 
-class MadeUpTrial(LayerTrial):
-    """`speeds` are those of a product in fp32, bf16, fp16 and int8; a layer is as fast as its products."""
-
-    def __init__(self, device: str, speeds: Sequence[float], wrong: Sequence[str] = ()) -> None:
-        self.speeds = dict(zip((*DTYPES.values(), torch.int8), speeds, strict=True))
-        self.wrong = wrong
-        super().__init__(PRESETS["1m"], torch.device(device), sequence_tokens=64)
-
-    def product_s(self, dtype: torch.dtype) -> float:
-        return 1 / self.speeds[dtype] if self.speeds[dtype] else math.inf
-
-    def check(self, mode: ComputeMode) -> TrialResult:
-        return TrialResult(problem="it is wrong" * any(word in str(mode) for word in self.wrong))
-
-    def tokens_per_s(self, modes: Sequence[ComputeMode]) -> dict[ComputeMode, float]:
-        return {each: self.speeds[torch.int8 if each.precision.int8 else each.precision.dtype] for each in modes}
+def made_up_trial(device: str, speeds: Sequence[float], wrong: Sequence[str] = (), *, base_bits: int = 16) -> mock.Mock:
+    """`speeds` are those of a product in fp32, bf16, fp16 and int8. They are also the model's tokens per second."""
+    of_dtype = dict(zip((*DTYPES.values(), torch.int8), speeds, strict=True))
+    trial = mock.Mock(RecipeTrial, device=torch.device(device), model=PRESETS["1m"], base_bits=base_bits)
+    trial.product_s = lambda dtype: 1 / of_dtype[dtype] if of_dtype[dtype] else math.inf
+    trial.check.side_effect = lambda recipe: TrialResult(
+        problem="it is wrong" * any(word in recipe.mode for word in wrong)
+    )
+    trial.speeds = lambda precisions: {
+        each: trial.model.num_parameters * of_dtype[torch.int8 if each.int8 else each.dtype] for each in precisions
+    }
+    return trial
 
 
-def chosen(trial: LayerTrial, wanted: str = "auto") -> str:
-    return str(fastest_correct(trial, candidates(trial, wanted), compiles=trial.device.type != "cpu")[0])
+def chosen(trial: RecipeTrial, wanted: str = "auto", left: WorkLeft = ENDLESS) -> str:
+    choice = choose_precision.choose_precision(
+        trial, wanted, left_s=None if trial.device.type == "cpu" else left.training_s
+    )
+    return checked_recipe(trial, choice, lambda precision: Recipe(precision=precision)).mode
+
+
+@pytest.mark.parametrize(
+    ("base_bits", "left", "expected"),
+    [
+        (16, ENDLESS, ["int8 and bf16", "int8 and bf16, compiled"]),
+        (4, WorkLeft(tokens=4000), ["bf16", "bf16, compiled"]),
+        (4, WorkLeft(tokens=400), ["bf16"]),
+        (4, WorkLeft(tokens=4000, others_tokens_per_s=36), ["bf16"]),
+        (4, WorkLeft(limit_s=100), ["bf16"]),
+    ],
+)
+def test_only_the_chosen_mode_is_compiled_and_only_for_a_long_run(
+    monkeypatch: pytest.MonkeyPatch, base_bits: int, left: WorkLeft, expected: list[str]
+) -> None:
+    monkeypatch.setattr(choose_precision, "has_bf16", lambda _: True)
+    trial = made_up_trial("cuda", (2, 4, 4, 12), base_bits=base_bits)
+    assert chosen(trial, left=left) == expected[-1]
+    assert [call.args[0].mode for call in trial.check.call_args_list] == expected
+
+
+def test_int8_is_compiled_if_only_its_unfused_rounding_is_slow(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(choose_precision, "has_bf16", lambda _: True)
+    trial = made_up_trial("cuda", (2, 4, 4, 12))
+    trial.speeds = lambda precisions: {each: 1 if each.int8 else 2 for each in precisions}
+    assert (chosen(trial), chosen(trial, left=WorkLeft(limit_s=100))) == ("int8 and bf16, compiled", "bf16")
 
 
 @pytest.mark.parametrize(
@@ -52,16 +80,16 @@ def test_the_fastest_precision_is_chosen(
     monkeypatch: pytest.MonkeyPatch, device: str, has_bf16: bool, speeds: Sequence[float], expected: str
 ) -> None:
     monkeypatch.setattr(choose_precision, "has_bf16", lambda _: has_bf16)
-    assert chosen(MadeUpTrial(device, speeds)) == expected
+    assert chosen(made_up_trial(device, speeds)) == expected
 
 
 @pytest.mark.parametrize(
     ("wrong", "expected", "num_warnings"),
     [
         (["compiled"], "int8 and bf16", 1),
-        (["int8"], "bf16, compiled", 2),
-        (["bf16"], "fp32, compiled", 4),
-        (["bf16", "compiled"], "fp32", 5),
+        (["int8"], "bf16, compiled", 1),
+        (["bf16"], "fp32, compiled", 2),
+        (["bf16", "compiled"], "fp32", 3),
     ],
 )
 @pytest.mark.expects_warning("so that mode is not used")
@@ -73,12 +101,14 @@ def test_a_wrong_setting_is_left_one_step_at_a_time(
     num_warnings: int,
 ) -> None:
     monkeypatch.setattr(choose_precision, "has_bf16", lambda _: True)
-    assert chosen(MadeUpTrial("cuda", (2, 4, 4, 12), wrong), "int8") == expected
+    assert chosen(made_up_trial("cuda", (2, 4, 4, 12), wrong), "int8") == expected
     assert len(caplog.messages) == num_warnings
-    assert caplog.messages[0].startswith("cuda fails in int8 and bf16, compiled (it is wrong), so that mode")
+    assert caplog.messages[0].startswith(
+        f"cuda fails in int8 and bf16{', compiled' * (wrong == ['compiled'])} (it is wrong)"
+    )
 
 
 @pytest.mark.expects_warning("so that mode is not used")
 def test_a_device_that_is_wrong_even_in_fp32_does_not_train() -> None:
     with pytest.raises(UserError, match=r"cuda cannot train \(it is wrong\); update its driver"):
-        chosen(MadeUpTrial("cuda", (1, 1, 1, 1), ["fp"]), "fp16")
+        chosen(made_up_trial("cuda", (1, 1, 1, 1), ["fp"]), "fp16")

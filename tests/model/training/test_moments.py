@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from model.training import moments
-from model.training.moments import MEAN, MEAN_SQUARE, Moments, has_bitsandbytes
+from model.training.moments import MEAN, MEAN_SQUARE, Moments
 
 CPU = torch.device("cpu")
 
@@ -26,12 +26,3 @@ def test_a_small_mean_square_beside_a_large_one_causes_no_huge_step() -> None:
     mean = torch.logspace(0, -9, 256).repeat(16)
     found = Moments(CPU, bits=32).converted(Moments(CPU, bits=8).converted({MEAN: mean, MEAN_SQUARE: mean.square()}))
     assert (found[MEAN].abs() <= 3 * found[MEAN_SQUARE].sqrt()).all()
-
-
-def test_a_device_without_a_library_of_bitsandbytes_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
-    def fail(*_: object, **__: object) -> None:
-        raise RuntimeError("the configured ROCm binary was not found")
-
-    assert has_bitsandbytes(CPU)
-    monkeypatch.setattr("bitsandbytes.functional.quantize_blockwise", fail)
-    assert not has_bitsandbytes(CPU)

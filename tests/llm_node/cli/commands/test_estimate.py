@@ -11,11 +11,10 @@ import torch
 from bootstrap.creation.new_run import planned_run
 from llm_node.cli.reports.estimate_report import short_estimate_lines
 from llm_node.estimate import peer_kinds
-from model.architectures.layers.precision import FP32
 from model.architectures.presets import PRESETS
 from model.hardware.devices import num_cores
 from model.training import speed_trial
-from model.training.layer_trial import ComputeMode, LayerTrial
+from model.training.recipe_trial import RecipeTrial
 from node.data.traffic_estimate import DIRECTORY_BYTES_PER_DAY, daily_traffic
 from node.peer.options import PeerOptions
 from node.units import needed_gibibytes, size
@@ -84,11 +83,10 @@ def test_this_machine_can_be_measured() -> None:
 def test_a_cpu_is_measured_with_a_layer_of_the_chosen_model(preset: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """On this invented CPU, the operations per second are in proportion to the width."""
 
-    def by_width(trial: LayerTrial, *_: object, **__: object) -> tuple[ComputeMode, float]:
-        return ComputeMode(FP32), 1e8 * trial.shape.hidden_size / (6 * trial.shape.num_parameters * num_cores())
+    def by_width(trial: RecipeTrial, *precisions: object) -> dict[object, float]:
+        return dict.fromkeys(precisions, 1e8 * trial.model.hidden_size / (6 * num_cores()))
 
-    monkeypatch.setattr(speed_trial, "candidates", lambda trial: [FP32])
-    monkeypatch.setattr(speed_trial, "fastest_correct", by_width)
+    monkeypatch.setattr(speed_trial, "measured_speeds", by_width)
     monkeypatch.setattr(peer_kinds, "best_device", lambda: torch.device("cpu"))
     flops = estimated("--kind=this", f"--model={preset}")["budget"]["kind"]["flops"]
     assert flops == pytest.approx(1e8 * PRESETS[preset].hidden_size)

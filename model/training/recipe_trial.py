@@ -1,0 +1,298 @@
+"""Checks and times a recipe on a shrunken version of the run's model, with random weights.
+
+A wrong kernel, driver or compiler would otherwise send bad updates to other peers for days. The check computes a gradient with
+the code that trains. Its reference is the CPU in fp32, with dequantized weights, unpacked conversations and no savings.
+The check needs several layers, and timing needs a wide one. Each has its own model, so that both stay small.
+"""
+
+from __future__ import annotations
+
+import functools
+import gc
+import itertools
+import math
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from kernels import int8
+from kernels.blockwise import NF4_BLOCK, plain_nf4
+from model.architectures.initial_weights import initialise
+from model.architectures.language_model import LanguageModel
+from model.architectures.layers.frozen_matrix import FrozenMatrix
+from model.architectures.layers.precision import Precision
+from model.architectures.lora import adapters_of, add_adapters
+from model.architectures.presets import PRESETS
+from model.architectures.shrinking import shrink_settings
+from model.architectures.streaming import frozen_matrices
+from model.architectures.transformer import Transformer
+from model.architectures.wrapped.trial import check_spec
+from model.architectures.wrapped.wrapped_model import WrappedModel
+from model.data.batch_format import START, one_per_row
+from model.data.batches import num_targets
+from model.formats.published_nf4 import nf4_codes, nf4_scales
+from model.hardware.devices import empty_cache, is_cpu, synchronize
+from model.training.flat_parameters import FlatParameters
+from model.training.gradients import Gradients
+from model.training.initial_model import allocate, apply_recipe
+from model.training.mixed_precision import MixedPrecision
+from model.training.recipe import PLAIN_RECIPE, Recipe
+from protocol.errors import DataError, is_out_of_memory, one_line
+from protocol.helpers.safe_text import escaped
+from protocol.run.manifest import Manifest, ModelSpec, TransformersSpec
+
+_LARGEST = PRESETS["1b"]
+"""Timing larger layers would show nothing new."""
+_LARGEST_ON_CPU = PRESETS["100m"]
+"""A trial must not need more memory than streaming does."""
+_VOCABULARY = 256
+_CHECKED_TOKENS = 256
+_MIN_TIMED_TOKENS, _MAX_TIMED_TOKENS = 64, 512
+_GPU_SEQUENCES = 8
+_SLOW_PRODUCT_S = 0.002
+"""If the product for one sequence takes this long, the GPU is slow, and one sequence is enough to keep it busy."""
+_STEP_LENGTH = 0.02
+_NUM_TIMINGS, _ENOUGH_S = 5, 1.0
+"""Each computation is timed twice, and then again until one of these limits is reached."""
+_TOLERANCES = {torch.float32: 0.02, torch.float16: 0.02, torch.bfloat16: 0.08}
+_INT8_TOLERANCE = 0.15
+"""The largest relative error of a parameter's gradient, about four times what rounding causes. fp32 may use TF32."""
+_KERNEL_ERRORS = RuntimeError, AssertionError, TypeError, DataError
+"""What torch and wrapped models raise for a missing kernel."""
+
+
+class TrialResult(NamedTuple):
+    """Whether a device computes correctly with one recipe.
+
+    Attributes:
+        error: the largest relative difference of a parameter's gradient from the CPU's.
+        problem: why the recipe must not be used; empty if it may.
+        has_compiling_failed: the compiler has then logged its own warning.
+    """
+
+    error: float = math.nan
+    problem: str = ""
+    has_compiling_failed: bool = False
+
+
+@dataclass(frozen=True, kw_only=True)
+class RecipeTrial:
+    """A device, and the properties of a run that decide which kernels it uses. All methods raise an error if memory runs out."""
+
+    device: torch.device
+    model: ModelSpec | TransformersSpec
+    sequence_tokens: int
+    lora_rank: int = 0
+    base_bits: int = 16
+    is_packed: bool = False
+
+    @classmethod
+    def of_run(cls, manifest: Manifest, device: torch.device) -> RecipeTrial:
+        """The trial for a peer of this run."""
+        return cls(
+            device=device,
+            model=manifest.model,
+            sequence_tokens=manifest.inner.sequence_tokens,
+            lora_rank=manifest.inner.lora_rank,
+            base_bits=manifest.stored_bits,
+            is_packed=manifest.may_have_conversations,
+        )
+
+    def check(self, recipe: Recipe) -> TrialResult:
+        """Compare the gradient with the CPU's."""
+        if recipe.precision.int8 and not int8.has_exact_sums(self.device):
+            return TrialResult(problem="its int8 sums are missing or not exact")
+        try:
+            return self._check(recipe)
+        except _KERNEL_ERRORS as error:
+            if is_out_of_memory(error):
+                raise
+            if isinstance(self.model, TransformersSpec):  # shrinking may be the cause; if not, training will say so
+                return replace(self, model=self._decoder).check(recipe)
+            return TrialResult(problem=one_line(error))
+        finally:
+            self._clean_up(compiles=recipe.compiles_layers)
+
+    def speeds(self, precisions: Sequence[Precision], *, compiles: bool = False) -> dict[Precision, float]:
+        """Tokens per second, times the model's parameters; on a CPU, of one core. It is 0 if a kernel is missing."""
+        shape = self._timed_shape
+        model = self._with_weights(Transformer(shape))
+        apply_recipe(model, Recipe(device=self.device, precision=precisions[0]))
+        tokens = _random_tokens(self._num_sequences, shape.max_sequence_tokens).to(self.device)
+        while True:
+            try:
+                seconds = self._fastest_s(
+                    [functools.partial(_pass, model, each, tokens, compiles=compiles) for each in precisions]
+                )
+                break
+            except RuntimeError:  # memory has run out
+                if len(tokens) == 1:
+                    raise
+                tokens = tokens[::2]
+        work = shape.num_parameters * tokens[:, 1:].numel()
+        del model, tokens
+        self._clean_up(compiles=compiles)
+        return {precision: work / each for precision, each in zip(precisions, seconds, strict=True)}
+
+    def product_s(self, dtype: torch.dtype, *, num_sequences: int = 0) -> float:
+        """The seconds of one matrix product in a float dtype or in int8; infinite if the device has none. This is quick
+        even where the dtype is a hundred times slower than fp32."""
+        rows = (num_sequences or self._num_sequences) * self._timed_shape.max_sequence_tokens
+        width = self._timed_shape.hidden_size
+        if is_cpu(self.device):
+            rows, width = min(rows, 128), min(width, 512)
+        product = int8.integer_product if dtype == torch.int8 else torch.mm
+        ones = functools.cache(lambda height: torch.ones(height, width, dtype=dtype, device=self.device))
+        return self._fastest_s([lambda: product(ones(rows), ones(4 * width).T)])[0]
+
+    @functools.cached_property
+    def _num_sequences(self) -> int:
+        is_slow = is_cpu(self.device) or self.product_s(torch.float32, num_sequences=1) > _SLOW_PRODUCT_S
+        return 1 if is_slow else _GPU_SEQUENCES
+
+    @property
+    def _decoder(self) -> ModelSpec:
+        """The run's shape, or for a wrapped model the preset with the nearest width."""
+        if isinstance(self.model, ModelSpec):
+            return self.model
+        return min(PRESETS.values(), key=lambda preset: abs(preset.hidden_size - self.model.hidden_size))
+
+    @property
+    def _timed_shape(self) -> ModelSpec:
+        shape = min(
+            self._decoder, _LARGEST_ON_CPU if is_cpu(self.device) else _LARGEST, key=lambda each: each.hidden_size
+        )
+        length = min(max(self.sequence_tokens, _MIN_TIMED_TOKENS), _MAX_TIMED_TOKENS)
+        return shape.model_copy(update={"num_layers": 1, "vocab_size": _VOCABULARY, "max_sequence_tokens": length})
+
+    def _checked_model(self) -> LanguageModel:
+        if isinstance(self.model, TransformersSpec) and check_spec(self.model).small_settings:
+            return self._with_weights(WrappedModel(self.model, is_shrunken=True))
+        sizes = shrink_settings(self._decoder.model_dump())
+        sizes |= {"head_size": self._decoder.head_dim, "max_sequence_tokens": _CHECKED_TOKENS}
+        return self._with_weights(Transformer(self._decoder.model_copy(update=sizes)))
+
+    def _with_weights(self, model: LanguageModel) -> LanguageModel:
+        """Give a model random weights, stored like the run's. They are the same in each call."""
+        allocate(model)
+        initialise(model, 0)
+        for name, parameter in model.named_parameters():
+            if name.endswith(("q_norm.weight", "k_norm.weight")):
+                parameter.data.fill_(0.25)  # with 1, attention in Gemma is so sharp that it magnifies rounding errors
+        if not self.lora_rank:
+            return model
+        add_adapters(model, self.lora_rank)
+        for matrix in frozen_matrices(model):
+            matrix.data = matrix.data.bfloat16()
+        generator = torch.Generator().manual_seed(0)
+        for layer in adapters_of(model).values():
+            layer.lora_A.data.normal_(std=0.02, generator=generator)
+            layer.lora_B.data.normal_(std=0.02, generator=generator)  # with zeros, A would get no gradient
+            if self.base_bits == 4 and not (layer.in_features % 2 or layer.weight.numel() % NF4_BLOCK):
+                layer.frozen = FrozenMatrix(
+                    nf4_codes(layer.weight).view(layer.out_features, -1), nf4_scales(layer.weight)
+                )
+        return model
+
+    def _checked_tokens(self) -> Tensor:
+        length = min(self.sequence_tokens, _CHECKED_TOKENS)
+        tokens = _random_tokens(2, length)
+        if self.is_packed:  # two conversations in each sequence, all with the same prompt
+            prompt = ~tokens[0, : length // 4]
+            prompt[0] -= START
+            for start in (0, length // 3):
+                tokens[:, start : start + len(prompt)] = prompt
+        return tokens
+
+    def _check(self, recipe: Recipe) -> TrialResult:
+        tokens = self._checked_tokens()
+        right = _reference_gradient(self._checked_model(), tokens)
+        model = self._checked_model()
+        num_streamed = min(recipe.savings.num_streamed_layers, len(model.layers))
+        apply_recipe(model, replace(recipe, savings=replace(recipe.savings, num_streamed_layers=num_streamed)))
+        flat = FlatParameters(model)
+        mixed = MixedPrecision(model, recipe.precision, compiles=recipe.compiles_layers)
+        gradients = Gradients(model, flat, mixed=mixed, micro_batch_size=len(tokens))
+        loss = gradients.compute(tokens)
+        if failure := model.compiler.failure:
+            return TrialResult(problem=f"compiling failed: {escaped(failure)}", has_compiling_failed=True)
+        if mixed.precision != recipe.precision:
+            return TrialResult(problem="its gradient is not finite")
+        error = _largest_error(flat, gradients.vector.cpu(), right)
+        if recipe == PLAIN_RECIPE:  # the reference has the same kernels, so try a short step against it
+            flat.theta.sub_(right * (_STEP_LENGTH / right.norm()))
+            if not model.loss(tokens) < loss:
+                return TrialResult(error, "it computes wrong results")
+        tolerance = _INT8_TOLERANCE if recipe.precision.int8 else _TOLERANCES[recipe.precision.dtype]
+        if error > tolerance and isinstance(model, WrappedModel):  # some families are more sensitive to rounding
+            noisy = _reference_gradient(self._checked_model(), tokens, noise=tolerance / 16)
+            tolerance += _largest_error(flat, noisy, right)
+        if error <= tolerance:
+            return TrialResult(error)
+        return TrialResult(error, f"its gradient differs from the CPU's by {100 * error:.0f} %")
+
+    def _clean_up(self, *, compiles: bool) -> None:
+        if compiles:
+            torch.compiler.reset()  # after a second shape, torch would generate slower code for all shapes
+        gc.collect()  # wrapped and streamed layers refer to themselves
+        empty_cache(self.device)
+
+    def _fastest_s(self, computations: Sequence[Callable[[], object]]) -> list[float]:
+        """The shortest time of each computation; infinite if it lacks a kernel. They alternate, because the speed of a busy
+        machine changes. A CPU is timed with one thread and that thread's own clock."""
+        clock = time.thread_time if is_cpu(self.device) else time.perf_counter
+        found = [math.inf] * len(computations)
+        num_threads = torch.get_num_threads()
+        for repeat, (number, compute) in itertools.product(range(_NUM_TIMINGS), enumerate(computations)):
+            if repeat >= 2 and repeat * sum(found) > _ENOUGH_S:
+                break
+            try:
+                torch.set_num_threads(1)
+                synchronize(self.device)
+                started_s = clock()
+                compute()
+                synchronize(self.device)
+                found[number] = max(min(found[number], clock() - started_s), 1e-9)
+            except _KERNEL_ERRORS as error:
+                if is_out_of_memory(error):
+                    raise
+            finally:
+                torch.set_num_threads(num_threads)
+        return found
+
+
+def _random_tokens(num_sequences: int, length: int) -> Tensor:
+    return torch.randint(_VOCABULARY, (num_sequences, length + 1), generator=torch.Generator().manual_seed(0))
+
+
+def _pass(model: LanguageModel, precision: Precision, tokens: Tensor, *, compiles: bool) -> None:
+    model.zero_grad()
+    with MixedPrecision(model, precision, compiles=compiles).autocast():
+        loss = model.loss(tokens)
+    torch.autograd.backward(loss)
+
+
+def _reference_gradient(model: LanguageModel, tokens: Tensor, *, noise: float = 0.0) -> Tensor:
+    """The flat gradient. `noise` is a relative error that the weights get first."""
+    for layer in adapters_of(model).values():
+        if (scales := layer.weight_scales) is not None:
+            layer.frozen = FrozenMatrix(plain_nf4(layer.weight, scales, torch.float32).view(layer.out_features, -1))
+    gradient = FlatParameters(model.float()).new_gradient()
+    generator = torch.Generator().manual_seed(0)
+    for parameter in model.parameters() if noise else ():
+        parameter.data *= 1 + noise * torch.randn(parameter.shape, generator=generator)
+    for row in (row[None] for batch in one_per_row(tokens) for row in batch):
+        torch.autograd.backward(model.loss(row) * num_targets(row) / num_targets(tokens))
+    if not gradient.isfinite().all():
+        raise DataError("the CPU's gradient is not finite")
+    return gradient
+
+
+def _largest_error(flat: FlatParameters, found: Tensor, right: Tensor) -> float:
+    errors, norms = (torch.stack([*map(torch.norm, flat.views(each).values())]) for each in (found - right, right))
+    # Some gradients are zero but for rounding, such as that of the keys' bias.
+    return float((errors / norms.clamp(min=0.01 * float(norms.mean()))).max())
