@@ -45,6 +45,7 @@ from node.events import PROGRESS_INTERVAL_S, EventLog
 from node.learners.pipeline.planning.plan_book import PlanBook
 from node.learners.script.custom_weights import fetch_custom_weights
 from node.runtime.compute import Compute, ThreadCompute
+from node.runtime.device_choice import usable_device
 from node.runtime.home import (
     ADDRESSES_FILE,
     RELAYS_FILE,
@@ -106,6 +107,7 @@ class ServeOptions:
         wandb: the project of Weights & Biases for the same curves, or None.
         is_new_run: whether an edited manifest may start a new run.
         relay: the addresses of a relay server for the run.
+        device: the torch device for loss checks, samples and audits, or `auto`.
     """
 
     http: PageAddress | None = None
@@ -115,6 +117,7 @@ class ServeOptions:
     wandb: str | None = None
     is_new_run: bool = False
     relay: Sequence[str] = ()
+    device: str = "auto"
 
 
 async def serve_run(
@@ -123,8 +126,10 @@ async def serve_run(
     """Run a bootstrap node until this is cancelled.
 
     Raises:
-        UserError: the manifest is invalid or was edited, or the port is taken.
+        UserError: the manifest is invalid or was edited, the port is taken, or torch cannot use the device.
     """
+    if options.device != "auto":
+        usable_device(options.device)
     with hold_identity(home.identity):
         identity = Identity.load_or_create(home.identity)
         repair_small_files(home)
@@ -255,7 +260,8 @@ async def serve(
                 if manifest.kind == "custom"
                 else fetch_initial_files(manifest, node, None)
             )
-            approval = _start_callbacks(home, node, controls, compute=compute, options=options)
+            machine = MachineUse(node, controls.folder, device=options.device, progress=announcement.progress)
+            approval = _start_callbacks(home, node, controls, machine=machine, compute=compute, options=options)
             relays = await transport.public_relays()
             addresses = await transport.addresses()
             link = InvitationLink(
@@ -289,11 +295,10 @@ async def serve(
 
 
 def _start_callbacks(
-    home: Home, node: StatusNode, controls: Controls, *, compute: Compute, options: ServeOptions
+    home: Home, node: StatusNode, controls: Controls, *, machine: MachineUse, compute: Compute, options: ServeOptions
 ) -> Approval:
     manifest = controls.manifest
     tokens = _private_tokens(home, manifest, node.store)
-    machine = MachineUse(node, controls.folder)
     approval = Approval(
         node, folder=controls.folder, compute=compute, machine=machine, tokens=tokens, budget_bytes=options.budget_bytes
     )

@@ -30,7 +30,7 @@ from model.data.shards import Tokens
 from model.formats.quantized_weights import encode_quantized
 from model.formats.weights import decode_tensors
 from node.checkpoints.approved import KeptCheckpoint, best, current, read_approved, thinned, write_approved
-from node.checkpoints.available_snapshots import final_patience_s, lists, vouched_snapshots
+from node.checkpoints.available_snapshots import evaluation_patience_s, final_patience_s, lists, vouched_snapshots
 from node.learners.pipeline.stage_backup import serve_copies
 from node.peer.little_change import MEMORIZE_REMEDY, may_need_memorizing
 from node.runtime.compute import Compute
@@ -64,7 +64,7 @@ _LAG_FACTOR = 2 + MAX_EXCHANGE_ROUNDS
 In multiples of `sync.planned_round_s`."""
 _MAX_REFUSED = 4096
 LOCAL_LOSSES_S = 180.0
-"""The time for all peers to download and measure the final weights of a run on local data."""
+"""The time for all peers to get the final weights of a run on local data, besides `evaluation_patience_s`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,6 +190,7 @@ class Approval:
             return False
         manifest, control = self._manifest, self._facts.control
         due_s = self._facts.times.elapsed_s(self._facts.total_rounds) + 3 * final_patience_s(manifest)
+        due_s += self._patience_s(filter(self._may_approve, self._node.directory.trainers.values()))
         is_late = unpaused_s(control, now_s=self._node.resources.unix_time()) > due_s
         return is_late and any(map(self._is_final, self._refused))
 
@@ -327,7 +328,11 @@ class Approval:
             record.local_losses.of(final.root) is None if record.local_losses else record.result is None
             for record in self._node.directory.trusted_trainers.values()
         )
-        return is_missing and asyncio.get_running_loop().time() < self._downloaded_at_s + LOCAL_LOSSES_S
+        limit_s = LOCAL_LOSSES_S + self._patience_s(self._node.directory.trusted_trainers.values())
+        return is_missing and asyncio.get_running_loop().time() < self._downloaded_at_s + limit_s
+
+    def _patience_s(self, peers: Iterable[PeerRecord]) -> float:
+        return evaluation_patience_s(self._manifest, max((record.evaluation_s for record in peers), default=0.0))
 
     def _judges(self) -> list[PeerRecord]:
         """The peers whose local losses count: those that train, and those that have left with a final model."""
@@ -389,10 +394,14 @@ class Approval:
         if loss is not None and is_heldout_set(manifest, store, self._tokens):
             await self._compute.run(check_weights, manifest, store, parts)
         else:
-            loss = await self._compute.run(full_model_loss, manifest, store, parts, self._tokens)
+            loss = await self._compute.run(
+                full_model_loss, manifest, store, parts, self._tokens, self._machine.device()
+            )
         is_worse_than_guessing = loss is not None and loss > manifest.guessing_loss
         if is_worse_than_guessing and manifest.inner.lora_rank and not self._initial_loss:
-            self._initial_loss = await self._compute.run(initial_loss, manifest, store, self._tokens)
+            self._initial_loss = await self._compute.run(
+                initial_loss, manifest, store, self._tokens, self._machine.device()
+            )
         return loss
 
     def _refuse(self, offers: Iterable[_OfferedSnapshot]) -> None:

@@ -1,11 +1,10 @@
-"""The weights with which the bootstrap node audits public peers (node/audits/). It needs no GPU for that.
+"""The weights with which the bootstrap node audits public peers (node/audits/).
 
 It uses the newest checkpoint that it has checked. While no peer is verified, that may be one which is not approved.
 """
 
 import math
 
-import torch
 from torch import Tensor
 
 from averaging.config import DEFAULT_CONFIG
@@ -17,13 +16,14 @@ from model.training.flat_parameters import writable_span
 from model.training.initial_model import model_shapes
 from node.audits.auditor import AuditWeights
 from node.audits.proof import AuditModel, audited_span
+from node.runtime.device_choice import Inference
 from node.swarm.swarm_node import SwarmNode
 from protocol.errors import CheckpointError
 
 
 def checkpoint_weights(node: SwarmNode, approval: Approval, *, machine: MachineUse) -> AuditWeights:
     """Only the audited weights are in memory, and only during an audit."""
-    source = _AuditWeightSource(node, approval)
+    source = _AuditWeightSource(node, approval, machine)
 
     def time_fraction() -> float:
         return SHARED_TIME_FRACTION if machine.is_shared() else DEFAULT_CONFIG.defence.audit.bootstrap_time_fraction
@@ -32,7 +32,8 @@ def checkpoint_weights(node: SwarmNode, approval: Approval, *, machine: MachineU
 
 
 class _AuditWeightSource:
-    def __init__(self, node: SwarmNode, approval: Approval) -> None:
+    def __init__(self, node: SwarmNode, approval: Approval, machine: MachineUse) -> None:
+        self._machine = machine
         self._node = node
         self._approval = approval
         self._manifest = node.facts.manifest
@@ -56,10 +57,11 @@ class _AuditWeightSource:
             model.get_parameter(name).requires_grad_()
         span = audited_span(shapes, num_slices=self._manifest.num_slices, config=DEFAULT_CONFIG.defence.audit)
         audited = writable_span(model, span)
+        model.requires_grad_(requires_grad=False)  # only frozen layers are streamed
+        inference = Inference(self._manifest, model, self._machine.device(), needs_fp32=True)
 
-        @torch.no_grad()
         def loss_with(sequences: Tensor, values: Tensor) -> float:
             audited.copy_(values)
-            return float(model.loss(sequences))
+            return inference.run(lambda copy: float(copy.loss(sequences.to(copy.device))), num_tokens=sequences.numel())
 
         return AuditModel(weights=audited.clone().float(), loss_with=loss_with)

@@ -12,7 +12,9 @@ import math
 from collections.abc import Iterator
 from pathlib import Path
 
+from node.runtime.device_choice import InferenceDevice
 from node.runtime.home import peer_home
+from node.swarm.progress import Progress
 from node.swarm.swarm_node import SwarmNode
 from protocol.errors import UserError
 from protocol.identity import Identity
@@ -28,9 +30,13 @@ class MachineUse:
 
     Args:
         folder: the run's folder.
+        device: the value of `--device`.
+        progress: tells the peers how long the work takes.
     """
 
-    def __init__(self, node: SwarmNode, folder: Path) -> None:
+    def __init__(self, node: SwarmNode, folder: Path, *, device: str, progress: Progress) -> None:
+        self._device = device
+        self._progress = progress
         self._node = node
         self._key_file = peer_home(folder).identity
         self._is_shared = False
@@ -40,6 +46,10 @@ class MachineUse:
         """Whether the organiser's own peer has been seen. After it has left, `train` needs the machine for the export."""
         self._is_shared = self._is_shared or self._own_record() is not None
         return self._is_shared
+
+    def device(self) -> InferenceDevice:
+        """For loss checks, samples and audits. The run cannot end without a check, so the CPU may always take over."""
+        return InferenceDevice(self._device, must_finish=True, is_shared=self.is_shared())
 
     def is_pausing(self) -> bool:
         """Whether the work so far has used up this node's fraction of the time."""
@@ -52,7 +62,8 @@ class MachineUse:
         started_s = loop.time()
         fraction = SHARED_TIME_FRACTION if self.is_shared() else TIME_FRACTION
         try:
-            yield
+            with self._progress.evaluating():
+                yield
         finally:
             self._pause_until_s = max(self._pause_until_s, started_s) + (loop.time() - started_s) / fraction
 

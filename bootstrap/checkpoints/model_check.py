@@ -1,7 +1,7 @@
 """Loads a full model from the snapshots of its stages and measures its loss, on a node that does not train.
 
 The files of the snapshots and of the frozen weights are mapped into memory instead of being read. So the model
-may be larger than the machine's memory. A GPU streams the layers that do not fit, and computes in fp32, like the CPU.
+may be larger than the machine's memory. node/runtime/device_choice.py places it and chooses its precision.
 """
 
 from collections.abc import Sequence
@@ -19,7 +19,7 @@ from model.training.initial_model import mapped_initial_model, mapped_model
 from model.training.memory_estimate import CHECKED_BATCH_TOKENS
 from node.learners.pipeline.stage_backup import decode_stage
 from node.learners.script.custom_weights import decode_snapshot
-from node.runtime.device_choice import copy_to, least_gpu_bytes, run_inference
+from node.runtime.device_choice import Inference, InferenceDevice
 from protocol.blobs.store import BlobStore
 from protocol.errors import CheckpointError
 from protocol.identity import BlobId
@@ -30,8 +30,9 @@ MAX_TOKENS = 16_384
 """The check uses at most this many tokens, to limit its time."""
 
 
-@torch.no_grad()
-def full_model_loss(manifest: Manifest, store: BlobStore, parts: Sequence[SnapshotRef], tokens: Tokens) -> float | None:
+def full_model_loss(
+    manifest: Manifest, store: BlobStore, parts: Sequence[SnapshotRef], tokens: Tokens, device: InferenceDevice
+) -> float | None:
     """The loss on `tokens` [T] in nats per token; None for a custom model.
 
     Raises:
@@ -40,13 +41,12 @@ def full_model_loss(manifest: Manifest, store: BlobStore, parts: Sequence[Snapsh
     if manifest.kind == "custom":  # without its code, only names, shapes and finite values can be checked
         decode_snapshot(manifest, store, store.read(BlobId(parts[0].root)))
         return None
-    return _mean_loss(full_model(manifest, store, parts), _batches(manifest, tokens))
+    return _mean_loss(Inference(manifest, full_model(manifest, store, parts), device), tokens)
 
 
-@torch.no_grad()
-def initial_loss(manifest: Manifest, store: BlobStore, tokens: Tokens) -> float:
+def initial_loss(manifest: Manifest, store: BlobStore, tokens: Tokens, device: InferenceDevice) -> float:
     """Like `full_model_loss`, before any training."""
-    return _mean_loss(mapped_initial_model(manifest, store), _batches(manifest, tokens))
+    return _mean_loss(Inference(manifest, mapped_initial_model(manifest, store), device), tokens)
 
 
 def check_weights(manifest: Manifest, store: BlobStore, parts: Sequence[SnapshotRef]) -> None:
@@ -69,12 +69,13 @@ def _batches(manifest: Manifest, tokens: Tokens) -> Sequence[torch.Tensor]:
     return torch.split(torch.cat([*sequences]), max(1, CHECKED_BATCH_TOKENS // length))
 
 
-def _mean_loss(model: LanguageModel, batches: Sequence[torch.Tensor]) -> float:
-    def measure(device: torch.device) -> float:
-        placed = copy_to(model, device)
-        return LossSum.total(LossSum.of_batch(placed.loss(batch.to(device)), batch) for batch in batches).mean
+def _mean_loss(inference: Inference, tokens: Tokens) -> float:
+    batches = _batches(inference.manifest, tokens)
 
-    return run_inference(measure, weight_bytes=least_gpu_bytes(model))
+    def measure(model: LanguageModel) -> float:
+        return LossSum.total(LossSum.of_batch(model.loss(batch.to(model.device)), batch) for batch in batches).mean
+
+    return inference.run(measure, num_tokens=batches[0][:, 1:].numel())
 
 
 def full_model(manifest: Manifest, store: BlobStore, parts: Sequence[SnapshotRef]) -> LanguageModel:

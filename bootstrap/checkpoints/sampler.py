@@ -27,7 +27,7 @@ from model.data.system_prompt import without_default_prompt
 from model.data.tokenizer import Tokenizer
 from model.generate import generate
 from node.runtime.compute import Compute
-from node.runtime.device_choice import copy_to, least_gpu_bytes, run_inference
+from node.runtime.device_choice import Inference, InferenceDevice
 from node.status.document import MAX_PROMPTS, MAX_SAMPLE_CHARS, MAX_SAMPLE_SETS, Sample, SampleSet, SampleSets
 from node.status.status_node import StatusNode
 from protocol.blobs.store import BlobStore
@@ -93,7 +93,12 @@ class Sampler:
         prompt_s = SHARED_PROMPT_S if self._machine.is_shared() else PROMPT_S
         try:
             samples = await self._compute.run(
-                write_samples, manifest, self._node.store, approved.parts, prompt_s=prompt_s
+                write_samples,
+                manifest,
+                self._node.store,
+                approved.parts,
+                prompt_s=prompt_s,
+                device=self._machine.device(),
             )
         except LlmNodeError as error:
             logger.warning("the status page gets no samples of round %d: %s", approved.round, error)
@@ -125,7 +130,7 @@ def _checkpoint_id(approved: Approved) -> str:
 
 
 def write_samples(
-    manifest: Manifest, store: BlobStore, parts: Sequence[SnapshotRef], *, prompt_s: float
+    manifest: Manifest, store: BlobStore, parts: Sequence[SnapshotRef], *, prompt_s: float, device: InferenceDevice
 ) -> list[Sample]:
     """One sample for each prompt, cut off after `prompt_s`. No sample begins after `prompt_s` times the number of prompts.
 
@@ -139,8 +144,7 @@ def write_samples(
     model = full_model(manifest, store, parts).eval()
     prompts = _prompts(manifest, store, tokenizer)
 
-    def write(device: torch.device) -> list[Sample]:
-        writer = copy_to(model, device)
+    def write(writer: LanguageModel) -> list[Sample]:
         deadline_s = time.monotonic() + len(prompts) * prompt_s
         return [
             Sample(prompt=prompt, text=_continuation(writer, tokenizer, tokens, seed=seed, limit_s=prompt_s))
@@ -149,7 +153,8 @@ def write_samples(
         ]
 
     with _at_most_threads(1 + manifest.model.num_parameters // _PARAMETERS_PER_THREAD):
-        return run_inference(write, weight_bytes=least_gpu_bytes(model))
+        num_tokens = max(map(len, prompts.values()), default=0) + MAX_TOKENS
+        return Inference(manifest, model, device, generates=True).run(write, num_tokens=num_tokens)
 
 
 @contextlib.contextmanager

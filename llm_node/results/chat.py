@@ -24,6 +24,7 @@ class Chat:
                 f"{trained.manifest.name} was not trained on conversations; use `llm-node generate` to continue a text"
             )
         self._trained = trained
+        self._generator = trained.generator(keeps_copy=True)
         self._sampling = sampling
         self._template = ChatTemplate(trained.manifest.tokenizer.chat_template)
         self._system = [{"role": "system", "content": system}] if system else []
@@ -41,7 +42,7 @@ class Chat:
         self._turns += [turn, answer]
         sampling = self._sampling
         self._sampling = replace(sampling, seed=(sampling.seed + 1) % 2**63)
-        for piece in self._trained.answer(tokens, sampling):
+        for piece in self._trained.answer(tokens, sampling, self._generator):
             answer["content"] += piece
             yield piece
 

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from llm_node.results.trained_model import TrainedModel
+from model.architectures.language_model import LanguageModel
 from model.data.batches import heldout_batches, heldout_by_source
 from model.data.local_data import run_encoder
 from model.data.reading.options import ReadOptions
@@ -18,7 +19,7 @@ from model.data.reading.sources import Source, read_source
 from model.data.shards import Tokens, decode_tokens
 from model.evaluate import LossSum
 from model.training.initial_model import mapped_initial_model
-from node.runtime.device_choice import copy_to, least_gpu_bytes, run_inference
+from node.runtime.device_choice import Inference, InferenceDevice
 from node.runtime.local_heldout import LocalHeldout, read_local_heldout
 from protocol.blobs.store import BlobStore
 from protocol.errors import DataError, UserError
@@ -134,14 +135,16 @@ def mean_loss(trained: TrainedModel, batches: Sequence[Tensor]) -> float:
     return LossSum.total(batch_losses(trained, batches)).mean
 
 
-@torch.no_grad()
 def batch_losses(trained: TrainedModel, batches: Sequence[Tensor], *, limit_s: float = math.inf) -> list[LossSum]:
-    """The loss on the first batch, and on each further one that begins within `limit_s`."""
+    """The loss on the first batch, and on each further one that begins within `limit_s`.
 
-    def measure(device: torch.device) -> list[LossSum]:
-        model = copy_to(trained.model, device)
+    It is computed in fp32, like the peers' held-out loss. The noise of 16 bits could hide what rounding an export has lost.
+    """
+
+    def measure(model: LanguageModel) -> list[LossSum]:
         deadline_s = time.monotonic() + limit_s
         in_time = (batch for number, batch in enumerate(batches) if number == 0 or time.monotonic() < deadline_s)
-        return [LossSum.of_batch(model.loss(batch.to(device)), batch) for batch in in_time]
+        return [LossSum.of_batch(model.loss(batch.to(model.device)), batch) for batch in in_time]
 
-    return run_inference(measure, weight_bytes=least_gpu_bytes(trained.model), wanted=trained.device)
+    inference = Inference(trained.manifest, trained.model, InferenceDevice(trained.device), needs_fp32=True)
+    return inference.run(measure, num_tokens=max(batch.numel() for batch in batches))

@@ -18,6 +18,7 @@ _ANSWERING = Sampling(max_tokens=64)
 _CONTINUING = Sampling(max_tokens=64, temperature=0.7, top_p=0.9)
 _BEFORE_TOKENS = 24
 """The beginning of the old answer is enough to see the difference."""
+_MIN_USEFUL_TOKENS = 8
 _TEXT_PROMPT_TOKENS = 16
 _HEADER_CHARS = 7
 """This many characters before a user's message are taken for its header, such as "[INST] "."""
@@ -36,7 +37,7 @@ def write_examples(
     start: TrainedModel, trained: TrainedModel, heldout: Tokens, *, limit_s: float = math.inf
 ) -> list[Example]:
     """Let both models answer the first held-out questions. If there are none, they continue pieces of the text.
-    Each model has half of `limit_s`. Answers that have not begun by then are left out."""
+    Each model has half of `limit_s`. Answers that are cut off after a few tokens are left out."""
     header, ending = _around_question(trained)
     questions = _questions(heldout, trained.tokenizer, ending=ending) if has_conversations(heldout) else []
     sampling = _ANSWERING if questions else _CONTINUING
@@ -45,21 +46,22 @@ def write_examples(
     short = replace(sampling, max_tokens=_BEFORE_TOKENS)
     after = trained.answer_all(prompts, sampling, deadline_s=time.monotonic() + limit_s / 2)
     before = None
-    if trained.manifest.is_fine_tuning:
+    if trained.manifest.is_fine_tuning and any(_is_useful(answer, trained) for answer in after):
         before = start.answer_all(prompts, short, deadline_s=time.monotonic() + limit_s / 2)
     return [
         Example(
             prompt=_last_message(trained.tokenizer.decode(tokens, with_special=bool(questions)), header, ending),
-            before=before[number] if before and _has_begun(before[number]) else None,
+            before=before[number] if before and _is_useful(before[number], start) else None,
             after=after[number],
         )
         for number, tokens in enumerate(prompts)
-        if _has_begun(after[number])
+        if _is_useful(after[number], trained)
     ]
 
 
-def _has_begun(answer: str) -> bool:
-    return answer.strip() != "…"
+def _is_useful(answer: str, model: TrainedModel) -> bool:
+    text = answer.removesuffix(" …")
+    return text == answer or len(model.tokenizer.encode(text)) >= _MIN_USEFUL_TOKENS
 
 
 def _around_question(model: TrainedModel) -> tuple[str, str]:

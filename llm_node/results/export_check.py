@@ -49,6 +49,7 @@ class ExportCheck:
     """
 
     exported: TrainedModel
+    trained: TrainedModel
     loss: float
     trained_loss: float
     batches: Sequence[Tensor]
@@ -121,6 +122,7 @@ def _measure(trained: TrainedModel, exported: TrainedModel) -> ExportCheck:
     total = LossSum.total(losses)
     return ExportCheck(
         exported=exported,
+        trained=trained,
         loss=total.mean,
         trained_loss=mean_loss(trained, batches[: len(losses)]),
         batches=batches[: len(losses)],

@@ -15,15 +15,18 @@ from llm_node.results.export_options import ExportOptions
 from llm_node.results.trained_model import TrainedModel
 from model.hardware.devices import all_devices, is_cpu
 from model.hardware.memory import free_memory_bytes, free_on
-from node.runtime.device_choice import INFERENCE_MARGIN, run_inference, usable_device
+from node.runtime.device_choice import InferenceDevice, usable_device
 from node.units import gibibytes
 from protocol.errors import UserError, is_out_of_memory, one_line
 from protocol.helpers.install_hints import require_package
 
+_BYTES_PER_PARAMETER = 5
+"""The weights in fp32, and a quarter more for the activations."""
+
 
 def check_memory_for_tasks(trained: TrainedModel) -> None:
     """Raises UserError if neither the device nor main memory has room for the whole model in fp32."""
-    needed_bytes = INFERENCE_MARGIN * 4 * trained.manifest.model.num_parameters
+    needed_bytes = _BYTES_PER_PARAMETER * trained.manifest.model.num_parameters
     main_bytes = free_memory_bytes()
     free_bytes = max(main_bytes, free_on(all_devices(usable_device(trained.device))[0], main_bytes))
     if needed_bytes > free_bytes:
@@ -63,10 +66,8 @@ class HarnessTasks:
         """
         with tempfile.TemporaryDirectory() as folder:
             export_model(trained, Path(folder, "model"), ExportOptions(dtype="float32"))
-            results = run_inference(
-                lambda device: self._run(Path(folder, "model"), device),
-                weight_bytes=4 * trained.manifest.model.num_parameters,
-                wanted=trained.device,
+            (results,) = InferenceDevice(trained.device).stream(
+                lambda device: [self._run(Path(folder, "model"), device)]
             )
         scores = {}
         for task, values in results.items():

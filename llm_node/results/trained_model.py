@@ -12,7 +12,6 @@ from itertools import dropwhile
 from pathlib import Path
 from typing import NamedTuple
 
-import torch
 from torch import Tensor
 
 from llm_node.results.assemble import assemble, newer_own_checkpoint, swarm_has_diverged, weights_in_checkpoint
@@ -25,7 +24,7 @@ from model.training.flat_parameters import FlatParameters
 from model.training.initial_model import mapped_model, model_shapes
 from model.training.weight_files import other_parts
 from node.rounds.divergence import LossHistory
-from node.runtime.device_choice import copy_to, least_gpu_bytes, run_inference, stream_inference, usable_device
+from node.runtime.device_choice import Inference, InferenceDevice, usable_device
 from node.runtime.home import Home, base_path_file, blobs_of, load_run
 from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
@@ -75,15 +74,21 @@ class TrainedModel:
             {*self.tokenizer.end_ids, *(each for each in published if 0 <= each < self.tokenizer.vocab_size)}
         )
 
+    def generator(self, *, keeps_copy: bool = False) -> Inference:
+        """Runs this model to generate text. See `Inference` for the argument."""
+        return Inference(self.manifest, self.model, InferenceDevice(self.device), generates=True, keeps_copy=keeps_copy)
+
     def sample(self, prompt: str, sampling: Sampling) -> Iterator[str]:
         """Yield pieces of text that continue `prompt`. No piece ends in the middle of a character."""
         tokens = self.tokenizer.encode(prompt) or [self.tokenizer.eot_id]
         # An end at the beginning means that the model took the prompt for a complete document. Then it begins a new one.
-        return self._text(tokens, dropwhile(self._is_end, self._generate(tokens, sampling)))
+        return self._text(tokens, dropwhile(self._is_end, self._generate(tokens, sampling, self.generator())))
 
-    def answer(self, prompt_tokens: Sequence[int], sampling: Sampling) -> Iterator[str]:
+    def answer(
+        self, prompt_tokens: Sequence[int], sampling: Sampling, generator: Inference | None = None
+    ) -> Iterator[str]:
         """Like `sample`, but the prompt comes from a chat template, and the text ends with the assistant's turn."""
-        return self._text(prompt_tokens, self._generate(prompt_tokens, sampling))
+        return self._text(prompt_tokens, self._generate(prompt_tokens, sampling, generator or self.generator()))
 
     def answer_all(
         self,
@@ -103,9 +108,9 @@ class TrainedModel:
         def is_done(number: int, tokens: list[int]) -> bool:
             return self._is_end(tokens[-1]) or is_enough(number, self.tokenizer.decode(tokens))
 
-        def write(device: torch.device) -> list[list[int]]:
+        def write(model: LanguageModel) -> list[list[int]]:
             return generate_batch(
-                copy_to(self.model, device),
+                model,
                 prompts,
                 max_tokens=sampling.max_tokens,
                 sampling=(sampling.temperature, sampling.top_p),
@@ -113,7 +118,7 @@ class TrainedModel:
                 deadline_s=deadline_s,
             )
 
-        written = run_inference(write, weight_bytes=least_gpu_bytes(self.model), wanted=self.device)
+        written = self.generator().run(write, num_tokens=sum(len(prompt) + sampling.max_tokens for prompt in prompts))
         return [
             "".join(self._text(prompt, tokens)) + " …" * self.end_ids.isdisjoint(tokens)
             for prompt, tokens in zip(prompts, written, strict=True)
@@ -122,17 +127,19 @@ class TrainedModel:
     def _is_end(self, token: int) -> bool:
         return token in self.end_ids
 
-    def _generate(self, tokens: Sequence[int], sampling: Sampling) -> Iterator[int]:
+    def _generate(self, tokens: Sequence[int], sampling: Sampling, generator: Inference) -> Iterator[int]:
         written: list[int] = []
 
-        def write(device: torch.device) -> Iterator[int]:
+        def write(model: LanguageModel) -> Iterator[int]:
             """If the GPU runs out of memory, a second call continues the text on the CPU."""
             rest = replace(sampling, max_tokens=sampling.max_tokens - len(written))
-            for token in generate(copy_to(self.model, device), [*tokens, *written], **asdict(rest)):
+            for token in generate(model, [*tokens, *written], **asdict(rest)):
                 written.append(token)
                 yield token
 
-        return stream_inference(write, weight_bytes=least_gpu_bytes(self.model), wanted=self.device)
+        return generator.stream(
+            write, num_tokens=min(len(tokens) + sampling.max_tokens, self.manifest.model.max_sequence_tokens)
+        )
 
     def _text(self, prompt_tokens: Sequence[int], new_tokens: Iterable[int]) -> Iterator[str]:
         tokens = list(prompt_tokens)

@@ -120,13 +120,6 @@ def shallow_copy(model: M) -> M:
     return copy.deepcopy(model, {id(each): each for each in (*model.parameters(), *model.buffers())})
 
 
-def placed_copy(model: M, device: torch.device, *, num_streamed: int) -> M:
-    """Like `place`, but `model` stays as it is. No further copy is made in main memory."""
-    copied = shallow_copy(model)
-    place(copied, device, num_streamed=num_streamed)
-    return copied
-
-
 def gpu_bytes(model: ModelPart, num_streamed: int) -> int:
     """The memory that `place` takes on a GPU."""
     resident = {*model.parameters(), *model.buffers()} - streamed_tensors(model, num_streamed)

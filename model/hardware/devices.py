@@ -168,11 +168,17 @@ def select_device(device: torch.device) -> None:
     """
     if is_cpu(device) or _is_apple(device):
         return
-    module = torch.get_device_module(device)
-    module.set_device(device)
+    torch.get_device_module(device).set_device(device)
     torch.set_float32_matmul_precision("high")  # many times faster, and precise enough for gradients
-    if _driver_spills() and has_own_memory(device) and hasattr(module, "set_per_process_memory_fraction"):
-        module.set_per_process_memory_fraction(min(1.0, allowed_gpu_bytes(device) / total_bytes(device)), device)
+    if _driver_spills():
+        limit_gpu_memory(device)
+
+
+def limit_gpu_memory(device: torch.device, *, leave_bytes: float = 0) -> None:
+    """Limit torch to the memory that is free now, minus `leave_bytes`. Otherwise its cache may grow until the GPU is full."""
+    if has_own_memory(device) and hasattr(module := torch.get_device_module(device), "set_per_process_memory_fraction"):
+        fraction = (allowed_gpu_bytes(device) - leave_bytes) / total_bytes(device)
+        module.set_per_process_memory_fraction(min(max(fraction, 0.0), 1.0), device)
 
 
 def synchronize(device: Device) -> None:

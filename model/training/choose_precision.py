@@ -15,6 +15,7 @@ from typing import NamedTuple
 import torch
 
 from model.architectures.layers.precision import DTYPES, FP32, Precision
+from model.architectures.presets import PRESETS
 from model.hardware.devices import has_bf16, is_cpu
 from model.training.recipe import PLAIN_RECIPE, Recipe
 from model.training.recipe_trial import RecipeTrial
@@ -55,6 +56,14 @@ def choose_precision(trial: RecipeTrial, wanted: str, *, left_s: Callable[[float
     last = precisions[-1]
     gains_from_int8 = last.int8 and CLEAR_GAIN * _product_s(trial, torch.int8) < _product_s(trial, last.dtype)
     return PrecisionChoice(best, last if gains_from_int8 else best)
+
+
+@functools.cache
+def inference_precision(device: torch.device) -> Precision:
+    """The dtype that training would choose. The trial has a small layer, because a peer may be using most of the GPU."""
+    trial = RecipeTrial(device=device, model=PRESETS["25m"], sequence_tokens=128)
+    fastest = Precision(candidates(trial, "int8")[-1].dtype)
+    return FP32 if fastest == FP32 or trial.check(Recipe(device=device, precision=fastest)).problem else fastest
 
 
 def likely_precision(device: torch.device | str, wanted: str = "auto") -> Precision:

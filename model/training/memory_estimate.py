@@ -18,12 +18,13 @@ from model.architectures.activation_memory import (
 )
 from model.architectures.language_model import LanguageModel, ModelPart
 from model.architectures.layers import frozen_matrix
+from model.architectures.layers.linear import Linear
 from model.architectures.layers.precision import FP32, Precision
 from model.architectures.lora import adapters_of
-from model.architectures.streaming import buffer_groups, frozen_matrices, streamed_tensors
+from model.architectures.streaming import buffer_groups, frozen_matrices, gpu_bytes, streamed_tensors
 from model.architectures.transformer import trained_parameters
 from model.architectures.wrapped.wrapped_model import WrappedModel
-from model.hardware.devices import has_own_memory, is_cpu
+from model.hardware.devices import has_own_memory, is_cpu, limit_gpu_memory
 from model.hardware.memory import free_on
 from model.hardware.wsl import main_memory_remedy
 from model.training.batch_size import largest_batch_size
@@ -46,7 +47,9 @@ GPU_MICRO_BATCH_TOKENS = 32_768
 BUSY_GPU_TOKENS = 4096
 """With fewer tokens in a micro-batch, a GPU spends much of its time on reading the weights and on waiting for work."""
 CHECKED_BATCH_TOKENS = 256
-"""The bootstrap node measures a loss in batches of this size, or of one sequence."""
+"""The bootstrap node measures a loss in batches of this size, or of one sequence. Its samples are shorter."""
+GPU_CONTEXT_BYTES = 400 << 20
+"""A guess for the GPU memory that the driver and its libraries take in each process."""
 PROGRAM_BYTES = 360 << 20
 """The memory of a node without its model: Python, torch and the network daemon."""
 _TOKENIZER_BYTES_PER_TOKEN = 700
@@ -116,7 +119,10 @@ class MemoryEstimate:
         """The main memory that the command needs besides that for training. All figures that people see include it."""
         if not self.has_bootstrap_node:
             return self._node_bytes
-        return 2 * self._node_bytes + self._loss_check_bytes
+        # The bootstrap node's weights stay in their files.
+        return 2 * self._node_bytes + int(
+            replace(self, device="cpu")._forward_bytes(self._shapes(None), self._checked_tokens)
+        )
 
     @property
     def _node_bytes(self) -> int:
@@ -125,12 +131,63 @@ class MemoryEstimate:
         return PROGRAM_BYTES + libraries + _TOKENIZER_BYTES_PER_TOKEN * self.manifest.model.vocab_size
 
     @property
-    def _loss_check_bytes(self) -> int:
-        """The bootstrap node's weights stay in their files, so it needs only the activations of a layer, and the logits."""
-        layer, _ = replace(self, device="cpu", precision=FP32)._saved_bytes(self._shapes(None))
-        layer += self._temporary_attention_bytes(self._shapes(None))
-        num_sequences = max(1, CHECKED_BATCH_TOKENS // self.manifest.inner.sequence_tokens)
-        return int(num_sequences * layer + 2 * 4 * CHECKED_BATCH_TOKENS * self.manifest.model.vocab_size)
+    def _checked_tokens(self) -> int:
+        length = self.manifest.inner.sequence_tokens
+        return length * max(1, CHECKED_BATCH_TOKENS // length)
+
+    def inference_bytes(
+        self, model: ModelPart, *, num_streamed: int, num_tokens: int, generates: bool = False
+    ) -> float:
+        """The GPU memory for inference with a frozen model, with the margin. See `Inference` for the arguments."""
+        return MEMORY_MARGIN * (
+            gpu_bytes(model, num_streamed) + self._forward_bytes(model, num_tokens, generates=generates)
+        )
+
+    def _forward_bytes(self, model: ModelPart, num_tokens: int, *, generates: bool = False) -> float:
+        """A pass without gradients needs the activations of one layer, and then the logits. It may run in fp32."""
+        config = self.manifest.model
+        inner = self.manifest.inner.model_copy(update={"sequence_tokens": num_tokens})
+        one_sequence = replace(self, manifest=self.manifest.model_copy(update={"inner": inner}), precision=FP32)
+        layer = one_sequence._saved_bytes(model)[0] + one_sequence._temporary_attention_bytes(model)
+        logits = (
+            2 * 4 * config.vocab_size * min(num_tokens, chunk_positions(config.vocab_size, is_cpu=is_cpu(self.device)))
+        )
+        if is_cpu(self.device):
+            return layer + logits
+        linears = (each for each in model.modules() if isinstance(each, Linear))
+        layer += 4 * max((each.in_features * each.out_features for each in linears), default=0)  # a converted matrix
+        key_width = (
+            config.hidden_size if isinstance(model, WrappedModel) else model.config.num_kv_heads * model.config.head_dim
+        )
+        return layer + 2 * 4 * len(model.layers) * key_width * num_tokens if generates else max(layer, logits)
+
+    @functools.cached_property
+    def bootstrap_gpu_bytes(self) -> int:
+        """The GPU memory that the peer leaves for the bootstrap node's loss checks, audits and samples, which stream all
+        layers. It is 0 if the peer could not train otherwise."""
+        if not (self.has_bootstrap_node and has_own_memory(self.device)):
+            return 0
+        model = model_shapes(self.manifest, None)
+        quantized = self._quantized_weights(model)
+        for matrix in frozen_matrices(model):  # give each the size that it has in its file
+            row_bytes = math.ceil(matrix.shape[-1] * (frozen_matrix.NF4_BYTES if matrix in quantized else 2))
+            matrix.data = matrix.new_empty((*matrix.shape[:-1], row_bytes), dtype=torch.uint8)
+        needed = functools.partial(
+            self.inference_bytes, model.requires_grad_(requires_grad=False), num_streamed=len(model.layers)
+        )
+        total = GPU_CONTEXT_BYTES + max(
+            needed(num_tokens=self._checked_tokens), needed(num_tokens=CHECKED_BATCH_TOKENS, generates=True)
+        )
+        stages = self.manifest.stages
+        for_training = MEMORY_MARGIN * (self.least_bytes_for_stages(stages) if stages else self.least_bytes())
+        if stages and for_training > self._free_on_device(0):  # friends must hold some stages anyway
+            for_training = MEMORY_MARGIN * self.least_bytes(0)
+        return int(total) if for_training <= self.usable_fraction * (self._free_on_device(0) - total) else 0
+
+    def leave_room_for_checks(self) -> None:
+        """Keep this process from allocating `bootstrap_gpu_bytes`."""
+        if self.has_bootstrap_node:
+            limit_gpu_memory(torch.device(self.device), leave_bytes=self.bootstrap_gpu_bytes)
 
     def within(self, limit_bytes: int) -> Self:
         """A copy that obeys `--memory` (0 for no limit). Its `free_bytes` are negative if the program alone needs more."""
@@ -525,7 +582,9 @@ class MemoryEstimate:
 
     def bytes_for_steps(self) -> int:
         """The memory on the device that is left for training if the EMA is kept."""
-        return int(self.usable_fraction * self._free_on_device(self.free_bytes - self.ema_bytes()))
+        return int(
+            self.usable_fraction * (self._free_on_device(self.free_bytes - self.ema_bytes()) - self.bootstrap_gpu_bytes)
+        )
 
     def fits(self, stage: int | None = None, *, micro_batch_size: int = 1, savings: Savings = NO_SAVINGS) -> bool:
         """Whether the device has enough memory for these settings."""

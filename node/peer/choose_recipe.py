@@ -46,6 +46,7 @@ def _plan(options: PeerOptions, estimate: MemoryEstimate) -> Recipe:
     if isinstance(estimate, ClusterEstimate):
         estimate = replace(estimate, is_sharded=options.saves_memory or not _fits_on_each_rank(estimate))
     savings = estimate.most_savings(None) if options.saves_memory else estimate.cheapest_savings(None)
+    estimate.leave_room_for_checks()
     return Recipe(
         device=torch.device(estimate.device),
         precision=estimate.precision,
@@ -98,6 +99,7 @@ class StageRecipes:
     def _plan(self, stages: Collection[int], precision: Precision) -> Recipe:
         if precision != self._recipe.precision or not self._memories:
             estimate = _with_precision(self._estimate, precision)
+            estimate.leave_room_for_checks()
             self._memories = {savings: estimate.stage_memory(savings) for savings in estimate.possible_savings(0)}
             self._recipe = replace(self._recipe, precision=precision)
         return replace(self.cheapest(stages), compiles_layers=False)

@@ -8,12 +8,12 @@ from dataclasses import dataclass
 from typing import assert_never
 
 from averaging.partner_pool import ExchangeLimits
-from node.checkpoints.available_snapshots import MIN_FINAL_S
+from node.checkpoints.available_snapshots import MIN_FINAL_S, evaluation_patience_s
 from node.checkpoints.best_snapshot import restore_best
 from node.checkpoints.snapshots import Snapshots
 from node.events import EventLog
 from node.peer.ending_facts import EndingFacts
-from node.peer.ending_machine import EndingAction, EndingStep, advance, begin, hand_over_limit_s
+from node.peer.ending_machine import EndingAction, EndingStep, advance, begin
 from node.rounds.divergence import LossHistory, report_divergence
 from node.rounds.loop import RoundLoop
 from node.rounds.partners import report_exchange
@@ -70,6 +70,7 @@ class Ending:
         self._has_trained = has_trained
         self._after_adoption = after_adoption
         self._num_full_averages = 0
+        self._evaluation_s = 0.0
         self._compared: set[tuple[str, bool]] = set()
         """The id of each result that this peer has tried, and whether the run had ended by then."""
         self._was_over = self._run.is_over(self._training.round)
@@ -104,6 +105,10 @@ class Ending:
         offered = {ref.root for record in trainers.values() for ref in record.snapshots}
         if offers.approved is not None and offers.holders(offers.approved):
             offered.add(offers.approved.root)
+        reported = (
+            record.evaluation_s for record in [*trainers.values(), *run.bootstrap_record.values()] if record.is_trusted
+        )
+        self._evaluation_s = max(self._evaluation_s, progress.evaluation_s, *reported)
         return EndingFacts(
             now_s=asyncio.get_running_loop().time(),
             manifest=run.manifest,
@@ -131,6 +136,7 @@ class Ending:
             has_own_heldout_data=snapshots.learner.has_own_heldout_data,
             publishes_at_once=self._publishes_at_once,
             bootstrap=run.bootstrap_record.get(run.facts.bootstrap_node),
+            patience_s=evaluation_patience_s(run.manifest, self._evaluation_s),
             trainers=trainers,
             finishers=finishers,
             verified=frozenset(filter(run.reputations.is_verified, [run.peer, *trainers])),
@@ -172,7 +178,8 @@ class Ending:
                 await self._exchange(self.state.exchanges.start - 1)
                 await self._beat_if_period_begins()
             case EndingAction.FINALIZE:
-                await self._finalize()
+                with session.progress.evaluating():
+                    await self._finalize()
             case EndingAction.HEARTBEAT:
                 await session.node.beat()
             case EndingAction.POLL:
@@ -181,7 +188,8 @@ class Ending:
             case EndingAction.PUBLISH:
                 await self._publish()
             case EndingAction.COMPARE:
-                await self._compare(facts)
+                with session.progress.evaluating():
+                    await self._compare(facts)
             case EndingAction.BEGIN_HAND_OVER:
                 _report_hand_over(session.events, facts)
             case EndingAction.CUT_OFF:
@@ -285,13 +293,8 @@ def _report_averaging(events: EventLog, num_partners: int) -> None:
 
 def _report_hand_over(events: EventLog, facts: EndingFacts) -> None:
     if facts.was_over and facts.may_get_approval and not facts.has_ended:
-        limit_s = hand_over_limit_s(facts.manifest)
-        events.info(
-            "handing_over",
-            f"The run is over; staying up to {limit_s:.0f} s, until the bootstrap node has downloaded and checked "
-            "the final weights",
-            seconds=round(limit_s, 1),
-        )
+        text = "The run is over; staying until the bootstrap node has downloaded and checked the final weights"
+        events.info("handing_over", text)
 
 
 def report_end(events: EventLog, outcome: RunOutcome, *, loss: float | None, sees_all: bool) -> None:

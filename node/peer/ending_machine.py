@@ -12,6 +12,7 @@ The lower path is for a peer that stops training before the run is over (stopped
 `advance` takes the first row of TRANSITIONS whose condition holds. ending_facts.py has its input, and ending.py
 performs its actions. Every loop has a deadline, except that MIXING lasts as long as other peers train.
 Deadlines are checked between two actions, so a download or a full disk can delay the end.
+Measuring the loss of a large model can take hours, so the hand-over grows with the times that the nodes report for that.
 """
 
 import math
@@ -31,8 +32,8 @@ HANDOVER_S = 12.0
 """The hand-over may take this long, plus the time to send the weights at HANDOVER_UPLINK_FRACTION of the run's uplink."""
 HANDOVER_UPLINK_FRACTION = 0.1
 """The publisher may have to send its weights to several nodes at the same time."""
-CHECK_S = 300.0
-"""Further time for the organiser's loss check, which may run on a slow CPU."""
+APPROVAL_MARGIN_S = 300.0
+"""Further time for what is not measured, such as a new connection or a download that is tried again."""
 
 
 class EndingStep(Enum):
@@ -78,7 +79,7 @@ class EndingState:
     deadline_s: float
     """The end of the averaging, and later of the present publisher's turn."""
     leave_at_s: float = math.inf
-    """The end of the hand-over."""
+    """The end of the hand-over, without the time for evaluations."""
     mixing_since: int = 0
     """`rounds_done` when a trusted peer last trained."""
     exchanges: range = range(0)
@@ -170,12 +171,14 @@ def _expects_no_result(state: EndingState, facts: EndingFacts) -> bool:
 
 
 def _is_time_to_leave(state: EndingState, facts: EndingFacts) -> bool:
-    return facts.now_s >= state.leave_at_s
+    """The bootstrap node may first wait for the peers' evaluations, and then make its own."""
+    return facts.now_s >= state.leave_at_s + 2 * facts.patience_s
 
 
 def _is_needed_by_peers(state: EndingState, facts: EndingFacts) -> bool:
     """Another peer lacks this peer's result, and still has time to download it."""
-    if not facts.run_has_averaging or facts.now_s >= state.deadline_s + _sending_s(facts.manifest):
+    limit_s = _sending_s(facts.manifest) + (0.0 if facts.has_ended else facts.patience_s)
+    if not facts.run_has_averaging or facts.now_s >= state.deadline_s + limit_s:
         return False
     # Once the bootstrap node has the model, public peers can get it there, and cannot hold up this peer.
     others = facts.trusted_trainers if facts.has_ended or not facts.was_over else facts.trainers.values()
@@ -283,6 +286,8 @@ def _after(action: EndingAction, state: EndingState, facts: EndingFacts) -> Endi
             EndingAction.FINALIZE
         ):  # the first turn begins at the old deadline, because the publisher may average until then
             return replace(state, deadline_s=state.deadline_s + final_patience_s(manifest))
+        case EndingAction.HEARTBEAT:  # FINALIZE may have taken longer than the first turn
+            return replace(state, deadline_s=max(state.deadline_s, facts.now_s + final_patience_s(manifest)))
         case EndingAction.SKIP_PUBLISHER:
             return replace(_without_publisher(state, facts), deadline_s=facts.now_s + final_patience_s(manifest))
         case EndingAction.BEGIN_HAND_OVER:
@@ -333,8 +338,8 @@ def _without_publisher(state: EndingState, facts: EndingFacts) -> EndingState:
 
 
 def hand_over_limit_s(manifest: Manifest) -> float:
-    """The longest wait for a bootstrap node that is online. It downloads the stages one after the other."""
-    return HANDOVER_S + len(manifest.parts) * _sending_s(manifest) + CHECK_S
+    """The longest wait for a bootstrap node that is online, besides evaluations. It downloads the stages one after the other."""
+    return HANDOVER_S + len(manifest.parts) * _sending_s(manifest) + APPROVAL_MARGIN_S
 
 
 def _sending_s(manifest: Manifest) -> float:

@@ -79,7 +79,8 @@ class HeldoutEvaluation:
         self._measured_at_s = started_s = loop.time()
         self._measured_round = round
         self._measured_part = self._part()
-        loss = await self._learner.heldout_loss()
+        with progress.evaluating():
+            loss = await self._learner.heldout_loss()
         self._evaluation_s = max(loop.time() - started_s, self._evaluation_s / 2)  # a cached loss takes no time
         if loss is not None:
             progress.count_heldout_loss(loss.mean, round, local_loss=loss.local)

@@ -128,6 +128,7 @@ class Announcement:
             tokens_per_s=round(progress.current_tokens_per_s, 1),
             payload_s=min(progress.payload_s, MAX_SECONDS),
             useful_round_s=min(progress.useful_round_s, MAX_SECONDS),
+            evaluation_s=min(progress.evaluation_s, MAX_SECONDS),
             ledger=self.ledger(),
             is_cut_off=self.facts.cut_off.is_active,
             train_loss=_reportable(progress.train_loss),

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import math
 from collections import Counter, deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple, get_args
 
@@ -135,6 +137,8 @@ class Progress:
     recent: deque[ExchangeNote] = field(default_factory=lambda: deque(maxlen=4))
     _heldout_losses: deque[tuple[int, float]] = field(default_factory=lambda: deque(maxlen=HELDOUT_WINDOW))
     _num_train_losses: int = 0
+    _longest_evaluation_s: float = 0.0
+    _evaluations_since_s: list[float] = field(default_factory=list)
     _steps: deque[tuple[float, int]] = field(default_factory=lambda: deque(maxlen=SPEED_WINDOW))
 
     def count_step(
@@ -154,6 +158,22 @@ class Progress:
             self._num_train_losses += 1
         self.gradient_norm = min(gradient_norm, MAX_GRADIENT_NORM) if gradient_norm >= 0.0 else None  # None for NaN
         self._steps.append((seconds, tokens))
+
+    @contextlib.contextmanager
+    def evaluating(self) -> Iterator[None]:
+        """Count the duration of the block in `evaluation_s`."""
+        self._evaluations_since_s.append(started_s := asyncio.get_running_loop().time())
+        try:
+            yield
+        finally:
+            self._longest_evaluation_s = self.evaluation_s
+            self._evaluations_since_s.remove(started_s)
+
+    @property
+    def evaluation_s(self) -> float:
+        """It grows during a long evaluation, so other nodes also wait for the first one."""
+        running = (asyncio.get_running_loop().time() - since_s for since_s in self._evaluations_since_s)
+        return max([self._longest_evaluation_s, *running])
 
     def count_exchange(self, note: ExchangeNote) -> None:
         """Count one exchange. If no partner was free, that is not a failure."""

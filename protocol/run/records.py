@@ -298,6 +298,8 @@ class PeerRecord(Message):
     """How long this peer's uplink needs for one payload, under its owner's limits; 0 if not measured yet."""
     useful_round_s: Seconds = 0.0
     """Shorter rounds would not pay for this peer, even on a fast uplink (averaging/pace.py)."""
+    evaluation_s: Seconds = 0.0
+    """The longest time that this node has needed to measure a model's loss, including a measurement in progress."""
     ledger: LedgerState | None = None
     """That of this peer's weights. Only trusted nodes publish one."""
     is_cut_off: bool = False

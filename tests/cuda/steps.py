@@ -83,6 +83,7 @@ class Case:
     lora_bits: int = 0
     is_packed: bool = False
     is_uneven: bool = False
+    has_bootstrap_node: bool = False
 
     def __str__(self) -> str:
         options = {"int8": self.int8, f"lora{self.lora_bits}": self.lora_bits, "packed": self.is_packed}
@@ -121,9 +122,10 @@ def take_steps(case: Case, folder: Path, *, compiles: bool) -> Report:
 
     _start_afresh()
     with trials_in_this_process():
-        manifest = _manifest(case, folder)
+        manifest = manifest_of(case, folder)
         estimate = _estimate(case, manifest)
         recipe = _recipe(case, estimate, compiles=compiles)
+        estimate.leave_room_for_checks()
         with without_weights(manifest):
             backend = DeviceBackend(manifest, store=mock.Mock(), recipe=recipe)
     trainer = FullModelTrainer(manifest, backend, heldout=np.zeros(manifest.data.heldout_tokens, dtype=np.uint16))
@@ -179,7 +181,7 @@ def large_run(name: str, folder: Path) -> Manifest:
     return planned_run(str(folder), overrides={"inner.lora_rank": 16, "inner.sequence_tokens": 2048})
 
 
-def _manifest(case: Case, folder: Path) -> Manifest:
+def manifest_of(case: Case, folder: Path) -> Manifest:
     if case.model in LARGE:
         manifest = large_run(case.model, folder)
     elif case.model in PRESETS:
@@ -200,7 +202,14 @@ def _estimate(case: Case, manifest: Manifest) -> MemoryEstimate:
     device = torch.device("cuda", 0)
     precision = Precision(DTYPES[case.dtype], int8=case.int8)
     is_fused = has_fused_attention(device, precision.dtype)
-    estimate = MemoryEstimate(manifest, 1 << 40, device, precision=precision, has_fused_attention=is_fused)
+    estimate = MemoryEstimate(
+        manifest,
+        1 << 40,
+        device,
+        precision=precision,
+        has_fused_attention=is_fused,
+        has_bootstrap_node=case.has_bootstrap_node,
+    )
     return estimate.within(FREE_MAIN_MEMORY_BYTES) if case.model in LARGE else estimate
 
 

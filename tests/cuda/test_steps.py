@@ -11,12 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.cuda.steps import FREE_MAIN_MEMORY_BYTES, LARGE, Case, take_steps
-from tests.cuda.stub import Card, compiled_architectures
-
-T4 = Card(architecture=75, num_multiprocessors=40, total_gib=16, free_gib=14.5)
-RTX_4090 = Card(architecture=89, num_multiprocessors=128, total_gib=24, free_gib=22.5)
-RTX_5060 = Card(architecture=120, num_multiprocessors=30, total_gib=8, free_gib=7)
-RTX_3060 = Card(architecture=86, num_multiprocessors=28, total_gib=12, free_gib=10.8)
+from tests.cuda.stub import RTX_3060, RTX_4090, RTX_5060, T4, compiled_architectures
 
 CASES = {
     T4: [

@@ -67,6 +67,7 @@ def test_estimate_measures_the_gpu(gpu: Gpu) -> None:
 
 
 @on(GpuSpec(), MODEST, TOO_SMALL)
+@pytest.mark.expects_warning("too little free memory, so the CPU")
 def test_generate_writes_the_same_text_as_on_a_cpu(gpu: Gpu, chat_home: Home) -> None:
     arguments = "generate", "### User:\nAgain\n\n### Assistant:\n", f"--home={chat_home.root}", "--temperature=0"
     assert output_of(gpu, *arguments) == done(*arguments, "--device=cpu")
@@ -80,6 +81,7 @@ def test_chat_samples_an_answer(gpu: Gpu, chat_home: Home) -> None:
 
 
 @on(GpuSpec(), MODEST, TOO_SMALL)
+@pytest.mark.expects_warning("too little free memory, so the CPU")
 def test_evaluate_finds_the_same_loss_as_on_a_cpu(gpu: Gpu, chat_home: Home) -> None:
     arguments = "evaluate", f"--home={chat_home.root}", "--json"
     found = json.loads(output_of(gpu, *arguments))["heldout"]["loss"]

@@ -11,12 +11,11 @@ import torch
 from torch import Tensor
 
 from model.architectures.layers.precision import Precision
-from model.architectures.streaming import gpu_bytes
 from model.training.device_backend import DeviceBackend
 from model.training.initial_model import mapped_initial_model
 from model.training.memory_estimate import MemoryEstimate
 from model.training.recipe import Recipe
-from node.runtime.device_choice import copy_to
+from node.runtime.device_choice import Inference, InferenceDevice
 from tests.cuda.steps import FREE_MAIN_MEMORY_BYTES, large_run, without_weights
 from tests.gpu.emulated.memory import host_of, is_on_gpu
 from tests.gpu.emulated.meter import Activity
@@ -122,8 +121,11 @@ def address(tensor: Tensor) -> int:
 def test_inference_streams_the_layers_that_do_not_fit(gpu: Gpu, four_layers: Run, rank: int) -> None:
     signed, store = changed(four_layers, inner__lora_rank=rank)
     model = mapped_initial_model(signed.manifest, store)
-    with mock.patch("node.runtime.device_choice.free_on", return_value=1.26 * gpu_bytes(model, 3)):
-        copied = copy_to(model, gpu.device)
+    free_bytes = MemoryEstimate(signed.manifest, device=gpu.device).inference_bytes(model, num_streamed=3, num_tokens=8)
+    with mock.patch("node.runtime.device_choice.free_on", return_value=free_bytes):
+        copied = Inference(signed.manifest, model, InferenceDevice(), needs_fp32=True).run(
+            lambda copy: copy, num_tokens=8
+        )
     assert len({address(layer.get_parameter("mlp.up_proj.weight")) for layer in copied.layers}) == 3
     on_gpu, on_cpu = copied.reader(4), model.reader(4)
     for tokens in ([5, 6, 7], [8]):

@@ -8,10 +8,10 @@ import torch
 
 from averaging.rule.slice import RemoteUpdate
 from model.architectures.activation_memory import mask_bytes
+from model.architectures.streaming import place, shallow_copy
 from model.formats.checkpoint import load_newest, save_checkpoint
 from node.learners.full_model_learner import FullModelLearner
 from node.runtime.compute import release_freed_memory
-from node.runtime.device_choice import copy_to
 from tests.gpu.emulated.spec import GpuSpec
 from tests.gpu.gpu import Gpu
 from tests.gpu.learners import CPU, learner_on, stage_learner_on
@@ -165,7 +165,8 @@ def test_a_wrapped_model_has_the_loss_of_the_cpu(
     train_a_round_together([on_cpu, on_gpu], run, round=1)
     assert loss_of(on_gpu) < untrained
     assert loss_of(on_gpu) == pytest.approx(loss_of(on_cpu), rel=0.01)
-    copied = copy_to(on_cpu.trainer.backend.model, gpu.device)
+    copied = shallow_copy(on_cpu.trainer.backend.model)
+    place(copied, gpu.device)
     torch.testing.assert_close(
         copied.reader(3)([5, 6, 7]), on_cpu.trainer.backend.model.reader(3)([5, 6, 7]), atol=1e-2, rtol=0
     )

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from llm_node.cli.commands.trained_model import DeviceOption
 from llm_node.cli.hosting import NODE_PORT, free_node_port, free_page_address
 from llm_node.cli.options import (
     DATA_SECTION,
@@ -271,6 +272,7 @@ def bootstrap(
     new_run: Annotated[
         bool, typer.Option("--new-run", help="Start a new run at round 0 from the edited manifest of a published one.")
     ] = False,
+    device: DeviceOption = "auto",
     run: RunOption = None,
     events: EventsOption = False,
     script: Annotated[int, typer.Option("--script", hidden=True, help="The process id of `llm_node.Host`.")] = 0,
@@ -312,6 +314,7 @@ def bootstrap(
         wandb=wandb,
         is_new_run=new_run,
         relay=relay,
+        device=device,
     )
     terminal.run_bootstrap(place, source, config, options, as_json=events, script=script)
 

@@ -117,7 +117,7 @@ def _data_file(folder: Path, name: str) -> Path:
 
 def _train(run: LocalRun, folder: Path, skills: list[Skill]) -> list[Summary]:
     """Start a peer for each skill, and wait for the end of the run. The peers are named after their skills."""
-    published = run.publish()
+    published = run.publish(device="cpu")
     own_name, *other_names = (skill.name for skill in skills)
     run.say(f"Starting a peer for each skill: {', '.join([own_name, *other_names])}")
     others = [_start_peer(folder, name, published.fields["link"]) for name in other_names]

@@ -57,7 +57,7 @@ from protocol.libp2p.addresses import on_this_machine
 from protocol.libp2p.process import DaemonConfig
 from protocol.run.manifest import Manifest
 
-EXAMPLES_S = 10.0
+EXAMPLES_S = 60.0
 QUESTIONS_S = 20.0
 """The general questions have their own time limit, so that slow examples cannot use it up."""
 _BOOTSTRAP_EVENTS = (
@@ -137,7 +137,7 @@ class LocalRun:
         """Print lines without wrapping them, so that invitation links and commands can be copied."""
         self._console.print(pasteable("\n".join(lines)), markup=False, highlight=False, emoji=False, soft_wrap=True)
 
-    def publish(self) -> NodeEvent:
+    def publish(self, *, device: str) -> NodeEvent:
         """Start the bootstrap node, and return its event `serving`. Call this inside `ending_all_children`."""
         hosting = self._hosting
         arguments = [
@@ -145,6 +145,7 @@ class LocalRun:
             str(self._saved.manifest_file),
             f"--home={self._home.root}",
             f"--http={hosting.http}",
+            f"--device={device}",
             *(f"--listen={address}" for address in hosting.listen),
             *(f"--announce={address}" for address in hosting.announce),
             *(f"--relay={address}" for address in hosting.relay),
@@ -238,7 +239,7 @@ def run_training(
     summary = None
     with ending_all_children():
         if not has_ended(home, run.manifest):
-            published = run.publish()
+            published = run.publish(device=peer.device)
             run.say(
                 "This private invitation link lets friends join:",
                 f"  {run.manifest.join_template.format(link=published.fields['link'])}",
@@ -289,10 +290,17 @@ def result_lines(check: ExportCheck, folder: Path, *, initial_loss: float | None
         yield check.loss_line
         yield f"warning: The models were not compared: {error}. Then run `llm-node evaluate`."
         return
-    heldout = heldout_tokens(trained, store)
+    heldout = np.concatenate([*heldout_tokens(trained, store).values()])
     before = mean_loss(start, check.batches) if before is None else before
     yield from _loss_lines(trained, folder, before=before, after=check.loss, note=check.limit_note)
-    for example in write_examples(start, trained, np.concatenate([*heldout.values()]), limit_s=EXAMPLES_S):
+    examples = write_examples(start, trained, heldout, limit_s=EXAMPLES_S)
+    if not examples and manifest.inner.lora_rank and not check.is_worse:
+        trained = check.trained  # its base has 16 or 4 bits, so it may fit into memory although the export does not
+        if examples := write_examples(start, trained, heldout, limit_s=EXAMPLES_S):
+            yield "The export writes too slowly here, so these answers are from the base model with the adapters."
+    if not examples:
+        yield "Example answers are left out, because the model writes too slowly here."
+    for example in examples:
         yield from example_lines(example)
     try:
         general = forgetting_lines(ask_general_questions(start, trained, deadline_s=time.monotonic() + QUESTIONS_S))

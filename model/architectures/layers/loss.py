@@ -31,7 +31,8 @@ _FP16_SHRINK = 256.0
 def head_logits(hidden: Tensor, weight: Tensor, *, cap: float = 0.0) -> Tensor:
     """The logits [..., V] of a few positions' `hidden` [..., W], in fp32 and in main memory. See `head_loss` for the arguments."""
     rows = hidden.to(weight.device, torch.float32).reshape(-1, hidden.shape[-1])
-    logits = _logits(rows, _pieces(weight, torch.float32)).cpu().reshape(*hidden.shape[:-1], -1)
+    dtype = product_dtype(rows)
+    logits = _logits(rows.to(dtype), _pieces(weight, dtype)).float().cpu().reshape(*hidden.shape[:-1], -1)
     return cap * torch.tanh(logits / cap) if cap else logits
 
 

@@ -9,6 +9,7 @@ import pytest
 from bootstrap.checkpoints.auditing import checkpoint_weights
 from bootstrap.checkpoints.model_check import full_model_loss
 from model.data.shards import decode_tokens
+from node.runtime.device_choice import InferenceDevice
 from node.runtime.home import Home, peer_home
 from protocol.identity import BlobId
 from tests.bootstrap.stories import STEP_S, kept, key_of, story, swarm_of
@@ -53,7 +54,7 @@ async def test_the_final_model_is_evaluated_unless_the_own_peer_has_done_so_on_t
     assert summary.initial_loss == summary.heldout_loss_start
     assert sum(call.args[2] == final.parts for call in evaluations.call_args_list) == num_evaluations
     assert final.loss == pytest.approx(
-        full_model_loss(manifest, swarm.store("organiser"), final.parts, tokens), rel=1e-4
+        full_model_loss(manifest, swarm.store("organiser"), final.parts, tokens, InferenceDevice("cpu")), rel=1e-4
     )
 
 
@@ -63,12 +64,14 @@ async def test_checks_and_samples_together_take_a_twentieth_of_the_time(
 ) -> None:
     monkeypatch.setattr("tests.node.virtual_swarm.VirtualCompute", lambda **_: VirtualCompute(seconds_per_call=1.0))
     swarm = swarm_of(run, tmp_path, sync__snapshot_rounds=1)
-    async with swarm.organiser() as home, story() as tasks:
+    async with swarm.organiser(device="cpu") as home, story() as tasks:
         keep_key_of_own_peer(swarm, home, monkeypatch)
         swarm.start(tasks, "own", step_s=STEP_S)
         await asyncio.sleep(80.0)
         swarm.stop()
     assert (evaluations.call_count, samples.call_count) == (2, 2)
+    device = InferenceDevice("cpu", must_finish=True, is_shared=True)
+    assert evaluations.call_args.args[-1] == samples.call_args.kwargs["device"] == device
 
 
 def test_audits_slow_down_when_the_own_peer_appears() -> None:

@@ -7,6 +7,7 @@ import pytest
 
 from bootstrap.checkpoints.model_check import MAX_TOKENS, full_model, full_model_loss
 from model.data.shards import boundary
+from node.runtime.device_choice import InferenceDevice
 from protocol.blobs.store import BlobStore
 from tests.model.data.packed import as_shard, conversations, loss_of_each_alone
 from tests.model.hardware.fake_gpus import FakeGpu, plug_in, refuse_tensors
@@ -18,18 +19,19 @@ def test_the_loss_is_measured_on_an_answer_after_a_very_long_question(store: Blo
     parts = [publish(store, stage, round=1).snapshots[0] for stage in range(3)]
     edge = boundary(np.dtype("<i2"))
     tokens = np.array([edge, *[~5] * 2 * MAX_TOKENS, 6, 7, 8, edge], "<i2")
-    assert full_model_loss(MANIFEST, store, parts, tokens) == pytest.approx(
+    assert full_model_loss(MANIFEST, store, parts, tokens, InferenceDevice("cpu")) == pytest.approx(
         math.log(MANIFEST.model.vocab_size), rel=0.2
     )
 
 
+@pytest.mark.expects_warning("too little free memory, so the CPU")
 def test_the_check_tries_the_gpu_and_gives_its_memory_back(store: BlobStore, monkeypatch: pytest.MonkeyPatch) -> None:
     parts = [publish(store, stage, round=1).snapshots[0] for stage in range(3)]
     tokens = np.arange(200, dtype="<i2") % 9
-    expected = full_model_loss(MANIFEST, store, parts, tokens)
+    expected = full_model_loss(MANIFEST, store, parts, tokens, InferenceDevice("cpu"))
     gpus = plug_in(monkeypatch, FakeGpu())
     attempts = refuse_tensors(monkeypatch)
-    assert full_model_loss(MANIFEST, store, parts, tokens) == expected
+    assert full_model_loss(MANIFEST, store, parts, tokens, InferenceDevice()) == expected
     assert len(attempts) == gpus.num_releases == 1
 
 
@@ -37,4 +39,6 @@ def test_packed_conversations_have_the_loss_of_each_alone(store: BlobStore) -> N
     parts = [publish(store, stage, round=1).snapshots[0] for stage in range(3)]
     chats = conversations(9, 8, 7, 6, 4)
     expected = loss_of_each_alone(our_decoder(full_model(MANIFEST, store, parts)).logits, chats).item()
-    assert full_model_loss(MANIFEST, store, parts, as_shard(chats)) == pytest.approx(expected, abs=1e-5)
+    assert full_model_loss(MANIFEST, store, parts, as_shard(chats), InferenceDevice("cpu")) == pytest.approx(
+        expected, abs=1e-5
+    )

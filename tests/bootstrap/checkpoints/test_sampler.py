@@ -13,6 +13,7 @@ from model.data.system_prompt import with_default_prompt
 from model.data.tokenizer import END_OF_TEXT
 from model.formats.weights import encode_weights
 from model.training.initial_model import initial_model
+from node.runtime.device_choice import InferenceDevice
 from node.status.document import MAX_SAMPLE_SETS, Sample, SampleSet, StatusDocument, ask_for_status
 from protocol.blobs.store import BlobStore
 from protocol.run.gate import Gate
@@ -108,7 +109,13 @@ def samples_of(run: Run, folder: Path, *, prompt_s: float = 60.0) -> list[Sample
     store = BlobStore(shutil.copytree(run[1].root, folder / "copy", dirs_exist_ok=True))
     stages = [initial_model(manifest, stage, store) for stage in range(len(manifest.parts))]
     roots = [store.put(encode_weights(trained_parameters(stage))) for stage in stages]
-    return write_samples(manifest, store, [SnapshotRef(round=0, root=root) for root in roots], prompt_s=prompt_s)
+    return write_samples(
+        manifest,
+        store,
+        [SnapshotRef(round=0, root=root) for root in roots],
+        prompt_s=prompt_s,
+        device=InferenceDevice("cpu"),
+    )
 
 
 def test_the_prompts_are_common_first_words_in_the_language_of_the_data(tmp_path: Path) -> None:

@@ -4,13 +4,18 @@ import itertools
 import json
 import math
 import sys
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 
+from llm_node.results.chat import Chat
 from llm_node.results.evaluation import compare
 from llm_node.results.trained_model import Sampling, load_trained
+from model.architectures.layers.precision import Precision
+from model.architectures.streaming import frozen_matrices
 from node.learners.full_model_learner import FullModelLearner
 from node.runtime.home import Home
 from tests.llm_node.cli.runner import done, refused
@@ -59,6 +64,7 @@ def test_conversations_have_the_loss_of_each_alone(chat_home: Home) -> None:
 
 
 @pytest.mark.parametrize("command", [("evaluate",), ("generate", "--max-tokens=5"), ("chat", "Hello")])
+@pytest.mark.expects_warning("too little free memory, so the CPU")
 def test_commands_try_the_gpu_and_fall_back_to_the_cpu(
     chat_home: Home, monkeypatch: pytest.MonkeyPatch, command: tuple[str, ...]
 ) -> None:
@@ -70,6 +76,7 @@ def test_commands_try_the_gpu_and_fall_back_to_the_cpu(
     assert attempts
 
 
+@pytest.mark.expects_warning("too little free memory, so the CPU")
 def test_the_cpu_continues_a_text_that_the_gpu_has_begun(chat_home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         "llm_node.results.trained_model.TrainedModel.end_ids", frozenset()
@@ -77,7 +84,7 @@ def test_the_cpu_continues_a_text_that_the_gpu_has_begun(chat_home: Home, monkey
     expected = [*load_trained(chat_home, None).sample("Hello", Sampling(max_tokens=6))]
     plug_in(monkeypatch, FakeGpu())
     refuse_tensors(monkeypatch)
-    monkeypatch.setattr("llm_node.results.trained_model.copy_to", lambda model, device: model)
+    monkeypatch.setattr("node.runtime.device_choice.place", lambda *_, **__: None)
     trained = load_trained(chat_home, None, device="auto")
     passes = itertools.count()
 
@@ -131,3 +138,14 @@ def test_tasks_are_refused_if_the_whole_model_does_not_fit(chat_home: Home, monk
 def test_a_disk_without_room_for_the_random_initial_weights_is_reported(chat_home: Home) -> None:
     with largest_file(1000):
         assert "GB of initial weights" in refused("evaluate", f"--home={chat_home.root}")
+
+
+def test_a_cpu_that_is_fast_in_bf16_generates_in_it(chat_home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("node.runtime.device_choice.MIN_PARAMETERS_FOR_TRIAL", 0)
+    monkeypatch.setattr("node.runtime.device_choice.inference_precision", lambda _: Precision(torch.bfloat16))
+    trained = load_trained(chat_home, None)
+    for matrix in frozen_matrices(trained.model):
+        matrix.data = matrix.data.bfloat16()
+    assert trained.generator().run(lambda _: torch.is_autocast_enabled("cpu"), num_tokens=1)
+    with closing(Chat(trained, Sampling(max_tokens=8))) as chat:
+        assert "".join(chat.ask("Zebra c")) == "Fine."

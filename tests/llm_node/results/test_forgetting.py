@@ -138,6 +138,26 @@ def test_train_takes_only_the_initial_loss_from_its_peer(
     assert ("20.000 before" in line) == (num_losses == 0)
 
 
+@pytest.mark.parametrize("rank", [0, 4])
+def test_examples_of_one_token_are_left_out_or_come_from_the_adapters(
+    trained: TrainedModel, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rank: int
+) -> None:
+    check = checked(trained, tmp_path)
+    inner = trained.manifest.inner.model_copy(update={"lora_rank": rank})
+    exported = replace(check.exported, manifest=trained.manifest.model_copy(update={"inner": inner}))
+    monkeypatch.setattr("llm_node.cli.whole_run.train.starting_model", lambda *_: trained)
+    monkeypatch.setattr(
+        TrainedModel,
+        "answer_all",
+        lambda model, prompts, *_, **__: ["I …" if model is exported else "Yes."] * len(prompts),
+    )
+    assert trained.run_folder
+    text = "\n".join(result_lines(replace(check, exported=exported), trained.run_folder))
+    assert "I …" not in text
+    assert ("with the adapters" if rank else "left out") in text
+    assert ("Yes." in text) == bool(rank)
+
+
 def test_ctrl_c_skips_the_questions_and_keeps_the_export(
     trained: TrainedModel, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

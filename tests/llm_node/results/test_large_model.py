@@ -18,6 +18,7 @@ from llm_node.results.trained_model import load_trained
 from model.formats.weights import encode_chunks
 from model.training.initial_model import initial_model
 from node.runtime.compute import release_freed_memory
+from node.runtime.device_choice import InferenceDevice
 from node.runtime.home import Home, blobs_of, keep_manifest
 from protocol.blobs.store import BlobStore
 from protocol.run.records import SnapshotRef
@@ -72,8 +73,10 @@ def use_run(folder: Path, *, model: str) -> None:
         return in_little_memory(lambda: done(*arguments, f"--home={home.root}"))
 
     parts = [*map(snapshot, manifest.stages)]
-    assert in_little_memory(lambda: full_model_loss(manifest, store, parts, np.arange(17, dtype="<i2")))
-    assert in_little_memory(lambda: write_samples(manifest, store, parts, prompt_s=0.0))
+    assert in_little_memory(
+        lambda: full_model_loss(manifest, store, parts, np.arange(17, dtype="<i2"), InferenceDevice("cpu"))
+    )
+    assert in_little_memory(lambda: write_samples(manifest, store, parts, prompt_s=0.0, device=InferenceDevice("cpu")))
     approve(run_folder, parts)
     loss = json.loads(command("evaluate", "--json", "--device=cpu"))["heldout"]["loss"]
     assert loss["start"] == pytest.approx(loss["trained"], abs=1e-4)

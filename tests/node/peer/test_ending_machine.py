@@ -58,6 +58,7 @@ FACTS = EndingFacts(
     control_number=0,
     publishes_at_once=False,
     bootstrap=record(ORGANISER, role="bootstrap"),
+    patience_s=0.0,
     trainers={},
     finishers={},
     verified=frozenset(),
@@ -219,3 +220,8 @@ def test_a_peer_adopts_the_approved_result_unless_its_own_wins(
     changes: Changes, loss: float | None, keeps_own: bool
 ) -> None:
     assert replace(FACTS, **changes).keeps_own(OTHER, loss=loss, is_approved=True, deadline_s=TURN_S) == keeps_own
+
+
+def test_the_first_turn_begins_after_a_long_evaluation() -> None:
+    state, _ = advance(state_in("READY"), replace(FACTS, now_s=3600.0))
+    assert state.deadline_s == 3600.0 + TURN_S

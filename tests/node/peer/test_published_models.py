@@ -22,6 +22,7 @@ from model.data.tokenizer import train_tokenizer
 from model.formats.checkpoint import save_checkpoint
 from model.formats.huggingface import read_chat_template
 from model.training.memory_estimate import MEMORY_MARGIN, MemoryEstimate
+from node.runtime.device_choice import InferenceDevice
 from node.runtime.home import Home, keep_manifest
 from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
@@ -221,7 +222,7 @@ def test_all_peers_measure_the_loss_of_the_runs_own_base(tmp_path: Path, bits: i
     signed, store = run = run_from(tmp_path, inner__lora_rank=4, base_bits=bits)
     manifest = signed.manifest
     heldout = decode_tokens(store.read(BlobId(manifest.data.heldout)), manifest.model.vocab_size)
-    expected = initial_loss(manifest, store, heldout)
+    expected = initial_loss(manifest, store, heldout, InferenceDevice("cpu"))
     options: dict[str, Any]
     for options in ({"saves_memory": True}, {"precision": "int8"}):
         (homes := tmp_path / min(options)).mkdir()

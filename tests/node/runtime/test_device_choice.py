@@ -1,12 +1,15 @@
 """Which device runs inference."""
 
+from unittest.mock import Mock
+
 import pytest
 import torch
 
 from model.architectures.presets import PRESETS
+from model.architectures.streaming import place, shallow_copy
 from model.architectures.transformer import Transformer
-from node.runtime.device_choice import copy_to, run_inference, usable_device
-from protocol.errors import OutOfMemoryError, UserError
+from node.runtime.device_choice import InferenceDevice, _warn_once, usable_device
+from protocol.errors import DataError, OutOfMemoryError, UserError
 from tests.model.hardware.fake_gpus import GIB, FakeGpu, plug_in, refuse_tensors
 
 
@@ -36,25 +39,42 @@ def test_inference_uses_a_gpu_with_enough_free_memory_and_gives_it_back(monkeypa
     refuse_tensors(monkeypatch)
     precisions: list[str] = []
     monkeypatch.setattr(torch, "set_float32_matmul_precision", precisions.append)
-    assert run_inference(lambda device: (str(device), precisions[-1]), weight_bytes=GIB) == ("cuda:0", "highest")
+    assert [*InferenceDevice().stream(lambda device: (str(device), precisions[-1]))] == ["cuda:0", "highest"]
     assert gpus.num_releases == 1
-    assert run_inference(str, weight_bytes=10 * GIB) == "cpu"
-    assert run_inference(str, weight_bytes=GIB, wanted="cpu") == "cpu"
+    assert [*InferenceDevice("cpu").stream(lambda device: [str(device)])] == ["cpu"]
 
 
-def test_the_cpu_takes_over_unless_the_gpu_was_named(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.expects_warning("too little free memory, so the CPU")
+@pytest.mark.parametrize("choice", [InferenceDevice(), InferenceDevice("cuda", must_finish=True)])
+def test_the_cpu_takes_over_with_an_immediate_warning_unless_the_gpu_was_named(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, choice: InferenceDevice
+) -> None:
     plug_in(monkeypatch, FakeGpu())
     attempts = refuse_tensors(monkeypatch)
-    assert run_inference(torch.ones(1).to, weight_bytes=4).is_cpu
-    assert len(attempts) == 1
+    monkeypatch.setattr("logging.lastResort", held_back := Mock())
+    _warn_once.cache_clear()
+    assert next(choice.stream(torch.ones(1).to)).is_cpu
+    assert len(attempts) == len(caplog.messages) == held_back.flush.call_count == 1
     with pytest.raises(OutOfMemoryError, match="--device cpu"):
-        run_inference(torch.ones(1).to, weight_bytes=4, wanted="cuda")
+        next(InferenceDevice("cuda").stream(torch.ones(1).to))
 
 
 def test_a_copy_keeps_tied_weights_and_leaves_the_original_in_main_memory() -> None:
     model = Transformer(PRESETS["1m"])
     model.lm_head.weight = model.get_parameter("model.embed_tokens.weight")
-    copied = copy_to(model, torch.device("meta"))
+    copied = shallow_copy(model)
+    place(copied, torch.device("meta"))
     assert copied.lm_head.weight is copied.model.embed_tokens.weight
     assert all(each.is_meta for each in copied.state_dict().values())
     assert all(each.is_cpu for each in model.state_dict().values())
+
+
+@pytest.mark.expects_warning("has failed, so the CPU")
+def test_the_cpu_takes_over_from_a_kernel_that_fails_in_a_wrapped_model(monkeypatch: pytest.MonkeyPatch) -> None:
+    plug_in(monkeypatch, FakeGpu())
+    refuse_tensors(monkeypatch)
+    error = DataError("transformers cannot compute the model")
+    with pytest.raises(DataError):
+        next(InferenceDevice().stream(Mock(side_effect=[error, [1]])))
+    error.__cause__ = RuntimeError("CUBLAS_STATUS_NOT_SUPPORTED")
+    assert next(InferenceDevice().stream(Mock(side_effect=[error, [1]]))) == 1

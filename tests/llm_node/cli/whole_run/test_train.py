@@ -1,6 +1,7 @@
 """The end of `llm-node train`, with mocks for its nodes. tests/net/test_train.py runs the real ones."""
 
 import contextlib
+import logging
 import signal
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,7 +15,9 @@ from bootstrap.creation.new_run import planned_run
 from llm_node.cli.commands.controls import controls_of
 from llm_node.cli.whole_run import train
 from llm_node.cli.whole_run.child_nodes import ChildNode
+from node.events import EventLog, LogToEvents
 from node.peer.options import PeerOptions
+from node.runtime import device_choice
 from node.runtime.home import Home, keep_manifest
 from protocol.errors import UserError
 from protocol.identity import Identity
@@ -24,13 +27,14 @@ from tests.bootstrap.creation.requests import request
 from tests.llm_node.cli.reports.test_descriptions import summary
 
 SIGNALS = signal.SIGINT, signal.SIGTERM, signal.SIGHUP
+PUBLISH = train.LocalRun.publish
 
 
 @pytest.fixture(autouse=True)
 def mocked_nodes(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[AsyncMock]:
     """Yields the mock for `join`."""
 
-    def publish(run: train.LocalRun) -> Mock:
+    def publish(run: train.LocalRun, *, device: str) -> Mock:
         home = Home.at(tmp_path / "home")
         identity = Identity.load_or_create(home.identity)
         run.manifest = run.manifest.model_copy(update={"organiser": identity.peer_id})
@@ -114,3 +118,19 @@ def test_the_failure_of_a_child_is_reported(tmp_path: Path) -> None:
         ["bootstrap", str(tmp_path / "missing.toml"), "--listen=/ip4/127.0.0.1/tcp/0", f"--home={tmp_path}"]
     ).on_failure(errors.put)
     assert "missing.toml" in errors.get(timeout=60)
+
+
+def test_the_bootstrap_node_gets_the_device_and_its_warnings_are_shown(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(train.LocalRun, "publish", PUBLISH)
+    monkeypatch.setattr(train, "ChildNode", child := Mock(side_effect=KeyboardInterrupt))
+    with pytest.raises(KeyboardInterrupt):
+        train_in(tmp_path)
+    assert "--device=cpu" in child.call_args.args[0]
+    events = EventLog()
+    events.listen(child.call_args.kwargs["listener"])
+    LogToEvents(events).emit(
+        logging.LogRecord(device_choice.logger.name, logging.WARNING, "", 0, "the CPU computes", (), None)
+    )
+    assert "warning: the CPU computes" in capsys.readouterr().out

@@ -1,0 +1,119 @@
+"""Inference on a GPU: its precision, its uploads, and the memory that the peer of `train` leaves for it."""
+
+import contextlib
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from unittest import mock
+
+import pytest
+import torch
+
+from bootstrap.checkpoints.auditing import checkpoint_weights
+from llm_node.results.chat import Chat
+from llm_node.results.evaluation import mean_loss
+from llm_node.results.trained_model import Sampling, load_trained
+from model.architectures.streaming import frozen_matrices, place
+from model.training.initial_model import mapped_initial_model
+from node.peer.choose_recipe import choose_recipe
+from node.peer.options import PeerOptions
+from node.runtime.device_choice import Inference, InferenceDevice
+from node.runtime.home import Home
+from protocol.blobs.store import BlobStore
+from tests.gpu.emulated.spec import GpuSpec
+from tests.gpu.gpu import Gpu
+from tests.gpu.scenarios import in_own_process, on
+from tests.llm_node.results.conftest import chat_home as chat_home
+from tests.model.architectures.wrapped.families import run_of, trials_in_this_process
+from tests.node.learners.pipeline.stage_backups import MANIFEST, publish
+
+pytestmark = pytest.mark.slow
+
+TOKENS = torch.arange(5, 22)[None]
+
+
+@contextlib.contextmanager
+def equally_fast_dtypes() -> Iterator[None]:
+    with mock.patch("model.training.recipe_trial.RecipeTrial.product_s", return_value=1.0):
+        yield
+
+
+def dtype_and_loss(inference: Inference, gpu: Gpu) -> tuple[torch.dtype, object]:
+    def dtype() -> torch.dtype:
+        return torch.get_autocast_dtype(gpu.kind) if torch.is_autocast_enabled(gpu.kind) else torch.float32
+
+    with equally_fast_dtypes():
+        return inference.run(lambda model: (dtype(), float(model.loss(TOKENS.to(model.device)))), num_tokens=16)
+
+
+@on(GpuSpec(), GpuSpec(has_bf16=False), GpuSpec(wrong_in="bf16"), real=False)
+@in_own_process
+def test_16_bits_are_used_unless_they_would_round_weights_or_a_printed_loss(gpu: Gpu, chat_home: Home) -> None:
+    trained = load_trained(chat_home, None, device=gpu.kind)
+    assert dtype_and_loss(trained.generator(), gpu)[0] == torch.float32
+    for matrix in frozen_matrices(trained.model):
+        matrix.data = matrix.data.bfloat16()
+    exact = mean_loss(replace(trained, device="cpu"), [TOKENS])
+    expected = torch.float32 if gpu.spec.wrong_in else torch.bfloat16 if gpu.spec.has_bf16 else torch.float16
+    assert dtype_and_loss(trained.generator(), gpu) == (expected, pytest.approx(exact, rel=0.01))
+    assert mean_loss(trained, [TOKENS]) == pytest.approx(exact, abs=1e-5)
+    with contextlib.closing(Chat(trained, Sampling(max_tokens=8))) as chat:
+        assert "".join(chat.ask("Zebra c")) == "Fine."
+    assert trained.answer_all([[5, 6], [5, 7]], Sampling(max_tokens=2), deadline_s=float("inf"))
+
+
+@on(GpuSpec(has_bf16=False), real=False)
+@pytest.mark.parametrize("family", ["gpt2", "qwen3_5"])
+@in_own_process
+def test_an_overflow_in_fp16_is_computed_again_in_fp32(gpu: Gpu, tmp_path: Path, family: str) -> None:
+    with trials_in_this_process():
+        signed, store = run_of(tmp_path, family, inner__lora_rank=4)
+    model = mapped_initial_model(signed.manifest, store)
+    inference = Inference(signed.manifest, model, InferenceDevice(gpu.kind, is_shared=True))
+    assert dtype_and_loss(inference, gpu) == (torch.float16, pytest.approx(float(model.loss(TOKENS)), rel=0.01))
+    logits = inference.run(lambda copy: [*map(copy.reader(3), ([5, 6], [7]))], num_tokens=3)
+    torch.testing.assert_close(logits[-1], model.reader(3)([5, 6, 7]), atol=0.05, rtol=0.05)
+    next(each for name, each in model.named_parameters() if name.endswith("lora_B"))[0].fill_(1e5)
+    assert dtype_and_loss(inference, gpu) == (torch.float32, pytest.approx(float(model.loss(TOKENS)), rel=0.01))
+
+
+@on(GpuSpec())
+@in_own_process
+def test_chat_uploads_the_model_once(gpu: Gpu, chat_home: Home) -> None:
+    chat = Chat(load_trained(chat_home, None, device=gpu.kind), Sampling(max_tokens=4))
+    with contextlib.closing(chat), mock.patch("node.runtime.device_choice.place", wraps=place) as uploads:
+        next(chat.ask("Zebra a"))  # as after Ctrl-C
+        assert all("".join(chat.ask("Again")) for _ in range(2))
+    assert uploads.call_count == 1
+
+
+@on(GpuSpec(memory_bytes=512 << 20), real=False)
+@in_own_process
+def test_the_peer_of_train_leaves_memory_free_unless_it_could_not_train_then(gpu: Gpu, chat_home: Home) -> None:
+    manifest = load_trained(chat_home, None).manifest
+    options = PeerOptions(device=gpu.kind, is_organisers_own=True)
+    choose_recipe(options, estimate := options.estimate_memory(manifest))
+    assert estimate.bytes_for_steps() < 112 << 20
+    with pytest.raises(torch.OutOfMemoryError):
+        torch.empty(112 << 20, dtype=torch.uint8, device=gpu.device)
+    gpu.meter.foreign_bytes = 200 << 20
+    choose_recipe(options, options.estimate_memory(manifest))
+    torch.empty(112 << 20, dtype=torch.uint8, device=gpu.device)
+
+
+@on(GpuSpec())
+@in_own_process
+def test_the_bootstrap_node_audits_on_its_device(gpu: Gpu, tmp_path: Path) -> None:
+    node = mock.Mock(store=BlobStore(tmp_path / "blobs"), facts=mock.Mock(manifest=MANIFEST))
+    parts = [publish(node.store, stage, round=1).snapshots[0] for stage in MANIFEST.stages]
+
+    def loss_drops(device: str) -> list[float]:
+        machine = mock.Mock(device=lambda: InferenceDevice(device, is_shared=True))
+        model = checkpoint_weights(node, mock.Mock(newest_checked=mock.Mock(parts=parts)), machine=machine).model()
+        return model.loss_drops(TOKENS, 0.1 * torch.arange(len(model.weights)).sin())
+
+    expected = loss_drops("cpu")
+    assert gpu.meter.num_launches == 0
+    assert abs(expected[0]) > 1e-4
+    assert loss_drops(gpu.kind) == pytest.approx(expected, abs=1e-5)
+    assert gpu.meter.num_launches > 30
