@@ -42,9 +42,9 @@ class Memory:
         choose = LanguageModelWorkload.choose
 
         async def choose_and_record(workload: LanguageModelWorkload, chooser: Callable[..., Any]) -> Any:
-            def recording(options: PeerOptions, estimate: MemoryEstimate) -> Any:
+            def recording(options: PeerOptions, estimate: MemoryEstimate, work_left: object) -> Any:
                 self.planned_bytes.append(estimate.bytes_for_steps())
-                return chooser(options, estimate)
+                return chooser(options, estimate, work_left)
 
             return await choose(workload, recording)
 

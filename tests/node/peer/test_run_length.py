@@ -4,13 +4,14 @@ import asyncio
 import math
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, patch
 
 import pytest
 
 from llm_node.cli.reports.descriptions import summary_lines
 from node.learners.full_model_learner import FullModelLearner
 from node.learners.pipeline.stage_learner import StageLearner
+from node.peer.choose_recipe import choose_recipe
 from node.rounds.schedule import Schedule
 from protocol.run.ledger import Ledger
 from protocol.run.records import LedgerState
@@ -240,3 +241,15 @@ async def test_on_a_tiny_held_out_set_only_a_clearly_better_checkpoint_replaces_
         await swarm.live("a")
     assert len(kept(swarm)) > 1
     assert len(swarm.events("organiser", "earlier_model")) == num_replaced
+
+
+@virtual
+async def test_a_late_peer_chooses_its_recipe_for_the_rest_of_the_run(run: Run, tmp_path: Path) -> None:
+    swarm = swarm_for(run, tmp_path, num_steps=100)
+    with patch("node.peer.full_model_workload.choose_recipe", wraps=choose_recipe) as choose:
+        async with swarm.organiser(), story() as tasks:
+            swarm.start(tasks, "a", step_s=1.0)
+            await until_used(swarm, "a", 0.5)
+            swarm.start(tasks, "b", step_s=1.0)
+    first_s, late_s = (call.args[2].training_s(STEP_TOKENS) for call in choose.call_args_list)
+    assert (first_s, late_s) == pytest.approx((100, 25), rel=0.25)
