@@ -41,9 +41,10 @@ class AdaptedLinear(Linear):
         self.weight = nn.Parameter(matrix.values, requires_grad=False)
         self.weight_scales = matrix.scales
 
-    def forward(self, input: Tensor, rounded: Rounded | None = None) -> Tensor:
-        """See `Linear.forward`. The adapter, and frozen weights of 4 bits, never use int8."""
-        adapted = F.linear(F.linear(input, self.lora_A), SCALE * self.lora_B, self.bias)
+    def forward(self, input: Tensor, rounded: Rounded | None = None, *, low_rank: Tensor | None = None) -> Tensor:
+        """See `Linear.forward`. `low_rank` is A·x, if known. The adapter, and frozen weights of 4 bits, never use int8."""
+        low_rank = F.linear(input, self.lora_A) if low_rank is None else low_rank
+        adapted = F.linear(low_rank, SCALE * self.lora_B, self.bias)
         if self.uses_int8 and self.weight.dtype != torch.uint8:
             return adapted + self._int8_product(input, rounded)
         return adapted + frozen_product(input, self.weight, self.weight_scales)

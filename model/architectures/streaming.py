@@ -23,6 +23,7 @@ import torch
 from torch import Tensor, nn
 
 from model.architectures.language_model import ModelPart
+from model.architectures.layers.checkpointing import HEAP_LIMIT
 from model.architectures.layers.linear import Linear
 from model.architectures.lora import AdaptedLinear
 from model.architectures.wrapped.experts import has_experts
@@ -146,6 +147,7 @@ class _CpuLayerStream:
 
     def prepare(self, number: int, direction: int) -> None:
         """Call this before a layer computes. `direction` is 1 in the forward pass, and −1 in the backward pass."""
+        HEAP_LIMIT.enforce()
         self._reader.submit(
             self._move_on, self._stored.get(number - direction, ()), self._stored.get(number + direction, ())
         )

@@ -21,7 +21,7 @@ from torch.nn import functional as F
 from model.architectures.compiling import LayerCompiler
 from model.architectures.layers.attention import Attention, KeyValueCache
 from model.architectures.layers.attention_mask import AttentionMask, attention_mask, batch_mask, tree_mask
-from model.architectures.layers.checkpointing import checkpointed
+from model.architectures.layers.checkpointing import checkpointed, reserve_activations
 from model.architectures.layers.feed_forward import FeedForward
 from model.architectures.layers.loss import head_logits, head_loss
 from model.architectures.layers.norm import RMSNorm
@@ -49,7 +49,7 @@ class DecoderLayer(nn.Module):
         self, hidden: Tensor, tables: RotaryTables, mask: AttentionMask | None, cache: KeyValueCache | None
     ) -> Tensor:
         """Transform `hidden` [B, T, W]."""
-        if not (self.checkpointing and torch.is_grad_enabled()):
+        if not (self.checkpointing and torch.is_grad_enabled()) or reserve_activations(hidden):
             return self._compiler.call(DecoderLayer.compute, self, hidden, tables, mask, cache)
         # Autocast's cache would keep a 16-bit copy of all weights, and share it with the passes of other threads.
         device = hidden.device.type

@@ -41,7 +41,13 @@ class DeviceBackend:
         self._noisy = NoisyGradient(trained, noise=recipe.noise) if recipe.noise else None
         self._mixed = MixedPrecision(self.model, recipe.precision, compiles=recipe.compiles_layers)
         micro_batch_size = recipe.micro_batch_size or manifest.inner.step_sequences
-        self.gradients = Gradients(self.model, self.flat, mixed=self._mixed, micro_batch_size=micro_batch_size)
+        self.gradients = Gradients(
+            self.model,
+            self.flat,
+            mixed=self._mixed,
+            micro_batch_size=micro_batch_size,
+            spare_tokens=recipe.spare_tokens,
+        )
 
     @property
     def devices(self) -> str:

@@ -21,6 +21,7 @@ from torch import Tensor
 
 from kernels.threads import in_threads
 from model.architectures.language_model import LanguageModel
+from model.architectures.layers.checkpointing import activation_budget
 from model.architectures.transformer import enable_activation_checkpointing
 from model.data.batch_format import is_packed, known_packing
 from model.data.batches import num_targets
@@ -55,13 +56,21 @@ class Gradients:
         mixed: its precision.
         micro_batch_size: sequences per micro-batch, for all threads together. It is halved whenever memory runs out,
             and grows again later. If even one sequence does not fit, activation checkpointing is turned on.
+        spare_tokens: see `Recipe`.
     """
 
     def __init__(
-        self, model: LanguageModel, flat: FlatParameters, *, mixed: MixedPrecision, micro_batch_size: int
+        self,
+        model: LanguageModel,
+        flat: FlatParameters,
+        *,
+        mixed: MixedPrecision,
+        micro_batch_size: int,
+        spare_tokens: int = 0,
     ) -> None:
         self.micro_batch_size = micro_batch_size
         self._max_micro_batch_size = micro_batch_size
+        self._spare_tokens = spare_tokens
         self._grows_at_s = 0.0
         self.vector = flat.new_gradient()
         """The gradient [P], of the same type as the weights. The `grad` of each parameter is a view of it."""
@@ -135,9 +144,10 @@ class Gradients:
         packed = map(is_packed, torch.split(sequences, size))
         parts = [*map(_BatchPart, torch.split(sequences.to(self._device), size), counts, packed)]
         most = num_threads if self._part_s < LONGEST_PART_S else 1
+        spare_tokens = self._spare_tokens // min(most, len(parts))
         losses = []
         while parts:
-            add = functools.partial(self._add, must_pause=must_pause, started=set[int]())
+            add = functools.partial(self._add, must_pause=must_pause, started=set[int](), spare_tokens=spare_tokens)
             found = in_threads(add, parts, most=most)
             losses += [loss for loss in found if loss is not None]
             parts = [part for part, loss in zip(parts, found, strict=True) if loss is None]
@@ -149,7 +159,9 @@ class Gradients:
 
     def _use_less_memory(self, problem: str) -> None:
         empty_cache(self._device)  # some libraries cannot use the memory that torch keeps
-        if self.micro_batch_size > 1:
+        if self._spare_tokens:
+            self._spare_tokens = 0
+        elif self.micro_batch_size > 1:
             self.micro_batch_size //= 2
             self._grows_at_s = time.monotonic() + GROW_S
             logger.warning("memory ran out; for an hour, the micro-batch size is at most %d", self.micro_batch_size)
@@ -160,7 +172,9 @@ class Gradients:
                 f"not enough memory to train on one sequence ({problem}); use a machine with more memory"
             )
 
-    def _add(self, part: _BatchPart, *, must_pause: Callable[[], bool], started: set[int]) -> Tensor | None:
+    def _add(
+        self, part: _BatchPart, *, must_pause: Callable[[], bool], started: set[int], spare_tokens: int
+    ) -> Tensor | None:
         """Add the scaled gradient of the loss summed over the trained tokens of `part`, and return this loss.
 
         If training must pause, this does nothing and returns None, unless this thread has computed nothing yet. So
@@ -173,7 +187,7 @@ class Gradients:
             return None
         started.add(threading.get_ident())
         started_s = time.perf_counter()
-        with self._mixed.autocast(), known_packing(packed=part.is_packed):
+        with self._mixed.autocast(), known_packing(packed=part.is_packed), activation_budget(spare_tokens):
             loss = self._model.loss(part.sequences) * part.num_targets
         (loss * self._mixed.loss_scale).backward()  # type: ignore[no-untyped-call]
         self._part_s = (time.perf_counter() - started_s) * torch.get_num_threads()

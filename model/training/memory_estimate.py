@@ -375,7 +375,8 @@ class MemoryEstimate:
         on_cpu = is_cpu(self.device)
         # In main memory, the short-lived arrays of int8 take as much as its smaller activations save. Adapters
         # keep their inputs in `dtype`.
-        int8 = self.precision.int8 and not on_cpu and not self.manifest.inner.lora_rank
+        has_adapters = self.manifest.inner.lora_rank > 0
+        int8 = self.precision.int8 and not on_cpu and not has_adapters
         layer = length * layer_activation_bytes(part.config, value_bytes=value_bytes, int8=int8, is_cpu=on_cpu)
         layer += attention_bytes(
             part.config, length, is_cpu=on_cpu, is_fused=self.has_fused_attention, value_bytes=value_bytes
@@ -384,7 +385,10 @@ class MemoryEstimate:
         if not on_cpu and (has_mask or self.precision.dtype != torch.bfloat16):
             layer += length * repeated_key_bytes(part.config, value_bytes=value_bytes)
         mask = mask_bytes(length, value_bytes=value_bytes) if has_mask else 0  # all layers share it
-        return layer + mask, len(part.layers) * layer + mask
+        kept = layer
+        if on_cpu and has_adapters:  # frozen norms keep no scaled input; see also `_AdaptedSwiGLU`
+            kept -= 2 * length * (4 * part.config.hidden_size + value_bytes * part.config.intermediate_size)
+        return layer + mask, layer + (len(part.layers) - 1) * kept + mask
 
     def _copy_bytes(self, part: ModelPart, savings: Savings) -> float:
         """Each thread has its own gradient of the matrix that it has reached, and perhaps 16-bit copies of the weights."""
@@ -492,10 +496,11 @@ class MemoryEstimate:
             possible += [replace(each, bf16_weights=True) for each in CHEAPEST_FIRST if each.checkpointing]
         if has_adapters and stage is None:
             num_layers = len(self._shapes(None).layers)
-            streaming = [replace(each, num_streamed_layers=num_layers) for each in possible if each.checkpointing]
-            if is_cpu(self.device):  # if the frozen weights fit beside the checkpoints, the page cache keeps them
-                possible = [each for each in possible if not each.checkpointing]
-            possible += streaming
+            streaming = [replace(each, num_streamed_layers=num_layers) for each in possible]
+            if is_cpu(self.device):  # streaming is cheaper than checkpointing, because the page cache keeps what fits
+                possible = [each for each in possible if not each.checkpointing] + streaming
+            else:  # only a large micro-batch hides the copying
+                possible += [each for each in streaming if each.checkpointing]
         return possible
 
     def most_savings(self, stage: int | None) -> Savings:
@@ -614,6 +619,16 @@ class MemoryEstimate:
                 int((self.free_bytes / MEMORY_MARGIN - self.bytes_beside_gpu(None) - self.ema_bytes()) / offloaded),
             )
         return max(1, bisect.bisect(range(1, most + 1), free_bytes, key=needed))
+
+    def spare_tokens(self, savings: Savings, *, micro_batch_size: int) -> int:
+        """See `Recipe`. A GPU has none, because it gains more from a larger micro-batch, and would compile its layers twice."""
+        if not (savings.checkpointing and is_cpu(self.device)):
+            return 0
+        model = self._shapes(None)
+        needed = self.needed_bytes(micro_batch_size=micro_batch_size, savings=savings)
+        needed += min(micro_batch_size, self._num_threads) * self._kept_weight_bytes(model, savings)
+        token_bytes = _CPU_PEAK * self._saved_bytes(model)[1] / len(model.layers) / self.manifest.inner.sequence_tokens
+        return max(0, int((self.bytes_for_steps() / MEMORY_MARGIN - needed) / token_bytes))
 
 
 def on_any_cpu(manifest: Manifest) -> list[MemoryEstimate]:

@@ -23,6 +23,8 @@ class Recipe:
         micro_batch_size: sequences per micro-batch on one device; None for all of a step. It is halved whenever
             memory runs out.
         savings: what is given up to need less memory.
+        spare_tokens: with activation checkpointing, memory is left for the activations of this many tokens, summed over
+            the layers. So a micro-batch checkpoints only as many layers as its real tokens require.
         keeps_ema: see `TrainingState`.
         averages_on_disk: whether the averaging state is in a file, because there is too little main memory beside the GPU.
         noise: strength of the noise that protects the text (model/training/privacy.py); 0 for none. Noise needs the gradients of
@@ -35,6 +37,7 @@ class Recipe:
     precision: Precision = FP32
     micro_batch_size: int | None = None
     savings: Savings = NO_SAVINGS
+    spare_tokens: int = 0
     keeps_ema: bool = False
     averages_on_disk: bool = False
     noise: float = 0.0

@@ -47,11 +47,13 @@ def _plan(options: PeerOptions, estimate: MemoryEstimate) -> Recipe:
         estimate = replace(estimate, is_sharded=options.saves_memory or not _fits_on_each_rank(estimate))
     savings = estimate.most_savings(None) if options.saves_memory else estimate.cheapest_savings(None)
     estimate.leave_room_for_checks()
+    micro_batch_size = _micro_batch_size(options, estimate, savings=savings)
     return Recipe(
         device=torch.device(estimate.device),
         precision=estimate.precision,
-        micro_batch_size=_micro_batch_size(options, estimate, savings=savings),
+        micro_batch_size=micro_batch_size,
         savings=savings,
+        spare_tokens=0 if options.saves_memory else estimate.spare_tokens(savings, micro_batch_size=micro_batch_size),
         keeps_ema=estimate.ema_bytes() > 0,
         averages_on_disk=estimate.missing_main_memory_bytes() > 0,
         noise=options.noise,

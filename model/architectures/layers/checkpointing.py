@@ -2,10 +2,13 @@
 
 On a CPU, it saves much less memory than it should: small objects split the memory that a layer has freed, so that the next
 layer cannot use it. So the heap is trimmed whenever it has grown. Trimming before every layer would cost more time.
+Streamed layers need the same, also without checkpointing.
 """
 
+import contextlib
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextvars import ContextVar
 from typing import Any
 
 import torch
@@ -31,7 +34,26 @@ class _HeapLimit:
             self._least_bytes = math.inf
 
 
-_HEAP_LIMIT = _HeapLimit()
+HEAP_LIMIT = _HeapLimit()
+_spare_tokens = ContextVar("spare_tokens", default=0)
+
+
+@contextlib.contextmanager
+def activation_budget(num_tokens: int) -> Iterator[None]:
+    """In this block and thread, layers skip checkpointing until they have kept this many tokens in all."""
+    previous = _spare_tokens.set(num_tokens)
+    try:
+        yield
+    finally:
+        _spare_tokens.reset(previous)
+
+
+def reserve_activations(hidden: torch.Tensor) -> bool:
+    """Subtract a layer's input [..., width] from the `activation_budget`. Returns whether it fits."""
+    _spare_tokens.set(_spare_tokens.get() - hidden.shape[:-1].numel())
+    if fits := _spare_tokens.get() >= 0:
+        HEAP_LIMIT.enforce()
+    return fits
 
 
 def checkpointed(compute: Callable[..., Any], *arguments: Any) -> Any:
@@ -39,7 +61,7 @@ def checkpointed(compute: Callable[..., Any], *arguments: Any) -> Any:
 
     def in_both_passes(*inputs: Any) -> Any:
         if not torch.compiler.is_compiling():
-            _HEAP_LIMIT.enforce()
+            HEAP_LIMIT.enforce()
         return compute(*inputs)
 
     return checkpoint(in_both_passes, *arguments, use_reentrant=False, preserve_rng_state=False)

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from model.architectures.compiling import LayerCompiler
-from model.architectures.layers.checkpointing import checkpointed
+from model.architectures.layers.checkpointing import checkpointed, reserve_activations
 from model.architectures.layers.loss import head_logits, head_loss
 from model.architectures.wrapped.experts import forward_of_experts, has_experts
 from model.architectures.wrapped.network import (
@@ -176,7 +176,7 @@ def _forward_of_layer(layer: nn.Module, compiler: LayerCompiler, /, *arguments: 
     `transformers` works only in training mode, which would turn dropout on."""
     if not torch.is_grad_enabled():
         return _compute(layer, arguments, options)
-    if not layer.checkpointing:
+    if not layer.checkpointing or (arguments and reserve_activations(arguments[0])):
         return compiler.call(_compute, layer, arguments, options)
     device = next(layer.parameters()).device.type
     with torch.autocast(device, enabled=torch.is_autocast_enabled(device), cache_enabled=False):

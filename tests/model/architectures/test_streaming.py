@@ -1,6 +1,7 @@
 """Layer streaming on a CPU changes no result. tests/gpu/test_streaming.py has the tests for GPUs."""
 
 import itertools
+import math
 from dataclasses import replace
 from pathlib import Path
 from unittest import mock
@@ -24,9 +25,9 @@ pytestmark = pytest.mark.slow
 TOKENS = torch.randint(1, 300, (2, 33), generator=torch.Generator().manual_seed(0))
 
 
-def backend_of(run: Run, recipe: Recipe, *, num_streamed: int) -> DeviceBackend:
+def backend_of(run: Run, recipe: Recipe, *, num_streamed: int, recomputes: bool = True) -> DeviceBackend:
     """With random adapters, because those of a new run get no gradient in their first matrix."""
-    savings = replace(recipe.savings, checkpointing=True, num_streamed_layers=num_streamed)
+    savings = replace(recipe.savings, checkpointing=recomputes, num_streamed_layers=num_streamed)
     backend = DeviceBackend(run[0].manifest, store=run[1], recipe=replace(recipe, savings=savings, micro_batch_size=1))
     backend.flat.theta.copy_(0.05 * torch.randn(len(backend.flat.theta), generator=torch.Generator().manual_seed(0)))
     return backend
@@ -47,7 +48,7 @@ def are_in_files(tensors: set[Tensor], folder: Path) -> set[bool]:
 def test_streamed_weights_stay_in_their_files_and_give_the_same_gradient(tmp_path: Path, bits: int, int8: bool) -> None:
     run = run_from(tmp_path, inner__lora_rank=4, base_bits=bits)
     recipe = Recipe(precision=Precision(int8=int8))
-    resident, streamed = (backend_of(run, recipe, num_streamed=number) for number in (0, 4))
+    resident, streamed = (backend_of(run, recipe, num_streamed=number, recomputes=not number) for number in (0, 4))
     assert torch.equal(gradient_of(streamed), gradient_of(resident))
     assert are_in_files(frozen_matrices(streamed.model), tmp_path) == {True}
     assert are_in_files(frozen_matrices(resident.model), tmp_path) == {False}
@@ -60,7 +61,8 @@ def test_a_streamed_wrapped_model_has_the_same_gradient_and_the_loss_of_transfor
     with trials_in_this_process():
         run = run_of(tmp_path, family, inner__lora_rank=4)
     resident, streamed = (
-        backend_of(run, Recipe(), num_streamed=each) for each in (0, run[0].manifest.model.num_layers)
+        backend_of(run, Recipe(), num_streamed=each, recomputes=not each)
+        for each in (0, run[0].manifest.model.num_layers)
     )
     assert torch.equal(gradient_of(streamed), gradient_of(resident))
     experts = {each for name, each in streamed.model.named_parameters() if name.endswith("experts.down_proj")}
@@ -78,11 +80,27 @@ def test_freed_memory_is_given_back_when_the_heap_has_grown(
 ) -> None:
     """Otherwise a gradient of 1.7B takes a gigabyte more. That needs wide layers, so only the benchmark `size` shows it.
     Here both passes of two micro-batches visit 16 layers."""
-    backend = backend_of(run_from(tmp_path, inner__lora_rank=4), Recipe(), num_streamed=num_streamed)
+    backend = backend_of(
+        run_from(tmp_path, inner__lora_rank=4), Recipe(), num_streamed=num_streamed, recomputes=not num_streamed
+    )
     sizes = itertools.count(0.0, growth_per_layer * checkpointing.MAX_GROWTH_BYTES)
     trim = mock.Mock()
-    with mock.patch.multiple(
-        checkpointing, trim_heap=trim, anonymous_bytes=sizes.__next__, _HEAP_LIMIT=checkpointing._HeapLimit()
+    with (
+        mock.patch.multiple(checkpointing, trim_heap=trim, anonymous_bytes=sizes.__next__),
+        mock.patch.object(checkpointing.HEAP_LIMIT, "_least_bytes", math.inf),
     ):
         gradient_of(backend)
     assert trim.call_count == num_trims
+
+
+def test_only_the_layers_whose_real_tokens_do_not_fit_are_checkpointed(tmp_path: Path) -> None:
+    run = run_from(tmp_path, inner__lora_rank=4)
+    backend = backend_of(run, Recipe(spare_tokens=70), num_streamed=4)
+    assert torch.equal(gradient_of(backend), gradient_of(backend_of(run, Recipe(), num_streamed=4)))
+    hook = mock.Mock(return_value=None)
+    for layer in backend.model.layers:
+        layer.get_submodule("mlp").register_forward_pre_hook(hook)
+    for num_tokens, num_recomputed in {32: 2, 20: 1, 16: 0}.items():
+        hook.reset_mock()
+        backend.gradients.compute(TOKENS[:1, : num_tokens + 1])
+        assert hook.call_count == 4 + num_recomputed

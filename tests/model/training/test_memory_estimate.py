@@ -131,7 +131,18 @@ def test_a_gpu_and_main_memory_are_checked_separately(monkeypatch: pytest.Monkey
 def test_a_cpu_streams_all_layers_or_none() -> None:
     estimate = MemoryEstimate(manifest_of(PRESETS["1b"], lora_rank=16), 1 << 40)
     assert estimate.cheapest_savings(None) == Savings()
-    assert estimate.within(2 << 30).cheapest_savings(None) == Savings(checkpointing=True, num_streamed_layers=22)
+    assert estimate.within(2 << 30).cheapest_savings(None).num_streamed_layers == 22
+
+
+def test_a_cpu_that_streams_checkpoints_only_what_does_not_fit() -> None:
+    estimate = MemoryEstimate(manifest_of(PRESETS["1b"], lora_rank=16, sequence_tokens=256), 1 << 40)
+    streaming = Savings(num_streamed_layers=22)
+    enough = MEMORY_MARGIN * estimate.needed_bytes(savings=streaming)
+    assert replace(estimate, free_bytes=int(1.01 * enough)).cheapest_savings(None) == streaming
+    short = replace(estimate, free_bytes=int(0.99 * enough))
+    savings = short.cheapest_savings(None)
+    assert savings == replace(streaming, checkpointing=True)
+    assert 16 <= short.spare_tokens(savings, micro_batch_size=1) // 256 < 22
 
 
 def test_a_gpu_keeps_as_many_layers_as_fit_beside_a_busy_micro_batch(monkeypatch: pytest.MonkeyPatch) -> None:
