@@ -9,12 +9,14 @@ the backward pass. The system's page cache decides whether it comes from main me
   and the compiler notice nothing. The layers' inputs wait for the backward pass in main memory. So a micro-batch can have
   enough tokens to hide the copying.
 
-The embeddings and the head stay in their files as soon as any layer is streamed.
+The embeddings stay in their files as soon as any layer is streamed. The head does so only if all layers are, because the loss
+reads it twice for each chunk of positions, and a GPU waits for those copies.
 """
 
 import contextlib
 import copy
 import functools
+import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, TypeVar
@@ -32,6 +34,8 @@ from model.hardware.mapped_memory import read_pages, release_pages
 
 M = TypeVar("M", bound=ModelPart)
 _NUM_BUFFERS = 2
+_PINNED_CHUNK_BYTES = 4 << 20
+"""torch rounds pinned memory up to a power of two, and reuses it only for the same size. Equal chunks waste none."""
 
 
 def frozen_matrices(model: ModelPart) -> set[Tensor]:
@@ -59,11 +63,17 @@ def _streamed_layers(model: ModelPart, num_streamed: int) -> list[nn.Module]:
     return [layers[number * len(layers) // num_streamed] for number in range(num_streamed)]
 
 
+def _streamed_embeddings(model: ModelPart, num_streamed: int) -> list[nn.Module]:
+    if num_streamed == len(model.layers):
+        return model.embeddings
+    return [each for each in model.embeddings if num_streamed and each.weight is not model.head_weight]
+
+
 def streamed_tensors(model: ModelPart, num_streamed: int) -> set[Tensor]:
     """The tensors that stay in their files, if this many layers are streamed."""
     in_layers = (each for layer in _streamed_layers(model, num_streamed) for each in _layer_matrices(layer).values())
-    outside = (each for module in model.embeddings for _, each in _own_tensors(module))
-    return {*in_layers, *outside} if num_streamed else set()
+    outside = (each for module in _streamed_embeddings(model, num_streamed) for _, each in _own_tensors(module))
+    return {*in_layers, *outside}
 
 
 def buffer_groups(model: ModelPart, num_streamed: int) -> list[list[Tensor]]:
@@ -109,9 +119,11 @@ def place(
     if not layers:
         return
     stream = _CpuLayerStream(stored) if is_cpu(device) else _GpuLayerStream(stored, placed, device)
+    offloader = _InputOffloader(device) if has_own_memory(device) else None
     for number, layer in enumerate(layers):
-        vars(layer)["forward"] = functools.partial(_streamed_forward, stream, number, layer.forward)
-    for module in model.embeddings:
+        forward = functools.partial(offloader.call, layer.forward) if offloader else layer.forward
+        vars(layer)["forward"] = functools.partial(_streamed_forward, stream, number, forward)
+    for module in _streamed_embeddings(model, num_streamed):
         if isinstance(module, nn.Embedding):
             vars(module)["forward"] = functools.partial(_forward_on_cpu, module.forward, device)
 
@@ -138,8 +150,6 @@ def _like(old: Tensor, values: Tensor) -> Tensor:
 
 class _CpuLayerStream:
     """Reads the next layer into the page cache, and releases the previous one."""
-
-    keeps_inputs_on_device = True
 
     def __init__(self, stored: Sequence[Sequence[Tensor]]) -> None:
         self._stored = dict(enumerate(stored))
@@ -168,7 +178,6 @@ class _GpuLayerStream:
     """
 
     def __init__(self, stored: Sequence[Sequence[Tensor]], placed: dict[Tensor, Tensor], device: torch.device) -> None:
-        self.keeps_inputs_on_device = not has_own_memory(device)
         # Autograd does not see writes to `data`. That is safe, because a layer is copied again for its backward pass.
         self._copies = [[(each, placed[each].data) for each in layer] for layer in stored]
         self._device = device
@@ -221,8 +230,7 @@ def _streamed_forward(
     **options: Any,
 ) -> Any:
     stream.prepare(number, 1)
-    with contextlib.nullcontext() if stream.keeps_inputs_on_device else _saving_in_main_memory(arguments[:1]):
-        output = forward(*arguments, **options)
+    output = forward(*arguments, **options)
     # Autograd runs operations in the reverse of their order, so all later layers are done when this hook is called.
     for each in output if isinstance(output, tuple | list) else [output]:
         if isinstance(each, Tensor) and each.requires_grad and not any(each is given for given in arguments):
@@ -230,16 +238,80 @@ def _streamed_forward(
     return output
 
 
-@contextlib.contextmanager
-def _saving_in_main_memory(inputs: Sequence[Tensor]) -> Iterator[None]:
-    """Inside the block, autograd keeps tensors with the shape of these in main memory."""
-    shapes = [each.shape for each in inputs]  # the hooks must not keep the tensors alive
+class _OffloadedInput:
+    """A contiguous tensor of a GPU, in pinned memory. It is copied on `stream`, so neither the CPU nor the GPU waits.
 
-    def pack(tensor: Tensor) -> tuple[Tensor, torch.device]:
-        return tensor.detach().cpu() if tensor.shape in shapes else tensor.detach(), tensor.device
+    Attributes:
+        wait: makes the GPU's later work wait for the latest copy. The copied GPU memory must not be freed before that.
+    """
 
-    with torch.autograd.graph.saved_tensors_hooks(pack, lambda packed: packed[0].to(packed[1])):
-        yield
+    def __init__(self, tensor: Tensor, stream: Any, previous: "_OffloadedInput | None") -> None:
+        self._allocate = functools.partial(torch.empty, tensor.shape, dtype=tensor.dtype, device=tensor.device)
+        self._stream = stream
+        self._previous = previous
+        self._prefetched: Tensor | None = None
+        with self._copying(tensor) as chunks:
+            self._pinned = [chunk.to("cpu", non_blocking=True) for chunk in chunks]
+
+    def restore(self) -> Tensor:
+        """The tensor on the GPU. This also prefetches the previous input, which the backward pass needs next."""
+        tensor = self._prefetch()
+        self.wait()
+        self._prefetched = None
+        if self._previous is not None:
+            self._previous._prefetch()
+        return tensor
+
+    def _prefetch(self) -> Tensor:
+        if self._prefetched is None:
+            self._prefetched = self._allocate()
+            with self._copying(self._prefetched) as chunks:
+                for chunk, pinned in zip(chunks, self._pinned, strict=True):
+                    chunk.copy_(pinned, non_blocking=True)
+        return self._prefetched
+
+    @contextlib.contextmanager
+    def _copying(self, tensor: Tensor) -> Iterator[Sequence[Tensor]]:
+        gpu = torch.get_device_module(tensor.device)
+        computing = gpu.current_stream(tensor.device)
+        self._stream.wait_event(computing.record_event())
+        with gpu.stream(self._stream):
+            yield torch.split(tensor.detach().view(-1), _PINNED_CHUNK_BYTES // tensor.itemsize)
+        # As a finalizer, it also runs if a failed pass frees a prefetched tensor.
+        self.wait = weakref.finalize(self, computing.wait_event, self._stream.record_event())
+
+
+class _InputOffloader:
+    """Lets autograd keep the inputs of a GPU's layers in main memory."""
+
+    def __init__(self, device: torch.device) -> None:
+        self._stream = torch.get_device_module(device).Stream(device)
+        self._latest: Callable[[], _OffloadedInput | None] = lambda: None
+
+    def call(self, forward: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
+        """Run a layer while its input is copied. Compiled code calls `pack` only at its end, too late to start the copy."""
+        if not (torch.is_grad_enabled() and arguments and arguments[0].is_contiguous()):
+            return forward(*arguments, **options)
+        input = _OffloadedInput(arguments[0], self._stream, self._latest())
+        self._latest = weakref.ref(input)
+        offloaded = {_view_key(arguments[0]): input}
+
+        def pack(tensor: Tensor) -> Tensor | _OffloadedInput:
+            return offloaded.get(_view_key(tensor), tensor.detach())
+
+        def unpack(packed: Tensor | _OffloadedInput) -> Tensor:
+            return packed if isinstance(packed, Tensor) else packed.restore()
+
+        try:
+            with torch.autograd.graph.saved_tensors_hooks(pack, unpack):
+                return forward(*arguments, **options)
+        finally:
+            input.wait()
+            offloaded.clear()  # autograd keeps the hooks, and the key holds the GPU's memory
+
+
+def _view_key(tensor: Tensor) -> object:
+    return tensor.untyped_storage(), tensor.storage_offset(), tensor.shape, tensor.stride()
 
 
 def _forward_on_cpu(forward: Callable[..., Tensor], device: torch.device, /, *arguments: Any, **options: Any) -> Tensor:

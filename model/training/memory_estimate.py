@@ -365,17 +365,20 @@ class MemoryEstimate:
         """What the largest layer keeps of one sequence for the backward pass, and what all layers keep."""
         length = self.manifest.inner.sequence_tokens
         value_bytes = self.precision.dtype.itemsize
+        has_adapters = self.manifest.inner.lora_rank > 0
+        scaled_inputs = (
+            2 * 4 * length * self.manifest.model.hidden_size
+        )  # a layer's two norms keep them only if trained
         if isinstance(part, WrappedModel):
             fraction = 1.0 if value_bytes == 4 else _FRACTION_IN_16_BITS
             fraction *= 1.0 if part.findings.keeps_apart else _WITH_PADDING
-            measured = part.findings
-            return fraction * measured.largest_layer.of_sequence(length), fraction * measured.all_layers.of_sequence(
-                length
-            )
+            all_layers = fraction * part.findings.all_layers.of_sequence(length)
+            if has_adapters and value_bytes == 2:  # LayerNorm never keeps them, which only `fraction` leaves room for
+                all_layers -= len(part.layers) * scaled_inputs
+            return fraction * part.findings.largest_layer.of_sequence(length), all_layers
         on_cpu = is_cpu(self.device)
         # In main memory, the short-lived arrays of int8 take as much as its smaller activations save. Adapters
         # keep their inputs in `dtype`.
-        has_adapters = self.manifest.inner.lora_rank > 0
         int8 = self.precision.int8 and not on_cpu and not has_adapters
         layer = length * layer_activation_bytes(part.config, value_bytes=value_bytes, int8=int8, is_cpu=on_cpu)
         layer += attention_bytes(
@@ -386,8 +389,8 @@ class MemoryEstimate:
             layer += length * repeated_key_bytes(part.config, value_bytes=value_bytes)
         mask = mask_bytes(length, value_bytes=value_bytes) if has_mask else 0  # all layers share it
         kept = layer
-        if on_cpu and has_adapters:  # frozen norms keep no scaled input; see also `_AdaptedSwiGLU`
-            kept -= 2 * length * (4 * part.config.hidden_size + value_bytes * part.config.intermediate_size)
+        if on_cpu and has_adapters:  # see `_AdaptedSwiGLU`
+            kept -= scaled_inputs + 2 * value_bytes * length * part.config.intermediate_size
         return layer + mask, layer + (len(part.layers) - 1) * kept + mask
 
     def _copy_bytes(self, part: ModelPart, savings: Savings) -> float:
@@ -529,9 +532,12 @@ class MemoryEstimate:
         )
 
     def _with_resident_layers(self, savings: Savings) -> Savings:
-        """Stream only the layers that do not fit beside a micro-batch that keeps the GPU busy."""
+        """Stream only the layers that do not fit beside a micro-batch that keeps the GPU busy. The head leaves the GPU with
+        the last layer, and half of that micro-batch is given up to avoid this."""
         size = min(self.micro_batch_size(savings), math.ceil(BUSY_GPU_TOKENS / self.manifest.inner.sequence_tokens))
         choices = [replace(savings, num_streamed_layers=number) for number in range(1, savings.num_streamed_layers + 1)]
+        if len(choices) > 1 and size / 2 <= (beside_head := self.micro_batch_size(choices[-2])) < size:
+            size = beside_head
         first = bisect.bisect(choices, False, key=lambda each: self.fits(micro_batch_size=size, savings=each))
         return choices[min(first, len(choices) - 1)]
 

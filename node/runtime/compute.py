@@ -229,6 +229,8 @@ def release_freed_memory() -> None:
     torch = sys.modules["torch"]  # this module is also used without torch
     if (accelerator := torch.accelerator.current_accelerator(check_available=True)) is not None:
         torch.get_device_module(accelerator).empty_cache()  # does nothing if no GPU was used
+    if torch.cuda.is_initialized() and hasattr(torch.accelerator, "empty_host_cache"):  # older versions lack it
+        torch.accelerator.empty_host_cache()  # the pinned memory of layer streaming
     trim_heap()
 
 

@@ -8,9 +8,12 @@ compiling. No real GPU is involved. The time is priced with a simple model of th
 
 The last line is one JSON object with `rows`. Each has
 
-    launches, syncs              kernel launches and waits for the GPU, per step
+    launches, syncs              kernel launches and waits for the GPU, per step; also those of the prefetch thread
     micro_batch_size, savings    what the peer has chosen
     mfu                             the priced operations per second, as `estimate` counts them, over the GPU's peak in 16 bits
+    blocking_gb, overlapped_gb   copies to and from the GPU per micro-batch (tests/gpu/copies.py); `mfu` leaves out their time
+
+`streamed_8b` trains adapters on a 4-bit base, on a card with 8 GB. Its step is one micro-batch.
 """
 
 from __future__ import annotations
@@ -20,24 +23,30 @@ import math
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any
+from unittest import mock
 
 import torch
 from torch import Tensor
 
 from bootstrap.creation.new_run import planned_run
+from llm_node.estimate.forecast import _flops_per_token
+from model.architectures.language_model import LanguageModel
 from model.architectures.layers.precision import Precision
 from model.architectures.transformer import Transformer, enable_activation_checkpointing
 from model.data.batch_format import START
 from model.hardware.devices import has_fused_attention
 from model.training.flat_parameters import FlatParameters
 from model.training.gradients import Gradients
+from model.training.initial_model import initial_model
 from model.training.memory_estimate import MemoryEstimate
 from model.training.mixed_precision import MixedPrecision
 from model.training.optimizer import CLIP_NORM, build_optimizer
+from model.training.recipe import Recipe
 from model.training.savings import Savings
-from model.training.speed_trial import FLOPS_PER_WEIGHT
 from protocol.run.manifest import Manifest
 from tests.benchmarks.harness import arguments_for, finish
+from tests.cuda.steps import as_published, without_weights
+from tests.gpu.copies import CopyCounter, without_prefetch_thread
 from tests.gpu.emulated.install import install
 from tests.gpu.emulated.meter import Activity, Recorder
 from tests.gpu.emulated.spec import KIND, GpuSpec
@@ -59,6 +68,7 @@ class GpuModel:
 
 
 RTX_4090, RTX_3060, T4 = GpuModel(165, 1008, 22.5), GpuModel(25.5, 360, 11), GpuModel(65, 320, 14.5)
+RTX_3070 = GpuModel(40.6, 448, 7)
 BF16 = Precision(torch.bfloat16)
 
 
@@ -69,6 +79,7 @@ class StepSetting:
     precision: Precision = BF16
     settings: dict[str, Any] = field(default_factory=dict)
     has_conversations: bool = False
+    has_4_bit_base: bool = False
 
 
 LONG = {"inner.sequence_tokens": 4096, "model.max_sequence_tokens": 4096}
@@ -83,6 +94,7 @@ ROWS = {
     "100m_rtx3060": StepSetting("100m", RTX_3060),
     "1b_rtx3060": StepSetting("1b", RTX_3060),
     "300m_t4": StepSetting("300m", T4, Precision(torch.float16)),
+    "streamed_8b": StepSetting("8b", RTX_3070, has_4_bit_base=True),
 }
 
 
@@ -135,7 +147,10 @@ def _weighted_operations(activity: Activity) -> float:
     return left.numel() * right.shape[-1] * left.element_size() / PRODUCT_FRACTION
 
 
-def _empty_model(manifest: Manifest, savings: Savings, device: torch.device) -> Transformer:
+def _empty_model(manifest: Manifest, savings: Savings, device: torch.device) -> LanguageModel:
+    if manifest.inner.lora_rank:
+        with without_weights(manifest), without_prefetch_thread():
+            return initial_model(manifest, None, mock.Mock(), recipe=Recipe(device=device, savings=savings))
     with torch.device("meta"):
         model = Transformer(manifest.decoder)
     if savings.checkpointing:
@@ -151,6 +166,8 @@ def count(row: StepSetting, recorder: Recorder) -> dict[str, Any]:
     torch.accelerator.empty_cache()
     device = torch.device(KIND, 0)
     manifest = planned_run(row.preset, overrides=row.settings)
+    if row.has_4_bit_base:
+        manifest = as_published(manifest, lora_bits=4)
     inner = manifest.inner
     sequences = torch.zeros(inner.step_sequences, inner.sequence_tokens + 1, dtype=torch.int64)
     if row.has_conversations:
@@ -169,20 +186,28 @@ def count(row: StepSetting, recorder: Recorder) -> dict[str, Any]:
         model, inner.optimizer, weight_decay=0.1, matrix_dtype=row.precision.dtype, state_bits=savings.state_bits
     )
     optimizer.step()
+    if savings.num_streamed_layers:
+        sequences = sequences[:size]
+        gradients.compute(sequences)  # only the first pass finds the buffers empty
     clock = Clock(row.gpu)
-    recorder.observers[:] = [clock.observe]
+    copies = CopyCounter(recorder.meter)
+    recorder.observers[:] = [clock.observe, copies.observe]
     meter = recorder.meter
-    meter.num_launches = meter.num_syncs = 0
+    earlier_launches = meter.num_launches  # the streams count from the same start
+    meter.num_syncs = 0
     gradients.compute(sequences)
     torch.nn.utils.clip_grad_norm_(model.parameters(), CLIP_NORM)
     optimizer.step()
-    operations = FLOPS_PER_WEIGHT * manifest.num_trained * inner.step_sequences * inner.sequence_tokens
+    operations = _flops_per_token(manifest) * len(sequences) * inner.sequence_tokens
+    num_micro_batches = math.ceil(len(sequences) / size)
     return {
-        "launches": meter.num_launches,
+        "launches": meter.num_launches - earlier_launches,
         "syncs": meter.num_syncs,
         "micro_batch_size": size,
         "savings": savings.names(),
         "mfu": round(operations / clock.seconds / (1e12 * row.gpu.tflops), 3),
+        "blocking_gb": round(copies.blocking_bytes / num_micro_batches / 1e9, 2),
+        "overlapped_gb": round(copies.overlapped_bytes / num_micro_batches / 1e9, 2),
     }
 
 
@@ -197,6 +222,7 @@ def main() -> None:
         rows[name] = row = count(ROWS[name], recorder)
         print(
             f"{name}: {row['launches']} launches, {row['syncs']} syncs, {100 * row['mfu']:.0f} % MFU; "
+            f"{row['blocking_gb']} GB of blocking copies; "
             f"micro-batch size {row['micro_batch_size']}; {', '.join(row['savings']) or 'no savings'}",
             flush=True,
         )

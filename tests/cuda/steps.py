@@ -33,7 +33,6 @@ from model.training.device_backend import DeviceBackend
 from model.training.learning_rate import RateFactors
 from model.training.memory_estimate import MemoryEstimate
 from model.training.recipe import Recipe
-from model.training.savings import Savings
 from model.training.trainer import FullModelTrainer
 from model.training.weight_files import WeightFiles
 from protocol.run.manifest import InitialStateSpec, Manifest, PublishedSpec
@@ -186,16 +185,21 @@ def manifest_of(case: Case, folder: Path) -> Manifest:
         manifest = large_run(case.model, folder)
     elif case.model in PRESETS:
         manifest = planned_run(case.model)
-        files = [manifest.data.heldout] * (1 + manifest.model.num_layers)  # as if the preset had been published
-        manifest = manifest.model_copy(update={"initial_state": InitialStateSpec(files=files)})
     else:
         (folder / "config.json").write_text(json.dumps({"model_type": case.model, **WRAPPED[case.model]}))
         manifest = planned_run(str(folder))
-    inner = manifest.inner.model_copy(update={"lora_rank": 16 if case.lora_bits else 0})
     tokenizer = manifest.tokenizer.model_copy(update={"chat_template": "{{ messages }}" if case.is_packed else ""})
-    base = PublishedSpec(dtype="bfloat16", quantized_by="init" if case.lora_bits == 4 else "", blob=tokenizer.blob)
-    state = manifest.initial_state.model_copy(update={"published": base})
-    return manifest.model_copy(update={"inner": inner, "tokenizer": tokenizer, "initial_state": state})
+    return as_published(manifest.model_copy(update={"tokenizer": tokenizer}), lora_bits=case.lora_bits)
+
+
+def as_published(manifest: Manifest, *, lora_bits: int) -> Manifest:
+    """The run with a pretrained base, also if its model is a preset. See `Case` for `lora_bits`."""
+    inner = manifest.inner.model_copy(update={"lora_rank": 16 if lora_bits else 0})
+    base = PublishedSpec(dtype="bfloat16", quantized_by="init" if lora_bits == 4 else "", blob=manifest.tokenizer.blob)
+    state = manifest.initial_state
+    if not state.files:
+        state = InitialStateSpec(files=[manifest.data.heldout] * (1 + manifest.model.num_layers))
+    return manifest.model_copy(update={"inner": inner, "initial_state": state.model_copy(update={"published": base})})
 
 
 def _estimate(case: Case, manifest: Manifest) -> MemoryEstimate:
@@ -214,10 +218,8 @@ def _estimate(case: Case, manifest: Manifest) -> MemoryEstimate:
 
 
 def _recipe(case: Case, estimate: MemoryEstimate, *, compiles: bool) -> Recipe:
-    """What `choose_recipe` makes of the estimate. Cases with 4 bits save memory as a large model must, even if more would fit."""
+    """What `choose_recipe` makes of the estimate."""
     savings = estimate.cheapest_savings(None)
-    if case.lora_bits == 4 and not savings.checkpointing:
-        savings = Savings(quantized_state=True, checkpointing=True)
     assert estimate.fits(savings=savings), "the case is too large for the card"
     assert estimate.problem() is None
     return Recipe(

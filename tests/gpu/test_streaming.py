@@ -1,9 +1,6 @@
 """Layer streaming on a GPU: equal gradients, and copies that overlap with computing but overwrite nothing that is in use."""
 
-import functools
-from collections.abc import Callable
 from pathlib import Path
-from types import SimpleNamespace
 from unittest import mock
 
 import pytest
@@ -17,6 +14,7 @@ from model.training.memory_estimate import MemoryEstimate
 from model.training.recipe import Recipe
 from node.runtime.device_choice import Inference, InferenceDevice
 from tests.cuda.steps import FREE_MAIN_MEMORY_BYTES, large_run, without_weights
+from tests.gpu.copies import CopyCounter, without_prefetch_thread
 from tests.gpu.emulated.memory import host_of, is_on_gpu
 from tests.gpu.emulated.meter import Activity
 from tests.gpu.emulated.spec import GpuSpec
@@ -65,15 +63,9 @@ def test_streaming_does_not_change_the_gradient_of_wrapped_models(gpu: Gpu, tmp_
 def test_copies_overlap_with_computing_and_wait_for_the_last_use_of_their_buffer(
     gpu: Gpu, four_layers: Run, is_late: bool
 ) -> None:
-    def submit(function: Callable[..., None], *arguments: object) -> object:
-        once = functools.cache(lambda: function(*arguments))
-        if not is_late:
-            once()
-        return SimpleNamespace(result=once)
-
     recipe = recipe_for(gpu.device, "bf16", saves_memory=False)
     expected = gradient_of(backend_of(four_layers, recipe, num_streamed=0))
-    with mock.patch("model.architectures.streaming.ThreadPoolExecutor", return_value=SimpleNamespace(submit=submit)):
+    with without_prefetch_thread(is_late=is_late):
         backend = backend_of(four_layers, recipe, num_streamed=4)
     last_use = {address(layer.get_parameter("mlp.up_proj.weight")): 0 for layer in backend.model.layers}
     nums_overlapping: list[int] = []
@@ -84,7 +76,7 @@ def test_copies_overlap_with_computing_and_wait_for_the_last_use_of_their_buffer
         if activity.kind == "launch":
             last_use.update(dict.fromkeys(last_use.keys() & map(address, filter(is_on_gpu, activity.arguments)), now))
         elif activity.kind == "to_host":
-            offloaded.append(activity.result.shape)
+            offloaded.append(activity.result.numel())
         elif activity.kind == "to_device" and address(activity.result) in last_use:
             num_awaited = torch.get_device_module(gpu.device).current_stream().num_awaited
             assert num_awaited >= last_use[address(activity.result)]
@@ -95,9 +87,22 @@ def test_copies_overlap_with_computing_and_wait_for_the_last_use_of_their_buffer
     assert len(last_use) == 2
     assert all(last_use.values())
     assert len(nums_overlapping) == 2 + 2 * 2 * len(TOKENS), "each pass finds its first two layers in the buffers"
-    assert offloaded.count((1, 32, 32)) == 4 * len(TOKENS), "the layers' inputs"
+    assert offloaded.count(32 * 32) == 4 * len(TOKENS), "the layers' inputs"
     if is_late:
         assert min(nums_overlapping[1:]) > 20, "a layer has more launches"
+
+
+@on(GpuSpec(), real=False)
+@in_own_process
+def test_the_gpu_waits_only_for_the_embeddings_and_the_last_input(gpu: Gpu, four_layers: Run) -> None:
+    with without_prefetch_thread():
+        backend = backend_of(four_layers, recipe_for(gpu.device, "bf16", saves_memory=False), num_streamed=3)
+    assert is_on_gpu(backend.model.head_weight)
+    gradient_of(backend)
+    gpu.recorder.observers.append((copies := CopyCounter(gpu.meter)).observe)
+    backend.gradients.compute(TOKENS[:1])
+    input_bytes = 4 * 32 * 32
+    assert input_bytes <= copies.blocking_bytes < 2 * input_bytes
 
 
 @on(GpuSpec(), real=False)

@@ -87,6 +87,11 @@ class WrappedModel(nn.Module):
         return head
 
     @property
+    def head_weight(self) -> Tensor:
+        """The matrix [V, W] that turns hidden states into logits."""
+        return self._head.weight
+
+    @property
     def embeddings(self) -> list[nn.Module]:
         """The embeddings and the head."""
         return [each for each in self.modules() if isinstance(each, nn.Embedding | Head)]
@@ -141,7 +146,7 @@ class WrappedModel(nn.Module):
 
     def _without_bias(self, hidden: Tensor) -> tuple[Tensor, Tensor]:
         """Rows [N, W] and a weight [V, W] whose product is the scaled output of the head. A bias becomes a column."""
-        weight: Tensor = self._head.weight
+        weight = self.head_weight
         if (bias := self._head.bias) is not None:
             hidden = torch.cat([hidden, torch.ones_like(hidden[:, :1])], dim=1)
             weight = torch.cat([weight, bias[:, None]], dim=1)

@@ -2,8 +2,8 @@
 
 import contextlib
 import threading
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
 
 import torch
 from torch import Tensor
@@ -37,9 +37,17 @@ class DeviceProperties:
     is_integrated: bool
 
 
+@dataclass(frozen=True)
+class EmulatedEvent:
+    """The number of launches before it, and the copies that its stream has queued since the previous event."""
+
+    num_launches: int
+    copies: list[Callable[[], None]]
+
+
 @dataclass
 class EmulatedStream:
-    """Its work is done at once. An event is the number of launches before it.
+    """Its work is done at once, except for copies that do not block. So code that forgets to wait for one gets wrong values.
 
     Attributes:
         num_awaited: on a real GPU, only this many launches would surely be done before the stream's next work.
@@ -47,12 +55,17 @@ class EmulatedStream:
 
     meter: Meter
     num_awaited: int = 0
+    copies: list[Callable[[], None]] = field(default_factory=list)
 
-    def record_event(self) -> int:
-        return self.meter.num_launches
+    def record_event(self) -> EmulatedEvent:
+        event = EmulatedEvent(self.meter.num_launches, self.copies)
+        self.copies = []
+        return event
 
-    def wait_event(self, event: int) -> None:
-        self.num_awaited = max(self.num_awaited, event)
+    def wait_event(self, event: EmulatedEvent) -> None:
+        self.num_awaited = max(self.num_awaited, event.num_launches)
+        while event.copies:
+            event.copies.pop(0)()
 
 
 class _Current(threading.local):
@@ -73,6 +86,21 @@ class DeviceModule:
         """Let `torch.accelerator` use this module."""
         for name, own_name in _ACCELERATOR_FUNCTIONS.items():
             setattr(torch.accelerator, name, getattr(self, own_name))
+
+    def queue_copy(
+        self, copy: Callable[..., Tensor], source: Tensor, target: Tensor, non_blocking: bool = False
+    ) -> Tensor:
+        """Call `copy` now, or when it is awaited if it does not block and has a stream of its own."""
+        if not (non_blocking and (stream := self._current.stream)):
+            return copy(source, target, non_blocking)
+        as_queued = EmulatedStream(stream.meter, stream.num_awaited)
+
+        def run() -> None:
+            with self.stream(as_queued):
+                copy(source, target, non_blocking)
+
+        stream.copies.append(run)
+        return target
 
     def is_available(self) -> bool:
         return True

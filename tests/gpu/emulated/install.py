@@ -49,7 +49,7 @@ def install(spec: GpuSpec, meter: Meter | None = None) -> Recorder:
     module.serve_as_accelerator()
     library: Any = torch.library.Library
     _LIBRARIES.update({name: library(name, "IMPL") for name in ("_", "aten", "bitsandbytes")})
-    _register_operations(Operations(spec, allocator, recorder))
+    _register_operations(Operations(spec, allocator, recorder), module)
     for key in ("AutogradPrivateUse1", "PrivateUse1"):  # the second is for inference mode
         _LIBRARIES["aten"].impl("scaled_dot_product_attention", functools.partial(attention, spec), key)
     _register_autocast()
@@ -58,7 +58,7 @@ def install(spec: GpuSpec, meter: Meter | None = None) -> Recorder:
     return recorder
 
 
-def _register_operations(operations: Operations) -> None:
+def _register_operations(operations: Operations, module: DeviceModule) -> None:
     """The fallback alone is not enough: torch would split many operations that are a single launch on CUDA."""
     _LIBRARIES["_"].fallback(operations.run, "PrivateUse1")
     names = {*TORCH_C._dispatch_get_registrations_for_dispatch_key("CPU")}
@@ -70,7 +70,7 @@ def _register_operations(operations: Operations) -> None:
     names |= {f"aten::{name}" for name in _ONLY_ON_GPUS} | {f"bitsandbytes::{name}" for name in _BITSANDBYTES}
     for name in names:
         _LIBRARIES[name.partition("::")[0]].impl(name, functools.partial(operations.run_named, name), "PrivateUse1")
-    _LIBRARIES["aten"].impl("_copy_from", operations.copy, "PrivateUse1")
+    _LIBRARIES["aten"].impl("_copy_from", functools.partial(module.queue_copy, operations.copy), "PrivateUse1")
     _LIBRARIES["aten"].impl("_to_copy", converted, "PrivateUse1")
     _LIBRARIES["aten"].impl("_pin_memory", lambda tensor, device=None: tensor.clone(), "CPU")
 
