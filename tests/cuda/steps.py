@@ -35,6 +35,7 @@ from model.training.memory_estimate import MemoryEstimate
 from model.training.recipe import Recipe
 from model.training.trainer import FullModelTrainer
 from model.training.weight_files import WeightFiles
+from node.runtime.compute import release_freed_memory
 from protocol.run.manifest import InitialStateSpec, Manifest, PublishedSpec
 from tests.benchmarks.size_runs.meter import MachineMeter
 from tests.model.architectures.wrapped.families import trials_in_this_process
@@ -102,6 +103,8 @@ class Report:
         estimate_bytes: without the peer's margin.
         peak_bytes: the most memory that torch's allocator had handed out.
         main_memory_bytes: the peak of this process during the steps, with the averaging state that a peer would add.
+        pinned_bytes: the pinned memory that torch holds after the steps.
+        offloaded_bytes: the estimate of that.
         num_out_of_memory: how often the allocator found no room, also because its free memory was fragmented.
     """
 
@@ -112,6 +115,8 @@ class Report:
     estimate_bytes: float
     peak_bytes: int
     main_memory_bytes: int
+    pinned_bytes: int
+    offloaded_bytes: int
     num_out_of_memory: int
 
 
@@ -150,6 +155,8 @@ def take_steps(case: Case, folder: Path, *, compiles: bool) -> Report:
         estimate_bytes=estimate.needed_bytes(micro_batch_size=size, savings=recipe.savings),
         peak_bytes=statistics["allocated_bytes.all.peak"],
         main_memory_bytes=meter.peak_bytes + manifest.sync.state_bytes * manifest.num_trained,
+        pinned_bytes=torch.cuda.host_memory_stats().get("allocated_bytes.current", 0),
+        offloaded_bytes=estimate.offloaded_bytes(recipe.savings, micro_batch_size=size),
         num_out_of_memory=statistics["num_ooms"],
     )
 
@@ -168,7 +175,7 @@ def _start_afresh() -> None:
     counters.clear()
     gc.collect()
     torch._C._cuda_clearCublasWorkspaces()
-    torch.cuda.empty_cache()
+    release_freed_memory()
     select_device(torch.device("cuda", 0))
     torch.cuda.reset_peak_memory_stats()
     torch.cuda.reset_accumulated_memory_stats()

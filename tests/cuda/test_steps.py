@@ -63,5 +63,6 @@ def test_steps_compile_and_fit_the_estimate(
     if compiles:
         assert machine.submit(compiled_architectures).result() == {architecture}
     assert case.model not in LARGE or report.main_memory_bytes < FREE_MAIN_MEMORY_BYTES
+    assert report.pinned_bytes == pytest.approx(report.offloaded_bytes, abs=1 << 20)
     assert report.num_out_of_memory == 0
     assert LEAST_RATIO < report.estimate_bytes / report.peak_bytes < (math.inf if compiles else MOST_RATIO)

@@ -1,5 +1,6 @@
 """The feed-forward part of a layer."""
 
+import pytest
 import torch
 from torch.nn import functional as F
 
@@ -9,15 +10,17 @@ from model.architectures.transformer import trained_parameters
 from tests.model.shapes import small_config
 
 
-def test_with_adapters_two_wide_arrays_are_kept_and_the_gradients_are_those_of_autograd() -> None:
+@pytest.mark.parametrize("in_bf16", [False, True])
+def test_with_adapters_two_wide_arrays_are_kept_and_the_gradients_are_those_of_autograd(in_bf16: bool) -> None:
     torch.manual_seed(0)
     config = small_config(tie=False)
     mlp = FeedForward(config)
     add_adapters(mlp, 4)
     hidden = torch.randn(2, 5, config.hidden_size, requires_grad=True)
     leaves = [hidden, *(torch.nn.init.normal_(each, std=0.05) for each in trained_parameters(mlp).values())]
-    plain = mlp.down_proj(F.silu(mlp.gate_proj(hidden)) * mlp.up_proj(hidden))
-    torch.testing.assert_close(*(torch.autograd.grad(each.square().sum(), leaves) for each in (mlp(hidden), plain)))
+    with torch.autocast("cpu", enabled=in_bf16, cache_enabled=False):
+        outputs = mlp(hidden), mlp.down_proj(F.silu(mlp.gate_proj(hidden)) * mlp.up_proj(hidden))
+    torch.testing.assert_close(*(torch.autograd.grad(each.square().sum(), leaves) for each in outputs))
     sizes: list[int] = []
     with torch.autograd.graph.saved_tensors_hooks(lambda each: sizes.append(each.numel()), lambda _: hidden):
         mlp(hidden)
