@@ -8,7 +8,7 @@ from averaging.config import DEFAULT_CONFIG, PaceConfig
 from averaging.pace import initial_round_s, shortest_round_s
 from model.architectures.presets import PRESETS
 from model.data.mixing import MAX_EPOCHS
-from model.training.batch_size import batch_for_enough_steps
+from model.training.batch_size import STEPS_PER_PERIOD, batch_for_enough_steps, largest_batch_size
 from model.training.lr_schedule import MAX_WARMUP_FRACTION
 from model.training.optimizer_table import DEFAULT_OPTIMIZER, FULL_FINE_TUNING_OPTIMIZER, INNER_OPTIMIZERS
 from protocol.run.kinds import manifest_from_fields
@@ -38,21 +38,39 @@ rate stays, because a shorter run needs a higher one."""
 
 
 def with_pace(draft: Manifest, *, fixed: Collection[str], config: PaceConfig = DEFAULT_CONFIG.pace) -> Manifest:
-    """A copy with the limit and the first length of its rounds. `fixed` names the settings that the organiser has given."""
+    """A copy with the limit and the first length of its rounds. `fixed` names the settings that the organiser has given.
 
-    def with_defaults(manifest: Manifest, **values: float) -> Manifest:
+    NoLoCo and DiLoCo keep fixed rounds and their papers' hyperparameters only in a long run, whose rounds the automatic
+    pace would not shorten. Hyperparameters are replaced together or not at all, because a mixture can be unstable.
+    """
+
+    def with_defaults(manifest: Manifest, **values: object) -> Manifest:
         unset = {name: value for name, value in values.items() if f"sync.{name}" not in fixed}
         return manifest.model_copy(update={"sync": manifest.sync.model_copy(update=unset)})
 
+    method = draft.sync.outer_method
+    is_short = _num_planned_periods(draft) < config.max_periods
+    if is_short and method.short_run and not draft.sync.outer:
+        draft = with_defaults(draft, outer=dict(method.short_run))
     if draft.why_no_automatic_pace or not draft.num_partners:
         return draft
     if (shortest_s := shortest_round_s(draft, config)) < draft.sync.planned_round_s:
         draft = with_defaults(draft, min_round_s=shortest_s)
-    if "sync.planned_round_s" in fixed or not draft.sync.outer_method.is_adaptive:
+    if "sync.planned_round_s" in fixed or not (method.is_adaptive or is_short):
         return draft
     run_s = draft.sync.total_s
     first_s = initial_round_s(draft, uplink_bytes_per_s=draft.sync.uplink_bytes_per_s, run_s=run_s, config=config)
     return with_defaults(draft, first_round_s=first_s, pace_adapts=True)
+
+
+def _num_planned_periods(draft: Manifest) -> float:
+    """The run's length in planned periods. Tokens count as for a fast peer, since a short run's settings are the safer ones."""
+    sync = draft.sync
+    if not sync.total_tokens:
+        return (sync.total_s or math.inf) / draft.planned_period_s
+    if draft.kind == "custom":  # only the scripts know their batch size
+        return 0.0
+    return sync.total_tokens / (STEPS_PER_PERIOD * largest_batch_size(draft) * draft.sequence_tokens)
 
 
 def snapshot_interval_s(draft: Manifest) -> float:

@@ -287,7 +287,7 @@ class SyncSpec(Section):
     """local-momentum, noloco or diloco (`--outer-optimizer`, docs/methods.md)."""
     outer: dict[Name, float] = {}
     """Hyperparameters of the outer optimizer that differ from its defaults, as in `--set sync.outer.momentum=0.5`.
-    noloco and diloco also have lr, and noloco has pull: the paper's γ divided by lr."""
+    noloco and diloco also have lr, and noloco has pull: the paper's γ divided by lr. `init` sets theirs in a short run."""
     codec: str = "4bit"
     """How weights are sent: 4bit, or fp32, which is exact and eight times as large."""
     partners: Annotated[int, Field(ge=0, le=MAX_PARTNERS)] | Literal["auto", "all"] = "auto"
@@ -303,7 +303,7 @@ class SyncSpec(Section):
     """No round is ever shorter; 0 for planned_round_s. This limits the traffic that volunteers are told to expect."""
     pace_adapts: bool = False
     """Whether the bootstrap node fits the length of rounds to the measured uplinks. `init` turns this on, unless
-    planned_round_s is set, the model has stages, or the outer optimizer is noloco or diloco."""
+    planned_round_s is set, the model has stages, or a long run uses noloco or diloco."""
     uplink_mbit: float = Field(default=8e-6 * UPLINK_BYTES_PER_S, ge=0.001, le=1e6)
     """Upload speed of a typical peer, in Mbit/s. The size of a slice follows from it. With a higher value the model learns
     more, but peers send more. Slower peers take part in fewer rounds."""

@@ -16,27 +16,33 @@ class OuterMethod:
 
     Args:
         defaults: its hyperparameters. `--set sync.outer.NAME=VALUE` changes one.
+        short_run: the values that `init` sets instead in a short run (bootstrap/creation/defaults.py).
         state_bytes: the size of its state for each weight.
         partners: what `sync.partners = "auto"` stands for.
         is_adaptive: whether peers raise their inner learning rate in a larger swarm (averaging/rule/swarm_size.py),
-            and rounds become as short as is useful (averaging/pace.py). The papers' methods assume that both are fixed.
+            and the pace is automatic even in a long run (averaging/pace.py). The papers' methods assume that both are fixed.
         allows_public_peers: whether the limits on bad updates hold. They do not if a partner's update enters the momentum.
     """
 
     defaults: Mapping[str, float]
+    short_run: Mapping[str, float] | None = None
     state_bytes: int
     partners: NumPartners = "auto"
     is_adaptive: bool = False
     allows_public_peers: bool = False
 
 
+_SHORT_RUN = {"lr": 1.0, "momentum": 0.4}
+"""With few outer steps, a lower rate discards training before the momentum has built up, and a high momentum overshoots."""
 DEFAULT_OUTER_OPTIMIZER = "local-momentum"
 OUTER_METHODS = {
     "local-momentum": OuterMethod(
         defaults={"momentum": 0.85}, state_bytes=2, is_adaptive=True, allows_public_peers=True
     ),
-    "noloco": OuterMethod(defaults={"lr": 0.7, "momentum": 0.5, "pull": 1.0}, state_bytes=8, partners=1),
-    "diloco": OuterMethod(defaults={"lr": 0.7, "momentum": 0.9}, state_bytes=8, partners="all"),
+    "noloco": OuterMethod(
+        defaults={"lr": 0.7, "momentum": 0.5, "pull": 1.0}, short_run=_SHORT_RUN, state_bytes=8, partners=1
+    ),
+    "diloco": OuterMethod(defaults={"lr": 0.7, "momentum": 0.9}, short_run=_SHORT_RUN, state_bytes=8, partners="all"),
 }
 
 

@@ -46,6 +46,7 @@ def estimate(
 ) -> None:
     """Estimate what a run needs from each peer, what it achieves, and which model size suits your volunteers."""
     overrides = {"pipeline.stages": stages, "inner.lora_rank": lora} | dict(setting(text) for text in settings or [])
+    from bootstrap.creation.defaults import with_pace
     from bootstrap.creation.new_run import planned_run
     from bootstrap.creation.run_length import RunLength, parse_tokens
     from llm_node.cli.reports.estimate_report import estimate_lines, estimate_warnings
@@ -55,9 +56,8 @@ def estimate(
     from node.limits.settings import BYTES_PER_MBIT
 
     length = RunLength(tokens=None if tokens is None else parse_tokens(tokens), days=days)
-    manifest = length.applied_to(
-        planned_run(model, from_scratch=from_scratch, base_bits=base_bits, overrides=overrides)
-    )
+    draft = planned_run(model, from_scratch=from_scratch, base_bits=base_bits, overrides=overrides)
+    manifest = with_pace(length.applied_to(draft), fixed=overrides)
     machine = this_machine(manifest) if kind == "this" else PEER_KINDS[kind]
     if tflops is not None:
         machine = replace(machine, flops=tflops * 1e12, source="given with --tflops")

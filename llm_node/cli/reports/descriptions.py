@@ -52,7 +52,7 @@ def host_lines(manifest: Manifest, control: Control) -> list[str]:
         *_base_lines(manifest),
         *_stage_lines(manifest),
         f"Length: {_length(manifest, control)}",
-        *_method_lines(manifest.sync),
+        *(f"{line}; {_rounds(manifest, control)}" for line in _method_lines(manifest.sync)),
         "Traffic: almost none until another machine joins",
     ]
 
@@ -94,7 +94,8 @@ def _method_lines(sync: SyncSpec) -> list[str]:
     if not sync.model_dump(include={"outer_optimizer", "outer", "codec"}, exclude_defaults=True):
         return []
     values = ", ".join(f"{name} {value:g}" for name, value in {**sync.outer_method.defaults, **sync.outer}.items())
-    return [f"Outer optimizer: {sync.outer_optimizer} ({values}); codec: {sync.codec}"]
+    reason = ", for a short run" * (sync.outer == sync.outer_method.short_run)
+    return [f"Outer optimizer: {sync.outer_optimizer} ({values}{reason}); codec: {sync.codec}"]
 
 
 def _model_line(manifest: Manifest, control: Control) -> str:

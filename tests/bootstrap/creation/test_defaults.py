@@ -70,3 +70,29 @@ def test_a_new_model_on_little_text_gets_a_smaller_vocabulary_and_an_end(corpus:
     made = make_run(request(corpus, model="3m", overrides={}, max_chars=5000, must_end=True), store)
     assert Tokenizer(store.read(made.tokenizer_blob)).vocab_size == made.model.vocab_size < PRESETS["3m"].vocab_size
     assert (made.num_epochs, made.inner.step_sequences) == (4, 1)
+
+
+SHORT_RUN = {"lr": 1.0, "momentum": 0.4}
+
+
+@pytest.mark.parametrize("method", ["noloco", "diloco"])
+@pytest.mark.parametrize(
+    ("given", "outer", "has_short_rounds"),
+    [
+        ({"sync.total_tokens": 500_000}, SHORT_RUN, True),
+        ({"sync.total_s": 3600}, SHORT_RUN, True),
+        ({"sync.total_tokens": 10**10}, {}, False),
+        ({"sync.total_s": 7 * 86_400}, {}, False),
+        ({}, {}, False),
+        ({"sync.total_s": 3600, "sync.outer.momentum": 0.8}, {"momentum": 0.8}, True),
+        ({"sync.total_s": 3600, "sync.planned_round_s": 60.0}, SHORT_RUN, False),
+        ({"sync.total_s": 3600, "pipeline.stages": 2}, SHORT_RUN, False),
+    ],
+)
+def test_a_papers_method_is_fitted_to_a_short_run_unless_the_organiser_has_chosen(
+    method: str, given: dict[str, float], outer: dict[str, float], has_short_rounds: bool
+) -> None:
+    sync = planned_run("1m", overrides={"sync.outer_optimizer": method, **given}).sync
+    assert sync.outer == outer
+    assert sync.pace_adapts == has_short_rounds
+    assert sync.starting_round_s < 10.0 if has_short_rounds else sync.starting_round_s == 60.0

@@ -216,6 +216,13 @@ def custom_init(tmp_path: Path) -> tuple[object, ...]:
     return "init", tmp_path / "run.toml", f"--weights={weights}", f"--home={tmp_path / 'home'}"
 
 
+def test_the_organiser_sees_the_choices_for_a_short_run(custom_init: tuple[object, ...], tmp_path: Path) -> None:
+    line = "Outer optimizer: diloco (lr 1, momentum 0.4, for a short run); codec: 4bit"
+    assert line in done(*custom_init, "--outer-optimizer=diloco", "--set=sync.total_tokens=1000")
+    manifest = manifest_from_toml((tmp_path / "run.toml").read_text())
+    assert f"{line}; rounds of 5 s" in host_lines(manifest, Control.initial(manifest))
+
+
 def test_the_outer_optimizer_and_its_hyperparameters_can_be_chosen(
     custom_init: tuple[object, ...], tmp_path: Path
 ) -> None:
