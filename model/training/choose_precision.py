@@ -62,7 +62,7 @@ def choose_precision(trial: RecipeTrial, wanted: str, *, left_s: Callable[[float
 def inference_precision(device: torch.device) -> Precision:
     """The dtype that training would choose. The trial has a small layer, because a peer may be using most of the GPU."""
     trial = RecipeTrial(device=device, model=PRESETS["25m"], sequence_tokens=128)
-    fastest = Precision(candidates(trial, "int8")[-1].dtype)
+    fastest = Precision(_fast_dtypes(trial)[-1])
     return FP32 if fastest == FP32 or trial.check(Recipe(device=device, precision=fastest)).problem else fastest
 
 
@@ -77,19 +77,23 @@ def candidates(trial: RecipeTrial, wanted: str = "auto") -> list[Precision]:
     """The precisions that are worth a trial, the most precise one first."""
     if wanted in DTYPES:
         return [Precision(DTYPES[wanted])]
+    floats = [*map(Precision, _fast_dtypes(trial))]
+    if trial.base_bits == 4:  # see `AdaptedLinear.forward`
+        return floats
+    with_int8 = [replace(each, int8=True) for each in floats]
+    if wanted == "int8":
+        return with_int8
+    return floats + [each for each in with_int8 if _product_s(trial, torch.int8) < _product_s(trial, each.dtype)]
+
+
+def _fast_dtypes(trial: RecipeTrial) -> list[torch.dtype]:
+    """The float dtypes that are worth a trial. The one with the fastest matmul is last."""
     product_s = functools.partial(_product_s, trial)
     if is_cpu(trial.device):
-        dtypes = [torch.float32, *[torch.bfloat16] * (product_s(torch.bfloat16) < product_s(torch.float32))]
-    else:
-        preferred = [*[torch.bfloat16] * has_bf16(trial.device), torch.float16, torch.float32]
-        least_s = min(map(product_s, preferred))
-        dtypes = [next(dtype for dtype in preferred if product_s(dtype) <= CLEAR_GAIN * least_s)]
-    if trial.base_bits == 4:  # see `AdaptedLinear.forward`
-        return [*map(Precision, dtypes)]
-    if wanted == "int8":
-        return [Precision(dtype, int8=True) for dtype in dtypes]
-    with_int8 = [Precision(dtype, int8=True) for dtype in dtypes if product_s(torch.int8) < product_s(dtype)]
-    return [*map(Precision, dtypes), *with_int8]
+        return [torch.float32, *[torch.bfloat16] * (product_s(torch.bfloat16) < product_s(torch.float32))]
+    preferred = [*[torch.bfloat16] * has_bf16(trial.device), torch.float16, torch.float32]
+    least_s = min(map(product_s, preferred))
+    return [next(dtype for dtype in preferred if product_s(dtype) <= CLEAR_GAIN * least_s)]
 
 
 def checked_recipe(trial: RecipeTrial, choice: PrecisionChoice, plan: Callable[[Precision], Recipe]) -> Recipe:
@@ -109,10 +113,12 @@ def checked_recipe(trial: RecipeTrial, choice: PrecisionChoice, plan: Callable[[
 
     def first_correct(fastest: Precision) -> Recipe:
         for precision in (fastest, Precision(fastest.dtype), FP32):
-            # A check may load libraries, which leave less memory. So the recipe is planned again.
-            if not (reason := problem(plan(precision)) or problem(recipe := plan(precision))):
+            recipe = plan(precision)
+            if not problem(recipe):
+                recipe = plan(precision)  # the check may have loaded libraries, which leave less memory
+            if not problem(recipe):
                 return recipe
-        raise cannot_train(trial.device, reason)
+        raise cannot_train(trial.device, problem(recipe))
 
     if choice.compiled and not problem(compiled := replace(first_correct(choice.compiled), compiles_layers=True)):
         return compiled

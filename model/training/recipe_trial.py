@@ -7,6 +7,7 @@ The check needs several layers, and timing needs a wide one. Each has its own mo
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import gc
 import itertools
@@ -40,7 +41,7 @@ from model.training.flat_parameters import FlatParameters
 from model.training.gradients import Gradients
 from model.training.initial_model import allocate, apply_recipe
 from model.training.mixed_precision import MixedPrecision
-from model.training.recipe import PLAIN_RECIPE, Recipe
+from model.training.recipe import Recipe
 from protocol.errors import DataError, is_out_of_memory, one_line
 from protocol.helpers.safe_text import escaped
 from protocol.run.manifest import Manifest, ModelSpec, TransformersSpec
@@ -51,16 +52,18 @@ _LARGEST_ON_CPU = PRESETS["100m"]
 """A trial must not need more memory than streaming does."""
 _VOCABULARY = 256
 _CHECKED_TOKENS = 256
+_MAX_RANK = 64
 _MIN_TIMED_TOKENS, _MAX_TIMED_TOKENS = 64, 512
 _GPU_SEQUENCES = 8
 _SLOW_PRODUCT_S = 0.002
 """If the product for one sequence takes this long, the GPU is slow, and one sequence is enough to keep it busy."""
-_STEP_LENGTH = 0.02
 _NUM_TIMINGS, _ENOUGH_S = 5, 1.0
 """Each computation is timed twice, and then again until one of these limits is reached."""
 _TOLERANCES = {torch.float32: 0.02, torch.float16: 0.02, torch.bfloat16: 0.08}
 _INT8_TOLERANCE = 0.15
 """The largest relative error of a parameter's gradient, about four times what rounding causes. fp32 may use TF32."""
+_MAX_TOLERANCE = 0.5
+"""A wrong kernel causes an error of about 1, so our decoder replaces a wrapped model that needs a larger tolerance."""
 _KERNEL_ERRORS = RuntimeError, AssertionError, TypeError, DataError
 """What torch and wrapped models raise for a missing kernel."""
 
@@ -111,9 +114,7 @@ class RecipeTrial:
         except _KERNEL_ERRORS as error:
             if is_out_of_memory(error):
                 raise
-            if isinstance(self.model, TransformersSpec):  # shrinking may be the cause; if not, training will say so
-                return replace(self, model=self._decoder).check(recipe)
-            return TrialResult(problem=one_line(error))
+            return TrialResult(problem=one_line(error.__cause__ or error))
         finally:
             self._clean_up(compiles=recipe.compiles_layers)
 
@@ -163,15 +164,26 @@ class RecipeTrial:
 
     @property
     def _timed_shape(self) -> ModelSpec:
-        shape = min(
-            self._decoder, _LARGEST_ON_CPU if is_cpu(self.device) else _LARGEST, key=lambda each: each.hidden_size
-        )
+        shape = self._decoder
+        largest = _LARGEST_ON_CPU if is_cpu(self.device) else _LARGEST
+        if shape.hidden_size > largest.hidden_size or shape.layer_parameters > largest.layer_parameters:
+            shape = largest
         length = min(max(self.sequence_tokens, _MIN_TIMED_TOKENS), _MAX_TIMED_TOKENS)
         return shape.model_copy(update={"num_layers": 1, "vocab_size": _VOCABULARY, "max_sequence_tokens": length})
 
-    def _checked_model(self) -> LanguageModel:
+    def _model_and_reference(self, tokens: Tensor) -> tuple[Callable[[], LanguageModel], Tensor]:
+        """A function that builds the checked model, and its right gradient. Our decoder replaces a wrapped model whose
+        shrunken version fails even on the CPU."""
         if isinstance(self.model, TransformersSpec) and check_spec(self.model).small_settings:
-            return self._with_weights(WrappedModel(self.model, is_shrunken=True))
+            with contextlib.suppress(*_KERNEL_ERRORS):
+                return self._small_wrapped_model, _reference_gradient(self._small_wrapped_model(), tokens)
+        return self._small_decoder, _reference_gradient(self._small_decoder(), tokens)
+
+    def _small_wrapped_model(self) -> LanguageModel:
+        assert isinstance(self.model, TransformersSpec)
+        return self._with_weights(WrappedModel(self.model, is_shrunken=True))
+
+    def _small_decoder(self) -> LanguageModel:
         sizes = shrink_settings(self._decoder.model_dump())
         sizes |= {"head_size": self._decoder.head_dim, "max_sequence_tokens": _CHECKED_TOKENS}
         return self._with_weights(Transformer(self._decoder.model_copy(update=sizes)))
@@ -185,7 +197,7 @@ class RecipeTrial:
                 parameter.data.fill_(0.25)  # with 1, attention in Gemma is so sharp that it magnifies rounding errors
         if not self.lora_rank:
             return model
-        add_adapters(model, self.lora_rank)
+        add_adapters(model, min(self.lora_rank, _MAX_RANK))
         for matrix in frozen_matrices(model):
             matrix.data = matrix.data.bfloat16()
         generator = torch.Generator().manual_seed(0)
@@ -210,27 +222,27 @@ class RecipeTrial:
 
     def _check(self, recipe: Recipe) -> TrialResult:
         tokens = self._checked_tokens()
-        right = _reference_gradient(self._checked_model(), tokens)
-        model = self._checked_model()
+        build, right = self._model_and_reference(tokens)
+        model = build()
         num_streamed = min(recipe.savings.num_streamed_layers, len(model.layers))
+        if recipe.savings.num_streamed_layers < self.model.num_layers:  # a layer and the head stay on the device
+            num_streamed = min(num_streamed, len(model.layers) - 1)
         apply_recipe(model, replace(recipe, savings=replace(recipe.savings, num_streamed_layers=num_streamed)))
         flat = FlatParameters(model)
         mixed = MixedPrecision(model, recipe.precision, compiles=recipe.compiles_layers)
         gradients = Gradients(model, flat, mixed=mixed, micro_batch_size=len(tokens))
-        loss = gradients.compute(tokens)
+        gradients.compute(tokens)
         if failure := model.compiler.failure:
             return TrialResult(problem=f"compiling failed: {escaped(failure)}", has_compiling_failed=True)
         if mixed.precision != recipe.precision:
             return TrialResult(problem="its gradient is not finite")
         error = _largest_error(flat, gradients.vector.cpu(), right)
-        if recipe == PLAIN_RECIPE:  # the reference has the same kernels, so try a short step against it
-            flat.theta.sub_(right * (_STEP_LENGTH / right.norm()))
-            if not model.loss(tokens) < loss:
-                return TrialResult(error, "it computes wrong results")
         tolerance = _INT8_TOLERANCE if recipe.precision.int8 else _TOLERANCES[recipe.precision.dtype]
         if error > tolerance and isinstance(model, WrappedModel):  # some families are more sensitive to rounding
-            noisy = _reference_gradient(self._checked_model(), tokens, noise=tolerance / 16)
+            noisy = _reference_gradient(build(), tokens, noise=tolerance / 16)
             tolerance += _largest_error(flat, noisy, right)
+            if tolerance > _MAX_TOLERANCE:
+                return replace(self, model=self._decoder)._check(recipe)
         if error <= tolerance:
             return TrialResult(error)
         return TrialResult(error, f"its gradient differs from the CPU's by {100 * error:.0f} %")
@@ -287,8 +299,8 @@ def _reference_gradient(model: LanguageModel, tokens: Tensor, *, noise: float = 
         parameter.data *= 1 + noise * torch.randn(parameter.shape, generator=generator)
     for row in (row[None] for batch in one_per_row(tokens) for row in batch):
         torch.autograd.backward(model.loss(row) * num_targets(row) / num_targets(tokens))
-    if not gradient.isfinite().all():
-        raise DataError("the CPU's gradient is not finite")
+    if not 0 < gradient.norm() < math.inf:
+        raise DataError("the CPU's gradient is zero or not finite")
     return gradient
 
 

@@ -5,11 +5,14 @@ from typing import NamedTuple
 
 import torch
 
+from model.architectures.initial_weights import initialise
 from model.architectures.layers.precision import Precision
 from model.architectures.presets import PRESETS
+from model.architectures.transformer import Transformer
 from model.hardware.devices import is_cpu, num_cores, select_device
 from model.training.choose_precision import candidates, cannot_train, checked_recipe, choose_precision, measured_speeds
-from model.training.recipe import PLAIN_RECIPE, Recipe
+from model.training.flat_parameters import FlatParameters
+from model.training.recipe import Recipe
 from model.training.recipe_trial import RecipeTrial
 from protocol.errors import OutOfMemoryError, is_out_of_memory, one_line
 from protocol.run.manifest import Manifest
@@ -49,8 +52,8 @@ def measure_speed(device: torch.device, manifest: Manifest | None = None) -> Spe
         trial = standard_trial(device)
         if manifest and is_cpu(device):
             trial = replace(trial, model=manifest.model, sequence_tokens=manifest.inner.sequence_tokens)
-        if is_cpu(device) and (problem := trial.check(PLAIN_RECIPE).problem):  # all other checks rely on this
-            raise cannot_train(device, problem)
+        if is_cpu(device) and not _cpu_learns():
+            raise cannot_train(device, "it computes wrong results")
         choice = choose_precision(trial, "auto", left_s=None)
         precision = checked_recipe(trial, choice, lambda each: Recipe(device=device, precision=each)).precision
         speed = measured_speeds(trial, *dict.fromkeys([*candidates(trial), precision]))[precision]
@@ -59,3 +62,15 @@ def measure_speed(device: torch.device, manifest: Manifest | None = None) -> Spe
             raise OutOfMemoryError(f"{device} has no free memory for a test; close the programs that use it") from None
         raise cannot_train(device, one_line(error)) from None
     return Speed(FLOPS_PER_WEIGHT * speed * (num_cores() if is_cpu(device) else 1), precision)
+
+
+def _cpu_learns() -> bool:
+    """Whether a short step lowers the loss. The CPU in fp32 is the reference of all other checks, so it has none itself."""
+    model = Transformer(PRESETS["1m"])
+    initialise(model, 0)
+    flat = FlatParameters(model)
+    gradient = flat.new_gradient()
+    tokens = torch.arange(65)[None]
+    torch.autograd.backward(loss := model.loss(tokens))
+    flat.theta.sub_(0.02 * gradient / gradient.norm())
+    return bool(model.loss(tokens) < loss)

@@ -11,6 +11,8 @@ from model.architectures import streaming
 from model.architectures.layers.precision import Precision
 from model.architectures.presets import PRESETS
 from model.training.memory_estimate import MemoryEstimate
+from model.training.recipe import Recipe
+from model.training.recipe_trial import RecipeTrial
 from node.peer.choose_recipe import StageRecipes, choose_recipe
 from node.peer.options import PeerOptions
 from node.swarm.time_left import ENDLESS
@@ -18,7 +20,7 @@ from protocol.errors import UserError
 from tests.gpu.emulated.spec import GpuSpec
 from tests.gpu.gpu import Gpu
 from tests.gpu.scenarios import in_own_process, on
-from tests.model.architectures.wrapped.families import run_of
+from tests.model.architectures.wrapped.families import default_spec, run_of
 
 pytestmark = [pytest.mark.net, pytest.mark.slow]
 
@@ -40,6 +42,15 @@ def test_a_sound_gpu_passes_in_every_precision(gpu: Gpu) -> None:
     for wanted in ("fp32", "bf16", "fp16", "int8"):
         choice, warnings = choice_and_warnings(gpu, wanted)
         assert (choice[:4], warnings) == (wanted, [])
+
+
+@on(GpuSpec(has_bf16=False))
+@in_own_process
+def test_frozen_experts_need_no_bf16(gpu: Gpu) -> None:
+    for family in ("mixtral", "deepseek_v3", "llama4_text"):
+        model = default_spec(family, num_hidden_layers=2, hidden_size=64, intermediate_size=64)
+        trial = RecipeTrial(device=gpu.device, model=model, sequence_tokens=16, lora_rank=4)
+        assert trial.check(Recipe(device=gpu.device)).error < 1e-4
 
 
 @on(GpuSpec(wrong_in="int8"), GpuSpec(wrong_in="bf16"))

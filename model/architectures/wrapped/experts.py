@@ -1,7 +1,8 @@
-"""The frozen experts of a mixture of experts, on a CPU.
+"""The frozen experts of a mixture of experts, on a CPU or on a GPU that does not compute in bf16.
 
-`transformers` keeps a layer's experts in tensors [experts, out, in], and computes in the dtype of these. Most CPUs are slow in 16
-bits, and a copy in fp32 would double the memory and could not be streamed. So each expert is converted only for its product.
+`transformers` keeps a layer's experts in tensors [experts, out, in], and computes in the dtype of these. Most CPUs and older GPUs
+are slow in bf16, and a copy in fp32 would double the memory and could not be streamed.
+So each expert is converted only for its product.
 
 N tokens, K experts per token, W width.
 """
@@ -12,6 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from model.architectures.layers.frozen_matrix import frozen_product
+from model.architectures.layers.precision import product_dtype
 
 
 def has_experts(module: nn.Module) -> bool:
@@ -21,7 +23,10 @@ def has_experts(module: nn.Module) -> bool:
 
 def forward_of_experts(experts: Any, /, *arguments: Tensor, **named: Tensor) -> Any:
     """Replaces the forward pass of a module that `has_experts`."""
-    if experts.down_proj.is_cpu and not experts.down_proj.requires_grad:
+    weight = experts.down_proj
+    hidden = arguments[0] if arguments else named["hidden_states"]
+    avoids_bf16 = weight.dtype == torch.bfloat16 and product_dtype(hidden) != torch.bfloat16
+    if (weight.is_cpu or avoids_bf16) and not weight.requires_grad:
         return _mixed(experts, *arguments, **named)
     return type(experts).forward(experts, *arguments, **named)
 

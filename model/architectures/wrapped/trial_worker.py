@@ -46,7 +46,7 @@ _FIRST_TOKENS, _ALL_TOKENS = 7, 16
 _TOLERANCE = 1e-3
 _PROBES = 1e-3, 1e9, 7.0, -40.0
 _DEFAULT_CONTEXT = 2048
-_MAX_SMALL_PARAMETERS = 12_000_000
+_MAX_SMALL_PARAMETERS = 16_000_000
 
 
 def examine(settings: Mapping[str, Any]) -> Findings:

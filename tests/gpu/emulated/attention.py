@@ -24,8 +24,9 @@ def attention(spec: GpuSpec, query: Tensor, key: Tensor, value: Tensor, *args: A
     if mask is not None:  # only the memory-efficient kernel takes one
         may_fuse = TORCH_C._get_mem_efficient_sdp_enabled() and query.shape[-3] == key.shape[-3]
         mask = mask.clone() if any(stride % 8 for stride in mask.stride()[:-1]) else mask  # torch aligns its rows
+    has_one_width = query.shape[-1] == value.shape[-1]  # the CPU's fused kernel needs this, unlike CUDA's
     output: Tensor
-    if spec.has_fused_attention and may_fuse and query.ndim == 4:
+    if spec.has_fused_attention and may_fuse and query.ndim == 4 and has_one_width:
         fused = ATEN._scaled_dot_product_flash_attention_for_cpu
         output, _ = fused(query, key, value, *options, attn_mask=mask, scale=kwargs.get("scale"))
     elif TORCH_C._get_math_sdp_enabled():

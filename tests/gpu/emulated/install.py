@@ -71,6 +71,7 @@ def _register_operations(operations: Operations, module: DeviceModule) -> None:
     for name in names:
         _LIBRARIES[name.partition("::")[0]].impl(name, functools.partial(operations.run_named, name), "PrivateUse1")
     _LIBRARIES["aten"].impl("_copy_from", functools.partial(module.queue_copy, operations.copy), "PrivateUse1")
+    _LIBRARIES["aten"].impl("_copy_from", torch.library.fallthrough_kernel, "Conjugate")  # torch would recurse forever
     _LIBRARIES["aten"].impl("_to_copy", converted, "PrivateUse1")
     _LIBRARIES["aten"].impl("_pin_memory", lambda tensor, device=None: tensor.clone(), "CPU")
 

@@ -115,4 +115,5 @@ def host_of(tensor: Tensor) -> Tensor:
     storage: Any = tensor.untyped_storage()
     host = storage.allocation.host
     empty = torch.empty(0, dtype=tensor.dtype, device=host.device)
-    return empty.set_(host, tensor.storage_offset(), tensor.shape, tensor.stride())
+    view = empty.set_(host, tensor.storage_offset(), tensor.shape, tensor.stride())
+    return view.conj() if tensor.is_conj() else view

@@ -159,7 +159,7 @@ def test_a_gpu_keeps_as_many_layers_as_fit_beside_a_busy_micro_batch(monkeypatch
 
 def test_a_gpu_gives_up_half_of_its_micro_batch_before_its_head() -> None:
     manifest = manifest_of(PRESETS["8b"], lora_rank=16, sequence_tokens=1024, step_sequences=8)
-    estimate = MemoryEstimate(manifest, 1 << 34, "cuda", precision=Precision(torch.bfloat16), has_bitsandbytes=False)
+    estimate = MemoryEstimate(manifest, 1 << 34, "cuda", precision=Precision(torch.bfloat16))
     with_head = Savings(checkpointing=True, num_streamed_layers=31)
     needed = MEMORY_MARGIN * estimate.needed_bytes(micro_batch_size=2, savings=with_head)
     chosen = [

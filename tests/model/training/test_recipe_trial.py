@@ -2,18 +2,20 @@
 
 import pkgutil
 from dataclasses import replace
+from unittest import mock
 
 import pytest
 import torch
 
 from model.architectures.layers.precision import Precision
 from model.architectures.presets import PRESETS
-from model.architectures.wrapped.trial import installed_version, run_trial
+from model.architectures.shrinking import shrink_settings
+from model.training import recipe_trial
+from model.training.initial_model import apply_recipe
 from model.training.recipe import Recipe
 from model.training.recipe_trial import RecipeTrial
 from model.training.savings import Savings
-from protocol.run.manifest import TransformersSpec
-from tests.model.architectures.wrapped.families import trials_in_this_process
+from tests.model.architectures.wrapped.families import FAMILIES, default_spec
 
 QLORA = RecipeTrial(
     device=torch.device("cpu"), model=PRESETS["8b"], sequence_tokens=24, lora_rank=4, base_bits=4, is_packed=True
@@ -44,13 +46,50 @@ def test_a_fault_in_any_part_is_noticed(monkeypatch: pytest.MonkeyPatch, part: s
 @pytest.mark.slow
 @pytest.mark.parametrize("family", ["gemma4_text", "qwen3_moe", "gpt2"])
 def test_a_large_wrapped_model_is_checked_with_its_own_layers(monkeypatch: pytest.MonkeyPatch, family: str) -> None:
-    import transformers
-
-    settings = transformers.AutoConfig.for_model(family).to_json_string(use_diff=False)
-    with trials_in_this_process():
-        fields = {"version": installed_version(), "settings": settings, **run_trial(settings).shape}
-    trial = replace(QLORA, model=TransformersSpec.model_validate(fields))
+    trial = replace(QLORA, model=default_spec(family))
     recipe = replace(STREAMING, precision=Precision(torch.bfloat16))
     assert not trial.check(recipe).problem
     spoil(monkeypatch, "model.architectures.wrapped.wrapped_model.checkpointed")
+    assert "its gradient differs" in trial.check(recipe).problem
+
+
+@pytest.mark.parametrize(("num_streamed", "expected"), [(0, 0), (1, 1), (31, 3), (32, 4)])
+def test_a_layer_and_the_head_stay_on_the_device_if_they_do_in_training(num_streamed: int, expected: int) -> None:
+    with mock.patch.object(recipe_trial, "apply_recipe", wraps=apply_recipe) as applied:
+        assert not QLORA.check(Recipe(savings=Savings(num_streamed_layers=num_streamed))).problem
+    model, recipe = applied.call_args.args
+    assert (recipe.savings.num_streamed_layers, len(model.layers)) == (expected, 4)
+
+
+def test_a_narrow_model_with_large_layers_and_adapters_gets_small_trials() -> None:
+    model = PRESETS["1m"].model_copy(update={"intermediate_size": 65_536})
+    trial = replace(QLORA, model=model, lora_rank=1024, base_bits=16)
+    with mock.patch.object(recipe_trial, "apply_recipe", wraps=apply_recipe) as applied:
+        trial.speeds([Precision()])
+        trial.check(STREAMING)
+    assert all(sum(map(torch.numel, call.args[0].parameters())) < 8e6 for call in applied.call_args_list)
+
+
+def test_the_chunks_and_state_of_mamba_are_shrunken() -> None:
+    assert {*shrink_settings({"mamba_chunk_size": 256, "ssm_state_size": 128}).values()} == {16}
+
+
+def test_each_token_goes_to_all_shrunken_experts() -> None:
+    assert {*shrink_settings({"num_local_experts": 8, "num_experts_per_tok": 2}).values()} == {4}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("part", "problem"), [("checkpointed", "no kernel"), ("run_network", "")])
+def test_an_error_of_a_wrapped_model_counts_unless_the_reference_has_it_too(part: str, problem: str) -> None:
+    trial = replace(QLORA, model=default_spec("gpt2", **FAMILIES["gpt2"]))
+    with mock.patch(f"model.architectures.wrapped.wrapped_model.{part}", side_effect=RuntimeError("no kernel")):
+        assert trial.check(STREAMING).problem == problem
+
+
+@pytest.mark.slow
+def test_a_model_that_magnifies_rounding_errors_hides_no_wrong_kernel(monkeypatch: pytest.MonkeyPatch) -> None:
+    trial = replace(QLORA, model=default_spec("granite", **FAMILIES["granite"], attention_multiplier=1e4))
+    recipe = Recipe(precision=Precision(torch.bfloat16))
+    assert trial.check(recipe).error < 0.08
+    spoil(monkeypatch, "model.architectures.layers.frozen_matrix.dequantize_nf4")
     assert "its gradient differs" in trial.check(recipe).problem

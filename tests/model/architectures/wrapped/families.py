@@ -13,10 +13,12 @@ from unittest import mock
 import torch
 
 from bootstrap.creation.new_run import RunRequest, make_run
+from model.architectures.wrapped.trial import installed_version, run_trial
 from model.architectures.wrapped.trial_worker import reply_to
 from model.data.tokenizer import END_OF_TEXT, train_tokenizer
 from protocol.blobs.store import BlobStore
 from protocol.errors import DataError
+from protocol.run.manifest import TransformersSpec
 from protocol.run.signed_manifest import SignedManifest
 from tests.node.runs import TINY, Run, write_corpus
 from tests.protocol.samples import ORGANISER
@@ -92,6 +94,16 @@ def trials_in_this_process() -> Iterator[None]:
 
     with mock.patch("model.architectures.wrapped.trial._ask_worker", ask):
         yield
+
+
+def default_spec(family: str, **changes: Any) -> TransformersSpec:
+    """A model with the family's default sizes, which are large."""
+    import transformers  # slow
+
+    settings = transformers.AutoConfig.for_model(family, **changes).to_json_string(use_diff=False)
+    with trials_in_this_process():
+        fields = {"version": installed_version(), "settings": settings, **run_trial(settings).shape}
+    return TransformersSpec.model_validate(fields)
 
 
 def config_of(family: str, **changes: Any) -> Any:
