@@ -54,7 +54,7 @@ def rounded(x: Tensor) -> Rounded:
     if _is_native(x, x.shape[1]):
         return Rounded(*_round_natively(x, None))
     if not x.is_cpu or torch.compiler.is_compiling():
-        return Rounded(*_round_rows(_rotated(x).float()))
+        return Rounded(*_round_rows(_rotated(x)))
     # A CPU rounds in fp32, and a peer that streams has no room for a whole matrix in that dtype.
     result = Rounded(torch.empty(x.shape, dtype=torch.int8), torch.empty(len(x)))
     for start in range(0, len(x), _BLOCK_ROWS):
@@ -106,6 +106,7 @@ def has_exact_sums(device: torch.device, product: Callable[[Tensor, Tensor], Ten
 
 
 def _round_rows(x: Tensor) -> tuple[Tensor, Tensor]:
+    x = x.float()  # in bf16, the largest value could round to 128
     scales = x.abs().amax(dim=1).clamp(min=_LEAST_PEAK) / _LARGEST
     return (x / scales[:, None]).round().to(torch.int8), scales
 

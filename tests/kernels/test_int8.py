@@ -122,3 +122,10 @@ def test_sums_that_saturate_are_noticed() -> None:
 def test_a_cpu_on_which_torch_saturates_uses_our_product(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch, "_int_mm", saturating)
     assert int8.has_exact_sums(CPU)
+
+
+def test_autocast_does_not_make_plain_rounding_overflow() -> None:
+    x = torch.randn(200, 48, generator=torch.Generator().manual_seed(0))  # the native kernel does not take this width
+    with torch.autocast("cpu", torch.bfloat16):
+        found = int8.rounded(x)
+    assert (found.values.int() - int8.rounded(x).values).abs().max() <= 2
