@@ -11,6 +11,7 @@ import math
 from model.data.shards import decode_tokens
 from node.checkpoints.snapshots import Snapshots
 from node.rounds.training_state import MeasuredSnapshot
+from node.swarm.run_state import RunState
 from node.swarm.swarm_node import SwarmNode
 from protocol.identity import BlobId
 from protocol.run.model_version import loss_noise, wins
@@ -23,21 +24,32 @@ def keep_if_best(snapshots: Snapshots, *, node: SwarmNode, published: SnapshotRe
     run = snapshots.offers.run
     if loss is None or not run.member.is_trusted or run.manifest.stages or run.manifest.shard_index is None:
         return
-    best = snapshots.state.best_snapshot
+    best = _still_needed(snapshots.state.best_snapshot, run)
     # After a crash, the checkpoint may name a snapshot that a better one has replaced.
     if best is None or loss < best.loss or not node.store.has(BlobId(best.ref.root)):
-        is_needed = run.directory.silence_s(run.facts.bootstrap_node) > MAX_SILENCE_S
-        snapshots.state.best_snapshot = MeasuredSnapshot(ref=published, loss=loss) if is_needed else None
-        node.pins.replace("best_snapshot", [published.root] if is_needed else [])
+        best = MeasuredSnapshot(ref=published, loss=loss, published_at_s=run.unix_time())
+        best.is_missed = run.directory.silence_s(run.facts.bootstrap_node) > MAX_SILENCE_S
+    snapshots.state.best_snapshot = best
+    # The newest snapshot stays on the disk anyway, as long as this peer runs.
+    node.pins.replace("best_snapshot", [best.ref.root] if best.is_missed or best.ref != published else [])
+
+
+def _still_needed(best: MeasuredSnapshot | None, run: RunState) -> MeasuredSnapshot | None:
+    """An outage of the bootstrap node is noticed late, so each snapshot is kept until that node's next heartbeat."""
+    if best is None:
+        return None
+    silence_s = run.directory.silence_s(run.facts.bootstrap_node)
+    best.is_missed |= silence_s > MAX_SILENCE_S
+    return best if best.is_missed or run.unix_time() - silence_s <= best.published_at_s else None
 
 
 async def restore_best(snapshots: Snapshots, *, node: SwarmNode, last_loss: float | None) -> float | None:
     """Replace this peer's final weights by the kept snapshot if that wins. Returns its loss in that case, otherwise None."""
     run = snapshots.offers.run
     state = snapshots.state
-    best = state.best_snapshot
+    best = _still_needed(state.best_snapshot, run)
     found = None
-    if best is not None and last_loss is not None and not last_loss <= best.loss:  # true for NaN
+    if best is not None and best.is_missed and last_loss is not None and not last_loss <= best.loss:  # true for NaN
         found = await snapshots.download(best.ref, [], max_loss=lambda: math.inf)  # from this disk
     state.best_snapshot = None
     node.pins.replace("best_snapshot", [])

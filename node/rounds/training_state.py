@@ -56,6 +56,8 @@ class MeasuredSnapshot(BaseModel):
 
     ref: SnapshotRef
     loss: float
+    published_at_s: float  # Unix time
+    is_missed: bool = False  # whether the bootstrap node was unreachable
 
 
 class TrainingState:
