@@ -18,11 +18,12 @@ from node.rounds.divergence import LossHistory, report_divergence
 from node.rounds.loop import RoundLoop
 from node.rounds.partners import report_exchange
 from node.swarm.session import Session
-from node.units import loss_text, peers_text
+from node.units import duration, loss_text, peers_text
 from protocol.helpers.time_account import spending
 from protocol.run.invitations import is_organisers_peer
 
 SLEEP_S = 0.1
+REMINDER_INTERVAL_S = 600.0
 POLL_INTERVAL_S = 1.0
 PUBLISH_AGAIN_S = 10.0
 
@@ -71,6 +72,7 @@ class Ending:
         self._after_adoption = after_adoption
         self._num_full_averages = 0
         self._evaluation_s = 0.0
+        self._reported_at_s = math.inf
         self._compared: set[tuple[str, bool]] = set()
         """The id of each result that this peer has tried, and whether the run had ended by then."""
         self._was_over = self._run.is_over(self._training.round)
@@ -183,6 +185,8 @@ class Ending:
             case EndingAction.HEARTBEAT:
                 await session.node.beat()
             case EndingAction.POLL:
+                if facts.now_s >= self._reported_at_s + REMINDER_INTERVAL_S:
+                    self._report_hand_over(facts)
                 await session.node.beat()
                 await asyncio.sleep(POLL_INTERVAL_S)
             case EndingAction.PUBLISH:
@@ -191,11 +195,19 @@ class Ending:
                 with session.progress.evaluating():
                     await self._compare(facts)
             case EndingAction.BEGIN_HAND_OVER:
-                _report_hand_over(session.events, facts)
+                self._report_hand_over(facts)
             case EndingAction.CUT_OFF:
                 self._run.facts.cut_off.note_missed_final_model()
             case _:
                 assert_never(action)
+
+    def _report_hand_over(self, facts: EndingFacts) -> None:
+        self._reported_at_s = facts.now_s
+        if facts.was_over and facts.may_get_approval and not facts.has_ended:
+            text = "The run is over; staying until the bootstrap node has downloaded and checked the final weights"
+            if self._evaluation_s >= 60:
+                text += f". The slowest node needs at least {duration(self._evaluation_s)} to measure a loss"
+            self._session.events.info("handing_over", text)
 
     async def _beat_if_period_begins(self) -> None:
         """`far_ahead` and the choice of partners need current records."""
@@ -289,12 +301,6 @@ class Ending:
 def _report_averaging(events: EventLog, num_partners: int) -> None:
     text = f"The last round is done; averaging with {peers_text(num_partners)} to end with one common model"
     events.info("final_averaging", text, peers=num_partners)
-
-
-def _report_hand_over(events: EventLog, facts: EndingFacts) -> None:
-    if facts.was_over and facts.may_get_approval and not facts.has_ended:
-        text = "The run is over; staying until the bootstrap node has downloaded and checked the final weights"
-        events.info("handing_over", text)
 
 
 def report_end(events: EventLog, outcome: RunOutcome, *, loss: float | None, sees_all: bool) -> None:
