@@ -24,7 +24,7 @@ class Chat:
                 f"{trained.manifest.name} was not trained on conversations; use `llm-node generate` to continue a text"
             )
         self._trained = trained
-        self._generator = trained.generator(keeps_copy=True)
+        self._generator = trained.generator()
         self._sampling = sampling
         self._template = ChatTemplate(trained.manifest.tokenizer.chat_template)
         self._system = [{"role": "system", "content": system}] if system else []

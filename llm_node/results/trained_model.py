@@ -74,9 +74,9 @@ class TrainedModel:
             {*self.tokenizer.end_ids, *(each for each in published if 0 <= each < self.tokenizer.vocab_size)}
         )
 
-    def generator(self, *, keeps_copy: bool = False) -> Inference:
-        """Runs this model to generate text. See `Inference` for the argument."""
-        return Inference(self.manifest, self.model, InferenceDevice(self.device), generates=True, keeps_copy=keeps_copy)
+    def generator(self) -> Inference:
+        """Runs this model to generate text."""
+        return Inference(self.manifest, self.model, InferenceDevice(self.device), generates=True)
 
     def sample(self, prompt: str, sampling: Sampling) -> Iterator[str]:
         """Yield pieces of text that continue `prompt`. No piece ends in the middle of a character."""

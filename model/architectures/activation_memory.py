@@ -15,9 +15,11 @@ MAX_BLOCKED_TOKENS = 1024
 """Longer sequences are not computed in blocks, because the attention weights would need too much memory."""
 
 
-def chunk_positions(vocab_size: int, *, is_cpu: bool) -> int:
-    """The loss is computed in chunks of this many positions, which saves memory. A GPU needs large ones to be busy."""
-    return _CPU_CHUNK_POSITIONS if is_cpu else max(1, _GPU_CHUNK_LOGITS // vocab_size // 256) * 256
+def chunk_positions(vocab_size: int, *, is_cpu: bool, is_training: bool = True) -> int:
+    """The loss is computed in chunks of this many positions, which saves memory. A GPU needs large ones to be busy.
+    Those of inference are smaller, because it may share the GPU with training."""
+    num_logits = _GPU_CHUNK_LOGITS if is_training else _GPU_CHUNK_LOGITS // 4
+    return _CPU_CHUNK_POSITIONS if is_cpu else max(1, num_logits // vocab_size // 256) * 256
 
 
 def layer_activation_bytes(spec: ModelSpec, *, is_cpu: bool, value_bytes: int = 4, int8: bool = False) -> int:

@@ -24,7 +24,7 @@ from model.architectures.lora import adapters_of
 from model.architectures.streaming import buffer_groups, frozen_matrices, gpu_bytes, streamed_tensors
 from model.architectures.transformer import trained_parameters
 from model.architectures.wrapped.wrapped_model import WrappedModel
-from model.hardware.devices import has_own_memory, is_cpu, limit_gpu_memory
+from model.hardware.devices import has_own_memory, is_cpu
 from model.hardware.memory import free_on
 from model.hardware.wsl import main_memory_remedy
 from model.training.batch_size import largest_batch_size
@@ -149,9 +149,9 @@ class MemoryEstimate:
         inner = self.manifest.inner.model_copy(update={"sequence_tokens": num_tokens})
         one_sequence = replace(self, manifest=self.manifest.model_copy(update={"inner": inner}), precision=FP32)
         layer = one_sequence._saved_bytes(model)[0] + one_sequence._temporary_attention_bytes(model)
-        logits = (
-            2 * 4 * config.vocab_size * min(num_tokens, chunk_positions(config.vocab_size, is_cpu=is_cpu(self.device)))
-        )
+        positions = min(num_tokens, chunk_positions(config.vocab_size, is_cpu=is_cpu(self.device), is_training=False))
+        num_copies = 3 if isinstance(model, WrappedModel) and model.findings.logit_cap else 2
+        logits = num_copies * 4 * config.vocab_size * positions
         if is_cpu(self.device):
             return layer + logits
         linears = (each for each in model.modules() if isinstance(each, Linear))
@@ -183,11 +183,6 @@ class MemoryEstimate:
         if stages and for_training > self._free_on_device(0):  # friends must hold some stages anyway
             for_training = MEMORY_MARGIN * self.least_bytes(0)
         return int(total) if for_training <= self.usable_fraction * (self._free_on_device(0) - total) else 0
-
-    def leave_room_for_checks(self) -> None:
-        """Keep this process from allocating `bootstrap_gpu_bytes`."""
-        if self.has_bootstrap_node:
-            limit_gpu_memory(torch.device(self.device), leave_bytes=self.bootstrap_gpu_bytes)
 
     def within(self, limit_bytes: int) -> Self:
         """A copy that obeys `--memory` (0 for no limit). Its `free_bytes` are negative if the program alone needs more."""

@@ -8,7 +8,7 @@ from dataclasses import replace
 import torch
 
 from model.architectures.layers.precision import Precision
-from model.hardware.devices import empty_cache, has_fused_attention, is_cpu, num_cores, select_device
+from model.hardware.devices import empty_cache, has_fused_attention, is_cpu, limit_gpu_memory, num_cores, select_device
 from model.training.batch_size import largest_batch_size
 from model.training.choose_precision import PrecisionChoice, checked_recipe, choose_precision
 from model.training.memory_estimate import MemoryEstimate
@@ -46,7 +46,6 @@ def _plan(options: PeerOptions, estimate: MemoryEstimate) -> Recipe:
     if isinstance(estimate, ClusterEstimate):
         estimate = replace(estimate, is_sharded=options.saves_memory or not _fits_on_each_rank(estimate))
     savings = estimate.most_savings(None) if options.saves_memory else estimate.cheapest_savings(None)
-    estimate.leave_room_for_checks()
     micro_batch_size = _micro_batch_size(options, estimate, savings=savings)
     return Recipe(
         device=torch.device(estimate.device),
@@ -101,7 +100,6 @@ class StageRecipes:
     def _plan(self, stages: Collection[int], precision: Precision) -> Recipe:
         if precision != self._recipe.precision or not self._memories:
             estimate = _with_precision(self._estimate, precision)
-            estimate.leave_room_for_checks()
             self._memories = {savings: estimate.stage_memory(savings) for savings in estimate.possible_savings(0)}
             self._recipe = replace(self._recipe, precision=precision)
         return replace(self.cheapest(stages), compiles_layers=False)
@@ -127,9 +125,13 @@ def _measure(
 
 
 def _with_precision(estimate: MemoryEstimate, precision: Precision) -> MemoryEstimate:
+    """This also keeps torch from taking the GPU memory that the new estimate leaves for the bootstrap node."""
     device = torch.device(estimate.device)
     empty_cache(device)
-    return replace(estimate, precision=precision, has_fused_attention=has_fused_attention(device, precision.dtype))
+    estimate = replace(estimate, precision=precision, has_fused_attention=has_fused_attention(device, precision.dtype))
+    if estimate.has_bootstrap_node:
+        limit_gpu_memory(device, leave_bytes=estimate.bootstrap_gpu_bytes)
+    return estimate
 
 
 def _warn_of_savings(options: PeerOptions, savings: Savings) -> None:

@@ -227,10 +227,11 @@ def release_freed_memory() -> None:
     """Give the memory of a deleted model back to the system: that of the GPUs, and what `reuse_freed_memory` keeps."""
     gc.collect()
     torch = sys.modules["torch"]  # this module is also used without torch
-    if (accelerator := torch.accelerator.current_accelerator(check_available=True)) is not None:
-        torch.get_device_module(accelerator).empty_cache()  # does nothing if no GPU was used
-    if torch.cuda.is_initialized() and hasattr(torch.accelerator, "empty_host_cache"):  # older versions lack it
-        torch.accelerator.empty_host_cache()  # the pinned memory of layer streaming
+    with contextlib.suppress(RuntimeError):  # after a kernel has crashed, every call to the driver fails
+        if (accelerator := torch.accelerator.current_accelerator(check_available=True)) is not None:
+            torch.get_device_module(accelerator).empty_cache()  # does nothing if no GPU was used
+        if torch.cuda.is_initialized() and hasattr(torch.accelerator, "empty_host_cache"):  # older versions lack it
+            torch.accelerator.empty_host_cache()  # the pinned memory of layer streaming
     trim_heap()
 
 

@@ -1,7 +1,7 @@
 """Finds out whether torch can use a device, and runs inference on a GPU that other programs may need too.
 
-Inference copies the model to the GPU for each piece of work, and gives the memory back afterwards. It streams the layers
-that do not fit according to `MemoryEstimate.inference_bytes`. The peer of `llm-node train` leaves room by the same formula.
+Inference copies the model to the GPU, and streams the layers that do not fit according to `MemoryEstimate.inference_bytes`.
+The peer of `llm-node train` leaves room by the same formula.
 The model in main memory stays as it is, so the CPU can take over at any time. That always gets a warning.
 
 Matmuls use 16 bits where training does, but only if the matrices are stored in 16 or 4 bits. Rounding trained or merged
@@ -9,7 +9,6 @@ fp32 weights would erase a part of the training.
 """
 
 import bisect
-import contextlib
 import functools
 import logging
 from collections.abc import Callable, Iterable, Iterator
@@ -21,7 +20,7 @@ from torch import Tensor
 
 from model.architectures.language_model import LanguageModel
 from model.architectures.layers.precision import FP32, Precision
-from model.architectures.streaming import frozen_matrices, place, shallow_copy
+from model.architectures.streaming import frozen_matrices, gpu_bytes, place, shallow_copy
 from model.hardware.devices import (
     all_devices,
     best_device,
@@ -96,37 +95,33 @@ class InferenceDevice:
         Raises:
             UserError: the memory of the named device ran out.
         """
-        may_fall_back = self.must_finish or self.name == "auto"
         device = all_devices(usable_device("auto") if self.name == "auto" else self.name)[0]
         if not is_cpu(device):
-            with _releasing_gpu():
-                try:
-                    select_device(device)
-                    limit_gpu_memory(device)  # the peer in this process may have had a lower limit
-                    torch.set_float32_matmul_precision("highest")  # TF32 would change a loss in its fourth digit
-                    yield from work(device)
-                    return
-                except (RuntimeError, MemoryError, DataError) as error:
-                    is_full = is_out_of_memory(error)
-                    if not is_full and not (may_fall_back and isinstance(_unwrapped(error), RuntimeError)):
-                        raise
-            if not may_fall_back:
-                raise OutOfMemoryError(f"memory ran out on {self.name}; close other programs, or use --device cpu")
-            cause = "has too little free memory" if is_full else "has failed"
-            remedy = "close other programs that use the GPU" if is_full else "see `llm-node doctor`"
-            _warn_once(f"{device} {cause}, so the CPU measures losses and writes text, which is much slower; {remedy}")
+            old_precision = torch.get_float32_matmul_precision()
+            try:
+                select_device(device)
+                limit_gpu_memory(device)  # the peer in this process may have had a lower limit
+                torch.set_float32_matmul_precision("highest")  # TF32 would change a loss in its fourth digit
+                yield from work(device)
+                return
+            except (RuntimeError, MemoryError, DataError) as error:
+                self._warn_or_raise(device, error)
+            finally:
+                torch.set_float32_matmul_precision(old_precision)
+                release_freed_memory()
         yield from work(torch.device("cpu"))
 
-
-@contextlib.contextmanager
-def _releasing_gpu() -> Iterator[None]:
-    """Restore torch's precision after the block, and give the GPU's memory back."""
-    precision = torch.get_float32_matmul_precision()
-    try:
-        yield
-    finally:
-        torch.set_float32_matmul_precision(precision)
-        release_freed_memory()
+    def _warn_or_raise(self, gpu: torch.device, error: Exception) -> None:
+        may_fall_back = self.must_finish or self.name == "auto"
+        effect = "so the CPU measures losses and writes text, which is much slower"
+        if is_out_of_memory(error):
+            if not may_fall_back:
+                raise OutOfMemoryError(f"memory ran out on {self.name}; close other programs, or use --device cpu")
+            _warn_once(f"{gpu} has too little free memory, {effect}; close other programs that use the GPU")
+        elif may_fall_back and isinstance(cause := _unwrapped(error), RuntimeError):
+            _warn_once(f"{gpu} has failed ({one_line(cause)}), {effect}; see `llm-node doctor`")
+        else:
+            raise error
 
 
 @dataclass
@@ -136,7 +131,6 @@ class Inference:
     Args:
         needs_fp32: for losses whose small differences matter. An overflow in fp16 also sets it.
         generates: whether the work generates text, and so needs a key/value cache.
-        keeps_copy: whether the model stays on the GPU between two pieces of work.
     """
 
     manifest: Manifest
@@ -144,43 +138,54 @@ class Inference:
     device: InferenceDevice
     needs_fp32: bool = False
     generates: bool = False
-    keeps_copy: bool = False
-    _copy: LanguageModel | None = None
-    _has_room_for: Callable[[int], bool] = lambda num_tokens: False
+    _gpu_copy: LanguageModel | None = None
+    _num_streamed: int = 0
 
     def run(self, work: Callable[[LanguageModel], T], *, num_tokens: int) -> T:
-        """Like `stream`, for work with a single result."""
-        (result,) = self.stream(lambda model: map(work, [model]), num_tokens=num_tokens)
+        """Like `stream`, for work with a single result. It gives the GPU's memory back."""
+
+        def once(model: LanguageModel) -> Iterator[T]:
+            self._gpu_copy = None
+            yield work(model)
+
+        (result,) = self.stream(once, num_tokens=num_tokens)
         return result
 
     def stream(self, work: Callable[[LanguageModel], Iterator[T]], *, num_tokens: int) -> Iterator[T]:
-        """Like `InferenceDevice.stream`, but `work` gets the model on the device. It must be lazy, and not yield None.
+        """Like `InferenceDevice.stream`, but the generator `work` gets the model. That stays on the GPU for the next call.
 
         Args:
             num_tokens: of the largest batch, or of all prompts and generated texts in one cache.
         """
-        return self.device.stream(functools.partial(self._results, work, num_tokens))
 
-    def _results(
-        self, work: Callable[[LanguageModel], Iterator[T]], num_tokens: int, device: torch.device
+        def on_device(device: torch.device) -> Iterator[T]:
+            try:
+                yield from self._attempt(work, device, num_tokens)
+                return
+            except (FloatingPointError, DataError) as error:
+                if not isinstance(_unwrapped(error), FloatingPointError):
+                    raise
+            self.needs_fp32 = True
+            release_freed_memory()
+            yield from self._attempt(work, device, num_tokens)
+
+        return self.device.stream(on_device)
+
+    def _attempt(
+        self, work: Callable[[LanguageModel], Iterator[T]], device: torch.device, num_tokens: int
     ) -> Iterator[T]:
         precision = self._precision(device)
-        try:
-            results = work(self.model if is_cpu(device) else self._copy_to(device, precision, num_tokens))
-            # Autocast is off while the caller has a result.
-            yield from iter(torch.no_grad()(precision.autocast(device)(lambda: next(results, None))), None)
-            return
-        except (FloatingPointError, DataError, RuntimeError) as error:
-            self._copy = None
-            if not isinstance(_unwrapped(error), FloatingPointError):
+        results = work(self.model if is_cpu(device) else self._copy_to(device, precision, num_tokens))
+        while True:
+            try:
+                with torch.no_grad(), precision.autocast(device):  # around `yield`, they would affect the caller
+                    result = next(results)
+            except StopIteration:
+                return
+            except Exception:
+                self._gpu_copy = None
                 raise
-        finally:
-            if not self.keeps_copy:
-                self._copy = None
-        self.needs_fp32 = True
-        results = iter(())  # it holds the old copy
-        release_freed_memory()
-        yield from self._results(work, num_tokens, device)
+            yield result
 
     def _precision(self, device: torch.device) -> Precision:
         if self.needs_fp32 or (is_cpu(device) and self.manifest.num_parameters < MIN_PARAMETERS_FOR_TRIAL):
@@ -188,39 +193,37 @@ class Inference:
         has_fp32 = any(each.ndim > 1 and each.dtype == torch.float32 for each in frozen_matrices(self.model))
         return FP32 if has_fp32 else inference_precision(device)
 
-    def _copy_to(self, device: torch.device, precision: Precision, num_tokens: int) -> LanguageModel:
-        if self._copy is not None:
-            if self._has_room_for(num_tokens):
-                return self._copy
-            self._copy = None
+    def _copy_to(self, gpu: torch.device, precision: Precision, num_tokens: int) -> LanguageModel:
+        num_streamed = self._layers_to_stream(gpu, precision, num_tokens)
+        if self._gpu_copy is not None:
+            if num_streamed <= self._num_streamed:
+                return self._gpu_copy
+            self._gpu_copy = None
             release_freed_memory()
-        estimate = MemoryEstimate(
-            self.manifest, device=device, has_fused_attention=has_fused_attention(device, precision.dtype)
-        )
-        needed_bytes = functools.partial(estimate.inference_bytes, self.model, generates=self.generates)
-        free_bytes = free_on(device, free_memory_bytes())
-
-        def fits(num_streamed: int, num_tokens: int) -> bool:
-            return needed_bytes(num_streamed=num_streamed, num_tokens=num_tokens) <= free_bytes
-
-        num_streamed = len(self.model.layers)
-        if not self.device.is_shared:
-            planned_tokens = 4 * num_tokens if self.keeps_copy else num_tokens  # a conversation grows
-            num_streamed = bisect.bisect(range(num_streamed), False, key=lambda number: fits(number, planned_tokens))
         copy = shallow_copy(self.model)
         if precision.dtype == torch.float16:
             place(
-                copy,
-                device,
-                num_streamed=num_streamed,
-                frozen_dtype=Recipe(device=device, precision=precision).frozen_dtype,
+                copy, gpu, num_streamed=num_streamed, frozen_dtype=Recipe(device=gpu, precision=precision).frozen_dtype
             )
             copy.layers[-1].register_forward_hook(_raise_on_overflow)
         else:
-            place(copy, device, num_streamed=num_streamed)
-        self._has_room_for = functools.partial(fits, num_streamed)
-        self._copy = copy
+            place(copy, gpu, num_streamed=num_streamed)
+        self._gpu_copy = copy
+        self._num_streamed = num_streamed
         return copy
+
+    def _layers_to_stream(self, gpu: torch.device, precision: Precision, num_tokens: int) -> int:
+        model = self.model
+        if self.device.is_shared:
+            return len(model.layers)
+        is_fused = has_fused_attention(gpu, precision.dtype)
+        estimate = MemoryEstimate(self.manifest, device=gpu, has_fused_attention=is_fused)
+        needed_bytes = functools.partial(estimate.inference_bytes, num_tokens=num_tokens, generates=self.generates)
+        free_bytes = free_on(gpu, free_memory_bytes())
+        if self._gpu_copy is not None:
+            free_bytes += gpu_bytes(model, self._num_streamed)
+        numbers = range(len(model.layers))
+        return bisect.bisect(numbers, False, key=lambda number: needed_bytes(model, num_streamed=number) <= free_bytes)
 
 
 def _unwrapped(error: Exception) -> BaseException | None:

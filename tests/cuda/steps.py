@@ -27,7 +27,7 @@ from model.architectures.layers.frozen_matrix import SCALES_SUFFIX
 from model.architectures.layers.precision import DTYPES, Precision
 from model.architectures.presets import PRESETS
 from model.data.batch_format import START
-from model.hardware.devices import has_fused_attention, select_device
+from model.hardware.devices import has_fused_attention, limit_gpu_memory, select_device
 from model.training import initial_model
 from model.training.device_backend import DeviceBackend
 from model.training.learning_rate import RateFactors
@@ -129,7 +129,8 @@ def take_steps(case: Case, folder: Path, *, compiles: bool) -> Report:
         manifest = manifest_of(case, folder)
         estimate = _estimate(case, manifest)
         recipe = _recipe(case, estimate, compiles=compiles)
-        estimate.leave_room_for_checks()
+        if case.has_bootstrap_node:
+            limit_gpu_memory(recipe.device, leave_bytes=estimate.bootstrap_gpu_bytes)
         with without_weights(manifest):
             backend = DeviceBackend(manifest, store=mock.Mock(), recipe=recipe)
     trainer = FullModelTrainer(manifest, backend, heldout=np.zeros(manifest.data.heldout_tokens, dtype=np.uint16))

@@ -15,6 +15,7 @@ from llm_node.results.evaluation import mean_loss
 from llm_node.results.trained_model import Sampling, load_trained
 from model.architectures.streaming import frozen_matrices, place
 from model.training.initial_model import mapped_initial_model
+from model.training.memory_estimate import MemoryEstimate
 from node.peer.choose_recipe import choose_recipe
 from node.peer.options import PeerOptions
 from node.runtime.device_choice import Inference, InferenceDevice
@@ -24,6 +25,7 @@ from tests.gpu.emulated.spec import GpuSpec
 from tests.gpu.gpu import Gpu
 from tests.gpu.scenarios import in_own_process, on
 from tests.llm_node.results.conftest import chat_home as chat_home
+from tests.model.architectures.wrapped.families import publish as publish_model
 from tests.model.architectures.wrapped.families import run_of, trials_in_this_process
 from tests.node.learners.pipeline.stage_backups import MANIFEST, publish
 
@@ -117,3 +119,32 @@ def test_the_bootstrap_node_audits_on_its_device(gpu: Gpu, tmp_path: Path) -> No
     assert abs(expected[0]) > 1e-4
     assert loss_drops(gpu.kind) == pytest.approx(expected, abs=1e-5)
     assert gpu.meter.num_launches > 30
+
+
+@on(GpuSpec(), real=False)
+@in_own_process
+def test_the_planned_memory_is_enough_for_capped_logits(gpu: Gpu, tmp_path: Path) -> None:
+    publish_model(tmp_path / "model", "gemma4_text", vocab_size=32_768)
+    with trials_in_this_process():
+        signed, store = run_of(tmp_path, "gemma4_text", inner__lora_rank=4)
+    model = mapped_initial_model(signed.manifest, store)
+    inference = Inference(signed.manifest, model, InferenceDevice(gpu.kind, is_shared=True), needs_fp32=True)
+    inference.run(lambda copy: float(copy.loss(TOKENS.repeat(16, 1).to(copy.device))), num_tokens=256)
+    estimate = MemoryEstimate(signed.manifest, device=gpu.device)
+    planned_bytes = estimate.inference_bytes(model, num_streamed=len(model.layers), num_tokens=256)
+    assert 0.8 * planned_bytes < gpu.meter.peak_bytes <= planned_bytes
+    assert gpu.meter.allocated_bytes == 0
+
+
+@on(GpuSpec(), real=False)
+@in_own_process
+def test_a_growing_conversation_streams_layers_only_when_it_needs_their_memory(gpu: Gpu, chat_home: Home) -> None:
+    trained = load_trained(chat_home, None, device=gpu.kind)
+    estimate = MemoryEstimate(trained.manifest, device=gpu.device)
+    needed_bytes = estimate.inference_bytes(trained.model, num_streamed=0, num_tokens=1000, generates=True)
+    gpu.meter.foreign_bytes = gpu.spec.memory_bytes - int(1.5 * needed_bytes)
+    generator = trained.generator()
+    with mock.patch("node.runtime.device_choice.place", wraps=place) as uploads:
+        for num_tokens in (900, 1000, 10_000, 11_000):
+            next(generator.stream(lambda model: iter([1]), num_tokens=num_tokens))
+    assert [call.kwargs["num_streamed"] for call in uploads.call_args_list] == [0, len(trained.model.layers)]

@@ -71,7 +71,7 @@ class _ChunkedLoss(torch.autograd.Function):
         grad_weight = torch.zeros_like(weight, dtype=torch.float32) if ctx.needs_input_grad[1] else None
         total = torch.zeros((), dtype=torch.float32, device=hidden.device)
         dtype = product_dtype(hidden)
-        size = chunk_positions(len(weight), is_cpu=hidden.is_cpu)
+        size = chunk_positions(len(weight), is_cpu=hidden.is_cpu, is_training=any(ctx.needs_input_grad))
         pieces = _pieces(weight.to(dtype) if weight.dtype == torch.float32 else weight, dtype)
         with torch.autocast(hidden.device.type, enabled=False):  # it would convert the weight again for every chunk
             for start in range(0, len(hidden), size):

@@ -1,7 +1,7 @@
 """How much memory a cluster needs. It assumes that all ranks have as much free memory as rank 0."""
 
 import math
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from typing import Self
 
 from model.architectures.language_model import ModelPart
@@ -58,6 +58,9 @@ class ClusterEstimate(MemoryEstimate):
         model = model_shapes(self.manifest, None)
         state = state_bytes(model, self.manifest.inner.optimizer)
         return super().bytes_beside_gpu(None) + 4 * self.manifest.num_trained + state
+
+    def least_bytes(self, stage: int | None = None) -> float:
+        return MemoryEstimate.least_bytes(replace(self, is_sharded=True), stage)
 
     def least_bytes_beside_gpu(self, stage: int | None) -> float:
         return self.bytes_beside_gpu(None)

@@ -12,6 +12,7 @@ from model.architectures.layers.precision import DTYPES, Precision
 from model.architectures.presets import PRESETS
 from model.training.memory_estimate import MEMORY_MARGIN, MemoryEstimate
 from model.training.savings import Savings
+from node.learners.cluster.memory import ClusterEstimate
 from protocol.run.manifest import Manifest, ModelSpec, SyncSpec
 from tests.averaging.replicas import new_replica
 from tests.node.learners.pipeline.stages import staged_manifest
@@ -205,3 +206,11 @@ def test_only_stage_0_pays_for_the_head_and_stages_share_a_pass() -> None:
     )
     assert large.needed_bytes(1) == pytest.approx(small.needed_bytes(1), rel=0.05)
     assert small.needed_bytes(1) < small.bytes_for_stages([1, 2]) < 2 * small.needed_bytes(1)
+
+
+def test_a_cluster_shards_the_model_rather_than_take_the_memory_for_loss_checks() -> None:
+    copies = ClusterEstimate(planned_run("1b"), 1 << 40, "cuda", num_ranks=8, is_sharded=False)
+    savings = copies.most_savings(None)
+    copies = replace(copies, assumed_gpu_bytes=int(MEMORY_MARGIN * copies.needed_bytes(savings=savings)) + 1)
+    assert copies.fits(savings=savings)
+    assert not replace(copies, has_bootstrap_node=True).fits(savings=savings)

@@ -69,7 +69,7 @@ def test_a_copy_keeps_tied_weights_and_leaves_the_original_in_main_memory() -> N
     assert all(each.is_cpu for each in model.state_dict().values())
 
 
-@pytest.mark.expects_warning("has failed, so the CPU")
+@pytest.mark.expects_warning("CUBLAS_STATUS_NOT_SUPPORTED")
 def test_the_cpu_takes_over_from_a_kernel_that_fails_in_a_wrapped_model(monkeypatch: pytest.MonkeyPatch) -> None:
     plug_in(monkeypatch, FakeGpu())
     refuse_tensors(monkeypatch)
@@ -78,3 +78,11 @@ def test_the_cpu_takes_over_from_a_kernel_that_fails_in_a_wrapped_model(monkeypa
         next(InferenceDevice().stream(Mock(side_effect=[error, [1]])))
     error.__cause__ = RuntimeError("CUBLAS_STATUS_NOT_SUPPORTED")
     assert next(InferenceDevice().stream(Mock(side_effect=[error, [1]]))) == 1
+
+
+@pytest.mark.expects_warning("illegal memory access")
+def test_the_cpu_takes_over_although_a_crashed_gpu_cannot_free_its_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    plug_in(monkeypatch, FakeGpu())
+    error = RuntimeError("CUDA error: an illegal memory access was encountered")
+    monkeypatch.setattr(torch.get_device_module("cuda"), "empty_cache", Mock(side_effect=error))
+    assert next(InferenceDevice("cuda", must_finish=True).stream(Mock(side_effect=[error, [1]]))) == 1
