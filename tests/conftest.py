@@ -1,9 +1,12 @@
 """Settings for all tests, and a list of the skipped tests with the reasons."""
 
+import contextlib
+import multiprocessing.util
 import os
 from collections import defaultdict
 from collections.abc import Iterator
 from typing import Any
+from unittest import mock
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -23,6 +26,12 @@ settings.load_profile("llm-node")
 def pytest_configure(config: pytest.Config) -> None:
     """On Python 3.15, hypothesis warns of its own random generator."""
     config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed")
+
+
+def pytest_sessionstart() -> None:
+    """Choose the folder for the socket of Python's fork server, which only tests use. TMPDIR may be too long for it."""
+    with mock.patch("tempfile.tempdir", "/tmp"), contextlib.suppress(OSError):
+        multiprocessing.util.get_temp_dir()
 
 
 @pytest.fixture

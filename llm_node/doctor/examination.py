@@ -107,9 +107,7 @@ async def _start_node(
             check_port_is_free(address)
     except UserError:  # the home's peer may be listening there, and then it answers the dial-back
         listen = on_all_interfaces(0)
-    runtime = Home(Path(request.scratch)).runtime
     config = DaemonConfig(
-        runtime_dir=runtime,
         listen=listen,
         port_mapping=request.port_mapping,
         public_relays=request.public_relays,

@@ -5,12 +5,10 @@ process loads neither, so it can still say what has happened.
 """
 
 import contextlib
-import shutil
 import signal
 import tempfile
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass
-from pathlib import Path
 from subprocess import TimeoutExpired
 
 from llm_node.doctor.finding import Finding
@@ -78,7 +76,6 @@ def findings(
             yield from _follow(worker, request)
         finally:
             _stop(worker)
-            shutil.rmtree(Home(Path(scratch)).runtime, ignore_errors=True)
 
 
 def _follow(worker: Child, request: CheckRequest) -> Iterator[Finding]:

@@ -6,7 +6,6 @@ It is not part of fetch.py, because its imports load hivemind, which must not ha
 import asyncio
 import contextlib
 import functools
-import shutil
 import sys
 import tempfile
 from pathlib import Path
@@ -33,11 +32,7 @@ def fetch_with_p2pd(request: FetchRequest) -> bytes | FetchFailure:
         ProtocolError: the frame is too long.
     """
     with tempfile.TemporaryDirectory(prefix="llm-node-fetch-") as folder:
-        home = Home(Path(folder))
-        try:
-            return asyncio.run(_fetch(request, home))
-        finally:
-            shutil.rmtree(home.runtime, ignore_errors=True)
+        return asyncio.run(_fetch(request, Home(Path(folder))))
 
 
 async def _fetch(request: FetchRequest, home: Home) -> bytes | FetchFailure:
@@ -45,7 +40,6 @@ async def _fetch(request: FetchRequest, home: Home) -> bytes | FetchFailure:
     may_call = inquiry.public_relays and PUBLIC_RELAYS in request.paths
     listen = on_all_interfaces(0) if may_call else ["/ip4/127.0.0.1/tcp/0"]  # a called node may connect back
     config = DaemonConfig(
-        runtime_dir=home.runtime,
         listen=listen,
         port_mapping=False,
         public_relays=inquiry.public_relays,

@@ -11,8 +11,7 @@
     <home>/runs/<run id>/peer/     the home of the peer inside `llm-node train`
 
 Small files have a second copy, `<name>.copy` (protocol/helpers/state_files.py).
-The home is `--home`, else $LLM_NODE_HOME, else ~/.llm-node. Sockets are in another private folder with a short path,
-because the path of a Unix socket may not exceed 107 bytes.
+The home is `--home`, else $LLM_NODE_HOME, else ~/.llm-node.
 """
 
 from __future__ import annotations
@@ -21,7 +20,6 @@ import contextlib
 import hashlib
 import os
 import shlex
-import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -43,8 +41,6 @@ RELAYS_FILE = "relays.json"
 """Beside it: the public relays for new invitation links."""
 LOCAL_FILE = "local.json"
 """In the folder of a run: where programs on this machine reach the home's node."""
-_MAX_RUNTIME_BYTES = 80
-"""Leaves room for the name of a socket. On macOS, its whole path may have only 103 bytes."""
 _STRINGS = TypeAdapter(list[str])
 
 
@@ -148,15 +144,6 @@ class Home:
     def public_nodes(self) -> Path:
         """The file with the public IPFS nodes that have answered last."""
         return self.root / "public_nodes.txt"
-
-    @property
-    def runtime(self) -> Path:
-        """Private folder for sockets. Its path depends only on the home, so that files left by a crash are found and
-        removed. It is in TMPDIR, or in /tmp if the path of a socket would be too long there."""
-        digest = hashlib.sha256(os.fsencode(self.root)).hexdigest()[:16]
-        name = f"llm-node-{os.getuid()}-{digest}"
-        folder = Path(tempfile.gettempdir()) / name
-        return folder if len(os.fsencode(folder)) <= _MAX_RUNTIME_BYTES else Path("/tmp") / name
 
     def organiser_folder(self) -> Path:
         """The folder for an organiser's secrets, created if missing.

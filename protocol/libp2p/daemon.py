@@ -11,6 +11,7 @@ import contextlib
 import logging
 import weakref
 from collections.abc import AsyncIterator, Callable, Coroutine
+from pathlib import Path
 from typing import Any
 
 from protocol.errors import PeerUnreachableError, UserError, one_line
@@ -85,8 +86,6 @@ class Daemon(RestartableP2P):
         self._on_respawn = on_respawn
         self._before_call = before_call
         self._streams: weakref.WeakSet[Libp2pStream] = weakref.WeakSet()
-        self._control_address = Multiaddr(f"/unix{process.control_socket}")
-        self._stream_address = Multiaddr(f"/unix{process.stream_socket}")
         self._protocols: list[str] = []
         self._addresses: list[str] = []
         self._tasks = BackgroundTasks()
@@ -118,9 +117,9 @@ class Daemon(RestartableP2P):
         """Start p2pd, and a task that starts it again whenever it dies.
 
         Raises:
-            UserError: a port or the directory is taken, an address is wrong, or p2pd does not start.
+            UserError: a port is taken, an address is wrong, or p2pd does not start.
         """
-        self._process.claim_directory()
+        self._process.make_directory()
         try:
             loop = asyncio.get_running_loop()
             self._server = await loop.create_unix_server(
@@ -149,13 +148,14 @@ class Daemon(RestartableP2P):
         if server is not None:
             server.close()
             await server.wait_closed()  # since Python 3.12, this waits until all accepted streams are closed
-        self._process.release_directory()
+        self._process.remove_directory()
 
     async def _begin(self) -> None:
         await self._process.start()
         for protocol in _UNWANTED_PROTOCOLS:
             await self._remove_built_in(protocol)
-        await self.attach(self._control_address, self._stream_address, max_message_bytes=MAX_MESSAGE_BYTES)
+        control, streams = map(_address_of, (self._process.control_socket, self._process.stream_socket))
+        await self.attach(control, streams, max_message_bytes=MAX_MESSAGE_BYTES)
         self.peer_id = PeerID((await self._ask(Request(type=Request.IDENTIFY))).identify.id)
         for protocol in self._protocols:
             await self._register(protocol)
@@ -299,14 +299,16 @@ class Daemon(RestartableP2P):
                 await self._register(protocol)
 
     async def _register(self, protocol: str) -> None:
-        address = self._stream_address.to_bytes()
+        address = _address_of(self._process.stream_socket).to_bytes()
         handler = p2pd_pb2.StreamHandlerRequest(addr=address, proto=[protocol], balanced=False)
         await self._ask(Request(type=Request.STREAM_HANDLER, streamHandler=handler))
 
     async def _remove_built_in(self, protocol: str) -> None:
         """p2pd removes only our handlers, so one of ours replaces its own first."""
         await self._register(protocol)
-        handler = p2pd_pb2.RemoveStreamHandlerRequest(addr=self._stream_address.to_bytes(), proto=[protocol])
+        handler = p2pd_pb2.RemoveStreamHandlerRequest(
+            addr=_address_of(self._process.stream_socket).to_bytes(), proto=[protocol]
+        )
         await self._ask(Request(type=Request.REMOVE_STREAM_HANDLER, removeStreamHandler=handler))
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -347,3 +349,7 @@ async def _exchange(request: Any, reader: asyncio.StreamReader, writer: asyncio.
     if response.type == p2pd_pb2.Response.ERROR:
         raise P2PDaemonError(response.error.msg)
     return response
+
+
+def _address_of(socket: Path) -> Multiaddr:
+    return Multiaddr(f"/unix{socket}")

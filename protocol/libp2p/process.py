@@ -1,6 +1,7 @@
 """The process of p2pd, the go-libp2p daemon that does our networking.
 
-p2pd has a private directory for its sockets, and ends when this process ends (protocol/libp2p/launch.py).
+p2pd ends when this process ends (protocol/libp2p/launch.py). Its sockets are in a new private directory in /tmp. TMPDIR is only
+the second choice: the path of a socket has a limit of about 100 bytes, and some file systems cannot hold sockets.
 """
 
 import asyncio
@@ -8,8 +9,10 @@ import contextlib
 import fcntl
 import logging
 import os
+import shutil
 import signal
 import sys
+import tempfile
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,9 +21,7 @@ import psutil
 
 from protocol.errors import UserError
 from protocol.libp2p.addresses import check_port_is_free, is_loopback
-from protocol.libp2p.hivemind import (
-    P2PD_PATH,
-)
+from protocol.libp2p.hivemind import P2PD_PATH
 
 logger = logging.getLogger(__name__)
 
@@ -30,7 +31,10 @@ ROUTER_S = 12
 """p2pd needs up to ten seconds to let the router open a port. Until then this machine may have no public address."""
 _START_TIMEOUT_S = 15.0
 _STOP_TIMEOUT_S = 1.0
-_MAX_SOCKET_PATH_BYTES = 100  # the kernel's limit is 108
+_USUAL_PARENT = "/tmp"
+_MAX_PARENT_BYTES = 67  # on macOS, the whole path of a socket may have 103 bytes
+_PREFIX = "llm-node-p2pd-"
+_PID_FILE = "p2pd.pid"
 _GO_SETTINGS = {"GOMEMLIMIT": "512MiB", "GOGC": "100"}
 """The heap stays below 512 MiB. A GOGC of 400 would save a third of the CPU time for bulk data, but the daemon then grows to
 160 MB, which breaks a small `--memory`."""
@@ -45,7 +49,6 @@ class DaemonConfig:
     """How p2pd is started.
 
     Args:
-        runtime_dir: private directory for p2pd's sockets; each node needs its own.
         listen: TCP multiaddresses to listen on; with port 0 the machine chooses the port.
         announce: addresses to tell other peers instead of the machine's own, for port forwarding.
         initial_peers: full addresses of peers through which this node joins the network. Some may be offline.
@@ -58,7 +61,6 @@ class DaemonConfig:
         public_nodes_file: remembers public nodes for later sessions.
     """
 
-    runtime_dir: Path
     listen: Sequence[str] = ("/ip4/0.0.0.0/tcp/0",)
     announce: Sequence[str] = ()
     initial_peers: Sequence[str] = ()
@@ -74,64 +76,39 @@ class DaemonConfig:
 class DaemonProcess:
     """At most one running p2pd, in its own directory. Without a `key_file`, it makes a temporary key."""
 
+    control_socket: Path
+    stream_socket: Path
+    """`make_directory` sets both."""
+
     def __init__(self, key_file: Path | None, config: DaemonConfig) -> None:
         self.listen = list(config.listen)
         """Listen addresses for the next start. After the first start they contain the real ports instead of zeros."""
-        self.control_socket = config.runtime_dir.absolute() / "control.sock"
-        self.stream_socket = config.runtime_dir.absolute() / "streams.sock"
         self._key_file = key_file
         self._config = config
-        self._pid_file = config.runtime_dir / "p2pd.pid"
-        self._lock_file: int | None = None
+        self._cleanup = contextlib.ExitStack()
         self._child: asyncio.subprocess.Process | None = None
         self._drain: asyncio.Task[None] | None = None
 
-    def claim_directory(self) -> None:
-        """Create and lock the directory. If a crash has left a p2pd and its files there, end and remove them.
+    def make_directory(self) -> None:
+        """Create and lock the directory, and remove those that crashed nodes have left.
 
         Raises:
-            UserError: another process uses the directory, its path is too long, it is not ours, or it cannot be written.
+            UserError: there is no place for it.
         """
-        directory = self._config.runtime_dir
-        if len(os.fsencode(self.control_socket)) > _MAX_SOCKET_PATH_BYTES:
-            raise UserError(f"{directory} is too long a path for a socket; set TMPDIR to a folder with a shorter path")
-        try:
-            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-            # Its name is predictable, so in /tmp another user could have made it first, or a symbolic link to one of our folders.
-            if directory.is_symlink() or directory.stat().st_uid != os.geteuid():
-                raise UserError(
-                    f"{directory} is a symbolic link or belongs to another user; remove it, or choose another --home"
-                )
-            directory.chmod(0o700)
-            lock_file = os.open(directory / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        except OSError as error:
-            raise UserError(
-                f"cannot keep sockets in {directory}: {error.strerror}; free some space there, "
-                "or set TMPDIR to another folder"
-            ) from None
-        try:
-            fcntl.flock(lock_file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            os.close(lock_file)
-            raise UserError(f"another node runs in {directory}; stop it or choose another directory") from None
-        self._lock_file = lock_file
-        self._clean_directory()
+        directory = _new_directory()
+        self.control_socket = directory / "control.sock"
+        self.stream_socket = directory / "streams.sock"
+        self._pid_file = directory / _PID_FILE
+        lock = os.open(directory, os.O_RDONLY)
+        self._cleanup.callback(os.close, lock)
+        self._cleanup.callback(shutil.rmtree, directory, ignore_errors=True)
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        for other in directory.parent.glob(f"{_PREFIX}*"):
+            _remove_if_abandoned(other)
 
-    def release_directory(self) -> None:
-        """Undo `claim_directory`. A second call does nothing."""
-        if self._lock_file is not None:
-            self._clean_directory()
-            os.close(self._lock_file)
-            self._lock_file = None
-
-    def _clean_directory(self) -> None:
-        with contextlib.suppress(OSError, ValueError, psutil.Error):
-            pid, started_at_s = self._pid_file.read_text().split()
-            stale = psutil.Process(int(pid))
-            if stale.create_time() == float(started_at_s):  # otherwise another process has this pid now
-                stale.kill()
-        for path in (self._pid_file, *self._config.runtime_dir.glob("*.sock")):
-            path.unlink(missing_ok=True)
+    def remove_directory(self) -> None:
+        """Undo `make_directory`. A second call does nothing."""
+        self._cleanup.close()
 
     async def start(self) -> None:
         """Start p2pd and wait until it serves its control socket.
@@ -231,6 +208,30 @@ class DaemonProcess:
         if self._drain is not None:
             await self._drain  # ends with p2pd's output
             self._drain = None
+
+
+def _new_directory() -> Path:
+    for parent in (_USUAL_PARENT, tempfile.gettempdir()):
+        if len(os.fsencode(parent)) <= _MAX_PARENT_BYTES:
+            with contextlib.suppress(OSError):
+                return Path(tempfile.mkdtemp(prefix=_PREFIX, dir=parent))
+    raise UserError("cannot keep sockets in /tmp; free some space there, or set TMPDIR to a folder with a short path")
+
+
+def _remove_if_abandoned(directory: Path) -> None:
+    """If the directory is this user's and is not locked, end its p2pd and remove it."""
+    with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
+        lock = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+        stack.callback(os.close, lock)
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        if os.fstat(lock).st_uid != os.geteuid() or not os.listdir(lock):  # an empty one is about to be locked
+            return
+        with contextlib.suppress(OSError, ValueError, psutil.Error):
+            pid, started_at_s = (directory / _PID_FILE).read_text().split()
+            stale = psutil.Process(int(pid))
+            if stale.create_time() == float(started_at_s):  # otherwise another process has this pid now
+                stale.kill()
+        shutil.rmtree(directory)
 
 
 def _signal(child: asyncio.subprocess.Process, number: signal.Signals) -> None:

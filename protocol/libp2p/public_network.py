@@ -267,7 +267,6 @@ class PublicNetwork:
 async def visit(
     bootstrap: Nodes,
     *,
-    runtime_dir: Path,
     traffic: Traffic,
     key_file: Path | None = None,
     on_stream: Callable[[str, Stream], object],
@@ -284,7 +283,7 @@ async def visit(
     async def do_nothing(*_: object) -> None:
         pass
 
-    process = DaemonProcess(key_file, DaemonConfig(runtime_dir=runtime_dir, port_mapping=False))
+    process = DaemonProcess(key_file, DaemonConfig(port_mapping=False))
     daemon = Daemon(process, traffic=traffic, on_stream=on_stream, on_respawn=do_nothing, before_call=do_nothing)
     await daemon.start()
     try:

@@ -174,9 +174,7 @@ class Rendezvous:
         self._retries_of_given = Retries(first_s=10.0, last_s=600.0)
         self._retries_of_others = Retries(first_s=10.0, last_s=7200.0)
         """Peers that have left stay known, and each call needs a lookup. A peer that comes back calls us."""
-        self._free_folders = asyncio.Queue[Path]()
-        for number in range(_MAX_CALLS):
-            self._free_folders.put_nowait(config.runtime_dir / f"c{number}")
+        self._call_slots = asyncio.Semaphore(_MAX_CALLS)
 
     @property
     def is_listening(self) -> bool:
@@ -242,12 +240,10 @@ class Rendezvous:
         """Find relays, and answer calls until they must be found again."""
         self._report_once(NOTICE)
         calls = Incoming(self._traffic, per_peer=1, in_total=64)
-        folder = self._config.runtime_dir / "l"
         async with contextlib.AsyncExitStack() as stack:
             network = await stack.enter_async_context(
                 visit(
                     self._nodes.all(),
-                    runtime_dir=folder,
                     traffic=self._traffic,
                     key_file=self._key_file,
                     on_stream=calls.accept,
@@ -348,21 +344,16 @@ class Rendezvous:
             del self._calls[peer]
 
     async def _call_unless_connected(self, peer: PeerId) -> None:
-        folder = await self._free_folders.get()
-        try:
+        async with self._call_slots:
             if await self._daemon.is_connected(peer):
                 return
             self._report_once(NOTICE)
             refused = Incoming(self._traffic)
             async with (
                 asyncio.timeout(CALL_TIMEOUT_S),
-                visit(
-                    self._nodes.all(), runtime_dir=folder, traffic=self._traffic, on_stream=refused.accept
-                ) as network,
+                visit(self._nodes.all(), traffic=self._traffic, on_stream=refused.accept) as network,
             ):
                 await self._call(peer, network)
-        finally:
-            self._free_folders.put_nowait(folder)
 
     async def _call(self, peer: PeerId, network: PublicNetwork) -> None:
         if not (nearest := await self._look_up(network, peer)):

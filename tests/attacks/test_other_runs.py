@@ -37,7 +37,7 @@ async def served_store(home: Home, path: Path, monkeypatch: pytest.MonkeyPatch) 
         "bootstrap.serve.Libp2pTransport", lambda identity, **_: MemoryTransport(MemoryNetwork(), identity.peer_id)
     )
     monkeypatch.setattr("bootstrap.serve._for_links", lambda _: [f"/ip4/8.8.8.8/tcp/1/p2p/{ORGANISER.peer_id}"])
-    config = DaemonConfig(runtime_dir=home.root, announce=["/ip4/8.8.8.8/tcp/1"])
+    config = DaemonConfig(announce=["/ip4/8.8.8.8/tcp/1"])
     with contextlib.suppress(TimeoutError):
         await asyncio.wait_for(serve_run(home, path, config, ServeOptions(), events=Mock()), timeout=1)
     store: BlobStore = served.call_args.args[1]
@@ -71,7 +71,7 @@ async def test_a_volunteer_has_no_blob_of_another_run_even_if_the_manifest_names
     }
     for name, value in replaced.items():
         monkeypatch.setattr(f"node.peer.join.{name}", value)
-    config = DaemonConfig(runtime_dir=tmp_path)
+    config = DaemonConfig()
     await join(home, config, PeerOptions(), events=EventLog(), monitor=Mock(), on_start=AsyncMock())
     assert peer.call_args.args[1].store.blobs() == []
 

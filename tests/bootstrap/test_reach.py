@@ -38,7 +38,6 @@ pytestmark = [pytest.mark.net, pytest.mark.slow]
 async def serving(home: Home, path: Path, relay: list[str]) -> AsyncIterator[Recorded]:
     events, recorded = recording()
     config = DaemonConfig(
-        runtime_dir=home.runtime,
         listen=[f"/ip4/0.0.0.0/tcp/{free_port()}"],
         announce=["/ip4/127.0.0.1/tcp/1"],
         port_mapping=False,

@@ -48,7 +48,7 @@ async def test_the_link_is_printed_after_the_router_has_had_time_to_open_a_port(
     addresses = ([f"/ip4/{host}/tcp/1/p2p/{ORGANISER.peer_id}"] for host in each_time)
     monkeypatch.setattr(transport, "addresses", AsyncMock(side_effect=addresses))
     monkeypatch.setattr("bootstrap.serve.Libp2pTransport", lambda **_: transport)
-    node = *home_and_manifest(tmp_path, run), DaemonConfig(runtime_dir=tmp_path)
+    node = *home_and_manifest(tmp_path, run), DaemonConfig()
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(serve_run(*node, ServeOptions(), events=events), timeout=30)
     (address,) = InvitationLink.decode(recorded.fields("serving")[0]["link"]).addresses
@@ -64,7 +64,7 @@ async def test_a_node_with_a_new_address_finds_the_peers_of_its_last_session(tmp
             return peer.dht.num_neighbours > 0
 
         (home.run(read_manifest(path).run_id) / "peers.json").write_text(json.dumps(["!", *await peer.addresses()]))
-        config = DaemonConfig(runtime_dir=home.runtime, listen=["/ip4/127.0.0.1/tcp/0"])
+        config = DaemonConfig(listen=["/ip4/127.0.0.1/tcp/0"])
         serving = asyncio.ensure_future(serve_run(home, path, config, ServeOptions(), events=Mock()))
         await eventually(is_found)
         assert not serving.done()

@@ -3,7 +3,6 @@
 import json
 import re
 import sys
-import tempfile
 from pathlib import Path
 
 import pytest
@@ -25,11 +24,10 @@ TOO_SMALL = GpuSpec(memory_bytes=16 << 10)
 def output_of(gpu: Gpu, *arguments: str) -> str:
     """Run a command that must succeed."""
     errors = gpu.folder / "errors"
-    with tempfile.TemporaryDirectory() as temporary:  # the path of pytest's may be too long for sockets
-        process = Fork(arguments, temporary=Path(temporary), errors=errors, program=gpu.program)
-        with process.stdout:
-            output = process.stdout.read()
-        assert process.wait() == 0, output + errors.read_text()
+    process = Fork(arguments, temporary=gpu.folder, errors=errors, program=gpu.program)
+    with process.stdout:
+        output = process.stdout.read()
+    assert process.wait() == 0, output + errors.read_text()
     return output
 
 

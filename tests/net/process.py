@@ -40,7 +40,7 @@ def command_line(*arguments: str) -> list[str]:
 
 
 def environment(temporary: Path) -> dict[str, str]:
-    """Environment variables of a node: one thread, and sockets below `temporary`, whose path must be short."""
+    """Environment variables of a node: one thread, and `temporary` for the files that a killed node leaves."""
     return dict(os.environ) | {"OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1", "TMPDIR": str(temporary)}
 
 

@@ -7,7 +7,6 @@ for the nodes that it needs (`bootstrap`, `trainers`), and nodes that an earlier
 import itertools
 import json
 import subprocess
-import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -62,8 +61,8 @@ class RealSwarm:
         self._cleanup = ExitStack()
 
     def __enter__(self) -> Self:
-        # In the system's temporary folder: on some systems, the path of pytest's is too long for sockets.
-        self.temporary = Path(self._cleanup.enter_context(tempfile.TemporaryDirectory(prefix="net-")))
+        self.temporary = self.folder / "temporary"
+        self.temporary.mkdir(parents=True, exist_ok=True)
         self._cleanup.callback(self._end)
         try:
             done = self.command(*init_arguments(self.folder, self._settings, self._model), *self._init_options)

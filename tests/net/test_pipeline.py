@@ -61,7 +61,6 @@ async def test_a_pipeline_over_libp2p_computes_the_gradients_of_the_unsplit_mode
             transport = Libp2pTransport(
                 identity=Identity.load_or_create(folder / "key"),
                 config=DaemonConfig(
-                    runtime_dir=folder / "run",
                     listen=["/ip4/127.0.0.1/tcp/0"],
                     initial_peers=await transports[0].addresses() if transports else [],
                 ),

@@ -72,6 +72,6 @@ async def test_the_protocols_of_a_relay_server(tmp_path: Path) -> None:
 
 async def test_the_protocols_of_a_visit_to_the_public_network(tmp_path: Path) -> None:
     """A listener adds the call, which tests/protocol/libp2p/test_rendezvous.py tries as a stranger."""
-    async with visit({}, runtime_dir=tmp_path / "visit", traffic=Traffic(), on_stream=lambda *_: None) as network:
+    async with visit({}, traffic=Traffic(), on_stream=lambda *_: None) as network:
         (address,) = on_this_machine(network.daemon.listen, network.daemon.own_id)
         assert await probe(address, tmp_path) == (OF_P2PD, OF_P2PD)

@@ -177,7 +177,7 @@ async def test_a_trainer_survives_malformed_messages_of_an_invited_peer(swarm: R
     identity = Identity.load_or_create(tmp_path / "key")
     attacker = Libp2pTransport(
         identity=identity,
-        config=DaemonConfig(listen=["/ip4/127.0.0.1/tcp/0"], runtime_dir=swarm.temporary / "attacker"),
+        config=DaemonConfig(listen=["/ip4/127.0.0.1/tcp/0"]),
         validator=validate_entry,
     )
     Gate(attacker).present(identity, InvitationLink.decode(bootstrap.link).ticket.certify(attacker.peer_id))

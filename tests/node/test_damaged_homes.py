@@ -100,7 +100,7 @@ class Machine:
     @contextlib.asynccontextmanager
     async def bootstrap(self) -> AsyncIterator[InvitationLink]:
         """Run `llm-node bootstrap` inside the block, which begins when the node has printed its link."""
-        config = DaemonConfig(runtime_dir=self.home.root, announce=["/any"])
+        config = DaemonConfig(announce=["/any"])
         manifest = self.home.root.parent / "run.toml"
         async with asyncio.TaskGroup() as tasks:
             serving = tasks.create_task(serve_run(self.home, manifest, config, ServeOptions(), events=self.log))
@@ -111,7 +111,7 @@ class Machine:
     @contextlib.asynccontextmanager
     async def joined(self, link: InvitationLink | None = None) -> AsyncIterator[LimitsMonitor]:
         """Run `llm-node join` inside the block, which begins when the peer trains."""
-        config = DaemonConfig(runtime_dir=self.home.root, initial_peers=link.addresses if link else [])
+        config = DaemonConfig(initial_peers=link.addresses if link else [])
         options = PeerOptions(threads=1, precision="fp32", device="cpu", compiles=False)
         monitor = LimitsMonitor(self.home, self.log, sensors=FakeSensors())
         peers: list[Peer] = []

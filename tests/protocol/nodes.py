@@ -40,11 +40,11 @@ def free_port() -> int:
 
 
 def transport_in(folder: Path, *, validator: Validator | None = validate, **config: Any) -> Libp2pTransport:
-    """A transport with its key and sockets in `folder`, which serves ECHO."""
+    """A transport with its key in `folder`, which serves ECHO."""
     config.setdefault("listen", ["/ip4/127.0.0.1/tcp/0"])
     transport = Libp2pTransport(
         identity=Identity.load_or_create(folder / "key"),
-        config=DaemonConfig(runtime_dir=folder / "run", **config),
+        config=DaemonConfig(**config),
         validator=validator,
     )
     transport.handle(ECHO, echo)
@@ -53,7 +53,7 @@ def transport_in(folder: Path, *, validator: Validator | None = validate, **conf
 
 def relay_server_in(folder: Path, organiser: PeerId) -> Libp2pTransport:
     """A relay server for one organiser, with its files in `folder`."""
-    config = DaemonConfig(runtime_dir=folder / "run", listen=["/ip4/127.0.0.1/tcp/0"])
+    config = DaemonConfig(listen=["/ip4/127.0.0.1/tcp/0"])
     users = RelayUsers([organiser], admits_public=False, file=folder / "revocations.json", unix_time=time.time)
     return relay_server(Identity.load_or_create(folder / "key"), config, users)
 
@@ -66,7 +66,10 @@ async def answers(transport: Libp2pTransport, peer: PeerId) -> bool:
 
 def daemon_of(folder: Path) -> psutil.Process:
     """The p2pd of the transport in `folder`."""
-    return psutil.Process(int((folder / "run" / "p2pd.pid").read_text().split()[0]))
+    for process in psutil.process_iter(["cmdline"]):
+        if f"-id={folder / 'key'}" in (process.info["cmdline"] or ()):
+            return process
+    raise AssertionError("the transport has no p2pd")
 
 
 @contextmanager

@@ -64,7 +64,8 @@ def test_bad_child(fault):
     python(f"import faults; faults.{fault}()")
 
 @pytest.mark.parametrize("method", ["spawn", "forkserver"])
-def test_bad_grandchild(method):
+def test_bad_grandchild(method, monkeypatch):
+    monkeypatch.setenv("TMPDIR", "/tmp")  # for the socket of Python's fork server
     python(f"import faults, multiprocessing as m; m.get_context('{method}').Process(target=faults.log).start()")
 
 def test_bad_child_of_train(monkeypatch):

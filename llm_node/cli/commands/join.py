@@ -202,7 +202,5 @@ def join(
         limits_home=owners,
         script=ScriptChannel(*map(int, script.split(","))) if script else None,
     )
-    config = DaemonConfig(
-        runtime_dir=place.runtime, port_mapping=port_mapping, public_relays=public_relays, **addresses
-    )
+    config = DaemonConfig(port_mapping=port_mapping, public_relays=public_relays, **addresses)
     terminal.run_join(place, config, options, link=link, as_json=events)

@@ -299,7 +299,6 @@ def bootstrap(
 
     place = Home.at(home)
     config = DaemonConfig(
-        runtime_dir=place.runtime,
         relay_service=True,
         port_mapping=port_mapping,
         public_relays=public_relays,

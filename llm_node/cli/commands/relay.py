@@ -61,9 +61,7 @@ def relay(
     from protocol.run.relay_users import RelayUsers
 
     place = Home.at(Home.at(home, any_format=True).root / "relay")  # the home's own key may be that of a member
-    config = DaemonConfig(
-        runtime_dir=place.runtime, relay_service=True, port_mapping=False, saves_memory=True, **addresses
-    )
+    config = DaemonConfig(relay_service=True, port_mapping=False, saves_memory=True, **addresses)
     with hold_identity(place.identity):
         users = RelayUsers(
             organisers,

@@ -183,7 +183,6 @@ class LocalRun:
             with contextlib.suppress(BlobDamagedError):  # the peer reports it
                 store.take_from(blobs_of(self._folder), BlobId(blob))
         config = DaemonConfig(
-            runtime_dir=home.runtime,
             initial_peers=[
                 *on_this_machine(self._hosting.listen, self.manifest.organiser),
                 *published.fields["addresses"],

@@ -34,8 +34,8 @@ Request = Callable[..., Any]
 @contextmanager
 def llama_server(model: Path) -> Iterator[Request]:
     """A server that computes attention in fp32, as we do."""
-    with tempfile.TemporaryDirectory() as folder, tempfile.TemporaryFile() as log:
-        address = f"{folder}/llama.sock"
+    with tempfile.TemporaryDirectory(dir="/tmp") as folder, tempfile.TemporaryFile() as log:
+        address = f"{folder}/llama.sock"  # TMPDIR may be too long for a socket
         options = "-c 1024 -t 1 -np 1 -ctk f32 -ctv f32 -fa off --no-warmup -fit off".split()  # noqa: SIM905
 
         def request(path: str, **fields: object) -> Any:

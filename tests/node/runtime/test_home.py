@@ -21,7 +21,6 @@ def test_the_home_is_created_where_the_environment_says_and_is_private(
     assert home.root == tmp_path / "deep" / "home"
     assert home.root.stat().st_mode & 0o777 == 0o700
     assert Home.at(home.root) == home
-    assert Home.at(home.root).runtime == home.runtime
     assert home.runs() == []
 
 
@@ -44,12 +43,6 @@ def test_a_user_without_a_home_folder_must_choose_one(tmp_path: Path, monkeypatc
     with pytest.raises(UserError, match="no home folder; set HOME or choose another with --home"):
         Home.at(None)
     assert Home.at(tmp_path).root == tmp_path
-
-
-def test_each_home_has_its_own_folder_for_sockets_with_a_short_path(tmp_path: Path) -> None:
-    first, second = Home.at(tmp_path / "a"), Home.at(tmp_path / "b")
-    assert first.runtime != second.runtime
-    assert len(os.fsencode(first.runtime)) < 80, "the path of a socket may have at most 107 bytes"
 
 
 def test_a_home_that_is_a_file_is_refused(tmp_path: Path) -> None:
@@ -110,11 +103,3 @@ def test_an_unreadable_manifest_is_an_error_with_a_remedy(tmp_path: Path) -> Non
     (tmp_path / "manifest.bin").mkdir()
     with pytest.raises(UserError, match=r"cannot read .*--peer"):
         kept_manifest(tmp_path)
-
-
-def test_a_long_tmpdir_is_not_used_for_sockets(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    home = Home.at(tmp_path)
-    monkeypatch.setattr("tempfile.tempdir", "/short")
-    assert home.runtime.parent == Path("/short")
-    monkeypatch.setattr("tempfile.tempdir", "/" + "t" * 89)
-    assert home.runtime.parent == Path("/tmp")

@@ -1,5 +1,6 @@
 """The system's Chromium, for tests of the status page."""
 
+import os
 import shutil
 import subprocess
 from collections.abc import AsyncIterator
@@ -34,7 +35,10 @@ expect.set_options(timeout=PATIENCE_MS)
 async def chromium(*, refresh_ms: int | None = None) -> AsyncIterator[BrowserContext]:
     """A new browser. With `refresh_ms`, the status page updates itself that often."""
     async with async_playwright() as playwright:
-        browser = await playwright.chromium.launch(executable_path=CHROMIUM, args=_ARGS, headless=True)
+        # Chromium has a socket in TMPDIR, and crashes if its path is too long.
+        browser = await playwright.chromium.launch(
+            executable_path=CHROMIUM, args=_ARGS, env={**os.environ, "TMPDIR": "/tmp"}, headless=True
+        )
         context = await browser.new_context(viewport=DESKTOP, color_scheme="light")
         context.set_default_timeout(PATIENCE_MS)
         if refresh_ms is not None:

@@ -25,9 +25,9 @@ PEER = identity(1).peer_id
 @pytest.mark.net
 @pytest.mark.parametrize("num_ticks", [0, 1, 3])
 async def test_a_stream_that_arrives_while_the_transport_closes_is_closed(tmp_path: Path, num_ticks: int) -> None:
-    async with transport_in(tmp_path):
+    async with transport_in(tmp_path) as transport:
         late = socket.socket(socket.AF_UNIX)
-        late.connect(str(tmp_path / "run" / "streams.sock"))
+        late.connect(str(transport._process.stream_socket))
         for _ in range(num_ticks):
             await asyncio.sleep(0)
     with late:

@@ -171,7 +171,7 @@ def test_a_link_or_a_damaged_file_gives_only_public_tcp_addresses(tmp_path: Path
     addresses = [f"{path}/p2p/{ORGANISER.peer_id}" for path in paths]
     file = tmp_path / "nodes"
     file.write_bytes(b"\xff\0 /ip4/11.0.0.3/tcp/1/p2p/0\n" + "\n".join(addresses).encode())
-    known = KnownNodes(DaemonConfig(runtime_dir=tmp_path, link_relays=addresses, public_nodes_file=file))
+    known = KnownNodes(DaemonConfig(link_relays=addresses, public_nodes_file=file))
     assert known.all() == {ORGANISER.peer_id: paths[-1:]}
 
 
