@@ -5,8 +5,6 @@ The program's packages have general names such as `model` and `kernels`. A wheel
 this package.
 """
 
-import atexit
-import gc
 import sys
 from pathlib import Path
 
@@ -24,7 +22,6 @@ def main() -> None:
         sys.exit(f"llm-node: {problem}")
     from llm_node.cli.main import main as run
 
-    atexit.register(gc.freeze)  # otherwise Python scans all of torch's objects several times before it ends
     run()
 
 
