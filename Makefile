@@ -10,34 +10,36 @@ export PYTHONDONTWRITEBYTECODE =
 
 # pip would compile all Python files, one after the other, which takes as long as the rest of the installation.
 # Python compiles the files that it needs.
-PIP = $(BIN)/python -m pip install --no-compile --disable-pip-version-check --constraint constraints.txt
+PIP := $(BIN)/python -m pip install --no-compile --disable-pip-version-check
+# An environment that uv has made has no pip.
+INSTALL := install_with() { \
+	  if test -x $(BIN)/pip3; then $(PIP) "$$@"; \
+	  elif command -v uv >/dev/null; then uv pip install --python $(BIN)/python "$$@"; \
+	  else $(BIN)/python -m ensurepip --default-pip && $(PIP) "$$@"; fi; }; install_with
 LOG := .venv/install.log
-# `install_quietly WHAT` prints a dot for each package, and writes pip's output to $(LOG). A pipe would hide pip's exit code.
-INSTALL = install_quietly() { \
-	  rm -f $(LOG).ok; printf '  fetching '; \
-	  { $(PIP) --editable "$$1" 2>&1 && touch $(LOG).ok; } | tee $(LOG) | while read -r line; do case "$$line" in \
-	    Collecting*) printf .;; "Installing collected"*) printf '\n  unpacking';; esac; done; \
-	  echo; test -f $(LOG).ok; }; install_quietly
-SHOW_LOG = { cat $(LOG); echo "The installation failed. pip's output is above, and in $(LOG)"; exit 1; }
 SOURCES := pyproject.toml constraints.txt kernels/lattice_ops.c kernels/int8.c node/learners/pipeline/planning/simulate.c
-define CREATE_VENV
-	@test -x $(BIN)/pip || $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
-	  { echo "llm-node needs Python 3.11 or newer, but $(PYTHON) is `$(PYTHON) --version`; name another: make PYTHON=python3.11"; exit 1; }
-	@echo "Installing into .venv: a minute if pip has the packages in its cache, a few minutes if it must download them"
-	@test -x $(BIN)/pip || $(PYTHON) -m venv .venv
+
+# Prints a dot for each package, and writes the installer's output to $(LOG). The pipe hides its exit code.
+define install
+	@echo "Installing into .venv: a minute if the packages are in the cache, a few minutes if they must be downloaded"
+	@rm -f $@; printf '  fetching '; \
+	  { $(INSTALL) --constraint constraints.txt --editable '$(1)' 2>&1 && touch $@; } | tee $(LOG) | while read -r line; do \
+	    case "$$line" in Collecting*|Downloaded*) printf .;; "Installing collected"*) printf '\n  unpacking';; esac; done; echo
+	@test -f $@ || { cat $(LOG); echo "The installation failed. The output is above, and in $(LOG)"; exit 1; }
 endef
 
-.venv/running: $(SOURCES)
-	$(CREATE_VENV)
-	@$(INSTALL) '.[status]' || { echo "That failed; trying without py-libp2p, which is optional and needs a C compiler and GMP"; \
-	  install_quietly . || $(SHOW_LOG); }
-	@touch $@
+.venv/running: $(SOURCES) | $(BIN)/python
+	$(call install,.)
 
 # Installs the program with one extra of pyproject.toml. Each of these extras includes `test`.
-.venv/extra-%: $(SOURCES)
-	$(CREATE_VENV)
-	@$(INSTALL) '.[$*]' || $(SHOW_LOG)
-	@touch $@ .venv/extra-test .venv/running
+.venv/extra-%: $(SOURCES) | $(BIN)/python
+	$(call install,.[$*])
+	@touch .venv/extra-test .venv/running
+
+$(BIN)/python:
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
+	  { echo "llm-node needs Python 3.11 or newer; name one (make PYTHON=python3.13), or first run: uv venv --python 3.13"; exit 1; }
+	@$(PYTHON) -m venv .venv
 
 demo: .venv/running              ## three peers on this machine teach one model three skills
 	@$(BIN)/llm-node demo $(ARGS)
@@ -55,7 +57,7 @@ test-all: .venv/extra-test-slow  ## the slow and the very slow tests too
 	@$(BIN)/python -m pytest -m 'not gpu' $(ARGS)
 
 test-gpu: .venv/extra-test-slow  ## the tests that need a real GPU; `make test-slow` runs most of them on an emulated GPU
-	@$(BIN)/python -m pytest -m gpu $(ARGS)
+	@TEST_REAL_GPU=1 $(BIN)/python -m pytest -m gpu $(ARGS)
 
 # The stub in tests/cuda needs a build of torch for CUDA 13. It takes 6 GB, so it gets an environment of its own.
 CUDA_TORCH := torch==2.14.1
@@ -77,8 +79,7 @@ check: .venv/extra-check         ## code style, types, and imports between packa
 	@$(BIN)/lint-imports
 
 .venv/docs: $(SOURCES) | .venv/running
-	@$(INSTALL) '.[docs]' || $(SHOW_LOG)
-	@touch $@
+	$(call install,.[docs])
 
 # For CI. Each call of pip resolves all dependencies and compiles the C files again.
 .venv/check-and-docs: .venv/extra-check,docs

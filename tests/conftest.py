@@ -3,7 +3,7 @@
 import contextlib
 import multiprocessing.util
 import os
-from collections import defaultdict
+from collections import Counter
 from collections.abc import Iterator
 from typing import Any
 from unittest import mock
@@ -11,12 +11,19 @@ from unittest import mock
 import pytest
 from hypothesis import HealthCheck, settings
 
+from tests.strict.startup import sitecustomize
+
 pytest_plugins = ["tests.repeatable", "tests.run_fixtures", "tests.strict.plugin"]
 collect_ignore = ["cuda"]  # `make test-cuda` names this folder, and runs it with another build of torch
 
 # Computing the small matrices of tests takes longer with several threads. This must be set before torch is imported.
 # Processes that tests start inherit it.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
+
+# Results must not depend on the machine's GPU. A test asks for an emulated GPU (tests/gpu), or has the marker `gpu`.
+if not os.environ.get(sitecustomize.REAL_GPU):
+    os.environ.update(CUDA_VISIBLE_DEVICES="", HIP_VISIBLE_DEVICES="", TEST_GPU="")
+    sitecustomize.after_import("torch", sitecustomize.hide_gpus)
 
 # Use the same examples in each run, and have no time limit per example, which tests would exceed on a busy machine.
 settings.register_profile("llm-node", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -32,6 +39,11 @@ def pytest_sessionstart() -> None:
     """Choose the folder for the socket of Python's fork server, which only tests use. TMPDIR may be too long for it."""
     with mock.patch("tempfile.tempdir", "/tmp"), contextlib.suppress(OSError):
         multiprocessing.util.get_temp_dir()
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    if item.get_closest_marker("gpu") and not os.environ.get(sitecustomize.REAL_GPU):
+        pytest.skip("only `make test-gpu` lets tests see a real GPU")
 
 
 @pytest.fixture
@@ -59,8 +71,6 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:
     """Print why tests were skipped. The reasons say how to make them run."""
-    files = defaultdict(set)
-    for report in terminalreporter.stats.get("skipped", []):
-        files[report.longrepr[2]].add(report.nodeid.partition("::")[0])
-    for reason, skipped in files.items():
-        terminalreporter.write_line(f"{reason} [{', '.join(sorted(skipped))}]")
+    reasons = Counter(report.longrepr[2] for report in terminalreporter.stats.get("skipped", []))
+    for reason, count in reasons.most_common():
+        terminalreporter.write_line(f"{count} skipped: {reason.removeprefix('Skipped: ')}")

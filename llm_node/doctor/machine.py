@@ -51,7 +51,7 @@ def check_devices(usable: list[str]) -> Iterator[Finding]:
             usable.append(device)
             speed = f"{flops / 1e12:.2g} TFLOPS in {precision}"
             yield Finding(check, "ok", f"{_name(device)}, {speed}; {_largest_presets(device)}")
-    if not gpus and shutil.which("nvidia-smi"):
+    if not gpus and shutil.which("nvidia-smi") and os.environ.get("CUDA_VISIBLE_DEVICES") not in ("", "-1"):
         remedy = (
             "update the driver" if any("CUDA" in each for each in gpu_software()) else "install a torch build for CUDA"
         )

@@ -64,6 +64,7 @@ def plug_in(card: Card, folder: Path) -> None:
     stub = ctypes.CDLL(str(folder / _LIBRARY), ctypes.RTLD_GLOBAL)
     sizes = (ctypes.c_size_t(int(gibibytes * 2**30)) for gibibytes in (card.total_gib, card.free_gib))
     stub.stub_set_gpu(card.architecture, card.num_multiprocessors, *sizes)
+    os.environ.pop("CUDA_VISIBLE_DEVICES", None)  # tests/conftest.py hides all GPUs
     os.environ["TRITON_LIBCUDA_PATH"] = str(folder)
     os.environ["TORCHINDUCTOR_COMPILE_THREADS"] = "1"  # as in a peer; tests load Inductor before the peer sets this
     # Each card has its own cache, which is empty unless the user has named a folder.

@@ -85,7 +85,8 @@ class Gpu:
 
 def attach_inherited_gpu() -> None:
     """Torch calls this in the processes that are started after `Gpu.plug_in`."""
-    pickle.loads(bytes.fromhex(os.environ[_VARIABLE]))._attach()
+    if inherited := os.environ.get(_VARIABLE):  # tests/conftest.py hides a GPU that pytest itself has inherited
+        pickle.loads(bytes.fromhex(inherited))._attach()
 
 
 def _main(gpu: Gpu) -> None:

@@ -58,6 +58,17 @@ def test_a_device_with_wrong_gradients_is_not_used(monkeypatch: Patch) -> None:
     assert "wrong results" in finding.text
 
 
+@pytest.mark.parametrize(("visible", "checks"), [("0", ["cpu", "gpu"]), ("", ["cpu"]), ("-1", ["cpu"])])
+def test_the_driver_is_not_blamed_if_the_user_hides_the_gpus(
+    monkeypatch: Patch, visible: str, checks: list[str]
+) -> None:
+    monkeypatch.setattr("shutil.which", lambda name: name)
+    monkeypatch.setattr(machine, "all_gpus", list)
+    monkeypatch.setattr(machine, "measure_speed", lambda _: (1e11, FP32))
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
+    assert [finding.check for finding in check_devices([])] == checks
+
+
 def test_a_gpu_that_is_listed_but_cannot_compute_is_a_warning(monkeypatch: Patch) -> None:
     monkeypatch.setattr(machine, "all_gpus", lambda: [torch.device("xpu", 0)])
     monkeypatch.setattr(

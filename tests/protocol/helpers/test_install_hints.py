@@ -48,7 +48,8 @@ def test_looking_for_pip_does_not_make_setuptools_warn() -> None:
     """Its import hook does so only once, and only after something has imported distutils. Hence a new process."""
     code = "import setuptools, protocol.helpers.install_hints as i; print(i.install_command('pyarrow', extra='data'))"
     result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert (result.stderr, shlex.split(result.stdout)[1:4]) == ("", ["-m", "pip", "install"])
+    assert result.stderr == ""
+    assert " pip install " in result.stdout
 
 
 def test_a_missing_package_is_reported_with_all_packages_of_its_extra(monkeypatch: pytest.MonkeyPatch) -> None:

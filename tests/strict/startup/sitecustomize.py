@@ -2,6 +2,7 @@
 
 Python imports `sitecustomize` when it starts, and the plugin puts this folder on PYTHONPATH. So this reaches every Python
 process below a test. It imports only the standard library, and the process prints the same as without it.
+For the same reason, this is also the place that hides the machine's GPUs.
 """
 
 import contextlib
@@ -12,13 +13,15 @@ import sys
 import threading
 import traceback
 import warnings
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import ModuleType
 from typing import Any
 
 VARIABLE = "TEST_WARNINGS_FILE"  # without the prefix LLM_NODE_, which `train` does not pass to its children
 """Holds the path of the file. Each line is a JSON list: the warning, and where it came from."""
+REAL_GPU = "TEST_REAL_GPU"
+"""`make test-gpu` sets this variable. Without it, no process sees the machine's GPUs."""
 
 _LOGGERS = {"averaging", "bootstrap", "kernels", "llm_node", "model", "node", "protocol", "asyncio", "concurrent"}
 _FAILURE_EVENTS = {"checkpoint_failed", "disk_error", "prefetch_failed", "snapshot_failed"}
@@ -60,19 +63,33 @@ def watch_events(event_log: Any) -> None:
     event_log._emit = record_and_emit
 
 
-class _EventLogImporter(SourceFileLoader):
-    """Calls `watch_events` if the process imports the event log. Some processes must not import our packages."""
+def hide_gpus(torch: Any) -> None:
+    """Do what the variables of tests/conftest.py cannot do: hide Apple's and Intel's GPUs, and an old driver of NVIDIA."""
+    torch._C._mps_is_available = lambda: False
+    if torch.version.xpu:
+        torch._C._xpu_getDeviceCount = lambda: 0
+    with warnings.catch_warnings(action="ignore"):
+        torch.cuda.is_available()  # only the first call warns of the driver
 
-    @classmethod
-    def find_spec(cls, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        spec = PathFinder.find_spec(name, path) if name == "node.events" else None
-        if spec is not None:
-            spec.loader = cls(name, str(spec.origin))
-        return spec
 
-    def exec_module(self, module: ModuleType) -> None:
-        super().exec_module(module)
-        watch_events(module.EventLog)
+def after_import(module_name: str, action: Callable[[Any], None]) -> None:
+    """Call `action` with a module if this process imports it. Some processes must not import torch or our packages."""
+
+    class Importer(SourceFileLoader):
+        @classmethod
+        def find_spec(
+            cls, name: str, path: Sequence[str] | None, target: ModuleType | None = None
+        ) -> ModuleSpec | None:
+            spec = PathFinder.find_spec(name, path) if name == module_name else None
+            if spec is not None:
+                spec.loader = cls(name, str(spec.origin))
+            return spec
+
+        def exec_module(self, module: ModuleType) -> None:
+            super().exec_module(module)
+            action(module)
+
+    sys.meta_path.insert(0, Importer)
 
 
 def _watch_interpreter() -> None:
@@ -106,5 +123,7 @@ def _watch_interpreter() -> None:
 
 if __name__ == "sitecustomize":
     watch_logging()
-    sys.meta_path.insert(0, _EventLogImporter)
+    after_import("node.events", lambda events: watch_events(events.EventLog))
+    if not os.environ.get(REAL_GPU):
+        after_import("torch", hide_gpus)
     _watch_interpreter()

@@ -11,7 +11,13 @@ from typer.testing import CliRunner, Result
 from llm_node.cli.app import app
 from node.learners.pipeline.planning.problem import Plan
 from protocol.errors import UserError
-from tests.node.learners.pipeline.planning.cases import case_fields, drawn_case, violations, without_simulator
+from tests.node.learners.pipeline.planning.cases import (
+    case_fields,
+    drawn_case,
+    needs_simulator,
+    violations,
+    without_simulator,
+)
 
 
 def run_plan(folder: Path, fields: Any, *options: str) -> Result:
@@ -44,6 +50,7 @@ def test_the_command_prints_a_table_and_writes_the_plan_and_a_chart(tmp_path: Pa
     assert all(len(each["path"]) == len(answer["plan"]["partition"]) for each in answer["plan"]["microbatches"])
 
 
+@needs_simulator
 @pytest.mark.parametrize(
     ("fields", "reason"),
     [
@@ -70,6 +77,7 @@ def test_an_invalid_case_file_is_refused_in_one_line(tmp_path: Path, fields: Any
     assert "\n" not in str(result.exception)
 
 
+@needs_simulator
 def test_wrong_options_are_refused_in_one_line(tmp_path: Path) -> None:
     assert "must end with .svg or .png" in str(run_plan(tmp_path, case_fields(1), "--gantt", "a.pdf").exception)
     with mock.patch("importlib.util.find_spec", return_value=None):

@@ -99,7 +99,7 @@ def test_a_run_with_an_unsupported_transformers_needs_a_newer_llm_node() -> None
 def test_a_missing_transformers_gets_the_command_that_installs_it(monkeypatch: pytest.MonkeyPatch) -> None:
     spec = spec_of(settings_of("phi3"), version="5.1")
     monkeypatch.setitem(sys.modules, "transformers", None)
-    with pytest.raises(DataError, match=rf"install it with: .* install 'transformers>=5\.1,<{VERSION_LIMIT}'$"):
+    with pytest.raises(DataError, match=rf"install it with: .* install .*'transformers>=5\.1,<{VERSION_LIMIT}'$"):
         check_spec(spec)
 
 
@@ -120,5 +120,5 @@ def test_a_model_that_changes_its_weights_while_it_computes_is_refused() -> None
 
 def test_a_new_run_cannot_ask_for_a_version_that_volunteers_cannot_install() -> None:
     check_supported("5.9")
-    with pytest.raises(DataError, match=f"install 'transformers<{VERSION_LIMIT}'"):
+    with pytest.raises(DataError, match=f"install .*'transformers<{VERSION_LIMIT}'"):
         check_supported(VERSION_LIMIT)

@@ -5,8 +5,15 @@ from contextlib import AbstractContextManager
 from typing import Any
 from unittest import mock
 
+import pytest
+
 from node.learners.pipeline.planning.problem import Case, Plan
+from node.learners.pipeline.planning.simulate import has_simulator
 from tests.node.learners.pipeline.planning import referee
+
+needs_simulator = pytest.mark.skipif(
+    not has_simulator(), reason="the pipeline planner is not compiled; install a C compiler, then run `make clean test`"
+)
 
 
 def case_fields(seed: int, **fields: Any) -> dict[str, Any]:

@@ -8,9 +8,10 @@ import pytest
 from node.learners.pipeline.planning.annealing import improve
 from node.learners.pipeline.planning.initial_plan import construct
 from node.learners.pipeline.planning.simulate import simulate
-from tests.node.learners.pipeline.planning.cases import SEEDS, drawn_case, violations
+from tests.node.learners.pipeline.planning.cases import SEEDS, drawn_case, needs_simulator, violations
 
 
+@needs_simulator
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("is_free", [True, False])
 def test_the_search_returns_a_valid_plan_that_is_not_slower_than_the_first(seed: int, is_free: bool) -> None:
@@ -26,6 +27,7 @@ def test_the_search_returns_a_valid_plan_that_is_not_slower_than_the_first(seed:
     assert again == better
 
 
+@needs_simulator
 def test_a_full_pipeline_visits_all_stages_in_order() -> None:
     case = drawn_case(3).full_pipeline()
     plan, _ = improve(case, construct(case), seconds=60.0, max_moves=300)
@@ -34,6 +36,7 @@ def test_a_full_pipeline_visits_all_stages_in_order() -> None:
     assert {tuple(stage_of[node] for node in path) for path in plan.paths} == {tuple(range(case.num_stages))}
 
 
+@needs_simulator
 def test_fast_nodes_get_more_visits() -> None:
     case = drawn_case(4, max_visits=12)
     better, _ = improve(case, construct(case), seconds=60.0, max_moves=2000)

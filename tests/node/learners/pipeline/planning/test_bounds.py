@@ -10,7 +10,7 @@ from node.learners.pipeline.planning.initial_plan import construct
 from node.learners.pipeline.planning.problem import Case, Plan, orders
 from node.learners.pipeline.planning.simulate import simulate
 from tests.node.learners.pipeline.planning.bounds import lower_bound
-from tests.node.learners.pipeline.planning.cases import SEEDS, drawn_case, violations
+from tests.node.learners.pipeline.planning.cases import SEEDS, drawn_case, needs_simulator, violations
 
 
 def best_of_all(case: Case, partition: tuple[tuple[int, ...], ...]) -> float:
@@ -26,6 +26,7 @@ def best_of_all(case: Case, partition: tuple[tuple[int, ...], ...]) -> float:
     return min(simulate(case, plan)[0] for plan in plans if not violations(case, plan))
 
 
+@needs_simulator
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("slots", [1, 3])
 def test_no_plan_is_faster_than_the_bound(monkeypatch: pytest.MonkeyPatch, seed: int, slots: int) -> None:
@@ -54,6 +55,7 @@ def test_no_plan_is_faster_than_the_bound(monkeypatch: pytest.MonkeyPatch, seed:
     assert 0.0 < lower_bound(case, plan) <= bound_s + 1e-9
 
 
+@needs_simulator
 @pytest.mark.parametrize("seed", SEEDS)
 def test_with_shared_bandwidth_the_bound_is_higher_but_still_below_the_time_of_a_good_plan(seed: int) -> None:
     rng, alone = random.Random(seed), drawn_case(seed)

@@ -11,6 +11,7 @@ from node.learners.pipeline.planning.live_planner import LivePlanner
 from node.learners.pipeline.planning.plan_book import PLAN_ITERATIONS, planners
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.simulated.virtual_time import run_virtual
+from tests.node.learners.pipeline.planning.cases import needs_simulator
 from tests.node.learners.pipeline.planning.live_swarm import BAD, GOOD, PAYLOAD, document, records
 from tests.node.learners.pipeline.records import identity, on_machine, peer_id
 from tests.node.learners.pipeline.stages import staged_manifest
@@ -29,6 +30,7 @@ class WatchingCompute(VirtualCompute):
         raise TimeoutError
 
 
+@needs_simulator
 @pytest.mark.parametrize(
     ("paths", "followed", "took_s"), [(GOOD, (1, 1), 60.0), (GOOD, (1, 0), None), (BAD, (1, 1), 5.0)]
 )

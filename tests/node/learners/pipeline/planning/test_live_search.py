@@ -16,7 +16,7 @@ from node.learners.pipeline.planning.live_search import (
 from node.learners.pipeline.planning.problem import Plan
 from node.learners.pipeline.planning.variants import expected_s
 from protocol.helpers.child_process import Child
-from tests.node.learners.pipeline.planning.cases import drawn_case, violations
+from tests.node.learners.pipeline.planning.cases import drawn_case, needs_simulator, violations
 from tests.node.learners.pipeline.planning.live_swarm import problem
 from tests.node.learners.pipeline.records import peer_id
 
@@ -27,6 +27,7 @@ def test_the_planner_does_not_import_torch() -> None:
     assert subprocess.run([sys.executable, "-c", code]).returncode == 0
 
 
+@needs_simulator
 def test_a_plan_is_valid_and_avoids_slow_links() -> None:
     case, members = problem()
     plan, iteration_s = make_plan(case, None, seed=1)
@@ -36,6 +37,7 @@ def test_a_plan_is_valid_and_avoids_slow_links() -> None:
     assert all(len({half[node] for node in path}) == 1 for path in plan.paths)
 
 
+@needs_simulator
 @pytest.mark.net
 def test_a_plan_is_made_in_a_child_process() -> None:
     case, _ = problem()
@@ -45,6 +47,7 @@ def test_a_plan_is_made_in_a_child_process() -> None:
     assert iteration_s == expected_s(case, Plan.from_json(plan))
 
 
+@needs_simulator
 @pytest.mark.parametrize("factor", [0.8, 1.0, 1.15, 1.45])
 @pytest.mark.parametrize("seed", range(4))
 def test_the_real_speed_of_transfers_is_estimated_from_the_length_of_iterations(seed: int, factor: float) -> None:
@@ -56,6 +59,7 @@ def test_the_real_speed_of_transfers_is_estimated_from_the_length_of_iterations(
     assert predicted_s == pytest.approx(sum(seconds for *_, seconds in ran), rel=0.02)
 
 
+@needs_simulator
 def test_the_estimated_slowdown_of_transfers_is_limited() -> None:
     case = drawn_case(1)
     assert transfer_factor([]) == 1.0

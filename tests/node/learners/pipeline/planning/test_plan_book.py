@@ -9,7 +9,7 @@ from node.learners.pipeline.planning.live_problem import live_case
 from node.learners.pipeline.planning.plan_book import PlanBook, is_slow, planners
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.simulated.virtual_time import run_virtual
-from tests.node.learners.pipeline.planning.cases import without_simulator
+from tests.node.learners.pipeline.planning.cases import needs_simulator, without_simulator
 from tests.node.learners.pipeline.planning.live_swarm import BAD, GOOD, PAYLOAD, SPEC, document, link, problem, records
 from tests.node.learners.pipeline.records import RUN, identity, peer_id
 from tests.node.learners.pipeline.stages import staged_manifest
@@ -26,6 +26,7 @@ LIES = {"p6": {"links": [link(7, 60.0, 1e5)]}, "p7": {"links": records()[peer_id
 """With this false latency, every iteration would seem to take a minute, so that even a bad plan would look normal."""
 
 
+@needs_simulator
 @pytest.mark.parametrize("lies", [{}, LIES], ids=["honest records", "a false latency"])
 def test_a_slow_plan_is_recognised(lies: dict[str, Any]) -> None:
     case, members = problem(**lies)
@@ -37,6 +38,7 @@ def test_a_slow_plan_is_recognised(lies: dict[str, Any]) -> None:
     assert is_slow(document(*BAD), *smaller), "a plan with a peer that has left must be compared too"
 
 
+@needs_simulator
 def test_peers_follow_good_plans_and_refuse_slow_ones_and_those_of_a_wrong_planner() -> None:
     """The bootstrap node (payload_bytes 0) stores slow plans too, because it does not follow any."""
     manifest = staged_manifest(4, microbatches=3, skip_ratio=0.25)

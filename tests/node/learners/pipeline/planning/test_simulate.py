@@ -11,7 +11,7 @@ from node.learners.pipeline.planning.initial_plan import construct
 from node.learners.pipeline.planning.problem import Case, Plan
 from node.learners.pipeline.planning.simulate import Simulator, simulate
 from tests.node.learners.pipeline.planning import referee
-from tests.node.learners.pipeline.planning.cases import SEEDS, case_fields, drawn_case
+from tests.node.learners.pipeline.planning.cases import SEEDS, case_fields, drawn_case, needs_simulator
 from tests.node.learners.pipeline.planning.reference_simulation import reference_iteration
 
 LINE: dict[str, Any] = {
@@ -32,6 +32,7 @@ def starts(case: Case, plan: Plan) -> dict[tuple[int, int], float]:
     return {(task.microbatch, task.node): task.start_s for task in reversed(simulate(case, plan)[1])}
 
 
+@needs_simulator
 def test_an_iteration_takes_as_long_as_its_passes_and_transfers() -> None:
     case, plan = Case.model_validate(LINE), Plan(((0,), (1,)), ((0, 1),))
     seconds, tasks = simulate(case, plan)
@@ -43,6 +44,7 @@ def test_an_iteration_takes_as_long_as_its_passes_and_transfers() -> None:
     assert simulate(two, replace(plan, paths=((0, 1),) * 2))[0] == pytest.approx(2 * seconds)
 
 
+@needs_simulator
 def test_the_payloads_of_a_node_queue_for_its_uplink() -> None:
     case, plan = Case.model_validate(LINE | {"slots_per_node": 2}), Plan(((0,), (1,)), ((0, 1),) * 2)
     shared = case.model_copy(update={"uplink_s": (2.5, 0.1), "downlink_s": (0.1, 0.1)})
@@ -54,6 +56,7 @@ def test_the_payloads_of_a_node_queue_for_its_uplink() -> None:
     assert simulate(wide, plan)[0] == simulate(case, plan)[0]
 
 
+@needs_simulator
 def test_a_transfer_gets_the_bandwidth_that_another_one_cannot_use() -> None:
     """Node 0 sends to the nodes 2 and 3 at the same time. Node 2 can only receive at a quarter of the speed of node 0.
     It releases the uplink after 0.9 s, and then three quarters are left for node 3."""
@@ -84,6 +87,7 @@ CROSSED = LINE | {
 }
 
 
+@needs_simulator
 def test_an_iteration_in_which_microbatches_wait_for_each_other_never_ends() -> None:
     """Two micro-batches visit the same two nodes in opposite order, and each node has one slot."""
     case, plan = Case.model_validate(CROSSED), Plan(((0, 1), (2,), (3,)), ((0, 2, 3), (1, 3, 2)))
@@ -91,6 +95,7 @@ def test_an_iteration_in_which_microbatches_wait_for_each_other_never_ends() -> 
     assert referee.replay(CROSSED, plan.to_json()) is None
 
 
+@needs_simulator
 @pytest.mark.parametrize("shares_bandwidth", [False, True])
 @pytest.mark.parametrize("seed", SEEDS)
 def test_the_simulations_in_c_and_python_give_the_same_times_as_the_second_implementation(

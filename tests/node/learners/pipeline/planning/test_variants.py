@@ -6,9 +6,10 @@ import pytest
 from node.learners.pipeline.planning.initial_plan import construct
 from node.learners.pipeline.planning.simulate import simulate
 from node.learners.pipeline.planning.variants import NUM_VARIANTS, expected_s, variants
-from tests.node.learners.pipeline.planning.cases import drawn_case
+from tests.node.learners.pipeline.planning.cases import drawn_case, needs_simulator
 
 
+@needs_simulator
 def test_the_links_of_the_variants_of_a_case_differ_by_its_spread() -> None:
     assert variants(drawn_case(2)) == (drawn_case(2),)
     case, drawn = drawn_case(2, spread=0.2), variants(drawn_case(2, spread=0.2))
