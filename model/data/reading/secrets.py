@@ -99,10 +99,11 @@ class _Rule(NamedTuple):
     classify: Callable[[re.Match[str]], str]
 
 
+# Repeat a group as (?>(…){m,n}), and never as (…){m,n}+. Python 3.11.2, which Debian 12 has, matches the latter wrongly.
 _KEY_BLOCK = r"""
     PRIVATE\ KEY(\ BLOCK)?\ ?-{4,5}+ (?P<secret>
-        ((?!----).){1,16000}+ (?=-{4,5}\ ?END)
-        | ((?!----).){0,200}? ([A-Za-z0-9+/=]{40,4000}+ (\\[nr]|[\s"',+\#>]){0,40}+){1,250}  # its last line is missing
+        (?>((?!----).){1,16000}) (?=-{4,5}\ ?END)
+        | ((?!----).){0,200}? ([A-Za-z0-9+/=]{40,4000}+ (?>(\\[nr]|[\s"',+\#>]){0,40})){1,250}  # its last line is missing
     )"""
 _SERVICE_TOKEN = r"""
     ((?<![A-Za-z0-9])|(?<=\\n)) (?P<secret>
@@ -125,9 +126,9 @@ _ASSIGNMENT = r"""
     )
     ([br]?(?P<quote>\\?["']))?
     (?P<secret>(?(quote)
-        (?![\s,;]|\)[\s.,;)]) ((?!(?P=quote))[^\n]){4,4000}+
+        (?![\s,;]|\)[\s.,;)]) (?>((?!(?P=quote))[^\n]){4,4000})
         # After 100 characters, a value ends at an operator. Otherwise "key=key=…" would be read again for each name.
-        | ((?!&\w+=)[^\s"'`,;<\\]){4,100}+ [\w+/.~%-]{0,4000}+ ={0,2}+
+        | (?>((?!&\w+=)[^\s"'`,;<\\]){4,100}) [\w+/.~%-]{0,4000}+ ={0,2}+
     ))
     (?(quote) (?P=quote) | (?(tag)</))"""
 _AUTHORIZATION = r"\w+\ (?=\S{0,40}([0-9=]|[a-z][A-Z])) (?P<secret>[\w+/=.~-]{16,8000})"  # not "basic responsibilities"
