@@ -123,6 +123,17 @@ def test_child_nodes_end_with_their_command(swarm: RealSwarm, number: int) -> No
     eventually_blocking(lambda: has_ended(child))
 
 
+def test_a_child_shares_the_cpu_equally_with_its_command_but_gets_no_ctrl_c(swarm: RealSwarm) -> None:
+    """Linux gives each session its own share. On a busy machine, the demo's first peer then learned almost nothing."""
+    with swarm.running(program=with_sleeping_child) as command:
+        command.stdout.readline()
+        (child,) = psutil.Process(command.pid).children()
+        assert os.getsid(child.pid) == os.getsid(command.pid)
+        assert os.getpgid(child.pid) != os.getpgid(command.pid)
+        command.send_signal(signal.SIGTERM)
+        command.wait()
+
+
 def interrupted_at_a_start() -> None:
     """Ctrl-C arrives when the child has started, but the command has not noted it yet."""
 

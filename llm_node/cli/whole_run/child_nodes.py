@@ -1,6 +1,6 @@
 """Runs `llm-node bootstrap` and `llm-node join` as child processes, and reads their events.
 
-A child has a session of its own, so Ctrl-C reaches only this process, which can then end its nodes in order. On Linux a
+A child has its own process group, so Ctrl-C reaches only this process, which can then end its nodes in order. On Linux a
 child also ends if this process is killed (protocol/libp2p/launch.py). A `Child` does not fit, because a node is a whole
 command, which must be asked to leave instead of being killed.
 """
@@ -52,7 +52,7 @@ class ChildNode:
             stderr=subprocess.STDOUT,
             errors="replace",
             env={name: value for name, value in os.environ.items() if not name.startswith("LLM_NODE_")},
-            start_new_session=True,
+            process_group=0,  # not a session: Linux shares the CPU by sessions, so our own peer could fall behind
         )
         threading.Thread(target=self._read, daemon=True).start()
 
