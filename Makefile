@@ -17,7 +17,7 @@ INSTALL := install_with() { \
 	  elif command -v uv >/dev/null; then uv pip install --python $(BIN)/python "$$@"; \
 	  else $(BIN)/python -m ensurepip --default-pip && $(PIP) "$$@"; fi; }; install_with
 LOG := .venv/install.log
-SOURCES := pyproject.toml constraints.txt kernels/lattice_ops.c kernels/int8.c node/learners/pipeline/planning/simulate.c
+SOURCES := pyproject.toml constraints.txt kernels/lattice_ops.c kernels/int8.c node/pipeline/planning/simulate.c
 
 # Prints a dot for each package, and writes the installer's output to $(LOG). The pipe hides its exit code.
 define install

@@ -42,8 +42,8 @@ from node.checkpoints.disk_check import repair_small_files
 from node.data.initial_files import fetch_initial_files
 from node.data.shard_supply import listed_shards
 from node.events import PROGRESS_INTERVAL_S, EventLog
-from node.learners.pipeline.planning.plan_book import PlanBook
 from node.learners.script.custom_weights import fetch_custom_weights
+from node.pipeline.planning.plan_book import PlanBook
 from node.runtime.compute import Compute, ThreadCompute
 from node.runtime.device_choice import usable_device
 from node.runtime.home import (

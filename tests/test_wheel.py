@@ -21,7 +21,7 @@ from tests.strict.plugin import STARTUP
 
 PACKAGES = ("averaging", "bootstrap", "kernels", "model", "node", "protocol")
 EXTENSIONS = {
-    f"{name}.abi3.so" for name in ("kernels/_lattice_ops", "kernels/_int8", "node/learners/pipeline/planning/_simulate")
+    f"{name}.abi3.so" for name in ("kernels/_lattice_ops", "kernels/_int8", "node/pipeline/planning/_simulate")
 }
 SETTINGS = tomllib.loads((ROOT / "pyproject.toml").read_text())
 VARIABLES = os.environ | {"PYTHONPATH": STARTUP}  # without the checkout

@@ -31,8 +31,8 @@ from model.formats.quantized_weights import encode_quantized
 from model.formats.weights import decode_tensors
 from node.checkpoints.approved import KeptCheckpoint, best, current, read_approved, thinned, write_approved
 from node.checkpoints.available_snapshots import evaluation_patience_s, final_patience_s, lists, vouched_snapshots
-from node.learners.pipeline.stage_backup import serve_copies
 from node.peer.little_change import MEMORIZE_REMEDY, may_need_memorizing
+from node.pipeline.stage_backup import serve_copies
 from node.runtime.compute import Compute
 from node.swarm.control_file import ControlFile
 from node.swarm.swarm_node import SwarmNode

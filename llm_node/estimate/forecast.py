@@ -23,11 +23,11 @@ from model.training.savings import Savings
 from model.training.speed_trial import FLOPS_PER_WEIGHT
 from node.data.disk_estimate import first_download_bytes, max_disk_bytes
 from node.data.traffic_estimate import daily_traffic
-from node.learners.pipeline.codec import ActivationCodec
-from node.learners.pipeline.planning.problem import Case
-from node.learners.pipeline.planning.simulate import Simulator, has_simulator
 from node.limits.monitor import WIRE_OVERHEAD
 from node.peer.pausing import run_needs
+from node.pipeline.passes.codec import ActivationCodec
+from node.pipeline.planning.problem import Case
+from node.pipeline.planning.simulate import Simulator, has_simulator
 from protocol.run.manifest import UPLINK_BYTES_PER_S, Manifest
 
 MEASURED_PEERS = 8

@@ -2,7 +2,7 @@
 
 Small gradients would be zero in fp16, so the loss is multiplied by a scale, and the gradient is divided by it. If the
 gradient overflows, the scale is lowered and the pass is repeated. `torch.amp.GradScaler` would skip the step instead,
-but a step can take minutes here. A stage keeps no scale, since other peers could spoil it (node/learners/pipeline/worker.py).
+but a step can take minutes here. A stage keeps no scale, since other peers could spoil it (node/pipeline/passes/worker.py).
 """
 
 from __future__ import annotations

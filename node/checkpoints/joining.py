@@ -7,7 +7,7 @@ than `Manifest.planned_period_s`, because averaging soon gives it the training o
 A peer without a checkpoint waits for a snapshot. It starts from the initial weights only if the run has just begun, or if it is
 the run's first trusted peer.
 A checkpoint from before a rollback is never used.
-A pipeline stage that has lost all its peers is rebuilt first (node/learners/pipeline/rebuild.py).
+A pipeline stage that has lost all its peers is rebuilt first (node/pipeline/rebuild.py).
 """
 
 import asyncio

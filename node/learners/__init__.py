@@ -1,1 +1,1 @@
-"""The kinds of learner (node/rounds/learner.py): a full model, a cluster, a pipeline stage and a user's script."""
+"""The kinds of learner (node/rounds/learner.py): a full model, a cluster and a user's script. See also node/pipeline/."""

@@ -5,7 +5,7 @@
 lifecycle.py has the states, and training_phase.py the last three steps. A peer that is stopped saves a checkpoint and announces
 in the directory that it leaves. If its process is killed instead, the training since the last checkpoint is lost.
 If memory runs out, the peer deletes its model and gets the weights again, with less memory (memory_budget.py).
-`Peer._heartbeat_tasks` lists what it does besides its rounds. For a run with stages, see stage_machine.py.
+`Peer._heartbeat_tasks` lists what it does besides its rounds. For a run with stages, see node/pipeline/machine.py.
 """
 
 from __future__ import annotations

@@ -40,7 +40,7 @@ class HeldoutLoss:
 
 
 class Rebuilder(Protocol):
-    """Restores a pipeline stage that has lost all its peers (see node/learners/pipeline/rebuild.py)."""
+    """Restores a pipeline stage that has lost all its peers (see node/pipeline/rebuild.py)."""
 
     def swarm_round(self) -> int: ...
 

@@ -200,7 +200,7 @@ class StageMemory(Message):
 
 
 class Placement(Message):
-    """The stages that each machine should hold (node/learners/pipeline/placement.py). The highest number counts."""
+    """The stages that each machine should hold (node/pipeline/planning/placement.py). The highest number counts."""
 
     number: Count = 0
     stages: dict[IdTail, Stages] = Field(default={}, max_length=MAX_MACHINES)

@@ -9,7 +9,7 @@ import torch
 
 from node.checkpoints.available_snapshots import final_patience_s
 from node.data.shard_supply import listed_shards
-from node.learners.pipeline.stage_backup import decode_stage
+from node.pipeline.stage_backup import decode_stage
 from protocol.blobs.store import BlobStore
 from protocol.errors import TransportError, first_leaf
 from protocol.identity import BlobId

@@ -10,7 +10,7 @@ import pytest
 
 from bootstrap.serve import ServeOptions, serve_run
 from node.events import EventLog
-from node.peer.join import join
+from node.join import join
 from node.peer.options import PeerOptions
 from node.runtime.home import Home, blobs_of
 from protocol.blobs.store import BlobDamagedError, BlobStore
@@ -70,7 +70,7 @@ async def test_a_volunteer_has_no_blob_of_another_run_even_if_the_manifest_names
         "new_peer": peer,
     }
     for name, value in replaced.items():
-        monkeypatch.setattr(f"node.peer.join.{name}", value)
+        monkeypatch.setattr(f"node.join.{name}", value)
     config = DaemonConfig()
     await join(home, config, PeerOptions(), events=EventLog(), monitor=Mock(), on_start=AsyncMock())
     assert peer.call_args.args[1].store.blobs() == []

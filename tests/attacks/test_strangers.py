@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from node.learners.pipeline.planning.plan_book import PlanBook
-from node.learners.pipeline.planning.plan_document import PLAN_PROTOCOL
+from node.pipeline.planning.plan_book import PlanBook
+from node.pipeline.planning.plan_document import PLAN_PROTOCOL
 from node.status.document import STATUS_PROTOCOL
 from node.swarm.control_gossip import CONTROL_PROTOCOL
 from protocol.errors import LlmNodeError

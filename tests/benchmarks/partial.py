@@ -41,10 +41,10 @@ from model.architectures.transformer import Stage
 from model.data.batches import Windows, heldout_batches
 from model.data.shards import Tokens
 from model.training.lr_schedule import lr_scale
-from node.learners.pipeline.codec import ActivationCodec
-from node.learners.pipeline.planning.problem import orders
-from node.learners.pipeline.routing import Holder, StageMap
-from node.learners.pipeline.stage_learner import StageLearner
+from node.pipeline.passes.codec import ActivationCodec
+from node.pipeline.passes.routing import Holder, StageMap
+from node.pipeline.planning.problem import orders
+from node.pipeline.stage_learner import StageLearner
 from protocol.identity import PeerId
 from protocol.run.manifest import Manifest, ModelSpec
 from tests.benchmarks.harness import Line, arguments_for, finish, run_missing, stored

@@ -24,11 +24,11 @@ from typing import Any
 
 import numpy as np
 
-from node.learners.pipeline.planning.planner import Solution, solve
-from node.learners.pipeline.planning.problem import Case
+from node.pipeline.planning.planner import Solution, solve
+from node.pipeline.planning.problem import Case
 from tests.benchmarks.harness import arguments_for, finish
-from tests.node.learners.pipeline.planning import referee
-from tests.node.learners.pipeline.planning.bounds import lower_bound
+from tests.node.pipeline.planning import referee
+from tests.node.pipeline.planning.bounds import lower_bound
 
 PUBLISHED = ("small", "v1_default", "head_linkfix")
 

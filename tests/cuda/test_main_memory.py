@@ -29,7 +29,7 @@ from node.learners.full_model_learner import FullModelLearner
 from node.runtime.compute import release_freed_memory, reuse_freed_memory
 from protocol.blobs.store import BlobStore
 from tests.cuda.stub import RTX_4090
-from tests.node.learners.pipeline.records import peer_id
+from tests.node.pipeline.records import peer_id
 from tests.own_memory import watching_memory
 
 

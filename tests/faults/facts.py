@@ -15,11 +15,11 @@ from torch import Tensor
 from averaging.rule.slice import Outcome, RemoteUpdate, Slice, Update
 from node.checkpoints.snapshots import Snapshots
 from node.events import NodeEvent
-from node.learners.pipeline.stage_backup import StageBackup
 from node.peer.peer import Peer
-from node.peer.stage_machine import StageMachine
-from node.peer.stage_peer import StagePeer
 from node.peer.summary import Summary
+from node.pipeline.machine import StageMachine
+from node.pipeline.stage_backup import StageBackup
+from node.pipeline.stage_peer import StagePeer
 from node.rounds.learner import Learner
 from node.rounds.training_state import TrainingState
 from protocol.identity import PeerId

@@ -22,7 +22,7 @@ from node.checkpoints.approved import read_approved
 from node.events import EventLog, NodeEvent
 from node.peer.lifecycle import PeerState
 from node.peer.options import PeerOptions
-from node.peer.stage_machine import new_peer
+from node.pipeline.machine import new_peer
 from node.runtime.home import Home, blobs_of, keep_manifest
 from node.swarm.control_file import ControlFile
 from node.swarm.swarm_node import LocalResources

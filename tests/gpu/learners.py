@@ -7,7 +7,7 @@ from model.data.shards import decode_tokens
 from model.training.recipe import Recipe
 from model.training.savings import Savings
 from node.learners.full_model_learner import FullModelLearner
-from node.learners.pipeline.stage_learner import StageLearner
+from node.pipeline.stage_learner import StageLearner
 from protocol.identity import BlobId
 from protocol.run.manifest import Manifest
 from tests.node.learners.learners import device_learner, stage_learner

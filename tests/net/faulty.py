@@ -15,7 +15,7 @@ from unittest import mock
 
 from model.training.memory_estimate import MemoryEstimate
 from model.training.savings import Savings
-from node.learners.pipeline.worker import StageWorker
+from node.pipeline.passes.worker import StageWorker
 from protocol.run.records import StageMemory
 from tests.net.process import main_with_pauses
 
@@ -57,7 +57,7 @@ def faulty_main(orders: Path, stage: int) -> None:
     mock.patch.object(MemoryEstimate, "stage_memory", stage_memory).start()
     # The speeds in tests are noise.
     mock.patch("node.peer.choose_recipe.StageRecipes.measure_flops", return_value=1e9).start()
-    mock.patch("node.peer.stage_machine.LATEST_SPEED_WEIGHT", 0.0).start()
+    mock.patch("node.pipeline.machine.LATEST_SPEED_WEIGHT", 0.0).start()
     for kind in ("forward", "backward"):
         setattr(StageWorker, kind, _obeying(getattr(StageWorker, kind), kind, orders))
     main_with_pauses()

@@ -23,7 +23,7 @@ import psutil
 
 from llm_node.cli.main import main
 from node.learners.full_model_learner import FullModelLearner
-from node.learners.pipeline.steps import PipelineSteps
+from node.pipeline.steps import PipelineSteps
 from tests.events import check_names
 
 ROOT = Path(__file__).parents[2]

@@ -94,7 +94,7 @@ def main_with_two_ranks() -> None:
     """`llm-node` on a machine with two GPUs, for which the CPU stands in."""
     with (
         mock.patch("node.peer.choose_devices._gpus", return_value=[0, 1]),
-        mock.patch("node.peer.join.choose_devices", lambda manifest, options: options),
+        mock.patch("node.join.choose_devices", lambda manifest, options: options),
     ):
         main_with_pauses()
 

@@ -30,7 +30,7 @@ from tests.events import check_names
 from tests.net.faulty import faulty_main, give_order
 from tests.net.process import ROOT, Event, NodeProcess, command_line, environment
 from tests.net.swarm import LISTEN, RealSwarm
-from tests.node.learners.pipeline.stages import Pipeline, whole_gradients
+from tests.node.pipeline.stages import Pipeline, whole_gradients
 from tests.node.runs import TINY
 from tests.waiting import eventually_blocking
 

@@ -5,8 +5,8 @@ import shutil
 from pathlib import Path
 
 from model.formats.checkpoint import save_checkpoint
+from node.join import _remember_run
 from node.learners.full_model_learner import FullModelLearner
-from node.peer.join import _remember_run
 from node.runtime.home import Home, keep_manifest
 from protocol.run.records import LedgerState
 from protocol.run.signed_manifest import SignedManifest

@@ -24,13 +24,13 @@ from llm_node.results.trained_model import load_trained
 from model.data.shards import ShardIndex
 from node.checkpoints.approved import read_approved
 from node.events import EventLog, LogToEvents
-from node.learners.pipeline.stage_backup import COPIES_FILE
+from node.join import join
 from node.limits.monitor import LimitsMonitor
 from node.limits.own_pause import pause
 from node.limits.settings import change_limits
-from node.peer.join import join
 from node.peer.options import PeerOptions
 from node.peer.peer import Peer
+from node.pipeline.stage_backup import COPIES_FILE
 from node.runtime.home import Home, load_run
 from node.runtime.pins import PINS_FILE
 from node.swarm.swarm_node import LocalResources
@@ -139,7 +139,7 @@ def simulated() -> Iterator[MemoryNetwork]:
         return MemoryTransport(network, identity.peer_id, validator=validate_entry)
 
     with pytest.MonkeyPatch.context() as patch:
-        for module in ("bootstrap.serve", "node.peer.join"):
+        for module in ("bootstrap.serve", "node.join"):
             patch.setattr(f"{module}.Libp2pTransport", transport)
             patch.setattr(f"{module}.ThreadCompute", lambda: _Compute(STEP_S, 0.05, room=Room(1)))
             patch.setattr(f"{module}.LocalResources", functools.partial(LocalResources, clock=network.new_clock()))

@@ -20,8 +20,8 @@ from node.limits.monitor import LimitsMonitor
 from node.peer.choose_recipe import StageRecipes
 from node.peer.options import PeerOptions
 from node.peer.peer import Peer
-from node.peer.stage_machine import new_peer
 from node.peer.summary import Summary
+from node.pipeline.machine import new_peer
 from node.runtime.compute import Compute
 from node.runtime.home import Home, keep_manifest
 from node.swarm.session import Session

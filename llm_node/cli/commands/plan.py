@@ -54,9 +54,9 @@ def plan(
             raise UserError("--out, --gantt and --full are for case files; leave them out with --peer")
         _show_live(peer, home=home, public_relays=public_relays, as_json=as_json)
         return
-    from node.learners.pipeline.planning.planner import solve  # scipy takes a moment to load
-    from node.learners.pipeline.planning.problem import load_case
-    from node.learners.pipeline.planning.simulate import has_simulator, why_no_simulator
+    from node.pipeline.planning.planner import solve  # scipy takes a moment to load
+    from node.pipeline.planning.problem import load_case
+    from node.pipeline.planning.simulate import has_simulator, why_no_simulator
 
     if not has_simulator():
         raise UserError(why_no_simulator())
@@ -86,7 +86,7 @@ def plan(
 def _show_live(peer: str, *, home: Path | None, public_relays: bool, as_json: bool) -> None:
     from llm_node.status_client.fetch import fetch_frame
     from llm_node.status_client.inquiry import inquiry_of
-    from node.learners.pipeline.planning.plan_document import MAX_PLAN_BYTES, PLAN_PROTOCOL, PlanDocument
+    from node.pipeline.planning.plan_document import MAX_PLAN_BYTES, PLAN_PROTOCOL, PlanDocument
     from node.runtime.home import Home
     from protocol.run.manifest_transfer import MANIFEST_PROTOCOL
     from protocol.run.signed_manifest import SignedManifest

@@ -31,8 +31,8 @@ from llm_node.estimate.length import (
 )
 from llm_node.estimate.peer_kinds import PEER_KINDS
 from model.training.batch_size import AMPLE_STEPS
-from node.learners.pipeline.planning.simulate import why_no_simulator
 from node.peer.little_change import FEW_STEPS
+from node.pipeline.planning.simulate import why_no_simulator
 from node.units import count, duration, gibibytes, length_text, needed_gibibytes, rate, size
 from protocol.run.manifest import Manifest
 

@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from node.learners.pipeline.planning.planner import Solution
-    from node.learners.pipeline.planning.problem import Case
+    from node.pipeline.planning.planner import Solution
+    from node.pipeline.planning.problem import Case
 
 
 def draw_gantt(case: Case, solution: Solution, path: Path) -> None:
@@ -16,7 +16,7 @@ def draw_gantt(case: Case, solution: Solution, path: Path) -> None:
     from matplotlib.figure import Figure
     from matplotlib.patches import Patch
 
-    from node.learners.pipeline.planning.simulate import LOSS
+    from node.pipeline.planning.simulate import LOSS
 
     kinds = (("forward", "#4c78a8"), ("loss", "#e0a030"), ("backward", "#72b79c"))
     rows = [(stage, node) for stage, nodes in enumerate(solution.plan.partition) for node in nodes]

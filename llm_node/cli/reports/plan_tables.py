@@ -14,9 +14,9 @@ from rich.text import Text
 from node.units import count
 
 if TYPE_CHECKING:
-    from node.learners.pipeline.planning.plan_document import PlanDocument
-    from node.learners.pipeline.planning.planner import Solution
-    from node.learners.pipeline.planning.problem import Case
+    from node.pipeline.planning.plan_document import PlanDocument
+    from node.pipeline.planning.planner import Solution
+    from node.pipeline.planning.problem import Case
 
 
 MAX_ROWS = 40

@@ -21,7 +21,7 @@ from unittest import mock
 
 from llm_node.cli.main import main
 from node.learners.full_model_learner import FullModelLearner
-from node.learners.pipeline.steps import PipelineSteps
+from node.pipeline.steps import PipelineSteps
 from tests.benchmarks.delivery_runs.cases import DeliveryCase
 from tests.benchmarks.delivery_runs.tasks import Task, pretraining_conversations, write_conversations
 from tests.events import check_names

@@ -12,7 +12,7 @@ from protocol.blobs.store import BlobStore
 from tests.model.data.packed import as_shard, conversations, loss_of_each_alone
 from tests.model.hardware.fake_gpus import FakeGpu, plug_in, refuse_tensors
 from tests.model.shapes import our_decoder
-from tests.node.learners.pipeline.stage_backups import MANIFEST, publish
+from tests.node.pipeline.stage_backups import MANIFEST, publish
 
 
 def test_the_loss_is_measured_on_an_answer_after_a_very_long_question(store: BlobStore) -> None:

@@ -15,7 +15,7 @@ from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
 from protocol.identity import BlobId
 from tests.node.learners.learners import stage_learner
-from tests.node.learners.pipeline.stage_backups import MANIFEST, approve, publish
+from tests.node.pipeline.stage_backups import MANIFEST, approve, publish
 
 
 def test_the_full_model_is_assembled_from_its_stages(store: BlobStore, tmp_path: Path) -> None:

@@ -26,7 +26,7 @@ from protocol.run.signed_manifest import SignedManifest
 from tests.bootstrap.creation.requests import request
 from tests.llm_node.cli.runner import done
 from tests.llm_node.results.exports import checked
-from tests.node.learners.pipeline.stage_backups import approve
+from tests.node.pipeline.stage_backups import approve
 from tests.node.runs import write_corpus
 from tests.own_memory import watching_memory
 from tests.protocol.samples import ORGANISER

@@ -20,7 +20,7 @@ from protocol.run.records import LedgerState, SnapshotRef
 from protocol.run.signed_manifest import SignedManifest
 from tests.node.homes import left_home
 from tests.node.learners.learners import snapshot_of
-from tests.node.learners.pipeline.stage_backups import approve
+from tests.node.pipeline.stage_backups import approve
 from tests.node.runs import Run
 from tests.protocol.samples import ORGANISER, flip_bit
 

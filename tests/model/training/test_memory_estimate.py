@@ -15,7 +15,7 @@ from model.training.savings import Savings
 from node.learners.cluster.memory import ClusterEstimate
 from protocol.run.manifest import Manifest, ModelSpec, SyncSpec
 from tests.averaging.replicas import new_replica
-from tests.node.learners.pipeline.stages import staged_manifest
+from tests.node.pipeline.stages import staged_manifest
 from tests.node.runs import Run, changed
 
 LARGE_VOCABULARY = ModelSpec(

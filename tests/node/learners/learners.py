@@ -17,9 +17,9 @@ from model.training.initial_model import initial_model
 from model.training.recipe import PLAIN_RECIPE, Recipe
 from model.training.trainer import FullModelTrainer, StepStats
 from node.learners.full_model_learner import FullModelLearner
-from node.learners.pipeline.forwarder import Uplink
-from node.learners.pipeline.stage_learner import StageLearner
-from node.learners.pipeline.stage_trainer import StageTrainer
+from node.pipeline.passes.forwarder import Uplink
+from node.pipeline.passes.stage_trainer import StageTrainer
+from node.pipeline.stage_learner import StageLearner
 from node.rounds.learner import Learner
 from protocol.blobs.store import BlobStore
 from protocol.identity import BlobId

@@ -20,8 +20,8 @@ from tests.bootstrap.creation.requests import request
 from tests.model.data.reading.files import jsonl, written
 from tests.model.shapes import our_decoder
 from tests.node.learners.learners import backend_of, batches_of, learner_of
-from tests.node.learners.pipeline.stages import CONFIG, microbatches
-from tests.node.learners.pipeline.workers import two_workers
+from tests.node.pipeline.stages import CONFIG, microbatches
+from tests.node.pipeline.workers import two_workers
 from tests.node.runs import FOR_CHATS, tiny_run, write_conversations, write_corpus
 from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import ORGANISER

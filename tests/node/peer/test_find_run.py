@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from node.join import _remember_run
 from node.peer.find_run import Wanted, enter_run
-from node.peer.join import _remember_run
 from node.peer.options import PeerOptions
 from node.peer.peer import newer_run
 from node.runtime.home import Home

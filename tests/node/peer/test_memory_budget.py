@@ -12,11 +12,11 @@ import torch
 from model.training.memory_estimate import MemoryEstimate
 from model.training.optimizer import InnerOptimizer
 from node.learners.full_model_learner import FullModelLearner
-from node.learners.pipeline.worker import StageWorker
 from node.limits import own_pause
 from node.peer.language_model_workload import LanguageModelWorkload
 from node.peer.memory_budget import FORGET_FAILURE_S, MAX_FAILURES, MEASURE_AGAIN_S, RETRY_AFTER_S, MemoryBudget
 from node.peer.options import PeerOptions
+from node.pipeline.passes.worker import StageWorker
 from node.rounds.training_state import TrainingState
 from node.runtime.home import Home
 from protocol.errors import OutOfMemoryError, first_leaf

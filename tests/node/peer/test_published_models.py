@@ -33,7 +33,7 @@ from protocol.run.records import SnapshotRef
 from protocol.run.signed_manifest import SignedManifest
 from tests.net.swarm import RealSwarm
 from tests.node.learners.learners import device_learner, snapshot_of, stage_learner
-from tests.node.learners.pipeline.stage_backups import approve
+from tests.node.pipeline.stage_backups import approve
 from tests.node.runs import TINY, Run, write_corpus
 from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import ORGANISER

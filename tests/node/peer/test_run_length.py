@@ -10,8 +10,8 @@ import pytest
 
 from llm_node.cli.reports.descriptions import summary_lines
 from node.learners.full_model_learner import FullModelLearner
-from node.learners.pipeline.stage_learner import StageLearner
 from node.peer.choose_recipe import choose_recipe
+from node.pipeline.stage_learner import StageLearner
 from node.rounds.schedule import Schedule
 from protocol.run.ledger import Ledger
 from protocol.run.records import LedgerState

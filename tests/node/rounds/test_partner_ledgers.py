@@ -15,7 +15,7 @@ from averaging.rule.slice import Update
 from averaging.transfer import ExchangeResult
 from model.training.flat_parameters import FlatWeights
 from node.events import EventLog
-from node.learners.pipeline.stage_records import StageView
+from node.pipeline.stage_records import StageView
 from node.rounds.partners import Partners
 from node.rounds.training_state import TrainingState
 from node.swarm.session import Session

@@ -19,7 +19,7 @@ from node.data.traffic_estimate import DIRECTORY_BYTES_PER_DAY, daily_traffic
 from node.peer.options import PeerOptions
 from node.units import needed_gibibytes, size
 from tests.llm_node.cli.runner import done, refused
-from tests.node.learners.pipeline.planning.cases import needs_simulator, without_simulator
+from tests.node.pipeline.planning.cases import needs_simulator, without_simulator
 from tests.node.runs import write_corpus
 
 

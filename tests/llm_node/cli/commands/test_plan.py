@@ -9,9 +9,9 @@ import pytest
 from typer.testing import CliRunner, Result
 
 from llm_node.cli.app import app
-from node.learners.pipeline.planning.problem import Plan
+from node.pipeline.planning.problem import Plan
 from protocol.errors import UserError
-from tests.node.learners.pipeline.planning.cases import (
+from tests.node.pipeline.planning.cases import (
     case_fields,
     drawn_case,
     needs_simulator,

@@ -1,0 +1,166 @@
+"""Chooses the peers on the path of a micro-batch: by the plan, or greedily if there is none.
+
+A greedy path is chosen as in SWARM (Ryabinin et al., arXiv 2301.11913): at every stage it takes the
+peer that is expected to be free first. The estimate uses the peer's speed and the number of
+micro-batches that this peer has sent it in the current iteration. The skipped stages are drawn at
+random for every micro-batch, so that over time every replica receives micro-batches of all first-stage peers.
+A replica on the machine of the previous peer is preferred, because that hop needs no network.
+"""
+
+import random
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from statistics import median_high
+
+from node.pipeline.planning.problem import is_order
+from protocol.identity import PeerId
+from protocol.run.records import PeerRecord
+
+MAX_SPEEDUP = 16.0
+"""A peer counts as at most this many times as fast as the median. Otherwise a peer that publishes a false speed would
+get all micro-batches."""
+TRIES = 64
+"""Attempts to draw a valid order of stages."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Holder:
+    """A peer that trains a stage.
+
+    Args:
+        forward_s: its forward pass of one micro-batch; 0 if unknown.
+        is_new: whether it appeared only seconds ago. Other peers may not know it yet, and would refuse a path through it.
+        machine: the id of its machine; None if unknown.
+    """
+
+    stage: int
+    forward_s: float = 0.0
+    is_new: bool = False
+    machine: PeerId | None = None
+
+
+class StageMap:
+    """The live stage peers as this peer sees them. A micro-batch visits `path_length` of the stages, among them
+    the first `fixed_stages`."""
+
+    def __init__(self, *, num_stages: int, path_length: int, fixed_stages: int = 1) -> None:
+        self.num_stages = num_stages
+        self.path_length = path_length
+        self._fixed_stages = fixed_stages
+        self._holders: dict[PeerId, Holder] = {}
+        self._left: dict[PeerId, int] = {}
+        """The stages of peers that have left in this iteration. Micro-batches still have them on their paths."""
+        self._num_given: Counter[PeerId] = Counter()
+        self._usual_s = 1.0
+        self.records: Mapping[PeerId, PeerRecord] = {}
+        """For the names of the peers in events."""
+
+    def update(self, holders: Mapping[PeerId, Holder]) -> None:
+        """Replace the map's content by the stage peers that are live now, including this peer."""
+        self._left |= {peer: each.stage for peer, each in self._holders.items()}
+        self._holders = {peer: each for peer, each in holders.items() if each.stage < self.num_stages}
+        self._usual_s = median_high([each.forward_s for each in holders.values() if each.forward_s > 0.0] or [1.0])
+
+    def begin_iteration(self) -> None:
+        """Forget the peers that have left, and how many micro-batches were sent to each peer."""
+        self._left.clear()
+        self._num_given.clear()
+
+    @property
+    def peers(self) -> list[PeerId]:
+        """All live stage peers."""
+        return sorted(self._holders)
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether every stage has a live peer."""
+        return len({each.stage for each in self._holders.values()}) == self.num_stages
+
+    def stage_of(self, peer: str) -> int | None:
+        """The stage that a peer holds; None for an unknown peer."""
+        holder = self._holders.get(PeerId(peer))
+        return None if holder is None else holder.stage
+
+    def _last_stage_of(self, peer: str) -> int | None:
+        stage = self.stage_of(peer)
+        return self._left.get(PeerId(peer)) if stage is None else stage
+
+    def share_machine(self, one: str, other: str) -> bool:
+        """Whether two live peers are known to run on the same machine."""
+        first, second = (self._holders.get(PeerId(peer)) for peer in (one, other))
+        return (
+            first is not None and second is not None and first.machine is not None and first.machine == second.machine
+        )
+
+    def is_broken(self, path: Sequence[str]) -> bool:
+        """Whether a peer of this path has left, and its stage has no other peer or only new ones."""
+        gone = (peer for peer in path if peer not in self._holders)
+        return any(all(self._holders[each].is_new for each in self.replicas(peer)) for peer in gone)
+
+    def holders(self, stage: int) -> list[PeerId]:
+        """The live peers of a stage, in a fixed order."""
+        return sorted(peer for peer, each in self._holders.items() if each.stage == stage)
+
+    def replicas(self, peer: str) -> list[PeerId]:
+        """The other peers of that peer's stage; the one that is expected to be free first comes first."""
+        stage = self._last_stage_of(peer)
+        return sorted((p for p in self._holders if self.stage_of(p) == stage and p != peer), key=self._free_after_s)
+
+    def is_path(self, peers: Sequence[str]) -> bool:
+        """Whether the rules allow a micro-batch to visit these peers in this order."""
+        stages = [stage for peer in peers if (stage := self._last_stage_of(peer)) is not None]
+        return len(stages) == len(peers) and is_order(stages, self.num_stages, self._fixed_stages)
+
+    def path(self, origin: PeerId, *, seed: str, planned: Mapping[int, PeerId | None] | None = None) -> list[PeerId]:
+        """Choose the path of one micro-batch, and count the micro-batch as sent to these peers.
+
+        The path is shorter than `path_length` if too few stages have live peers.
+
+        Args:
+            origin: a peer of stage 0.
+            seed: seed of the skipped stages, and of the choice between equal peers.
+            planned: the stages to visit after stage 0, and the peers that held them when the plan was made. Peers that
+                no longer hold their stage are replaced. Without a plan, or if a stage has no peer left, the path is
+                greedy.
+        """
+        rng = random.Random(seed)
+        held = [stage for stage in range(1, self.num_stages) if self.holders(stage)]
+        if not planned or not planned.keys() <= set(held):
+            planned = dict.fromkeys(self._draw_order(rng, held))
+        path = [origin]
+        for stage, peer in planned.items():
+            if peer is None or self.stage_of(peer) != stage:
+                holders = self.holders(stage)
+                rng.shuffle(holders)
+                holders.sort(key=self._free_after_s)
+                peer = min(
+                    holders, key=lambda each: (self._holders[each].is_new, not self.share_machine(path[-1], each))
+                )
+            path.append(peer)
+            self._num_given[peer] += 1
+        return path
+
+    def _free_after_s(self, peer: PeerId) -> float:
+        """Expected seconds until a peer has computed all micro-batches that this peer sent it, and one more."""
+        forward_s = max(self._holders[peer].forward_s or self._usual_s, self._usual_s / MAX_SPEEDUP)
+        return (self._num_given[peer] + 1) * forward_s
+
+    def _draw_order(self, rng: random.Random, held: list[int]) -> list[int]:
+        """Choose among these stages, in ascending order: all fixed ones, and some of the late ones.
+
+        The late ones are evenly spaced from a random start, so all are equally likely. An independent choice would often
+        make steps that `is_order` refuses, and mostly those to the last stages.
+        """
+        length = min(self.path_length - 1, len(held))
+        fixed = [stage for stage in held if stage < self._fixed_stages]
+        late = held[len(fixed) :]
+        num_visits = length - len(fixed)
+        if not num_visits:
+            return fixed
+        for _ in range(TRIES):
+            start = rng.randrange(len(late))
+            order = fixed + [late[(start + visit * len(late)) // num_visits] for visit in range(num_visits)]
+            if is_order((0, *order), self.num_stages):
+                return order
+        return held[:length]  # no valid order was found: too many neighbouring stages are lost

@@ -1,0 +1,463 @@
+"""The server of a stage peer: it checks the tasks that other peers send, computes them, and passes the results on.
+
+    forward    receive activations ─► compute ─► send the result on ─► release the previous peer from its responsibility
+    loss       at the origin: receive activations ─► head and loss ─► send the gradient to the last peer of the path
+    backward   receive a gradient ─► compute ─► send the result on, and ask the holder whether this pass counts
+    again      backward, instead of a replica that has failed; the activations come from the previous peer of the path
+
+If an iteration ends while a pass waits or runs, the result is neither passed on nor counted.
+"""
+
+import asyncio
+import contextlib
+import math
+import secrets
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, TypeVar
+
+from torch import Tensor
+
+from node.events import EventLog
+from node.pipeline.passes.codec import ActivationFormat, PassResult
+from node.pipeline.passes.forwarder import Forwarder, Uplink
+from node.pipeline.passes.links import NetworkLinks
+from node.pipeline.passes.messages import (
+    EVALUATION_PROTOCOL,
+    INPUT_PROTOCOL,
+    NOTICE_PROTOCOL,
+    TASK_PROTOCOL,
+    EvaluationRequest,
+    InputRequest,
+    Notice,
+    Reply,
+    Task,
+)
+from node.pipeline.passes.microbatches import Held, Microbatches, MicrobatchLostError
+from node.pipeline.passes.routing import StageMap
+from node.pipeline.passes.scheduler import Scheduler
+from node.pipeline.passes.terms import StageTerms
+from node.pipeline.passes.worker import StageWorker, Visit
+from node.pipeline.planning.simulate import BACKWARD, FORWARD, LOSS
+from node.runtime.compute import Compute, out_of_memory_cause
+from protocol.errors import LlmNodeError, OutOfMemoryError, ProtocolError, TransportError, is_out_of_memory
+from protocol.helpers.time_account import spending
+from protocol.identity import PeerId
+from protocol.run.records import MAX_PATHS
+from protocol.wire.messages import bulk_buffer, read_bulk, read_bulk_into, read_message, write_bulk, write_message
+from protocol.wire.transport import Stream, Transport
+
+T = TypeVar("T")
+
+HEADER_TIMEOUT_S = ANSWER_TIMEOUT_S = 10.0
+"""Time limits for the first message of a stream, and for the answer whether a gradient counts."""
+ANNOUNCE_TIMEOUT_S = 1.0
+"""A peer that leaves waits at most this long until the others know that its last iteration has ended."""
+MAX_WAIT_S = 0.005
+"""If a task waited longer than this, its network link is not measured, because the payload may have arrived during the wait."""
+LATEST_WEIGHT = 0.2
+"""Weight of the latest pass in the moving averages of this peer's speed."""
+
+
+class StageServer:
+    """Serves the tasks of one stage peer, and sends the micro-batches that it starts."""
+
+    def __init__(
+        self,
+        terms: StageTerms,
+        *,
+        transport: Transport,
+        compute: Compute,
+        worker: StageWorker,
+        stages: StageMap,
+        events: EventLog,
+        uplink: Uplink,
+    ) -> None:
+        self.peer = transport.peer_id
+        self.stages = stages
+        self.compute = compute
+        self._terms = terms
+        self._transport = transport
+        self._worker = worker
+        self._codec = terms.codec
+        self._scheduler = Scheduler(terms.slots)
+        self._forwarder = Forwarder(
+            terms, transport=transport, stages=stages, events=events, compute=compute, uplink=uplink
+        )
+        self.microbatches = Microbatches(terms, self.peer, stages, self._scheduler)
+        self.links = NetworkLinks(transport, payload_bytes=terms.codec.mean_bytes)
+        self.pass_s: dict[int, float] = {}
+        """Moving averages of the seconds of a pass, by FORWARD, LOSS and BACKWARD."""
+        self.paths: deque[list[str]] = deque(maxlen=min(MAX_PATHS, terms.per_origin))
+        """The paths of this peer's last finished micro-batches, with the substitutes for peers that failed."""
+        self._unconfirmed = asyncio.Lock()
+        """Held from before a backward pass until its gradients are counted or dropped, because they are as large as the
+        weights. Other kinds of passes may run meanwhile."""
+        self._evaluating = asyncio.Lock()
+        self._memory_problem = ""
+        self._is_out_of_memory = asyncio.Event()
+        self._announcements: set[asyncio.Future[list[None]]] = set()
+        self._handlers = {
+            TASK_PROTOCOL: self.serve_task,
+            INPUT_PROTOCOL: self.serve_input,
+            NOTICE_PROTOCOL: self.serve_notice,
+            EVALUATION_PROTOCOL: self.serve_evaluation,
+        }
+        for protocol, handler in self._handlers.items():
+            transport.handle(protocol, handler)
+
+    async def close(self) -> None:
+        """Accept no more requests. Announcements in progress have ANNOUNCE_TIMEOUT_S to arrive."""
+        for protocol in self._handlers:
+            self._transport.unhandle(protocol)
+        self.microbatches.close(for_good=True)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(ANNOUNCE_TIMEOUT_S):
+                await asyncio.gather(*self._announcements)
+
+    async def raise_when_out_of_memory(self) -> None:
+        """Wait until memory has run out in a pass for another peer, and then raise OutOfMemoryError."""
+        await self._is_out_of_memory.wait()
+        raise OutOfMemoryError(f"{self._memory_problem}; close other programs")
+
+    @contextlib.contextmanager
+    def _noting_out_of_memory(self) -> Iterator[None]:
+        """Pass such an error to `raise_when_out_of_memory`, because those of handlers and heartbeat callbacks are only logged."""
+        try:
+            yield
+        except Exception as error:  # raised again unless memory ran out
+            if not is_out_of_memory(error):
+                raise
+            self._memory_problem = out_of_memory_cause(error)
+            self._is_out_of_memory.set()
+
+    # ---- micro-batches that this peer starts, at stage 0
+
+    async def train(self, tokens: Tensor, *, path: list[PeerId]) -> float:
+        """Send one micro-batch through the pipeline and back.
+
+        Args:
+            tokens: int64 [B, T + 1].
+            path: the peers to visit, beginning with this peer; at least two.
+
+        Returns:
+            The loss in nats per token, once the gradients are counted at all peers of the path.
+
+        Raises:
+            MicrobatchLostError: the micro-batch did not come back. Gradients that were already counted stay counted.
+        """
+        if len(path) < 2:
+            raise MicrobatchLostError("no other stage has a peer")
+        task = Task(
+            run=self._terms.run,
+            iteration=self.microbatches.iteration,
+            microbatch=secrets.randbits(62),
+            kind="forward",
+            path=list(path),
+            position=0,
+            payload_bytes=self._codec.activations.num_bytes,
+        )
+        loop = asyncio.get_running_loop()
+        finished: asyncio.Future[float] = loop.create_future()
+        held = self.microbatches.take(task.key, Held(path=task.path, finished=finished))
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                visit = tasks.create_task(self._visit_forward(task, self._worker.admit(tokens), loop.create_future()))
+                await asyncio.wait((visit, finished), return_when=asyncio.FIRST_COMPLETED)
+                if finished.done():
+                    visit.cancel()  # the micro-batch has come back, or is lost
+            if not finished.done() and not visit.result():
+                raise MicrobatchLostError("no peer accepted the micro-batch")
+            loss = await finished
+            self.paths.append(held.path)
+            return loss
+        finally:
+            self.microbatches.forget(task, held)
+
+    def announce_end(self, peers: Iterable[PeerId]) -> asyncio.Future[list[None]]:
+        """Tell these peers that all our micro-batches have come back or are lost; returns a future to wait for that."""
+        iteration = self.microbatches.iteration
+        notice = Notice(run=self._terms.run, iteration=iteration, kind="end")
+        self.microbatches.note_end(self.peer, iteration)
+        announcement = asyncio.gather(*(self._forwarder.notify(peer, notice) for peer in peers if peer != self.peer))
+        self._announcements.add(announcement)
+        announcement.add_done_callback(self._announcements.discard)
+        return announcement
+
+    # ---- handlers of streams
+
+    async def serve_task(self, stream: Stream) -> None:
+        """Handler of `/llm-node/stage/1`; see node/pipeline/passes/messages.py."""
+        serve = {"forward": self._forward, "loss": self._loss, "backward": self._backward, "again": self._again}
+        async with asyncio.timeout(HEADER_TIMEOUT_S):
+            task = await read_message(stream, Task)
+        read_at_s = asyncio.get_running_loop().time()
+        refusal = await self.microbatches.refusal(task, stream.peer)
+        if refusal is not None:
+            await write_message(stream, Reply(ok=False, reason=refusal))
+            return
+        if task.payload_bytes != self._codec.for_hop(is_local=task.is_local).of_task(task.kind).num_bytes:
+            raise ProtocolError("payload of a wrong size", peer=stream.peer)
+        self._forwarder.heard_from(stream.peer)
+        with self._noting_out_of_memory():
+            await serve[task.kind](stream, task, read_at_s)
+
+    async def serve_input(self, stream: Stream) -> None:
+        """Handler of `/llm-node/stage-input/1`."""
+        async with asyncio.timeout(HEADER_TIMEOUT_S):
+            request = await read_message(stream, InputRequest)
+        held = self.microbatches.find((request.origin, request.microbatch), request.iteration)
+        if held is None or held.sent is None or not self._is_valid(request, stream.peer):
+            await write_message(stream, Reply(ok=False, reason="unknown"))
+            return
+        await write_message(stream, Reply(ok=True))
+        await write_bulk(stream, await held.sent.payload(self.compute, is_local=request.is_local))
+
+    async def serve_notice(self, stream: Stream) -> None:
+        """Handler of `/llm-node/stage-notice/1`."""
+        async with asyncio.timeout(HEADER_TIMEOUT_S):
+            notice = await read_message(stream, Notice)
+        if notice.run != self._terms.run:
+            return
+        if notice.kind == "end":
+            if self.stages.stage_of(stream.peer) == 0:
+                self.microbatches.note_end(stream.peer, notice.iteration)
+            return
+        held = self.microbatches.find((self.peer, notice.microbatch), notice.iteration)
+        if held is not None and (notice.kind == "lost") == (held.phase == "out"):
+            held.lose(f"…{stream.peer[-8:]} could not pass the micro-batch on")
+
+    async def serve_evaluation(self, stream: Stream) -> None:
+        """Handler of `/llm-node/stage-forward/1`: one forward pass for a peer of stage 0."""
+        async with asyncio.timeout(self._terms.hop_timeout_s):
+            request = await read_message(stream, EvaluationRequest)
+            if not self._is_valid(request, stream.peer) or self.stages.stage_of(stream.peer) != 0:
+                await write_message(stream, Reply(ok=False, reason="not-for-me"))
+                return
+            with self._noting_out_of_memory():
+                async with self._evaluating:
+                    await write_message(stream, Reply(ok=True))
+                    format = self._codec.for_hop(is_local=request.is_local).activations
+                    hidden = await read_bulk(stream, format.num_bytes)
+                    result = await self.compute.run(self._run_evaluation, format, hidden)
+                await write_bulk(stream, result)
+
+    def _is_valid(self, request: InputRequest | EvaluationRequest, sender: PeerId) -> bool:
+        return request.run == self._terms.run and (self._forwarder.is_local(sender) or not request.is_local)
+
+    # ---- the tasks
+
+    async def _forward(self, stream: Stream, task: Task, read_at_s: float) -> None:
+        held = self.microbatches.take(task.key, Held(path=task.path))
+        is_done = False
+        try:
+            inputs, payload = await self._receive(stream, task, read_at_s)
+            tokens = self._codec.for_hop(is_local=task.is_local).activations.decode_tokens(payload)
+            taken: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+            async with asyncio.TaskGroup() as tasks:
+                visit = tasks.create_task(self._visit_forward(task, self._worker.admit(inputs, tokens), taken))
+                while not taken.done():
+                    await asyncio.wait((taken,), timeout=self._terms.hop_timeout_s / 2)
+                    if not taken.done() and held.sent is not None:
+                        # Otherwise the previous peer would time out while this peer tries several next peers.
+                        with contextlib.suppress(TransportError):
+                            await write_message(stream, Reply(ok=True, reason="trying"))
+                with contextlib.suppress(TransportError):  # the previous peer may be gone; the micro-batch continues
+                    await write_message(stream, Reply(ok=taken.result(), reason="" if taken.result() else "failed"))
+                is_done = await visit
+        finally:
+            if not is_done:
+                self.microbatches.forget(task, held)
+
+    async def _visit_forward(self, task: Task, visit: Visit, taken: asyncio.Future[bool]) -> bool:
+        """Compute a forward pass and send the result on; returns whether that succeeded.
+
+        Args:
+            taken: receives whether another peer has accepted the micro-batch, as soon as that is known.
+        """
+        async with self._scheduler.acquire(takes_slot=True):
+            held = self.microbatches.get(task)
+            if held is None:
+                self._scheduler.free_slot()
+                taken.set_result(False)
+                return False
+            held.has_slot = True
+            held.visit = visit
+            held.sent = output = await self._timed(FORWARD, self._run_forward, visit, self._is_next_local(task))
+        if self.microbatches.get(task) is not held:
+            visit.remove()  # the pass may have stored its graph after the removal
+            taken.set_result(False)
+            return False
+        return await self._forwarder.forward(
+            task, output, taken, lambda: held if self.microbatches.get(task) is held else None
+        )
+
+    async def _loss(self, stream: Stream, task: Task, read_at_s: float) -> None:
+        hidden, _ = await self._receive(stream, task, read_at_s)
+        held = self.microbatches.get(task)
+        if held is None or held.phase != "out":  # lost, or already received from another peer
+            await write_message(stream, Reply(ok=False, reason="unknown"))
+            return
+        held.phase = "turned"
+        held.path = task.path
+        await write_message(stream, Reply(ok=True))
+        async with self._scheduler.acquire():
+            if self.microbatches.get(task) is not held:
+                return
+            loss, gradient = await self._timed(LOSS, self._run_loss, held.visit, hidden, self._is_next_local(task))
+            held.loss = loss
+            task = task.model_copy(update={"loss": loss if math.isfinite(loss) else None})
+        counts: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        counts.set_result(True)
+        if not await self._forwarder.backward(task, gradient, counts):
+            held.lose("no peer accepted its gradient")
+
+    async def _backward(self, stream: Stream, task: Task, read_at_s: float) -> None:
+        held = self.microbatches.get(task)
+        assert held is not None, "Microbatches.refusal accepts no gradient without its micro-batch"
+        held.phase = "back"
+        try:
+            gradient, _ = await self._receive(stream, task, read_at_s)
+        except BaseException:
+            if held.finished is None:
+                self.microbatches.forget(task, held)
+            held.lose("its gradient was not received")
+            raise
+        await self._visit_backward(task, gradient, stream)
+
+    async def _again(self, stream: Stream, task: Task, read_at_s: float) -> None:
+        held = self.microbatches.take(task.key, Held(path=task.path, phase="back"))
+        try:
+            gradient, _ = await self._receive(stream, task, read_at_s)
+            inputs, tokens = await self._forwarder.fetch_input(task)
+        except BaseException:
+            self.microbatches.forget(task, held)
+            raise
+        if self.microbatches.get(task) is held:
+            held.visit = self._worker.admit(inputs, tokens)
+            await self._visit_backward(task, gradient, stream)
+
+    async def _visit_backward(self, task: Task, gradient: Tensor, holder: Stream) -> None:
+        """Compute a backward pass, send the result on, and count the pass if the holder, which sent the gradient,
+        confirms it."""
+        held = self.microbatches.get(task)
+        try:
+            with contextlib.ExitStack() as unconfirmed:
+                await self._unconfirmed.acquire()
+                unconfirmed.callback(self._unconfirmed.release)
+                async with self._scheduler.acquire():
+                    if held is None or (visit := held.visit) is None:  # it has been removed
+                        return
+                    unconfirmed.callback(visit.remove)
+                    visit.loss = math.nan if task.loss is None else task.loss
+                    self.microbatches.free_slot(held)
+                    onward = await self._timed(BACKWARD, self._run_backward, visit, gradient, self._is_next_local(task))
+                await self._count(task, held, onward, holder, free_gradients=unconfirmed.close)
+        finally:
+            if held is not None and held.finished is None:
+                self.microbatches.forget(task, held)
+
+    async def _count(
+        self, task: Task, held: Held, onward: PassResult | None, holder: Stream, *, free_gradients: Callable[[], None]
+    ) -> None:
+        """Add the gradients of a backward pass to this iteration's sum, but only after the holder has confirmed the pass.
+        The gradient is sent to the next peer at once. That peer then waits for our confirmation."""
+        counts: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        try:
+            await write_message(holder, Reply(ok=True))
+        except TransportError:
+            return  # the holder has stopped waiting for this peer
+        async with asyncio.TaskGroup() as tasks:
+            if onward is not None:
+                passing = tasks.create_task(self._forwarder.backward(task, onward, counts))
+            does_count = await _read_last_answer(holder) and await self._commit(task, held)
+            free_gradients()
+            counts.set_result(does_count)
+            if not does_count:
+                if onward is not None:
+                    passing.cancel()
+            elif held.finished is None:
+                self.microbatches.forget(task, held)
+            elif not held.finished.done():  # this is the origin: the micro-batch is back
+                assert held.loss is not None
+                held.finished.set_result(held.loss)
+
+    async def _commit(self, task: Task, held: Held) -> bool:
+        """Count the gradients of a micro-batch; False if the iteration has ended meanwhile."""
+        # Do not wait for the pass in progress, because other peers wait for this answer.
+        run = self.compute.run_in_second_thread if self._worker.can_commit_during_passes else self.compute.run
+        if held.visit is not None and await run(self._worker.commit, held.visit):
+            return True
+        await self._forwarder.report_loss(task)
+        return False
+
+    async def _receive(self, stream: Stream, task: Task, read_at_s: float) -> tuple[Tensor, memoryview]:
+        """Read the payload of a task, and confirm it. Returns the decoded values, and the payload.
+
+        Args:
+            read_at_s: loop time at which the task was read. The payload follows at once, so its arrival shows how fast
+                the network link is.
+        """
+        loop = asyncio.get_running_loop()
+        has_waited = loop.time() - read_at_s > MAX_WAIT_S
+        format = self._codec.for_hop(is_local=task.is_local).of_task(task.kind)
+        payload = bulk_buffer(format.num_bytes)
+        await read_bulk_into(stream, payload)
+        if not has_waited and not task.is_local:
+            self.links.note_transfer(stream.peer, format.num_bytes, loop.time() - read_at_s)
+        await write_message(stream, Reply(ok=True))  # only now, because it releases the sender's uplink
+        try:
+            # Do not wait for the pass in progress, or the task would enter the queue too late.
+            return await self.compute.run_in_second_thread(format.decode, payload), payload
+        except ProtocolError:
+            with contextlib.suppress(TransportError):
+                await write_message(stream, Reply(ok=False, reason="bad-payload"))
+            raise
+
+    # ---- computations
+
+    async def measure_speed(self) -> None:
+        """Run a forward pass, so that `pass_s` is up to date although this peer gets no micro-batches."""
+        for kind in (LOSS, BACKWARD):  # peers then estimate them from the forward pass
+            self.pass_s.pop(kind, None)
+        format = self._codec.activations
+        with self._noting_out_of_memory():
+            await self._timed(FORWARD, self._run_evaluation, format, memoryview(bytes(format.num_bytes)))
+
+    def _is_next_local(self, task: Task) -> bool:
+        """Whether the planned receiver of this task's result runs on this machine."""
+        position = task.position + (1 if task.kind == "forward" else -1)
+        return self._forwarder.is_local(task.path[position % len(task.path)])
+
+    async def _timed(self, kind: int, function: Callable[..., T], *args: Any) -> T:
+        """Run a pass and remember how long it took."""
+        result, seconds = await self.compute.timed(function, *args)
+        self.pass_s[kind] = (1.0 - LATEST_WEIGHT) * self.pass_s.get(kind, seconds) + LATEST_WEIGHT * seconds
+        return result
+
+    def _run_forward(self, visit: Visit, is_local: bool) -> PassResult:
+        return PassResult(self._codec, self._worker.forward(visit), visit.tokens).encode(is_local=is_local)
+
+    def _run_loss(self, visit: Visit, hidden: Tensor, is_local: bool) -> tuple[float, PassResult]:
+        loss, gradient = self._worker.loss(visit, hidden)
+        return loss, PassResult(self._codec, gradient).encode(is_local=is_local)
+
+    def _run_backward(self, visit: Visit, gradient: Tensor, is_local: bool) -> PassResult | None:
+        onward = self._worker.backward(visit, gradient)
+        return None if onward is None else PassResult(self._codec, onward).encode(is_local=is_local)
+
+    @spending("evaluation")
+    def _run_evaluation(self, format: ActivationFormat, hidden: memoryview) -> memoryview:
+        inputs = format.decode(hidden)
+        tokens = format.decode_tokens(hidden)
+        return format.encode(self._worker.run_layers(inputs, tokens), tokens)
+
+
+async def _read_last_answer(holder: Stream) -> bool:
+    """Whether the holder confirms that a gradient counts."""
+    with contextlib.suppress(LlmNodeError, TimeoutError):
+        async with asyncio.timeout(ANSWER_TIMEOUT_S):
+            reply = await read_message(holder, Reply)
+        await holder.close()  # the holder waits for that
+        return reply.ok
+    return False

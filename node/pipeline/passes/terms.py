@@ -1,0 +1,26 @@
+"""The settings that all stage peers of a run share."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from node.pipeline.passes.codec import ActivationCodec
+from protocol.identity import RunId
+
+
+@dataclass(slots=True, kw_only=True)
+class StageTerms:
+    """Settings of the run that are the same for all stage peers.
+
+    Args:
+        slots: most micro-batches that a peer holds between their forward and backward pass.
+        per_origin: most micro-batches of one first-stage peer that a peer holds at the same time.
+        hop_timeout_s: how long a holder waits until the next peer has computed a task, including the time in its queue.
+            This changes with the speed of the peers.
+    """
+
+    run: RunId
+    codec: ActivationCodec
+    slots: int
+    per_origin: int = 64
+    hop_timeout_s: float = 30.0

@@ -1,0 +1,286 @@
+"""Computes the passes of single micro-batches through one stage.
+
+A forward pass keeps its autograd graph until the gradient arrives. With activation checkpointing, that is only the
+input of each layer. Averaging may change the weights in between, and the backward pass may then use the new ones.
+
+The gradients of a backward pass are kept apart until `commit`, so that they can be dropped if this peer was too slow
+and another replica has computed the same micro-batch. Those of the head count at once, because no replica repeats a loss.
+
+Gradients are sums over targets, the tokens that count in the loss. The inner step divides them by the number of targets
+that visited this replica, so a replica that is skipped more often learns at the same rate.
+
+Shapes: B sequences, T tokens, W width.
+"""
+
+import math
+import threading
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+
+from kernels.threads import in_threads
+from model.architectures.transformer import Stage, trained_parameters
+from model.data.batch_format import token_ids
+from model.data.batches import num_targets
+from model.hardware.devices import allows_two_threads, is_cpu, synchronize
+from model.training.mixed_precision import MixedPrecision
+from model.training.recipe import PLAIN_RECIPE, Recipe
+from node.pipeline.passes.codec import plain_tokens
+from protocol.helpers.time_account import spending
+
+_LEAST_GRADIENT = 1e-12
+
+_Graph = list[tuple[Tensor, Tensor]]
+"""For each thread's sequences, the hidden states before and after the layers."""
+
+
+@dataclass(slots=True)
+class Visit:
+    """A micro-batch between its forward pass and `commit`.
+
+    Args:
+        inputs: hidden states [B, T, W]; at stage 0 the same as `tokens`.
+        tokens: int64 [B, T + 1] in main memory (model/data/batch_format.py).
+        graph: that of the forward pass; None if the backward pass must compute it.
+        gradients: of each weight, from the backward pass; None if it has none. The embedding's has only one row for each
+            distinct token.
+        loss: in nats per target; NaN if it is unknown.
+        is_removed: whether `remove` has been called.
+    """
+
+    inputs: Tensor
+    tokens: Tensor
+    graph: _Graph | None = None
+    gradients: Sequence[Tensor | None] = ()
+    loss: float = math.nan
+    is_removed: bool = False
+
+    def remove(self) -> None:
+        """Free the memory of this micro-batch. No further gradient of it counts."""
+        self.is_removed = True
+        self.graph = None
+        self.gradients = ()
+
+
+class StageWorker:
+    """Computes the passes of micro-batches through one stage, and sums their gradients.
+
+    All methods run on the compute thread, except that `admit` and `commit` may run at the same time as a pass.
+    """
+
+    def __init__(self, stage: Stage, recipe: Recipe = PLAIN_RECIPE) -> None:
+        self.stage = stage
+        self._mixed = MixedPrecision(stage, recipe.precision, compiles=recipe.compiles_layers)
+        self._saves_memory = recipe.savings.checkpointing
+        self.num_tokens = 0
+        """Tokens whose gradients are counted in this iteration."""
+        self._num_targets = 0
+        self._summed_loss = 0.0
+        self._embedding = stage.model.embed_tokens.weight if stage.number == 0 else None
+        self._parameters = list(trained_parameters(stage).values())
+        self._device = self._parameters[0].device
+        self.can_commit_during_passes = allows_two_threads(self._device)
+        self._counting = threading.Lock()
+        self._sums = [torch.zeros_like(parameter) for parameter in self._parameters]
+        """For each parameter, the sum of the gradients of all committed micro-batches. This is also the parameter's `grad`,
+        except during a pass, which collects its own gradients there."""
+        for parameter, summed in zip(self._parameters, self._sums, strict=True):
+            parameter.grad = summed
+
+    @property
+    def mean_loss(self) -> float:
+        """Of the micro-batches that are counted in this iteration, in nats per target; NaN if it is unknown."""
+        return self._summed_loss / self._num_targets if self._num_targets else math.nan
+
+    def admit(self, inputs: Tensor, tokens: Tensor | None = None) -> Visit:
+        """Begin the visit of a micro-batch. Neither stage 0 nor plain text needs `tokens`."""
+        if tokens is None:
+            tokens = plain_tokens(inputs) if self.stage.number else inputs
+        return Visit(inputs, tokens)
+
+    def forward(self, visit: Visit) -> Tensor:
+        """Compute the hidden states [B, T, W] after this stage, and keep the graph for `backward`."""
+
+        def run() -> list[Tensor]:
+            visit.graph = None  # that of an attempt that has overflowed
+            visit.graph = graph = self._new_graph(visit)
+            return [after.detach() for _, after in graph]
+
+        return _joined(self._mixed.without_overflow(run))
+
+    def infer(self, inputs: Tensor) -> Tensor:
+        """Like `forward`, without a graph."""
+        return self.run_layers(self._embedded(inputs), self.admit(inputs).tokens)
+
+    def run_layers(self, hidden: Tensor, tokens: Tensor) -> Tensor:
+        """Send the hidden states [B, T, W] of `tokens` through this stage's layers, without gradients."""
+        parts = self._parts(hidden, tokens)
+        return _joined(self._mixed.without_overflow(lambda: in_threads(torch.no_grad()(self._run), parts)))
+
+    def loss(self, visit: Visit, hidden: Tensor) -> tuple[float, Tensor]:
+        """Compute head and loss, at stage 0, and count the gradient of the head.
+
+        Args:
+            hidden: [B, T, W], from the last stage of the path.
+
+        Returns:
+            Mean loss in nats per token, and the gradient of the SUM over targets with respect to `hidden`.
+        """
+        targets = visit.tokens[:, 1:].to(self._device)
+        loss = torch.zeros(())
+        scale = self._mixed.loss_scale
+
+        def run() -> Tensor:
+            nonlocal loss
+            leaf = hidden.detach().to(self._device).requires_grad_()
+            with self._mixed.autocast():
+                loss = self.stage.final_loss(leaf, targets)
+            (loss * (scale * num_targets(visit.tokens))).backward()  # type: ignore[no-untyped-call]
+            assert leaf.grad is not None
+            return leaf.grad
+
+        gradient, of_weights = self._gradients(run, scale=scale)
+        with self._counting:
+            for summed, found in zip(self._sums, of_weights, strict=True):
+                if found is not None and not visit.is_removed:
+                    summed.add_(found)
+        return float(loss.detach()), gradient
+
+    @torch.no_grad()
+    @spending("evaluation")
+    def evaluate(self, hidden: Tensor, tokens: Tensor) -> float:
+        """Mean loss in nats per token, of token ids [B, T + 1] and their last hidden states [B, T, W]."""
+        with self._mixed.for_evaluation():
+            return float(self.stage.final_loss(hidden.to(self._device), tokens[:, 1:].to(self._device)))
+
+    def backward(self, visit: Visit, gradient: Tensor) -> Tensor | None:
+        """Compute the gradient [B, T, W] of the inputs from that of the outputs; None at stage 0."""
+        scale = 1.0
+        if self._mixed.precision.dtype == torch.float16:  # a gradient of size 1 is far from both ends of its range
+            scale = 1.0 / max(float(gradient.square().mean().sqrt()), _LEAST_GRADIENT)
+
+        def run() -> Tensor:
+            graph = visit.graph or self._new_graph(visit)
+            visit.graph = None  # it can be used only once
+            parts = (scale * gradient.to(self._device)).tensor_split(len(graph))
+            # Given a gradient, `backward` would import sympy, which takes seconds.
+            products = [(after * part).sum() for (_, after), part in zip(graph, parts, strict=True)]
+            in_threads(torch.autograd.backward, products)
+            return _joined([before.grad for before, _ in graph if before.grad is not None])
+
+        onward, of_weights = self._gradients(run, scale=scale)
+        visit.gradients = [
+            _embedding_gradient(visit.tokens, onward) if parameter is self._embedding else found
+            for parameter, found in zip(self._parameters, of_weights, strict=True)
+        ]
+        if self.stage.number:
+            return onward
+        synchronize(self._device)  # so that the measured time of the pass is right
+        return None
+
+    def commit(self, visit: Visit) -> bool:
+        """Count the gradients of a backward pass; returns False if the micro-batch has been removed."""
+        gradients = visit.gradients  # another thread may call `remove` at any time
+        with self._counting:
+            if visit.is_removed:
+                return False
+            for parameter, summed, gradient in zip(self._parameters, self._sums, gradients, strict=True):
+                if gradient is None:
+                    continue
+                if parameter is self._embedding:
+                    summed.index_add_(0, _distinct_ids(visit.tokens)[0].to(self._device), gradient.to(summed.dtype))
+                else:
+                    summed.add_(gradient)
+            self.num_tokens += visit.tokens[:, 1:].numel()
+            self._num_targets += num_targets(visit.tokens)
+            self._summed_loss += num_targets(visit.tokens) * visit.loss
+            return True
+
+    def end_iteration(self) -> int:
+        """Turn the summed gradients into their mean over targets.
+
+        Before this call, the remaining micro-batches must be marked as removed. Call `clear` after the inner step.
+
+        Returns:
+            The number of tokens in the counted micro-batches.
+        """
+        with self._counting:  # a `commit` may still be in progress
+            for summed in self._sums if self._num_targets else ():
+                summed.div_(self._num_targets)
+        return self.num_tokens
+
+    def clear(self) -> None:
+        """Begin the next iteration."""
+        torch._foreach_zero_(self._sums)
+        self.num_tokens = 0
+        self._num_targets = 0
+        self._summed_loss = 0.0
+
+    @torch.no_grad()
+    def _embedded(self, inputs: Tensor) -> Tensor:
+        """The hidden states [B, T, W] with which the layers of this stage begin."""
+        inputs = inputs.to(self._device)
+        return self.stage.embed(inputs[:, :-1]) if self.stage.number == 0 else inputs
+
+    def _parts(self, hidden: Tensor, tokens: Tensor) -> list[tuple[Tensor, Tensor]]:
+        """Split a batch into one part for each thread, so that threads do not wait for each other.
+
+        GPUs get the whole batch. So do peers that save memory, because each part needs its own gradient of the
+        layer that it has reached.
+        """
+        number = torch.get_num_threads() if is_cpu(self._device) and not self._saves_memory else 1
+        number = min(number, len(tokens))
+        return [*zip(hidden.to(self._device).tensor_split(number), tokens.tensor_split(number), strict=True)]
+
+    def _run(self, part: tuple[Tensor, Tensor]) -> Tensor:
+        with self._mixed.autocast():
+            return self.stage.forward_batch(*part)
+
+    def _new_graph(self, visit: Visit) -> _Graph:
+        def run(part: tuple[Tensor, Tensor]) -> tuple[Tensor, Tensor]:
+            hidden, tokens = part
+            before = hidden.detach().requires_grad_()
+            return before, self._run((before, tokens))
+
+        return in_threads(run, self._parts(self._embedded(visit.inputs), visit.tokens))
+
+    def _gradients(self, run: Callable[[], Tensor], *, scale: float) -> tuple[Tensor, list[Tensor | None]]:
+        """The gradients of a backward pass: that of its input, and that of each weight.
+
+        Args:
+            run: computes the pass with its gradients multiplied by `scale`, and returns the gradient of its input.
+        """
+
+        def attempt() -> list[Tensor]:
+            for parameter in self._parameters:
+                parameter.grad = None
+            return [run(), *(each.grad for each in self._parameters if each.grad is not None)]
+
+        try:
+            scaled = self._mixed.without_overflow(attempt)
+            found = [parameter.grad for parameter in self._parameters]
+        finally:
+            for parameter, summed in zip(self._parameters, self._sums, strict=True):
+                parameter.grad = summed
+        if scale != 1.0:
+            torch._foreach_div_([*scaled], scale)
+        return scaled[0], found
+
+
+def _joined(parts: Sequence[Tensor]) -> Tensor:
+    return parts[0] if len(parts) == 1 else torch.cat([*parts])
+
+
+def _distinct_ids(tokens: Tensor) -> tuple[Tensor, Tensor]:
+    """The distinct ids among the inputs of a batch, and the index [B · T] of each input among them."""
+    ids, indices = torch.unique(token_ids(tokens[:, :-1]).flatten(), return_inverse=True)
+    return ids, indices
+
+
+def _embedding_gradient(tokens: Tensor, gradient: Tensor) -> Tensor:
+    """The rows `_distinct_ids` of the embedding's gradient, from the `gradient` [B, T, W] of its output. All others are 0."""
+    ids, indices = _distinct_ids(tokens)
+    rows = gradient.new_zeros(len(ids), gradient.shape[2])
+    return rows.index_add_(0, indices.to(gradient.device), gradient.flatten(0, 1))

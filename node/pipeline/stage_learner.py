@@ -1,0 +1,111 @@
+"""Connects the trainer of one stage to the swarm. Its steps are the iterations of the pipeline (steps.py)."""
+
+import contextlib
+from collections.abc import AsyncIterator, Mapping
+from dataclasses import replace
+from typing import Any
+
+from torch import Tensor
+
+from model.data.shards import Tokens
+from model.training.trainer import StepStats
+from node.data.batches import BatchSource
+from node.events import EventLog
+from node.learners.training_started import report_training
+from node.pipeline.passes.forwarder import Uplink
+from node.pipeline.passes.stage_trainer import StageTrainer
+from node.pipeline.rebuild import StageRebuilder
+from node.pipeline.steps import PipelineSteps
+from node.rounds.learner import HeldoutLoss, Learner, Rebuilder
+from node.swarm.session import Session
+
+
+class StageLearner(Learner):
+    """Lets `trainer` take a step after each iteration. See `PipelineSteps` for the other arguments."""
+
+    serves_others = True
+    has_whole_model = False
+    steps: PipelineSteps
+    """Set by `running`."""
+
+    def __init__(
+        self, trainer: StageTrainer, *, session: Session, source: BatchSource, heldout: Tokens, uplink: Uplink
+    ) -> None:
+        self.trainer = trainer
+        self.recipe = trainer.recipe
+        self.stage = trainer.stage
+        super().__init__(trainer.manifest, trainer.flat, compute=session.compute, keeps_ema=self.recipe.keeps_ema)
+        self.session = session
+        self._source = source
+        self._heldout = heldout
+        self._uplink = uplink
+        self.lr_scale = 1.0
+        """That of the iteration in progress."""
+
+    async def prepare(self) -> Rebuilder | None:
+        # Now, because the time limits of the first iteration depend on it.
+        self.session.progress.forward_s = await self.compute.run(self.trainer.measure_forward)
+        return StageRebuilder(
+            self.state,
+            run=self.session.run,
+            resources=self.session.node.resources,
+            compute=self.compute,
+            stage=self.stage,
+        )
+
+    @contextlib.asynccontextmanager
+    async def running(self, data: dict[str, Any] | None) -> AsyncIterator[None]:
+        self._source.resume(data)
+        self.steps = PipelineSteps(
+            self.session,
+            worker=self.trainer.worker,
+            step_optimizer=self.end_iteration,
+            source=self._source,
+            heldout=self._heldout,
+            uplink=self._uplink,
+        )
+        self.steps.enter()
+        try:
+            yield
+        finally:
+            self._source.stop_downloads()
+            await self.steps.close()
+
+    def report_start(self, events: EventLog) -> None:
+        devices = str(self.recipe.device)
+        report_training(events, self.manifest.inner, recipe=self.recipe, devices=devices, round=self.state.round)
+
+    async def step(self, lr_scale: float) -> tuple[StepStats, float]:
+        self.lr_scale = lr_scale
+        run = self.session.run
+        self.trainer.fit_to_run(tokens_per_s=run.tokens_per_s, run_tokens=run.expected_tokens)
+        stats, seconds = await self.steps.step()
+        return replace(stats, gradient_norm=self.trainer.gradient_norm), seconds
+
+    def end_iteration(self) -> int:
+        """The part of `step` that runs on the compute thread. See `StageTrainer.step`."""
+        if tokens := self.trainer.step(self.state.rate_factors(self.lr_scale)):
+            self.state.count_step(tokens)
+        return tokens
+
+    async def finish_step(self) -> None:
+        await self.steps.end_of_iteration()
+
+    async def heldout_loss(self) -> HeldoutLoss | None:
+        loss = await self.steps.evaluate(self.state.round)
+        return None if loss is None else HeldoutLoss(loss)
+
+    def evaluate(self, weights: Mapping[str, Tensor] | None = None) -> float | None:
+        return None  # a stage alone has no loss
+
+    def restart(self) -> None:
+        self.trainer.restart()
+
+    def state_dict(self) -> dict[str, Tensor]:
+        return self.trainer.optimizer.named_tensors()
+
+    def load_state_dict(self, tensors: Mapping[str, Tensor]) -> None:
+        self.trainer.optimizer.load_named_tensors(tensors)
+
+    def saved_values(self) -> dict[str, Any]:
+        return {"data": self._source.state_dict()}

@@ -1,0 +1,175 @@
+"""Runs the rounds of a stage peer only while the pipeline is complete (protocol/run/stages.py).
+
+Otherwise the peer is announced as "waiting". It then takes no data and runs no rounds, so the run's time does not count.
+
+Only stage 0 reads data. So a stage peer copies the swarm's ledger, but only while micro-batches reach it and its weights have
+the earlier training. A stage that has missed much training, or was rebuilt from an old copy, therefore has a smaller ledger.
+Then all peers wait, and reduce their ledgers and rounds to those of that stage. They keep their weights, and repeat the rest.
+
+Records are a few seconds old. So the ledger of another stage counts as too small only if that stage is not training.
+"""
+
+import asyncio
+
+from node.checkpoints.snapshots import Snapshots
+from node.pipeline.stage_learner import StageLearner
+from node.pipeline.steps import POLL_INTERVAL_S, SETTLING_S
+from node.rounds.loop import RoundLoop
+from protocol.run.ledger import Ledger, num_used
+from protocol.run.records import LedgerState, PeerRecord
+from protocol.run.stages import has_moving_stage, holds_stage, lacks_training, used_by_all
+
+MAX_SKIPPED = 8
+"""A stage that got no micro-batch in this many iterations is not being trained."""
+
+
+class StageRounds:
+    """The rounds of one stage peer, and the waits between them."""
+
+    def __init__(self, learner: StageLearner) -> None:
+        self._learner = learner
+        self._session = learner.session
+        self._run = learner.session.run
+        self._num_stages = learner.manifest.pipeline.stages
+        self._previous = LedgerState()
+        """The swarm's ledger at the last poll."""
+
+    async def run(self, rounds: RoundLoop, snapshots: Snapshots, *, max_rounds: int) -> None:
+        """Like `RoundLoop.run`, with a wait whenever the pipeline is not complete."""
+        while True:
+            await self._wait(snapshots)
+            async with asyncio.TaskGroup() as tasks:
+                training = tasks.create_task(self._train(rounds, max_rounds=max_rounds))
+                while not training.done():
+                    await asyncio.wait((training,), timeout=POLL_INTERVAL_S)
+                    self._follow_ledger()
+                    if must_wait := self._must_wait():
+                        training.cancel()
+                        break
+            if not must_wait:
+                return
+
+    async def _train(self, rounds: RoundLoop, *, max_rounds: int) -> None:
+        await rounds.run(max_rounds=max_rounds)
+        round = self._learner.state.round
+        loop = asyncio.get_running_loop()
+        deadline_s = loop.time() + SETTLING_S
+        await self._session.node.beat()
+        # The last work units are in the ledgers of stage 0 only once its records show the last round.
+        while any(record.round < round for record in self._holders(0)) and loop.time() < deadline_s:
+            await asyncio.sleep(POLL_INTERVAL_S)
+            await self._session.node.beat()
+
+    def _follow_ledger(self) -> None:
+        run = self._run
+        iteration = max((record.iteration for record in self._holders(0)), default=0)
+        is_reached = iteration <= self._learner.steps.trained_iteration + MAX_SKIPPED
+        swarm = self._union([record.ledger for record in self._holders() if record.state == "training"])
+        if is_reached and not run.facts.trained.is_final and not self._lacks(run.facts.trained.state, self._previous):
+            run.facts.trained.merge(swarm)
+        self._previous = swarm
+
+    def _must_wait(self) -> bool:
+        """At the end of the run, the peers of other stages may leave first."""
+        run = self._run
+        is_last_round_over = run.clock.started_at_s is not None and 0 < run.facts.total_rounds <= run.clock.position
+        is_ending = is_last_round_over or run.is_over(self._learner.state.round)
+        return self.has_lagging_stage or not (self._has_all_stages or is_ending)
+
+    async def _wait(self, snapshots: Snapshots) -> None:
+        """Return once the pipeline is complete, or the run has a final model."""
+        session, run, state = self._session, self._run, self._learner.state
+        while True:
+            self._go_back(snapshots)
+            if not self.has_lagging_stage and (self._may_start or self._may_finish):
+                break
+            session.progress.round = state.round
+            if session.announcement.state != "waiting" or self._has_all_stages:  # then the wait is about to end
+                session.announcement.state = "waiting"
+                run.clock.stop()
+                await session.node.beat()
+            await asyncio.sleep(POLL_INTERVAL_S)
+        if not run.has_final_model:
+            state.align_round(at_least=max((r.round for r in self._holders() if r.state == "waiting"), default=0))
+        session.announcement.state = "training"
+        run.facts.cut_off.reset()
+        self._previous = self._union([run.facts.trained.state, *(record.ledger for record in self._holders())])
+        self._learner.steps.enter()
+        self._follow_ledger()
+
+    def _go_back(self, snapshots: Snapshots) -> None:
+        """If a stage lacks training, reduce this peer's ledger and round to what all stages have."""
+        run, state = self._run, self._learner.state
+        if run.facts.has_ended or not self._has_all_stages:
+            return
+        if has_moving_stage(run.directory.neighbourhood.values(), run.manifest.stages):
+            return  # its next machine may have a checkpoint with the missing training
+        own = run.facts.trained.state
+        common = used_by_all(self._ledgers().values())
+        # The other stages copy the ledger with a delay. A peer is not ahead if its stage is being trained with as much.
+        replicas = self._union([r.ledger for r in self._holders(self._learner.stage) if r.state == "training"])
+        if not (self.has_lagging_stage or (self._lacks(common, own) and self._lacks(replicas, own))):
+            return
+        units = run.facts.ledger.units
+        others = [(num_used(record.ledger or LedgerState(), units), record.round) for record in self._holders()]
+        most_units, most_round = max([(run.facts.trained.num_used, state.round), *others])
+        state.align_round(at_most=most_round * num_used(common, units) // max(most_units, 1))
+        run.replace_ledger(used_by_all([own, common]))
+        if own.is_final or run.facts.trained.num_used < num_used(own, units):
+            snapshots.withdraw(lambda ref: True)  # their ledgers are larger
+            text = f"One stage lacks some of the training, so the run repeats it from round {state.round}"
+            self._session.events.info("training_repeated", text, round=state.round)
+
+    @property
+    def has_lagging_stage(self) -> bool:
+        """Whether a stage with peers lacks the training of another, and is not catching up."""
+        run = self._run
+        if run.facts.has_ended:
+            return False
+        ledgers = self._ledgers()
+        for stage, ledger in ledgers.items():
+            training = [r.ledger for r in self._holders(stage) if r.state == "training" and r.ledger is not None]
+            least_units = run.facts.trained.num_used + 1 if stage == self._learner.stage else 0
+            is_training = any(
+                not each.is_final and num_used(each, run.facts.ledger.units) >= least_units for each in training
+            )
+            if not is_training and self._lacks(ledger, *ledgers.values()):
+                return True
+        return False
+
+    @property
+    def _may_start(self) -> bool:
+        """Stage 0 starts the clock, and the others take it over. Clocks that start separately could stay rounds apart."""
+        has_clock = any(r.state == "training" and r.run_started_at_s is not None for r in self._holders(0))
+        return self._has_all_stages and (self._learner.stage == 0 or has_clock)
+
+    @property
+    def _may_finish(self) -> bool:
+        """A stage that is being loaded may turn out to lack training, so final weights wait for it."""
+        loading = {r.stage for r in self._run.directory.neighbours.values() if r.state == "joining"} - {None}
+        is_settled = self._run.facts.has_ended or loading.issubset(self._ledgers())
+        return self._run.has_final_model and is_settled
+
+    @property
+    def _has_all_stages(self) -> bool:
+        return {self._learner.stage, *(record.stage for record in self._holders())}.issuperset(range(self._num_stages))
+
+    def _holders(self, stage: int | None = None) -> list[PeerRecord]:
+        """The other peers of this stage, or of all stages."""
+        records = self._run.directory.neighbours.values()
+        return [record for record in records if holds_stage(record) and stage in (None, record.stage)]
+
+    def _ledgers(self) -> dict[int, LedgerState]:
+        """For each stage that has peers, the union of their ledgers."""
+        found = {stage: [record.ledger for record in self._holders(stage)] for stage in range(self._num_stages)}
+        found[self._learner.stage].append(self._run.facts.trained.state)
+        return {stage: self._union(states) for stage, states in found.items() if states}
+
+    def _union(self, states: list[LedgerState | None]) -> LedgerState:
+        ledger = Ledger(self._run.facts.ledger.units)
+        for state in filter(None, states):
+            ledger.merge(state)
+        return ledger.state
+
+    def _lacks(self, ledger: LedgerState, *others: LedgerState) -> bool:
+        return lacks_training(ledger, others, self._run.facts.ledger.units)

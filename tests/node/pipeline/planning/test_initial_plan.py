@@ -1,0 +1,12 @@
+"""Cases for which no plan can be constructed."""
+
+import pytest
+
+from node.pipeline.planning.initial_plan import construct
+from protocol.errors import UserError
+from tests.node.pipeline.planning.cases import drawn_case
+
+
+def test_a_case_in_which_max_visits_allows_too_few_visits_is_refused() -> None:
+    with pytest.raises(UserError, match="need more visits than max_visits allows; raise max_visits"):
+        construct(drawn_case(0, max_visits=1))

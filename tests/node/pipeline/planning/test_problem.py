@@ -1,0 +1,43 @@
+"""The rules for the orders of stages."""
+
+import itertools
+
+import pytest
+
+from node.pipeline.planning.problem import is_order, orders
+from protocol.errors import UserError
+
+
+@pytest.mark.parametrize(
+    ("stages", "is_allowed"),
+    [
+        ((0,), True),
+        ((0, 1, 2, 3), True),
+        ((0, 4, 3), True),  # a step back by one stage
+        ((0, 4, 2), False),  # a step back by two stages
+        ((0, 2, 1, 4, 3), True),  # two steps back
+        ((0, 2, 1, 4, 3, 6, 5), False),  # three steps back
+        ((0, 5), False),  # a step ahead by five stages
+        ((0, 1, 1), False),
+        ((1, 2), False),
+        ((), False),
+        ((0, 2, 1, 3, 4, 5, 6, 7, 8, 9), False),  # a step back although no stage is skipped
+    ],
+)
+def test_only_some_orders_of_stages_are_allowed(stages: tuple[int, ...], is_allowed: bool) -> None:
+    assert is_order(stages, 10) == is_allowed
+
+
+@pytest.mark.parametrize(
+    ("num_stages", "path_length", "fixed_stages"),
+    [(1, 1, 0), (4, 3, 0), (6, 4, 0), (7, 7, 0), (7, 2, 0), (4, 3, 2), (7, 4, 1), (7, 5, 3), (7, 7, 7)],
+)
+def test_all_allowed_orders_are_found(num_stages: int, path_length: int, fixed_stages: int) -> None:
+    permutations = itertools.permutations(range(num_stages), path_length)
+    allowed = [each for each in permutations if is_order(each, num_stages, fixed_stages)]
+    assert sorted(orders(num_stages, path_length, fixed_stages)) == allowed
+
+
+def test_a_pipeline_with_too_many_possible_orders_is_refused() -> None:
+    with pytest.raises(UserError, match="more than 50,000 orders are possible for paths through 24 of 32 stages"):
+        orders(32, 24)

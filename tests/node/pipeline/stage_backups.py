@@ -1,0 +1,101 @@
+"""Snapshots of the stages of a small model, and the copies of them that machines and the organiser keep."""
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import cast
+
+from node.checkpoints.approved import KeptCheckpoint, write_approved
+from node.events import EventLog
+from node.pipeline.stage_backup import StageBackup, ask_for_copy
+from node.swarm.swarm_node import LocalResources
+from protocol.blobs.store import BlobStore
+from protocol.blobs.transfer import serve_blobs
+from protocol.discovery.directory import Directory
+from protocol.identity import BlobId
+from protocol.run.control import Approved, Control
+from protocol.run.records import PeerRecord, SnapshotRef
+from protocol.simulated.network import MemoryNetwork, MemoryTransport
+from protocol.simulated.virtual_time import run_virtual
+from tests.events import recording
+from tests.node.learners.learners import snapshot_of, stage_learner
+from tests.node.pipeline.records import FixedView, identity, peer_id, record
+from tests.node.pipeline.stages import staged_manifest
+
+MANIFEST = staged_manifest(3)
+CONTROL = Control.initial(MANIFEST)
+
+
+def publish(store: BlobStore, stage: int, *, round: int, value: float | None = None, data: bytes = b"") -> PeerRecord:
+    """Put a snapshot of a stage into the store, and return the record of a peer that lists it.
+
+    Args:
+        value: of all weights; by default they are the initial ones.
+        data: replaces the content of the snapshot.
+    """
+    learner = stage_learner(MANIFEST, stage=stage)
+    if value is not None:
+        learner.state.replica.base.fill_(value)
+    data = data or snapshot_of(learner)
+    ref = SnapshotRef(round=round, root=store.put(data))
+    return record(stage + 1, stage, run=MANIFEST.run_id, round=round + 1, snapshots=[ref])
+
+
+def back_up(
+    store: BlobStore,
+    folder: Path,
+    records: Sequence[PeerRecord],
+    *,
+    donor: BlobStore,
+    stage: int = 1,
+) -> list[str]:
+    """Start a stage backup, and let it poll once for each of these records of the stage's peer.
+
+    Args:
+        records: of any stages. Those of other stages are in the directory all the time.
+        donor: the store of the stage's peer.
+
+    Returns:
+        The names of the backup's events.
+    """
+    events, recorded = recording()
+
+    async def poll() -> None:
+        network, view = MemoryNetwork(), FixedView(*records)
+        async with MemoryTransport(network, peer_id(9)) as own, MemoryTransport(network, peer_id(stage + 1)) as other:
+            serve_blobs(other, donor)
+            resources = LocalResources(identity=identity(9), transport=own, store=store, events=events, folder=folder)
+            made = StageBackup(MANIFEST, resources, cast(Directory, view), control=lambda: CONTROL)
+            for newest in [each for each in records if each.stage == stage]:
+                view.records[other.peer_id] = newest
+                await made.poll([stage])
+
+    run_virtual(poll())
+    return recorded.names()
+
+
+def stored_copy(store: BlobStore, folder: Path, stage: int, *, control: Control = CONTROL) -> SnapshotRef | None:
+    """The copy of a stage that the machine with this folder offers after a restart."""
+
+    async def ask() -> SnapshotRef | None:
+        network = MemoryNetwork()
+        async with MemoryTransport(network, peer_id(9)) as own, MemoryTransport(network, peer_id(1)) as other:
+            resources = LocalResources(
+                identity=identity(9), transport=own, store=store, events=EventLog(), folder=folder
+            )
+            StageBackup(MANIFEST, resources, cast(Directory, FixedView()), control=lambda: control)
+            return await ask_for_copy(own.peer_id, stage, MANIFEST.run_id, other)
+
+    return run_virtual(ask())
+
+
+def approve(folder: Path, parts: Sequence[SnapshotRef]) -> None:
+    """Make these snapshots, one for each stage, the only approved checkpoint in the folder of a run."""
+    approved = Approved(parts=list(parts), loss=None)
+    write_approved(
+        folder, [KeptCheckpoint(approved=approved, approved_at_s=0.0, size_bytes=0, source="", is_from_trusted=True)]
+    )
+
+
+def kept(store: BlobStore, *records: PeerRecord) -> list[bool]:
+    """Whether the store still has these snapshots."""
+    return [store.has(BlobId(each.snapshots[0].root)) for each in records]

@@ -1,0 +1,195 @@
+"""Machines hold several stages, take over from each other, and relieve each other. All in virtual time."""
+
+import asyncio
+import gc
+import weakref
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from node.pipeline.rebuild import StageRebuilder
+from protocol.errors import TransportError
+from tests.bootstrap.stories import key_of, story, swarm_of
+from tests.node.runs import Run, changed, tiny_run
+from tests.node.virtual_swarm import Room, VirtualSwarm
+from tests.protocol.samples import virtual
+from tests.waiting import eventually
+
+pytestmark = pytest.mark.slow
+
+PASS_S = 0.2
+
+
+@pytest.fixture(scope="module")
+def six_stages(tmp_path_factory: pytest.TempPathFactory) -> Run:
+    return tiny_run(
+        tmp_path_factory.mktemp("six"),
+        model__num_layers=6,
+        pipeline__stages=6,
+        pipeline__skip_ratio=0.0,
+        pipeline__microbatches=2,
+        pipeline__microbatch_sequences=2,
+    )
+
+
+@pytest.fixture
+def without_snapshots(six_stages: Run, tmp_path: Path) -> VirtualSwarm:
+    """An endless run with two stages, whose first snapshots are not due during a test."""
+    return swarm_of(changed(six_stages, pipeline__stages=2), tmp_path, sync__snapshot_interval_s=600.0)
+
+
+def num_steps(swarm: VirtualSwarm) -> int:
+    return sum(each["returned"] > 0 for name in swarm.peers for each in swarm.events(name, "iteration"))
+
+
+def counts(swarm: VirtualSwarm) -> dict[str, int]:
+    return {name: len(peer.stages or ()) for name, peer in swarm.peers.items()}
+
+
+@virtual
+async def test_three_unequal_machines_train_six_stages_and_two_say_what_is_lacking(
+    six_stages: Run, tmp_path: Path
+) -> None:
+    swarm = swarm_of(six_stages, tmp_path, total_rounds=4)
+    swarm.rooms = {"a": Room(1), "b": Room(3), "c": Room(2)}
+    async with swarm.organiser(), story() as tasks:
+        swarm.start(tasks, "a", step_s=PASS_S)
+        swarm.start(tasks, "b", step_s=PASS_S)
+        await asyncio.sleep(20.0)
+        for name in ("a", "b", "organiser"):
+            *_, last = (event.text for event in swarm.recorded[name] if event.name == "stages_missing")
+            assert "lacks 2.0 GiB of memory, for 2 of 6 stages" in last
+        swarm.start(tasks, "c", step_s=PASS_S)
+    assert counts(swarm) == {"a": 1, "b": 3, "c": 2}
+    assert all(each.finished and each.is_handed_over and each.tokens for each in swarm.summaries.values())
+
+
+@pytest.mark.parametrize("killed", "abc")
+@virtual
+async def test_the_others_take_over_from_their_backups_when_a_machine_is_killed(
+    six_stages: Run, tmp_path: Path, killed: str
+) -> None:
+    swarm = swarm_of(six_stages, tmp_path, total_rounds=8)
+    swarm.rooms = dict.fromkeys("abc", Room(3))
+    async with story() as tasks:
+        lives = {name: tasks.create_task(swarm.live(name, step_s=PASS_S)) for name in "abc"}
+        await eventually(
+            lambda: len({e["stage"] for name in "abc" for e in swarm.events(name, "stage_backed_up")}) == 6
+        )
+        lost = swarm.peers[killed].stages or []
+        swarm.network.crash(key_of(killed).peer_id)
+        lives[killed].cancel()
+        await asyncio.sleep(5.0)
+        before = num_steps(swarm)
+        await asyncio.sleep(20.0)
+        assert num_steps(swarm) > before
+    rebuilt = [event for name in swarm.summaries for event in swarm.events(name, "stage_rebuilt")]
+    assert sorted((each["stage"], each["source"]) for each in rebuilt) == [(stage, "snapshot") for stage in lost]
+    assert [each.finished for each in swarm.summaries.values()] == [True, True]
+
+
+@virtual
+async def test_a_newcomer_relieves_a_machine_without_a_loss_of_training(six_stages: Run, tmp_path: Path) -> None:
+    swarm = swarm_of(six_stages, tmp_path, total_rounds=12)
+    swarm.rooms = {"a": Room(6), "b": Room(2)}
+    async with swarm.organiser(), story() as tasks:
+        swarm.start(tasks, "a", step_s=PASS_S)
+        await eventually(lambda: num_steps(swarm) > 1)
+        swarm.start(tasks, "b", step_s=PASS_S)
+    assert counts(swarm) == {"a": 4, "b": 2}
+    assert len([*(swarm.folder("a") / "stages").iterdir()]) == 4
+    assert not any(swarm.events(name, event) for name in "ab" for event in ("stage_rebuilt", "training_repeated"))
+    assert all(each.finished and each.is_handed_over for each in swarm.summaries.values())
+
+
+@virtual
+async def test_a_newcomer_that_gets_stage_0_during_an_iteration_does_not_stall_the_run(tmp_path: Path) -> None:
+    shape: dict[str, Any] = {"pipeline__stages": 6, "pipeline__microbatches": 4, "pipeline__microbatch_sequences": 1}
+    swarm = swarm_of(tiny_run(tmp_path / "run", model__num_layers=6, **shape), tmp_path)
+    async with story() as tasks:
+        swarm.start(tasks, "a", "b", step_s=0.8)
+        await swarm.until("a", "iteration", number=2)
+        swarm.start(tasks, "c", step_s=0.25)
+        await asyncio.sleep(45.0)
+        swarm.stop()
+    assert sum(each["returned"] > 0 for each in swarm.events("c", "iteration")) >= 2
+
+
+@virtual
+async def test_a_newcomer_seems_as_fast_as_an_equal_machine_that_has_measured_its_passes(
+    without_snapshots: VirtualSwarm, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("node.pipeline.machine.LATEST_SPEED_WEIGHT", 1.0)
+    monkeypatch.setattr("node.pipeline.machine.FLOPS_PER_WEIGHT", 0.1)  # real passes are much slower than the trial
+    swarm = without_snapshots
+    async with story() as tasks:
+        swarm.start(tasks, "a", step_s=PASS_S)
+        await swarm.until("a", "step", round=2)
+        swarm.start(tasks, "b", step_s=PASS_S)
+        await eventually(lambda: "b" in swarm.peers and swarm.peers["b"].session.announcement.offer is not None)
+        old, new = (swarm.peers[name].session.announcement.offer for name in "ab")
+        swarm.stop()
+    assert old is not None
+    assert new is not None
+    assert old.efficiency < 0.5
+    assert new.flops == pytest.approx(old.flops, rel=0.1)
+
+
+@virtual
+async def test_a_machine_that_returns_with_less_memory_offers_the_stage_that_no_longer_fits(
+    without_snapshots: VirtualSwarm,
+) -> None:
+    swarm = without_snapshots
+    async with story() as tasks:
+        life = tasks.create_task(swarm.live("a", step_s=PASS_S))
+        await swarm.until("a", "step", round=2)
+        swarm.stop("a")
+        await life
+        before = num_steps(swarm)
+        swarm.rooms = {"a": Room(1), "b": Room(1)}
+        swarm.start(tasks, "a", "b", step_s=PASS_S)
+        await eventually(lambda: num_steps(swarm) > before)
+        swarm.stop()
+    assert [(each["stage"], each["source"]) for each in swarm.events("b", "stage_rebuilt")] == [(1, "snapshot")]
+
+
+@virtual
+async def test_a_newcomer_goes_on_if_the_other_machine_leaves_during_the_handover(
+    without_snapshots: VirtualSwarm,
+) -> None:
+    swarm = without_snapshots
+    async with story() as tasks:
+        life = tasks.create_task(swarm.live("a", step_s=PASS_S))
+        await swarm.until("a", "step", round=3)
+        swarm.start(tasks, "b", step_s=PASS_S)
+        await swarm.until("b", "waiting_for_snapshot")
+        swarm.stop("a")
+        await life
+        before = num_steps(swarm)
+        await asyncio.sleep(60.0)
+        assert num_steps(swarm) > before
+        swarm.stop("b")
+
+
+@virtual
+async def test_a_failed_attempt_to_load_a_stage_leaves_no_weights_for_the_next_one(
+    without_snapshots: VirtualSwarm, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    swarm = without_snapshots
+    states: list[weakref.ref[Any]] = []
+
+    async def fail(rebuilder: StageRebuilder, **_: object) -> bool:
+        states.append(weakref.ref(rebuilder._state))
+        raise TransportError("its backup could not be downloaded")
+
+    monkeypatch.setattr(StageRebuilder, "rebuild", fail)
+    gc.disable()  # the interpreter must not collect the cycles by chance
+    try:
+        async with story() as tasks:
+            swarm.start(tasks, "a", step_s=PASS_S)
+            await eventually(lambda: len(swarm.events("a", "stage_failed")) == 4)
+            assert [each() for each in states[:2]] == [None, None]
+            swarm.stop()
+    finally:
+        gc.enable()

@@ -1,0 +1,105 @@
+"""A machine keeps copies of the newest snapshots of other machines' stages."""
+
+import errno
+from pathlib import Path
+from unittest import mock
+
+import pytest
+import torch
+
+from model.formats.weights import encode_weights
+from protocol.blobs.store import BlobStore
+from protocol.run.records import MachineNote
+from tests.node.pipeline.records import record
+from tests.node.pipeline.stage_backups import CONTROL, MANIFEST, back_up, kept, publish, stored_copy
+from tests.node.runtime.offline_pins import pins_of
+from tests.node.virtual_swarm import Room
+
+
+@pytest.fixture
+def donor(tmp_path: Path) -> BlobStore:
+    """The store of the peer whose snapshots are copied."""
+    return BlobStore(tmp_path / "donor")
+
+
+def test_a_newer_copy_replaces_the_older_one_also_after_a_restart(
+    store: BlobStore, donor: BlobStore, tmp_path: Path
+) -> None:
+    old, new = publish(donor, 1, round=3), publish(donor, 1, round=8, value=1.0)
+    assert back_up(store, tmp_path, [old], donor=donor) == ["stage_backed_up"]
+    assert back_up(store, tmp_path, [old], donor=donor) == []
+    assert back_up(store, tmp_path, [new], donor=donor) == ["stage_backed_up"]
+    assert kept(store, old, new) == [False, True]
+    assert stored_copy(store, tmp_path, 1) == new.snapshots[0]
+    assert stored_copy(store, tmp_path, 2) is None
+
+
+def test_a_copy_from_before_a_rollback_is_not_used(store: BlobStore, donor: BlobStore, tmp_path: Path) -> None:
+    assert back_up(store, tmp_path, [publish(donor, 1, round=3)], donor=donor) == ["stage_backed_up"]
+    assert stored_copy(store, tmp_path, 1, control=CONTROL.model_copy(update={"num_rollbacks": 1})) is None
+
+
+def test_a_snapshot_of_a_future_round_is_ignored_or_soon_replaced(
+    store: BlobStore, donor: BlobStore, tmp_path: Path
+) -> None:
+    others = [publish(donor, stage, round=4) for stage in (0, 2)]
+    false, true = publish(donor, 1, round=10**9 - 1, value=1.0), publish(donor, 1, round=4)
+    assert back_up(store, tmp_path, [*others, false], donor=donor) == []
+    assert back_up(store, tmp_path, [false], donor=donor) == ["stage_backed_up"], "no other peer contradicts it"
+    assert back_up(store, tmp_path, [*others, true], donor=donor) == ["stage_backed_up"]
+    assert kept(store, false, true) == [False, True]
+
+
+@pytest.mark.parametrize("was_here", [False, True])
+def test_a_snapshot_of_another_model_is_refused_and_deleted_unless_the_blob_was_there_before(
+    store: BlobStore, donor: BlobStore, tmp_path: Path, was_here: bool
+) -> None:
+    """This node may need the blob for something else."""
+    other = publish(store if was_here else donor, 1, round=3, data=encode_weights({"x": torch.zeros(3)}))
+    assert back_up(store, tmp_path, [other, other], donor=donor) == ["snapshot_refused"]
+    assert kept(store, other) == [was_here]
+
+
+@pytest.mark.expects_warning("disk_error")
+def test_if_the_file_that_names_the_copy_cannot_be_written_the_old_copy_stays(
+    store: BlobStore, donor: BlobStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old, newer = publish(donor, 1, round=4), publish(donor, 1, round=5, value=1.0)
+    back_up(store, tmp_path, [old], donor=donor)
+    monkeypatch.setattr("node.pipeline.stage_backup.write_state", mock.Mock(side_effect=OSError(errno.ENOSPC, "full")))
+    assert "disk_error" in back_up(store, tmp_path, [newer], donor=donor)
+    assert stored_copy(store, tmp_path, 1) == old.snapshots[0]
+    assert kept(store, old) == [True]
+
+
+@pytest.mark.expects_warning("disk_error")
+def test_the_end_of_a_disk_error_is_reported(
+    store: BlobStore, donor: BlobStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write = mock.Mock(side_effect=[OSError(errno.ENOSPC, "full"), None, None])
+    monkeypatch.setattr("node.pipeline.stage_backup.write_state", write)
+    emitted = back_up(store, tmp_path, [publish(donor, 1, round=n, value=n) for n in range(3)], donor=donor)
+    assert [event for event in emitted if event.startswith("disk")] == ["disk_error", "disk_recovered"]
+
+
+@pytest.mark.parametrize("reason", ["", "is in use", "is the newest", "is the only one"])
+def test_a_copy_that_another_machine_should_keep_is_deleted_unless_there_is_a_reason(
+    store: BlobStore, donor: BlobStore, tmp_path: Path, reason: str
+) -> None:
+    old, other = (publish(donor, stage, round=4) for stage in (1, 2))
+    back_up(store, tmp_path, [old, other], donor=donor)
+    pins_of(store, tmp_path).replace("snapshots", [old.snapshots[0].root] * (reason == "is in use"))
+    newest = old if reason == "is the newest" else publish(donor, 1, round=5, value=1.0)
+    offer = MachineNote(memory=Room().memory(MANIFEST.stages), flops=1.0, copies=[1] * (reason != "is the only one"))
+    keeper = record(7, None, role="machine", state="serving", offer=offer)
+    back_up(store, tmp_path, [newest, other, keeper], donor=donor, stage=2)
+    assert kept(store, old, other) == [bool(reason), True]
+
+
+def test_a_peer_does_not_delete_the_checkpoints_of_a_bootstrap_node_with_the_same_home(
+    store: BlobStore, donor: BlobStore, tmp_path: Path
+) -> None:
+    approved = publish(store, 1, round=4)
+    emitted = back_up(store, tmp_path, [approved, publish(donor, 1, round=5, value=1.0)], donor=donor)
+    assert emitted == ["stage_backed_up"] * 2
+    assert kept(store, approved) == [True]

@@ -1,0 +1,99 @@
+"""The trainer of a stage: its inner step and its measured speed."""
+
+import asyncio
+import itertools
+import time
+from dataclasses import replace
+from unittest.mock import AsyncMock, Mock
+
+import numpy as np
+import pytest
+import torch
+
+from model.training.learning_rate import RateFactors
+from model.training.recipe import Recipe
+from model.training.savings import Savings
+from node.pipeline.passes.links import PROBE_PROTOCOL
+from node.pipeline.steps import PipelineSteps
+from tests.node.learners.learners import device_learner, stage_learner
+from tests.node.pipeline.records import swarm
+from tests.node.pipeline.stages import PER_MICROBATCH, Pipeline, full_model, microbatches, staged_manifest
+from tests.node.pipeline.workers import run_forward, two_workers
+from tests.protocol.samples import virtual
+
+
+def test_a_stage_with_little_memory_trains_with_activation_checkpointing() -> None:
+    recipe = Recipe(savings=Savings(quantized_state=True, checkpointing=True))
+    first, learner = two_workers()[0], stage_learner(staged_manifest(2), stage=1, recipe=recipe)
+    before = learner.flat.theta.clone()
+    _, visit, gradient = run_forward(first, learner.trainer.worker, microbatches(1)[0])
+    learner.trainer.worker.backward(visit, gradient)
+    learner.trainer.worker.commit(visit)
+    assert learner.end_iteration() == PER_MICROBATCH
+    assert not torch.equal(learner.flat.theta, before)
+    assert all(layer.checkpointing for layer in learner.trainer.worker.stage.model.layers.values())
+
+
+@pytest.mark.parametrize(
+    ("passes_s", "expected_s"),
+    [
+        ([0.03, 0.02, 0.04, 0.001, 0.02] * 10, 0.001),  # other programs interrupt most passes
+        ([3.0, 2.0, 1.0], 2.0),  # only two passes, because they are slow
+    ],
+)
+def test_the_measured_speed_is_that_of_the_fastest_of_a_few_passes(
+    monkeypatch: pytest.MonkeyPatch, passes_s: list[float], expected_s: float
+) -> None:
+    learner = stage_learner(staged_manifest(2), stage=1)
+    clock = itertools.chain.from_iterable(itertools.pairwise(itertools.accumulate(passes_s, initial=0.0)))
+    monkeypatch.setattr(time, "perf_counter", lambda: next(clock))
+    assert learner.trainer.measure_forward() == pytest.approx(expected_s)
+
+
+def test_a_stage_steps_with_the_settings_of_a_full_model(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("model.training.learning_rate.LEARNT_LOSS", 20.0)
+    monkeypatch.setattr("model.training.device_backend.initial_model", lambda *_, **__: full_model(seed=0))
+    (tokens,) = microbatches(1)
+    full = device_learner(staged_manifest(1), heldout=np.zeros(0, dtype=np.uint16)).trainer
+    full.fit_batch_size(tokens_per_s=1.0, run_tokens=80 * PER_MICROBATCH)
+    full.batch_size = replace(full.batch_size, sequences=len(tokens))
+    list(full.step(tokens, factors=RateFactors()))
+    first, second = (stage_learner(staged_manifest(2, microbatches=1), stage=stage).trainer for stage in range(2))
+    second.fit_to_run(tokens_per_s=1.0, run_tokens=80 * PER_MICROBATCH)
+    visit = second.worker.admit(first.worker.infer(tokens))
+    visit.loss, gradient = first.worker.loss(first.worker.admit(tokens), second.worker.forward(visit))
+    second.worker.backward(visit, gradient)
+    second.worker.commit(visit)
+    second.step(RateFactors())
+    for key in ("lr", "smoothing", "batch_tokens"):
+        assert second.optimizer.param_groups[0][key] == pytest.approx(full.optimizer.param_groups[0][key])
+
+
+@virtual
+async def test_an_origin_rests_between_iterations_while_the_next_peer_is_dead() -> None:
+    async with Pipeline(2) as pipeline:
+        origin, dead = pipeline.peers
+        pipeline.network.crash(dead.peer)
+        records = swarm(0, 1, p0=1.0, p1=10.0)
+        session = Mock(manifest=staged_manifest(2, microbatches=1), compute=origin.compute)
+        session.node.transport = origin.transport
+        session.node.directory = Mock(
+            neighbourhood=records, all_records=records, neighbours={dead.peer: records[dead.peer]}
+        )
+        session.announcement.certificate = None
+        session.progress.forward_s = 1.0
+        session.run.facts.total_rounds = 0
+        await origin.server.close()
+        origin.transport.unhandle(PROBE_PROTOCOL)
+        source = Mock(next=AsyncMock(return_value=microbatches(1)[0]))
+        steps = PipelineSteps(
+            session,
+            worker=origin.worker,
+            step_optimizer=int,
+            source=source,
+            heldout=np.zeros(0, dtype=np.uint16),
+            uplink=origin.uplink,
+        )
+        seconds = [(await steps.step())[1] for _ in range(3)]
+        assert asyncio.get_running_loop().time() - sum(seconds) == pytest.approx(2 * 30.0, abs=1.1)
+        await steps.close()
