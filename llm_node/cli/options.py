@@ -359,7 +359,13 @@ RunOption = Annotated[
 ]
 
 
-def setting(text: str) -> tuple[str, Any]:
+def run_settings(settings: list[str] | None, *, lora: int, stages: int) -> dict[str, Any]:
+    """The values of `--set`, and those for which `--lora` and `--stages` are short if they are given."""
+    short = ({"inner.lora_rank": lora} if lora else {}) | ({"pipeline.stages": stages} if stages > 1 else {})
+    return short | dict(map(_setting, settings or []))
+
+
+def _setting(text: str) -> tuple[str, Any]:
     """`inner.lr=0.01` → ("inner.lr", 0.01); a value that is not valid JSON is taken as text."""
     key, separator, value = text.partition("=")
     if not separator or "." not in key:

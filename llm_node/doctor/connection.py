@@ -99,7 +99,7 @@ def reported_reach(folder: Path) -> Finding:
 def _speed_finding(direction: Direction, bytes_per_s: float, *, manifest: Manifest, limit: float) -> Finding:
     """`limit` is the owner's, in bytes per second. The check `limits` says whether it is too low."""
     needed = run_needs(manifest).bytes_per_s
-    needs = f"the run needs {_mbit(needed)}{', and more for activations' * bool(manifest.stages)}"
+    needs = f"the run needs at least {_mbit(needed)}"
     if bytes_per_s >= _NEAR_LIMIT * limit:
         return Finding(direction, "ok", f"reaches your limit of {_mbit(limit)}; {needs}")
     text = f"{_mbit(bytes_per_s)}; {needs}"

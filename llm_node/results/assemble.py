@@ -33,7 +33,7 @@ def newer_own_checkpoint(manifest: Manifest, folder: Path) -> LoadedCheckpoint |
     """The newest checkpoint of this home's peer, which may be the one inside `train`; None if the approved one is better.
 
     Raises:
-        UserError: there is neither.
+        UserError: there is neither, because the run has diverged.
     """
     inside_train = peer_home(folder).root / "runs" / folder.name
     saved = filter(None, (load_newest(each / "checkpoints") for each in (inside_train, folder)))
@@ -43,8 +43,6 @@ def newer_own_checkpoint(manifest: Manifest, folder: Path) -> LoadedCheckpoint |
         if kept is None and swarm_has_diverged(manifest, folder):
             remedy = manifest.divergence_remedy
             raise UserError(f"run {manifest.name} diverged before any checkpoint was approved. {remedy}")
-        if kept is None:
-            raise UserError(f"run {manifest.name} has no checkpoint yet; try again after a few rounds of training")
         return None
     store = blobs_of(folder)
     if (kept := current([each for each in read_approved(folder) if each.is_in(store)])) is None:
@@ -106,8 +104,8 @@ def assemble(
         checkpoint = (intact or current(kept)) if round is None else of_round(kept, round)
         if checkpoint is None:
             raise UserError(
-                f"this home has no approved model of {manifest.name}; wait until every stage has published a snapshot, "
-                "and use the home of the bootstrap node"
+                f"this home has no checkpoint of the whole model of {manifest.name} yet; try again after more training, "
+                "or use the home of the bootstrap node"
             )
         is_here = checkpoint.is_in(store)
         try:

@@ -188,10 +188,7 @@ def load_trained(home: Home, run: str | None, *, round: int | None = None, devic
     manifest, folder = load_run(home, run)
     store = blobs_of(folder)
     tokenizer_blob = manifest.tokenizer_blob  # first, because it raises the error for a custom model
-    if manifest.stages or round is not None:
-        loaded = _load_approved(manifest, folder, store, round)
-    else:
-        loaded = _load_checkpoint(manifest, folder, store)
+    loaded = _load(manifest, folder, store, round)
     model = mapped_model(manifest, store, loaded.weights)
     tokenizer_json = store.read(tokenizer_blob)
     tokenizer = Tokenizer.of_run(tokenizer_json, manifest.tokenizer)
@@ -219,17 +216,12 @@ def _noted_base(file: Path) -> str:
         return ""
 
 
-def _load_checkpoint(manifest: Manifest, folder: Path, store: BlobStore) -> _Loaded:
-    """The model in the newest checkpoint, or the approved one if that is newer."""
-    if (loaded := newer_own_checkpoint(manifest, folder)) is None:
-        return _load_approved(manifest, folder, store, None)
+def _load(manifest: Manifest, folder: Path, store: BlobStore, round: int | None) -> _Loaded:
+    """The approved model of `round`. Without a round, this home's own checkpoint is taken if it is newer."""
+    if round is not None or (loaded := newer_own_checkpoint(manifest, folder)) is None:
+        weights, approved = assemble(manifest, folder, store, round=round)
+        return _Loaded(weights, approved.round, has_diverged=swarm_has_diverged(manifest, folder))
     weights = weights_in_checkpoint(manifest, loaded, FlatParameters(model_shapes(manifest, None)))
     meta = loaded.meta
     has_diverged = LossHistory.of_checkpoint(meta).has_diverged
     return _Loaded(weights, int(meta["round"]), own_tokens=int(meta["tokens"]), has_diverged=has_diverged)
-
-
-def _load_approved(manifest: Manifest, folder: Path, store: BlobStore, round: int | None) -> _Loaded:
-    """A model that the bootstrap node has approved."""
-    weights, approved = assemble(manifest, folder, store, round=round)
-    return _Loaded(weights, approved.round, has_diverged=swarm_has_diverged(manifest, folder))

@@ -80,20 +80,20 @@ def _max_weights_bytes(manifest: Manifest) -> float:
         + (0 if manifest.has_end else _EMA_BYTES)
     )
     checkpoints = _NUM_CHECKPOINTS * per_checkpoint * manifest.num_trained
-    if manifest.stages:
-        return checkpoints + (_MAX_SNAPSHOTS + 1) * manifest.max_snapshot_bytes
     if manifest.kind == "custom":  # it may have only tensors that are not quantized
         return checkpoints + _MAX_SNAPSHOTS * 2 * manifest.max_snapshot_bytes
-    snapshot = manifest.max_snapshot_bytes * (1 + quantized_weights.BYTES_PER_WEIGHT / 4)
+    snapshot = manifest.max_snapshot_bytes * (
+        1 + manifest.may_quantize_snapshots * quantized_weights.BYTES_PER_WEIGHT / 4
+    )
     snapshots = _MAX_SNAPSHOTS * snapshot + manifest.max_snapshot_bytes
     return checkpoints + snapshots + manifest.sync.state_bytes * manifest.num_trained
 
 
-def _checkpoint_bytes(manifest: Manifest, *, optimizer_bytes: int) -> int:
-    """Per trained parameter, without the EMA."""
-    if not manifest.stages and manifest.num_trained > MAX_FULL_CHECKPOINT_WEIGHTS:
-        return 4
-    return 4 + manifest.sync.state_bytes + (0 if manifest.kind == "custom" else optimizer_bytes)
+def _checkpoint_bytes(manifest: Manifest, *, optimizer_bytes: int) -> float:
+    """Per trained parameter, without the EMA. If the largest part saves only its weights, the others may still save all."""
+    num_small = len(manifest.parts) - (manifest.num_trained_per_peer > MAX_FULL_CHECKPOINT_WEIGHTS)
+    full_fraction = min(1.0, num_small * MAX_FULL_CHECKPOINT_WEIGHTS / manifest.num_trained)
+    return 4 + full_fraction * (manifest.sync.state_bytes + (0 if manifest.kind == "custom" else optimizer_bytes))
 
 
 def least_disk_bytes(manifest: Manifest, *, stored_bytes: int = 0) -> float:

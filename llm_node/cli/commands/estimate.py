@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 
 import typer
 
-from llm_node.cli.options import setting
+from llm_node.cli.options import run_settings
 from llm_node.cli.output import say, say_json
 
 
@@ -45,7 +45,7 @@ def estimate(
     as_json: Annotated[bool, typer.Option("--json", help="Print the estimate as JSON.")] = False,
 ) -> None:
     """Estimate what a run needs from each peer, what it achieves, and which model size suits your volunteers."""
-    overrides = {"pipeline.stages": stages, "inner.lora_rank": lora} | dict(setting(text) for text in settings or [])
+    overrides = run_settings(settings, lora=lora, stages=stages)
     from bootstrap.creation.defaults import with_pace
     from bootstrap.creation.new_run import planned_run
     from bootstrap.creation.run_length import RunLength, parse_tokens

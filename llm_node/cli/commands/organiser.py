@@ -50,7 +50,7 @@ from llm_node.cli.options import (
     network_options,
     page_address,
     relay_addresses,
-    setting,
+    run_settings,
 )
 from llm_node.cli.output import say
 from llm_node.cli.reports.audit_limits import audit_limit_lines
@@ -204,9 +204,7 @@ def init(
         max_chars=max_chars,
         is_open=is_open,
         length=RunLength(epochs=epochs, tokens=None if tokens is None else parse_tokens(tokens), days=days),
-        overrides=({} if weights else {"pipeline.stages": stages, "inner.lora_rank": lora})
-        | {"sync.outer_optimizer": outer_optimizer}
-        | dict(map(setting, settings or [])),
+        overrides={"sync.outer_optimizer": outer_optimizer} | run_settings(settings, lora=lora, stages=stages),
     )
     _refuse_given(context, _LANGUAGE_OPTIONS if weights else ("unit", "loss"), "with" if weights else "without")
     if weights is not None:

@@ -50,7 +50,7 @@ from llm_node.cli.options import (
     network_options,
     page_address,
     relay_addresses,
-    setting,
+    run_settings,
 )
 from model.data.reading.options import ReadOptions
 from protocol.errors import UserError
@@ -151,9 +151,7 @@ def train(
     This does the work of `init`, `bootstrap`, `join` and `export`. After Ctrl-C, the same command continues.
     Without a length, a new model trains on as many tokens as suit its size, but for at most 4 epochs.
     """
-    overrides = {"inner.lora_rank": lora, "sync.outer_optimizer": outer_optimizer} | dict(map(setting, settings or []))
-    if stages > 1:
-        overrides["pipeline.stages"] = stages
+    overrides = {"sync.outer_optimizer": outer_optimizer} | run_settings(settings, lora=lora, stages=stages)
     if "local" in data and own_data is None:
         raise UserError("with --data local, each machine trains on its own files; name yours with --own-data PATH")
     if "local" not in data and own_data is not None:

@@ -247,8 +247,9 @@ def run_training(
             try:
                 summary = run.train(published, peer)
             except KeyboardInterrupt:
-                model = "the last approved model" if run.manifest.stages else "the model so far"
-                run.say(f"Stopped. The same command continues the run, and `llm-node export FOLDER` writes {model}.")
+                run.say(
+                    "Stopped. The same command continues the run, and `llm-node export FOLDER` writes the last saved model."
+                )
                 raise
         else:
             run.say(

@@ -80,7 +80,7 @@ def test_options_that_do_not_fit_are_refused(arguments: list[str], problem: str)
         (["evaluate"], "llm_node.Swarm"),
         (["export", "folder", "--format=gguf"], "is exported as a state dict"),
         (["export", "folder", "--push-to-hub=me/model"], "is exported as a state dict"),
-        (["export", "folder"], "has no checkpoint yet"),
+        (["export", "folder"], "has no checkpoint"),
     ],
 )
 def test_a_command_that_does_not_fit_a_run_without_a_loss_says_why(arguments: list[str], problem: str) -> None:

@@ -67,7 +67,9 @@ def test_the_model_can_be_assembled_while_a_bootstrap_node_replaces_the_checkpoi
 
 
 def test_a_home_without_an_approved_checkpoint_is_reported(store: BlobStore, tmp_path: Path) -> None:
-    with pytest.raises(UserError, match=r"no approved model of tiny; .* use the home of the bootstrap node"):
+    with pytest.raises(
+        UserError, match=r"no checkpoint of the whole model of tiny yet; .* use the home of the bootstrap node"
+    ):
         assemble(MANIFEST, tmp_path, store)
 
 

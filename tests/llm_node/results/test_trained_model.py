@@ -133,7 +133,7 @@ def test_a_run_with_a_damaged_manifest_does_not_hide_other_runs(home: Home, run:
 
 
 def test_a_run_without_a_checkpoint_is_an_error(tmp_path: Path, run: Run, learner: FullModelLearner) -> None:
-    with pytest.raises(UserError, match="no checkpoint yet"):
+    with pytest.raises(UserError, match="no checkpoint of the whole model"):
         load_trained(left_home(tmp_path, run, learner, num_checkpoints=0), None)
 
 
