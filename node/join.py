@@ -13,9 +13,9 @@ import psutil
 from model.training.initial_model import model_shapes
 from model.training.privacy import check_noise
 from node.checkpoints.disk_check import check_blobs, check_large_files, repair_small_files
+from node.choose_devices import choose_devices
 from node.events import EventLog
 from node.limits.monitor import LimitsMonitor
-from node.peer.choose_devices import choose_devices
 from node.peer.find_run import Wanted, enter_run
 from node.peer.old_runs import remove_old_runs
 from node.peer.options import PeerOptions

@@ -32,7 +32,7 @@ from averaging.defence.steady_harm import SteadyHarm
 from averaging.rule.codecs import WeightCodec
 from averaging.rule.outer_optimizers import OuterOptimizer
 from kernels.lattice_ops import PayloadPair
-from kernels.stochastic_rounding import write_rounded
+from kernels.stochastic_rounding import copy_rounded, write_rounded
 from protocol.identity import PeerId
 from protocol.run.records import LedgerState
 
@@ -190,12 +190,11 @@ class Slice:
         weights = theta.cpu().float()
         self._outer.before_exchange(weights, self.base[self._learnt], pace=self._pace)
         if weights is not theta:
-            for target, values in zip(torch.split(theta, _PIECE), torch.split(weights, _PIECE), strict=True):
-                write_rounded(target, values)
+            copy_rounded(theta, weights)
 
     def undo_training(self) -> None:
         """Set θ back to `base`, and discard the outer optimizer's state. Call this if θ is no longer finite."""
-        self.theta.copy_(self.base)
+        copy_rounded(self.theta, self.base)
         self._reset_outer_optimizer()
         if self._pending is not None:
             self._pending.added.clear()
@@ -275,7 +274,7 @@ class Slice:
     def start_from(self, weights: Tensor) -> None:
         """Replace our weights by those of another peer, fp32 [N], and forget the outer optimizer's state and all distances."""
         self.base.copy_(weights)
-        self.theta.copy_(weights)
+        copy_rounded(self.theta, weights)
         self._reset_outer_optimizer()
         for tensor in self._codec.state_dict().values():
             tensor.zero_()

@@ -179,7 +179,7 @@ def make_run(
         if own is not None:
             request = _with_length_in_tokens(request, draft, data_tokens=own.usable_tokens(encoder.sequence_tokens))
         if check_draft:
-            check_draft(lambda settings: _draft(_with_overrides(request, settings), config, weights=weights))
+            check_draft(_drafts(request, config, weights=weights, data_tokens=data.expected_tokens(encoder)))
         if draft.is_fine_tuning:  # first, because preparing the data can take hours
             weights = _model_folder(request.model, with_weights=True)
             base = BaseWeights(draft, model=request.model, folder=weights, store=store, progress=data.progress)
@@ -232,6 +232,22 @@ def planned_run(
         raise setting_error(error) from None
     draft = with_pace(draft, fixed=overrides or {})
     return draft.model_copy(update={"data": draft.data.model_copy(update={"train_tokens": 10**12})})
+
+
+def _drafts(
+    request: RunRequest, config: ModelSpec | TransformersSpec, *, weights: Path | None, data_tokens: int
+) -> Drafts:
+    """The drafts have the batch size of the run's expected length, because the memory of stages depends on it."""
+
+    def draft_with(settings: dict[str, Any]) -> Manifest:
+        changed = _with_overrides(request, settings)
+        draft = _draft(changed, config, weights=weights)
+        if draft.has_local_data:
+            return draft
+        draft = draft.model_copy(update={"data": draft.data.model_copy(update={"train_tokens": data_tokens})})
+        return fitted_to_length(_length(changed, draft).applied_to(draft), fixed=changed.overrides or {})
+
+    return draft_with
 
 
 def _save_job(data: RunData, request: RunRequest, manifest: Manifest, private: Path | None) -> None:

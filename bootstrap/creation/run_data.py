@@ -14,7 +14,7 @@ from bootstrap.creation.data_defaults import (
 from bootstrap.creation.heldout_set import HeldoutChooser, HeldoutPart, HeldoutSource
 from bootstrap.creation.large_data import PartsJob, first_fraction
 from bootstrap.creation.memorizing import MAX_ADVISED_TOKENS, complete_shard, is_too_small_to_hold_out, training_sample
-from bootstrap.creation.run_length import RunLength
+from bootstrap.creation.run_length import LARGE_DATA_TOKENS, RunLength
 from bootstrap.creation.run_sources import RunSource
 from bootstrap.creation.source_reader import Progress, SourceReader, SourceResult
 from model.data.batches import has_sequence
@@ -131,6 +131,13 @@ class RunData:
             earlier_tokens=earlier_tokens,
             conversation_tokens=[reader.survey(encoder).conversation_tokens for reader in self._readers + own],
         )
+
+    def expected_tokens(self, encoder: Encoder) -> int:
+        """A high estimate of the training tokens, before they are stored. A download counts as large."""
+        if not self._trained or any(reader.source.is_remote for reader in self._trained):
+            return LARGE_DATA_TOKENS
+        num_tokens = sum(reader.survey(encoder).num_tokens for reader in self._trained)
+        return max(1, num_tokens * (MAX_EPOCHS if self._weights else 1))
 
     def store(
         self,

@@ -25,6 +25,7 @@ from node.limits.monitor import LimitsMonitor
 from node.limits.sensors import Sensors
 from node.peer.options import PeerOptions
 from node.peer.pausing import run_needs
+from node.pipeline.memory import estimate_type
 from node.runtime.home import Home
 from node.units import gibibytes, needed_gibibytes, size
 from protocol.errors import OutOfMemoryError, UserError
@@ -66,8 +67,8 @@ def _name(device: str) -> str:
 
 
 def _largest_presets(device: str) -> str:
-    usual = _largest_preset(device, lambda estimate: estimate.shortage(None) is None and estimate.fits())
-    saving = _largest_preset(device, lambda estimate: estimate.shortage(None) is None)
+    usual = _largest_preset(device, lambda estimate: estimate.shortage() is None and estimate.fits())
+    saving = _largest_preset(device, lambda estimate: estimate.shortage() is None)
     if saving == usual:
         return f"largest preset: {usual}"
     return f"largest preset: {usual}, or {saving} with --save-memory"
@@ -88,25 +89,25 @@ def check_memory(manifest: Manifest, *, devices: list[str], is_peer_running: boo
         except UserError as error:
             return Finding.of_problem("model", "failure", error)
     options = (PeerOptions(device=device, precision="auto") for device in sorted(devices, key=is_cpu))
-    estimates = [each.estimate_memory(manifest) for each in options]
-    estimates = estimates or [PeerOptions().estimate_memory(manifest)]
+    estimates = [each.estimate_memory(manifest, estimate_type(manifest)) for each in options]
+    estimates = estimates or [PeerOptions().estimate_memory(manifest, estimate_type(manifest))]
     if sum(map(has_own_memory, devices)) > 1 and not manifest.why_one_device:
         num_gpus = len(all_devices(torch.device(estimates[0].device).type))
         if num_gpus > 1:
-            estimates.insert(0, ClusterEstimate.of(estimates[0], num_ranks=num_gpus, num_local_ranks=num_gpus))
+            estimates.insert(0, ClusterEstimate.like(estimates[0], num_ranks=num_gpus, num_local_ranks=num_gpus))
     estimate = next((each for each in estimates if each.problem() is None), estimates[-1])
-    needed_bytes = estimate.announced_bytes(min(map(estimate.needed_bytes, manifest.parts)))
+    needed_bytes = estimate.announced_bytes(estimate.needed_bytes())
     # As in `join`, the memory of the program counts as free, because this process has already taken it.
     free_bytes = free_on(estimate.device, estimate.program_bytes + memory_for_training())
     free = f"{gibibytes(free_bytes)} free on {estimate.device}"
     text = f"{free}; {manifest.name} needs about {needed_gibibytes(needed_bytes)}"
-    if estimate.problem() is None and any(map(estimate.fits, manifest.parts)):
+    if estimate.problem() is None and estimate.fits():
         return Finding("memory", "ok", text)
     if is_peer_running:
         return Finding("memory", "warning", text, "your running peer uses memory too; stop it for an exact answer")
     if (problem := estimate.problem()) is not None:
         return Finding.of_problem("memory", "failure", problem)
-    savings = estimate.cheapest_savings(min(manifest.parts, key=estimate.least_bytes))
+    savings = estimate.cheapest_savings()
     names = ", ".join(savings.names())
     return Finding(
         "memory", "warning", f"{text}, so the peer saves memory and is slower, with {names}", "close other programs"

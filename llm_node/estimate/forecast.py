@@ -8,6 +8,7 @@ constants of Besiroglu et al. 2024 (arXiv 2404.10102, equation 3).
 """
 
 import math
+import sys
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -18,16 +19,18 @@ from bootstrap.creation.defaults import nearest_preset
 from llm_node.estimate.peer_kinds import PEER_KINDS, PeerKind
 from model.architectures.layers.precision import DTYPES, Precision
 from model.hardware.devices import has_own_memory
-from model.training.memory_estimate import MEMORY_MARGIN, MemoryEstimate, least_bytes_on_any_cpu, on_any_cpu
-from model.training.savings import Savings
+from model.training.memory_estimate import MEMORY_MARGIN, MemoryEstimate, least_bytes_on_any_cpu
+from model.training.savings import NO_SAVINGS, Savings
 from model.training.speed_trial import FLOPS_PER_WEIGHT
 from node.data.disk_estimate import first_download_bytes, max_disk_bytes
 from node.data.traffic_estimate import daily_traffic
 from node.limits.monitor import WIRE_OVERHEAD
 from node.peer.pausing import run_needs
+from node.pipeline.memory import StageEstimate
 from node.pipeline.passes.codec import ActivationCodec
 from node.pipeline.planning.problem import Case
 from node.pipeline.planning.simulate import Simulator, has_simulator
+from node.swarm.missing_stages import machine_bytes
 from protocol.run.manifest import UPLINK_BYTES_PER_S, Manifest
 
 MEASURED_PEERS = 8
@@ -82,20 +85,6 @@ class SavingsCost:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PipelineNeeds:
-    """The least memory on the device, with savings and with the program of one machine.
-
-    Attributes:
-        total_bytes: for all stages.
-        smallest_bytes, largest_bytes: for a machine that holds only the smallest or the largest stage.
-    """
-
-    total_bytes: float
-    smallest_bytes: float
-    largest_bytes: float
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class PeerNeeds:
     """What each peer needs. For a split model, the memory is that of the fullest peer.
 
@@ -107,7 +96,6 @@ class PeerNeeds:
         bootstrap_memory_bytes: the further main memory of `train`.
         fits, must_save: whether the device has enough memory, and only with savings; True and False if that is not known.
         cost: of the savings that a peer chooses, or of `--save-memory` if its memory is not known; None for a split model.
-        pipeline: None if the model is not split.
         daily_traffic_bytes: in each direction.
         least_uplink_bytes_per_s: with less, not even one exchange ends in time.
     """
@@ -120,7 +108,6 @@ class PeerNeeds:
     fits: bool
     must_save: bool
     cost: SavingsCost | None
-    pipeline: PipelineNeeds | None
     download_bytes: float
     disk_bytes: float
     daily_traffic_bytes: float
@@ -181,11 +168,10 @@ def peer_needs(manifest: Manifest, budget: Budget) -> PeerNeeds:
     activations = _DAY_S * tokens_per_s * _activation_bytes_per_token(manifest, budget)
     traffic = daily_traffic(manifest, tokens_per_s=tokens_per_s, round_s=expected_round_s(manifest, budget))
     if cost is None:
-        shares = _shares(memory, _pipeline_peers(manifest, budget))
-        usual = memory.announced_bytes(max(map(memory.bytes_for_stages, shares)))
-        least = max(_least_bytes(manifest, kind, shares))
-        beside_gpu = max(sum(map(memory.bytes_beside_gpu, share)) for share in shares)
-        main = least_main = (memory.program_bytes + MEMORY_MARGIN * beside_gpu) * has_own_memory(kind.device)
+        staged = stage_estimate(manifest, kind)
+        usual = float(machine_bytes(staged.memories[NO_SAVINGS], _pipeline_peers(manifest, budget)))
+        least = float(machine_bytes(staged.offer, _pipeline_peers(manifest, budget)))
+        main = least_main = staged.ram_bytes(least)
     else:
         usual = memory.announced_bytes(memory.needed_bytes())
         is_known = kind.memory_bytes is not None
@@ -201,7 +187,6 @@ def peer_needs(manifest: Manifest, budget: Budget) -> PeerNeeds:
         fits=least <= available,
         must_save=usual > available,
         cost=cost,
-        pipeline=pipeline_needs(manifest, kind) if manifest.stages else None,
         download_bytes=first_download_bytes(manifest),
         disk_bytes=max_disk_bytes(manifest),
         daily_traffic_bytes=traffic.total_bytes + activations,
@@ -209,24 +194,12 @@ def peer_needs(manifest: Manifest, budget: Budget) -> PeerNeeds:
     )
 
 
-def pipeline_needs(manifest: Manifest, kind: PeerKind) -> PipelineNeeds:
-    """What a run with stages needs on machines of this kind, however many there are."""
-    total, *alone = _least_bytes(manifest, kind, [[*manifest.stages], *([stage] for stage in manifest.stages)])
-    return PipelineNeeds(total_bytes=total, smallest_bytes=min(alone), largest_bytes=max(alone))
-
-
-def _least_bytes(manifest: Manifest, kind: PeerKind, shares: list[list[int]]) -> list[float]:
-    """For each list of stages, the least memory of a machine that holds them."""
-    estimates = on_any_cpu(manifest) if kind.memory_bytes is None else [_memory_of(manifest, kind)]
-    return [max(each.announced_bytes(each.least_bytes_for_stages(share)) for each in estimates) for share in shares]
-
-
-def _shares(memory: MemoryEstimate, num_peers: int) -> list[list[int]]:
-    """Divide the stages among equal peers, so that these need about equally much memory."""
-    shares: list[list[int]] = [[] for _ in range(num_peers)]
-    for stage in sorted(memory.manifest.stages, key=memory.least_bytes, reverse=True):
-        min(shares, key=memory.least_bytes_for_stages).append(stage)
-    return shares
+def stage_estimate(manifest: Manifest, kind: PeerKind) -> StageEstimate:
+    """The memory for stages on a machine of this kind. A GPU has as much main memory beside it as it needs."""
+    if kind.memory_bytes is None:
+        return max(StageEstimate.on_any_cpu(manifest), key=lambda each: machine_bytes(each.offer, 1))
+    estimate = StageEstimate.like(_memory_of(manifest, kind))
+    return replace(estimate, free_bytes=sys.maxsize) if has_own_memory(kind.device) else estimate
 
 
 def _pipeline_peers(manifest: Manifest, budget: Budget) -> int:
@@ -250,19 +223,19 @@ def _main_memory_bytes(memory: MemoryEstimate, cost: SavingsCost) -> tuple[float
     """See `PeerNeeds`. Both figures leave room for streaming all layers, since other programs may use part of the GPU."""
     if not has_own_memory(memory.device):
         return 0.0, 0.0
-    offloaded = max(map(memory.offloaded_bytes, memory.possible_savings(None)))
-    least = memory.least_bytes_beside_gpu(None) + offloaded
+    offloaded = max(map(memory.offloaded_bytes, memory.possible_savings()))
+    least = memory.least_bytes_beside_gpu() + offloaded
     offloaded = max(offloaded, memory.offloaded_bytes(cost.savings, micro_batch_size=cost.micro_batch_size))
-    usual = memory.bytes_beside_gpu(None) + offloaded
+    usual = memory.bytes_beside_gpu() + offloaded
     return memory.program_bytes + MEMORY_MARGIN * usual, memory.program_bytes + MEMORY_MARGIN * least
 
 
 def _savings_cost(memory: MemoryEstimate, kind: PeerKind) -> SavingsCost:
     manifest = memory.manifest
     if kind.memory_bytes is None:
-        savings = replace(memory, free_bytes=kind.main_memory_bytes).most_savings(None)
+        savings = replace(memory, free_bytes=kind.main_memory_bytes).most_savings()
     else:
-        savings = memory.cheapest_savings(None)
+        savings = memory.cheapest_savings()
     size = min(memory.micro_batch_size(savings), manifest.batch_sequences)
     repeated = _FORWARD_FLOPS_PER_WEIGHT * manifest.model.num_parameters * savings.checkpointing
     usual_s = size * manifest.inner.sequence_tokens * _flops_per_token(manifest) / kind.flops

@@ -3,9 +3,9 @@
 import bisect
 import functools
 import math
-from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, replace
-from typing import NamedTuple, Self
+from collections.abc import Iterable
+from dataclasses import dataclass, fields, replace
+from typing import Any, NamedTuple, Self
 
 import torch
 
@@ -36,7 +36,6 @@ from model.training.optimizer_table import MatrixRule
 from model.training.savings import CHEAPEST_FIRST, NO_SAVINGS, Savings
 from protocol.errors import UserError
 from protocol.run.manifest import Manifest
-from protocol.run.records import StageMemory
 
 MEMORY_MARGIN = 1.1
 MICRO_BATCH_TOKENS = 1024
@@ -58,10 +57,6 @@ _TRANSFORMERS_BYTES = 150 << 20
 """The main memory that these libraries need once they are loaded."""
 _GPU_LIBRARIES_BYTES = 1 << 30
 """A guess for the driver, its libraries and the compiler. It has not been measured with a real GPU."""
-_STAGE_PEER_BYTES = 4 << 20
-"""A guess for the records, tasks and streams of one stage peer."""
-_SLOT_BYTES = 4 + 4 + 2 + 2
-"""Bytes per value of a micro-batch's hidden states at a stage: inputs and outputs, and two payloads of at most 16 bits."""
 _OPTIMIZER_BYTES = 20
 """Bytes per value of the batch or piece that the optimizer is working on."""
 _COPY_BYTES = 4
@@ -75,7 +70,7 @@ _FRACTION_IN_16_BITS = 0.75
 """A wrapped model is measured in fp32. In 16 bits, its norms still keep their inputs in fp32."""
 _WITH_PADDING = 4 / 3
 """See `one_per_row` in model/data/batch_format.py."""
-_CPU_PEAK, _CPU_PEAK_WITH_CHECKPOINTING = 1.25, 1.75
+CPU_PEAK, _CPU_PEAK_WITH_CHECKPOINTING = 1.25, 1.75
 """In main memory, free pieces that are too small to be used add this much to a training step."""
 _MAX_HEAP_ARRAY_BYTES = 128 << 20
 """Temporary attention weights up to this size fragment the heap (`reuse_freed_memory`), so they count twice."""
@@ -91,7 +86,7 @@ class Shortage(NamedTuple):
 
 @dataclass(frozen=True)
 class MemoryEstimate:
-    """The memory for one run on one machine. In all methods, `stage` None means the full model.
+    """The memory for training a full model on one machine.
 
     Args:
         free_bytes: main memory that training may use.
@@ -120,9 +115,7 @@ class MemoryEstimate:
         if not self.has_bootstrap_node:
             return self._node_bytes
         # The bootstrap node's weights stay in their files.
-        return 2 * self._node_bytes + int(
-            replace(self, device="cpu")._forward_bytes(self._shapes(None), self._checked_tokens)
-        )
+        return 2 * self._node_bytes + int(replace(self, device="cpu")._forward_bytes(self._model, self._checked_tokens))
 
     @property
     def _node_bytes(self) -> int:
@@ -178,111 +171,46 @@ class MemoryEstimate:
         total = GPU_CONTEXT_BYTES + max(
             needed(num_tokens=self._checked_tokens), needed(num_tokens=CHECKED_BATCH_TOKENS, generates=True)
         )
-        stages = self.manifest.stages
-        for_training = MEMORY_MARGIN * (self.least_bytes_for_stages(stages) if stages else self.least_bytes())
-        if stages and for_training > self._free_on_device(0):  # friends must hold some stages anyway
-            for_training = MEMORY_MARGIN * self.least_bytes(0)
+        for_training = MEMORY_MARGIN * self._indispensable_bytes()
         return int(total) if for_training <= self.usable_fraction * (self._free_on_device(0) - total) else 0
+
+    def _indispensable_bytes(self) -> float:
+        """The GPU memory that training does not give up for the bootstrap node."""
+        return self.least_bytes()
+
+    @classmethod
+    def on_any_cpu(cls, manifest: Manifest) -> list[Self]:
+        """The estimates that must all fit on a CPU whose precision and cores are not known."""
+        precisions = (FP32, Precision(torch.bfloat16))
+        return [cls(manifest, precision=each, num_threads=MAX_PARALLEL_BATCHES) for each in precisions]
+
+    @classmethod
+    def like(cls, other: "MemoryEstimate", **changes: Any) -> Self:
+        """An estimate of this class for the machine of `other`."""
+        return cls(**{each.name: getattr(other, each.name) for each in fields(other)} | changes)
 
     def within(self, limit_bytes: int) -> Self:
         """A copy that obeys `--memory` (0 for no limit). Its `free_bytes` are negative if the program alone needs more."""
         return replace(self, free_bytes=min(self.free_bytes, limit_bytes - self.program_bytes)) if limit_bytes else self
 
     @functools.cached_property
-    def _shapes(self) -> Callable[[int | None], ModelPart]:
-        """Later stages with equally many layers share one object, so that many stages take no longer than three."""
-        build = functools.cache(functools.partial(model_shapes, self.manifest))
-        stages = self.manifest.stages
-        lengths = [*map(len, self.manifest.decoder.stage_layers(len(stages)))] if stages else []
-        return lambda stage: build(lengths.index(lengths[stage], 1) if stage else stage)
+    def _model(self) -> LanguageModel:
+        return model_shapes(self.manifest, None)
 
-    def needed_bytes(
-        self, stage: int | None = None, *, micro_batch_size: int = 1, savings: Savings = NO_SAVINGS
-    ) -> float:
-        """The estimated memory on the device. Stages ignore `micro_batch_size`, because the manifest sets theirs."""
-        if stage is not None:
-            return self.bytes_for_stages([stage], savings)
-        model = self._shapes(None)
+    def needed_bytes(self, *, micro_batch_size: int = 1, savings: Savings = NO_SAVINGS) -> float:
+        """The estimated memory on the device."""
+        model = self._model
         total = self._model_bytes(model, savings) + self._averaging_bytes(model) + self._library_bytes(savings)
         step = self._step_bytes(model, micro_batch_size, savings)
-        copy = 0 if has_own_memory(self.device) else _COPY_BYTES * _num_trained(model)
+        copy = 0 if has_own_memory(self.device) else _COPY_BYTES * count_trained(model)
         # The copy is one large array. It reuses the memory of a step only if a step needs at least twice as much.
         return total + max(step, copy + min(step, copy))
-
-    def bytes_for_stages(self, stages: Iterable[int], savings: Savings = NO_SAVINGS) -> float:
-        """Like `needed_bytes`, for a machine that holds all these stages."""
-        shared, own = self._stage_costs(savings)
-        return shared + sum(own[stage] for stage in stages)
-
-    def least_bytes_for_stages(self, stages: Sequence[int]) -> float:
-        """The lowest `bytes_for_stages` of all `possible_savings`."""
-        return min(self.bytes_for_stages(stages, savings) for savings in self.possible_savings(0))
-
-    def stage_memory(self, savings: Savings) -> StageMemory:
-        """Which stages this machine can hold together with these savings.
-
-        A saving may also reduce `room_bytes`, because its library needs memory.
-        """
-        shared, own = self._stage_costs(savings)
-        sizes = [MEMORY_MARGIN * each for each in own]
-        room = self.bytes_for_steps() - MEMORY_MARGIN * shared
-        if self.usable_fraction < 1 and savings in map(self.most_savings, self.manifest.stages):
-            # Nothing more can be saved, so the machine tries again with one stage.
-            room = max(room, min(max(sizes), self._free_on_device(self.free_bytes) - MEMORY_MARGIN * shared))
-        if has_own_memory(self.device):
-            # Main memory must fit too. A stage that needs a tenth of it counts as at least a tenth of the GPU's room.
-            main_bytes = max(self.free_bytes, 1)
-            fractions = [MEMORY_MARGIN * self.bytes_beside_gpu(stage) / main_bytes for stage in self.manifest.stages]
-            room = min(room, max(size / fraction for size, fraction in zip(sizes, fractions, strict=True)))
-            sizes = [max(size, fraction * room) for size, fraction in zip(sizes, fractions, strict=True)]
-        return StageMemory(
-            stage_bytes=[*map(int, sizes)],
-            room_bytes=max(0, int(room)),
-            overhead_bytes=int(replace(self, has_bootstrap_node=False).announced_bytes(shared)),
-        )
-
-    @functools.cached_property
-    def _stage_costs(self) -> Callable[[Savings], tuple[float, list[float]]]:
-        """The memory on the device that a machine needs once, and that each stage adds.
-
-        Stages compute one at a time, so they share the memory of a pass. Only stage 0 pays for the larger pass of the head.
-        """
-
-        def costs(savings: Savings) -> tuple[float, list[float]]:
-            parts = [*map(self._shapes, self.manifest.stages)]
-            size = self.manifest.pipeline.microbatch_sequences
-            passes = {part: self._step_bytes(part, size, savings) for part in set(parts)}
-            shared = max(passes[part] for part in parts[1:])
-            own = {part: self._held_bytes(part, savings) + max(0.0, passes[part] - shared) for part in passes}
-            return shared + self._library_bytes(savings), [own[part] for part in parts]
-
-        return functools.cache(costs)
-
-    def _held_bytes(self, part: ModelPart, savings: Savings) -> float:
-        """What a stage may keep while another stage computes."""
-        spec = self.manifest.pipeline
-        hidden_values = self.manifest.inner.sequence_tokens * self.manifest.model.hidden_size
-        per_sequence = self._waiting_bytes(part, savings) + _SLOT_BYTES * hidden_values
-        total = self._model_bytes(part, savings) + self._averaging_bytes(part)
-        # The gradient of one micro-batch. A stage has none while it loads a snapshot, which has the same size.
-        total += 4 * _num_trained(part)
-        total += spec.slots * spec.microbatch_sequences * per_sequence
-        if not savings.checkpointing:
-            num_parts = min(spec.microbatch_sequences, self._num_threads)
-            total += spec.slots * num_parts * self._kept_weight_bytes(part, savings)
-        return total + (0 if has_own_memory(self.device) else _STAGE_PEER_BYTES)
-
-    def _waiting_bytes(self, part: ModelPart, savings: Savings) -> float:
-        """What a stage's layers keep of one sequence until its gradient arrives."""
-        inputs = 4 * len(part.layers) * self.manifest.inner.sequence_tokens * self.manifest.model.hidden_size
-        kept = inputs if savings.checkpointing else self._saved_bytes(part)[1]
-        return kept * (_CPU_PEAK if is_cpu(self.device) else 1.0)
 
     def _averaging_bytes(self, part: ModelPart) -> float:
         """The state and the payloads of averaging, if they are in the device's memory."""
         if has_own_memory(self.device):
             return 0.0
-        return _num_trained(part) * (self.manifest.sync.state_bytes + self._payload_bytes)
+        return count_trained(part) * (self.manifest.sync.state_bytes + self._payload_bytes)
 
     def _library_bytes(self, savings: Savings) -> int:
         uses_library = savings.quantized_state or self.manifest.stored_bits == 4
@@ -292,7 +220,7 @@ class MemoryEstimate:
         """The weights, their gradient and the optimizer's state."""
         inner = self.manifest.inner
         weight_bytes = 2 if savings.bf16_weights else 4
-        total: float = _num_trained(part) * (2 * weight_bytes + 4 * self.has_noise)
+        total: float = count_trained(part) * (2 * weight_bytes + 4 * self.has_noise)
         total += state_bytes(part, inner.optimizer, bits=savings.state_bits)
         on_device = set[torch.Tensor](part.parameters()) - streamed_tensors(part, savings.num_streamed_layers)
         if not is_cpu(self.device):
@@ -317,7 +245,7 @@ class MemoryEstimate:
 
     def streamed_bytes(self, savings: Savings) -> float:
         """The size of the weights that a forward pass streams. The backward pass reads them again."""
-        model = self._shapes(None)
+        model = self._model
         return self._frozen_bytes(model, streamed_tensors(model, savings.num_streamed_layers))
 
     def offloaded_bytes(self, savings: Savings, *, micro_batch_size: int = 1) -> int:
@@ -327,15 +255,10 @@ class MemoryEstimate:
 
     def _step_bytes(self, part: ModelPart, micro_batch_size: int, savings: Savings) -> float:
         """The memory that a step needs for a short time, first for the gradient and then for the optimizer."""
-        is_full_model = isinstance(part, LanguageModel)
-        num_parts = min(micro_batch_size, self._num_threads) if is_full_model or not savings.checkpointing else 1
+        num_parts = min(micro_batch_size, self._num_threads)
         layers = self._activation_bytes(part, micro_batch_size, savings) + num_parts * self._copy_bytes(part, savings)
         head = self._head_bytes(micro_batch_size * self.manifest.inner.sequence_tokens // num_parts, savings)
-        gradient = layers + num_parts * head
-        if not isinstance(part, LanguageModel):  # stage 0 computes the loss in a pass of its own
-            layers -= micro_batch_size * self._waiting_bytes(part, savings)  # counted in `_held_bytes`
-            gradient = layers if part.number else max(layers, head)
-        return max(gradient, self._optimizer_bytes(part, savings))
+        return max(layers + num_parts * head, self._optimizer_bytes(part, savings))
 
     def _activation_bytes(self, part: ModelPart, micro_batch_size: int, savings: Savings) -> float:
         """What the layers keep for the backward pass, and the gradients of one layer's activations."""
@@ -346,7 +269,7 @@ class MemoryEstimate:
         kept += self._temporary_attention_bytes(part) - self.offloaded_bytes(savings)
         if on_cpu:
             kept += min(self._temporary_attention_bytes(part), _MAX_HEAP_ARRAY_BYTES)
-            return micro_batch_size * kept * (_CPU_PEAK_WITH_CHECKPOINTING if savings.checkpointing else _CPU_PEAK)
+            return micro_batch_size * kept * (_CPU_PEAK_WITH_CHECKPOINTING if savings.checkpointing else CPU_PEAK)
         return micro_batch_size * (kept + (layer / 2 if self.has_fused_attention else layer))
 
     def _temporary_attention_bytes(self, part: ModelPart) -> float:
@@ -390,7 +313,7 @@ class MemoryEstimate:
 
     def _copy_bytes(self, part: ModelPart, savings: Savings) -> float:
         """Each thread has its own gradient of the matrix that it has reached, and perhaps 16-bit copies of the weights."""
-        num_in_layers = sum(map(_num_trained, part.layers))
+        num_in_layers = sum(map(count_trained, part.layers))
         largest = max(parameter.numel() for layer in part.layers for parameter in layer.parameters())
         converted = 0
         if self.manifest.inner.lora_rank:  # a frozen matrix is converted for its product
@@ -406,9 +329,9 @@ class MemoryEstimate:
     def _kept_weight_bytes(self, part: ModelPart, savings: Savings) -> float:
         """The converted weights that one thread's forward pass keeps for the backward pass, without checkpointing."""
         if not self.precision.int8:
-            return 2 * self._converts_weights(savings) * sum(map(_num_trained, part.layers))
+            return 2 * self._converts_weights(savings) * sum(map(count_trained, part.layers))
         num_rounded = sum(each.weight.numel() for each in adapters_of(part).values())
-        num_rounded += sum(map(_num_trained, part.layers))
+        num_rounded += sum(map(count_trained, part.layers))
         return 0 if is_cpu(self.device) else num_rounded  # compiled layers keep their rounded weights
 
     def _head_bytes(self, num_tokens: int, savings: Savings) -> float:
@@ -456,19 +379,13 @@ class MemoryEstimate:
             * (1 + manifest.num_partners)
         )
 
-    def bytes_beside_gpu(self, stage: int | None) -> float:
+    def bytes_beside_gpu(self) -> float:
         """The main memory that is needed if a GPU trains, and the averaging state is not on the disk."""
-        num_trained = _num_trained(self._shapes(stage))
-        if stage is None:
-            return num_trained * (self.manifest.sync.state_bytes + self._short_lived_bytes)
-        # A stage makes no loss checks, but its snapshots pass through main memory.
-        return num_trained * (self.manifest.sync.state_bytes + self._payload_bytes + _COPY_BYTES) + _STAGE_PEER_BYTES
+        return count_trained(self._model) * (self.manifest.sync.state_bytes + self._short_lived_bytes)
 
-    def least_bytes_beside_gpu(self, stage: int | None) -> float:
-        """Like `bytes_beside_gpu`, but a full model has its averaging state on the disk."""
-        if stage is not None:
-            return self.bytes_beside_gpu(stage)
-        return _num_trained(self._shapes(None)) * max(self._short_lived_bytes, _COPY_BYTES)
+    def least_bytes_beside_gpu(self) -> float:
+        """Like `bytes_beside_gpu`, but with the averaging state on the disk."""
+        return count_trained(self._model) * max(self._short_lived_bytes, _COPY_BYTES)
 
     @property
     def _short_lived_bytes(self) -> float:
@@ -479,21 +396,21 @@ class MemoryEstimate:
         """How much more main memory a GPU needs to train the full model without its averaging state on the disk."""
         if not has_own_memory(self.device):
             return 0.0
-        return max(0.0, MEMORY_MARGIN * self.bytes_beside_gpu(None) - self.free_bytes)
+        return max(0.0, MEMORY_MARGIN * self.bytes_beside_gpu() - self.free_bytes)
 
-    def possible_savings(self, stage: int | None) -> list[Savings]:
+    def possible_savings(self) -> list[Savings]:
         """All combinations, the cheapest first. Those with streaming stream all layers.
 
-        Only a full model in bf16 can have bf16 weights, and only on a GPU. In main memory that would save nothing, because
+        Only a GPU that computes in bf16 can have bf16 weights. In main memory that would save nothing, because
         averaging needs 32 bits.
         """
         has_adapters = self.manifest.inner.lora_rank > 0
         is_bf16_gpu = has_own_memory(self.device) and self.precision.dtype == torch.bfloat16
         possible = [*CHEAPEST_FIRST]
-        if not has_adapters and is_bf16_gpu and stage is None:
+        if not has_adapters and is_bf16_gpu:
             possible += [replace(each, bf16_weights=True) for each in CHEAPEST_FIRST if each.checkpointing]
-        if has_adapters and stage is None:
-            num_layers = len(self._shapes(None).layers)
+        if has_adapters:
+            num_layers = len(self._model.layers)
             streaming = [replace(each, num_streamed_layers=num_layers) for each in possible]
             if is_cpu(self.device):  # streaming is cheaper than checkpointing, because the page cache keeps what fits
                 possible = [each for each in possible if not each.checkpointing] + streaming
@@ -501,22 +418,22 @@ class MemoryEstimate:
                 possible += [each for each in streaming if each.checkpointing]
         return possible
 
-    def most_savings(self, stage: int | None) -> Savings:
+    def most_savings(self) -> Savings:
         """The combination that needs the least memory."""
-        return min(self.possible_savings(stage), key=lambda savings: self.needed_bytes(stage, savings=savings))
+        return min(self.possible_savings(), key=lambda savings: self.needed_bytes(savings=savings))
 
-    def least_bytes(self, stage: int | None = None) -> float:
+    def least_bytes(self) -> float:
         """The lowest `needed_bytes` of all `possible_savings`."""
-        return min(self.needed_bytes(stage, savings=savings) for savings in self.possible_savings(stage))
+        return min(self.needed_bytes(savings=savings) for savings in self.possible_savings())
 
-    def cheapest_savings(self, stage: int | None) -> Savings:
+    def cheapest_savings(self) -> Savings:
         """The cheapest combination that fits, or else the one that needs the least memory.
 
         A smaller micro-batch is cheaper than all of them, except on a GPU that it would leave idle.
         """
-        fitting = (savings for savings in self.possible_savings(stage) if self.fits(stage, savings=savings))
-        savings = next(fitting, None) or self.most_savings(stage)
-        if stage is None and not is_cpu(self.device):
+        fitting = (savings for savings in self.possible_savings() if self.fits(savings=savings))
+        savings = next(fitting, None) or self.most_savings()
+        if not is_cpu(self.device):
             size = self.micro_batch_size(savings)
             smaller = replace(savings, quantized_state=True)
             if size * self.manifest.inner.sequence_tokens < BUSY_GPU_TOKENS and self.micro_batch_size(smaller) > size:
@@ -541,14 +458,14 @@ class MemoryEstimate:
         """What messages call the memory of the device."""
         return "memory on the GPU" if has_own_memory(self.device) else "memory"
 
-    def shortage(self, stage: int | None) -> Shortage | None:
+    def shortage(self) -> Shortage | None:
         """What prevents this machine from training; None if it can."""
-        least = MEMORY_MARGIN * self.least_bytes(stage)
+        least = MEMORY_MARGIN * self.least_bytes()
         kinds = [Shortage(self.program_bytes + least, self.program_bytes + self.free_bytes, self.memory_name)]
         if has_own_memory(self.device):
-            beside_gpu = self.least_bytes_beside_gpu(stage)
+            beside_gpu = self.least_bytes_beside_gpu()
             if self.manifest.inner.lora_rank:
-                beside_gpu += self.offloaded_bytes(self.cheapest_savings(stage))
+                beside_gpu += self.offloaded_bytes(self.cheapest_savings())
             kinds = [
                 Shortage(least, self._free_on_device(self.free_bytes), self.memory_name),
                 Shortage(
@@ -558,25 +475,27 @@ class MemoryEstimate:
         return next((each for each in kinds if each.needed_bytes > each.free_bytes), None)
 
     def problem(self) -> UserError | None:
-        """The error for the owner, if this machine can train neither the full model nor any of its stages."""
-        name = self.manifest.name
-        found = [self.shortage(part) for part in self.manifest.parts]
-        if None in found:
+        """The error for the owner, if this machine cannot train."""
+        if (shortage := self.shortage()) is None:
             return None
-        needed_bytes, free_bytes, kind = min(filter(None, found))
+        needed_bytes, free_bytes, kind = shortage
         needed = math.ceil(100 * needed_bytes / 2**30) / 100  # so that --memory accepts it
         remedy = "use a machine with more memory" if kind == "memory on the GPU" else main_memory_remedy()
         return UserError(
-            f"training {f'a stage of {name}' if self.manifest.stages else name} needs about {needed:.2f} GiB of "
+            f"training {self._subject} needs about {needed:.2f} GiB of "
             f"{kind} and {free_bytes / 2**30:.2f} GiB are free; close other programs, raise the memory limit, or {remedy}"
         )
 
+    @property
+    def _subject(self) -> str:
+        return self.manifest.name
+
     def ema_bytes(self) -> int:
         """The main memory that a peer uses for the EMA of the weights (see `Recipe`); 0 if it keeps none."""
-        if self.manifest.has_end or self.manifest.stages:
+        if self.manifest.has_end:
             return 0
-        needed = self.bytes_beside_gpu(None) if has_own_memory(self.device) else self.needed_bytes()
-        own_bytes = 4 * _num_trained(self._shapes(None))
+        needed = self.bytes_beside_gpu() if has_own_memory(self.device) else self.needed_bytes()
+        own_bytes = 4 * count_trained(self._model)
         return own_bytes if needed * MEMORY_MARGIN + own_bytes <= self.free_bytes else 0
 
     def _free_on_device(self, main_bytes: int) -> int:
@@ -592,9 +511,9 @@ class MemoryEstimate:
             self.usable_fraction * (self._free_on_device(self.free_bytes - self.ema_bytes()) - self.bootstrap_gpu_bytes)
         )
 
-    def fits(self, stage: int | None = None, *, micro_batch_size: int = 1, savings: Savings = NO_SAVINGS) -> bool:
+    def fits(self, *, micro_batch_size: int = 1, savings: Savings = NO_SAVINGS) -> bool:
         """Whether the device has enough memory for these settings."""
-        needed = self.needed_bytes(stage, micro_batch_size=micro_batch_size, savings=savings)
+        needed = self.needed_bytes(micro_batch_size=micro_batch_size, savings=savings)
         return MEMORY_MARGIN * needed <= self.bytes_for_steps()
 
     def micro_batch_size(self, savings: Savings = NO_SAVINGS) -> int:
@@ -617,7 +536,7 @@ class MemoryEstimate:
         if offloaded := self.offloaded_bytes(savings):
             most = min(
                 most,
-                int((self.free_bytes / MEMORY_MARGIN - self.bytes_beside_gpu(None) - self.ema_bytes()) / offloaded),
+                int((self.free_bytes / MEMORY_MARGIN - self.bytes_beside_gpu() - self.ema_bytes()) / offloaded),
             )
         return max(1, bisect.bisect(range(1, most + 1), free_bytes, key=needed))
 
@@ -625,23 +544,18 @@ class MemoryEstimate:
         """See `Recipe`. A GPU has none, because it gains more from a larger micro-batch, and would compile its layers twice."""
         if not (savings.checkpointing and is_cpu(self.device)):
             return 0
-        model = self._shapes(None)
+        model = self._model
         needed = self.needed_bytes(micro_batch_size=micro_batch_size, savings=savings)
         needed += min(micro_batch_size, self._num_threads) * self._kept_weight_bytes(model, savings)
-        token_bytes = _CPU_PEAK * self._saved_bytes(model)[1] / len(model.layers) / self.manifest.inner.sequence_tokens
+        token_bytes = CPU_PEAK * self._saved_bytes(model)[1] / len(model.layers) / self.manifest.inner.sequence_tokens
         return max(0, int((self.bytes_for_steps() / MEMORY_MARGIN - needed) / token_bytes))
-
-
-def on_any_cpu(manifest: Manifest) -> list[MemoryEstimate]:
-    """The estimates that must all fit on a CPU whose precision and cores are not known."""
-    precisions = (FP32, Precision(torch.bfloat16))
-    return [MemoryEstimate(manifest, precision=each, num_threads=MAX_PARALLEL_BATCHES) for each in precisions]
 
 
 def least_bytes_on_any_cpu(manifest: Manifest) -> float:
     """The lowest `--memory` with which every CPU can train the full model."""
-    return max(each.announced_bytes(each.least_bytes()) for each in on_any_cpu(manifest))
+    return max(each.announced_bytes(each.least_bytes()) for each in MemoryEstimate.on_any_cpu(manifest))
 
 
-def _num_trained(module: torch.nn.Module) -> int:
+def count_trained(module: torch.nn.Module) -> int:
+    """The number of weights that are trained."""
     return sum(parameter.numel() for parameter in trained_parameters(module).values())

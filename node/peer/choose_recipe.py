@@ -2,25 +2,22 @@
 
 import functools
 import logging
-from collections.abc import Collection
 from dataclasses import replace
 
 import torch
 
 from model.architectures.layers.precision import Precision
-from model.hardware.devices import empty_cache, has_fused_attention, is_cpu, limit_gpu_memory, num_cores, select_device
+from model.hardware.devices import empty_cache, has_fused_attention, is_cpu, limit_gpu_memory, select_device
 from model.training.batch_size import largest_batch_size
 from model.training.choose_precision import PrecisionChoice, checked_recipe, choose_precision
 from model.training.memory_estimate import MemoryEstimate
 from model.training.recipe import Recipe
 from model.training.recipe_trial import RecipeTrial
 from model.training.savings import NO_SAVINGS, Savings
-from model.training.speed_trial import measure_speed
 from node.learners.cluster.memory import ClusterEstimate
 from node.peer.options import PeerOptions
 from node.swarm.time_left import ENDLESS, WorkLeft
 from protocol.errors import UserError
-from protocol.run.records import StageMemory
 
 logger = logging.getLogger(__name__)
 
@@ -33,19 +30,19 @@ def choose_recipe(options: PeerOptions, estimate: MemoryEstimate, work_left: Wor
     Raises:
         UserError: the owner's micro-batch size does not fit into memory, or the device computes wrong results.
     """
-    trial, choice = _measure(options, estimate, work_left)
+    trial, choice = measure_precision(options, estimate, work_left)
     if isinstance(estimate, ClusterEstimate):  # its ranks get dequantized weights
         trial = replace(trial, base_bits=16)
-    in_precision = functools.cache(functools.partial(_with_precision, estimate))
+    in_precision = functools.cache(functools.partial(with_precision, estimate))
     recipe = checked_recipe(trial, choice, lambda precision: _plan(options, in_precision(precision)))
-    _warn_of_savings(options, recipe.savings)
+    warn_of_savings(options, recipe.savings)
     return recipe
 
 
 def _plan(options: PeerOptions, estimate: MemoryEstimate) -> Recipe:
     if isinstance(estimate, ClusterEstimate):
         estimate = replace(estimate, is_sharded=options.saves_memory or not _fits_on_each_rank(estimate))
-    savings = estimate.most_savings(None) if options.saves_memory else estimate.cheapest_savings(None)
+    savings = estimate.most_savings() if options.saves_memory else estimate.cheapest_savings()
     micro_batch_size = _micro_batch_size(options, estimate, savings=savings)
     return Recipe(
         device=torch.device(estimate.device),
@@ -60,58 +57,7 @@ def _plan(options: PeerOptions, estimate: MemoryEstimate) -> Recipe:
     )
 
 
-class StageRecipes:
-    """The recipes with which this machine can train stages. Create it on the compute thread, like `choose_recipe`."""
-
-    def __init__(self, options: PeerOptions, estimate: MemoryEstimate, work_left: WorkLeft) -> None:
-        self._options = options
-        self._estimate = estimate
-        self._trial, self._choice = _measure(options, estimate, work_left)
-        self._recipe = Recipe(
-            device=self._trial.device, micro_batch_size=estimate.manifest.pipeline.microbatch_sequences
-        )
-        self._memories: dict[Savings, StageMemory] = {}
-        """In the precision of `_recipe`. The cheapest comes first."""
-        self._plan([], self._choice.compiled or self._choice.eager)
-
-    @property
-    def most_room(self) -> StageMemory:
-        """The memory with the recipe in which the largest part of the model fits."""
-        return max(
-            self._memories.values(),
-            key=lambda each: (min(each.stage_bytes) <= each.room_bytes, each.room_bytes / sum(each.stage_bytes)),
-        )
-
-    def cheapest(self, stages: Collection[int]) -> Recipe:
-        """The fastest recipe in which these stages fit, or else that of `most_room`."""
-        fitting = [savings for savings, memory in self._memories.items() if memory.fits(stages)]
-        if not fitting or self._options.saves_memory:
-            fitting = [savings for savings, memory in self._memories.items() if memory is self.most_room]
-        return replace(self._recipe, savings=fitting[0])
-
-    def choose(self, stages: Collection[int]) -> Recipe:
-        """Like `cheapest`, but this makes sure that the recipe works. Call it on the compute thread."""
-        self._recipe = checked_recipe(self._trial, self._choice, functools.partial(self._plan, stages))
-        precision = self._recipe.precision
-        self._choice = PrecisionChoice(precision, precision if self._recipe.compiles_layers else None)
-        _warn_of_savings(self._options, self._recipe.savings)
-        return self._recipe
-
-    def _plan(self, stages: Collection[int], precision: Precision) -> Recipe:
-        if precision != self._recipe.precision or not self._memories:
-            estimate = _with_precision(self._estimate, precision)
-            self._memories = {savings: estimate.stage_memory(savings) for savings in estimate.possible_savings(0)}
-            self._recipe = replace(self._recipe, precision=precision)
-        return replace(self.cheapest(stages), compiles_layers=False)
-
-    def measure_flops(self) -> float:
-        """The operations per second in a short trial. Call this on the compute thread."""
-        device = torch.device(self._estimate.device)
-        flops = measure_speed(device, self._estimate.manifest).flops
-        return flops * min(self._estimate.num_threads / num_cores(), 1.0) if is_cpu(device) else flops
-
-
-def _measure(
+def measure_precision(
     options: PeerOptions, estimate: MemoryEstimate, work_left: WorkLeft
 ) -> tuple[RecipeTrial, PrecisionChoice]:
     """Configure torch, and find the fastest precision."""
@@ -124,8 +70,8 @@ def _measure(
     return trial, choose_precision(trial, options.precision, left_s=left_s)
 
 
-def _with_precision(estimate: MemoryEstimate, precision: Precision) -> MemoryEstimate:
-    """This also keeps torch from taking the GPU memory that the new estimate leaves for the bootstrap node."""
+def with_precision(estimate: MemoryEstimate, precision: Precision) -> MemoryEstimate:
+    """The estimate in this precision. This also keeps torch from taking the GPU memory that it leaves for the bootstrap node."""
     device = torch.device(estimate.device)
     empty_cache(device)
     estimate = replace(estimate, precision=precision, has_fused_attention=has_fused_attention(device, precision.dtype))
@@ -134,7 +80,8 @@ def _with_precision(estimate: MemoryEstimate, precision: Precision) -> MemoryEst
     return estimate
 
 
-def _warn_of_savings(options: PeerOptions, savings: Savings) -> None:
+def warn_of_savings(options: PeerOptions, savings: Savings) -> None:
+    """Tell the owner about savings that `--save-memory` has not asked for."""
     if savings != NO_SAVINGS and not options.saves_memory:
         logger.warning("there is little free memory, so this peer uses %s", " and ".join(savings.names()))
 

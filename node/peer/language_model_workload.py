@@ -36,11 +36,18 @@ class LanguageModelWorkload(Workload):
         UserError: this machine has too little memory.
     """
 
-    def __init__(self, session: Session, options: PeerOptions, *, lifecycle: Lifecycle) -> None:
+    def __init__(
+        self,
+        session: Session,
+        options: PeerOptions,
+        *,
+        lifecycle: Lifecycle,
+        estimate_type: type[MemoryEstimate] = MemoryEstimate,
+    ) -> None:
         super().__init__(session)
         self._options = options
         self._lifecycle = lifecycle
-        self._memory = MemoryBudget(session.manifest, options, session.compute)
+        self._memory = MemoryBudget(session.manifest, options, session.compute, estimate_type)
         self._data: tuple[BatchSource, Tokens] | None = None
         self._is_slowed = False
 

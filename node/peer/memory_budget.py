@@ -54,11 +54,17 @@ class MemoryBudget:
         UserError: the model does not fit, and waiting for the GPU would not help.
     """
 
-    def __init__(self, manifest: Manifest, options: PeerOptions, compute: Compute) -> None:
+    def __init__(
+        self,
+        manifest: Manifest,
+        options: PeerOptions,
+        compute: Compute,
+        estimate_type: type[MemoryEstimate] = MemoryEstimate,
+    ) -> None:
         self._manifest = manifest
         self._options = options
         self._compute = compute
-        self.estimate = options.estimate_memory(manifest)
+        self.estimate = options.estimate_memory(manifest, estimate_type)
         """The latest measurement, for the next training phase."""
         if not fits_when_idle(self.estimate) and (problem := self.estimate.problem()):
             raise problem
@@ -90,7 +96,7 @@ class MemoryBudget:
 
     def _measure(self) -> bool:
         """Update `estimate`; returns whether the model or one of its stages fits."""
-        found = self._options.estimate_memory(self._manifest)
+        found = self._options.estimate_memory(self._manifest, type(self.estimate))
         # Memory that this process itself has taken since its start counts as free, because waiting would not free it.
         grown_bytes = psutil.Process().memory_info().rss - self._first_resident_bytes
         free_bytes = max(found.free_bytes, min(self._first_free_bytes, found.free_bytes + grown_bytes))
@@ -142,6 +148,6 @@ class MemoryBudget:
         if not size or not (has_trained or self._num_failures):
             return options
         estimate = self.estimate
-        savings = estimate.most_savings(None) if options.saves_memory else estimate.cheapest_savings(None)
+        savings = estimate.most_savings() if options.saves_memory else estimate.cheapest_savings()
         fits = estimate.fits(micro_batch_size=size, savings=savings)
         return options if fits else replace(options, micro_batch_size=0)

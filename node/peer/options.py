@@ -68,11 +68,13 @@ class PeerOptions:
         """Whether this peer may go on to the run of `manifest` without asking its owner."""
         return self.follows and self.local_data is None and manifest.shard_index is not None
 
-    def estimate_memory(self, manifest: Manifest) -> MemoryEstimate:
+    def estimate_memory(
+        self, manifest: Manifest, estimate_type: type[MemoryEstimate] = MemoryEstimate
+    ) -> MemoryEstimate:
         """The memory that a run needs with these choices, and that is free now."""
         device = all_devices(self.device)[0]
         precision = likely_precision(device, self.precision)
-        alone = MemoryEstimate(
+        alone = estimate_type(
             manifest,
             memory_for_training(),
             device,
@@ -85,5 +87,5 @@ class PeerOptions:
         if self.cluster is None:
             return alone.within(self.memory_bytes)
         place = self.cluster.place
-        together = ClusterEstimate.of(alone, num_ranks=place.num_ranks, num_local_ranks=place.num_local_ranks)
+        together = ClusterEstimate.like(alone, num_ranks=place.num_ranks, num_local_ranks=place.num_local_ranks)
         return together.within(self.memory_bytes)

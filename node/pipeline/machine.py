@@ -23,12 +23,12 @@ from model.training.speed_trial import FLOPS_PER_WEIGHT
 from node.checkpoints.joining import ended_run_error
 from node.data.initial_files import fetch_initial_files
 from node.limits.monitor import LimitsMonitor
-from node.peer.choose_recipe import StageRecipes
 from node.peer.language_model_workload import LanguageModelWorkload
 from node.peer.lifecycle import PeerState, Trigger
 from node.peer.options import PeerOptions
 from node.peer.peer import Peer
 from node.peer.summary import Summary
+from node.pipeline.memory import StageEstimate, StageRecipes
 from node.pipeline.passes.forwarder import Uplink
 from node.pipeline.placement_gossip import PlacementGossip
 from node.pipeline.planning.placement import stage_weights
@@ -109,7 +109,7 @@ class StageMachine(Peer):
         self._reported: dict[str, str] = {}
 
     def _new_workload(self) -> LanguageModelWorkload:
-        return LanguageModelWorkload(self.session, self._options, lifecycle=self.lifecycle)
+        return LanguageModelWorkload(self.session, self._options, lifecycle=self.lifecycle, estimate_type=StageEstimate)
 
     @property
     def stages(self) -> list[int]:

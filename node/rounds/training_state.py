@@ -24,6 +24,7 @@ from averaging.config import DEFAULT_CONFIG, AveragingConfig
 from averaging.defence.steady_harm import secret_of
 from averaging.rule.replica import Allocator, Replica, zeros_in_memory
 from averaging.rule.slice import Outcome, RemoteUpdate, Update
+from kernels.stochastic_rounding import copy_rounded
 from model.formats.quantized_weights import quantization_error
 from model.training.flat_parameters import FlatWeights
 from model.training.learning_rate import RateFactors
@@ -348,7 +349,7 @@ class TrainingState:
     def _restore_tensors(self, tensors: Mapping[str, Tensor], histories: Mapping[str, Any]) -> None:
         averaging = {key.removeprefix("replica."): each for key, each in tensors.items() if key.startswith("replica.")}
         self.replica.load_state_dict(averaging, histories)
-        self.flat.theta.copy_(tensors["theta"])
+        copy_rounded(self.flat.theta, tensors["theta"])
         if not self.flat.theta.sum().isfinite():  # a script that raises on NaN would never reach the end of a round
             self.replica.undo_training()
         self._learner.restart()

@@ -193,6 +193,7 @@ class StageMemory(Message):
     room_bytes: Count
     overhead_bytes: Count
     """What `join` needs on such a machine besides `room_bytes`, for the program and for one pass."""
+    is_vram: bool = False
 
     def fits(self, stages: Iterable[int]) -> bool:
         """Whether the machine can hold all these stages at the same time."""

@@ -5,10 +5,10 @@ Peers follow this rule in node/pipeline/stage_rounds.py, and the bootstrap node 
 """
 
 import functools
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from protocol.run.ledger import COMPLETE_FRACTION, num_used, used_by_both
-from protocol.run.records import MAX_MACHINES, LedgerState, MachineNote, PeerRecord, Placement, tail_of
+from protocol.run.records import MAX_MACHINES, LedgerState, MachineNote, PeerRecord, Placement, StageMemory, tail_of
 from protocol.run.work_units import WorkUnits
 
 
@@ -44,13 +44,25 @@ def has_moving_stage(records: Collection[PeerRecord], stages: range) -> bool:
 
 def packed(offers: Mapping[str, MachineNote], stages: range) -> dict[str, frozenset[int]]:
     """The stages of each machine if it takes the largest ones that are left and that fit, whatever its speed."""
-    held: dict[str, frozenset[int]] = {}
-    for machine, offer in sorted(offers.items(), key=lambda item: item[1].memory.room_bytes):
-        held[machine] = frozenset()
-        for stage in sorted(set(stages).difference(*held.values()), key=offer.memory.stage_bytes.__getitem__)[::-1]:
-            if offer.memory.fits(held[machine] | {stage}):
-                held[machine] |= {stage}
+    return dict(zip(offers, _pack([offer.memory for offer in offers.values()], stages), strict=True))
+
+
+def _pack(memories: Sequence[StageMemory], stages: range) -> list[frozenset[int]]:
+    held = [frozenset[int]()] * len(memories)
+    left = set(stages)
+    for index, memory in sorted(enumerate(memories), key=lambda item: item[1].room_bytes):
+        room_bytes = memory.room_bytes
+        for size, stage in sorted(((memory.stage_bytes[each], each) for each in left), reverse=True):
+            if size <= room_bytes:
+                room_bytes -= size
+                held[index] |= {stage}
+        left -= held[index]
     return held
+
+
+def have_room(memories: Sequence[StageMemory], stages: range) -> bool:
+    """Whether `packed` places all stages on these machines."""
+    return sum(map(len, _pack(memories, stages))) == len(stages)
 
 
 def lacks_training(ledger: LedgerState, others: Iterable[LedgerState], units: WorkUnits) -> bool:

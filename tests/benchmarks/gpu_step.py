@@ -177,7 +177,7 @@ def count(row: StepSetting, recorder: Recorder) -> dict[str, Any]:
     recorder.meter.foreign_bytes = ALL_BYTES - int(row.gpu.free_gib * 2**30)
     is_fused = has_fused_attention(device, row.precision.dtype)
     estimate = MemoryEstimate(manifest, ALL_BYTES, device, precision=row.precision, has_fused_attention=is_fused)
-    savings = estimate.cheapest_savings(None)
+    savings = estimate.cheapest_savings()
     size = min(estimate.micro_batch_size(savings), inner.step_sequences)
     model = _empty_model(manifest, savings, device)
     mixed = MixedPrecision(model, row.precision)

@@ -9,6 +9,7 @@ The organiser's machine also runs the bootstrap node. Losses are those of export
     takeover     one of three machines is killed: `seconds` until the next step, and `lost_steps` of each of its stages
     skipping     the default skip ratio against none: `time_saved` per iteration, `time_saved_to_loss`
     two_stages   a core each on the loopback interface, against one peer on one core: `speedup`
+    real         full fine-tuning of SmolLM2-135M on three machines, with the memory that `train` asks for: `accuracy`
 
 The function of each row explains it. A row that fails has only the field `error`, and the other rows still run.
 """
@@ -36,6 +37,7 @@ from tests.benchmarks.harness import Line, arguments_for, cost_of_loss, finish
 from tests.benchmarks.learning_runs.commands import Command
 from tests.benchmarks.learning_runs.texts import write_text
 from tests.benchmarks.pipeline_runs.machines import STARTING_S, MachineGroup, held_stages, machine_group
+from tests.benchmarks.pipeline_runs.real_model import fine_tune_as_advised
 from tests.benchmarks.pipeline_runs.settings import StagedRunSettings, fixed_batch
 from tests.benchmarks.size_runs.meter import MachineMeter, process_trees
 from tests.benchmarks.speedup_runs.setup import short_documents
@@ -331,7 +333,12 @@ def _speed(group: MachineGroup) -> Line:
     }
 
 
-ROWS = {"unequal": unequal, "takeover": takeover, "skipping": skipping, "two_stages": two_stages}
+def real(folders: RowFolders) -> Line:
+    """See real_model.py."""
+    return fine_tune_as_advised(folders.logs)
+
+
+ROWS = {"unequal": unequal, "takeover": takeover, "skipping": skipping, "two_stages": two_stages, "real": real}
 
 
 def _parse_arguments() -> argparse.Namespace:

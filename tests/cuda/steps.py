@@ -227,7 +227,7 @@ def _estimate(case: Case, manifest: Manifest) -> MemoryEstimate:
 
 def _recipe(case: Case, estimate: MemoryEstimate, *, compiles: bool) -> Recipe:
     """What `choose_recipe` makes of the estimate."""
-    savings = estimate.cheapest_savings(None)
+    savings = estimate.cheapest_savings()
     assert estimate.fits(savings=savings), "the case is too large for the card"
     assert estimate.problem() is None
     return Recipe(

@@ -44,7 +44,7 @@ def peak_and_estimate(folder: Path, *, is_on_disk: bool) -> tuple[int, float]:
     device = torch.device("cuda", 0)
     recipe = Recipe(device=device, precision=Precision(torch.bfloat16), micro_batch_size=1)
     estimate = MemoryEstimate(manifest, device=device)
-    needed_bytes = estimate.least_bytes_beside_gpu(None) if is_on_disk else estimate.bytes_beside_gpu(None)
+    needed_bytes = estimate.least_bytes_beside_gpu() if is_on_disk else estimate.bytes_beside_gpu()
     with watching_memory() as samples:
         heldout = np.zeros(manifest.inner.sequence_tokens + 1, dtype=np.uint16)
         trainer = FullModelTrainer(manifest, DeviceBackend(manifest, recipe=recipe), heldout=heldout)

@@ -30,8 +30,10 @@ def learner_on(
     )
 
 
-def stage_learner_on(device: torch.device, manifest: Manifest, *, stage: int, precision: str = "fp32") -> StageLearner:
-    return stage_learner(manifest, stage=stage, recipe=recipe_for(device, precision, saves_memory=False))
+def stage_learner_on(
+    device: torch.device, manifest: Manifest, *, stage: int, precision: str = "fp32", saves_memory: bool = False
+) -> StageLearner:
+    return stage_learner(manifest, stage=stage, recipe=recipe_for(device, precision, saves_memory=saves_memory))
 
 
 def recipe_for(device: torch.device, precision: str, *, saves_memory: bool, has_adapters: bool = False) -> Recipe:

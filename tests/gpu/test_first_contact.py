@@ -13,8 +13,9 @@ from model.architectures.presets import PRESETS
 from model.training.memory_estimate import MemoryEstimate
 from model.training.recipe import Recipe
 from model.training.recipe_trial import RecipeTrial
-from node.peer.choose_recipe import StageRecipes, choose_recipe
+from node.peer.choose_recipe import choose_recipe
 from node.peer.options import PeerOptions
+from node.pipeline.memory import StageRecipes
 from node.swarm.time_left import ENDLESS
 from protocol.errors import UserError
 from tests.gpu.emulated.spec import GpuSpec
@@ -110,7 +111,7 @@ def test_a_peer_gives_up_the_cheapest_thing_first(gpu: Gpu) -> None:
     def savings(gibibytes: float, dtype: torch.dtype = torch.bfloat16) -> list[str]:
         gpu.meter.foreign_bytes = ALL_BYTES - int(gibibytes * 2**30)
         estimate = MemoryEstimate(planned_run("1b"), ALL_BYTES, gpu.device, precision=Precision(dtype))
-        return estimate.cheapest_savings(None).names()
+        return estimate.cheapest_savings().names()
 
     assert savings(40) == []
     assert savings(22.5) == savings(17) == ["8-bit optimizer state"]

@@ -147,7 +147,7 @@ def test_32b_fits_8_gib_and_70b_fits_12(gpu: Gpu, tmp_path: Path) -> None:
     precision = Precision(torch.bfloat16)
     estimate = MemoryEstimate(manifest, 1 << 40, gpu.device, precision=precision).within(FREE_MAIN_MEMORY_BYTES)
     assert estimate.problem() is None
-    savings = estimate.cheapest_savings(None)
+    savings = estimate.cheapest_savings()
     size = estimate.micro_batch_size(savings)
     recipe = Recipe(device=gpu.device, precision=precision, savings=savings, micro_batch_size=size)
     with without_weights(manifest):

@@ -172,9 +172,12 @@ def test_a_wrapped_model_has_the_loss_of_the_cpu(
     )
 
 
-def loss_of_two_stages(device: torch.device, precision: str = "fp32") -> float:
+def loss_of_two_stages(device: torch.device, precision: str = "fp32", *, saves_memory: bool = False) -> float:
     """The loss of the third step. As in a swarm, tensors travel between the stages through main memory."""
-    learners = [stage_learner_on(device, staged_manifest(2), stage=stage, precision=precision) for stage in range(2)]
+    learners = [
+        stage_learner_on(device, staged_manifest(2), stage=stage, precision=precision, saves_memory=saves_memory)
+        for stage in range(2)
+    ]
     first, second = (learner.trainer.worker for learner in learners)
     (tokens,) = microbatches(1)
     for _ in range(3):
@@ -195,8 +198,9 @@ def loss_of_two_stages(device: torch.device, precision: str = "fp32") -> float:
 @on(GpuSpec())
 @in_own_process
 def test_stages_have_the_loss_of_the_cpu(gpu: Gpu) -> None:
-    for precision in ("fp16", "int8"):
-        assert loss_of_two_stages(gpu.device, precision) == pytest.approx(loss_of_two_stages(CPU), rel=0.01)
+    for precision, saves_memory in [("fp16", False), ("int8", False), ("bf16", True), ("int8", True)]:
+        loss = loss_of_two_stages(gpu.device, precision, saves_memory=saves_memory)
+        assert loss == pytest.approx(loss_of_two_stages(CPU), rel=0.01)
 
 
 @on(GpuSpec(), real=False)

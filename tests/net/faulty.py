@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from model.training.memory_estimate import MemoryEstimate
 from model.training.savings import Savings
+from node.pipeline.memory import StageEstimate
 from node.pipeline.passes.worker import StageWorker
 from protocol.run.records import StageMemory
 from tests.net.process import main_with_pauses
@@ -50,13 +50,13 @@ def _obeying(computed: Callable[..., Any], kind: str, orders: Path) -> Callable[
 def faulty_main(orders: Path, stage: int) -> None:
     """`llm-node` with an order file, for `program` of `NodeProcess`. It has room only for this stage."""
 
-    def stage_memory(self: MemoryEstimate, savings: Savings) -> StageMemory:
+    def stage_memory(self: StageEstimate, savings: Savings) -> StageMemory:
         sizes = [1 if each == stage else 2 for each in self.manifest.stages]
         return StageMemory(stage_bytes=sizes, room_bytes=1, overhead_bytes=0)
 
-    mock.patch.object(MemoryEstimate, "stage_memory", stage_memory).start()
+    mock.patch.object(StageEstimate, "stage_memory", stage_memory).start()
     # The speeds in tests are noise.
-    mock.patch("node.peer.choose_recipe.StageRecipes.measure_flops", return_value=1e9).start()
+    mock.patch("node.pipeline.memory.StageRecipes.measure_flops", return_value=1e9).start()
     mock.patch("node.pipeline.machine.LATEST_SPEED_WEIGHT", 0.0).start()
     for kind in ("forward", "backward"):
         setattr(StageWorker, kind, _obeying(getattr(StageWorker, kind), kind, orders))

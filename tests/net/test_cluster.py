@@ -93,7 +93,7 @@ def test_two_machines_are_one_peer_that_averages_leaves_continues_and_fails(tmp_
 def main_with_two_ranks() -> None:
     """`llm-node` on a machine with two GPUs, for which the CPU stands in."""
     with (
-        mock.patch("node.peer.choose_devices._gpus", return_value=[0, 1]),
+        mock.patch("node.choose_devices._gpus", return_value=[0, 1]),
         mock.patch("node.join.choose_devices", lambda manifest, options: options),
     ):
         main_with_pauses()

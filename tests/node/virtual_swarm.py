@@ -14,14 +14,13 @@ import torch
 
 from bootstrap.controls import Controls
 from bootstrap.serve import ServeOptions, serve
-from model.training.memory_estimate import MemoryEstimate
 from node.events import EventLog
 from node.limits.monitor import LimitsMonitor
-from node.peer.choose_recipe import StageRecipes
 from node.peer.options import PeerOptions
 from node.peer.peer import Peer
 from node.peer.summary import Summary
 from node.pipeline.machine import new_peer
+from node.pipeline.memory import StageEstimate, StageRecipes
 from node.runtime.compute import Compute
 from node.runtime.home import Home, keep_manifest
 from node.swarm.session import Session
@@ -99,7 +98,7 @@ class StepCompute(VirtualCompute):
         if getattr(function, "__name__", "") == "measure_flops":  # about what the passes of a tiny stage will show
             return cast(T, 1e6 / self._step_s)
         if cast(object, function) is StageRecipes and (room := self._room):
-            with mock.patch.object(MemoryEstimate, "stage_memory", lambda own, _: room.memory(own.manifest.stages)):
+            with mock.patch.object(StageEstimate, "stage_memory", lambda own, _: room.memory(own.manifest.stages)):
                 return function(*args, **kwargs)
         result = await super().run(function, *args, **kwargs)
         is_speed = getattr(function, "__name__", "") == "measure_forward"

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 
 from bootstrap.creation.run_length import DAY_S
 from llm_node.cli.reports.estimate_report import pipeline_memory_text
-from llm_node.estimate.forecast import pipeline_needs
 from llm_node.estimate.peer_kinds import PEER_KINDS
 from model.training.speed_trial import FLOPS_PER_WEIGHT
 from node.data.disk_estimate import first_download_bytes, max_disk_bytes
@@ -75,7 +74,7 @@ def _stage_lines(manifest: Manifest) -> list[str]:
         return []
     return [
         f"Split into {len(manifest.stages)} stages; a machine can hold several, and a micro-batch visits {manifest.path_length}",
-        f"With CPUs, {pipeline_memory_text(pipeline_needs(manifest, PEER_KINDS['cpu']))}",
+        f"With CPUs, {pipeline_memory_text(manifest, PEER_KINDS['cpu'])}",
     ]
 
 

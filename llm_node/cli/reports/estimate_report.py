@@ -15,11 +15,11 @@ from llm_node.estimate.forecast import (
     Budget,
     Outlook,
     PeerNeeds,
-    PipelineNeeds,
     StageTime,
     expected_round_s,
     outlook,
     peer_needs,
+    stage_estimate,
     suitable_tokens,
 )
 from llm_node.estimate.length import (
@@ -29,10 +29,11 @@ from llm_node.estimate.length import (
     shortness_warning,
     whole_run,
 )
-from llm_node.estimate.peer_kinds import PEER_KINDS
+from llm_node.estimate.peer_kinds import PEER_KINDS, PeerKind
 from model.training.batch_size import AMPLE_STEPS
 from node.peer.little_change import FEW_STEPS
 from node.pipeline.planning.simulate import why_no_simulator
+from node.swarm.missing_stages import machines_text
 from node.units import count, duration, gibibytes, length_text, needed_gibibytes, rate, size
 from protocol.run.manifest import Manifest
 
@@ -59,7 +60,7 @@ def estimate_lines(manifest: Manifest, budget: Budget, needs: PeerNeeds, result:
         ),
         ("Speed", f"{kind.flops / 1e12:.3g} TFLOPS each ({kind.source})"),
         ("Memory", _memory_text(needs)),
-        *([("Pipeline", pipeline_memory_text(needs.pipeline))] if needs.pipeline else []),
+        *([("Pipeline", pipeline_memory_text(manifest, kind))] if manifest.stages else []),
         *_savings_rows(manifest, budget, needs),
         *_need_rows(needs),
         *([("Stages", f"a peer {_stage_text(result.stage_time)}")] if result.stage_time else []),
@@ -80,11 +81,9 @@ def _memory_text(needs: PeerNeeds) -> str:
     return f"{text}; `train` needs {needed_gibibytes(needs.bootstrap_memory_bytes)} more main memory than `join`"
 
 
-def pipeline_memory_text(needs: PipelineNeeds) -> str:
-    """The memory that a run with stages needs."""
-    total, smallest, largest = map(needed_gibibytes, (needs.total_bytes, needs.smallest_bytes, needs.largest_bytes))
-    text = f"all machines together need at least {total} of memory; each needs {smallest}"
-    return text + f", and the largest stage needs {largest}" * (largest != smallest)
+def pipeline_memory_text(manifest: Manifest, kind: PeerKind) -> str:
+    """The machines that a run with stages needs."""
+    return f"all stages need {machines_text(stage_estimate(manifest, kind).offer)}"
 
 
 def _savings_rows(manifest: Manifest, budget: Budget, needs: PeerNeeds) -> list[tuple[str, str]]:

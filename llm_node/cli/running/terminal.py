@@ -40,10 +40,10 @@ from llm_node.cli.reports.descriptions import (
 from llm_node.cli.running.live import LiveView
 from llm_node.cli.running.progress_log import ProgressLog
 from llm_node.cli.running.safe_stream import safe_stream
+from node.choose_devices import open_cluster
 from node.events import EventLog, LogToEvents, NodeEvent
 from node.join import join
 from node.limits.monitor import LimitsMonitor
-from node.peer.choose_devices import open_cluster
 from node.peer.lifecycle import PeerState
 from node.peer.options import PeerOptions
 from node.peer.peer import Peer

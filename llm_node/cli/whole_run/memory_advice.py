@@ -1,16 +1,18 @@
 """Refuses a run that does not fit into this machine's memory, and offers the commands that would work instead."""
 
-import bisect
 import contextlib
+import math
 from dataclasses import replace
 
 from bootstrap.creation.new_run import Drafts
 from model.training.memory_estimate import MemoryEstimate
-from node.peer.choose_devices import memory_problem
+from node.choose_devices import memory_problem
 from node.peer.memory_budget import when_idle
 from node.peer.options import PeerOptions
+from node.pipeline.memory import StageEstimate
 from node.runtime.device_choice import usable_device
-from node.units import needed_gibibytes
+from node.swarm.missing_stages import machines_text, num_machines
+from node.units import gibibytes, needed_gibibytes
 from protocol.errors import UserError
 from protocol.run.records import MAX_STAGES
 
@@ -38,38 +40,37 @@ def check_memory(drafts: Drafts, *, options: PeerOptions) -> None:
     raise UserError(". ".join(sentences))
 
 
-def suitable_split(drafts: Drafts, machine: MemoryEstimate) -> MemoryEstimate:
-    """The estimate for the fewest stages that are small enough for this machine, or else for as many as possible.
+def suitable_split(drafts: Drafts, machine: MemoryEstimate) -> StageEstimate:
+    """The estimate for the number of stages that needs the fewest friends with a machine like this one.
+
+    Of such numbers, it takes the lowest with room for STAGES_PER_MACHINE, because each stage costs memory and time.
 
     Raises:
         ValueError: the run cannot have stages.
     """
 
-    def split(num_stages: int) -> MemoryEstimate:
-        return replace(machine, manifest=drafts({"pipeline.stages": num_stages}))
+    def rank(split: StageEstimate) -> tuple[float, ...]:
+        own = split.offer
+        freed_bytes = split.bootstrap_gpu_bytes if own.is_vram else split.program_bytes - alone_bytes
+        friend = own.model_copy(update={"room_bytes": own.room_bytes + freed_bytes})
+        num_held = min(own.room_bytes // max(own.stage_bytes[1:]), STAGES_PER_MACHINE)
+        num_friends = num_machines(friend, present=[own])
+        excess_bytes = max(0, own.stage_bytes[0] - friend.room_bytes)  # a friend then needs a larger machine
+        holds_none = min(own.stage_bytes) > own.room_bytes
+        return holds_none, excess_bytes, math.inf if num_friends is None else num_friends, -num_held
 
-    def is_enough(num_stages: int) -> bool:
-        estimate = split(num_stages)
-        can_first_shrink = len(estimate.manifest.decoder.stage_layers(num_stages)[0]) > 1
-        if can_first_shrink and estimate.shortage(0):
-            return False
-        largest_later = [num_stages - 1] * STAGES_PER_MACHINE
-        return any(estimate.stage_memory(each).fits(largest_later) for each in estimate.possible_savings(0))
-
-    most = min(machine.manifest.model.num_layers, MAX_STAGES)
-    return split(2 + bisect.bisect(range(2, most), False, key=is_enough))
+    alone_bytes = replace(machine, has_bootstrap_node=False).program_bytes
+    numbers = range(2, min(machine.manifest.model.num_layers, MAX_STAGES) + 1)
+    return min((StageEstimate.like(machine, manifest=drafts({"pipeline.stages": each})) for each in numbers), key=rank)
 
 
-def _stages_advice(split: MemoryEstimate) -> str:
-    stages = split.manifest.stages
-    total = needed_gibibytes(split.announced_bytes(split.least_bytes_for_stages(stages)))
-    text = (
-        f"To train all weights with friends, run `llm-node ... --stages {len(stages)}`; "
-        f"all machines together then need at least {total} of {split.memory_name}"
-    )
-    friend = replace(split, has_bootstrap_node=False)
-    if shortage := max(filter(None, map(friend.shortage, (0, stages[-1]))), default=None):
-        text += (
-            f", and one friend needs {needed_gibibytes(shortage.needed_bytes)} of {shortage.kind} for the largest stage"
-        )
+def _stages_advice(split: StageEstimate) -> str:
+    own = split.offer
+    command = f"run `llm-node ... --stages {len(own.stage_bytes)}`"
+    if num_machines(own, present=[own]) == 0:
+        return f"To train all weights, {command}"
+    text = f"To train all weights with friends, {command}; besides this one, that needs {machines_text(own, present=[own])}"
+    if own.is_vram:
+        vram_bytes = own.overhead_bytes + own.room_bytes + split.bootstrap_gpu_bytes
+        text += f", and {needed_gibibytes(split.ram_bytes(vram_bytes))} of RAM for {gibibytes(vram_bytes)} of VRAM"
     return text

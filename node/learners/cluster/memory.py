@@ -1,8 +1,7 @@
 """How much memory a cluster needs. It assumes that all ranks have as much free memory as rank 0."""
 
 import math
-from dataclasses import dataclass, fields, replace
-from typing import Self
+from dataclasses import dataclass, replace
 
 from model.architectures.language_model import ModelPart
 from model.hardware.devices import has_own_memory
@@ -29,19 +28,11 @@ class ClusterEstimate(MemoryEstimate):
     num_local_ranks: int = 1
     is_sharded: bool = True
 
-    @classmethod
-    def of(cls, alone: MemoryEstimate, *, num_ranks: int, num_local_ranks: int) -> Self:
-        """For a cluster of devices like that of `alone`."""
-        values = {each.name: getattr(alone, each.name) for each in fields(alone)}
-        return cls(**values, num_ranks=num_ranks, num_local_ranks=num_local_ranks)
-
     @property
     def program_bytes(self) -> int:
         return super().program_bytes + (self.num_local_ranks - 1) * self._node_bytes
 
-    def needed_bytes(
-        self, stage: int | None = None, *, micro_batch_size: int = 1, savings: Savings = NO_SAVINGS
-    ) -> float:
+    def needed_bytes(self, *, micro_batch_size: int = 1, savings: Savings = NO_SAVINGS) -> float:
         model = model_shapes(self.manifest, None)
         state = state_bytes(model, self.manifest.inner.optimizer, bits=savings.state_bits)
         per_rank = (4 + 4) * self.manifest.num_trained + state + self._frozen_bytes(model, model.parameters())
@@ -50,22 +41,22 @@ class ClusterEstimate(MemoryEstimate):
         per_rank += self._step_bytes(model, micro_batch_size, savings)
         if has_own_memory(self.device):
             return per_rank
-        return self.num_local_ranks * per_rank + self.bytes_beside_gpu(None)
+        return self.num_local_ranks * per_rank + self.bytes_beside_gpu()
 
-    def bytes_beside_gpu(self, stage: int | None) -> float:
+    def bytes_beside_gpu(self) -> float:
         """The main memory of rank 0. It has a copy of the weights. It holds the whole optimizer state while it saves a
         checkpoint."""
         model = model_shapes(self.manifest, None)
         state = state_bytes(model, self.manifest.inner.optimizer)
-        return super().bytes_beside_gpu(None) + 4 * self.manifest.num_trained + state
+        return super().bytes_beside_gpu() + 4 * self.manifest.num_trained + state
 
-    def least_bytes(self, stage: int | None = None) -> float:
-        return MemoryEstimate.least_bytes(replace(self, is_sharded=True), stage)
+    def least_bytes(self) -> float:
+        return MemoryEstimate.least_bytes(replace(self, is_sharded=True))
 
-    def least_bytes_beside_gpu(self, stage: int | None) -> float:
-        return self.bytes_beside_gpu(None)
+    def least_bytes_beside_gpu(self) -> float:
+        return self.bytes_beside_gpu()
 
-    def possible_savings(self, stage: int | None) -> list[Savings]:
+    def possible_savings(self) -> list[Savings]:
         return [*CHEAPEST_FIRST]
 
     def micro_batch_size(self, savings: Savings = NO_SAVINGS) -> int:

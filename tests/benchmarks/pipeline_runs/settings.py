@@ -5,6 +5,7 @@ from itertools import combinations_with_replacement, permutations
 
 from bootstrap.creation.new_run import planned_run
 from node.peer.options import PeerOptions
+from node.pipeline.memory import StageEstimate
 from protocol.run.manifest import Manifest
 
 SEQUENCE_TOKENS = 256
@@ -36,7 +37,7 @@ class StagedRunSettings:
         self._unsplit = {name: value for name, value in self._changes.items() if not name.startswith("pipeline.")}
         self.batch_tokens = self.manifest.batch_sequences * SEQUENCE_TOKENS
         friend, organiser = (_peer_options(is_organiser=each).estimate_memory(self.manifest) for each in (False, True))
-        choices = map(friend.stage_memory, friend.possible_savings(0))
+        choices = StageEstimate.like(friend).memories.values()
         self._friend = min(choices, key=lambda memory: memory.overhead_bytes + sum(memory.stage_bytes))
         self._organiser_bytes = self._friend.overhead_bytes + organiser.program_bytes - friend.program_bytes
         self.stage_bytes = self._friend.stage_bytes

@@ -13,6 +13,7 @@ from model.architectures.presets import PRESETS
 from model.training.memory_estimate import MEMORY_MARGIN, MemoryEstimate
 from model.training.savings import Savings
 from node.learners.cluster.memory import ClusterEstimate
+from node.pipeline.memory import estimate_type
 from protocol.run.manifest import Manifest, ModelSpec, SyncSpec
 from tests.averaging.replicas import new_replica
 from tests.node.pipeline.stages import staged_manifest
@@ -32,11 +33,11 @@ def manifest_of(config: ModelSpec, **inner: Any) -> Manifest:
 def test_a_model_that_needs_more_memory_than_is_free_is_refused(num_stages: int, part: str) -> None:
     manifest = staged_manifest(num_stages, slots=2, microbatches=1)
     manifest = manifest.model_copy(update={"optional_model": PRESETS["10m"]})
-    stages = range(3) if num_stages > 1 else [None]
-    needed = [MemoryEstimate(manifest).least_bytes(stage) for stage in stages]
-    assert num_stages == 1 or max(needed) < 0.8 * MemoryEstimate(manifest).least_bytes()
-    assert MemoryEstimate(manifest, 1 << 32).problem() is None
-    line = str(MemoryEstimate(manifest, int(min(needed))).problem())
+    kind = estimate_type(manifest)
+    needed = kind(manifest).least_bytes()
+    assert num_stages == 1 or needed < 0.8 * MemoryEstimate(manifest).least_bytes()
+    assert kind(manifest, 1 << 32).problem() is None
+    line = str(kind(manifest, int(needed)).problem())
     assert re.match(f"training {part} needs about [0-9.]+ GiB of memory and [0-9.]+ GiB are free", line)
 
 
@@ -131,17 +132,17 @@ def test_a_gpu_and_main_memory_are_checked_separately(monkeypatch: pytest.Monkey
 
 def test_a_cpu_streams_all_layers_or_none() -> None:
     estimate = MemoryEstimate(manifest_of(PRESETS["1b"], lora_rank=16), 1 << 40)
-    assert estimate.cheapest_savings(None) == Savings()
-    assert estimate.within(2 << 30).cheapest_savings(None).num_streamed_layers == 22
+    assert estimate.cheapest_savings() == Savings()
+    assert estimate.within(2 << 30).cheapest_savings().num_streamed_layers == 22
 
 
 def test_a_cpu_that_streams_checkpoints_only_what_does_not_fit() -> None:
     estimate = MemoryEstimate(manifest_of(PRESETS["1b"], lora_rank=16, sequence_tokens=256), 1 << 40)
     streaming = Savings(num_streamed_layers=22)
     enough = MEMORY_MARGIN * estimate.needed_bytes(savings=streaming)
-    assert replace(estimate, free_bytes=int(1.01 * enough)).cheapest_savings(None) == streaming
+    assert replace(estimate, free_bytes=int(1.01 * enough)).cheapest_savings() == streaming
     short = replace(estimate, free_bytes=int(0.99 * enough))
-    savings = short.cheapest_savings(None)
+    savings = short.cheapest_savings()
     assert savings == replace(streaming, checkpointing=True)
     assert 16 <= short.spare_tokens(savings, micro_batch_size=1) // 256 < 22
 
@@ -150,7 +151,7 @@ def test_a_gpu_keeps_as_many_layers_as_fit_beside_a_busy_micro_batch(monkeypatch
     monkeypatch.setattr("model.training.memory_estimate.free_on", lambda device, main: 6 << 30)
     manifest = manifest_of(PRESETS["8b"], lora_rank=16, sequence_tokens=1024, step_sequences=8)
     estimate = MemoryEstimate(manifest, 1 << 34, "cuda", precision=Precision(torch.bfloat16))
-    savings = estimate.cheapest_savings(None)
+    savings = estimate.cheapest_savings()
     assert 2 < savings.num_streamed_layers < 32
     assert estimate.micro_batch_size(savings) == 4
     assert not estimate.fits(
@@ -163,9 +164,7 @@ def test_a_gpu_gives_up_half_of_its_micro_batch_before_its_head() -> None:
     estimate = MemoryEstimate(manifest, 1 << 34, "cuda", precision=Precision(torch.bfloat16))
     with_head = Savings(checkpointing=True, num_streamed_layers=31)
     needed = MEMORY_MARGIN * estimate.needed_bytes(micro_batch_size=2, savings=with_head)
-    chosen = [
-        replace(estimate, assumed_gpu_bytes=int(factor * needed)).cheapest_savings(None) for factor in (1.01, 0.99)
-    ]
+    chosen = [replace(estimate, assumed_gpu_bytes=int(factor * needed)).cheapest_savings() for factor in (1.01, 0.99)]
     assert [savings.num_streamed_layers for savings in chosen] == [31, 32]
 
 
@@ -176,41 +175,9 @@ def test_the_owners_limit_includes_the_program_and_the_bootstrap_node() -> None:
     assert replace(alone, has_bootstrap_node=True).within(1 << 29).problem() is not None
 
 
-@pytest.mark.parametrize("usable_fraction", [1.0, 0.5])
-@pytest.mark.parametrize(
-    ("device", "short"), [("cpu", "free_bytes"), ("cuda", "free_bytes"), ("cuda", "assumed_gpu_bytes")]
-)
-def test_a_machine_is_refused_only_if_it_has_room_for_no_stage(device: str, short: str, usable_fraction: float) -> None:
-    manifest = planned_run("10m", overrides={"pipeline.stages": 3, "model.vocab_size": 100_000})
-    ample = MemoryEstimate(
-        manifest, 1 << 40, device, assumed_gpu_bytes=(device == "cuda") << 40, usable_fraction=usable_fraction
-    )
-    seen = set()
-    for power in range(24, 35):
-        limit: dict[str, Any] = {short: 1 << power}
-        estimate = replace(ample, **limit)
-        offers = [*map(estimate.stage_memory, estimate.possible_savings(0))]
-        fitting = tuple(any(each.fits([stage]) for each in offers) for stage in range(3))
-        assert fitting == tuple(estimate.shortage(stage) is None for stage in range(3))
-        assert any(fitting) == (estimate.problem() is None)
-        seen.add(fitting)
-    assert seen >= {(False, False, False), (False, True, True), (True, True, True)}
-
-
-def test_only_stage_0_pays_for_the_head_and_stages_share_a_pass() -> None:
-    small, large = (
-        MemoryEstimate(
-            planned_run("10m", overrides={"pipeline.stages": 6, "inner.step_sequences": 8, "model.vocab_size": size})
-        )
-        for size in (1000, 100_000)
-    )
-    assert large.needed_bytes(1) == pytest.approx(small.needed_bytes(1), rel=0.05)
-    assert small.needed_bytes(1) < small.bytes_for_stages([1, 2]) < 2 * small.needed_bytes(1)
-
-
 def test_a_cluster_shards_the_model_rather_than_take_the_memory_for_loss_checks() -> None:
     copies = ClusterEstimate(planned_run("1b"), 1 << 40, "cuda", num_ranks=8, is_sharded=False)
-    savings = copies.most_savings(None)
+    savings = copies.most_savings()
     copies = replace(copies, assumed_gpu_bytes=int(MEMORY_MARGIN * copies.needed_bytes(savings=savings)) + 1)
     assert copies.fits(savings=savings)
     assert not replace(copies, has_bootstrap_node=True).fits(savings=savings)

@@ -59,7 +59,7 @@ async def test_three_unequal_machines_train_six_stages_and_two_say_what_is_lacki
         await asyncio.sleep(20.0)
         for name in ("a", "b", "organiser"):
             *_, last = (event.text for event in swarm.recorded[name] if event.name == "stages_missing")
-            assert "lacks 2.0 GiB of memory, for 2 of 6 stages" in last
+            assert "lacks 1 machine with 2.0 GiB of memory" in last
         swarm.start(tasks, "c", step_s=PASS_S)
     assert counts(swarm) == {"a": 1, "b": 3, "c": 2}
     assert all(each.finished and each.is_handed_over and each.tokens for each in swarm.summaries.values())

@@ -7,10 +7,10 @@ STAGES = range(6)
 
 
 def test_the_text_says_how_much_memory_the_swarm_lacks() -> None:
-    """A stage needs 2 GiB, so the last gibibyte of the first machine is of no use."""
+    """A stage needs 2 GiB, and a machine 1 GiB for itself. The last gibibyte of the first machine is of no use."""
     assert missing_stages_text([*machine(1, [], room_gib=5), *machine(2, [], room_gib=2)], STAGES) == (
-        "The run waits for more machines. The swarm lacks 6.0 GiB of memory, for 3 of 6 stages; "
-        "each new machine also needs about 1.0 GiB for itself"
+        "The run waits for more machines. The swarm lacks 1 machine with 7.0 GiB of memory, "
+        "or 2 with 5.0 GiB each, or 3 with 3.0 GiB each"
     )
 
 

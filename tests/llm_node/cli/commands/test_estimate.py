@@ -126,9 +126,10 @@ def test_init_and_estimate_say_how_much_of_the_time_a_stage_computes() -> None:
 def test_fewer_peers_than_stages_need_more_memory_each() -> None:
     one, three, six = (estimated("--model=100m", "--stages=6", f"--peers={number}") for number in (1, 3, 6))
     least = [each["peer"]["saving_memory_bytes"] for each in (one, three, six)]
-    pipeline = three["peer"]["pipeline"]
-    assert least[0] > least[1] > least[2] == pipeline["largest_bytes"]
-    assert least[0] == pytest.approx(pipeline["total_bytes"])
+    assert least[0] > least[1] > least[2]
+    shown = " ".join(done("estimate", "--model=100m", "--stages=6").split())
+    assert f"1 machine with {needed_gibibytes(least[0])} of memory" in shown
+    assert f"3 with {needed_gibibytes(least[1])} each" in shown
     assert one["swarm"]["stage_time"] is None
     assert three["swarm"]["tokens"] == pytest.approx(3 * one["swarm"]["tokens"])
 

@@ -140,7 +140,7 @@ def test_the_commands_that_are_offered_for_a_large_model_pass_the_check(
     own = ["llm-node", "train", f"--model={model}", "--memory=3.2", "--threads=1", "--listen=/ip4/127.0.0.1/tcp/0"]
     own += [f"--data={tmp_path / 'corpus'}", f"--home={tmp_path / 'home'}", f"--output={tmp_path / 'output'}"]
     line = error_of(*own)
-    assert re.search(r"together then need at least [0-9.]+ GiB of memory$", line)
+    assert re.search(r"that needs 1 machine with [0-9.]+ GiB of memory, or 2 with", line)
     lora, stages = map(shlex.split, re.findall("`(.+?)`", line))
     assert lora == [*own, "--lora", "16"]
     assert stages[:-1] == [*own, "--stages"]

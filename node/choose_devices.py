@@ -12,6 +12,7 @@ from node.learners.cluster.memory import ClusterEstimate
 from node.learners.cluster.torchrun import torchrun_place
 from node.peer.memory_budget import fits_when_idle
 from node.peer.options import PeerOptions
+from node.pipeline.memory import estimate_type
 from node.runtime.device_choice import usable_device
 from protocol.errors import UserError
 from protocol.run.manifest import Manifest
@@ -89,7 +90,14 @@ def choose_devices(manifest: Manifest, options: PeerOptions) -> PeerOptions:
     if options.device == "auto":
         choices["the CPU"] = replace(together, cluster=None, device="cpu")
     first = next(iter(choices))
-    name = next((name for name, each in choices.items() if fits_when_idle(each.estimate_memory(manifest))), first)
+    name = next(
+        (
+            name
+            for name, each in choices.items()
+            if fits_when_idle(each.estimate_memory(manifest, estimate_type(manifest)))
+        ),
+        first,
+    )
     if name != first:
         logger.warning("this run's model needs too much memory with %s, so %s trains", first, name)
     if has_choice and not is_cpu(choices[name].device):
@@ -101,12 +109,12 @@ def memory_problem(manifest: Manifest, *, options: PeerOptions) -> UserError | N
     """The error for the owner, if nothing that `choose_devices` could choose has enough memory."""
     if torchrun_place() is not None:  # the other machines are not known yet
         return None
-    alone = replace(options, device=usable_device(options.device)).estimate_memory(manifest)
+    alone = replace(options, device=usable_device(options.device)).estimate_memory(manifest, estimate_type(manifest))
     estimates = [alone]
     if (num_gpus := len(_gpus(options.device))) > 1 and not manifest.why_one_device:
-        estimates.append(ClusterEstimate.of(alone, num_ranks=num_gpus, num_local_ranks=num_gpus))
+        estimates.append(ClusterEstimate.like(alone, num_ranks=num_gpus, num_local_ranks=num_gpus))
     if options.device == "auto":
-        estimates.append(replace(options, device="cpu").estimate_memory(manifest))
+        estimates.append(replace(options, device="cpu").estimate_memory(manifest, estimate_type(manifest)))
     return None if any(map(fits_when_idle, estimates)) else alone.problem()
 
 

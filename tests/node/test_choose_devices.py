@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 
 from model.architectures.presets import PRESETS
+from node.choose_devices import choose_devices, open_cluster
 from node.learners.cluster.commands import Cluster
 from node.learners.cluster.torchrun import RankPlace
-from node.peer.choose_devices import choose_devices, open_cluster
 from node.peer.options import PeerOptions
 from protocol.errors import UserError
 from protocol.run.manifest import Manifest
@@ -79,7 +79,7 @@ def test_a_gpu_that_is_left_out_is_named(
 
 @pytest.fixture
 def _torchrun(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("node.peer.choose_devices.torchrun_place", lambda: RankPlace(0, 2, 0, 1, "env://"))
+    monkeypatch.setattr("node.choose_devices.torchrun_place", lambda: RankPlace(0, 2, 0, 1, "env://"))
     monkeypatch.setattr(Cluster, "connect", lambda self: None)
 
 

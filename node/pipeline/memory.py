@@ -1,0 +1,223 @@
+"""How much memory stages need on a machine, and the recipes with which it trains them.
+
+Stages compute one at a time, so a machine needs the memory of one pass only once. Each stage adds what it keeps while
+another one computes. The result is a `StageMemory`. Machines offer it to the swarm, and every figure that people are told
+is calculated from it (node/swarm/missing_stages.py).
+"""
+
+import functools
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, replace
+
+from model.architectures.language_model import ModelPart
+from model.architectures.layers.precision import Precision
+from model.hardware.devices import has_own_memory, is_cpu, num_cores
+from model.training.choose_precision import PrecisionChoice, checked_recipe
+from model.training.initial_model import model_shapes
+from model.training.memory_estimate import CPU_PEAK, MEMORY_MARGIN, MemoryEstimate, count_trained
+from model.training.recipe import Recipe
+from model.training.savings import NO_SAVINGS, Savings
+from model.training.speed_trial import measure_speed
+from node.peer.choose_recipe import measure_precision, warn_of_savings, with_precision
+from node.peer.options import PeerOptions
+from node.swarm.time_left import WorkLeft
+from protocol.run.manifest import Manifest
+from protocol.run.records import StageMemory
+
+_STAGE_PEER_BYTES = 4 << 20
+"""A guess for the records, tasks and streams of one stage peer."""
+_SLOT_HOST_BYTES = 4 + 4
+"""Bytes of main memory per value of a waiting micro-batch: its input, and the payload of its output."""
+_SLICE_COPY_BYTES = 8
+"""Beside a GPU, averaging makes two fp32 copies of a slice."""
+
+
+def estimate_type(manifest: Manifest) -> type[MemoryEstimate]:
+    """The class that estimates the memory of this run."""
+    return StageEstimate if manifest.stages else MemoryEstimate
+
+
+@dataclass(frozen=True)
+class StageEstimate(MemoryEstimate):
+    """The memory for stages. The inherited methods are about the smallest stage, which is all that a machine must hold."""
+
+    def needed_bytes(self, *, micro_batch_size: int = 1, savings: Savings = NO_SAVINGS) -> float:
+        """This ignores `micro_batch_size`, because the manifest sets it."""
+        shared, own = self._costs(savings)
+        return shared + min(own)
+
+    def least_bytes_beside_gpu(self) -> float:
+        return min(map(self._host_bytes, set(self._parts)))
+
+    def possible_savings(self) -> list[Savings]:
+        possible = (replace(each, num_streamed_layers=0) for each in super().possible_savings())
+        return [*dict.fromkeys(possible)]
+
+    def micro_batch_size(self, savings: Savings = NO_SAVINGS) -> int:
+        return self.manifest.pipeline.microbatch_sequences
+
+    def ema_bytes(self) -> int:
+        return 0
+
+    @functools.cached_property
+    def memories(self) -> dict[Savings, StageMemory]:
+        """The `stage_memory` of all possible savings, the cheapest first."""
+        return {savings: self.stage_memory(savings) for savings in self.possible_savings()}
+
+    @functools.cached_property
+    def offer(self) -> StageMemory:
+        """The memory with the savings that fit the largest part of the model."""
+
+        def rank(memory: StageMemory) -> tuple[bool, float, int]:
+            total = sum(memory.stage_bytes)
+            return (
+                min(memory.stage_bytes) <= memory.room_bytes,
+                memory.room_bytes / total,
+                -memory.overhead_bytes - total,
+            )
+
+        return max(self.memories.values(), key=rank)
+
+    def stage_memory(self, savings: Savings) -> StageMemory:
+        """Which stages this machine can hold together. A saving may reduce `room_bytes`, because its library needs memory."""
+        shared, own = self._costs(savings)
+        sizes = [MEMORY_MARGIN * each for each in own]
+        room = self.bytes_for_steps() - MEMORY_MARGIN * shared
+        if self.usable_fraction < 1 and savings in map(self._most_savings_for, {*map(self._parts.index, self._parts)}):
+            # Nothing more can be saved, so the machine tries again with one stage.
+            room = max(room, min(max(sizes), self._free_on_device(self.free_bytes) - MEMORY_MARGIN * shared))
+        if has_own_memory(self.device):
+            # Main memory must fit too. A stage that needs a tenth of it counts as at least a tenth of the GPU's room.
+            fractions = [MEMORY_MARGIN * self._host_bytes(part) / max(self.free_bytes, 1) for part in self._parts]
+            room = min(room, max(size / fraction for size, fraction in zip(sizes, fractions, strict=True)))
+            sizes = [max(size, fraction * room) for size, fraction in zip(sizes, fractions, strict=True)]
+        return StageMemory(
+            stage_bytes=[*map(int, sizes)],
+            room_bytes=max(0, int(room)),
+            overhead_bytes=int(replace(self, has_bootstrap_node=False).announced_bytes(shared)) + 1,
+            is_vram=has_own_memory(self.device),
+        )
+
+    def ram_bytes(self, vram_bytes: float) -> float:
+        """The main memory with which `join` can fill this much of a GPU with stages; 0 without a GPU."""
+        if not has_own_memory(self.device):
+            return 0.0
+        sizes = zip(self._parts, self.offer.stage_bytes, strict=True)
+        ratio = max(MEMORY_MARGIN * self._host_bytes(part) / size for part, size in sizes)
+        return self._node_bytes + ratio * (vram_bytes - self.offer.overhead_bytes)
+
+    @property
+    def _subject(self) -> str:
+        return f"a stage of {self.manifest.name}"
+
+    def _indispensable_bytes(self) -> float:
+        """All stages if they fit. Otherwise friends must hold some anyway."""
+        whole, first = (
+            min(self._bytes_for(stages, each) for each in self.possible_savings())
+            for stages in (self.manifest.stages, [0])
+        )
+        return whole if MEMORY_MARGIN * whole <= self._free_on_device(0) else first
+
+    def _most_savings_for(self, stage: int) -> Savings:
+        return min(self.possible_savings(), key=functools.partial(self._bytes_for, [stage]))
+
+    def _bytes_for(self, stages: Iterable[int], savings: Savings) -> float:
+        shared, own = self._costs(savings)
+        return shared + sum(own[stage] for stage in stages)
+
+    @functools.cached_property
+    def _parts(self) -> list[ModelPart]:
+        """Later stages with equally many layers share one object, so that many stages take no longer than three."""
+        build = functools.cache(functools.partial(model_shapes, self.manifest))
+        lengths = [*map(len, self.manifest.decoder.stage_layers(len(self.manifest.stages)))]
+        return [build(0), *(build(lengths.index(length, 1)) for length in lengths[1:])]
+
+    def _costs(self, savings: Savings) -> tuple[float, list[float]]:
+        """The memory on the device that a machine needs once, and that each stage adds. Only stage 0 pays for the head."""
+        passes = {part: self._pass_bytes(part, savings) for part in set(self._parts)}
+        shared = max(passes[part] for part in self._parts[1:])
+        own = {part: self._held_bytes(part, savings) + max(0.0, passes[part] - shared) for part in passes}
+        return shared + self._library_bytes(savings), [own[part] for part in self._parts]
+
+    def _pass_bytes(self, part: ModelPart, savings: Savings) -> float:
+        """The most that the layers, the loss or the optimizer need for a short time."""
+        size = self.micro_batch_size()
+        layers = self._activation_bytes(part, size, savings) - self._waiting_bytes(part, savings)
+        layers += self._num_parts(savings) * self._copy_bytes(part, savings)
+        head = self._head_bytes(size * self.manifest.sequence_tokens, savings) if part is self._parts[0] else 0.0
+        return max(layers, head, self._optimizer_bytes(part, savings))
+
+    def _held_bytes(self, part: ModelPart, savings: Savings) -> float:
+        """What a stage may keep while another stage computes."""
+        slot = self._waiting_bytes(part, savings) + 4 * self._num_hidden_values  # with its output
+        if not savings.checkpointing:
+            slot += self._num_parts(savings) * self._kept_weight_bytes(part, savings)
+        # One micro-batch's gradient waits for its confirmation. The head has none, and the embedding only a few rows.
+        unconfirmed = (2 if savings.bf16_weights else 4) * sum(map(count_trained, part.layers))
+        total = self._model_bytes(part, savings) + unconfirmed + self.manifest.pipeline.slots * slot
+        return total + (0 if has_own_memory(self.device) else self._host_bytes(part))
+
+    def _host_bytes(self, part: ModelPart) -> float:
+        """What a stage keeps in main memory on any device. Snapshots need none, because they are mapped files."""
+        manifest = self.manifest
+        copies = _SLICE_COPY_BYTES / manifest.num_slices * has_own_memory(self.device)
+        averaging = count_trained(part) * (manifest.sync.state_bytes + self._payload_bytes + copies)
+        return averaging + manifest.pipeline.slots * _SLOT_HOST_BYTES * self._num_hidden_values + _STAGE_PEER_BYTES
+
+    def _waiting_bytes(self, part: ModelPart, savings: Savings) -> float:
+        """What the layers keep of a micro-batch until its gradient arrives."""
+        inputs = 4 * len(part.layers) * self._num_hidden_values
+        kept = inputs if savings.checkpointing else self.micro_batch_size() * self._saved_bytes(part)[1]
+        return kept * (CPU_PEAK if is_cpu(self.device) else 1.0)
+
+    @property
+    def _num_hidden_values(self) -> int:
+        return self.micro_batch_size() * self.manifest.sequence_tokens * self.manifest.model.hidden_size
+
+    def _num_parts(self, savings: Savings) -> int:
+        """See `StageWorker._parts`."""
+        return 1 if savings.checkpointing else min(self.micro_batch_size(), self._num_threads)
+
+
+class StageRecipes:
+    """The recipes with which this machine can train stages. Create it on the compute thread, like `choose_recipe`."""
+
+    def __init__(self, options: PeerOptions, estimate: MemoryEstimate, work_left: WorkLeft) -> None:
+        self._options = options
+        self._estimate = StageEstimate.like(estimate)
+        self._trial, self._choice = measure_precision(options, estimate, work_left)
+        self._recipe = Recipe(device=self._trial.device, micro_batch_size=self._estimate.micro_batch_size())
+        self._set_precision(self._choice.compiled or self._choice.eager)
+
+    def _set_precision(self, precision: Precision) -> None:
+        estimate = StageEstimate.like(with_precision(self._estimate, precision))
+        self.most_room = estimate.offer  # this measures the free memory, so it must not be left to the event loop
+        self._estimate = estimate
+        self._recipe = replace(self._recipe, precision=precision)
+
+    def cheapest(self, stages: Collection[int]) -> Recipe:
+        """The fastest recipe in which these stages fit, or else that of `most_room`."""
+        estimate = self._estimate
+        fitting = [savings for savings, memory in estimate.memories.items() if memory.fits(stages)]
+        if not fitting or self._options.saves_memory:
+            fitting = [savings for savings, memory in estimate.memories.items() if memory is estimate.offer]
+        return replace(self._recipe, savings=fitting[0])
+
+    def choose(self, stages: Collection[int]) -> Recipe:
+        """Like `cheapest`, but this makes sure that the recipe works. Call it on the compute thread."""
+        self._recipe = checked_recipe(self._trial, self._choice, functools.partial(self._plan, stages))
+        precision = self._recipe.precision
+        self._choice = PrecisionChoice(precision, precision if self._recipe.compiles_layers else None)
+        warn_of_savings(self._options, self._recipe.savings)
+        return self._recipe
+
+    def _plan(self, stages: Collection[int], precision: Precision) -> Recipe:
+        if precision != self._recipe.precision:
+            self._set_precision(precision)
+        return replace(self.cheapest(stages), compiles_layers=False)
+
+    def measure_flops(self) -> float:
+        """The operations per second in a short trial. Call this on the compute thread."""
+        device = self._trial.device
+        flops = measure_speed(device, self._estimate.manifest).flops
+        return flops * min(self._estimate.num_threads / num_cores(), 1.0) if is_cpu(device) else flops

@@ -1,0 +1,78 @@
+"""The row `real` of pipeline.py: an organiser with too little memory follows the advice of `train`, with two friends.
+
+The task, its length and its judge are those of the row `full` of the benchmark `delivery`. `announced_mib` is what the
+organiser has and what `train` asks of each friend. `run_agrees` says whether the waiting run asks for the same.
+"""
+
+import contextlib
+import re
+from pathlib import Path
+
+from tests.benchmarks.delivery_runs.cases import REAL_MODEL
+from tests.benchmarks.delivery_runs.judges import TransformersJudge, accuracy
+from tests.benchmarks.delivery_runs.tasks import note_task, write_conversations
+from tests.benchmarks.harness import Line
+from tests.benchmarks.learning_runs.commands import Command
+from tests.benchmarks.pipeline_runs.machines import STARTING_S, MachineGroup, machine_group
+from tests.benchmarks.size_runs.meter import MachineMeter
+from tests.model.formats.real_models import download
+
+ORGANISER_GIB = "2.0"
+RATES_MBIT = (50, 50, 50)
+LENGTH = "--epochs=1"
+TRAINING_S = 900.0
+_MACHINE = "--device=cpu", "--threads=1"
+
+
+def fine_tune_as_advised(logs: Path) -> Line:
+    task = note_task()
+    model = download(REAL_MODEL)  # the namespaces cannot reach the Hub
+    with contextlib.ExitStack() as stack:
+        group = stack.enter_context(machine_group(logs, rates_mbit=RATES_MBIT))
+        data = write_conversations(group.folder / "orders.jsonl", task.conversations)
+        train = ["train", f"--model={model}", f"--data={data}", LENGTH, f"--memory={ORGANISER_GIB}"]
+        train += ["--output=model", "--http=127.0.0.1:0", *_MACHINE]
+        advice = _refusal(group, train)
+        num_stages = _find(r"--stages (\d+)", advice)
+        friend_gib = _find(r"\b2 with ([0-9.]+) GiB", advice)
+        organiser = group.start("organiser", *train, f"--stages={num_stages}")
+        meters = [stack.enter_context(MachineMeter(organiser.process.pid))]
+        join = "join", f"--peer={group.link()}", f"--memory={friend_gib}", *_MACHINE
+        lacks = group.wait_for(
+            "the offer", lambda: re.findall("swarm lacks (.+)", organiser.output()), limit_s=STARTING_S
+        )
+        for host in (1, 2):
+            friend = group.start(f"friend-{host}", *join, host=host)
+            meters.append(stack.enter_context(MachineMeter(friend.process.pid)))
+        group.wait_for("the first step", group.steps, limit_s=TRAINING_S)
+        placement = group.placement()
+        group.wait_for("the end of train", lambda: not organiser.is_running, limit_s=TRAINING_S)
+        assert group.network is not None
+        return {
+            "accuracy": accuracy(TransformersJudge(group.folder / "model"), task.questions),
+            "steps": len(group.steps()),
+            "placement": placement,
+            "run_agrees": f"2 with {friend_gib} GiB" in lacks[0],
+            "announced_mib": [round(1024 * float(each)) for each in (ORGANISER_GIB, friend_gib, friend_gib)],
+            "peak_mib": [meter.peak_bytes >> 20 for meter in meters],
+            "announced_traffic": [*map(_announced_traffic, group.commands)],
+            "sent_mb": [group.network.sent_bytes(host) // 10**6 for host in range(len(meters))],
+            "received_mb": [group.network.received_bytes(host) // 10**6 for host in range(len(meters))],
+        }
+
+
+def _refusal(group: MachineGroup, train: list[str]) -> str:
+    with group.start("refused", *train) as command:
+        group.commands.remove(command)
+        command.process.wait(STARTING_S)
+    return (group.folder / "refused.log").read_text()
+
+
+def _find(pattern: str, advice: str) -> str:
+    if (found := re.search(pattern, advice)) is None:
+        raise RuntimeError(f"the advice of train has no {pattern!r}")
+    return found[1]
+
+
+def _announced_traffic(command: Command) -> str | None:
+    return next(iter(re.findall("Traffic: (.+)", command.output())), None)

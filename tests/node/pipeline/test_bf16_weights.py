@@ -1,0 +1,55 @@
+"""Stages whose weights and gradients are in bf16."""
+
+import pytest
+import torch
+from torch import Tensor
+
+from model.architectures.layers.precision import Precision
+from model.training.recipe import Recipe
+from model.training.savings import Savings
+from node.pipeline.stage_learner import StageLearner
+from tests.node.learners.learners import stage_learner
+from tests.node.pipeline.stages import microbatches, staged_manifest
+
+BF16 = Recipe(precision=Precision(torch.bfloat16), savings=Savings(checkpointing=True, bf16_weights=True))
+
+
+def exact_and_rounded() -> tuple[StageLearner, StageLearner]:
+    """Stage 0 in fp32 and in bf16. Both start with weights that bf16 can store, like those of a pretrained model."""
+    torch.manual_seed(0)
+    exact, rounded = (stage_learner(staged_manifest(6), stage=0, recipe=each) for each in (Recipe(), BF16))
+    exact.state.restore(*rounded.state.checkpoint())
+    assert torch.equal(exact.flat.theta, rounded.flat.theta.float())
+    return exact, rounded
+
+
+def accumulate(learner: StageLearner, count: int) -> Tensor:
+    worker = learner.trainer.worker
+    for tokens in microbatches(count):
+        visit = worker.admit(tokens)
+        worker.backward(visit, worker.loss(visit, worker.forward(visit))[1])
+        assert worker.commit(visit)
+    return torch.cat([each.grad.flatten().float() for each in worker.stage.parameters() if each.grad is not None])
+
+
+def test_the_sum_of_many_micro_batches_and_the_heldout_loss_are_accurate() -> None:
+    learners = exact_and_rounded()
+    exact, rounded = (accumulate(each, 64) for each in learners)
+    assert (rounded - exact).norm() < 0.03 * exact.norm()
+    (tokens,) = microbatches(1)
+    losses = [each.trainer.worker.evaluate(each.trainer.worker.infer(tokens), tokens) for each in learners]
+    assert losses[1] == pytest.approx(losses[0], rel=0.001)
+
+
+@pytest.mark.parametrize("kind", ["checkpoint", "weights_only_checkpoint"])
+def test_a_move_from_fp32_keeps_training_that_is_finer_than_bf16(kind: str) -> None:
+    exact, rounded = exact_and_rounded()
+    before = exact.flat.theta.clone()
+    accumulate(exact, 1)
+    assert exact.end_iteration()
+    change = before / 1000
+    exact.flat.theta.copy_(before + change)
+    rounded.state.restore(*getattr(exact.state, kind)())
+    assert float(((rounded.flat.theta - before) / change).nanmean()) == pytest.approx(1.0, abs=0.1)
+    accumulate(rounded, 1)
+    assert rounded.end_iteration()
