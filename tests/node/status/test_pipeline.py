@@ -67,7 +67,7 @@ def test_replicas_divide_their_work_and_exchange_as_machines() -> None:
 def test_a_waiting_pipeline_names_the_missing_stages() -> None:
     pipeline = pipeline_of(waiting_document())
     assert [(each.stages, each.loading) for each in pipeline.machines] == [([0, 1, 2], []), ([], [3])]
-    assert "lacks 4.0 GiB" in pipeline.why_waiting
+    assert "lacks 1 machine with 5.0 GiB" in pipeline.why_waiting
     assert pipeline.bottleneck is None
     assert pipeline_of(staged_document(*machine(1, range(0, 64, 2)), num_stages=64)).why_waiting
 
