@@ -151,11 +151,6 @@ def has_fused_attention(device: Device, dtype: torch.dtype) -> bool:
     return True
 
 
-def allows_two_threads(device: Device) -> bool:
-    """Whether two threads may use the device at the same time. On Apple's GPUs, torch then crashes."""
-    return not _is_apple(device)
-
-
 def can_form_cluster(device: Device) -> bool:
     """Whether torch.distributed can connect devices of this kind."""
     return not _is_apple(device)

@@ -162,7 +162,6 @@ def _visit(path: Sequence[StageLearner], tokens: Tensor, codec: ActivationCodec)
     loss, gradient = path[0].trainer.worker.loss(visits[0], hidden)
     for learner, visit in reversed([*zip(path, visits, strict=True)]):
         onward = learner.trainer.worker.backward(visit, codec.gradients.decode(codec.gradients.encode(gradient)))
-        learner.trainer.worker.commit(visit)
         gradient = gradient if onward is None else onward
     return loss
 

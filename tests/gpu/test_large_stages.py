@@ -61,7 +61,6 @@ def train_with_full_slots(manifest: Manifest, stages: frozenset[int], recipe: Re
     last = trainers[-1]
     if last.stage == 0:
         last.worker.loss(visits[-2], hidden)
-    last.worker.commit(visits[-1])
     last.optimizer.clipped_step(last.worker.stage)
 
 

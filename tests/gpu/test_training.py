@@ -187,8 +187,7 @@ def loss_of_two_stages(device: torch.device, precision: str = "fp32", *, saves_m
         passed_back = second.backward(visits[1], gradient.cpu())
         assert passed_back is not None
         first.backward(visits[0], passed_back.cpu())
-        for learner, visit in zip(learners, visits, strict=True):
-            assert learner.trainer.worker.commit(visit)
+        for learner in learners:
             assert learner.end_iteration()
     for learner in learners:
         learner.state.apply(learner.state.end_round(1), [])

@@ -5,12 +5,8 @@ A stream of `/llm-node/stage/1` carries one task from the peer that holds a micr
     holder                   next peer
     Task, payload   ──────►               the payload is activations or a gradient; its size follows from the manifest
                     ◄──────  Reply        the whole payload has arrived; or refused with a reason, and the payload is not read
-    forward pass and loss:
                     ◄──────  Reply        computed, but no peer has accepted the result yet ("trying"; repeated)
                     ◄──────  Reply        the holder is no longer responsible for the micro-batch, or "failed"
-    backward pass:
-                    ◄──────  Reply        computed, but not counted yet
-    Reply           ──────►               whether to count it: only if the holder's own gradient counts
 """
 
 from typing import Annotated, Literal
@@ -20,8 +16,6 @@ from pydantic import Field
 from protocol.wire.messages import Count, Hash, Message, PeerIdText
 
 TASK_PROTOCOL = "/llm-node/stage/1"
-INPUT_PROTOCOL = "/llm-node/stage-input/1"
-"""Returns the activations that a peer sent to the next stage, if another replica must repeat that stage's pass."""
 NOTICE_PROTOCOL = "/llm-node/stage-notice/1"
 EVALUATION_PROTOCOL = "/llm-node/stage-forward/1"
 """Runs one forward pass for evaluation; the receiver stores nothing for a backward pass."""
@@ -43,8 +37,7 @@ class Task(Message):
     iteration: Count
     microbatch: Count
     """A random number drawn by the first-stage peer, path[0], so that only peers on the path know it."""
-    kind: Literal["forward", "loss", "backward", "again"]
-    """again: a backward pass whose forward pass ran on another replica, which has failed."""
+    kind: Literal["forward", "loss", "backward"]
     path: Annotated[list[PeerIdText], Field(min_length=1, max_length=MAX_PATH)]
     """All peers that the micro-batch visits, in order."""
     position: Annotated[int, Field(ge=0, lt=MAX_PATH)]
@@ -75,18 +68,6 @@ class Reply(Message):
     reason: Refusal | Literal["", "trying"] = ""
 
 
-class InputRequest(Message):
-    """Asks for the activations that the receiver sent to the next stage after its forward pass."""
-
-    run: Hash
-    iteration: Count
-    origin: PeerIdText
-    """The first-stage peer that started the micro-batch."""
-    microbatch: Count
-    is_local: bool = False
-    """As in `Task`."""
-
-
 class EvaluationRequest(Message):
     """Asks for one forward pass through the receiver's stage. The activations follow after a positive reply."""
 
@@ -100,7 +81,8 @@ class Notice(Message):
 
     run: Hash
     iteration: Count
-    kind: Literal["lost", "lost-gradient", "end"]
-    """lost, lost-gradient: a micro-batch that the receiver started was lost on its way forward, or on its way back. end:
-    all micro-batches that the sender started in this iteration have come back or are lost."""
+    kind: Literal["lost", "lost-gradient", "dropped", "end"]
+    """lost, lost-gradient: a micro-batch that the receiver started was lost on its way forward, or on its way back.
+    dropped: the sender has given up a micro-batch that it started, so the receiver can free its slot. end: all
+    micro-batches that the sender started in this iteration have come back or are lost."""
     microbatch: Count = 0

@@ -9,17 +9,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from statistics import median_low
 from typing import Literal
 
-from node.pipeline.passes.codec import PassResult
-from node.pipeline.passes.messages import (
-    MicrobatchKey,
-    Refusal,
-    Task,
-)
+from node.pipeline.passes.messages import MicrobatchKey, Refusal, Task
 from node.pipeline.passes.routing import StageMap
 from node.pipeline.passes.scheduler import Scheduler
 from node.pipeline.passes.terms import StageTerms
@@ -39,25 +35,23 @@ class MicrobatchLostError(LlmNodeError):
 
 @dataclass(slots=True, kw_only=True)
 class Held:
-    """A micro-batch at this peer, from the beginning of its forward pass to the end of its backward pass.
+    """A micro-batch at this peer, from the arrival of its activations until its gradient has been passed on.
 
     Args:
         path: all peers that the micro-batch visits, as far as this peer has been told.
         has_slot: whether the micro-batch occupies a slot.
         visit: what the backward pass needs; None before the forward pass, and after the micro-batch has been removed.
-        sent: the activations that this peer sent to the next stage, in case another replica must repeat that stage.
-        phase: "out" until the gradient arrives here, then "back". At the origin "turned" comes between the two, as soon
-            as the activations for the loss have arrived.
-        loss: only at the origin, in nats per token.
+        phase: "new" until its forward pass is computed, "out" until the gradient arrives, and then "back". At the origin,
+            "turned" comes before "back", as soon as the activations for the loss have arrived.
+        loss: in nats per token, once it is known.
         finished: only at the origin; receives the loss when all gradients are counted.
     """
 
     path: list[str]
     has_slot: bool = False
     visit: Visit | None = None
-    sent: PassResult | None = None
-    phase: Literal["out", "turned", "back"] = "out"
-    loss: float | None = None
+    phase: Literal["new", "out", "turned", "back"] = "new"
+    loss: float = math.nan
     finished: asyncio.Future[float] | None = None
 
     def lose(self, reason: str) -> None:
@@ -102,14 +96,13 @@ class Microbatches:
     def forget(self, task: Task, held: Held) -> None:
         """Remove a micro-batch, unless it has already been removed."""
         if self.get(task) is held:
-            self._remove(task.key)
+            self.remove(task.key)
 
-    def _remove(self, key: MicrobatchKey) -> None:
+    def remove(self, key: MicrobatchKey) -> None:
+        """Free the slot and the memory of a micro-batch that is here."""
         held = self._held.pop(key)
         self.free_slot(held)
-        if held.visit is not None:
-            held.visit.remove()
-            held.visit = None  # a pass in progress may fill it again, and a task may still refer to `held`
+        held.visit = None  # frees its activations, although a task may still refer to `held`
         self.wake_waiting()
 
     def free_slot(self, held: Held) -> None:
@@ -189,7 +182,7 @@ class Microbatches:
         self._has_left = self._has_left or for_good
         for key, held in list(self._held.items()):
             held.lose("the iteration is over")
-            self._remove(key)
+            self.remove(key)
         self.wake_waiting()
 
     def begin(self, iteration: int | None = None) -> None:
@@ -236,10 +229,10 @@ class Microbatches:
         if not self._leads_here(task, sender):
             return "not-for-me"
         held = self._held.get(task.key)
-        if task.kind in ("forward", "again"):
+        if task.kind == "forward":
             return None if held is None and self._has_room and not self._is_at_limit(task.path[0]) else "full"
         due = "turned" if task.kind == "backward" and task.position == 0 else "out"
-        if held is None or held.phase != due or held.sent is None:
+        if held is None or held.phase != due:
             return "unknown"
         is_same_path = task.kind == "loss" or task.path[: task.position + 1] == held.path[: task.position + 1]
         return None if is_same_path else "not-for-me"
@@ -253,7 +246,7 @@ class Microbatches:
         return sum(started == origin for started, _ in self._held) >= self._terms.per_origin
 
     def _waits_for_room(self, task: Task) -> bool:
-        is_due = self._is_open and task.iteration == self.iteration and task.kind in ("forward", "again")
+        is_due = self._is_open and task.iteration == self.iteration and task.kind == "forward"
         return is_due and not self._has_room and not self._is_at_limit(task.path[0])
 
     def _leads_here(self, task: Task, sender: PeerId) -> bool:
@@ -268,4 +261,4 @@ class Microbatches:
             return position == 0 and path[-1] == sender
         if task.kind == "forward":
             return position > 0 and path[position - 1] == sender
-        return (position > 0 or task.kind == "backward") and path[(position + 1) % len(path)] == sender
+        return path[(position + 1) % len(path)] == sender

@@ -2,10 +2,9 @@
 
     forward    receive activations ─► compute ─► send the result on ─► release the previous peer from its responsibility
     loss       at the origin: receive activations ─► head and loss ─► send the gradient to the last peer of the path
-    backward   receive a gradient ─► compute ─► send the result on, and ask the holder whether this pass counts
-    again      backward, instead of a replica that has failed; the activations come from the previous peer of the path
+    backward   like forward, with a gradient; the gradients of the weights count at once
 
-If an iteration ends while a pass waits or runs, the result is neither passed on nor counted.
+When an iteration ends, the passes that wait are dropped. A pass in progress still counts, but its result is not passed on.
 """
 
 import asyncio
@@ -24,11 +23,9 @@ from node.pipeline.passes.forwarder import Forwarder, Uplink
 from node.pipeline.passes.links import NetworkLinks
 from node.pipeline.passes.messages import (
     EVALUATION_PROTOCOL,
-    INPUT_PROTOCOL,
     NOTICE_PROTOCOL,
     TASK_PROTOCOL,
     EvaluationRequest,
-    InputRequest,
     Notice,
     Reply,
     Task,
@@ -40,7 +37,7 @@ from node.pipeline.passes.terms import StageTerms
 from node.pipeline.passes.worker import StageWorker, Visit
 from node.pipeline.planning.simulate import BACKWARD, FORWARD, LOSS
 from node.runtime.compute import Compute, out_of_memory_cause
-from protocol.errors import LlmNodeError, OutOfMemoryError, ProtocolError, TransportError, is_out_of_memory
+from protocol.errors import OutOfMemoryError, ProtocolError, TransportError, is_out_of_memory
 from protocol.helpers.time_account import spending
 from protocol.identity import PeerId
 from protocol.run.records import MAX_PATHS
@@ -49,8 +46,8 @@ from protocol.wire.transport import Stream, Transport
 
 T = TypeVar("T")
 
-HEADER_TIMEOUT_S = ANSWER_TIMEOUT_S = 10.0
-"""Time limits for the first message of a stream, and for the answer whether a gradient counts."""
+HEADER_TIMEOUT_S = 10.0
+"""Time limit for the first message of a stream."""
 ANNOUNCE_TIMEOUT_S = 1.0
 """A peer that leaves waits at most this long until the others know that its last iteration has ended."""
 MAX_WAIT_S = 0.005
@@ -90,16 +87,12 @@ class StageServer:
         """Moving averages of the seconds of a pass, by FORWARD, LOSS and BACKWARD."""
         self.paths: deque[list[str]] = deque(maxlen=min(MAX_PATHS, terms.per_origin))
         """The paths of this peer's last finished micro-batches, with the substitutes for peers that failed."""
-        self._unconfirmed = asyncio.Lock()
-        """Held from before a backward pass until its gradients are counted or dropped, because they are as large as the
-        weights. Other kinds of passes may run meanwhile."""
         self._evaluating = asyncio.Lock()
         self._memory_problem = ""
         self._is_out_of_memory = asyncio.Event()
         self._announcements: set[asyncio.Future[list[None]]] = set()
         self._handlers = {
             TASK_PROTOCOL: self.serve_task,
-            INPUT_PROTOCOL: self.serve_input,
             NOTICE_PROTOCOL: self.serve_notice,
             EVALUATION_PROTOCOL: self.serve_evaluation,
         }
@@ -157,29 +150,37 @@ class StageServer:
             position=0,
             payload_bytes=self._codec.activations.num_bytes,
         )
-        loop = asyncio.get_running_loop()
-        finished: asyncio.Future[float] = loop.create_future()
+        finished: asyncio.Future[float] = asyncio.get_running_loop().create_future()
         held = self.microbatches.take(task.key, Held(path=task.path, finished=finished))
+
+        async def start() -> None:
+            if output := await self._compute_forward(task, held, self._worker.admit(tokens)):
+                await self._forwarder.pass_on(task, output, held, asyncio.Event())
+            else:
+                held.lose("the iteration is over")
+
         try:
             async with asyncio.TaskGroup() as tasks:
-                visit = tasks.create_task(self._visit_forward(task, self._worker.admit(tokens), loop.create_future()))
-                await asyncio.wait((visit, finished), return_when=asyncio.FIRST_COMPLETED)
-                if finished.done():
-                    visit.cancel()  # the micro-batch has come back, or is lost
-            if not finished.done() and not visit.result():
-                raise MicrobatchLostError("no peer accepted the micro-batch")
-            loss = await finished
-            self.paths.append(held.path)
-            return loss
+                starting = tasks.create_task(start())
+                await asyncio.wait([finished])
+                starting.cancel()
+            if not finished.exception():
+                self.paths.append(held.path)
+            elif held.visit is not None:  # the iteration goes on, and its other micro-batches need the slots
+                self._announce(held.path, kind="dropped", microbatch=task.microbatch)
+            return finished.result()
         finally:
             self.microbatches.forget(task, held)
 
     def announce_end(self, peers: Iterable[PeerId]) -> asyncio.Future[list[None]]:
         """Tell these peers that all our micro-batches have come back or are lost; returns a future to wait for that."""
-        iteration = self.microbatches.iteration
-        notice = Notice(run=self._terms.run, iteration=iteration, kind="end")
-        self.microbatches.note_end(self.peer, iteration)
-        announcement = asyncio.gather(*(self._forwarder.notify(peer, notice) for peer in peers if peer != self.peer))
+        self.microbatches.note_end(self.peer, self.microbatches.iteration)
+        return self._announce(peers, kind="end")
+
+    def _announce(self, peers: Iterable[str], **fields: Any) -> asyncio.Future[list[None]]:
+        notice = Notice(run=self._terms.run, iteration=self.microbatches.iteration, **fields)
+        others = [PeerId(peer) for peer in peers if peer != self.peer]
+        announcement = asyncio.gather(*(self._forwarder.notify(peer, notice) for peer in others))
         self._announcements.add(announcement)
         announcement.add_done_callback(self._announcements.discard)
         return announcement
@@ -188,7 +189,7 @@ class StageServer:
 
     async def serve_task(self, stream: Stream) -> None:
         """Handler of `/llm-node/stage/1`; see node/pipeline/passes/messages.py."""
-        serve = {"forward": self._forward, "loss": self._loss, "backward": self._backward, "again": self._again}
+        serve = {"forward": self._forward, "loss": self._loss, "backward": self._backward}
         async with asyncio.timeout(HEADER_TIMEOUT_S):
             task = await read_message(stream, Task)
         read_at_s = asyncio.get_running_loop().time()
@@ -202,17 +203,6 @@ class StageServer:
         with self._noting_out_of_memory():
             await serve[task.kind](stream, task, read_at_s)
 
-    async def serve_input(self, stream: Stream) -> None:
-        """Handler of `/llm-node/stage-input/1`."""
-        async with asyncio.timeout(HEADER_TIMEOUT_S):
-            request = await read_message(stream, InputRequest)
-        held = self.microbatches.find((request.origin, request.microbatch), request.iteration)
-        if held is None or held.sent is None or not self._is_valid(request, stream.peer):
-            await write_message(stream, Reply(ok=False, reason="unknown"))
-            return
-        await write_message(stream, Reply(ok=True))
-        await write_bulk(stream, await held.sent.payload(self.compute, is_local=request.is_local))
-
     async def serve_notice(self, stream: Stream) -> None:
         """Handler of `/llm-node/stage-notice/1`."""
         async with asyncio.timeout(HEADER_TIMEOUT_S):
@@ -222,16 +212,22 @@ class StageServer:
         if notice.kind == "end":
             if self.stages.stage_of(stream.peer) == 0:
                 self.microbatches.note_end(stream.peer, notice.iteration)
-            return
-        held = self.microbatches.find((self.peer, notice.microbatch), notice.iteration)
-        if held is not None and (notice.kind == "lost") == (held.phase == "out"):
-            held.lose(f"…{stream.peer[-8:]} could not pass the micro-batch on")
+        elif notice.kind == "dropped":
+            if self.microbatches.find(key := (stream.peer, notice.microbatch), notice.iteration):
+                self.microbatches.remove(key)
+        else:
+            held = self.microbatches.find((self.peer, notice.microbatch), notice.iteration)
+            if held is not None and held.phase == ("out" if notice.kind == "lost" else "turned"):
+                held.lose(f"…{stream.peer[-8:]} could not pass the micro-batch on")
 
     async def serve_evaluation(self, stream: Stream) -> None:
         """Handler of `/llm-node/stage-forward/1`: one forward pass for a peer of stage 0."""
         async with asyncio.timeout(self._terms.hop_timeout_s):
             request = await read_message(stream, EvaluationRequest)
-            if not self._is_valid(request, stream.peer) or self.stages.stage_of(stream.peer) != 0:
+            is_valid = request.run == self._terms.run and (
+                self._forwarder.is_local(stream.peer) or not request.is_local
+            )
+            if not is_valid or self.stages.stage_of(stream.peer) != 0:
                 await write_message(stream, Reply(ok=False, reason="not-for-me"))
                 return
             with self._noting_out_of_memory():
@@ -242,9 +238,6 @@ class StageServer:
                     result = await self.compute.run(self._run_evaluation, format, hidden)
                 await write_bulk(stream, result)
 
-    def _is_valid(self, request: InputRequest | EvaluationRequest, sender: PeerId) -> bool:
-        return request.run == self._terms.run and (self._forwarder.is_local(sender) or not request.is_local)
-
     # ---- the tasks
 
     async def _forward(self, stream: Stream, task: Task, read_at_s: float) -> None:
@@ -253,44 +246,23 @@ class StageServer:
         try:
             inputs, payload = await self._receive(stream, task, read_at_s)
             tokens = self._codec.for_hop(is_local=task.is_local).activations.decode_tokens(payload)
-            taken: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-            async with asyncio.TaskGroup() as tasks:
-                visit = tasks.create_task(self._visit_forward(task, self._worker.admit(inputs, tokens), taken))
-                while not taken.done():
-                    await asyncio.wait((taken,), timeout=self._terms.hop_timeout_s / 2)
-                    if not taken.done() and held.sent is not None:
-                        # Otherwise the previous peer would time out while this peer tries several next peers.
-                        with contextlib.suppress(TransportError):
-                            await write_message(stream, Reply(ok=True, reason="trying"))
-                with contextlib.suppress(TransportError):  # the previous peer may be gone; the micro-batch continues
-                    await write_message(stream, Reply(ok=taken.result(), reason="" if taken.result() else "failed"))
-                is_done = await visit
+            output = await self._compute_forward(task, held, self._worker.admit(inputs, tokens))
+            is_done = await self._pass_on(task, output, held, holder=stream)
         finally:
             if not is_done:
                 self.microbatches.forget(task, held)
 
-    async def _visit_forward(self, task: Task, visit: Visit, taken: asyncio.Future[bool]) -> bool:
-        """Compute a forward pass and send the result on; returns whether that succeeded.
-
-        Args:
-            taken: receives whether another peer has accepted the micro-batch, as soon as that is known.
-        """
+    async def _compute_forward(self, task: Task, held: Held, visit: Visit) -> PassResult | None:
+        """Wait for a slot, and compute a forward pass; None if the micro-batch has been removed meanwhile."""
         async with self._scheduler.acquire(takes_slot=True):
-            held = self.microbatches.get(task)
-            if held is None:
+            if self.microbatches.get(task) is not held:
                 self._scheduler.free_slot()
-                taken.set_result(False)
-                return False
+                return None
             held.has_slot = True
             held.visit = visit
-            held.sent = output = await self._timed(FORWARD, self._run_forward, visit, self._is_next_local(task))
-        if self.microbatches.get(task) is not held:
-            visit.remove()  # the pass may have stored its graph after the removal
-            taken.set_result(False)
-            return False
-        return await self._forwarder.forward(
-            task, output, taken, lambda: held if self.microbatches.get(task) is held else None
-        )
+            output = await self._timed(FORWARD, self._run_forward, visit, self._is_next_local(task))
+        held.phase = "out"
+        return output
 
     async def _loss(self, stream: Stream, task: Task, read_at_s: float) -> None:
         hidden, _ = await self._receive(stream, task, read_at_s)
@@ -300,17 +272,12 @@ class StageServer:
             return
         held.phase = "turned"
         held.path = task.path
-        await write_message(stream, Reply(ok=True))
+        await _reply(stream, Reply(ok=True))
         async with self._scheduler.acquire():
-            if self.microbatches.get(task) is not held:
-                return
-            loss, gradient = await self._timed(LOSS, self._run_loss, held.visit, hidden, self._is_next_local(task))
-            held.loss = loss
-            task = task.model_copy(update={"loss": loss if math.isfinite(loss) else None})
-        counts: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-        counts.set_result(True)
-        if not await self._forwarder.backward(task, gradient, counts):
-            held.lose("no peer accepted its gradient")
+            output = held.visit and await self._timed(LOSS, self._run_loss, held, hidden, self._is_next_local(task))
+        if output is not None:
+            task = task.model_copy(update={"loss": held.loss if math.isfinite(held.loss) else None})
+            await self._forwarder.pass_on(task, output, held, asyncio.Event())
 
     async def _backward(self, stream: Stream, task: Task, read_at_s: float) -> None:
         held = self.microbatches.get(task)
@@ -318,78 +285,42 @@ class StageServer:
         held.phase = "back"
         try:
             gradient, _ = await self._receive(stream, task, read_at_s)
-        except BaseException:
+            if held.finished is not None:
+                await _reply(stream, Reply(ok=True))
+            elif task.loss is not None:
+                held.loss = task.loss
+            async with self._scheduler.acquire():
+                self.microbatches.free_slot(held)
+                is_local = self._is_next_local(task)
+                output = held.visit and await self._timed(BACKWARD, self._run_backward, held, gradient, is_local)
             if held.finished is None:
-                self.microbatches.forget(task, held)
-            held.lose("its gradient was not received")
-            raise
-        await self._visit_backward(task, gradient, stream)
-
-    async def _again(self, stream: Stream, task: Task, read_at_s: float) -> None:
-        held = self.microbatches.take(task.key, Held(path=task.path, phase="back"))
-        try:
-            gradient, _ = await self._receive(stream, task, read_at_s)
-            inputs, tokens = await self._forwarder.fetch_input(task)
-        except BaseException:
-            self.microbatches.forget(task, held)
-            raise
-        if self.microbatches.get(task) is held:
-            held.visit = self._worker.admit(inputs, tokens)
-            await self._visit_backward(task, gradient, stream)
-
-    async def _visit_backward(self, task: Task, gradient: Tensor, holder: Stream) -> None:
-        """Compute a backward pass, send the result on, and count the pass if the holder, which sent the gradient,
-        confirms it."""
-        held = self.microbatches.get(task)
-        try:
-            with contextlib.ExitStack() as unconfirmed:
-                await self._unconfirmed.acquire()
-                unconfirmed.callback(self._unconfirmed.release)
-                async with self._scheduler.acquire():
-                    if held is None or (visit := held.visit) is None:  # it has been removed
-                        return
-                    unconfirmed.callback(visit.remove)
-                    visit.loss = math.nan if task.loss is None else task.loss
-                    self.microbatches.free_slot(held)
-                    onward = await self._timed(BACKWARD, self._run_backward, visit, gradient, self._is_next_local(task))
-                await self._count(task, held, onward, holder, free_gradients=unconfirmed.close)
-        finally:
-            if held is not None and held.finished is None:
-                self.microbatches.forget(task, held)
-
-    async def _count(
-        self, task: Task, held: Held, onward: PassResult | None, holder: Stream, *, free_gradients: Callable[[], None]
-    ) -> None:
-        """Add the gradients of a backward pass to this iteration's sum, but only after the holder has confirmed the pass.
-        The gradient is sent to the next peer at once. That peer then waits for our confirmation."""
-        counts: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-        try:
-            await write_message(holder, Reply(ok=True))
-        except TransportError:
-            return  # the holder has stopped waiting for this peer
-        async with asyncio.TaskGroup() as tasks:
-            if onward is not None:
-                passing = tasks.create_task(self._forwarder.backward(task, onward, counts))
-            does_count = await _read_last_answer(holder) and await self._commit(task, held)
-            free_gradients()
-            counts.set_result(does_count)
-            if not does_count:
-                if onward is not None:
-                    passing.cancel()
-            elif held.finished is None:
-                self.microbatches.forget(task, held)
-            elif not held.finished.done():  # this is the origin: the micro-batch is back
-                assert held.loss is not None
+                await self._pass_on(task, output, held, holder=stream)
+            elif not held.finished.done():
                 held.finished.set_result(held.loss)
+        finally:
+            held.lose("its gradient was not received")  # without effect if it has finished
+            self.microbatches.forget(task, held)
 
-    async def _commit(self, task: Task, held: Held) -> bool:
-        """Count the gradients of a micro-batch; False if the iteration has ended meanwhile."""
-        # Do not wait for the pass in progress, because other peers wait for this answer.
-        run = self.compute.run_in_second_thread if self._worker.can_commit_during_passes else self.compute.run
-        if held.visit is not None and await run(self._worker.commit, held.visit):
-            return True
-        await self._forwarder.report_loss(task)
-        return False
+    async def _pass_on(self, task: Task, output: PassResult | None, held: Held, *, holder: Stream) -> bool:
+        """Like `Forwarder.pass_on`. This also tells the previous peer whether it is still responsible."""
+        taken = asyncio.Event()
+
+        async def answer() -> None:
+            while not taken.is_set():
+                try:
+                    async with asyncio.timeout(self._terms.hop_timeout_s / 2):
+                        await taken.wait()
+                except TimeoutError:  # the previous peer must not give up while this one tries several next peers
+                    await _reply(holder, Reply(ok=True, reason="trying"))
+            await _reply(holder, Reply(ok=True))
+
+        async with asyncio.TaskGroup() as tasks:
+            answering = tasks.create_task(answer())
+            is_done = output is not None and await self._forwarder.pass_on(task, output, held, taken)
+            if not taken.is_set():
+                answering.cancel()
+                await _reply(holder, Reply(ok=is_done, reason="" if is_done else "failed"))
+        return is_done
 
     async def _receive(self, stream: Stream, task: Task, read_at_s: float) -> tuple[Tensor, memoryview]:
         """Read the payload of a task, and confirm it. Returns the decoded values, and the payload.
@@ -410,8 +341,7 @@ class StageServer:
             # Do not wait for the pass in progress, or the task would enter the queue too late.
             return await self.compute.run_in_second_thread(format.decode, payload), payload
         except ProtocolError:
-            with contextlib.suppress(TransportError):
-                await write_message(stream, Reply(ok=False, reason="bad-payload"))
+            await _reply(stream, Reply(ok=False, reason="bad-payload"))
             raise
 
     # ---- computations
@@ -438,11 +368,16 @@ class StageServer:
     def _run_forward(self, visit: Visit, is_local: bool) -> PassResult:
         return PassResult(self._codec, self._worker.forward(visit), visit.tokens).encode(is_local=is_local)
 
-    def _run_loss(self, visit: Visit, hidden: Tensor, is_local: bool) -> tuple[float, PassResult]:
-        loss, gradient = self._worker.loss(visit, hidden)
-        return loss, PassResult(self._codec, gradient).encode(is_local=is_local)
+    def _run_loss(self, held: Held, hidden: Tensor, is_local: bool) -> PassResult | None:
+        if (visit := held.visit) is None:  # checked on the compute thread, which may have taken the inner step by now
+            return None
+        held.loss, gradient = self._worker.loss(visit, hidden)
+        return PassResult(self._codec, gradient).encode(is_local=is_local)
 
-    def _run_backward(self, visit: Visit, gradient: Tensor, is_local: bool) -> PassResult | None:
+    def _run_backward(self, held: Held, gradient: Tensor, is_local: bool) -> PassResult | None:
+        if (visit := held.visit) is None:
+            return None
+        visit.loss = held.loss
         onward = self._worker.backward(visit, gradient)
         return None if onward is None else PassResult(self._codec, onward).encode(is_local=is_local)
 
@@ -453,11 +388,7 @@ class StageServer:
         return format.encode(self._worker.run_layers(inputs, tokens), tokens)
 
 
-async def _read_last_answer(holder: Stream) -> bool:
-    """Whether the holder confirms that a gradient counts."""
-    with contextlib.suppress(LlmNodeError, TimeoutError):
-        async with asyncio.timeout(ANSWER_TIMEOUT_S):
-            reply = await read_message(holder, Reply)
-        await holder.close()  # the holder waits for that
-        return reply.ok
-    return False
+async def _reply(holder: Stream, reply: Reply) -> None:
+    """The micro-batch continues even if the previous peer is gone."""
+    with contextlib.suppress(TransportError):
+        await write_message(holder, reply)

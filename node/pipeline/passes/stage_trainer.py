@@ -87,8 +87,8 @@ class StageTrainer:
     def _compile_passes(self, hidden: Tensor, tokens: Tensor) -> None:
         """Run a micro-batch that does not count. Otherwise other peers would wait while its passes are compiled."""
         visit = self.worker.admit(hidden if self.stage else tokens, tokens)
-        visit.remove()
         self.worker.run_layers(hidden, tokens)
         if not self.stage:
             self.worker.loss(visit, hidden)
         self.worker.backward(visit, hidden)
+        self.worker.clear()

@@ -3,9 +3,6 @@
 A forward pass keeps its autograd graph until the gradient arrives. With activation checkpointing, that is only the
 input of each layer. Averaging may change the weights in between, and the backward pass may then use the new ones.
 
-The gradients of a backward pass are kept apart until `commit`, so that they can be dropped if this peer was too slow
-and another replica has computed the same micro-batch. Those of the head count at once, because no replica repeats a loss.
-
 Gradients are sums over targets, the tokens that count in the loss. The inner step divides them by the number of targets
 that visited this replica, so a replica that is skipped more often learns at the same rate.
 
@@ -13,7 +10,6 @@ Shapes: B sequences, T tokens, W width.
 """
 
 import math
-import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
@@ -24,7 +20,7 @@ from kernels.threads import in_threads
 from model.architectures.transformer import Stage, trained_parameters
 from model.data.batch_format import token_ids
 from model.data.batches import num_targets
-from model.hardware.devices import allows_two_threads, is_cpu, synchronize
+from model.hardware.devices import is_cpu, synchronize
 from model.training.mixed_precision import MixedPrecision
 from model.training.recipe import PLAIN_RECIPE, Recipe
 from node.pipeline.passes.codec import plain_tokens
@@ -38,36 +34,25 @@ _Graph = list[tuple[Tensor, Tensor]]
 
 @dataclass(slots=True)
 class Visit:
-    """A micro-batch between its forward pass and `commit`.
+    """A micro-batch between its forward and its backward pass.
 
     Args:
         inputs: hidden states [B, T, W]; at stage 0 the same as `tokens`.
         tokens: int64 [B, T + 1] in main memory (model/data/batch_format.py).
         graph: that of the forward pass; None if the backward pass must compute it.
-        gradients: of each weight, from the backward pass; None if it has none. The embedding's has only one row for each
-            distinct token.
         loss: in nats per target; NaN if it is unknown.
-        is_removed: whether `remove` has been called.
     """
 
     inputs: Tensor
     tokens: Tensor
     graph: _Graph | None = None
-    gradients: Sequence[Tensor | None] = ()
     loss: float = math.nan
-    is_removed: bool = False
-
-    def remove(self) -> None:
-        """Free the memory of this micro-batch. No further gradient of it counts."""
-        self.is_removed = True
-        self.graph = None
-        self.gradients = ()
 
 
 class StageWorker:
     """Computes the passes of micro-batches through one stage, and sums their gradients.
 
-    All methods run on the compute thread, except that `admit` and `commit` may run at the same time as a pass.
+    All methods but `admit` run on the compute thread.
     """
 
     def __init__(self, stage: Stage, recipe: Recipe = PLAIN_RECIPE) -> None:
@@ -78,14 +63,10 @@ class StageWorker:
         """Tokens whose gradients are counted in this iteration."""
         self._num_targets = 0
         self._summed_loss = 0.0
-        self._embedding = stage.model.embed_tokens.weight if stage.number == 0 else None
         self._parameters = list(trained_parameters(stage).values())
         self._device = self._parameters[0].device
-        self.can_commit_during_passes = allows_two_threads(self._device)
-        self._counting = threading.Lock()
         self._sums = [torch.zeros_like(parameter) for parameter in self._parameters]
-        """For each parameter, the sum of the gradients of all committed micro-batches. This is also the parameter's `grad`,
-        except during a pass, which collects its own gradients there."""
+        """For each parameter, the sum of its gradients in this iteration."""
         for parameter, summed in zip(self._parameters, self._sums, strict=True):
             parameter.grad = summed
 
@@ -141,11 +122,7 @@ class StageWorker:
             assert leaf.grad is not None
             return leaf.grad
 
-        gradient, of_weights = self._gradients(run, scale=scale)
-        with self._counting:
-            for summed, found in zip(self._sums, of_weights, strict=True):
-                if found is not None and not visit.is_removed:
-                    summed.add_(found)
+        gradient = self._accumulate(run, scale=scale)
         return float(loss.detach()), gradient
 
     @torch.no_grad()
@@ -156,7 +133,7 @@ class StageWorker:
             return float(self.stage.final_loss(hidden.to(self._device), tokens[:, 1:].to(self._device)))
 
     def backward(self, visit: Visit, gradient: Tensor) -> Tensor | None:
-        """Compute the gradient [B, T, W] of the inputs from that of the outputs; None at stage 0."""
+        """Count the micro-batch, given the `gradient` [B, T, W] of its outputs. Returns that of its inputs; None at stage 0."""
         scale = 1.0
         if self._mixed.precision.dtype == torch.float16:  # a gradient of size 1 is far from both ends of its range
             scale = 1.0 / max(float(gradient.square().mean().sqrt()), _LEAST_GRADIENT)
@@ -170,45 +147,21 @@ class StageWorker:
             in_threads(torch.autograd.backward, products)
             return _joined([before.grad for before, _ in graph if before.grad is not None])
 
-        onward, of_weights = self._gradients(run, scale=scale)
-        visit.gradients = [
-            _embedding_gradient(visit.tokens, onward) if parameter is self._embedding else found
-            for parameter, found in zip(self._parameters, of_weights, strict=True)
-        ]
+        onward = self._accumulate(run, scale=scale)
+        self.num_tokens += visit.tokens[:, 1:].numel()
+        self._num_targets += num_targets(visit.tokens)
+        self._summed_loss += num_targets(visit.tokens) * visit.loss
         if self.stage.number:
             return onward
+        if (summed := self.stage.model.embed_tokens.weight.grad) is not None:
+            _add_embedding_gradient(summed, visit.tokens, onward)
         synchronize(self._device)  # so that the measured time of the pass is right
         return None
 
-    def commit(self, visit: Visit) -> bool:
-        """Count the gradients of a backward pass; returns False if the micro-batch has been removed."""
-        gradients = visit.gradients  # another thread may call `remove` at any time
-        with self._counting:
-            if visit.is_removed:
-                return False
-            for parameter, summed, gradient in zip(self._parameters, self._sums, gradients, strict=True):
-                if gradient is None:
-                    continue
-                if parameter is self._embedding:
-                    summed.index_add_(0, _distinct_ids(visit.tokens)[0].to(self._device), gradient.to(summed.dtype))
-                else:
-                    summed.add_(gradient)
-            self.num_tokens += visit.tokens[:, 1:].numel()
-            self._num_targets += num_targets(visit.tokens)
-            self._summed_loss += num_targets(visit.tokens) * visit.loss
-            return True
-
     def end_iteration(self) -> int:
-        """Turn the summed gradients into their mean over targets.
-
-        Before this call, the remaining micro-batches must be marked as removed. Call `clear` after the inner step.
-
-        Returns:
-            The number of tokens in the counted micro-batches.
-        """
-        with self._counting:  # a `commit` may still be in progress
-            for summed in self._sums if self._num_targets else ():
-                summed.div_(self._num_targets)
+        """Turn the summed gradients into their mean over targets, and return `num_tokens`. Call `clear` after the step."""
+        for summed in self._sums if self._num_targets else ():
+            summed.div_(self._num_targets)
         return self.num_tokens
 
     def clear(self) -> None:
@@ -246,12 +199,16 @@ class StageWorker:
 
         return in_threads(run, self._parts(self._embedded(visit.inputs), visit.tokens))
 
-    def _gradients(self, run: Callable[[], Tensor], *, scale: float) -> tuple[Tensor, list[Tensor | None]]:
-        """The gradients of a backward pass: that of its input, and that of each weight.
+    def _accumulate(self, run: Callable[[], Tensor], *, scale: float) -> Tensor:
+        """Add the gradients of a backward pass to the sums, and return that of its input.
+
+        Only fp16 needs memory for a second gradient of the weights, because its pass is scaled and may overflow.
 
         Args:
             run: computes the pass with its gradients multiplied by `scale`, and returns the gradient of its input.
         """
+        if self._mixed.precision.dtype != torch.float16:
+            return run()
 
         def attempt() -> list[Tensor]:
             for parameter in self._parameters:
@@ -259,28 +216,26 @@ class StageWorker:
             return [run(), *(each.grad for each in self._parameters if each.grad is not None)]
 
         try:
-            scaled = self._mixed.without_overflow(attempt)
-            found = [parameter.grad for parameter in self._parameters]
+            scaled = self._mixed.without_overflow(attempt)[0]
+            for parameter, summed in zip(self._parameters, self._sums, strict=True):
+                if parameter.grad is not None:
+                    summed.add_(parameter.grad, alpha=1.0 / scale)
         finally:
             for parameter, summed in zip(self._parameters, self._sums, strict=True):
                 parameter.grad = summed
-        if scale != 1.0:
-            torch._foreach_div_([*scaled], scale)
-        return scaled[0], found
+        return scaled / scale
 
 
 def _joined(parts: Sequence[Tensor]) -> Tensor:
     return parts[0] if len(parts) == 1 else torch.cat([*parts])
 
 
-def _distinct_ids(tokens: Tensor) -> tuple[Tensor, Tensor]:
-    """The distinct ids among the inputs of a batch, and the index [B · T] of each input among them."""
+def _add_embedding_gradient(summed: Tensor, tokens: Tensor, gradient: Tensor) -> None:
+    """Add the `gradient` [B, T, W] of the embedding's output to the rows of `summed`. Autograd would allocate all rows.
+
+    Equal tokens are added up first, because `summed` may have only 16 bits.
+    """
     ids, indices = torch.unique(token_ids(tokens[:, :-1]).flatten(), return_inverse=True)
-    return ids, indices
-
-
-def _embedding_gradient(tokens: Tensor, gradient: Tensor) -> Tensor:
-    """The rows `_distinct_ids` of the embedding's gradient, from the `gradient` [B, T, W] of its output. All others are 0."""
-    ids, indices = _distinct_ids(tokens)
     rows = gradient.new_zeros(len(ids), gradient.shape[2])
-    return rows.index_add_(0, indices.to(gradient.device), gradient.flatten(0, 1))
+    rows.index_add_(0, indices.to(gradient.device), gradient.flatten(0, 1))
+    summed.index_add_(0, ids.to(summed.device), rows.to(summed.dtype))

@@ -99,7 +99,7 @@ async def test_a_peer_finishes_the_run_wherever_memory_runs_out(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["forward", "loss", "backward", "commit"])
+@pytest.mark.parametrize("name", ["forward", "loss", "backward"])
 @pytest.mark.expects_warning("memory ran out")
 @virtual
 async def test_a_stage_goes_on_after_memory_ran_out_in_a_pass(

@@ -196,6 +196,7 @@ class Pipeline:
     async def __aenter__(self) -> Self:
         for each in self.peers:
             await self._exit.enter_async_context(each.transport)
+            self._exit.push_async_callback(each.server.close)
         return self
 
     async def __aexit__(

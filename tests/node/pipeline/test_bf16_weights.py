@@ -28,7 +28,6 @@ def accumulate(learner: StageLearner, count: int) -> Tensor:
     for tokens in microbatches(count):
         visit = worker.admit(tokens)
         worker.backward(visit, worker.loss(visit, worker.forward(visit))[1])
-        assert worker.commit(visit)
     return torch.cat([each.grad.flatten().float() for each in worker.stage.parameters() if each.grad is not None])
 
 

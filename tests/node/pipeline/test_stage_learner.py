@@ -28,7 +28,6 @@ def test_a_stage_with_little_memory_trains_with_activation_checkpointing() -> No
     before = learner.flat.theta.clone()
     _, visit, gradient = run_forward(first, learner.trainer.worker, microbatches(1)[0])
     learner.trainer.worker.backward(visit, gradient)
-    learner.trainer.worker.commit(visit)
     assert learner.end_iteration() == PER_MICROBATCH
     assert not torch.equal(learner.flat.theta, before)
     assert all(layer.checkpointing for layer in learner.trainer.worker.stage.model.layers.values())
@@ -63,7 +62,6 @@ def test_a_stage_steps_with_the_settings_of_a_full_model(monkeypatch: pytest.Mon
     visit = second.worker.admit(first.worker.infer(tokens))
     visit.loss, gradient = first.worker.loss(first.worker.admit(tokens), second.worker.forward(visit))
     second.worker.backward(visit, gradient)
-    second.worker.commit(visit)
     second.step(RateFactors())
     for key in ("lr", "smoothing", "batch_tokens"):
         assert second.optimizer.param_groups[0][key] == pytest.approx(full.optimizer.param_groups[0][key])

@@ -17,19 +17,18 @@ from tests.protocol.samples import set_link, virtual
 SIZE = 1000
 
 
-@pytest.mark.parametrize("what", [FORWARD, BACKWARD])
 @pytest.mark.parametrize("how", ["crash", "freeze"])
 @pytest.mark.parametrize("stage", [1, 2])
 @virtual
 async def test_another_replica_replaces_a_crashed_or_frozen_peer_and_no_microbatch_counts_twice(
-    what: str, how: str, stage: int
+    how: str, stage: int
 ) -> None:
     async with Pipeline(3, replicas=2) as pipeline:
         victim = pipeline.at(stage)
-        victim.compute.stalls[what] = 60.0
+        victim.compute.stalls[FORWARD] = 60.0
         training = asyncio.create_task(pipeline.train(*[pipeline.path(0, 1, 2)] * 3))
         if how == "crash":
-            await victim.compute.begins(what)
+            await victim.compute.begins(FORWARD)
             pipeline.network.crash(victim.peer)
         losses = await training
         assert asyncio.get_running_loop().time() < 50.0
@@ -37,6 +36,24 @@ async def test_another_replica_replaces_a_crashed_or_frozen_peer_and_no_microbat
         await asyncio.sleep(100.0)  # the frozen peer continues, but its result must not count
         assert pipeline.counted() == [3, 3, 3]
         assert pipeline.at(stage, 1).worker.num_tokens > 0
+
+
+@pytest.mark.parametrize("how", ["crash", "freeze"])
+@pytest.mark.parametrize("stage", [1, 2])
+@virtual
+async def test_a_failed_backward_pass_loses_only_the_microbatches_in_that_peers_slots(how: str, stage: int) -> None:
+    async with Pipeline(3, replicas=2, slots=2) as pipeline:
+        victim = pipeline.at(stage)
+        victim.compute.stalls[BACKWARD] = 60.0
+        training = asyncio.create_task(pipeline.train(*[pipeline.path(0, 1, 2)] * 6))
+        if how == "crash":
+            await victim.compute.begins(BACKWARD)
+            pipeline.network.crash(victim.peer)
+        assert [isinstance(loss, float) for loss in await training] == [False] * 2 + [True] * 4
+        assert asyncio.get_running_loop().time() < 20.0
+        await asyncio.sleep(100.0)  # the frozen peer continues
+        assert pipeline.counted() == [4, 4, 6 if stage == 1 else 4]
+        assert pipeline.at(3 - stage, 1).worker.num_tokens == 0, "the healthy peer must have freed its slots"
 
 
 @virtual

@@ -6,19 +6,20 @@ from unittest import mock
 import pytest
 import torch
 
+from node.pipeline.passes.forwarder import Uplink
 from node.pipeline.passes.messages import NOTICE_PROTOCOL, TASK_PROTOCOL, Notice, Reply, Task
 from node.pipeline.passes.microbatches import MicrobatchLostError
 from protocol.errors import StreamClosedError
 from protocol.simulated.virtual_time import run_virtual
-from protocol.wire.messages import read_message, write_bulk, write_message
+from protocol.wire.messages import read_message, write_message
 from tests.model.data.packed import as_batch, conversations, loss_of_each_alone
 from tests.model.shapes import run_path
 from tests.node.pipeline.records import RUN
 from tests.node.pipeline.stages import (
-    BACKWARD,
     CONFIG,
     FORWARD,
     SEQUENCES,
+    STEP_S,
     TOKENS,
     Pipeline,
     StagePeer,
@@ -73,18 +74,6 @@ async def test_with_activations_in_fewer_bits_the_gradients_differ_only_a_little
         assert 0.0 < float(error / size) < tolerance
 
 
-@virtual
-async def test_a_replica_repeats_a_pass_although_activations_and_gradients_differ_in_size() -> None:
-    async with Pipeline(3, replicas=2, codec="q4") as pipeline:
-        victim = pipeline.at(1)
-        victim.compute.stalls[BACKWARD] = 60.0
-        training = asyncio.create_task(pipeline.train(pipeline.path(0, 1, 2)))
-        await victim.compute.begins(BACKWARD)
-        pipeline.network.crash(victim.peer)
-        assert isinstance((await training)[0], float)
-        assert pipeline.counted() == [1, 1, 1]
-
-
 @pytest.mark.parametrize("is_repeated", [False, True])
 @virtual
 async def test_packed_conversations_stay_apart_in_all_stages_and_in_a_repeated_pass(is_repeated: bool) -> None:
@@ -94,12 +83,12 @@ async def test_packed_conversations_stay_apart_in_all_stages_and_in_a_repeated_p
     torch.autograd.backward([expected])
     async with Pipeline(3, replicas=2) as pipeline:
         victim = pipeline.at(1)
-        victim.compute.stalls[BACKWARD] = 60.0 * is_repeated
+        victim.compute.stalls[FORWARD] = 60.0 * is_repeated
         training = asyncio.create_task(
             pipeline.at(0).server.train(as_batch(chats, TOKENS), path=pipeline.path(0, 1, 2))
         )
         if is_repeated:
-            await victim.compute.begins(BACKWARD)
+            await victim.compute.begins(FORWARD)
             pipeline.network.crash(victim.peer)
         assert await training == pytest.approx(expected.item(), abs=1e-5)
         for peer in (pipeline.at(0), pipeline.at(1, is_repeated), pipeline.at(2)):
@@ -125,8 +114,8 @@ def test_sending_to_the_next_peer_takes_one_latency_and_not_a_round_trip() -> No
             await pipeline.train(pipeline.path(0, 1, 2))
             return asyncio.get_running_loop().time()
 
-    opening, sending, confirming = 2, 1, 2  # latencies; only the last confirmation adds to the total time
-    latencies = 6 * (opening + sending) + confirming
+    opening, sending = 2, 1  # latencies; no confirmation adds to the total time
+    latencies = 6 * (opening + sending)
     assert run_virtual(story(2.0)) - run_virtual(story(1.0)) == pytest.approx(latencies)
 
 
@@ -161,22 +150,6 @@ async def test_a_payload_of_the_wrong_size_is_refused_and_counts_as_a_violation(
 
 
 @virtual
-async def test_a_missing_input_does_not_count_as_a_violation(caplog: Log) -> None:
-    """The peer that had it may have ended the iteration already."""
-    async with Pipeline(3, replicas=2) as pipeline:
-        holder, replica = pipeline.at(2), pipeline.at(1, 1)
-        async with await holder.transport.open(replica.peer, TASK_PROTOCOL) as stream:
-            await write_message(
-                stream, task(pipeline, "again", pipeline.at(0), replica, holder, payload_bytes=GRADIENT_BYTES)
-            )
-            await write_bulk(stream, bytes(GRADIENT_BYTES))
-            assert (await read_message(stream, Reply)).ok
-            with pytest.raises(StreamClosedError):
-                await read_message(stream, Reply)
-        assert not offenders(caplog)
-
-
-@virtual
 async def test_another_peer_cannot_cancel_a_microbatch_by_guessing_its_number() -> None:
     async with Pipeline(3) as pipeline:
         pipeline.at(1).compute.stalls[FORWARD] = 2.0
@@ -208,16 +181,14 @@ async def test_stages_compute_a_common_prompt_once_and_weigh_all_targets_equally
         assert [each.worker.mean_loss for each in pipeline.peers] == pytest.approx([expected.item()] * 3)
 
 
-@virtual
-async def test_a_backward_pass_begins_only_when_the_previous_one_is_counted() -> None:
-    async with Pipeline(2, latency_s=0.5, hop_timeout_s=60.0) as pipeline:
-        worker = pipeline.at(1).worker
-        calls = mock.Mock()
-        calls.backward.side_effect = worker.backward
-        calls.commit.side_effect = worker.commit
-        with mock.patch.multiple(worker, backward=calls.backward, commit=calls.commit):
-            await pipeline.train(*[pipeline.path(0, 1)] * 3)
-        assert [call[0] for call in calls.mock_calls] == ["backward", "commit"] * 3
+def test_latency_does_not_add_up_over_the_microbatches() -> None:
+    async def story(count: int) -> float:
+        async with Pipeline(2, latency_s=5.0, hop_timeout_s=100.0) as pipeline:
+            with mock.patch.object(Uplink, "note_arrival"):  # so that no payload waits for the uplink
+                await pipeline.train(*[pipeline.path(0, 1)] * count)
+            return asyncio.get_running_loop().time()
+
+    assert run_virtual(story(4)) - run_virtual(story(1)) == pytest.approx(3 * STEP_S)
 
 
 @virtual
@@ -231,17 +202,15 @@ async def test_within_a_machine_nothing_is_rounded_or_waits_for_the_uplink() -> 
         torch.testing.assert_close(pipeline.gradients(), whole_gradients(1)[1])
 
 
-@pytest.mark.parametrize("what", [FORWARD, BACKWARD])
 @pytest.mark.parametrize("local", [0, 1])
 @virtual
-async def test_a_substitute_gets_the_format_that_suits_its_own_machine(what: str, local: int) -> None:
+async def test_a_substitute_gets_the_format_that_suits_its_own_machine(local: int) -> None:
     async with Pipeline(3, replicas=2, codec="q4") as pipeline:
         pipeline.put_on_one_machine(pipeline.at(0), pipeline.at(1, local), pipeline.at(2))
-        pipeline.at(1).compute.stalls[what] = 60.0
+        pipeline.at(1).compute.stalls[FORWARD] = 60.0
         (loss,) = await pipeline.train(pipeline.path(0, 1, 2))
         assert pipeline.counted() == [1, 1, 1]
-        is_forward_local = local == (what == FORWARD)
-        assert (loss == pytest.approx(whole_gradients(1)[0], abs=2e-6)) == is_forward_local
+        assert (loss == pytest.approx(whole_gradients(1)[0], abs=2e-6)) == local
 
 
 @virtual

@@ -14,28 +14,6 @@ from tests.node.pipeline.stages import PER_MICROBATCH, microbatches
 from tests.node.pipeline.workers import run_forward, two_workers
 
 
-@pytest.mark.parametrize("saves_memory", [False, True])
-def test_a_microbatch_that_was_removed_does_not_count(saves_memory: bool) -> None:
-    first, second = two_workers()
-    if saves_memory:
-        enable_activation_checkpointing(second.stage)
-    _, visit, gradient = run_forward(first, second, microbatches(1)[0])
-    second.backward(visit, gradient)
-    visit.remove()
-    assert not second.commit(visit)
-    assert second.end_iteration() == 0
-    assert all(bool((p.grad == 0).all()) for p in second.stage.parameters() if p.grad is not None)
-
-
-def test_another_replica_computes_the_same_gradient_from_the_same_activations() -> None:
-    (first, second), (_, replica) = two_workers(), two_workers()
-    _, visit, gradient = run_forward(first, second, microbatches(1)[0])
-    mine, theirs = second.backward(visit, gradient), replica.backward(replica.admit(visit.inputs), gradient)
-    assert mine is not None
-    assert theirs is not None
-    assert torch.equal(mine, theirs)
-
-
 @pytest.mark.usefixtures("six_threads")
 def test_several_threads_compute_the_same_gradients_as_one() -> None:
     results = []
@@ -46,8 +24,6 @@ def test_several_threads_compute_the_same_gradients_as_one() -> None:
         onward = second.backward(visits[1], gradient)
         assert onward is not None
         first.backward(visits[0], onward)
-        for worker, visit in zip((first, second), visits, strict=True):
-            worker.commit(visit)
         results.append([onward, *(p.grad for p in [*first.stage.parameters(), *second.stage.parameters()])])
     torch.testing.assert_close(*results)
 
@@ -59,7 +35,6 @@ def test_gradients_are_the_mean_over_all_tokens_of_the_iteration() -> None:
         for tokens in microbatches(1) * count:
             _, visit, gradient = run_forward(first, second, tokens)
             second.backward(visit, gradient)
-            second.commit(visit)
         assert second.end_iteration() == count * PER_MICROBATCH
         means.append([p.grad.clone() for p in second.stage.parameters() if p.grad is not None])
         second.clear()
@@ -67,11 +42,14 @@ def test_gradients_are_the_mean_over_all_tokens_of_the_iteration() -> None:
 
 
 def all_gradients(first: StageWorker, second: StageWorker) -> torch.Tensor:
+    first.clear()
+    second.clear()
     at_first, at_second, gradient = run_forward(first, second, microbatches(1)[0])
     onward = second.backward(at_second, gradient)
     assert onward is not None
     first.backward(at_first, onward)
-    return torch.cat([each.flatten() for each in (*at_first.gradients, *at_second.gradients) if each is not None])
+    parameters = [*first.stage.parameters(), *second.stage.parameters()]
+    return torch.cat([parameter.grad.flatten() for parameter in parameters if parameter.grad is not None])
 
 
 @pytest.mark.parametrize(
@@ -91,7 +69,9 @@ def test_a_pass_that_overflows_in_fp16_is_repeated_in_fp32_and_leaves_no_trace()
     before = all_gradients(first, rough)
     norm = next(each.data for name, each in second.stage.named_parameters() if "post_attention_layernorm" in name)
     norm.fill_(1e4)
-    torch.testing.assert_close(all_gradients(first, rough), all_gradients(first, second), rtol=1e-3, atol=1e-4)
+    exact = two_workers()[1]
+    exact.stage.load_state_dict(second.stage.state_dict())
+    torch.testing.assert_close(all_gradients(first, rough), all_gradients(first, exact), rtol=1e-3, atol=1e-4)
     norm.fill_(1.0)
     assert torch.equal(all_gradients(first, rough), before)
 
@@ -114,9 +94,10 @@ def test_only_checkpointing_repeats_a_forward_pass_even_if_averaging_changes_the
     assert hook.call_count == 1 + checkpointing
 
 
-def test_a_microbatch_keeps_no_gradient_of_the_whole_head_or_embedding() -> None:
+def test_a_backward_pass_needs_no_second_gradient_of_the_weights() -> None:
     first, second = two_workers()
-    visit, _, gradient = run_forward(first, second, microbatches(1)[0])
-    assert len(visit.gradients) == 0
-    first.backward(visit, gradient)
-    assert all(each is None or each.shape != first.stage.head_weight.shape for each in visit.gradients)
+    weight = next(second.stage.parameters())
+    found: list[torch.Tensor] = []
+    weight.register_post_accumulate_grad_hook(lambda tensor: found.append(tensor.grad))  # type: ignore[no-untyped-call]
+    all_gradients(first, second)
+    assert found[0] is weight.grad
