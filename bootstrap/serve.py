@@ -43,7 +43,6 @@ from node.data.initial_files import fetch_initial_files
 from node.data.shard_supply import listed_shards
 from node.events import PROGRESS_INTERVAL_S, EventLog
 from node.learners.script.custom_weights import fetch_custom_weights
-from node.pipeline.planning.plan_book import PlanBook
 from node.runtime.compute import Compute, ThreadCompute
 from node.runtime.device_choice import usable_device
 from node.runtime.home import (
@@ -317,9 +316,6 @@ def _start_callbacks(
         node.on_heartbeat(LaterParts(node, controls, private=home.organiser_folder()).poll)
     if manifest.is_open:
         node.on_heartbeat(JoinInstructionsKeeper(node, controls).poll)
-    if manifest.stages:
-        plans = PlanBook(manifest, payload_bytes=0, transport=node.transport, events=node.events)
-        node.on_heartbeat(lambda: plans.follow(node.directory.peers))
     return approval
 
 

@@ -28,8 +28,8 @@ from node.limits.monitor import WIRE_OVERHEAD
 from node.peer.pausing import run_needs
 from node.pipeline.memory import StageEstimate
 from node.pipeline.passes.codec import ActivationCodec
-from node.pipeline.planning.problem import Case
-from node.pipeline.planning.simulate import Simulator, has_simulator
+from node.pipeline.planning.problem import Case, Plan
+from node.pipeline.planning.simulate import Simulator
 from node.swarm.missing_stages import machine_bytes
 from protocol.run.manifest import UPLINK_BYTES_PER_S, Manifest
 
@@ -265,7 +265,7 @@ def outlook(manifest: Manifest, budget: Budget) -> Outlook:
     return Outlook(
         tokens=num_replicas * tokens_per_s * budget.days * _DAY_S,
         is_uplink_bound=not math.isclose(num_busy, num_together),
-        stage_time=_stage_time(manifest, budget) if num_together > 1 and has_simulator() else None,
+        stage_time=_stage_time(manifest, budget) if num_together > 1 else None,
         speedup=speedup,
         suitable_tokens=suitable_tokens(manifest.model.num_parameters),
         best_num_parameters=None if manifest.is_fine_tuning else best,
@@ -323,7 +323,7 @@ def _stage_time(manifest: Manifest, budget: Budget) -> StageTime:
     )
     # The stages are equal, so it hardly matters which ones are skipped.
     paths = np.tile(np.arange(path_length, dtype=np.int32), (spec.microbatches, 1))
-    iteration_s = Simulator(case).run(paths, ends=np.empty(len(paths)))
+    iteration_s = Simulator(case).iteration_s(Plan(tuple((node,) for node in range(num_peers)), paths.tolist()))
     computing_s = forward_s / _FORWARD_FRACTION
     return StageTime(
         computing_s=computing_s,

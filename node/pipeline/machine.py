@@ -19,7 +19,6 @@ from pathlib import Path
 
 from model.formats.checkpoint import load_newest
 from model.training.recipe import Recipe
-from model.training.speed_trial import FLOPS_PER_WEIGHT
 from node.checkpoints.joining import ended_run_error
 from node.data.initial_files import fetch_initial_files
 from node.limits.monitor import LimitsMonitor
@@ -30,8 +29,9 @@ from node.peer.peer import Peer
 from node.peer.summary import Summary
 from node.pipeline.memory import StageEstimate, StageRecipes
 from node.pipeline.passes.forwarder import Uplink
+from node.pipeline.passes.links import NetworkLinks
 from node.pipeline.placement_gossip import PlacementGossip
-from node.pipeline.planning.placement import stage_weights
+from node.pipeline.planning.swarm_costs import measured_flops
 from node.pipeline.stage_backup import StageBackup
 from node.pipeline.stage_peer import StageJob, StagePeer
 from node.runtime.compute import Compute, release_freed_memory
@@ -97,6 +97,7 @@ class StageMachine(Peer):
             self.manifest, resources, self.node.directory, control=lambda: self.node.facts.control
         )
         self._uplink = Uplink()
+        self._links = NetworkLinks(self.session, self._uplink)
         self._downloading = asyncio.Lock()
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self._recipe: Recipe | None = None
@@ -174,7 +175,7 @@ class StageMachine(Peer):
     async def _supervise(self) -> None:
         await self.node.beat()
         async with asyncio.TaskGroup() as tasks:
-            gossip = [tasks.create_task(self._gossip()), tasks.create_task(self._watch_machines())]
+            gossip = [*map(tasks.create_task, (self._gossip(), self._watch_machines(), self._links.run()))]
             try:
                 while not self._is_done():
                     await self._follow_placement(tasks)
@@ -192,7 +193,7 @@ class StageMachine(Peer):
         while True:
             now_s = asyncio.get_running_loop().time()
             known = self.placement.newest
-            self.placement.update()
+            await self.placement.update()
             self._update_offer()
             if self.placement.newest != known:
                 hurry_until_s = now_s + RETRY_S
@@ -430,12 +431,11 @@ class StageMachine(Peer):
 
     async def _measure_speed(self) -> None:
         """The passes of real micro-batches correct the trial. Their times include the rests of `--duty`."""
-        measured = {stage: peer.progress for stage, peer in self.stage_peers.items() if peer.progress.backward_s}
+        measured = [
+            r for r in self.node.directory.peers.values() if r.machine == self.session.run.peer and r.backward_s
+        ]
         if measured and not self._is_waiting():
-            seconds = sum(each.forward_s + each.backward_s + each.loss_s for each in measured.values())
-            num_weights = sum(stage_weights(self.manifest)[stage] for stage in measured)
-            num_tokens = self.manifest.pipeline.microbatch_sequences * self.manifest.sequence_tokens
-            flops = FLOPS_PER_WEIGHT * num_weights * num_tokens / (seconds * self.session.compute.duty)
+            flops = measured_flops(measured, self.manifest) / self.session.compute.duty
             self._efficiency *= math.pow(flops / (self._trial_flops * self._efficiency), LATEST_SPEED_WEIGHT)
 
     async def _pause_if_asked(self) -> None:

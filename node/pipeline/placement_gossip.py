@@ -10,7 +10,8 @@ import asyncio
 import math
 
 from node.events import peer_name
-from node.pipeline.planning.placement import Holdings, PlacementProblem
+from node.pipeline.passes.links import are_links_known
+from node.pipeline.planning.placement import Holdings, backup_stages, fitting, plan_placement
 from node.pipeline.stage_backup import answers
 from node.swarm.swarm_node import SwarmNode
 from protocol.identity import PeerId
@@ -28,6 +29,7 @@ machine returns."""
 PATIENCE_S = 30.0
 """Missing stages wait this long while a machine is starting, or while the other stages are finishing the run."""
 REBALANCE_S = 60.0
+MIN_SPEEDUP = 1.15
 
 
 class PlacementGossip:
@@ -42,8 +44,6 @@ class PlacementGossip:
         self._manifest = node.facts.manifest
         self._missing_since_s = math.inf
         self._rebalance_at_s = -math.inf
-        self._backups: tuple[object, set[int]] = None, set()
-        """The input and the result of the last calculation. Changing speeds alone do not move a backup."""
 
     @property
     def own_stages(self) -> set[int]:
@@ -52,14 +52,9 @@ class PlacementGossip:
 
     def own_backups(self) -> set[int]:
         """The stages of which this machine should keep a copy."""
-        offers = self._offers()
-        basis = self.newest, {machine: (offer.saved, offer.copies) for machine, offer in offers.items()}
-        if basis != self._backups[0]:
-            problem = PlacementProblem(self._manifest, offers)
-            self._backups = basis, problem.backups(problem.kept(self.newest.stages), self.name)
-        return self._backups[1]
+        return set(backup_stages(self._offers(), self.newest.stages).get(self.name, ()))
 
-    def update(self) -> None:
+    async def update(self) -> None:
         """Take the newest placement in the directory, and make the next one if that is this machine's job."""
         offers = self._offers()
         known = [self.newest, *(offer.placement for offer in offers.values())]
@@ -69,7 +64,7 @@ class PlacementGossip:
         if min(offers, default=None) != self.name:
             self._missing_since_s = math.inf
             return
-        stages = {machine: sorted(held) for machine, held in self._decide(offers).items()}
+        stages = {machine: sorted(held) for machine, held in (await self._decide(offers)).items()}
         # A machine that has lost its network must not overrule the others when it is back.
         is_only_isolated = stages == {self.name: self.newest.stages.get(self.name)} and not self._sees_others()
         if stages != self.newest.stages and not is_only_isolated:
@@ -81,23 +76,32 @@ class PlacementGossip:
     def _offers(self) -> dict[str, MachineNote]:
         return offers_of(self._directory.neighbourhood.values(), self._manifest.stages)
 
-    def _decide(self, offers: dict[str, MachineNote]) -> Holdings:
+    async def _decide(self, offers: dict[str, MachineNote]) -> Holdings:
         now_s = asyncio.get_running_loop().time()
-        problem = PlacementProblem(self._manifest, offers)
-        held = problem.kept(self._without_needless_takeovers(offers))
+        records = self._directory.neighbourhood.values()
+        held = fitting(offers, self._without_needless_takeovers(offers))
+        for machine in sorted(offers.keys() - self.newest.stages.keys()):
+            held = fitting(offers, {**held, machine: set(offers[machine].saved).difference(*held.values())})
+        knows_links = are_links_known(records, self._manifest.stages)
         if held.keys() - self.newest.stages.keys():
             self._rebalance_at_s = now_s
         if self._node.facts.has_ended:
             return held
-        if problem.missing(held):
+        if set(self._manifest.stages).difference(*held.values()):
             self._missing_since_s = min(self._missing_since_s, now_s)
             is_due = now_s >= self._missing_since_s + self._delay_s(held)
-            return (problem.completed(held) if is_due else None) or held
+            if not is_due or not (knows_links or any(held.values()) or now_s > self._missing_since_s + PATIENCE_S):
+                return held
+            found = await plan_placement(records, self._manifest, held=held, may_move=False)
+            return found.stages if found else held
         self._missing_since_s = math.inf
-        if now_s < self._rebalance_at_s or not self._may_rebalance(held):
+        if now_s < self._rebalance_at_s or not knows_links or not self._may_rebalance(held):
             return held
         self._rebalance_at_s = now_s + REBALANCE_S
-        return problem.relieved(held)
+        found = await plan_placement(records, self._manifest, held=held, may_move=True)
+        return (
+            found.stages if found and (found.employs_spare or found.before_s >= MIN_SPEEDUP * found.after_s) else held
+        )
 
     def _without_needless_takeovers(self, offers: dict[str, MachineNote]) -> dict[str, list[int]]:
         """The newest placement, without the stages that a returning machine takes back because nobody is training them.

@@ -105,7 +105,6 @@ class StagePeer(Peer):
             yield updates.lost_shards.poll
             yield updates.poll
         yield learner.steps.poll_directory
-        yield learner.steps.measure_link
         yield learner.steps.measure_speed
         yield learner.steps.update_plan
         yield functools.partial(self._begin_again_if_needed, learner)

@@ -39,9 +39,9 @@ from node.pipeline.passes.routing import Holder, StageMap
 from node.pipeline.passes.server import StageServer
 from node.pipeline.passes.terms import StageTerms
 from node.pipeline.passes.worker import StageWorker
-from node.pipeline.planning.live_planner import LivePlanner
+from node.pipeline.planning.live_paths import LivePaths
 from node.pipeline.planning.simulate import BACKWARD, FORWARD, LOSS
-from node.pipeline.stage_records import machine_seconds, stage_peers
+from node.pipeline.stage_records import stage_peers
 from node.swarm.session import Session
 from protocol.discovery.directory import GONE_AFTER_S
 from protocol.errors import LlmNodeError
@@ -113,17 +113,12 @@ class PipelineSteps:
             events=session.events,
             uplink=uplink,
         )
+        self._paths = LivePaths(session, self._stages)
         self._iterations = Iterations(
-            self._server, stage=worker.stage.number, step_optimizer=step_optimizer, choose_paths=self._choose_paths
+            self._server, stage=worker.stage.number, step_optimizer=step_optimizer, choose_paths=self._paths.choose
         )
         self._reads_data = worker.stage.number == 0
-        self._plans = LivePlanner(
-            manifest,
-            resources=node.resources,
-            compute=session.compute,
-            payload_bytes=self._codec.mean_bytes,
-            judges=self._reads_data,
-        )
+        self._iteration_timeout_s = 2 * round_s
         self._heldout = heldout_microbatches(heldout, spec.microbatch_sequences, inner.sequence_tokens)
         self._iterating = asyncio.Lock()
         self._is_measured = True
@@ -171,28 +166,16 @@ class PipelineSteps:
         )
         self._stages.update(holders)
         self._stages.records = self._directory.all_records
-        self._fit_to_speeds()
         self._server.microbatches.lose_stranded({peer: record.iteration for peer, record in records.items()})
         self._server.microbatches.wake_waiting()
 
-    def _fit_to_speeds(self) -> None:
-        """Set the time limits and the number of micro-batches. The stages of a machine share its time."""
+    async def _fit_to_speeds(self) -> None:
+        """Set the time limits. They also suit `sync.uplink_mbit`, because a link may slow down at any time."""
         manifest = self._session.manifest
-        spec = self._spec
-        records = stage_peers(self._directory.neighbourhood)
-        seconds = machine_seconds(records, manifest)
-        speeds = {peer: 1.0 / seconds[record.machine] for peer, record in records.items()}
-        of_stages = [sum(speeds.get(peer, 0.0) for peer in self._stages.holders(stage)) for stage in manifest.stages]
-        slowest = min((speed for speed in of_stages if speed), default=1.0)
-        self._computing_s = spec.microbatches * len(self._stages.holders(0)) / slowest
-        """How long the busiest machines compute in an iteration."""
-        # All peers compare the same published speeds, so the fastest peer of stage 0 always starts all its micro-batches.
-        self._num_microbatches = int(min(spec.microbatches, 1.1 * self._computing_s * speeds.get(self._peer, math.inf)))
-        """As many as this peer can compute in an iteration, so that no peer waits for a slow one; only at stage 0."""
-        # Add the time to upload all micro-batches, and for the last one to travel along its path and back.
-        num_transfers = 2 * (spec.microbatches + spec.path_length)
-        expected_s = self._computing_s + min(spec.path_length, len(seconds)) / slowest
-        expected_s += num_transfers * self._codec.mean_bytes / manifest.sync.uplink_bytes_per_s
+        await self._paths.estimate()
+        # All micro-batches are uploaded, and the last one travels along its path and back.
+        num_bytes = 2 * (self._spec.microbatches + self._spec.path_length) * self._codec.mean_bytes
+        expected_s = max(self._paths.iteration_s, num_bytes / manifest.sync.uplink_bytes_per_s)
         self._iteration_timeout_s = max(2 * manifest.sync.planned_round_s, 4 * expected_s)
         self._terms.hop_timeout_s = self._iteration_timeout_s / 4
 
@@ -203,12 +186,7 @@ class PipelineSteps:
     async def poll_directory(self) -> None:
         """`poll` as a heartbeat task."""
         self.poll()
-
-    async def measure_link(self) -> None:
-        """Measure the link to one more peer on another machine, for the planner."""
-        remote = [peer for peer in self._stages.peers if not self._stages.share_machine(self._peer, peer)]
-        await self._server.links.probe_next(remote)
-        self._progress.links = self._server.links.notes()
+        await self._fit_to_speeds()
 
     async def measure_speed(self) -> None:
         """A peer that seemed slow for a moment may get no micro-batches. Without this, it would never be measured again."""
@@ -218,8 +196,7 @@ class PipelineSteps:
 
     async def update_plan(self) -> None:
         """Make or fetch the newest plan of the paths."""
-        await self._plans.poll(stage_peers(self._directory.neighbourhood), self._server.microbatches.iteration)
-        self._session.announcement.plan = self._plans.number
+        await self._paths.update_plan(self._server.microbatches.iteration)
 
     # ---- steps
 
@@ -233,25 +210,23 @@ class PipelineSteps:
 
     async def _iterate(self) -> tuple[StepStats, float]:
         await self._wait_for_path()
+        await self._fit_to_speeds()
         self._batches += await self._new_microbatches()
         total = self._session.run.facts.total_rounds
         left_s = self._session.run.clock.left_s(total - 1) if total else math.inf
         if left_s <= 0.0:
             await asyncio.sleep(POLL_INTERVAL_S)  # if the run was shortened, the round loop asks again at once
             return StepStats(loss=math.nan, tokens=0), 0.0
-        plan = self._plans.number
         peers = self._stages.peers
         started_s = asyncio.get_running_loop().time()
         async with self._iterating:
-            own = self._batches[: self._num_microbatches]
+            own = self._batches[: self._paths.num_microbatches]
             stats = await self._iterations.run(own, timeout_s=min(self._iteration_timeout_s, left_s))
         self._batches[: len(own)] = stats.lost
         self._note_failure(peers if own and not stats.returned else [])
         if stats.tokens:
             self.trained_iteration = stats.number
         seconds = asyncio.get_running_loop().time() - started_s
-        if stats.is_complete:
-            self._plans.note_iteration(plan, stats.seconds, iteration=stats.number)
         self._is_measured = stats.tokens > 0
         self._update_progress()
         self._session.events.detail(
@@ -283,7 +258,7 @@ class PipelineSteps:
 
     async def _new_microbatches(self) -> list[Tensor]:
         """All have the same shape, so the last few sequences of a run may be left out."""
-        num_new = self._num_microbatches - len(self._batches)
+        num_new = self._paths.num_microbatches - len(self._batches)
         if not self._reads_data or num_new <= 0:
             return []
         size = self._spec.microbatch_sequences
@@ -302,19 +277,10 @@ class PipelineSteps:
         directory for a while, and useless forward passes would delay the machine that loads its stages."""
         loop = asyncio.get_running_loop()
         self.poll()
-        retry_at_s = loop.time() + self._computing_s
+        retry_at_s = loop.time() + self._paths.iteration_s
         while not self._has_path or (self._stages.peers == self._failed_with and loop.time() < retry_at_s):
             await asyncio.sleep(POLL_INTERVAL_S)
             self.poll()
-
-    def _choose_paths(self, iteration: int, count: int) -> list[list[PeerId]]:
-        """The paths of the newest plan, or greedy ones if there is no plan with this peer's micro-batches."""
-        newest = self._plans.newest
-        planned = newest.paths_from(self._peer) if newest and newest.is_followed_in(iteration, self._spec) else []
-        return [
-            self._stages.path(self._peer, seed=f"{self._peer}/{iteration}/{number}", planned=path)
-            for number, path in enumerate(planned[:count] or [None] * count)
-        ]
 
     def _update_progress(self) -> None:
         progress = self._progress
@@ -424,7 +390,6 @@ class IterationStats:
         returned: number of this peer's own micro-batches that came back.
         lost: those that did not.
         is_complete: whether every origin has announced the end of the iteration.
-        seconds: length of the iteration without the inner step.
     """
 
     number: int
@@ -433,7 +398,6 @@ class IterationStats:
     returned: int
     lost: list[Tensor]
     is_complete: bool
-    seconds: float
 
 
 class Iterations:
@@ -467,9 +431,7 @@ class Iterations:
         """
         server = self._server
         microbatches = self._server.microbatches
-        loop = asyncio.get_running_loop()
         number = microbatches.iteration
-        started_s = loop.time()
         losses: dict[int, float] = {}
         is_complete = False
         server.stages.begin_iteration()
@@ -480,7 +442,6 @@ class Iterations:
                         await microbatches.wait_for_end(lambda: server.stages.holders(0), enough=any)
                     await self._send(number, batches, losses)
                 is_complete = await microbatches.wait_for_end(self.awaited)
-        seconds = loop.time() - started_s
         for origin in server.stages.holders(0):
             self._silent[origin] = 0 if microbatches.has_announced_end(origin) else self._silent.get(origin, 0) + 1
         microbatches.close()
@@ -493,7 +454,6 @@ class Iterations:
             returned=len(losses),
             lost=[batch for place, batch in enumerate(batches) if place not in losses],
             is_complete=is_complete,
-            seconds=seconds,
         )
 
     async def _send(self, number: int, batches: Sequence[Tensor], losses: dict[int, float]) -> None:

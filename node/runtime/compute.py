@@ -16,13 +16,11 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, ParamSpec, TypeVar
 
 from protocol.errors import OutOfMemoryError, first_leaf, is_out_of_memory
-from protocol.helpers.child_process import Child
 from protocol.helpers.heap import trim_heap
 from protocol.helpers.time_account import TimeAccount, spending
 
 NICENESS = 10
-"""Unix niceness of the compute threads and of the processes of `run_in_process`. Higher values mean lower priority."""
-PROCESS_TIMEOUT_S = 120.0
+"""Unix niceness of the compute threads. Higher values mean lower priority."""
 DUTY_BURST_S = 1.0
 """With a duty cycle, a long step is interrupted this often, so that the machine does not keep heating up and cooling down."""
 _FOLLOW_UP_S = 0.01
@@ -35,8 +33,7 @@ T = TypeVar("T")
 
 
 class Compute(ABC):
-    """Runs blocking functions one after another with `run`. Meanwhile, `run_in_second_thread` can run short functions,
-    and `run_in_process` long ones."""
+    """Runs blocking functions one after another with `run`. Meanwhile, `run_in_second_thread` can run short functions."""
 
     duty = 1.0
     """The fraction of the time in which `timed` may compute, which is how all training runs. Simulations ignore it."""
@@ -108,16 +105,6 @@ class Compute(ABC):
         one after another."""
         return await self.run(function, *args, **kwargs)
 
-    async def run_in_process(self, function: Callable[..., Any], /, *args: object) -> Any:
-        """Run a long function in its own process, without delaying the event loop or `run`. Its arguments and its
-        result must be JSON values. Cancelling this ends the process.
-
-        Raises:
-            TimeoutError: the function took longer than PROCESS_TIMEOUT_S.
-            ChildProcessError: the function has failed, or its process was killed.
-        """
-        return function(*args)
-
 
 class ThreadCompute(Compute):
     """Runs functions on a thread with low priority, so that the owner's programs and the network code come first."""
@@ -176,12 +163,6 @@ class ThreadCompute(Compute):
         loop = asyncio.get_running_loop()
         with _translating_errors():
             return await loop.run_in_executor(self._second, lambda: function(*args, **kwargs))
-
-    async def run_in_process(self, function: Callable[..., Any], /, *args: object) -> Any:
-        with Child(f"{function.__module__}:{function.__name__}") as child:
-            _set_niceness(child.process.pid)
-            async with asyncio.timeout(PROCESS_TIMEOUT_S):
-                return await asyncio.to_thread(child.call, *args)
 
     def close(self) -> None:
         self._executor.shutdown(wait=True, cancel_futures=True)
@@ -244,9 +225,5 @@ def _with_seconds(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
 def lower_priority() -> None:
     """Lower the priority of this thread, which is only possible on Linux. Torch's threads inherit it."""
     if sys.platform == "linux":
-        _set_niceness(0)  # 0: this thread
-
-
-def _set_niceness(pid: int) -> None:
-    """If the user started the program with a lower priority, it must not be raised."""
-    os.setpriority(os.PRIO_PROCESS, pid, max(NICENESS, os.getpriority(os.PRIO_PROCESS, pid)))
+        # 0 is this thread. If the user started the program with a lower priority, it must not be raised.
+        os.setpriority(os.PRIO_PROCESS, 0, max(NICENESS, os.getpriority(os.PRIO_PROCESS, 0)))

@@ -110,14 +110,9 @@ class _PipelineBuilder:
         return self._manifest.pipeline.visit_fraction(stop.stage) * fraction * pass_s
 
     def _uplink_speeds(self) -> dict[int, float]:
-        """For each machine, the most bytes per second that another machine has received from it."""
-        senders = {tail_of(record.peer): stop.machine for stop, record in self._training.items()}
-        speeds: dict[int, float] = {}
-        for stop, record in self._training.items():
-            for note in record.links:
-                if (sender := senders.get(note.peer, stop.machine)) != stop.machine and note.bytes_per_s:
-                    speeds[sender] = max(speeds.get(sender, 1.0), note.bytes_per_s)
-        return speeds
+        """For each machine that has measured it, the most bytes per second that it has sent."""
+        speeds = (max((note.bytes_per_s for note in each.record.links), default=0.0) for each in self._machines)
+        return {place: speed for place, speed in enumerate(speeds) if speed >= 1.0}
 
     def _uplink_s(self) -> dict[int, float]:
         """Where a path changes machines, one machine sends the activations and the other their gradient."""

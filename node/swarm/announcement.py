@@ -65,7 +65,6 @@ class Announcement:
     is_relay: bool = False
     stage: int | None = None
     offer: MachineNote | None = None
-    plan: int = 0
     num_rollbacks: int = 0
     snapshots: Sequence[SnapshotRef] = ()
     local_losses: LocalLosses | None = None
@@ -120,7 +119,6 @@ class Announcement:
             loss_s=progress.loss_s,
             links=links,
             paths=_path_notes(progress.paths),
-            plan=self.plan,
             round=progress.round,
             step=progress.step,
             run_started_at_s=self.run_started_at_s(),

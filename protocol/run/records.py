@@ -165,7 +165,7 @@ class ExchangeNote(Message):
 
 
 class LinkNote(Message):
-    """What a peer has measured of the network link from another peer to itself."""
+    """What a machine has measured of the network link to `peer`. Its own id stands for several receivers at once."""
 
     peer: IdTail
     latency_s: Annotated[float, Field(ge=0.0, le=60.0)]
@@ -285,8 +285,6 @@ class PeerRecord(Message):
     links: list[LinkNote] = Field(default=[], max_length=MAX_LINKS)
     paths: list[PathNote] = Field(default=[], max_length=MAX_PATHS)
     """At stage 0, the peers that the last finished micro-batches have visited. Only the status page uses them."""
-    plan: Round = 0
-    """Number of the newest pipeline plan that this peer has; 0 for none."""
     round: Round = 0
     step: Count = 0
     """Steps trained in this round."""

@@ -6,8 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from node.pipeline.planning.plan_book import PlanBook
-from node.pipeline.planning.plan_document import PLAN_PROTOCOL
 from node.status.document import STATUS_PROTOCOL
 from node.swarm.control_gossip import CONTROL_PROTOCOL
 from protocol.errors import LlmNodeError
@@ -19,9 +17,8 @@ from protocol.run.private_streams import CredentialsAnswer
 from protocol.simulated.network import MemoryTransport
 from protocol.wire.messages import decode_message, write_frame
 from tests.bootstrap.stories import STEP_S, approved_round, key_of, public_ticket, story, swarm_of
-from tests.events import recording
 from tests.node.runs import Run
-from tests.protocol.samples import ORGANISER, in_stages, ticket, virtual
+from tests.protocol.samples import ORGANISER, ticket, virtual
 from tests.waiting import eventually
 
 STRANGER = key_of("stranger")
@@ -61,7 +58,6 @@ async def test_every_protocol_of_every_node_tells_a_stranger_at_most_why_it_is_r
         swarm.controls().revoke(key_of("excluded").peer_id)
         await asyncio.sleep(10.0)
         nodes = [swarm.network.transports[peer] for peer in (ORGANISER.peer_id, key_of("a").peer_id)]
-        PlanBook(in_stages(manifest, 2), payload_bytes=0, transport=nodes[0], events=recording()[0])
         Gate(caller).present(STRANGER, None)
 
         def shown(node: PeerId, invited: Ticket, member: Identity = STRANGER, by: Identity = STRANGER) -> bytes:
@@ -98,7 +94,6 @@ async def test_every_protocol_of_every_node_tells_a_stranger_at_most_why_it_is_r
             MANIFEST_PROTOCOL: manifest.name,
             CONTROL_PROTOCOL: MIRROR,
             STATUS_PROTOCOL: '"prompt"',
-            PLAN_PROTOCOL: "\0\0\0\0",
         }.items():
             assert secret.encode() in await answer(caller, ORGANISER.peer_id, protocol, member)
         swarm.stop()

@@ -115,7 +115,10 @@ def paths(manifest: Manifest) -> Iterator[list[list[int]]]:
     stages.update({peer: Holder(stage=stage) for peer, stage in peers.items()})
     for iteration in itertools.count():
         stages.begin_iteration()
-        drawn = [stages.path(PeerId("stage-0"), seed=f"{seed}/{iteration}/{n}") for n in range(spec.microbatches)]
+        drawn = [
+            stages.path(PeerId("stage-0"), number=seed + iteration * spec.microbatches + n)
+            for n in range(spec.microbatches)
+        ]
         yield [[peers[peer] for peer in path] for path in drawn]
 
 

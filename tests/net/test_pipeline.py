@@ -154,7 +154,7 @@ def wait_for_iterations(peers: list[NodeProcess]) -> None:
 def show_plan(swarm: RealSwarm) -> subprocess.CompletedProcess[str]:
     """Run `llm-node plan --peer` with a longer time limit, because a busy machine can miss the usual one."""
     code = (
-        "from llm_node.status_client.fetch import fetch_frame; fetch_frame.__kwdefaults__['timeout_s'] = 300.0; "
+        "from llm_node.status_client.fetch import fetch_status; fetch_status.__kwdefaults__['timeout_s'] = 300.0; "
         "from llm_node.__main__ import main; main()"
     )
     line = [sys.executable, "-c", code, "plan", f"--peer={swarm.bootstrap().link}"]
@@ -211,9 +211,8 @@ def check(peers: list[NodeProcess], stages: list[int]) -> None:
 )
 def test_a_peer_that_fails_in_a_pass_is_replaced(swarm: RealSwarm, what: str, stage: int, how: signal.Signals) -> None:
     held = start_peers(swarm, *(2 if number == stage else 1 for number in range(3)))
-    plan = swarm.bootstrap().wait_for("plan")
     shown = show_plan(swarm)
-    assert f"…{plan['planner'][-8:]}" in shown.stdout, shown.stderr
+    assert "The paths of the last" in shown.stdout, shown.stderr
     give_order(swarm.folder / f"stage-{stage}.orders", what, how)
     failed = eventually_blocking(lambda: [peer for peer in held[stage] if has_failed(peer)])
     (victim,) = failed

@@ -12,7 +12,7 @@ from rich.console import Console
 
 from llm_node.cli.options import CallsPublicRelaysOption, HomeOption, link_and_addresses
 from llm_node.cli.reports.plan_gantt import draw_gantt
-from llm_node.cli.reports.plan_tables import render_document, render_solution
+from llm_node.cli.reports.plan_tables import render_pipeline, render_solution
 from protocol.errors import UserError
 from protocol.helpers.install_hints import require_package
 
@@ -44,7 +44,7 @@ def plan(
 ) -> None:
     """Plan a pipeline: which node holds which stage, the path of every micro-batch, and how long an iteration takes.
 
-    With a case file, this command searches for a plan. With --peer, it shows the plan that a live swarm follows.
+    With a case file, this command searches for a plan. With --peer, it shows the placement and paths of a live swarm.
     """
     if (case is None) == (peer is None):
         raise UserError("give a case file to plan, or --peer LINK to see the plan of a live swarm")
@@ -56,10 +56,7 @@ def plan(
         return
     from node.pipeline.planning.planner import solve  # scipy takes a moment to load
     from node.pipeline.planning.problem import load_case
-    from node.pipeline.planning.simulate import has_simulator, why_no_simulator
 
-    if not has_simulator():
-        raise UserError(why_no_simulator())
     if picture is not None:
         if picture.suffix not in (".svg", ".png"):
             raise UserError(f"--gantt {picture} must end with .svg or .png; choose another name")
@@ -84,24 +81,15 @@ def plan(
 
 
 def _show_live(peer: str, *, home: Path | None, public_relays: bool, as_json: bool) -> None:
-    from llm_node.status_client.fetch import fetch_frame
+
+    from llm_node.status_client.fetch import fetch_status
     from llm_node.status_client.inquiry import inquiry_of
-    from node.pipeline.planning.plan_document import MAX_PLAN_BYTES, PLAN_PROTOCOL, PlanDocument
     from node.runtime.home import Home
-    from protocol.run.manifest_transfer import MANIFEST_PROTOCOL
-    from protocol.run.signed_manifest import SignedManifest
-    from protocol.wire.messages import MAX_MESSAGE_BYTES
 
     inquiry = inquiry_of(*link_and_addresses([peer]), home=Home.named(home), run=None, public_relays=public_relays)
-    signed = fetch_frame(inquiry, MANIFEST_PROTOCOL, what="manifest", max_bytes=MAX_MESSAGE_BYTES)
-    manifest = SignedManifest.unpack(signed).manifest
-    if not manifest.stages:
-        raise UserError(f"{manifest.name} has no pipeline: every peer trains the full model")
-    data = fetch_frame(inquiry, PLAN_PROTOCOL, what="plan", max_bytes=MAX_PLAN_BYTES)
-    if not data:
-        raise UserError(f"the peers of {manifest.name} have no plan yet; try again after some iterations")
-    document = PlanDocument.read(data, run=manifest.run_id, spec=manifest.pipeline)
+    if (pipeline := fetch_status(inquiry).pipeline) is None:
+        raise UserError("this run has no pipeline: every peer trains the full model")
     if as_json:
-        sys.stdout.write(json.dumps(document.model_dump()) + "\n")
+        sys.stdout.write(pipeline.model_dump_json() + "\n")
     else:
-        Console().print(render_document(manifest.name, document))
+        Console().print(render_pipeline(pipeline))

@@ -32,7 +32,6 @@ from llm_node.estimate.length import (
 from llm_node.estimate.peer_kinds import PEER_KINDS, PeerKind
 from model.training.batch_size import AMPLE_STEPS
 from node.peer.little_change import FEW_STEPS
-from node.pipeline.planning.simulate import why_no_simulator
 from node.swarm.missing_stages import machines_text
 from node.units import count, duration, gibibytes, length_text, needed_gibibytes, rate, size
 from protocol.run.manifest import Manifest
@@ -170,8 +169,6 @@ def estimate_warnings(manifest: Manifest, budget: Budget, needs: PeerNeeds, resu
     if budget.uplink_bytes_per_s * manifest.sync.planned_round_s < manifest.num_partners * manifest.payload_bytes:
         remedy = f"use --set sync.uplink_mbit={8e-6 * budget.uplink_bytes_per_s:g}"
         warnings.append(f"the uplink is too slow to serve all partners in every round; {remedy}")
-    if manifest.stages and budget.num_peers > 1 and result.stage_time is None:
-        warnings.append(f"the times of the stages are left out, because {why_no_simulator()}")
     if result.is_uplink_bound:
         remedy = "use fewer stages" if manifest.pipeline.codec == "q4" else "use --set pipeline.codec=q4"
         warnings.append(f"the stages wait for the uplink; {remedy}")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
-from operator import itemgetter
 from typing import TYPE_CHECKING
 
 from rich.console import Group
@@ -12,11 +11,12 @@ from rich.table import Table
 from rich.text import Text
 
 from node.units import count
+from protocol.helpers.safe_text import printable
 
 if TYPE_CHECKING:
-    from node.pipeline.planning.plan_document import PlanDocument
     from node.pipeline.planning.planner import Solution
     from node.pipeline.planning.problem import Case
+    from node.status.document import PipelineStatus
 
 
 MAX_ROWS = 40
@@ -46,22 +46,17 @@ def render_solution(case: Case, solution: Solution) -> Group:
     return _page(title, facts, ("stage", "node", "visits", "busy", ""), rows)
 
 
-def render_document(name: str, document: PlanDocument) -> Group:
-    """A live swarm's plan: how long an iteration should take, and how often each peer is visited."""
-    visits = Counter(place for path in document.paths for place in path)
-    most = max(visits.values())
-    title = f"{name}: {len(document.paths)} micro-batches, {len(document.members)} peers"
-    facts = {
-        "plan": str(document.number),
-        "made by": f"…{document.planner[-8:]}",
-        "expected iteration": f"{document.iteration_s:.2f} s",
-    }
+def render_pipeline(pipeline: PipelineStatus) -> Group:
+    """How often the latest micro-batches of a live swarm have visited each stage and machine."""
+    visits = Counter((stop.stage, stop.machine) for path in pipeline.paths for stop in path)
+    names = {place: machine.name for place, machine in enumerate(pipeline.machines)}
+    title = f"The paths of the last {len(pipeline.paths)} micro-batches"
+    state = pipeline.bottleneck.text if pipeline.bottleneck else pipeline.why_waiting or "Not measured yet."
     rows = [
-        (stage, f"…{peer[-8:]}", visits[place], _bar(visits[place] / most))
-        for place, (stage, peer) in enumerate(zip(document.stages, document.members, strict=True))
+        (stage, names.get(machine), number, _bar(number / len(pipeline.paths)))
+        for (stage, machine), number in sorted(visits.items())
     ]
-    rows.sort(key=itemgetter(0))
-    return _page(title, facts, ("stage", "peer", "visits", ""), rows)
+    return _page(title, {"speed": state}, ("stage", "machine", "visits", ""), rows)
 
 
 def _bar(fraction: float) -> str:
@@ -72,9 +67,9 @@ def _page(title: str, facts: Mapping[str, str], columns: Sequence[str], rows: Se
     grid = Table.grid(padding=(0, 2))
     table = Table(*columns)
     for label, value in facts.items():
-        grid.add_row(Text(label, style="dim"), value)
+        grid.add_row(Text(label, style="dim"), Text(printable(value)))
     for row in rows[:MAX_ROWS]:
-        table.add_row(*map(str, row))
+        table.add_row(*(Text(printable(str(cell))) for cell in row))
     if len(rows) > MAX_ROWS:
         table.caption = f"and {len(rows) - MAX_ROWS} more"
     return Group(Text(title, style="bold"), grid, table)

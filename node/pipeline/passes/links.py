@@ -1,134 +1,141 @@
-"""Measures the network links that lead to this peer, for the planner.
+"""Measures the network links that lead away from this machine, for the planner.
 
-Each peer measures its incoming links, from the activations and gradients that arrive and from one
-probe per heartbeat. It publishes the results in its record, so both directions of a link are known.
-Simultaneous transfers share a connection, but the receiver cannot tell how many there are. So it publishes
-the upper quartile of the latest speeds.
+A probe sends about one payload to another machine, and waits for the confirmation. One receiver may be
+too slow to fill the uplink, so further probes go to several machines at once. Other traffic can only slow a
+probe down. So probes queue for the uplink like payloads, and the best of the latest results is published.
+
+Real payloads are not timed, because a placement also needs the links that carry none yet.
 """
 
 import asyncio
 import contextlib
-from collections import deque
-from collections.abc import Iterable
-from dataclasses import dataclass, field
+from collections import defaultdict, deque
+from collections.abc import Collection, Iterable, Mapping
 from typing import Annotated
 
 from pydantic import Field
 
+from node.pipeline.passes.codec import ActivationCodec
+from node.pipeline.passes.forwarder import Uplink
+from node.swarm.session import Session
 from protocol.errors import LlmNodeError
 from protocol.identity import PeerId
-from protocol.run.records import MAX_LINKS, LinkNote, tail_of
+from protocol.run.records import MAX_LINKS, LinkNote, PeerRecord, tail_of
+from protocol.run.stages import offers_of
 from protocol.wire.messages import Message, read_bulk, read_message, write_bulk, write_message
-from protocol.wire.transport import Stream, Transport
+from protocol.wire.transport import Stream
 
 PROBE_PROTOCOL = "/llm-node/probe/1"
-MIN_PROBE_BYTES, MAX_PROBE_BYTES = 32 << 10, 512 << 10
+MIN_PROBE_BYTES, MAX_PROBE_BYTES = 32 << 10, 4 << 20
 PROBE_S = 0.5
 """A probe is as large as a payload, but not larger than what the link carries in this time. Much smaller probes would
 be misleading, because TCP starts slowly."""
-ENOUGH_TRANSFERS = 4
-"""After this many measured transfers, probes measure only the latency of a link."""
-FRESH_S = 300.0
-"""If the latest measured transfer is older than this, probes measure the speed again."""
-NUM_PINGS = 3
+MIN_PROBES, MAX_PROBES = 3, 6
+"""Results per link that are needed, and that are kept."""
+PAUSE_S = 30.0
+"""Between two probes, once all links are known."""
+POLL_INTERVAL_S = 1.0
+NUM_RECEIVERS = 3
+NUM_PINGS = 2
 PROBE_TIMEOUT_S = 10.0
 MAX_BYTES_PER_S = 1e10
-MAX_LATENCY_S = 60.0
 
 
 class Probe(Message):
-    """Asks for an `Echo` and this number of bytes."""
+    """Announces this number of bytes. The answer is an empty `Probe`."""
 
-    num_bytes: Annotated[int, Field(ge=0, le=MAX_PROBE_BYTES)]
-
-
-class Echo(Message):
-    """Answers a probe, before the bytes."""
+    num_bytes: Annotated[int, Field(ge=0, le=MAX_PROBE_BYTES)] = 0
 
 
-@dataclass(slots=True)
-class _LinkMeasurements:
-    """The measurements of the network link from one peer."""
-
-    round_trip_s: float = 0.0
-    probed_at_s: float = float("-inf")
-    measured_at_s: float = float("-inf")
-    speeds: deque[float] = field(default_factory=lambda: deque(maxlen=16))
-    """Bytes per second of the latest transfers."""
-
-    @property
-    def bytes_per_s(self) -> float:
-        """Upper quartile; 0 if nothing was measured."""
-        return sorted(self.speeds)[3 * len(self.speeds) // 4] if self.speeds else 0.0
+def are_links_known(records: Collection[PeerRecord], stages: range) -> bool:
+    """Whether each machine has tried its links to the others, or in a large swarm to some of them."""
+    machines = offers_of(records, stages).keys()
+    tried = ({tail_of(r.peer), *(note.peer for note in r.links)} for r in records if tail_of(r.peer) in machines)
+    return all(len(machines & own) >= min(len(machines), MAX_LINKS // 3) for own in tried)
 
 
 class NetworkLinks:
-    """Measures the network links that lead to this peer, and answers the probes of other peers."""
+    """Publishes the links of a machine in its record, and answers the probes of other machines."""
 
-    def __init__(self, transport: Transport, *, payload_bytes: int) -> None:
-        self._transport = transport
-        self._probe_bytes = min(max(payload_bytes, MIN_PROBE_BYTES), MAX_PROBE_BYTES)
-        self._links: dict[PeerId, _LinkMeasurements] = {}
-        transport.handle(PROBE_PROTOCOL, self.serve)
+    def __init__(self, session: Session, uplink: Uplink) -> None:
+        self._session = session
+        self._transport = session.node.transport
+        self._own = self._transport.peer_id
+        self._uplink = uplink
+        self._probe_bytes = min(ActivationCodec.of_run(session.manifest).mean_bytes, MAX_PROBE_BYTES)
+        self._results = defaultdict[PeerId, deque[tuple[float, float]]](lambda: deque(maxlen=MAX_PROBES))
+        """The latency and the speed of the latest probes, by receiver. Our own id stands for several receivers."""
+        self._transport.handle(PROBE_PROTOCOL, self._serve)
 
-    def note_transfer(self, peer: PeerId, num_bytes: int, seconds: float) -> None:
-        """Record that `num_bytes` arrived from a peer within `seconds`."""
-        link = self._links.get(peer)
-        if link is not None and link.round_trip_s:
-            link.speeds.append(num_bytes / max(seconds, num_bytes / MAX_BYTES_PER_S))
-            link.measured_at_s = asyncio.get_running_loop().time()
+    async def run(self) -> None:
+        """Measure new links at once, and then all links in turn. This never returns."""
+        loop = asyncio.get_running_loop()
+        turn = int(loop.time() / PAUSE_S)
+        while True:
+            others = self._receivers()
+            targets = [*others, self._own] if len(others) > 1 else others
+            for peer in self._results.keys() - targets:
+                del self._results[peer]
+            if new := [peer for peer in others if peer not in self._results]:
+                await self._measure([*new, *targets[len(others) :]] * MIN_PROBES, others)
+            elif targets and turn != int(loop.time() / PAUSE_S):
+                turn = int(loop.time() / PAUSE_S)
+                await self._measure([targets[turn % len(targets)]], others)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
-    def notes(self) -> list[LinkNote]:
-        """The measurements for this peer's record: those of the links that were probed last."""
-        known = sorted(self._links.items(), key=lambda item: -item[1].probed_at_s)
-        return [
-            LinkNote(
-                peer=tail_of(peer), latency_s=min(link.round_trip_s / 2, MAX_LATENCY_S), bytes_per_s=link.bytes_per_s
-            )
-            for peer, link in known
-            if link.round_trip_s
-        ][:MAX_LINKS]
+    def _receivers(self) -> list[PeerId]:
+        """The machines whose ids follow ours, so that not all machines probe the same one at the same time."""
+        records = self._session.node.directory.peers
+        machines = [peer for peer, record in records.items() if (record.role, record.state) == ("machine", "serving")]
+        return sorted(machines, key=lambda peer: (peer < self._own, peer))[: MAX_LINKS - 1]
 
-    async def probe_next(self, peers: Iterable[PeerId]) -> None:
-        """Probe the peer whose last probe is the oldest. Measurements of peers that are not in `peers` are dropped."""
-        self._links = {
-            p: self._links.get(p) or _LinkMeasurements() for p in sorted(peers) if p != self._transport.peer_id
-        }
-        if not self._links:
-            return
-        peer, link = min(self._links.items(), key=lambda item: item[1].probed_at_s)
-        link.probed_at_s = asyncio.get_running_loop().time()
-        with contextlib.suppress(LlmNodeError, TimeoutError):  # the peer will be probed again
-            async with asyncio.timeout(PROBE_TIMEOUT_S):
-                await self._probe(peer, link)
+    async def _measure(self, targets: Iterable[PeerId], others: list[PeerId]) -> None:
+        failed: set[PeerId] = set()
+        for target in (each for each in targets if each not in failed):  # a timeout delays the first placement
+            fastest = sorted(filter(self._speed, others), key=self._speed)[-NUM_RECEIVERS:]
+            peers = (fastest or others[:1]) if target == self._own else [target]
+            seconds = min(PROBE_S / len(peers), self._probe_bytes / max(1.0, *map(self._speed, peers)))
+            sizes = {peer: max(int(seconds * self._speed(peer)), MIN_PROBE_BYTES) for peer in peers}
+            try:
+                self._results[target].append(await self._probe(sizes))
+            except (LlmNodeError, TimeoutError):
+                failed.add(target)
+        self._session.progress.links = [
+            LinkNote(peer=tail_of(peer), latency_s=min(results, default=(0.0, 0.0))[0], bytes_per_s=self._speed(peer))
+            for peer, results in self._results.items()
+        ]
 
-    async def _probe(self, peer: PeerId, link: _LinkMeasurements) -> None:
-        async with await self._transport.open(peer, PROBE_PROTOCOL) as stream:
-            link.round_trip_s = min([await _ask(stream, 0) for _ in range(NUM_PINGS)])
-            age_s = asyncio.get_running_loop().time() - link.measured_at_s
-            if len(link.speeds) < ENOUGH_TRANSFERS or age_s >= FRESH_S:
-                num_bytes = round(min(self._probe_bytes, max(link.bytes_per_s * PROBE_S, MIN_PROBE_BYTES)))
-                seconds = await _ask(stream, num_bytes)
-                # If the transfer took hardly longer than the round trip, the difference is mostly noise.
-                self.note_transfer(peer, num_bytes, max(seconds - link.round_trip_s, 0.1 * seconds))
+    def _speed(self, peer: PeerId) -> float:
+        return max((bytes_per_s for _, bytes_per_s in self._results[peer]), default=0.0)
 
-    async def serve(self, stream: Stream) -> None:
-        """Handler of `/llm-node/probe/1`: answer the messages of one probe."""
+    async def _probe(self, sizes: Mapping[PeerId, int]) -> tuple[float, float]:
+        """Send this many bytes to each machine at the same time. Returns the latency and the total speed."""
+        num_bytes = sum(sizes.values())
+        async with contextlib.AsyncExitStack() as stack:
+            stack.callback(await self._uplink.acquire(num_bytes, hop=0))
+            await stack.enter_async_context(asyncio.timeout(PROBE_TIMEOUT_S))
+            streams = [await stack.enter_async_context(await self._transport.open(p, PROBE_PROTOCOL)) for p in sizes]
+            pings = [await asyncio.gather(*map(_send, streams)) for _ in range(NUM_PINGS)]
+            seconds = max(await asyncio.gather(*map(_send, streams, sizes.values())))
+        round_trip_s = min(map(min, pings))
+        # If the transfer took hardly longer than the round trip, the difference is mostly noise.
+        sending_s = max(seconds - round_trip_s, 0.1 * seconds, num_bytes / MAX_BYTES_PER_S)
+        return min(round_trip_s / 2, PROBE_TIMEOUT_S), num_bytes / sending_s
+
+    async def _serve(self, stream: Stream) -> None:
         async with asyncio.timeout(PROBE_TIMEOUT_S):
             for _ in range(NUM_PINGS + 1):
-                probe = await read_message(stream, Probe)
-                await write_message(stream, Echo())
-                if probe.num_bytes:
-                    await write_bulk(stream, bytes(probe.num_bytes))
-                    return
+                if num_bytes := (await read_message(stream, Probe)).num_bytes:
+                    await read_bulk(stream, num_bytes)
+                await write_message(stream, Probe())
 
 
-async def _ask(stream: Stream, num_bytes: int) -> float:
-    """Ask for `num_bytes` bytes; returns the seconds until all have arrived."""
+async def _send(stream: Stream, num_bytes: int = 0) -> float:
+    """Returns the seconds until the bytes are confirmed."""
     loop = asyncio.get_running_loop()
     started_s = loop.time()
     await write_message(stream, Probe(num_bytes=num_bytes))
-    await read_message(stream, Echo)
     if num_bytes:
-        await read_bulk(stream, num_bytes)
+        await write_bulk(stream, bytes(num_bytes))
+    await read_message(stream, Probe)
     return loop.time() - started_s

@@ -2,8 +2,8 @@
 
 A greedy path is chosen as in SWARM (Ryabinin et al., arXiv 2301.11913): at every stage it takes the
 peer that is expected to be free first. The estimate uses the peer's speed and the number of
-micro-batches that this peer has sent it in the current iteration. The skipped stages are drawn at
-random for every micro-batch, so that over time every replica receives micro-batches of all first-stage peers.
+micro-batches that this peer has sent it in the current iteration. Equal peers are drawn at random, so that
+over time every replica receives micro-batches of all first-stage peers.
 A replica on the machine of the previous peer is preferred, because that hop needs no network.
 """
 
@@ -13,15 +13,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from statistics import median_high
 
-from node.pipeline.planning.problem import is_order
+from node.pipeline.planning.problem import is_order, stage_order
 from protocol.identity import PeerId
 from protocol.run.records import PeerRecord
 
 MAX_SPEEDUP = 16.0
 """A peer counts as at most this many times as fast as the median. Otherwise a peer that publishes a false speed would
 get all micro-batches."""
-TRIES = 64
-"""Attempts to draw a valid order of stages."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,7 +52,7 @@ class StageMap:
         self._num_given: Counter[PeerId] = Counter()
         self._usual_s = 1.0
         self.records: Mapping[PeerId, PeerRecord] = {}
-        """For the names of the peers in events."""
+        """Those of all live nodes."""
 
     def update(self, holders: Mapping[PeerId, Holder]) -> None:
         """Replace the map's content by the stage peers that are live now, including this peer."""
@@ -112,55 +110,35 @@ class StageMap:
         stages = [stage for peer in peers if (stage := self._last_stage_of(peer)) is not None]
         return len(stages) == len(peers) and is_order(stages, self.num_stages, self._fixed_stages)
 
-    def path(self, origin: PeerId, *, seed: str, planned: Mapping[int, PeerId | None] | None = None) -> list[PeerId]:
+    def path(self, origin: PeerId, *, number: int, planned: Sequence[PeerId] = ()) -> list[PeerId]:
         """Choose the path of one micro-batch, and count the micro-batch as sent to these peers.
 
-        The path is shorter than `path_length` if too few stages have live peers.
+        Stages without a live peer are left out.
 
         Args:
             origin: a peer of stage 0.
-            seed: seed of the skipped stages, and of the choice between equal peers.
-            planned: the stages to visit after stage 0, and the peers that held them when the plan was made. Peers that
-                no longer hold their stage are replaced. Without a plan, or if a stage has no peer left, the path is
-                greedy.
+            number: counts the micro-batches, so that the skipped stages take turns.
+            planned: the path in the plan. It is ignored if one of its peers has left or is new.
         """
-        rng = random.Random(seed)
-        held = [stage for stage in range(1, self.num_stages) if self.holders(stage)]
-        if not planned or not planned.keys() <= set(held):
-            planned = dict.fromkeys(self._draw_order(rng, held))
+        is_ready = all(peer in self._holders and not self._holders[peer].is_new for peer in planned)
+        if is_ready and len(planned) == self.path_length and self.is_path(planned):
+            self._num_given.update(planned)
+            return [*planned]
+        rng = random.Random(f"{origin}/{number}")
+        rule = {"num_stages": self.num_stages, "path_length": self.path_length, "fixed_stages": self._fixed_stages}
         path = [origin]
-        for stage, peer in planned.items():
-            if peer is None or self.stage_of(peer) != stage:
-                holders = self.holders(stage)
+        for stage in stage_order(number, **rule)[1:]:
+            if holders := self.holders(stage):
                 rng.shuffle(holders)
                 holders.sort(key=self._free_after_s)
                 peer = min(
                     holders, key=lambda each: (self._holders[each].is_new, not self.share_machine(path[-1], each))
                 )
-            path.append(peer)
-            self._num_given[peer] += 1
+                path.append(peer)
+                self._num_given[peer] += 1
         return path
 
     def _free_after_s(self, peer: PeerId) -> float:
         """Expected seconds until a peer has computed all micro-batches that this peer sent it, and one more."""
         forward_s = max(self._holders[peer].forward_s or self._usual_s, self._usual_s / MAX_SPEEDUP)
         return (self._num_given[peer] + 1) * forward_s
-
-    def _draw_order(self, rng: random.Random, held: list[int]) -> list[int]:
-        """Choose among these stages, in ascending order: all fixed ones, and some of the late ones.
-
-        The late ones are evenly spaced from a random start, so all are equally likely. An independent choice would often
-        make steps that `is_order` refuses, and mostly those to the last stages.
-        """
-        length = min(self.path_length - 1, len(held))
-        fixed = [stage for stage in held if stage < self._fixed_stages]
-        late = held[len(fixed) :]
-        num_visits = length - len(fixed)
-        if not num_visits:
-            return fixed
-        for _ in range(TRIES):
-            start = rng.randrange(len(late))
-            order = fixed + [late[(start + visit * len(late)) // num_visits] for visit in range(num_visits)]
-            if is_order((0, *order), self.num_stages):
-                return order
-        return held[:length]  # no valid order was found: too many neighbouring stages are lost

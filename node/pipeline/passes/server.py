@@ -20,7 +20,6 @@ from torch import Tensor
 from node.events import EventLog
 from node.pipeline.passes.codec import ActivationFormat, PassResult
 from node.pipeline.passes.forwarder import Forwarder, Uplink
-from node.pipeline.passes.links import NetworkLinks
 from node.pipeline.passes.messages import (
     EVALUATION_PROTOCOL,
     NOTICE_PROTOCOL,
@@ -50,8 +49,6 @@ HEADER_TIMEOUT_S = 10.0
 """Time limit for the first message of a stream."""
 ANNOUNCE_TIMEOUT_S = 1.0
 """A peer that leaves waits at most this long until the others know that its last iteration has ended."""
-MAX_WAIT_S = 0.005
-"""If a task waited longer than this, its network link is not measured, because the payload may have arrived during the wait."""
 LATEST_WEIGHT = 0.2
 """Weight of the latest pass in the moving averages of this peer's speed."""
 
@@ -82,7 +79,6 @@ class StageServer:
             terms, transport=transport, stages=stages, events=events, compute=compute, uplink=uplink
         )
         self.microbatches = Microbatches(terms, self.peer, stages, self._scheduler)
-        self.links = NetworkLinks(transport, payload_bytes=terms.codec.mean_bytes)
         self.pass_s: dict[int, float] = {}
         """Moving averages of the seconds of a pass, by FORWARD, LOSS and BACKWARD."""
         self.paths: deque[list[str]] = deque(maxlen=min(MAX_PATHS, terms.per_origin))
@@ -192,7 +188,6 @@ class StageServer:
         serve = {"forward": self._forward, "loss": self._loss, "backward": self._backward}
         async with asyncio.timeout(HEADER_TIMEOUT_S):
             task = await read_message(stream, Task)
-        read_at_s = asyncio.get_running_loop().time()
         refusal = await self.microbatches.refusal(task, stream.peer)
         if refusal is not None:
             await write_message(stream, Reply(ok=False, reason=refusal))
@@ -201,7 +196,7 @@ class StageServer:
             raise ProtocolError("payload of a wrong size", peer=stream.peer)
         self._forwarder.heard_from(stream.peer)
         with self._noting_out_of_memory():
-            await serve[task.kind](stream, task, read_at_s)
+            await serve[task.kind](stream, task)
 
     async def serve_notice(self, stream: Stream) -> None:
         """Handler of `/llm-node/stage-notice/1`."""
@@ -240,11 +235,11 @@ class StageServer:
 
     # ---- the tasks
 
-    async def _forward(self, stream: Stream, task: Task, read_at_s: float) -> None:
+    async def _forward(self, stream: Stream, task: Task) -> None:
         held = self.microbatches.take(task.key, Held(path=task.path))
         is_done = False
         try:
-            inputs, payload = await self._receive(stream, task, read_at_s)
+            inputs, payload = await self._receive(stream, task)
             tokens = self._codec.for_hop(is_local=task.is_local).activations.decode_tokens(payload)
             output = await self._compute_forward(task, held, self._worker.admit(inputs, tokens))
             is_done = await self._pass_on(task, output, held, holder=stream)
@@ -264,8 +259,8 @@ class StageServer:
         held.phase = "out"
         return output
 
-    async def _loss(self, stream: Stream, task: Task, read_at_s: float) -> None:
-        hidden, _ = await self._receive(stream, task, read_at_s)
+    async def _loss(self, stream: Stream, task: Task) -> None:
+        hidden, _ = await self._receive(stream, task)
         held = self.microbatches.get(task)
         if held is None or held.phase != "out":  # lost, or already received from another peer
             await write_message(stream, Reply(ok=False, reason="unknown"))
@@ -279,12 +274,12 @@ class StageServer:
             task = task.model_copy(update={"loss": held.loss if math.isfinite(held.loss) else None})
             await self._forwarder.pass_on(task, output, held, asyncio.Event())
 
-    async def _backward(self, stream: Stream, task: Task, read_at_s: float) -> None:
+    async def _backward(self, stream: Stream, task: Task) -> None:
         held = self.microbatches.get(task)
         assert held is not None, "Microbatches.refusal accepts no gradient without its micro-batch"
         held.phase = "back"
         try:
-            gradient, _ = await self._receive(stream, task, read_at_s)
+            gradient, _ = await self._receive(stream, task)
             if held.finished is not None:
                 await _reply(stream, Reply(ok=True))
             elif task.loss is not None:
@@ -322,20 +317,11 @@ class StageServer:
                 await _reply(holder, Reply(ok=is_done, reason="" if is_done else "failed"))
         return is_done
 
-    async def _receive(self, stream: Stream, task: Task, read_at_s: float) -> tuple[Tensor, memoryview]:
-        """Read the payload of a task, and confirm it. Returns the decoded values, and the payload.
-
-        Args:
-            read_at_s: loop time at which the task was read. The payload follows at once, so its arrival shows how fast
-                the network link is.
-        """
-        loop = asyncio.get_running_loop()
-        has_waited = loop.time() - read_at_s > MAX_WAIT_S
+    async def _receive(self, stream: Stream, task: Task) -> tuple[Tensor, memoryview]:
+        """Read the payload of a task, and confirm it. Returns the decoded values, and the payload."""
         format = self._codec.for_hop(is_local=task.is_local).of_task(task.kind)
         payload = bulk_buffer(format.num_bytes)
         await read_bulk_into(stream, payload)
-        if not has_waited and not task.is_local:
-            self.links.note_transfer(stream.peer, format.num_bytes, loop.time() - read_at_s)
         await write_message(stream, Reply(ok=True))  # only now, because it releases the sender's uplink
         try:
             # Do not wait for the pass in progress, or the task would enter the queue too late.

@@ -1,4 +1,6 @@
-"""Plans the path of every micro-batch, so that an iteration takes as little time as possible.
+"""Plans which machine holds which stages, and the path of every micro-batch.
 
-Start with problem.py. planner.py searches for a plan, and live_planner.py does so in a live swarm.
+There is one cost model, the simulated iteration (simulate.py), and one optimizer (annealing.py). A live
+swarm uses them through placement.py and live_paths.py, and `llm-node plan` through planner.py.
+Start with problem.py.
 """

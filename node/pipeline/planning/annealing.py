@@ -1,4 +1,4 @@
-"""Improves a plan by simulated annealing.
+"""The optimizer: simulated annealing, and its moves for paths. placement.py has the moves for machines with several stages.
 
 Every move leads to a valid plan, whose whole iteration is simulated. This is fast enough because the
 highest acceptable cost is drawn before the simulation, which stops as soon as it must exceed that
@@ -8,16 +8,16 @@ cost.
 import math
 import random
 import time
+from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
+from typing import Generic, TypeVar
 
 import numpy as np
 
-from node.pipeline.planning.problem import Case, Plan, orders
+from node.pipeline.planning.problem import Case, Costs, Plan, orders
 from node.pipeline.planning.simulate import Simulator
 
-HOTTEST, COLDEST = 0.004, 0.0003
-"""Temperatures at the start and at the end, as fractions of the iteration time."""
 MEAN_WEIGHT = 0.1
 """Weight of the micro-batches' mean end time in the cost, which decides between plans with equal iteration times."""
 MIN_MEAN_LEFT = 0.7
@@ -26,55 +26,80 @@ FOCUS = 0.1
 """Fraction of the moves that change the micro-batch that ends last."""
 TRIES = 8
 """Attempts of a move to find a change that is allowed."""
-STEPS_PER_POLL = 16
-"""Moves between two readings of the clock."""
 UNLIMITED = 1 << 62
 
+Move = TypeVar("Move")
 Changes = dict[int, list[int]]
 """New paths by micro-batch."""
 
 
-def improve(case: Case, plan: Plan, *, seconds: float, seed: int = 0, max_moves: int = UNLIMITED) -> tuple[Plan, int]:
-    """Improve a plan by simulated annealing.
+class Annealing(ABC, Generic[Move]):
+    """A search that draws moves, and accepts a worse solution with a probability that falls over time."""
 
-    Args:
-        plan: a valid plan.
-        seconds: wall time after which the search ends.
-        max_moves: moves after which the search ends. Each move simulates at most one iteration. A search that ends by
-            this limit and not by `seconds` is repeatable.
+    _temperatures: tuple[float, float]
+    """At the start and at the end, as fractions of the cost."""
+    _cost: float
+    _moves: Sequence[Callable[[], Move | None]]
+    """Each returns None if it finds nothing to change."""
 
-    Returns:
-        The best plan found, and the number of iterations that were simulated.
-    """
-    annealing = _Annealing(case, plan, seed)
-    started_s = time.perf_counter()
-    fraction = 0.0
-    while fraction < 1.0:
-        for _ in range(STEPS_PER_POLL):
-            annealing.step(HOTTEST * (COLDEST / HOTTEST) ** fraction)
-        elapsed_s = time.perf_counter() - started_s
-        fraction = max(elapsed_s / max(seconds, 1e-9), annealing.num_steps / max(max_moves, 1))
-    return annealing.best, annealing.num_evaluations
-
-
-class _Annealing:
-    """The current plan, and the moves that change it."""
-
-    def __init__(self, case: Case, plan: Plan, seed: int) -> None:
-        self._case = case
+    def __init__(self, costs: Costs, seed: int) -> None:
+        self._costs = costs
         self._rng = random.Random(seed)
-        self._simulator = Simulator(case)
+        self._simulator = Simulator(costs)
+
+    def run(self, *, seconds: float = math.inf, max_moves: int = UNLIMITED) -> None:
+        """Search until one of the limits is reached. Without `seconds`, the result is repeatable."""
+        hottest, coldest = self._temperatures
+        started_s = time.perf_counter()
+        for number in range(max_moves):
+            fraction = max((time.perf_counter() - started_s) / max(seconds, 1e-9), number / max_moves)
+            if fraction >= 1.0:
+                return
+            if move := self._rng.choice(self._moves)():
+                temperature = hottest * (coldest / hottest) ** fraction
+                self._try(move, self._cost * (1.0 - temperature * math.log(1.0 - self._rng.random())))
+
+    @abstractmethod
+    def _try(self, move: Move, limit: float, /) -> None:
+        """Make the move if the cost is then at most `limit`."""
+
+    def _random(self, limit: int) -> int:
+        return int(self._rng.random() * limit)
+
+
+def improve(
+    costs: Costs, plan: Plan, *, seconds: float = math.inf, seed: int = 0, max_moves: int = UNLIMITED
+) -> tuple[Plan, int]:
+    """Improve the paths of a valid plan. Returns the best plan found, and the number of simulated iterations."""
+    search = _PathSearch(costs, plan, seed)
+    search.run(seconds=seconds, max_moves=max_moves)
+    return search.best, search.num_evaluations
+
+
+class _PathSearch(Annealing[Changes]):
+    """The current plan, and the moves that change it. Only in a `Case` can the number of visits to a stage change."""
+
+    _temperatures = 0.004, 0.0003
+
+    def __init__(self, costs: Costs, plan: Plan, seed: int) -> None:
+        super().__init__(costs, seed)
+        self._simulator.place(plan)
         self._paths = [list(path) for path in plan.paths]
         self._table = np.array(self._paths, dtype=np.int32)  # the paths in the form that the simulator takes
-        self._stage_of = {node: stage for stage, nodes in enumerate(plan.partition) for node in nodes}
-        self._visits = np.bincount(self._table.reshape(-1), minlength=case.num_nodes).tolist()
+        self._stage_of = plan.stage_of
+        self._visits = np.bincount(self._table.reshape(-1), minlength=len(self._stage_of)).tolist()
         self._exchanged: tuple[int, int] | None = None
         """The two nodes that exchange their stages in the current move, if any."""
         self._orders: dict[frozenset[int], list[tuple[int, ...]]] = defaultdict(list)
-        for order in orders(case.num_stages, case.path_length, case.fixed_stages):
-            self._orders[frozenset(order)].append(order)
-        self._moves = self._choose_moves()
-        self.num_steps = 0
+        if isinstance(costs, Case):
+            self._case = costs
+            for order in orders(costs.num_stages, costs.path_length, costs.fixed_stages):
+                self._orders[frozenset(order)].append(order)
+            self._moves = self._moves_for_case()
+        else:
+            used = (tuple(self._stage_of[peer] for peer in path) for path in plan.paths)
+            self._orders.update({frozenset(order): [order] for order in used})
+            self._moves = self._exchange_tails, self._choose_replica
         self.num_evaluations = 1
         self.best = plan
         self._new_ends = np.zeros(len(self._paths))
@@ -82,15 +107,8 @@ class _Annealing:
         self._ends = self._new_ends.copy()
         self._cost = self._cost_of(self._best_s)
 
-    def step(self, temperature: float) -> None:
-        """Try one move; `temperature` is a fraction of the current cost."""
-        self.num_steps += 1
-        self._exchanged = None
-        changes = self._rng.choice(self._moves)()
-        if not changes:
-            return
+    def _try(self, changes: Changes, limit: float, /) -> None:
         self._fill_table(changes)
-        limit = self._cost * (1.0 - temperature * math.log(1.0 - self._rng.random()))
         self.num_evaluations += 1
         spare_s = MEAN_WEIGHT * MIN_MEAN_LEFT * float(self._ends.mean())
         seconds = self._simulator.run(self._table, cutoff_s=limit - spare_s, ends=self._new_ends)
@@ -99,6 +117,7 @@ class _Annealing:
             self._accept(changes, seconds, cost)
         else:
             self._fill_table({number: self._paths[number] for number in changes})
+        self._exchanged = None
 
     def _cost_of(self, seconds: float) -> float:
         return seconds + MEAN_WEIGHT * float(self._new_ends.mean())
@@ -121,13 +140,13 @@ class _Annealing:
         self._ends, self._new_ends = self._new_ends, self._ends
         if seconds < self._best_s:
             self._best_s = seconds
-            stages = range(self._case.num_stages)
+            stages = range(self._costs.num_stages)
             partition = tuple(tuple(sorted(n for n, s in self._stage_of.items() if s == stage)) for stage in stages)
-            self.best = Plan(partition, tuple(map(tuple, self._paths)))
+            self.best = Plan(partition, tuple(map(tuple, self._paths)), self.best.hosts)
 
     # ---- moves: each returns the changed paths, or None if it found nothing to change
 
-    def _choose_moves(self) -> list[Callable[[], Changes | None]]:
+    def _moves_for_case(self) -> list[Callable[[], Changes | None]]:
         case = self._case
         weights = {
             self._exchange_tails: 3,
@@ -148,6 +167,14 @@ class _Annealing:
                 if changes:
                     return changes
         return None
+
+    def _choose_replica(self) -> Changes | None:
+        """One micro-batch visits another peer of the same stage."""
+        number = self._pick()
+        path = self._paths[number]
+        place = 1 + self._random(len(path) - 1)
+        peer = self._rng.choice(self.best.partition[self._stage_of[path[place]]])
+        return None if peer in path else {number: [*path[:place], peer, *path[place + 1 :]]}
 
     def _reorder(self) -> Changes | None:
         """One micro-batch visits its stages in another order."""
@@ -182,16 +209,13 @@ class _Annealing:
             return None
         if 0 in (stage_of[a], stage_of[b]) and case.starts(a) != case.starts(b):
             return None
-        self._exchanged = (a, b)
+        self._exchanged = (a, b) if visits[a] or visits[b] else None
         other = {a: b, b: a}
         return {
             number: [other.get(node, node) for node in path]
             for number, path in enumerate(self._paths)
             if a in path or b in path
         }
-
-    def _random(self, limit: int) -> int:
-        return int(self._rng.random() * limit)
 
     def _pick(self) -> int:
         """A random micro-batch, or sometimes the micro-batch that ends last."""

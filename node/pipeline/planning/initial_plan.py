@@ -1,4 +1,4 @@
-"""Constructs a valid plan, from which the search starts.
+"""Constructs a valid plan for a case file, from which the search starts.
 
 `construct` makes three decisions, one after the other:
 
@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from itertools import pairwise
 
 import numpy as np
-import scipy  # scipy.optimize is loaded at its first use, because most peers need no plan
+from scipy import optimize
 
 from node.pipeline.planning.problem import Case, Partition, Plan, orders
 from protocol.errors import UserError
@@ -59,7 +59,6 @@ def _choose_partition(case: Case, rng: random.Random) -> Partition:
 
 def _choose_orders(case: Case, partition: Partition, num_microbatches: int) -> list[tuple[int, ...]]:
     """An order of stages for every micro-batch, with the least total transfer time that `max_visits` allows."""
-    optimize = scipy.optimize
     choices = orders(case.num_stages, case.path_length, case.fixed_stages)
     link_s = np.asarray(case.link_s)
     between = np.array([[link_s[np.ix_(a, b)].mean() for b in partition] for a in partition])
@@ -94,7 +93,7 @@ def _assign(case: Case, nodes: Sequence[int], paths: Sequence[list[int]], visits
         ]
         for path in paths
     ]
-    for row, column in zip(*scipy.optimize.linear_sum_assignment(np.array(costs)), strict=True):
+    for row, column in zip(*optimize.linear_sum_assignment(np.array(costs)), strict=True):
         node = places[column][0]
         paths[row].append(node)
         visits_left[node] -= 1

@@ -1,181 +1,281 @@
-"""Calculates which machine should hold which stages, from the machines' memory and speed. It does no input or output.
+"""Searches for the placement with the shortest simulated iteration, within the machines' memory.
 
-Moving a stage costs a download, so a placement is changed as little as possible:
+Slow links need no rule of their own: the simulated time is shortest if they get the stages that are skipped
+most. The cost also includes what the time does not show: downloads of weights, and avoidable traffic.
 
-1. `kept`: every machine keeps its stages, and one that returns gets those of its checkpoints that are missing.
-2. `completed`: the other missing stages go to machines with room, but only if all of them fit.
-3. `relieved`: the busiest machines give stages to others, or get a replica.
-
-Only machines with a single stage are replicas of each other. Sharing several stages would cost traffic and gain nothing.
+Only machines with a single stage are replicas of each other, which limits the traffic for averaging.
 """
 
+import asyncio
 import bisect
+import functools
 import hashlib
 import itertools
-from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+import math
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 
+from node.pipeline.planning.annealing import Annealing
+from node.pipeline.planning.simulate import num_simulations
+from node.pipeline.planning.swarm_costs import route, swarm_costs, total_work, transfers_s
 from protocol.run.manifest import Manifest
-from protocol.run.records import MachineNote
-from protocol.run.stages import packed
+from protocol.run.records import MachineNote, PeerRecord
+from protocol.run.stages import offers_of, packed
 
 Holdings = dict[str, frozenset[int]]
-"""The stages of each machine."""
+"""The stages of each machine, by its `IdTail`."""
+Offers = Mapping[str, MachineNote]
 
-MIN_GAIN = 1.2
-"""Stages move between busy machines only if an iteration becomes this many times as fast."""
-GAP_PENALTY = 0.15
-"""Each gap between a machine's stages counts as this much more load, because activations must leave and come back."""
+MOVE_COST = 0.1
+"""Moving all stages counts like an iteration that is longer by this fraction."""
+WAITING_COST = 10.0
+"""The same for each avoidable download for which the whole pipeline would wait."""
+TRAFFIC_COST = 0.5
+"""The same for twice the traffic that the run announces. Interleaved stages have smaller bubbles, but send more."""
+SPARE_TOLERANCE = 0.02
+"""A spare machine gets a stage unless that makes an iteration longer by this fraction."""
+MOVES_PER_CHOICE = 30
+"""The length of a search, per machine and stage."""
+MAX_MOVES = 1500
+MAX_TASKS = 3_000_000
+MIN_MICROBATCHES = 24
+"""If one iteration does not visit all late stages equally often, at least this many micro-batches are simulated."""
 
 
-def stage_weights(manifest: Manifest) -> list[int]:
-    """For each stage, the number of weights by which a token is multiplied. The head counts, and the embedding does not."""
-    model = manifest.decoder
-    weights = [len(layers) * model.layer_parameters for layers in model.stage_layers(manifest.pipeline.stages)]
-    weights[0] += model.vocab_size * model.hidden_size
-    return weights
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ProposedPlacement:
+    """The best placement found.
+
+    Args:
+        stages: lists every machine.
+        before_s: expected seconds for `pipeline.microbatches` micro-batches at present; infinite if a stage is missing.
+        after_s: the same with `stages`.
+        employs_spare: whether more machines get work, and the pipeline does not become slower.
+    """
+
+    stages: Holdings
+    before_s: float
+    after_s: float
+    employs_spare: bool
 
 
-class PlacementProblem:
-    """The stages of a run, and the offers of the machines that are there now."""
+async def plan_placement(
+    records: Iterable[PeerRecord], manifest: Manifest, *, held: Mapping[str, Collection[int]], may_move: bool
+) -> ProposedPlacement | None:
+    """Place all stages on the machines among these live nodes; None if they have too little memory.
 
-    def __init__(self, manifest: Manifest, offers: Mapping[str, MachineNote]) -> None:
-        self._offers = dict(sorted(offers.items()))
+    The search runs in a thread, and equal arguments give equal results.
+
+    Args:
+        held: the present placement.
+        may_move: if False, only missing stages are placed, unless they fit in no other way.
+    """
+    records = [*records]
+    if not (offers := offers_of(records, manifest.stages)):
+        return None
+    present = fitting(offers, held)
+    return await asyncio.to_thread(lambda: _PlacementSearch(records, manifest, present, may_move=may_move).propose())
+
+
+def fitting(offers: Offers, held: Mapping[str, Collection[int]]) -> Holdings:
+    """For each offering machine, as many of its stages as still fit."""
+    found: Holdings = dict.fromkeys(offers, frozenset())
+    for machine, offer in offers.items():
+        for stage in sorted(held.get(machine, ())):
+            if stage < len(offer.memory.stage_bytes) and offer.memory.fits(found[machine] | {stage}):
+                found[machine] |= {stage}
+    return found
+
+
+def backup_stages(offers: Offers, held: Mapping[str, Collection[int]]) -> Holdings:
+    """The stages of which each machine keeps a copy: those that it could take over if one other machine left. The copy
+    of any other stage is on a random machine that does not hold it. Speeds do not count, so that backups rarely move."""
+    present = fitting(offers, held)
+    keepers: dict[int, str] = {}
+    for leaving, stages in present.items():
+        others = {machine: own for machine, own in present.items() if machine != leaving}
+        after = _take_over(offers, others, stages.difference(*others.values())) or {}
+        keepers |= {stage: machine for machine, own in after.items() for stage in own - present[machine]}
+    for stage in range(max((len(offer.memory.stage_bytes) for offer in offers.values()), default=0)):
+        if drawn := {hashlib.sha256(f"{stage}/{m}".encode()).digest(): m for m in present if stage not in present[m]}:
+            keepers.setdefault(stage, drawn[min(drawn)])
+    return {machine: frozenset(stage for stage in keepers if keepers[stage] == machine) for machine in offers}
+
+
+def _take_over(offers: Offers, held: Holdings, missing: Iterable[int]) -> Holdings | None:
+    """Give each missing stage to a machine with room: one with its weights, or else a spare, or else a neighbour."""
+    for stage in sorted(missing):
+        shared = _replicated(held)
+        ranks = [
+            (_download(offers[machine], stage), bool(own), own.isdisjoint({stage - 1, stage + 1}), len(own), machine)
+            for machine, own in held.items()
+            if offers[machine].memory.fits(own - shared | {stage})
+        ]
+        if not ranks:
+            return None
+        held = _give(held, {stage}, to=min(ranks)[-1])
+    return held
+
+
+def _give(held: Holdings, stages: Collection[int], *, to: str) -> Holdings:
+    """Make a machine the only holder of these stages. If it is a replica, it gives up its present stage."""
+    others = {machine: own.difference(stages) for machine, own in held.items()}
+    return others | {to: (held[to] - _replicated(held)).union(stages)}
+
+
+def _replicated(held: Holdings) -> set[int]:
+    return {stage for stage, count in Counter(stage for own in held.values() for stage in own).items() if count > 1}
+
+
+def _download(offer: MachineNote, stage: int) -> float:
+    """The effort of getting a stage's weights, from 0 to 1. A backup may be out of date."""
+    return 0.0 if stage in offer.saved else 0.5 if stage in offer.copies else 1.0
+
+
+class _PlacementSearch(Annealing[Holdings]):
+    """All its `Holdings` list the machines in the order of the nodes."""
+
+    _temperatures = 0.08, 0.002
+
+    def __init__(self, records: Sequence[PeerRecord], manifest: Manifest, present: Holdings, *, may_move: bool) -> None:
+        self._offers = offers_of(records, manifest.stages)
+        super().__init__(swarm_costs(records, manifest, {m: offer.flops for m, offer in self._offers.items()}), seed=0)
+        spec = manifest.pipeline
         self._stages = manifest.stages
-        self._num_microbatches = manifest.pipeline.microbatches
-        self._work = [each * manifest.pipeline.visit_fraction(s) for s, each in enumerate(stage_weights(manifest))]
+        self._fractions = [*map(spec.visit_fraction, self._stages)]
+        num_late = max(spec.stages - spec.fixed_stages, 1)
+        period = num_late // math.gcd(num_late, spec.microbatches)
+        self._iterations = range(min(period, math.ceil(MIN_MICROBATCHES / spec.microbatches)))
+        self._machines = [*self._offers]
+        self._present = present
+        self._missing = set(self._stages).difference(*present.values())
+        self._easiest = [min(_download(offer, stage) for offer in self._offers.values()) for stage in self._stages]
+        self._may_move = may_move
+        self._moves = self._shift, self._rotate, self._swap_machines, self._swap_stages, self._replicate, self._reorder
+        self._simulated = functools.cache(self._simulate)
+        self._cost = self._best_cost = math.inf
 
-    def missing(self, held: Holdings) -> set[int]:
-        """The stages without a machine."""
-        return set(self._stages).difference(*held.values())
+    def propose(self) -> ProposedPlacement | None:
+        """Search from the best of a few simple placements."""
+        nodes = range(len(self._machines))
+        starts = [_take_over(self._offers, self._present, self._missing), packed(self._offers, self._stages)]
+        for key in (functools.partial(transfers_s, self._costs), self._costs.forward_s.__getitem__):
+            order = sorted(nodes, key=key)
+            starts += [self._divide(order[: math.ceil(len(order) * eighths / 8)]) for eighths in range(1, 9)]
+        for start in filter(None, starts):
+            if len(frozenset().union(*start.values())) == len(self._stages):
+                self._try(self._present | start, self._cost)
+                self._try(self._add_replicas(self._present | start), self._cost)
+        if self._cost == math.inf:
+            return None
+        affordable = num_simulations(route(self._costs, [*self._held.values()]), max_tasks=MAX_TASKS)
+        useful = MOVES_PER_CHOICE * (len(nodes) - 1) * len(self._stages)
+        self.run(max_moves=min(useful, MAX_MOVES, affordable // len(self._iterations)))
+        before_s = math.inf if self._missing else self._simulated(*self._present.values())[0]
+        after_s, _ = self._simulated(*self._best.values())
+        has_grown = sum(map(bool, self._best.values())) > sum(map(bool, self._present.values()))
+        employs_spare = has_grown and after_s <= (1.0 + SPARE_TOLERANCE) * before_s
+        return ProposedPlacement(stages=self._best, before_s=before_s, after_s=after_s, employs_spare=employs_spare)
 
-    def kept(self, earlier: Mapping[str, Sequence[int]]) -> Holdings:
-        """What remains of an earlier placement. The result lists every machine."""
-        held = {machine: self._fitting(machine, earlier.get(machine, ())) for machine in self._offers}
-        for machine, offer in self._offers.items():
-            if machine not in earlier:
-                held[machine] = self._fitting(machine, sorted(self.missing(held).intersection(offer.saved)))
-        return held
+    def _try(self, held: Holdings, limit: float, /) -> None:
+        if all(not own or self._offers[machine].memory.fits(own) for machine, own in held.items()):
+            seconds, traffic = self._simulated(*held.values())
+            cost = seconds * (1.0 + TRAFFIC_COST * traffic + self._penalty(held))
+            if cost <= limit:
+                self._held = held
+                self._cost = cost
+            if cost < self._best_cost:
+                self._best = held
+                self._best_cost = cost
 
-    def completed(self, held: Holdings) -> Holdings | None:
-        """A placement of all stages; None if the machines have too little memory."""
-        if any(held.values()) and (found := self._taken_over(held)):
-            return found
-        found = self._divided() or packed(self._offers, self._stages)
-        return None if self.missing(found) else self.relieved(found)
+    def _simulate(self, *held: frozenset[int]) -> tuple[float, float]:
+        """The seconds, and how much more is sent than if no micro-batch came to a machine twice."""
+        plans = [route(self._costs, held, iteration=iteration) for iteration in self._iterations]
+        total_s = sum(map(self._simulator.iteration_s, plans))
+        paths = [[plan.hosts[peer] for peer in path] for plan in plans for path in set(plan.paths)]
+        num_hops = sum(one != other for path in paths for one, other in itertools.pairwise([*path, path[0]]))
+        traffic = max(num_hops / sum(len(set(path)) for path in paths) - 1.0, 0.0)
+        return total_s * self._costs.microbatches_per_node / sum(len(plan.paths) for plan in plans), traffic
 
-    def relieved(self, held: Holdings) -> Holdings:
-        """A faster placement of all stages; `held` itself if no change pays."""
-        found = held
-        while better := self._best_move(found):
-            found = better
-        employs_spare = any(found[machine] and not held[machine] for machine in held)
-        gain = self._iteration_time(held) / self._iteration_time(found)
-        return found if gain >= (1.0 if employs_spare else MIN_GAIN) else held
+    def _penalty(self, held: Holdings) -> float:
+        move_cost = MOVE_COST / len(self._stages)
+        penalty = sum(not own for own in held.values()) * (move_cost + SPARE_TOLERANCE / len(held))
+        for machine, own in held.items():
+            for stage in own - self._present[machine]:
+                download = _download(self._offers[machine], stage)
+                if stage in self._missing:
+                    penalty += move_cost + WAITING_COST * (download - self._easiest[stage])
+                else:
+                    penalty += move_cost * max(download, 0.5) if self._may_move else WAITING_COST**4
+        return penalty
 
-    def backups(self, held: Holdings, machine: str) -> set[int]:
-        """The stages of which `machine` keeps a copy: those that it would take over if one other machine left. The copy
-        of any other stage is on a random machine that does not hold it."""
-        keepers: dict[int, str] = {}
-        for leaving in held:
-            after = self._taken_over({each: stages for each, stages in held.items() if each != leaving}) or {}
-            keepers |= {stage: each for each, stages in after.items() for stage in stages - held[each]}
-        for stage in self._stages:
-            drawn = {hashlib.sha256(f"{stage}/{m}".encode()).digest(): m for m in held if stage not in held[m]}
-            if drawn:
-                keepers.setdefault(stage, drawn[min(drawn)])
-        return {stage for stage, keeper in keepers.items() if keeper == machine}
+    def _divide(self, order: Sequence[int]) -> Holdings | None:
+        """Give consecutive stages to these nodes, so that the busiest device or connection has the least work."""
+        costs = self._costs
+        work = [self._fractions[stage] * total_work(costs, stage) for stage in self._stages]
 
-    def _fitting(self, machine: str, stages: Sequence[int]) -> frozenset[int]:
-        found: frozenset[int] = frozenset()
-        for stage in stages:
-            if stage in self._stages and self._offers[machine].memory.fits(found | {stage}):
-                found |= {stage}
-        return found
-
-    def _taken_over(self, held: Holdings) -> Holdings | None:
-        """Add the missing stages, the largest first. A machine that has the weights is preferred."""
-        for stage in sorted(self.missing(held), key=lambda each: (-self._size(each), each)):
-            options = {machine: after for machine in held if (after := self._given(held, stage, to=machine))}
-            if not options:
-                return None
-            ranks = {each: (not self._has_weights(each, stage), self._loads(after)) for each, after in options.items()}
-            held = options[min(ranks, key=ranks.__getitem__)]
-        return held
-
-    def _divided(self) -> Holdings | None:
-        """The fastest division into consecutive stages. Each machine is tried as the first, because stage 0 may be large."""
-        machines = list(self._offers)
-        orders = (machines[first:] + machines[:first] for first in range(len(machines)))
-        return min(filter(None, map(self._divided_in_order, orders)), key=self._loads, default=None)
-
-    def _divided_in_order(self, machines: Sequence[str]) -> Holdings | None:
-        def filled(max_load: float) -> Holdings:
-            held: Holdings = {}
+        def fill(limit_s: float) -> Holdings | None:
+            held: Holdings = dict.fromkeys(self._machines, frozenset())
             start = end = 0
-            for machine in machines:
-                offer = self._offers[machine]
-                while end < len(self._stages) and offer.memory.fits(range(start, end + 1)):
-                    if sum(self._work[start : end + 1]) > max_load * offer.flops:
+            for node in order:
+                while end < len(work) and self._offers[self._machines[node]].memory.fits(range(start, end + 1)):
+                    sending_s = transfers_s(costs, node) * min(sum(self._fractions[start : end + 1]), 1.0)
+                    if max(costs.forward_s[node] * sum(work[start : end + 1]), sending_s) > limit_s:
                         break
                     end += 1
-                held[machine] = frozenset(range(start, end))
+                held[self._machines[node]] = frozenset(range(start, end))
                 start = end
-            return held
+            return held if end == len(work) else None
 
-        least = sum(self._work) / sum(offer.flops for offer in self._offers.values())
-        limits = [least * 1.01**step for step in range(5000)]  # enough for any ratio of speeds
-        first = bisect.bisect(limits, False, key=lambda limit: not self.missing(filled(limit)))
-        return filled(limits[first]) if first < len(limits) else None
+        exponents = range(-1000, 1000)  # for limits from 1e-13 to 1e13 seconds
+        least = exponents.start + bisect.bisect(exponents, False, key=lambda exponent: bool(fill(1.03**exponent)))
+        return fill(1.03**least)
 
-    def _best_move(self, held: Holdings) -> Holdings | None:
-        """The best way to relieve the busiest machine that can be relieved."""
-        before = self._loads(held)
-        times = self._stage_times(held)
-        for busy in sorted(held, key=lambda machine: -self._load(held[machine], times)):
-            best = min(self._moves(held, busy), key=self._loads, default=None)
-            if best is not None and self._loads(best) < before:
-                return best
-        return None
+    def _add_replicas(self, held: Holdings) -> Holdings:
+        """Each spare machine becomes a replica of the stage that has the least speed for its work."""
+        for spare in [machine for machine, own in held.items() if not own]:
+            speeds: dict[frozenset[int], float] = {}
+            for machine, own in held.items():
+                if len(own) == 1 and self._offers[spare].memory.fits(own):
+                    work = self._fractions[min(own)] * total_work(self._costs, min(own))
+                    speeds[own] = speeds.get(own, 0.0) + self._offers[machine].flops / work
+            held = held | {spare: min(speeds, key=speeds.__getitem__, default=frozenset())}
+        return held
 
-    def _moves(self, held: Holdings, busy: str) -> Iterator[Holdings]:
-        """Of equally good moves, those to a machine that has the weights come first."""
-        pairs = itertools.product(held, sorted(held[busy], reverse=True))
-        for machine, stage in sorted(pairs, key=lambda pair: not self._has_weights(*pair)):
-            if stage not in held[machine] and (after := self._given(held, stage, to=machine)):
-                yield after
-                if after[machine] == held[busy]:  # it can be a replica instead
-                    yield held | {machine: after[machine]}
+    # ---- moves
 
-    def _given(self, held: Holdings, stage: int, *, to: str) -> Holdings | None:
-        """Make a machine the only holder of a stage, if that fits. If it is a replica, it gives up its present stage."""
-        others = {machine: stages - {stage} for machine, stages in held.items() if machine != to}
-        own = held[to].difference(*others.values()) | {stage}
-        return held | others | {to: own} if self._offers[to].memory.fits(own) else None
+    def _shift(self) -> Holdings:
+        """A machine gives its first or last stages to another one, often to the holder of the adjacent stage."""
+        step = self._rng.choice((-1, 1))
+        own = sorted(self._rng.choice([own for own in self._held.values() if own]))[::step]
+        adjacent = (own[0] - step) % len(self._stages)
+        neighbours = [machine for machine, stages in self._held.items() if adjacent in stages]
+        receiver = self._rng.choice(self._rng.choice((neighbours, self._machines)))
+        return _give(self._held, own[: 1 + self._random(len(own))], to=receiver)
 
-    def _has_weights(self, machine: str, stage: int) -> bool:
-        return stage in self._offers[machine].saved or stage in self._offers[machine].copies
+    def _rotate(self) -> Holdings:
+        """The stages form a ring, because a micro-batch returns to stage 0."""
+        step = self._rng.choice((-1, 1))
+        return {m: frozenset((stage + step) % len(self._stages) for stage in own) for m, own in self._held.items()}
 
-    def _size(self, stage: int) -> int:
-        return max(offer.memory.stage_bytes[stage] for offer in self._offers.values())
+    def _swap_machines(self) -> Holdings:
+        one, other = self._rng.sample(self._machines, 2)
+        return self._held | {one: self._held[other], other: self._held[one]}
 
-    def _stage_times(self, held: Holdings) -> dict[int, float]:
-        """The time of each stage per micro-batch, in an arbitrary unit."""
-        flops = defaultdict[int, float](float)
-        for machine, stages in held.items():
-            for stage in stages:
-                flops[stage] += self._offers[machine].flops
-        return {stage: self._work[stage] / total for stage, total in flops.items()}
+    def _swap_stages(self) -> Holdings:
+        pair = frozenset(self._rng.sample(self._stages, 2))
+        return {machine: own ^ pair if len(own & pair) == 1 else own for machine, own in self._held.items()}
 
-    def _load(self, stages: frozenset[int], times: Mapping[int, float]) -> float:
-        num_exits = sum((stage + 1) % len(self._stages) not in stages for stage in stages)
-        return sum(times[stage] for stage in sorted(stages)) * (1.0 + GAP_PENALTY * max(num_exits - 1, 0))
+    def _replicate(self) -> Holdings | None:
+        """A spare or a replica becomes a spare, or a replica of any machine with a single stage."""
+        shared = _replicated(self._held)
+        free = [machine for machine, own in self._held.items() if own <= shared]
+        choices = [frozenset[int](), *(own for own in self._held.values() if len(own) == 1)]
+        return self._held | {self._rng.choice(free): self._rng.choice(choices)} if free else None
 
-    def _loads(self, held: Holdings) -> list[float]:
-        """The time of each machine per micro-batch, the highest first. Of two such lists, the smaller one is better."""
-        times = self._stage_times(held)
-        return sorted((self._load(stages, times) for stages in held.values()), reverse=True)
-
-    def _iteration_time(self, held: Holdings) -> float:
-        """The first micro-batch passes all stages, and the others follow at the speed of the busiest machine."""
-        return sum(self._stage_times(held).values()) + (self._num_microbatches - 1) * self._loads(held)[0]
+    def _reorder(self) -> Holdings | None:
+        """One machine gets another place in the pipeline, and the stages are divided again."""
+        firsts = [min(own, default=math.inf) for own in self._held.values()]
+        firsts[self._random(len(firsts))] = self._rng.uniform(-1, len(self._stages))
+        return self._divide(sorted(range(len(firsts)), key=firsts.__getitem__))

@@ -1,4 +1,4 @@
-"""Searches for a good plan.
+"""Searches for a good plan for a case file.
 
 `search` improves several initial plans (initial_plan.py) by simulated annealing (annealing.py).
 `solve` runs it on all cores. Its worker processes import this module, so it must not import torch.
@@ -12,11 +12,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from node.pipeline.planning.annealing import UNLIMITED, improve
+from node.pipeline.planning.annealing import improve
 from node.pipeline.planning.initial_plan import construct
 from node.pipeline.planning.problem import Case, Plan
 from node.pipeline.planning.simulate import Done, simulate
-from node.pipeline.planning.variants import expected_s
 from protocol.errors import UserError
 from protocol.helpers.child_process import Child
 
@@ -62,8 +61,8 @@ def solve(case: Case, *, seconds: float, seed: int = 0) -> Solution:
         found = [search(case, starts[::number], ends_at_s, seed)]
         found += [(Plan.from_json(plan), count) for plan, count in map(Child.receive, children)]
     solver_s = time.perf_counter() - started_s
-    plan, _ = min(found, key=lambda each: expected_s(case, each[0]))
-    iteration_s = expected_s(case, plan)
+    plan, _ = min(found, key=lambda each: simulate(case, each[0])[0])
+    iteration_s, timeline = simulate(case, plan)
     if iteration_s == math.inf:
         raise UserError(
             f"{case.name}: in every plan found, micro-batches wait for each other's slots forever; raise slots_per_node"
@@ -73,13 +72,11 @@ def solve(case: Case, *, seconds: float, seed: int = 0) -> Solution:
         iteration_s=iteration_s,
         solver_s=solver_s,
         num_evaluations=sum(count for _, count in found),
-        timeline=simulate(case, plan)[1],
+        timeline=timeline,
     )
 
 
-def search(
-    case: Case, starts: Sequence[Plan], ends_at_s: float, seed: int, max_moves: int = UNLIMITED
-) -> tuple[Plan, int]:
+def search(case: Case, starts: Sequence[Plan], ends_at_s: float, seed: int) -> tuple[Plan, int]:
     """Improve several initial plans for a short time, then the best result for the rest of the time. See `improve`.
 
     Args:
@@ -87,13 +84,10 @@ def search(
     """
     seconds = max(0.0, ends_at_s - time.monotonic())
     fraction = SHORT_SEARCH_FRACTION / len(starts)
-    found = [
-        improve(case, plan, seconds=fraction * seconds, seed=seed + number, max_moves=int(fraction * max_moves))
-        for number, plan in enumerate(starts)
-    ]
+    found = [improve(case, plan, seconds=fraction * seconds, seed=seed + number) for number, plan in enumerate(starts)]
     best = min((plan for plan, _ in found), key=lambda plan: simulate(case, plan)[0])
     rest = 1.0 - SHORT_SEARCH_FRACTION
-    last, count = improve(case, best, seconds=rest * seconds, seed=seed + len(starts), max_moves=int(rest * max_moves))
+    last, count = improve(case, best, seconds=rest * seconds, seed=seed + len(starts))
     return last, count + sum(each for _, each in found)
 
 

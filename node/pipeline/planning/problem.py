@@ -1,4 +1,4 @@
-"""The planning problem of a pipeline (`Case`), its solution (`Plan`), and the rules for the paths of micro-batches.
+"""What planning starts from (`Costs`, `Case`), its result (`Plan`), and the rules for the paths of micro-batches.
 
 A micro-batch starts in stage 0, visits `path_length` different stages, and returns along the same path with its
 gradient. The stages are visited roughly in order, by the rules of SkipPipe's published code (arXiv 2502.19913):
@@ -22,8 +22,6 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, Self
 
-import numpy as np
-from numpy.typing import ArrayLike
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator, model_validator
 from pydantic.types import NonNegativeFloat, PositiveFloat, PositiveInt
 
@@ -34,15 +32,13 @@ MAX_STAGES = 64
 MAX_SWAPS = 2
 MAX_STEP = 4
 MAX_ORDERS = 50_000
-MIN_TRANSMIT_S = 1e-9
-"""Shortest time for which a payload may occupy a connection, so that its reciprocal stays finite."""
 MAX_FILE_BYTES = 256 << 20
 
 Partition = tuple[tuple[int, ...], ...]
 
 
 def is_order(stages: Sequence[int], num_stages: int, fixed_stages: int = 0) -> bool:
-    """Whether a micro-batch may visit these stages in this order. See `Case` for `fixed_stages`."""
+    """Whether a micro-batch may visit these stages in this order. See `Costs` for `fixed_stages`."""
     first = list(range(max(fixed_stages, 1)))
     if list(stages[: len(first)]) != first or len(set(stages)) != len(stages):
         return False
@@ -59,7 +55,7 @@ def is_order(stages: Sequence[int], num_stages: int, fixed_stages: int = 0) -> b
 
 @functools.cache
 def orders(num_stages: int, path_length: int, fixed_stages: int = 0) -> tuple[tuple[int, ...], ...]:
-    """All allowed orders of `path_length` stages. See `Case` for `fixed_stages`.
+    """All allowed orders of `path_length` stages. See `Costs` for `fixed_stages`.
 
     Raises:
         UserError: there are more than MAX_ORDERS of them.
@@ -86,17 +82,33 @@ def orders(num_stages: int, path_length: int, fixed_stages: int = 0) -> tuple[tu
     return found
 
 
+def stage_order(number: int, *, num_stages: int, path_length: int, fixed_stages: int) -> list[int]:
+    """The stages that micro-batch `number` of a live swarm visits. The late ones are evenly spaced, and take turns. So
+    each gets its share of training, whatever its speed."""
+    num_late = num_stages - fixed_stages
+    num_visits = path_length - fixed_stages
+    late = ((number * num_visits % num_late + visit * num_late) // num_visits for visit in range(num_visits))
+    return [*range(fixed_stages), *(fixed_stages + offset for offset in late)]
+
+
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The path of every micro-batch in one iteration.
+    """A placement, and the path of every micro-batch in one iteration. A peer is one stage on one node.
 
     Args:
-        partition: the nodes that hold each stage.
-        paths: the nodes that each micro-batch visits, in the order in which the micro-batches start.
+        partition: the peers of each stage.
+        paths: the peers that each micro-batch visits, in the order in which the micro-batches start.
+        hosts: the node of each peer. It is empty for a `Case`, where each node is one peer.
     """
 
     partition: Partition
     paths: tuple[tuple[int, ...], ...]
+    hosts: tuple[int, ...] = ()
+
+    @property
+    def stage_of(self) -> dict[int, int]:
+        """The stage of each peer."""
+        return {peer: stage for stage, peers in enumerate(self.partition) for peer in peers}
 
     def to_json(self) -> dict[str, Any]:
         """The format of PLAN.json."""
@@ -112,29 +124,25 @@ class Plan:
         return cls(tuple(map(tuple, fields["partition"])), paths)
 
 
-class Case(BaseModel):
-    """One planning problem, read from a JSON file with these fields or built from the records of a live swarm."""
+class Costs(BaseModel):
+    """The input of the cost model: the speeds of the nodes and their links, and the work of an iteration."""
 
     model_config = ConfigDict(frozen=True, extra="ignore", allow_inf_nan=False, use_attribute_docstrings=True)
 
-    name: str = Field(default="case", min_length=1, max_length=64)
-    """Shown above tables and pictures."""
     num_nodes: int = Field(ge=1, le=MAX_NODES)
     """Nodes are numbered 0 … num_nodes − 1."""
-    stage_sizes: tuple[PositiveInt, ...] = Field(min_length=1, max_length=MAX_STAGES)
-    """Number of nodes that hold each stage. The nodes of stage 0 start the micro-batches and compute their loss."""
+    stage_work: tuple[PositiveFloat, ...] = ()
+    """The forward pass of each stage, as a multiple of `forward_s`. In a `Case`, all are 1."""
     path_length: int = Field(ge=1)
     """Number of stages that a micro-batch visits, including stage 0."""
     fixed_stages: int = Field(default=0, ge=0)
     """Every path begins with this many first stages, and is in ascending order; 0 for SkipPipe's rules alone."""
     slots_per_node: tuple[PositiveInt, ...]
-    """Micro-batches that a node can hold between their forward and backward pass; one number applies to all nodes."""
+    """Micro-batches that each peer of a node can hold between their forward and backward pass."""
     rounds: int = Field(default=1, ge=1, le=1000)
     """A node of stage 0 starts slots × rounds micro-batches per iteration."""
     microbatches_per_node: int = Field(default=0, ge=0, le=100_000)
     """Micro-batches that a node of stage 0 starts per iteration; 0 means slots × rounds."""
-    max_visits: tuple[PositiveInt, ...] = ()
-    """Most micro-batches that may visit each node in one iteration; by default as many as it would start in stage 0."""
     forward_s: tuple[PositiveFloat, ...]
     """Time of a forward pass on each node."""
     backward_multiplier: float = Field(gt=0.0, le=100.0)
@@ -147,15 +155,31 @@ class Case(BaseModel):
     """Pause after the first task of a micro-batch, instead of `gap_s`."""
     link_s: tuple[tuple[NonNegativeFloat, ...], ...]
     """Time to send activations from node [row] to node [column] while there are no other transfers."""
-    uplink_s: tuple[float, ...] = ()
+    uplink_s: tuple[NonNegativeFloat, ...] = ()
     """The part of `link_s` in which activations occupy the sender's uplink. If left out, transfers do not slow
     each other down."""
-    downlink_s: tuple[float, ...] = ()
+    downlink_s: tuple[NonNegativeFloat, ...] = ()
     """The same for the receiver's downlink."""
-    closing_s: float = Field(default=0.0, ge=0.0)
-    """Time from the end of the last backward pass until all nodes have been told that the iteration is over."""
-    spread: float = Field(default=0.0, ge=0.0, le=1.0)
-    """Standard deviation of the logarithm of transfer times; for the times of passes it is half as large."""
+
+    @property
+    def num_stages(self) -> int:
+        """Stages are numbered 0 … num_stages − 1."""
+        return len(self.stage_work)
+
+    def starts(self, node: int) -> int:
+        """Micro-batches that a node of stage 0 starts in one iteration."""
+        return self.microbatches_per_node or self.slots_per_node[node] * self.rounds
+
+
+class Case(Costs):
+    """A planning problem from a JSON file. As in SkipPipe, each node holds one stage."""
+
+    name: str = Field(default="case", min_length=1, max_length=64)
+    """Shown above tables and pictures."""
+    stage_sizes: tuple[PositiveInt, ...] = Field(min_length=1, max_length=MAX_STAGES)
+    """Number of nodes that hold each stage. The nodes of stage 0 start the micro-batches and compute their loss."""
+    max_visits: tuple[PositiveInt, ...] = ()
+    """Most micro-batches that may visit each node in one iteration; by default as many as it would start in stage 0."""
     partition: Partition | None = None
     """The nodes that hold each stage; if left out, the planner chooses them."""
 
@@ -168,6 +192,7 @@ class Case(BaseModel):
     def _fields_agree(self) -> Self:
         nodes = self.num_nodes
         stages = self.stage_sizes
+        object.__setattr__(self, "stage_work", (1.0,) * len(stages))
         for name in ("slots_per_node", "max_visits", "uplink_s", "downlink_s"):
             values = getattr(self, name)
             if len(values) == 1:
@@ -190,31 +215,12 @@ class Case(BaseModel):
             raise ValueError(f"link_s must be {nodes} rows of {nodes} numbers")
         if len(self.uplink_s) != len(self.downlink_s):
             raise ValueError("give both uplink_s and downlink_s, or neither")
-        if any(time_s and time_s < MIN_TRANSMIT_S for time_s in (*self.uplink_s, *self.downlink_s)):
-            raise ValueError(f"uplink_s and downlink_s must be at least {MIN_TRANSMIT_S}, or 0 for unlimited bandwidth")
         if self.partition is not None:
             if sorted(node for stage in self.partition for node in stage) != list(range(nodes)):
                 raise ValueError("partition must contain every node exactly once")
             if tuple(map(len, self.partition)) != stages:
                 raise ValueError("partition must agree with stage_sizes")
         return self
-
-    @property
-    def num_stages(self) -> int:
-        """Stages are numbered 0 … num_stages − 1."""
-        return len(self.stage_sizes)
-
-    def starts(self, node: int) -> int:
-        """Micro-batches that a node of stage 0 starts in one iteration."""
-        return self.microbatches_per_node or self.slots_per_node[node] * self.rounds
-
-    def scaled(self, *, links: ArrayLike = 1.0, transmit: float = 1.0, passes: ArrayLike = 1.0) -> Case:
-        """The same case with its times multiplied: `link_s` by `links` [nodes, nodes], `uplink_s` and `downlink_s` by
-        `transmit`, and `forward_s` by `passes` [nodes]."""
-        factors = {"uplink_s": transmit, "downlink_s": transmit, "forward_s": passes}
-        times = {name: tuple(np.multiply(getattr(self, name), each).tolist()) for name, each in factors.items()}
-        link_s = tuple(map(tuple, np.multiply(self.link_s, links).tolist()))
-        return self.model_copy(update={"link_s": link_s, **times})
 
     def full_pipeline(self) -> Case:
         """The same case without skipped stages. `max_visits` is raised where that is necessary."""

@@ -1,5 +1,4 @@
-/* The event simulation that simulate.py describes. The tests have the same operations in Python
-   (reference_simulation.py), and both versions must agree to the last digit. */
+/* The event simulation of simulate.py, which explains it. The tests compare both versions. */
 
 #include <math.h>
 #include <stdint.h>
@@ -7,317 +6,179 @@
 
 #define NONE (-1)
 #define SAME_TIME_S 1e-12
-#define NOTHING 1e-9
-#define UNKNOWN (-1.0)
-#define HOLD_FRACTION 0.9 /* as in node/pipeline/passes/forwarder.py */
+#define BY_ARRIVAL (-2)
+#define FIRST (-1)
 
 typedef struct {
-    int32_t num_nodes, path_length;
+    int32_t num_nodes, num_peers, path_length;
     double backward_multiplier, loss_multiplier, gap_s, gap_first_s;
     const double *forward_s, *link_s;    /* [nodes], [nodes, nodes] */
     const double *uplink_s, *downlink_s; /* [nodes]; NULL where connections are not shared */
-    const int32_t *slots;                /* [nodes] */
-} Case;
+    const double *work;                  /* [peers] */
+    const int32_t *hosts, *slots;        /* [peers] */
+} Costs;
+
+typedef struct {
+    int32_t resource;
+    double work_s, gap_s, travel_s;
+    int32_t rank, task, peer, slots;
+    double left_s; /* until the end of the micro-batch, if nothing waits */
+} Operation;
 
 typedef struct {
     double free_at;
-    double up, down;           /* speed that is left on its connections, payloads per second */
-    int32_t num_up, num_down;  /* transfers on its connections whose speed is not known yet */
-    int32_t slots;
-    int32_t forward, others;   /* waiting microbatches: head of the list of each kind */
-    int32_t unsent, is_sending; /* head of the list of microbatches that wait for its uplink; whether one holds it */
+    int32_t waiting;           /* head of the list of waiting micro-batches */
     int32_t wakes, is_touched; /* whether the event that it is free is queued; whether an event now concerns it */
-} Node;
+} Resource;
 
 typedef struct {
-    double arrived;
-    int32_t task, next; /* the waiting task, and the next microbatch in the same list */
+    const Operation *operation, *last;
+    double rank;
+    int32_t next; /* in the list of its resource */
 } Microbatch;
 
-/* (time, microbatch, task): the task arrives at its node. (time, microbatch, ~task): the payload for that task is ready.
-   (time, -1 - node, 0): the node is free. (time, -1 - node, -1): a turn on its uplink ends. */
+/* A micro-batch arrives at the resource of its next operation. A negative number says that resource ~number is free. */
 typedef struct {
     double time;
-    int32_t microbatch, task;
+    int32_t number;
 } Event;
 
 typedef struct {
-    double left, speed; /* fraction of the payload that is not sent yet; fraction sent per second */
-    int32_t sender, receiver, microbatch, task;
-} Transfer;
-
-typedef struct {
-    const Case *c;
-    const int32_t *paths; /* [microbatches, path_length] */
-    Node *nodes;
+    Resource *resources;
     Microbatch *microbatches;
-    double *left; /* [microbatches, tasks]: time from a task's arrival to the end of its microbatch, if nothing waits */
-    Event *events;
-    Transfer *transfers;
-    int32_t *touched;
-    int32_t num_events, num_transfers, next_transfer; /* next_transfer ends first, at next_s */
-    double transfers_at, next_s;
+    Event *events; /* a heap */
+    int32_t *touched, *slots;
+    int32_t num_events;
 } State;
 
-/* ---- the heap of events */
-
-static int before(const Event *a, const Event *b) {
-    if (a->time != b->time) return a->time < b->time;
-    if (a->microbatch != b->microbatch) return a->microbatch < b->microbatch;
-    return a->task < b->task;
-}
-
-static void push(State *s, double time, int32_t microbatch, int32_t task) {
-    Event event = {time, microbatch, task};
+static void push(State *s, double time, int32_t number) {
     int32_t place = s->num_events++;
-    for (; place > 0 && before(&event, &s->events[(place - 1) / 2]); place = (place - 1) / 2)
+    for (; place > 0 && time < s->events[(place - 1) / 2].time; place = (place - 1) / 2)
         s->events[place] = s->events[(place - 1) / 2];
-    s->events[place] = event;
+    s->events[place] = (Event){time, number};
 }
 
-static Event pop(State *s) {
+static int32_t pop(State *s) {
     Event first = s->events[0], last = s->events[--s->num_events];
     int32_t place = 0, child;
     while ((child = 2 * place + 1) < s->num_events) {
-        if (child + 1 < s->num_events && before(&s->events[child + 1], &s->events[child])) child++;
-        if (!before(&s->events[child], &last)) break;
+        if (child + 1 < s->num_events && s->events[child + 1].time < s->events[child].time) child++;
+        if (last.time <= s->events[child].time) break;
         s->events[place] = s->events[child];
         place = child;
     }
     s->events[place] = last;
-    return first;
+    return first.number;
 }
 
-/* ---- tasks: k forward passes, the loss, k backward passes */
-
-static int32_t node_of(const State *s, int32_t microbatch, int32_t task) {
-    int32_t k = s->c->path_length;
-    return s->paths[(int64_t)microbatch * k + (task < k ? task : task == k ? 0 : 2 * k - task)];
-}
-
-static double duration_of(const State *s, int32_t microbatch, int32_t task) {
-    double forward_s = s->c->forward_s[node_of(s, microbatch, task)];
-    int32_t k = s->c->path_length;
-    return task < k ? forward_s : forward_s * (task == k ? s->c->loss_multiplier : s->c->backward_multiplier);
-}
-
-static double link_of(const State *s, int32_t from, int32_t to) {
-    return from == to ? 0.0 : s->c->link_s[(int64_t)from * s->c->num_nodes + to];
-}
-
-/* ---- transfers that share connections */
-
-static double transmit_s(const Case *c, int32_t sender, int32_t receiver) {
-    double up_s = c->uplink_s[sender], down_s = c->downlink_s[receiver];
-    return up_s > down_s ? up_s : down_s;
-}
-
-static void advance(State *s, double now) {
-    double passed_s = now - s->transfers_at;
-    int32_t i;
-    for (i = 0; i < s->num_transfers; i++) s->transfers[i].left -= s->transfers[i].speed * passed_s;
-    s->transfers_at = now;
-}
-
-static void share(State *s) {
-    Transfer *end = s->transfers + s->num_transfers, *each;
-    int32_t num_left = s->num_transfers;
-    for (each = s->transfers; each < end; each++) {
-        Node *sender = &s->nodes[each->sender], *receiver = &s->nodes[each->receiver];
-        double up_s = s->c->uplink_s[each->sender], down_s = s->c->downlink_s[each->receiver];
-        sender->up = up_s > 0.0 ? 1.0 / up_s : INFINITY, receiver->down = down_s > 0.0 ? 1.0 / down_s : INFINITY;
-        sender->num_up = receiver->num_down = 0;
-        each->speed = UNKNOWN;
-    }
-    for (each = s->transfers; each < end; each++) s->nodes[each->sender].num_up++, s->nodes[each->receiver].num_down++;
-    while (num_left) {
-        double least = INFINITY;
-        int32_t bottleneck = NONE, is_up = 1;
-        for (each = s->transfers; each < end; each++) {
-            const Node *sender = &s->nodes[each->sender], *receiver = &s->nodes[each->receiver];
-            if (each->speed != UNKNOWN) continue;
-            if (sender->up / sender->num_up < least) least = sender->up / sender->num_up, bottleneck = each->sender, is_up = 1;
-            if (receiver->down / receiver->num_down < least)
-                least = receiver->down / receiver->num_down, bottleneck = each->receiver, is_up = 0;
+/* Writes the operations of one micro-batch from `first` on, and returns the place after the last. */
+static Operation *list_operations(const Costs *c, const int32_t *path, Operation *first) {
+    int32_t k = c->path_length, n = c->num_nodes, before = path[0], task;
+    Operation *end = first, *each;
+    double left_s = 0.0;
+    for (task = 0; task <= 2 * k; task++) {
+        int32_t peer = path[task < k ? task : task == k ? 0 : 2 * k - task];
+        int32_t node = c->hosts[peer], sender = c->hosts[before];
+        int32_t rank = sender == node && before != peer ? FIRST : BY_ARRIVAL;
+        double link_s = c->link_s[(int64_t)sender * n + node], gap_s = task ? c->gap_s : c->gap_first_s;
+        double work = task == k ? c->loss_multiplier : c->work[peer] * (task < k ? 1.0 : c->backward_multiplier);
+        if (sender != node && c->uplink_s) {
+            double up_s = c->uplink_s[sender], down_s = c->downlink_s[node];
+            double travel_s = fmax(link_s, fmax(up_s, down_s));
+            *end++ = (Operation){n + sender, 0.0, up_s, 0.0, task, NONE, 0, 0, 0.0};
+            *end++ = (Operation){2 * n + node, 0.0, down_s, travel_s, BY_ARRIVAL, NONE, 0, 0, 0.0};
+        } else if (sender != node) {
+            end[-1].travel_s = link_s;
         }
-        for (each = s->transfers; each < end; each++) {
-            if (each->speed != UNKNOWN || (is_up ? each->sender : each->receiver) != bottleneck) continue;
-            each->speed = least;
-            s->nodes[each->sender].up -= least, s->nodes[each->sender].num_up--;
-            s->nodes[each->receiver].down -= least, s->nodes[each->receiver].num_down--;
-            num_left--;
-        }
+        *end++ = (Operation){node, c->forward_s[node] * work, gap_s, 0.0, rank, task, peer, (task < k) - (task > k), 0.0};
+        before = peer;
     }
-    s->next_s = INFINITY;
-    for (each = s->transfers; each < end; each++) {
-        double end_s = s->transfers_at + each->left / each->speed;
-        if (end_s < s->next_s) s->next_s = end_s, s->next_transfer = (int32_t)(each - s->transfers);
-    }
+    for (each = end; each > first; each--) each[-1].left_s = left_s += each[-1].work_s + each[-1].travel_s;
+    return end;
 }
 
-/* In a list of microbatches that wait for an uplink, the link that points to the most urgent one. */
-static int32_t *most_urgent(State *s, int32_t *list) {
-    int32_t *best = list, *place;
-    for (place = list; *place != NONE; place = &s->microbatches[*place].next)
-        if (s->microbatches[*place].task <= s->microbatches[*best].task) best = place; /* older ones come later */
-    return best;
-}
-
-static void send_next(State *s, double now, int32_t sender) {
-    Node *node = &s->nodes[sender];
-    int32_t *place = most_urgent(s, &node->unsent), chosen = *place;
-    node->is_sending = chosen != NONE;
-    if (node->is_sending) {
-        int32_t task = s->microbatches[chosen].task;
-        Transfer transfer = {1.0, UNKNOWN, sender, node_of(s, chosen, task), chosen, task};
-        *place = s->microbatches[chosen].next;
-        advance(s, now);
-        s->transfers[s->num_transfers++] = transfer;
-        share(s);
-        push(s, now + HOLD_FRACTION * s->c->uplink_s[sender], -1 - sender, -1);
-    }
-}
-
-static void queue_payload(State *s, Event event) {
-    int32_t task = ~event.task, sender = node_of(s, event.microbatch, task - 1), receiver = node_of(s, event.microbatch, task);
-    if (transmit_s(s->c, sender, receiver) > 0.0) {
-        Microbatch waiting = {event.time, task, s->nodes[sender].unsent};
-        s->microbatches[event.microbatch] = waiting, s->nodes[sender].unsent = event.microbatch;
-        if (!s->nodes[sender].is_sending) send_next(s, event.time, sender);
-    } else {
-        push(s, event.time + link_of(s, sender, receiver), event.microbatch, task);
-    }
-}
-
-static void end_transfers(State *s) {
-    int32_t i, kept = 0;
-    advance(s, s->next_s);
-    s->transfers[s->next_transfer].left = 0.0; /* exactly, despite rounding */
-    for (i = 0; i < s->num_transfers; i++) {
-        Transfer each = s->transfers[i];
-        if (each.left > NOTHING) {
-            s->transfers[kept++] = each;
-        } else {
-            double rest_s = link_of(s, each.sender, each.receiver) - transmit_s(s->c, each.sender, each.receiver);
-            push(s, s->transfers_at + (rest_s > 0.0 ? rest_s : 0.0), each.microbatch, each.task);
-        }
-    }
-    s->num_transfers = kept;
-    share(s);
-}
-
-static void carry(State *s) {
-    for (;;) {
-        if (s->num_transfers && (!s->num_events || s->next_s <= s->events[0].time)) {
-            end_transfers(s);
-        } else if (s->num_events && s->events[0].task < 0) {
-            Event event = pop(s);
-            if (event.microbatch < 0)
-                send_next(s, event.time, -1 - event.microbatch);
-            else
-                queue_payload(s, event);
-        } else {
-            return;
-        }
-    }
-}
-
-/* ---- the iteration */
-
-/* In a list of waiting microbatches, the link that points to the microbatch that arrived first. */
-static int32_t *first_of(State *s, int32_t *list) {
-    int32_t *best = list, *place;
+/* Removes the micro-batch that is next from a list, and returns it; NONE if all wait for slots. */
+static int32_t take_next(State *s, int32_t *list) {
+    int32_t *best = NULL, *place, chosen = NONE;
+    double rank = INFINITY;
     for (place = list; *place != NONE; place = &s->microbatches[*place].next) {
-        double arrived = s->microbatches[*place].arrived, earliest = s->microbatches[*best].arrived;
-        if (arrived < earliest || (arrived == earliest && *place < *best)) best = place;
+        const Microbatch *each = &s->microbatches[*place];
+        if (each->operation->slots > s->slots[each->operation->peer]) continue;
+        if (each->rank < rank || (each->rank == rank && *place < chosen)) best = place, chosen = *place, rank = each->rank;
     }
-    return best;
+    if (best) *best = s->microbatches[chosen].next;
+    return chosen;
 }
 
-static double run(State *s, int32_t num_microbatches, double cutoff_s, double *ends, double *starts) {
-    const Case *c = s->c;
-    int32_t tasks = 2 * c->path_length + 1, num_left = num_microbatches;
+/* Handles all events of this moment. Returns the number of resources that they concern, which are in `touched`. */
+static int32_t handle_events(State *s, double now) {
+    int32_t num_touched = 0;
+    while (s->num_events && s->events[0].time <= now + SAME_TIME_S) {
+        int32_t number = pop(s), place = number < 0 ? ~number : s->microbatches[number].operation->resource;
+        Resource *resource = &s->resources[place];
+        if (number < 0) {
+            resource->wakes = 0;
+        } else {
+            Microbatch *arrived = &s->microbatches[number];
+            arrived->rank = arrived->operation->rank == BY_ARRIVAL ? now : arrived->operation->rank;
+            arrived->next = resource->waiting, resource->waiting = number;
+        }
+        if (!resource->is_touched) resource->is_touched = 1, s->touched[num_touched++] = place;
+    }
+    return num_touched;
+}
+
+static double run(State *s, int32_t num_left, int64_t num_tasks, double cutoff_s, double *ends, double *starts) {
     double latest = 0.0;
-    for (;;) {
-        double now;
-        int32_t num_touched = 0;
-        if (c->uplink_s) carry(s);
-        if (!s->num_events) return num_left ? INFINITY : latest;
-        now = s->events[0].time;
-        /* All events of this moment are handled before any node chooses its next task. */
-        while (s->num_events && s->events[0].time <= now + SAME_TIME_S && s->events[0].task >= 0) {
-            Event event = pop(s);
-            int32_t number = event.microbatch < 0 ? -1 - event.microbatch : node_of(s, event.microbatch, event.task);
-            Node *node = &s->nodes[number];
-            if (event.microbatch < 0) {
-                node->wakes = 0;
-            } else {
-                int32_t *list = event.task < c->path_length ? &node->forward : &node->others;
-                Microbatch arrived = {now, event.task, *list};
-                if (now + s->left[(int64_t)event.microbatch * tasks + event.task] > cutoff_s) return INFINITY;
-                s->microbatches[event.microbatch] = arrived, *list = event.microbatch;
-            }
-            if (!node->is_touched) node->is_touched = 1, s->touched[num_touched++] = number;
-        }
+    while (s->num_events) {
+        double now = s->events[0].time;
+        int32_t num_touched = handle_events(s, now);
         while (num_touched) {
-            int32_t number = s->touched[--num_touched], chosen, task;
-            Node *node = &s->nodes[number];
-            node->is_touched = 0;
-            if (node->free_at <= now + SAME_TIME_S) {
-                int32_t *place = first_of(s, &node->others), *entering = first_of(s, &node->forward);
+            int32_t place = s->touched[--num_touched];
+            Resource *resource = &s->resources[place];
+            resource->is_touched = 0;
+            if (resource->free_at <= now + SAME_TIME_S) {
+                int32_t chosen = take_next(s, &resource->waiting);
+                const Operation *operation;
                 double end;
-                if (*entering != NONE && node->slots > 0 &&
-                    (*place == NONE || s->microbatches[*entering].arrived < s->microbatches[*place].arrived ||
-                     (s->microbatches[*entering].arrived == s->microbatches[*place].arrived && *entering < *place)))
-                    place = entering;
-                if (*place == NONE) continue;
-                chosen = *place, task = s->microbatches[chosen].task, *place = s->microbatches[chosen].next;
-                if (now + s->left[(int64_t)chosen * tasks + task] > cutoff_s) return INFINITY;
-                node->slots += task < c->path_length ? -1 : task > c->path_length;
-                if (starts) starts[(int64_t)chosen * tasks + task] = now;
-                end = now + duration_of(s, chosen, task);
-                node->free_at = end + (task ? c->gap_s : c->gap_first_s);
-                if (task + 1 == tasks) {
-                    num_left--, ends[chosen] = end;
-                    if (end > latest) latest = end;
-                } else {
-                    int32_t next = node_of(s, chosen, task + 1), is_shared = c->uplink_s && next != number;
-                    push(s, is_shared ? end : end + link_of(s, number, next), chosen, is_shared ? ~(task + 1) : task + 1);
-                }
+                if (chosen == NONE) continue;
+                operation = s->microbatches[chosen].operation++;
+                if (now + operation->left_s > cutoff_s) return INFINITY;
+                s->slots[operation->peer] -= operation->slots;
+                if (starts && operation->task != NONE) starts[chosen * num_tasks + operation->task] = now;
+                end = now + operation->work_s;
+                resource->free_at = end + operation->gap_s;
+                if (operation == s->microbatches[chosen].last)
+                    num_left--, ends[chosen] = end, latest = fmax(latest, end);
+                else
+                    push(s, end + operation->travel_s, chosen);
             }
-            if ((node->forward != NONE || node->others != NONE) && !node->wakes)
-                node->wakes = 1, push(s, node->free_at, -1 - number, 0);
+            if (resource->waiting != NONE && !resource->wakes) resource->wakes = 1, push(s, resource->free_at, ~place);
         }
     }
+    return num_left ? INFINITY : latest;
 }
 
-/* Returns the seconds that the iteration takes; infinity if it never ends, or would end after cutoff_s; NaN if there is
-   not enough memory. ends [microbatches] receives the time at which each microbatch ended. Unless it is NULL,
-   starts [microbatches, tasks] receives the time at which each task started. */
-double llm_node_simulate(const Case *c, int32_t num_microbatches, const int32_t *paths, double cutoff_s, double *ends, double *starts) {
-    size_t n = c->num_nodes, m = num_microbatches, tasks = 2 * (size_t)c->path_length + 1;
-    char *memory = calloc(1, n * (sizeof(Node) + 2 * sizeof(Event) + sizeof(int32_t)) +
-                                 m * (sizeof(Microbatch) + tasks * sizeof(double) + sizeof(Event) + sizeof(Transfer)));
+/* See `Simulator.run`. Returns NaN if there is not enough memory. */
+double llm_node_iteration(const Costs *c, int32_t num_microbatches, const int32_t *paths, double cutoff_s, double *ends, double *starts) {
+    size_t n = 3 * (size_t)c->num_nodes, m = num_microbatches, num_tasks = 2 * (size_t)c->path_length + 1, i;
+    void *memory = malloc(m * (3 * num_tasks * sizeof(Operation) + sizeof(Microbatch) + sizeof(Event)) +
+                          n * (sizeof(Resource) + sizeof(Event) + sizeof(int32_t)) + c->num_peers * sizeof(int32_t));
+    Operation *operations = memory;
     State s = {0};
     double result;
-    int32_t i, t;
     if (!memory) return NAN;
-    s.c = c, s.paths = paths, s.nodes = (Node *)memory;
-    s.microbatches = (Microbatch *)(s.nodes + n), s.left = (double *)(s.microbatches + m);
-    s.events = (Event *)(s.left + m * tasks), s.transfers = (Transfer *)(s.events + 2 * n + m);
-    s.touched = (int32_t *)(s.transfers + m);
-    for (i = 0; i < c->num_nodes; i++)
-        s.nodes[i].slots = c->slots[i], s.nodes[i].forward = s.nodes[i].others = s.nodes[i].unsent = NONE;
-    for (i = 0; i < num_microbatches; i++) {
-        double left = 0.0;
-        for (t = (int32_t)tasks - 1; t >= 0; t--) {
-            if (t + 1 < (int32_t)tasks) left += link_of(&s, node_of(&s, i, t), node_of(&s, i, t + 1));
-            left += duration_of(&s, i, t);
-            s.left[i * tasks + t] = left;
-        }
-        push(&s, 0.0, i, 0);
+    s.resources = (Resource *)(operations + 3 * num_tasks * m), s.microbatches = (Microbatch *)(s.resources + n);
+    s.events = (Event *)(s.microbatches + m), s.touched = (int32_t *)(s.events + n + m), s.slots = s.touched + n;
+    for (i = 0; i < n; i++) s.resources[i] = (Resource){0.0, NONE, 0, 0};
+    for (i = 0; i < (size_t)c->num_peers; i++) s.slots[i] = c->slots[i];
+    for (i = 0; i < m; i++) {
+        s.microbatches[i].operation = operations;
+        operations = list_operations(c, paths + i * c->path_length, operations);
+        s.microbatches[i].last = operations - 1;
+        push(&s, 0.0, (int32_t)i);
     }
-    result = run(&s, num_microbatches, cutoff_s, ends, starts);
+    result = run(&s, num_microbatches, (int64_t)num_tasks, cutoff_s, ends, starts);
     free(memory);
     return result;
 }

@@ -111,6 +111,7 @@ async def test_a_newcomer_that_gets_stage_0_during_an_iteration_does_not_stall_t
         swarm.start(tasks, "a", "b", step_s=0.8)
         await swarm.until("a", "iteration", number=2)
         swarm.start(tasks, "c", step_s=0.25)
+        await swarm.until("c", "stages")
         await asyncio.sleep(45.0)
         swarm.stop()
     assert sum(each["returned"] > 0 for each in swarm.events("c", "iteration")) >= 2
@@ -121,7 +122,9 @@ async def test_a_newcomer_seems_as_fast_as_an_equal_machine_that_has_measured_it
     without_snapshots: VirtualSwarm, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("node.pipeline.machine.LATEST_SPEED_WEIGHT", 1.0)
-    monkeypatch.setattr("node.pipeline.machine.FLOPS_PER_WEIGHT", 0.1)  # real passes are much slower than the trial
+    monkeypatch.setattr(
+        "node.pipeline.planning.swarm_costs.FLOPS_PER_WEIGHT", 0.1
+    )  # real passes are much slower than the trial
     swarm = without_snapshots
     async with story() as tasks:
         swarm.start(tasks, "a", step_s=PASS_S)

@@ -13,7 +13,6 @@ import torch
 from model.training.learning_rate import RateFactors
 from model.training.recipe import Recipe
 from model.training.savings import Savings
-from node.pipeline.passes.links import PROBE_PROTOCOL
 from node.pipeline.steps import PipelineSteps
 from tests.node.learners.learners import device_learner, stage_learner
 from tests.node.pipeline.records import swarm
@@ -82,7 +81,6 @@ async def test_an_origin_rests_between_iterations_while_the_next_peer_is_dead() 
         session.progress.forward_s = 1.0
         session.run.facts.total_rounds = 0
         await origin.server.close()
-        origin.transport.unhandle(PROBE_PROTOCOL)
         source = Mock(next=AsyncMock(return_value=microbatches(1)[0]))
         steps = PipelineSteps(
             session,
@@ -93,5 +91,5 @@ async def test_an_origin_rests_between_iterations_while_the_next_peer_is_dead() 
             uplink=origin.uplink,
         )
         seconds = [(await steps.step())[1] for _ in range(3)]
-        assert asyncio.get_running_loop().time() - sum(seconds) == pytest.approx(2 * 30.0, abs=1.1)
+        assert asyncio.get_running_loop().time() - sum(seconds) == pytest.approx(2 * 3 * (1.0 + 10.0), rel=0.1)
         await steps.close()

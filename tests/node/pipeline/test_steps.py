@@ -16,14 +16,14 @@ from model.evaluate import LossSum
 from node.pipeline.passes.codec import FloatFormat
 from node.pipeline.passes.forwarder import Forwarder
 from node.pipeline.passes.stage_trainer import StageTrainer
-from node.pipeline.planning.live_planner import LivePlanner
-from node.pipeline.steps import STUCK_S, Iterations, heldout_microbatches
+from node.pipeline.planning.live_paths import LivePaths
+from node.pipeline.steps import STUCK_S, heldout_microbatches
 from protocol.identity import BlobId
 from protocol.simulated.links import LinkSpec
 from protocol.simulated.virtual_time import run_virtual
+from tests.bootstrap.stories import key_of
 from tests.node.learners.learners import stage_learner
 from tests.node.pipeline.planning.cases import without_simulator
-from tests.node.pipeline.stages import Pipeline
 from tests.node.runs import Run, changed, tiny_run, write_conversations
 from tests.node.virtual_swarm import Room, VirtualSwarm
 from tests.protocol.samples import set_link, virtual
@@ -91,10 +91,7 @@ def test_peers_train_in_stages_follow_plans_and_end_with_the_same_model(staged: 
         own = [step["loss"] for step in swarm.events(name, "step") if step["loss"] is not None]
         assert bool(own) == (stage == 0), "only stage 0 computes losses"
         assert not own or sum(own[-4:]) < sum(own[:4]) - 4 * 0.3
-        assert swarm.events(name, "plan")
-        assert all(0.009 < note.latency_s < 0.02 for note in swarm.peers[name].shown.progress.links), "it is 0.01 s"
-    planners = {(plan["number"], plan["planner"]) for name in NAMES for plan in swarm.events(name, "plan")}
-    assert len(planners) == len({number for number, _ in planners}), "all peers must follow the same plan"
+    assert {held[name] for name in NAMES if swarm.events(name, "plan")} == {0}
     iterations = [fields for name in NAMES for fields in swarm.events(name, "iteration")]
     last = max(each["number"] for each in iterations)
     disturbed = {each["number"] for each in iterations if each["lost"] or not each["complete"]}
@@ -102,12 +99,22 @@ def test_peers_train_in_stages_follow_plans_and_end_with_the_same_model(staged: 
 
 
 @pytest.mark.slow
-def test_peers_without_a_c_compiler_train_without_plans(staged: Run, tmp_path: Path) -> None:
-    swarm = machines_of(staged, tmp_path)
+@virtual
+async def test_all_origins_follow_one_plan_around_slow_links_without_a_c_compiler(
+    two_stages: Run, tmp_path: Path
+) -> None:
+    """a and b are in one region, c and d in another. Greedy paths would use all four links."""
+    swarm = machines_of(changed(two_stages, sync__total_rounds=0), tmp_path)
+    for one, other in ("ad", "cb"):
+        set_link(swarm.network, key_of(one).peer_id, key_of(other).peer_id, LinkSpec(latency_s=0.5))
     with without_simulator():
-        swarm.train(*NAMES, step_s=PASS_S)
-    assert all(swarm.summaries[name].finished and not swarm.events(name, "plan") for name in NAMES)
-    assert sum(losses(swarm)[-4:]) < sum(losses(swarm)[:4]) - 4 * 0.3
+        async with asyncio.TaskGroup() as tasks:
+            swarm.start(tasks, *"abcd", step_s=0.1)
+            await swarm.until("a", "iteration", number=12)
+            peers = {name: swarm.peers[name].shown for name in "abcd"}
+            visited = [{path[1] for path in peers[name].progress.paths} for name in "ac"]
+            swarm.stop()
+    assert visited == [{peers[name].session.run.peer} for name in "bd"]
 
 
 @pytest.mark.slow
@@ -226,7 +233,8 @@ def test_microbatches_return_although_a_whole_stage_or_one_of_two_origins_is_slo
             for name in step_s:
                 tasks.create_task(swarm.live(name, step_s=step_s[name]))
 
-    run_virtual(story())
+    with mock.patch("node.pipeline.planning.placement.SPARE_TOLERANCE", 10.0):  # or the slow origin stays a spare
+        run_virtual(story())
     assert stages(swarm) == {name: int(name == "a") for name in step_s}
     iterations = [fields for name in step_s for fields in swarm.events(name, "iteration")]
     # The last iteration is cut short at the end of the run. In the one before, the peer of stage 1 may leave first.
@@ -270,7 +278,7 @@ def test_a_broken_link_delays_only_a_few_iterations(two_stages: Run, tmp_path: P
             set_link(swarm.network, peers[0], peers[1], LinkSpec(latency_s=1e6))
 
     # Plans are disabled, because with a plan no micro-batch might use the broken link.
-    with mock.patch.object(LivePlanner, "_make", mock.AsyncMock()):
+    with mock.patch.object(LivePaths, "update_plan", mock.AsyncMock()):
         run_virtual(story())
     for name in NAMES[:4]:
         iterations = [fields for fields in swarm.events(name, "iteration") if fields["number"] > cut_at + 1]
@@ -298,21 +306,3 @@ async def test_another_peer_rebuilds_a_stage_that_has_lost_all_its_peers(staged:
     assert {tuple(swarm.summaries[name].stages or ()) for name in survivors} == {(0,), (1,), (2,)}
     assert all(swarm.summaries[name].finished for name in survivors)
     assert losses(swarm)[-1] < math.log(300) - 0.5
-
-
-@virtual
-async def test_the_length_of_an_iteration_does_not_include_the_inner_step() -> None:
-    """The planner compares it with the length of a simulated iteration, which has no inner step."""
-    async with Pipeline(2) as pipeline:
-        peer = pipeline.at(1)
-        peer.compute.stalls["step"] = 30.0
-
-        def step() -> int:
-            return 0
-
-        asyncio.get_running_loop().call_later(2.0, peer.server.microbatches.note_end, pipeline.at(0).peer, 0)
-        stats = await Iterations(peer.server, stage=1, step_optimizer=step, choose_paths=lambda *_: []).run(
-            timeout_s=60.0
-        )
-        assert stats.is_complete
-        assert stats.seconds == pytest.approx(2.0)

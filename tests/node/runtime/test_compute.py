@@ -7,7 +7,6 @@ import threading
 import time
 from collections.abc import Iterator
 
-import psutil
 import pytest
 import torch
 
@@ -117,38 +116,6 @@ async def test_a_priority_that_the_user_has_lowered_further_is_kept() -> None:
         return asyncio.run(ThreadCompute().run(os.getpriority, os.PRIO_PROCESS, 0))
 
     assert await asyncio.to_thread(in_a_thread_of_lowest_priority) == 19
-
-
-# ---- processes of their own
-
-
-async def test_run_in_process_uses_another_process_which_ends_when_the_caller_is_cancelled(
-    compute: ThreadCompute,
-) -> None:
-    there = await compute.run_in_process(os.getpid)
-    assert there != os.getpid()
-    before = set(psutil.Process().children())
-    slow = asyncio.create_task(compute.run_in_process(time.sleep, 3600))
-    await asyncio.sleep(0)
-    (child,) = set(psutil.Process().children()) - before
-    assert child.nice() >= NICENESS
-    slow.cancel()
-    with pytest.raises(asyncio.CancelledError):
-        await slow
-    assert not child.is_running()
-
-
-async def test_run_in_process_gives_up_after_its_time_limit(
-    compute: ThreadCompute, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("node.runtime.compute.PROCESS_TIMEOUT_S", 0.01)
-    with pytest.raises(TimeoutError):
-        await compute.run_in_process(time.sleep, 3600)
-
-
-async def test_run_in_process_raises_an_error_if_its_process_is_killed(compute: ThreadCompute) -> None:
-    with pytest.raises(ChildProcessError):
-        await compute.run_in_process(os._exit, 1)
 
 
 async def test_run_in_second_thread_does_not_wait_for_the_call_in_progress(compute: ThreadCompute) -> None:

@@ -206,14 +206,17 @@ def stage_peer_id(number: int, stage: int) -> PeerId:
 
 
 def machine(
-    number: int, stages: Sequence[int], *, name: str = "", room_gib: int = 8, **fields: Any
+    number: int, stages: Sequence[int], *, name: str = "", room_gib: int = 8, bytes_per_s: float = 1.25e6, **fields: Any
 ) -> list[PeerRecord]:
     """The records of a machine and its stage peers. A stage needs 2 GiB. `fields` replace those of the stage peers."""
     memory = StageMemory(stage_bytes=[2 << 30] * 6, room_bytes=room_gib << 30, overhead_bytes=1 << 30)
     placement = Placement(number=1, stages={peer_id(1)[-8:]: [0], peer_id(number)[-8:]: list(stages)})
     idle = dict.fromkeys(("round", "tokens", "tokens_per_s", "exchanges_ok", "exchanges_failed"), 0)
     offer = MachineNote(memory=memory, flops=1e12, placement=placement)
-    records = [record(number, name=name, role="machine", state="serving", offer=offer, train_loss=None, **idle)]
+    links = [LinkNote(peer=peer_id(number)[-8:], latency_s=0.02, bytes_per_s=bytes_per_s)]
+    records = [
+        record(number, name=name, links=links, role="machine", state="serving", offer=offer, train_loss=None, **idle)
+    ]
     for stage in stages:
         proof = samples.certificate(peer_id(number)).delegated(
             samples.identity(number), to=samples.identity(100 * number + stage)
@@ -231,18 +234,12 @@ def paths(*routes: str) -> list[list[str]]:
     ]
 
 
-def link_from(number: int, stage: int, bytes_per_s: float) -> LinkNote:
-    """A measurement of the network link from a stage peer."""
-    return LinkNote(peer=stage_peer_id(number, stage)[-8:], latency_s=0.02, bytes_per_s=bytes_per_s)
-
-
 def three_machines(*, attic_bytes_per_s: float = 2.5e6) -> list[PeerRecord]:
     """Six stages on three machines. A micro-batch visits one of the last three stages."""
-    links = [link_from(1, 0, 1.25e6), link_from(2, 2, attic_bytes_per_s), link_from(3, 4, 1.25e6)]
     return [
-        *machine(1, [0, 1], name="tower", room_gib=14, links=links, paths=paths("1122--", "112-3-", "112--3")),
-        *machine(2, [2, 3], name="attic", links=[*links, link_from(2, 3, 1e10)]),
-        *machine(3, [4, 5], name="laptop", room_gib=5, links=links, forward_s=0.2, backward_s=0.4),
+        *machine(1, [0, 1], name="tower", room_gib=14, paths=paths("1122--", "112-3-", "112--3")),
+        *machine(2, [2, 3], name="attic", bytes_per_s=attic_bytes_per_s),
+        *machine(3, [4, 5], name="laptop", room_gib=5, forward_s=0.2, backward_s=0.4),
     ]
 
 

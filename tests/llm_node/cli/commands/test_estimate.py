@@ -19,7 +19,6 @@ from node.data.traffic_estimate import DIRECTORY_BYTES_PER_DAY, daily_traffic
 from node.peer.options import PeerOptions
 from node.units import needed_gibibytes, size
 from tests.llm_node.cli.runner import done, refused
-from tests.node.pipeline.planning.cases import needs_simulator, without_simulator
 from tests.node.runs import write_corpus
 
 
@@ -110,7 +109,6 @@ def test_stages_need_less_memory_and_are_limited_by_the_uplink() -> None:
     assert split["peer"]["daily_traffic_bytes"] == pytest.approx(2.5e6 * 86_400, rel=0.1)
 
 
-@needs_simulator
 def test_init_and_estimate_say_how_much_of_the_time_a_stage_computes() -> None:
     options = ("--model=1b", "--kind=rtx4090", "--stages=4")
     time = estimated(*options)["swarm"]["stage_time"]
@@ -134,22 +132,11 @@ def test_fewer_peers_than_stages_need_more_memory_each() -> None:
     assert three["swarm"]["tokens"] == pytest.approx(3 * one["swarm"]["tokens"])
 
 
-def test_without_a_c_compiler_only_the_times_of_stages_are_missing() -> None:
-    with without_simulator():
-        assert "install a C compiler" in " ".join(done("estimate", "--model=1b", "--stages=4").split())
-        assert "compiler" not in done("estimate", "--model=1b")
-        assert "use --stages only" in " ".join(
-            short_estimate_lines(planned_run("1b", overrides={"pipeline.stages": 4}))
-        )
-
-
-@needs_simulator
 def test_init_computes_the_share_with_the_uplink_of_the_run() -> None:
     lines = short_estimate_lines(planned_run("1b", overrides={"pipeline.stages": 4, "sync.uplink_mbit": 500}))
     assert any(line.startswith("At 500 Mbit/s, an RTX 4090 computes") for line in lines)
 
 
-@needs_simulator
 def test_a_very_small_share_and_time_are_shown_as_plain_numbers() -> None:
     shown = done("estimate", "--model=1m", "--stages=2", "--tflops=1000", "--uplink-mbit=0.01")
     assert re.search(r"about 0\.0000+[1-9]+ % of the time: 0\.00+[1-9]+ s", " ".join(shown.split()))

@@ -14,7 +14,6 @@ from protocol.errors import UserError
 from tests.node.pipeline.planning.cases import (
     case_fields,
     drawn_case,
-    needs_simulator,
     violations,
     without_simulator,
 )
@@ -27,12 +26,10 @@ def run_plan(folder: Path, fields: Any, *options: str) -> Result:
         return CliRunner().invoke(app, ["plan", str(folder / "case.json"), "--seconds", "0.3", *options])
 
 
-def test_without_a_c_compiler_planning_ends_with_one_line(tmp_path: Path) -> None:
+def test_planning_needs_no_c_compiler(tmp_path: Path) -> None:
     with without_simulator():
         result = run_plan(tmp_path, case_fields(1))
-    assert isinstance(result.exception, UserError)
-    (line,) = str(result.exception).splitlines()
-    assert "install a C compiler" in line
+    assert "iterations simulated" in result.output
 
 
 @pytest.mark.slow
@@ -50,7 +47,6 @@ def test_the_command_prints_a_table_and_writes_the_plan_and_a_chart(tmp_path: Pa
     assert all(len(each["path"]) == len(answer["plan"]["partition"]) for each in answer["plan"]["microbatches"])
 
 
-@needs_simulator
 @pytest.mark.parametrize(
     ("fields", "reason"),
     [
@@ -77,7 +73,6 @@ def test_an_invalid_case_file_is_refused_in_one_line(tmp_path: Path, fields: Any
     assert "\n" not in str(result.exception)
 
 
-@needs_simulator
 def test_wrong_options_are_refused_in_one_line(tmp_path: Path) -> None:
     assert "must end with .svg or .png" in str(run_plan(tmp_path, case_fields(1), "--gantt", "a.pdf").exception)
     with mock.patch("importlib.util.find_spec", return_value=None):

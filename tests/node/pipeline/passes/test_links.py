@@ -1,101 +1,109 @@
-"""The measurements of the links that lead to a peer."""
+"""The measurements of the links that lead away from a machine."""
 
 import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from unittest.mock import Mock
 
 import pytest
 
+from node.pipeline.passes.forwarder import Uplink
 from node.pipeline.passes.links import (
-    ENOUGH_TRANSFERS,
-    FRESH_S,
     MAX_PROBE_BYTES,
-    MIN_PROBE_BYTES,
+    MAX_PROBES,
+    PAUSE_S,
     PROBE_PROTOCOL,
     NetworkLinks,
     Probe,
+    are_links_known,
 )
 from protocol.errors import LlmNodeError
 from protocol.run.records import MAX_LINKS, tail_of
 from protocol.simulated.links import LinkSpec
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.wire.messages import write_message
-from tests.node.pipeline.records import peer_id
+from tests.node.pipeline.planning.swarms import Offered, records_of, run_of
+from tests.node.pipeline.records import peer_id, record
 from tests.protocol.samples import Log, offenders, set_link, virtual
+from tests.protocol.uplinks import SharedUplinks
 
 SLOW, FAST = LinkSpec(latency_s=0.05, bytes_per_s=1e6), LinkSpec(latency_s=0.002, bytes_per_s=2e7)
-PAYLOAD_BYTES = 100_000
+RUN = run_of(2)
+
+
+@contextlib.asynccontextmanager
+async def measuring(network: MemoryNetwork, num_machines: int) -> AsyncIterator[Mock]:
+    """Machine 0 measures its links. Yields its session after a few seconds."""
+    async with contextlib.AsyncExitStack() as stack:
+        for number in reversed(range(num_machines)):
+            session = Mock(manifest=RUN)
+            session.node.transport = await stack.enter_async_context(MemoryTransport(network, peer_id(number)))
+            links = NetworkLinks(session, Uplink())
+        others = range(1, num_machines)
+        session.node.directory.peers = {peer_id(n): record(n, None, role="machine", state="serving") for n in others}
+        stack.callback(asyncio.create_task(links.run()).cancel)
+        await asyncio.sleep(5.0)
+        yield session
+
+
+def speeds(session: Mock, *numbers: int) -> list[float]:
+    found = {note.peer: note.bytes_per_s for note in session.progress.links}
+    return [found[tail_of(peer_id(number))] for number in numbers]
 
 
 @virtual
-async def test_probes_measure_the_latency_and_the_speed_of_each_link() -> None:
-    network = MemoryNetwork()
+async def test_probes_measure_each_link_and_follow_a_change() -> None:
+    network = MemoryNetwork(link=FAST)
     set_link(network, peer_id(0), peer_id(1), SLOW)
-    set_link(network, peer_id(0), peer_id(2), FAST)
-    async with (
-        MemoryTransport(network, peer_id(0)) as own,
-        MemoryTransport(network, peer_id(1)) as slow,
-        MemoryTransport(network, peer_id(2)) as fast,
-    ):
-        links, *_ = [NetworkLinks(each, payload_bytes=PAYLOAD_BYTES) for each in (own, slow, fast)]
-        peers = [own.peer_id, peer_id(9), slow.peer_id, fast.peer_id]  # peer 9 does not exist
-        for _ in range(6):
-            await links.probe_next(peers)
-            await asyncio.sleep(1.0)
-        found = {note.peer: note for note in links.notes()}
-        assert set(found) == {tail_of(peer_id(1)), tail_of(peer_id(2))}
-        for number, spec in ((1, SLOW), (2, FAST)):
-            note = found[tail_of(peer_id(number))]
-            assert note.latency_s == pytest.approx(spec.latency_s, rel=0.05)
-            assert note.bytes_per_s == pytest.approx(spec.bytes_per_s, rel=0.1)
-        for _ in range(16):
-            links.note_transfer(slow.peer_id, 1_000_000, 2.0)
-        assert {note.peer: note for note in links.notes()}[tail_of(slow.peer_id)].bytes_per_s == 5e5
-        await links.probe_next([])
-        assert links.notes() == [], "measurements of peers that have left must be dropped"
+    async with measuring(network, 3) as session:
+        assert speeds(session, 1, 2) == pytest.approx([1e6, 2e7], rel=0.05)
+        assert max(note.latency_s for note in session.progress.links) == pytest.approx(0.05, rel=0.05)
+        set_link(network, peer_id(0), peer_id(2), SLOW)
+        await asyncio.sleep(3 * MAX_PROBES * PAUSE_S)
+        assert speeds(session, 2) == pytest.approx([1e6], rel=0.05)
+        assert session.node.transport.traffic.sent_bytes < 5000 * asyncio.get_running_loop().time()
+
+
+@pytest.mark.parametrize(("is_shared", "total"), [(True, 1e6), (False, 3e6)])
+@virtual
+async def test_probes_show_whether_the_uplink_or_the_receivers_are_the_limit(is_shared: bool, total: float) -> None:
+    network = SharedUplinks(lambda _: 1e6, latency_s=0.05) if is_shared else MemoryNetwork(link=SLOW)
+    async with measuring(network, 4) as session:
+        await asyncio.sleep(5.0)
+        assert speeds(session, 0, 1) == pytest.approx([total, 1e6], rel=0.05)
 
 
 @virtual
-async def test_probes_transfer_a_payload_only_until_the_speed_of_the_link_is_known() -> None:
-    network = MemoryNetwork(link=SLOW)
-    async with MemoryTransport(network, peer_id(0)) as own, MemoryTransport(network, peer_id(1)) as other:
-        links, _ = NetworkLinks(own, payload_bytes=PAYLOAD_BYTES), NetworkLinks(other, payload_bytes=PAYLOAD_BYTES)
-        sent = []
-        for pause_s in (1.0,) * 6 + (FRESH_S, 1.0):
-            before = other.traffic.sent_bytes
-            await links.probe_next([other.peer_id])
-            sent.append(other.traffic.sent_bytes - before)
-            await asyncio.sleep(pause_s)
-    carried = [num_bytes >= PAYLOAD_BYTES for num_bytes in sent]
-    assert carried == [False] + [True] * (ENOUGH_TRANSFERS - 1) + [False] * 3 + [True]
-    assert MIN_PROBE_BYTES <= sent[0] < MIN_PROBE_BYTES + 1000, "the first probe must be small"
-    assert max(sent) < PAYLOAD_BYTES + 1000
+async def test_a_machine_that_cannot_be_reached_is_listed_without_a_speed_until_it_has_left() -> None:
+    async with measuring(MemoryNetwork(link=FAST), 2) as session:
+        session.node.directory.peers[peer_id(9)] = record(9, None, role="machine", state="serving")
+        await asyncio.sleep(20.0)
+        assert speeds(session, 9) == [0.0]
+        del session.node.directory.peers[peer_id(9)]
+        await asyncio.sleep(PAUSE_S)
+        assert [note.peer for note in session.progress.links] == [tail_of(peer_id(1))]
+
+
+def test_links_are_known_when_all_machines_have_tried_each_other() -> None:
+    records = records_of(RUN, dict.fromkeys("ab", Offered(1)))
+    assert are_links_known(records, RUN.stages)
+    assert not are_links_known([*records, *records_of(RUN, {"new": Offered(1)})], RUN.stages)
 
 
 @pytest.mark.expects_warning("broke the protocol /llm-node/probe")
 @virtual
-async def test_a_probe_that_asks_for_too_many_bytes_is_a_violation(caplog: Log) -> None:
+async def test_a_probe_with_too_many_bytes_is_a_violation(caplog: Log) -> None:
     async with (
-        MemoryTransport(network := MemoryNetwork(), peer_id(0)) as own,
-        MemoryTransport(network, peer_id(1)) as other,
+        measuring(MemoryNetwork(), 2) as session,
+        await session.node.transport.open(peer_id(1), PROBE_PROTOCOL) as stream,
     ):
-        NetworkLinks(own, payload_bytes=PAYLOAD_BYTES)
-        async with await other.open(own.peer_id, PROBE_PROTOCOL) as stream:
-            await write_message(stream, Probe.model_construct(num_bytes=MAX_PROBE_BYTES + 1))
-            with pytest.raises(LlmNodeError):
-                await stream.read_exactly(1)
-    assert offenders(caplog) == [other.peer_id]
+        await write_message(stream, Probe.model_construct(num_bytes=MAX_PROBE_BYTES + 1))
+        with pytest.raises(LlmNodeError):
+            await stream.read_exactly(1)
+    assert offenders(caplog) == [peer_id(0)]
 
 
 @virtual
 async def test_a_record_holds_a_limited_number_of_links() -> None:
-    network = MemoryNetwork(link=FAST)
-    others = [MemoryTransport(network, peer_id(number)) for number in range(1, MAX_LINKS + 4)]
-    async with MemoryTransport(network, peer_id(0)) as own:
-        links = NetworkLinks(own, payload_bytes=PAYLOAD_BYTES)
-        for transport in others:
-            await transport.__aenter__()
-            NetworkLinks(transport, payload_bytes=PAYLOAD_BYTES)
-        for _ in others:
-            await links.probe_next([transport.peer_id for transport in others])
-        assert len(links.notes()) == MAX_LINKS
-        for transport in others:
-            await transport.__aexit__(None, None, None)
+    async with measuring(MemoryNetwork(link=FAST), MAX_LINKS + 4) as session:
+        assert len(session.progress.links) == MAX_LINKS

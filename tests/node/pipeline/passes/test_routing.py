@@ -25,14 +25,14 @@ def one_peer_per_stage(spec: PipelineSpec, *, without: int | None = None) -> Sta
 
 def test_greedy_paths_are_valid_and_over_time_visit_all_peers() -> None:
     known = stages(*((number % 4, 0.1) for number in range(8)))
-    paths = [known.path(peer_id(0), seed=f"{iteration}") for iteration in range(60)]
+    paths = [known.path(peer_id(0), number=iteration) for iteration in range(60)]
     assert all(path[0] == peer_id(0) and len(path) == 3 and known.is_path(path) for path in paths)
     assert {tuple(map(known.stage_of, path)) for path in paths} == {(0, 1, 2), (0, 1, 3), (0, 2, 3)}
     assert {peer for path in paths for peer in path[1:]} == {peer_id(number) for number in (1, 2, 3, 5, 6, 7)}
     again = []
     for _ in range(2):
         known.begin_iteration()
-        again.append(known.path(peer_id(0), seed="x"))
+        again.append(known.path(peer_id(0), number=1))
     assert again[0] == again[1]
 
 
@@ -40,7 +40,7 @@ def test_greedy_paths_are_valid_and_over_time_visit_all_peers() -> None:
 def test_greedy_and_planned_paths_skip_only_late_stages_and_never_step_back(num_stages: int, fixed: int) -> None:
     spec = PipelineSpec(stages=num_stages)
     known = one_peer_per_stage(spec)
-    drawn = {tuple(map(known.stage_of, known.path(peer_id(0), seed=str(number)))) for number in range(300)}
+    drawn = {tuple(map(known.stage_of, known.path(peer_id(0), number=number))) for number in range(300)}
     allowed = orders(num_stages, spec.path_length, spec.fixed_stages)
     assert drawn <= set(allowed)
     assert all(order[:fixed] == tuple(range(fixed)) and list(order) == sorted(order) for order in allowed)
@@ -51,9 +51,9 @@ def test_greedy_and_planned_paths_skip_only_late_stages_and_never_step_back(num_
 def test_greedy_paths_give_each_stage_its_share(num_stages: int, skip_ratio: float) -> None:
     spec = PipelineSpec(stages=num_stages, skip_ratio=skip_ratio)
     known = one_peer_per_stage(spec)
-    visits = Counter(peer for number in range(600) for peer in known.path(peer_id(0), seed=str(number)))
+    visits = Counter(peer for number in range(600) for peer in known.path(peer_id(0), number=number))
     fractions = [visits[peer_id(stage)] / 600 for stage in range(num_stages)]
-    assert fractions == pytest.approx([spec.visit_fraction(stage) for stage in range(num_stages)], abs=0.06)
+    assert fractions == pytest.approx([spec.visit_fraction(stage) for stage in range(num_stages)], abs=0.005)
 
 
 def test_a_pipeline_is_complete_only_if_also_the_stages_that_may_be_skipped_have_peers() -> None:
@@ -71,13 +71,13 @@ def test_a_peer_that_leaves_can_be_replaced_until_the_iteration_ends() -> None:
 
 def test_a_path_through_all_stages_visits_them_in_order() -> None:
     known = stages(*((number % 4, 0.1) for number in range(8)), path_length=4)
-    assert {tuple(map(known.stage_of, known.path(peer_id(0), seed=str(n)))) for n in range(100)} == {(0, 1, 2, 3)}
+    assert {tuple(map(known.stage_of, known.path(peer_id(0), number=n))) for n in range(100)} == {(0, 1, 2, 3)}
 
 
 def test_valid_paths_are_found_in_a_pipeline_of_64_stages() -> None:
     long = stages(*((number, 0.0) for number in range(64)), num_stages=64, path_length=48)
     for number in range(20):
-        path = long.path(peer_id(0), seed=str(number))
+        path = long.path(peer_id(0), number=number)
         assert is_order([long.stage_of(peer) or 0 for peer in path], 64)
 
 
@@ -85,16 +85,16 @@ def test_valid_paths_are_found_in_a_pipeline_of_64_stages() -> None:
 def test_faster_peers_get_more_microbatches_but_an_impossible_speed_does_not_attract_all(
     claimed_s: float, fraction: int
 ) -> None:
-    known = stages((0, 1.0), (1, claimed_s), (1, 3.0), path_length=2)
-    given = [known.path(peer_id(0), seed=str(number))[1] for number in range(8)]
+    known = stages((0, 1.0), (1, claimed_s), (1, 3.0), num_stages=2, path_length=2)
+    given = [known.path(peer_id(0), number=number)[1] for number in range(8)]
     assert given.count(peer_id(1)) == fraction
-    more = [known.path(peer_id(0), seed=str(number))[1] for number in range(200)]
+    more = [known.path(peer_id(0), number=number)[1] for number in range(200)]
     assert peer_id(2) in more
 
 
 def test_paths_skip_stages_without_a_peer() -> None:
     known = stages((0, 0.0), (3, 0.0))
-    assert known.path(peer_id(0), seed="") == [peer_id(0), peer_id(1)]
+    assert known.path(peer_id(0), number=1) == [peer_id(0), peer_id(1)]
 
 
 def test_a_new_peer_is_chosen_only_if_its_stage_has_no_other() -> None:
@@ -102,18 +102,15 @@ def test_a_new_peer_is_chosen_only_if_its_stage_has_no_other() -> None:
     new = Holder(stage=1, forward_s=0.1, is_new=True)
     others = {peer_id(0): Holder(stage=0), peer_id(1): Holder(stage=1, forward_s=9.0)}
     known.update(others | {peer_id(2): new})
-    assert known.path(peer_id(0), seed="a") == [peer_id(0), peer_id(1)]
+    assert known.path(peer_id(0), number=1) == [peer_id(0), peer_id(1)]
     known.update({peer_id(0): Holder(stage=0), peer_id(2): new})
-    assert known.path(peer_id(0), seed="a") == [peer_id(0), peer_id(2)]
+    assert known.path(peer_id(0), number=1) == [peer_id(0), peer_id(2)]
 
 
-def test_peers_of_a_planned_path_that_have_left_are_replaced() -> None:
-    known = stages((0, 0.1), (1, 0.1), (2, 0.2), (2, 0.1))
-    repaired = known.path(peer_id(0), seed="", planned={1: peer_id(1), 2: peer_id(9)})
-    assert repaired == [peer_id(number) for number in (0, 1, 3)]
-    anew = known.path(peer_id(0), seed="", planned={1: peer_id(1), 3: peer_id(9)})
-    assert len(anew) == 3
-    assert known.is_path(anew)
+def test_a_planned_path_is_followed_only_if_it_is_valid_and_its_peers_are_there() -> None:
+    known = stages((0, 0.1), (1, 0.1), (2, 9.0), (2, 0.1), num_stages=3)
+    for planned, last in ((0, 1, 2), 2), ((0, 1, 9), 3), ((0, 2, 1), 3), ((0, 2), 3):
+        assert known.path(peer_id(0), number=0, planned=[*map(peer_id, planned)]) == [*map(peer_id, (0, 1, last))]
 
 
 def test_a_path_that_steps_back_is_refused() -> None:

@@ -15,7 +15,6 @@ from numpy.typing import NDArray
 
 from node.pipeline.planning.problem import Case, Plan, orders
 from node.pipeline.planning.simulate import Numbers
-from node.pipeline.planning.variants import variants
 
 MAX_PATHS = 20_000_000
 """Most paths that are evaluated exactly in one round of column generation, which takes about a second."""
@@ -36,17 +35,10 @@ class _Prices(NamedTuple):
 def lower_bound(case: Case, plan: Plan, *, seconds: float = 10.0) -> float:
     """Seconds that an iteration takes at least with any plan that has the same partition as `plan`.
 
-    If the case has a `spread`, the bound holds for the mean over its variants.
-
     Args:
         plan: a valid plan; its paths are the first columns.
         seconds: wall time after which the bound found so far is returned.
     """
-    drawn = variants(case)
-    return sum(_lower_bound(each, plan, seconds / len(drawn)) for each in drawn) / len(drawn) + case.closing_s
-
-
-def _lower_bound(case: Case, plan: Plan, seconds: float) -> float:
     program = _Program(case, plan)
     ends_at_s = time.perf_counter() + seconds
     best = program.shortest_trip_s

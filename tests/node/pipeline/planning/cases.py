@@ -5,15 +5,8 @@ from contextlib import AbstractContextManager
 from typing import Any
 from unittest import mock
 
-import pytest
-
 from node.pipeline.planning.problem import Case, Plan
-from node.pipeline.planning.simulate import has_simulator
 from tests.node.pipeline.planning import referee
-
-needs_simulator = pytest.mark.skipif(
-    not has_simulator(), reason="the pipeline planner is not compiled; install a C compiler, then run `make clean test`"
-)
 
 
 def case_fields(seed: int, **fields: Any) -> dict[str, Any]:

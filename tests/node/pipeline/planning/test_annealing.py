@@ -8,10 +8,9 @@ import pytest
 from node.pipeline.planning.annealing import improve
 from node.pipeline.planning.initial_plan import construct
 from node.pipeline.planning.simulate import simulate
-from tests.node.pipeline.planning.cases import SEEDS, drawn_case, needs_simulator, violations
+from tests.node.pipeline.planning.cases import SEEDS, drawn_case, violations
 
 
-@needs_simulator
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("is_free", [True, False])
 def test_the_search_returns_a_valid_plan_that_is_not_slower_than_the_first(seed: int, is_free: bool) -> None:
@@ -27,7 +26,6 @@ def test_the_search_returns_a_valid_plan_that_is_not_slower_than_the_first(seed:
     assert again == better
 
 
-@needs_simulator
 def test_a_full_pipeline_visits_all_stages_in_order() -> None:
     case = drawn_case(3).full_pipeline()
     plan, _ = improve(case, construct(case), seconds=60.0, max_moves=300)
@@ -36,7 +34,6 @@ def test_a_full_pipeline_visits_all_stages_in_order() -> None:
     assert {tuple(stage_of[node] for node in path) for path in plan.paths} == {tuple(range(case.num_stages))}
 
 
-@needs_simulator
 def test_fast_nodes_get_more_visits() -> None:
     case = drawn_case(4, max_visits=12)
     better, _ = improve(case, construct(case), seconds=60.0, max_moves=2000)

@@ -10,7 +10,7 @@ from node.pipeline.planning.initial_plan import construct
 from node.pipeline.planning.problem import Case, Plan, orders
 from node.pipeline.planning.simulate import simulate
 from tests.node.pipeline.planning.bounds import lower_bound
-from tests.node.pipeline.planning.cases import SEEDS, drawn_case, needs_simulator, violations
+from tests.node.pipeline.planning.cases import SEEDS, drawn_case, violations
 
 
 def best_of_all(case: Case, partition: tuple[tuple[int, ...], ...]) -> float:
@@ -26,7 +26,6 @@ def best_of_all(case: Case, partition: tuple[tuple[int, ...], ...]) -> float:
     return min(simulate(case, plan)[0] for plan in plans if not violations(case, plan))
 
 
-@needs_simulator
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("slots", [1, 3])
 def test_no_plan_is_faster_than_the_bound(monkeypatch: pytest.MonkeyPatch, seed: int, slots: int) -> None:
@@ -55,11 +54,10 @@ def test_no_plan_is_faster_than_the_bound(monkeypatch: pytest.MonkeyPatch, seed:
     assert 0.0 < lower_bound(case, plan) <= bound_s + 1e-9
 
 
-@needs_simulator
 @pytest.mark.parametrize("seed", SEEDS)
 def test_with_shared_bandwidth_the_bound_is_higher_but_still_below_the_time_of_a_good_plan(seed: int) -> None:
     rng, alone = random.Random(seed), drawn_case(seed)
     lines = {name: tuple(rng.uniform(0.5, 1.5) for _ in alone.forward_s) for name in ("uplink_s", "downlink_s")}
-    shared = alone.model_copy(update=lines | {"closing_s": 0.5})
+    shared = alone.model_copy(update=lines)
     plan, _ = improve(shared, construct(shared), seconds=60.0, max_moves=100)
-    assert lower_bound(alone, plan) <= lower_bound(shared, plan) <= simulate(shared, plan)[0]
+    assert lower_bound(alone, plan) - 1e-9 <= lower_bound(shared, plan) <= simulate(shared, plan)[0]

@@ -1,104 +1,143 @@
-"""Which machine gets which stages. A machine is written as (stages that fit, speed), and a placement as {"a": "012"}."""
+"""Which machine gets which stages."""
 
-from collections.abc import Mapping, Sequence
+import contextlib
+import itertools
+import random
+import threading
+from dataclasses import replace
+from unittest import mock
 
-from node.pipeline.planning.placement import Holdings, PlacementProblem
-from protocol.run.kinds import manifest_from_fields
-from protocol.run.records import MachineNote
-from tests.node.virtual_swarm import Room
-from tests.protocol.samples import manifest
+import pytest
 
+from node.pipeline.planning.placement import ProposedPlacement, backup_stages, plan_placement
+from node.pipeline.planning.simulate import Simulator
+from protocol.run.records import MAX_MACHINES, Placement
+from protocol.run.stages import offers_of
+from tests.node.pipeline.planning.cases import without_simulator
+from tests.node.pipeline.planning.swarms import Offered, propose, records_of, run_of
 
-def problem_of(
-    num_stages: int, saved: Mapping[str, Sequence[int]] = {}, /, **machines: tuple[int, float]
-) -> PlacementProblem:
-    """Each stage has one layer and is never skipped. The head is small, so all stages are about equally much work.
-    `saved` has the stages of which some machines have checkpoints."""
-    model = manifest().decoder.model_copy(
-        update={"num_layers": num_stages, "hidden_size": 512, "intermediate_size": 8192}
-    )
-    changes = {"kind": "stages", "model": model, "pipeline": {"stages": num_stages, "skip_ratio": 0.0}}
-    run = manifest_from_fields(manifest().model_dump(exclude_none=True) | changes)
-    offers = {
-        name: MachineNote(memory=Room(room).memory(run.stages), flops=1e9 * speed, saved=[*saved.get(name, ())])
-        for name, (room, speed) in machines.items()
-    }
-    return PlacementProblem(run, offers)
+GPU = 3000.0
+"""With this speed, machines wait for their links."""
 
 
-def kept(problem: PlacementProblem, **earlier: str) -> Holdings:
-    return problem.kept({name: [*map(int, stages)] for name, stages in earlier.items()})
+def counts(found: ProposedPlacement) -> list[int]:
+    return [*map(len, found.stages.values())]
 
 
-def written(held: Holdings | None) -> dict[str, str]:
-    assert held is not None
-    return {name: "".join(map(str, sorted(stages))) for name, stages in sorted(held.items())}
-
-
-def counts(held: Holdings | None) -> list[int]:
-    return [*map(len, written(held).values())]
-
-
-def test_machines_get_consecutive_stages_as_their_memory_allows() -> None:
-    problem = problem_of(6, a=(1, 9.0), b=(3, 1.0), c=(2, 1.0))
-    held = problem.completed(kept(problem))
-    assert counts(held) == [1, 3, 2]
-    assert all(stages in "012345" for stages in written(held).values())
+def test_machines_get_adjacent_stages_as_their_memory_allows() -> None:
+    found = propose(run_of(6), {"a": Offered(1, 9 * GPU), "b": Offered(3, GPU), "c": Offered(2, GPU)})
+    assert counts(found) == [1, 3, 2]
+    assert all(sum((stage + 1) % 6 not in own for stage in own) == 1 for own in found.stages.values())
 
 
 def test_with_enough_memory_the_stages_follow_the_speeds() -> None:
-    problem = problem_of(6, a=(6, 1.0), b=(6, 3.0), c=(6, 2.0))
-    assert counts(problem.completed(kept(problem))) == [1, 3, 2]
+    found = propose(run_of(6, microbatches=32), {"a": Offered(6, 1.0), "b": Offered(6, 3.0), "c": Offered(6, 2.0)})
+    assert counts(found) == [1, 3, 2]
 
 
-def test_no_stage_is_placed_unless_all_fit() -> None:
-    problem = problem_of(6, a=(2, 1.0), b=(3, 1.0))
-    assert problem.completed(kept(problem)) is None
-    assert problem.completed(kept(problem, a="01", b="23", gone="45")) is None
+async def test_no_stage_is_placed_unless_all_fit() -> None:
+    run = run_of(6)
+    for machines in {}, {"a": Offered(2), "b": Offered(3)}:
+        assert await plan_placement(records_of(run, machines), run, held={"gone": [4, 5]}, may_move=True) is None
+
+
+@pytest.mark.parametrize("has_compiler", [True, False])
+@pytest.mark.parametrize("rates", [*itertools.permutations((50, 25, 5))])
+def test_the_slow_link_gets_skipped_stages_in_every_order(rates: tuple[int, ...], has_compiler: bool) -> None:
+    """The rates may also have changed since the present placement was made."""
+    machines = {name: Offered(2, GPU, mbit) for name, mbit in zip("abc", rates, strict=True)}
+    with contextlib.nullcontext() if has_compiler else without_simulator():
+        for held in {}, {"a": [0, 1], "b": [2, 3], "c": [4, 5]}:
+            found = propose(run_of(6, skip_ratio=0.25, microbatches=6), machines, held)
+            assert found.stages["abc"[rates.index(5)]] < {3, 4, 5}
+
+
+def test_a_fast_uplink_is_recognized_although_all_its_partners_are_slow() -> None:
+    machines = {name: Offered(3, GPU, 100 if name == "c" else 10) for name in "abcd"}
+    assert propose(run_of(6, skip_ratio=0.25), machines).stages["c"] == {0, 1, 2}
+
+
+def test_an_organiser_with_a_slow_link_that_began_alone_keeps_only_skipped_stages() -> None:
+    machines = {"a": Offered(6, 30.0, 3), "b": Offered(2, GPU), "c": Offered(2, GPU)}
+    assert propose(run_of(6, skip_ratio=0.25), machines, {"a": range(6)}).stages["a"] < {3, 4, 5}
+
+
+def test_a_machine_keeps_the_whole_model_if_sending_takes_longer_than_computing() -> None:
+    assert counts(propose(run_of(4), dict.fromkeys("ab", Offered(4, GPU, 1)), {"a": range(4)})) == [4, 0]
+
+
+@pytest.mark.parametrize(("num_stages", "speed"), [(6, 10.0), (12, 30.0)])
+def test_a_fast_newcomer_does_not_stay_the_replica_of_a_slow_machine(num_stages: int, speed: float) -> None:
+    run = run_of(num_stages)
+    machines = {"fast": Offered(num_stages - 1, speed), "slow": Offered(1), "new": Offered(num_stages - 1, speed)}
+    found = propose(run, machines, {"fast": range(num_stages - 1), "slow": [num_stages - 1], "new": [num_stages - 1]})
+    assert found.before_s > 1.4 * found.after_s
+    assert found.after_s < 1.05 * propose(run, machines).after_s
 
 
 def test_the_others_keep_their_stages_and_take_over_those_that_they_have_backed_up() -> None:
-    before = problem_of(6, a=(3, 1.0), b=(3, 1.0), c=(3, 1.0))
-    held = kept(before, a="01", b="23", c="45")
-    backups = {name: before.backups(held, name) for name in held}
+    run = run_of(6)
+    held = {"a": {0, 1}, "b": {2, 3}, "c": {4, 5}}
+    backups = backup_stages(offers_of(records_of(run, dict.fromkeys(held, Offered(3))), run.stages), held)
     assert sorted(stage for stages in backups.values() for stage in stages) == list(range(6))
     for leaving in held:
-        problem = problem_of(6, **dict.fromkeys(held.keys() - {leaving}, (3, 1.0)))
-        after = problem.completed(kept(problem, **written(held)))
-        assert after == {name: held[name] | (backups[name] & held[leaving]) for name in held if name != leaving}
+        others = {name: Offered(3, GPU, copies=[*backups[name]]) for name in held if name != leaving}
+        found = propose(run, others, held, may_move=False)
+        assert found.stages == {name: held[name] | (backups[name] & held[leaving]) for name in others}
 
 
 def test_each_stage_has_a_backup_elsewhere_even_if_no_machine_could_take_it_over() -> None:
-    problem = problem_of(4, a=(2, 1.0), b=(2, 1.0))
-    held = kept(problem, a="01", b="23")
-    assert [problem.backups(held, name) for name in "ab"] == [{2, 3}, {0, 1}]
+    offers = offers_of(records_of(run_of(4), dict.fromkeys("ab", Offered(2))), range(4))
+    assert backup_stages(offers, {"a": [0, 1], "b": [2, 3]}) == {"a": {2, 3}, "b": {0, 1}}
 
 
-def test_a_stage_goes_to_the_machine_that_has_its_weights() -> None:
-    problem = problem_of(3, {"b": [2]}, a=(2, 5.0), b=(2, 1.0))
-    assert written(problem.completed(kept(problem, a="0", b="1", gone="2"))) == {"a": "0", "b": "12"}
-    assert written(kept(problem, a="01")) == {"a": "01", "b": "2"}, "a machine that returns"
+def test_a_missing_stage_goes_to_the_machine_that_has_its_weights() -> None:
+    machines = {"a": Offered(2, 5.0), "b": Offered(2, saved=[2])}
+    assert propose(run_of(3), machines, {"a": [0], "b": [1]}, may_move=False).stages == {"a": {0}, "b": {1, 2}}
 
 
-def test_a_newcomer_relieves_the_busiest_machine() -> None:
-    problem = problem_of(6, a=(6, 1.0), b=(6, 1.0), new=(6, 1.0))
-    after = written(problem.relieved(kept(problem, a="01", b="2345")))
-    assert after["a"] == "01"
-    assert {after["b"], after["new"]} == {"23", "45"}
+def test_a_newcomer_relieves_the_busiest_machine_with_few_moves() -> None:
+    found = propose(run_of(6), dict.fromkeys("abc", Offered(6)), {"a": [0, 1], "b": [2, 3, 4, 5]})
+    assert (counts(found), found.employs_spare) == ([2, 2, 2], True)
+    assert len(found.stages["a"] - {0, 1}) + len(found.stages["b"] - {2, 3, 4, 5}) <= 1
 
 
-def test_stages_stay_where_they_are_if_a_move_gains_little() -> None:
-    problem = problem_of(4, a=(4, 1.0), b=(4, 1.7))
-    held = kept(problem, a="01", b="23")
-    assert counts(problem.completed(kept(problem))) == [1, 3]
-    assert problem.relieved(held) == held
+def test_a_small_change_of_speed_moves_nothing() -> None:
+    machines = dict.fromkeys("abc", Offered(6))
+    held = propose(run_of(6), machines).stages
+    assert propose(run_of(6), machines | {"b": replace(machines["b"], speed=1.05)}, held).stages == held
 
 
 def test_a_spare_machine_becomes_a_replica_of_the_slowest_stage() -> None:
-    problem = problem_of(2, a=(1, 2.0), b=(1, 1.0), new=(1, 1.0))
-    assert written(problem.relieved(kept(problem, a="0", b="1"))) == {"a": "0", "b": "1", "new": "1"}
+    found = propose(run_of(2), {"a": Offered(1, 2.0), "b": Offered(1), "new": Offered(1)}, {"a": [0], "b": [1]})
+    assert found.stages == {"a": {0}, "b": {1}, "new": {1}}
 
 
 def test_a_replica_moves_to_a_stage_that_has_lost_its_machine() -> None:
-    problem = problem_of(2, a=(1, 1.0), b=(1, 1.0))
-    assert sorted(written(problem.completed(kept(problem, a="0", b="0", gone="1"))).values()) == ["0", "1"]
+    found = propose(run_of(2), dict.fromkeys("ab", Offered(1)), {"a": [0], "b": [0]}, may_move=False)
+    assert sorted(map(list, found.stages.values())) == [[0], [1]]
+
+
+async def test_the_search_does_not_run_on_the_event_loop() -> None:
+    threads = set()
+
+    def note_thread(*_: object) -> float:
+        threads.add(threading.current_thread())
+        return 1.0
+
+    with mock.patch.object(Simulator, "iteration_s", note_thread):
+        await plan_placement(records_of(run_of(2), {"a": Offered(2)}), run_of(2), held={}, may_move=True)
+    assert threads
+    assert threading.current_thread() not in threads
+
+
+@pytest.mark.slow
+def test_the_largest_swarm_gets_a_valid_placement_that_is_always_the_same() -> None:
+    rng = random.Random(0)
+    names = ["machin" + one + other for one, other in itertools.product("abcdefgh", repeat=2)]
+    machines = {name: Offered(2, rng.uniform(100, 400), rng.uniform(10, 100)) for name in names[:MAX_MACHINES]}
+    found, again = (propose(run_of(32, skip_ratio=0.25), machines) for _ in range(2))
+    assert found == again
+    assert max(counts(found)) <= 2
+    assert frozenset().union(*found.stages.values()) == set(range(32))
+    Placement(stages={name: sorted(own) for name, own in found.stages.items()})

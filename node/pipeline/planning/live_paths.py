@@ -1,0 +1,123 @@
+"""What a stage peer expects of the next iterations: how long they take, and which paths its micro-batches use.
+
+Paths need a search only if a stage has replicas. The peer of stage 0 with the lowest id then plans all
+paths, and the other peers of stage 0 ask it for theirs. Plans need no signature, because all members of a
+pipeline are trusted. Without a plan, micro-batches take greedy paths (node/pipeline/passes/routing.py).
+"""
+
+import asyncio
+import contextlib
+from collections import defaultdict
+from typing import Annotated
+
+from pydantic import Field
+
+from node.pipeline.passes.routing import StageMap
+from node.pipeline.planning.annealing import improve
+from node.pipeline.planning.problem import Costs, Plan
+from node.pipeline.planning.simulate import Simulator, num_simulations
+from node.pipeline.planning.swarm_costs import measured_flops, route, swarm_costs
+from node.pipeline.stage_records import Records
+from node.swarm.session import Session
+from protocol.errors import LlmNodeError
+from protocol.identity import PeerId
+from protocol.run.records import MAX_STAGES, IdTail, PeerRecord, tail_of
+from protocol.wire.messages import Message, read_message, write_message
+from protocol.wire.transport import Stream
+
+PLAN_PROTOCOL = "/llm-node/plan/1"
+PLAN_ITERATIONS = 16
+"""Iterations until the next plan."""
+MOVES_PER_MICROBATCH = 200
+MAX_TASKS = 10_000_000
+MAX_STOPS = 4096
+"""The paths in one message name at most this many peers. Further micro-batches take greedy paths."""
+FETCH_TIMEOUT_S = 10.0
+
+
+class PlannedPaths(Message):
+    """The paths of the caller's micro-batches; empty if there is no plan."""
+
+    paths: list[Annotated[list[IdTail], Field(max_length=MAX_STAGES)]] = Field(max_length=MAX_STOPS)
+
+
+class LivePaths:
+    """The expectations of one stage peer. `stages` must be kept up to date."""
+
+    def __init__(self, session: Session, stages: StageMap) -> None:
+        self._session = session
+        self._stages = stages
+        self._transport = session.node.transport
+        self._peer = self._transport.peer_id
+        self.iteration_s = 0.0
+        self.num_microbatches = session.manifest.pipeline.microbatches
+        """As many as this peer can start without delaying the others; only at stage 0."""
+        self._estimated_for: object = None
+        self._planned_for: object = None
+        self._paths: list[list[str]] = []
+        self._transport.handle(PLAN_PROTOCOL, self._serve)
+
+    def choose(self, iteration: int, count: int) -> list[list[PeerId]]:
+        """The paths of this peer's micro-batches in an iteration."""
+        peers = {tail_of(peer): peer for peer in self._stages.peers}
+        planned = [[peers.get(tail, PeerId("")) for tail in path] for path in self._paths_from(self._peer)]
+        planned += [[]] * count
+        first = (iteration + self._stages.holders(0).index(self._peer)) * count
+        return [self._stages.path(self._peer, number=first + place, planned=planned[place]) for place in range(count)]
+
+    async def estimate(self) -> None:
+        """Update `iteration_s` and `num_microbatches`, if the peers or their measurements have changed."""
+        records = self._stages.records
+        basis = self._stages.peers, [(r.forward_s, r.backward_s, r.links) for r in records.values()]
+        if basis != self._estimated_for and self._stages.is_complete:
+            costs, plan, peers = await asyncio.to_thread(self._route, records, self._stages.peers, 0)
+            self.iteration_s = await asyncio.to_thread(Simulator(costs).iteration_s, plan)
+            self.num_microbatches = sum(peers[path[0]] == self._peer for path in plan.paths)
+            self._estimated_for = basis
+
+    async def update_plan(self, iteration: int) -> None:
+        """Make or fetch the newest plan, if this peer needs one."""
+        origins = self._stages.holders(0)
+        members = self._stages.peers
+        number = iteration // PLAN_ITERATIONS
+        if self._peer not in origins or not self._stages.is_complete or len(members) == self._stages.num_stages:
+            self._paths = []
+        elif self._peer != origins[0]:
+            self._paths = await self._fetch(origins[0])
+        elif self._planned_for != (number, members):
+            self._planned_for = number, members
+            self._paths = await asyncio.to_thread(self._search, self._stages.records, members, number)
+            self._session.events.detail("plan", f"Planned the paths of {len(self._paths)} micro-batches", number=number)
+
+    def _route(self, records: Records, members: list[PeerId], number: int) -> tuple[Costs, Plan, list[str]]:
+        """The costs with the latest speeds, a first plan, and the id of each of its peers."""
+        manifest = self._session.manifest
+        machines = defaultdict[str, dict[int, PeerRecord]](dict)
+        for record in map(records.__getitem__, members):
+            machines[tail_of(record.machine)][record.stage or 0] = record
+        flops = {machine: measured_flops(own.values(), manifest) for machine, own in machines.items()}
+        costs = swarm_costs(records.values(), manifest, flops)
+        held = [*machines.values()]
+        plan = route(costs, held, iteration=number)
+        return costs, plan, [held[plan.hosts[peer]][stage].peer for peer, stage in plan.stage_of.items()]
+
+    def _search(self, records: Records, members: list[PeerId], number: int) -> list[list[str]]:
+        costs, plan, peers = self._route(records, members, number)
+        visited = set[int]().union(*plan.paths)
+        if any(map(visited.isdisjoint, plan.partition)):  # a late stage would learn nothing until the next plan
+            return []
+        max_moves = min(MOVES_PER_MICROBATCH * len(plan.paths), num_simulations(plan, max_tasks=MAX_TASKS))
+        plan, _ = improve(costs, plan, seed=number, max_moves=max_moves)
+        return [[tail_of(peers[peer]) for peer in path] for path in plan.paths]
+
+    def _paths_from(self, origin: PeerId) -> list[list[str]]:
+        return [path for path in self._paths if path[:1] == [tail_of(origin)]][: MAX_STOPS // self._stages.num_stages]
+
+    async def _serve(self, stream: Stream) -> None:
+        await write_message(stream, PlannedPaths(paths=self._paths_from(stream.peer)))
+
+    async def _fetch(self, leader: PeerId) -> list[list[str]]:
+        with contextlib.suppress(LlmNodeError, TimeoutError):
+            async with asyncio.timeout(FETCH_TIMEOUT_S), await self._transport.open(leader, PLAN_PROTOCOL) as stream:
+                return (await read_message(stream, PlannedPaths)).paths
+        return []
