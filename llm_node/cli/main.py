@@ -1,4 +1,5 @@
 """Entry point of the `llm-node` command. Errors that the user can fix are printed as one line, without a traceback.
+Notes that were added to an error follow it, each on its own line.
 
 Exit codes: 0 success, 1 error, 2 wrong options, 130 interrupted with Ctrl-C.
 """
@@ -43,7 +44,7 @@ def main() -> None:
         app()
     except LlmNodeError as error:
         warnings.lines.clear()  # the error alone is enough
-        sys.exit(f"llm-node: {pasteable(_one_line(error))}")
+        sys.exit(pasteable("\n".join([f"llm-node: {_one_line(error)}", *getattr(error, "__notes__", ())])))
     except ImportError as error:
         sys.exit(_missing(error))
     except KeyboardInterrupt:

@@ -1,7 +1,6 @@
 """What a run would need from each peer, and what it would achieve.
 
-All peers are taken to be equal, trusted and always online. A split model counts as pipelines that never wait, except for
-the uplink. With fewer peers than stages, each holds several consecutive stages. So its figures are upper bounds.
+All peers are taken to be equal, trusted and always online. node/pipeline/forecast.py calculates runs with stages.
 
 Suitable sizes and tokens follow Chinchilla's law, loss = E + A / parameters^α + B / tokens^β, with the corrected
 constants of Besiroglu et al. 2024 (arXiv 2404.10102, equation 3).
@@ -11,9 +10,6 @@ import math
 import sys
 from dataclasses import dataclass, replace
 
-import numpy as np
-
-from averaging.config import DEFAULT_CONFIG
 from averaging.pace import initial_round_s
 from bootstrap.creation.defaults import nearest_preset
 from llm_node.estimate.peer_kinds import PEER_KINDS, PeerKind
@@ -26,10 +22,9 @@ from node.data.disk_estimate import first_download_bytes, max_disk_bytes
 from node.data.traffic_estimate import daily_traffic
 from node.limits.monitor import WIRE_OVERHEAD
 from node.peer.pausing import run_needs
+from node.pipeline.advice import estimate_for_any_cpu
+from node.pipeline.forecast import PipelineForecast, flops_with_savings
 from node.pipeline.memory import StageEstimate
-from node.pipeline.passes.codec import ActivationCodec
-from node.pipeline.planning.problem import Case, Plan
-from node.pipeline.planning.simulate import Simulator
 from node.swarm.missing_stages import machine_bytes
 from protocol.run.manifest import UPLINK_BYTES_PER_S, Manifest
 
@@ -52,8 +47,7 @@ _FORWARD_FLOPS_PER_WEIGHT = 2
 _DAY_S = 86_400
 _FLOPS_PER_FROZEN_WEIGHT = 4
 """A frozen weight needs no gradient of its own."""
-_FORWARD_FRACTION = 1 / 3
-"""Of the operations of a step without activation checkpointing."""
+ADAPTERS_REMEDY = "adapters need less with a lower --lora or --set inner.sequence_tokens=N, and without --stages"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -94,7 +88,7 @@ class PeerNeeds:
         memory_bytes, saving_memory_bytes: free memory on the device, without and with `--save-memory`.
         main_memory_bytes, least_main_memory_bytes: beside a GPU, for full speed and at least; 0 if the CPU trains.
         bootstrap_memory_bytes: the further main memory of `train`.
-        fits, must_save: whether the device has enough memory, and only with savings; True and False if that is not known.
+        fits: whether the device has enough memory; True if that is not known.
         cost: of the savings that a peer chooses, or of `--save-memory` if its memory is not known; None for a split model.
         daily_traffic_bytes: in each direction.
         least_uplink_bytes_per_s: with less, not even one exchange ends in time.
@@ -106,7 +100,6 @@ class PeerNeeds:
     least_main_memory_bytes: float
     bootstrap_memory_bytes: float
     fits: bool
-    must_save: bool
     cost: SavingsCost | None
     download_bytes: float
     disk_bytes: float
@@ -115,36 +108,20 @@ class PeerNeeds:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class StageTime:
-    """The times of a peer in a pipeline.
-
-    Attributes:
-        computing_s, sending_s: what one micro-batch takes a peer, forward and backward.
-        sent_bytes: its activations and their gradient.
-        computing_fraction: the fraction of the time in which a peer computes, as a mean over the peers.
-    """
-
-    computing_s: float
-    sending_s: float
-    sent_bytes: float
-    computing_fraction: float
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class Outlook:
     """What the swarm achieves.
 
     Attributes:
         tokens: trained by all peers together.
-        is_uplink_bound: whether the stages wait for their activations.
-        stage_time: None if one peer has the whole model, or if the pipeline planner is not compiled.
+        tokens_per_s: of one peer, or of one pipeline.
+        computing_fraction: of a peer's time in a pipeline; None if the model is not split.
         speedup: how much sooner the swarm is assumed to reach a loss than one peer, or than one pipeline.
         suitable_tokens, best_num_parameters, best_preset: for training from scratch. A fine-tune has no best size.
     """
 
     tokens: float
-    is_uplink_bound: bool
-    stage_time: StageTime | None
+    tokens_per_s: float
+    computing_fraction: float | None
     speedup: float
     suitable_tokens: float
     best_num_parameters: float | None
@@ -163,18 +140,25 @@ def peer_needs(manifest: Manifest, budget: Budget) -> PeerNeeds:
     """What each peer needs, by the formulas of `join`."""
     kind = budget.kind
     memory = _memory_of(manifest, kind)
-    cost = None if manifest.stages else _savings_cost(memory, kind)
-    tokens_per_s = _tokens_per_s(manifest, budget) / (cost.slowdown if cost and kind.memory_bytes else 1.0)
-    activations = _DAY_S * tokens_per_s * _activation_bytes_per_token(manifest, budget)
-    traffic = daily_traffic(manifest, tokens_per_s=tokens_per_s, round_s=expected_round_s(manifest, budget))
-    if cost is None:
+    cost = None
+    num_parts = 1
+    if pipeline := _pipeline(manifest, budget):
+        num_parts = len(pipeline.held[-1])
+        sent, received = pipeline.traffic(_DAY_S, is_whole_run=False)
+        traffic = max(*sent, received)
         staged = stage_estimate(manifest, kind)
-        usual = float(machine_bytes(staged.memories[NO_SAVINGS], _pipeline_peers(manifest, budget)))
-        least = float(machine_bytes(staged.offer, _pipeline_peers(manifest, budget)))
+        usual = float(machine_bytes(staged.memories[NO_SAVINGS], len(pipeline.held)))
+        least = float(machine_bytes(staged.offer, len(pipeline.held)))
         main = least_main = staged.ram_bytes(least)
     else:
-        usual = memory.announced_bytes(memory.needed_bytes())
         is_known = kind.memory_bytes is not None
+        assumed = replace(memory, free_bytes=kind.main_memory_bytes)
+        cost = _savings_cost(
+            memory, memory.cheapest_savings() if is_known else assumed.most_savings(), flops=kind.flops
+        )
+        speed = outlook(manifest, budget).tokens_per_s
+        traffic = daily_traffic(manifest, tokens_per_s=speed, round_s=expected_round_s(manifest, budget)).total_bytes
+        usual = memory.announced_bytes(memory.needed_bytes())
         least = memory.announced_bytes(memory.least_bytes()) if is_known else least_bytes_on_any_cpu(manifest)
         main, least_main = _main_memory_bytes(memory, cost)
     available = math.inf if kind.memory_bytes is None else kind.memory_bytes + memory.announced_bytes(0)
@@ -185,11 +169,10 @@ def peer_needs(manifest: Manifest, budget: Budget) -> PeerNeeds:
         least_main_memory_bytes=least_main,
         bootstrap_memory_bytes=replace(memory, has_bootstrap_node=True).program_bytes - memory.program_bytes,
         fits=least <= available,
-        must_save=usual > available,
         cost=cost,
-        download_bytes=first_download_bytes(manifest),
+        download_bytes=num_parts * first_download_bytes(manifest),
         disk_bytes=max_disk_bytes(manifest),
-        daily_traffic_bytes=traffic.total_bytes + activations,
+        daily_traffic_bytes=traffic,
         least_uplink_bytes_per_s=WIRE_OVERHEAD * run_needs(manifest).bytes_per_s,
     )
 
@@ -197,14 +180,18 @@ def peer_needs(manifest: Manifest, budget: Budget) -> PeerNeeds:
 def stage_estimate(manifest: Manifest, kind: PeerKind) -> StageEstimate:
     """The memory for stages on a machine of this kind. A GPU has as much main memory beside it as it needs."""
     if kind.memory_bytes is None:
-        return max(StageEstimate.on_any_cpu(manifest), key=lambda each: machine_bytes(each.offer, 1))
+        return estimate_for_any_cpu(manifest)
     estimate = StageEstimate.like(_memory_of(manifest, kind))
     return replace(estimate, free_bytes=sys.maxsize) if has_own_memory(kind.device) else estimate
 
 
-def _pipeline_peers(manifest: Manifest, budget: Budget) -> int:
-    """The number of peers that hold one copy of the model together."""
-    return min(budget.num_peers, len(manifest.parts))
+def _pipeline(manifest: Manifest, budget: Budget) -> PipelineForecast | None:
+    if not manifest.stages:
+        return None
+    flops = budget.kind.flops * FLOPS_PER_WEIGHT * manifest.num_parameters / _flops_per_token(manifest)
+    if budget.kind.memory_bytes:
+        flops = flops_with_savings(stage_estimate(manifest, budget.kind), flops=flops, num_machines=budget.num_peers)
+    return PipelineForecast(manifest, budget.num_peers, flops, budget.uplink_bytes_per_s)
 
 
 def _memory_of(manifest: Manifest, kind: PeerKind) -> MemoryEstimate:
@@ -230,15 +217,17 @@ def _main_memory_bytes(memory: MemoryEstimate, cost: SavingsCost) -> tuple[float
     return memory.program_bytes + MEMORY_MARGIN * usual, memory.program_bytes + MEMORY_MARGIN * least
 
 
-def _savings_cost(memory: MemoryEstimate, kind: PeerKind) -> SavingsCost:
+def speed_with_savings(memory: MemoryEstimate, *, flops: float) -> float:
+    """The tokens per second of a peer with the full model and this memory."""
+    slowdown = _savings_cost(memory, memory.cheapest_savings(), flops=flops).slowdown
+    return flops / _flops_per_token(memory.manifest) / slowdown
+
+
+def _savings_cost(memory: MemoryEstimate, savings: Savings, *, flops: float) -> SavingsCost:
     manifest = memory.manifest
-    if kind.memory_bytes is None:
-        savings = replace(memory, free_bytes=kind.main_memory_bytes).most_savings()
-    else:
-        savings = memory.cheapest_savings()
     size = min(memory.micro_batch_size(savings), manifest.batch_sequences)
     repeated = _FORWARD_FLOPS_PER_WEIGHT * manifest.model.num_parameters * savings.checkpointing
-    usual_s = size * manifest.inner.sequence_tokens * _flops_per_token(manifest) / kind.flops
+    usual_s = size * manifest.inner.sequence_tokens * _flops_per_token(manifest) / flops
     computing_s = usual_s * (1 + repeated / _flops_per_token(manifest))
     read_bytes = 2 * memory.streamed_bytes(savings)
     reading_s = read_bytes / DISK_BYTES_PER_S
@@ -254,18 +243,21 @@ def _savings_cost(memory: MemoryEstimate, kind: PeerKind) -> SavingsCost:
 
 def outlook(manifest: Manifest, budget: Budget) -> Outlook:
     """What the swarm achieves."""
-    num_together = _pipeline_peers(manifest, budget)
-    num_replicas = budget.num_peers // num_together
-    tokens_per_s = _tokens_per_s(manifest, budget)
-    num_busy = tokens_per_s * _flops_per_token(manifest) / budget.kind.flops
-    if not manifest.stages and budget.kind.memory_bytes:
-        tokens_per_s /= _savings_cost(_memory_of(manifest, budget.kind), budget.kind).slowdown
+    num_replicas = budget.num_peers
+    flops = budget.kind.flops
+    tokens_per_s = flops / _flops_per_token(manifest)
+    if pipeline := _pipeline(manifest, budget):
+        num_replicas = pipeline.num_pipelines
+        tokens_per_s = pipeline.tokens_per_s
+        flops = tokens_per_s * _flops_per_token(manifest)
+    elif budget.kind.memory_bytes:
+        tokens_per_s = speed_with_savings(_memory_of(manifest, budget.kind), flops=flops)
     speedup = math.pow(num_replicas, SPEEDUP_EXPONENT) if manifest.num_partners else 1.0
-    best = best_num_parameters(num_busy * speedup * budget.kind.flops * budget.days * _DAY_S)
+    best = best_num_parameters(speedup * flops * budget.days * _DAY_S)
     return Outlook(
         tokens=num_replicas * tokens_per_s * budget.days * _DAY_S,
-        is_uplink_bound=not math.isclose(num_busy, num_together),
-        stage_time=_stage_time(manifest, budget) if num_together > 1 else None,
+        tokens_per_s=tokens_per_s,
+        computing_fraction=pipeline.computing_fraction if pipeline else None,
         speedup=speedup,
         suitable_tokens=suitable_tokens(manifest.model.num_parameters),
         best_num_parameters=None if manifest.is_fine_tuning else best,
@@ -284,63 +276,6 @@ def suitable_tokens(num_parameters: float) -> float:
     return math.pow(math.pow(num_parameters, _ALPHA) / _BALANCE, 1 / _BETA)
 
 
-def _tokens_per_s(manifest: Manifest, budget: Budget) -> float:
-    """The speed of one peer, or of one pipeline, without savings."""
-    computed = _pipeline_peers(manifest, budget) * budget.kind.flops / _flops_per_token(manifest)
-    if _pipeline_peers(manifest, budget) == 1:
-        return computed
-    return min(computed, _activation_bytes_per_s(manifest, budget) / _activation_bytes_per_token(manifest, budget))
-
-
-def _activation_bytes_per_s(manifest: Manifest, budget: Budget) -> float:
-    """Activations get at most what averaging leaves of the uplink."""
-    uplink = budget.uplink_bytes_per_s / WIRE_OVERHEAD
-    busy_fraction = DEFAULT_CONFIG.matchmaking.uplink.max_busy_fraction
-    return max(uplink - daily_traffic(manifest, tokens_per_s=0.0).total_bytes / _DAY_S, (1 - busy_fraction) * uplink)
-
-
-def _stage_time(manifest: Manifest, budget: Budget) -> StageTime:
-    """One iteration in the planner's simulation, where a peer's stages count as one. Only uplinks delay the payloads."""
-    token_s = _flops_per_token(manifest) / budget.kind.flops
-    spec = manifest.pipeline
-    num_peers = _pipeline_peers(manifest, budget)
-    path_length = max(2, math.ceil(num_peers * spec.path_length / spec.stages))
-    num_tokens = spec.microbatch_sequences * manifest.inner.sequence_tokens
-    payload_bytes = ActivationCodec.of_run(manifest).mean_bytes
-    forward_s = _FORWARD_FRACTION * num_tokens * token_s / num_peers
-    transmit_s = payload_bytes / _activation_bytes_per_s(manifest, budget)
-    case = Case(
-        num_nodes=num_peers,
-        stage_sizes=(1,) * num_peers,
-        path_length=path_length,
-        slots_per_node=(spec.slots,),
-        forward_s=(forward_s,) * num_peers,
-        backward_multiplier=1 / _FORWARD_FRACTION - 1,
-        loss_multiplier=0.0,
-        link_s=((transmit_s,) * num_peers,) * num_peers,
-        uplink_s=(transmit_s,),
-        downlink_s=(0.0,),
-    )
-    # The stages are equal, so it hardly matters which ones are skipped.
-    paths = np.tile(np.arange(path_length, dtype=np.int32), (spec.microbatches, 1))
-    iteration_s = Simulator(case).iteration_s(Plan(tuple((node,) for node in range(num_peers)), paths.tolist()))
-    computing_s = forward_s / _FORWARD_FRACTION
-    return StageTime(
-        computing_s=computing_s,
-        sending_s=2 * transmit_s,
-        sent_bytes=2 * payload_bytes,
-        computing_fraction=paths.size * computing_s / (num_peers * iteration_s),
-    )
-
-
 def _flops_per_token(manifest: Manifest) -> float:
     frozen = manifest.model.num_parameters if manifest.inner.lora_rank else 0
     return FLOPS_PER_WEIGHT * manifest.num_trained + _FLOPS_PER_FROZEN_WEIGHT * frozen
-
-
-def _activation_bytes_per_token(manifest: Manifest, budget: Budget) -> float:
-    """What a peer sends for one token: its activations, and later their gradient."""
-    if _pipeline_peers(manifest, budget) == 1:
-        return 0.0
-    num_tokens = manifest.pipeline.microbatch_sequences * manifest.inner.sequence_tokens
-    return 2 * ActivationCodec.of_run(manifest).mean_bytes / num_tokens

@@ -30,7 +30,7 @@ def least_swarm_s(manifest: Manifest) -> float:
 
 def is_too_short(manifest: Manifest, budget: Budget) -> bool:
     """Whether these peers would finish the run before averaging has helped them much."""
-    if not manifest.has_end or not manifest.num_partners:
+    if not manifest.has_end or outlook(manifest, budget).speedup == 1:  # no peers average
         return False
     return whole_run(manifest, budget).days * DAY_S < least_swarm_s(manifest)
 

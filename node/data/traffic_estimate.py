@@ -1,5 +1,6 @@
-"""What a peer receives in a day, or in a shorter run. It sends about as much. The activations of a pipeline are not included."""
+"""What a peer receives in a day, or in a shorter run. It sends about as much. For stages, see node/pipeline/forecast.py."""
 
+import math
 from typing import NamedTuple
 
 from model.data.shards import token_dtype
@@ -41,15 +42,20 @@ def daily_traffic(
     seconds = 86_400 * days
     per_partner = manifest.payload_bytes * seconds / (round_s or manifest.sync.shortest_round_s)
     # A snapshot has 4 bytes per weight. A peer downloads it at most once, and the peers share the work of sending it.
-    snapshots = 4 * manifest.num_trained / len(manifest.parts) * seconds / manifest.sync.snapshot_interval_s
+    snapshots = 4 * manifest.num_trained * seconds / manifest.sync.snapshot_interval_s
     if tokens_per_s is None:
-        tokens_per_s = FAST_GPU_FLOPS * len(manifest.parts) / (FLOPS_PER_WEIGHT * manifest.num_parameters)
-    text = _text_bytes(manifest, control, num_tokens=seconds * tokens_per_s)
+        tokens_per_s = FAST_GPU_FLOPS / (FLOPS_PER_WEIGHT * manifest.num_parameters)
+    text = text_bytes(manifest, control, num_tokens=seconds * tokens_per_s)
     total = manifest.num_partners * per_partner + snapshots + DIRECTORY_BYTES_PER_DAY * days + text
     return TrafficEstimate(per_partner, text, total)
 
 
-def _text_bytes(manifest: Manifest, control: Control | None, *, num_tokens: float) -> float:
+def directory_bytes_per_s(num_records: int) -> float:
+    """The traffic of the DHT, interpolated between the two figures of DIRECTORY_BYTES_PER_DAY."""
+    return DIRECTORY_BYTES_PER_DAY * min(1.0, math.pow(num_records / 32, 2 / 3)) / 86_400
+
+
+def text_bytes(manifest: Manifest, control: Control | None, *, num_tokens: float) -> float:
     """The download for training on this many tokens, or the whole dataset if a peer has room for it. It is never more than
     the whole dataset, if its size is known.
 

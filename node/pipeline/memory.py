@@ -9,6 +9,8 @@ import functools
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
 
+import torch
+
 from model.architectures.language_model import ModelPart
 from model.architectures.layers.precision import Precision
 from model.hardware.devices import has_own_memory, is_cpu, num_cores
@@ -218,6 +220,11 @@ class StageRecipes:
 
     def measure_flops(self) -> float:
         """The operations per second in a short trial. Call this on the compute thread."""
-        device = self._trial.device
-        flops = measure_speed(device, self._estimate.manifest).flops
-        return flops * min(self._estimate.num_threads / num_cores(), 1.0) if is_cpu(device) else flops
+        return trial_flops(self._estimate)
+
+
+def trial_flops(estimate: MemoryEstimate) -> float:
+    """The operations per second with the device and the threads of this estimate."""
+    device = torch.device(estimate.device)
+    flops = measure_speed(device, estimate.manifest).flops
+    return flops * min(estimate.num_threads / num_cores(), 1.0) if is_cpu(device) else flops

@@ -8,13 +8,13 @@ import torch
 
 from bootstrap.creation.defaults import FINE_TUNING_STEP_TOKENS, FULL_FINE_TUNING_OPTIMIZER
 from bootstrap.creation.new_run import planned_run
-from llm_node.cli.whole_run.memory_advice import suitable_split
 from model.architectures.layers.precision import Precision
 from model.architectures.transformer import Stage, enable_activation_checkpointing
 from model.training.initial_model import model_shapes
 from model.training.memory_estimate import MemoryEstimate
 from model.training.recipe import Recipe
 from node.peer.memory_budget import when_idle
+from node.pipeline.advice import suitable_split
 from node.pipeline.passes.stage_trainer import StageTrainer
 from node.runtime.compute import release_freed_memory
 from protocol.run.manifest import Manifest

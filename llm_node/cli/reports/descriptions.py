@@ -7,12 +7,12 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from bootstrap.creation.run_length import DAY_S
-from llm_node.cli.reports.estimate_report import pipeline_memory_text
 from llm_node.estimate.peer_kinds import PEER_KINDS
 from model.training.speed_trial import FLOPS_PER_WEIGHT
 from node.data.disk_estimate import first_download_bytes, max_disk_bytes
 from node.data.traffic_estimate import daily_traffic
 from node.limits.settings import Limits
+from node.pipeline.advice import pipeline_lines
 from node.units import count, duration, epochs_text, length_text, numbered, size, time_use_text
 from protocol.run.control import Control
 from protocol.run.manifest import Manifest, SyncSpec
@@ -23,6 +23,8 @@ from protocol.run.run_facts import ledger_under
 if TYPE_CHECKING:
     from node.peer.summary import Summary
 
+_EXAMPLE_FLOPS = {"small CPUs": PEER_KINDS["cpu"].flops, "fast GPUs": PEER_KINDS["rtx4090"].flops}
+
 
 def run_lines(manifest: Manifest, control: Control | None = None) -> list[str]:
     """A description of the run with the amendments in `control`, one sentence per line."""
@@ -30,16 +32,16 @@ def run_lines(manifest: Manifest, control: Control | None = None) -> list[str]:
     sync = manifest.sync
     averaging = {0: "no averaging", 1: "peers average in pairs", "all": "all peers average together"}
     partners = averaging.get(sync.wanted_partners, f"up to {manifest.num_partners} partners each")
-    download = size(first_download_bytes(manifest)) + " for each stage" * bool(manifest.stages)
+    pipeline = pipeline_lines(manifest, control, flops=_EXAMPLE_FLOPS)
+    download = size(first_download_bytes(manifest)) + " for each stage" * bool(pipeline)
     return [
         f"Run {manifest.name}, signed by {manifest.organiser}",
         _model_line(manifest, control),
         *_base_lines(manifest),
-        *_stage_lines(manifest),
         f"Length: {_length(manifest, control)}",
         f"{_rounds(manifest, control).capitalize()}; {partners}; run id {manifest.run_id[:8]}…",
         *_method_lines(sync),
-        *traffic_lines(manifest, control),
+        *(pipeline or _averaging_traffic_lines(manifest, control)),
         f"Download at the start: about {download}; disk space: up to {size(max_disk_bytes(manifest))}",
     ]
 
@@ -49,9 +51,9 @@ def host_lines(manifest: Manifest, control: Control) -> list[str]:
     return [
         _model_line(manifest, control),
         *_base_lines(manifest),
-        *_stage_lines(manifest),
         f"Length: {_length(manifest, control)}",
         *(f"{line}; {_rounds(manifest, control)}" for line in _method_lines(manifest.sync)),
+        *pipeline_lines(manifest, control, flops=_EXAMPLE_FLOPS),
         "Traffic: almost none until another machine joins",
     ]
 
@@ -67,15 +69,6 @@ def _base_lines(manifest: Manifest) -> list[str]:
     }[state.published.quantized_by]
     skipped = f"; linear layers left in 16 bits: {len(state.unquantized_layers)}" * bool(state.unquantized_layers)
     return [f"Frozen weights: {base}{skipped}"]
-
-
-def _stage_lines(manifest: Manifest) -> list[str]:
-    if not manifest.stages:
-        return []
-    return [
-        f"Split into {len(manifest.stages)} stages; a machine can hold several, and a micro-batch visits {manifest.path_length}",
-        f"With CPUs, {pipeline_memory_text(manifest, PEER_KINDS['cpu'])}",
-    ]
 
 
 def _rounds(manifest: Manifest, control: Control) -> str:
@@ -129,6 +122,11 @@ def _length(manifest: Manifest, control: Control) -> str:
 
 
 def traffic_lines(manifest: Manifest, control: Control) -> list[str]:
+    """The traffic of any kind of run."""
+    return pipeline_lines(manifest, control, flops=_EXAMPLE_FLOPS) or _averaging_traffic_lines(manifest, control)
+
+
+def _averaging_traffic_lines(manifest: Manifest, control: Control) -> list[str]:
     """What a peer sends and receives in the whole run, or in a day if the run can take longer."""
     sync = manifest.sync
     length = control.length(manifest)
@@ -151,7 +149,7 @@ def traffic_lines(manifest: Manifest, control: Control) -> list[str]:
         lines.append(
             f"This includes {size(traffic.text_bytes)} of text for a fast GPU; a slower peer may download less"
         )
-    return [*lines, "Stages also exchange activations, which can fill the whole uplink"] if manifest.stages else lines
+    return lines
 
 
 def _longest_run_s(manifest: Manifest, control: Control) -> float:

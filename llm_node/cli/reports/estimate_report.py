@@ -8,6 +8,7 @@ import numpy as np
 
 from bootstrap.creation.run_length import DAY_S
 from llm_node.estimate.forecast import (
+    ADAPTERS_REMEDY,
     DISK_BYTES_PER_S,
     MEASURED_PEERS,
     MEASURED_SPEEDUP,
@@ -15,7 +16,6 @@ from llm_node.estimate.forecast import (
     Budget,
     Outlook,
     PeerNeeds,
-    StageTime,
     expected_round_s,
     outlook,
     peer_needs,
@@ -29,15 +29,16 @@ from llm_node.estimate.length import (
     shortness_warning,
     whole_run,
 )
-from llm_node.estimate.peer_kinds import PEER_KINDS, PeerKind
 from model.training.batch_size import AMPLE_STEPS
 from node.peer.little_change import FEW_STEPS
 from node.swarm.missing_stages import machines_text
-from node.units import count, duration, gibibytes, length_text, needed_gibibytes, rate, size
+from node.units import count, duration, gibibytes, length_text, needed_gibibytes, rate, size, speed_text
 from protocol.run.manifest import Manifest
 
 _WIDTH = 80
 _LABEL_CHARS = 12
+UPLINK_SLOWDOWN = 1.5
+"""`estimate` warns if unlimited uplinks would be this much faster."""
 FAR_TOO_LITTLE = 0.1
 """With less than this fraction of the suitable tokens, `init` warns. Repeating data helps little after about 16 epochs
 (Muennighoff et al. 2023, arXiv 2305.16264)."""
@@ -48,8 +49,7 @@ def estimate_lines(manifest: Manifest, budget: Budget, needs: PeerNeeds, result:
     kind = budget.kind
     adapters = f", adapters of {count(manifest.num_trained)}" * (manifest.inner.lora_rank > 0)
     adapters += " on a 4-bit base" * (manifest.stored_bits == 4)
-    stages = f", {len(manifest.stages)} stages" if manifest.stages else ""
-    model = f"{count(manifest.model.num_parameters)} parameters{adapters}{stages}"
+    model = f"{count(manifest.model.num_parameters)} parameters{adapters}"
     slices = f", each with one of {manifest.num_slices} slices" * (manifest.num_slices > 1)
     rows = [
         ("Model", f"{model}; rounds of {duration(expected_round_s(manifest, budget))}{slices}"),
@@ -59,10 +59,9 @@ def estimate_lines(manifest: Manifest, budget: Budget, needs: PeerNeeds, result:
         ),
         ("Speed", f"{kind.flops / 1e12:.3g} TFLOPS each ({kind.source})"),
         ("Memory", _memory_text(needs)),
-        *([("Pipeline", pipeline_memory_text(manifest, kind))] if manifest.stages else []),
+        *_pipeline_rows(manifest, budget, result),
         *_savings_rows(manifest, budget, needs),
         *_need_rows(needs),
-        *([("Stages", f"a peer {_stage_text(result.stage_time)}")] if result.stage_time else []),
         *_outlook_rows(manifest, result),
         *(("Warning", text) for text in estimate_warnings(manifest, budget, needs, result)),
     ]
@@ -80,9 +79,13 @@ def _memory_text(needs: PeerNeeds) -> str:
     return f"{text}; `train` needs {needed_gibibytes(needs.bootstrap_memory_bytes)} more main memory than `join`"
 
 
-def pipeline_memory_text(manifest: Manifest, kind: PeerKind) -> str:
-    """The machines that a run with stages needs."""
-    return f"all stages need {machines_text(stage_estimate(manifest, kind).offer)}"
+def _pipeline_rows(manifest: Manifest, budget: Budget, result: Outlook) -> list[tuple[str, str]]:
+    if result.computing_fraction is None:
+        return []
+    percent = _two_digits(100 * result.computing_fraction)
+    speed = f"{speed_text(result.tokens_per_s)} tokens/s; a peer computes about {percent} % of the time"
+    machines = machines_text(stage_estimate(manifest, budget.kind).offer)
+    return [("Stages", f"all {len(manifest.parts)} need {machines}"), ("Pipeline", speed)]
 
 
 def _savings_rows(manifest: Manifest, budget: Budget, needs: PeerNeeds) -> list[tuple[str, str]]:
@@ -112,39 +115,18 @@ def _need_rows(needs: PeerNeeds) -> list[tuple[str, str]]:
     ]
 
 
-def _stage_text(time: StageTime) -> str:
-    return (
-        f"computes about {_two_digits(100 * time.computing_fraction)} % of the time: "
-        f"{_two_digits(time.computing_s)} s per micro-batch, "
-        f"and {_two_digits(time.sending_s)} s to send its {size(time.sent_bytes)}"
-    )
-
-
 def _two_digits(number: float) -> str:
     """Without an exponent: 100, 2.9, 0.000012."""
     return np.format_float_positional(number, precision=2, fractional=False, trim="-")
 
 
-def _stage_lines(manifest: Manifest, budget: Budget) -> list[str]:
-    """How much of the time the slowest and the fastest kind of peer would compute; empty if the model is not split."""
-    if not manifest.stages:
-        return []
-    budget = replace(budget, uplink_bytes_per_s=manifest.sync.uplink_bytes_per_s)
-    lines = [
-        f"At {rate(budget.uplink_bytes_per_s)}, {name} {_stage_text(time)}"
-        for name, kind in (("a small CPU", "cpu"), ("an RTX 4090", "rtx4090"))
-        if (time := outlook(manifest, replace(budget, kind=PEER_KINDS[kind])).stage_time)
-    ]
-    return [*lines, "On home connections, use --stages only if the model fits in no other way"]
-
-
 def _outlook_rows(manifest: Manifest, result: Outlook) -> list[tuple[str, str]]:
-    tokens = f"{'at most ' * bool(manifest.stages)}{count(result.tokens)} in all"
+    tokens = f"{count(result.tokens)} in all"
     if not manifest.is_fine_tuning:
         tokens += f"; about {count(result.suitable_tokens)} suit a model of this size"
-    unit = "pipeline" if manifest.stages else "peer"
+    unit = "peer" if result.computing_fraction is None else "pipeline"
     speedup = "none, because the peers do not average"
-    if manifest.num_partners:
+    if result.speedup > 1:
         speedup = (
             f"{result.speedup:.1f} times as fast as one {unit} (assumed: {unit}s^{SPEEDUP_EXPONENT:.2f}, because "
             f"{MEASURED_PEERS} real peers reached {MEASURED_SPEEDUP} in one short run of the 1m preset, not counting the time "
@@ -164,13 +146,12 @@ def estimate_warnings(manifest: Manifest, budget: Budget, needs: PeerNeeds, resu
     memory_bytes = budget.kind.memory_bytes or 0
     if not needs.fits:
         warnings.append(f"the model does not fit into {gibibytes(memory_bytes)}; {_memory_remedy(manifest)}")
-    elif needs.must_save and needs.cost is None:
-        warnings.append(f"with {gibibytes(memory_bytes)}, peers must save memory, and are slower than estimated")
-    if budget.uplink_bytes_per_s * manifest.sync.planned_round_s < manifest.num_partners * manifest.payload_bytes:
+    num_partners = min(manifest.num_partners, max(0, budget.num_peers // len(manifest.parts) - 1))
+    if budget.uplink_bytes_per_s * manifest.sync.planned_round_s < num_partners * manifest.payload_bytes:
         remedy = f"use --set sync.uplink_mbit={8e-6 * budget.uplink_bytes_per_s:g}"
         warnings.append(f"the uplink is too slow to serve all partners in every round; {remedy}")
-    if result.is_uplink_bound:
-        remedy = "use fewer stages" if manifest.pipeline.codec == "q4" else "use --set pipeline.codec=q4"
+    if outlook(manifest, replace(budget, uplink_bytes_per_s=1e12)).tokens > UPLINK_SLOWDOWN * result.tokens:
+        remedy = "only faster uplinks help much" if manifest.pipeline.codec == "q4" else "use --set pipeline.codec=q4"
         warnings.append(f"the stages wait for the uplink; {remedy}")
     if not manifest.is_fine_tuning and result.tokens < FAR_TOO_LITTLE * result.suitable_tokens:
         warnings.append("the budget is far too small for this model; use a smaller one, or more peers or days")
@@ -183,27 +164,24 @@ def estimate_warnings(manifest: Manifest, budget: Budget, needs: PeerNeeds, resu
 def _memory_remedy(manifest: Manifest) -> str:
     if not manifest.inner.lora_rank:
         return f"use a smaller one, {'--lora 16, ' * manifest.is_fine_tuning}or more --stages and --peers"
-    if manifest.stages:
-        return "leave out --stages, so that each peer can stream the frozen layers"
-    return "use a smaller one, a lower --lora, or a lower inner.sequence_tokens"
+    return ADAPTERS_REMEDY
 
 
 def steps_lines(manifest: Manifest) -> list[str]:
     """The steps that a run is expected to have, and their settings."""
     inner = manifest.inner
     batch = manifest.batch_sequences
-    cpu = Budget(num_peers=1)
-    tokens_per_s = outlook(manifest, replace(cpu, days=1.0)).tokens / DAY_S
-    tokens = manifest.sync.total_tokens or tokens_per_s * (manifest.sync.total_s or DAY_S)
+    alone = outlook(manifest, Budget(num_peers=1))
+    tokens = manifest.sync.total_tokens or alone.tokens_per_s * (manifest.sync.total_s or DAY_S)
     num_steps = math.ceil(tokens / (batch * inner.sequence_tokens))
     where = (
-        f"on one {'pipeline' if manifest.stages else 'peer'}"
+        "on one peer"
         if manifest.sync.total_tokens
         else "on a small CPU"
         if manifest.has_end
         else "a day on a small CPU"
     )
-    may_grow = inner.steps_grow and not manifest.stages and num_steps > AMPLE_STEPS
+    may_grow = inner.steps_grow and alone.computing_fraction is None and num_steps > AMPLE_STEPS
     lines = [
         f"Steps: about {num_steps:,} {where}, with batches of {batch} × {inner.sequence_tokens:,} tokens and a warmup of "
         f"{inner.warmup_steps}" + "; a fast peer takes larger batches" * may_grow,
@@ -215,7 +193,7 @@ def steps_lines(manifest: Manifest) -> list[str]:
 
 
 def _default_budget(manifest: Manifest) -> Budget:
-    return whole_run(manifest, Budget())
+    return whole_run(manifest, Budget(uplink_bytes_per_s=manifest.sync.uplink_bytes_per_s))
 
 
 def short_estimate_lines(manifest: Manifest) -> list[str]:
@@ -228,11 +206,9 @@ def short_estimate_lines(manifest: Manifest) -> list[str]:
     memory += f" ({needed_gibibytes(needs.saving_memory_bytes)} {how})"
     trained = "these " if manifest.sync.total_tokens else "up to "
     trained += f"{count(result.tokens)} tokens in {_days(budget)}"
-    peer = f"Each of {budget.num_peers} equal machines" if manifest.stages else "A peer"
     return [
-        f"{peer} needs about {memory} and an uplink of {rate(needs.least_uplink_bytes_per_s)}",
+        f"Each of {budget.num_peers} peers needs about {memory} and an uplink of {rate(needs.least_uplink_bytes_per_s)}",
         f"{budget.num_peers} small CPUs may train {trained}; see `llm-node estimate --help`",
-        *_stage_lines(manifest, budget),
         *filter(None, [shortness_warning(manifest, budget)]),
     ]
 

@@ -37,7 +37,7 @@ def test_the_estimate_agrees_with_the_run_that_init_makes(home: Path, tmp_path: 
     assert f"Traffic: up to {size(without_text)} a day" in shown, "this run has hardly any text"
     expected = daily_traffic(planned_run("1m"), tokens_per_s=0.0, round_s=found["run"]["round_s"]).total_bytes
     assert expected < peer["daily_traffic_bytes"] < 1.5 * expected
-    assert f"A peer needs about {needed_gibibytes(peer['memory_bytes'])} of memory" in shown
+    assert f"Each of 8 peers needs about {needed_gibibytes(peer['memory_bytes'])} of memory" in shown
     assert "Far too little data" in shown
 
 
@@ -104,21 +104,26 @@ def test_stages_need_less_memory_and_are_limited_by_the_uplink() -> None:
     split = estimated("--model=1b", "--kind=rtx3060", "--stages=4")
     # Without activation checkpointing, a stage keeps the activations of all its waiting micro-batches.
     assert split["peer"]["saving_memory_bytes"] < whole["peer"]["saving_memory_bytes"]
-    assert split["swarm"]["is_uplink_bound"]
+    assert "the stages wait for the uplink; only faster uplinks help much" in split["warnings"]
     assert 1.0 < split["swarm"]["speedup"] < whole["swarm"]["speedup"], "the peers form only two pipelines"
-    assert split["peer"]["daily_traffic_bytes"] == pytest.approx(2.5e6 * 86_400, rel=0.1)
+    assert 0.6 < split["peer"]["daily_traffic_bytes"] / (2.5e6 * 86_400) < 1, "the uplink is idle in the bubbles"
 
 
-def test_init_and_estimate_say_how_much_of_the_time_a_stage_computes() -> None:
-    options = ("--model=1b", "--kind=rtx4090", "--stages=4")
-    time = estimated(*options)["swarm"]["stage_time"]
-    assert time["sent_bytes"] == pytest.approx(4.35e6, rel=0.02)
-    most = time["computing_s"] / time["sending_s"]
-    assert 0.5 * most < time["computing_fraction"] < most < 0.1
-    words = f"computes about {100 * time['computing_fraction']:.2g} % of the time"
-    assert words in done("estimate", *options)
-    assert f"an RTX 4090 {words}" in " ".join(short_estimate_lines(planned_run("1b", overrides={"pipeline.stages": 4})))
-    assert "of the time" not in " ".join(short_estimate_lines(planned_run("1b")))
+def test_one_pipeline_uses_its_uplinks_for_activations_however_many_stages_it_has() -> None:
+    options = "--model=1b", "--tflops=50", "--set=pipeline.skip_ratio=0", "--peers=4"
+    four, twelve = (estimated(*options, f"--stages={number}")["swarm"] for number in (4, 12))
+    limit = 2.5e6 / (2 * 0.52 * PRESETS["1b"].hidden_size)
+    assert 0.55 * limit < four["tokens_per_s"] < limit
+    assert twelve["tokens_per_s"] == pytest.approx(four["tokens_per_s"], rel=0.05)
+    assert estimated(*options, "--stages=4", "--peers=8")["swarm"]["tokens_per_s"] < 0.9 * four["tokens_per_s"]
+    shown = " ".join(done("estimate", *options, "--stages=4").split())
+    assert f"computes about {100 * four['computing_fraction']:.2g} % of the time" in shown
+    assert "fewer stages" not in shown
+
+
+def test_machines_without_replicas_get_no_warnings_about_averaging() -> None:
+    warnings = estimated("--model=25m", "--stages=4", "--peers=3", "--uplink-mbit=0.1", "--days=0.01")["warnings"]
+    assert not re.search("partners|swarm", " ".join(warnings))
 
 
 def test_fewer_peers_than_stages_need_more_memory_each() -> None:
@@ -128,18 +133,13 @@ def test_fewer_peers_than_stages_need_more_memory_each() -> None:
     shown = " ".join(done("estimate", "--model=100m", "--stages=6").split())
     assert f"1 machine with {needed_gibibytes(least[0])} of memory" in shown
     assert f"3 with {needed_gibibytes(least[1])} each" in shown
-    assert one["swarm"]["stage_time"] is None
-    assert three["swarm"]["tokens"] == pytest.approx(3 * one["swarm"]["tokens"])
+    assert one["swarm"]["computing_fraction"] == pytest.approx(1.0, rel=0.05)
+    assert 1.5 < three["swarm"]["tokens"] / one["swarm"]["tokens"] < 3
 
 
-def test_init_computes_the_share_with_the_uplink_of_the_run() -> None:
-    lines = short_estimate_lines(planned_run("1b", overrides={"pipeline.stages": 4, "sync.uplink_mbit": 500}))
-    assert any(line.startswith("At 500 Mbit/s, an RTX 4090 computes") for line in lines)
-
-
-def test_a_very_small_share_and_time_are_shown_as_plain_numbers() -> None:
+def test_a_very_small_share_is_shown_as_a_plain_number() -> None:
     shown = done("estimate", "--model=1m", "--stages=2", "--tflops=1000", "--uplink-mbit=0.01")
-    assert re.search(r"about 0\.0000+[1-9]+ % of the time: 0\.00+[1-9]+ s", " ".join(shown.split()))
+    assert re.search(r"about 0\.0000+[1-9]+ % of the time", " ".join(shown.split()))
 
 
 def test_a_faster_peer_downloads_more_text() -> None:
@@ -161,7 +161,7 @@ def test_a_published_model_needs_no_weights_and_adapters_need_less_traffic(
     config = shape | {"model_type": "llama", "num_attention_heads": 4, "max_position_embeddings": 512}
     config |= {"rms_norm_eps": 1e-5}
     (tmp_path / "config.json").write_text(json.dumps(config))
-    monkeypatch.setattr("node.data.traffic_estimate._text_bytes", lambda manifest, control, num_tokens: 0.0)
+    monkeypatch.setattr("node.data.traffic_estimate.text_bytes", lambda manifest, control, num_tokens: 0.0)
     whole, adapters = (estimated(f"--model={tmp_path}", f"--lora={rank}")["peer"] for rank in (0, 4))
     assert (
         adapters["daily_traffic_bytes"] - DIRECTORY_BYTES_PER_DAY

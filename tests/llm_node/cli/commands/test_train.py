@@ -10,6 +10,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from bootstrap.creation.new_run import planned_run
 from llm_node.cli.pasting import pasteable
 from llm_node.results.export_folder import folder_for_run, write_folder
 from protocol.errors import UserError
@@ -135,11 +136,18 @@ def test_the_commands_that_are_offered_for_a_large_model_pass_the_check(
 
     def error_of(*command: str) -> str:
         monkeypatch.setattr("sys.argv", command)
-        return pasteable(str(invoke(*command[1:]).exception))
+        error = invoke(*command[1:]).exception
+        return pasteable("\n".join([str(error), *getattr(error, "__notes__", ())]))
 
     own = ["llm-node", "train", f"--model={model}", "--memory=3.2", "--threads=1", "--listen=/ip4/127.0.0.1/tcp/0"]
     own += [f"--data={tmp_path / 'corpus'}", f"--home={tmp_path / 'home'}", f"--output={tmp_path / 'output'}"]
+    monkeypatch.setattr("llm_node.cli.whole_run.memory_advice.trial_flops", lambda estimate: 1e11)
     line = error_of(*own)
+    (alone, _), (together, where) = re.findall(r"\n  Expected speed: (\d+) tokens/s on (.+)", line)
+    full_speed = 1e11 / (6 * planned_run(str(model)).num_parameters)
+    assert 0.9 * full_speed < int(alone) < 1.5 * full_speed, "frozen weights need no gradients"
+    assert 0.7 * full_speed < int(together) < int(where.split()[0]) * full_speed
+    assert where.endswith("with uplinks of 20 Mbit/s")
     assert re.search(r"that needs 1 machine with [0-9.]+ GiB of memory, or 2 with", line)
     lora, stages = map(shlex.split, re.findall("`(.+?)`", line))
     assert lora == [*own, "--lora", "16"]
