@@ -20,7 +20,7 @@ from node.peer.find_run import Wanted, enter_run
 from node.peer.old_runs import remove_old_runs
 from node.peer.options import PeerOptions
 from node.peer.pausing import wait_for_quota
-from node.peer.peer import Peer
+from node.peer.peer import Participant
 from node.peer.summary import Summary
 from node.pipeline.machine import new_peer
 from node.runtime.compute import ThreadCompute
@@ -44,7 +44,7 @@ async def join(
     link: InvitationLink | None = None,
     events: EventLog,
     monitor: LimitsMonitor,
-    on_start: Callable[[Peer], Awaitable[None]],
+    on_start: Callable[[Participant], Awaitable[None]],
 ) -> Summary:
     """Join a run and take part until it ends or the peer is stopped.
 

@@ -32,7 +32,6 @@ from model.formats.weights import decode_tensors
 from node.checkpoints.approved import KeptCheckpoint, best, current, read_approved, thinned, write_approved
 from node.checkpoints.available_snapshots import evaluation_patience_s, final_patience_s, lists, vouched_snapshots
 from node.peer.little_change import MEMORIZE_REMEDY, may_need_memorizing
-from node.pipeline.stage_backup import serve_copies
 from node.runtime.compute import Compute
 from node.swarm.control_file import ControlFile
 from node.swarm.swarm_node import SwarmNode
@@ -119,7 +118,6 @@ class Approval:
         """See `PeerRecord.rejected`."""
         self._next_try_s: dict[str, float] = {}
         """For each public invitation, the loop time before which none of its snapshots is downloaded."""
-        serve_copies(node.transport, self._manifest.run_id, self._copy_of)
 
     @property
     def newest_checked(self) -> Approved | None:
@@ -164,11 +162,6 @@ class Approval:
         results = [(record.result, record.result.ledger) for record in holders if record.result is not None]
         if offer and self._is_final(offer.ref) and holders and (offer.ref, offer.ref.ledger) not in results:
             del self._pending[stage]
-
-    def _copy_of(self, stage: int) -> SnapshotRef | None:
-        approved = self._facts.control.approved
-        parts = [] if approved is None else approved.parts[stage : stage + 1]
-        return next((part for part in parts if self._node.store.has(BlobId(part.root))), None)
 
     def _is_final(self, ref: SnapshotRef) -> bool:
         return is_final(ref.ledger, self._facts.control)
@@ -349,7 +342,7 @@ class Approval:
         is_trusted = source is None or source.is_trusted
         if not self._is_final(parts[0]):
             ledger = used_by_all(part.ledger for part in parts)
-            parts = [part.model_copy(update={"ledger": ledger}) for part in parts]
+            parts = [part.model_copy(update={"ledger": ledger.with_steps(part.ledger.num_steps)}) for part in parts]
         try:
             with self._machine.computing():
                 loss = await self._measure(parts)

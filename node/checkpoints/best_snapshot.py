@@ -22,7 +22,12 @@ from protocol.run.run_time import MAX_SILENCE_S
 def keep_if_best(snapshots: Snapshots, *, node: SwarmNode, published: SnapshotRef, loss: float | None) -> None:
     """Call this for each new snapshot. `loss` is the last held-out loss, so this costs no evaluation."""
     run = snapshots.offers.run
-    if loss is None or not run.member.is_trusted or run.manifest.stages or run.manifest.shard_index is None:
+    if (
+        loss is None
+        or not run.member.is_trusted
+        or not snapshots.learner.has_whole_model
+        or run.manifest.shard_index is None
+    ):
         return
     best = _still_needed(snapshots.state.best_snapshot, run)
     # After a crash, the checkpoint may name a snapshot that a better one has replaced.

@@ -7,7 +7,6 @@ than `Manifest.planned_period_s`, because averaging soon gives it the training o
 A peer without a checkpoint waits for a snapshot. It starts from the initial weights only if the run has just begun, or if it is
 the run's first trusted peer.
 A checkpoint from before a rollback is never used.
-A pipeline stage that has lost all its peers is rebuilt first (node/pipeline/rebuild.py).
 """
 
 import asyncio
@@ -18,10 +17,9 @@ from typing import Any
 
 from model.formats.checkpoint import LoadedCheckpoint
 from node.checkpoints.available_snapshots import max_lag
-from node.checkpoints.own_checkpoints import Checkpoints, ledger_in
+from node.checkpoints.own_checkpoints import Checkpoints
 from node.checkpoints.snapshots import Downloaded, Snapshots
 from node.events import EventLog
-from node.rounds.learner import Rebuilder
 from node.swarm.announcement import Announcement
 from node.units import count
 from protocol.blobs.store import BlobDamagedError
@@ -30,7 +28,6 @@ from protocol.errors import LlmNodeError, TransportError, UserError
 from protocol.run.control import Control
 from protocol.run.model_version import ModelVersion
 from protocol.run.records import LedgerState
-from protocol.run.stages import holds_stage
 
 WAIT_FOR_STATE_S = 1200.0
 """A new peer tries for at least this long to get the current weights."""
@@ -77,11 +74,8 @@ class Joining:
         self._offers = snapshots.offers
         self._waiting_since_s = 0.0
 
-    async def start(self, *, rebuilder: Rebuilder | None = None) -> Start:
+    async def start(self) -> Start:
         """Load the weights and set the learner's round.
-
-        Args:
-            rebuilder: only for a pipeline stage, which may have lost all its peers.
 
         Raises:
             UserError: the checkpoints cannot be read or belong to another run, or the run has ended without this peer.
@@ -93,23 +87,15 @@ class Joining:
             self._state.count_earlier(saved.meta)  # even if it then starts from other peers' weights
             if saved.meta["num_rollbacks"] < self._state.num_rollbacks:
                 saved = None
-        start = await self._load_weights(saved, rebuilder)
+        start = await self._load_weights(saved)
         return start if saved is None else replace(start, data=saved.meta.get("data"))
 
-    async def _load_weights(self, saved: LoadedCheckpoint | None, rebuilder: Rebuilder | None) -> Start:
+    async def _load_weights(self, saved: LoadedCheckpoint | None) -> Start:
         swarm_round = await self._find_swarm()
         if swarm_round is None and saved is None and self._run.facts.has_ended:
             raise ended_run_error(self._run.facts.control)
         others_round = swarm_round or self._approved_round
-        if swarm_round is None and rebuilder is not None:
-            others_round = rebuilder.swarm_round()
         is_recent = saved is not None and others_round - saved.meta["round"] <= max_lag(self._run)
-        is_final = saved is not None and ledger_in(saved).is_final
-        if swarm_round is None and rebuilder is not None and not is_final:
-            newer_than = None if saved is None else saved.meta["round"]
-            if await rebuilder.rebuild(newer_than=newer_than):
-                await self._snapshots.publish(self._state.round)  # new peers of this stage need the weights at once
-                return Start()
         start = Start()
         if saved is not None:
             # Early in a run the weights change quickly, so a checkpoint that has missed half of it is old, too.
@@ -119,13 +105,16 @@ class Joining:
             self._state.align_round(at_least=swarm_round)
             if self._run.facts.ledger.num_steps:  # otherwise the first average would undo half of these steps
                 self._state.replica.fall_behind(math.inf, planned_period_s=self._run.manifest.planned_period_s)
-        is_reached = self._offers.is_reached(self._run.facts.trained.state)
-        if start.resumed_round is not None and start.resumed_round < others_round and is_reached:
-            self._state.replica.forget_meetings()  # otherwise the first partners would be refused
-            missed_s = self._run.facts.times.between_s(start.resumed_round, others_round)
-            self._state.replica.fall_behind(missed_s, planned_period_s=self._run.manifest.planned_period_s)
+        if start.resumed_round is not None:
+            self._note_missed_rounds(start.resumed_round, others_round)
         self._snapshots.delete_unheld()  # last, so that downloads can be continued
         return start
+
+    def _note_missed_rounds(self, own_round: int, others_round: int) -> None:
+        if own_round < others_round and self._offers.is_reached(self._run.facts.trained.state):
+            self._state.replica.forget_meetings()  # otherwise the first partners would be refused
+            missed_s = self._run.facts.times.between_s(own_round, others_round)
+            self._state.replica.fall_behind(missed_s, planned_period_s=self._run.manifest.planned_period_s)
 
     @property
     def _approved_round(self) -> int:
@@ -197,7 +186,6 @@ class Joining:
         self._waiting_since_s = asyncio.get_running_loop().time()
         num_polls = swarm_round = 0
         is_first_trusted = self._run.member.is_trusted and offers.approved is None
-        had_holder = self._has_other_holder
         try:
             while not (found := await snapshots.download_best(against=against, on_failure=self._note_failed_download)):
                 if against is not None and (snapshots.beaten or not offers.view.trusted_trainers):
@@ -209,8 +197,6 @@ class Joining:
                 has_just_begun = self._run.facts.times.elapsed_s(swarm_round) < 2 * self._run.manifest.planned_period_s
                 is_first_trusted &= not offers.view.trusted_trainers
                 is_early = self._run.facts.ledger.used_fraction < EARLY_FRACTION
-                if self._run.stage is not None:  # an untrained replica would spoil the gradients of the other stages
-                    is_early = not any(record.tokens for record in offers.view.trainers.values())
                 may_begin = is_first_trusted or (has_just_begun and is_early)
                 if may_begin and not is_approved and num_polls >= NUM_POLLS:
                     return False
@@ -221,17 +207,10 @@ class Joining:
                     text = "Waiting until the weights of the run can be downloaded"
                     self._events.warn("waiting_for_snapshot", text, until=["snapshot_adopted", "resumed", "training"])
                 await asyncio.sleep(POLL_INTERVAL_S)
-                if had_holder and not self._has_other_holder:  # the next attempt rebuilds the stage
-                    raise TransportError("its last peer has left")
             await self._adopt(found)
             return True
         finally:
             self._announcement.wants_state = False
-
-    @property
-    def _has_other_holder(self) -> bool:
-        """Whether another peer holds this peer's stage. It is false in a run without stages."""
-        return any(map(holds_stage, self._offers.view.peers.values()))
 
     def _why_no_snapshot(self) -> str:
         if self._offers.approved is None and not self._offers.view.trusted_trainers and not self._snapshots.refused:

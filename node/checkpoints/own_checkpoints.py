@@ -53,6 +53,8 @@ class Checkpoints:
         self._num_parts = num_parts
         self._folder, self._compute, self._events = folder, compute, events
         self._generation = 0
+        self.num_saved_steps: int | None = None
+        """The steps in the last checkpoint that this object has saved."""
         self._next_at_s = float("-inf")
         """Loop time before which nothing is saved."""
         self._overdue_at_s: float | None = None
@@ -123,13 +125,14 @@ class Checkpoints:
         """Write one checkpoint, and set the time of the next. Returns False if writing failed."""
         loop = asyncio.get_running_loop()
         generation = self._generation = self._generation + 1
-        ledger = self._ledger.state.model_dump_json()
+        ledger = self._ledger.state
 
         def write() -> tuple[float, int]:
             with spending("checkpoints") as block:
                 tensors, meta = state.checkpoint() if is_full else state.weights_only_checkpoint()
-                save_checkpoint(folder, tensors, meta | {"ledger": ledger}, generation=generation)
+                save_checkpoint(folder, tensors, meta | {"ledger": ledger.model_dump_json()}, generation=generation)
             self._num_saved_changes = state.num_changes
+            self.num_saved_steps = ledger.num_steps
             return block.seconds, sum(tensor.nbytes for tensor in tensors.values())
 
         self._next_at_s = self._overdue_at_s = float("inf")  # no second save begins meanwhile

@@ -21,9 +21,11 @@ class PeerState(Enum):
     """What a peer is doing."""
 
     JOINING = auto()
-    """Getting data and weights. Nothing needs to be saved, so the owner stops it by cancelling `Peer.run`."""
+    """Getting data and weights. Nothing needs to be saved."""
     TRAINING = auto()
     """Training in rounds."""
+    WAITING = auto()
+    """Holding a part of the model, while another part has no peer."""
     FINISHING = auto()
     """Agreeing with the other peers on the final model, after the last round."""
     MOVING = auto()
@@ -44,6 +46,8 @@ class Trigger(Enum):
     """What changes the state of a peer."""
 
     WEIGHTS_LOADED = auto()
+    MODEL_INCOMPLETE = auto()
+    MODEL_COMPLETE = auto()
     LAST_ROUND_DONE = auto()
     WORK_DONE = auto()
     """The final model is handed over, or the owner's number of rounds is reached."""
@@ -60,7 +64,7 @@ class Trigger(Enum):
     RUN_GOES_ON = auto()
     """After this peer's last round, the run has become longer, or some of its training has turned out to be lost."""
     FELL_BEHIND = auto()
-    """A stage peer has missed so many iterations that it must join again."""
+    """The peer is so far out of step with the others that it must join again."""
     CHECKPOINT_SAVED = auto()
     INTERRUPTED = auto()
     """An error or a cancellation has ended the training."""
@@ -75,6 +79,11 @@ TRANSITIONS: Mapping[tuple[PeerState, Trigger], PeerState] = {
     (PeerState.JOINING, Trigger.OUT_OF_MEMORY): PeerState.JOINING,
     (PeerState.JOINING, Trigger.LIMIT_REACHED): PeerState.PAUSED,
     (PeerState.JOINING, Trigger.EXCLUDED): PeerState.LEAVING,
+    (PeerState.JOINING, Trigger.OWNER_STOPPED): PeerState.LEAVING,
+    (PeerState.WAITING, Trigger.MODEL_COMPLETE): PeerState.TRAINING,
+    (PeerState.WAITING, Trigger.OWNER_STOPPED): PeerState.LEAVING,
+    (PeerState.WAITING, Trigger.INTERRUPTED): PeerState.FAILED,
+    (PeerState.TRAINING, Trigger.MODEL_INCOMPLETE): PeerState.WAITING,
     (PeerState.TRAINING, Trigger.LIMIT_REACHED): PeerState.PAUSED,
     (PeerState.TRAINING, Trigger.LAST_ROUND_DONE): PeerState.FINISHING,
     (PeerState.TRAINING, Trigger.WORK_DONE): PeerState.LEAVING,
@@ -110,6 +119,7 @@ TRANSITIONS: Mapping[tuple[PeerState, Trigger], PeerState] = {
 _ANNOUNCED: Mapping[PeerState, AnnouncedState] = {
     PeerState.JOINING: "joining",
     PeerState.TRAINING: "training",
+    PeerState.WAITING: "waiting",
     PeerState.FINISHING: "training",
     PeerState.MOVING: "joining",
     PeerState.PAUSED: "paused",
@@ -118,7 +128,7 @@ _ANNOUNCED: Mapping[PeerState, AnnouncedState] = {
     PeerState.LEAVING: "leaving",
     PeerState.FAILED: "leaving",
 }
-_WORKING = (PeerState.TRAINING, PeerState.FINISHING)
+_WORKING = (PeerState.TRAINING, PeerState.WAITING, PeerState.FINISHING)
 
 
 class Lifecycle:
@@ -145,6 +155,7 @@ class Lifecycle:
         if not self.allows(trigger):
             return False
         self.state = TRANSITIONS[self.state, trigger]
+        self.has_done_work |= trigger is Trigger.WORK_DONE
         self._announcement.state = _ANNOUNCED[self.state]
         if self._work is not None and self.state not in _WORKING:
             self._work.cancel()
@@ -173,7 +184,7 @@ class Lifecycle:
             self._joining = None
 
     async def work(self, train: Callable[[], Awaitable[None]]) -> None:
-        """Run `train` until it ends or the peer is no longer TRAINING or FINISHING. Then it is cancelled, and this
+        """Run `train` until it ends or the peer is no longer TRAINING, WAITING or FINISHING. Then it is cancelled, and this
         returns normally. Errors, and a cancellation of the caller, are passed on."""
         if self.state not in _WORKING:
             return
@@ -190,4 +201,4 @@ class Lifecycle:
     async def _until_done(self, train: Callable[[], Awaitable[None]]) -> None:
         await train()
         self._work = None
-        self.has_done_work = self.advance(Trigger.WORK_DONE)  # here, so that no other trigger can come first
+        self.advance(Trigger.WORK_DONE)  # here, so that no other trigger can come first

@@ -5,7 +5,8 @@
 lifecycle.py has the states, and training_phase.py the last three steps. A peer that is stopped saves a checkpoint and announces
 in the directory that it leaves. If its process is killed instead, the training since the last checkpoint is lost.
 If memory runs out, the peer deletes its model and gets the weights again, with less memory (memory_budget.py).
-`Peer._heartbeat_tasks` lists what it does besides its rounds. For a run with stages, see node/pipeline/machine.py.
+`Peer._heartbeat_tasks` lists what it does besides its rounds.
+`Participant` is the part that needs no weights. The machines of a pipeline use it too (node/pipeline/machine.py).
 """
 
 from __future__ import annotations
@@ -13,7 +14,9 @@ from __future__ import annotations
 import asyncio
 import functools
 import logging
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 
 from node.data.disk_estimate import check_free_disk
 from node.events import EventLog
@@ -48,8 +51,8 @@ NEW_RUN_S = 600.0
 """How often a peer asks the bootstrap node whether there is a new run."""
 
 
-class Peer:
-    """A peer that trains in one run.
+class Participant(ABC):
+    """What `join` runs. It obeys its owner and the organiser, and calls `_train` for each training phase.
 
     Args:
         signed: the run's manifest.
@@ -82,16 +85,15 @@ class Peer:
         self.standing: OwnStanding = OwnStanding(self.session)
         self.lifecycle = Lifecycle(self.session.announcement)
         self._workload = self._new_workload()
-        if machine_of(self.session.run.peer, resources.certificate) == self.session.run.peer:  # not for each stage
+        if machine_of(self.session.run.peer, resources.certificate) == self.session.run.peer:  # once per machine
             check_free_disk(signed.manifest, resources.store, resources.folder)
         self._pausing = Pausing(self.session, self.lifecycle, monitor, self._workload)
-        self._phase: TrainingPhase | None = None
         self._last_round = self._data_end_round = 0
         self._offered_run = ""
         """The last rounds and the new run of which the owner has been told."""
         self._exclusion: UserError | None = None
         self._is_stopped = False
-        for task in self._heartbeat_tasks(None):
+        for task in self._duties():
             self.node.on_heartbeat(task)
 
     def _node_type(self) -> Callable[..., SwarmNode]:
@@ -106,61 +108,43 @@ class Peer:
             )
         return functools.partial(StatusNode, http=self._options.http, owner_view=view)
 
-    def _new_workload(self) -> Workload:
-        """Raises UserError if a script joins the run of a language model, or `llm-node join` a custom run."""
-        if self._options.script is None:
-            return FullModelWorkload(self.session, self._options, lifecycle=self.lifecycle)
-        if self.manifest.kind != "custom":
-            raise UserError(f"{self.manifest.name} trains a language model of llm-node; take part with `llm-node join`")
-        return ScriptWorkload(self.session, self._options.script)
+    @abstractmethod
+    def _new_workload(self) -> Workload: ...
 
-    def _heartbeat_tasks(self, phase: TrainingPhase | None) -> Iterator[HeartbeatCallback]:
-        """What a running peer does besides its rounds: always if `phase` is None, or else during that phase.
+    @abstractmethod
+    async def _train(self) -> None: ...
 
-        After each heartbeat, the node starts every task that is not still running. It adds the services that a bootstrap
-        node has too (`SwarmNode.services`).
-        """
-        if phase is None:
-            yield self._poll_for_new_run
-            yield self._obey_control
-            yield self.standing.poll  # in audits
-            return
-        yield phase.sharing.keep_copies  # of snapshots
-        yield phase.save_if_overdue
-        yield phase.pause_if_asked
-        yield phase.go_on_if_longer
-        match workload := self._workload:
-            case FullModelWorkload():
-                yield from workload.tasks()  # for data and memory
-                if not self.manifest.why_no_audits:
-                    yield from workload.new_auditor().callbacks
-            case ScriptWorkload():
-                yield workload.compare_batches
+    def _duties(self) -> list[HeartbeatCallback]:
+        """What runs after each heartbeat, also between the training phases."""
+        return [self._poll_for_new_run, self._obey_control, self.standing.poll]
 
     @property
     def learner(self) -> Learner | None:
-        """The current learner; None before its weights are loaded."""
-        return None if self._phase is None else self._phase.learner
+        """The current learner; None while there are no weights."""
+        return None
 
     @property
-    def stages(self) -> list[int] | None:
-        """The stages that are trained here; None in a run without stages."""
-        return None if self.session.run.stage is None else [self.session.run.stage]
-
-    @property
-    def shown(self) -> Peer:
-        """The peer whose progress the owner sees: this one, or a machine's first stage peer."""
+    def shown(self) -> Participant:
+        """The participant whose progress the owner sees."""
         return self
 
     @property
     def shown_state(self) -> str:
-        """The state that the owner sees. A machine trains only if `shown` does."""
-        if (state := self.session.announcement.state) != "training":
-            return state
-        return "waiting" if self.stages == [] else self.shown.session.announcement.state
+        """The state that the owner sees."""
+        return self.session.announcement.state
+
+    @property
+    def holds(self) -> str:
+        """Tells the owner which part of the model is here; empty for the whole model."""
+        return ""
+
+    @property
+    def why_waiting(self) -> str:
+        """Explains the state "waiting" to the owner."""
+        return ""
 
     def stop(self) -> None:
-        """Save a checkpoint and leave. The step in progress is dropped. While the peer is JOINING, cancel `run` instead."""
+        """Save a checkpoint and leave. The step in progress is dropped."""
         self._is_stopped = True
         self.lifecycle.advance(Trigger.OWNER_STOPPED)
 
@@ -222,28 +206,14 @@ class Peer:
             return out_of_memory_cause(error)
         return ""
 
-    async def _train(self) -> None:
-        self._phase = TrainingPhase(
-            self.session,
-            workload=self._workload,
-            tasks=self._heartbeat_tasks,
-            lifecycle=self.lifecycle,
-            max_rounds=self._options.max_rounds,
-            must_pause=lambda: self._pausing.wanted is not None,
-        )
-        await self._phase.run()
-
     async def _delete_model(self) -> None:
         """There may not be enough memory for two models, and in a pause the owner may need the GPU."""
-        self._phase = None
         await self._workload.release()
         await self.session.compute.run(release_freed_memory)
 
     def summary(self) -> Summary:
         """What this peer has contributed so far."""
         progress = self.progress
-        outcome = None if self._phase is None else self._phase.outcome
-        is_finished = outcome is not None and outcome.has_final_model
         return Summary(
             rounds=progress.rounds_done,
             tokens=progress.session_tokens,
@@ -255,20 +225,16 @@ class Peer:
             heldout_loss_end=progress.heldout_loss,
             time_to_first_step_s=progress.time_to_first_step_s,
             time_s=self.session.compute.account.totals_s(),
-            finished=is_finished,
-            stages=self.stages,
-            agreed=None if outcome is None else outcome.is_common,
-            is_handed_over=outcome is not None and outcome.is_handed_over,
+            finished=False,
             initial_loss=progress.initial_loss,
             evaluation_set=progress.local_set or self.manifest.evaluation_set,
             unit=self.manifest.unit,
             privacy=self._workload.privacy(),
             divergence=self.manifest.divergence_remedy if progress.has_diverged else "",
-            little_change=self._workload.little_change() if is_finished else "",
             is_stopped=self._is_stopped,
             is_replaced=self.lifecycle.state is PeerState.FOLLOWING,
             is_out_of_quota=self.lifecycle.state is PeerState.OUT_OF_QUOTA,
-            has_missed_end=self._pausing.has_missed_end or (self.session.run.facts.has_ended and not is_finished),
+            has_missed_end=self._pausing.has_missed_end or self.session.run.facts.has_ended,
         )
 
     async def _poll_for_new_run(self) -> None:
@@ -339,6 +305,70 @@ class Peer:
                 "this peer has trained for the run's whole original length, and more steps would raise your ε, so with "
                 f"--noise it stops here; to train more, ask for a new run. {self._workload.privacy()}".strip()
             )
+
+
+class Peer(Participant):
+    """A participant that trains weights."""
+
+    _phase: TrainingPhase | None = None
+
+    def _new_workload(self) -> Workload:
+        """Raises UserError if a script joins the run of a language model, or `llm-node join` a custom run."""
+        if self._options.script is None:
+            return FullModelWorkload(self.session, self._options, lifecycle=self.lifecycle)
+        if self.manifest.kind != "custom":
+            raise UserError(f"{self.manifest.name} trains a language model of llm-node; take part with `llm-node join`")
+        return ScriptWorkload(self.session, self._options.script)
+
+    def _heartbeat_tasks(self, phase: TrainingPhase) -> Iterator[HeartbeatCallback]:
+        """What a running peer does besides its rounds during a training phase.
+
+        After each heartbeat, the node starts every task that is not still running. It adds the services that a bootstrap
+        node has too (`SwarmNode.services`).
+        """
+        yield phase.sharing.keep_copies  # of snapshots
+        yield phase.save_if_overdue
+        yield phase.pause_if_asked
+        yield phase.go_on_if_longer
+        match workload := self._workload:
+            case FullModelWorkload():
+                yield from workload.tasks()  # for data and memory
+                if not self.manifest.why_no_audits:
+                    yield from workload.new_auditor().callbacks
+            case ScriptWorkload():
+                yield workload.compare_batches
+
+    @property
+    def learner(self) -> Learner | None:
+        return None if self._phase is None else self._phase.learner
+
+    async def _train(self) -> None:
+        self._phase = TrainingPhase(
+            self.session,
+            workload=self._workload,
+            tasks=self._heartbeat_tasks,
+            lifecycle=self.lifecycle,
+            max_rounds=self._options.max_rounds,
+            must_pause=lambda: self._pausing.wanted is not None,
+        )
+        await self._phase.run()
+
+    async def _delete_model(self) -> None:
+        self._phase = None
+        await super()._delete_model()
+
+    def summary(self) -> Summary:
+        summary = super().summary()
+        if self._phase is None or (outcome := self._phase.outcome) is None:
+            return summary
+        return replace(
+            summary,
+            finished=outcome.has_final_model,
+            agreed=outcome.is_common,
+            is_handed_over=outcome.is_handed_over,
+            little_change=self._workload.little_change() if outcome.has_final_model else "",
+            has_missed_end=summary.has_missed_end and not outcome.has_final_model,
+        )
 
 
 async def newer_run(transport: Transport, manifest: Manifest) -> SignedManifest | None:

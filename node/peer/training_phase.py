@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from node.checkpoints.available_snapshots import AvailableSnapshots
 from node.checkpoints.best_snapshot import keep_if_best
 from node.checkpoints.catching_up import CatchUp
-from node.checkpoints.joining import Joining, Start
+from node.checkpoints.joining import Start
 from node.checkpoints.own_checkpoints import Checkpoints
 from node.checkpoints.sharing import Sharing
 from node.checkpoints.snapshots import Snapshots
@@ -96,8 +96,7 @@ class TrainingPhase:
         learner.state.tokens = session.progress.tokens  # counted over all training phases
         offers = AvailableSnapshots(session.run, self._workload.view)
         snapshots = Snapshots(learner, offers=offers, node=session.node, announcement=session.announcement)
-        joining = Joining(snapshots, self._checkpoints, announcement=session.announcement, events=session.events)
-        start = await joining.start(rebuilder=await learner.prepare())
+        start = await self._workload.load_weights(snapshots, self._checkpoints)
         self.learner = learner
         try:
             async with learner.running(start.data):

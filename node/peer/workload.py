@@ -3,6 +3,8 @@
 Each kind of run (protocol/run/kinds.py) has one workload: full_model_workload.py, stage_peer.py and script_workload.py.
 """
 
+from node.checkpoints.joining import Joining, Start
+from node.checkpoints.own_checkpoints import Checkpoints
 from node.checkpoints.snapshots import Snapshots
 from node.limits.monitor import Pause
 from node.rounds.learner import Learner
@@ -38,6 +40,11 @@ class Workload:
             TransportError: no other peer provides these weights.
         """
         raise NotImplementedError
+
+    async def load_weights(self, snapshots: Snapshots, checkpoints: Checkpoints) -> Start:
+        """Give the new learner the weights from which it starts. Raises like `Joining.start`."""
+        session = self._session
+        return await Joining(snapshots, checkpoints, announcement=session.announcement, events=session.events).start()
 
     async def run_rounds(self, rounds: RoundLoop, snapshots: Snapshots, *, max_rounds: int) -> bool:
         """See `RoundLoop.run`. Returns False if the peer leaves without making the run's final model."""

@@ -3,54 +3,68 @@
 To the rest of the swarm, these are separate peers. So averaging, snapshots, ledgers and the ending know only peers with
 one stage. They run in the machine's process, and share its compute thread and its transport.
 
-The machine itself has no weights. It offers its memory and speed, keeps the data and the backups, obeys its owner and the
-organiser, and follows the placement. It gives up a stage only when the next holder has averaged with it.
+The machine itself has no weights. It is a supervisor: it gathers facts, calls `reconcile` (controller.py), and carries out
+the actions.
 """
 
 import asyncio
-import contextlib
-import hashlib
 import math
 import shutil
 import statistics
-from collections.abc import Coroutine, Iterator
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
-from pathlib import Path
+from typing import Literal
 
-from model.formats.checkpoint import load_newest
-from model.training.recipe import Recipe
+from model.formats.checkpoint import LoadedCheckpoint, load_newest
+from node.checkpoints.available_snapshots import max_lag
 from node.checkpoints.joining import ended_run_error
+from node.checkpoints.own_checkpoints import ledger_in
 from node.data.initial_files import fetch_initial_files
 from node.limits.monitor import LimitsMonitor
 from node.peer.language_model_workload import LanguageModelWorkload
 from node.peer.lifecycle import PeerState, Trigger
 from node.peer.options import PeerOptions
-from node.peer.peer import Peer
+from node.peer.peer import Participant, Peer
 from node.peer.summary import Summary
+from node.pipeline.controller import (
+    ControllerState,
+    HeldStages,
+    MachineFacts,
+    PlanResult,
+    StageAction,
+    StagePhase,
+    reconcile,
+)
+from node.pipeline.machine_views import MachineViews
 from node.pipeline.memory import StageEstimate, StageRecipes
 from node.pipeline.passes.forwarder import Uplink
-from node.pipeline.passes.links import NetworkLinks
-from node.pipeline.placement_gossip import PlacementGossip
+from node.pipeline.passes.links import NetworkLinks, are_links_known
+from node.pipeline.planning.placement import backup_stages, fitting, plan_placement
 from node.pipeline.planning.swarm_costs import measured_flops
 from node.pipeline.stage_backup import StageBackup
 from node.pipeline.stage_peer import StageJob, StagePeer
 from node.runtime.compute import Compute, release_freed_memory
-from node.runtime.home import blobs_of
 from node.swarm.missing_stages import held_stages_text, missing_stages_text
-from node.swarm.swarm_node import HeartbeatCallback, LocalResources
-from protocol.blobs.store import BlobDamagedError
-from protocol.errors import TransportError, UserError, first_leaf
-from protocol.identity import BlobId, Identity
-from protocol.run.invitations import Ticket
-from protocol.run.multiplexing import Multiplexer, StageTransport
-from protocol.run.records import MIN_EFFICIENCY, MachineNote, PeerRecord, tail_of
+from node.swarm.swarm_node import LocalResources
+from protocol.errors import LlmNodeError, TransportError, first_leaf
+from protocol.run.multiplexing import Multiplexer
+from protocol.run.records import MAX_SECONDS, MIN_EFFICIENCY, MachineNote, tail_of
 from protocol.run.signed_manifest import SignedManifest
-from protocol.run.stages import lacks_training, missing_stages, offers_of
+from protocol.run.stages import have_room, missing_stages, offers_of
 
 POLL_INTERVAL_S = 1.0
 RETRY_S = 10.0
+HURRY_S = 10.0
+"""After a change, records travel faster than with heartbeats alone for this long, because the pipeline may be waiting."""
+SAVE_INTERVAL_S = 10.0
+LINKS_TIMEOUT_S = 60.0
 LATEST_SPEED_WEIGHT = 0.01
 """The weight of one heartbeat in the EMA of the machine's speed. A busy minute must not move stages."""
+_PHASES = {
+    PeerState.WAITING: StagePhase.WAITING,
+    PeerState.TRAINING: StagePhase.TRAINING,
+    PeerState.FINISHING: StagePhase.FINISHING,
+}
 
 
 def new_peer(
@@ -60,14 +74,14 @@ def new_peer(
     compute: Compute,
     options: PeerOptions,
     monitor: LimitsMonitor | None = None,
-) -> Peer:
-    """The right kind of `Peer` for a run."""
+) -> Participant:
+    """The right kind of participant for a run."""
     kind = StageMachine if signed.manifest.stages and options.script is None else Peer
     return kind(signed, resources, compute=compute, options=options, monitor=monitor)
 
 
-class StageMachine(Peer):
-    """A peer whose training phase is to run stage peers. `resources` must have a folder."""
+class StageMachine(Participant):
+    """A participant whose training phase is to run stage peers. `resources` must have a folder."""
 
     _workload: LanguageModelWorkload
     _recipes: StageRecipes
@@ -89,23 +103,28 @@ class StageMachine(Peer):
         self.session.announcement.role = "machine"
         self.stage_peers: dict[int, StagePeer] = {}
         """By stage, the peers that are running or have done their work."""
-        self.placement = PlacementGossip(self.node)
+        self.state = ControllerState()
+        self._name = tail_of(self.session.run.peer)
+        self._views = MachineViews(self.node, resources.folder)
         self._signed = signed
         self._folder = resources.folder / "stages"
         self._multiplexer = Multiplexer(self.node.transport, self.node.membership)
-        self._backup = StageBackup(
-            self.manifest, resources, self.node.directory, control=lambda: self.node.facts.control
-        )
+        self._backup = StageBackup(self.node)
         self._uplink = Uplink()
-        self._links = NetworkLinks(self.session, self._uplink)
         self._downloading = asyncio.Lock()
+        self._links = NetworkLinks(self.session, self._uplink)
+        self._links_known_at_s = math.inf
+        self._starting = asyncio.Lock()
         self._tasks: dict[int, asyncio.Task[None]] = {}
-        self._recipe: Recipe | None = None
-        """All stage peers use the same recipe."""
-        self._unplaced: dict[int, tuple[float, int]] = {}
-        """The stages that are being handed over: the loop time at which that began, and our `exchanges_ok` at that time."""
+        """One for each of `stage_peers`."""
+        self._actions: set[tuple[StageAction, int]] = set()
+        """Those in progress."""
+        self._retry_at_s: dict[tuple[StageAction, int], float] = {}
+        self._hurry_until_s = 0.0
+        self._saved: dict[int, int] = {}
+        """The versions of the checkpoints; 0 for one from before a rollback."""
         self._has_initial_files: set[int] = set()
-        self._earlier: list[Summary] = []
+        self._earlier: list[tuple[int, Summary]] = []
         """The summaries of the stage peers that have been stopped."""
         self._reported: dict[str, str] = {}
 
@@ -117,20 +136,44 @@ class StageMachine(Peer):
         return sorted(self.stage_peers)
 
     @property
-    def shown(self) -> Peer:
+    def shown(self) -> Participant:
         return self.stage_peers[min(self.stage_peers)] if self.stage_peers else self
+
+    @property
+    def shown_state(self) -> str:
+        if self.lifecycle.state is not PeerState.TRAINING:
+            return super().shown_state
+        return self.shown.shown_state if self.stage_peers else "waiting"
+
+    @property
+    def holds(self) -> str:
+        return held_stages_text(self.manifest, self.stages)
+
+    @property
+    def why_waiting(self) -> str:
+        other = "The other stages are not ready yet" if self.stages else "This machine takes over if needed"
+        return missing_stages_text(self.node.directory.neighbourhood.values(), self.manifest.stages) or other
+
+    def stop(self) -> None:
+        """Save all stages at once. The machine leaves when the controller says so, after a handover."""
+        self._is_stopped = True
+        for peer in self.stage_peers.values():
+            peer.stop()
+        if self.lifecycle.state is not PeerState.TRAINING:
+            super().stop()
 
     def summary(self) -> Summary:
         own = super().summary()
         present = [self.stage_peers[stage].summary() for stage in self.stages]
+        by_stage = [*self._earlier, *zip(self.stages, present, strict=True)]
         if not present:  # a spare
             is_over = self.lifecycle.has_done_work and self._is_run_over()
             present = [replace(own, finished=is_over, agreed=is_over or None, is_handed_over=self.node.facts.has_ended)]
-        parts = [*self._earlier, *present]
+        parts = [each for _, each in by_stage]
         is_finished = all(each.finished for each in present)
         # The stages of a machine train on the same tokens, so only the one with the most counts.
-        by_stage = ([each for each in parts if each.stages == [stage]] for stage in self.manifest.stages)
-        longest = max(by_stage, key=lambda some: sum(each.tokens for each in some))
+        groups = ([each for number, each in by_stage if number == stage] for stage in self.manifest.stages)
+        longest = max(groups, key=lambda some: sum(each.tokens for each in some))
         return replace(
             present[0],
             stages=self.stages,
@@ -151,83 +194,168 @@ class StageMachine(Peer):
 
     async def _train(self) -> None:
         session = self.session
+        session.announcement.offer = None
         session.announcement.num_rollbacks = self.node.facts.control.num_rollbacks
-        if self.node.facts.has_ended and not self._saved_stages():
+        self.state = self._views.initial_state()
+        await session.compute.run(self._read_versions)
+        if self.node.facts.has_ended and not self._saved:
             raise ended_run_error(self.node.facts.control)
         self._recipes = await self._workload.choose(StageRecipes)
         self._trial_flops = await session.compute.run(self._recipes.measure_flops)
         # Real passes are slower than a trial. Without this, a newcomer would seem faster than equal machines.
         others = offers_of(self.node.directory.peers.values(), self.manifest.stages).values()
         self._efficiency = statistics.median([offer.efficiency for offer in others] or [1.0])
-        await self._back_up_if_room_has_shrunk()
         self._update_offer()
-        async with self.node.on_heartbeats(self._machine_tasks()):
-            self.lifecycle.advance(Trigger.WEIGHTS_LOADED)
-            session.compute.account.set_default("waiting")
-            await self.lifecycle.work(self._supervise)
+        try:
+            async with self.node.on_heartbeats([*self._workload.tasks(), self._measure_speed]):
+                self.lifecycle.advance(Trigger.WEIGHTS_LOADED)
+                session.compute.account.set_default("waiting")
+                await self.lifecycle.work(self._supervise)
+        finally:
+            if self._is_stopped:
+                super().stop()
+            for peer in self.stage_peers.values():
+                peer.stop()
+            await asyncio.gather(*self._tasks.values(), return_exceptions=True)
+            self._actions.clear()
+            self._update_offer()
+            self._views.save(self.state)
 
-    def _machine_tasks(self) -> Iterator[HeartbeatCallback]:
-        yield from self._workload.tasks()
-        yield self._keep_backups
-        yield self._measure_speed
-        yield self._pause_if_asked
+    async def _delete_model(self) -> None:
+        for stage in self.stages:
+            await self._free(stage)
+        self.progress.session_tokens = self.summary().tokens  # the memory budget asks whether this machine has trained
+        await super()._delete_model()
 
     async def _supervise(self) -> None:
+        """This runs until the lifecycle cancels it."""
         await self.node.beat()
         async with asyncio.TaskGroup() as tasks:
-            gossip = [*map(tasks.create_task, (self._gossip(), self._watch_machines(), self._links.run()))]
-            try:
-                while not self._is_done():
-                    await self._follow_placement(tasks)
-                    self._report()
-                    await asyncio.sleep(POLL_INTERVAL_S / 2)
-            finally:
-                for peer in self.stage_peers.values():
-                    peer.session.announcement.state = "leaving"
-            for task in [*gossip, *self._tasks.values()]:
-                task.cancel()
+            tasks.create_task(self._links.run())
+            # These are not heartbeat tasks, because a silent machine also delays the heartbeats.
+            tasks.create_task(_repeat(self._views.drop_silent_machines, POLL_INTERVAL_S))
+            tasks.create_task(_repeat(self._hurry, POLL_INTERVAL_S))
+            tasks.create_task(_repeat(self._save_state, SAVE_INTERVAL_S))
+            planning: asyncio.Task[PlanResult | None] | None = None
+            while self.node.facts.control.num_rollbacks == self.session.announcement.num_rollbacks:
+                planned = None
+                if planning is not None and planning.done():
+                    planned = planning.result()
+                    planning = None
+                facts = self._facts(planned)
+                before = self.state.placement, set(self.state.awaited)
+                self.state, actions = reconcile(self.state, facts)
+                if actions.leave:
+                    triggers = {"stop": Trigger.OWNER_STOPPED, "pause": Trigger.LIMIT_REACHED, None: Trigger.WORK_DONE}
+                    self.lifecycle.advance(triggers[facts.wish])
+                    break
+                if actions.plan is not None and planning is None:
+                    planning = tasks.create_task(self._plan(actions.plan))
+                for action in actions.stages:
+                    if facts.now_s >= self._retry_at_s.get(action, -math.inf):
+                        self._actions.add(action)
+                        tasks.create_task(self._act(*action))
+                if (self.state.placement, set(self.state.awaited)) != before or facts.wish:
+                    self._hurry_until_s = facts.now_s + HURRY_S
+                self._update_offer()
+                self._report()
+                await asyncio.sleep(POLL_INTERVAL_S / 2)
 
-    async def _gossip(self) -> None:
-        """Records travel faster than with heartbeats alone, while the whole pipeline waits for a takeover."""
-        hurry_until_s = 0.0
-        while True:
-            now_s = asyncio.get_running_loop().time()
-            known = self.placement.newest
-            await self.placement.update()
-            self._update_offer()
-            if self.placement.newest != known:
-                hurry_until_s = now_s + RETRY_S
-            if now_s < hurry_until_s:
-                await self.node.beat()
-            await asyncio.sleep(POLL_INTERVAL_S)
+    # ---- facts
 
-    async def _watch_machines(self) -> None:
-        """This is not a heartbeat task, because a silent machine also delays the heartbeats."""
-        while True:
-            await asyncio.sleep(POLL_INTERVAL_S)
-            await self.placement.drop_silent_machines()
+    def _facts(self, planned: PlanResult | None) -> MachineFacts:
+        """Raises the error of a stage peer that has failed."""
+        for task in self._tasks.values():
+            if task.done():
+                task.result()
+        now_s = asyncio.get_running_loop().time()
+        manifest = self.manifest
+        own = self._update_offer()
+        offers = offers_of(self.node.directory.neighbours.values(), manifest.stages)
+        offers |= {} if own.is_leaving else {self._name: own}
+        held = fitting(offers, self.state.placement.stages)
+        if are_links_known(self.node.directory.neighbourhood.values(), manifest.stages):
+            self._links_known_at_s = math.inf
+        else:
+            self._links_known_at_s = min(self._links_known_at_s, now_s + LINKS_TIMEOUT_S)
+        recipes = [peer.job.recipe for peer in self.stage_peers.values() if self._placed]
+        return MachineFacts(
+            now_s=now_s,
+            name=self._name,
+            machines=self._views.read(own),
+            starting=self._views.starting(),
+            unnoticed_s=self._views.unnoticed_s,
+            has_room=have_room([offer.memory for offer in offers.values()], manifest.stages),
+            transfer_s=self._views.transfer_s(),
+            step_s=self._views.step_s,
+            backup_interval_s=max_lag(self.session.run) * self.node.facts.times.newest_s,
+            time_left_s=self._time_left_s(),
+            is_run_over=self._is_run_over(),
+            are_links_known=not now_s < self._links_known_at_s < math.inf,
+            planned=planned,
+            backups=backup_stages(offers, held).get(self._name, frozenset()),
+            phases=self._phases(),
+            out_of_step=frozenset(stage for stage, peer in self.stage_peers.items() if peer.is_out_of_step),
+            busy=frozenset(stage for action, stage in self._actions if action is not StageAction.FETCH),
+            fetching=frozenset(stage for action, stage in self._actions if action is StageAction.FETCH),
+            has_wrong_recipe=bool(recipes) and recipes[0] != self._recipes.cheapest(self._placed),
+            wish=self._wish(),
+            has_done_rounds=self._has_done_rounds(),
+        )
 
-    def _update_offer(self) -> None:
-        self.session.announcement.offer = MachineNote(
+    def _update_offer(self) -> MachineNote:
+        running = {}
+        for stage, peer in self.stage_peers.items():
+            if peer.saved_version is not None:
+                self._saved[stage] = peer.saved_version
+            if not self._tasks[stage].done():
+                running[stage] = peer.version or max(self._saved.get(stage, 0), self._backup.version(stage))
+        copies = {stage: ref.ledger.num_steps for stage, ref in self._backup.kept.items()}
+        offer = self.session.announcement.offer = MachineNote(
             memory=self._recipes.most_room,
             flops=max(self._trial_flops * self._efficiency * self.session.compute.duty, 1.0),
             efficiency=min(max(self._efficiency, MIN_EFFICIENCY), 1 / MIN_EFFICIENCY),
-            saved=sorted({*self._saved_stages(), *self._tasks}),
-            copies=self._backup.stages,
-            placement=self.placement.newest,
+            step_s=min(self.shown.progress.step_s, MAX_SECONDS),
+            running_steps=list(map(running.get, self.manifest.stages)),
+            saved_steps=list(map(self._saved.get, self.manifest.stages)),
+            copy_steps=list(map(copies.get, self.manifest.stages)),
+            awaited=self._views.awaited(self.state),
+            is_leaving=self._wish() is not None,
+            placement=self.state.placement,
         )
+        return offer
 
-    def _is_done(self) -> bool:
-        if not self._tasks:
-            age_s = asyncio.get_running_loop().time() - self.progress.began_s
-            has_done_rounds = 0 < self._options.max_rounds * self.session.run.round_s <= age_s
-            is_over = self._is_run_over() or (has_done_rounds and bool(self.node.directory.trainers))
-            return self._is_spare() and is_over
-        done = [task.done() for task in self._tasks.values()]
-        return all(done) or (any(done) and self._options.max_rounds > 0 and self._is_waiting())
+    @property
+    def _placed(self) -> set[int]:
+        return set(self.state.placement.stages.get(self._name, ())).intersection(self.manifest.stages)
 
-    def _is_spare(self) -> bool:
-        return self.placement.name in self.placement.newest.stages and not self.placement.own_stages
+    def _phases(self) -> dict[int, StagePhase]:
+        phases = {}
+        for stage, peer in self.stage_peers.items():
+            if self._tasks[stage].done():
+                phases[stage] = StagePhase.DONE if peer.lifecycle.has_done_work else StagePhase.STOPPED
+            else:
+                phases[stage] = _PHASES.get(peer.lifecycle.state, StagePhase.LOADING)
+        return phases
+
+    def _wish(self) -> Literal["stop", "pause"] | None:
+        if self._is_stopped:
+            return "stop"
+        phases = set(self._phases().values())
+        is_finishing = StagePhase.FINISHING in phases or phases == {StagePhase.DONE}
+        return "pause" if self._pausing.wanted is not None and not is_finishing else None
+
+    def _has_done_rounds(self) -> bool:
+        max_rounds = self._options.max_rounds or math.inf
+        if self.stage_peers:
+            return any(peer.progress.rounds_done >= max_rounds for peer in self.stage_peers.values())
+        age_s = asyncio.get_running_loop().time() - self.progress.began_s
+        return max_rounds * self.session.run.round_s <= age_s and bool(self.node.directory.trainers)
+
+    def _time_left_s(self) -> float:
+        facts = self.node.facts
+        is_ending = facts.ledger.is_complete or 0 < facts.total_rounds <= self.node.run_time().round + 1
+        return 0.0 if is_ending else self.session.run.work_left.training_s(0.0)
 
     def _is_run_over(self) -> bool:
         directory = self.node.directory
@@ -235,154 +363,101 @@ class StageMachine(Peer):
         is_unattended = not self.session.run.bootstrap_record
         return self.node.facts.has_ended or (is_unattended and final.issuperset(self.manifest.stages))
 
-    def _is_waiting(self) -> bool:
-        return any(peer.session.announcement.state == "waiting" for peer in self.stage_peers.values())
+    def _read_versions(self) -> None:
+        for stage in self.manifest.stages:
+            self._read_checkpoint(stage)
 
-    async def _delete_model(self) -> None:
-        await self._stop(set(self._tasks))
-        self.progress.session_tokens = self.summary().tokens  # the memory budget asks whether this machine has trained
-        await super()._delete_model()
+    def _read_checkpoint(self, stage: int) -> LoadedCheckpoint | None:
+        """This also corrects `_saved`, because the newest file may be damaged."""
+        if (saved := load_newest(self._folder / str(stage) / "checkpoints")) is None:
+            self._saved.pop(stage, None)
+        else:
+            is_current = saved.meta["num_rollbacks"] >= self.session.announcement.num_rollbacks
+            self._saved[stage] = ledger_in(saved).num_steps if is_current else 0
+        return saved
 
-    # ---- starting and stopping stage peers
+    # ---- actions
 
-    async def _follow_placement(self, tasks: asyncio.TaskGroup) -> None:
-        await self._end_handovers()
-        await self._give_up_idle_stages()
-        if self._is_waiting():  # the run goes on, although some stages had finished
-            await self._stop({stage for stage, task in self._tasks.items() if task.done()})
-        wanted = set(self._tasks)
-        placed = self.placement.own_stages
-        for stage in sorted(placed - wanted):
-            # It may have to wait for the room of another stage, or for the weights of its last holder.
-            is_coming = any(r.state == "waiting" and not self._is_placed(r) for r in self._other_peers(stage))
-            if self._recipes.most_room.fits(wanted | {stage}) and not is_coming:
-                wanted.add(stage)
-        # A faster recipe restarts all stages, so it waits for the end of the handovers.
-        keeps_recipe = wanted != placed or self._recipes.cheapest(wanted) == self._recipe
-        if not wanted or (wanted == self._tasks.keys() and keeps_recipe):
-            return
-        recipe = await self.session.compute.run(self._recipes.choose, wanted)
-        if recipe != self._recipe:
-            await self._stop(set(self._tasks))
-            self._recipe = recipe
-        self._workload.note_recipe(recipe)
-        for stage in sorted(wanted - self._tasks.keys()):
-            job = StageJob(stage=stage, recipe=recipe, machine=self.session, uplink=self._uplink)
-            self._tasks[stage] = tasks.create_task(self._run_stage(job))
+    async def _plan(self, held: HeldStages) -> PlanResult | None:
+        records = list(self.node.directory.neighbourhood.values())
+        is_complete = not set(self.manifest.stages).difference(*held.values())
+        found = await plan_placement(records, self.manifest, held=held, may_move=is_complete or not any(held.values()))
+        return None if found is None else PlanResult(held, found.stages, found.before_s / found.after_s)
 
-    async def _end_handovers(self) -> None:
-        """Stop and delete the stages that other machines have taken. Without a handover, that happens after a time limit."""
-        now_s = asyncio.get_running_loop().time()
-        limit_s = 2 * (self.manifest.sync.snapshot_interval_s + self.manifest.planned_period_s)
-        extra = {*self._saved_stages(), *self._tasks} - self.placement.own_stages
-        self._unplaced = {
-            stage: self._unplaced.get(stage, (now_s, self._num_exchanges(stage)))
-            for stage in extra
-            if self._successors(stage)
-        }
-        taken = {
-            s for s, (since_s, _) in self._unplaced.items() if self._is_handed_over(s) or now_s > since_s + limit_s
-        }
-        await self._stop(taken)
-        for stage in taken:
-            if self._successors(stage):  # stopping may have taken minutes
-                await asyncio.to_thread(shutil.rmtree, self._stage_folder(stage), ignore_errors=True)
+    async def _act(self, action: StageAction, stage: int) -> None:
+        match action:
+            case StageAction.START:
+                await self._start(stage)
+            case StageAction.REJOIN:
+                self.stage_peers[stage].rejoin()
+            case StageAction.STOP:
+                await self.stage_peers[stage].wind_down()
+                self.stage_peers[stage].stop()
+                await asyncio.wait([self._tasks[stage]])
+            case StageAction.FREE:
+                await self._free(stage)
+            case StageAction.EXPORT | StageAction.FETCH:
+                try:
+                    await (self._export(stage) if action is StageAction.EXPORT else self._fetch(stage))
+                except LlmNodeError as error:
+                    self._note_failure(action, stage, error)
+            case StageAction.DELETE_CHECKPOINT:
+                await asyncio.to_thread(shutil.rmtree, self._folder / str(stage), ignore_errors=True)
+                del self._saved[stage]
+            case StageAction.DELETE_COPY:
+                self._backup.delete(stage)
+        self._actions.remove((action, stage))
 
-    async def _give_up_idle_stages(self) -> None:
-        """Back up and stop the stages that are placed elsewhere, but cannot be handed over.
+    def _note_failure(self, action: StageAction, stage: int, error: BaseException) -> None:
+        self._retry_at_s[action, stage] = asyncio.get_running_loop().time() + RETRY_S
+        text = f"Could not {action.name.lower()} stage {stage}: {error}"
+        if action is StageAction.FETCH and isinstance(error, TransportError) and stage not in self.state.due_since_s:
+            self.session.events.detail("snapshot_unavailable", text, stage=stage)
+        else:
+            self.session.events.warn("stage_failed", text, until=["training", "stage_backed_up"], stage=stage)
 
-        A handover needs averaging, and peers do not average while the pipeline waits. The next machine then loads the backup.
-        """
-        placed = self.placement.own_stages
-        lacks_room = not self._recipes.most_room.fits({*placed, *self._tasks})
-        elsewhere = {stage for stages in self.placement.newest.stages.values() for stage in stages} - placed
-        for stage in sorted(elsewhere & self._tasks.keys()):
-            state = self.stage_peers[stage].session.announcement.state if stage in self.stage_peers else "joining"
-            has_successor = any(map(self._is_placed, self._other_peers(stage)))
-            if state == "joining" or (state == "waiting" and (lacks_room or not has_successor)):
-                await self._back_up_own(stage)
-                await self._stop({stage})
+    async def _start(self, stage: int) -> None:
+        async with self._starting:
+            if self.stage_peers:  # all use the same recipe
+                recipe = self.stage_peers[self.stages[0]].job.recipe
+            else:
+                recipe = await self.session.compute.run(self._recipes.choose, self._placed)
+                self._workload.note_recipe(recipe)
+            job = StageJob(
+                stage=stage,
+                recipe=recipe,
+                machine=self.session,
+                folder=self._folder / str(stage),
+                uplink=self._uplink,
+                multiplexer=self._multiplexer,
+                backup=self._backup,
+                fetch_initial_files=self._fetch_initial_files,
+            )
+            self.stage_peers[stage] = StagePeer(self._signed, options=self._options, job=job)
+            # It is in no task group, because a cancellation could interrupt its last checkpoint. `_train` waits for it.
+            self._tasks[stage] = asyncio.create_task(self._run_stage(stage))
 
-    async def _back_up_own(self, stage: int) -> None:
-        if (peer := self.stage_peers.get(stage)) is not None and peer.learner is not None:
-            await self._backup.keep_own(stage, peer.learner, peer.node.facts.trained.state)
+    async def _run_stage(self, stage: int) -> None:
+        try:
+            await self.stage_peers[stage].take_part()
+        except* TransportError as errors:
+            self._note_failure(StageAction.START, stage, first_leaf(errors))
 
-    async def _back_up_if_room_has_shrunk(self) -> None:
-        """If the saved stages no longer fit, other machines will need their weights."""
-        compute = self.session.compute
-        stages = self._saved_stages()
-        if not self._recipes.most_room.fits(stages):
-            for stage in stages:
-                if saved := await compute.run(load_newest, self._stage_folder(stage) / "checkpoints"):
-                    await self._backup.keep_saved(stage, saved, compute=compute)
-
-    def _other_peers(self, stage: int) -> list[PeerRecord]:
-        records = self.node.directory.neighbours.values()
-        return [record for record in records if record.stage == stage and record.machine != self.session.run.peer]
-
-    def _is_placed(self, record: PeerRecord) -> bool:
-        return record.stage in self.placement.newest.stages.get(tail_of(record.machine), ())
-
-    def _successors(self, stage: int) -> list[PeerRecord]:
-        return [record for record in self._other_peers(stage) if record.state == "training" and self._is_placed(record)]
-
-    def _num_exchanges(self, stage: int) -> int:
-        return self.stage_peers[stage].progress.exchanges_ok if stage in self.stage_peers else 0
-
-    def _is_handed_over(self, stage: int) -> bool:
-        """Whether a successor has all training of our stage peer."""
-        if (peer := self.stage_peers.get(stage)) is None or peer.lifecycle.state is not PeerState.TRAINING:
-            return False
-        own = peer.node.facts.trained
-        num_needed = self.manifest.num_slices if self.manifest.num_partners else 0
-        has_averaged = self._num_exchanges(stage) >= self._unplaced[stage][1] + num_needed
-        ledgers = [record.ledger for record in self._successors(stage) if record.ledger is not None]
-        return has_averaged and any(not lacks_training(each, [own.state], own.units) for each in ledgers)
-
-    async def _stop(self, stages: set[int]) -> None:
-        """Let these stage peers save their state and leave, and free their memory."""
-        if not (stages := stages & self._tasks.keys()):
-            return
-        await self._wind_down(stages)
-        for stage in stages:
-            if stage in self.stage_peers:
-                self.stage_peers[stage].session.announcement.state = "leaving"
-            self._tasks[stage].cancel()
-        await asyncio.wait([self._tasks[stage] for stage in stages])
-        for stage in stages:
-            del self._tasks[stage]
-            if stage in self.stage_peers:
-                self._earlier.append(self.stage_peers.pop(stage).summary())
+    async def _free(self, stage: int) -> None:
+        del self._tasks[stage]
+        self._earlier.append((stage, self.stage_peers.pop(stage).summary()))
         await self.session.compute.run(release_freed_memory)
 
-    async def _wind_down(self, stages: set[int]) -> None:
-        await asyncio.gather(*(peer.wind_down() for stage, peer in self.stage_peers.items() if stage in stages))
+    async def _export(self, stage: int) -> None:
+        def read() -> LoadedCheckpoint | None:
+            peer = self.stage_peers.get(stage)
+            return (peer.present_weights() if peer else None) or self._read_checkpoint(stage)
 
-    async def _run_stage(self, job: StageJob) -> None:
-        """Run a stage peer until its work is done. A failed download is repeated, because the other stages need this one."""
-        while True:
-            try:
-                await self._run_stage_peer(job)
-                return
-            except* TransportError as errors:
-                text = f"Could not load stage {job.stage}: {first_leaf(errors)}"
-                self.session.events.warn("stage_failed", text, until=["training"], stage=job.stage)
-            except* UserError:
-                if not self.node.facts.has_ended:
-                    raise
-            self.stage_peers.pop(job.stage, None)
-            if self.node.facts.has_ended:  # it was still loading then
-                return
-            await asyncio.sleep(RETRY_S)
-            await self.session.compute.run(release_freed_memory)  # the error's traceback holds the stage's weights
+        await self._backup.export(stage, read, compute=self.session.compute)
 
-    async def _run_stage_peer(self, job: StageJob) -> None:
-        await self._fetch_initial_files(job.stage)
-        resources = await asyncio.to_thread(self._resources, job.stage)
-        peer = self.stage_peers[job.stage] = StagePeer(self._signed, resources, options=self._options, job=job)
-        peer.progress.began_s = self.progress.began_s
-        async with resources.transport:
-            await _cancelling_once(peer.take_part())
+    async def _fetch(self, stage: int) -> None:
+        await self._backup.fetch(stage, newer_than=max(self._saved.get(stage, 0), self._backup.version(stage)))
+        await self._fetch_initial_files(stage)  # now, so that a takeover is quick
 
     async def _fetch_initial_files(self, stage: int) -> None:
         if stage not in self._has_initial_files:
@@ -390,73 +465,35 @@ class StageMachine(Peer):
                 await fetch_initial_files(self.manifest, self.node, stage, memory_bytes=self._options.memory_bytes)
             self._has_initial_files.add(stage)
 
-    def _resources(self, stage: int) -> LocalResources:
-        """The key of a stage peer follows from that of its machine, so it stays the same and needs no file."""
-        own = self.node.resources
-        seed = own.identity.sign("stage-key", f"{self.manifest.run_id}/{stage}".encode())
-        identity = Identity.generate(hashlib.sha256(seed).digest())
-        invited = own.certificate
-        if invited is None:  # this machine has the organiser's key
-            invited = Ticket.issue(own.identity, run=self.manifest.run_id, kind="trusted").certify(own.identity.peer_id)
-        certificate = invited.delegated(own.identity, to=identity)
-        store = blobs_of(self._stage_folder(stage))
-        store.remove_leftovers()
-        for blob in self.manifest.blobs:
-            with contextlib.suppress(BlobDamagedError):  # the stage peer reports it
-                store.take_from(own.store, BlobId(blob))
-        return LocalResources(
-            identity=identity,
-            certificate=certificate,
-            transport=StageTransport(self._multiplexer, identity.peer_id, certificate),
-            store=store,
-            events=own.events.with_fields(stage=stage),
-            folder=self._stage_folder(stage),
-            clock=own.clock,
-        )
-
-    def _stage_folder(self, stage: int) -> Path:
-        return self._folder / str(stage)
-
-    def _saved_stages(self) -> list[int]:
-        saved = {path.parent.parent for path in self._folder.glob("*/checkpoints/*.checkpoint")}
-        return [stage for stage in self.manifest.stages if self._stage_folder(stage) in saved]
-
     # ---- regular tasks
 
-    async def _keep_backups(self) -> None:
-        await self._backup.poll(self.placement.own_backups())
-        for stage in self._backup.stages:
-            with contextlib.suppress(TransportError, UserError):  # a takeover then downloads them
-                await self._fetch_initial_files(stage)
+    async def _hurry(self) -> None:
+        if asyncio.get_running_loop().time() < self._hurry_until_s:
+            await self.node.beat()
+
+    async def _save_state(self) -> None:
+        self._views.save(self.state)
 
     async def _measure_speed(self) -> None:
         """The passes of real micro-batches correct the trial. Their times include the rests of `--duty`."""
         measured = [
             r for r in self.node.directory.peers.values() if r.machine == self.session.run.peer and r.backward_s
         ]
-        if measured and not self._is_waiting():
+        if measured and StagePhase.WAITING not in self._phases().values():
             flops = measured_flops(measured, self.manifest) / self.session.compute.duty
             self._efficiency *= math.pow(flops / (self._trial_flops * self._efficiency), LATEST_SPEED_WEIGHT)
-
-    async def _pause_if_asked(self) -> None:
-        is_finishing = any(peer.lifecycle.state is PeerState.FINISHING for peer in self.stage_peers.values())
-        if self._pausing.wanted is not None and not is_finishing:
-            await self._wind_down(set(self._tasks))
-            for stage in self.stages:  # so that a takeover loses nothing
-                await self._back_up_own(stage)
-            self.lifecycle.advance(Trigger.LIMIT_REACHED)
 
     def _report(self) -> None:
         stages = self.manifest.stages
         records = self.node.directory.neighbourhood.values()
-        if self._is_run_over() or any(record.result for record in records):
+        if self._wish() or self._is_run_over() or any(record.result for record in records):
             return
         missing = missing_stages(records, stages)
         if self._is_news(text := missing_stages_text(records, stages), about="missing"):
             self.session.events.info("stages_missing", text, stages=missing)
-        if held := sorted(self._tasks):
-            text = f"This machine holds {held_stages_text(self.manifest, held)}"
-        elif not missing and self._is_spare():
+        if held := self.stages:
+            text = f"This machine holds {self.holds}"
+        elif not missing and self._name in self.state.placement.stages and not self._placed:
             text = "This machine holds no stage for now. It keeps backups, and takes over if another machine leaves"
         else:
             return
@@ -469,13 +506,7 @@ class StageMachine(Peer):
         return is_new
 
 
-async def _cancelling_once(work: Coroutine[None, None, None]) -> None:
-    """Pass on only the first cancellation. A second one would interrupt the saving of the last checkpoint."""
-    task = asyncio.create_task(work)
-    try:
-        await asyncio.shield(task)
-    finally:
-        task.cancel()
-        while not task.done():
-            with contextlib.suppress(asyncio.CancelledError):
-                await asyncio.wait([task])
+async def _repeat(function: Callable[[], Awaitable[None]], interval_s: float) -> None:
+    while True:
+        await asyncio.sleep(interval_s)
+        await function()

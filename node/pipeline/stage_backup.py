@@ -1,12 +1,11 @@
-"""Backups: a machine's copies of other machines' stages, from which a stage is rebuilt if it loses all its peers.
+"""A machine's copies of stages: backups of other machines' stages, and exports of its own. controller.py says which ones.
 
-Other nodes ask for such copies on streams `/llm-node/stage-state/1` (node/pipeline/rebuild.py). The bootstrap node
-answers with its own (bootstrap/checkpoints/approval.py).
+Other machines ask for a copy on the stream `/llm-node/stage-state/1`, and then download it as a blob.
 """
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 from pydantic import BaseModel
 from torch import Tensor
@@ -16,20 +15,15 @@ from model.formats.checkpoint import LoadedCheckpoint
 from model.formats.weights import Buffer, decode_weights, encode_chunks
 from model.training.flat_parameters import FlatWeights
 from model.training.initial_model import model_shapes
-from node.checkpoints.available_snapshots import vouched_snapshots
 from node.checkpoints.own_checkpoints import ledger_in
 from node.checkpoints.snapshots import report_refused_snapshot
-from node.rounds.learner import Learner
 from node.runtime.compute import Compute
-from node.swarm.swarm_node import LocalResources
-from protocol.discovery.directory import Directory
-from protocol.errors import LlmNodeError, UserError
+from node.swarm.swarm_node import SwarmNode
+from protocol.errors import CheckpointError, LlmNodeError, TransportError, UserError
 from protocol.helpers.state_files import load_state, write_state
 from protocol.identity import BlobId, PeerId, RunId
-from protocol.run.control import Control
 from protocol.run.manifest import Manifest
-from protocol.run.records import LedgerState, SnapshotRef, Stage
-from protocol.run.run_time import run_time
+from protocol.run.records import SnapshotRef, Stage
 from protocol.wire.messages import Hash, Message, read_message, write_message
 from protocol.wire.transport import Stream, Transport
 
@@ -51,18 +45,8 @@ class StateReply(Message):
     kept: SnapshotRef | None
 
 
-async def ask_for_copy(peer: PeerId, stage: int, run: RunId, transport: Transport) -> SnapshotRef | None:
-    """The copy of a stage's state that a peer has; None if it has none or does not answer."""
-    reply = await _ask(peer, stage, run, transport)
-    return None if reply is None else reply.kept
-
-
-async def answers(machine: PeerId, run: RunId, transport: Transport) -> bool:
-    """Whether a machine is alive and can be reached."""
-    return await _ask(machine, 0, run, transport) is not None
-
-
-async def _ask(peer: PeerId, stage: int, run: RunId, transport: Transport) -> StateReply | None:
+async def ask_for_copy(peer: PeerId, stage: int, run: RunId, transport: Transport) -> StateReply | None:
+    """None if the machine does not answer."""
     with contextlib.suppress(LlmNodeError, TimeoutError):
         async with asyncio.timeout(ASK_TIMEOUT_S), await transport.open(peer, STATE_PROTOCOL) as stream:
             await write_message(stream, StateRequest(run=run, stage=stage))
@@ -80,15 +64,20 @@ def decode_stage(manifest: Manifest, stage: int, data: Buffer) -> dict[str, Tens
     return decode_weights(data, shapes)
 
 
-def serve_copies(transport: Transport, run: RunId, copy_of: Callable[[int], SnapshotRef | None]) -> None:
-    """Tell peers that ask which copy of a stage this node has."""
+def listed_snapshots(node: SwarmNode) -> Iterator[tuple[int, SnapshotRef, PeerId, PeerId]]:
+    """The snapshots of the stage peers and the approved ones, each as (stage, snapshot, machine, donor).
 
-    async def serve(stream: Stream) -> None:
-        async with asyncio.timeout(ASK_TIMEOUT_S):
-            request = await read_message(stream, StateRequest)
-        await write_message(stream, StateReply(kept=copy_of(request.stage) if request.run == run else None))
-
-    transport.handle(STATE_PROTOCOL, serve)
+    They have the weights of the last outer steps. So they count one step less than their ledger, and lose against a checkpoint.
+    """
+    organiser = node.facts.bootstrap_node
+    approved = node.facts.control.approved
+    found = [(stage, ref, organiser, organiser) for stage, ref in enumerate(approved.parts if approved else [])]
+    for peer, record in node.directory.peers.items():
+        if record.stage is not None and record.stage in node.facts.manifest.stages:
+            found += [(record.stage, ref, record.machine, peer) for ref in record.snapshots if not ref.ledger.is_final]
+    for stage, ref, machine, donor in found:
+        ledger = ref.ledger if ref.ledger.is_final else ref.ledger.with_steps(max(ref.ledger.num_steps - 1, 0))
+        yield stage, ref.model_copy(update={"ledger": ledger}), machine, donor
 
 
 class _Copies(BaseModel):
@@ -97,122 +86,125 @@ class _Copies(BaseModel):
 
 
 class StageBackup:
-    """Keeps copies of the newest snapshots of some stages, and offers them to other nodes."""
+    """Keeps at most one copy of each stage, and offers it to other machines."""
 
-    def __init__(
-        self, manifest: Manifest, resources: LocalResources, directory: Directory, *, control: Callable[[], Control]
-    ) -> None:
-        self._manifest = manifest
-        self._resources = resources
-        self._directory = directory
-        self._control = control
-        self._pins = resources.pins
-        self._file = None if resources.folder is None else resources.folder / COPIES_FILE
-        self._stored = _Copies()
-        """The file's content. It differs from `_copies` if the file could not be written."""
+    def __init__(self, node: SwarmNode) -> None:
+        assert node.resources.folder is not None
+        self._node = node
+        self._manifest = node.facts.manifest
+        self._file = node.resources.folder / COPIES_FILE
+        self._copies = _Copies()
         with contextlib.suppress(OSError):
-            if self._file is not None:
-                found = load_state(self._file, _Copies.model_validate_json, consequence="the stages are copied again")
-                self._stored = found or self._stored
-        self._copies = self._stored
-        self._is_writing = False
+            found = load_state(self._file, _Copies.model_validate_json, consequence="the stages are copied again")
+            self._copies = found or self._copies
+        self._stored = self._copies
+        """The file's content. It differs from `_copies` if the file could not be written."""
+        self._unfinished: dict[int, list[SnapshotRef]] = {}
+        """By stage, the copies that may be partly downloaded."""
+        self._writing = asyncio.Lock()
         self._refused: set[SnapshotRef] = set()
-        serve_copies(resources.transport, manifest.run_id, lambda stage: self._kept.get(stage))
+        node.transport.handle(STATE_PROTOCOL, self._serve)
 
     @property
-    def stages(self) -> list[int]:
-        """The stages that have a copy here."""
-        return sorted(self._kept)
+    def kept(self) -> dict[int, SnapshotRef]:
+        """The copies by stage, unless they are from before a rollback."""
+        refs = self._copies.refs if self._copies.num_rollbacks == self._node.facts.control.num_rollbacks else {}
+        return {stage: ref for stage, ref in refs.items() if self._node.store.has(BlobId(ref.root))}
 
-    @property
-    def _kept(self) -> dict[int, SnapshotRef]:
-        refs = self._copies.refs if self._copies.num_rollbacks == self._control().num_rollbacks else {}
-        return {stage: ref for stage, ref in refs.items() if self._pins.store.has(BlobId(ref.root))}
+    def version(self, stage: int) -> int:
+        """That of the stage's copy; 0 without one."""
+        return ref.ledger.num_steps if (ref := self.kept.get(stage)) else 0
 
-    async def keep_own(self, stage: int, learner: Learner, ledger: LedgerState) -> None:
-        """Copy the present weights of a stage that this machine gives up without a handover. This needs free disk space."""
-        state = learner.state
-        if state.num_rollbacks == self._control().num_rollbacks:
-            await self._write(stage, state.flat.theta, round=state.round, ledger=ledger, compute=learner.compute)
+    async def _serve(self, stream: Stream) -> None:
+        async with asyncio.timeout(ASK_TIMEOUT_S):
+            request = await read_message(stream, StateRequest)
+        kept = self.kept.get(request.stage) if request.run == self._manifest.run_id else None
+        await write_message(stream, StateReply(kept=kept))
 
-    async def keep_saved(self, stage: int, saved: LoadedCheckpoint, *, compute: Compute) -> None:
-        """Like `keep_own`, from the checkpoint of a stage that is not running."""
-        round = saved.meta["round"]
-        is_newer = stage not in self._kept or self._kept[stage].round < round
-        if is_newer and saved.meta["num_rollbacks"] == self._control().num_rollbacks:
-            await self._write(stage, saved.tensors["theta"], round=round, ledger=ledger_in(saved), compute=compute)
-
-    async def _write(self, stage: int, theta: Tensor, *, round: int, ledger: LedgerState, compute: Compute) -> None:
+    async def export(self, stage: int, read: Callable[[], LoadedCheckpoint | None], *, compute: Compute) -> None:
+        """Make a copy of the checkpoint that `read` returns on the compute thread. Raises UserError if the disk is full."""
         shapes = {name: each.shape for name, each in trained_parameters(model_shapes(self._manifest, stage)).items()}
-        num_rollbacks = self._control().num_rollbacks
-        self._is_writing = True
-        try:
-            with contextlib.suppress(UserError):
-                chunks = encode_chunks(FlatWeights(shapes, theta).views(theta))
-                root = await compute.run(self._pins.put, "stage_backup", chunks)
-                if num_rollbacks == self._control().num_rollbacks:
-                    self._keep(self._kept | {stage: SnapshotRef(round=round, root=root, ledger=ledger)})
-        finally:
-            self._is_writing = False
 
-    async def poll(self, stages: Collection[int]) -> None:
-        """Copy newer snapshots of these stages. Any other copy is deleted once it is out of date and not the only one."""
-        offers = [record.offer for record in self._directory.peers.values() if record.offer is not None]
-        for stage in sorted({*stages, *self._kept}):
-            num_rollbacks = self._control().num_rollbacks
-            for ref, holders in self._newer(stage).items():
-                if stage not in stages:
-                    if any(stage in offer.copies for offer in offers):
-                        self._keep({each: kept for each, kept in self._kept.items() if each != stage})
-                elif await self._fetch(stage, ref, holders) and num_rollbacks == self._control().num_rollbacks:
-                    self._keep(self._kept | {stage: ref})
+        def write() -> tuple[SnapshotRef, int]:
+            if (saved := read()) is None:
+                raise CheckpointError("it has no intact checkpoint")
+            theta = saved.tensors["theta"]
+            root = self._node.pins.put("stage_backup", encode_chunks(FlatWeights(shapes, theta).views(theta)))
+            ref = SnapshotRef(round=saved.meta["round"], root=root, ledger=ledger_in(saved))
+            return ref, saved.meta["num_rollbacks"]
+
+        async with self._writing:
+            ref, num_rollbacks = await compute.run(write)
+        self._keep(stage, ref, num_rollbacks=num_rollbacks)
+
+    async def fetch(self, stage: int, *, newer_than: int) -> None:
+        """Download the newest valid copy that some node delivers.
+
+        Raises:
+            TransportError: none has a version above `newer_than`.
+        """
+        node = self._node
+        num_rollbacks = node.facts.control.num_rollbacks
+        offered = [(ref, donor) for ref, donor in await self._offered(stage) if ref.ledger.num_steps > newer_than]
+        offered.sort(key=lambda each: -each[0].ledger.num_steps)
+        refs = self._unfinished[stage] = [ref for ref in dict(offered) if ref not in self._refused]
+        try:
+            for ref in refs:
+                if await self._download(stage, ref, [donor for each, donor in offered if each == ref]):
+                    self._unfinished[stage] = []
+                    self._keep(stage, ref, num_rollbacks=num_rollbacks)
                     text = f"Stored stage {stage} after round {ref.round}"
-                    self._resources.events.detail(
-                        "stage_backed_up", text, stage=stage, round=ref.round, root=ref.root[:12]
-                    )
-                    break
-        unfinished = [ref for stage in stages for ref in self._newer(stage)]
-        needed = [*self._kept.values(), *self._stored.refs.values(), *unfinished]
-        if not self._is_writing:
-            self._pins.replace("stage_backup", [ref.root for ref in needed])
+                    node.events.detail("stage_backed_up", text, stage=stage, round=ref.round, root=ref.root[:12])
+                    return
+        finally:
+            self._delete_unused()
+        raise TransportError("no node delivers its newest weights")
 
-    def _newer(self, stage: int) -> dict[SnapshotRef, list[PeerId]]:
-        """The offered snapshots that could replace the copy of a stage, newest first, with their holders."""
-        trainers = {peer: r for peer, r in self._directory.trusted_trainers.items() if r.stage == stage}
-        records = self._directory.peers.values()
-        time = run_time(self._control(), records, manifest=self._manifest, now_s=self._resources.unix_time())
-        kept = self._kept.get(stage)
-        # A copy of a round that the peers have not reached is false, or the run has gone back.
-        oldest = -1 if kept is None or kept.round > time.round + 1 else kept.round
-        return {
-            ref: holders
-            for ref, holders in vouched_snapshots(trainers).items()
-            if oldest < ref.round <= time.round + 1 and ref not in self._refused and not ref.ledger.is_final
-        }
+    async def _offered(self, stage: int) -> list[tuple[SnapshotRef, PeerId]]:
+        node = self._node
+        machines = [peer for peer, r in node.directory.peers.items() if r.offer is not None and stage in r.offer.copies]
+        replies = await asyncio.gather(
+            *(ask_for_copy(each, stage, node.facts.run, node.transport) for each in machines)
+        )
+        copies = [(reply.kept, peer) for peer, reply in zip(machines, replies, strict=True) if reply and reply.kept]
+        return copies + [(ref, donor) for each, ref, _, donor in listed_snapshots(node) if each == stage]
 
-    async def _fetch(self, stage: int, ref: SnapshotRef, donors: Sequence[PeerId]) -> bool:
-        """Download a snapshot; returns whether it is here and belongs to this stage. Only its header is decoded."""
+    async def _download(self, stage: int, ref: SnapshotRef, donors: Sequence[PeerId]) -> bool:
+        limit = self._manifest.max_snapshot_bytes
         try:
-            data = await self._pins.fetch(
-                "stage_backup", ref.root, donors=donors, max_bytes=self._manifest.max_snapshot_bytes
-            )
-        except LlmNodeError:
-            return False
-        header = bytes(next(encode_chunks(trained_parameters(model_shapes(self._manifest, stage)))))
-        if data[: len(header)] == header:
+            data = await self._node.pins.fetch("stage_backup", ref.root, donors=donors, max_bytes=limit)
+            await asyncio.to_thread(decode_stage, self._manifest, stage, data)
+        except CheckpointError as error:
+            self._refused.add(ref)
+            report_refused_snapshot(self._node.events, ref, str(error))
+        except LlmNodeError as error:
+            if isinstance(error, UserError):  # the disk is full
+                raise
+        else:
             return True
-        self._refused.add(ref)
-        report_refused_snapshot(self._resources.events, ref, "they are of another model")
         return False
 
-    def _keep(self, refs: dict[int, SnapshotRef]) -> None:
-        self._copies = _Copies(num_rollbacks=self._control().num_rollbacks, refs=refs)
-        if self._file is None:
-            return
+    def delete(self, stage: int) -> None:
+        """Delete the copy of a stage."""
+        self._store({each: ref for each, ref in self.kept.items() if each != stage})
+
+    def _keep(self, stage: int, ref: SnapshotRef, *, num_rollbacks: int) -> None:
+        if num_rollbacks == self._node.facts.control.num_rollbacks and ref.ledger.num_steps > self.version(stage):
+            self._store(self.kept | {stage: ref})
+
+    def _store(self, refs: dict[int, SnapshotRef]) -> None:
+        self._copies = _Copies(num_rollbacks=self._node.facts.control.num_rollbacks, refs=refs)
         try:
             write_state(self._file, self._copies.model_dump_json().encode())
         except OSError as error:
-            self._resources.events.note_disk(self._file, error)
+            self._node.events.note_disk(self._file, error)
         else:
             self._stored = self._copies
-            self._resources.events.note_disk(self._file, None)
+            self._node.events.note_disk(self._file, None)
+        self._delete_unused()
+
+    def _delete_unused(self) -> None:
+        unfinished = [ref for refs in self._unfinished.values() for ref in refs if ref not in self._refused]
+        if not self._writing.locked():
+            needed = [*self.kept.values(), *self._stored.refs.values(), *unfinished]
+            self._node.pins.replace("stage_backup", [ref.root for ref in needed])

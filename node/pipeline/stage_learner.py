@@ -14,9 +14,8 @@ from node.events import EventLog
 from node.learners.training_started import report_training
 from node.pipeline.passes.forwarder import Uplink
 from node.pipeline.passes.stage_trainer import StageTrainer
-from node.pipeline.rebuild import StageRebuilder
 from node.pipeline.steps import PipelineSteps
-from node.rounds.learner import HeldoutLoss, Learner, Rebuilder
+from node.rounds.learner import HeldoutLoss, Learner
 from node.swarm.session import Session
 
 
@@ -41,17 +40,6 @@ class StageLearner(Learner):
         self._uplink = uplink
         self.lr_scale = 1.0
         """That of the iteration in progress."""
-
-    async def prepare(self) -> Rebuilder | None:
-        # Now, because the time limits of the first iteration depend on it.
-        self.session.progress.forward_s = await self.compute.run(self.trainer.measure_forward)
-        return StageRebuilder(
-            self.state,
-            run=self.session.run,
-            resources=self.session.node.resources,
-            compute=self.compute,
-            stage=self.stage,
-        )
 
     @contextlib.asynccontextmanager
     async def running(self, data: dict[str, Any] | None) -> AsyncIterator[None]:

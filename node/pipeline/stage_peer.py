@@ -1,31 +1,45 @@
 """A peer that trains one stage of a language model. Its machine starts and stops it (machine.py)."""
 
+import asyncio
+import contextlib
 import functools
-from collections.abc import Callable, Iterator
+import hashlib
+from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
+from pathlib import Path
 
 from model.data.shards import Tokens
+from model.formats.checkpoint import LoadedCheckpoint
 from model.training.initial_model import initial_model
 from model.training.recipe import Recipe
+from node.checkpoints.joining import Joining, Start
+from node.checkpoints.own_checkpoints import Checkpoints, ledger_in
 from node.checkpoints.snapshots import Snapshots
 from node.data.batches import BatchSource
 from node.peer.language_model_workload import open_data
-from node.peer.lifecycle import Trigger
+from node.peer.lifecycle import Lifecycle, PeerState, Trigger
 from node.peer.options import PeerOptions
 from node.peer.peer import Peer
 from node.peer.training_phase import TrainingPhase
 from node.peer.workload import Workload
 from node.pipeline.passes.forwarder import Uplink
 from node.pipeline.passes.stage_trainer import StageTrainer
+from node.pipeline.stage_backup import StageBackup, decode_stage
 from node.pipeline.stage_learner import StageLearner
 from node.pipeline.stage_node import StageNode
 from node.pipeline.stage_records import StageView
 from node.pipeline.stage_rounds import StageRounds
 from node.rounds.learner import Learner
 from node.rounds.loop import RoundLoop
+from node.runtime.home import blobs_of
 from node.swarm.session import Session
 from node.swarm.swarm_node import HeartbeatCallback, LocalResources, SwarmNode
-from protocol.run.records import reads_data
+from protocol.blobs.store import BlobDamagedError
+from protocol.errors import TransportError, UserError
+from protocol.identity import BlobId, Identity
+from protocol.run.invitations import Ticket
+from protocol.run.multiplexing import Multiplexer, StageTransport
+from protocol.run.records import SnapshotRef, reads_data
 from protocol.run.signed_manifest import SignedManifest
 
 
@@ -36,7 +50,70 @@ class StageJob:
     stage: int
     recipe: Recipe
     machine: Session
+    folder: Path
     uplink: Uplink
+    multiplexer: Multiplexer
+    backup: StageBackup
+    fetch_initial_files: Callable[[int], Awaitable[None]]
+
+    def resources(self) -> LocalResources:
+        """The key of a stage peer follows from that of its machine, so it stays the same and needs no file."""
+        own = self.machine.node.resources
+        run = self.machine.manifest.run_id
+        seed = own.identity.sign("stage-key", f"{run}/{self.stage}".encode())
+        identity = Identity.generate(hashlib.sha256(seed).digest())
+        invited = own.certificate
+        if invited is None:  # this machine has the organiser's key
+            invited = Ticket.issue(own.identity, run=run, kind="trusted").certify(own.identity.peer_id)
+        certificate = invited.delegated(own.identity, to=identity)
+        return LocalResources(
+            identity=identity,
+            certificate=certificate,
+            transport=StageTransport(self.multiplexer, identity.peer_id, certificate),
+            store=blobs_of(self.folder),
+            events=own.events.with_fields(stage=self.stage),
+            folder=self.folder,
+            clock=own.clock,
+        )
+
+
+class StageJoining(Joining):
+    """Loads the checkpoint or the machine's copy, whichever is newer. The machine has already waited for the newest weights."""
+
+    def __init__(self, snapshots: Snapshots, checkpoints: Checkpoints, *, session: Session, job: StageJob) -> None:
+        super().__init__(snapshots, checkpoints, announcement=session.announcement, events=session.events)
+        self._job = job
+
+    async def _load_weights(self, saved: LoadedCheckpoint | None) -> Start:
+        run = self._run
+        stage = self._job.stage
+        start = Start()
+        await self._offers.view.refresh()
+        if saved and (ledger_in(saved).is_final or ledger_in(saved).num_steps >= self._job.backup.version(stage)):
+            await self._checkpoints.restore(self._state, saved)
+            run.replace_ledger(ledger_in(saved))
+            self._report_resumed()
+            start = Start(resumed_round=self._state.round)
+        elif copy := self._job.backup.kept.get(stage):
+            await self._load_copy(copy)
+        elif not self._offers.view.trainers and any(record.tokens for record in run.directory.peers.values()):
+            text = f"No machine has the weights of stage {stage}; this stage starts again from its initial weights"
+            self._events.warn("stage_lost", text, stage=stage)
+        self._note_missed_rounds(self._state.round, self._offers.swarm_round or 0)
+        self._snapshots.delete_unheld()
+        return start
+
+    async def _load_copy(self, copy: SnapshotRef) -> None:
+        stage = self._job.stage
+        try:
+            data = await asyncio.to_thread(self._job.machine.node.store.mapped, BlobId(copy.root))
+        except UserError as error:
+            raise TransportError("its copy is damaged, or has just been replaced") from error
+        weights = await asyncio.to_thread(decode_stage, self._run.manifest, stage, data)
+        await self._compute.run(self._state.adopt, weights, copy.round)
+        self._run.replace_ledger(copy.ledger)
+        text = f"Stage {stage} continues from a copy of round {copy.round}"
+        self._events.info("stage_rebuilt", text, stage=stage, round=copy.round, num_steps=copy.ledger.num_steps)
 
 
 class StageWorkload(Workload):
@@ -46,8 +123,10 @@ class StageWorkload(Workload):
     _heldout: Tokens
     """Both are set by `prepare`."""
 
-    def __init__(self, session: Session, options: PeerOptions, *, job: StageJob) -> None:
+    def __init__(self, session: Session, options: PeerOptions, *, job: StageJob, lifecycle: Lifecycle) -> None:
         super().__init__(session)
+        self._lifecycle = lifecycle
+        self.checkpoints: Checkpoints | None = None
         self._options = options
         self._job = job
 
@@ -56,10 +135,26 @@ class StageWorkload(Workload):
         return StageView(self._session.node.directory, self._job.stage)
 
     async def prepare(self) -> None:
+        await self._job.fetch_initial_files(self._job.stage)
+        await asyncio.to_thread(self._link_blobs)
         self.source, self._heldout = await open_data(self._session, self._options)
 
+    def _link_blobs(self) -> None:
+        store = self._session.node.store
+        store.remove_leftovers()
+        for blob in self._session.manifest.blobs:
+            with contextlib.suppress(BlobDamagedError):  # it is reported when it is read
+                store.take_from(self._job.machine.node.store, BlobId(blob))
+
     async def new_learner(self) -> Learner:
-        return await self._session.compute.run(self._build)
+        learner = await self._session.compute.run(self._build)
+        # Now, because the time limits of the first iteration depend on it.
+        self._session.progress.forward_s = await self._session.compute.run(learner.trainer.measure_forward)
+        return learner
+
+    async def load_weights(self, snapshots: Snapshots, checkpoints: Checkpoints) -> Start:
+        self.checkpoints = checkpoints
+        return await StageJoining(snapshots, checkpoints, session=self._session, job=self._job).start()
 
     def _build(self) -> StageLearner:
         session = self._session
@@ -72,20 +167,20 @@ class StageWorkload(Workload):
 
     async def run_rounds(self, rounds: RoundLoop, snapshots: Snapshots, *, max_rounds: int) -> bool:
         assert isinstance(snapshots.learner, StageLearner)
-        await StageRounds(snapshots.learner).run(rounds, snapshots, max_rounds=max_rounds)
+        await StageRounds(snapshots.learner, self._lifecycle).run(rounds, snapshots, max_rounds=max_rounds)
         return True
 
 
 class StagePeer(Peer):
-    """Trains until the run ends, or until `run` is cancelled. Pauses, rollbacks and a lack of memory are left to the machine."""
+    """Trains until the run ends, or until it is stopped. Pauses, rollbacks and a lack of memory are left to the machine."""
 
     _workload: StageWorkload
 
-    def __init__(
-        self, signed: SignedManifest, resources: LocalResources, *, options: PeerOptions, job: StageJob
-    ) -> None:
+    def __init__(self, signed: SignedManifest, *, options: PeerOptions, job: StageJob) -> None:
         self.job = job
-        super().__init__(signed, resources, compute=job.machine.compute, options=options)
+        super().__init__(signed, job.resources(), compute=job.machine.compute, options=options)
+        self.progress.began_s = job.machine.progress.began_s
+        self._copy_version = job.backup.version(job.stage)
         self.session.announcement.stage = job.stage
         self.session.announcement.num_rollbacks = job.machine.announcement.num_rollbacks
 
@@ -93,11 +188,12 @@ class StagePeer(Peer):
         return functools.partial(StageNode, machine=self.job.machine.node)
 
     def _new_workload(self) -> StageWorkload:
-        return StageWorkload(self.session, self._options, job=self.job)
+        return StageWorkload(self.session, self._options, job=self.job, lifecycle=self.lifecycle)
 
-    def _heartbeat_tasks(self, phase: TrainingPhase | None) -> Iterator[HeartbeatCallback]:
-        if phase is None:
-            return
+    def _duties(self) -> list[HeartbeatCallback]:
+        return []
+
+    def _heartbeat_tasks(self, phase: TrainingPhase) -> Iterator[HeartbeatCallback]:
         learner = phase.learner
         assert isinstance(learner, StageLearner)
         yield from super()._heartbeat_tasks(phase)
@@ -107,13 +203,42 @@ class StagePeer(Peer):
         yield learner.steps.poll_directory
         yield learner.steps.measure_speed
         yield learner.steps.update_plan
-        yield functools.partial(self._begin_again_if_needed, learner)
 
-    async def _begin_again_if_needed(self, learner: StageLearner) -> None:
-        if self.lifecycle.allows(Trigger.RUN_GOES_ON) and StageRounds(learner).has_lagging_stage:
-            self.lifecycle.advance(Trigger.RUN_GOES_ON)
-        elif learner.steps.is_left_behind and self.lifecycle.advance(Trigger.FELL_BEHIND):
-            self.session.events.info("fell_behind", f"Stage {learner.stage} has fallen behind, and joins again")
+    async def take_part(self) -> None:
+        async with self.node.transport:
+            await super().take_part()
+
+    @property
+    def version(self) -> int | None:
+        """None until the weights are loaded. Final weights may have fewer steps than the copy that they were preferred to."""
+        return None if self.learner is None else max(self.node.facts.trained.state.num_steps, self._copy_version)
+
+    @property
+    def saved_version(self) -> int | None:
+        """That of the last checkpoint of this training phase."""
+        return None if self._workload.checkpoints is None else self._workload.checkpoints.num_saved_steps
+
+    def present_weights(self) -> LoadedCheckpoint | None:
+        """Like a checkpoint, but not copied. Use them on the compute thread."""
+        if (learner := self.learner) is None:
+            return None
+        tensors, meta = learner.state.weights_only_checkpoint()
+        ledger = self.node.facts.trained.state.model_dump_json()
+        return LoadedCheckpoint(tensors=tensors, meta=meta | {"ledger": ledger}, generation=0)
+
+    @property
+    def is_out_of_step(self) -> bool:
+        """See `MachineFacts.out_of_step`."""
+        if not isinstance(learner := self.learner, StageLearner):
+            return False
+        if self.lifecycle.state is PeerState.FINISHING:
+            return StageRounds(learner, self.lifecycle).has_lagging_stage
+        return self.lifecycle.state is PeerState.TRAINING and learner.steps.is_left_behind
+
+    def rejoin(self) -> None:
+        """Begin a new training phase."""
+        if not self.lifecycle.advance(Trigger.RUN_GOES_ON) and self.lifecycle.advance(Trigger.FELL_BEHIND):
+            self.session.events.info("fell_behind", f"Stage {self.job.stage} has fallen behind, and joins again")
 
     async def wind_down(self) -> None:
         """Finish the iteration and the exchanges for which other peers wait."""

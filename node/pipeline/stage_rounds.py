@@ -12,6 +12,7 @@ Records are a few seconds old. So the ledger of another stage counts as too smal
 import asyncio
 
 from node.checkpoints.snapshots import Snapshots
+from node.peer.lifecycle import Lifecycle, Trigger
 from node.pipeline.stage_learner import StageLearner
 from node.pipeline.steps import POLL_INTERVAL_S, SETTLING_S
 from node.rounds.loop import RoundLoop
@@ -26,7 +27,8 @@ MAX_SKIPPED = 8
 class StageRounds:
     """The rounds of one stage peer, and the waits between them."""
 
-    def __init__(self, learner: StageLearner) -> None:
+    def __init__(self, learner: StageLearner, lifecycle: Lifecycle) -> None:
+        self._lifecycle = lifecycle
         self._learner = learner
         self._session = learner.session
         self._run = learner.session.run
@@ -66,7 +68,7 @@ class StageRounds:
         is_reached = iteration <= self._learner.steps.trained_iteration + MAX_SKIPPED
         swarm = self._union([record.ledger for record in self._holders() if record.state == "training"])
         if is_reached and not run.facts.trained.is_final and not self._lacks(run.facts.trained.state, self._previous):
-            run.facts.trained.merge(swarm)
+            run.facts.trained.merge(swarm.with_steps(0))
         self._previous = swarm
 
     def _must_wait(self) -> bool:
@@ -84,14 +86,13 @@ class StageRounds:
             if not self.has_lagging_stage and (self._may_start or self._may_finish):
                 break
             session.progress.round = state.round
-            if session.announcement.state != "waiting" or self._has_all_stages:  # then the wait is about to end
-                session.announcement.state = "waiting"
+            if self._lifecycle.advance(Trigger.MODEL_INCOMPLETE) or self._has_all_stages:  # the wait may end soon
                 run.clock.stop()
                 await session.node.beat()
             await asyncio.sleep(POLL_INTERVAL_S)
         if not run.has_final_model:
             state.align_round(at_least=max((r.round for r in self._holders() if r.state == "waiting"), default=0))
-        session.announcement.state = "training"
+        self._lifecycle.advance(Trigger.MODEL_COMPLETE)
         run.facts.cut_off.reset()
         self._previous = self._union([run.facts.trained.state, *(record.ledger for record in self._holders())])
         self._learner.steps.enter()
@@ -102,7 +103,7 @@ class StageRounds:
         run, state = self._run, self._learner.state
         if run.facts.has_ended or not self._has_all_stages:
             return
-        if has_moving_stage(run.directory.neighbourhood.values(), run.manifest.stages):
+        if has_moving_stage(run.directory.all_records.values(), run.manifest.stages):
             return  # its next machine may have a checkpoint with the missing training
         own = run.facts.trained.state
         common = used_by_all(self._ledgers().values())
@@ -114,7 +115,7 @@ class StageRounds:
         others = [(num_used(record.ledger or LedgerState(), units), record.round) for record in self._holders()]
         most_units, most_round = max([(run.facts.trained.num_used, state.round), *others])
         state.align_round(at_most=most_round * num_used(common, units) // max(most_units, 1))
-        run.replace_ledger(used_by_all([own, common]))
+        run.replace_ledger(used_by_all([own, common]).with_steps(own.num_steps))
         if own.is_final or run.facts.trained.num_used < num_used(own, units):
             snapshots.withdraw(lambda ref: True)  # their ledgers are larger
             text = f"One stage lacks some of the training, so the run repeats it from round {state.round}"

@@ -14,7 +14,7 @@ import contextlib
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any
 
 from torch import Tensor
 
@@ -37,14 +37,6 @@ class HeldoutLoss:
     sources: dict[str, float] | None = None
     local: float | None = None
     """See `Learner.local_loss`."""
-
-
-class Rebuilder(Protocol):
-    """Restores a pipeline stage that has lost all its peers (see node/pipeline/rebuild.py)."""
-
-    def swarm_round(self) -> int: ...
-
-    async def rebuild(self, *, newer_than: int | None) -> bool: ...
 
 
 class Learner(ABC):
@@ -79,10 +71,6 @@ class Learner(ABC):
         )
 
     # ---- training
-
-    async def prepare(self) -> Rebuilder | None:
-        """Called first, before the weights are loaded. A stage returns what can restore it."""
-        return None
 
     @contextlib.asynccontextmanager
     async def running(self, data: dict[str, Any] | None) -> AsyncIterator[None]:

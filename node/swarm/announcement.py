@@ -44,7 +44,7 @@ LISTS_BYTES = 2200
 class Announcement:
     """A node's role, state and offers. Other peers see a change after the next heartbeat.
 
-    `PeerRecord` explains the fields. On a training peer, `Lifecycle` sets the state, `StageRounds` the state "waiting",
+    `PeerRecord` explains the fields. On a training peer, `Lifecycle` sets the state,
     `StageMachine` the offer, `Snapshots` the snapshots, and `Prover` the commitment.
     """
 

@@ -7,7 +7,8 @@ A sum of memory would mislead, because each machine needs some for itself and ho
 import bisect
 from collections.abc import Iterable, Sequence
 
-from node.units import gibibytes, numbered
+from node.units import duration, gibibytes, numbered
+from protocol.helpers.safe_text import printable
 from protocol.run.manifest import Manifest
 from protocol.run.records import PeerRecord, StageMemory
 from protocol.run.stages import have_room, missing_stages, offers_of
@@ -23,10 +24,14 @@ def missing_stages_text(records: Iterable[PeerRecord], stages: range) -> str:
     if not (offers := offers_of(records, stages)):
         return f"The run waits for machines that hold its {len(stages)} stages"
     present = [offer.memory for offer in offers.values()]
-    if have_room(present, stages):
-        return "The machines have enough memory. The run waits until they have loaded all stages"
-    like = max(present, key=lambda each: each.room_bytes)
-    return f"The run waits for more machines. The swarm lacks {machines_text(like, present=present)}"
+    awaited = max(filter(None, (each.awaited for each in offers.values())), key=lambda each: each.wait_s, default=None)
+    absent = awaited and f"{printable(awaited.name)}, which has the newest weights of a missing stage"
+    if not have_room(present, stages):
+        lacking = machines_text(max(present, key=lambda each: each.room_bytes), present=present)
+        return f"The run waits for {absent or 'more machines'}. The swarm lacks {lacking}"
+    if awaited is not None:
+        return f"The run waits for {absent}. After {duration(awaited.wait_s)} in all, it continues from older weights"
+    return "The machines have enough memory. The run waits until they have loaded all stages"
 
 
 def machines_text(like: StageMemory, *, present: Sequence[StageMemory] = ()) -> str:

@@ -48,6 +48,8 @@ Seconds = Annotated[float, Field(ge=0.0, le=MAX_SECONDS)]
 UnixTime = Annotated[float, Field(ge=0.0, le=1e11)]
 Stage = Annotated[int, Field(ge=0, lt=MAX_STAGES)]
 Stages = Annotated[list[Stage], Field(max_length=MAX_STAGES)]
+StageSteps = Annotated[list[Round | None], Field(max_length=MAX_STAGES)]
+"""For each stage, the `num_steps` of some weights; None without such weights."""
 IdTail = Annotated[str, Field(pattern=r"^[1-9A-HJ-NP-Za-km-z]{8}$")]
 """The last 8 characters of an id."""
 PathNote = Annotated[list[Annotated[str, Field(max_length=PATH_ID_CHARS)]], Field(max_length=MAX_STAGES)]
@@ -73,6 +75,10 @@ class LedgerState(Message, ser_json_bytes="hex", val_json_bytes="hex"):
     """Whether the training of these weights has ended with the run."""
     num_length_changes: Round = 0
     """That of the control record. `last_round` and `is_final` hold only for this length."""
+
+    def with_steps(self, num_steps: int) -> Self:
+        """The stages of a model share their work units, but each has its own number of steps."""
+        return self.model_copy(update={"num_steps": num_steps})
 
 
 class SnapshotRef(Message):
@@ -214,6 +220,15 @@ class Placement(Message):
         return self
 
 
+class AwaitedMachine(Message):
+    """An absent machine that has newer weights than all present ones. If there are several, `stages` has those of all."""
+
+    name: Annotated[str, Field(max_length=32)]
+    stages: Stages
+    wait_s: Seconds
+    """The whole wait, including the part that has passed."""
+
+
 class MachineNote(Message):
     """What a machine offers to a run with stages."""
 
@@ -223,12 +238,27 @@ class MachineNote(Message):
     """Its measured operations per second."""
     efficiency: Annotated[float, Field(ge=MIN_EFFICIENCY, le=1 / MIN_EFFICIENCY)] = 1.0
     """The speed of its real passes, divided by that in its first trial."""
-    saved: Stages = Field(default=[])
-    """The stages that it holds, or of which it has a checkpoint."""
-    copies: Stages = Field(default=[])
-    """The stages of which it has a backup."""
+    step_s: Seconds = 0.0
+    """The time of an iteration; 0 if not measured yet."""
+    running_steps: StageSteps = Field(default=[])
+    saved_steps: StageSteps = Field(default=[])
+    copy_steps: StageSteps = Field(default=[])
+    """The versions of its stage peers, of their checkpoints, and of the copies that others can download."""
+    awaited: AwaitedMachine | None = None
+    is_leaving: bool = False
+    """It takes no stages, and hands over its own."""
     placement: Placement = Placement()
     """The newest one that it knows."""
+
+    @property
+    def saved(self) -> list[int]:
+        """The stages of which it has a checkpoint."""
+        return [stage for stage, num_steps in enumerate(self.saved_steps) if num_steps]
+
+    @property
+    def copies(self) -> list[int]:
+        """The stages of which it has a copy."""
+        return [stage for stage, num_steps in enumerate(self.copy_steps) if num_steps]
 
 
 class PeerRecord(Message):

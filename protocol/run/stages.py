@@ -30,6 +30,7 @@ def offers_of(records: Iterable[PeerRecord], stages: range) -> dict[str, Machine
         for record in records
         if record.offer is not None
         and record.state == "serving"
+        and not record.offer.is_leaving
         and len(record.offer.memory.stage_bytes) == len(stages)
     }
     return dict(sorted(offers.items())[:MAX_MACHINES])

@@ -194,7 +194,6 @@ async def test_a_split_model_is_rolled_back_as_a_whole_and_finished(split: Run, 
         for name in "ab":
             (loaded,) = swarm.events(name, "snapshot_adopted") + swarm.events(name, "stage_rebuilt")
             assert loaded["round"] in {part.round for part in target.parts}
-            assert loaded.get("source", "snapshot") == "snapshot"
         await eventually(lambda: approved_round(swarm) > target.round)
         swarm.controls().finish(in_s=0.0)
     assert approved_round(swarm) == swarm.controls().file.read().last_round

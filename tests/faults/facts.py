@@ -15,12 +15,10 @@ from torch import Tensor
 from averaging.rule.slice import Outcome, RemoteUpdate, Slice, Update
 from node.checkpoints.snapshots import Snapshots
 from node.events import NodeEvent
-from node.peer.peer import Peer
+from node.peer.peer import Participant
 from node.peer.summary import Summary
 from node.pipeline.machine import StageMachine
-from node.pipeline.stage_backup import StageBackup
 from node.pipeline.stage_peer import StagePeer
-from node.rounds.learner import Learner
 from node.rounds.training_state import TrainingState
 from protocol.identity import PeerId
 from tests.faults.machines import PROCESS, SimulatedProcess, patch
@@ -52,7 +50,7 @@ class Life:
     is_trusted: bool
     began_s: float
     ended_s: float | None = None
-    peer: Peer | None = None
+    peer: Participant | None = None
     script: ToyScript | None = None
     stop: Callable[[], object] = lambda: None
     is_stopped: bool = False
@@ -68,7 +66,7 @@ class Life:
         return self.process.machine.name
 
     @property
-    def trainers(self) -> list[Peer]:
+    def trainers(self) -> list[Participant]:
         """The peer itself, or the stage peers of a machine."""
         if isinstance(self.peer, StageMachine):
             return list(self.peer.stage_peers.values())
@@ -126,7 +124,6 @@ class TrueHistory:
         for name in ("checkpoint", "weights_only_checkpoint"):
             patch(TrainingState, name, self._checkpoint)
         patch(Snapshots, "_write", self._write_snapshot)
-        patch(StageBackup, "keep_own", self._keep_own)
         patch(StagePeer, "__init__", self._begin_stage_peer)
 
     @property
@@ -188,12 +185,6 @@ class TrueHistory:
     def _write_snapshot(self, original: Callable[..., Any], snapshots: Snapshots, *args: Any, **kwargs: Any) -> Any:
         self._remember(snapshots.state, snapshots.state.result)
         return original(snapshots, *args, **kwargs)
-
-    def _keep_own(
-        self, original: Callable[..., Any], backup: StageBackup, stage: int, learner: Learner, *args: Any
-    ) -> Any:
-        self._remember(learner.state, learner.state.flat.theta)
-        return original(backup, stage, learner, *args)
 
 
 def are_same(part: Weights, whole: Weights) -> bool:

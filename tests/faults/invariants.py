@@ -13,7 +13,7 @@ import traceback
 from pathlib import Path
 
 from llm_node.cli.reports.descriptions import summary_lines
-from node.peer.peer import Peer
+from node.peer.peer import Participant
 from protocol.errors import LlmNodeError, UserError
 from protocol.run.control import Control
 from protocol.run.model_version import has_ended
@@ -141,7 +141,7 @@ class Referee(logging.Handler):
             elif not is_claimed:
                 self._report("tells/not_handed_over", f"{life.name} says that the organiser lacks its model")
 
-    def _judge_own_model(self, life: Life, trainer: Peer) -> None:
+    def _judge_own_model(self, life: Life, trainer: Participant) -> None:
         """Check what `export` would write, and the event `finished`."""
         weights = _weights_of(trainer)
         finished = (event.fields for event in reversed(life.events) if event.name == "finished")
@@ -161,7 +161,7 @@ class Referee(logging.Handler):
             )
 
 
-def _weights_of(*trainers: Peer) -> Weights:
+def _weights_of(*trainers: Participant) -> Weights:
     learners = (peer.learner for peer in trainers if peer.learner is not None)
     return {name: each for learner in learners for name, each in learner.flat.views(learner.state.result).items()}
 

@@ -3,7 +3,6 @@
 import contextlib
 import functools
 import itertools
-import json
 import math
 import re
 import shlex
@@ -232,9 +231,8 @@ def test_a_peer_that_fails_in_a_pass_is_replaced(swarm: RealSwarm, what: str, st
 
 
 @pytest.mark.very_slow
-@pytest.mark.parametrize("source", ["snapshot", "neighbours"])
-def test_a_stage_that_has_lost_all_its_peers_is_rebuilt(swarm: RealSwarm, source: str) -> None:
-    """From copies of its last snapshot, which another machine keeps, or without them from the neighbouring stages.
+def test_a_stage_that_has_lost_all_its_peers_is_rebuilt(swarm: RealSwarm) -> None:
+    """From copies of its last snapshot, which another machine keeps.
 
     The bootstrap node, which also has a copy, is killed.
     """
@@ -248,11 +246,8 @@ def test_a_stage_that_has_lost_all_its_peers_is_rebuilt(swarm: RealSwarm, source
     options = (f"--peer={swarm.bootstrap().link}", f"--peer={keeper.address}", "--threads=1", LISTEN)
     for peer in (swarm.bootstrap(), *held[1]):
         peer.kill()
-    if source == "neighbours":
-        (listed,) = keeper.home.glob("runs/*/copies.json")
-        (listed.parent / "blobs" / json.loads(listed.read_text())["refs"]["1"]["root"]).unlink()
     program = functools.partial(faulty_main, swarm.folder / "no.orders", 1)
     others.append(swarm.start("newcomer", "join", *options, program=program))
     rebuilt = eventually_blocking(lambda: [event for peer in others for event in events(peer, "stage_rebuilt")])
-    assert [(event["stage"], event["source"]) for event in rebuilt] == [(1, source)]
+    assert [event["stage"] for event in rebuilt] == [1]
     wait_for_iterations(others)

@@ -57,7 +57,7 @@ def test_the_protocols_of_a_bootstrap_node_and_a_peer(tmp_path: Path) -> None:
     with RealSwarm(tmp_path) as swarm:
         (peer,) = swarm.trainers(1)
         assert asyncio.run(probe(swarm.bootstrap().address, tmp_path)) == (
-            OF_MEMBERS | {"checkup", "stage-state"},
+            OF_MEMBERS | {"checkup"},
             ANSWERING | {"checkup"},
         )
         assert asyncio.run(probe(peer.address, tmp_path)) == (OF_MEMBERS | {"exchange", "mixed-exchange"}, ANSWERING)

@@ -29,7 +29,7 @@ from node.limits.monitor import LimitsMonitor
 from node.limits.own_pause import pause
 from node.limits.settings import change_limits
 from node.peer.options import PeerOptions
-from node.peer.peer import Peer
+from node.peer.peer import Participant
 from node.pipeline.stage_backup import COPIES_FILE
 from node.runtime.home import Home, load_run
 from node.runtime.pins import PINS_FILE
@@ -114,9 +114,9 @@ class Machine:
         config = DaemonConfig(initial_peers=link.addresses if link else [])
         options = PeerOptions(threads=1, precision="fp32", device="cpu", compiles=False)
         monitor = LimitsMonitor(self.home, self.log, sensors=FakeSensors())
-        peers: list[Peer] = []
+        peers: list[Participant] = []
 
-        async def on_start(peer: Peer) -> None:
+        async def on_start(peer: Participant) -> None:
             peers.append(peer)
 
         async with monitor.running(), asyncio.TaskGroup() as tasks:

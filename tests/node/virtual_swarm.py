@@ -17,7 +17,7 @@ from bootstrap.serve import ServeOptions, serve
 from node.events import EventLog
 from node.limits.monitor import LimitsMonitor
 from node.peer.options import PeerOptions
-from node.peer.peer import Peer
+from node.peer.peer import Participant
 from node.peer.summary import Summary
 from node.pipeline.machine import new_peer
 from node.pipeline.memory import StageEstimate, StageRecipes
@@ -124,7 +124,7 @@ class VirtualSwarm:
         self.signed, self._blobs = run
         self._folder = folder
         self.network = MemoryNetwork(link=LinkSpec(latency_s=0.01, bytes_per_s=1e7))
-        self.peers: dict[str, Peer] = {}
+        self.peers: dict[str, Participant] = {}
         self.recorded: dict[str, Recorded] = {}
         self.summaries: dict[str, Summary] = {}
         self.with_limits: set[str] = set()

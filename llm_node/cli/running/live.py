@@ -22,7 +22,6 @@ from rich.text import Text
 
 from llm_node.cli.printing import STANDING_LABELS, StageRepeats
 from node.events import NodeEvent, peer_name
-from node.swarm.missing_stages import held_stages_text, missing_stages_text
 from node.swarm.progress import Progress
 from node.swarm.time_left import overhead_left_s
 from node.units import count, duration, epochs_done_text, size
@@ -30,7 +29,7 @@ from protocol.run.invitations import machine_of
 from protocol.run.records import ExchangeNote, PeerRecord, reads_data
 
 if TYPE_CHECKING:
-    from node.peer.peer import Peer
+    from node.peer.peer import Participant
 from llm_node.cli.pasting import pasteable
 from llm_node.cli.printing import OUTCOME_STYLE, print_message
 from node.units import loss_text, speed_text
@@ -90,7 +89,7 @@ class LiveView:
             print_message(self._console, event)
 
     @contextlib.asynccontextmanager
-    async def showing(self, peer: Peer) -> AsyncIterator[None]:
+    async def showing(self, peer: Participant) -> AsyncIterator[None]:
         """Draw the panel until the block is left. Its last state stays on the screen."""
         with Live(self.draw(peer), console=self._console, auto_refresh=False) as live:
             async with asyncio.TaskGroup() as tasks:
@@ -101,12 +100,12 @@ class LiveView:
                     drawing.cancel()
             live.update(self.draw(peer, hint=""), refresh=True)
 
-    async def _redraw(self, live: Live, peer: Peer) -> None:
+    async def _redraw(self, live: Live, peer: Participant) -> None:
         while True:
             live.update(self.draw(peer), refresh=True)
             await asyncio.sleep(REFRESH_S)
 
-    def draw(self, peer: Peer, hint: str = "Ctrl-C leaves the run, after saving its progress") -> RenderableType:
+    def draw(self, peer: Participant, hint: str = "Ctrl-C leaves the run, after saving its progress") -> RenderableType:
         """The current panel."""
         parts: list[RenderableType] = [Text(), self._figures(peer)]
         parts += [Text(f"! {pasteable(warning.text)}", style="yellow") for warning in self._warnings.values()]
@@ -114,7 +113,7 @@ class LiveView:
             parts.append(Text("Leaving" if peer.session.announcement.state == "leaving" else hint, style="dim"))
         return Group(*parts)
 
-    def _figures(self, machine: Peer) -> RenderableType:
+    def _figures(self, machine: Participant) -> RenderableType:
         peer = machine.shown
         state = machine.shown_state
         progress, traffic = peer.progress, peer.progress.traffic
@@ -128,14 +127,7 @@ class LiveView:
             pause = None if machine.monitor is None else machine.monitor.pause
             return Text.assemble(("paused     ", "dim"), "" if pause is None else pasteable(pause.sentence))
         if state == "waiting":
-            missing = missing_stages_text(machine.node.directory.neighbourhood.values(), machine.manifest.stages)
-            other = "The other stages are not ready yet" if machine.stages else "This machine takes over if needed"
-            return _rows(
-                [
-                    ("holds", held_stages_text(machine.manifest, machine.stages or [])),
-                    ("waiting", Text(missing or other, no_wrap=False)),
-                ]
-            )
+            return _rows([("holds", machine.holds), ("waiting", Text(machine.why_waiting, no_wrap=False))])
         losses = shown_losses(peer)
         others = num_other_peers(peer)
         others_text = f"with {others} other peer{'s' * (others != 1)}" if others else "no other peers"
@@ -160,10 +152,8 @@ class LiveView:
         ]
         if (standing := peer.standing.current) != "trusted":
             rows.insert(0, ("standing", STANDING_LABELS[standing]))
-        if machine.stages is not None:
-            rows.insert(
-                0, ("holds", f"{held_stages_text(machine.manifest, machine.stages)} · iteration {progress.iteration}")
-            )
+        if machine.holds:
+            rows.insert(0, ("holds", f"{machine.holds} · iteration {progress.iteration}"))
         return Group(_rows(rows), _exchanges(peer))
 
 
@@ -176,7 +166,7 @@ def _rows(rows: list[tuple[str, RenderableType]]) -> Table:
     return table
 
 
-def _round(peer: Peer, width: int) -> RenderableType:
+def _round(peer: Participant, width: int) -> RenderableType:
     progress = peer.progress
     clock = peer.session.run.clock
     round_s = peer.session.run.round_s
@@ -191,7 +181,7 @@ def _round(peer: Peer, width: int) -> RenderableType:
     return line
 
 
-def num_other_peers(peer: Peer) -> int:
+def num_other_peers(peer: Participant) -> int:
     """The other machines that are online and not paused."""
     records = peer.node.directory.peers.values()
     machines = {record.machine for record in records if record.role != "bootstrap" and record.state != "paused"}
@@ -199,7 +189,7 @@ def num_other_peers(peer: Peer) -> int:
     return len(machines - {machine_of(own.peer, own.certificate)})
 
 
-def shown_losses(peer: Peer) -> Progress | PeerRecord:
+def shown_losses(peer: Participant) -> Progress | PeerRecord:
     """The source of the losses. Only stage 0 computes them, so a later stage shows those of a peer of stage 0."""
     if reads_data(peer.session.announcement.stage):
         return peer.progress
@@ -207,7 +197,7 @@ def shown_losses(peer: Peer) -> Progress | PeerRecord:
     return max(records, key=lambda record: record.heldout_round or 0) if records else peer.progress
 
 
-def time_left(peer: Peer) -> str:
+def time_left(peer: Participant) -> str:
     """The time until the end of the run, or why it is not known."""
     manifest, session = peer.manifest, peer.session
     left = "time left not known yet" if manifest.has_end or session.run.facts.control.length_changes else "no fixed end"
@@ -227,7 +217,7 @@ def time_left(peer: Peer) -> str:
     return left
 
 
-def _run(peer: Peer) -> str:
+def _run(peer: Participant) -> str:
     """The epochs that the swarm has done, and the time left."""
     if not peer.manifest.train_tokens:
         return time_left(peer)
@@ -235,13 +225,13 @@ def _run(peer: Peer) -> str:
     return f"{epochs_done_text(ledger.epochs, ledger.total_epochs(peer.manifest))} · {time_left(peer)}"
 
 
-def _exchanges(peer: Peer) -> RenderableType:
+def _exchanges(peer: Participant) -> RenderableType:
     """The last exchanges, newest first. Empty rows keep the height of the panel constant."""
     table = Table.grid(padding=(0, 2))
     table.add_column(width=9)
     for _ in range(4):
         table.add_column(no_wrap=True, overflow="ellipsis")
-    has_others = num_other_peers(peer) > 0 and not peer.manifest.stages  # most stages have no replica
+    has_others = num_other_peers(peer) > 0 and peer.session.run.stage is None  # most stages have no replica
     notes = [note for note in peer.progress.recent if has_others or note.outcome != "alone"][-NUM_EXCHANGES:]
     for note in reversed(notes):
         took = "" if note.partner is None else f"{note.seconds:.1f} s"
@@ -252,7 +242,7 @@ def _exchanges(peer: Peer) -> RenderableType:
     return table
 
 
-def _partner(peer: Peer, note: ExchangeNote) -> Text:
+def _partner(peer: Participant, note: ExchangeNote) -> Text:
     if note.partner is None:
         return Text("no partner was free" if note.outcome == "alone" else "", style="dim")
     return Text(f"with {peer_name(note.partner, peer.node.directory.all_records)}")

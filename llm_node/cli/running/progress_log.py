@@ -16,11 +16,10 @@ from rich.console import Console
 from llm_node.cli.printing import StageRepeats, print_event
 from llm_node.cli.running.live import WeightsProgress, num_other_peers, shown_losses, time_left
 from node.events import PROGRESS_INTERVAL_S, NodeEvent
-from node.swarm.missing_stages import held_stages_text
 from node.units import done_text, losses_text, size, speed_text
 
 if TYPE_CHECKING:
-    from node.peer.peer import Peer
+    from node.peer.peer import Participant
 
 _ROUTINE = ("snapshot_published", "snapshot_kept", "stage_backed_up", "iteration")
 _FAILED = ("refused", "timeout", "lost")
@@ -31,7 +30,7 @@ class ProgressLog:
 
     def __init__(self, console: Console) -> None:
         self._console = console
-        self._peer: Peer | None = None
+        self._peer: Participant | None = None
         self._has_averaged = False
         self._has_stepped = False
         self._weights = WeightsProgress()
@@ -54,7 +53,7 @@ class ProgressLog:
             self._details[event.name] = event
 
     @contextlib.asynccontextmanager
-    async def showing(self, peer: Peer) -> AsyncIterator[None]:
+    async def showing(self, peer: Participant) -> AsyncIterator[None]:
         """Print the progress of this peer until the block is left."""
         self._peer = peer
         async with asyncio.TaskGroup() as tasks:
@@ -89,7 +88,7 @@ def _is_worth_a_line(detail: NodeEvent) -> bool:
     return bool(detail.text) and detail.name not in _ROUTINE
 
 
-def _progress_text(machine: Peer, *, weights: str) -> str:
+def _progress_text(machine: Participant, *, weights: str) -> str:
     """Empty while the peer pauses or waits for a stage, since a message has said so, and nothing changes."""
     peer = machine.shown
     progress, traffic, run = peer.progress, peer.progress.traffic, peer.session.run
@@ -115,7 +114,7 @@ def _progress_text(machine: Peer, *, weights: str) -> str:
         ),
         "" if is_waiting else f"{speed_text(progress.tokens_per_s)} {peer.manifest.unit}/s",
         f"round {progress.round}",
-        held_stages_text(machine.manifest, machine.stages) if machine.stages else "",
+        machine.holds,
     ]
     if (others := num_other_peers(peer)) or progress.exchanges_ok or progress.exchanges_failed:
         parts += [

@@ -46,7 +46,7 @@ from node.join import join
 from node.limits.monitor import LimitsMonitor
 from node.peer.lifecycle import PeerState
 from node.peer.options import PeerOptions
-from node.peer.peer import Peer
+from node.peer.peer import Participant
 from node.peer.summary import Summary
 from node.runtime.home import Home, kept_manifest
 from protocol.errors import LlmNodeError, first_leaf
@@ -134,7 +134,7 @@ def run_peer(
         _on_signals(this.cancel)  # until `on_start` has a peer that can leave properly
         async with contextlib.AsyncExitStack() as stack:
 
-            async def on_start(peer: Peer) -> None:
+            async def on_start(peer: Participant) -> None:
                 _on_signals(lambda: _leave(peer, this, events))
                 if view is not None:
                     _describe_run(console, peer, options, monitor=monitor, events=events)
@@ -155,7 +155,7 @@ def run_peer(
 
 
 def _describe_run(
-    console: Console, peer: Peer, options: PeerOptions, *, monitor: LimitsMonitor, events: EventLog
+    console: Console, peer: Participant, options: PeerOptions, *, monitor: LimitsMonitor, events: EventLog
 ) -> None:
     """Say what the run asks of this machine. The organiser's own peer has no traffic to state until it has a partner."""
     manifest, facts = peer.manifest, peer.session.run.facts
@@ -195,7 +195,7 @@ def _event_log() -> Iterator[EventLog]:
         logging.getLogger().removeHandler(handler)
 
 
-def _leave(peer: Peer, joining: asyncio.Task[Any], events: EventLog) -> None:
+def _leave(peer: Participant, joining: asyncio.Task[Any], events: EventLog) -> None:
     """Save the state and leave the run."""
     if peer.lifecycle.state is PeerState.JOINING:
         joining.cancel()

@@ -17,8 +17,8 @@ def after(*triggers: Trigger) -> Lifecycle:
     return lifecycle
 
 
-def test_the_owner_can_stop_a_peer_in_every_state_after_joining() -> None:
-    for state in set(PeerState) - {PeerState.JOINING}:
+def test_the_owner_can_stop_a_peer_in_every_state() -> None:
+    for state in PeerState:
         assert TRANSITIONS[state, Trigger.OWNER_STOPPED] is PeerState.LEAVING
 
 

@@ -1,13 +1,12 @@
 """Records of stage peers."""
 
-import itertools
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from protocol.discovery.directory import DirectoryView
 from protocol.identity import Identity, PeerId, RunId
 from protocol.run.invitations import Certificate, Delegation, Ticket
-from protocol.run.records import PeerRecord, SnapshotRef
+from protocol.run.records import PeerRecord
 
 RUN = RunId("5a" * 32)
 
@@ -41,17 +40,12 @@ class FixedView(DirectoryView):
     def __init__(self, *records: PeerRecord, departed: Iterable[PeerRecord] = ()) -> None:
         self.records = {PeerId(each.peer): each for each in records}
         self.departed = {PeerId(each.peer): each for each in departed}
-        self.published: Iterator[list[SnapshotRef]] = iter(())
-        """The snapshots that the peers of stage 0 list after each refresh."""
 
     @property
     def peers(self) -> Mapping[PeerId, PeerRecord]:
         return self.records
 
     async def refresh(self, *, extra: bytes | None = None) -> Mapping[PeerId, PeerRecord]:
-        for snapshots in itertools.islice(self.published, 1):
-            for peer in [each for each, r in self.records.items() if r.stage == 0]:
-                self.records[peer] = self.records[peer].model_copy(update={"snapshots": snapshots})
         return self.records
 
 

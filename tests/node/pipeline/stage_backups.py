@@ -1,8 +1,10 @@
 """Snapshots of the stages of a small model, and the copies of them that machines and the organiser keep."""
 
+import contextlib
 from collections.abc import Sequence
 from pathlib import Path
-from typing import cast
+from types import SimpleNamespace
+from typing import Any, cast
 
 from node.checkpoints.approved import KeptCheckpoint, write_approved
 from node.events import EventLog
@@ -10,10 +12,10 @@ from node.pipeline.stage_backup import StageBackup, ask_for_copy
 from node.swarm.swarm_node import LocalResources
 from protocol.blobs.store import BlobStore
 from protocol.blobs.transfer import serve_blobs
-from protocol.discovery.directory import Directory
+from protocol.errors import TransportError
 from protocol.identity import BlobId
 from protocol.run.control import Approved, Control
-from protocol.run.records import PeerRecord, SnapshotRef
+from protocol.run.records import LedgerState, PeerRecord, SnapshotRef
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.simulated.virtual_time import run_virtual
 from tests.events import recording
@@ -36,8 +38,14 @@ def publish(store: BlobStore, stage: int, *, round: int, value: float | None = N
     if value is not None:
         learner.state.replica.base.fill_(value)
     data = data or snapshot_of(learner)
-    ref = SnapshotRef(round=round, root=store.put(data))
+    ref = SnapshotRef(round=round, root=store.put(data), ledger=LedgerState(num_steps=10 * (round + 1)))
     return record(stage + 1, stage, run=MANIFEST.run_id, round=round + 1, snapshots=[ref])
+
+
+def _backup(resources: LocalResources, view: FixedView, control: Control) -> StageBackup:
+    facts = SimpleNamespace(manifest=MANIFEST, run=MANIFEST.run_id, control=control, bootstrap_node=peer_id(0))
+    shared = {name: getattr(resources, name) for name in ("transport", "store", "pins", "events")}
+    return StageBackup(cast(Any, SimpleNamespace(resources=resources, directory=view, facts=facts, **shared)))
 
 
 def back_up(
@@ -48,7 +56,7 @@ def back_up(
     donor: BlobStore,
     stage: int = 1,
 ) -> list[str]:
-    """Start a stage backup, and let it poll once for each of these records of the stage's peer.
+    """Start a stage backup, and let it fetch once for each of these records of the stage's peer.
 
     Args:
         records: of any stages. Those of other stages are in the directory all the time.
@@ -64,10 +72,11 @@ def back_up(
         async with MemoryTransport(network, peer_id(9)) as own, MemoryTransport(network, peer_id(stage + 1)) as other:
             serve_blobs(other, donor)
             resources = LocalResources(identity=identity(9), transport=own, store=store, events=events, folder=folder)
-            made = StageBackup(MANIFEST, resources, cast(Directory, view), control=lambda: CONTROL)
+            made = _backup(resources, view, CONTROL)
             for newest in [each for each in records if each.stage == stage]:
                 view.records[other.peer_id] = newest
-                await made.poll([stage])
+                with contextlib.suppress(TransportError):
+                    await made.fetch(stage, newer_than=made.version(stage))
 
     run_virtual(poll())
     return recorded.names()
@@ -82,8 +91,10 @@ def stored_copy(store: BlobStore, folder: Path, stage: int, *, control: Control 
             resources = LocalResources(
                 identity=identity(9), transport=own, store=store, events=EventLog(), folder=folder
             )
-            StageBackup(MANIFEST, resources, cast(Directory, FixedView()), control=lambda: control)
-            return await ask_for_copy(own.peer_id, stage, MANIFEST.run_id, other)
+            _backup(resources, FixedView(), control)
+            reply = await ask_for_copy(own.peer_id, stage, MANIFEST.run_id, other)
+            assert reply is not None
+            return reply.kept
 
     return run_virtual(ask())
 

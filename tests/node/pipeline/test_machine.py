@@ -3,12 +3,14 @@
 import asyncio
 import gc
 import weakref
+from collections import Counter
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
-from node.pipeline.rebuild import StageRebuilder
+from node.pipeline.machine import StageMachine
+from node.pipeline.stage_peer import StageJoining
 from protocol.errors import TransportError
 from tests.bootstrap.stories import key_of, story, swarm_of
 from tests.node.runs import Run, changed, tiny_run
@@ -43,8 +45,15 @@ def num_steps(swarm: VirtualSwarm) -> int:
     return sum(each["returned"] > 0 for name in swarm.peers for each in swarm.events(name, "iteration"))
 
 
+def lost_steps(swarm: VirtualSwarm, names: str) -> int:
+    """The most steps that a stage on one of these machines lacks."""
+    taken = Counter(step["stage"] for name in swarm.peers for step in swarm.events(name, "step") if step["tokens"])
+    machines = [cast(StageMachine, swarm.peers[name]) for name in names]
+    return max(taken[stage] - (peer.version or 0) for each in machines for stage, peer in each.stage_peers.items())
+
+
 def counts(swarm: VirtualSwarm) -> dict[str, int]:
-    return {name: len(peer.stages or ()) for name, peer in swarm.peers.items()}
+    return {name: len(peer.summary().stages or ()) for name, peer in swarm.peers.items()}
 
 
 @virtual
@@ -77,7 +86,7 @@ async def test_the_others_take_over_from_their_backups_when_a_machine_is_killed(
         await eventually(
             lambda: len({e["stage"] for name in "abc" for e in swarm.events(name, "stage_backed_up")}) == 6
         )
-        lost = swarm.peers[killed].stages or []
+        lost = swarm.peers[killed].summary().stages or []
         swarm.network.crash(key_of(killed).peer_id)
         lives[killed].cancel()
         await asyncio.sleep(5.0)
@@ -85,7 +94,7 @@ async def test_the_others_take_over_from_their_backups_when_a_machine_is_killed(
         await asyncio.sleep(20.0)
         assert num_steps(swarm) > before
     rebuilt = [event for name in swarm.summaries for event in swarm.events(name, "stage_rebuilt")]
-    assert sorted((each["stage"], each["source"]) for each in rebuilt) == [(stage, "snapshot") for stage in lost]
+    assert sorted(each["stage"] for each in rebuilt) == lost
     assert [each.finished for each in swarm.summaries.values()] == [True, True]
 
 
@@ -99,7 +108,7 @@ async def test_a_newcomer_relieves_a_machine_without_a_loss_of_training(six_stag
         swarm.start(tasks, "b", step_s=PASS_S)
     assert counts(swarm) == {"a": 4, "b": 2}
     assert len([*(swarm.folder("a") / "stages").iterdir()]) == 4
-    assert not any(swarm.events(name, event) for name in "ab" for event in ("stage_rebuilt", "training_repeated"))
+    assert not any(swarm.events(name, event) for name in "ab" for event in ("stage_lost", "training_repeated"))
     assert all(each.finished and each.is_handed_over for each in swarm.summaries.values())
 
 
@@ -154,7 +163,7 @@ async def test_a_machine_that_returns_with_less_memory_offers_the_stage_that_no_
         swarm.start(tasks, "a", "b", step_s=PASS_S)
         await eventually(lambda: num_steps(swarm) > before)
         swarm.stop()
-    assert [(each["stage"], each["source"]) for each in swarm.events("b", "stage_rebuilt")] == [(1, "snapshot")]
+    assert [each["stage"] for each in swarm.events("b", "stage_rebuilt")] == [1]
 
 
 @virtual
@@ -166,13 +175,14 @@ async def test_a_newcomer_goes_on_if_the_other_machine_leaves_during_the_handove
         life = tasks.create_task(swarm.live("a", step_s=PASS_S))
         await swarm.until("a", "step", round=3)
         swarm.start(tasks, "b", step_s=PASS_S)
-        await swarm.until("b", "waiting_for_snapshot")
+        await eventually(lambda: counts(swarm)["a"] < 2, poll_s=0.1)
         swarm.stop("a")
         await life
         before = num_steps(swarm)
         await asyncio.sleep(60.0)
         assert num_steps(swarm) > before
         swarm.stop("b")
+    assert lost_steps(swarm, "b") <= 1
 
 
 @virtual
@@ -182,11 +192,11 @@ async def test_a_failed_attempt_to_load_a_stage_leaves_no_weights_for_the_next_o
     swarm = without_snapshots
     states: list[weakref.ref[Any]] = []
 
-    async def fail(rebuilder: StageRebuilder, **_: object) -> bool:
-        states.append(weakref.ref(rebuilder._state))
+    async def fail(joining: StageJoining, *_: object) -> bool:
+        states.append(weakref.ref(joining._state))
         raise TransportError("its backup could not be downloaded")
 
-    monkeypatch.setattr(StageRebuilder, "rebuild", fail)
+    monkeypatch.setattr(StageJoining, "_load_weights", fail)
     gc.disable()  # the interpreter must not collect the cycles by chance
     try:
         async with story() as tasks:
@@ -196,3 +206,66 @@ async def test_a_failed_attempt_to_load_a_stage_leaves_no_weights_for_the_next_o
             swarm.stop()
     finally:
         gc.enable()
+
+
+@pytest.mark.parametrize("room", [1, 2])
+@virtual
+async def test_all_stop_before_the_first_backup_and_the_run_waits_for_the_one_that_returns_late(
+    without_snapshots: VirtualSwarm, room: int
+) -> None:
+    swarm = without_snapshots
+    swarm.rooms = dict.fromkeys("ab", Room(1))
+    async with swarm.organiser():
+        async with story() as tasks:
+            swarm.start(tasks, "a", "b", step_s=1.0)
+            await asyncio.sleep(100.0)
+            swarm.stop()
+        before = num_steps(swarm)
+        await asyncio.sleep(200.0)
+        swarm.rooms["a"] = Room(room)
+        async with story() as tasks:
+            swarm.start(tasks, "a", step_s=1.0)
+            await asyncio.sleep(55.0)
+            for name in ("a", "organiser"):
+                assert swarm.recorded[name].texts("stages_missing")[-1].startswith("The run waits for b, which has")
+            swarm.start(tasks, "b", step_s=1.0)
+            await eventually(lambda: num_steps(swarm) > before)
+            swarm.stop()
+    assert lost_steps(swarm, "ab") <= 1
+
+
+@virtual
+async def test_ctrl_c_hands_over_before_the_first_backup(without_snapshots: VirtualSwarm) -> None:
+    swarm = without_snapshots
+    swarm.rooms = {"a": Room(2), "b": Room(1)}
+    async with story() as tasks:
+        swarm.start(tasks, "a", "b", step_s=1.0)
+        await swarm.until("b", "iteration", number=8)
+        swarm.stop("b")
+        before = num_steps(swarm)
+        await asyncio.sleep(30.0)
+        assert "b" in swarm.summaries
+        assert num_steps(swarm) > before + 1
+        swarm.stop()
+    assert lost_steps(swarm, "a") <= 1
+
+
+@virtual
+async def test_the_checkpoint_of_a_killed_machine_wins_over_a_takeover(without_snapshots: VirtualSwarm) -> None:
+    swarm = without_snapshots
+    swarm.rooms = {"a": Room(2), "b": Room(1)}
+    async with story() as tasks:
+        swarm.start(tasks, "a", step_s=1.0)
+        life = tasks.create_task(swarm.live("b", step_s=1.0))
+        await swarm.until("b", "iteration", number=12)
+        swarm.network.crash(key_of("b").peer_id)
+        life.cancel()
+        await asyncio.sleep(45.0)
+        assert counts(swarm)["a"] == 1
+        await swarm.until("a", "stage_lost")
+        swarm.start(tasks, "b", step_s=1.0)
+        await asyncio.sleep(30.0)
+        assert counts(swarm) == {"a": 1, "b": 1}
+        assert swarm.events("b", "resumed")
+        assert lost_steps(swarm, "ab") <= 2
+        swarm.stop()

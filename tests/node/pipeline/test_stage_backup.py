@@ -1,6 +1,7 @@
 """A machine keeps copies of the newest snapshots of other machines' stages."""
 
 import errno
+import math
 from pathlib import Path
 from unittest import mock
 
@@ -9,11 +10,7 @@ import torch
 
 from model.formats.weights import encode_weights
 from protocol.blobs.store import BlobStore
-from protocol.run.records import MachineNote
-from tests.node.pipeline.records import record
-from tests.node.pipeline.stage_backups import CONTROL, MANIFEST, back_up, kept, publish, stored_copy
-from tests.node.runtime.offline_pins import pins_of
-from tests.node.virtual_swarm import Room
+from tests.node.pipeline.stage_backups import CONTROL, back_up, kept, publish, stored_copy
 
 
 @pytest.fixture
@@ -39,15 +36,13 @@ def test_a_copy_from_before_a_rollback_is_not_used(store: BlobStore, donor: Blob
     assert stored_copy(store, tmp_path, 1, control=CONTROL.model_copy(update={"num_rollbacks": 1})) is None
 
 
-def test_a_snapshot_of_a_future_round_is_ignored_or_soon_replaced(
-    store: BlobStore, donor: BlobStore, tmp_path: Path
-) -> None:
-    others = [publish(donor, stage, round=4) for stage in (0, 2)]
-    false, true = publish(donor, 1, round=10**9 - 1, value=1.0), publish(donor, 1, round=4)
-    assert back_up(store, tmp_path, [*others, false], donor=donor) == []
-    assert back_up(store, tmp_path, [false], donor=donor) == ["stage_backed_up"], "no other peer contradicts it"
-    assert back_up(store, tmp_path, [*others, true], donor=donor) == ["stage_backed_up"]
-    assert kept(store, false, true) == [False, True]
+@pytest.mark.parametrize("newest", ["is good", "is invalid", "is not delivered"])
+def test_the_newest_usable_copy_is_kept(store: BlobStore, donor: BlobStore, tmp_path: Path, newest: str) -> None:
+    source = BlobStore(tmp_path / "offline") if newest == "is not delivered" else donor
+    old = publish(donor, 1, round=3)
+    new = publish(source, 1, round=4, value=math.nan if newest == "is invalid" else 1.0)
+    back_up(store, tmp_path, [new.model_copy(update={"snapshots": old.snapshots + new.snapshots})], donor=donor)
+    assert kept(store, old, new) == [newest != "is good", newest == "is good"]
 
 
 @pytest.mark.parametrize("was_here", [False, True])
@@ -80,20 +75,6 @@ def test_the_end_of_a_disk_error_is_reported(
     monkeypatch.setattr("node.pipeline.stage_backup.write_state", write)
     emitted = back_up(store, tmp_path, [publish(donor, 1, round=n, value=n) for n in range(3)], donor=donor)
     assert [event for event in emitted if event.startswith("disk")] == ["disk_error", "disk_recovered"]
-
-
-@pytest.mark.parametrize("reason", ["", "is in use", "is the newest", "is the only one"])
-def test_a_copy_that_another_machine_should_keep_is_deleted_unless_there_is_a_reason(
-    store: BlobStore, donor: BlobStore, tmp_path: Path, reason: str
-) -> None:
-    old, other = (publish(donor, stage, round=4) for stage in (1, 2))
-    back_up(store, tmp_path, [old, other], donor=donor)
-    pins_of(store, tmp_path).replace("snapshots", [old.snapshots[0].root] * (reason == "is in use"))
-    newest = old if reason == "is the newest" else publish(donor, 1, round=5, value=1.0)
-    offer = MachineNote(memory=Room().memory(MANIFEST.stages), flops=1.0, copies=[1] * (reason != "is the only one"))
-    keeper = record(7, None, role="machine", state="serving", offer=offer)
-    back_up(store, tmp_path, [newest, other, keeper], donor=donor, stage=2)
-    assert kept(store, old, other) == [bool(reason), True]
 
 
 def test_a_peer_does_not_delete_the_checkpoints_of_a_bootstrap_node_with_the_same_home(

@@ -63,7 +63,7 @@ async def test_the_run_waits_for_a_missing_stage_and_all_nodes_say_so(
         swarm.start(tasks, *early, step_s=STEP_S)
         await asyncio.sleep(60.0)
         for name in (*early, "organiser"):
-            assert "for 1 of 3 stages" in swarm.recorded[name].texts("stages_missing")[-1]
+            assert "lacks 1 machine" in swarm.recorded[name].texts("stages_missing")[-1]
         status = swarm.peers["s2"].node.status()  # type: ignore[attr-defined]
         assert (status.swarm.training, status.swarm.round, status.swarm.done_fraction) == (0, 0, 0.0)
         assert status.pipeline.why_waiting.startswith("The run waits for more machines. The swarm lacks")
@@ -79,7 +79,7 @@ async def test_training_that_a_stage_has_missed_is_repeated_even_after_the_other
     staged: Run, tmp_path: Path, length: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The others finish in the time that the directory needs to notice the crash."""
-    monkeypatch.setattr("node.pipeline.placement_gossip.SILENCE_S", math.inf)
+    monkeypatch.setattr("node.pipeline.machine_views.SILENCE_S", math.inf)
     swarm = machines_of(staged, tmp_path, **length)
     async with swarm.organiser(), story() as tasks:
         swarm.start(tasks, "s0", "s1", step_s=STEP_S)

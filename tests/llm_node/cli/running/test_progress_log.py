@@ -144,9 +144,9 @@ async def test_a_machine_with_several_stages_is_shown_once(run: Run, tmp_path: P
             tasks.create_task(swarm.live(name, call_s=0.2))
         await eventually(lambda: len(swarm.peers) == 2)
         machines = swarm.peers.values()
-        await eventually(lambda: all(each.stages and each.shown.progress.iteration > 3 for each in machines))
-        await eventually(lambda: sum(len(each.stages or ()) for each in machines) == 4)
-        later = max(machines, key=lambda each: each.stages or [])
+        await eventually(lambda: all(each.summary().stages and each.shown.progress.iteration > 3 for each in machines))
+        await eventually(lambda: sum(len(each.summary().stages or ()) for each in machines) == 4)
+        later = max(machines, key=lambda each: each.summary().stages or [])
         async with log.showing(later):
             await asyncio.sleep(PROGRESS_INTERVAL_S + 1.0)
         console.print(LiveView(console).draw(later))

@@ -40,7 +40,9 @@ def records_of(run: Manifest, machines: Mapping[str, Offered]) -> list[PeerRecor
             for peer, other in machines.items()
         ]
         memory = StageMemory(stage_bytes=[1] * len(run.stages), room_bytes=own.room, overhead_bytes=0)
-        offer = MachineNote(memory=memory, flops=1e9 * own.speed, saved=[*own.saved], copies=[*own.copies])
+        offer = MachineNote(
+            memory=memory, flops=1e9 * own.speed, saved_steps=_one_step(own.saved), copy_steps=_one_step(own.copies)
+        )
         fields = {"peer": name, "role": "machine", "state": "serving", "offer": offer, "links": links}
         records.append(record(0, None).model_copy(update=fields))
     return records
@@ -52,3 +54,7 @@ def propose(
     found = run_virtual(plan_placement(records_of(run, machines), run, held=held, may_move=may_move))
     assert found is not None
     return found
+
+
+def _one_step(stages: Sequence[int]) -> list[int | None]:
+    return [1 if stage in stages else None for stage in range(max(stages, default=0) + 1)]

@@ -1,0 +1,430 @@
+"""Decides what a machine does with its stages. `reconcile` is a pure function, and machine.py carries out its actions.
+
+The *version* of a stage's weights is the number of steps in them; the initial weights have 0. One rule protects the training:
+a stage starts only from its newest known version, unless waiting for that has cost more time than the missing steps.
+
+    _remember       notes the versions of absent machines, and how long the run has waited for them
+    _lead           the machine with the lowest id changes the placement, and all follow the one with the highest number
+    _stage_action   the table for one stage on this machine
+    _may_leave      ends the training phase
+
+A stage moves in one way, whatever the reason: STOP, FREE and EXPORT on the old machine, then FETCH and START on the new one.
+"""
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from enum import Enum, auto
+from typing import Literal
+
+from protocol.run.records import Placement, StageMemory
+
+GATHER_S = 4.0
+"""A new run waits this long for further machines."""
+PATIENCE_S = 30.0
+"""Stages stay without a machine for this long while a machine is starting, or while the other stages finish the run."""
+REPLAN_S = 2.0
+REBALANCE_S = 60.0
+MIN_SPEEDUP = 1.15
+PAYBACK_S = 86_400.0
+"""The pipeline waits while a stage moves. A faster placement must make up for that within this time."""
+DELIVERY_S = 300.0
+"""A machine that is online gets this much more time to provide its weights."""
+HANDOVER_S = 45.0
+"""The longest handover after Ctrl-C."""
+OVERDUE_FACTOR = 1.25
+MAX_TICK_S = 5.0
+"""A longer time between two calls does not count as waiting, because this machine was asleep."""
+
+StageVersions = Mapping[int, int]
+HeldStages = Mapping[str, frozenset[int]]
+
+
+class StagePhase(Enum):
+    """What a stage peer of this machine does."""
+
+    LOADING = auto()
+    WAITING = auto()
+    TRAINING = auto()
+    FINISHING = auto()
+    DONE = auto()
+    """It has handed over its final weights, or done the owner's number of rounds."""
+    STOPPED = auto()
+
+
+class StageAction(Enum):
+    """Only FETCH runs at the same time as another action on the same stage."""
+
+    START = "start a stage peer from the checkpoint or the copy, whichever is newer"
+    REJOIN = "let the stage peer save its weights and load them again"
+    STOP = "let it finish its iteration, and save a checkpoint"
+    FREE = "free its memory"
+    EXPORT = "make a copy of the weights, which other machines can download"
+    FETCH = "download the newest copy"
+    DELETE_CHECKPOINT = "delete the stage peer's folder"
+    DELETE_COPY = "delete the copy"
+
+
+@dataclass(frozen=True, kw_only=True)
+class MachineView:
+    """What the records say about a machine or the bootstrap node. `MachineNote` explains most fields."""
+
+    status: Literal["ready", "changing", "passive", "gone"]
+    """ready: takes stages; changing: starts or leaves; passive: only serves its copies."""
+    memory: StageMemory | None = None
+    running: StageVersions = field(default_factory=dict)
+    saved: StageVersions = field(default_factory=dict)
+    copies: StageVersions = field(default_factory=dict)
+    awaited: frozenset[int] = frozenset()
+    placement: Placement = field(default_factory=Placement)
+
+    def version(self, stage: int) -> int:
+        """The newest version that it has."""
+        return max(self.running.get(stage, self.saved.get(stage, 0)), self.copies.get(stage, 0))
+
+    def available(self, stage: int) -> int:
+        """The newest version that it can provide."""
+        if self.status == "gone":
+            return 0
+        return self.version(stage) if self.status == "ready" else self.copies.get(stage, 0)
+
+
+@dataclass(frozen=True)
+class PlanResult:
+    """The planner's answer to `Actions.plan`, which was `held`."""
+
+    held: HeldStages
+    stages: HeldStages
+    speedup: float
+
+
+@dataclass(frozen=True, kw_only=True)
+class MachineFacts:
+    """What one machine knows at one moment. Machines are named by their `IdTail`."""
+
+    now_s: float
+    name: str
+    machines: Mapping[str, MachineView]
+    """Including this one."""
+    starting: frozenset[str] = frozenset()
+    """Machines that are online, but have not said yet what they have."""
+    unnoticed_s: float = 0.0
+    """If a machine has just been lost, for how long the run had already waited for it."""
+    has_room: bool
+    """Whether the ready machines can hold all stages."""
+    transfer_s: Mapping[int, float]
+    """For every stage of the run, the time to send its weights."""
+    step_s: float
+    backup_interval_s: float
+    time_left_s: float = math.inf
+    """0 once the run is about to end."""
+    is_run_over: bool = False
+    are_links_known: bool = True
+    planned: PlanResult | None = None
+    backups: frozenset[int] = frozenset()
+    """The stages of which this machine should keep a copy."""
+    phases: Mapping[int, StagePhase] = field(default_factory=dict)
+    out_of_step: frozenset[int] = frozenset()
+    """Stages that have missed too many iterations, or are finishing although another stage lacks training."""
+    busy: frozenset[int] = frozenset()
+    fetching: frozenset[int] = frozenset()
+    """The stages with a FETCH in progress. `busy` has those with another action."""
+    has_wrong_recipe: bool = False
+    """Whether the stage peers' recipe does not suit the placement."""
+    wish: Literal["stop", "pause"] | None = None
+    has_done_rounds: bool = False
+    """What the owner asks for, and whether the owner's number of rounds is reached."""
+
+    @property
+    def own(self) -> MachineView:
+        return self.machines[self.name]
+
+    @property
+    def ready(self) -> dict[str, MachineView]:
+        return {name: view for name, view in self.machines.items() if view.status == "ready"}
+
+    @property
+    def max_wait_s(self) -> float:
+        """A true claim is seldom further ahead of the backups, and a false one must not block the run."""
+        return max(3600.0, 4 * self.backup_interval_s)
+
+    def newest(self, stage: int) -> int:
+        """The newest available version."""
+        return max(view.available(stage) for view in self.machines.values())
+
+    def runners(self, stage: int) -> set[str]:
+        return {name for name, view in self.ready.items() if stage in view.running}
+
+    def training_s(self, num_steps: int) -> float:
+        """How long it pays to wait for these steps. One more step may have followed the last record."""
+        return min((num_steps + 1) * self.step_s, self.max_wait_s)
+
+
+@dataclass(frozen=True, kw_only=True)
+class ControllerState:
+    """`heard` and `waited_s` are kept on the disk until a rollback."""
+
+    heard: Mapping[str, StageVersions] = field(default_factory=dict)
+    """The versions that the other machines had when they were last seen."""
+    waited_s: Mapping[int, float] = field(default_factory=dict)
+    """For how long each stage has not run, although the machines had room for all stages."""
+    awaited: Mapping[int, tuple[float, str]] = field(default_factory=dict)
+    """By stage, the limit of `waited_s` and the absent machine for which this one waits."""
+    placement: Placement = field(default_factory=Placement)
+    due_since_s: Mapping[int, float] = field(default_factory=dict)
+    """Since when each of this machine's stages should have started."""
+    incomplete_since_s: float = math.inf
+    leaving_since_s: float = math.inf
+    planned_at_s: float = -math.inf
+    now_s: float = math.inf
+
+    def holders(self, stage: int) -> set[str]:
+        return {name for name, stages in self.placement.stages.items() if stage in stages}
+
+
+@dataclass(frozen=True, kw_only=True)
+class Actions:
+    """What the machine does next."""
+
+    stages: tuple[tuple[StageAction, int], ...] = ()
+    plan: HeldStages | None = None
+    """Ask the planner to complete this placement, or to improve it if it is complete."""
+    leave: bool = False
+
+
+def reconcile(state: ControllerState, facts: MachineFacts) -> tuple[ControllerState, Actions]:
+    """The next state and actions. Call this about once a second."""
+    before = state.placement
+    state, plan = _lead(_remember(state, facts), facts)
+    due = [s for s in facts.transfer_s if _is_due(state, facts, s) and not _is_awaited(state, facts, s)]
+    state = replace(state, due_since_s={stage: state.due_since_s.get(stage, facts.now_s) for stage in due})
+    if state.placement != before:  # the facts about recipes and backups are for the old one
+        return state, Actions(plan=plan)
+    found = [(_stage_action(state, facts, stage), stage) for stage in facts.transfer_s if stage not in facts.busy]
+    actions = tuple((action, stage) for action, stage in found if action is not None)
+    return state, Actions(stages=actions, plan=plan, leave=_may_leave(state, facts))
+
+
+def _stage_action(state: ControllerState, facts: MachineFacts, stage: int) -> StageAction | None:
+    own = facts.own
+    phase = facts.phases.get(stage)
+    version = own.version(stage)
+    copy = own.copies.get(stage, 0)
+    ready = facts.ready
+    holders = state.holders(stage)
+    runners = facts.runners(stage)
+    others = holders.intersection(ready) - {facts.name}
+    newest_copy = max(view.copies.get(stage, 0) for view in facts.machines.values() if view.status != "gone")
+    # A replica gets the latest steps by averaging.
+    needed = _recent(facts, stage) if runners & holders and len(holders) > 1 else facts.newest(stage)
+
+    is_running = stage in own.running
+    is_placed = facts.name in holders
+    is_backup = stage in facts.backups and not is_placed
+    is_complete = not state.waited_s  # otherwise backups would follow a temporary placement
+    is_displaced = not is_placed and (bool(holders) or facts.name in state.placement.stages)
+    is_outdated = phase in (StagePhase.WAITING, StagePhase.TRAINING) and own.running[stage] < min(copy, needed)
+    is_needed_again = StagePhase.WAITING in facts.phases.values() and not facts.has_done_rounds
+    must_go = is_displaced or facts.has_wrong_recipe
+    is_requested = any(ready[name].version(stage) < needed for name in others) and newest_copy < needed <= version
+    # A snapshot is deleted when its peer stops, even if its backup is not complete.
+    lacks_backup = len(ready) > 1 and (version - newest_copy) * facts.step_s > OVERDUE_FACTOR * facts.backup_interval_s
+    can_fetch = stage not in facts.fetching and not facts.is_run_over
+    is_superseded = any(ready[name].saved.get(stage, 0) > own.saved.get(stage, math.inf) for name in others & runners)
+    has_newer_backup = any(view.copies.get(stage, 0) > copy for name, view in ready.items() if name not in holders)
+
+    # The first row whose condition holds gives the action.
+    when_leaving = (
+        (is_running, StageAction.STOP),
+        (facts.wish is not None and copy < version and stage in _to_hand_over(facts), StageAction.EXPORT),
+    )
+    when_serving = (
+        (is_running and (must_go or is_outdated), StageAction.STOP),
+        (is_running and stage in facts.out_of_step, StageAction.REJOIN),
+        (phase is StagePhase.STOPPED, StageAction.FREE),
+        (phase is StagePhase.DONE and (must_go or is_needed_again), StageAction.FREE),
+        (_may_start(state, facts, stage, needed=needed), StageAction.START),
+        (is_requested and phase is not StagePhase.LOADING, StageAction.EXPORT),
+        (lacks_backup and phase is StagePhase.TRAINING, StageAction.EXPORT),
+        (can_fetch and is_placed and version < min(needed, newest_copy), StageAction.FETCH),
+        (can_fetch and is_backup and is_complete and version < newest_copy, StageAction.FETCH),
+        (phase is None and not is_placed and is_superseded, StageAction.DELETE_CHECKPOINT),
+        (copy > 0 and not is_backup and is_complete and has_newer_backup, StageAction.DELETE_COPY),
+    )
+    return next((action for holds, action in (when_leaving if facts.wish else when_serving) if holds), None)
+
+
+def _recent(facts: MachineFacts, stage: int) -> int:
+    """The oldest version from which a replica may start. An older one would spoil the gradients of the other stages."""
+    newest = facts.newest(stage)
+    return newest - int(min(newest / 2, facts.backup_interval_s / facts.step_s))
+
+
+def _is_due(state: ControllerState, facts: MachineFacts, stage: int) -> bool:
+    """After the end of the run, a stage starts only to replace its checkpoint by the final weights."""
+    is_wanted = not facts.is_run_over or stage in facts.own.saved
+    return is_wanted and facts.name in state.holders(stage) and stage not in facts.phases
+
+
+def _may_start(state: ControllerState, facts: MachineFacts, stage: int, *, needed: int) -> bool:
+    memory = facts.own.memory
+    if stage not in state.due_since_s or facts.has_wrong_recipe or memory is None:
+        return False
+    num_missing = needed - facts.own.version(stage)
+    has_newest = num_missing <= 0 and facts.runners(stage) <= state.holders(stage)
+    limit_s = state.due_since_s[stage] + DELIVERY_S + facts.training_s(max(num_missing, 0))
+    gives_up = facts.now_s >= limit_s and stage not in facts.fetching
+    return (has_newest or gives_up or facts.is_run_over) and memory.fits({*facts.phases, *state.due_since_s})
+
+
+# ---- waiting for absent machines
+
+
+def _remember(state: ControllerState, facts: MachineFacts) -> ControllerState:
+    idle = [stage for stage in facts.transfer_s if not facts.runners(stage) and not facts.is_run_over]
+    heard = {name: {s: versions[s] for s in idle if s in versions} for name, versions in state.heard.items()}
+    for name, view in facts.machines.items():
+        heard[name] = {stage: view.version(stage) for stage in {*view.running, *view.saved, *view.copies}}
+    heard = {name: versions for name, versions in heard.items() if versions and name != facts.name}
+    tick_s = min(max(facts.now_s - state.now_s, 0.0), MAX_TICK_S) if facts.has_room else 0.0
+    waited_s = {stage: state.waited_s.get(stage, facts.unnoticed_s) + tick_s for stage in idle}
+    coming = facts.starting | {name for name, view in facts.machines.items() if view.status == "changing"}
+    awaited = {}
+    for stage in idle:
+        newest = facts.newest(stage)
+        waits = [
+            (facts.training_s(versions[stage] - newest) + DELIVERY_S * (name in coming), name)
+            for name, versions in heard.items()
+            if versions.get(stage, 0) > newest
+        ]
+        if waits and max(waits)[0] > waited_s[stage]:
+            awaited[stage] = max(waits)
+    placements = [state.placement, *(view.placement for view in facts.machines.values() if view.status != "gone")]
+    return replace(
+        state,
+        heard=heard,
+        waited_s=waited_s,
+        awaited=awaited,
+        placement=max(placements, key=lambda each: (each.number, len(each.stages), sorted(each.stages.items()))),
+        leaving_since_s=min(state.leaving_since_s, facts.now_s) if facts.wish else math.inf,
+        now_s=facts.now_s,
+    )
+
+
+def _is_awaited(state: ControllerState, facts: MachineFacts, stage: int) -> bool:
+    """Whether this machine or another one waits for newer weights. A newcomer has not seen the absent machine itself."""
+    others_wait = any(stage in view.awaited for name, view in facts.ready.items() if name != facts.name)
+    return stage in state.awaited or (others_wait and state.waited_s.get(stage, math.inf) < facts.max_wait_s)
+
+
+# ---- the placement
+
+
+def _lead(state: ControllerState, facts: MachineFacts) -> tuple[ControllerState, HeldStages | None]:
+    """The state with the next placement, and the request for the planner."""
+    if min(facts.ready, default=None) != facts.name:
+        return replace(state, incomplete_since_s=math.inf), None
+    held = _held(state, facts)
+    missing = set(facts.transfer_s).difference(*held.values())
+    state = replace(
+        state,
+        incomplete_since_s=min(state.incomplete_since_s, facts.now_s) if missing else math.inf,
+        planned_at_s=state.planned_at_s if held.keys() == state.placement.stages.keys() else -math.inf,
+    )
+    plan = None
+    if not facts.is_run_over and (_may_complete(state, facts, held) if missing else _may_move(facts, held)):
+        if facts.planned is not None and facts.planned.held == held and (missing or _pays(facts.planned, facts)):
+            held = dict(facts.planned.stages)
+        elif facts.now_s >= state.planned_at_s + (REPLAN_S if missing else REBALANCE_S):
+            state = replace(state, planned_at_s=facts.now_s)
+            plan = held
+    stages = {name: sorted(each) for name, each in held.items()}
+    # A machine that has lost its network must not overrule the others when it is back.
+    is_alone = sum(view.status != "gone" for view in facts.machines.values()) == 1
+    is_only_isolated = is_alone and stages == {facts.name: state.placement.stages.get(facts.name)}
+    if stages != state.placement.stages and not is_only_isolated:
+        state = replace(state, placement=Placement(number=state.placement.number + 1, stages=stages))
+    return state, plan
+
+
+def _held(state: ControllerState, facts: MachineFacts) -> dict[str, frozenset[int]]:
+    """The placement without the absent machines. A returning machine takes back the stages of which it has newer weights."""
+    ready = facts.ready
+    placed = state.placement.stages
+    held = dict.fromkeys(ready, frozenset[int]())
+
+    def fits(name: str, stage: int) -> bool:
+        memory = ready[name].memory
+        return stage in facts.transfer_s and memory is not None and memory.fits(held[name] | {stage})
+
+    def rank(name: str, stage: int) -> tuple[int, bool, int]:
+        return ready[name].version(stage), stage in ready[name].running, ready[name].saved.get(stage, 0)
+
+    for name in ready:
+        for stage in placed.get(name, ()):
+            if fits(name, stage):
+                held[name] |= {stage}
+    claims = [
+        (stage in state.awaited, facts.newest(stage) - view.version(stage), stage, name)
+        for name, view in ready.items()
+        for stage in {*view.saved, *view.running}
+        if name not in placed
+    ]
+    for *_, stage, name in sorted(claims):
+        holders = [each for each in held if stage in held[each]]
+        wins = all(rank(name, stage) > rank(each, stage) and not facts.is_run_over for each in holders)
+        if wins and fits(name, stage):
+            held = {each: stages | {stage} if each == name else stages - {stage} for each, stages in held.items()}
+    return held
+
+
+def _may_complete(state: ControllerState, facts: MachineFacts, held: HeldStages) -> bool:
+    if any(held.values()):
+        is_finishing = not facts.time_left_s and StagePhase.WAITING not in facts.phases.values()
+        delay_s = PATIENCE_S if facts.starting or is_finishing else 0.0
+    else:
+        delay_s = PATIENCE_S if facts.starting or not facts.are_links_known else GATHER_S
+    is_awaited = any(_is_awaited(state, facts, stage) for stage in facts.transfer_s)
+    return facts.has_room and facts.now_s >= state.incomplete_since_s + delay_s and not is_awaited
+
+
+def _may_move(facts: MachineFacts, held: HeldStages) -> bool:
+    is_settled = all(facts.machines[name].running.keys() == stages for name, stages in held.items())
+    return is_settled and facts.time_left_s > 0.0 and facts.are_links_known
+
+
+def _pays(planned: PlanResult, facts: MachineFacts) -> bool:
+    """Whether a placement saves more time than the pipeline waits for its transfers. A new replica causes no wait."""
+    held = planned.held
+    staying = {stage for name in held for stage in held[name] & planned.stages.get(name, frozenset())}
+    wait_s = max(sum(facts.transfer_s[s] for s in stages - staying if facts.newest(s)) for stages in held.values())
+    employs_spare = sum(map(bool, planned.stages.values())) > sum(map(bool, held.values()))
+    saved_s = min(facts.time_left_s, PAYBACK_S) * max(1.0 - 1.0 / planned.speedup, 0.0)
+    return (employs_spare or planned.speedup >= MIN_SPEEDUP) and saved_s >= wait_s
+
+
+# ---- leaving
+
+
+def _to_hand_over(facts: MachineFacts) -> set[int]:
+    """The stages whose newest weights must be provided before this machine leaves. In a pause, it still serves its copies."""
+    own = facts.own
+    ready = facts.ready.values()
+    stages = {s for s in facts.transfer_s if own.version(s) > max((view.version(s) for view in ready), default=0)}
+    if facts.wish == "pause":
+        return {stage for stage in stages if own.version(stage) > own.copies.get(stage, 0)}
+    stages = {stage for stage in stages if not facts.runners(stage)}
+    is_quick = sum(facts.transfer_s[stage] for stage in stages) <= HANDOVER_S / 2
+    return stages if is_quick and facts.has_room and not facts.is_run_over else set()
+
+
+def _may_leave(state: ControllerState, facts: MachineFacts) -> bool:
+    phases = set(facts.phases.values())
+    if facts.wish is not None:
+        is_late = facts.now_s >= state.leaving_since_s + (HANDOVER_S if facts.wish == "stop" else DELIVERY_S)
+        return not facts.own.running and not facts.busy and (is_late or not _to_hand_over(facts))
+    if facts.has_done_rounds and phases >= {StagePhase.DONE, StagePhase.WAITING}:
+        return True
+    if facts.name not in state.placement.stages or any(_is_due(state, facts, stage) for stage in facts.transfer_s):
+        return False
+    return phases == {StagePhase.DONE} if phases else facts.is_run_over or facts.has_done_rounds

@@ -1,0 +1,155 @@
+"""What a machine knows about the other machines, in the form that controller.py needs.
+
+The directory needs 45 seconds to notice that a machine is gone, and the whole pipeline would wait for that. So a machine
+also counts as gone if its records have stopped for SILENCE_S, and it does not answer a request.
+"""
+
+import asyncio
+import contextlib
+import math
+from dataclasses import replace
+from pathlib import Path
+
+from pydantic import BaseModel
+
+from node.events import peer_name
+from node.pipeline.controller import ControllerState, MachineView
+from node.pipeline.stage_backup import ask_for_copy, listed_snapshots
+from node.swarm.swarm_node import SwarmNode
+from protocol.helpers.state_files import load_state, write_state
+from protocol.identity import PeerId
+from protocol.run.records import MAX_SECONDS, AwaitedMachine, MachineNote, Placement, tail_of
+from protocol.run.stages import offers_of
+
+SILENCE_S = 6.0
+ASK_AFTER_S = 3.5
+"""A little more than a heartbeat. The request is sent before SILENCE_S, because it takes seconds to fail."""
+MIN_STEP_S = 1e-3
+VERSIONS_FILE = "versions.json"
+
+
+class _VersionsFile(BaseModel):
+    num_rollbacks: int = 0
+    step_s: float = 0.0
+    names: dict[str, str] = {}
+    heard: dict[str, dict[int, int]] = {}
+    waited_s: dict[int, float] = {}
+
+
+class MachineViews:
+    """Reads the directory, and keeps on the disk what must be known after all machines have stopped."""
+
+    def __init__(self, node: SwarmNode, folder: Path) -> None:
+        self._node = node
+        self._directory = node.directory
+        self._stages = node.facts.manifest.stages
+        model = node.facts.manifest.decoder
+        later = [len(layers) * model.layer_parameters for layers in model.stage_layers(len(self._stages))[1:]]
+        self._sizes = [node.facts.manifest.num_trained - sum(later), *later]
+        self._lost_at_s = -math.inf
+        self._path = folder / VERSIONS_FILE
+        self._file = _VersionsFile()
+        with contextlib.suppress(OSError):
+            consequence = "this machine does not know which others have newer weights"
+            found = load_state(self._path, _VersionsFile.model_validate_json, consequence=consequence)
+            self._file = found or self._file
+
+    def initial_state(self) -> ControllerState:
+        """The controller's state for a new training phase."""
+        if self._file.num_rollbacks != (num_rollbacks := self._node.facts.control.num_rollbacks):
+            self._file = _VersionsFile(num_rollbacks=num_rollbacks, step_s=self._file.step_s)
+        return ControllerState(heard=self._file.heard, waited_s=self._file.waited_s)
+
+    def save(self, state: ControllerState) -> None:
+        """If the disk is full, the other machines still remember the versions."""
+        self._file.heard = {name: dict(versions) for name, versions in state.heard.items()}
+        self._file.waited_s = dict(state.waited_s)
+        self._file.names = {tail: name for tail, name in self._file.names.items() if tail in state.heard}
+        with contextlib.suppress(OSError):
+            write_state(self._path, self._file.model_dump_json().encode(), is_cache=True)
+
+    @property
+    def step_s(self) -> float:
+        """The last known time of a step."""
+        return max(self._file.step_s or self._node.facts.times.planned_s, MIN_STEP_S)
+
+    @property
+    def unnoticed_s(self) -> float:
+        """See `MachineFacts.unnoticed_s`."""
+        return SILENCE_S if asyncio.get_running_loop().time() <= self._lost_at_s + 1.0 else 0.0
+
+    def awaited(self, state: ControllerState) -> AwaitedMachine | None:
+        """The longest of this machine's waits, for its record."""
+        if not state.awaited:
+            return None
+        wait_s, tail = max(state.awaited.values())
+        name = self._file.names.get(tail) or f"peer …{tail}"
+        return AwaitedMachine(name=name, stages=sorted(state.awaited), wait_s=min(wait_s, MAX_SECONDS))
+
+    def read(self, own: MachineNote) -> dict[str, MachineView]:
+        """The bootstrap node and all machines with an offer. `own` is this machine's."""
+        node = self._node
+        ready = offers_of(self._directory.neighbours.values(), self._stages)
+        organiser = node.facts.bootstrap_node
+        views = {tail_of(organiser): MachineView(status="passive" if organiser in self._directory.peers else "gone")}
+        for peer, record in self._directory.all_records.items():
+            name = tail_of(record.machine)
+            self._file.names[name] = record.name
+            if record.offer is not None and record.num_rollbacks == node.facts.control.num_rollbacks:
+                views[name] = self._view(record.offer, is_ready=tail_of(peer) in ready)
+                if record.state in ("paused", "leaving"):
+                    views[name] = replace(views[name], status="passive" if record.state == "paused" else "gone")
+        for stage, ref, machine, _ in listed_snapshots(node):
+            view = views.get(tail_of(machine))
+            if view is not None and ref.ledger.num_steps > view.copies.get(stage, 0):
+                views[tail_of(machine)] = replace(view, copies={**view.copies, stage: ref.ledger.num_steps})
+        self._file.step_s = max(offer.step_s for offer in [own, *ready.values()]) or self._file.step_s
+        return views | {tail_of(node.transport.peer_id): self._view(own, is_ready=not own.is_leaving)}
+
+    def _view(self, offer: MachineNote, *, is_ready: bool) -> MachineView:
+        def versions(steps: list[int | None]) -> dict[int, int]:
+            return {stage: each for stage, each in zip(self._stages, steps, strict=False) if each is not None}
+
+        # Numbers above the Unix time are ignored, so that a false one cannot reach the maximum.
+        is_plausible = offer.placement.number <= self._node.resources.unix_time()
+        return MachineView(
+            status="ready" if is_ready else "changing",
+            memory=offer.memory,
+            running=versions(offer.running_steps),
+            saved=versions(offer.saved_steps),
+            copies=versions(offer.copy_steps),
+            awaited=frozenset(offer.awaited.stages if offer.awaited else ()),
+            placement=offer.placement if is_plausible else Placement(),
+        )
+
+    def transfer_s(self) -> dict[int, float]:
+        """The time to send each stage in fp32, on the slowest measured link."""
+        manifest = self._node.facts.manifest
+        speeds = [link.bytes_per_s for record in self._directory.neighbourhood.values() for link in record.links]
+        bytes_per_s = min(filter(None, speeds), default=manifest.sync.uplink_bytes_per_s)
+        return {stage: 4 * size / bytes_per_s for stage, size in enumerate(self._sizes)}
+
+    def starting(self) -> frozenset[str]:
+        """See `MachineFacts.starting`."""
+        num_rollbacks = self._node.facts.control.num_rollbacks
+        return frozenset(
+            tail_of(peer)
+            for peer, record in self._directory.all_records.items()
+            if record.role == "machine"
+            and (record.state == "joining" or (record.state == "serving" and record.num_rollbacks != num_rollbacks))
+        )
+
+    async def drop_silent_machines(self) -> None:
+        """Ask the machines whose records have stopped, and count those that do not answer as gone."""
+        machines = {record.machine for record in self._directory.neighbours.values() if record.role != "bootstrap"}
+        others = machines - {self._node.transport.peer_id}
+        silent = [each for each in others if self._directory.silence_s(each) > ASK_AFTER_S]
+        await asyncio.gather(*map(self._drop_if_silent, sorted(silent)))
+
+    async def _drop_if_silent(self, machine: PeerId) -> None:
+        reply = await ask_for_copy(machine, 0, self._node.facts.run, self._node.transport)
+        if reply is None and self._directory.silence_s(machine) > SILENCE_S:
+            machines = {peer: r for peer, r in self._directory.all_records.items() if r.role == "machine"}
+            self._node.events.info("machine_lost", f"Lost contact with {peer_name(machine, machines)}", peer=machine)
+            self._directory.count_as_gone(machine)
+            self._lost_at_s = asyncio.get_running_loop().time()
