@@ -2,12 +2,12 @@
 
     python -m tests.benchmarks.pipeline [--json] [--rows NAME …] [--data FOLDER] [--keep FOLDER]
 
-This needs root and two idle cores. Each machine is a network namespace with a link of 10 to 50 Mbit/s, without added latency.
+This needs root and two idle cores. Each machine is a network namespace with a link of 4 to 50 Mbit/s, without added latency.
 The organiser's machine also runs the bootstrap node. Losses are those of exported models, in bits per byte of held-out text.
 
     unequal      three machines with memory limits of 2 : 1 : 1 train six stages: `within_memory`, `loss_over_single`
     takeover     one of three machines is killed: `seconds` until the next step, and `lost_steps` of each of its stages
-    skipping     the default skip ratio against none: `time_saved` per iteration, `time_saved_to_loss`
+    skipping     9 of 12 stages against all, on four machines: `time_saved` per iteration, for the worst order of joining
     two_stages   a core each on the loopback interface, against one peer on one core: `speedup`
     real         full fine-tuning of SmolLM2-135M on three machines, with the memory that `train` asks for: `accuracy`
 
@@ -33,7 +33,7 @@ import torch
 
 from model.hardware.devices import cpu_description
 from tests.benchmarks.clock_runs.losses import judge_text, read_passages
-from tests.benchmarks.harness import Line, arguments_for, cost_of_loss, finish
+from tests.benchmarks.harness import Line, arguments_for, finish
 from tests.benchmarks.learning_runs.commands import Command
 from tests.benchmarks.learning_runs.texts import write_text
 from tests.benchmarks.pipeline_runs.machines import STARTING_S, MachineGroup, held_stages, machine_group
@@ -44,10 +44,13 @@ from tests.benchmarks.speedup_runs.setup import short_documents
 from tests.net.namespaces import obstacle
 
 RATES_MBIT = (50, 25, 10)
-STAGE_RATES_MBIT = (50, 25, 10, 15)
+ROOM_BY_MBIT = {20: 4, 10: 4, 6: 2, 4: 2}
+"""The machines of `skipping`: the rate of each link, and the number of stages that fit."""
 SMALL_BATCHES = {**fixed_batch(6, sequences=1), "pipeline.skip_ratio": 0}
 LINK_BOUND = {
     **fixed_batch(8, sequences=3),
+    "sync.uplink_mbit": min(ROOM_BY_MBIT),
+    "model.num_layers": 12,
     "model.vocab_size": 512,
     "model.hidden_size": 64,
     "model.intermediate_size": 64,
@@ -57,9 +60,7 @@ LINK_BOUND = {
 }
 """Changes to `1m`, so that four machines on two cores wait for their links, as GPUs do with a large model."""
 UNEQUAL_STEPS = 40
-SKIPPING_STEPS = 48
-UNPLANNED_STEPS = 8
-"""The first plan is made during these steps, so they are not timed."""
+SKIPPING_STEPS = 12
 ENDLESS_STEPS = 500
 """The length of a run that is stopped after its measurement."""
 MEASURED_S = 60.0
@@ -218,66 +219,46 @@ def _num_lost(steps: Sequence[Line], loaded: Line) -> int:
 
 
 def skipping(folders: RowFolders) -> Line:
-    """Four machines hold one stage each. Only late stages are skipped, so the gain depends on where the slow links are.
+    """All four machines are needed, and each keeps its link. The planner places the stages, with and without skipping.
 
-    They belong to the late stages in the first half of each run, and to the early ones in the second. `time_saved` covers both.
-    `steps_to_loss` is what a run without skipping needs for the same loss. It is interpolated with a run of half the length.
-    `planned_steps` were taken after the first plan. If `cpu_fraction` is near 1, the links were not the limit.
+    The organiser has the fastest link, or the slowest. `time_saved` compares the slowest run with skipping and the fastest
+    without. If `busy_cores` is near 2, the links were not the limit.
     """
-    default = StagedRunSettings("1m", num_stages=4, changes=LINK_BOUND)
-    unskipped = StagedRunSettings("1m", num_stages=4, changes={**LINK_BOUND, "pipeline.skip_ratio": 0})
-    skipped = _time_iterations(default, data=folders.data, logs=folders.logs / "skipped")
-    full = _time_iterations(unskipped, data=folders.data, logs=folders.logs / "full")
-    with machine_group(folders.logs / "half") as group:
-        start_run(group, unskipped.options(num_steps=SKIPPING_STEPS // 2), data=folders.data)
-        half = final_model(group, folders.data)
-    ratio = sum(skipped["iteration_s"].values()) / sum(full["iteration_s"].values())
-    num_steps = None
-    if full["loss"] < half["loss"]:
-        num_steps = cost_of_loss(skipped["loss"], [(each["steps"], each["loss"]) for each in (half, full)])
-    return {
-        "time_saved": round(1 - ratio, 3),
-        "time_saved_to_loss": num_steps and round(1 - ratio * skipped["steps"] / num_steps, 3),
-        "steps_to_loss": num_steps and round(num_steps, 1),
-        "skip_ratio": default.manifest.pipeline.skip_ratio,
-        "skipped": skipped,
-        "full": full,
-        "half": half,
-    }
-
-
-def _time_iterations(run: StagedRunSettings, *, data: Path, logs: Path) -> Line:
-    limits = run.limits_bytes([each + min(run.stage_bytes) // 2 for each in run.stage_bytes])
-    middle = (UNPLANNED_STEPS + SKIPPING_STEPS) // 2
-    with machine_group(logs, rates_mbit=STAGE_RATES_MBIT) as group:
-        start_run(group, run.options(num_steps=SKIPPING_STEPS), data=data, limits_bytes=limits)
-        placement = wait_for_placement(group, run.num_stages)
-
-        def set_rates(by_stage_mbit: Sequence[int]) -> int:
-            """Returns the number of steps so far."""
-            assert group.network is not None
-            for host, (stage,) in enumerate(placement.values()):
-                group.network.set_rate(host, by_stage_mbit[stage] * 10**6)
-            return len(group.steps())
-
-        first = max(set_rates(STAGE_RATES_MBIT), UNPLANNED_STEPS)
-        psutil.cpu_percent()
-        group.wait_for(f"step {middle}", lambda: len(group.steps()) >= middle, limit_s=HANDOVER_S)
-        cpu_fraction = round(psutil.cpu_percent() / 100, 2)
-        second = set_rates(STAGE_RATES_MBIT[::-1])
-        figures = final_model(group, data)
-        times_s = [step["t"] for step in group.steps()]
-        planned_s = min((each["t"] for each in group.events("plan") if each["stage"] == 0), default=times_s[-1])
-        halves = {"slow_late_stages": times_s[first:second], "slow_early_stages": times_s[second:]}
-        return figures | {
-            "iteration_s": {
-                name: round(statistics.median(after - before for before, after in pairwise(half)), 3)
-                for name, half in halves.items()
-            },
-            "planned_steps": sum(each > planned_s for each in times_s),
-            "cpu_fraction": cpu_fraction,
-            "savings": savings(group),
+    orders = {"fast_first": sorted(ROOM_BY_MBIT, reverse=True), "slow_first": sorted(ROOM_BY_MBIT)}
+    runs: Line = {}
+    for kind, ratio in {"skipped": 0.25, "full": 0.0}.items():
+        run = StagedRunSettings("1m", num_stages=12, changes={**LINK_BOUND, "pipeline.skip_ratio": ratio})
+        runs[kind] = {
+            name: _time_iterations(run, rates_mbit=rates, data=folders.data, logs=folders.logs / f"{kind}-{name}")
+            for name, rates in orders.items()
         }
+    skipped_s, full_s = ([each["iteration_s"] for each in by_order.values()] for by_order in runs.values())
+    return {"time_saved": round(1 - max(skipped_s) / min(full_s), 3), **runs}
+
+
+def _time_iterations(run: StagedRunSettings, *, rates_mbit: Sequence[int], data: Path, logs: Path) -> Line:
+    """The machine with the fastest link has extra room, because stage 0 is larger than the others."""
+    first_bytes, stage_bytes, *_ = run.stage_bytes
+    rooms = {rate: int((ROOM_BY_MBIT[rate] + 0.5) * stage_bytes) for rate in rates_mbit}
+    rooms[max(rooms)] += first_bytes - stage_bytes
+    with machine_group(logs, rates_mbit=rates_mbit) as group:
+        limits = run.limits_bytes([*rooms.values()])
+        start_run(group, run.options(num_steps=ENDLESS_STEPS), data=data, limits_bytes=limits)
+        placement = wait_for_placement(group, run.num_stages)
+        first = len(group.steps())
+        began_s = time.monotonic()
+        before_s = _cpu_s(group)
+        group.wait_for("the timed steps", lambda: group.steps()[first + SKIPPING_STEPS :], limit_s=HANDOVER_S)
+        times_s = [step["t"] for step in group.steps()[first:]]
+        return {
+            "iteration_s": round(statistics.median(after - before for before, after in pairwise(times_s)), 3),
+            "stages_by_mbit": dict(zip(rates_mbit, placement.values(), strict=True)),
+            "busy_cores": round((_cpu_s(group) - before_s) / (time.monotonic() - began_s), 2),
+        }
+
+
+def _cpu_s(group: MachineGroup) -> float:
+    return sum(sum(each.cpu_times()[:2]) for each in process_trees(each.process.pid for each in group.commands))
 
 
 def two_stages(folders: RowFolders) -> Line:
@@ -316,19 +297,16 @@ def _speed(group: MachineGroup) -> Line:
         steps = group.steps()[num_earlier:]
         return steps if steps and steps[-1]["t"] - steps[0]["t"] >= MEASURED_S else []
 
-    def cpu_s() -> float:
-        return sum(sum(each.cpu_times()[:2]) for each in process_trees(each.process.pid for each in group.commands))
-
     group.wait_for("the warm-up", lambda: group.steps()[num_earlier:], limit_s=STARTING_S)
     psutil.cpu_times_percent()
-    before_s = cpu_s()
+    before_s = _cpu_s(group)
     first, *later = group.wait_for("the timed steps", measured, limit_s=STARTING_S + MEASURED_S)
     if used := savings(group):
         raise RuntimeError(f"a machine has used {' and '.join(used)}; free some memory")
     num_tokens = sum(step["tokens"] for step in later)
     return {
         "tokens_per_s": round(num_tokens / (later[-1]["t"] - first["t"])),
-        "tokens_per_cpu_s": round(num_tokens / (cpu_s() - before_s)),
+        "tokens_per_cpu_s": round(num_tokens / (_cpu_s(group) - before_s)),
         "stolen_fraction": round(psutil.cpu_times_percent().steal / 100, 2),
     }
 

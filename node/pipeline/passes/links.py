@@ -30,8 +30,11 @@ MIN_PROBE_BYTES, MAX_PROBE_BYTES = 32 << 10, 4 << 20
 PROBE_S = 0.5
 """A probe is as large as a payload, but not larger than what the link carries in this time. Much smaller probes would
 be misleading, because TCP starts slowly."""
-MIN_PROBES, MAX_PROBES = 3, 6
-"""Results per link that are needed, and that are kept."""
+NUM_FIRST_PROBES = 3
+FIRST_PROBES_S = 8.0
+"""New links are probed several times. No repetition begins after this time, because a placement waits for the result."""
+MAX_PROBES = 6
+"""Results per link that are kept."""
 PAUSE_S = 30.0
 """Between two probes, once all links are known."""
 POLL_INTERVAL_S = 1.0
@@ -77,10 +80,19 @@ class NetworkLinks:
             for peer in self._results.keys() - targets:
                 del self._results[peer]
             if new := [peer for peer in others if peer not in self._results]:
-                await self._measure([*new, *targets[len(others) :]] * MIN_PROBES, others)
+                until_s = loop.time() + FIRST_PROBES_S
+                for _ in range(NUM_FIRST_PROBES):
+                    if loop.time() < until_s:
+                        await self._measure([*new, *targets[len(others) :]], others)
             elif targets and turn != int(loop.time() / PAUSE_S):
                 turn = int(loop.time() / PAUSE_S)
                 await self._measure([targets[turn % len(targets)]], others)
+            self._session.progress.links = [
+                LinkNote(
+                    peer=tail_of(peer), latency_s=min(results, default=(0.0, 0.0))[0], bytes_per_s=self._speed(peer)
+                )
+                for peer, results in self._results.items()
+            ]
             await asyncio.sleep(POLL_INTERVAL_S)
 
     def _receivers(self) -> list[PeerId]:
@@ -90,20 +102,13 @@ class NetworkLinks:
         return sorted(machines, key=lambda peer: (peer < self._own, peer))[: MAX_LINKS - 1]
 
     async def _measure(self, targets: Iterable[PeerId], others: list[PeerId]) -> None:
-        failed: set[PeerId] = set()
-        for target in (each for each in targets if each not in failed):  # a timeout delays the first placement
+        for target in targets:
             fastest = sorted(filter(self._speed, others), key=self._speed)[-NUM_RECEIVERS:]
             peers = (fastest or others[:1]) if target == self._own else [target]
             seconds = min(PROBE_S / len(peers), self._probe_bytes / max(1.0, *map(self._speed, peers)))
             sizes = {peer: max(int(seconds * self._speed(peer)), MIN_PROBE_BYTES) for peer in peers}
-            try:
+            with contextlib.suppress(LlmNodeError, TimeoutError):  # a link without results is published with speed 0
                 self._results[target].append(await self._probe(sizes))
-            except (LlmNodeError, TimeoutError):
-                failed.add(target)
-        self._session.progress.links = [
-            LinkNote(peer=tail_of(peer), latency_s=min(results, default=(0.0, 0.0))[0], bytes_per_s=self._speed(peer))
-            for peer, results in self._results.items()
-        ]
 
     def _speed(self, peer: PeerId) -> float:
         return max((bytes_per_s for _, bytes_per_s in self._results[peer]), default=0.0)

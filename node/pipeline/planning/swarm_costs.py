@@ -52,9 +52,10 @@ def swarm_costs(records: Iterable[PeerRecord], manifest: Manifest, flops: Mappin
     up = _filled(rates.max(axis=1), manifest.sync.uplink_bytes_per_s)
     np.fill_diagonal(rates, 0.0)
     np.fill_diagonal(latency_s, 0.0)
-    # If single partners are too slow to fill a machine's uplink, they probably cannot fill its downlink either.
-    fastest_in, fastest_out = (np.where(rates.any(axis=axis), rates.max(axis=axis), up) for axis in (0, 1))
-    down = fastest_in * up / fastest_out
+    # A downlink shows only if some sender is clearly faster. Otherwise it counts as at least as fast as the uplink.
+    received = rates.max(axis=0)
+    is_shown = (up[:, None] * (rates > 0.0)).max(axis=0) > 1.5 * received
+    down = np.where(is_shown, received, np.maximum(received, up))
     rates = np.where(rates > 0.0, rates, np.minimum.outer(up, down))
     speeds = _filled(np.array([*flops.values()]), max(_forward_flops(manifest)[0]))
     return _costs(manifest, speeds, latency_s=_filled(latency_s, 0.0), rates=rates, up=up, down=down)

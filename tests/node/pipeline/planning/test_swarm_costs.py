@@ -24,6 +24,12 @@ def test_the_costs_have_the_measured_links_and_typical_values_for_the_others() -
     assert swarm_costs([], RUN, {"a": 0.0}).uplink_s == (PAYLOAD_BYTES / RUN.sync.uplink_bytes_per_s,)
 
 
+def test_a_downlink_does_not_count_as_slow_only_because_all_senders_are() -> None:
+    fast, slow = records_of(RUN, {"a": Offered(1, mbit=80), "b": Offered(1, mbit=8)})
+    fast.links[1] = fast.links[0].model_copy(update={"peer": "b"})  # only the uplink of b is slow
+    assert swarm_costs([fast, slow], RUN, {"a": 1e9, "b": 1e9}).downlink_s == pytest.approx([PAYLOAD_BYTES / 1e7] * 2)
+
+
 @pytest.mark.parametrize("lie", [Offered(2, 1e-9, 5e-324), Offered(2, 1e9, 8e6), Offered(2, 1e-9, 1e-5)])
 def test_impossible_measurements_do_not_prevent_a_placement(lie: Offered) -> None:
     assert propose(RUN, {"a": Offered(2), "b": lie}).after_s < math.inf
