@@ -112,7 +112,7 @@ class StageMachine(Participant):
         self._backup = StageBackup(self.node)
         self._uplink = Uplink()
         self._downloading = asyncio.Lock()
-        self._links = NetworkLinks(self.session, self._uplink)
+        self._links = NetworkLinks(self.node, progress=self.session.progress, uplink=self._uplink)
         self._links_known_at_s = math.inf
         self._starting = asyncio.Lock()
         self._tasks: dict[int, asyncio.Task[None]] = {}

@@ -113,7 +113,7 @@ class PipelineSteps:
             events=session.events,
             uplink=uplink,
         )
-        self._paths = LivePaths(session, self._stages)
+        self._paths = LivePaths(manifest, stages=self._stages, transport=node.transport, events=session.events)
         self._iterations = Iterations(
             self._server, stage=worker.stage.number, step_optimizer=step_optimizer, choose_paths=self._paths.choose
         )

@@ -17,7 +17,8 @@ from pydantic import Field
 
 from node.pipeline.passes.codec import ActivationCodec
 from node.pipeline.passes.forwarder import Uplink
-from node.swarm.session import Session
+from node.swarm.progress import Progress
+from node.swarm.swarm_node import SwarmNode
 from protocol.errors import LlmNodeError
 from protocol.identity import PeerId
 from protocol.run.records import MAX_LINKS, LinkNote, PeerRecord, tail_of
@@ -60,12 +61,13 @@ def are_links_known(records: Collection[PeerRecord], stages: range) -> bool:
 class NetworkLinks:
     """Publishes the links of a machine in its record, and answers the probes of other machines."""
 
-    def __init__(self, session: Session, uplink: Uplink) -> None:
-        self._session = session
-        self._transport = session.node.transport
+    def __init__(self, node: SwarmNode, *, progress: Progress, uplink: Uplink) -> None:
+        self._directory = node.directory
+        self._progress = progress
+        self._transport = node.transport
         self._own = self._transport.peer_id
         self._uplink = uplink
-        self._probe_bytes = min(ActivationCodec.of_run(session.manifest).mean_bytes, MAX_PROBE_BYTES)
+        self._probe_bytes = min(ActivationCodec.of_run(node.facts.manifest).mean_bytes, MAX_PROBE_BYTES)
         self._results = defaultdict[PeerId, deque[tuple[float, float]]](lambda: deque(maxlen=MAX_PROBES))
         """The latency and the speed of the latest probes, by receiver. Our own id stands for several receivers."""
         self._transport.handle(PROBE_PROTOCOL, self._serve)
@@ -87,7 +89,7 @@ class NetworkLinks:
             elif targets and turn != int(loop.time() / PAUSE_S):
                 turn = int(loop.time() / PAUSE_S)
                 await self._measure([targets[turn % len(targets)]], others)
-            self._session.progress.links = [
+            self._progress.links = [
                 LinkNote(
                     peer=tail_of(peer), latency_s=min(results, default=(0.0, 0.0))[0], bytes_per_s=self._speed(peer)
                 )
@@ -97,7 +99,7 @@ class NetworkLinks:
 
     def _receivers(self) -> list[PeerId]:
         """The machines whose ids follow ours, so that not all machines probe the same one at the same time."""
-        records = self._session.node.directory.peers
+        records = self._directory.peers
         machines = [peer for peer, record in records.items() if (record.role, record.state) == ("machine", "serving")]
         return sorted(machines, key=lambda peer: (peer < self._own, peer))[: MAX_LINKS - 1]
 

@@ -12,18 +12,19 @@ from typing import Annotated
 
 from pydantic import Field
 
+from node.events import EventLog
 from node.pipeline.passes.routing import StageMap
 from node.pipeline.planning.annealing import improve
 from node.pipeline.planning.problem import Costs, Plan
 from node.pipeline.planning.simulate import Simulator, num_simulations
 from node.pipeline.planning.swarm_costs import measured_flops, route, swarm_costs
 from node.pipeline.stage_records import Records
-from node.swarm.session import Session
 from protocol.errors import LlmNodeError
 from protocol.identity import PeerId
+from protocol.run.manifest import Manifest
 from protocol.run.records import MAX_STAGES, IdTail, PeerRecord, tail_of
 from protocol.wire.messages import Message, read_message, write_message
-from protocol.wire.transport import Stream
+from protocol.wire.transport import Stream, Transport
 
 PLAN_PROTOCOL = "/llm-node/plan/1"
 PLAN_ITERATIONS = 16
@@ -44,13 +45,14 @@ class PlannedPaths(Message):
 class LivePaths:
     """The expectations of one stage peer. `stages` must be kept up to date."""
 
-    def __init__(self, session: Session, stages: StageMap) -> None:
-        self._session = session
+    def __init__(self, manifest: Manifest, *, stages: StageMap, transport: Transport, events: EventLog) -> None:
+        self._manifest = manifest
+        self._events = events
         self._stages = stages
-        self._transport = session.node.transport
+        self._transport = transport
         self._peer = self._transport.peer_id
         self.iteration_s = 0.0
-        self.num_microbatches = session.manifest.pipeline.microbatches
+        self.num_microbatches = manifest.pipeline.microbatches
         """As many as this peer can start without delaying the others; only at stage 0."""
         self._estimated_for: object = None
         self._planned_for: object = None
@@ -87,11 +89,11 @@ class LivePaths:
         elif self._planned_for != (number, members):
             self._planned_for = number, members
             self._paths = await asyncio.to_thread(self._search, self._stages.records, members, number)
-            self._session.events.detail("plan", f"Planned the paths of {len(self._paths)} micro-batches", number=number)
+            self._events.detail("plan", f"Planned the paths of {len(self._paths)} micro-batches", number=number)
 
     def _route(self, records: Records, members: list[PeerId], number: int) -> tuple[Costs, Plan, list[str]]:
         """The costs with the latest speeds, a first plan, and the id of each of its peers."""
-        manifest = self._session.manifest
+        manifest = self._manifest
         machines = defaultdict[str, dict[int, PeerRecord]](dict)
         for record in map(records.__getitem__, members):
             machines[tail_of(record.machine)][record.stage or 0] = record

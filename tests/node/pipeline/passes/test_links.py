@@ -36,9 +36,10 @@ async def measuring(network: MemoryNetwork, num_machines: int) -> AsyncIterator[
     """Machine 0 measures its links. Yields its session after a few seconds."""
     async with contextlib.AsyncExitStack() as stack:
         for number in reversed(range(num_machines)):
-            session = Mock(manifest=RUN)
+            session = Mock()
+            session.node.facts.manifest = RUN
             session.node.transport = await stack.enter_async_context(MemoryTransport(network, peer_id(number)))
-            links = NetworkLinks(session, Uplink())
+            links = NetworkLinks(session.node, progress=session.progress, uplink=Uplink())
         others = range(1, num_machines)
         session.node.directory.peers = {peer_id(n): record(n, None, role="machine", state="serving") for n in others}
         stack.callback(asyncio.create_task(links.run()).cancel)

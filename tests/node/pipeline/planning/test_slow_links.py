@@ -71,7 +71,6 @@ def test_skipping_saves_time_in_every_order_of_joining(
     skipping: Run, unskipped_s: float, tmp_path: Path, rates: tuple[float, ...]
 ) -> None:
     seconds = run_virtual(join_and_time(skipping, tmp_path, rates))
-    print("SAVED", 1 - seconds / unskipped_s, seconds)
     assert seconds < 0.65 * unskipped_s
 
 
@@ -79,7 +78,7 @@ def test_skipping_saves_time_in_every_order_of_joining(
 async def test_full_machines_swap_their_stages_when_their_links_change(
     skipping: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("node.pipeline.passes.links.MAX_PROBES", 2)
+    monkeypatch.setattr("node.pipeline.passes.links.MAX_PROBES", 1)
     rates = dict.fromkeys("abcd", 50e3)
     swarm = swarm_with(changed(skipping, pipeline__stages=4), tmp_path, rates)
     swarm.rooms = dict.fromkeys(rates, Room(1))
