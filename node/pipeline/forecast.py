@@ -131,7 +131,7 @@ class PipelineForecast:
         num_evaluations = seconds / max(manifest.sync.planned_round_s, evaluation_s / EVALUATION_FRACTION)
         if is_whole_run:
             num_evaluations = 1 + max(num_evaluations, min(NUM_CURVE_PARTS, seconds / manifest.sync.planned_round_s))
-            total += 2 * links.MIN_PROBES * (len(self.held) - 1) * self._probe_bytes
+            total += 2 * links.NUM_FIRST_PROBES * (len(self.held) - 1) * self._probe_bytes
         return total + num_evaluations * stage_bytes * (num_remote if 0 in stages else len(stages)) / self.num_pipelines
 
     def _steady_bytes_per_s(self, stages: range) -> float:
