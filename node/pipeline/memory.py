@@ -28,8 +28,8 @@ from protocol.run.records import StageMemory
 
 _STAGE_PEER_BYTES = 4 << 20
 """A guess for the records, tasks and streams of one stage peer."""
-_SLOT_HOST_BYTES = 4 + 4
-"""Bytes of main memory per value of a waiting micro-batch: its input, and the payload of its output."""
+_SLOT_HOST_BYTES = 4
+"""Bytes of main memory per value of a waiting micro-batch's input."""
 _SLICE_COPY_BYTES = 8
 """Beside a GPU, averaging makes two fp32 copies of a slice."""
 
@@ -146,6 +146,8 @@ class StageEstimate(MemoryEstimate):
         size = self.micro_batch_size()
         layers = self._activation_bytes(part, size, savings) - self._waiting_bytes(part, savings)
         layers += self._num_parts(savings) * self._copy_bytes(part, savings)
+        if self.precision.dtype == torch.float16:  # see `StageWorker._accumulate`
+            layers += 4 * sum(map(count_trained, part.layers))
         head = self._head_bytes(size * self.manifest.sequence_tokens, savings) if part is self._parts[0] else 0.0
         return max(layers, head, self._optimizer_bytes(part, savings))
 
@@ -154,9 +156,7 @@ class StageEstimate(MemoryEstimate):
         slot = self._waiting_bytes(part, savings) + 4 * self._num_hidden_values  # with its output
         if not savings.checkpointing:
             slot += self._num_parts(savings) * self._kept_weight_bytes(part, savings)
-        # One micro-batch's gradient waits for its confirmation. The head has none, and the embedding only a few rows.
-        unconfirmed = (2 if savings.bf16_weights else 4) * sum(map(count_trained, part.layers))
-        total = self._model_bytes(part, savings) + unconfirmed + self.manifest.pipeline.slots * slot
+        total = self._model_bytes(part, savings) + self.manifest.pipeline.slots * slot
         return total + (0 if has_own_memory(self.device) else self._host_bytes(part))
 
     def _host_bytes(self, part: ModelPart) -> float:

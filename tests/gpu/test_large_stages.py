@@ -48,7 +48,7 @@ def trainer_without_values(manifest: Manifest, stage: int, recipe: Recipe) -> St
 
 
 def train_with_full_slots(manifest: Manifest, stages: frozenset[int], recipe: Recipe) -> None:
-    """The worst case: every stage has an unconfirmed gradient and no free slot while the loss is computed."""
+    """The worst case: no stage has a free slot while the loss is computed."""
     trainers = [trainer_without_values(manifest, stage, recipe) for stage in sorted(stages, reverse=True)]
     tokens = torch.zeros(manifest.pipeline.microbatch_sequences, manifest.sequence_tokens + 1, dtype=torch.int64)
     hidden = torch.zeros(len(tokens), manifest.sequence_tokens, manifest.model.hidden_size)
