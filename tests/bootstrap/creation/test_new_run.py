@@ -1,12 +1,13 @@
 """Creating a run, and the settings and data that are refused."""
 
 import tracemalloc
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from bootstrap.creation.new_run import make_run
+from bootstrap.creation.new_run import Drafts, make_run
 from model.data.shards import ShardIndex, decode_tokens
 from model.data.tokenizer import Tokenizer
 from protocol.blobs.store import BlobStore
@@ -23,6 +24,15 @@ def test_the_same_request_gives_the_same_run_id(corpus: Path, store: BlobStore, 
     other = make_run(request(corpus, seed=1), store)
     assert other.initial_state != first.initial_state
     assert other.data == first.data
+
+
+def test_the_memory_is_checked_with_the_batch_size_of_the_run(corpus: Path, store: BlobStore) -> None:
+    checked: list[Drafts] = []
+    short = replace(
+        request(corpus), overrides={"pipeline.stages": 2, "inner.sequence_tokens": 16, "sync.total_tokens": 4000}
+    )
+    made = make_run(short, store, check_draft=checked.append)
+    assert checked[0]({}).pipeline == made.pipeline
 
 
 def test_every_shard_has_text_of_each_long_document(

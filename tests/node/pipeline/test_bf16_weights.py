@@ -5,8 +5,10 @@ import torch
 from torch import Tensor
 
 from model.architectures.layers.precision import Precision
+from model.formats.weights import encode_weights
 from model.training.recipe import Recipe
 from model.training.savings import Savings
+from node.pipeline.stage_backup import decode_stage
 from node.pipeline.stage_learner import StageLearner
 from tests.node.learners.learners import stage_learner
 from tests.node.pipeline.stages import microbatches, staged_manifest
@@ -52,3 +54,12 @@ def test_a_move_from_fp32_keeps_training_that_is_finer_than_bf16(kind: str) -> N
     assert float(((rounded.flat.theta - before) / change).nanmean()) == pytest.approx(1.0, abs=0.1)
     accumulate(rounded, 1)
     assert rounded.end_iteration()
+
+
+def test_a_copy_in_bf16_is_loaded_exactly_and_without_a_second_copy_in_memory() -> None:
+    exact, rounded = exact_and_rounded()
+    rounded.flat.theta.mul_(1.5)
+    weights = decode_stage(exact.manifest, 0, encode_weights(rounded.flat.views(rounded.flat.theta)))
+    assert {each.dtype for each in weights.values()} == {torch.bfloat16}
+    exact.state.adopt(weights, 1)
+    assert torch.equal(exact.flat.theta, rounded.flat.theta.float())
