@@ -36,7 +36,8 @@ def suitable_split(drafts: Callable[[dict[str, Any]], Manifest], machine: Memory
         num_friends = num_machines(friend, present=[own])
         excess_bytes = max(0, own.stage_bytes[0] - friend.room_bytes)  # a friend then needs a larger machine
         holds_none = min(own.stage_bytes) > own.room_bytes
-        return holds_none, excess_bytes, math.inf if num_friends is None else num_friends, -num_held
+        checks_on_cpu = own.is_vram and not split.bootstrap_gpu_bytes
+        return holds_none, excess_bytes, checks_on_cpu, math.inf if num_friends is None else num_friends, -num_held
 
     numbers = range(2, min(machine.manifest.model.num_layers, MAX_STAGES) + 1)
     return min((StageEstimate.like(machine, manifest=drafts({"pipeline.stages": each})) for each in numbers), key=rank)

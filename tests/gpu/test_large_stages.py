@@ -6,12 +6,13 @@ from typing import Any
 import pytest
 import torch
 
-from bootstrap.creation.defaults import FINE_TUNING_STEP_TOKENS, FULL_FINE_TUNING_OPTIMIZER
+from bootstrap.creation.defaults import FINE_TUNING_STEP_TOKENS
 from bootstrap.creation.new_run import planned_run
 from model.architectures.layers.precision import Precision
 from model.architectures.transformer import Stage, enable_activation_checkpointing
 from model.training.initial_model import model_shapes
 from model.training.memory_estimate import MemoryEstimate
+from model.training.optimizer_table import FULL_FINE_TUNING_OPTIMIZER
 from model.training.recipe import Recipe
 from node.peer.memory_budget import when_idle
 from node.pipeline.advice import suitable_split
@@ -74,7 +75,8 @@ def test_llama_8b_fits_on_four_gpus_with_the_advised_stages(gpu: Gpu) -> None:
     machines = {"organiser": organiser} | dict.fromkeys("abc", replace(organiser, has_bootstrap_node=False))
     held = packed({name: MachineNote(memory=each.offer, flops=1.0) for name, each in machines.items()}, manifest.stages)
     assert sum(map(len, held.values())) == len(manifest.stages)
-    for name, estimate in machines.items():
+    for name in filter(held.get, machines):
+        estimate = machines[name]
         savings, memory = next(each for each in estimate.memories.items() if each[1].fits(held[name]))
         release_freed_memory()
         gpu.meter.peak_bytes = 0

@@ -12,7 +12,6 @@ from tests.benchmarks.delivery_runs.cases import REAL_MODEL
 from tests.benchmarks.delivery_runs.judges import TransformersJudge, accuracy
 from tests.benchmarks.delivery_runs.tasks import note_task, write_conversations
 from tests.benchmarks.harness import Line
-from tests.benchmarks.learning_runs.commands import Command
 from tests.benchmarks.pipeline_runs.machines import STARTING_S, MachineGroup, machine_group
 from tests.benchmarks.size_runs.meter import MachineMeter
 from tests.model.formats.real_models import download
@@ -55,7 +54,7 @@ def fine_tune_as_advised(logs: Path) -> Line:
             "run_agrees": f"2 with {friend_gib} GiB" in lacks[0],
             "announced_mib": [round(1024 * float(each)) for each in (ORGANISER_GIB, friend_gib, friend_gib)],
             "peak_mib": [meter.peak_bytes >> 20 for meter in meters],
-            "announced_traffic": [*map(_announced_traffic, group.commands)],
+            "announced_traffic": [re.findall("[Tt]raffic.*: .+", each.output()) for each in group.commands],
             "sent_mb": [group.network.sent_bytes(host) // 10**6 for host in range(len(meters))],
             "received_mb": [group.network.received_bytes(host) // 10**6 for host in range(len(meters))],
         }
@@ -72,7 +71,3 @@ def _find(pattern: str, advice: str) -> str:
     if (found := re.search(pattern, advice)) is None:
         raise RuntimeError(f"the advice of train has no {pattern!r}")
     return found[1]
-
-
-def _announced_traffic(command: Command) -> str | None:
-    return next(iter(re.findall("Traffic: (.+)", command.output())), None)

@@ -139,7 +139,7 @@ def test_the_commands_that_are_offered_for_a_large_model_pass_the_check(
         error = invoke(*command[1:]).exception
         return pasteable("\n".join([str(error), *getattr(error, "__notes__", ())]))
 
-    own = ["llm-node", "train", f"--model={model}", "--memory=3.2", "--threads=1", "--listen=/ip4/127.0.0.1/tcp/0"]
+    own = ["llm-node", "train", f"--model={model}", "--memory=2.6", "--threads=1", "--listen=/ip4/127.0.0.1/tcp/0"]
     own += [f"--data={tmp_path / 'corpus'}", f"--home={tmp_path / 'home'}", f"--output={tmp_path / 'output'}"]
     monkeypatch.setattr("llm_node.cli.whole_run.memory_advice.trial_flops", lambda estimate: 1e11)
     line = error_of(*own)
