@@ -20,8 +20,7 @@ import contextlib
 import hashlib
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from statistics import median_low
+from statistics import fmean, median_low
 
 import torch
 from torch import Tensor
@@ -69,7 +68,7 @@ class PipelineSteps:
     Args:
         source: provides the sequences at stage 0.
         heldout: token ids of the held-out set.
-        step_optimizer: see `Iterations`.
+        step_optimizer: takes the inner step of an iteration, and returns its number of tokens.
         uplink: shared by all stage peers of this machine.
     """
 
@@ -114,9 +113,9 @@ class PipelineSteps:
             uplink=uplink,
         )
         self._paths = LivePaths(manifest, stages=self._stages, transport=node.transport, events=session.events)
-        self._iterations = Iterations(
-            self._server, stage=worker.stage.number, step_optimizer=step_optimizer, choose_paths=self._paths.choose
-        )
+        self._step_optimizer = step_optimizer
+        self._silent: dict[PeerId, int] = {}
+        """For each origin: the number of iterations since its last message."""
         self._reads_data = worker.stage.number == 0
         self._iteration_timeout_s = 2 * round_s
         self._heldout = heldout_microbatches(heldout, spec.microbatch_sequences, inner.sequence_tokens)
@@ -219,28 +218,77 @@ class PipelineSteps:
             return StepStats(loss=math.nan, tokens=0), 0.0
         peers = self._stages.peers
         started_s = asyncio.get_running_loop().time()
-        async with self._iterating:
-            own = self._batches[: self._paths.num_microbatches]
-            stats = await self._iterations.run(own, timeout_s=min(self._iteration_timeout_s, left_s))
-        self._batches[: len(own)] = stats.lost
-        self._note_failure(peers if own and not stats.returned else [])
-        if stats.tokens:
-            self.trained_iteration = stats.number
+        own = self._batches[: self._paths.num_microbatches]
+        losses: dict[int, float] = {}
+        microbatches = self._server.microbatches
+        async with self._iterating:  # if this is cancelled, it takes no inner step or a whole one
+            number = microbatches.iteration
+            is_complete = await self._run_passes(own, losses, timeout_s=min(self._iteration_timeout_s, left_s))
+            microbatches.close()
+            tokens = await self._session.compute.run(self._step_optimizer)
+            microbatches.begin()
+        self._batches[: len(own)] = lost = [batch for place, batch in enumerate(own) if place not in losses]
+        self._note_failure(peers if own and not losses else [])
+        if tokens:
+            self.trained_iteration = number
         seconds = asyncio.get_running_loop().time() - started_s
-        self._is_measured = stats.tokens > 0
+        self._is_measured = tokens > 0
         self._update_progress()
         self._session.events.detail(
             "iteration",
-            f"Iteration {stats.number}: trained on {stats.tokens} tokens; {stats.returned} micro-batches finished, "
-            f"{len(stats.lost)} were lost{'' if stats.is_complete else '; the time limit was reached'}",
-            number=stats.number,
-            tokens=stats.tokens,
-            returned=stats.returned,
-            lost=len(stats.lost),
-            complete=stats.is_complete,
+            f"Iteration {number}: trained on {tokens} tokens; {len(losses)} micro-batches finished, "
+            f"{len(lost)} were lost{'' if is_complete else '; the time limit was reached'}",
+            number=number,
+            tokens=tokens,
+            returned=len(losses),
+            lost=len(lost),
+            complete=is_complete,
             seconds=round(seconds, 3),
         )
-        return StepStats(loss=stats.loss, tokens=stats.tokens), seconds
+        return StepStats(loss=fmean(losses.values() or [math.nan]), tokens=tokens), seconds
+
+    async def _run_passes(self, batches: Sequence[Tensor], losses: dict[int, float], *, timeout_s: float) -> bool:
+        """Send this peer's micro-batches, and serve those of others. Returns whether all origins have finished in time.
+
+        Args:
+            losses: receives the loss of each micro-batch that comes back, by its place in `batches`.
+        """
+        microbatches = self._server.microbatches
+        is_complete = False
+        self._stages.begin_iteration()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                if self._reads_data:
+                    if not batches:  # do not end the iteration before another peer has trained
+                        await microbatches.wait_for_end(lambda: self._stages.holders(0), enough=any)
+                    await self._send(batches, losses)
+                is_complete = await microbatches.wait_for_end(self._awaited)
+        for origin in self._stages.holders(0):
+            self._silent[origin] = 0 if microbatches.has_announced_end(origin) else self._silent.get(origin, 0) + 1
+        return is_complete
+
+    async def _send(self, batches: Sequence[Tensor], losses: dict[int, float]) -> None:
+        """Send all micro-batches concurrently, and wait until they have come back or are lost. This fills `losses`."""
+
+        async def send(place: int, path: list[PeerId]) -> None:
+            with contextlib.suppress(MicrobatchLostError):
+                losses[place] = await self._server.train(batches[place], path=path)
+
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                for place, path in enumerate(self._paths.choose(self._server.microbatches.iteration, len(batches))):
+                    tasks.create_task(send(place, path))
+        finally:
+            # This is not awaited, because one peer that does not answer would delay the iteration.
+            self._server.announce_end(self._stages.peers)
+
+    def _awaited(self) -> list[PeerId]:
+        """The origins that the current iteration waits for."""
+        return [
+            peer
+            for peer in self._stages.holders(0)
+            if self._silent.get(peer, 0) < PATIENCE or self._server.microbatches.has_ended(peer)
+        ]
 
     def _note_failure(self, peers: list[PeerId]) -> None:
         """Set `_failed_with`, and warn once if iterations keep failing with the same peers."""
@@ -270,7 +318,7 @@ class PipelineSteps:
     @property
     def _has_path(self) -> bool:
         """Whether every stage has a training peer, and stage 0 answers."""
-        return bool(self._iterations.awaited()) and self._stages.is_complete
+        return bool(self._awaited()) and self._stages.is_complete
 
     async def _wait_for_path(self) -> None:
         """After a failed iteration, also wait for the time of one, or until the peers change. A dead peer stays in the
@@ -377,104 +425,3 @@ def heldout_microbatches(tokens: Tokens, sequences: int, sequence_tokens: int) -
     wanted = NUM_HELDOUT * sequences
     rows = torch.cat([windows[number * len(windows) // wanted] for number in range(wanted)])
     return list(rows.view(NUM_HELDOUT, sequences, -1).unbind())
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class IterationStats:
-    """One iteration of one peer.
-
-    Args:
-        loss: mean loss of the micro-batches that this peer started and that came back, in nats per token; NaN if there
-            are none.
-        tokens: number of tokens in the gradient of the inner step; 0 if there was no step.
-        returned: number of this peer's own micro-batches that came back.
-        lost: those that did not.
-        is_complete: whether every origin has announced the end of the iteration.
-    """
-
-    number: int
-    loss: float
-    tokens: int
-    returned: int
-    lost: list[Tensor]
-    is_complete: bool
-
-
-class Iterations:
-    """Runs iterations.
-
-    Args:
-        step_optimizer: takes the inner step of an iteration, and returns its number of tokens.
-        choose_paths: returns the paths for an iteration, given its number and the number of micro-batches.
-    """
-
-    def __init__(
-        self,
-        server: StageServer,
-        *,
-        stage: int,
-        step_optimizer: Callable[[], int],
-        choose_paths: Callable[[int, int], Sequence[list[PeerId]]],
-    ) -> None:
-        self._server = server
-        self._stage = stage
-        self._step_optimizer = step_optimizer
-        self._choose_paths = choose_paths
-        self._silent: dict[PeerId, int] = {}
-        """For each origin: the number of iterations since its last message."""
-
-    async def run(self, batches: Sequence[Tensor] = (), *, timeout_s: float) -> IterationStats:
-        """Run one iteration. If it is cancelled, it takes no inner step or a whole one.
-
-        Args:
-            batches: token ids [B, T + 1] of this peer's own micro-batches; only at stage 0.
-        """
-        server = self._server
-        microbatches = self._server.microbatches
-        number = microbatches.iteration
-        losses: dict[int, float] = {}
-        is_complete = False
-        server.stages.begin_iteration()
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                if self._stage == 0:
-                    if not batches:  # do not end the iteration before another peer has trained
-                        await microbatches.wait_for_end(lambda: server.stages.holders(0), enough=any)
-                    await self._send(number, batches, losses)
-                is_complete = await microbatches.wait_for_end(self.awaited)
-        for origin in server.stages.holders(0):
-            self._silent[origin] = 0 if microbatches.has_announced_end(origin) else self._silent.get(origin, 0) + 1
-        microbatches.close()
-        tokens = await server.compute.run(self._step_optimizer)
-        microbatches.begin()
-        return IterationStats(
-            number=number,
-            loss=sum(losses.values()) / len(losses) if losses else math.nan,
-            tokens=tokens,
-            returned=len(losses),
-            lost=[batch for place, batch in enumerate(batches) if place not in losses],
-            is_complete=is_complete,
-        )
-
-    async def _send(self, number: int, batches: Sequence[Tensor], losses: dict[int, float]) -> None:
-        """Send all micro-batches concurrently, and wait until they have come back or are lost. This fills `losses`."""
-
-        async def send(place: int, path: list[PeerId]) -> None:
-            with contextlib.suppress(MicrobatchLostError):
-                losses[place] = await self._server.train(batches[place], path=path)
-
-        try:
-            async with asyncio.TaskGroup() as tasks:
-                for place, path in enumerate(self._choose_paths(number, len(batches))):
-                    tasks.create_task(send(place, path))
-        finally:
-            # This is not awaited, because one peer that does not answer would delay the iteration.
-            self._server.announce_end(self._server.stages.peers)
-
-    def awaited(self) -> list[PeerId]:
-        """The origins that the current iteration waits for."""
-        return [
-            peer
-            for peer in self._server.stages.holders(0)
-            if self._silent.get(peer, 0) < PATIENCE or self._server.microbatches.has_ended(peer)
-        ]
