@@ -152,7 +152,9 @@ class RecipeTrial:
 
     @functools.cached_property
     def _num_sequences(self) -> int:
-        is_slow = is_cpu(self.device) or self.product_s(torch.float32, num_sequences=1) > _SLOW_PRODUCT_S
+        if is_cpu(self.device):  # with few tokens, rounding the weights hides much of the gain from int8
+            return 2 if 2 * self.sequence_tokens <= _MAX_TIMED_TOKENS else 1
+        is_slow = self.product_s(torch.float32, num_sequences=1) > _SLOW_PRODUCT_S
         return 1 if is_slow else _GPU_SEQUENCES
 
     @property

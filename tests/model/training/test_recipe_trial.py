@@ -93,3 +93,10 @@ def test_a_model_that_magnifies_rounding_errors_hides_no_wrong_kernel(monkeypatc
     assert trial.check(recipe).error < 0.08
     spoil(monkeypatch, "model.architectures.layers.frozen_matrix.dequantize_nf4")
     assert "its gradient differs" in trial.check(recipe).problem
+
+
+@pytest.mark.parametrize("sequence_tokens", [256, 1024])
+def test_a_cpu_is_timed_with_enough_tokens_for_int8_to_pay(sequence_tokens: int) -> None:
+    with mock.patch.object(recipe_trial, "_pass") as timed:
+        replace(QLORA, model=PRESETS["1m"], sequence_tokens=sequence_tokens).speeds([Precision()])
+    assert timed.call_args.args[2][:, 1:].numel() == 512
