@@ -11,6 +11,7 @@ from model.data.mixing import MAX_EPOCHS
 from model.training.batch_size import STEPS_PER_PERIOD, batch_for_enough_steps, largest_batch_size
 from model.training.lr_schedule import MAX_WARMUP_FRACTION
 from model.training.optimizer_table import DEFAULT_OPTIMIZER, FULL_FINE_TUNING_OPTIMIZER, INNER_OPTIMIZERS
+from node.pipeline.defaults import pipeline_defaults
 from protocol.run.kinds import manifest_from_fields
 from protocol.run.manifest import MAX_TOTAL_S, InnerSpec, Manifest, ModelSpec, TransformersSpec
 
@@ -26,10 +27,6 @@ as much as training on 2 · width tokens."""
 MOST_STEP_TOKENS = 32_768
 FINE_TUNING_STEP_TOKENS = 8192
 """For runs that continue from published weights. On slow CPUs, a larger batch would take ten minutes and more."""
-MICROBATCHES, LEAST_MICROBATCHES = 8, 6
-"""A run with stages divides its batch into about this many micro-batches. With fewer, the stages mostly wait for each other."""
-MOST_MICROBATCH_TOKENS = 2048
-"""A large batch gets more micro-batches instead of larger ones, because a stage keeps the activations of one in each slot."""
 BATCH_PER_ROOT = 2.0
 """A run of n tokens has batches of at most about this many times √n tokens: 256 for 16,000, and 8,192 for 16 million."""
 RATE_EXPONENT = 1 / 3
@@ -130,10 +127,9 @@ def fitted_to_length(manifest: Manifest, *, fixed: Collection[str]) -> Manifest:
     wanted = 1 << round(math.log2(max(BATCH_PER_ROOT * math.sqrt(run_tokens) / inner.sequence_tokens, 1)))
     if manifest.has_local_data:  # peers with --noise need large batches, so these shrink only for enough steps
         wanted = inner.step_sequences
-    least = batch_for_enough_steps(LEAST_MICROBATCHES, run_sequences=run_sequences)
     wanted = batch_for_enough_steps(wanted, run_sequences=run_sequences)
     manifest = _with_settings(manifest, {"inner.step_sequences": min(wanted, inner.step_sequences)}, fixed=fixed)
-    manifest = with_microbatches(manifest, fixed=fixed, least_sequences=least)
+    manifest = with_microbatches(manifest, fixed=fixed, run_tokens=run_tokens)
     batch = manifest.batch_sequences
     schedule = {}
     if manifest.is_fine_tuning:
@@ -143,32 +139,9 @@ def fitted_to_length(manifest: Manifest, *, fixed: Collection[str]) -> Manifest:
     return _with_settings(manifest, schedule, fixed=fixed)
 
 
-def with_microbatches(
-    manifest: Manifest, *, fixed: Collection[str], least_sequences: int = LEAST_MICROBATCHES
-) -> Manifest:
-    """Divide the batch of `inner.step_sequences` into micro-batches, if the run has stages.
-
-    Args:
-        fixed: the settings that the organiser has chosen. They stay.
-        least_sequences: a smaller default batch is raised to this size.
-    """
-    if not manifest.stages:
-        return manifest
-    pipeline = manifest.pipeline
-    batch = max(manifest.inner.step_sequences, 1 if "inner.step_sequences" in fixed else least_sequences)
-    if "pipeline.microbatch_sequences" in fixed:
-        size = pipeline.microbatch_sequences
-    elif "pipeline.microbatches" in fixed:
-        size = max(1, round(batch / pipeline.microbatches))
-    else:
-        size = max(1, min(round(batch / MICROBATCHES), MOST_MICROBATCH_TOKENS // manifest.inner.sequence_tokens))
-    sizes = {
-        "pipeline.microbatch_sequences": size,
-        "pipeline.microbatches": max(1, round(batch / size)),
-        "pipeline.slots": MICROBATCHES,
-    }
-    manifest = _with_settings(manifest, sizes, fixed=fixed)
-    return _with_settings(manifest, {"inner.step_sequences": manifest.batch_sequences}, fixed=fixed)
+def with_microbatches(manifest: Manifest, *, fixed: Collection[str], run_tokens: float = 0.0) -> Manifest:
+    """A copy with the `pipeline_defaults`."""
+    return _with_settings(manifest, pipeline_defaults(manifest, fixed=fixed, run_tokens=run_tokens), fixed=fixed)
 
 
 def _with_settings(manifest: Manifest, settings: Mapping[str, float], *, fixed: Collection[str]) -> Manifest:

@@ -274,7 +274,7 @@ class InnerSpec(Section):
     sequence_tokens: int = Field(ge=16, le=MAX_SEQUENCE_TOKENS)
     """Tokens per training sequence."""
     step_sequences: int = Field(ge=1, le=65_536)
-    """Batch size of a slow peer, in sequences. Not used in a pipeline, where `pipeline.microbatches` sets the batch size."""
+    """Batch size of a slow peer, in sequences. In a pipeline, it is only the batch size to which lr refers."""
     steps_grow: bool = True
     """Whether each peer fits the batch size to its speed and its fraction of the run. `init` turns this off if
     step_sequences is set."""

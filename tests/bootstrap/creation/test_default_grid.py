@@ -99,11 +99,29 @@ def test_a_pipeline_gets_enough_steps_too() -> None:
     assert steps_lines(run)[0].startswith(f"Steps: about {num_steps} ")
 
 
-@pytest.mark.parametrize("data_tokens", [10**7, 10**9])
-def test_stages_change_neither_batch_nor_learning_rate(data_tokens: int) -> None:
+@pytest.mark.parametrize(("data_tokens", "num_microbatches"), [(10**7, 21), (10**9, 64)])
+def test_a_long_run_gets_more_microbatches(data_tokens: int, num_microbatches: int) -> None:
     whole, split = (default_run("1b", "lora", data_tokens, {"pipeline.stages": number}) for number in (1, 4))
-    assert (split.batch_sequences, split.inner.lr) == (whole.batch_sequences, whole.inner.lr)
-    assert split.pipeline.microbatches == split.pipeline.slots == 8
+    assert (split.inner.step_sequences, split.inner.lr) == (whole.batch_sequences, whole.inner.lr)
+    assert split.pipeline.microbatches == num_microbatches
+
+
+@pytest.mark.parametrize("setting", ["inner.step_sequences", "pipeline.microbatches"])
+def test_a_long_run_keeps_the_batch_that_the_organiser_has_chosen(setting: str) -> None:
+    assert default_run("1b", "lora", 10**9, {"pipeline.stages": 4, setting: 8}).pipeline.microbatches == 8
+
+
+def test_an_hour_on_much_data_is_not_a_long_run() -> None:
+    run = default_run("1b", "lora", 10**9, {"pipeline.stages": 4})
+    hour = run.model_copy(update={"sync": run.sync.model_copy(update={"total_tokens": 0, "total_s": 3600})})
+    assert fitted_to_length(hour, fixed=()).pipeline.microbatches == 8
+
+
+@pytest.mark.parametrize(("preset", "slots"), [("1b", 8), ("8b", 16)])
+def test_a_run_has_the_slots_for_which_its_memory_was_announced(preset: str, slots: int) -> None:
+    stages = {"pipeline.stages": 4}
+    runs = planned_run(preset, overrides=stages), default_run(preset, "lora", 10**9, stages)
+    assert [run.pipeline.slots for run in runs] == [slots, slots]
 
 
 def test_a_short_run_fills_its_pipeline_unless_the_organiser_chooses_the_batch() -> None:
