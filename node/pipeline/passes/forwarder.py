@@ -142,6 +142,7 @@ class Forwarder:
         is_local = self.is_local(peer)
         payload = await output.payload(self._compute, is_local=is_local)
         task = task.model_copy(update={"payload_bytes": payload.nbytes, "is_local": is_local})
+        release: Callable[[], None]
         release = (lambda: None) if is_local else await self._uplink.acquire(payload.nbytes, hop=task.hop)
         started_s = loop.time()
         try:

@@ -269,7 +269,9 @@ class StageServer:
         held.path = task.path
         await _reply(stream, Reply(ok=True))
         async with self._scheduler.acquire():
-            output = held.visit and await self._timed(LOSS, self._run_loss, held, hidden, self._is_next_local(task))
+            if held.visit is None:
+                return
+            output = await self._timed(LOSS, self._run_loss, held, hidden, self._is_next_local(task))
         if output is not None:
             task = task.model_copy(update={"loss": held.loss if math.isfinite(held.loss) else None})
             await self._forwarder.pass_on(task, output, held, asyncio.Event())
@@ -285,9 +287,10 @@ class StageServer:
             elif task.loss is not None:
                 held.loss = task.loss
             async with self._scheduler.acquire():
+                if held.visit is None:
+                    return
                 self.microbatches.free_slot(held)
-                is_local = self._is_next_local(task)
-                output = held.visit and await self._timed(BACKWARD, self._run_backward, held, gradient, is_local)
+                output = await self._timed(BACKWARD, self._run_backward, held, gradient, self._is_next_local(task))
             if held.finished is None:
                 await self._pass_on(task, output, held, holder=stream)
             elif not held.finished.done():
