@@ -253,6 +253,7 @@ def _time_iterations(run: StagedRunSettings, *, rates_mbit: Sequence[int], data:
         return {
             "iteration_s": round(statistics.median(after - before for before, after in pairwise(times_s)), 3),
             "stages_by_mbit": dict(zip(rates_mbit, placement.values(), strict=True)),
+            "has_moved": group.placement() != placement,
             "busy_cores": round((_cpu_s(group) - before_s) / (time.monotonic() - began_s), 2),
         }
 
