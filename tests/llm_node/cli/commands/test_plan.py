@@ -17,6 +17,7 @@ from tests.node.pipeline.planning.cases import (
     violations,
     without_simulator,
 )
+from tests.node.status.samples import staged_document
 
 
 def run_plan(folder: Path, fields: Any, *options: str) -> Result:
@@ -91,3 +92,14 @@ def test_wrong_options_are_refused_in_one_line(tmp_path: Path) -> None:
         result = CliRunner().invoke(app, arguments)
         assert isinstance(result.exception, UserError)
         assert reason in str(result.exception)
+
+
+def test_the_plan_of_a_live_swarm_shows_the_visits_and_the_bottleneck() -> None:
+    with (
+        mock.patch("llm_node.status_client.inquiry.inquiry_of"),
+        mock.patch("llm_node.status_client.fetch.fetch_status", return_value=staged_document()),
+    ):
+        shown = " ".join(CliRunner().invoke(app, ["plan", "--peer", "/ip4/127.0.0.1/tcp/1"]).output.split())
+    assert "│ 0 │ tower │ 3 │" in shown
+    assert "│ 5 │ laptop │ 1 │" in shown
+    assert "The bottleneck is" in shown
