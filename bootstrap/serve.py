@@ -60,7 +60,6 @@ from node.status.page_address import PageAddress
 from node.status.status_node import StatusNode
 from node.swarm.announcement import Announcement
 from node.swarm.control_file import ControlFile
-from node.swarm.missing_stages import missing_stages_text
 from node.swarm.progress import Progress
 from node.swarm.swarm_node import LocalResources
 from node.units import done_text, duration, losses_text, speed_text
@@ -80,7 +79,6 @@ from protocol.run.manifest import Manifest
 from protocol.run.multiplexing import Multiplexer
 from protocol.run.run_facts import RunFacts
 from protocol.run.signed_manifest import SignedManifest
-from protocol.run.stages import missing_stages
 
 logger = logging.getLogger(__name__)
 
@@ -439,16 +437,11 @@ class _SwarmWatch:
             self._num_training = swarm.training
             self._progress_due_s = now_s + PROGRESS_INTERVAL_S - self._node.heartbeat_s / 2
             self._node.events.detail("progress", _swarm_text(swarm, status.run))
-        self._report_missing_stages()
+        missing = "" if status.pipeline is None else status.pipeline.why_waiting
+        if missing and missing != self._missing_text:
+            self._node.events.info("stages_missing", missing.removesuffix("."))
+        self._missing_text = missing
         self._warn(status)
-
-    def _report_missing_stages(self) -> None:
-        records = self._node.directory.peers.values()
-        stages = self._node.facts.manifest.stages
-        text = "" if self._node.facts.has_ended else missing_stages_text(records, stages)
-        if text and text != self._missing_text:
-            self._node.events.info("stages_missing", text, stages=missing_stages(records, stages))
-        self._missing_text = text
 
     def _report_swarm(self, swarm: SwarmStatus, run: RunStatus) -> None:
         self._node.events.detail(

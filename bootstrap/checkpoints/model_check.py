@@ -15,10 +15,9 @@ from model.data.batches import heldout_batches
 from model.data.shards import Tokens, decode_tokens
 from model.evaluate import LossSum
 from model.hardware.mapped_memory import map_file
-from model.training.initial_model import mapped_initial_model, mapped_model
+from model.training.initial_model import decode_stage, mapped_initial_model, mapped_model
 from model.training.memory_estimate import CHECKED_BATCH_TOKENS
 from node.learners.script.custom_weights import decode_snapshot
-from node.pipeline.stage_backup import decode_stage
 from node.runtime.device_choice import Inference, InferenceDevice
 from protocol.blobs.store import BlobStore
 from protocol.errors import CheckpointError

@@ -9,10 +9,10 @@ from torch import Tensor
 
 from model.formats.checkpoint import LoadedCheckpoint, load_newest
 from model.training.flat_parameters import FlatWeights
+from model.training.initial_model import decode_stage
 from node.checkpoints.approved import current, of_round, read_approved
 from node.checkpoints.own_checkpoints import ledger_in
 from node.learners.script.custom_weights import decode_snapshot
-from node.pipeline.stage_backup import decode_stage
 from node.rounds.divergence import LossHistory
 from node.runtime.home import blobs_of, peer_home
 from node.status.reports import diverged_majority, trusted_reports

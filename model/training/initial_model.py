@@ -17,8 +17,9 @@ from model.architectures.initial_weights import initialise, weights_sha256
 from model.architectures.language_model import LanguageModel, ModelPart
 from model.architectures.lora import add_adapters
 from model.architectures.streaming import frozen_matrices, place
-from model.architectures.transformer import Stage, Transformer, enable_activation_checkpointing
+from model.architectures.transformer import Stage, Transformer, enable_activation_checkpointing, trained_parameters
 from model.architectures.wrapped.wrapped_model import WrappedModel
+from model.formats.weights import Buffer, decode_weights
 from model.hardware.mapped_memory import zeros_on_disk
 from model.training.flat_parameters import FlatWeights
 from model.training.recipe import PLAIN_RECIPE, Recipe
@@ -42,6 +43,16 @@ def model_shapes(manifest: Manifest, stage: int | None) -> ModelPart:
     if manifest.inner.lora_rank:
         add_adapters(model, manifest.inner.lora_rank)
     return model
+
+
+def decode_stage(manifest: Manifest, stage: int, data: Buffer) -> dict[str, Tensor]:
+    """The weights in a stage's snapshot, by name. A model that is not split has only stage 0.
+
+    Raises:
+        CheckpointError: names, shapes or types are wrong, or values are not finite.
+    """
+    shapes = {name: tuple(p.shape) for name, p in trained_parameters(model_shapes(manifest, stage)).items()}
+    return decode_weights(data, shapes, upcasts=False)
 
 
 def on_meta_device(manifest: Manifest, stage: int | None) -> ModelPart:

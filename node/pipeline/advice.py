@@ -97,8 +97,9 @@ def pipeline_lines(manifest: Manifest, control: Control, *, flops: Mapping[str, 
         f"Split into {len(stages)} stages; a machine can hold several, and a micro-batch visits {manifest.path_length}",
         f"With CPUs, all stages need {machines_text(estimate_for_any_cpu(manifest).offer)}",
         f"Speed and traffic, calculated for uplinks of {rate(uplink)}:",
-        *(f"  {number} {name}: {_example_text(each, control)}" for name, each in examples.items()),
-        f"  Any machine sends {size(1e6 * forecast.bytes_per_token)} per million tokens; each of its stages adds "
+        *(f"  {number} {name} {_example_text(each, control)}" for name, each in examples.items()),
+        f"  Activations take up to {size(1e6 * forecast.bytes_per_token)} per million tokens each way",
+        f"  For each stage, its machine also sends "
         f"{_size_range(*map(forecast.backup_bytes, single))} {every}, and half of that at the end",
         f"  The bootstrap node receives {size(forecast.snapshot_bytes(stages))} {every} and at the end",
     ]
@@ -110,8 +111,8 @@ def _example_text(forecast: PipelineForecast, control: Control) -> str:
     sent, received = forecast.traffic(min(run_s, _DAY_S), is_whole_run=run_s <= _DAY_S)
     span = f"in the whole run ({duration(run_s)})" if run_s <= _DAY_S else "a day"
     return (
-        f"{speed_text(forecast.tokens_per_s)} tokens/s; each sends {_size_range(*sent)} {span}, "
-        f"and receives {size(received)} on average"
+        f"of {forecast.flops / 1e12:.2g} TFLOPS: {speed_text(forecast.tokens_per_s)} tokens/s; "
+        f"each sends {_size_range(*sent)} {span}, and receives {size(received)} on average"
     )
 
 

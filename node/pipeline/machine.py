@@ -177,6 +177,7 @@ class StageMachine(Participant):
         return replace(
             present[0],
             stages=self.stages,
+            initial_loss=None,  # stages measure only a few micro-batches, with rounded activations
             rounds=sum(each.rounds for each in longest),
             tokens=sum(each.tokens for each in longest),
             exchanges_ok=sum(each.exchanges_ok for each in parts),

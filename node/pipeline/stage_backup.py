@@ -8,13 +8,12 @@ import contextlib
 from collections.abc import Callable, Iterator, Sequence
 
 from pydantic import BaseModel
-from torch import Tensor
 
 from model.architectures.transformer import trained_parameters
 from model.formats.checkpoint import LoadedCheckpoint
-from model.formats.weights import Buffer, decode_weights, encode_chunks
+from model.formats.weights import encode_chunks
 from model.training.flat_parameters import FlatWeights
-from model.training.initial_model import model_shapes
+from model.training.initial_model import decode_stage, model_shapes
 from node.checkpoints.own_checkpoints import ledger_in
 from node.checkpoints.snapshots import report_refused_snapshot
 from node.runtime.compute import Compute
@@ -22,7 +21,6 @@ from node.swarm.swarm_node import SwarmNode
 from protocol.errors import CheckpointError, LlmNodeError, TransportError, UserError
 from protocol.helpers.state_files import load_state, write_state
 from protocol.identity import BlobId, PeerId, RunId
-from protocol.run.manifest import Manifest
 from protocol.run.records import SnapshotRef, Stage
 from protocol.wire.messages import Hash, Message, read_message, write_message
 from protocol.wire.transport import Stream, Transport
@@ -52,16 +50,6 @@ async def ask_for_copy(peer: PeerId, stage: int, run: RunId, transport: Transpor
             await write_message(stream, StateRequest(run=run, stage=stage))
             return await read_message(stream, StateReply)
     return None
-
-
-def decode_stage(manifest: Manifest, stage: int, data: Buffer) -> dict[str, Tensor]:
-    """The weights in a stage's snapshot, by name.
-
-    Raises:
-        CheckpointError: names, shapes or types are wrong, or values are not finite.
-    """
-    shapes = {name: tuple(p.shape) for name, p in trained_parameters(model_shapes(manifest, stage)).items()}
-    return decode_weights(data, shapes, upcasts=False)
 
 
 def listed_snapshots(node: SwarmNode) -> Iterator[tuple[int, SnapshotRef, PeerId, PeerId]]:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from model.data.shards import Tokens
 from model.formats.checkpoint import LoadedCheckpoint
-from model.training.initial_model import initial_model
+from model.training.initial_model import decode_stage, initial_model
 from model.training.recipe import Recipe
 from node.checkpoints.joining import Joining, Start
 from node.checkpoints.own_checkpoints import Checkpoints, ledger_in
@@ -24,7 +24,7 @@ from node.peer.training_phase import TrainingPhase
 from node.peer.workload import Workload
 from node.pipeline.passes.forwarder import Uplink
 from node.pipeline.passes.stage_trainer import StageTrainer
-from node.pipeline.stage_backup import StageBackup, decode_stage
+from node.pipeline.stage_backup import StageBackup
 from node.pipeline.stage_learner import StageLearner
 from node.pipeline.stage_node import StageNode
 from node.pipeline.stage_records import StageView

@@ -267,7 +267,8 @@ class RoundLoop:
             self._unapplied.remove(applied)
             applied.set()
         for note in notes:
-            session.progress.count_exchange(note)
+            if note.outcome != "alone" or session.run.stage is None:  # most stages have no replica
+                session.progress.count_exchange(note)
             report_exchange(session.events, note, session.node.directory.all_records)
         directory = session.node.directory
         session.progress.partners.count_round(

@@ -11,9 +11,11 @@ from collections.abc import Sequence
 
 from node.status.document import Bottleneck, MachineStatus, PathStop, PipelineStatus, StageStatus, display_name
 from node.status.machines import SeenMachine
+from node.swarm.missing_stages import missing_stages_text
 from node.units import rate
 from protocol.run.manifest import Manifest
 from protocol.run.records import MAX_MACHINES, MAX_PATHS, MAX_SECONDS, PATH_ID_CHARS, PeerRecord, tail_of
+from protocol.run.run_facts import RunFacts
 from protocol.run.stages import holds_stage
 
 MIN_PASS_S = 1e-6
@@ -38,9 +40,15 @@ def stage_statuses(manifest: Manifest, records: Sequence[PeerRecord]) -> list[St
     return statuses
 
 
-def pipeline_status(manifest: Manifest, machines: Sequence[SeenMachine], *, why_waiting: str) -> PipelineStatus:
-    """The pipeline of these live machines."""
-    return _PipelineBuilder(manifest, machines).status(why_waiting)
+def pipeline_status(
+    facts: RunFacts, machines: Sequence[SeenMachine], records: Sequence[PeerRecord]
+) -> PipelineStatus | None:
+    """The pipeline of these live machines; None in a run without stages. `records` include their own, unfolded ones."""
+    if not (stages := facts.manifest.stages):
+        return None
+    live = {record.peer for each in machines for record in (each.record, *each.stage_peers.values())}
+    missing = "" if facts.has_ended else missing_stages_text((each for each in records if each.peer in live), stages)
+    return _PipelineBuilder(facts.manifest, machines).status(missing and f"{missing}.")
 
 
 class _PipelineBuilder:

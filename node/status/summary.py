@@ -28,7 +28,6 @@ from node.status.document import (
     InvitationStatus,
     PeerState,
     PeerStatus,
-    PipelineStatus,
     Reason,
     RunStatus,
     StatusDocument,
@@ -41,7 +40,6 @@ from node.status.pipeline import pipeline_status, stage_statuses
 from node.status.reports import diverged_majority, invitation_statuses, trusted_reports, usual_lag_rounds
 from node.status.store import SeenRecord, StatusStore
 from node.swarm.amendment_list import describe_amendments
-from node.swarm.missing_stages import missing_stages_text
 from node.swarm.time_left import overhead_left_s
 from protocol.discovery.directory import GONE_AFTER_S
 from protocol.identity import PeerId
@@ -163,7 +161,9 @@ class _DocumentBuilder:
             run=self._run(),
             swarm=swarm,
             stages=stage_statuses(self._manifest, self._live),
-            pipeline=self._pipeline(),
+            pipeline=pipeline_status(
+                self._facts, [self._machines[peer.record.machine] for peer in self._present], self._records
+            ),
             peers=self._peers(),
             exchanges=self._exchanges(),
             notices=self._notices(swarm, invitations, curve),
@@ -312,16 +312,6 @@ class _DocumentBuilder:
             return _Losses(train_loss)
         return _Losses(train_loss, median(heldout), max(record.heldout_round or 0 for record in diverged))
 
-    def _pipeline(self) -> PipelineStatus | None:
-        if not self._manifest.stages:
-            return None
-        machines = [self._machines[peer.record.machine] for peer in self._present]
-        latest = self._store.latest
-        records = [latest[peer].record for each in machines if (peer := each.record.machine) in latest]
-        records += [record for each in machines for record in each.stage_peers.values()]
-        missing = "" if self._facts.has_ended else missing_stages_text(records, self._manifest.stages)
-        return pipeline_status(self._manifest, machines, why_waiting=missing and f"{missing}.")
-
     def _peers(self) -> list[PeerStatus]:
         """Each peer with the reason why it is paused, slow or refused, by its own record and those of its partners."""
         shown = self._listed[:MAX_PEERS]
@@ -368,8 +358,7 @@ class _DocumentBuilder:
         """Both partners report each exchange. If they report the same outcome, it is listed once."""
         once: dict[tuple[int, str, frozenset[str | None]], tuple[PeerId, ExchangeNote]] = {}
         for peer, note in reversed(self._store.exchanges):
-            if note.partner or not self._manifest.stages:  # a stage without replicas never has a partner
-                once.setdefault((note.round, note.outcome, frozenset((peer, note.partner))), (peer, note))
+            once.setdefault((note.round, note.outcome, frozenset((peer, note.partner))), (peer, note))
         return [
             ExchangeStatus(
                 peer=self._machine_of(peer),

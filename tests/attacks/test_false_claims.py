@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 import torch
 
+from model.training.initial_model import decode_stage
 from node.checkpoints.available_snapshots import final_patience_s
 from node.data.shard_supply import listed_shards
-from node.pipeline.stage_backup import decode_stage
 from protocol.blobs.store import BlobStore
 from protocol.errors import TransportError, first_leaf
 from protocol.identity import BlobId

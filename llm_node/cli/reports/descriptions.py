@@ -23,7 +23,7 @@ from protocol.run.run_facts import ledger_under
 if TYPE_CHECKING:
     from node.peer.summary import Summary
 
-_EXAMPLE_FLOPS = {"small CPUs": PEER_KINDS["cpu"].flops, "fast GPUs": PEER_KINDS["rtx4090"].flops}
+_EXAMPLE_FLOPS = {"CPUs": PEER_KINDS["cpu"].flops, "GPUs": PEER_KINDS["rtx4090"].flops}
 
 
 def run_lines(manifest: Manifest, control: Control | None = None) -> list[str]:

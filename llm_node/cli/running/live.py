@@ -231,7 +231,7 @@ def _exchanges(peer: Participant) -> RenderableType:
     table.add_column(width=9)
     for _ in range(4):
         table.add_column(no_wrap=True, overflow="ellipsis")
-    has_others = num_other_peers(peer) > 0 and peer.session.run.stage is None  # most stages have no replica
+    has_others = num_other_peers(peer) > 0
     notes = [note for note in peer.progress.recent if has_others or note.outcome != "alone"][-NUM_EXCHANGES:]
     for note in reversed(notes):
         took = "" if note.partner is None else f"{note.seconds:.1f} s"

@@ -281,8 +281,7 @@ def result_lines(check: ExportCheck, folder: Path, *, initial_loss: float | None
     trained = check.exported
     manifest = trained.manifest
     store = blobs_of(folder)
-    # Stages measure only a few micro-batches, with rounded activations.
-    before = None if manifest.stages or check.limit_note else initial_loss
+    before = None if check.limit_note else initial_loss
     try:
         # Random weights are needed only for their loss, and making them takes time and disk space.
         start = starting_model(trained, store) if manifest.is_fine_tuning or before is None else trained

@@ -6,9 +6,9 @@ from torch import Tensor
 
 from model.architectures.layers.precision import Precision
 from model.formats.weights import encode_weights
+from model.training.initial_model import decode_stage
 from model.training.recipe import Recipe
 from model.training.savings import Savings
-from node.pipeline.stage_backup import decode_stage
 from node.pipeline.stage_learner import StageLearner
 from tests.node.learners.learners import stage_learner
 from tests.node.pipeline.stages import microbatches, staged_manifest

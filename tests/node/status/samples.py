@@ -262,7 +262,7 @@ def replicated_document() -> StatusDocument:
         *machine(1, [0], name="tower", paths=paths("124-", "13-4", "12-4", "124-")),
         *machine(2, [1], name="attic", tokens_per_s=375.0, recent=[note(7, 301)]),
         *machine(3, [1], name="<b>laptop</b>", tokens_per_s=125.0, forward_s=1.8),
-        *machine(4, [2, 3], recent=[note(7, None, "alone")]),
+        *machine(4, [2, 3]),
         *machine(5, [], name="garage", room_gib=3),
         num_stages=4,
     )
