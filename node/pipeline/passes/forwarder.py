@@ -36,8 +36,9 @@ from protocol.wire.transport import Stream, Transport
 CLOSE_TIMEOUT_S = 3.0
 PENALTY = 4.0
 """A peer that timed out is tried last for this many times the time that it cost."""
-HOLD_FRACTION = 0.9
-"""A payload holds the uplink for at most this fraction of its sending time. The overlap shows if the uplink has become faster."""
+HOLD_FRACTION = 0.97
+"""A payload holds the uplink for at most this fraction of its sending time. The overlap shows if the uplink has become faster.
+It adds up while the queue is never empty, so with much more of it, payloads share the uplink after all."""
 MIN_SPEEDS, MAX_SPEEDS = 4, 64
 """Measurements that are needed, and that are kept. A single one may come from a peer that was busy."""
 NUM_ARRIVED = 16

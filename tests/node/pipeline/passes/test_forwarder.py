@@ -155,7 +155,8 @@ async def test_payloads_queue_and_a_silent_peer_delays_the_others_by_one_payload
         loop, origin = asyncio.get_running_loop(), pipeline.at(0).peer
         silent, *others = (pipeline.at(1, number) for number in range(3))
         payload_s = 4.0
-        link = LinkSpec(latency_s=0.01, bytes_per_s=4 * SEQUENCES * TOKENS * CONFIG.hidden_size / payload_s)
+        payload_bytes = 4 * SEQUENCES * (TOKENS * CONFIG.hidden_size + TOKENS + 1)  # values and tokens
+        link = LinkSpec(latency_s=0.01, bytes_per_s=payload_bytes / payload_s)
         for each in (silent, *others):
             set_link(pipeline.network, origin, each.peer, link)
         for _ in range(2):  # measures the uplink
