@@ -10,12 +10,15 @@ The organiser's machine also runs the bootstrap node. Losses are those of export
     skipping     9 of 12 stages against all, on four machines: `time_saved` per iteration, for the worst order of joining
     two_stages   a core each on the loopback interface, against one peer on one core: `speedup`
     real         full fine-tuning of SmolLM2-135M on three machines, with the memory that `train` asks for: `accuracy`
+    week         only with --rows, and without root: Llama 8B with nightly stops, in virtual time (pipeline_runs/week.py):
+                 `ends`, `lost_fraction` of its steps, and its speed as a fraction `of_uplink_limit`
 
 The function of each row explains it. A row that fails has only the field `error`, and the other rows still run.
 """
 
 import argparse
 import contextlib
+import json
 import os
 import shutil
 import signal
@@ -39,6 +42,7 @@ from tests.benchmarks.learning_runs.texts import write_text
 from tests.benchmarks.pipeline_runs.machines import STARTING_S, MachineGroup, held_stages, machine_group
 from tests.benchmarks.pipeline_runs.real_model import fine_tune_as_advised
 from tests.benchmarks.pipeline_runs.settings import StagedRunSettings, fixed_batch
+from tests.benchmarks.pipeline_runs.week import WeekSettings, play_week
 from tests.benchmarks.size_runs.meter import MachineMeter, process_trees
 from tests.benchmarks.speedup_runs.setup import short_documents
 from tests.net.namespaces import obstacle
@@ -322,7 +326,10 @@ ROWS = {"unequal": unequal, "takeover": takeover, "skipping": skipping, "two_sta
 
 def _parse_arguments() -> argparse.Namespace:
     parser = arguments_for(__doc__)
-    parser.add_argument("--rows", nargs="+", choices=list(ROWS), default=list(ROWS))
+    parser.add_argument("--rows", nargs="+", choices=[*ROWS, "week"], default=list(ROWS))
+    parser.add_argument("--days", type=float, default=WeekSettings.days, help="the length of the row week")
+    parser.add_argument("--compression", type=float, default=WeekSettings.compression, help="of that row's calendar")
+    parser.add_argument("--set", type=json.loads, default={}, help='its settings, such as {"pipeline.slots": 4}')
     parser.add_argument(
         "--data", type=Path, help="a folder with train/ and heldout/ (default: Python's standard library)"
     )
@@ -330,7 +337,7 @@ def _parse_arguments() -> argparse.Namespace:
     arguments = parser.parse_args()
     if not shutil.which("taskset") or len(os.sched_getaffinity(0)) < 2:
         parser.error("this benchmark needs Linux, its command taskset, and two cores")
-    if arguments.rows != ["two_stages"] and (reason := obstacle()):
+    if set(arguments.rows) - {"two_stages", "week"} and (reason := obstacle()):
         parser.error(reason)
     if (data := arguments.data) and not ((data / "train").is_dir() and read_passages(data / "heldout")):
         parser.error(f"{data} must contain the folders train and heldout, with text in .txt or .jsonl files")
@@ -342,6 +349,7 @@ def main() -> None:
     arguments = _parse_arguments()
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the nodes are ended too
     torch.set_num_threads(1)  # models are measured while nodes still run
+    week = WeekSettings(days=arguments.days, compression=arguments.compression, changes=arguments.set)
     rows: dict[str, Line] = {}
     with tempfile.TemporaryDirectory(prefix="pipeline-") as place:
         scratch = Path(place)
@@ -349,7 +357,8 @@ def main() -> None:
         for name in arguments.rows:
             started_s = time.monotonic()
             try:
-                rows[name] = ROWS[name](RowFolders(data, logs=(arguments.keep or scratch) / name))
+                logs = (arguments.keep or scratch) / name
+                rows[name] = play_week(week, logs=logs) if name == "week" else ROWS[name](RowFolders(data, logs=logs))
             except Exception as error:
                 traceback.print_exc()
                 rows[name] = {"error": str(error).partition("\n")[0]}

@@ -5,9 +5,10 @@ sets. Weights that are written to a snapshot or a checkpoint are remembered by t
 wherever they turn up.
 """
 
+import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor
@@ -21,7 +22,8 @@ from node.pipeline.machine import StageMachine
 from node.pipeline.stage_peer import StagePeer
 from node.rounds.training_state import TrainingState
 from protocol.identity import PeerId
-from tests.faults.machines import PROCESS, SimulatedProcess, patch
+from tests.faults.machines import PROCESS, MachineLoop, SimulatedProcess, patch
+from tests.faults.runs import ROUND_S
 from tests.faults.script import ToyScript
 
 Weights = Mapping[str, Tensor]
@@ -39,6 +41,17 @@ class HeldLoss:
     at_s: float
     loss: float
     num_rollbacks: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class TakenStep:
+    """One optimizer step."""
+
+    stage: int | None
+    tokens: int
+    at_s: float
+    seconds: float
+    """Since the learner's step before it; 0 if that was more than two rounds ago, since it has then been waiting."""
 
 
 @dataclass(kw_only=True, eq=False)
@@ -76,6 +89,9 @@ class Life:
 class TrueHistory:
     """The facts of one story."""
 
+    last_saved: TrainingState
+    """The learner that has made the newest checkpoint."""
+
     def __init__(self) -> None:
         self.lives: list[Life] = []
         self.stage_peers: list[StagePeer] = []
@@ -87,7 +103,8 @@ class TrueHistory:
         self.training_s = 0.0
         """For how long at least one peer has been training."""
         self.num_learners = 0
-        self.step_tokens: list[int] = []
+        self.steps: list[TakenStep] = []
+        self.last_steps: dict[TrainingState, TakenStep] = {}
         self._steps: dict[TrainingState, Steps] = {}
         """Those in the present weights of each learner."""
         self._stored: list[tuple[list[str], Tensor, Steps]] = []
@@ -104,8 +121,12 @@ class TrueHistory:
             found.append(Steps().union(*(steps for distance, steps in known if is_copy and distance == nearest)))
         return found
 
+    def steps_of(self, state: TrainingState) -> Steps:
+        """Those in the present weights of a learner."""
+        return self._steps[state]
+
     def tokens_of(self, steps: Steps) -> int:
-        return sum(self.step_tokens[step] for step in steps)
+        return sum(self.steps[step].tokens for step in steps)
 
     @property
     def most_tokens(self) -> int:
@@ -145,8 +166,12 @@ class TrueHistory:
 
     def _count_step(self, original: Callable[..., None], state: TrainingState, tokens: int) -> None:
         original(state, tokens)
-        self._steps[state] |= {len(self.step_tokens)}
-        self.step_tokens.append(tokens)
+        self._steps[state] |= {len(self.steps)}
+        now_s = cast(MachineLoop, asyncio.get_running_loop()).true_s
+        gap_s = now_s - self.last_steps[state].at_s if state in self.last_steps else 0.0
+        step = TakenStep(stage=stage_of(state), tokens=tokens, at_s=now_s, seconds=gap_s * (gap_s <= 2 * ROUND_S))
+        self.steps.append(step)
+        self.last_steps[state] = step
 
     def _pack(self, original: Callable[..., Update], packed: Slice, *args: Any, **kwargs: Any) -> Update:
         update = original(packed, *args, **kwargs)
@@ -179,12 +204,18 @@ class TrueHistory:
 
     def _checkpoint(self, original: Callable[..., tuple[Weights, Any]], state: TrainingState) -> tuple[Weights, Any]:
         tensors, meta = original(state)
+        self.last_saved = state
         self._remember(state, tensors["theta"], state.result)
         return tensors, meta
 
     def _write_snapshot(self, original: Callable[..., Any], snapshots: Snapshots, *args: Any, **kwargs: Any) -> Any:
         self._remember(snapshots.state, snapshots.state.result)
         return original(snapshots, *args, **kwargs)
+
+
+def stage_of(state: TrainingState) -> int | None:
+    """None for a full model."""
+    return getattr(state._learner, "stage", None)
 
 
 def are_same(part: Weights, whole: Weights) -> bool:

@@ -41,6 +41,8 @@ class _Author:
                 self._repairs.append([("start", name)])
             else:
                 self._actions.append(("start", name))
+        if self._run.snapshot_rounds > 2:
+            self._add_late_return()
         faults = dice.sample([each for each in FAULTS if self._is_possible(each)], dice.randint(1, 4))
         for _ in range(dice.randint(2, 5)):
             self._pass_time()
@@ -63,7 +65,11 @@ class _Author:
         dice = self._dice
         kind = kind or dice.choices(list(RUN_KINDS), list(RUN_KINDS.values()))[0]
         length, unit = self._choose_length()
+        # Half of the pipelines train for long before their first backup, and go on for long enough after a restart.
+        snapshot_rounds = dice.choice([2, 2, 10, 150]) if kind == "stages" else 2
+        length *= 3 if snapshot_rounds > 2 else 1
         return StoryRun(
+            snapshot_rounds=snapshot_rounds,
             kind=kind,
             length=0 if dice.random() < 0.1 else length,
             unit=unit,
@@ -169,6 +175,23 @@ class _Author:
     def _add_lasting(self, nodes: list[str], *, begin: str, end: str) -> None:
         self._actions += [(begin, name) for name in nodes]
         self._repairs.append([(end, name) for name in nodes])
+
+    def _add_late_return(self) -> None:
+        """Some or all machines stop, and one of them returns late. A newcomer may join meanwhile."""
+        dice = self._dice
+        while self._repairs:
+            self._actions += self._repairs.pop()
+        names = dice.sample(list(self._peers), len(self._peers))
+        late, *early = dice.choice([names, [*names, ORGANISER_NAME], names[:1]])
+        self._actions += [("wait_for", "step"), ("wait", dice.randint(20, 80))]
+        for name in dice.sample([late, *early], 1 + len(early)):
+            self._actions += [(dice.choice(["stop", "stop", "stop", "kill"]), name), ("wait", dice.choice([0, 0, 8]))]
+        self._actions.append(("wait", dice.choice([1, 60, 700]) if early else 0))
+        if dice.random() < 0.4:
+            self._peers["n"] = self._peers[late].model_copy(update={"room": dice.randint(1, self._run.num_stages)})
+            early.append("n")
+        self._actions += [("start", name) for name in early]
+        self._actions += [("wait", dice.choice([5, 25, 50, 100])), ("start", late)]
 
     def _add_absence(self) -> None:
         """The organiser's laptop is away while the others finish. It then goes on alone, until they return."""

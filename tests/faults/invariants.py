@@ -1,7 +1,8 @@
-"""The four invariants, judged by the facts (facts.py) and by what the owners could export.
+"""The five invariants, judged by the facts (facts.py) and by what the owners could export.
 
     ends        The run ends, nothing hangs or crashes, and nodes that can reach each other have one model.
     keeps       The final model is as good as the best one that a trusted peer has saved, within noise.
+    newest      The newest weights of a stage are never dropped (stage_weights.py).
     trains      A run is complete only if its model has been trained on its length.
     tells       What a node tells its owner at the end is true.
 
@@ -20,6 +21,7 @@ from protocol.run.model_version import has_ended
 from tests.faults.facts import Life, Weights, are_same
 from tests.faults.machines import is_disk_full
 from tests.faults.runs import ROUND_S, STEP_TOKENS, true_loss
+from tests.faults.stage_weights import StageReferee
 from tests.faults.story import ORGANISER_NAME
 from tests.faults.world import StoryWorld
 
@@ -42,6 +44,8 @@ class Referee(logging.Handler):
         """The first one of each kind."""
         self._world = world
         self._history = world.history
+        if world.manifest.stages:
+            StageReferee(world, report=self._report)
 
     def emit(self, record: logging.LogRecord) -> None:
         self._world.note(f"    warning: {record.getMessage()}")
@@ -88,8 +92,9 @@ class Referee(logging.Handler):
             self._judge_loss(model)
 
     def _report(self, kind: str, text: str) -> None:
-        self._world.note(f"!!! {kind}: {text}")
-        self.violations.setdefault(kind, text)
+        if kind not in self.violations:
+            self._world.note(f"!!! {kind}: {text}")
+            self.violations[kind] = text
 
     def _judge_error(self, life: Life, error: BaseException) -> None:
         """A node may give up with a message while a fault lasts."""

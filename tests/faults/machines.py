@@ -77,7 +77,7 @@ class MachineLoop(VirtualTimeLoop):
 
     def __init__(self) -> None:
         super().__init__()
-        self._all_tasks: list[asyncio.Task[Any]] = []
+        self._all_tasks: set[asyncio.Task[Any]] = set()
         """Otherwise the garbage collector would run the `finally` blocks of killed processes."""
 
     @property
@@ -93,7 +93,9 @@ class MachineLoop(VirtualTimeLoop):
 
     def create_task(self, coro: Coroutine[Any, Any, T], **options: Any) -> asyncio.Task[T]:  # type: ignore[override]
         task = super().create_task(coro, **options)
-        self._all_tasks.append(task)
+        self._all_tasks.add(task)
+        if hash(task) % 4096 == 0:  # a long story has millions
+            self._all_tasks = {old for old in self._all_tasks if not old.done() or old._log_traceback}
         return task
 
     def failed_tasks(self) -> list[BaseException]:

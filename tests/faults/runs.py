@@ -56,7 +56,7 @@ def run_of(wanted: StoryRun, bases: Mapping[RunKind, Run]) -> Run:
     run = changed(
         bases[wanted.kind],
         sync__planned_round_s=ROUND_S,
-        sync__snapshot_interval_s=2 * ROUND_S,
+        sync__snapshot_interval_s=wanted.snapshot_rounds * ROUND_S,
         sync__min_round_s=ROUND_S / 2,
         sync__total_s=wanted.length if wanted.unit == "seconds" else 0,
         sync__total_tokens=wanted.length * STEP_TOKENS if wanted.unit == "steps" else 0,

@@ -49,6 +49,7 @@ class StoryRun(_Plain):
     unit: Literal["steps", "seconds"] = "steps"
     num_stages: int = 1
     num_slices: int = 1
+    snapshot_rounds: int = 2
     pace_adapts: bool = False
     outer_optimizer: str = "local-momentum"
     codec: str = "4bit"
@@ -61,6 +62,7 @@ class StoryRun(_Plain):
         ]
         parts += [f"{self.num_stages} stages"] * (self.num_stages > 1)
         parts += [f"{self.num_slices} slices"] * (self.num_slices > 1)
+        parts += [f"a snapshot every {self.snapshot_rounds} rounds"] * (self.num_stages > 1)
         return ", ".join(parts + ["the pace adapts"] * self.pace_adapts)
 
 

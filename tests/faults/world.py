@@ -23,6 +23,7 @@ from node.events import EventLog, NodeEvent
 from node.peer.lifecycle import PeerState
 from node.peer.options import PeerOptions
 from node.pipeline.machine import new_peer
+from node.runtime.compute import Compute
 from node.runtime.home import Home, blobs_of, keep_manifest
 from node.swarm.control_file import ControlFile
 from node.swarm.swarm_node import LocalResources
@@ -83,14 +84,16 @@ class StoryWorld:
         self._folder = folder
         self._network = MemoryNetwork(link=LinkSpec(latency_s=LATENCY_S, bytes_per_s=BYTES_PER_S), links=self._link)
         self._cut_off: list[str] = []
-        self._num_lost_homes: Counter[str] = Counter()
+        self.num_lost_homes: Counter[str] = Counter()
         self._machine_of: dict[PeerId, SimulatedMachine] = {}
         self._num_events: Counter[str] = Counter()
         self._stepped_s = 0.0
+        self._faulty_s: dict[str, float] = {}
+        """When each machine last had a fault."""
 
     async def play(self) -> None:
         """Go through the story, and then through a time without faults."""
-        counting = asyncio.create_task(self._count_training_time())
+        counting = asyncio.create_task(self._count_seconds())
         self.start(ORGANISER_NAME)
         await asyncio.sleep(1.0)
         for action in self.story.actions:
@@ -125,6 +128,11 @@ class StoryWorld:
     def control(self) -> Control:
         """The control record in the organiser's home."""
         return ControlFile(self.run_folder(ORGANISER_NAME), self.manifest).read()
+
+    def healthy_s(self, name: str) -> float:
+        """For how long a node has been running without a fault of its machine."""
+        life = self.running.get(name)
+        return 0.0 if life is None else self.loop.true_s - max(life.began_s, self._faulty_s.get(name, 0.0))
 
     def run_folder(self, name: str) -> Path:
         return Home.at(self.machines[name].home).run(self.manifest.run_id)
@@ -166,7 +174,7 @@ class StoryWorld:
         self.wake(name)
         if name in self.running:
             return
-        seed = f"{name}{self._num_lost_homes[name]}".encode().ljust(32, b".")
+        seed = f"{name}{self.num_lost_homes[name]}".encode().ljust(32, b".")
         identity = ORGANISER if name == ORGANISER_NAME else Identity.generate(seed)
         machine = self._machine_of[identity.peer_id] = self.machines[name]
         self._make_home(name)
@@ -251,7 +259,7 @@ class StoryWorld:
             raise UserError("no peer knows the run yet")
         self.kill(name)
         shutil.rmtree(self.machines[name].home, ignore_errors=True)
-        self._num_lost_homes[name] += 1
+        self.num_lost_homes[name] += 1
         self.history.saved_losses = [each for each in self.history.saved_losses if each.name != name]
         self._make_home(name)
 
@@ -345,7 +353,7 @@ class StoryWorld:
         folder = self.run_folder(name)
         if (folder / "blobs").exists():
             return
-        if name == ORGANISER_NAME and self._num_lost_homes[name]:
+        if name == ORGANISER_NAME and self.num_lost_homes[name]:
             blobs_of(folder)
             ControlFile(folder, self.manifest).set_awaited(True)
         else:
@@ -380,15 +388,18 @@ class StoryWorld:
         await serve(home, self.run[0], resources, compute=compute, options=ServeOptions(name=ORGANISER_NAME))
 
     async def _train(self, life: Life, resources: LocalResources) -> None:
-        planned = self.story.peers[life.name]
-        step_s = planned.step_s
+        step_s = self.story.peers[life.name].step_s
         if self.manifest.kind == "custom":
             life.script = ToyScript(step_s=step_s, step_samples=STEP_TOKENS, seed=len(self.history.lives))
             self.loop.create_task(life.script.train())
         options = PeerOptions(name=life.name, threads=1, precision="fp32", script=life.script)
-        compute = StepCompute(step_s, CALL_S, room=Room(planned.room))
+        compute = self._compute(life.name)
         life.peer = new_peer(self.run[0], resources, compute=compute, options=options)
         life.summary = await life.peer.run()
+
+    def _compute(self, name: str) -> Compute:
+        planned = self.story.peers[name]
+        return StepCompute(planned.step_s, CALL_S, room=Room(planned.room))
 
     def _ticket(self, name: str) -> Ticket:
         invitation = self.story.peers[name].invitation
@@ -422,12 +433,18 @@ class StoryWorld:
             self.history.saved_losses += life.unsaved
             life.unsaved.clear()
 
-    async def _count_training_time(self) -> None:
+    async def _count_seconds(self) -> None:
         while True:
             await asyncio.sleep(1.0)
             awake = [life for life in self.running.values() if life.process.machine.asleep_since_s is None]
             states = [peer.lifecycle.state for life in awake for peer in life.trainers]
             self.history.training_s += PeerState.TRAINING in states
+            for name, life in self.running.items():
+                machine = self.machines[name]
+                has_wrong_time = machine.clock_error_s or life.process.clock.has_unconfirmed_jump
+                is_away = life not in awake or life.is_stopped or name in self._cut_off
+                if is_away or has_wrong_time or machine.is_disk_full or machine.uplink_bytes_per_s:
+                    self._faulty_s[name] = self.loop.true_s
 
     # ---- the network
 
