@@ -22,6 +22,7 @@ import math
 import secrets
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
+from itertools import chain
 from pathlib import Path
 
 from bootstrap.checkpoints.machine_use import MachineUse
@@ -34,7 +35,7 @@ from node.checkpoints.available_snapshots import evaluation_patience_s, final_pa
 from node.peer.little_change import MEMORIZE_REMEDY, may_need_memorizing
 from node.runtime.compute import Compute
 from node.swarm.control_file import ControlFile
-from node.swarm.swarm_node import SwarmNode
+from node.swarm.swarm_node import HEARTBEAT_S, SwarmNode
 from protocol.errors import CheckpointError, LlmNodeError, UserError
 from protocol.identity import BlobId, PeerId
 from protocol.run.control import Approved
@@ -137,31 +138,21 @@ class Approval:
         kept = current(read_approved(self._folder))
         if kept is None:  # the list may be lost, and then its checkpoints must not count as unused
             self._spare_unlisted()
-        old = None if kept is None else kept.approved.parts
+        old = [] if kept is None else kept.approved.parts
         if control.approved is not None and old == control.approved.parts:
             old = control.approved.parts  # only the record says that an abandoned custom run has ended
-        for stage in range(len(self._manifest.parts)):
-            self._forget_if_withdrawn(stage)
-            newest = self._pending[stage].ref if stage in self._pending else None if old is None else old[stage]
-            if stage not in self._pending or not self._is_final(self._pending[stage].ref):
-                await self._download_newer(stage, than=newest)
-        if self._is_check_due(old):
+        held = dict(enumerate(old))
+        await self._download_newer(held)
+        parts = {stage: part for stage, part in held.items() if self._is_final(part)}
+        parts |= {stage: offer.ref for stage, offer in self._pending.items()}
+        if self._is_check_due(parts):
             pending, self._pending = self._pending, {}
-            stages = range(len(self._manifest.parts))
-            await self._check([pending[s].ref if s in pending else (old or [])[s] for s in stages], pending)
+            await self._check([parts[stage] for stage in sorted(parts)], pending)
         elif self._is_final_overdue(kept):
             await self._end_with_best(self._counted_ledger(self._facts.total_rounds))
         self._delete_unused()
         if self._facts.has_ended and self._facts.control.number != control.number:
             await self._node.control_gossip.poll()  # the peers are waiting, so this is not left to the next heartbeat
-
-    def _forget_if_withdrawn(self, stage: int) -> None:
-        """A final stage waits here for the others. Meanwhile its peers may go back to training, or reduce its ledger."""
-        offer = self._pending.get(stage)
-        holders = [r for r in self._node.directory.peers.values() if holds_stage(r) and r.stage == stage]
-        results = [(record.result, record.result.ledger) for record in holders if record.result is not None]
-        if offer and self._is_final(offer.ref) and holders and (offer.ref, offer.ref.ledger) not in results:
-            del self._pending[stage]
 
     def _is_final(self, ref: SnapshotRef) -> bool:
         return is_final(ref.ledger, self._facts.control)
@@ -187,8 +178,39 @@ class Approval:
         is_late = unpaused_s(control, now_s=self._node.resources.unix_time()) > due_s
         return is_late and any(map(self._is_final, self._refused))
 
-    async def _download_newer(self, stage: int, *, than: SnapshotRef | None) -> None:
-        for offer in self._offers(stage, held=than):
+    async def _download_newer(self, held: dict[int, SnapshotRef]) -> None:
+        """Download at most one snapshot of each stage, also if it is offered only during the other downloads.
+
+        All machines send at the same time, each one stage after the other. The data goes straight to the disk.
+        """
+        untried = set(range(len(self._manifest.parts)))
+        sending: dict[str, asyncio.Task[None]] = {}
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                for stage in sorted(untried):
+                    holders = [r for r in self._node.directory.peers.values() if holds_stage(r) and r.stage == stage]
+                    machine = holders[0].machine if holders else ""
+                    if machine in sending or self._keeps_final(stage, holders):
+                        continue
+                    newest = self._pending[stage].ref if stage in self._pending else held.get(stage)
+                    if first := next(offers := self._offers(stage, held=newest), None):
+                        untried.remove(stage)
+                        sending[machine] = tasks.create_task(self._download_first(stage, chain([first], offers)))
+                if not sending:
+                    return
+                await asyncio.wait(sending.values(), timeout=HEARTBEAT_S, return_when=asyncio.FIRST_COMPLETED)
+                sending = {machine: task for machine, task in sending.items() if not task.done()}
+
+    def _keeps_final(self, stage: int, holders: list[PeerRecord]) -> bool:
+        """A final stage waits here for the others. It is forgotten if its peers go back to training, or reduce its ledger."""
+        if stage not in self._pending or not self._is_final(ref := self._pending[stage].ref):
+            return False
+        if holders and not any(r.result == ref and r.result.ledger == ref.ledger for r in holders):
+            del self._pending[stage]
+        return stage in self._pending
+
+    async def _download_first(self, stage: int, offers: Iterable[_OfferedSnapshot]) -> None:
+        for offer in offers:
             if await self._download(offer):
                 self._pending[stage] = offer
                 self._downloaded_at_s = asyncio.get_running_loop().time()
@@ -301,10 +323,8 @@ class Approval:
         node.events.note_disk(node.store.root, None)
         return True
 
-    def _is_check_due(self, old: list[SnapshotRef] | None) -> bool:
+    def _is_check_due(self, parts: dict[int, SnapshotRef]) -> bool:
         """Whether every stage has a new snapshot, or all stages have final ones with about the same training."""
-        parts = {stage: part for stage, part in enumerate(old or []) if self._is_final(part)}
-        parts |= {stage: offer.ref for stage, offer in self._pending.items()}
         if not self._pending or len(parts) < len(self._manifest.parts):
             return False
         if not any(map(self._is_final, parts.values())):

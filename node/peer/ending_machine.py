@@ -338,7 +338,7 @@ def _without_publisher(state: EndingState, facts: EndingFacts) -> EndingState:
 
 
 def hand_over_limit_s(manifest: Manifest) -> float:
-    """The longest wait for a bootstrap node that is online, besides evaluations. It downloads the stages one after the other."""
+    """The longest wait for a bootstrap node that is online, besides evaluations. One machine may have to send all stages."""
     return HANDOVER_S + len(manifest.parts) * _sending_s(manifest) + APPROVAL_MARGIN_S
 
 

@@ -1,14 +1,18 @@
-"""How far the loss of an approved checkpoint may rise."""
+"""How far the loss of an approved checkpoint may rise, and how stages are downloaded."""
 
+import asyncio
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+from node.runtime.pins import PinName, Pins
 from protocol.run.amendments import DataNote, LengthChange
 from protocol.run.model_version import MAX_AMENDED_RISE
 from tests.bootstrap.stories import STEP_S, kept, story, swarm_of
 from tests.node.peer.test_published_models import run_from
 from tests.node.runs import Run
+from tests.node.virtual_swarm import Room
 from tests.protocol.samples import ORGANISER, virtual
 from tests.waiting import eventually
 
@@ -69,3 +73,26 @@ async def test_first_adapters_may_be_worse_than_guessing_only_if_the_base_model_
         await eventually(lambda: swarm.events("organiser", "approved") + swarm.events("organiser", "not_approved"))
         swarm.stop()
     assert swarm.events("organiser", event)
+
+
+@virtual
+async def test_all_machines_send_their_final_stages_at_the_same_time_and_each_sends_one_after_the_other(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shape = {"model__num_layers": 3, "pipeline__stages": 3, "pipeline__microbatches": 1, "pipeline__skip_ratio": 0}
+    swarm = swarm_of(run, tmp_path, total_rounds=2, sync__snapshot_rounds=100, **shape)
+    swarm.rooms = {"a": Room(2), "b": Room(1)}
+    began_s: list[float] = []
+    fetch = Pins.fetch
+
+    async def slow_fetch(pins: Pins, name: PinName, blob: str, **options: Any) -> memoryview:
+        if name == "approved":
+            began_s.append(asyncio.get_running_loop().time())
+            await asyncio.sleep(20.0)
+        return await fetch(pins, name, blob, **options)
+
+    monkeypatch.setattr(Pins, "fetch", slow_fetch)
+    async with swarm.organiser(), story() as tasks:
+        swarm.start(tasks, "a", "b", step_s=0.3)
+    assert [at_s < began_s[0] + 15.0 for at_s in began_s] == [True, True, False]
+    assert all(summary.is_handed_over for summary in swarm.summaries.values())
