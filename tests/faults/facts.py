@@ -102,6 +102,8 @@ class TrueHistory:
         """All models that the organiser's home has had."""
         self.training_s = 0.0
         """For how long at least one peer has been training."""
+        self.online_at_s: list[float] = []
+        """Each second in which at least one peer has been running."""
         self.num_learners = 0
         self.steps: list[TakenStep] = []
         self.last_steps: dict[TrainingState, TakenStep] = {}

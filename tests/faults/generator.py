@@ -102,6 +102,8 @@ class _Author:
         dice = self._dice
         num_stages = self._run.num_stages
         rooms = [dice.randint(1, num_stages)]
+        if self._run.snapshot_rounds > 2 and dice.random() < 0.7:  # no machine has all weights, and any two have room
+            rooms = [(num_stages + 1) // 2] * 3
         while sum(rooms) < num_stages or (len(rooms) < 4 and dice.random() < 0.9 / len(rooms)):
             rooms.append(dice.randint(1, num_stages))
         invitation: Literal["shared", "own"] = dice.choice(["shared", "own"])
@@ -183,7 +185,7 @@ class _Author:
             self._actions += self._repairs.pop()
         names = dice.sample(list(self._peers), len(self._peers))
         late, *early = dice.choice([names, [*names, ORGANISER_NAME], names[:1]])
-        self._actions += [("wait_for", "step"), ("wait", dice.randint(20, 80))]
+        self._actions += [("wait_for", "step"), ("wait", dice.randint(40, 100))]
         for name in dice.sample([late, *early], 1 + len(early)):
             self._actions += [(dice.choice(["stop", "stop", "stop", "kill"]), name), ("wait", dice.choice([0, 0, 8]))]
         self._actions.append(("wait", dice.choice([1, 60, 700]) if early else 0))
@@ -191,7 +193,7 @@ class _Author:
             self._peers["n"] = self._peers[late].model_copy(update={"room": dice.randint(1, self._run.num_stages)})
             early.append("n")
         self._actions += [("start", name) for name in early]
-        self._actions += [("wait", dice.choice([5, 25, 50, 100])), ("start", late)]
+        self._actions += [("wait", dice.choice([10, 40, 70, 130])), ("start", late)]
 
     def _add_absence(self) -> None:
         """The organiser's laptop is away while the others finish. It then goes on alone, until they return."""

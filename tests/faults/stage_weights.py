@@ -5,7 +5,7 @@
     newest/deleted    A machine's best checkpoint of a stage is gone, and no node has weights that are as good.
 
 Weights are compared by the steps that really went into them (facts.py). Only weights that have reached a disk are protected.
-No placement, ledger or event is read.
+Waiting costs nothing while all machines are off. No placement, ledger or event is read.
 """
 
 import contextlib
@@ -89,7 +89,8 @@ class StageReferee:
         """A step was taken, and all weights in training have `lost_s` less training than this checkpoint."""
         world = self._world
         text = f"stage {saved.stage} trains with {lost_s:.0f} s less training than {saved.name} has saved"
-        waited_s = world.loop.true_s - self._history.steps[max(saved.steps)].at_s
+        last_step = self._history.steps[max(saved.steps)]
+        waited_s = sum(at_s > last_step.at_s for at_s in self._history.online_at_s)
         if not saved.path.exists() and all(
             self._lead_s(saved.steps, steps) > MARGIN_S for steps in self._on_disks(saved)
         ):

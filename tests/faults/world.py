@@ -439,6 +439,8 @@ class StoryWorld:
             awake = [life for life in self.running.values() if life.process.machine.asleep_since_s is None]
             states = [peer.lifecycle.state for life in awake for peer in life.trainers]
             self.history.training_s += PeerState.TRAINING in states
+            if any(life.peer for life in awake):
+                self.history.online_at_s.append(self.loop.true_s)
             for name, life in self.running.items():
                 machine = self.machines[name]
                 has_wrong_time = machine.clock_error_s or life.process.clock.has_unconfirmed_jump
