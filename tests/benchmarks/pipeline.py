@@ -8,6 +8,7 @@ The organiser's machine also runs the bootstrap node. Losses are those of export
     unequal      three machines with memory limits of 2 : 1 : 1 train six stages: `within_memory`, `loss_over_single`
     takeover     one of three machines is killed: `seconds` until the next step, and `lost_steps` of each of its stages
     skipping     9 of 12 stages against all, on four machines: `time_saved` per iteration, for the worst order of joining
+    restart      all stop with Ctrl-C before the first backup, and one returns late: `lost_steps` of the worst stage
     two_stages   a core each on the loopback interface, against one peer on one core: `speedup`
     real         full fine-tuning of SmolLM2-135M on three machines, with the memory that `train` asks for: `accuracy`
     week         only with --rows, and without root: Llama 8B with nightly stops, in virtual time (pipeline_runs/week.py):
@@ -34,7 +35,11 @@ from pathlib import Path
 import psutil
 import torch
 
+from model.formats.checkpoint import load_newest
 from model.hardware.devices import cpu_description
+from model.training.flat_parameters import FlatParameters
+from model.training.initial_model import initial_model
+from node.runtime.home import kept_manifest
 from tests.benchmarks.clock_runs.losses import judge_text, read_passages
 from tests.benchmarks.harness import Line, arguments_for, finish
 from tests.benchmarks.learning_runs.commands import Command
@@ -69,6 +74,9 @@ ENDLESS_STEPS = 500
 """The length of a run that is stopped after its measurement."""
 MEASURED_S = 60.0
 """One round, so that the work at the end of a round is included."""
+BEFORE_RESTART_S = 90.0
+LATE_S = 60.0
+"""Less than the training before the restart, since a takeover is right once waiting has cost more than that."""
 HANDOVER_S = 240.0
 TRAINING_S = 600.0
 
@@ -90,13 +98,13 @@ def start_run(
     cores: Sequence[int] = (),
     meters: Sequence[MachineMeter] = (),
 ) -> None:
-    """Start a machine for each memory limit: first `train`, and each `join` when the link is printed."""
+    """Start a machine for each memory limit, unless it runs: first `train`, and each `join` when the link is printed."""
     arguments = ["train", *options, f"--data={data / 'train'}", f"--heldout={data / 'heldout'}"]
     arguments += ["--output=model", "--http=127.0.0.1:0"]
-    for host, limit_bytes in enumerate(limits_bytes):
-        if host == 1:
-            arguments = ["join", f"--peer={group.link()}"]
+    for host, limit_bytes in list(enumerate(limits_bytes))[len(group.commands) :]:
         name = f"friend-{host}" if host else "organiser"
+        if host:
+            arguments = ["join", f"--peer={group.link()}", f"--name={name}"]
         machine = "--device=cpu", "--threads=1", f"--memory={limit_bytes / 2**30}"
         command = group.start(name, *arguments, *machine, host=host, core=cores[host] if cores else None)
         if meters:
@@ -161,13 +169,19 @@ def unequal(folders: RowFolders) -> Line:
     }
 
 
-def takeover(folders: RowFolders) -> Line:
-    """Any two machines have room for the model. No stage may be skipped, so a step needs the stages that were taken over.
-
-    A friend is killed as soon as its stages have backups. A later kill would lose up to `snapshot_interval_s` of training.
-    """
+def _run_with_spare_room() -> tuple[StagedRunSettings, list[int]]:
+    """A run, and the memory limits of three machines. Any two have room for the model."""
     run = StagedRunSettings("3m", num_stages=6, changes=SMALL_BATCHES)
-    limits = run.limits_bytes([sum(run.stage_bytes) - min(run.stage_bytes) // 2] * len(RATES_MBIT))
+    return run, run.limits_bytes([sum(run.stage_bytes) - min(run.stage_bytes) // 2] * len(RATES_MBIT))
+
+
+def takeover(folders: RowFolders) -> Line:
+    """No stage may be skipped, so a step needs the stages that were taken over.
+
+    A friend is killed as soon as its first regular snapshots have backups. After a later kill, the others would wait for as long
+    as the training since then has taken.
+    """
+    run, limits = _run_with_spare_room()
     interval_s = run.manifest.sync.snapshot_interval_s
     with machine_group(folders.logs, rates_mbit=RATES_MBIT) as group:
         start_run(group, run.options(num_steps=ENDLESS_STEPS), data=folders.data, limits_bytes=limits)
@@ -197,7 +211,7 @@ def takeover(folders: RowFolders) -> Line:
             },
             "steps_before": sum(step["stage"] == 0 for step in steps),
             "snapshot_interval_s": interval_s,
-            "sources": {stage: event.get("source", "checkpoint") for stage, event in sources.items()},
+            "sources": {stage: event["event"] for stage, event in sources.items()},
             "before": before,
             "after": group.placement(),
         }
@@ -207,7 +221,9 @@ def _backed_up_friend(group: MachineGroup) -> Command | None:
     """A friend whose stages are backed up by the other machines, but not held by them."""
     for friend in group.commands[1:]:
         others = [each for each in group.commands if each is not friend]
-        copies = {event["stage"] for each in others for event in each.events("stage_backed_up")}
+        published = {event["root"] for event in friend.events("snapshot_published")}
+        backups = [event for each in others for event in each.events("stage_backed_up")]
+        copies = {event["stage"] for event in backups if event["root"] in published}
         if (stages := set(held_stages(friend))) and stages <= copies.difference(*map(held_stages, others)):
             return friend
     return None
@@ -217,9 +233,71 @@ def _num_lost(steps: Sequence[Line], loaded: Line) -> int:
     """How many steps of a stage are not in the weights that the event `loaded` reports."""
     if loaded.get("event") == "resumed":
         return int(sum(step["round"] >= loaded["round"] for step in steps) - loaded["step"])
-    if loaded.get("source") == "snapshot":
-        return sum(step["round"] > loaded["round"] for step in steps)
-    return len(steps)
+    return max(len(steps) - int(loaded.get("num_steps", 0)), 0)
+
+
+def restart(folders: RowFolders) -> Line:
+    """The two machines that return first would have room for the stages of the third.
+
+    Lost steps are counted in two ways, and the higher number counts: from the events, and from the checkpoints alone.
+    `kept_fraction` is how much of a stage's change before the restart is in its weights two steps after the late return.
+    """
+    run, limits = _run_with_spare_room()
+    options = run.options(num_steps=ENDLESS_STEPS)
+    with machine_group(folders.logs, rates_mbit=RATES_MBIT) as group:
+        start_run(group, options, data=folders.data, limits_bytes=limits)
+        wait_for_placement(group, run.num_stages)
+        time.sleep(BEFORE_RESTART_S)
+        placement = group.placement()
+        group.interrupt()
+        if group.events("snapshot_published"):
+            raise RuntimeError("the start took so long that the stages have backups")
+        steps = [step for step in group.events("step") if step["tokens"]]
+        before = _weight_changes(group, placement)
+        group.commands.clear()
+        start_run(group, options, data=folders.data, limits_bytes=limits[:-1])
+        time.sleep(LATE_S)
+        names_late_machine = "friend-2" in group.commands[1].output()
+        start_run(group, options, data=folders.data, limits_bytes=limits)
+        returned_s = time.time()
+
+        def later_steps() -> list[Line]:
+            return [step for step in group.steps() if step["t"] > returned_s]
+
+        group.wait_for("two steps", lambda: later_steps()[1:], limit_s=STARTING_S)
+        placement_after = group.placement()
+        group.interrupt()
+        after = _weight_changes(group, placement_after)
+        loaded = [event for name in ("resumed", "stage_rebuilt", "stage_lost") for event in group.events(name)]
+        sources = {event["stage"]: event for event in sorted(loaded, key=lambda event: event["t"])}
+        seconds = later_steps()[0]["t"] - returned_s
+    kept = {stage: float(after[stage] @ change / (change @ change)) for stage, change in before.items()}
+    lost = []
+    for stage, fraction in kept.items():
+        own = [step for step in steps if step["stage"] == stage]
+        lost += [_num_lost(own, sources.get(stage, {})), round((1 - fraction) * len(own))]
+    return {
+        "lost_steps": max(0, *lost),
+        "kept_fraction": round(min(kept.values()), 3),
+        "steps_before": sum(step["stage"] == 0 for step in steps),
+        "names_late_machine": names_late_machine,
+        "seconds_after_return": round(seconds, 1),
+        "before": placement,
+        "after": placement_after,
+    }
+
+
+def _weight_changes(group: MachineGroup, placement: dict[str, list[int]]) -> dict[int, torch.Tensor]:
+    """For each stage, the weights in its machine's checkpoint minus the initial ones."""
+    changes = {}
+    for name, stages in placement.items():
+        for stage in stages:
+            (folder,) = (group.folder / name).glob(f"**/stages/{stage}/checkpoints")
+            saved = load_newest(folder)
+            assert saved is not None
+            initial = FlatParameters(initial_model(kept_manifest(folder.parents[2]).manifest, stage, None))
+            changes[stage] = saved.tensors["theta"] - initial.theta.detach()
+    return changes
 
 
 def skipping(folders: RowFolders) -> Line:
@@ -321,7 +399,14 @@ def real(folders: RowFolders) -> Line:
     return fine_tune_as_advised(folders.logs)
 
 
-ROWS = {"unequal": unequal, "takeover": takeover, "skipping": skipping, "two_stages": two_stages, "real": real}
+ROWS = {
+    "unequal": unequal,
+    "takeover": takeover,
+    "restart": restart,
+    "skipping": skipping,
+    "two_stages": two_stages,
+    "real": real,
+}
 
 
 def _parse_arguments() -> argparse.Namespace:

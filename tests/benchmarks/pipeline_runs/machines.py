@@ -51,6 +51,13 @@ class MachineGroup:
         signal_machine(command, signal.SIGKILL)
         command.process.wait()
 
+    def interrupt(self) -> None:
+        """Press Ctrl-C on all machines at once, and wait until they have stopped."""
+        for command in self.commands:
+            command.process.send_signal(signal.SIGINT)
+        for command in self.commands:
+            command.process.wait(STARTING_S)
+
     def check(self) -> None:
         """Raise RuntimeError if a command has failed."""
         for command in self.commands:

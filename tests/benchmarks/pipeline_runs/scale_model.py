@@ -41,7 +41,6 @@ from node.runtime.compute import Compute
 from protocol.run.manifest import Manifest
 from tests.faults.machines import patch
 from tests.node.runs import Run, tiny_run
-from tests.node.virtual_swarm import Room
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -133,7 +132,7 @@ class ScaleModel:
             mock.patch(name, round(pkgutil.resolve_name(name) * self._byte_ratio)).start()
         mock.patch("node.checkpoints.own_checkpoints.MAX_FULL_CHECKPOINT_WEIGHTS", 0).start()
         mock.patch("node.pipeline.steps.NUM_HELDOUT", 1).start()
-        memory = Room(-(-len(self.real.stages) // 4)).memory(self.real.stages)
+        memory = self._estimate.offer
         patch(type(self._estimate), "stage_memory", lambda *_: memory)
         patch(ActivationCodec, "named", lambda _, name, shape: self._padded_codec(shape))
         # One multiplication replaces the layers, which would take most of the CPU time.
