@@ -17,6 +17,7 @@ from node.pipeline.stage_learner import StageLearner
 from node.pipeline.steps import POLL_INTERVAL_S, SETTLING_S
 from node.rounds.loop import RoundLoop
 from protocol.run.ledger import Ledger, num_used
+from protocol.run.model_version import planned_rounds
 from protocol.run.records import LedgerState, PeerRecord
 from protocol.run.stages import has_moving_stage, holds_stage, lacks_training, used_by_all
 
@@ -35,6 +36,8 @@ class StageRounds:
         self._num_stages = learner.manifest.pipeline.stages
         self._previous = LedgerState()
         """The swarm's ledger at the last poll."""
+        self._last_step: tuple[int, float] | None = None
+        """The steps of all stage peers together, and the clock's position when that number last changed."""
 
     async def run(self, rounds: RoundLoop, snapshots: Snapshots, *, max_rounds: int) -> None:
         """Like `RoundLoop.run`, with a wait whenever the pipeline is not complete."""
@@ -45,6 +48,7 @@ class StageRounds:
                 while not training.done():
                     await asyncio.wait((training,), timeout=POLL_INTERVAL_S)
                     self._follow_ledger()
+                    self._limit_clock()
                     if must_wait := self._must_wait():
                         training.cancel()
                         break
@@ -71,6 +75,19 @@ class StageRounds:
             run.facts.trained.merge(swarm.with_steps(0))
         self._previous = swarm
 
+    def _limit_clock(self) -> None:
+        """A run whose length is a time must not use it up while no step succeeds, as with a full disk or a blocked link."""
+        run = self._run
+        if run.clock.started_at_s is None:
+            return
+        num_steps = run.facts.trained.num_steps + sum(r.ledger.num_steps for r in self._holders() if r.ledger)
+        if self._last_step is None or self._last_step[0] != num_steps:
+            self._last_step = num_steps, run.clock.position
+        num_rounds = self._learner.steps.iteration_timeout_s / run.round_s
+        limit = int(self._last_step[1] + num_rounds) + 0.5  # near the end of a round, the round loop would poll rapidly
+        has_time_for_step = limit + num_rounds / 4 < planned_rounds(run.manifest, run.facts.control)
+        run.clock.run_until(limit if has_time_for_step and not run.facts.control.last_round else None)
+
     def _must_wait(self) -> bool:
         """At the end of the run, the peers of other stages may leave first."""
         run = self._run
@@ -96,6 +113,7 @@ class StageRounds:
         run.facts.cut_off.reset()
         self._previous = self._union([run.facts.trained.state, *(record.ledger for record in self._holders())])
         self._learner.steps.enter()
+        self._last_step = None
         self._follow_ledger()
 
     def _go_back(self, snapshots: Snapshots) -> None:

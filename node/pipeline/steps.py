@@ -117,7 +117,7 @@ class PipelineSteps:
         self._silent: dict[PeerId, int] = {}
         """For each origin: the number of iterations since its last message."""
         self._reads_data = worker.stage.number == 0
-        self._iteration_timeout_s = 2 * round_s
+        self.iteration_timeout_s = 2 * round_s
         self._heldout = heldout_microbatches(heldout, spec.microbatch_sequences, inner.sequence_tokens)
         self._iterating = asyncio.Lock()
         self._is_measured = True
@@ -175,8 +175,8 @@ class PipelineSteps:
         # All micro-batches are uploaded, and the last one travels along its path and back.
         num_bytes = 2 * (self._spec.microbatches + self._spec.path_length) * self._codec.mean_bytes
         expected_s = max(self._paths.iteration_s, num_bytes / manifest.sync.uplink_bytes_per_s)
-        self._iteration_timeout_s = max(2 * manifest.sync.planned_round_s, 4 * expected_s)
-        self._terms.hop_timeout_s = self._iteration_timeout_s / 4
+        self.iteration_timeout_s = max(2 * manifest.sync.planned_round_s, 4 * expected_s)
+        self._terms.hop_timeout_s = self.iteration_timeout_s / 4
 
     def _other_records(self) -> dict[PeerId, PeerRecord]:
         """The records of the other live peers in this peer's pipeline."""
@@ -223,7 +223,7 @@ class PipelineSteps:
         microbatches = self._server.microbatches
         async with self._iterating:  # if this is cancelled, it takes no inner step or a whole one
             number = microbatches.iteration
-            is_complete = await self._run_passes(own, losses, timeout_s=min(self._iteration_timeout_s, left_s))
+            is_complete = await self._run_passes(own, losses, timeout_s=min(self.iteration_timeout_s, left_s))
             microbatches.close()
             tokens = await self._session.compute.run(self._step_optimizer)
             microbatches.begin()
@@ -373,7 +373,7 @@ class PipelineSteps:
         losses = list[LossSum]()
         failed: set[PeerId] = set()
         try:
-            async with asyncio.timeout(self._iteration_timeout_s):
+            async with asyncio.timeout(self.iteration_timeout_s):
                 for tokens in self._heldout:
                     hidden = await compute.run(spending("evaluation")(worker.infer), tokens)
                     result = PassResult(self._codec, hidden, tokens)

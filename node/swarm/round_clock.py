@@ -60,11 +60,14 @@ class RoundClock:
         """`started_at_s` minus `slept_s`. So the start time has moved before anything can read it after sleep."""
         self._settled_s = 0.0
         """The part of `slept_s` that is from before `start`, or that has been skipped."""
+        self._max_elapsed_s = math.inf
 
     @property
     def started_at_s(self) -> float | None:
         """The start time; None while the clock is stopped."""
-        return None if self._origin_s is None else self._origin_s + self._slept_s()
+        if self._origin_s is None:
+            return None
+        return max(self._origin_s + self._slept_s(), self._unix_time() - self._max_elapsed_s)
 
     @property
     def position(self) -> float:
@@ -100,6 +103,13 @@ class RoundClock:
     def stop(self) -> None:
         """Call this when the peer no longer trains."""
         self._origin_s = None
+        self._max_elapsed_s = math.inf
+
+    def run_until(self, position: float | None) -> None:
+        """Let the running clock stand still at this position, until the next call. None sets no limit."""
+        if (start_s := self.started_at_s) is not None:
+            self._origin_s = start_s - self._slept_s()
+            self._max_elapsed_s = math.inf if position is None else self._facts.times.elapsed_s(position)
 
     def follow(self, trainers: Records) -> None:
         """Adjust the clock to the records of the other trainers."""

@@ -22,6 +22,7 @@ from node.checkpoints.approved import read_approved
 from node.events import EventLog, NodeEvent
 from node.peer.lifecycle import PeerState
 from node.peer.options import PeerOptions
+from node.pipeline.controller import HANDOVER_S
 from node.pipeline.machine import new_peer
 from node.runtime.compute import Compute
 from node.runtime.home import Home, blobs_of, keep_manifest
@@ -198,11 +199,12 @@ class StoryWorld:
         life.is_stopped = True
         is_joining = life.peer is None or life.peer.lifecycle.state is PeerState.JOINING
         life.process.call(life.stop if life.peer is None or is_joining else life.peer.stop)
-        deadline_s = self.loop.true_s + STOP_S
+        limit_s = STOP_S + HANDOVER_S * bool(self.manifest.stages)
+        deadline_s = self.loop.true_s + limit_s
         while name in self.running and self.loop.true_s < deadline_s:  # noqa: ASYNC110
             await asyncio.sleep(0.2)
         if name in self.running:
-            life.errors.append(TimeoutError(f"the node still runs {STOP_S:.0f} s after Ctrl-C"))
+            life.errors.append(TimeoutError(f"the node still runs {limit_s:.0f} s after Ctrl-C"))
             self.on_end(life)
             self.kill(name)
 
