@@ -28,6 +28,8 @@ from tests.faults.world import StoryWorld
 
 MARGIN_S = ROUND_S
 """Smaller differences of training do not count, because replicas differ by a round."""
+CONTACT_S = 6.0
+"""Two heartbeats."""
 RETURN_S = 30.0
 """A machine has this long to start, to find the others, and to bring its weights into the run."""
 
@@ -52,23 +54,23 @@ class StageReferee:
         self._history = world.history
         self._report = report
         self._saved: list[_SavedStage] = []
+        self._witnesses: list[set[tuple[str, int]]] = []
+        """For each step, the result of `_in_contact`."""
         patch(TrainingState, "count_step", self._count_step)
         replace_everywhere(save_checkpoint, functools.partial(self._save, save_checkpoint))
 
     def _save(self, original: Callable[..., None], folder: Path, *args: Any, **kwargs: Any) -> None:
         before = set(folder.glob("*.checkpoint"))
         original(folder, *args, **kwargs)
-        process = PROCESS.get()
-        assert process is not None
         state = self._history.last_saved
         for path in set(folder.glob("*.checkpoint")) - before:
             saved = _SavedStage(
-                name=process.machine.name,
+                name=_own_name(),
                 stage=stage_of(state),
                 path=path,
                 steps=self._history.steps_of(state),
                 num_rollbacks=state.num_rollbacks,
-                num_lost_homes=self._world.num_lost_homes[process.machine.name],
+                num_lost_homes=self._world.num_lost_homes[_own_name()],
             )
             self._saved = [old for old in self._saved if old.path.parent != folder or not old.steps <= saved.steps] + [
                 saved
@@ -76,6 +78,7 @@ class StageReferee:
 
     def _count_step(self, original: Callable[..., None], state: TrainingState, tokens: int) -> None:
         original(state, tokens)
+        self._witnesses.append(self._in_contact())
         stage = stage_of(state)
         loaded = [self._history.steps_of(state), *self._loaded(stage)]
         for saved in self._saved:
@@ -83,10 +86,20 @@ class StageReferee:
                 continue
             lost_s = min(self._lead_s(saved.steps, steps) for steps in loaded)
             if lost_s > MARGIN_S and self._is_protected(saved):
-                self._judge(saved, lost_s=lost_s)
+                known = Steps(number for number in saved.steps if self._witnesses[number] & self._witnesses[-1])
+                self._judge(saved, lost_s=lost_s, known_s=min(self._lead_s(known, steps) for steps in loaded))
 
-    def _judge(self, saved: _SavedStage, *, lost_s: float) -> None:
-        """A step was taken, and all weights in training have `lost_s` less training than this checkpoint."""
+    def _in_contact(self) -> set[tuple[str, int]]:
+        """The calling machine and those that it can reach, each with the number of its home."""
+        world = self._world
+        healthy = {name for name in world.peers_running if world.healthy_s(name) > CONTACT_S}
+        return {(name, world.num_lost_homes[name]) for name in (healthy if _own_name() in healthy else {_own_name()})}
+
+    def _judge(self, saved: _SavedStage, *, lost_s: float, known_s: float) -> None:
+        """A step was taken, and all weights in training have `lost_s` less training than this checkpoint.
+
+        The present machines have seen `known_s` of that training. They cannot wait for the rest.
+        """
         world = self._world
         text = f"stage {saved.stage} trains with {lost_s:.0f} s less training than {saved.name} has saved"
         last_step = self._history.steps[max(saved.steps)]
@@ -95,11 +108,9 @@ class StageReferee:
             self._lead_s(saved.steps, steps) > MARGIN_S for steps in self._on_disks(saved)
         ):
             self._report("newest/deleted", f"{text}, and those weights are deleted")
-        if lost_s > waited_s + MARGIN_S:
+        if known_s > waited_s + MARGIN_S:
             self._report("newest/takeover", f"{text}, after waiting for {waited_s:.0f} s")
-        process = PROCESS.get()
-        assert process is not None
-        if (present_s := min(map(world.healthy_s, (saved.name, process.machine.name)))) > RETURN_S:
+        if (present_s := min(map(world.healthy_s, (saved.name, _own_name())))) > RETURN_S:
             self._report("newest/ignored", f"{text}, which has been there for {present_s:.0f} s")
 
     def _is_protected(self, saved: _SavedStage) -> bool:
@@ -132,3 +143,9 @@ class StageReferee:
             return 0.0
         seconds = sum(min(step.seconds, step.at_s - before.at_s) for before, step in pairwise(extra))
         return seconds * ahead_tokens / num_tokens
+
+
+def _own_name() -> str:
+    process = PROCESS.get()
+    assert process is not None
+    return process.machine.name

@@ -22,11 +22,11 @@ from typing import Any, ParamSpec, TypeVar, cast
 from unittest import mock
 
 import torch
+from node.pipeline.advice import suitable_split
 from torch import Tensor
 
 from bootstrap.creation.defaults import fitted_to_length
 from bootstrap.creation.new_run import planned_run
-from llm_node.cli.whole_run.memory_advice import suitable_split
 from llm_node.estimate.peer_kinds import PEER_KINDS
 from model.architectures.layers.precision import Precision
 from model.architectures.presets import PRESETS
@@ -79,7 +79,7 @@ class ScaleModel:
         (folder / "llama" / "config.json").write_text(json.dumps(model_settings(llama, "bfloat16")))
 
         def draft(settings: dict[str, Any]) -> Manifest:
-            return planned_run(str(folder / "llama"), overrides=settings | changes)
+            return planned_run(str(folder / "llama"), overrides=settings and settings | changes)
 
         machine = MemoryEstimate(
             draft({}),
