@@ -8,6 +8,7 @@ from bootstrap.checkpoints.approval import Approval
 from node.checkpoints.own_checkpoints import Checkpoints
 from node.peer.ending import Ending
 from node.peer.training_phase import TrainingPhase
+from node.pipeline.controller import MachineFacts
 from node.swarm.run_state import RunState
 from protocol.run.ledger import Ledger
 from protocol.run.model_version import ModelVersion, wins
@@ -76,10 +77,16 @@ def _no_approval_after_rollback() -> None:
     patch(Approval, "_keep", keep)
 
 
+def _takeover_without_waiting() -> None:
+    """Machines never wait for the newer weights of an absent one."""
+    patch(MachineFacts, "training_s", lambda *_: 0.0)
+
+
 PLANTED: dict[str, Callable[[], None]] = {
     "weights_by_round": _weights_by_round,
     "data_counts_without_weights": _data_counts_without_weights,
     "hand_over_assumed": _hand_over_assumed,
     "adopted_model_not_saved": _adopted_model_not_saved,
     "no_approval_after_rollback": _no_approval_after_rollback,
+    "takeover_without_waiting": _takeover_without_waiting,
 }

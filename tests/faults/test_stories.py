@@ -69,6 +69,12 @@ def test_the_invariants_notice_if_weights_are_chosen_by_their_round(pool: Player
     assert "keeps/loss" in pool.play(story, planted="weights_by_round").violations
 
 
+def test_the_invariants_notice_a_takeover_that_does_not_wait(pool: Players) -> None:
+    story = Story.model_validate_json((STORIES / "found" / "late_machine_and_a_newcomer.json").read_text())
+    story = story.model_copy(update={"actions": [("kill", "b") if act[0] == "stop" else act for act in story.actions]})
+    assert "newest/takeover" in pool.play(story, planted="takeover_without_waiting").violations
+
+
 @pytest.mark.parametrize("path", sorted(STORIES.glob("found/*.json")), ids=lambda path: path.stem)
 def test_a_story_that_once_failed_keeps_all_invariants(pool: Players, path: Path) -> None:
     play(pool, path)

@@ -22,7 +22,6 @@ from typing import Any, ParamSpec, TypeVar, cast
 from unittest import mock
 
 import torch
-from node.pipeline.advice import suitable_split
 from torch import Tensor
 
 from bootstrap.creation.defaults import fitted_to_length
@@ -34,6 +33,7 @@ from model.architectures.transformer import Stage
 from model.formats.huggingface_export import model_settings
 from model.training.memory_estimate import MemoryEstimate
 from node.limits.monitor import WIRE_OVERHEAD
+from node.pipeline.advice import suitable_split
 from node.pipeline.passes.codec import ActivationCodec, ActivationFormat, FloatFormat, PayloadFormat, Shape
 from node.pipeline.passes.stage_trainer import StageTrainer
 from node.pipeline.passes.worker import StageWorker

@@ -306,3 +306,18 @@ async def test_another_peer_rebuilds_a_stage_that_has_lost_all_its_peers(staged:
     assert {tuple(swarm.summaries[name].stages or ()) for name in survivors} == {(0,), (1,), (2,)}
     assert all(swarm.summaries[name].finished for name in survivors)
     assert losses(swarm)[-1] < math.log(300) - 0.5
+
+
+@virtual
+async def test_a_run_does_not_use_up_its_time_while_no_step_succeeds(two_stages: Run, tmp_path: Path) -> None:
+    swarm = machines_of(changed(two_stages, sync__round_s=3.0, sync__total_rounds=10), tmp_path)
+
+    async def fail(*_: object) -> bool:
+        await asyncio.sleep(3.0)
+        return False
+
+    async with asyncio.timeout(300.0), asyncio.TaskGroup() as tasks:
+        with mock.patch.object(Forwarder, "_offer", fail):
+            swarm.start(tasks, "a", "b", step_s=0.3)
+            await asyncio.sleep(60.0)
+    assert all(summary.finished and summary.tokens for summary in swarm.summaries.values())
