@@ -223,10 +223,12 @@ def _stage_action(state: ControllerState, facts: MachineFacts, stage: int) -> St
     is_backup = stage in facts.backups and not is_placed
     is_complete = not state.waited_s  # otherwise backups would follow a temporary placement
     is_displaced = not is_placed and (bool(holders) or facts.name in state.placement.stages)
+    averaging = runners & holders if len(runners & holders) > 1 else set()
+    wants_newer = is_placed and facts.name not in averaging
     is_outdated = phase in (StagePhase.WAITING, StagePhase.TRAINING) and own.running[stage] < min(copy, needed)
     is_needed_again = StagePhase.WAITING in facts.phases.values() and not facts.has_done_rounds
     must_go = is_displaced or facts.has_wrong_recipe
-    is_requested = any(ready[name].version(stage) < needed for name in others) and newest_copy < needed <= version
+    is_requested = any(ready[name].version(stage) < needed for name in others - averaging)
     # A snapshot is deleted when its peer stops, even if its backup is not complete.
     lacks_backup = len(ready) > 1 and (version - newest_copy) * facts.step_s > OVERDUE_FACTOR * facts.backup_interval_s
     can_fetch = stage not in facts.fetching and not facts.is_run_over
@@ -239,14 +241,14 @@ def _stage_action(state: ControllerState, facts: MachineFacts, stage: int) -> St
         (facts.wish is not None and copy < version and stage in _to_hand_over(facts), StageAction.EXPORT),
     )
     when_serving = (
-        (is_running and (must_go or is_outdated), StageAction.STOP),
+        (is_running and (must_go or (wants_newer and is_outdated)), StageAction.STOP),
         (is_running and stage in facts.out_of_step, StageAction.REJOIN),
         (phase is StagePhase.STOPPED, StageAction.FREE),
         (phase is StagePhase.DONE and (must_go or is_needed_again), StageAction.FREE),
         (_may_start(state, facts, stage, needed=needed), StageAction.START),
-        (is_requested and phase is not StagePhase.LOADING, StageAction.EXPORT),
+        (is_requested and newest_copy < needed <= version and phase is not StagePhase.LOADING, StageAction.EXPORT),
         (lacks_backup and phase is StagePhase.TRAINING, StageAction.EXPORT),
-        (can_fetch and is_placed and version < min(needed, newest_copy), StageAction.FETCH),
+        (can_fetch and wants_newer and version < min(needed, newest_copy), StageAction.FETCH),
         (can_fetch and is_backup and is_complete and version < newest_copy, StageAction.FETCH),
         (phase is None and not is_placed and is_superseded, StageAction.DELETE_CHECKPOINT),
         (copy > 0 and not is_backup and is_complete and has_newer_backup, StageAction.DELETE_COPY),

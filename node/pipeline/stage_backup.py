@@ -64,7 +64,8 @@ def listed_snapshots(node: SwarmNode) -> Iterator[tuple[int, SnapshotRef, PeerId
         if record.stage is not None and record.stage in node.facts.manifest.stages:
             found += [(record.stage, ref, record.machine, peer) for ref in record.snapshots if not ref.ledger.is_final]
     for stage, ref, machine, donor in found:
-        ledger = ref.ledger if ref.ledger.is_final else ref.ledger.with_steps(max(ref.ledger.num_steps - 1, 0))
+        is_reduced = ref.ledger.num_steps > 1 and not ref.ledger.is_final  # 0 would mean the initial weights
+        ledger = ref.ledger.with_steps(ref.ledger.num_steps - is_reduced)
         yield stage, ref.model_copy(update={"ledger": ledger}), machine, donor
 
 

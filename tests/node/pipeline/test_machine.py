@@ -91,7 +91,8 @@ async def test_the_others_take_over_from_their_backups_when_a_machine_is_killed(
         lives[killed].cancel()
         await asyncio.sleep(5.0)
         before = num_steps(swarm)
-        await asyncio.sleep(20.0)
+        step_s = max(each["seconds"] for each in swarm.events(killed, "iteration"))
+        await asyncio.sleep(20.0 + 2 * step_s)  # the backups lack two steps, for which the run waits
         assert num_steps(swarm) > before
     rebuilt = [event for name in swarm.summaries for event in swarm.events(name, "stage_rebuilt")]
     assert sorted(each["stage"] for each in rebuilt) == lost
