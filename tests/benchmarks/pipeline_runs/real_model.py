@@ -54,7 +54,7 @@ def fine_tune_as_advised(logs: Path) -> Line:
             "run_agrees": f"2 with {friend_gib} GiB" in lacks[0],
             "announced_mib": [round(1024 * float(each)) for each in (ORGANISER_GIB, friend_gib, friend_gib)],
             "peak_mib": [meter.peak_bytes >> 20 for meter in meters],
-            "announced_traffic": [re.findall("[Tt]raffic.*: .+", each.output()) for each in group.commands],
+            "announced_traffic": [re.findall("CPUs: .+ (each sends .+)", each.output()) for each in group.commands],
             "sent_mb": [group.network.sent_bytes(host) // 10**6 for host in range(len(meters))],
             "received_mb": [group.network.received_bytes(host) // 10**6 for host in range(len(meters))],
         }
