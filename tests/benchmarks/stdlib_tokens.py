@@ -9,7 +9,7 @@ from model.data.shards import Tokens, decode_tokens
 from model.data.tokenizer import Tokenizer, train_tokenizer
 from tests.model.data.datasets import build_dataset
 
-VOCABULARY = 1024
+VOCABULARY = 320
 HELDOUT_TOKENS = 32_769
 
 
