@@ -171,9 +171,7 @@ def _last_records(manifest: Manifest, folder: Path) -> list[PeerRecord]:
     """The newest record of each machine that has trained and is not revoked; empty if this home has no usable history."""
     try:
         revoked = set(ControlFile(folder, manifest).read().revoked)
-        records = [
-            each.record for each in fold_machines(stored_records(folder), path_length=manifest.path_length).values()
-        ]
+        records = [each.record for each in fold_machines(stored_records(folder)).values()]
     except UserError:
         return []
     return [each for each in records if each.tokens and revoked.isdisjoint({each.peer, each.invitation})]

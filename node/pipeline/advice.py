@@ -94,7 +94,7 @@ def pipeline_lines(manifest: Manifest, control: Control, *, flops: Mapping[str, 
     single = [range(stage, stage + 1) for stage in stages]
     every = f"every {duration(manifest.sync.snapshot_interval_s)}"
     return [
-        f"Split into {len(stages)} stages; a machine can hold several, and a micro-batch visits {manifest.path_length}",
+        f"Split into {len(stages)} stages; a machine can hold several",
         f"With CPUs, all stages need {machines_text(estimate_for_any_cpu(manifest).offer)}",
         f"Speed and traffic, calculated for uplinks of {rate(uplink)}:",
         *(f"  {number} {name} {_example_text(each, control)}" for name, each in examples.items()),

@@ -95,7 +95,7 @@ class PipelineSteps:
         self._progress = session.progress
         self._peer = node.transport.peer_id
         self._codec = ActivationCodec.of_run(manifest)
-        self._stages = StageMap(num_stages=spec.stages, path_length=spec.path_length, fixed_stages=spec.fixed_stages)
+        self._stages = StageMap(num_stages=spec.stages, fixed_stages=spec.fixed_stages)
         self._terms = StageTerms(
             run=manifest.run_id,
             codec=self._codec,
@@ -173,7 +173,7 @@ class PipelineSteps:
         manifest = self._session.manifest
         await self._paths.estimate()
         # All micro-batches are uploaded, and the last one travels along its path and back.
-        num_bytes = 2 * (self._spec.microbatches + self._spec.path_length) * self._codec.mean_bytes
+        num_bytes = 2 * (self._spec.microbatches + self._spec.stages) * self._codec.mean_bytes
         expected_s = max(self._paths.iteration_s, num_bytes / manifest.sync.uplink_bytes_per_s)
         self.iteration_timeout_s = max(2 * manifest.sync.planned_round_s, 4 * expected_s)
         self._terms.hop_timeout_s = self.iteration_timeout_s / 4

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from node.status.store import SeenRecord
 from protocol.discovery.directory import GONE_AFTER_S
 from protocol.identity import PeerId
-from protocol.run.records import PeerRecord, tail_of
+from protocol.run.records import PeerRecord, reads_data, tail_of
 
 LOST_AFTER_S = 10.0
 """About three heartbeats."""
@@ -25,15 +25,14 @@ class SeenMachine(SeenRecord):
     """Those that it ran when it was last seen, sorted by stage."""
 
 
-def fold_machines(seen: Iterable[SeenRecord], *, path_length: int) -> dict[PeerId, SeenMachine]:
-    """Each machine by its id.
-
-    Args:
-        path_length: how many stage peers count each token. A machine's tokens are divided by it.
-    """
+def fold_machines(seen: Iterable[SeenRecord]) -> dict[PeerId, SeenMachine]:
+    """Each machine by its id. Every stage on a path counts its tokens, so they are divided by the mean length of a path."""
     groups: defaultdict[PeerId, list[SeenRecord]] = defaultdict(list)
     for each in seen:
         groups[each.record.machine].append(each)
+    records = [each.record for group in groups.values() for each in group]
+    num_read = sum(record.tokens for record in records if reads_data(record.stage))
+    path_length = sum(record.tokens for record in records) / num_read if num_read else 1.0
     return {machine: _folded(machine, group, path_length) for machine, group in groups.items()}
 
 
@@ -45,7 +44,7 @@ def lost_machines(machines: Collection[SeenMachine], *, now_s: float) -> set[str
     return {peer for peer in silent if newest and newest.stages and tail_of(peer) not in newest.stages}
 
 
-def _folded(machine: PeerId, group: list[SeenRecord], path_length: int) -> SeenMachine:
+def _folded(machine: PeerId, group: list[SeenRecord], path_length: float) -> SeenMachine:
     # The record of a stage peer may arrive before that of its machine.
     own = max(group, key=lambda each: (each.record.peer == machine, each.seen_at_s))
     if own.record.peer == machine and own.record.role != "machine" and own.record.stage is None:
@@ -70,7 +69,7 @@ def _folded(machine: PeerId, group: list[SeenRecord], path_length: int) -> SeenM
         "state": state,
         "pause_reason": own.record.pause_reason or first.pause_reason,
         "has_diverged": any(each.has_diverged for each in stage_peers.values()),
-        "tokens": sum(each.tokens for each in records) // path_length,
+        "tokens": round(sum(each.tokens for each in records) / path_length),
         "exchanges_ok": sum(each.exchanges_ok for each in records),
         "exchanges_failed": sum(each.exchanges_failed for each in records),
     }

@@ -110,12 +110,11 @@ class _PipelineBuilder:
         return [[stops[peer] for peer in path] for path in paths if all(peer in stops for peer in path)]
 
     def _compute_s(self, stop: PathStop) -> float:
-        """Replicas divide the visits of their stage in proportion to the tokens that they report."""
+        """The tokens that a peer reports show which fraction of the micro-batches visits it."""
         record = self._training[stop]
-        speeds = [each.tokens_per_s for each in self._training.values() if each.stage == stop.stage]
-        fraction = record.tokens_per_s / sum(speeds) if any(speeds) else 1 / len(speeds)
-        pass_s = record.forward_s + record.backward_s + record.loss_s
-        return self._manifest.pipeline.visit_fraction(stop.stage) * fraction * pass_s
+        total = sum(each.tokens_per_s for each in self._training.values() if each.stage == 0)
+        fraction = min(record.tokens_per_s / total, 1.0) if total else 1.0
+        return fraction * (record.forward_s + record.backward_s + record.loss_s)
 
     def _uplink_speeds(self) -> dict[int, float]:
         """For each machine that has measured it, the most bytes per second that it has sent."""

@@ -166,7 +166,7 @@ class StatusNode(SwarmNode):
         self._history.observe(await self.directory.survey(), now_s=self.resources.unix_time())
 
     async def _extend_timeline(self) -> None:
-        machines = fold_machines(self._history.latest.values(), path_length=self.facts.manifest.path_length)
+        machines = fold_machines(self._history.latest.values())
         self._timeline.note_peers(machines, now_s=self.resources.unix_time())
         self._timeline.add_point(self.status().swarm, now_s=self.resources.unix_time())
 

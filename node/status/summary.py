@@ -130,7 +130,7 @@ class _DocumentBuilder:
             if revoked.isdisjoint((peer, seen.record.machine, seen.record.invitation))
         ]
         self._records = [seen.record for seen in self._seen]
-        self._machines = fold_machines(self._seen, path_length=self._manifest.path_length)
+        self._machines = fold_machines(self._seen)
         self._listed = _listed(self._machines.values(), now_s)
         self._present = [peer for peer in self._listed if peer.state in _LIVE_STATES and peer.record.role == "trainer"]
         self._live = [record for peer in self._present for record in peer.stage_peers.values() or [peer.record]]
@@ -195,7 +195,7 @@ class _DocumentBuilder:
 
     def _swarm(self, diverged: list[PeerRecord]) -> SwarmStatus:
         records = self._records
-        path_length = self._manifest.path_length  # every peer on the path of a micro-batch counts its tokens
+        readers = [record for record in self._live if reads_data(record.stage)]
         round_left_s = self._round_left_s()
         losses = self._losses_of_diverged(diverged) if diverged else self._losses()
         return SwarmStatus(
@@ -207,9 +207,8 @@ class _DocumentBuilder:
             run_left_s=self._run_left_s(round_left_s),
             done_fraction=self._done_fraction(),
             epochs=self._facts.ledger.epochs if self._manifest.train_tokens else None,
-            tokens_per_s=math.fsum(record.tokens_per_s for record in self._live if record.state != "waiting")
-            / path_length,
-            tokens=sum(record.tokens for record in records) // path_length,
+            tokens_per_s=math.fsum(record.tokens_per_s for record in readers if record.state != "waiting"),
+            tokens=sum(record.tokens for record in records if reads_data(record.stage)),
             **losses._asdict(),
             gradient_norm=self._gradient_norm(),
             has_diverged=bool(diverged),

@@ -172,10 +172,6 @@ class StagedManifest(LanguageModelManifest):
         return range(self.pipeline.stages)
 
     @property
-    def path_length(self) -> int:
-        return self.pipeline.path_length
-
-    @property
     def batch_sequences(self) -> int:
         return self.pipeline.microbatches * self.pipeline.microbatch_sequences
 

@@ -379,13 +379,20 @@ class SyncSpec(Section):
         return self.uplink_mbit * 1e6 / 8
 
 
+PathPattern = Sequence[Sequence[int]]
+"""The stages that successive micro-batches visit. The pattern repeats."""
+
+
 class PipelineSpec(Section):
     """How a model that is too large for one peer is split (docs/pipeline.md)."""
 
     stages: int = Field(ge=2, le=64)
     """Number of pipeline stages."""
-    skip_ratio: float = Field(default=0.25, ge=0.0, le=0.5)
-    """Fraction of the stages that a micro-batch skips."""
+    skipping: Literal["slow", "always"] = "slow"
+    """slow: two of three micro-batches skip the last stages, but only while their machines delay the others; always: each
+    micro-batch skips some late stages, as in SkipPipe."""
+    skip_ratio: float = Field(default=0.33, ge=0.0, le=0.5)
+    """Fraction of the stages that such a micro-batch skips; 0 turns skipping off."""
     codec: Literal["q4", "bf16"] = "q4"
     """Format of the data sent between stages. q4: about 4 bits per value; bf16: 16 bits, if bandwidth is not the limit."""
     microbatch_sequences: int = Field(default=4, ge=1, le=1024)
@@ -397,19 +404,35 @@ class PipelineSpec(Section):
 
     @property
     def path_length(self) -> int:
-        """Number of stages that a micro-batch visits."""
+        """Number of stages that a micro-batch visits if it skips some."""
         return max(2, self.stages - round(self.stages * self.skip_ratio))
 
     @property
     def fixed_stages(self) -> int:
         """Number of first stages that no micro-batch skips, because that would cost much loss. Each later stage gets at
         least a quarter of the micro-batches."""
-        return max(1, self.path_length - (self.stages - self.path_length + 2) // 3)
+        num_late_visits = (self.stages - self.path_length + 2) // 3 if self.skipping == "always" else 0
+        return max(1, self.path_length - num_late_visits)
+
+    @property
+    def patterns(self) -> list[PathPattern]:
+        """The pattern for equal machines, and then any that the planner may choose around slow machines."""
+        whole = range(self.stages)
+        fixed, late = whole[: self.fixed_stages], whole[self.fixed_stages :]
+        if not late:
+            return [[whole]]
+        if self.skipping == "slow":
+            return [[whole], [whole, fixed, fixed]]
+        # The visited late stages are evenly spaced, and take turns.
+        num_visits = self.path_length - len(fixed)
+        starts = (number * num_visits % len(late) for number in range(len(late)))
+        visited = ([late[(start + visit * len(late)) // num_visits] for visit in range(num_visits)] for start in starts)
+        return [[[*fixed, *stages] for stages in visited]]
 
     def visit_fraction(self, stage: int) -> float:
-        """The fraction of all micro-batches that visit a stage."""
-        fixed = self.fixed_stages
-        return 1.0 if stage < fixed else (self.path_length - fixed) / (self.stages - fixed)
+        """The fraction of all micro-batches that visit a stage, on equal machines."""
+        pattern = self.patterns[0]
+        return sum(stage in stages for stages in pattern) / len(pattern)
 
 
 class PublishedSpec(Section):
@@ -535,11 +558,6 @@ class Manifest(Section):
     def parts(self) -> Sequence[int | None]:
         """The parts of the model that are averaged and saved separately: each stage, or None for the full model."""
         return self.stages or [None]
-
-    @property
-    def path_length(self) -> int:
-        """The number of peers that compute each token, and count it."""
-        return 1
 
     @property
     def is_fine_tuning(self) -> bool:

@@ -4,10 +4,10 @@
 
     full          all stages
     shallow       the control: a model that has only the first four stages
-    late          the first three stages and one of the last three, as with `pipeline.skip_ratio`
+    late          the first three stages and one of the last three, as with `pipeline.skipping = "always"`
     paper         SkipPipe's rule (arXiv 2502.19913): stage 0 and any three others; neighbours may be swapped
     growing       the first three stages for half of the run, and then four, five and six (RaPTr, arXiv 2402.05913)
-    around_slow   the first four stages; every third micro-batch also visits the last two, which have the slow links
+    around_slow   the default if the last two stages have slow machines: only every third micro-batch visits them
 
 All methods get the same batches. Gradients and inner steps are those of real peers. The network is left out, so times are
 calculated, for a pipeline without bubbles. The last line is one JSON object, with these means over the seeds for each method:
@@ -39,9 +39,9 @@ from model.architectures.transformer import Stage
 from model.data.batches import Windows, heldout_batches
 from model.data.shards import Tokens
 from model.training.lr_schedule import lr_scale
-from node.pipeline.planning.problem import orders, stage_order
+from node.pipeline.planning.problem import orders
 from node.pipeline.stage_learner import StageLearner
-from protocol.run.manifest import Manifest, ModelSpec
+from protocol.run.manifest import Manifest, ModelSpec, PipelineSpec
 from tests.benchmarks.harness import Line, arguments_for, cost_of_loss, finish, run_missing, stored
 from tests.benchmarks.stdlib_tokens import VOCABULARY, texts
 from tests.model.shapes import run_path
@@ -60,9 +60,9 @@ SLOWDOWN = 3.0
 RULES: dict[str, Callable[[int, float], Iterable[int]]] = {
     "full": lambda number, done: range(6),
     "shallow": lambda number, done: range(4),
-    "around_slow": lambda number, done: range(4 if number % 3 else 6),
+    "around_slow": lambda number, done: PipelineSpec(stages=6).patterns[1][number % 3],
     "growing": lambda number, done: range(max(3, 1 + int(6 * done))),
-    "late": lambda number, done: stage_order(number, num_stages=6, path_length=4, fixed_stages=3),
+    "late": lambda number, done: PipelineSpec(stages=6, skipping="always").patterns[0][number % 3],
     "paper": lambda number, done: random.Random(number).choice(orders(6, 4)),
 }
 """The stages that a micro-batch visits, from its number and the fraction of the run that is done."""

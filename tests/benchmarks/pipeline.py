@@ -7,7 +7,7 @@ The organiser's machine also runs the bootstrap node. Losses are those of export
 
     unequal      three machines with memory limits of 2 : 1 : 1 train six stages: `within_memory`, `loss_over_single`
     takeover     one of three machines is killed: `seconds` until the next step, and `lost_steps` of each of its stages
-    skipping     9 of 12 stages against all, on four machines: `time_saved` per iteration, for the worst order of joining
+    skipping     default against none, 12 stages on four machines: `time_saved` per iteration, for the worst order of joining
     restart      all stop with Ctrl-C before the first backup, and one returns late: `lost_steps` of the worst stage
     two_stages   a core each on the loopback interface, against one peer on one core: `speedup`
     real         full fine-tuning of SmolLM2-135M on three machines, with the memory that `train` asks for: `accuracy`
@@ -304,18 +304,20 @@ def skipping(folders: RowFolders) -> Line:
     """All four machines are needed, and each keeps its link. The planner places the stages, with and without skipping.
 
     The organiser has the fastest link, or the slowest. `time_saved` compares the slowest run with skipping and the fastest
-    without. If `busy_cores` is near 2, the links were not the limit.
+    without. `always` skips as in SkipPipe. If `busy_cores` is near 2, the links were not the limit.
     """
     orders = {"fast_first": sorted(ROOM_BY_MBIT, reverse=True), "slow_first": sorted(ROOM_BY_MBIT)}
     runs: Line = {}
-    for kind, ratio in {"skipped": 0.25, "full": 0.0}.items():
-        run = StagedRunSettings("1m", num_stages=12, changes={**LINK_BOUND, "pipeline.skip_ratio": ratio})
+    for kind, changes in {"skipped": {}, "full": {"pipeline.skip_ratio": 0}}.items():
+        run = StagedRunSettings("1m", num_stages=12, changes={**LINK_BOUND, **changes})
         runs[kind] = {
             name: _time_iterations(run, rates_mbit=rates, data=folders.data, logs=folders.logs / f"{kind}-{name}")
             for name, rates in orders.items()
         }
     skipped_s, full_s = ([each["iteration_s"] for each in by_order.values()] for by_order in runs.values())
-    return {"time_saved": round(1 - max(skipped_s) / min(full_s), 3), **runs}
+    run = StagedRunSettings("1m", num_stages=12, changes={**LINK_BOUND, "pipeline.skipping": "always"})
+    always = _time_iterations(run, rates_mbit=orders["slow_first"], data=folders.data, logs=folders.logs / "always")
+    return {"time_saved": round(1 - max(skipped_s) / min(full_s), 3), **runs, "always": always}
 
 
 def _time_iterations(run: StagedRunSettings, *, rates_mbit: Sequence[int], data: Path, logs: Path) -> Line:

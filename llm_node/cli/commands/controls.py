@@ -80,7 +80,7 @@ def _list_invitations(controls: Controls) -> None:
 
     controls.check_may_sign()
     run, peers, now_s = controls.manifest.run_id, controls.seen_peers(), time.time()
-    machines = list(fold_machines(peers, path_length=controls.manifest.path_length).values())
+    machines = list(fold_machines(peers).values())
     reports = trusted_reports(peers, controls.file.read())
     with controls.book() as book:
         book.add_unknown(controls.seen_invitations())

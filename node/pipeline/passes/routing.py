@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from statistics import median_high
 
-from node.pipeline.planning.problem import is_order, stage_order
+from node.pipeline.planning.problem import is_order
 from protocol.identity import PeerId
 from protocol.run.records import PeerRecord
 
@@ -39,12 +39,10 @@ class Holder:
 
 
 class StageMap:
-    """The live stage peers as this peer sees them. A micro-batch visits `path_length` of the stages, among them
-    the first `fixed_stages`."""
+    """The live stage peers as this peer sees them. No micro-batch skips the first `fixed_stages`."""
 
-    def __init__(self, *, num_stages: int, path_length: int, fixed_stages: int = 1) -> None:
+    def __init__(self, *, num_stages: int, fixed_stages: int = 1) -> None:
         self.num_stages = num_stages
-        self.path_length = path_length
         self._fixed_stages = fixed_stages
         self._holders: dict[PeerId, Holder] = {}
         self._left: dict[PeerId, int] = {}
@@ -110,24 +108,24 @@ class StageMap:
         stages = [stage for peer in peers if (stage := self._last_stage_of(peer)) is not None]
         return len(stages) == len(peers) and is_order(stages, self.num_stages, self._fixed_stages)
 
-    def path(self, origin: PeerId, *, number: int, planned: Sequence[PeerId] = ()) -> list[PeerId]:
+    def path(self, origin: PeerId, *, order: Sequence[int], seed: int, planned: Sequence[PeerId] = ()) -> list[PeerId]:
         """Choose the path of one micro-batch, and count the micro-batch as sent to these peers.
 
         Stages without a live peer are left out.
 
         Args:
             origin: a peer of stage 0.
-            number: counts the micro-batches, so that the skipped stages take turns.
+            order: the stages of a greedy path.
+            seed: for the choice between equal peers.
             planned: the path in the plan. It is ignored if one of its peers has left or is new.
         """
         is_ready = all(peer in self._holders and not self._holders[peer].is_new for peer in planned)
-        if is_ready and len(planned) == self.path_length and self.is_path(planned):
+        if is_ready and len(planned) > 1 and self.is_path(planned):
             self._num_given.update(planned)
             return [*planned]
-        rng = random.Random(f"{origin}/{number}")
-        rule = {"num_stages": self.num_stages, "path_length": self.path_length, "fixed_stages": self._fixed_stages}
+        rng = random.Random(f"{origin}/{seed}")
         path = [origin]
-        for stage in stage_order(number, **rule)[1:]:
+        for stage in order[1:]:
             if holders := self.holders(stage):
                 rng.shuffle(holders)
                 holders.sort(key=self._free_after_s)

@@ -16,7 +16,7 @@ from typing import Generic, TypeVar
 import numpy as np
 
 from node.pipeline.planning.problem import Case, Costs, Plan, orders
-from node.pipeline.planning.simulate import Simulator
+from node.pipeline.planning.simulate import PADDING, Simulator, path_table
 
 MEAN_WEIGHT = 0.1
 """Weight of the micro-batches' mean end time in the cost, which decides between plans with equal iteration times."""
@@ -85,9 +85,9 @@ class _PathSearch(Annealing[Changes]):
         super().__init__(costs, seed)
         self._simulator.place(plan)
         self._paths = [list(path) for path in plan.paths]
-        self._table = np.array(self._paths, dtype=np.int32)  # the paths in the form that the simulator takes
+        self._table = path_table(self._paths)
         self._stage_of = plan.stage_of
-        self._visits = np.bincount(self._table.reshape(-1), minlength=len(self._stage_of)).tolist()
+        self._visits = np.bincount(np.concatenate(self._paths), minlength=len(self._stage_of)).tolist()
         self._exchanged: tuple[int, int] | None = None
         """The two nodes that exchange their stages in the current move, if any."""
         self._orders: dict[frozenset[int], list[tuple[int, ...]]] = defaultdict(list)
@@ -124,7 +124,7 @@ class _PathSearch(Annealing[Changes]):
 
     def _fill_table(self, paths: Mapping[int, Sequence[int]]) -> None:
         for number, path in paths.items():
-            self._table[number] = path
+            self._table[number] = [*path, *[PADDING] * (self._table.shape[1] - len(path))]
 
     def _accept(self, changes: Changes, seconds: float, cost: float) -> None:
         for number, path in changes.items():

@@ -7,6 +7,7 @@ pipeline are trusted. Without a plan, micro-batches take greedy paths (node/pipe
 
 import asyncio
 import contextlib
+import itertools
 from collections import defaultdict
 from typing import Annotated
 
@@ -15,10 +16,11 @@ from pydantic import Field
 from node.events import EventLog
 from node.pipeline.passes.routing import StageMap
 from node.pipeline.planning.annealing import improve
-from node.pipeline.planning.problem import Costs, Plan
+from node.pipeline.planning.problem import Costs
 from node.pipeline.planning.simulate import Simulator, num_simulations
-from node.pipeline.planning.swarm_costs import measured_flops, route, swarm_costs
+from node.pipeline.planning.swarm_costs import Routing, choose_routing, measured_flops, swarm_costs
 from node.pipeline.stage_records import Records
+from node.units import numbered
 from protocol.errors import LlmNodeError
 from protocol.identity import PeerId
 from protocol.run.manifest import Manifest
@@ -54,6 +56,8 @@ class LivePaths:
         self.iteration_s = 0.0
         self.num_microbatches = manifest.pipeline.microbatches
         """As many as this peer can start without delaying the others; only at stage 0."""
+        self._pattern = manifest.pipeline.patterns[0]
+        self._has_reported_skipping = False
         self._estimated_for: object = None
         self._planned_for: object = None
         self._paths: list[list[str]] = []
@@ -65,17 +69,33 @@ class LivePaths:
         planned = [[peers.get(tail, PeerId("")) for tail in path] for path in self._paths_from(self._peer)]
         planned += [[]] * count
         first = (iteration + self._stages.holders(0).index(self._peer)) * count
-        return [self._stages.path(self._peer, number=first + place, planned=planned[place]) for place in range(count)]
+        orders = itertools.islice(itertools.cycle(self._pattern), first % len(self._pattern), None)
+        return [
+            self._stages.path(self._peer, order=next(orders), seed=first + place, planned=planned[place])
+            for place in range(count)
+        ]
 
     async def estimate(self) -> None:
-        """Update `iteration_s` and `num_microbatches`, if the peers or their measurements have changed."""
+        """Update `iteration_s`, `num_microbatches` and the skipped stages, if the peers or their measurements have changed."""
         records = self._stages.records
         basis = self._stages.peers, [(r.forward_s, r.backward_s, r.links) for r in records.values()]
         if basis != self._estimated_for and self._stages.is_complete:
-            costs, plan, peers = await asyncio.to_thread(self._route, records, self._stages.peers, 0)
-            self.iteration_s = await asyncio.to_thread(Simulator(costs).iteration_s, plan)
-            self.num_microbatches = sum(peers[path[0]] == self._peer for path in plan.paths)
+            _, routing, peers = await asyncio.to_thread(self._route, records, self._stages.peers)
+            self._pattern, plans, self.iteration_s = routing
+            self.num_microbatches = sum(peers[path[0]] == self._peer for path in plans[0].paths)
             self._estimated_for = basis
+            if self.num_microbatches and self._pattern != self._manifest.pipeline.patterns[0]:
+                self._report_skipping()
+
+    def _report_skipping(self) -> None:
+        if not self._has_reported_skipping:
+            self._has_reported_skipping = True
+            skipped = numbered("stage", self._manifest.stages[self._manifest.pipeline.fixed_stages :])
+            self._events.info(
+                "stages_skipped",
+                f"Slow machines or connections delay the pipeline, so two of three micro-batches skip {skipped} for now. "
+                "The model learns more per hour, but less per token",
+            )
 
     async def update_plan(self, iteration: int) -> None:
         """Make or fetch the newest plan, if this peer needs one."""
@@ -91,8 +111,8 @@ class LivePaths:
             self._paths = await asyncio.to_thread(self._search, self._stages.records, members, number)
             self._events.detail("plan", f"Planned the paths of {len(self._paths)} micro-batches", number=number)
 
-    def _route(self, records: Records, members: list[PeerId], number: int) -> tuple[Costs, Plan, list[str]]:
-        """The costs with the latest speeds, a first plan, and the id of each of its peers."""
+    def _route(self, records: Records, members: list[PeerId]) -> tuple[Costs, Routing, list[str]]:
+        """The costs with the latest speeds, first plans, and the id of each of their peers."""
         manifest = self._manifest
         machines = defaultdict[str, dict[int, PeerRecord]](dict)
         for record in map(records.__getitem__, members):
@@ -100,11 +120,13 @@ class LivePaths:
         flops = {machine: measured_flops(own.values(), manifest) for machine, own in machines.items()}
         costs = swarm_costs(records.values(), manifest, flops)
         held = [*machines.values()]
-        plan = route(costs, held, iteration=number)
-        return costs, plan, [held[plan.hosts[peer]][stage].peer for peer, stage in plan.stage_of.items()]
+        routing = choose_routing(Simulator(costs), held, manifest.pipeline.patterns)
+        plan = routing.plans[0]
+        return costs, routing, [held[plan.hosts[peer]][stage].peer for peer, stage in plan.stage_of.items()]
 
     def _search(self, records: Records, members: list[PeerId], number: int) -> list[list[str]]:
-        costs, plan, peers = self._route(records, members, number)
+        costs, routing, peers = self._route(records, members)
+        plan = routing.plans[number % len(routing.plans)]
         visited = set[int]().union(*plan.paths)
         if any(map(visited.isdisjoint, plan.partition)):  # a late stage would learn nothing until the next plan
             return []

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 
 from node.pipeline.planning.annealing import Annealing
 from node.pipeline.planning.simulate import num_simulations
-from node.pipeline.planning.swarm_costs import route, swarm_costs, total_work, transfers_s
+from node.pipeline.planning.swarm_costs import choose_routing, swarm_costs, total_work, transfers_s
 from protocol.run.manifest import Manifest
 from protocol.run.records import MachineNote, PeerRecord
 from protocol.run.stages import offers_of, packed
@@ -39,8 +39,6 @@ MOVES_PER_CHOICE = 30
 """The length of a search, per machine and stage."""
 MAX_MOVES = 1500
 MAX_TASKS = 3_000_000
-MIN_MICROBATCHES = 24
-"""If one iteration does not visit all late stages equally often, at least this many micro-batches are simulated."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -144,9 +142,7 @@ class _PlacementSearch(Annealing[Holdings]):
         spec = manifest.pipeline
         self._stages = manifest.stages
         self._fractions = [*map(spec.visit_fraction, self._stages)]
-        num_late = max(spec.stages - spec.fixed_stages, 1)
-        period = num_late // math.gcd(num_late, spec.microbatches)
-        self._iterations = range(min(period, math.ceil(MIN_MICROBATCHES / spec.microbatches)))
+        self._patterns = spec.patterns
         self._machines = [*self._offers]
         self._present = present
         self._missing = set(self._stages).difference(*present.values())
@@ -169,9 +165,10 @@ class _PlacementSearch(Annealing[Holdings]):
                 self._try(self._add_replicas(self._present | start), self._cost)
         if self._cost == math.inf:
             return None
-        affordable = num_simulations(route(self._costs, [*self._held.values()]), max_tasks=MAX_TASKS)
+        plans = choose_routing(self._simulator, [*self._held.values()], self._patterns[-1:]).plans
+        affordable = num_simulations(plans[0], max_tasks=MAX_TASKS) // (len(plans) * len(self._patterns))
         useful = MOVES_PER_CHOICE * (len(nodes) - 1) * len(self._stages)
-        self.run(max_moves=min(useful, MAX_MOVES, affordable // len(self._iterations)))
+        self.run(max_moves=min(useful, MAX_MOVES, affordable))
         before_s = math.inf if self._missing else self._simulated(*self._present.values())[0]
         after_s, _ = self._simulated(*self._best.values())
         has_grown = sum(map(bool, self._best.values())) > sum(map(bool, self._present.values()))
@@ -191,12 +188,11 @@ class _PlacementSearch(Annealing[Holdings]):
 
     def _simulate(self, *held: frozenset[int]) -> tuple[float, float]:
         """The seconds, and how much more is sent than if no micro-batch came to a machine twice."""
-        plans = [route(self._costs, held, iteration=iteration) for iteration in self._iterations]
-        total_s = sum(map(self._simulator.iteration_s, plans))
+        _, plans, iteration_s = choose_routing(self._simulator, held, self._patterns)
         paths = [[plan.hosts[peer] for peer in path] for plan in plans for path in set(plan.paths)]
         num_hops = sum(one != other for path in paths for one, other in itertools.pairwise([*path, path[0]]))
         traffic = max(num_hops / sum(len(set(path)) for path in paths) - 1.0, 0.0)
-        return total_s * self._costs.microbatches_per_node / sum(len(plan.paths) for plan in plans), traffic
+        return iteration_s * self._costs.microbatches_per_node / len(plans[0].paths), traffic
 
     def _penalty(self, held: Holdings) -> float:
         move_cost = MOVE_COST / len(self._stages)

@@ -7,7 +7,7 @@ gradient. The stages are visited roughly in order, by the rules of SkipPipe's pu
 - At most twice, a step leads back to the stage right before the furthest one.
 
 A path through all stages visits them strictly in order. This is an ordinary pipeline, and computes the unsplit model.
-Live swarms have a stricter rule, which costs less loss: they skip none of the first `fixed_stages`, and never step back.
+Live swarms have stricter rules, which cost less loss (`PipelineSpec.patterns`).
 
 All times are seconds per micro-batch. node/pipeline/planning/simulate.py computes how long an iteration takes with a plan.
 """
@@ -38,7 +38,7 @@ Partition = tuple[tuple[int, ...], ...]
 
 
 def is_order(stages: Sequence[int], num_stages: int, fixed_stages: int = 0) -> bool:
-    """Whether a micro-batch may visit these stages in this order. See `Costs` for `fixed_stages`."""
+    """Whether a micro-batch may visit these stages in this order. See `Case` for `fixed_stages`."""
     first = list(range(max(fixed_stages, 1)))
     if list(stages[: len(first)]) != first or len(set(stages)) != len(stages):
         return False
@@ -55,7 +55,7 @@ def is_order(stages: Sequence[int], num_stages: int, fixed_stages: int = 0) -> b
 
 @functools.cache
 def orders(num_stages: int, path_length: int, fixed_stages: int = 0) -> tuple[tuple[int, ...], ...]:
-    """All allowed orders of `path_length` stages. See `Costs` for `fixed_stages`.
+    """All allowed orders of `path_length` stages. See `Case` for `fixed_stages`.
 
     Raises:
         UserError: there are more than MAX_ORDERS of them.
@@ -80,15 +80,6 @@ def orders(num_stages: int, path_length: int, fixed_stages: int = 0) -> tuple[tu
             "use fewer stages, or a path_length closer to their number"
         )
     return found
-
-
-def stage_order(number: int, *, num_stages: int, path_length: int, fixed_stages: int) -> list[int]:
-    """The stages that micro-batch `number` of a live swarm visits. The late ones are evenly spaced, and take turns. So
-    each gets its share of training, whatever its speed."""
-    num_late = num_stages - fixed_stages
-    num_visits = path_length - fixed_stages
-    late = ((number * num_visits % num_late + visit * num_late) // num_visits for visit in range(num_visits))
-    return [*range(fixed_stages), *(fixed_stages + offset for offset in late)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,10 +124,6 @@ class Costs(BaseModel):
     """Nodes are numbered 0 … num_nodes − 1."""
     stage_work: tuple[PositiveFloat, ...] = ()
     """The forward pass of each stage, as a multiple of `forward_s`. In a `Case`, all are 1."""
-    path_length: int = Field(ge=1)
-    """Number of stages that a micro-batch visits, including stage 0."""
-    fixed_stages: int = Field(default=0, ge=0)
-    """Every path begins with this many first stages, and is in ascending order; 0 for SkipPipe's rules alone."""
     slots_per_node: tuple[PositiveInt, ...]
     """Micro-batches that each peer of a node can hold between their forward and backward pass."""
     rounds: int = Field(default=1, ge=1, le=1000)
@@ -178,6 +165,10 @@ class Case(Costs):
     """Shown above tables and pictures."""
     stage_sizes: tuple[PositiveInt, ...] = Field(min_length=1, max_length=MAX_STAGES)
     """Number of nodes that hold each stage. The nodes of stage 0 start the micro-batches and compute their loss."""
+    path_length: int = Field(ge=1)
+    """Number of stages that a micro-batch visits, including stage 0."""
+    fixed_stages: int = Field(default=0, ge=0)
+    """Every path begins with this many first stages, and is in ascending order; 0 for SkipPipe's rules alone."""
     max_visits: tuple[PositiveInt, ...] = ()
     """Most micro-batches that may visit each node in one iteration; by default as many as it would start in stage 0."""
     partition: Partition | None = None

@@ -10,7 +10,7 @@
 #define FIRST (-1)
 
 typedef struct {
-    int32_t num_nodes, num_peers, path_length;
+    int32_t num_nodes, num_peers, max_path_length;
     double backward_multiplier, loss_multiplier, gap_s, gap_first_s;
     const double *forward_s, *link_s;    /* [nodes], [nodes, nodes] */
     const double *uplink_s, *downlink_s; /* [nodes]; NULL where connections are not shared */
@@ -73,9 +73,10 @@ static int32_t pop(State *s) {
 
 /* Writes the operations of one micro-batch from `first` on, and returns the place after the last. */
 static Operation *list_operations(const Costs *c, const int32_t *path, Operation *first) {
-    int32_t k = c->path_length, n = c->num_nodes, before = path[0], task;
+    int32_t k = c->max_path_length, n = c->num_nodes, before = path[0], task;
     Operation *end = first, *each;
     double left_s = 0.0;
+    while (path[k - 1] == NONE) k--;
     for (task = 0; task <= 2 * k; task++) {
         int32_t peer = path[task < k ? task : task == k ? 0 : 2 * k - task];
         int32_t node = c->hosts[peer], sender = c->hosts[before];
@@ -161,7 +162,7 @@ static double run(State *s, int32_t num_left, int64_t num_tasks, double cutoff_s
 
 /* See `Simulator.run`. Returns NaN if there is not enough memory. */
 double llm_node_iteration(const Costs *c, int32_t num_microbatches, const int32_t *paths, double cutoff_s, double *ends, double *starts) {
-    size_t n = 3 * (size_t)c->num_nodes, m = num_microbatches, num_tasks = 2 * (size_t)c->path_length + 1, i;
+    size_t n = 3 * (size_t)c->num_nodes, m = num_microbatches, num_tasks = 2 * (size_t)c->max_path_length + 1, i;
     void *memory = malloc(m * (3 * num_tasks * sizeof(Operation) + sizeof(Microbatch) + sizeof(Event)) +
                           n * (sizeof(Resource) + sizeof(Event) + sizeof(int32_t)) + c->num_peers * sizeof(int32_t));
     Operation *operations = memory;
@@ -174,7 +175,7 @@ double llm_node_iteration(const Costs *c, int32_t num_microbatches, const int32_
     for (i = 0; i < (size_t)c->num_peers; i++) s.slots[i] = c->slots[i];
     for (i = 0; i < m; i++) {
         s.microbatches[i].operation = operations;
-        operations = list_operations(c, paths + i * c->path_length, operations);
+        operations = list_operations(c, paths + i * c->max_path_length, operations);
         s.microbatches[i].last = operations - 1;
         push(&s, 0.0, (int32_t)i);
     }

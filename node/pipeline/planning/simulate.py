@@ -18,8 +18,10 @@ from __future__ import annotations
 import ctypes
 import functools
 import heapq
+import itertools
 import math
 from collections import defaultdict
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
@@ -33,6 +35,7 @@ from node.pipeline.planning.problem import Case, Costs, Plan
 FORWARD, LOSS, BACKWARD = 0, 1, 2
 SAME_TIME_S = 1e-12
 BY_ARRIVAL, FIRST = -2, -1
+PADDING = -1
 PYTHON_SLOWDOWN = 30
 
 Paths = NDArray[np.int32]
@@ -68,7 +71,7 @@ class _NativeCosts(ctypes.Structure):
     """`Costs` in simulate.c."""
 
     _fields_ = (
-        *((name, ctypes.c_int32) for name in ("num_nodes", "num_peers", "path_length")),
+        *((name, ctypes.c_int32) for name in ("num_nodes", "num_peers", "max_path_length")),
         *((name, ctypes.c_double) for name in ("backward_multiplier", "loss_multiplier", "gap_s", "gap_first_s")),
         *((name, ctypes.c_void_p) for name in ("forward_s", "link_s", "uplink_s", "downlink_s")),
         *((name, ctypes.c_void_p) for name in ("work", "hosts", "slots")),
@@ -79,31 +82,31 @@ class Simulator:
     """Simulates iterations with these costs."""
 
     def __init__(self, costs: Costs) -> None:
-        self._costs = costs
+        self.costs = costs
         times = (costs.forward_s, costs.link_s, costs.uplink_s, costs.downlink_s)
         self._times = [np.array(each, dtype=np.float64) for each in times]
 
     def iteration_s(self, plan: Plan, *, starts: Numbers | None = None) -> float:
         """`place` and `run` a plan."""
         self.place(plan)
-        return self.run(np.array(plan.paths, dtype=np.int32), ends=np.empty(len(plan.paths)), starts=starts)
+        return self.run(path_table(plan.paths), ends=np.empty(len(plan.paths)), starts=starts)
 
     def place(self, plan: Plan) -> None:
         """Use the peers of this plan from now on."""
-        costs = self._costs
+        costs = self.costs
         self._hosts = plan.hosts or range(costs.num_nodes)
         self._work = [costs.stage_work[stage] for _, stage in sorted(plan.stage_of.items())]
         self._slots = [costs.slots_per_node[node] for node in self._hosts]
         self._arrays = [*self._times, np.array(self._work), *np.array([self._hosts, self._slots], dtype=np.int32)]
         pointers = [array.ctypes.data if array.size else None for array in self._arrays]
         factors = (costs.backward_multiplier, costs.loss_multiplier, costs.gap_s, costs.gap_first_s)
-        self._native = _NativeCosts(costs.num_nodes, len(self._hosts), costs.path_length, *factors, *pointers)
+        self._native = _NativeCosts(costs.num_nodes, len(self._hosts), max(map(len, plan.paths)), *factors, *pointers)
 
     def run(self, paths: Paths, *, cutoff_s: float = math.inf, ends: Numbers, starts: Numbers | None = None) -> float:
         """Seconds until the last backward pass has ended; infinite if that never happens, or happens after `cutoff_s`.
 
         Args:
-            paths: [micro-batches, path length], C-contiguous, in the order in which micro-batches start.
+            paths: a `path_table`, in the order in which micro-batches start.
             ends: [micro-batches], receives the time at which each micro-batch ended if the result is finite.
             starts: [micro-batches, 2 · path length + 1], receives the start time of each task that starts.
         """
@@ -119,7 +122,7 @@ class Simulator:
         return float(seconds)
 
     def _operations(self, path: list[int]) -> list[_Operation]:
-        costs = self._costs
+        costs = self.costs
         found: list[_Operation] = []
         before = path[0]
         for task, peer in enumerate([*path, path[0], *reversed(path)]):
@@ -141,7 +144,7 @@ class Simulator:
 
     def _run_in_python(self, paths: Paths, ends: Numbers, starts: Numbers | None) -> float:
         """An event says that micro-batch `number` arrives at its next resource, or that resource `~number` is free."""
-        left = [self._operations(path)[::-1] for path in paths.tolist()]
+        left = [self._operations([peer for peer in path if peer != PADDING])[::-1] for path in paths.tolist()]
         slots = [*self._slots]
         events = [(0.0, number) for number in range(len(left))]
         free_at_s = defaultdict[int, float](float)
@@ -175,10 +178,15 @@ class Simulator:
         return math.inf if any(waiting.values()) else float(ends.max())
 
 
+def path_table(paths: Sequence[Sequence[int]]) -> Paths:
+    """An array with one path in each row. Shorter paths end with PADDING."""
+    return np.array([*itertools.zip_longest(*paths, fillvalue=PADDING)], dtype=np.int32).T.copy()
+
+
 def num_simulations(plan: Plan, *, max_tasks: int) -> int:
     """How often a plan can be simulated in the time that simulate.c needs for `max_tasks`. This limits the searches of
     a live swarm, because a time limit would make their results depend on chance."""
-    num_tasks = len(plan.paths) * (2 * len(plan.paths[0]) + 1)
+    num_tasks = sum(2 * len(path) + 1 for path in plan.paths)
     return max_tasks // (num_tasks * (1 if _compiled() else PYTHON_SLOWDOWN))
 
 

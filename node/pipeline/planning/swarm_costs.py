@@ -1,21 +1,28 @@
 """Turns a live swarm into the input of the cost model: its `Costs`, and a first `Plan` for a given placement."""
 
 import itertools
+import math
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import NamedTuple
 
 import numpy as np
 
 from model.training.speed_trial import FLOPS_PER_WEIGHT
 from node.pipeline.passes.codec import ActivationCodec
-from node.pipeline.planning.problem import Costs, Plan, stage_order
+from node.pipeline.planning.problem import Costs, Plan
 from node.pipeline.planning.simulate import Numbers, Simulator
-from protocol.run.manifest import Manifest
+from protocol.run.manifest import Manifest, PathPattern
 from protocol.run.records import PeerRecord, tail_of
 
 BACKWARD_MULTIPLIER = 2.0
 """A backward pass has this many times the operations of a forward pass, without activation checkpointing."""
 PASSES = 1.0 + BACKWARD_MULTIPLIER
 MIN_PASS_S = 1e-6
+MIN_SKIPPING_SPEEDUP = 1.5
+"""Skipping around slow machines must shorten an iteration by this factor. The run then needs about 1.4 times the steps for the
+same loss (tests/benchmarks/partial.py)."""
+MIN_MICROBATCHES = 24
+"""If the iterations have different parts of a pattern, at least this many micro-batches are simulated."""
 
 
 def _forward_flops(manifest: Manifest) -> tuple[list[float], float]:
@@ -78,8 +85,6 @@ def _costs(
     return Costs(
         num_nodes=len(flops),
         stage_work=tuple(each / unit for each in forward),
-        path_length=spec.path_length,
-        fixed_stages=spec.fixed_stages,
         slots_per_node=(spec.slots,) * len(flops),
         microbatches_per_node=spec.microbatches,
         forward_s=(unit / flops).tolist(),
@@ -98,7 +103,7 @@ def expected_iteration_s(
     up = np.full(len(held), bytes_per_s)
     speeds = np.full(len(held), flops)
     costs = _costs(manifest, speeds, latency_s=latency_s, rates=np.minimum.outer(up, up), up=up, down=np.inf * up)
-    return Simulator(costs).iteration_s(route(costs, held))
+    return Simulator(costs).iteration_s(route(costs, held, pattern=manifest.pipeline.patterns[0]))
 
 
 def total_work(costs: Costs, stage: int) -> float:
@@ -111,7 +116,28 @@ def transfers_s(costs: Costs, node: int) -> float:
     return 2 * max(costs.uplink_s[node], costs.downlink_s[node])
 
 
-def route(costs: Costs, held: Sequence[Collection[int]], *, iteration: int = 0) -> Plan:
+class Routing(NamedTuple):
+    """A pattern, its plans for some successive iterations, and their mean time, in which skipping has a surcharge."""
+
+    pattern: PathPattern
+    plans: list[Plan]
+    iteration_s: float
+
+
+def choose_routing(simulator: Simulator, held: Sequence[Collection[int]], patterns: Sequence[PathPattern]) -> Routing:
+    """The best of `PipelineSpec.patterns` for nodes that hold these stages."""
+    num_microbatches = simulator.costs.microbatches_per_node
+    found = []
+    for pattern in patterns:
+        period = len(pattern) // math.gcd(len(pattern), num_microbatches)
+        iterations = range(min(period, math.ceil(MIN_MICROBATCHES / num_microbatches)))
+        plans = [route(simulator.costs, held, pattern=pattern, iteration=iteration) for iteration in iterations]
+        surcharge = 1.0 if pattern is patterns[0] else MIN_SKIPPING_SPEEDUP
+        found.append(Routing(pattern, plans, surcharge * sum(map(simulator.iteration_s, plans)) / len(plans)))
+    return min(found, key=lambda routing: routing.iteration_s)
+
+
+def route(costs: Costs, held: Sequence[Collection[int]], *, pattern: PathPattern, iteration: int = 0) -> Plan:
     """A plan for nodes that hold these stages. Each micro-batch visits the replicas that are expected to be done first.
 
     A slow peer of stage 0 starts only as many micro-batches as it can finish while the slowest stage is busy.
@@ -123,12 +149,11 @@ def route(costs: Costs, held: Sequence[Collection[int]], *, iteration: int = 0) 
     limit = costs.microbatches_per_node
     slowest_s = limit * len(partition[0]) / min(sum(1.0 / busy_s[peer] for peer in peers) for peers in partition)
     origins = [peer for turn in range(limit) for peer in partition[0] if (turn + 1) * busy_s[peer] <= 1.1 * slowest_s]
-    rule = {"num_stages": costs.num_stages, "path_length": costs.path_length, "fixed_stages": costs.fixed_stages}
     done_s = [*busy_s]
     paths = []
     for number, peer in enumerate(origins, start=iteration * len(origins)):
         path = [peer]
-        for stage in stage_order(number, **rule)[1:]:
+        for stage in pattern[number % len(pattern)][1:]:
             chosen, *others = partition[stage]
             if others:
                 link_s = costs.link_s[hosts[path[-1]]]

@@ -125,7 +125,7 @@ class Pipeline:
         **terms: Any,
     ) -> None:
         self.network, self.num_stages = MemoryNetwork(link=LinkSpec(latency_s=latency_s)), num_stages
-        self.stages = StageMap(num_stages=num_stages, path_length=num_stages, fixed_stages=fixed_stages)
+        self.stages = StageMap(num_stages=num_stages, fixed_stages=fixed_stages)
         options: dict[str, Any] = {"slots": 4, "hop_timeout_s": 5.0} | terms
         shape = (SEQUENCES, TOKENS, CONFIG.hidden_size)
         exact = FloatFormat(shape, torch.float32)

@@ -41,7 +41,7 @@ def staged(tmp_path_factory: pytest.TempPathFactory) -> Run:
         tmp_path_factory.mktemp("staged"),
         model__num_layers=4,
         pipeline__stages=3,
-        pipeline__skip_ratio=0.34,
+        pipeline__skipping="always",
         pipeline__microbatches=3,
         pipeline__microbatch_sequences=2,
         sync__round_s=5.0,

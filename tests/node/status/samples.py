@@ -236,10 +236,14 @@ def paths(*routes: str) -> list[list[str]]:
 
 def three_machines(*, attic_bytes_per_s: float = 2.5e6) -> list[PeerRecord]:
     """Six stages on three machines. A micro-batch visits one of the last three stages."""
-    return [
+    records = [
         *machine(1, [0, 1], name="tower", room_gib=14, paths=paths("1122--", "112-3-", "112--3")),
         *machine(2, [2, 3], name="attic", bytes_per_s=attic_bytes_per_s),
         *machine(3, [4, 5], name="laptop", room_gib=5, forward_s=0.2, backward_s=0.4),
+    ]
+    return [
+        replaced(r, tokens=r.tokens // 3, tokens_per_s=r.tokens_per_s / 3) if r.stage in (3, 4, 5) else r
+        for r in records
     ]
 
 

@@ -34,8 +34,8 @@ def test_each_machine_counts_once() -> None:
     swarm = document.swarm
     assert {each.peer: each.stages for each in document.peers} == {peer_id(n + 1): [2 * n, 2 * n + 1] for n in range(3)}
     assert (swarm.peers, swarm.training, swarm.sent_bytes) == (3, 3, 3 * 2_000_000)
-    assert swarm.tokens_per_s == 6 * 500.0 / 4, "each token is counted by the four peers on its path"
-    assert [(each.peers, each.tokens) for each in document.contributors] == [(1, 50_000)] * 3
+    assert swarm.tokens_per_s == 500.0, "a token counts once, although four peers compute it"
+    assert [(each.peers, each.tokens) for each in document.contributors] == [(1, 50_000), (1, 33_333), (1, 16_667)]
     assert [stage.microbatches_per_s for stage in document.stages] == [10.0] * 4 + [5.0] * 2
     assert peer_name(stage_peer_id(2, 3), {PeerId(each.peer): each for each in three_machines()}) == "attic"
 
@@ -80,7 +80,7 @@ def test_a_stage_peer_that_is_gone_leaves_only_its_tokens(has_left: bool) -> Non
         store.observe(three_machines(), now_s=NOW_S)
         document = status_of(store, staged_manifest())
     assert (document.pipeline, document.warnings) == (staged_document().pipeline, [])
-    assert (len(document.peers), document.contributors[0].tokens) == (3, 75_000)
+    assert (len(document.peers), [each.tokens for each in document.contributors]) == (3, [40_000, 33_333, 26_667])
 
 
 @pytest.mark.parametrize("how", ["silent", "leaving", "revoked"])

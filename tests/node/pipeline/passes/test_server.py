@@ -197,8 +197,14 @@ async def test_within_a_machine_nothing_is_rounded_or_waits_for_the_uplink() -> 
         remote = pipeline.at(1, 1).peer
         pipeline.put_on_one_machine(*map(pipeline.at, range(3)))
         with mock.patch.multiple(pipeline.at(0).uplink, acquire=None, note_arrival=None):
-            await pipeline.train(pipeline.stages.path(pipeline.at(0).peer, number=0))
-        assert all(remote not in pipeline.stages.path(pipeline.at(0).peer, number=number) for number in range(3))
+            await pipeline.train(
+                pipeline.stages.path(pipeline.at(0).peer, order=range(pipeline.stages.num_stages), seed=0)
+            )
+        assert all(
+            remote
+            not in pipeline.stages.path(pipeline.at(0).peer, order=range(pipeline.stages.num_stages), seed=number)
+            for number in range(3)
+        )
         torch.testing.assert_close(pipeline.gradients(), whole_gradients(1)[1])
 
 

@@ -23,7 +23,7 @@ class Offered:
     copies: Sequence[int] = ()
 
 
-def run_of(num_stages: int, **pipeline: float) -> Manifest:
+def run_of(num_stages: int, **pipeline: float | str) -> Manifest:
     """Each stage has one layer. The head is small, so all stages are about equally much work."""
     shape = {"num_layers": num_stages, "hidden_size": 512, "intermediate_size": 8192}
     spec = {"stages": num_stages, "skip_ratio": 0.0, "microbatches": 8, "slots": 8} | pipeline

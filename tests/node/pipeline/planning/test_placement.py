@@ -11,6 +11,7 @@ import pytest
 
 from node.pipeline.planning.placement import ProposedPlacement, backup_stages, plan_placement
 from node.pipeline.planning.simulate import Simulator
+from node.pipeline.planning.swarm_costs import choose_routing, swarm_costs
 from protocol.run.records import MAX_MACHINES, Placement
 from protocol.run.stages import offers_of
 from tests.node.pipeline.planning.cases import without_simulator
@@ -48,18 +49,44 @@ def test_the_slow_link_gets_skipped_stages_in_every_order(rates: tuple[int, ...]
     machines = {name: Offered(2, GPU, mbit) for name, mbit in zip("abc", rates, strict=True)}
     with contextlib.nullcontext() if has_compiler else without_simulator():
         for held in {}, {"a": [0, 1], "b": [2, 3], "c": [4, 5]}:
-            found = propose(run_of(6, skip_ratio=0.25, microbatches=6), machines, held)
+            found = propose(run_of(6, skipping="always", skip_ratio=0.25, microbatches=6), machines, held)
             assert found.stages["abc"[rates.index(5)]] < {3, 4, 5}
+
+
+@pytest.mark.parametrize("slow", [Offered(2, GPU, 5), Offered(2, 3.0, 50)], ids=["link", "device"])
+@pytest.mark.parametrize("name", "abc")
+def test_by_default_the_slow_machine_gets_the_last_stages(name: str, slow: Offered) -> None:
+    machines = dict.fromkeys("abc", Offered(2, GPU, 50)) | {name: slow}
+    found = propose(run_of(6, skip_ratio=0.33), machines, {"a": [0, 1], "b": [2, 3], "c": [4, 5]})
+    assert found.stages[name] == {4, 5}
+    assert found.after_s < 0.7 * propose(run_of(6), machines).after_s
+
+
+@pytest.mark.parametrize("speed", [1.0, GPU])
+@pytest.mark.parametrize(("num_machines", "num_stages"), [(2, 4), (3, 6), (3, 12), (4, 8)])
+def test_by_default_equal_machines_skip_nothing(num_machines: int, num_stages: int, speed: float) -> None:
+    run = run_of(num_stages, skip_ratio=0.33)
+    machines = dict.fromkeys("abcd"[:num_machines], Offered(num_stages // num_machines + (num_machines > 2), speed, 20))
+    held = [*propose(run, machines).stages.values()]
+    costs = swarm_costs(records_of(run, machines), run, dict.fromkeys(machines, 1e9 * speed))
+    assert choose_routing(Simulator(costs), held, run.pipeline.patterns).pattern == [range(num_stages)]
+
+
+def test_a_slow_network_is_skipped_if_one_machine_has_all_the_other_stages() -> None:
+    machines = dict.fromkeys("ab", Offered(4, GPU, 2))
+    found = propose(run_of(6, skip_ratio=0.33), machines)
+    assert {4, 5} in found.stages.values()
+    assert found.after_s < 0.7 * propose(run_of(6), machines).after_s
 
 
 def test_a_fast_uplink_is_recognized_although_all_its_partners_are_slow() -> None:
     machines = {name: Offered(3, GPU, 100 if name == "c" else 10) for name in "abcd"}
-    assert propose(run_of(6, skip_ratio=0.25), machines).stages["c"] == {0, 1, 2}
+    assert propose(run_of(6, skipping="always", skip_ratio=0.25), machines).stages["c"] == {0, 1, 2}
 
 
 def test_an_organiser_with_a_slow_link_that_began_alone_keeps_only_skipped_stages() -> None:
     machines = {"a": Offered(6, 30.0, 3), "b": Offered(2, GPU), "c": Offered(2, GPU)}
-    assert propose(run_of(6, skip_ratio=0.25), machines, {"a": range(6)}).stages["a"] < {3, 4, 5}
+    assert propose(run_of(6, skipping="always", skip_ratio=0.25), machines, {"a": range(6)}).stages["a"] < {3, 4, 5}
 
 
 def test_a_machine_keeps_the_whole_model_if_sending_takes_longer_than_computing() -> None:
@@ -136,7 +163,7 @@ def test_the_largest_swarm_gets_a_valid_placement_that_is_always_the_same() -> N
     rng = random.Random(0)
     names = ["machin" + one + other for one, other in itertools.product("abcdefgh", repeat=2)]
     machines = {name: Offered(2, rng.uniform(100, 400), rng.uniform(10, 100)) for name in names[:MAX_MACHINES]}
-    found, again = (propose(run_of(32, skip_ratio=0.25), machines) for _ in range(2))
+    found, again = (propose(run_of(32, skipping="always", skip_ratio=0.25), machines) for _ in range(2))
     assert found == again
     assert max(counts(found)) <= 2
     assert frozenset().union(*found.stages.values()) == set(range(32))

@@ -125,6 +125,6 @@ def test_the_simulations_in_c_and_python_agree_for_machines_with_several_stages(
     run = run_of(6, skip_ratio=0.25, slots=3)
     records = records_of(run, {"a": Offered(6, mbit=50), "b": Offered(6, mbit=7), "c": Offered(6, mbit=20)})
     costs = swarm_costs(records, run, {"a": 1e11, "b": 2e11, "c": 5e11})
-    seconds = Simulator(costs).iteration_s(route(costs, held))
+    seconds = Simulator(costs).iteration_s(route(costs, held, pattern=run.pipeline.patterns[1]))
     with without_simulator():
-        assert Simulator(costs).iteration_s(route(costs, held)) == seconds < math.inf
+        assert Simulator(costs).iteration_s(route(costs, held, pattern=run.pipeline.patterns[1])) == seconds < math.inf

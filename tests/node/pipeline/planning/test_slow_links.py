@@ -24,12 +24,11 @@ FAST = {"step_s": 0.01, "call_s": 0.001}
 
 @pytest.fixture(scope="module")
 def skipping(tmp_path_factory: pytest.TempPathFactory) -> Run:
-    """Each micro-batch visits one of the last three of seven stages."""
+    """The last two of seven stages may be skipped."""
     return tiny_run(
         tmp_path_factory.mktemp("skipping"),
         model__num_layers=7,
         pipeline__stages=7,
-        pipeline__skip_ratio=0.25,
         pipeline__codec="bf16",
         pipeline__microbatches=6,
         pipeline__microbatch_sequences=8,
@@ -55,6 +54,7 @@ async def join_and_time(run: Run, folder: Path, rates: tuple[float, ...]) -> flo
             swarm.start(tasks, name, **FAST)
             await asyncio.sleep(10.0)
         await eventually(lambda: len(iterations_s(swarm)) == 3)
+        assert any(swarm.events(name, "stages_skipped") for name in "abc") == bool(run[0].manifest.pipeline.skip_ratio)
         seconds = statistics.mean(iterations_s(swarm)[1:])
         swarm.stop()
     return seconds
@@ -85,7 +85,7 @@ async def test_full_machines_swap_their_stages_when_their_links_change(
     async with story() as tasks:
         swarm.start(tasks, *rates, **FAST)
         await eventually(lambda: iterations_s(swarm))
-        (slow,) = (name for name in rates if swarm.peers[name].stages == [1])
+        (slow,) = (name for name in rates if swarm.peers[name].summary().stages == [1])
         rates[slow] = 10e3
         await eventually(lambda: any(each["tokens"] and each["stage"] > 1 for each in swarm.events(slow, "iteration")))
         swarm.stop()

@@ -43,11 +43,17 @@ def test_one_machine_needs_the_measured_time_of_all_its_passes() -> None:
 
 
 def test_a_slow_origin_starts_fewer_microbatches() -> None:
-    plan = route(swarm_costs([], run_of(2), {"a": 3e9, "b": 1e9, "c": 9e9}), [{0}, {0}, {1}])
+    plan = route(swarm_costs([], run_of(2), {"a": 3e9, "b": 1e9, "c": 9e9}), [{0}, {0}, {1}], pattern=[(0, 1)])
     assert Counter(path[0] for path in plan.paths) == {0: 8, 1: 4}
 
 
 def test_planned_paths_avoid_a_slow_replica_but_give_a_slow_stage_its_share() -> None:
     costs = swarm_costs([], RUN, {"a": 1e9, "b": 1e9, "slow replica": 1e6, "slow stage": 1e8})
-    plan, _ = improve(costs, route(costs, [{0, 1}, {2}, {2}, {3}]), max_moves=300)
+    plan, _ = improve(costs, route(costs, [{0, 1}, {2}, {2}, {3}], pattern=[(0, 1, 2), (0, 1, 3)]), max_moves=300)
     assert Counter(plan.hosts[path[-1]] for path in plan.paths) == {1: 4, 3: 4}
+
+
+def test_the_search_keeps_the_lengths_of_the_paths() -> None:
+    costs = swarm_costs([], RUN, {"a": 1e9, "b": 1e9, "c": 5e8, "slow stage": 1e8})
+    plan, _ = improve(costs, route(costs, [{0, 1}, {2}, {2}, {3}], pattern=RUN.pipeline.patterns[1]), max_moves=300)
+    assert Counter(map(len, plan.paths)) == {4: 3, 3: 5}
