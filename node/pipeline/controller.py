@@ -3,21 +3,24 @@
 The *version* of a stage's weights is the number of steps in them; the initial weights have 0. One rule protects the training:
 a stage starts only from its newest known version, unless waiting for that has cost more time than the missing steps.
 
-    _remember       notes the versions of absent machines, and how long the run has waited for them
+    remember        notes the versions of absent machines, and how long the run has waited for them
     _lead           the machine with the lowest id changes the placement, and all follow the one with the highest number
-    _stage_action   the table for one stage on this machine
+    _peer_action    the table for the stage peer of one stage on this machine
+    _disk_action    the table for the copy and the checkpoint of that stage
     _may_leave      ends the training phase
 
 A stage moves in one way, whatever the reason: STOP, FREE and EXPORT on the old machine, then FETCH and START on the new one.
+If one of these fails in a move that is only for speed, the leader restores the earlier placement.
 """
 
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
+from functools import cached_property
 from typing import Literal
 
-from protocol.run.records import Placement, StageMemory
+from protocol.run.records import MAX_MACHINES, Placement, StageMemory
 
 GATHER_S = 4.0
 """A new run waits this long for further machines."""
@@ -33,6 +36,8 @@ DELIVERY_S = 300.0
 HANDOVER_S = 45.0
 """The longest handover after Ctrl-C."""
 OVERDUE_FACTOR = 1.25
+MAX_REPLICA_LAG = 8
+"""Replicas that average with each other may differ by this many steps."""
 MAX_TICK_S = 5.0
 """A longer time between two calls does not count as waiting, because this machine was asleep."""
 
@@ -76,6 +81,7 @@ class MachineView:
     saved: StageVersions = field(default_factory=dict)
     copies: StageVersions = field(default_factory=dict)
     awaited: frozenset[int] = frozenset()
+    cannot_move: bool = False
     placement: Placement = field(default_factory=Placement)
 
     def version(self, stage: int) -> int:
@@ -140,8 +146,13 @@ class MachineFacts:
         return self.machines[self.name]
 
     @property
+    def stages(self) -> range:
+        return range(len(self.transfer_s))
+
+    @cached_property
     def ready(self) -> dict[str, MachineView]:
-        return {name: view for name, view in self.machines.items() if view.status == "ready"}
+        names = sorted(name for name, view in self.machines.items() if view.status == "ready")
+        return {name: self.machines[name] for name in names[:MAX_MACHINES]}
 
     @property
     def max_wait_s(self) -> float:
@@ -154,6 +165,10 @@ class MachineFacts:
 
     def runners(self, stage: int) -> set[str]:
         return {name for name, view in self.ready.items() if stage in view.running}
+
+    def is_in_training(self, stage: int, version: int) -> bool:
+        """Whether some machine runs the stage with about this version, or a newer one."""
+        return any(self.ready[name].running[stage] >= version - MAX_REPLICA_LAG for name in self.runners(stage))
 
     def training_s(self, num_steps: int) -> float:
         """How long it pays to wait for these steps. One more step may have followed the last record."""
@@ -171,6 +186,8 @@ class ControllerState:
     awaited: Mapping[int, tuple[float, str]] = field(default_factory=dict)
     """By stage, the limit of `waited_s` and the absent machine for which this one waits."""
     placement: Placement = field(default_factory=Placement)
+    before_move: HeldStages | None = None
+    """On the leader, the earlier placement, while stages move to a faster one."""
     due_since_s: Mapping[int, float] = field(default_factory=dict)
     """Since when each of this machine's stages should have started."""
     incomplete_since_s: float = math.inf
@@ -195,71 +212,88 @@ class Actions:
 def reconcile(state: ControllerState, facts: MachineFacts) -> tuple[ControllerState, Actions]:
     """The next state and actions. Call this about once a second."""
     before = state.placement
-    state, plan = _lead(_remember(state, facts), facts)
-    due = [s for s in facts.transfer_s if _is_due(state, facts, s) and not _is_awaited(state, facts, s)]
+    state, plan = _lead(remember(state, facts), facts)
+    due = [s for s in facts.stages if _is_due(state, facts, s) and not _is_awaited(state, facts, s)]
     state = replace(state, due_since_s={stage: state.due_since_s.get(stage, facts.now_s) for stage in due})
     if state.placement != before:  # the facts about recipes and backups are for the old one
         return state, Actions(plan=plan)
-    found = [(_stage_action(state, facts, stage), stage) for stage in facts.transfer_s if stage not in facts.busy]
-    actions = tuple((action, stage) for action, stage in found if action is not None)
-    return state, Actions(stages=actions, plan=plan, leave=_may_leave(state, facts))
+    free = [stage for stage in facts.stages if stage not in facts.busy]
+    actions = [(action, s) for s in free if (action := _peer_action(state, facts, s) or _disk_action(state, facts, s))]
+    return state, Actions(stages=tuple(actions), plan=plan, leave=_may_leave(state, facts))
 
 
-def _stage_action(state: ControllerState, facts: MachineFacts, stage: int) -> StageAction | None:
+def _first(*rows: tuple[bool, StageAction]) -> StageAction | None:
+    """The action of the first row whose condition holds."""
+    return next((action for holds, action in rows if holds), None)
+
+
+def _peer_action(state: ControllerState, facts: MachineFacts, stage: int) -> StageAction | None:
     own = facts.own
-    phase = facts.phases.get(stage)
-    version = own.version(stage)
-    copy = own.copies.get(stage, 0)
-    ready = facts.ready
-    holders = state.holders(stage)
-    runners = facts.runners(stage)
-    others = holders.intersection(ready) - {facts.name}
-    newest_copy = max(view.copies.get(stage, 0) for view in facts.machines.values() if view.status != "gone")
-    # A replica gets the latest steps by averaging.
-    needed = _recent(facts, stage) if runners & holders and len(holders) > 1 else facts.newest(stage)
-
     is_running = stage in own.running
-    is_placed = facts.name in holders
-    is_backup = stage in facts.backups and not is_placed
-    is_complete = not state.waited_s  # otherwise backups would follow a temporary placement
-    is_displaced = not is_placed and (bool(holders) or facts.name in state.placement.stages)
-    averaging = runners & holders if len(runners & holders) > 1 else set()
-    wants_newer = is_placed and facts.name not in averaging
-    is_outdated = phase in (StagePhase.WAITING, StagePhase.TRAINING) and own.running[stage] < min(copy, needed)
-    is_needed_again = StagePhase.WAITING in facts.phases.values() and not facts.has_done_rounds
+    if facts.wish:
+        return _first((is_running, StageAction.STOP))
+    phase = facts.phases.get(stage)
+    holders = state.holders(stage)
+    needed = _needed(state, facts, stage)
+    is_displaced = facts.name not in holders and (bool(holders) or facts.name in state.placement.stages)
     must_go = is_displaced or facts.has_wrong_recipe
-    is_requested = any(ready[name].version(stage) < needed for name in others - averaging)
-    # A snapshot is deleted when its peer stops, even if its backup is not complete.
-    lacks_backup = len(ready) > 1 and (version - newest_copy) * facts.step_s > OVERDUE_FACTOR * facts.backup_interval_s
-    can_fetch = stage not in facts.fetching and not facts.is_run_over
-    is_superseded = any(ready[name].saved.get(stage, 0) > own.saved.get(stage, math.inf) for name in others & runners)
-    has_newer_backup = any(view.copies.get(stage, 0) > copy for name, view in ready.items() if name not in holders)
-
-    # The first row whose condition holds gives the action.
-    when_leaving = (
-        (is_running, StageAction.STOP),
-        (facts.wish is not None and copy < version and stage in _to_hand_over(facts), StageAction.EXPORT),
-    )
-    when_serving = (
-        (is_running and (must_go or (wants_newer and is_outdated)), StageAction.STOP),
+    is_loaded = phase in (StagePhase.WAITING, StagePhase.TRAINING)
+    is_outdated = is_loaded and own.running[stage] < min(own.copies.get(stage, 0), needed.get(facts.name, 0))
+    is_needed_again = StagePhase.WAITING in facts.phases.values() and not facts.has_done_rounds
+    return _first(
+        (is_running and (must_go or is_outdated), StageAction.STOP),
         (is_running and stage in facts.out_of_step, StageAction.REJOIN),
         (phase is StagePhase.STOPPED, StageAction.FREE),
         (phase is StagePhase.DONE and (must_go or is_needed_again), StageAction.FREE),
-        (_may_start(state, facts, stage, needed=needed), StageAction.START),
-        (is_requested and newest_copy < needed <= version and phase is not StagePhase.LOADING, StageAction.EXPORT),
+        (_may_start(state, facts, stage, needed=needed.get(facts.name, 0)), StageAction.START),
+    )
+
+
+def _disk_action(state: ControllerState, facts: MachineFacts, stage: int) -> StageAction | None:
+    version = facts.own.version(stage)
+    copy = facts.own.copies.get(stage, 0)
+    if facts.wish:
+        return _first((copy < version and stage in _to_hand_over(facts), StageAction.EXPORT))
+    ready = facts.ready
+    phase = facts.phases.get(stage)
+    holders = state.holders(stage)
+    needed = _needed(state, facts, stage)
+    newest_copy = max(view.copies.get(stage, 0) for view in facts.machines.values() if view.status != "gone")
+    is_requested = any(max(ready[name].version(stage), newest_copy) < needed[name] <= version for name in needed)
+    # A snapshot is deleted when its peer stops, even if its backup is not complete.
+    lacks_backup = len(ready) > 1 and (version - newest_copy) * facts.step_s > OVERDUE_FACTOR * facts.backup_interval_s
+    can_fetch = version < newest_copy and stage not in facts.fetching and not facts.is_run_over
+    # The download of an old backup would delay that of the export.
+    is_recently_due = facts.now_s < state.due_since_s.get(stage, -math.inf) + DELIVERY_S / 2
+    awaits_export = is_recently_due and newest_copy < needed.get(facts.name, 0)
+    is_backup = stage in facts.backups and facts.name not in holders
+    is_complete = not state.waited_s  # otherwise backups would follow a temporary placement
+    saved = facts.own.saved.get(stage, math.inf)
+    is_superseded = any(ready[name].saved.get(stage, 0) > saved for name in holders & facts.runners(stage))
+    has_newer_backup = any(view.copies.get(stage, 0) > copy for name, view in ready.items() if name not in holders)
+    return _first(
+        (is_requested and phase is not StagePhase.LOADING, StageAction.EXPORT),
         (lacks_backup and phase is StagePhase.TRAINING, StageAction.EXPORT),
-        (can_fetch and wants_newer and version < min(needed, newest_copy), StageAction.FETCH),
-        (can_fetch and is_backup and is_complete and version < newest_copy, StageAction.FETCH),
-        (phase is None and not is_placed and is_superseded, StageAction.DELETE_CHECKPOINT),
+        (can_fetch and version < needed.get(facts.name, 0) and not awaits_export, StageAction.FETCH),
+        (can_fetch and is_backup and is_complete, StageAction.FETCH),
+        (phase is None and facts.name not in holders and is_superseded, StageAction.DELETE_CHECKPOINT),
         (copy > 0 and not is_backup and is_complete and has_newer_backup, StageAction.DELETE_COPY),
     )
-    return next((action for holds, action in (when_leaving if facts.wish else when_serving) if holds), None)
 
 
-def _recent(facts: MachineFacts, stage: int) -> int:
-    """The oldest version from which a replica may start. An older one would spoil the gradients of the other stages."""
+def _needed(state: ControllerState, facts: MachineFacts, stage: int) -> dict[str, int]:
+    """For each holder of a stage, the oldest version that it may train.
+
+    If a replica trains the newest version, the others get it by averaging. A new replica still needs a recent one, because
+    old weights would spoil the gradients of the other stages.
+    """
+    holders = state.holders(stage).intersection(facts.ready)
+    running = holders & facts.runners(stage)
     newest = facts.newest(stage)
-    return newest - int(min(newest / 2, facts.backup_interval_s / facts.step_s))
+    if len(holders) == 1 or not running or not facts.is_in_training(stage, newest):
+        return dict.fromkeys(holders, newest)
+    recent = newest - int(min(newest / 2, facts.backup_interval_s / facts.step_s))
+    return {name: 0 if name in running else recent for name in holders}
 
 
 def _is_due(state: ControllerState, facts: MachineFacts, stage: int) -> bool:
@@ -274,7 +308,8 @@ def _may_start(state: ControllerState, facts: MachineFacts, stage: int, *, neede
         return False
     num_missing = needed - facts.own.version(stage)
     has_newest = num_missing <= 0 and facts.runners(stage) <= state.holders(stage)
-    limit_s = state.due_since_s[stage] + DELIVERY_S + facts.training_s(max(num_missing, 0))
+    downloads_s = min(2 * sum(facts.transfer_s[due] for due in state.due_since_s), facts.max_wait_s)  # with one retry
+    limit_s = state.due_since_s[stage] + DELIVERY_S + downloads_s + facts.training_s(max(num_missing, 0))
     gives_up = facts.now_s >= limit_s and stage not in facts.fetching
     return (has_newest or gives_up or facts.is_run_over) and memory.fits({*facts.phases, *state.due_since_s})
 
@@ -282,8 +317,9 @@ def _may_start(state: ControllerState, facts: MachineFacts, stage: int, *, neede
 # ---- waiting for absent machines
 
 
-def _remember(state: ControllerState, facts: MachineFacts) -> ControllerState:
-    idle = [stage for stage in facts.transfer_s if not facts.runners(stage) and not facts.is_run_over]
+def remember(state: ControllerState, facts: MachineFacts) -> ControllerState:
+    """The part of `reconcile` that only observes."""
+    idle = [stage for stage in facts.stages if not facts.runners(stage) and not facts.is_run_over]
     heard = {name: {s: versions[s] for s in idle if s in versions} for name, versions in state.heard.items()}
     for name, view in facts.machines.items():
         heard[name] = {stage: view.version(stage) for stage in {*view.running, *view.saved, *view.copies}}
@@ -325,9 +361,13 @@ def _is_awaited(state: ControllerState, facts: MachineFacts, stage: int) -> bool
 def _lead(state: ControllerState, facts: MachineFacts) -> tuple[ControllerState, HeldStages | None]:
     """The state with the next placement, and the request for the planner."""
     if min(facts.ready, default=None) != facts.name:
-        return replace(state, incomplete_since_s=math.inf), None
+        return replace(state, incomplete_since_s=math.inf, before_move=None), None
     held = _held(state, facts)
-    missing = set(facts.transfer_s).difference(*held.values())
+    if state.before_move is None or state.before_move.keys() != held.keys() or _is_settled(facts, held):
+        state = replace(state, before_move=None)
+    elif _is_blocked(facts, before=state.before_move, after=held):
+        held = dict(state.before_move)
+    missing = set(facts.stages).difference(*held.values())
     state = replace(
         state,
         incomplete_since_s=min(state.incomplete_since_s, facts.now_s) if missing else math.inf,
@@ -336,6 +376,7 @@ def _lead(state: ControllerState, facts: MachineFacts) -> tuple[ControllerState,
     plan = None
     if not facts.is_run_over and (_may_complete(state, facts, held) if missing else _may_move(facts, held)):
         if facts.planned is not None and facts.planned.held == held and (missing or _pays(facts.planned, facts)):
+            state = replace(state, before_move=None if missing else held)
             held = dict(facts.planned.stages)
         elif facts.now_s >= state.planned_at_s + (REPLAN_S if missing else REBALANCE_S):
             state = replace(state, planned_at_s=facts.now_s)
@@ -357,14 +398,15 @@ def _held(state: ControllerState, facts: MachineFacts) -> dict[str, frozenset[in
 
     def fits(name: str, stage: int) -> bool:
         memory = ready[name].memory
-        return stage in facts.transfer_s and memory is not None and memory.fits(held[name] | {stage})
+        return stage in facts.stages and memory is not None and memory.fits(held[name] | {stage})
 
     def rank(name: str, stage: int) -> tuple[int, bool, int]:
         return ready[name].version(stage), stage in ready[name].running, ready[name].saved.get(stage, 0)
 
     for name in ready:
         for stage in placed.get(name, ()):
-            if fits(name, stage):
+            # Only machines with one stage are replicas. A false placement could otherwise outgrow a record.
+            if fits(name, stage) and (len(placed[name]) == 1 or not any(stage in own for own in held.values())):
                 held[name] |= {stage}
     claims = [
         (stage in state.awaited, facts.newest(stage) - view.version(stage), stage, name)
@@ -386,18 +428,27 @@ def _may_complete(state: ControllerState, facts: MachineFacts, held: HeldStages)
         delay_s = PATIENCE_S if facts.starting or is_finishing else 0.0
     else:
         delay_s = PATIENCE_S if facts.starting or not facts.are_links_known else GATHER_S
-    is_awaited = any(_is_awaited(state, facts, stage) for stage in facts.transfer_s)
+    is_awaited = any(_is_awaited(state, facts, stage) for stage in facts.stages)
     return facts.has_room and facts.now_s >= state.incomplete_since_s + delay_s and not is_awaited
 
 
+def _is_settled(facts: MachineFacts, held: HeldStages) -> bool:
+    return all(facts.machines[name].running.keys() == stages for name, stages in held.items())
+
+
+def _is_blocked(facts: MachineFacts, *, before: HeldStages, after: HeldStages) -> bool:
+    return any(facts.machines[name].cannot_move for name in before if before[name] != after.get(name))
+
+
 def _may_move(facts: MachineFacts, held: HeldStages) -> bool:
-    is_settled = all(facts.machines[name].running.keys() == stages for name, stages in held.items())
-    return is_settled and facts.time_left_s > 0.0 and facts.are_links_known
+    return _is_settled(facts, held) and facts.time_left_s > 0.0 and facts.are_links_known
 
 
 def _pays(planned: PlanResult, facts: MachineFacts) -> bool:
     """Whether a placement saves more time than the pipeline waits for its transfers. A new replica causes no wait."""
     held = planned.held
+    if _is_blocked(facts, before=held, after=planned.stages):
+        return False
     staying = {stage for name in held for stage in held[name] & planned.stages.get(name, frozenset())}
     wait_s = max(sum(facts.transfer_s[s] for s in stages - staying if facts.newest(s)) for stages in held.values())
     employs_spare = sum(map(bool, planned.stages.values())) > sum(map(bool, held.values()))
@@ -412,10 +463,10 @@ def _to_hand_over(facts: MachineFacts) -> set[int]:
     """The stages whose newest weights must be provided before this machine leaves. In a pause, it still serves its copies."""
     own = facts.own
     ready = facts.ready.values()
-    stages = {s for s in facts.transfer_s if own.version(s) > max((view.version(s) for view in ready), default=0)}
+    stages = {s for s in facts.stages if own.version(s) > max((view.version(s) for view in ready), default=0)}
     if facts.wish == "pause":
         return {stage for stage in stages if own.version(stage) > own.copies.get(stage, 0)}
-    stages = {stage for stage in stages if not facts.runners(stage)}
+    stages = {stage for stage in stages if not facts.is_in_training(stage, own.version(stage))}
     is_quick = sum(facts.transfer_s[stage] for stage in stages) <= HANDOVER_S / 2
     return stages if is_quick and facts.has_room and not facts.is_run_over else set()
 
@@ -427,6 +478,6 @@ def _may_leave(state: ControllerState, facts: MachineFacts) -> bool:
         return not facts.own.running and not facts.busy and (is_late or not _to_hand_over(facts))
     if facts.has_done_rounds and phases >= {StagePhase.DONE, StagePhase.WAITING}:
         return True
-    if facts.name not in state.placement.stages or any(_is_due(state, facts, stage) for stage in facts.transfer_s):
+    if facts.name not in state.placement.stages or any(_is_due(state, facts, stage) for stage in facts.stages):
         return False
     return phases == {StagePhase.DONE} if phases else facts.is_run_over or facts.has_done_rounds

@@ -27,6 +27,7 @@ from node.peer.options import PeerOptions
 from node.peer.peer import Participant, Peer
 from node.peer.summary import Summary
 from node.pipeline.controller import (
+    DELIVERY_S,
     ControllerState,
     HeldStages,
     MachineFacts,
@@ -34,6 +35,7 @@ from node.pipeline.controller import (
     StageAction,
     StagePhase,
     reconcile,
+    remember,
 )
 from node.pipeline.machine_views import MachineViews
 from node.pipeline.memory import StageEstimate, StageRecipes
@@ -46,7 +48,7 @@ from node.pipeline.stage_peer import StageJob, StagePeer
 from node.runtime.compute import Compute, release_freed_memory
 from node.swarm.missing_stages import held_stages_text, missing_stages_text
 from node.swarm.swarm_node import LocalResources
-from protocol.errors import LlmNodeError, TransportError, first_leaf
+from protocol.errors import CheckpointError, LlmNodeError, TransportError, first_leaf
 from protocol.run.multiplexing import Multiplexer
 from protocol.run.records import MAX_SECONDS, MIN_EFFICIENCY, MachineNote, tail_of
 from protocol.run.signed_manifest import SignedManifest
@@ -54,6 +56,10 @@ from protocol.run.stages import have_room, missing_stages, offers_of
 
 POLL_INTERVAL_S = 1.0
 RETRY_S = 10.0
+UNDO_S = 20.0
+"""A stage that cannot be saved keeps running for this long, so that the leader can undo its move."""
+NO_MOVES_S = 3600.0
+"""How long `MachineNote.cannot_move` holds."""
 HURRY_S = 10.0
 """After a change, records travel faster than with heartbeats alone for this long, because the pipeline may be waiting."""
 SAVE_INTERVAL_S = 10.0
@@ -113,13 +119,15 @@ class StageMachine(Participant):
         self._uplink = Uplink()
         self._downloading = asyncio.Lock()
         self._links = NetworkLinks(self.node, progress=self.session.progress, uplink=self._uplink)
-        self._links_known_at_s = math.inf
+        self._links_known_at_s = 0.0
+        """The last time at which all links were known."""
         self._starting = asyncio.Lock()
         self._tasks: dict[int, asyncio.Task[None]] = {}
         """One for each of `stage_peers`."""
         self._actions: set[tuple[StageAction, int]] = set()
         """Those in progress."""
         self._retry_at_s: dict[tuple[StageAction, int], float] = {}
+        self._move_failed_at_s = -math.inf
         self._hurry_until_s = 0.0
         self._saved: dict[int, int] = {}
         """The versions of the checkpoints; 0 for one from before a rollback."""
@@ -206,6 +214,9 @@ class StageMachine(Participant):
         # Real passes are slower than a trial. Without this, a newcomer would seem faster than equal machines.
         others = offers_of(self.node.directory.peers.values(), self.manifest.stages).values()
         self._efficiency = statistics.median([offer.efficiency for offer in others] or [1.0])
+        self._links_known_at_s = asyncio.get_running_loop().time()
+        # The first offer must already name the awaited stages, because a newcomer would start them at once.
+        self.state = remember(self.state, self._facts(None))
         self._update_offer()
         try:
             async with self.node.on_heartbeats([*self._workload.tasks(), self._measure_speed]):
@@ -275,11 +286,9 @@ class StageMachine(Participant):
         offers = offers_of(self.node.directory.neighbours.values(), manifest.stages)
         offers |= {} if own.is_leaving else {self._name: own}
         held = fitting(offers, self.state.placement.stages)
-        if are_links_known(self.node.directory.neighbourhood.values(), manifest.stages):
-            self._links_known_at_s = math.inf
-        else:
-            self._links_known_at_s = min(self._links_known_at_s, now_s + LINKS_TIMEOUT_S)
-        recipes = [peer.job.recipe for peer in self.stage_peers.values() if self._placed]
+        if has_links := are_links_known(self.node.directory.neighbourhood.values(), manifest.stages):
+            self._links_known_at_s = now_s
+        recipes = [peer.job.recipe for peer in self.stage_peers.values()]
         return MachineFacts(
             now_s=now_s,
             name=self._name,
@@ -292,14 +301,14 @@ class StageMachine(Participant):
             backup_interval_s=max_lag(self.session.run) * self.node.facts.times.newest_s,
             time_left_s=self._time_left_s(),
             is_run_over=self._is_run_over(),
-            are_links_known=not now_s < self._links_known_at_s < math.inf,
+            are_links_known=has_links or now_s >= self._links_known_at_s + LINKS_TIMEOUT_S,
             planned=planned,
             backups=backup_stages(offers, held).get(self._name, frozenset()),
             phases=self._phases(),
             out_of_step=frozenset(stage for stage, peer in self.stage_peers.items() if peer.is_out_of_step),
             busy=frozenset(stage for action, stage in self._actions if action is not StageAction.FETCH),
             fetching=frozenset(stage for action, stage in self._actions if action is StageAction.FETCH),
-            has_wrong_recipe=bool(recipes) and recipes[0] != self._recipes.cheapest(self._placed),
+            has_wrong_recipe=bool(recipes and self._placed) and recipes[0] != self._recipes.cheapest(self._placed),
             wish=self._wish(),
             has_done_rounds=self._has_done_rounds(),
         )
@@ -322,9 +331,14 @@ class StageMachine(Participant):
             copy_steps=list(map(copies.get, self.manifest.stages)),
             awaited=self._views.awaited(self.state),
             is_leaving=self._wish() is not None,
+            cannot_move=self._since_failed_move_s < NO_MOVES_S,
             placement=self.state.placement,
         )
         return offer
+
+    @property
+    def _since_failed_move_s(self) -> float:
+        return asyncio.get_running_loop().time() - self._move_failed_at_s
 
     @property
     def _placed(self) -> set[int]:
@@ -392,9 +406,7 @@ class StageMachine(Participant):
             case StageAction.REJOIN:
                 self.stage_peers[stage].rejoin()
             case StageAction.STOP:
-                await self.stage_peers[stage].wind_down()
-                self.stage_peers[stage].stop()
-                await asyncio.wait([self._tasks[stage]])
+                await self._stop(stage)
             case StageAction.FREE:
                 await self._free(stage)
             case StageAction.EXPORT | StageAction.FETCH:
@@ -410,7 +422,11 @@ class StageMachine(Participant):
         self._actions.remove((action, stage))
 
     def _note_failure(self, action: StageAction, stage: int, error: BaseException) -> None:
-        self._retry_at_s[action, stage] = asyncio.get_running_loop().time() + RETRY_S
+        now_s = asyncio.get_running_loop().time()
+        self._retry_at_s[action, stage] = now_s + RETRY_S
+        is_late = now_s > self.state.due_since_s.get(stage, math.inf) + DELIVERY_S / 2
+        if (is_late or not isinstance(error, TransportError)) and self._since_failed_move_s >= NO_MOVES_S:
+            self._move_failed_at_s = now_s
         text = f"Could not {action.name.lower()} stage {stage}: {error}"
         if action is StageAction.FETCH and isinstance(error, TransportError) and stage not in self.state.due_since_s:
             self.session.events.detail("snapshot_unavailable", text, stage=stage)
@@ -444,6 +460,16 @@ class StageMachine(Participant):
         except* TransportError as errors:
             self._note_failure(StageAction.START, stage, first_leaf(errors))
 
+    async def _stop(self, stage: int) -> None:
+        peer = self.stage_peers[stage]
+        is_forced = self._wish() is not None or UNDO_S <= self._since_failed_move_s < NO_MOVES_S
+        if is_forced or await peer.save():
+            await peer.wind_down()
+            peer.stop()
+            await asyncio.wait([self._tasks[stage]])
+        else:
+            self._note_failure(StageAction.STOP, stage, CheckpointError("its newest weights are not saved"))
+
     async def _free(self, stage: int) -> None:
         del self._tasks[stage]
         self._earlier.append((stage, self.stage_peers.pop(stage).summary()))
@@ -457,7 +483,8 @@ class StageMachine(Participant):
         await self._backup.export(stage, read, compute=self.session.compute)
 
     async def _fetch(self, stage: int) -> None:
-        await self._backup.fetch(stage, newer_than=max(self._saved.get(stage, 0), self._backup.version(stage)))
+        version = max(self._saved.get(stage, 0), self._backup.version(stage))
+        await self._backup.fetch(stage, newer_than=version, is_backup=stage not in self._placed)
         await self._fetch_initial_files(stage)  # now, so that a takeover is quick
 
     async def _fetch_initial_files(self, stage: int) -> None:

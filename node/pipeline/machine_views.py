@@ -19,6 +19,7 @@ from node.swarm.swarm_node import SwarmNode
 from protocol.helpers.state_files import load_state, write_state
 from protocol.identity import PeerId
 from protocol.run.records import MAX_SECONDS, AwaitedMachine, MachineNote, Placement, tail_of
+from protocol.run.run_time import unpaused_s
 from protocol.run.stages import offers_of
 
 SILENCE_S = 6.0
@@ -26,12 +27,16 @@ ASK_AFTER_S = 3.5
 """A little more than a heartbeat. The request is sent before SILENCE_S, because it takes seconds to fail."""
 MIN_STEP_S = 1e-3
 VERSIONS_FILE = "versions.json"
+UNSEEN = "unseen"
+"""In place of an `IdTail`: the machines that have trained before a newcomer came."""
+MAX_UNSEEN_S = 3600.0
 
 
 class _VersionsFile(BaseModel):
     num_rollbacks: int = 0
     step_s: float = 0.0
-    names: dict[str, str] = {}
+    names: dict[str, str] = {UNSEEN: "an earlier machine"}
+    invitations: dict[str, str] = {}
     heard: dict[str, dict[int, int]] = {}
     waited_s: dict[int, float] = {}
 
@@ -58,13 +63,24 @@ class MachineViews:
         """The controller's state for a new training phase."""
         if self._file.num_rollbacks != (num_rollbacks := self._node.facts.control.num_rollbacks):
             self._file = _VersionsFile(num_rollbacks=num_rollbacks, step_s=self._file.step_s)
-        return ControllerState(heard=self._file.heard, waited_s=self._file.waited_s)
+        return ControllerState(heard=self._file.heard or self._guess_unseen(), waited_s=self._file.waited_s)
+
+    def _guess_unseen(self) -> dict[str, dict[int, int]]:
+        """A newcomer knows only that the run has begun. The approved checkpoint may lack a snapshot interval of it."""
+        facts = self._node.facts
+        if not facts.control.started_at_s or self._file.step_s or self._path.exists():
+            return {}
+        age_s = unpaused_s(facts.control, now_s=self._node.resources.unix_time())
+        num_missing = int(min(age_s, facts.manifest.sync.snapshot_interval_s, MAX_UNSEEN_S) / self.step_s)
+        parts = facts.control.approved.parts if facts.control.approved else []
+        return {UNSEEN: {s: num_missing + (parts[s].ledger.num_steps if parts else 0) for s in self._stages}}
 
     def save(self, state: ControllerState) -> None:
         """If the disk is full, the other machines still remember the versions."""
         self._file.heard = {name: dict(versions) for name, versions in state.heard.items()}
         self._file.waited_s = dict(state.waited_s)
         self._file.names = {tail: name for tail, name in self._file.names.items() if tail in state.heard}
+        self._file.invitations = {tail: key for tail, key in self._file.invitations.items() if tail in state.heard}
         with contextlib.suppress(OSError):
             write_state(self._path, self._file.model_dump_json().encode(), is_cache=True)
 
@@ -95,6 +111,7 @@ class MachineViews:
         for peer, record in self._directory.all_records.items():
             name = tail_of(record.machine)
             self._file.names[name] = record.name
+            self._file.invitations[name] = record.invitation
             if record.offer is not None and record.num_rollbacks == node.facts.control.num_rollbacks:
                 views[name] = self._view(record.offer, is_ready=tail_of(peer) in ready)
                 if record.state in ("paused", "leaving"):
@@ -104,7 +121,13 @@ class MachineViews:
             if view is not None and ref.ledger.num_steps > view.copies.get(stage, 0):
                 views[tail_of(machine)] = replace(view, copies={**view.copies, stage: ref.ledger.num_steps})
         self._file.step_s = max(offer.step_s for offer in [own, *ready.values()]) or self._file.step_s
-        return views | {tail_of(node.transport.peer_id): self._view(own, is_ready=not own.is_leaving)}
+        views[tail_of(node.transport.peer_id)] = self._view(own, is_ready=not own.is_leaving)
+        # An empty view ends the wait for a machine.
+        revoked = set(map(tail_of, node.facts.revoked))
+        forgotten = [name for name, key in self._file.invitations.items() if revoked & {name, tail_of(key)}]
+        if any(view.saved or view.running for view in views.values()):  # such a machine knows better than the guess
+            forgotten.append(UNSEEN)
+        return dict.fromkeys(forgotten, MachineView(status="gone")) | views
 
     def _view(self, offer: MachineNote, *, is_ready: bool) -> MachineView:
         def versions(steps: list[int | None]) -> dict[int, int]:
@@ -119,6 +142,7 @@ class MachineViews:
             saved=versions(offer.saved_steps),
             copies=versions(offer.copy_steps),
             awaited=frozenset(offer.awaited.stages if offer.awaited else ()),
+            cannot_move=offer.cannot_move,
             placement=offer.placement if is_plausible else Placement(),
         )
 

@@ -6,6 +6,7 @@ Other machines ask for a copy on the stream `/llm-node/stage-state/1`, and then 
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
+from statistics import median_low
 
 from pydantic import BaseModel
 
@@ -21,13 +22,15 @@ from node.swarm.swarm_node import SwarmNode
 from protocol.errors import CheckpointError, LlmNodeError, TransportError, UserError
 from protocol.helpers.state_files import load_state, write_state
 from protocol.identity import BlobId, PeerId, RunId
-from protocol.run.records import SnapshotRef, Stage
+from protocol.run.records import MAX_ROUND, SnapshotRef, Stage
 from protocol.wire.messages import Hash, Message, read_message, write_message
 from protocol.wire.transport import Stream, Transport
 
 STATE_PROTOCOL = "/llm-node/stage-state/1"
 ASK_TIMEOUT_S = 5.0
 COPIES_FILE = "copies.json"
+MAX_EXTRA_STEPS = 1000
+"""A stage may be this far ahead of stages that have been taken over from old weights."""
 
 
 class StateRequest(Message):
@@ -126,15 +129,16 @@ class StageBackup:
             ref, num_rollbacks = await compute.run(write)
         self._keep(stage, ref, num_rollbacks=num_rollbacks)
 
-    async def fetch(self, stage: int, *, newer_than: int) -> None:
-        """Download the newest valid copy that some node delivers.
+    async def fetch(self, stage: int, *, newer_than: int, is_backup: bool) -> None:
+        """Download the newest valid copy that some node delivers. A backup must also have a plausible version.
 
         Raises:
             TransportError: none has a version above `newer_than`.
         """
         node = self._node
         num_rollbacks = node.facts.control.num_rollbacks
-        offered = [(ref, donor) for ref, donor in await self._offered(stage) if ref.ledger.num_steps > newer_than]
+        versions = range(newer_than + 1, self._implausible_version(stage) if is_backup else MAX_ROUND)
+        offered = [(ref, donor) for ref, donor in await self._offered(stage) if ref.ledger.num_steps in versions]
         offered.sort(key=lambda each: -each[0].ledger.num_steps)
         refs = self._unfinished[stage] = [ref for ref in dict(offered) if ref not in self._refused]
         try:
@@ -148,6 +152,12 @@ class StageBackup:
         finally:
             self._delete_unused()
         raise TransportError("no node delivers its newest weights")
+
+    def _implausible_version(self, stage: int) -> int:
+        """A backup with a false, high version would never be replaced. With skipping, the stages take turns."""
+        others = [r for r in self._node.directory.trainers.values() if r.stage != stage]
+        steps = [record.ledger.num_steps for record in others if record.ledger is not None]
+        return len(self._manifest.stages) * median_low(steps) + MAX_EXTRA_STEPS if steps else MAX_ROUND
 
     async def _offered(self, stage: int) -> list[tuple[SnapshotRef, PeerId]]:
         node = self._node

@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator, Mapping
 from dataclasses import replace
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from model.data.shards import Tokens
@@ -38,6 +39,8 @@ class StageLearner(Learner):
         self._source = source
         self._heldout = heldout
         self._uplink = uplink
+        self._untrained: list[Tensor] = []
+        """`PipelineSteps.batches`. Their data counts as used, so they must survive a stop."""
         self.lr_scale = 1.0
         """That of the iteration in progress."""
 
@@ -52,6 +55,7 @@ class StageLearner(Learner):
             heldout=self._heldout,
             uplink=self._uplink,
         )
+        self.steps.batches = self._untrained = [torch.tensor(batch) for batch in data["untrained"]] if data else []
         self.steps.enter()
         try:
             yield
@@ -96,4 +100,4 @@ class StageLearner(Learner):
         self.trainer.optimizer.load_named_tensors(tensors)
 
     def saved_values(self) -> dict[str, Any]:
-        return {"data": self._source.state_dict()}
+        return {"data": self._source.state_dict() | {"untrained": [batch.tolist() for batch in self._untrained]}}

@@ -240,6 +240,11 @@ class StagePeer(Peer):
         if not self.lifecycle.advance(Trigger.RUN_GOES_ON) and self.lifecycle.advance(Trigger.FELL_BEHIND):
             self.session.events.info("fell_behind", f"Stage {self.job.stage} has fallen behind, and joins again")
 
+    async def save(self) -> bool:
+        """Save a checkpoint now. Returns False if that fails."""
+        checkpoints = self._workload.checkpoints
+        return self.learner is None or checkpoints is None or await checkpoints.save(self.learner.state, final=True)
+
     async def wind_down(self) -> None:
         """Finish the iteration and the exchanges for which other peers wait."""
         if self._phase is not None:

@@ -70,7 +70,7 @@ class StageRounds:
         run = self._run
         iteration = max((record.iteration for record in self._holders(0)), default=0)
         is_reached = iteration <= self._learner.steps.trained_iteration + MAX_SKIPPED
-        swarm = self._union([record.ledger for record in self._holders() if record.state == "training"])
+        swarm = self._union([record.ledger for record in self._trainers()])
         if is_reached and not run.facts.trained.is_final and not self._lacks(run.facts.trained.state, self._previous):
             run.facts.trained.merge(swarm.with_steps(0))
         self._previous = swarm
@@ -126,7 +126,7 @@ class StageRounds:
         own = run.facts.trained.state
         common = used_by_all(self._ledgers().values())
         # The other stages copy the ledger with a delay. A peer is not ahead if its stage is being trained with as much.
-        replicas = self._union([r.ledger for r in self._holders(self._learner.stage) if r.state == "training"])
+        replicas = self._union([r.ledger for r in self._trainers(self._learner.stage)])
         if not (self.has_lagging_stage or (self._lacks(common, own) and self._lacks(replicas, own))):
             return
         units = run.facts.ledger.units
@@ -147,7 +147,7 @@ class StageRounds:
             return False
         ledgers = self._ledgers()
         for stage, ledger in ledgers.items():
-            training = [r.ledger for r in self._holders(stage) if r.state == "training" and r.ledger is not None]
+            training = [r.ledger for r in self._trainers(stage) if r.ledger is not None]
             least_units = run.facts.trained.num_used + 1 if stage == self._learner.stage else 0
             is_training = any(
                 not each.is_final and num_used(each, run.facts.ledger.units) >= least_units for each in training
@@ -159,7 +159,7 @@ class StageRounds:
     @property
     def _may_start(self) -> bool:
         """Stage 0 starts the clock, and the others take it over. Clocks that start separately could stay rounds apart."""
-        has_clock = any(r.state == "training" and r.run_started_at_s is not None for r in self._holders(0))
+        has_clock = any(record.run_started_at_s is not None for record in self._trainers(0))
         return self._has_all_stages and (self._learner.stage == 0 or has_clock)
 
     @property
@@ -177,6 +177,10 @@ class StageRounds:
         """The other peers of this stage, or of all stages."""
         records = self._run.directory.neighbours.values()
         return [record for record in records if holds_stage(record) and stage in (None, record.stage)]
+
+    def _trainers(self, stage: int | None = None) -> list[PeerRecord]:
+        """The `_holders` that do not wait."""
+        return [record for record in self._holders(stage) if record.state == "training"]
 
     def _ledgers(self) -> dict[int, LedgerState]:
         """For each stage that has peers, the union of their ledgers."""

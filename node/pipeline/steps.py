@@ -124,8 +124,8 @@ class PipelineSteps:
         self._failed_with: list[PeerId] = []
         """The stage peers of the last iteration, if all of this peer's micro-batches were lost in it."""
         self._warn_at_s = math.inf
-        self._batches: list[Tensor] = []
-        """The micro-batches that this peer has read, and that have not come back yet."""
+        self.batches: list[Tensor] = []
+        """The micro-batches that this peer has read, and that have not come back yet. Checkpoints include this list."""
         self.trained_iteration = 0
         """The last iteration that has trained this peer's weights, or the one in which it entered."""
         self._seen_at_s: dict[tuple[PeerId, int], float] = {}
@@ -210,7 +210,7 @@ class PipelineSteps:
     async def _iterate(self) -> tuple[StepStats, float]:
         await self._wait_for_path()
         await self._fit_to_speeds()
-        self._batches += await self._new_microbatches()
+        self.batches += await self._new_microbatches()
         total = self._session.run.facts.total_rounds
         left_s = self._session.run.clock.left_s(total - 1) if total else math.inf
         if left_s <= 0.0:
@@ -218,7 +218,7 @@ class PipelineSteps:
             return StepStats(loss=math.nan, tokens=0), 0.0
         peers = self._stages.peers
         started_s = asyncio.get_running_loop().time()
-        own = self._batches[: self._paths.num_microbatches]
+        own = self.batches[: self._paths.num_microbatches]
         losses: dict[int, float] = {}
         microbatches = self._server.microbatches
         async with self._iterating:  # if this is cancelled, it takes no inner step or a whole one
@@ -227,7 +227,7 @@ class PipelineSteps:
             microbatches.close()
             tokens = await self._session.compute.run(self._step_optimizer)
             microbatches.begin()
-        self._batches[: len(own)] = lost = [batch for place, batch in enumerate(own) if place not in losses]
+        self.batches[: len(own)] = lost = [batch for place, batch in enumerate(own) if place not in losses]
         self._note_failure(peers if own and not losses else [])
         if tokens:
             self.trained_iteration = number
@@ -306,7 +306,7 @@ class PipelineSteps:
 
     async def _new_microbatches(self) -> list[Tensor]:
         """All have the same shape, so the last few sequences of a run may be left out."""
-        num_new = self._paths.num_microbatches - len(self._batches)
+        num_new = self._paths.num_microbatches - len(self.batches)
         if not self._reads_data or num_new <= 0:
             return []
         size = self._spec.microbatch_sequences

@@ -247,6 +247,8 @@ class MachineNote(Message):
     awaited: AwaitedMachine | None = None
     is_leaving: bool = False
     """It takes no stages, and hands over its own."""
+    cannot_move: bool = False
+    """It has recently failed to save, export or download a stage. So its stages do not change just for speed."""
     placement: Placement = Placement()
     """The newest one that it knows."""
 

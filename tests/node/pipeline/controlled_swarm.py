@@ -22,6 +22,7 @@ STAGES = range(3)
 MAX_DELAY = 3
 """Records are up to this many ticks old."""
 CHECKPOINT_STEPS = 10
+AVERAGING_STEPS = 15
 
 
 @dataclass
@@ -32,12 +33,14 @@ class ControlledMachine:
     copies: dict[int, int] = field(default_factory=dict)
     running: dict[int, int] = field(default_factory=dict)
     stopped: set[int] = field(default_factory=set)
-    fetches: dict[int, float] = field(default_factory=dict)
-    """When each download ends."""
+    fetches: dict[int, tuple[float, int]] = field(default_factory=dict)
+    """When each download ends, and its version."""
     state: ControllerState = field(default_factory=ControllerState)
     planned: PlanResult | None = None
     wish: Literal["stop", "pause"] | None = None
     mode: Literal["on", "paused", "off"] = "on"
+    failing: StageAction | None = None
+    cannot_move: bool = False
     side: int = 0
     """Of a partition."""
     delay: int = 1
@@ -58,6 +61,7 @@ class ControlledMachine:
             saved=dict(self.saved),
             copies=dict(self.copies),
             awaited=frozenset(self.state.awaited),
+            cannot_move=self.cannot_move,
             placement=self.state.placement,
         )
 
@@ -79,6 +83,8 @@ class ControlledSwarm:
         self.false_records: dict[str, MachineView] = {}
         self.shuffling: random.Random | None = None
         """Lets the planner propose random placements, twice as fast as the present one."""
+        self.has_replicas = False
+        """Lets the planner make spare machines replicas."""
         self.now_s = 0.0
         self.num_steps = 0
         self._transfer_s = transfer_s
@@ -111,6 +117,9 @@ class ControlledSwarm:
                 machine.running = {stage: version + 1 for stage, version in machine.running.items()}
                 if self.num_steps % CHECKPOINT_STEPS == 0:
                     machine.saved |= machine.running
+            if self.num_steps % AVERAGING_STEPS == 0:
+                for machine in machines:
+                    machine.running = {s: max(each.running.get(s, 0) for each in machines) for s in machine.running}
 
     def _facts(self, machine: ControlledMachine) -> MachineFacts:
         near = [each for each in self.machines.values() if each.side == machine.side]
@@ -134,11 +143,15 @@ class ControlledSwarm:
             wish=machine.wish,
         )
 
+    def _newest_copy(self, machine: ControlledMachine, stage: int) -> int:
+        donors = [each for each in self.machines.values() if each.side == machine.side and each.mode != "off"]
+        return max(each.copies.get(stage, 0) for each in donors)
+
     def _control(self, machine: ControlledMachine) -> None:
-        for stage in [stage for stage, end_s in machine.fetches.items() if end_s <= self.now_s]:
-            del machine.fetches[stage]
-            donors = [each for each in self.machines.values() if each.side == machine.side and each.mode != "off"]
-            machine.copies[stage] = max(each.copies.get(stage, 0) for each in donors)
+        for stage in [stage for stage, (end_s, _) in machine.fetches.items() if end_s <= self.now_s]:
+            _, version = machine.fetches.pop(stage)
+            if machine.copies.get(stage, 0) < version <= self._newest_copy(machine, stage):
+                machine.copies[stage] = version
         facts = self._facts(machine)
         for stage in STAGES:
             if facts.runners(stage):
@@ -158,9 +171,14 @@ class ControlledSwarm:
     def _act(self, machine: ControlledMachine, action: StageAction, stage: int) -> None:
         version = machine.view().version(stage)
         match action:
+            case machine.failing:
+                machine.cannot_move = True
             case StageAction.START:
                 known = max(each for key, each in machine.knows.items() if key[1] == stage)
-                assert known - version <= machine.idle_s[stage] or self.false_records, "it has not waited long enough"
+                is_replica = len(machine.state.holders(stage)) > 1 and not machine.idle_s[stage]
+                assert known - version <= (known / 2 if is_replica else machine.idle_s[stage]) or self.false_records, (
+                    "it has not waited long enough"
+                )
                 machine.running[stage] = version
                 assert len(machine.running) + len(machine.stopped) <= machine.room
             case StageAction.STOP:
@@ -171,7 +189,7 @@ class ControlledSwarm:
             case StageAction.EXPORT:
                 machine.copies[stage] = version
             case StageAction.FETCH:
-                machine.fetches[stage] = self.now_s + self._transfer_s
+                machine.fetches[stage] = self.now_s + self._transfer_s, self._newest_copy(machine, stage)
             case StageAction.DELETE_CHECKPOINT | StageAction.DELETE_COPY:
                 deleted = (machine.copies if action is StageAction.DELETE_COPY else machine.saved).pop(stage)
                 disks = [replace(each.view(), running={}) for each in self.machines.values() if each is not machine]
@@ -185,4 +203,6 @@ class ControlledSwarm:
                 return None
             name = self.shuffling.choice(free) if self.shuffling else min(free, key=lambda name: len(stages[name]))
             stages[name] |= {stage}
+        if self.has_replicas and (single := [own for own in stages.values() if len(own) == 1]):
+            stages = {name: own or single[0] for name, own in stages.items()}
         return PlanResult(held, stages, speedup=2.0)

@@ -39,7 +39,7 @@ def publish(store: BlobStore, stage: int, *, round: int, value: float | None = N
         learner.state.replica.base.fill_(value)
     data = data or snapshot_of(learner)
     ref = SnapshotRef(round=round, root=store.put(data), ledger=LedgerState(num_steps=10 * (round + 1)))
-    return record(stage + 1, stage, run=MANIFEST.run_id, round=round + 1, snapshots=[ref])
+    return record(stage + 1, stage, run=MANIFEST.run_id, round=round + 1, snapshots=[ref], ledger=ref.ledger)
 
 
 def _backup(resources: LocalResources, view: FixedView, control: Control) -> StageBackup:
@@ -76,7 +76,7 @@ def back_up(
             for newest in [each for each in records if each.stage == stage]:
                 view.records[other.peer_id] = newest
                 with contextlib.suppress(TransportError):
-                    await made.fetch(stage, newer_than=made.version(stage))
+                    await made.fetch(stage, newer_than=made.version(stage), is_backup=True)
 
     run_virtual(poll())
     return recorded.names()

@@ -4,7 +4,8 @@ import random
 
 import pytest
 
-from node.pipeline.controller import DELIVERY_S, MachineView
+from node.pipeline.controller import DELIVERY_S, ControllerState, MachineFacts, MachineView, StageAction, reconcile
+from protocol.run.records import MAX_MACHINES, MAX_STAGES, Placement, StageMemory
 from tests.node.pipeline.controlled_swarm import MAX_DELAY, STAGES, ControlledMachine, ControlledSwarm
 
 SLOW_S = 100.0
@@ -35,12 +36,14 @@ def stop(swarm: ControlledSwarm, names: str) -> None:
 
 @pytest.mark.parametrize("seed", range(60))
 def test_after_random_faults_each_stage_trains_with_its_newest_weights(seed: int) -> None:
+    has_replicas = seed % 3 == 0
     draw = random.Random(seed)
     swarm = ControlledSwarm(
-        {name: draw.randint(1, 3) for name in "bdf"},
+        {name: draw.randint(1, 3) for name in ("bdfgh" if has_replicas else "bdf")},
         transfer_s=draw.choice([1.0, 8.0, 30.0]),
         backup_interval_s=draw.choice([20.0, 1e3]),
     )
+    swarm.has_replicas = has_replicas
     swarm.shuffling = draw.choice([draw, None])
     for _ in range(14):
         swarm.run(draw.choice([1, 2, 5, 15, 70]))
@@ -72,9 +75,9 @@ def test_after_random_faults_each_stage_trains_with_its_newest_weights(seed: int
             machine.switch("on")
     assert trains(swarm, after_s=90)
     for stage in STAGES:
-        assert [each.running[stage] for each in swarm.machines.values() if stage in each.running] == [
-            swarm.newest(stage)
-        ]
+        versions = [each.running[stage] for each in swarm.machines.values() if stage in each.running]
+        assert max(versions) == swarm.newest(stage)
+        assert has_replicas or len(versions) == 1
 
 
 @pytest.mark.parametrize("late", "abc")
@@ -160,3 +163,75 @@ def test_a_false_claim_delays_the_run_for_a_limited_time(claim: MachineView) -> 
     swarm = ControlledSwarm({"a": 3}, backup_interval_s=240.0)
     swarm.false_records[8 * "z"] = claim
     assert trains(swarm, after_s=3600 + int(DELIVERY_S) + 20)
+
+
+@pytest.mark.parametrize("name", "abc")
+@pytest.mark.parametrize("failing", [StageAction.STOP, StageAction.EXPORT, StageAction.FETCH])
+def test_a_swap_that_fails_is_undone(name: str, failing: StageAction) -> None:
+    swarm = trained(room=1, transfer_s=2.0)
+    swarm.machines[name].failing = failing
+    swarm.shuffling = random.Random(0)
+    swarm.run(300)
+    swarm.shuffling = None
+    assert swarm.machines[name].cannot_move
+    assert trains(swarm, after_s=15)
+    assert swarm.lost_steps == 0
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_a_slow_move_does_not_fall_back_to_an_older_backup(is_interrupted: bool) -> None:
+    swarm = trained(room=1, transfer_s=600.0)
+    keeper = swarm.machines["d"] = ControlledMachine("d", 0, mode="paused")
+    keeper.copies = dict.fromkeys(STAGES, 150)
+    swarm.shuffling = random.Random(0)
+    while trains(swarm, after_s=0):
+        pass
+    swarm.shuffling = None
+    if is_interrupted:
+        swarm.run(590)
+        for machine in swarm.machines.values():
+            machine.fetches.clear()
+    assert trains(swarm, after_s=1215)
+    assert swarm.lost_steps == 0
+
+
+def test_replicas_give_way_to_better_weights_on_a_machine_without_room() -> None:
+    swarm = ControlledSwarm(dict.fromkeys("abcd", 1))
+    swarm.has_replicas = True
+    swarm.run(30)
+    swarm.machines["e"] = ControlledMachine("e", 0, saved={0: 500})
+    swarm.has_replicas = False
+    assert trains(swarm, after_s=20)
+    assert all(swarm.machines[name].running[0] > 500 for name in "ad")
+
+
+def test_ctrl_c_hands_over_to_a_replica_that_has_not_averaged_yet() -> None:
+    swarm = trained(room=1, transfer_s=2.0)
+    swarm.has_replicas = True
+    replica = swarm.machines["d"] = ControlledMachine("d", 1, copies={0: 120})
+    while not replica.running:
+        swarm.run(1)
+    stop(swarm, "a")
+    assert trains(swarm, after_s=5)
+    assert swarm.lost_steps < 10
+
+
+@pytest.mark.parametrize("num_machines", [5, MAX_MACHINES + 1])
+def test_the_leader_makes_a_valid_placement_from_the_largest_false_one(num_machines: int) -> None:
+    names = [4 * (first + second) for first in "abcdefghi" for second in "abcdefgh"][:num_machines]
+    view = MachineView(
+        status="ready",
+        memory=StageMemory(stage_bytes=[0] * MAX_STAGES, room_bytes=0, overhead_bytes=0),
+        saved={40: 1},
+        placement=Placement(number=1, stages={name: [*range(32)] for name in names[:4]}),
+    )
+    facts = MachineFacts(
+        now_s=0.0,
+        name=names[0],
+        machines=dict.fromkeys(names, view),
+        has_room=True,
+        transfer_s=dict.fromkeys(range(MAX_STAGES), 1.0),
+        step_s=1.0,
+        backup_interval_s=1.0,
+    )
+    assert reconcile(ControllerState(), facts)[0].holders(40) == {names[4]}

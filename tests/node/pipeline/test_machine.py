@@ -6,12 +6,13 @@ import weakref
 from collections import Counter
 from pathlib import Path
 from typing import Any, cast
+from unittest import mock
 
 import pytest
 
 from node.pipeline.machine import StageMachine
 from node.pipeline.stage_peer import StageJoining
-from protocol.errors import TransportError
+from protocol.errors import CheckpointError, TransportError, UserError
 from tests.bootstrap.stories import key_of, story, swarm_of
 from tests.node.runs import Run, changed, tiny_run
 from tests.node.virtual_swarm import Room, VirtualSwarm
@@ -270,3 +271,91 @@ async def test_the_checkpoint_of_a_killed_machine_wins_over_a_takeover(without_s
         assert swarm.events("b", "resumed")
         assert lost_steps(swarm, "ab") <= 2
         swarm.stop()
+
+
+@pytest.mark.parametrize(
+    "failing", [pytest.param("save", marks=pytest.mark.expects_warning("checkpoint_failed")), "export", "fetch"]
+)
+@virtual
+async def test_a_move_with_a_full_disk_is_undone(
+    without_snapshots: VirtualSwarm, monkeypatch: pytest.MonkeyPatch, failing: str
+) -> None:
+    swarm = without_snapshots
+    if failing == "save":
+        monkeypatch.setattr("node.checkpoints.own_checkpoints.save_checkpoint", mock.Mock(side_effect=CheckpointError))
+    else:
+        monkeypatch.setattr(f"node.pipeline.stage_backup.StageBackup.{failing}", mock.Mock(side_effect=UserError))
+    async with story() as tasks:
+        swarm.start(tasks, "a", step_s=1.0)
+        await swarm.until("a", "iteration", number=3)
+        swarm.start(tasks, "b", step_s=1.0)
+        await asyncio.sleep(80.0)
+        assert swarm.events("b" if failing == "fetch" else "a", "stage_failed")
+        assert counts(swarm) == {"a": 2, "b": 0}
+        assert lost_steps(swarm, "a") == 0
+        swarm.stop()
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+@virtual
+async def test_a_lone_newcomer_waits_for_the_earlier_machines_and_their_checkpoints_win(
+    without_snapshots: VirtualSwarm, is_late: bool
+) -> None:
+    swarm = without_snapshots
+    swarm.rooms = dict.fromkeys("ab", Room(1))
+    async with swarm.organiser():
+        async with story() as tasks:
+            swarm.start(tasks, "a", "b", step_s=1.0)
+            await asyncio.sleep(100.0)
+            swarm.stop()
+        before = num_steps(swarm)
+        await asyncio.sleep(130.0)  # their last records expire
+        async with story() as tasks:
+            swarm.start(tasks, "c", step_s=1.0)
+            await asyncio.sleep(60.0)
+            assert "waits for an earlier machine" in swarm.recorded["c"].texts("stages_missing")[-1]
+            if is_late:
+                await swarm.until("c", "iteration")
+            for name in "ab":
+                assert is_late or not counts(swarm)["c"]
+                swarm.start(tasks, name, step_s=1.0)
+                await asyncio.sleep(30.0)
+            running = [peer for each in swarm.peers.values() for peer in cast(StageMachine, each).stage_peers.values()]
+            assert {peer.job.stage for peer in running if (peer.version or 0) >= before} == {0, 1}
+            swarm.stop()
+
+
+@virtual
+async def test_the_run_does_not_wait_for_a_revoked_machine(without_snapshots: VirtualSwarm) -> None:
+    swarm = without_snapshots
+    swarm.rooms = {"a": Room(2), "b": Room(1)}
+    async with swarm.organiser(), story() as tasks:
+        swarm.start(tasks, "a", step_s=1.0)
+        life = tasks.create_task(swarm.live("b", step_s=1.0))
+        await swarm.until("b", "iteration", number=12)
+        swarm.network.crash(key_of("b").peer_id)
+        life.cancel()
+        swarm.controls().revoke(key_of("b").peer_id)
+        await asyncio.sleep(30.0)
+        assert counts(swarm)["a"] == 2
+        swarm.stop()
+
+
+@virtual
+async def test_a_stop_within_an_iteration_skips_no_data(
+    without_snapshots: VirtualSwarm, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    swarm = without_snapshots
+    sent: list[list[list[int]]] = []
+
+    async def never_return(_: object, batch: Any, **__: object) -> None:
+        sent.append(batch.tolist())
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr("node.pipeline.passes.server.StageServer.train", never_return)
+    for is_sent in (lambda: len(sent) == 2, lambda: len(sent) == 4):
+        async with story() as tasks:
+            swarm.start(tasks, "a", step_s=1.0)
+            await eventually(is_sent)
+            swarm.stop()
+    assert sent[:2] == sent[2:]

@@ -84,3 +84,14 @@ def test_a_peer_does_not_delete_the_checkpoints_of_a_bootstrap_node_with_the_sam
     emitted = back_up(store, tmp_path, [approved, publish(donor, 1, round=5, value=1.0)], donor=donor)
     assert emitted == ["stage_backed_up"] * 2
     assert kept(store, approved) == [True]
+
+
+def test_a_version_that_the_other_stages_contradict_does_not_displace_a_backup(
+    store: BlobStore, donor: BlobStore, tmp_path: Path
+) -> None:
+    others = [publish(donor, stage, round=4) for stage in (0, 2)]
+    old, false, new = (publish(donor, 1, round=round, value=round) for round in (3, 10**4, 4))
+    back_up(store, tmp_path, [*others, old, false], donor=donor)
+    assert kept(store, old, false) == [True, False]
+    back_up(store, tmp_path, [*others, false, new], donor=donor)
+    assert stored_copy(store, tmp_path, 1) == new.snapshots[0]

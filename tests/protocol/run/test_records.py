@@ -10,7 +10,7 @@ from pydantic import ValidationError
 
 from protocol.errors import ProtocolError
 from protocol.identity import RunId
-from protocol.run.records import pack_record, unpack_record
+from protocol.run.records import MAX_MACHINES, MAX_ROUND, MAX_STAGES, pack_record, unpack_record
 from protocol.wire.messages import encode_message, pack
 from protocol.wire.transport import MAX_VALUE_BYTES
 from tests.protocol.samples import RUN, damaged, fuzz, identity, largest_record, record
@@ -116,3 +116,18 @@ def test_old_records_take_little_memory() -> None:
     finally:
         tracemalloc.stop()
     assert kept_bytes < 6e6
+
+
+def test_the_largest_offer_of_a_machine_fits_into_a_record() -> None:
+    names = [4 * (first + second) for first in "abcdefgh" for second in "abcdefgh"]
+    assert len(names) == MAX_MACHINES
+    largest = largest_record(A)
+    offer = {
+        "memory": {"stage_bytes": [2**62] * MAX_STAGES, "room_bytes": 2**62, "overhead_bytes": 2**62},
+        "flops": 1e18,
+        "awaited": {"name": largest.name, "stages": [*range(MAX_STAGES)], "wait_s": 0.1},
+        "placement": {"number": 2**62, "stages": {name: [0, 1] for name in names}},
+        **{f"{kind}_steps": [MAX_ROUND] * MAX_STAGES for kind in ("running", "saved", "copy")},
+    }
+    machine = record(A, role="machine", offer=offer, name=largest.name, addresses=largest.addresses)
+    assert len(pack_record(machine, A)) <= MAX_VALUE_BYTES - 1024
