@@ -29,6 +29,8 @@ PATIENCE_S = 30.0
 REPLAN_S = 2.0
 REBALANCE_S = 60.0
 MIN_SPEEDUP = 1.15
+MIN_LOST_S = 60.0
+"""Stages move for speed only after the present placement has lost this much time, because a machine may be busy for a moment."""
 PAYBACK_S = 86_400.0
 """The pipeline waits while a stage moves. A faster placement must make up for that within this time."""
 DELIVERY_S = 300.0
@@ -191,6 +193,8 @@ class ControllerState:
     due_since_s: Mapping[int, float] = field(default_factory=dict)
     """Since when each of this machine's stages should have started."""
     incomplete_since_s: float = math.inf
+    slow_since_s: float = math.inf
+    """Since when all plans have been at least MIN_SPEEDUP times as fast as the present placement."""
     leaving_since_s: float = math.inf
     planned_at_s: float = -math.inf
     now_s: float = math.inf
@@ -361,7 +365,7 @@ def _is_awaited(state: ControllerState, facts: MachineFacts, stage: int) -> bool
 def _lead(state: ControllerState, facts: MachineFacts) -> tuple[ControllerState, HeldStages | None]:
     """The state with the next placement, and the request for the planner."""
     if min(facts.ready, default=None) != facts.name:
-        return replace(state, incomplete_since_s=math.inf, before_move=None), None
+        return replace(state, incomplete_since_s=math.inf, slow_since_s=math.inf, before_move=None), None
     held = _held(state, facts)
     if state.before_move is None or state.before_move.keys() != held.keys() or _is_settled(facts, held):
         state = replace(state, before_move=None)
@@ -375,9 +379,12 @@ def _lead(state: ControllerState, facts: MachineFacts) -> tuple[ControllerState,
     )
     plan = None
     if not facts.is_run_over and (_may_complete(state, facts, held) if missing else _may_move(facts, held)):
-        if facts.planned is not None and facts.planned.held == held and (missing or _pays(facts.planned, facts)):
-            state = replace(state, before_move=None if missing else held)
-            held = dict(facts.planned.stages)
+        if facts.planned is not None and facts.planned.held == held:
+            is_slow = facts.planned.speedup >= MIN_SPEEDUP
+            state = replace(state, slow_since_s=min(state.slow_since_s, facts.now_s) if is_slow else math.inf)
+            if missing or _pays(facts.planned, facts, slow_s=max(facts.now_s - state.slow_since_s, 0.0)):
+                state = replace(state, before_move=None if missing else held)
+                held = dict(facts.planned.stages)
         elif facts.now_s >= state.planned_at_s + (REPLAN_S if missing else REBALANCE_S):
             state = replace(state, planned_at_s=facts.now_s)
             plan = held
@@ -386,7 +393,8 @@ def _lead(state: ControllerState, facts: MachineFacts) -> tuple[ControllerState,
     is_alone = sum(view.status != "gone" for view in facts.machines.values()) == 1
     is_only_isolated = is_alone and stages == {facts.name: state.placement.stages.get(facts.name)}
     if stages != state.placement.stages and not is_only_isolated:
-        state = replace(state, placement=Placement(number=state.placement.number + 1, stages=stages))
+        placement = Placement(number=state.placement.number + 1, stages=stages)
+        state = replace(state, placement=placement, slow_since_s=math.inf)
     return state, plan
 
 
@@ -444,7 +452,7 @@ def _may_move(facts: MachineFacts, held: HeldStages) -> bool:
     return _is_settled(facts, held) and facts.time_left_s > 0.0 and facts.are_links_known
 
 
-def _pays(planned: PlanResult, facts: MachineFacts) -> bool:
+def _pays(planned: PlanResult, facts: MachineFacts, *, slow_s: float) -> bool:
     """Whether a placement saves more time than the pipeline waits for its transfers. A new replica causes no wait."""
     held = planned.held
     if _is_blocked(facts, before=held, after=planned.stages):
@@ -452,8 +460,9 @@ def _pays(planned: PlanResult, facts: MachineFacts) -> bool:
     staying = {stage for name in held for stage in held[name] & planned.stages.get(name, frozenset())}
     wait_s = max(sum(facts.transfer_s[s] for s in stages - staying if facts.newest(s)) for stages in held.values())
     employs_spare = sum(map(bool, planned.stages.values())) > sum(map(bool, held.values()))
-    saved_s = min(facts.time_left_s, PAYBACK_S) * max(1.0 - 1.0 / planned.speedup, 0.0)
-    return (employs_spare or planned.speedup >= MIN_SPEEDUP) and saved_s >= wait_s
+    saved_fraction = max(1.0 - 1.0 / planned.speedup, 0.0)
+    is_wanted = employs_spare or saved_fraction * slow_s >= MIN_LOST_S
+    return is_wanted and saved_fraction * min(facts.time_left_s, PAYBACK_S) >= wait_s
 
 
 # ---- leaving

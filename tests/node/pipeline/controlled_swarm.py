@@ -205,4 +205,4 @@ class ControlledSwarm:
             stages[name] |= {stage}
         if self.has_replicas and (single := [own for own in stages.values() if len(own) == 1]):
             stages = {name: own or single[0] for name, own in stages.items()}
-        return PlanResult(held, stages, speedup=2.0)
+        return PlanResult(held, stages, speedup=2.0 if self.shuffling else 1.0)

@@ -34,8 +34,23 @@ def stop(swarm: ControlledSwarm, names: str) -> None:
     assert all(swarm.machines[name].mode == "off" for name in names)
 
 
+@pytest.mark.parametrize(("busy_s", "moves"), [(100, False), (200, True)])
+def test_stages_move_for_speed_only_if_the_gain_lasts(busy_s: int, moves: bool) -> None:
+    swarm = trained(transfer_s=1.0)
+    before = swarm.machines["a"].state.placement
+    for seed in range(3):
+        swarm.shuffling = random.Random(seed)
+        swarm.run(busy_s)
+        swarm.shuffling = None
+        swarm.run(70)
+    assert (swarm.machines["a"].state.placement != before) == moves
+
+
 @pytest.mark.parametrize("seed", range(60))
-def test_after_random_faults_each_stage_trains_with_its_newest_weights(seed: int) -> None:
+def test_after_random_faults_each_stage_trains_with_its_newest_weights(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("node.pipeline.controller.MIN_LOST_S", 0.0)  # for more moves
     has_replicas = seed % 3 == 0
     draw = random.Random(seed)
     swarm = ControlledSwarm(
