@@ -13,8 +13,9 @@ import asyncio
 
 from node.checkpoints.snapshots import Snapshots
 from node.peer.lifecycle import Lifecycle, Trigger
+from node.pipeline.passes.microbatches import SETTLING_S
 from node.pipeline.stage_learner import StageLearner
-from node.pipeline.steps import POLL_INTERVAL_S, SETTLING_S
+from node.pipeline.steps import POLL_INTERVAL_S
 from node.rounds.loop import RoundLoop
 from protocol.run.ledger import Ledger, num_used
 from protocol.run.model_version import planned_rounds

@@ -33,7 +33,7 @@ from node.data.batches import BatchSource
 from node.pipeline.passes.codec import ActivationCodec, PassResult
 from node.pipeline.passes.forwarder import Uplink
 from node.pipeline.passes.messages import EVALUATION_PROTOCOL, EvaluationRequest, Reply
-from node.pipeline.passes.microbatches import MAX_LEAD, MicrobatchLostError
+from node.pipeline.passes.microbatches import MAX_LEAD, SETTLING_S, MicrobatchLostError
 from node.pipeline.passes.routing import Holder, StageMap
 from node.pipeline.passes.server import StageServer
 from node.pipeline.passes.terms import StageTerms
@@ -52,8 +52,6 @@ from protocol.run.stages import holds_stage
 from protocol.wire.messages import read_bulk, read_message, write_bulk, write_message
 
 POLL_INTERVAL_S = 0.5
-SETTLING_S = 7.0
-"""Time until all peers have read a new peer's record: a little more than two heartbeats."""
 NUM_HELDOUT = 4
 """Micro-batches that measure the held-out loss."""
 PATIENCE = 2

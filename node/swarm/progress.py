@@ -145,7 +145,7 @@ class Progress:
         self, *, loss: float, tokens: int, seconds: float, now_s: float, gradient_norm: float = math.nan
     ) -> None:
         """Count one inner step. `now_s` is the event loop's time at the end of the step."""
-        if self.time_to_first_step_s is None:
+        if tokens and self.time_to_first_step_s is None:
             self.time_to_first_step_s = now_s - self.began_s
         self.step += 1
         self.tokens += tokens

@@ -25,6 +25,8 @@ from protocol.identity import PeerId
 
 MAX_WAITING = 4
 """Number of micro-batches that a peer accepts in addition to its slots."""
+SETTLING_S = 7.0
+"""Time until all peers have read a new peer's record: a little more than two heartbeats."""
 MAX_LEAD = 1024
 """Iterations by which other peers may be ahead; a peer that is further behind must join again."""
 
@@ -207,13 +209,17 @@ class Microbatches:
         """The reason to refuse a task, or None.
 
         A task of the next iteration waits here until that iteration begins, and a task that finds no room waits until
-        there is some. So the sender does not skip a stage that is only busy. A task of a new peer waits until this peer
-        has read the new peer's record.
+        there is some. So the sender does not skip a stage that is only busy. A task whose path has a new peer waits
+        until this peer has read the new peer's record.
         """
         if task.run != self._terms.run:
             return "wrong-run"
         if task.kind == "forward" and sender == task.path[0] and self._stages.stage_of(sender) == 0:
             self.note_end(sender, task.iteration - 1)  # in case the notice of that end was lost
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(min(SETTLING_S, self._terms.hop_timeout_s / 2)):  # an unknown peer may be dead
+                while not (self._has_left or self._stages.is_path(task.path)):
+                    await self._changed.wait()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self._terms.hop_timeout_s):
                 while not self._has_left and (

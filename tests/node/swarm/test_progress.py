@@ -1,5 +1,7 @@
 """A peer's counters."""
 
+import math
+
 import pytest
 
 from tests.node.swarm.samples import note, progress
@@ -43,3 +45,9 @@ def test_the_training_loss_keeps_up_with_a_short_fine_tune() -> None:
         loss = 0.5 + 6.0 * 0.9**step
         own.count_step(loss=loss, tokens=1, seconds=1.0, now_s=0.0)
         assert own.train_loss == pytest.approx(loss, abs=0.2)
+
+
+def test_a_step_without_tokens_is_not_the_first_step() -> None:
+    own = progress()
+    own.count_step(loss=math.nan, tokens=0, seconds=1.0, now_s=1.0)
+    assert own.time_to_first_step_s is None

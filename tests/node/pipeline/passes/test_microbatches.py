@@ -21,11 +21,13 @@ async def test_a_busy_peer_is_not_skipped() -> None:
         assert pipeline.counted() == [8, 8, 8]
 
 
+@pytest.mark.parametrize("new", [0, 2])
 @virtual
-async def test_tasks_of_a_new_peer_wait_until_its_record_is_read() -> None:
-    async with Pipeline(3) as pipeline:
+async def test_tasks_with_a_new_peer_on_their_path_wait_until_its_record_is_read(new: int) -> None:
+    async with Pipeline(3, hop_timeout_s=30.0) as pipeline:
         known = {each.peer: Holder(stage=each.stage) for each in pipeline.peers}
-        pipeline.stages.update({peer: holder for peer, holder in known.items() if holder.stage > 0})
+        pipeline.stages.update({peer: holder for peer, holder in known.items() if holder.stage != new})
+        pipeline.stages.begin_iteration()
         training = asyncio.create_task(pipeline.train(pipeline.path(0, 1, 2)))
         await asyncio.sleep(3.0)
         pipeline.stages.update(known)
