@@ -144,8 +144,7 @@ def peer_needs(manifest: Manifest, budget: Budget) -> PeerNeeds:
     num_parts = 1
     if pipeline := _pipeline(manifest, budget):
         num_parts = len(pipeline.held[-1])
-        sent, received = pipeline.traffic(_DAY_S, is_whole_run=False)
-        traffic = max(*sent, received)
+        traffic = pipeline.daily_bytes
         staged = stage_estimate(manifest, kind)
         usual = float(machine_bytes(staged.memories[NO_SAVINGS], len(pipeline.held)))
         least = float(machine_bytes(staged.offer, len(pipeline.held)))

@@ -1,4 +1,4 @@
-"""What `train`, `init` and `join` say about a run with stages before it starts: its split, speed and traffic."""
+"""What `train`, `init` and `join` say about a run with stages: its split, speed and traffic."""
 
 import math
 from collections.abc import Callable, Mapping
@@ -6,24 +6,22 @@ from dataclasses import replace
 from typing import Any
 
 from model.training.memory_estimate import MemoryEstimate
-from node.pipeline.forecast import PipelineForecast, flops_with_savings
+from node.pipeline.forecast import PipelineForecast, Upload, flops_with_savings
 from node.pipeline.memory import StageEstimate
 from node.swarm.missing_stages import machine_bytes, machines_text, num_machines
 from node.units import duration, gibibytes, needed_gibibytes, rate, size, speed_text
-from protocol.run.control import Control
 from protocol.run.manifest import Manifest
 from protocol.run.records import MAX_STAGES, StageMemory
 
 STAGES_PER_MACHINE = 2
 """If this machine has room for this many stages, a friend with less memory can still hold one."""
 ASSUMED_MACHINES = 3
-_DAY_S = 86_400
 
 
 def suitable_split(drafts: Callable[[dict[str, Any]], Manifest], machine: MemoryEstimate) -> StageEstimate:
     """The estimate for the number of stages that needs the fewest friends with a machine like this one.
 
-    Of such numbers, it takes the lowest with room for STAGES_PER_MACHINE, because each stage costs memory and time.
+    Each stage costs memory and time. So a tie goes to the lowest number with which this machine can hold STAGES_PER_MACHINE.
 
     Raises:
         ValueError: the run cannot have stages.
@@ -80,10 +78,11 @@ def estimate_for_any_cpu(manifest: Manifest) -> StageEstimate:
     return max(StageEstimate.on_any_cpu(manifest), key=lambda each: machine_bytes(each.offer, 1))
 
 
-def pipeline_lines(manifest: Manifest, control: Control, *, flops: Mapping[str, float]) -> list[str]:
-    """The memory, speed and traffic of a run; empty without stages. `flops` has some kinds of machine, by their plural.
+def pipeline_lines(manifest: Manifest, *, flops: Mapping[str, float]) -> list[str]:
+    """The memory, speed and traffic of a run; empty without stages.
 
-    The machines are not known yet. So examples come first, and then the parts from which any other case follows.
+    Args:
+        flops: the speeds of example machines, by a name such as "CPUs".
     """
     if not (stages := manifest.stages):
         return []
@@ -91,28 +90,28 @@ def pipeline_lines(manifest: Manifest, control: Control, *, flops: Mapping[str, 
     uplink = manifest.sync.uplink_bytes_per_s
     examples = {name: PipelineForecast(manifest, number, speed, uplink) for name, speed in flops.items()}
     forecast = next(iter(examples.values()))
-    single = [range(stage, stage + 1) for stage in stages]
-    every = f"every {duration(manifest.sync.snapshot_interval_s)}"
     return [
         f"Split into {len(stages)} stages; a machine can hold several",
         f"With CPUs, all stages need {machines_text(estimate_for_any_cpu(manifest).offer)}",
-        f"Speed and traffic, calculated for uplinks of {rate(uplink)}:",
-        *(f"  {number} {name} {_example_text(each, control)}" for name, each in examples.items()),
-        f"  Activations take up to {size(1e6 * forecast.bytes_per_token)} per million tokens each way",
-        f"  For each stage, its machine also sends "
-        f"{_size_range(*map(forecast.backup_bytes, single))} {every}, and half of that at the end",
-        f"  The bootstrap node receives {size(forecast.snapshot_bytes(stages))} {every} and at the end",
+        f"Examples, calculated for uplinks of {rate(uplink)}:",
+        *(f"  {number} {name} {_example_text(example)}" for name, example in examples.items()),
+        f"A machine with one stage sends {upload_text(manifest, *(forecast.upload([stage]) for stage in stages))}",
+        f"The bootstrap node receives {size(4 * manifest.num_trained)} for each backup and at the end",
     ]
 
 
-def _example_text(forecast: PipelineForecast, control: Control) -> str:
-    length = control.length(forecast.manifest)
-    run_s = length.total_s or length.total_tokens / forecast.tokens_per_s or math.inf
-    sent, received = forecast.traffic(min(run_s, _DAY_S), is_whole_run=run_s <= _DAY_S)
-    span = f"in the whole run ({duration(run_s)})" if run_s <= _DAY_S else "a day"
+def _example_text(forecast: PipelineForecast) -> str:
+    speed = f"{speed_text(forecast.tokens_per_s)} tokens/s"
+    return f"of {forecast.flops / 1e12:.2g} TFLOPS: {speed}, with up to {size(forecast.daily_bytes)} a day each way"
+
+
+def upload_text(manifest: Manifest, *uploads: Upload) -> str:
+    """The four parts of an upload. For several uploads, each part is a range or a maximum."""
+    per_token, per_s, per_backup, once = zip(*uploads, strict=True)
     return (
-        f"of {forecast.flops / 1e12:.2g} TFLOPS: {speed_text(forecast.tokens_per_s)} tokens/s; "
-        f"each sends {_size_range(*sent)} {span}, and receives {size(received)} on average"
+        f"{size(1e6 * max(per_token))} per million tokens, plus {size(3600 * max(per_s))} an hour, "
+        f"{_size_range(*per_backup)} for backups every {duration(manifest.sync.snapshot_interval_s)}, "
+        f"and {_size_range(*once)} once"
     )
 
 

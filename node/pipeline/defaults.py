@@ -1,18 +1,22 @@
 """The default micro-batches and slots of a run with stages.
 
 Machines wait while the pipeline fills and drains. On four machines, these bubbles last about as long as five micro-batches,
-however many an iteration has. So a long run gets a larger batch, as a fast peer without stages does. A short run needs its
-steps more.
+however many an iteration has. So a long run gets a larger batch, as a fast peer without stages does. A short run keeps the
+small batch, because it would otherwise have too few steps.
 """
 
 import math
 from collections.abc import Collection
 
 from model.training.batch_size import AMPLE_STEPS, batch_for_enough_steps
-from protocol.run.manifest import Manifest
+from protocol.run.manifest import MICROBATCHES_LIMIT, Manifest
 
-MIN_MICROBATCHES, MICROBATCHES, MAX_MICROBATCHES = 6, 8, 64
-"""The usual batch is divided into about MICROBATCHES. The default batch is raised to have a number between the other two."""
+MICROBATCHES = 8
+"""The usual batch is divided into about this many micro-batches."""
+MIN_MICROBATCHES = 6
+"""A default batch has at least this many sequences, unless that leaves too few steps."""
+MAX_MICROBATCHES = 64
+"""The batch of a long run grows to this many micro-batches."""
 MAX_MICROBATCH_TOKENS = 2048
 """A large batch gets more micro-batches instead of larger ones, because a stage keeps the activations of one in each slot."""
 MAX_BATCH_PER_ROOT = 4.0
@@ -20,8 +24,8 @@ MAX_BATCH_PER_ROOT = 4.0
 SLOW_TOKENS_PER_S = 100.0
 """A run with a length in time must have enough steps even at this speed."""
 WIDTH_PER_SLOT, MAX_SLOTS = 256, 16
-"""A pipeline needs about three slots per machine to stay full. A wide model has more machines, and its slots are small beside
-its weights. Slots do not depend on the run's length, because the memory is announced before that is known."""
+"""A pipeline needs about three slots per machine to stay full. A wider model usually has more machines, and its slots
+need little memory compared with its weights."""
 
 
 def pipeline_defaults(manifest: Manifest, *, fixed: Collection[str], run_tokens: float = 0.0) -> dict[str, int]:
@@ -43,7 +47,8 @@ def pipeline_defaults(manifest: Manifest, *, fixed: Collection[str], run_tokens:
     elif "pipeline.microbatches" in fixed:
         size = max(1, round(batch / spec.microbatches))
     else:
-        size = max(1, min(round(batch / MICROBATCHES), MAX_MICROBATCH_TOKENS // length))
+        size = min(round(batch / MICROBATCHES), MAX_MICROBATCH_TOKENS // length)
+        size = max(size, math.ceil(batch / MICROBATCHES_LIMIT))
     count = spec.microbatches if "pipeline.microbatches" in fixed else max(1, round(batch / size))
     run_tokens = min(run_tokens, SLOW_TOKENS_PER_S * manifest.sync.total_s or math.inf)
     max_tokens = min(run_tokens / AMPLE_STEPS, MAX_BATCH_PER_ROOT * math.sqrt(run_tokens))

@@ -1,20 +1,21 @@
 """The speed and the traffic that a run with stages will have on equal machines.
 
 Each machine holds about equally many consecutive stages. Machines beyond one per stage form further pipelines, whose
-replicas average. The time of an iteration comes from the planner's cost model. Failures and moves of stages are not counted.
+replicas average. The time of an iteration comes from the planner's cost model.
+
+The traffic depends on a machine's stages and on the real speed, which are not known in advance. So it is given as rates.
+Failures and moves of stages are not counted.
 """
 
 import functools
 import itertools
-import math
+from collections.abc import Collection
 from dataclasses import dataclass
-from statistics import fmean
+from typing import NamedTuple
 
 from model.training.speed_trial import FLOPS_PER_WEIGHT
 from node.checkpoints.sharing import NUM_KEEPERS
-from node.data.disk_estimate import first_data_bytes
-from node.data.hub_files import hub_size_factor
-from node.data.traffic_estimate import directory_bytes_per_s, text_bytes
+from node.data.traffic_estimate import directory_bytes_per_s
 from node.limits.monitor import WIRE_OVERHEAD
 from node.pipeline.memory import StageEstimate
 from node.pipeline.passes import links
@@ -24,7 +25,8 @@ from node.pipeline.steps import NUM_HELDOUT
 from node.rounds.evaluation import EVALUATION_FRACTION
 from node.swarm.time_left import NUM_CURVE_PARTS
 from protocol.run.manifest import Manifest
-from protocol.run.stages import have_room
+from protocol.run.records import MAX_LINKS
+from protocol.run.stages import have_room, trained_per_stage
 
 LATENCY_S = 0.02
 """Assumed between two homes, in one direction."""
@@ -40,6 +42,18 @@ def flops_with_savings(estimate: StageEstimate, *, flops: float, num_machines: i
     plain = (memory for savings, memory in estimate.memories.items() if not savings.checkpointing)
     fits = any(have_room([memory] * min(num_machines, len(stages)), stages) for memory in plain)
     return flops if fits else flops * PASSES / (PASSES + 1)
+
+
+class Upload(NamedTuple):
+    """The bytes that a machine sends, with the headers of TCP and IP."""
+
+    per_token: float
+    """Activations and their gradients, for each token that the machine computes."""
+    per_s: float
+    """The directory, probes of links, evaluations, and averaging with replicas."""
+    per_backup: float
+    once: float
+    """Mostly the final weights."""
 
 
 @dataclass(frozen=True)
@@ -67,80 +81,66 @@ class PipelineForecast:
     def tokens_per_s(self) -> float:
         """The speed of one pipeline. If other transfers would fill the uplink, activations still get half of it."""
         manifest = self.manifest
-        uplink = self.uplink_bytes_per_s / WIRE_OVERHEAD
-        largest = max(self.held, key=self.snapshot_bytes)
-        others = self._steady_bytes_per_s(largest) + self.backup_bytes(largest) / manifest.sync.snapshot_interval_s
-        iteration_s = expected_iteration_s(
-            manifest, self.held, flops=self.flops, bytes_per_s=max(uplink - others, uplink / 2), latency_s=LATENCY_S
-        )
+        uplink = self.uplink_bytes_per_s
+        other_bytes_per_s = max(self._sent_per_s(stages, tokens_per_s=0.0) for stages in self.held)
+        free = max(uplink - other_bytes_per_s, uplink / 2) / WIRE_OVERHEAD
+        iteration_s = expected_iteration_s(manifest, self.held, flops=self.flops, bytes_per_s=free, latency_s=LATENCY_S)
         return manifest.batch_sequences * manifest.sequence_tokens / iteration_s
 
     @property
     def computing_fraction(self) -> float:
         """The fraction of the time in which an average machine computes."""
         model = self.manifest.decoder
-        visited = sum(self.manifest.pipeline.visit_fraction(stage) * len(own) for stage, own in enumerate(self._layers))
+        layers = model.stage_layers(len(self.manifest.stages))
+        visited = sum(self.manifest.pipeline.visit_fraction(stage) * len(own) for stage, own in enumerate(layers))
         num_weights = visited * model.layer_parameters + model.vocab_size * model.hidden_size
         return self.tokens_per_s * FLOPS_PER_WEIGHT * num_weights / (len(self.held) * self.flops)
 
     @property
-    def bytes_per_token(self) -> float:
-        """A machine sends the activations of a token and later their gradient, however many consecutive stages it holds."""
-        return 2 * (self._codec.mean_bytes + _MESSAGE_BYTES) / self._microbatch_tokens if len(self.held) > 1 else 0.0
+    def daily_bytes(self) -> float:
+        """What the busiest machine sends in a day."""
+        return 86_400 * max(self._sent_per_s(stages, tokens_per_s=self.tokens_per_s) for stages in self.held)
 
-    def snapshot_bytes(self, stages: range) -> float:
-        """The size of the trained weights of these stages."""
+    def upload(self, stages: Collection[int], *, num_replicas: int = 1) -> Upload:
+        """For a machine with these stages. Replicas take turns to send snapshots, so their figure for backups is a mean."""
         manifest = self.manifest
-        outside = 0 if manifest.inner.lora_rank else manifest.decoder.parameters_outside_layers
-        fraction = sum(len(self._layers[stage]) for stage in stages) / manifest.decoder.num_layers
-        return 4 * (fraction * (manifest.num_trained - outside) + outside * (0 in stages))
+        num_stages = len(manifest.stages)
+        num_weights = sum(map(trained_per_stage(manifest).__getitem__, stages))
+        # Wherever a micro-batch leaves the machine, its gradient later leaves in the other direction.
+        num_exits = sum((stage + 1) % num_stages not in stages for stage in stages)
+        per_token = 2 * num_exits * (self._codec.mean_bytes + _MESSAGE_BYTES) / self._microbatch_tokens
+        # In an evaluation, stage 0 sends activations to each other stage, and gets them back.
+        num_hops = num_stages - len(stages) if 0 in stages else len(stages)
+        evaluation = num_hops * self._heldout_bytes / num_replicas
+        averaging = min(manifest.num_partners, num_replicas - 1) * manifest.sync.bytes_per_weight * num_weights
+        per_s = (
+            directory_bytes_per_s(1 + self.num_machines + max(num_stages, self.num_machines))
+            + self._probe_bytes / links.PAUSE_S
+            + evaluation / self._evaluation_interval_s
+            + averaging / manifest.planned_period_s
+        )
+        num_copies = min(NUM_BACKUPS, self.num_machines) + min(NUM_KEEPERS, num_replicas) - 1
+        per_backup = 4 * num_weights * num_copies / num_replicas
+        first_probes = 2 * links.NUM_FIRST_PROBES * (min(self.num_machines, MAX_LINKS) - 1) * self._probe_bytes
+        once = 4 * num_weights + first_probes + NUM_CURVE_PARTS * evaluation
+        return Upload(*(WIRE_OVERHEAD * part for part in (per_token, per_s, per_backup, once)))
 
-    def backup_bytes(self, stages: range) -> float:
-        """What a machine sends for each snapshot of these stages. Replicas keep copies too, and share this work."""
-        num_copies = min(NUM_BACKUPS, self.num_machines) + min(NUM_KEEPERS, self.num_pipelines) - 1
-        return self.snapshot_bytes(stages) * num_copies / self.num_pipelines
+    def _sent_per_s(self, stages: range, *, tokens_per_s: float) -> float:
+        upload = self.upload(stages, num_replicas=self.num_pipelines)
+        visit_fraction = min(1.0, sum(map(self.manifest.pipeline.visit_fraction, stages)))
+        backups = upload.per_backup / self.manifest.sync.snapshot_interval_s
+        return visit_fraction * tokens_per_s * upload.per_token + upload.per_s + backups
 
-    def traffic(self, seconds: float, *, is_whole_run: bool) -> tuple[list[float], float]:
-        """The bytes that each machine of `held` sends in this time, and the mean of those that they receive.
-
-        Only the mean is known, because backups go to the machines that have room for a takeover.
-        """
+    @property
+    def _evaluation_interval_s(self) -> float:
         manifest = self.manifest
-        num_snapshots = seconds / manifest.sync.snapshot_interval_s
-        if is_whole_run:
-            num_snapshots = math.ceil(num_snapshots) - 1
-        mutual = [self._mutual_bytes(own, seconds, is_whole_run=is_whole_run) for own in self.held]
-        backups = [num_snapshots * self.backup_bytes(own) for own in self.held]
-        final = [is_whole_run * self.snapshot_bytes(own) for own in self.held]
-        to_bootstrap = num_snapshots * self.snapshot_bytes(manifest.stages) / self.num_pipelines
-        downloads = sum(backups) - to_bootstrap + text_bytes(manifest, None, num_tokens=seconds * self.tokens_per_s)
-        if is_whole_run:
-            downloads += hub_size_factor(manifest) * manifest.initial_files_bytes
-            downloads += len(self.held) * first_data_bytes(manifest)
-        return [*map(math.fsum, zip(mutual, backups, final, strict=True))], fmean(mutual) + downloads / len(self.held)
-
-    def _mutual_bytes(self, stages: range, seconds: float, *, is_whole_run: bool) -> float:
-        """What a machine both sends and receives. In an evaluation, stage 0 sends the activations to each other stage."""
-        manifest = self.manifest
-        visits = min(1.0, sum(map(manifest.pipeline.visit_fraction, stages)))
-        total = seconds * (visits * self.tokens_per_s * self.bytes_per_token + self._steady_bytes_per_s(stages))
-        num_remote = len(manifest.stages) - len(self.held[0])
-        stage_bytes = NUM_HELDOUT * self._codec.activations.num_bytes
         forward_s = self._microbatch_tokens * FLOPS_PER_WEIGHT / PASSES * manifest.num_parameters / self.flops
-        evaluation_s = NUM_HELDOUT * forward_s + 2 * num_remote * stage_bytes / self.uplink_bytes_per_s
-        num_evaluations = seconds / max(manifest.sync.planned_round_s, evaluation_s / EVALUATION_FRACTION)
-        if is_whole_run:
-            num_evaluations = 1 + max(num_evaluations, min(NUM_CURVE_PARTS, seconds / manifest.sync.planned_round_s))
-            total += 2 * links.NUM_FIRST_PROBES * (len(self.held) - 1) * self._probe_bytes
-        return total + num_evaluations * stage_bytes * (num_remote if 0 in stages else len(stages)) / self.num_pipelines
+        sending_s = 2 * (len(manifest.stages) - len(self.held[0])) * self._heldout_bytes / self.uplink_bytes_per_s
+        return max(manifest.sync.planned_round_s, (NUM_HELDOUT * forward_s + sending_s) / EVALUATION_FRACTION)
 
-    def _steady_bytes_per_s(self, stages: range) -> float:
-        """The directory, the probes of links, and averaging with replicas."""
-        manifest = self.manifest
-        num_partners = min(manifest.num_partners, self.num_pipelines - 1)
-        averaging = num_partners * manifest.sync.bytes_per_weight * self.snapshot_bytes(stages) / 4
-        directory = directory_bytes_per_s(1 + self.num_machines + self.num_pipelines * len(manifest.stages))
-        return directory + self._probe_bytes / links.PAUSE_S + averaging / manifest.planned_period_s
+    @property
+    def _heldout_bytes(self) -> int:
+        return NUM_HELDOUT * self._codec.activations.num_bytes
 
     @property
     def _probe_bytes(self) -> float:
@@ -154,7 +154,3 @@ class PipelineForecast:
     @property
     def _microbatch_tokens(self) -> int:
         return self.manifest.pipeline.microbatch_sequences * self.manifest.sequence_tokens
-
-    @functools.cached_property
-    def _layers(self) -> tuple[range, ...]:
-        return self.manifest.decoder.stage_layers(len(self.manifest.stages))

@@ -26,6 +26,7 @@ from node.peer.lifecycle import PeerState, Trigger
 from node.peer.options import PeerOptions
 from node.peer.peer import Participant, Peer
 from node.peer.summary import Summary
+from node.pipeline.advice import upload_text
 from node.pipeline.controller import (
     DELIVERY_S,
     ControllerState,
@@ -37,6 +38,7 @@ from node.pipeline.controller import (
     reconcile,
     remember,
 )
+from node.pipeline.forecast import PipelineForecast
 from node.pipeline.machine_views import MachineViews
 from node.pipeline.memory import StageEstimate, StageRecipes
 from node.pipeline.passes.forwarder import Uplink
@@ -527,6 +529,21 @@ class StageMachine(Participant):
             return
         if self._is_news(text, about="own"):
             self.session.events.info("stages", text, stages=held)
+        if held and set(held) == self._placed:
+            self._report_upload(held)
+
+    def _report_upload(self, held: list[int]) -> None:
+        manifest = self.manifest
+        num_machines = len(self.state.placement.stages)
+        num_replicas = len(self.state.holders(held[0]))
+        if num_machines > 1 and self._is_news(f"{held} {num_replicas}", about="upload"):
+            forecast = PipelineForecast(manifest, num_machines, self._trial_flops, manifest.sync.uplink_bytes_per_s)
+            upload = forecast.upload(held, num_replicas=num_replicas)
+            text = f"This machine will send about {upload_text(manifest, upload)}"
+            text += "; replicas take turns with backups, so that figure is a mean" * (num_replicas > 1)
+            self.session.events.info(
+                "upload_forecast", text, backup_interval_s=manifest.sync.snapshot_interval_s, **upload._asdict()
+            )
 
     def _is_news(self, text: str, *, about: str) -> bool:
         is_new = text not in ("", self._reported.get(about))

@@ -20,7 +20,7 @@ from protocol.helpers.state_files import load_state, write_state
 from protocol.identity import PeerId
 from protocol.run.records import MAX_SECONDS, AwaitedMachine, MachineNote, Placement, tail_of
 from protocol.run.run_time import unpaused_s
-from protocol.run.stages import offers_of
+from protocol.run.stages import offers_of, trained_per_stage
 
 SILENCE_S = 6.0
 ASK_AFTER_S = 3.5
@@ -48,9 +48,7 @@ class MachineViews:
         self._node = node
         self._directory = node.directory
         self._stages = node.facts.manifest.stages
-        model = node.facts.manifest.decoder
-        later = [len(layers) * model.layer_parameters for layers in model.stage_layers(len(self._stages))[1:]]
-        self._sizes = [node.facts.manifest.num_trained - sum(later), *later]
+        self._sizes = trained_per_stage(node.facts.manifest)
         self._lost_at_s = -math.inf
         self._path = folder / VERSIONS_FILE
         self._file = _VersionsFile()

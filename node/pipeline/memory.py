@@ -85,8 +85,9 @@ class StageEstimate(MemoryEstimate):
         shared, own = self._costs(savings)
         sizes = [MEMORY_MARGIN * each for each in own]
         room = self.bytes_for_steps() - MEMORY_MARGIN * shared
-        if self.usable_fraction < 1 and savings in map(self._most_savings_for, {*map(self._parts.index, self._parts)}):
-            # Nothing more can be saved, so the machine tries again with one stage.
+        distinct_stages = {self._parts.index(part) for part in self._parts}
+        if self.usable_fraction < 1 and savings in map(self._most_savings_for, distinct_stages):
+            # Memory has run out before, and nothing more can be saved. The machine may still try again with one stage.
             room = max(room, min(max(sizes), self._free_on_device(self.free_bytes) - MEMORY_MARGIN * shared))
         if has_own_memory(self.device):
             # Main memory must fit too. A stage that needs a tenth of it counts as at least a tenth of the GPU's room.
@@ -113,7 +114,7 @@ class StageEstimate(MemoryEstimate):
         return f"a stage of {self.manifest.name}"
 
     def _indispensable_bytes(self) -> float:
-        """All stages if they fit. Otherwise friends must hold some anyway."""
+        """The memory for all stages if they fit, and otherwise for stage 0, because friends must then hold some anyway."""
         whole, first = (
             min(self._bytes_for(stages, each) for each in self.possible_savings())
             for stages in (self.manifest.stages, [0])
@@ -129,7 +130,7 @@ class StageEstimate(MemoryEstimate):
 
     @functools.cached_property
     def _parts(self) -> list[ModelPart]:
-        """Later stages with equally many layers share one object, so that many stages take no longer than three."""
+        """The shapes of each stage. Later stages with equally many layers share one object, so at most three are built."""
         build = functools.cache(functools.partial(model_shapes, self.manifest))
         lengths = [*map(len, self.manifest.decoder.stage_layers(len(self.manifest.stages)))]
         return [build(0), *(build(lengths.index(length, 1)) for length in lengths[1:])]
@@ -177,7 +178,7 @@ class StageEstimate(MemoryEstimate):
         return self.micro_batch_size() * self.manifest.sequence_tokens * self.manifest.model.hidden_size
 
     def _num_parts(self, savings: Savings) -> int:
-        """See `StageWorker._parts`."""
+        """The number of parts of a micro-batch that threads compute in parallel (`StageWorker._parts`)."""
         return 1 if savings.checkpointing else min(self.micro_batch_size(), self._num_threads)
 
 

@@ -35,6 +35,7 @@ from protocol.run.manifest import (
     TransformersSpec,
     in_file_order,
 )
+from protocol.run.stages import trained_per_stage
 from protocol.version import FORMAT, upgrade_here
 
 OLDER_FORMAT = "the run has an older format; its organiser must upgrade, and create the run again with llm-node init"
@@ -177,10 +178,7 @@ class StagedManifest(LanguageModelManifest):
 
     @property
     def num_trained_per_peer(self) -> int:
-        outside_layers = 0 if self.inner.lora_rank else self.decoder.parameters_outside_layers
-        per_layer = (self.num_trained - outside_layers) // self.decoder.num_layers
-        first, *later = map(len, self.decoder.stage_layers(self.pipeline.stages))
-        return max(outside_layers + first * per_layer, max(later) * per_layer)
+        return max(trained_per_stage(self))
 
     @property
     def why_only_trusted(self) -> str:

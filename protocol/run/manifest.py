@@ -45,6 +45,7 @@ MAX_UNQUANTIZED_LAYERS = 512
 FILE_HEADER_BYTES = 1 << 16
 """Room for the header in a file with one layer of a published model."""
 MAX_TOTAL_TOKENS = 10**15
+MICROBATCHES_LIMIT = 1024
 MAX_TOTAL_S = 10**9
 MAX_PARTNERS = 16
 """Maximum number of partners per round. Each peer sends its weights to every partner."""
@@ -397,7 +398,7 @@ class PipelineSpec(Section):
     """Format of the data sent between stages. q4: about 4 bits per value; bf16: 16 bits, if bandwidth is not the limit."""
     microbatch_sequences: int = Field(default=4, ge=1, le=1024)
     """Sequences per micro-batch."""
-    microbatches: int = Field(default=6, ge=1, le=1024)
+    microbatches: int = Field(default=6, ge=1, le=MICROBATCHES_LIMIT)
     """Micro-batches that a peer of stage 0 starts per iteration."""
     slots: int = Field(default=6, ge=1, le=1024)
     """Maximum number of micro-batches that a peer keeps between their forward and backward pass."""

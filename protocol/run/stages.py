@@ -8,8 +8,18 @@ import functools
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from protocol.run.ledger import COMPLETE_FRACTION, num_used, used_by_both
+from protocol.run.manifest import Manifest
 from protocol.run.records import MAX_MACHINES, LedgerState, MachineNote, PeerRecord, Placement, StageMemory, tail_of
 from protocol.run.work_units import WorkUnits
+
+
+def trained_per_stage(manifest: Manifest) -> list[int]:
+    """The number of trained parameters in each stage. With LoRA, only the layers have some."""
+    model = manifest.decoder
+    outside_layers = 0 if manifest.inner.lora_rank else model.parameters_outside_layers
+    per_layer = (manifest.num_trained - outside_layers) // model.num_layers
+    first, *later = (len(layers) * per_layer for layers in model.stage_layers(len(manifest.stages)))
+    return [outside_layers + first, *later]
 
 
 def holds_stage(record: PeerRecord) -> bool:

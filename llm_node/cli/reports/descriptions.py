@@ -32,7 +32,7 @@ def run_lines(manifest: Manifest, control: Control | None = None) -> list[str]:
     sync = manifest.sync
     averaging = {0: "no averaging", 1: "peers average in pairs", "all": "all peers average together"}
     partners = averaging.get(sync.wanted_partners, f"up to {manifest.num_partners} partners each")
-    pipeline = pipeline_lines(manifest, control, flops=_EXAMPLE_FLOPS)
+    pipeline = pipeline_lines(manifest, flops=_EXAMPLE_FLOPS)
     download = size(first_download_bytes(manifest)) + " for each stage" * bool(pipeline)
     return [
         f"Run {manifest.name}, signed by {manifest.organiser}",
@@ -53,7 +53,7 @@ def host_lines(manifest: Manifest, control: Control) -> list[str]:
         *_base_lines(manifest),
         f"Length: {_length(manifest, control)}",
         *(f"{line}; {_rounds(manifest, control)}" for line in _method_lines(manifest.sync)),
-        *pipeline_lines(manifest, control, flops=_EXAMPLE_FLOPS),
+        *pipeline_lines(manifest, flops=_EXAMPLE_FLOPS),
         "Traffic: almost none until another machine joins",
     ]
 
@@ -123,7 +123,7 @@ def _length(manifest: Manifest, control: Control) -> str:
 
 def traffic_lines(manifest: Manifest, control: Control) -> list[str]:
     """The traffic of any kind of run."""
-    return pipeline_lines(manifest, control, flops=_EXAMPLE_FLOPS) or _averaging_traffic_lines(manifest, control)
+    return pipeline_lines(manifest, flops=_EXAMPLE_FLOPS) or _averaging_traffic_lines(manifest, control)
 
 
 def _averaging_traffic_lines(manifest: Manifest, control: Control) -> list[str]:

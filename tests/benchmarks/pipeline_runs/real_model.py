@@ -2,17 +2,21 @@
 
 The task, its length and its judge are those of the row `full` of the benchmark `delivery`. `announced_mib` is what the
 organiser has and what `train` asks of each friend. `run_agrees` says whether the waiting run asks for the same.
+`announced_over_sent` compares each friend's announced upload, for the real tokens and time, with the bytes on its link.
 """
 
 import contextlib
+import math
 import re
+import time
 from pathlib import Path
 
 from tests.benchmarks.delivery_runs.cases import REAL_MODEL
 from tests.benchmarks.delivery_runs.judges import TransformersJudge, accuracy
 from tests.benchmarks.delivery_runs.tasks import note_task, write_conversations
 from tests.benchmarks.harness import Line
-from tests.benchmarks.pipeline_runs.machines import STARTING_S, MachineGroup, machine_group
+from tests.benchmarks.learning_runs.commands import Command
+from tests.benchmarks.pipeline_runs.machines import STARTING_S, MachineGroup, held_stages, machine_group
 from tests.benchmarks.size_runs.meter import MachineMeter
 from tests.model.formats.real_models import download
 
@@ -47,6 +51,8 @@ def fine_tune_as_advised(logs: Path) -> Line:
         placement = group.placement()
         group.wait_for("the end of train", lambda: not organiser.is_running, limit_s=TRAINING_S)
         assert group.network is not None
+        sent = [group.network.sent_bytes(host) for host in range(len(meters))]
+        announced = {host: _announced_bytes(group.commands[host]) for host in (1, 2)}
         return {
             "accuracy": accuracy(TransformersJudge(group.folder / "model"), task.questions),
             "steps": len(group.steps()),
@@ -54,10 +60,22 @@ def fine_tune_as_advised(logs: Path) -> Line:
             "run_agrees": f"2 with {friend_gib} GiB" in lacks[0],
             "announced_mib": [round(1024 * float(each)) for each in (ORGANISER_GIB, friend_gib, friend_gib)],
             "peak_mib": [meter.peak_bytes >> 20 for meter in meters],
-            "announced_traffic": [re.findall("CPUs: .+ (each sends .+)", each.output()) for each in group.commands],
-            "sent_mb": [group.network.sent_bytes(host) // 10**6 for host in range(len(meters))],
+            "announced_over_sent": [round(announced[host] / sent[host], 2) for host in announced],
+            "sent_mb": [num_bytes // 10**6 for num_bytes in sent],
             "received_mb": [group.network.received_bytes(host) // 10**6 for host in range(len(meters))],
         }
+
+
+def _announced_bytes(friend: Command) -> float:
+    upload = friend.events("upload_forecast")[-1]
+    stage = held_stages(friend)[0]
+    steps = [step for step in friend.events("step") if step["stage"] == stage]
+    num_tokens = sum(step["tokens"] for step in steps)
+    num_backups = (steps[-1]["t"] - steps[0]["t"]) // upload["backup_interval_s"]
+    ended_at_s = max((event["t"] for event in friend.events("summary")), default=time.time())
+    online_s = ended_at_s - friend.events("listening")[0]["t"]
+    amounts = {"per_token": num_tokens, "per_s": online_s, "per_backup": num_backups, "once": 1}
+    return math.fsum(upload[part] * amount for part, amount in amounts.items())
 
 
 def _refusal(group: MachineGroup, train: list[str]) -> str:

@@ -3,16 +3,16 @@
 import asyncio
 import re
 from pathlib import Path
-from statistics import fmean
 from typing import Any
 
 import pytest
 
 from bootstrap.creation.new_run import planned_run
+from model.training.initial_model import model_shapes
+from model.training.memory_estimate import count_trained
+from node.limits.monitor import WIRE_OVERHEAD
 from node.pipeline.advice import pipeline_lines
-from node.pipeline.forecast import PipelineForecast
-from protocol.run.control import Control
-from protocol.run.manifest import Manifest
+from protocol.run.stages import trained_per_stage
 from protocol.simulated.virtual_time import run_virtual
 from tests.node.runs import tiny_run
 from tests.node.virtual_swarm import Room, VirtualSwarm
@@ -31,18 +31,17 @@ SETTINGS = {
     "sync__total_s": RUN_S,
     "sync__snapshot_interval_s": 900.0,
 }
-CASES: dict[str, tuple[int, dict[str, Any]]] = {
-    "mostly backups": (3, {"sync__snapshot_interval_s": 50.0}),
-    "mostly activations": (2, {"pipeline__codec": "bf16", "pipeline__stages": 4, "model__num_layers": 4}),
-    "skipping": (4, {"pipeline__stages": 4, "model__num_layers": 4, "pipeline__skip_ratio": 0.25}),
-    "replicas": (4, {"pipeline__stages": 2, "model__num_layers": 2, "sync__snapshot_interval_s": 50.0}),
+CASES: dict[str, tuple[list[int], dict[str, Any]]] = {
+    "mostly backups": ([1, 3, 2], {"sync__snapshot_interval_s": 50.0}),
+    "mostly activations": ([1, 3], {"pipeline__codec": "bf16", "pipeline__stages": 4, "model__num_layers": 4}),
+    "skipping": ([1] * 4, {"pipeline__stages": 4, "model__num_layers": 4, "pipeline__skip_ratio": 0.25}),
+    "replicas": ([1] * 4, {"pipeline__stages": 2, "model__num_layers": 2}),
+    "replicas with backups": (
+        [1] * 4,
+        {"pipeline__stages": 2, "model__num_layers": 2, "sync__snapshot_interval_s": 50.0},
+    ),
 }
-
-
-def announced(manifest: Manifest, flops: float) -> str:
-    return next(
-        line for line in pipeline_lines(manifest, Control.initial(manifest), flops={"PCs": flops}) if "PCs" in line
-    )
+"""The number of stages that fit on each machine, and the settings."""
 
 
 def sizes_in(text: str) -> list[float]:
@@ -52,37 +51,49 @@ def sizes_in(text: str) -> list[float]:
 @pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 def test_the_traffic_holds_within_a_fifth(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, case: str) -> None:
-    """The forecast gets the measured speed, because all virtual passes take equally long. The simulated DHT has no traffic."""
-    num_machines, settings = CASES[case]
+    """The simulated network has no headers, and its DHT has no traffic."""
+    monkeypatch.setattr("node.pipeline.forecast.directory_bytes_per_s", lambda num_records: 0.0)
+    rooms, settings = CASES[case]
     swarm = VirtualSwarm(tiny_run(tmp_path / "run", **SETTINGS | settings), tmp_path)
-    manifest = swarm.signed.manifest
-    swarm.rooms = dict.fromkeys("abcd"[:num_machines], Room(max(1, len(manifest.stages) // num_machines)))
+    swarm.rooms = dict(zip("abcd", map(Room, rooms), strict=False))
 
     async def story() -> None:
         async with swarm.organiser(), asyncio.TaskGroup() as tasks:
             swarm.start(tasks, *swarm.rooms, step_s=0.4)
 
     run_virtual(story())
-    num_returned = (sum(each["returned"] for each in swarm.events(name, "iteration")) for name in swarm.rooms)
-    monkeypatch.setattr(PipelineForecast, "tokens_per_s", fmean(filter(None, num_returned)) * 2 * 64 / RUN_S)
-    monkeypatch.setattr("node.pipeline.forecast.directory_bytes_per_s", lambda num_records: 0.0)
-    sent, received = PipelineForecast(manifest, num_machines, 1e8, 1e7).traffic(RUN_S, is_whole_run=True)
-    real = [each.sent_bytes for each in swarm.summaries.values()]
-    assert fmean(sent) == pytest.approx(fmean(real), rel=0.2)
-    if case != "replicas":  # a random replica sends each snapshot
+    num_backups = RUN_S // swarm.signed.manifest.sync.snapshot_interval_s
+    announced = {}
+    for name, summary in swarm.summaries.items():
+        per_million, per_hour, per_backup, once = sizes_in(swarm.recorded[name].texts("upload_forecast")[-1])
+        announced[name] = per_million * summary.tokens / 1e6 + per_hour * RUN_S / 3600 + per_backup * num_backups + once
+    sent = {name: WIRE_OVERHEAD * summary.sent_bytes for name, summary in swarm.summaries.items()}
+    assert sum(announced.values()) == pytest.approx(sum(sent.values()), rel=0.2)
+    if case != "replicas with backups":  # a random replica sends each backup
+        assert announced == pytest.approx(sent, rel=0.2)
+    if "replicas" not in case:
         assert not any(peer.shown.progress.recent for peer in swarm.peers.values()), "no exchange is listed"
-        assert [min(sent), max(sent)] == pytest.approx([min(real), max(real)], rel=0.2)
-    assert received == pytest.approx(fmean(each.received_bytes for each in swarm.summaries.values()), rel=0.2)
 
 
 def test_even_the_shortest_run_announces_the_upload_of_the_final_stages() -> None:
     manifest = planned_run("100m", overrides={"pipeline.stages": 3, "sync.total_tokens": 1000})
-    least, most, _ = sizes_in(announced(manifest, 1e12))
+    *_, least, most = sizes_in(pipeline_lines(manifest, flops={"PCs": 1e12})[-2])
     assert 0.7 * least < 4 * manifest.num_parameters / 3 < most
 
 
 @pytest.mark.parametrize("mbit", [20, 200])
 def test_fast_machines_are_told_that_they_nearly_fill_the_uplink_of_the_run(mbit: int) -> None:
-    line = announced(planned_run("1b", overrides={"pipeline.stages": 6, "sync.uplink_mbit": mbit}), 1e15)
-    assert "a day" in line
-    assert 0.6 < sizes_in(line)[-2] / (mbit * 125_000 * 86_400) < 1
+    manifest = planned_run("1b", overrides={"pipeline.stages": 6, "sync.uplink_mbit": mbit})
+    (line,) = (line for line in pipeline_lines(manifest, flops={"PCs": 1e15}) if "a day" in line)
+    assert 0.6 < sizes_in(line)[0] / (mbit * 125_000 * 86_400) < 1
+
+
+@pytest.mark.parametrize("lora_rank", [0, 4])
+def test_the_size_of_a_stage_counts_only_its_trained_parameters(lora_rank: int) -> None:
+    manifest = planned_run("3m", overrides={"pipeline.stages": 4})
+    manifest = manifest.model_copy(update={"inner": manifest.inner.model_copy(update={"lora_rank": lora_rank})})
+    assert trained_per_stage(manifest) == [count_trained(model_shapes(manifest, stage)) for stage in manifest.stages]
+
+
+def test_a_very_large_batch_gets_larger_microbatches() -> None:
+    assert planned_run("100m", overrides={"pipeline.stages": 4, "inner.step_sequences": 4096}).batch_sequences == 4096
