@@ -53,10 +53,10 @@ def _first_bytes(manifest: Manifest, *, published_factor: float = 1) -> float:
     # A fine-tune of all weights changes them too little for a quantized snapshot.
     is_quantized = manifest.may_quantize_snapshots and (manifest.inner.lora_rank or not manifest.initial_state.files)
     snapshot = (quantized_weights.BYTES_PER_WEIGHT if is_quantized else 4) * manifest.num_trained
-    return first_data_bytes(manifest) + (published_factor * published + snapshot) / len(manifest.parts)
+    return _first_data_bytes(manifest) + (published_factor * published + snapshot) / len(manifest.parts)
 
 
-def first_data_bytes(manifest: Manifest) -> float:
+def _first_data_bytes(manifest: Manifest) -> float:
     """The part of `first_download_bytes` that is not weights."""
     model = manifest.model
     heldout = manifest.data.heldout_tokens * token_dtype(model.vocab_size).itemsize

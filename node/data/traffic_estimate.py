@@ -45,7 +45,7 @@ def daily_traffic(
     snapshots = 4 * manifest.num_trained * seconds / manifest.sync.snapshot_interval_s
     if tokens_per_s is None:
         tokens_per_s = FAST_GPU_FLOPS / (FLOPS_PER_WEIGHT * manifest.num_parameters)
-    text = text_bytes(manifest, control, num_tokens=seconds * tokens_per_s)
+    text = _text_bytes(manifest, control, num_tokens=seconds * tokens_per_s)
     total = manifest.num_partners * per_partner + snapshots + DIRECTORY_BYTES_PER_DAY * days + text
     return TrafficEstimate(per_partner, text, total)
 
@@ -55,7 +55,7 @@ def directory_bytes_per_s(num_records: int) -> float:
     return DIRECTORY_BYTES_PER_DAY * min(1.0, math.pow(num_records / 32, 2 / 3)) / 86_400
 
 
-def text_bytes(manifest: Manifest, control: Control | None, *, num_tokens: float) -> float:
+def _text_bytes(manifest: Manifest, control: Control | None, *, num_tokens: float) -> float:
     """The download for training on this many tokens, or the whole dataset if a peer has room for it. It is never more than
     the whole dataset, if its size is known.
 

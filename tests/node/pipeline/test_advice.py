@@ -34,7 +34,10 @@ SETTINGS = {
 CASES: dict[str, tuple[list[int], dict[str, Any]]] = {
     "mostly backups": ([1, 3, 2], {"sync__snapshot_interval_s": 50.0}),
     "mostly activations": ([1, 3], {"pipeline__codec": "bf16", "pipeline__stages": 4, "model__num_layers": 4}),
-    "skipping": ([1] * 4, {"pipeline__stages": 4, "model__num_layers": 4, "pipeline__skip_ratio": 0.25}),
+    "skipping": (
+        [1] * 4,
+        {"pipeline__stages": 4, "model__num_layers": 4, "pipeline__skip_ratio": 0.25, "pipeline__skipping": "always"},
+    ),
     "replicas": ([1] * 4, {"pipeline__stages": 2, "model__num_layers": 2}),
     "replicas with backups": (
         [1] * 4,

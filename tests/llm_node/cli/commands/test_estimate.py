@@ -161,7 +161,7 @@ def test_a_published_model_needs_no_weights_and_adapters_need_less_traffic(
     config = shape | {"model_type": "llama", "num_attention_heads": 4, "max_position_embeddings": 512}
     config |= {"rms_norm_eps": 1e-5}
     (tmp_path / "config.json").write_text(json.dumps(config))
-    monkeypatch.setattr("node.data.traffic_estimate.text_bytes", lambda manifest, control, num_tokens: 0.0)
+    monkeypatch.setattr("node.data.traffic_estimate._text_bytes", lambda manifest, control, num_tokens: 0.0)
     whole, adapters = (estimated(f"--model={tmp_path}", f"--lora={rank}")["peer"] for rank in (0, 4))
     assert (
         adapters["daily_traffic_bytes"] - DIRECTORY_BYTES_PER_DAY
