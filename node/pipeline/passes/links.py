@@ -109,8 +109,12 @@ class NetworkLinks:
             peers = (fastest or others[:1]) if target == self._own else [target]
             seconds = min(PROBE_S / len(peers), self._probe_bytes / max(1.0, *map(self._speed, peers)))
             sizes = {peer: max(int(seconds * self._speed(peer)), MIN_PROBE_BYTES) for peer in peers}
-            with contextlib.suppress(LlmNodeError, TimeoutError):  # a link without results is published with speed 0
-                self._results[target].append(await self._probe(sizes))
+            results = self._results[target]  # a link without results is published with speed 0
+            try:
+                results.append(await self._probe(sizes))
+            except (LlmNodeError, TimeoutError):
+                if results:  # otherwise a link that has become too slow for its probes would keep its old speed
+                    results.popleft()
 
     def _speed(self, peer: PeerId) -> float:
         return max((bytes_per_s for _, bytes_per_s in self._results[peer]), default=0.0)

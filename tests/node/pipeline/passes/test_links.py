@@ -108,3 +108,12 @@ async def test_a_probe_with_too_many_bytes_is_a_violation(caplog: Log) -> None:
 async def test_a_record_holds_a_limited_number_of_links() -> None:
     async with measuring(MemoryNetwork(link=FAST), MAX_LINKS + 4) as session:
         assert len(session.progress.links) == MAX_LINKS
+
+
+@virtual
+async def test_a_link_that_has_become_too_slow_for_its_probes_is_measured_with_smaller_ones() -> None:
+    network = MemoryNetwork(link=FAST)
+    async with measuring(network, 2) as session:
+        set_link(network, peer_id(0), peer_id(1), LinkSpec(latency_s=0.05, bytes_per_s=4e3))
+        await asyncio.sleep(2 * MAX_PROBES * PAUSE_S)
+        assert speeds(session, 1) == pytest.approx([4e3], rel=0.05)
