@@ -1,7 +1,7 @@
 """Loads the C libraries.
 
 The libraries are compiled when the package is built (see pyproject.toml). Without a C compiler they are missing.
-The kernels then use slower torch code, and the peer makes no pipeline plans.
+The kernels then use slower torch code, and the pipeline planner tries fewer plans.
 They are loaded with ctypes and do not use Python's API, so the same files work with every version of Python.
 """
 

@@ -30,7 +30,7 @@ _EXTRAS = {
     "plots": ("matplotlib",),
 }
 _ROOT = Path(kernels.__file__).parents[1]
-_KERNELS = {"lattice_ops": _ROOT / "kernels", "simulate": _ROOT / "node" / "learners" / "pipeline" / "planning"}
+_KERNELS = {"lattice_ops": _ROOT / "kernels", "simulate": _ROOT / "node" / "pipeline" / "planning"}
 if platform.machine() == "x86_64" and sys.platform == "linux":
     _KERNELS["int8"] = _ROOT / "kernels"
 
@@ -58,7 +58,7 @@ def check_kernels() -> Finding:
         return Finding("kernels", "failure", escaped(f"a native kernel cannot be loaded ({error})"), repair_remedy())
     if missing:
         effects = dict.fromkeys(
-            "this peer cannot plan pipelines" if name == "simulate" else "training is slower" for name in missing
+            "pipeline plans may be worse" if name == "simulate" else "training is slower" for name in missing
         )
         text = f"not compiled: {', '.join(missing)}; {', and '.join(effects)}"
         return Finding("kernels", "warning", text, f"install a C compiler, then {repair_remedy()}")

@@ -49,13 +49,11 @@ class ProposedPlacement:
         stages: lists every machine.
         before_s: expected seconds for `pipeline.microbatches` micro-batches at present; infinite if a stage is missing.
         after_s: the same with `stages`.
-        employs_spare: whether more machines get work, and the pipeline does not become slower.
     """
 
     stages: Holdings
     before_s: float
     after_s: float
-    employs_spare: bool
 
 
 async def plan_placement(
@@ -171,9 +169,7 @@ class _PlacementSearch(Annealing[Holdings]):
         self.run(max_moves=min(useful, MAX_MOVES, affordable))
         before_s = math.inf if self._missing else self._simulated(*self._present.values())[0]
         after_s, _ = self._simulated(*self._best.values())
-        has_grown = sum(map(bool, self._best.values())) > sum(map(bool, self._present.values()))
-        employs_spare = has_grown and after_s <= (1.0 + SPARE_TOLERANCE) * before_s
-        return ProposedPlacement(stages=self._best, before_s=before_s, after_s=after_s, employs_spare=employs_spare)
+        return ProposedPlacement(stages=self._best, before_s=before_s, after_s=after_s)
 
     def _try(self, held: Holdings, limit: float, /) -> None:
         if all(not own or self._offers[machine].memory.fits(own) for machine, own in held.items()):

@@ -36,7 +36,7 @@ def test_missing_and_damaged_kernels(tmp_path: Path, monkeypatch: Patch, is_dama
 def test_a_missing_planner_is_a_warning(tmp_path: Path, monkeypatch: Patch) -> None:
     monkeypatch.setattr(installation, "_KERNELS", {"simulate": tmp_path})
     finding = check_kernels()
-    assert (finding.level, finding.text) == ("warning", "not compiled: simulate; this peer cannot plan pipelines")
+    assert (finding.level, finding.text) == ("warning", "not compiled: simulate; pipeline plans may be worse")
 
 
 def test_a_missing_extra_is_named(monkeypatch: Patch) -> None:

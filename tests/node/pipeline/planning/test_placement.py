@@ -125,7 +125,8 @@ def test_a_missing_stage_goes_to_the_machine_that_has_its_weights() -> None:
 
 def test_a_newcomer_relieves_the_busiest_machine_with_few_moves() -> None:
     found = propose(run_of(6), dict.fromkeys("abc", Offered(6)), {"a": [0, 1], "b": [2, 3, 4, 5]})
-    assert (counts(found), found.employs_spare) == ([2, 2, 2], True)
+    assert counts(found) == [2, 2, 2]
+    assert found.after_s < found.before_s
     assert len(found.stages["a"] - {0, 1}) + len(found.stages["b"] - {2, 3, 4, 5}) <= 1
 
 
