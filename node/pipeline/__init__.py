@@ -1,4 +1,4 @@
 """Pipeline parallelism, for models that are too large for one peer (docs/pipeline.md).
 
-Start with steps.py, which runs the iterations for the round loop, and go on to server.py for one task.
+Start with controller.py, which decides what a machine does. steps.py runs the iterations, and passes/server.py one task.
 """

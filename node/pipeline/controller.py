@@ -127,6 +127,7 @@ class MachineFacts:
     time_left_s: float = math.inf
     """0 once the run is about to end."""
     is_run_over: bool = False
+    has_bootstrap_node: bool = True
     are_links_known: bool = True
     planned: PlanResult | None = None
     backups: frozenset[int] = frozenset()
@@ -192,6 +193,8 @@ class ControllerState:
     """On the leader, the earlier placement, while stages move to a faster one."""
     due_since_s: Mapping[int, float] = field(default_factory=dict)
     """Since when each of this machine's stages should have started."""
+    unattended: frozenset[int] = frozenset()
+    """Stages that were finishing without the bootstrap node. If that node returns, they offer their final weights again."""
     incomplete_since_s: float = math.inf
     slow_since_s: float = math.inf
     """Since when all plans have been at least MIN_SPEEDUP times as fast as the present placement."""
@@ -243,7 +246,8 @@ def _peer_action(state: ControllerState, facts: MachineFacts, stage: int) -> Sta
     must_go = is_displaced or facts.has_wrong_recipe
     is_loaded = phase in (StagePhase.WAITING, StagePhase.TRAINING)
     is_outdated = is_loaded and own.running[stage] < min(own.copies.get(stage, 0), needed.get(facts.name, 0))
-    is_needed_again = StagePhase.WAITING in facts.phases.values() and not facts.has_done_rounds
+    lacks_approval = stage in state.unattended and facts.has_bootstrap_node and not facts.is_run_over
+    is_needed_again = (lacks_approval or StagePhase.WAITING in facts.phases.values()) and not facts.has_done_rounds
     return _first(
         (is_running and (must_go or is_outdated), StageAction.STOP),
         (is_running and stage in facts.out_of_step, StageAction.REJOIN),
@@ -341,12 +345,14 @@ def remember(state: ControllerState, facts: MachineFacts) -> ControllerState:
         ]
         if waits and max(waits)[0] > waited_s[stage]:
             awaited[stage] = max(waits)
+    finishing = {stage for stage, phase in facts.phases.items() if phase is StagePhase.FINISHING}
     placements = [state.placement, *(view.placement for view in facts.machines.values() if view.status != "gone")]
     return replace(
         state,
         heard=heard,
         waited_s=waited_s,
         awaited=awaited,
+        unattended=state.unattended.intersection(facts.phases).union(() if facts.has_bootstrap_node else finishing),
         placement=max(placements, key=lambda each: (each.number, len(each.stages), sorted(each.stages.items()))),
         leaving_since_s=min(state.leaving_since_s, facts.now_s) if facts.wish else math.inf,
         now_s=facts.now_s,

@@ -303,6 +303,7 @@ class StageMachine(Participant):
             backup_interval_s=max_lag(self.session.run) * self.node.facts.times.newest_s,
             time_left_s=self._time_left_s(),
             is_run_over=self._is_run_over(),
+            has_bootstrap_node=bool(self.session.run.bootstrap_record),
             are_links_known=has_links or now_s >= self._links_known_at_s + LINKS_TIMEOUT_S,
             planned=planned,
             backups=backup_stages(offers, held).get(self._name, frozenset()),

@@ -1,10 +1,19 @@
 """The controllers of several machines never drop the newest weights of a stage, and the run always goes on. No torch is needed."""
 
 import random
+from dataclasses import replace
 
 import pytest
 
-from node.pipeline.controller import DELIVERY_S, ControllerState, MachineFacts, MachineView, StageAction, reconcile
+from node.pipeline.controller import (
+    DELIVERY_S,
+    ControllerState,
+    MachineFacts,
+    MachineView,
+    StageAction,
+    StagePhase,
+    reconcile,
+)
 from protocol.run.records import MAX_MACHINES, MAX_STAGES, Placement, StageMemory
 from tests.node.pipeline.controlled_swarm import MAX_DELAY, STAGES, ControlledMachine, ControlledSwarm
 
@@ -250,3 +259,26 @@ def test_the_leader_makes_a_valid_placement_from_the_largest_false_one(num_machi
         backup_interval_s=1.0,
     )
     assert reconcile(ControllerState(), facts)[0].holders(40) == {names[4]}
+
+
+@pytest.mark.parametrize("was_online", [False, True])
+def test_a_finished_stage_starts_again_only_if_the_bootstrap_node_has_missed_its_end(was_online: bool) -> None:
+    view = MachineView(
+        status="ready",
+        memory=StageMemory(stage_bytes=[1, 1], room_bytes=2, overhead_bytes=0),
+        saved={0: 9, 1: 9},
+        placement=Placement(number=1, stages={"aaaaaaaa": [0, 1]}),
+    )
+    facts = MachineFacts(
+        now_s=0.0,
+        name="aaaaaaaa",
+        machines={"aaaaaaaa": view},
+        has_room=True,
+        transfer_s={0: 1.0, 1: 1.0},
+        step_s=1.0,
+        backup_interval_s=100.0,
+        phases={0: StagePhase.FINISHING, 1: StagePhase.FINISHING},
+    )
+    state, _ = reconcile(ControllerState(), replace(facts, has_bootstrap_node=was_online))
+    _, actions = reconcile(state, replace(facts, phases={0: StagePhase.DONE, 1: StagePhase.FINISHING}))
+    assert actions.stages == (() if was_online else ((StageAction.FREE, 0),))

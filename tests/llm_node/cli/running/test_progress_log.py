@@ -161,7 +161,7 @@ async def test_a_machine_with_several_stages_is_shown_once(run: Run, tmp_path: P
         assert "1 other peer " in text
     assert {each.peer for each in status.peers} == {key_of(name).peer_id for name in swarm.peers}
     assert status.pipeline is not None
-    assert [len(path) for path in status.pipeline.paths] == [3, 3]
+    assert [len(path) for path in status.pipeline.paths] == [4, 4]
     assert status.pipeline.bottleneck is not None
 
 
