@@ -53,7 +53,7 @@ def stage_learner(
     return StageLearner(
         StageTrainer(manifest, initial_model(manifest, stage, store, recipe=recipe), recipe=recipe),
         session=Mock(spec=["compute"]),
-        source=_no_source(),
+        source=Mock(spec=["state_dict"], state_dict=dict),
         heldout=np.zeros(0, dtype=np.uint16),
         uplink=Uplink(),
     )
