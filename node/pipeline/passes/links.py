@@ -2,7 +2,9 @@
 
 A probe sends about one payload to another machine, and waits for the confirmation. One receiver may be
 too slow to fill the uplink, so further probes go to several machines at once. Other traffic can only slow a
-probe down. So probes queue for the uplink like payloads, and the best of the latest results is published.
+probe down. So a machine takes part in one probe at a time, probes queue for the uplink like payloads, and
+the best of the latest results is published. The round trip that is subtracted is the shortest of them all,
+because a delayed ping would make a link seem fast.
 
 Real payloads are not timed, because a placement also needs the links that carry none yet.
 """
@@ -11,7 +13,7 @@ import asyncio
 import contextlib
 from collections import defaultdict, deque
 from collections.abc import Collection, Iterable, Mapping
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 from pydantic import Field
 
@@ -40,7 +42,6 @@ PAUSE_S = 30.0
 """Between two probes, once all links are known."""
 POLL_INTERVAL_S = 1.0
 NUM_RECEIVERS = 3
-NUM_PINGS = 2
 PROBE_TIMEOUT_S = 10.0
 MAX_BYTES_PER_S = 1e10
 
@@ -58,6 +59,26 @@ def are_links_known(records: Collection[PeerRecord], stages: range) -> bool:
     return all(len(machines & own) >= min(len(machines), MAX_LINKS // 3) for own in tried)
 
 
+class ProbeResult(NamedTuple):
+    """`transfer_s` lasts until the bytes are confirmed."""
+
+    num_bytes: int
+    transfer_s: float
+    round_trip_s: float
+
+
+def link_note(peer: PeerId, results: Collection[ProbeResult]) -> LinkNote:
+    """The speed is 0 without results. Small probes do not count beside large ones, because rate limiters let bursts pass."""
+    round_trip_s = min((result.round_trip_s for result in results), default=0.0)
+    # If a transfer took hardly longer than the round trip, the difference is mostly noise.
+    speeds = (
+        num_bytes / max(transfer_s - round_trip_s, 0.1 * transfer_s, num_bytes / MAX_BYTES_PER_S)
+        for num_bytes, transfer_s, _ in results
+        if 2 * num_bytes > max(results).num_bytes
+    )
+    return LinkNote(peer=tail_of(peer), latency_s=round_trip_s / 2, bytes_per_s=max(speeds, default=0.0))
+
+
 class NetworkLinks:
     """Publishes the links of a machine in its record, and answers the probes of other machines."""
 
@@ -68,8 +89,9 @@ class NetworkLinks:
         self._own = self._transport.peer_id
         self._uplink = uplink
         self._probe_bytes = min(ActivationCodec.of_run(node.facts.manifest).mean_bytes, MAX_PROBE_BYTES)
-        self._results = defaultdict[PeerId, deque[tuple[float, float]]](lambda: deque(maxlen=MAX_PROBES))
-        """The latency and the speed of the latest probes, by receiver. Our own id stands for several receivers."""
+        self._results = defaultdict[PeerId, deque[ProbeResult]](lambda: deque(maxlen=MAX_PROBES))
+        """By receiver. Our own id stands for several receivers."""
+        self._probing = asyncio.Lock()
         self._transport.handle(PROBE_PROTOCOL, self._serve)
 
     async def run(self) -> None:
@@ -89,12 +111,7 @@ class NetworkLinks:
             elif targets and turn != int(loop.time() / PAUSE_S):
                 turn = int(loop.time() / PAUSE_S)
                 await self._measure([targets[turn % len(targets)]], others)
-            self._progress.links = [
-                LinkNote(
-                    peer=tail_of(peer), latency_s=min(results, default=(0.0, 0.0))[0], bytes_per_s=self._speed(peer)
-                )
-                for peer, results in self._results.items()
-            ]
+            self._progress.links = [link_note(peer, results) for peer, results in self._results.items()]
             await asyncio.sleep(POLL_INTERVAL_S)
 
     def _receivers(self) -> list[PeerId]:
@@ -109,7 +126,7 @@ class NetworkLinks:
             peers = (fastest or others[:1]) if target == self._own else [target]
             seconds = min(PROBE_S / len(peers), self._probe_bytes / max(1.0, *map(self._speed, peers)))
             sizes = {peer: max(int(seconds * self._speed(peer)), MIN_PROBE_BYTES) for peer in peers}
-            results = self._results[target]  # a link without results is published with speed 0
+            results = self._results[target]
             try:
                 results.append(await self._probe(sizes))
             except (LlmNodeError, TimeoutError):
@@ -117,28 +134,31 @@ class NetworkLinks:
                     results.popleft()
 
     def _speed(self, peer: PeerId) -> float:
-        return max((bytes_per_s for _, bytes_per_s in self._results[peer]), default=0.0)
+        return link_note(peer, self._results[peer]).bytes_per_s
 
-    async def _probe(self, sizes: Mapping[PeerId, int]) -> tuple[float, float]:
-        """Send this many bytes to each machine at the same time. Returns the latency and the total speed."""
+    async def _probe(self, sizes: Mapping[PeerId, int]) -> ProbeResult:
+        """Send this many bytes to each machine at the same time."""
         num_bytes = sum(sizes.values())
         async with contextlib.AsyncExitStack() as stack:
             stack.callback(await self._uplink.acquire(num_bytes, hop=0))
             await stack.enter_async_context(asyncio.timeout(PROBE_TIMEOUT_S))
-            streams = [await stack.enter_async_context(await self._transport.open(p, PROBE_PROTOCOL)) for p in sizes]
-            pings = [await asyncio.gather(*map(_send, streams)) for _ in range(NUM_PINGS)]
-            seconds = max(await asyncio.gather(*map(_send, streams, sizes.values())))
-        round_trip_s = min(map(min, pings))
-        # If the transfer took hardly longer than the round trip, the difference is mostly noise.
-        sending_s = max(seconds - round_trip_s, 0.1 * seconds, num_bytes / MAX_BYTES_PER_S)
-        return min(round_trip_s / 2, PROBE_TIMEOUT_S), num_bytes / sending_s
+            streams = {p: await stack.enter_async_context(await self._transport.open(p, PROBE_PROTOCOL)) for p in sizes}
+            for peer in sorted([self._own, *sizes]):  # all machines lock in the same order, which prevents deadlocks
+                await (_send(streams[peer]) if peer in streams else stack.enter_async_context(self._probing))
+            pings = await asyncio.gather(*map(_send, streams.values()))
+            seconds = max(await asyncio.gather(*map(_send, streams.values(), sizes.values())))
+        return ProbeResult(num_bytes, seconds, min(*pings, PROBE_TIMEOUT_S))
 
     async def _serve(self, stream: Stream) -> None:
+        """The first of three messages takes the lock, the second is a ping, and the third has the bytes."""
         async with asyncio.timeout(PROBE_TIMEOUT_S):
-            for _ in range(NUM_PINGS + 1):
-                if num_bytes := (await read_message(stream, Probe)).num_bytes:
-                    await read_bulk(stream, num_bytes)
-                await write_message(stream, Probe())
+            await read_message(stream, Probe)
+            async with self._probing:
+                for _ in range(2):
+                    await write_message(stream, Probe())
+                    if num_bytes := (await read_message(stream, Probe)).num_bytes:
+                        await read_bulk(stream, num_bytes)
+            await write_message(stream, Probe())
 
 
 async def _send(stream: Stream, num_bytes: int = 0) -> float:

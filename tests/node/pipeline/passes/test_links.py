@@ -15,13 +15,16 @@ from node.pipeline.passes.links import (
     PROBE_PROTOCOL,
     NetworkLinks,
     Probe,
+    ProbeResult,
     are_links_known,
+    link_note,
 )
 from protocol.errors import LlmNodeError
 from protocol.run.records import MAX_LINKS, tail_of
 from protocol.simulated.links import LinkSpec
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
-from protocol.wire.messages import write_message
+from protocol.wire.messages import read_bulk, read_message, write_message
+from protocol.wire.transport import Stream
 from tests.node.pipeline.planning.swarms import Offered, records_of, run_of
 from tests.node.pipeline.records import peer_id, record
 from tests.protocol.samples import Log, offenders, set_link, virtual
@@ -117,3 +120,43 @@ async def test_a_link_that_has_become_too_slow_for_its_probes_is_measured_with_s
         set_link(network, peer_id(0), peer_id(1), LinkSpec(latency_s=0.05, bytes_per_s=4e3))
         await asyncio.sleep(2 * MAX_PROBES * PAUSE_S)
         assert speeds(session, 1) == pytest.approx([4e3], rel=0.05)
+
+
+@virtual
+async def test_delayed_pings_do_not_make_a_link_seem_fast() -> None:
+    network = MemoryNetwork(link=SLOW)
+
+    async def answer_pings_late(stream: Stream) -> None:
+        for _ in range(3):
+            num_bytes = (await read_message(stream, Probe)).num_bytes
+            await (read_bulk(stream, num_bytes) if num_bytes else asyncio.sleep(delay_s))
+            await write_message(stream, Probe())
+
+    async with measuring(network, 1) as session, MemoryTransport(network, peer_id(1)) as receiver:
+        receiver.handle(PROBE_PROTOCOL, answer_pings_late)
+        session.node.directory.peers[peer_id(1)] = record(1, None, role="machine", state="serving")
+        delay_s = 0.0
+        await asyncio.sleep(5.0)
+        delay_s = 1.0
+        await asyncio.sleep(2 * PAUSE_S)
+        assert speeds(session, 1) == pytest.approx([1e6], rel=0.05)
+
+
+def test_a_short_burst_does_not_count_beside_a_larger_probe() -> None:
+    link = link_note(peer_id(1), [ProbeResult(30_000, 0.01, 0.0), ProbeResult(100_000, 0.1, 0.0)])
+    assert link.bytes_per_s == pytest.approx(1e6)
+
+
+@virtual
+async def test_a_machine_takes_part_in_one_probe_at_a_time() -> None:
+    async with measuring(MemoryNetwork(link=FAST), 2) as session:
+        first, second = [await session.node.transport.open(peer_id(1), PROBE_PROTOCOL) for _ in range(2)]
+        async with first, second:
+            await write_message(first, Probe())
+            await write_message(second, Probe())
+            answer = asyncio.create_task(read_message(second, Probe))
+            for _ in range(2):
+                await asyncio.sleep(1.0)
+                assert not answer.done()
+                await write_message(first, Probe())
+            await answer
