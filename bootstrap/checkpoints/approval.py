@@ -462,7 +462,10 @@ class Approval:
         for each in (earlier.ledger, reached):
             ledger.merge(each)
         end = reached.model_dump(include={"is_final", "last_round", "num_length_changes"})
-        state = ledger.state.model_copy(update=end | {"num_steps": earlier.ledger.num_steps})
+        # Machines choose a stage's weights by their steps. If the run is extended, no backup may win against this model.
+        max_steps = max(ledger.num_steps, self._facts.ledger.num_steps)
+        ledger.num_steps = max_steps + 1 if self._manifest.stages else earlier.ledger.num_steps
+        state = ledger.state.model_copy(update=end)
         round = self._facts.total_rounds or earlier.round
         parts = [SnapshotRef(round=round, root=part.root, ledger=state) for part in earlier.parts]
         changes = {

@@ -38,6 +38,7 @@ from protocol.blobs.store import BlobDamagedError
 from protocol.errors import TransportError, UserError
 from protocol.identity import BlobId, Identity
 from protocol.run.invitations import Ticket
+from protocol.run.model_version import is_final
 from protocol.run.multiplexing import Multiplexer, StageTransport
 from protocol.run.records import SnapshotRef, reads_data
 from protocol.run.signed_manifest import SignedManifest
@@ -89,7 +90,8 @@ class StageJoining(Joining):
         stage = self._job.stage
         start = Start()
         await self._offers.view.refresh()
-        if saved and (ledger_in(saved).is_final or ledger_in(saved).num_steps >= self._job.backup.version(stage)):
+        is_result = saved is not None and is_final(ledger_in(saved), run.facts.control)
+        if saved and (is_result or ledger_in(saved).num_steps >= self._job.backup.version(stage)):
             await self._checkpoints.restore(self._state, saved)
             run.replace_ledger(ledger_in(saved))
             self._report_resumed()
