@@ -22,7 +22,7 @@ MIN_SKIPPING_SPEEDUP = 1.5
 """Skipping around slow machines must shorten an iteration by this factor. The run then needs about 1.4 times the steps for the
 same loss (tests/benchmarks/partial.py)."""
 MIN_MICROBATCHES = 24
-"""If the iterations have different parts of a pattern, at least this many micro-batches are simulated."""
+"""Iterations are simulated until their paths repeat, or until they have this many micro-batches together."""
 
 
 def _forward_flops(manifest: Manifest) -> tuple[list[float], float]:
@@ -59,7 +59,7 @@ def swarm_costs(records: Iterable[PeerRecord], manifest: Manifest, flops: Mappin
     up = _filled(rates.max(axis=1), manifest.sync.uplink_bytes_per_s)
     np.fill_diagonal(rates, 0.0)
     np.fill_diagonal(latency_s, 0.0)
-    # A downlink shows only if some sender is clearly faster. Otherwise it counts as at least as fast as the uplink.
+    # A downlink is measurable only if some sender is clearly faster. Otherwise it counts as at least as fast as the uplink.
     received = rates.max(axis=0)
     is_shown = (up[:, None] * (rates > 0.0)).max(axis=0) > 1.5 * received
     down = np.where(is_shown, received, np.maximum(received, up))
@@ -117,7 +117,7 @@ def transfers_s(costs: Costs, node: int) -> float:
 
 
 class Routing(NamedTuple):
-    """A pattern, its plans for some successive iterations, and their mean time, in which skipping has a surcharge."""
+    """A pattern, its plans for some successive iterations, and their mean time (× MIN_SKIPPING_SPEEDUP if it is optional)."""
 
     pattern: PathPattern
     plans: list[Plan]
@@ -148,10 +148,11 @@ def route(costs: Costs, held: Sequence[Collection[int]], *, pattern: PathPattern
     busy_s = [max(costs.forward_s[node] * work[node], transfers_s(costs, node)) for node in hosts]
     limit = costs.microbatches_per_node
     slowest_s = limit * len(partition[0]) / min(sum(1.0 / busy_s[peer] for peer in peers) for peers in partition)
-    origins = [peer for turn in range(limit) for peer in partition[0] if (turn + 1) * busy_s[peer] <= 1.1 * slowest_s]
+    starts = [(turn, p) for p in partition[0] for turn in range(limit) if (turn + 1) * busy_s[p] <= 1.1 * slowest_s]
     done_s = [*busy_s]
     paths = []
-    for number, peer in enumerate(origins, start=iteration * len(origins)):
+    # One peer's micro-batches have consecutive numbers, so that it uses all paths of the pattern.
+    for (_, peer), number in sorted(zip(starts, itertools.count(iteration * len(starts)))):
         path = [peer]
         for stage in pattern[number % len(pattern)][1:]:
             chosen, *others = partition[stage]

@@ -57,3 +57,9 @@ def test_the_search_keeps_the_lengths_of_the_paths() -> None:
     costs = swarm_costs([], RUN, {"a": 1e9, "b": 1e9, "c": 5e8, "slow stage": 1e8})
     plan, _ = improve(costs, route(costs, [{0, 1}, {2}, {2}, {3}], pattern=RUN.pipeline.patterns[1]), max_moves=300)
     assert Counter(map(len, plan.paths)) == {4: 3, 3: 5}
+
+
+def test_each_origin_sends_some_microbatches_through_the_whole_model() -> None:
+    costs = swarm_costs([], RUN, dict.fromkeys("abcd", 1e9))
+    plan = route(costs, [{0}, {0}, {0}, {1, 2, 3}], pattern=RUN.pipeline.patterns[1])
+    assert Counter(path[0] for path in plan.paths if len(path) == 4) == {0: 3, 1: 3, 2: 2}
