@@ -427,7 +427,7 @@ def _fields_of_kind(
             f"transformers computes this {model.family} model, and cannot run its layers on different peers; leave out "
             "--stages and use --lora, or choose a plain Llama, Mistral, Qwen 2 or Qwen 3 model"
         )
-    if is_pretrained:  # it has not learnt to do without some of its layers
+    if is_pretrained and "skipping" not in pipeline:  # it has not learnt to do without some of its layers
         pipeline = {"skip_ratio": 0.0} | pipeline
     return {"kind": "stages", "model": model, "pipeline": PipelineSpec(**pipeline)}
 

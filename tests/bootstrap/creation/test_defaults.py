@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from bootstrap.creation.defaults import inner_spec
-from bootstrap.creation.new_run import make_run, planned_run
+from bootstrap.creation.new_run import _fields_of_kind, make_run, planned_run
 from kernels.lattice import payload_bytes
 from model.architectures.presets import PRESETS
 from model.data.tokenizer import Tokenizer
@@ -96,3 +96,11 @@ def test_a_papers_method_is_fitted_to_a_short_run_unless_the_organiser_has_chose
     assert sync.outer == outer
     assert sync.pace_adapts == has_short_rounds
     assert sync.starting_round_s < 10.0 if has_short_rounds else sync.starting_round_s == 60.0
+
+
+@pytest.mark.parametrize(("given", "path_length"), [({}, 6), ({"skipping": "always"}, 4)])
+def test_a_pretrained_model_skips_stages_only_if_the_organiser_asks_for_it(
+    given: dict[str, str], path_length: int
+) -> None:
+    fields = _fields_of_kind(planned_run("10m").decoder, {"stages": 6, **given}, is_pretrained=True)
+    assert fields["pipeline"].path_length == path_length
