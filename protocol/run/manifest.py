@@ -393,7 +393,7 @@ class PipelineSpec(Section):
     """slow: two of three micro-batches skip the last stages, but only while their machines delay the others; always: each
     micro-batch skips some late stages, as in SkipPipe."""
     skip_ratio: float = Field(default=0.33, ge=0.0, le=0.5)
-    """Fraction of the stages that such a micro-batch skips; 0 turns skipping off."""
+    """Fraction of the stages that a shortened path leaves out; 0 turns skipping off."""
     codec: Literal["q4", "bf16"] = "q4"
     """Format of the data sent between stages. q4: about 4 bits per value; bf16: 16 bits, if bandwidth is not the limit."""
     microbatch_sequences: int = Field(default=4, ge=1, le=1024)
