@@ -71,7 +71,7 @@ class Averager:
                 identity=identity,
                 terms=Terms(run=run, attempts_per_round=2 * partners - 1, num_slices=num_slices, protocol=protocol),
                 capacity=UplinkCapacity(
-                    most=partners, num_optional=num_optional, num_slices=num_slices, config=config.uplink
+                    max_partners=partners, num_optional=num_optional, num_slices=num_slices, config=config.uplink
                 ),
                 config=config,
             )

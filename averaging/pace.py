@@ -32,7 +32,7 @@ def shortest_round_s(manifest: Manifest, config: PaceConfig = DEFAULT_CONFIG.pac
     """The limit for a new run. With it, a peer with `sync.uplink_mbit` can still finish one exchange in time."""
     num_payloads = max(manifest.num_needed_partners / config.fast_uplink_factor, 1 / manifest.exchange_rounds)
     round_s = max(num_payloads * _assumed_payload_s(manifest) / config.busy_fraction, config.shortest_s)
-    return min(_rounded_up(round_s), manifest.sync.planned_round_s)
+    return min(_round_up(round_s), manifest.sync.planned_round_s)
 
 
 def initial_round_s(
@@ -41,10 +41,10 @@ def initial_round_s(
     """The length of a round before anything is measured. `run_s` is the run's duration, or 0 if that is unknown."""
     serving_s = manifest.num_needed_partners * manifest.payload_bytes / uplink_bytes_per_s / config.busy_fraction
     paying_s = run_s / (config.max_periods * manifest.num_slices)
-    return min(_rounded_up(max(serving_s, paying_s, manifest.sync.shortest_round_s)), manifest.sync.planned_round_s)
+    return min(_round_up(max(serving_s, paying_s, manifest.sync.shortest_round_s)), manifest.sync.planned_round_s)
 
 
-def wanted_round_s(
+def target_round_s(
     manifest: Manifest,
     trainers: Iterable[PeerRecord],
     *,
@@ -76,7 +76,7 @@ def wanted_round_s(
     including_s = slow_s / (config.busy_fraction * manifest.exchange_rounds)
     useful_s = _enough_for(peers, lambda record: record.useful_round_s, fraction=0.5)
     paying_s = run_s / (config.max_periods * manifest.num_slices)
-    round_s = _rounded_up(max(serving_s, min(max(including_s, useful_s, paying_s), sync.planned_round_s)))
+    round_s = _round_up(max(serving_s, min(max(including_s, useful_s, paying_s), sync.planned_round_s)))
     return min(max(round_s, sync.shortest_round_s), config.longest_factor * sync.planned_round_s, 86_400.0)
 
 
@@ -91,5 +91,5 @@ def _assumed_payload_s(manifest: Manifest) -> float:
     return manifest.payload_bytes / manifest.sync.uplink_bytes_per_s
 
 
-def _rounded_up(seconds: float) -> float:
+def _round_up(seconds: float) -> float:
     return float(math.ceil(seconds)) if seconds >= 10.0 else math.ceil(10.0 * seconds) / 10.0

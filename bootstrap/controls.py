@@ -12,9 +12,9 @@ from pathlib import Path
 
 from bootstrap.amendments.amending import (
     AmendOptions,
-    amended,
+    apply_amendment,
     first_amendable_round,
-    moved_back_to,
+    rewind_to,
     with_length_and_data,
 )
 from bootstrap.amendments.length_change import Reached, reached_by
@@ -196,7 +196,7 @@ class Controls:
         return RoundTimes(self.manifest.sync, control.pace_changes)
 
     def amend(self, options: AmendOptions, *, is_node_running: bool = True) -> int:
-        """Change the run's settings; returns the round from which that holds. Raises like `amended`."""
+        """Change the run's settings; returns the round from which that holds. Raises like `apply_amendment`."""
         with self.file.locked() as control:
             self.check_may_sign(control)
             from_round = 0
@@ -204,7 +204,7 @@ class Controls:
                 control, from_round = self._with_length_and_data(control, options)
             if options != AmendOptions(length=options.length, data=options.data):
                 earliest = self._earliest_round(control, options, is_node_running=is_node_running)
-                control, from_round = amended(control, options, manifest=self.manifest, earliest=earliest)
+                control, from_round = apply_amendment(control, options, manifest=self.manifest, earliest=earliest)
             self.file.sign(control, self._identity)
             return from_round
 
@@ -256,8 +256,8 @@ class Controls:
             total = earliest_end(control.last_round, planned)
             if has_ended(control) or (total and round >= total - 1):
                 raise UserError(f"{self.manifest.name} has reached its end; `llm-node export FOLDER` writes the model")
-            wanted_s = DEFAULT_DECAY_FRACTION * times.elapsed_s(round) if in_s is None else in_s
-            wanted = times.after(round + 1, wanted_s) - (round + 1) - 1e-6  # a rounding error must not add a round
+            target_s = DEFAULT_DECAY_FRACTION * times.elapsed_s(round) if in_s is None else in_s
+            wanted = times.after(round + 1, target_s) - (round + 1) - 1e-6  # a rounding error must not add a round
             last_round = min(round + 1 + max(math.ceil(wanted), MIN_DECAY_ROUNDS), MAX_ROUND)
             if 0 < planned <= last_round:
                 raise UserError(f"the run ends after {planned} rounds anyway; choose a shorter --in")
@@ -277,7 +277,7 @@ class Controls:
                 raise UserError("there is no older checkpoint; `llm-node checkpoints` lists them")
             discarded = {"is_discarded": True, "pace_changes": control.pace_changes}
             due_round = first_amendable_round(self.times(control), self._latest_position(control))
-            control = moved_back_to(control, target, manifest=self.manifest, due_round=due_round)
+            control = rewind_to(control, target, manifest=self.manifest, due_round=due_round)
             place = kept.index(target)
             kept = [
                 each.model_copy(update=discarded) if n > place and not each.is_discarded else each

@@ -22,7 +22,7 @@ int is_supported(void) { return __builtin_cpu_supports("avx2") && __builtin_cpu_
 enum { BLOCK = 64 };
 enum { FP32, FP16, BF16 };
 static const float LARGEST = 127.0f;
-static const float LEAST_PEAK = 1e-30f;
+static const float MIN_PEAK = 1e-30f;
 
 /* ---- rounding and rescaling */
 
@@ -83,7 +83,7 @@ void round_rows(const void *x, const float *factors, int8_t *values, float *scal
 #pragma omp parallel for num_threads(threads) schedule(guided)
     for (int64_t r = 0; r < rows; r++) {
         __m256 row[width / 8];
-        __m256 peak = _mm256_set1_ps(LEAST_PEAK);
+        __m256 peak = _mm256_set1_ps(MIN_PEAK);
         for (int64_t at = 0; at < width; at += BLOCK) {
             __m256 v[8];
             UNROLLED for (int i = 0; i < 8; i++) v[i] = load(x, r * width + at + 8 * i, dtype);
@@ -106,7 +106,7 @@ void round_columns(const void *x, const float *factors, int8_t *values, float *s
     for (int64_t first = 0; first < width; first += share) {
         const int64_t count = MIN(share, width - first) / 8;
         __m256 peaks[count], inverses[count];
-        for (int64_t i = 0; i < count; i++) peaks[i] = _mm256_set1_ps(LEAST_PEAK);
+        for (int64_t i = 0; i < count; i++) peaks[i] = _mm256_set1_ps(MIN_PEAK);
         for (int64_t r = 0; r < rows; r++)
             for (int64_t i = 0; i < count; i++)
                 peaks[i] = larger(peaks[i], load(x, r * width + first + 8 * i, dtype) * factors[r]);

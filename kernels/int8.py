@@ -4,9 +4,9 @@ A matrix is rounded row by row, with one scale per row. Trained models have a fe
 large as the rest, which would leave the others no bits. So each row is first rotated by a Hadamard transform in blocks
 of 64 values (QuaRot, arXiv 2404.00456). The rotation R is orthogonal and its own inverse.
 
-    output           = x · Wᵀ = (x R) · (W R)ᵀ      `times_transposed`
-    input gradient   = g · W  = (g · (W R)) R       `times`
-    weight gradient  = gᵀ · x = (gᵀ · (x R)) R      `times`
+    output           = x · Wᵀ = (x R) · (W R)ᵀ      `matmul_transposed`
+    input gradient   = g · W  = (g · (W R)) R       `matmul`
+    weight gradient  = gᵀ · x = (gᵀ · (x R)) R      `matmul`
 
 So the backward pass needs only the rounded x and W. Their scales lie along the inner dimension there, and are multiplied
 into g before it is rounded. On x86 CPUs, kernels/int8.c does the work.
@@ -30,7 +30,7 @@ from kernels.native import library_named
 _BLOCK = 64
 _DTYPES = torch.float32, torch.float16, torch.bfloat16
 _LARGEST = 127.0
-_LEAST_PEAK = 1e-30
+_MIN_PEAK = 1e-30
 _TILE_ROWS = 6
 _TILE_COLUMNS = 16
 _BLOCK_ROWS = 192
@@ -42,55 +42,55 @@ _GPU_MULTIPLE = 32
 """GPUs need more than 16 rows, and sizes that are multiples of 8."""
 
 
-class Rounded(NamedTuple):
+class Int8Matrix(NamedTuple):
     """A matrix [M, K] whose rows are rotated and rounded: int8 `values` [M, K], and fp32 `scales` [M]."""
 
     values: Tensor
     scales: Tensor
 
 
-def rounded(x: Tensor) -> Rounded:
+def quantize(x: Tensor) -> Int8Matrix:
     """Rotate and round the rows of `x` [M, K]. A row that is not finite gets a scale that is not finite."""
     if _is_native(x, x.shape[1]):
-        return Rounded(*_round_natively(x, None))
+        return Int8Matrix(*_native_quantize(x, None))
     if not x.is_cpu or torch.compiler.is_compiling():
-        return Rounded(*_round_rows(_rotated(x)))
+        return Int8Matrix(*_quantize_rows(_rotate(x)))
     # A CPU rounds in fp32, and a peer that streams has no room for a whole matrix in that dtype.
-    result = Rounded(torch.empty(x.shape, dtype=torch.int8), torch.empty(len(x)))
+    result = Int8Matrix(torch.empty(x.shape, dtype=torch.int8), torch.empty(len(x)))
     for start in range(0, len(x), _BLOCK_ROWS):
         rows = slice(start, start + _BLOCK_ROWS)
-        result.values[rows], result.scales[rows] = _round_rows(_rotated(x[rows].float()))
+        result.values[rows], result.scales[rows] = _quantize_rows(_rotate(x[rows].float()))
     return result
 
 
-def times_transposed(a: Rounded, b: Rounded, *, dtype: torch.dtype) -> Tensor:
+def matmul_transposed(a: Int8Matrix, b: Int8Matrix, *, dtype: torch.dtype) -> Tensor:
     """a [M, K] · b [N, K]ᵀ → [M, N] of the given dtype."""
-    sums = integer_product(a.values, b.values.T)
+    sums = integer_matmul(a.values, b.values.T)
     if _is_native(sums, sums.shape[1]):
-        return _rescale_natively(sums, a.scales, b.scales).to(dtype)
+        return _native_rescale(sums, a.scales, b.scales).to(dtype)
     return (sums * a.scales[:, None] * b.scales).to(dtype)
 
 
-def times(a: Tensor, b: Rounded) -> Tensor:
+def matmul(a: Tensor, b: Int8Matrix) -> Tensor:
     """a [M, N] · b [N, K] → [M, K], in the dtype of `a`. That may be the transpose of a contiguous matrix."""
     if _is_native(a, a.shape[1] if a.is_contiguous() else a.shape[0], b.values.shape[1]):
-        values, scales = _round_natively(a, b.scales)
-        return _rescale_natively(integer_product(values, b.values), scales, None).to(a.dtype)
-    values, scales = _round_rows(a * b.scales)
-    return _rotated((integer_product(values, b.values) * scales[:, None]).to(a.dtype))
+        values, scales = _native_quantize(a, b.scales)
+        return _native_rescale(integer_matmul(values, b.values), scales, None).to(a.dtype)
+    values, scales = _quantize_rows(a * b.scales)
+    return _rotate((integer_matmul(values, b.values) * scales[:, None]).to(a.dtype))
 
 
-def integer_product(a: Tensor, b: Tensor) -> Tensor:
+def integer_matmul(a: Tensor, b: Tensor) -> Tensor:
     """int8 [M, K] · int8 [K, N] → int32 [M, N]. Each may be the transpose of a contiguous matrix."""
     if a.is_cpu:
-        return (_cpu_product() if _is_native(a) else torch._int_mm)(a, b)
+        return (_cpu_matmul() if _is_native(a) else torch._int_mm)(a, b)
     more_rows, more_inner, more_columns = (-size % _GPU_MULTIPLE for size in (*a.shape, b.shape[1]))
     left = F.pad(a, (0, more_inner, 0, more_rows)) if more_rows or more_inner else a
     right = F.pad(b.T, (0, more_inner, 0, more_columns)) if more_columns or more_inner else b.T
     return torch._int_mm(left.contiguous(), right.contiguous().T)[: len(a), : b.shape[1]]  # the only fast layout
 
 
-def has_exact_sums(device: torch.device, product: Callable[[Tensor, Tensor], Tensor] = integer_product) -> bool:
+def has_exact_sums(device: torch.device, product: Callable[[Tensor, Tensor], Tensor] = integer_matmul) -> bool:
     """Whether the device has int8 products, and their sums are exact. Some kernels for CPUs saturate at 16 bits."""
     a, b = torch.randint(-127, 128, (2, 64, 64), dtype=torch.int8, generator=torch.Generator().manual_seed(0))
     a[0] = b[0] = b[:, 0] = a[:, 0] = 127
@@ -105,13 +105,13 @@ def has_exact_sums(device: torch.device, product: Callable[[Tensor, Tensor], Ten
         return False
 
 
-def _round_rows(x: Tensor) -> tuple[Tensor, Tensor]:
+def _quantize_rows(x: Tensor) -> tuple[Tensor, Tensor]:
     x = x.float()  # in bf16, the largest value could round to 128
-    scales = x.abs().amax(dim=1).clamp(min=_LEAST_PEAK) / _LARGEST
+    scales = x.abs().amax(dim=1).clamp(min=_MIN_PEAK) / _LARGEST
     return (x / scales[:, None]).round().to(torch.int8), scales
 
 
-def _rotated(x: Tensor) -> Tensor:
+def _rotate(x: Tensor) -> Tensor:
     size = math.gcd(x.shape[1], _BLOCK)
     indices = torch.arange(size, device=x.device)
     is_negative = torch.full_like(indices, _PARITIES) >> (indices[:, None] & indices) & 1
@@ -141,7 +141,7 @@ def _call(name: str, *arguments: Tensor | int | None) -> None:
     getattr(_library(), name)(*values)
 
 
-def _round_natively(x: Tensor, factors: Tensor | None) -> tuple[Tensor, Tensor]:
+def _native_quantize(x: Tensor, factors: Tensor | None) -> tuple[Tensor, Tensor]:
     """Round the rows of `x` [M, N] times `factors` [N]; without factors, those of the rotated `x`."""
     is_transposed = factors is not None and not x.is_contiguous()
     stored = (x.T if is_transposed else x).contiguous()
@@ -152,15 +152,15 @@ def _round_natively(x: Tensor, factors: Tensor | None) -> tuple[Tensor, Tensor]:
     return values.T if is_transposed else values, scales
 
 
-def _rescale_natively(sums: Tensor, row_scales: Tensor, column_scales: Tensor | None) -> Tensor:
+def _native_rescale(sums: Tensor, row_scales: Tensor, column_scales: Tensor | None) -> Tensor:
     sums = sums.contiguous()
     _call("rescale", sums, row_scales, column_scales, *sums.shape)
     return sums.view(torch.float32)
 
 
-def _multiply_natively(a: Tensor, b: Tensor) -> Tensor:
+def _native_matmul(a: Tensor, b: Tensor) -> Tensor:
     if more_columns := -b.shape[1] % _TILE_COLUMNS:
-        return _multiply_natively(a, F.pad(b, (0, more_columns)))[:, : b.shape[1]]
+        return _native_matmul(a, F.pad(b, (0, more_columns)))[:, : b.shape[1]]
     b = b.contiguous() if len(b) % _TILE_COLUMNS else b  # the kernel transposes only whole tiles
     sums = torch.empty(len(a), b.shape[1], dtype=torch.int32)
     are_transposed = [not each.is_contiguous() for each in (a, b)]
@@ -179,10 +179,10 @@ def _task_shape(num_rows: int, num_columns: int) -> tuple[int, int]:
 
 
 @functools.cache
-def _cpu_product() -> Callable[[Tensor, Tensor], Tensor]:
+def _cpu_matmul() -> Callable[[Tensor, Tensor], Tensor]:
     """torch's product if it is exact and faster than ours, as with AVX512-VNNI."""
     if not has_exact_sums(torch.device("cpu"), torch._int_mm):
-        return _multiply_natively
+        return _native_matmul
     matrix = torch.ones(256, 256, dtype=torch.int8)
 
     def seconds(product: Callable[[Tensor, Tensor], Tensor]) -> float:
@@ -190,5 +190,5 @@ def _cpu_product() -> Callable[[Tensor, Tensor], Tensor]:
         product(matrix, matrix.T)
         return time.thread_time() - started_s
 
-    products: list[Callable[[Tensor, Tensor], Tensor]] = [torch._int_mm, _multiply_natively]
+    products: list[Callable[[Tensor, Tensor], Tensor]] = [torch._int_mm, _native_matmul]
     return min(products, key=lambda product: min(seconds(product) for _ in range(3)))

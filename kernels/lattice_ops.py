@@ -29,7 +29,7 @@ from torch import Tensor
 from kernels import lattice
 from kernels.native import library_named
 
-_PIECE = 1 << 22
+_CHUNK = 1 << 22
 """Number of values that a thread processes at a time; a multiple of the block size."""
 _FIRST_DISTANCE = 2.0
 """Expected distance to the first partner, divided by the distance that θ moved in the round."""
@@ -65,7 +65,7 @@ def pack(theta: Tensor, base: Tensor, distance: Tensor, payload: Tensor, *, drif
     numel = theta.numel()
     if (library := _library()) is not None:
         vectors = theta, base, distance, payload, lattice.checksum_weights()
-        squares = _in_pieces(numel, functools.partial(library.llm_node_pack, *_pointers(*vectors), drift))
+        squares = _in_chunks(numel, functools.partial(library.llm_node_pack, *_pointers(*vectors), drift))
         return math.sqrt(sum(squares))
     squares_moved = _squares(theta - base)
     motion = _rms(squares_moved, numel)
@@ -89,7 +89,7 @@ def measure(base: Tensor, payloads: PayloadPair) -> Tensor:
     if (library := _library()) is not None:
         squares = torch.empty(lattice.num_blocks(base.numel()))
         vectors = base, *payloads, lattice.checksum_weights(), squares
-        _in_pieces(base.numel(), functools.partial(library.llm_node_measure, *_pointers(*vectors)))
+        _in_chunks(base.numel(), functools.partial(library.llm_node_measure, *_pointers(*vectors)))
         return squares
     difference, readable = _difference(base, *payloads)
     return torch.where(readable, _squares(difference), -1.0)
@@ -109,7 +109,7 @@ def average(theta: Tensor, base: Tensor, partners: Sequence[tuple[PayloadPair, f
         theirs = (ctypes.c_void_p * len(partners))(*_pointers(*(payloads.theirs for payloads, _ in partners)))
         fractions = (ctypes.c_float * len(partners))(*(fraction for _, fraction in partners))
         arguments = *_pointers(theta, base, lattice.checksum_weights()), ours, theirs, fractions, len(partners)
-        _in_pieces(theta.numel(), functools.partial(library.llm_node_average, *arguments))
+        _in_chunks(theta.numel(), functools.partial(library.llm_node_average, *arguments))
         return
     mean = base.clone()
     for payloads, fraction in partners:
@@ -148,12 +148,12 @@ def _library() -> ctypes.CDLL | None:
     if library is not None:
         pointer = ctypes.c_void_p
         number = ctypes.c_float
-        piece = [ctypes.c_int64] * 3
-        library.llm_node_pack.argtypes = [*[pointer] * 5, number, *piece]
+        chunk = [ctypes.c_int64] * 3
+        library.llm_node_pack.argtypes = [*[pointer] * 5, number, *chunk]
         library.llm_node_pack.restype = ctypes.c_double
-        library.llm_node_measure.argtypes = [*[pointer] * 5, *piece]
+        library.llm_node_measure.argtypes = [*[pointer] * 5, *chunk]
         library.llm_node_measure.restype = None
-        library.llm_node_average.argtypes = [*[pointer] * 6, ctypes.c_int32, *piece]
+        library.llm_node_average.argtypes = [*[pointer] * 6, ctypes.c_int32, *chunk]
         library.llm_node_average.restype = None
     return library
 
@@ -163,10 +163,10 @@ def _pointers(*tensors: Tensor) -> list[int]:
     return [tensor.data_ptr() for tensor in tensors]
 
 
-def _in_pieces(numel: int, work: Callable[[int, int, int], float]) -> list[float]:
-    """Call `work(begin, end, numel)` for all pieces, in as many threads as torch uses. C code runs without the GIL."""
-    begins = range(0, numel, _PIECE)
+def _in_chunks(numel: int, work: Callable[[int, int, int], float]) -> list[float]:
+    """Call `work(begin, end, numel)` for all chunks, in as many threads as torch uses. C code runs without the GIL."""
+    begins = range(0, numel, _CHUNK)
     if len(begins) == 1:
         return [work(0, numel, numel)]
     with ThreadPoolExecutor(min(torch.get_num_threads(), len(begins))) as threads:
-        return list(threads.map(lambda begin: work(begin, min(begin + _PIECE, numel), numel), begins))
+        return list(threads.map(lambda begin: work(begin, min(begin + _CHUNK, numel), numel), begins))

@@ -41,10 +41,10 @@ def open_cluster(options: PeerOptions) -> Iterator[Cluster | None]:
             cluster.close()
 
 
-def _gpus(wanted: str) -> list[int]:
+def _gpus(requested: str) -> list[int]:
     """The numbers of the GPUs that can train together. This uses none of their memory, because a pause may come first."""
     kind = best_device()
-    if wanted not in ("auto", kind) or is_cpu(kind) or not can_form_cluster(kind):
+    if requested not in ("auto", kind) or is_cpu(kind) or not can_form_cluster(kind):
         return []
     return [device.index for device in all_devices(kind)]
 

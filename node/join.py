@@ -16,7 +16,7 @@ from node.checkpoints.disk_check import check_blobs, check_large_files, repair_s
 from node.choose_devices import choose_devices
 from node.events import EventLog
 from node.limits.monitor import LimitsMonitor
-from node.peer.find_run import Wanted, enter_run
+from node.peer.find_run import JoinRequest, enter_run
 from node.peer.old_runs import remove_old_runs
 from node.peer.options import PeerOptions
 from node.peer.pausing import wait_for_quota
@@ -62,11 +62,11 @@ async def join(
         repair_small_files(home)
         await wait_for_quota(monitor, events)
         given = tuple(config.initial_peers)
-        wanted = Wanted(home, given, link, peer_options)
+        request = JoinRequest(home, given, link, peer_options)
         config = replace(
             config,
-            initial_peers=wanted.addresses,
-            cached_peers=wanted.cached_addresses,
+            initial_peers=request.addresses,
+            cached_peers=request.cached_addresses,
             link_relays=link.relays if link else (),
             public_nodes_file=home.public_nodes,
         )
@@ -79,10 +79,10 @@ async def join(
         monitor.watch(transport.traffic)
         events.info("connecting", "Connecting to the swarm")
         gate = Gate(transport)
-        if certificates := wanted.certificates(identity.peer_id):
+        if certificates := request.certificates(identity.peer_id):
             gate.present(identity, certificates[0])  # now, because nodes and relays ask for it first
         async with transport:
-            signed, certificate = await enter_run(transport, wanted, events=events)
+            signed, certificate = await enter_run(transport, request, events=events)
             gate.present(identity, certificate)
             folder = _remember_run(home, signed, given)
             events.write_to(folder / "events.jsonl")

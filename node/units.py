@@ -10,13 +10,15 @@ def count(number: float) -> str:
     """A number in full below ten thousand, then as 12.3k, 1.23M, 1.1B and so on."""
     if number < 9_999.5:
         return f"{number:,.0f}"
-    text = _scaled(number, ("k", "M", "B", "T"))
+    text = _format_with_unit(number, ("k", "M", "B", "T"))
     return text[:-1].rstrip("0").rstrip(".") + text[-1] if "." in text else text
 
 
 def size(num_bytes: float) -> str:
     """A number of bytes in decimal units, which are usual for networks."""
-    return f"{num_bytes:.0f} B" if num_bytes < 999.5 else _scaled(num_bytes, (" kB", " MB", " GB", " TB", " PB"))
+    return (
+        f"{num_bytes:.0f} B" if num_bytes < 999.5 else _format_with_unit(num_bytes, (" kB", " MB", " GB", " TB", " PB"))
+    )
 
 
 def gibibytes(num_bytes: float) -> str:
@@ -69,7 +71,7 @@ def epochs_done_text(done: float, planned: float | None) -> str:
     return f"{done:,.2f}{'' if planned is None else f' of {epochs_text(planned)}'} epochs"
 
 
-def _scaled(number: float, units: tuple[str, ...]) -> str:
+def _format_with_unit(number: float, units: tuple[str, ...]) -> str:
     """`number` in the smallest unit in which it stays below a thousand, with three digits."""
     for power, unit in enumerate(units, start=1):
         scaled = number / 1000**power
@@ -110,7 +112,7 @@ def peers_text(number: int) -> str:
     return f"{number} peer{'s' * (number != 1)}"
 
 
-def numbered(noun: str, numbers: Iterable[int]) -> str:
+def format_ranges(noun: str, numbers: Iterable[int]) -> str:
     """Such as "stage 4", "stages 0–2, 5" or "no stages"."""
     known = set(numbers)
     firsts = sorted(number for number in known if number - 1 not in known)

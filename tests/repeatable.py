@@ -25,7 +25,7 @@ from protocol.simulated.virtual_time import VirtualTimeLoop
 
 TICK_S = 2.0**-10
 """A power of two, so that differences have no rounding errors."""
-_dice = random.Random(0)
+_secret_rng = random.Random(0)
 
 
 class _Replacement:
@@ -49,8 +49,8 @@ def pytest_configure(config: pytest.Config) -> None:
     ticks = itertools.count(1)
     for name in ("perf_counter", "monotonic"):
         _replace_in_virtual_time(time, name, lambda: next(ticks) * TICK_S)
-    _replace_in_virtual_time(os, "urandom", _dice.randbytes)
-    _replace_in_virtual_time(random, "_urandom", _dice.randbytes)  # the source of `secrets`
+    _replace_in_virtual_time(os, "urandom", _secret_rng.randbytes)
+    _replace_in_virtual_time(random, "_urandom", _secret_rng.randbytes)  # the source of `secrets`
     _replace_in_virtual_time(os, "fsync", lambda descriptor: None)
     if hasattr(config, "workerinput"):  # real nodes must agree although their sets have different orders
         os.environ.pop("PYTHONHASHSEED", None)
@@ -65,6 +65,6 @@ def pytest_xdist_setupnodes() -> None:
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """The draws of a test do not depend on the tests before it."""
-    _dice.seed(item.nodeid)
+    _secret_rng.seed(item.nodeid)
     if (torch := sys.modules.get("torch")) is not None:
         torch.default_generator.manual_seed(0)

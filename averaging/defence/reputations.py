@@ -50,7 +50,7 @@ class _Reputation:
     about_us: AuditVerdict | None = None
     """That peer's verdict on this node."""
     evidence: float = 0.0
-    least_tokens_per_s: float | None = None
+    min_tokens_per_s: float | None = None
     """Of the claims that gave this evidence. Otherwise small true claims and one lucky false one could prove any speed."""
     has_missed_proof: bool = False
     """Since our last verdict. The next pass then holds no longer than a first one."""
@@ -161,7 +161,7 @@ class Reputations:
         """
         entry, config = self._entry(peer), self._config
         entry.evidence += evidence
-        tokens_per_s = entry.least_tokens_per_s = min(tokens_per_s, entry.least_tokens_per_s or tokens_per_s)
+        tokens_per_s = entry.min_tokens_per_s = min(tokens_per_s, entry.min_tokens_per_s or tokens_per_s)
         num_doublings = 0 if self.uses_updates_of(peer) else min(self._num_harmful(peer), config.max_doublings)
         if entry.evidence <= -config.evidence_to_fail:
             self._fail(peer, "untrained")
@@ -255,7 +255,7 @@ class Reputations:
         )
         entry = self._entry(peer)
         entry.evidence = 0.0
-        entry.least_tokens_per_s = None
+        entry.min_tokens_per_s = None
         entry.has_missed_proof = False
         entry.own = self._decisive(verdict, entry.own)
         self.num_changes += 1

@@ -75,7 +75,7 @@ class SteadyHarm:
         config = self._config
         if not (distance := _norm(difference)):
             return
-        direction = torch.nn.functional.normalize(self._projected(difference, base), dim=0, eps=1e-30)
+        direction = torch.nn.functional.normalize(self._project(difference, base), dim=0, eps=1e-30)
         history = self._partners.get(peer) or _History(directions=torch.zeros_like(direction))
         persistence = float(torch.cosine_similarity(direction, history.directions, dim=0))
         persistence *= distance / max(distance, history.last_distance)
@@ -92,7 +92,7 @@ class SteadyHarm:
         for peer in list(self._partners if peers is None else peers):
             self._partners.pop(peer, None)
 
-    def _projected(self, difference: Tensor, base: Tensor) -> Tensor:
+    def _project(self, difference: Tensor, base: Tensor) -> Tensor:
         """Each block is multiplied by the same random rows, and added to a random bucket with a random sign."""
         if self._seed is None:
             self._seed = secret_of(base)

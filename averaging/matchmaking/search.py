@@ -59,8 +59,8 @@ class Patience:
 
     def exhausted(self) -> dict[PeerId, float]:
         """The candidates that have used up their time, each with the seconds that we have waited."""
-        least_s = 0.99 * self._limit_s  # a timer may fire a little early
-        return {peer: seconds for peer, seconds in self._waited_s.items() if seconds >= least_s > 0.0}
+        min_s = 0.99 * self._limit_s  # a timer may fire a little early
+        return {peer: seconds for peer, seconds in self._waited_s.items() if seconds >= min_s > 0.0}
 
 
 @dataclass(frozen=True, slots=True)

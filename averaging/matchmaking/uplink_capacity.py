@@ -21,14 +21,14 @@ class UplinkCapacity:
     """The number of payloads that this peer can exchange in a round. It is unlimited until it has been measured.
 
     Args:
-        most: the largest number of partners per round.
+        max_partners: the largest number of partners per round.
         num_optional: the number of those partners that are taken only if all transfers fit into
             OPTIONAL_PARTNERS_FRACTION of a round.
     """
 
-    def __init__(self, *, most: int, num_optional: int, num_slices: int, config: UplinkConfig) -> None:
+    def __init__(self, *, max_partners: int, num_optional: int, num_slices: int, config: UplinkConfig) -> None:
         self._config = config
-        self.most = most
+        self.max_partners = max_partners
         self._num_optional = num_optional
         self._num_slices = num_slices
         self._measured: deque[float] = deque(maxlen=self._config.num_measurements)
@@ -86,10 +86,10 @@ class UplinkCapacity:
         return next(interval for interval in itertools.count(least) if math.gcd(interval, self._num_slices) == 1)
 
     def _possible(self, num_payloads: float) -> float:
-        useful = max(self.most - self._num_optional, OPTIONAL_PARTNERS_FRACTION * num_payloads)
+        useful = max(self.max_partners - self._num_optional, OPTIONAL_PARTNERS_FRACTION * num_payloads)
         # Shortened rounds nearly fill the uplink on purpose. With several slices, a late transfer ends in the next round.
         busy_fraction = 1.0 if self._pace > 1.0 and self._num_slices > 1 else self._config.max_busy_fraction
-        return min(self.most, useful, busy_fraction * num_payloads)
+        return min(self.max_partners, useful, busy_fraction * num_payloads)
 
     def measure(self, finished_s: Sequence[float], *, has_timeouts: bool) -> None:
         """Update the capacity from the transfers of one round.

@@ -22,7 +22,7 @@ from torch import Tensor
 
 from averaging.rule.swarm_size import SwarmSize
 
-_PIECE = 1 << 20
+_CHUNK = 1 << 20
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -78,8 +78,8 @@ class LocalMomentum(OuterOptimizer):
             if momentum.any():  # it may be in a file, which each write wears out
                 momentum.zero_()
             return
-        pieces = (torch.split(vector, _PIECE) for vector in (theta, phi, momentum))  # to save memory
-        for weights, start, stored in zip(*pieces, strict=True):
+        chunks = (torch.split(vector, _CHUNK) for vector in (theta, phi, momentum))  # to save memory
+        for weights, start, stored in zip(*chunks, strict=True):
             v = (weights - start).add_(stored, alpha=mu)
             stored.copy_(v)
             weights.add_(v.mul_(b))

@@ -36,7 +36,7 @@ from kernels.stochastic_rounding import copy_rounded, write_rounded
 from protocol.identity import PeerId
 from protocol.run.records import LedgerState
 
-_PIECE = 1 << 20
+_CHUNK = 1 << 20
 """Number of weights that are processed at a time. All at once would need memory for copies of the slice."""
 
 
@@ -384,8 +384,8 @@ class Slice:
             pending.added = fractions
 
     def _shift_theta(self, mean: Tensor) -> None:
-        """θ ← θ + (mean − base), for any θ. In pieces, because a GPU may have no room for a second copy of the slice."""
-        vectors = (torch.split(vector[: len(mean)], _PIECE) for vector in (self.theta, self.base, mean))
+        """θ ← θ + (mean − base), for any θ. In chunks, because a GPU may have no room for a second copy of the slice."""
+        vectors = (torch.split(vector[: len(mean)], _CHUNK) for vector in (self.theta, self.base, mean))
         for theta, base, new in zip(*vectors, strict=True):
             write_rounded(theta, theta.float().sub_(base.to(theta.device)).add_(new.to(theta.device)))
 

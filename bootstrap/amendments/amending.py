@@ -5,11 +5,11 @@ from dataclasses import dataclass, field
 from functools import reduce
 from typing import Literal, TypeVar
 
-from bootstrap.amendments.data_change import NewData, data_moved_back, with_data
+from bootstrap.amendments.data_change import NewData, rewind_data, with_data
 from bootstrap.amendments.length_change import (
     Reached,
     check_length,
-    length_moved_back,
+    rewind_length,
     total_length,
     with_length,
 )
@@ -52,7 +52,9 @@ def first_amendable_round(times: RoundTimes, position: float) -> int:
     return math.ceil(times.after(position, NOTICE_S))
 
 
-def amended(control: Control, options: AmendOptions, *, manifest: Manifest, earliest: int) -> tuple[Control, int]:
+def apply_amendment(
+    control: Control, options: AmendOptions, *, manifest: Manifest, earliest: int
+) -> tuple[Control, int]:
     """The changed record, and the round from which the change holds. `earliest` is the first possible round.
 
     Raises:
@@ -76,7 +78,7 @@ def amended(control: Control, options: AmendOptions, *, manifest: Manifest, earl
 def with_length_and_data(
     control: Control, options: AmendOptions, *, manifest: Manifest, reached: Reached, store: BlobStore
 ) -> Control:
-    """The changes that hold at once. Raises like `amended`."""
+    """The changes that hold at once. Raises like `apply_amendment`."""
     check_length_and_data(control, options, manifest=manifest)
     if options.data is not None:
         control = with_data(control, options.data, manifest=manifest, reached=reached, store=store)
@@ -96,7 +98,7 @@ def check_length_and_data(control: Control, options: AmendOptions, *, manifest: 
 
 
 def check_rate_and_pace(options: AmendOptions, *, manifest: Manifest) -> None:
-    """The checks of `amended` that do not depend on how far the run has come."""
+    """The checks of `apply_amendment` that do not depend on how far the run has come."""
     lr = options.lr
     if lr is not None and manifest.kind == "custom":
         raise UserError(f"the scripts of {manifest.name} set their own learning rate; change it there")
@@ -126,15 +128,15 @@ def _with_pace(control: Control, round_s: float | Literal["auto"], *, manifest: 
     return control.model_copy(update={"pace_changes": with_change(control.pace_changes, change), "pace_adapts": False})
 
 
-def moved_back_to(control: Control, target: KeptCheckpoint, *, manifest: Manifest, due_round: int) -> Control:
+def rewind_to(control: Control, target: KeptCheckpoint, *, manifest: Manifest, due_round: int) -> Control:
     """The record for a rollback to a checkpoint. The newest settings hold from there, since they may be the remedy.
 
     Args:
         due_round: changes that are planned for a later round than this keep their round.
     """
     round = target.approved.round
-    rates = _moved(control.rate_changes, round=round, due_round=due_round)
-    paces = _moved(control.pace_changes, round=round, due_round=due_round)
+    rates = _rewind(control.rate_changes, round=round, due_round=due_round)
+    paces = _rewind(control.pace_changes, round=round, due_round=due_round)
     if target.pace_changes is not None:  # the rounds before a discarded checkpoint get their true lengths back
         round_s = RoundTimes(manifest.sync, control.pace_changes).length_s(max(due_round, round))
         present = [PaceChange(from_round=round, round_s=round_s)] if paces else []
@@ -144,11 +146,11 @@ def moved_back_to(control: Control, target: KeptCheckpoint, *, manifest: Manifes
         "pace_changes": reduce(with_change, paces, list[PaceChange]()),
     }
     reached = Reached(round, target.approved.ledger)
-    control = length_moved_back(control.model_copy(update=changes), manifest=manifest, reached=reached)
-    return data_moved_back(control, manifest=manifest, reached=reached)
+    control = rewind_length(control.model_copy(update=changes), manifest=manifest, reached=reached)
+    return rewind_data(control, manifest=manifest, reached=reached)
 
 
-def _moved(changes: list[_Change], *, round: int, due_round: int) -> list[_Change]:
+def _rewind(changes: list[_Change], *, round: int, due_round: int) -> list[_Change]:
     return [
         each.model_copy(update={"from_round": round}) if round < each.from_round <= due_round else each
         for each in changes

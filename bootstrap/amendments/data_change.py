@@ -45,7 +45,7 @@ def with_data(control: Control, new: NewData, *, manifest: Manifest, reached: Re
     units = WorkUnits.of_run(manifest)
     datasets = [*plan.datasets, *new.datasets]
     if new.weights:
-        weights = _unit_weights(datasets, _completed(new.weights, token_fractions(plan, units)), units)
+        weights = _unit_weights(datasets, _fill_in_weights(new.weights, token_fractions(plan, units)), units)
     else:
         dropped = {each.name for each, weight in zip(plan.datasets, plan.weights, strict=True) if not weight}
         weights = [0 if each.name in dropped else each.num_units(units) for each in datasets]
@@ -86,7 +86,7 @@ def with_plan(control: Control, plan: DataPlan, *, manifest: Manifest, store: Bl
     return control.model_copy(update={"data": change})
 
 
-def data_moved_back(control: Control, *, manifest: Manifest, reached: Reached) -> Control:
+def rewind_data(control: Control, *, manifest: Manifest, reached: Reached) -> Control:
     """The record for a rollback. The newest mixture holds from the checkpoint on."""
     if control.data is None:
         return control
@@ -104,7 +104,7 @@ def token_fractions(plan: DataPlan, units: WorkUnits) -> dict[str, float]:
     return {name: amount / sum(tokens.values()) for name, amount in tokens.items()}
 
 
-def _completed(weights: Mapping[str, float], before: Mapping[str, float]) -> dict[str, float]:
+def _fill_in_weights(weights: Mapping[str, float], before: Mapping[str, float]) -> dict[str, float]:
     """Datasets without a new weight share the rest of 1 as they did before."""
     unnamed = {name: fraction for name, fraction in before.items() if fraction and name not in weights}
     rest = 1.0 - sum(weights.values())

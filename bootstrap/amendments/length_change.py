@@ -31,17 +31,17 @@ class Reached(NamedTuple):
     ledger: LedgerState
 
 
-def total_length(wanted: RunLength, *, manifest: Manifest, control: Control) -> Length:
+def total_length(requested: RunLength, *, manifest: Manifest, control: Control) -> Length:
     """Convert the organiser's option. Epochs are those of the run's present data.
 
     Raises:
         UserError: the size of the data is unknown, or the length is too large.
     """
-    if wanted.epochs and not manifest.train_tokens:
+    if requested.epochs and not manifest.train_tokens:
         raise UserError("--epochs needs the size of the data, which only the volunteers know; use --tokens or --days")
     ledger = ledger_under(manifest, control)
-    tokens = wanted.tokens or (wanted.epochs or 0.0) * ledger.epoch_units * ledger.units.mean_tokens
-    total_s = (wanted.days or 0.0) * DAY_S
+    tokens = requested.tokens or (requested.epochs or 0.0) * ledger.epoch_units * ledger.units.mean_tokens
+    total_s = (requested.days or 0.0) * DAY_S
     if tokens > MAX_TOTAL_TOKENS or total_s > MAX_TOTAL_S:
         raise UserError("this length is too large; choose a smaller one")
     return Length(total_tokens=max(int(tokens), 1)) if tokens else Length(total_s=max(round(total_s), 1))
@@ -100,7 +100,7 @@ def with_length(control: Control, length: Length, *, manifest: Manifest, reached
     )
 
 
-def length_moved_back(control: Control, *, manifest: Manifest, reached: Reached) -> Control:
+def rewind_length(control: Control, *, manifest: Manifest, reached: Reached) -> Control:
     """The record for a rollback. The newest length holds from the checkpoint on."""
     changes = control.length_changes
     earlier = [each for each in changes if each.from_round <= reached.round]

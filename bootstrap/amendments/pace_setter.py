@@ -3,7 +3,7 @@
 import asyncio
 
 from averaging.config import DEFAULT_CONFIG, PaceConfig
-from averaging.pace import wanted_round_s
+from averaging.pace import target_round_s
 from bootstrap.amendments.amending import first_amendable_round
 from node.swarm.control_file import ControlFile
 from node.swarm.swarm_node import SwarmNode
@@ -24,7 +24,7 @@ class PaceSetter:
     async def poll(self) -> None:
         """Sign a new pace if the present one is clearly too fast or too slow."""
         control = self._facts.control
-        if self._may_change(control) and (change := self._wanted_change(control)) is not None:
+        if self._may_change(control) and (change := self._next_change(control)) is not None:
             await asyncio.to_thread(self._sign, control, change)
             self._node.control_gossip.read_file()
 
@@ -33,7 +33,7 @@ class PaceSetter:
         is_ending = control.last_round or self._facts.ledger.last_round
         return adapts and not (is_ending or control.is_paused)
 
-    def _wanted_change(self, control: Control) -> PaceChange | None:
+    def _next_change(self, control: Control) -> PaceChange | None:
         facts = self._facts
         times = facts.times
         config = self._config
@@ -49,7 +49,7 @@ class PaceSetter:
         from_round = first_amendable_round(times, max(position, time.round))
         if 0 < facts.total_rounds < from_round + config.num_settling_rounds:
             return None
-        round_s = wanted_round_s(
+        round_s = target_round_s(
             facts.manifest,
             trainers,
             run_s=self._run_s(time.elapsed_s),

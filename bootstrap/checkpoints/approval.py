@@ -30,7 +30,7 @@ from bootstrap.checkpoints.model_check import check_weights, full_model_loss, in
 from model.data.shards import Tokens
 from model.formats.quantized_weights import encode_quantized
 from model.formats.weights import decode_tensors
-from node.checkpoints.approved import KeptCheckpoint, best, current, read_approved, thinned, write_approved
+from node.checkpoints.approved import KeptCheckpoint, best, current, read_approved, thin_out, write_approved
 from node.checkpoints.available_snapshots import evaluation_patience_s, final_patience_s, lists, vouched_snapshots
 from node.peer.little_change import MEMORIZE_REMEDY, may_need_memorizing
 from node.runtime.compute import Compute
@@ -510,11 +510,11 @@ class Approval:
             limit = (1.0 + MAX_RISE) * self._untrained_loss + self._noise_nats * is_trusted
             if not loss <= limit:  # true for NaN
                 return f"its loss is {loss:.3f}, but random guessing has {self._manifest.guessing_loss:.3f}"
-        new = self._measured(parts, loss, noise=self._noise_nats * is_trusted)
+        new = self._measured_version(parts, loss, noise=self._noise_nats * is_trusted)
         if not is_trusted:  # its round was checked before, and no amendment excuses a higher loss
             new = replace(new, num_units=MAX_TOTAL_TOKENS, is_final=False, amended_limit=-math.inf)
         for each in filter(None, (best(kept), current(kept))):
-            held = self._measured(each.approved.parts, each.approved.loss, noise=self._noise_nats)
+            held = self._measured_version(each.approved.parts, each.approved.loss, noise=self._noise_nats)
             if each is not current(kept):  # it may be the final model of a shorter run
                 held = replace(held, is_final=False)
             if not wins(new, held):
@@ -554,7 +554,7 @@ class Approval:
             return ""
         return f"its loss on local data is {loss:.3f}, but an earlier one has {lowest:.3f}"
 
-    def _measured(self, parts: list[SnapshotRef], loss: float | None, *, noise: float) -> ModelVersion:
+    def _measured_version(self, parts: list[SnapshotRef], loss: float | None, *, noise: float) -> ModelVersion:
         """The version of a whole model, which is that of its least trained part."""
         return min(map(self._version, parts), key=lambda version: version.training).with_loss(loss, noise=noise)
 
@@ -564,7 +564,7 @@ class Approval:
         with self._control_file.locked() as control:
             if control.num_rollbacks != self._num_rollbacks:
                 return False
-            kept = thinned(
+            kept = thin_out(
                 [*read_approved(self._folder), checkpoint],
                 budget_bytes=self._budget_bytes,
                 local=local,

@@ -106,7 +106,7 @@ class Sampler:
         if samples:
             is_chat = bool(manifest.tokenizer.chat_template)
             new = SampleSet(round=approved.round, checkpoint=checkpoint, is_chat=is_chat, samples=samples)
-            self._keep(thinned_samples([*self._sets, new]))
+            self._keep(thin_out_samples([*self._sets, new]))
 
     def _keep(self, sets: list[SampleSet]) -> None:
         self._sets = sets
@@ -115,7 +115,7 @@ class Sampler:
             write_state(self._path, _FILE_FORMAT.dump_json(sets), is_cache=True)
 
 
-def thinned_samples(sets: list[SampleSet]) -> list[SampleSet]:
+def thin_out_samples(sets: list[SampleSet]) -> list[SampleSet]:
     """Keep at most MAX_SAMPLE_SETS sets, including the first and the last. They are spaced evenly by the logarithm of the
     round, because a model changes fastest at the start."""
     kept = list(sets)
@@ -152,13 +152,13 @@ def write_samples(
             if not seed or time.monotonic() < deadline_s
         ]
 
-    with _at_most_threads(1 + manifest.model.num_parameters // _PARAMETERS_PER_THREAD):
+    with _limit_threads(1 + manifest.model.num_parameters // _PARAMETERS_PER_THREAD):
         num_tokens = max(map(len, prompts.values()), default=0) + MAX_TOKENS
         return Inference(manifest, model, device, generates=True).run(write, num_tokens=num_tokens)
 
 
 @contextlib.contextmanager
-def _at_most_threads(num_threads: int) -> Iterator[None]:
+def _limit_threads(num_threads: int) -> Iterator[None]:
     before = torch.get_num_threads()
     torch.set_num_threads(min(num_threads, before))
     try:

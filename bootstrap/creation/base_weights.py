@@ -23,7 +23,7 @@ from model.formats.conversion import Conversion, PlannedFile, in_order, linear_w
 from model.formats.hub_download import download_span, hub_sources
 from model.formats.huggingface import local_sources, read_json, weight_files
 from model.formats.model_folder import check_cached
-from model.formats.published_tensors import Downloader, PublishedTensors, SourceFile
+from model.formats.pretrained_tensors import Downloader, PretrainedTensors, SourceFile
 from model.formats.weights import Buffer, decode_tensors
 from model.formats.wrapped_import import plan_wrapped
 from model.hardware.mapped_memory import map_file
@@ -65,7 +65,7 @@ class BaseWeights:
         """
         try:
             key = self._source_hash()
-            with _locked(self._store.root):
+            with _lock(self._store.root):
                 note = self._find_stored(key)
                 dtype = note.dtype if note and len(self._blobs) == note.num_files else self._convert(key)
         except OSError as error:
@@ -110,7 +110,7 @@ class BaseWeights:
                 path.unlink()
         sources = local_sources(self._folder) if os.path.isdir(self._model) else hub_sources(self._model, self._folder)
         self._check_cached([file for file in sources if file.is_local])
-        tensors = PublishedTensors(sources, model=self._model, downloader=Downloader(self._append, scratch))
+        tensors = PretrainedTensors(sources, model=self._model, downloader=Downloader(self._append, scratch))
         conversion = Conversion.for_run(tensors, self._draft)
         plan = self._plan(conversion)
         missing = in_order({number: file for number, file in enumerate(plan) if number not in self._blobs})
@@ -123,7 +123,7 @@ class BaseWeights:
         dtype = tensors.dtype()
         for number, file in missing.items():
             chunks = conversion.chunks(file)
-            blob = self._store.put_pieces(chunks if any(remote_bytes) else self._counted(chunks, "Converting"))
+            blob = self._store.put_chunks(chunks if any(remote_bytes) else self._count_progress(chunks, "Converting"))
             self._store.partial_path(blob).unlink(missing_ok=True)  # a damaged copy
             differs = any(tensors.is_fp32(name) or tensors.is_4_bit(name) for name in file.sources)
             note = _Note(
@@ -158,9 +158,9 @@ class BaseWeights:
 
     def _append(self, url: str, span: range, path: Path) -> None:
         with path.open("ab") as file:
-            file.writelines(self._counted(download_span(url, span, name=self._model), "Downloading"))
+            file.writelines(self._count_progress(download_span(url, span, name=self._model), "Downloading"))
 
-    def _counted(self, chunks: Iterable[Buffer], verb: str) -> Iterator[Buffer]:
+    def _count_progress(self, chunks: Iterable[Buffer], verb: str) -> Iterator[Buffer]:
         for chunk in chunks:
             yield chunk
             self._report.done_bytes += len(chunk)
@@ -168,7 +168,7 @@ class BaseWeights:
 
 
 @contextlib.contextmanager
-def _locked(folder: Path) -> Iterator[None]:
+def _lock(folder: Path) -> Iterator[None]:
     """Two commands that append to the same download would damage it. The second one waits."""
     descriptor = os.open(folder, os.O_RDONLY)
     try:

@@ -46,7 +46,7 @@ def make_custom_run(request: RunRequest, weights: Path, store: BlobStore, *, uni
     if len(data) > draft.max_snapshot_bytes:
         raise UserError(f"{weights} has too many tensors ({len(tensors):,}); merge some, or give them shorter names")
     draft = draft.model_copy(update={"sync": SyncSpec(**{"snapshot_interval_s": snapshot_interval_s(draft)} | sync)})
-    return with_pace(request.length.applied_to(draft), fixed=request.overrides or {})
+    return with_pace(request.length.apply_to(draft), fixed=request.overrides or {})
 
 
 def _read_float_tensors(path: Path) -> tuple[dict[str, Tensor], dict[str, str]]:

@@ -24,7 +24,7 @@ FINE_TUNING_RATE, MEASURED_WIDTH = 1e-4, 576
 STEP_TOKENS = {"1m": 2048, "3m": 4096, "10m": 8192, "25m": 8192, "50m": 16_384}
 """The batch size of a slow peer in a long run, in tokens. With fewer, Muon would take much of the time: it costs
 as much as training on 2 · width tokens."""
-MOST_STEP_TOKENS = 32_768
+MAX_STEP_TOKENS = 32_768
 FINE_TUNING_STEP_TOKENS = 8192
 """For runs that continue from published weights. On slow CPUs, a larger batch would take ten minutes and more."""
 BATCH_PER_ROOT = 2.0
@@ -107,12 +107,12 @@ def inner_spec(
         "sequence_tokens": min(model.max_sequence_tokens, 1024),
     } | changes
     if isinstance(settings["sequence_tokens"], int):
-        step_tokens = FINE_TUNING_STEP_TOKENS if is_fine_tuning else STEP_TOKENS.get(preset, MOST_STEP_TOKENS)
+        step_tokens = FINE_TUNING_STEP_TOKENS if is_fine_tuning else STEP_TOKENS.get(preset, MAX_STEP_TOKENS)
         settings.setdefault("step_sequences", max(1, step_tokens // max(settings["sequence_tokens"], 1)))
     return InnerSpec(**settings)
 
 
-def fitted_to_length(manifest: Manifest, *, fixed: Collection[str]) -> Manifest:
+def fit_to_length(manifest: Manifest, *, fixed: Collection[str]) -> Manifest:
     """Lower batch size, learning rate and warmup for a short run, so that one peer gets enough steps.
 
     Args:

@@ -18,7 +18,7 @@ from model.data.batches import has_sequence
 from model.data.dataset import HELDOUT_FRACTION, MIN_EXAMPLES_TO_HOLD_OUT, heldout_limit, hold_out, split_position
 from model.data.shards import boundary, token_dtype
 from model.data.token_counts import TokenCounts
-from model.data.token_file import Piece, TokenFile
+from model.data.token_file import TokenChunk, TokenFile
 from node.units import size
 from protocol.errors import UserError
 from protocol.run.manifest import Manifest
@@ -40,12 +40,12 @@ class HeldoutSource(NamedTuple):
 
 
 class HeldoutPart(NamedTuple):
-    """The held-out part of one source. `public` and `private` divide the stored tokens of `pieces` between them.
+    """The held-out part of one source. `public` and `private` divide the stored tokens of `chunks` between them.
 
     They have only the beginning of a very long conversation, so that measuring the loss stays fast.
     """
 
-    pieces: list[Piece]
+    chunks: list[TokenChunk]
     public: bytes = b""
     private: bytes = b""
 
@@ -73,9 +73,9 @@ class HeldoutChooser:
         Raises:
             UserError: there is too little data.
         """
-        available = sum(map(_most_tokens, self.sources))
+        available = sum(map(_max_tokens, self.sources))
         if available < self.asked_tokens:
-            raise self._too_little(
+            raise self._too_little_data_error(
                 self.asked_tokens, f", or use --heldout-tokens {available}" * (available >= self._window_tokens)
             )
         tokens_per_weight = (self.asked_tokens or HELDOUT_TOKENS) / sum(source.weight for source in self.sources)
@@ -84,7 +84,7 @@ class HeldoutChooser:
         if not any(part.public for part in parts):
             parts = list(map(self._smallest_part, self.sources))
         if any(part.public for part in parts):
-            return self._padded(parts)
+            return self._pad(parts)
         if any(source.counts.num_conversations for source in self.sources):
             raise UserError(
                 "there are too few conversations to hold one out for testing; add more conversations, or --memorize"
@@ -92,70 +92,70 @@ class HeldoutChooser:
         remedy = ", or use a lower --set inner.sequence_tokens"
         if all(source.is_trained for source in self.sources):
             remedy += "; to learn it by heart, add --memorize"
-        raise self._too_little(self._window_tokens * len(self.sources), remedy)
+        raise self._too_little_data_error(self._window_tokens * len(self.sources), remedy)
 
     @property
     def _window_tokens(self) -> int:
         return self.draft.inner.sequence_tokens + 1
 
-    def _part(self, source: HeldoutSource, wanted_tokens: int) -> HeldoutPart:
+    def _part(self, source: HeldoutSource, target_tokens: int) -> HeldoutPart:
         if source.is_trained and not self.asked_tokens:
-            return self._limited_part(source, wanted_tokens)
+            return self._limited_part(source, target_tokens)
         total = self.asked_tokens or HELDOUT_TOKENS
-        most = _most_tokens(source)
+        most = _max_tokens(source)
         least = min(self._window_tokens, total) if source.counts.is_chat else self._window_tokens
-        public = min(max(wanted_tokens, least), most)
+        public = min(max(target_tokens, least), most)
         spare = source.counts.num_tokens - public * (2 if source.is_trained else 1)
         private = min(public, spare // 2) if self.asked_tokens else public * (spare >= public)
-        public = min(public, self._affordable(source, wanted_tokens))
-        private = min(private, self._affordable(source, wanted_tokens, least_tokens=MIN_PRIVATE_TOKENS))
+        public = min(public, self._affordable(source, target_tokens))
+        private = min(private, self._affordable(source, target_tokens, min_tokens=MIN_PRIVATE_TOKENS))
         wanted = public + private * self.has_private
-        pieces = hold_out(self.file, source.number, wanted, max_tokens=min(wanted + total, most))
-        return self._divided(pieces, public)
+        chunks = hold_out(self.file, source.number, wanted, max_tokens=min(wanted + total, most))
+        return self._split(chunks, public)
 
-    def _limited_part(self, source: HeldoutSource, wanted_tokens: int) -> HeldoutPart:
+    def _limited_part(self, source: HeldoutSource, target_tokens: int) -> HeldoutPart:
         """Under a tenth of the source's tokens, and of its conversations."""
         counts = source.counts
         if counts.is_chat and counts.num_conversations < MIN_EXAMPLES_TO_HOLD_OUT:
             return HeldoutPart([])
         chosen = choose_heldout_size(sum(each.counts.num_tokens for each in self.sources))
         most = heldout_limit(counts.num_tokens)
-        public = min(max(wanted_tokens, self._window_tokens), int(HELDOUT_FRACTION * counts.num_tokens))
+        public = min(max(target_tokens, self._window_tokens), int(HELDOUT_FRACTION * counts.num_tokens))
         public = public if counts.is_chat else max(public, self._window_tokens)
         private = public if self.has_private and chosen.private_tokens else 0
-        public = min(public, self._affordable(source, wanted_tokens))
-        private = min(private, self._affordable(source, wanted_tokens, least_tokens=MIN_PRIVATE_TOKENS))
+        public = min(public, self._affordable(source, target_tokens))
+        private = min(private, self._affordable(source, target_tokens, min_tokens=MIN_PRIVATE_TOKENS))
         wanted = min(public + private, most)
         max_documents = heldout_limit(counts.num_conversations) if counts.is_chat else math.inf
-        pieces = hold_out(self.file, source.number, wanted, max_tokens=most, max_documents=max_documents)
-        return self._divided(pieces, public)
+        chunks = hold_out(self.file, source.number, wanted, max_tokens=most, max_documents=max_documents)
+        return self._split(chunks, public)
 
-    def _affordable(self, source: HeldoutSource, wanted_tokens: int, *, least_tokens: int = 0) -> int:
-        """The most tokens that one set takes from a source which would give `wanted_tokens` in a long run.
+    def _affordable(self, source: HeldoutSource, target_tokens: int, *, min_tokens: int = 0) -> int:
+        """The most tokens that one set takes from a source which would give `target_tokens` in a long run.
 
-        `least_tokens` is the lowest limit for all sources together.
+        `min_tokens` is the lowest limit for all sources together.
         """
         counts = source.counts
-        total = max(affordable_heldout_tokens(self.run_tokens), least_tokens)
+        total = max(affordable_heldout_tokens(self.run_tokens), min_tokens)
         if counts.num_conversations:
             total = max(total, MIN_HELDOUT_CONVERSATIONS * counts.num_tokens // counts.num_documents)
         fraction = 1.0 if self.asked_tokens else total / HELDOUT_TOKENS
-        return max(round(fraction * wanted_tokens), self._window_tokens)
+        return max(round(fraction * target_tokens), self._window_tokens)
 
     def _smallest_part(self, source: HeldoutSource) -> HeldoutPart:
         """Hold out one conversation or one sequence, even if that is more than a tenth of the source."""
         wanted = 1 if source.counts.is_chat else self._window_tokens
-        return self._divided(hold_out(self.file, source.number, wanted, max_tokens=_most_tokens(source)), wanted)
+        return self._split(hold_out(self.file, source.number, wanted, max_tokens=_max_tokens(source)), wanted)
 
-    def _divided(self, pieces: list[Piece], public_tokens: int) -> HeldoutPart:
+    def _split(self, chunks: list[TokenChunk], public_tokens: int) -> HeldoutPart:
         """An empty part if no loss can be measured on the public tokens."""
         most = max(public_tokens, HELDOUT_TOKENS)
-        measured = [self.file.first_samples(piece, most) if piece.is_conversation else piece for piece in pieces]
+        measured = [self.file.first_samples(chunk, most) if chunk.is_conversation else chunk for chunk in chunks]
         data = b"".join(map(self.file.read, measured))
         end = split_position(measured, public_tokens) * token_dtype(self.draft.model.vocab_size).itemsize
-        return HeldoutPart(pieces, data[:end], data[end:]) if has_sequence(data[:end], self.draft) else HeldoutPart([])
+        return HeldoutPart(chunks, data[:end], data[end:]) if has_sequence(data[:end], self.draft) else HeldoutPart([])
 
-    def _padded(self, parts: list[HeldoutPart]) -> list[HeldoutPart]:
+    def _pad(self, parts: list[HeldoutPart]) -> list[HeldoutPart]:
         """A manifest needs more held-out tokens than a sequence has. Packing ignores the boundaries that are added."""
         dtype = token_dtype(self.draft.model.vocab_size)
         missing = self._window_tokens - sum(len(part.public) for part in parts) // dtype.itemsize
@@ -163,7 +163,7 @@ class HeldoutChooser:
         first = next(part for part in parts if part.public)
         return [part._replace(public=part.public + padding) if part is first else part for part in parts]
 
-    def _too_little(self, wanted: int, other_remedy: str) -> UserError:
+    def _too_little_data_error(self, wanted: int, other_remedy: str) -> UserError:
         num_tokens = sum(source.counts.num_tokens for source in self.sources)
         num_bytes = sum(source.counts.num_bytes for source in self.sources)
         is_trained = any(source.is_trained for source in self.sources)
@@ -175,6 +175,6 @@ class HeldoutChooser:
         )
 
 
-def _most_tokens(source: HeldoutSource) -> int:
+def _max_tokens(source: HeldoutSource) -> int:
     """At least half of a source is left for training."""
     return source.counts.num_tokens // (2 if source.is_trained else 1)

@@ -21,7 +21,7 @@ MAX_DEFAULT_TOKENS = 4096
 """Larger data is memorized only on request, because the additional epochs would take a CPU too long."""
 MAX_ADVISED_TOKENS = 200_000
 """The report names `--memorize` for fine-tuning data of up to this size."""
-_LEAST_SAMPLE_TOKENS = 2048
+_MIN_SAMPLE_TOKENS = 2048
 
 
 def is_too_small_to_hold_out(counts: Sequence[TokenCounts]) -> bool:
@@ -34,17 +34,17 @@ def is_too_small_to_hold_out(counts: Sequence[TokenCounts]) -> bool:
 
 
 def training_sample(file: TokenFile, draft: Manifest, *, train_tokens: int) -> bytes:
-    """The stored tokens on which the loss is measured. The file must have its training pieces."""
+    """The stored tokens on which the loss is measured. The file must have its training chunks."""
     window_tokens = draft.inner.sequence_tokens + 1
-    missing = max(choose_heldout_size(train_tokens).public_tokens, _LEAST_SAMPLE_TOKENS, window_tokens)
+    missing = max(choose_heldout_size(train_tokens).public_tokens, _MIN_SAMPLE_TOKENS, window_tokens)
     parts = []
-    for piece in file.shuffled_pieces():
+    for chunk in file.shuffled_chunks():
         if missing <= 0:
             break
-        part = file.first_samples(piece, missing) if piece.is_conversation else piece.first(window_tokens)
+        part = file.first_samples(chunk, missing) if chunk.is_conversation else chunk.first(window_tokens)
         parts.append(file.read(part))
         missing -= part.num_tokens
-    return _extended(b"".join(parts), draft, text_tokens=0)
+    return _extend(b"".join(parts), draft, text_tokens=0)
 
 
 def complete_shard(shard: bytes, draft: Manifest) -> bytes:
@@ -52,10 +52,10 @@ def complete_shard(shard: bytes, draft: Manifest) -> bytes:
 
     The windows of plain text skip up to two sequences at the ends of a shard (model/data/batches.py).
     """
-    return _extended(shard, draft, text_tokens=2 * draft.inner.sequence_tokens)
+    return _extend(shard, draft, text_tokens=2 * draft.inner.sequence_tokens)
 
 
-def _extended(data: bytes, draft: Manifest, *, text_tokens: int) -> bytes:
+def _extend(data: bytes, draft: Manifest, *, text_tokens: int) -> bytes:
     """At least one window. Conversations get boundaries, which packing ignores. Plain text begins again."""
     tokens = decode_tokens(data, draft.model.vocab_size)
     missing = max(draft.inner.sequence_tokens + 1 - len(tokens), 0)

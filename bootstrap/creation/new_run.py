@@ -24,7 +24,7 @@ from torch import Tensor
 from bootstrap.creation.base_weights import BaseWeights, stored_sizes
 from bootstrap.creation.data_defaults import HELDOUT_TOKENS, MAX_CHOSEN_SEQUENCE_TOKENS
 from bootstrap.creation.defaults import (
-    fitted_to_length,
+    fit_to_length,
     inner_spec,
     snapshot_interval_s,
     with_chosen_context,
@@ -60,7 +60,7 @@ from model.formats.huggingface import (
 )
 from model.formats.model_folder import check_folder
 from model.formats.output_head import find_head
-from model.formats.published_files import PublishedFiles
+from model.formats.pretrained_files import PretrainedFiles
 from model.formats.wrapped_import import random_files, read_spec
 from model.training.weight_files import stored_tensors
 from node.runtime.home import base_path_file
@@ -75,7 +75,7 @@ from protocol.run.manifest import (
     Manifest,
     ModelSpec,
     PipelineSpec,
-    PublishedSpec,
+    PretrainedSpec,
     SyncSpec,
     TokenizerSpec,
     TransformersSpec,
@@ -155,7 +155,7 @@ def make_run(
     try:
         if request.model not in PRESETS:
             folder = _model_folder(request.model, with_weights=False)
-        config = PRESETS[request.model] if folder is None else _published_spec(folder)
+        config = PRESETS[request.model] if folder is None else _pretrained_spec(folder)
         weights = None if request.from_scratch else folder
         draft = _draft(request, config, weights=weights)
         if request.own_data is None:
@@ -184,10 +184,10 @@ def make_run(
             weights = _model_folder(request.model, with_weights=True)
             base = BaseWeights(draft, model=request.model, folder=weights, store=store, progress=data.progress)
             blobs, dtype = base.store()
-            draft = _with_published(_with_files(draft, blobs, store), dtype=dtype)
-            draft = _with_published_files(draft, model=request.model, folder=weights, store=store, private=private)
+            draft = _with_pretrained(_with_files(draft, blobs, store), dtype=dtype)
+            draft = _with_pretrained_files(draft, model=request.model, folder=weights, store=store, private=private)
         elif draft.transformers:
-            draft = _with_files(draft, [*map(store.put_pieces, random_files(draft.transformers, request.seed))], store)
+            draft = _with_files(draft, [*map(store.put_chunks, random_files(draft.transformers, request.seed))], store)
         if draft.inner.lora_rank and (head := _stored_head(draft, store)) is not None:
             encoder, data.notes = for_frozen_head(encoder, head)
             del head
@@ -198,7 +198,7 @@ def make_run(
         has_chat = has_chat or bool(own and own.conversation_tokens)
         spec = _tokenizer_spec(_with_system_prompt(encoder, data), blob=store.put(tokenizer_json), has_chat=has_chat)
         draft = manifest_from_fields(draft.model_dump() | {"tokenizer": spec, "data": stored})
-        draft = fitted_to_length(_length(request, draft).applied_to(draft), fixed=request.overrides or {})
+        draft = fit_to_length(_length(request, draft).apply_to(draft), fixed=request.overrides or {})
         draft = with_pace(draft, fixed=request.overrides or {})
         _save_job(data, request, draft, private)
         return draft if draft.initial_state.files else with_initial_state(draft)
@@ -224,7 +224,7 @@ def planned_run(
     )
     folder = None if model in PRESETS else _model_folder(model, with_weights=False)
     try:
-        config = PRESETS[model] if folder is None else _published_spec(folder)
+        config = PRESETS[model] if folder is None else _pretrained_spec(folder)
         draft = _draft(request, config, weights=None if from_scratch else folder)
     except DataError as error:
         raise _with_model_name(error, model, folder) from None
@@ -245,7 +245,7 @@ def _drafts(
         if draft.has_local_data:
             return draft
         draft = draft.model_copy(update={"data": draft.data.model_copy(update={"train_tokens": data_tokens})})
-        return fitted_to_length(_length(changed, draft).applied_to(draft), fixed=changed.overrides or {})
+        return fit_to_length(_length(changed, draft).apply_to(draft), fixed=changed.overrides or {})
 
     return draft_with
 
@@ -258,7 +258,7 @@ def _save_job(data: RunData, request: RunRequest, manifest: Manifest, private: P
         data.job.save(job_file(private, manifest))
 
 
-def _published_spec(folder: Path) -> ModelSpec | TransformersSpec:
+def _pretrained_spec(folder: Path) -> ModelSpec | TransformersSpec:
     is_4_bit(folder)  # refuses other quantizations before the slow trial
     return read_config(folder) if is_our_decoder(folder) else read_spec(folder)
 
@@ -275,7 +275,7 @@ def _with_length_in_tokens(request: RunRequest, draft: Manifest, *, data_tokens:
     data = draft.data.model_copy(update={"train_tokens": max(round(data_tokens), 1)})
     sized = draft.model_copy(update={"data": data})
     length = _length(request, sized)
-    tokens = length.applied_to(sized).sync.total_tokens
+    tokens = length.apply_to(sized).sync.total_tokens
     return replace(request, length=RunLength(tokens=tokens)) if length.epochs else request
 
 
@@ -311,19 +311,19 @@ def _tokenizer_spec(encoder: Encoder, *, blob: str, has_chat: bool) -> Tokenizer
     )
 
 
-def _with_published_files(
+def _with_pretrained_files(
     draft: Manifest, *, model: str, folder: Path, store: BlobStore, private: Path | None
 ) -> Manifest:
     """Store the model's small files. Its path is noted in `private`, because the manifest is public."""
     is_local = os.path.isdir(model)
     context_tokens = 0 if draft.transformers else draft.model.max_sequence_tokens
-    draft = _with_published(
+    draft = _with_pretrained(
         draft,
         name="" if is_local else model,
         revision="" if is_local else folder.name,  # the cache names the folder after the commit
         ancestor=read_base_model(folder) if is_local else "",
         licence=read_licence(folder),
-        blob=store.put(PublishedFiles.read(folder, is_private=is_local).with_context(context_tokens).pack()),
+        blob=store.put(PretrainedFiles.read(folder, is_private=is_local).with_context(context_tokens).pack()),
     )
     if private is not None:
         origin = os.fsencode(folder.resolve() if is_local else model)
@@ -334,9 +334,9 @@ def _with_published_files(
     return draft
 
 
-def _with_published(draft: Manifest, **changes: str) -> Manifest:
-    assert draft.initial_state.published
-    return _with_state(draft, published=draft.initial_state.published.model_copy(update=changes))
+def _with_pretrained(draft: Manifest, **changes: str) -> Manifest:
+    assert draft.initial_state.pretrained
+    return _with_state(draft, pretrained=draft.initial_state.pretrained.model_copy(update=changes))
 
 
 def _with_files(draft: Manifest, blobs: list[BlobId], store: BlobStore) -> Manifest:
@@ -471,7 +471,7 @@ def _planned_state(
         seed=request.seed,
         files=[NO_HASH] * (1 + model.num_layers if isinstance(model, ModelSpec) else 3),
         stored_bytes=round(2 * model.num_parameters - ((2 - NF4_BYTES) * num_linear if quantized_by else 0)),
-        published=PublishedSpec(dtype="bfloat16", quantized_by=quantized_by, blob=NO_HASH) if weights else None,
+        pretrained=PretrainedSpec(dtype="bfloat16", quantized_by=quantized_by, blob=NO_HASH) if weights else None,
     )
 
 

@@ -18,7 +18,7 @@ from bootstrap.creation.run_length import LARGE_DATA_TOKENS, RunLength
 from bootstrap.creation.run_sources import RunSource
 from bootstrap.creation.source_reader import Progress, SourceReader, SourceResult
 from model.data.batches import has_sequence
-from model.data.dataset import add_training_pieces, make_shards, training_documents
+from model.data.dataset import add_training_chunks, make_shards, training_documents
 from model.data.encoding import Encoder
 from model.data.local_data import run_encoder
 from model.data.mixing import MAX_EPOCHS, training_sizes
@@ -40,9 +40,9 @@ from protocol.run.work_units import WorkUnits
 
 SHARD_TOKENS = 1 << 19
 """With 16-bit tokens a shard has 1 MiB, which is one leaf of a blob."""
-PIECE_SEQUENCES = 8
-LEAST_PIECE_TOKENS = 2048
-"""Long documents are spread over the shards in pieces. A piece is 8 sequences long, but at least 2,048 tokens. So at most one
+CHUNK_SEQUENCES = 8
+MIN_CHUNK_TOKENS = 2048
+"""Long documents are spread over the shards in chunks. A chunk is 8 sequences long, but at least 2,048 tokens. So at most one
 sequence in eight contains a cut."""
 TOKENIZER_SAMPLE_CHARS = 4 << 20
 _EXAMPLE_CHARS = 60
@@ -162,7 +162,7 @@ class RunData:
             data = draft.data.model_copy(update={"memorizes": self._should_memorize()})
             draft = draft.model_copy(update={"data": data})
             held = self._hold_out(draft, file, length=length, has_private=private is not None)
-            self.num_heldout_examples = sum(file.is_whole(piece) for part in held for piece in part.pieces)
+            self.num_heldout_examples = sum(file.is_whole(chunk) for part in held for chunk in part.chunks)
             training = self._mix(draft, file, held[: len(self._trained)]) if self._trained else []
             part = self._store_shards(draft, file, sum(training), store, SHARD_TOKENS) if self._trained else None
             if self._trained and part is None:
@@ -213,7 +213,7 @@ class RunData:
                 sampled = [number for number, reader in enumerate(self._trained) if reader.result.sampling]
                 sizes = training_sizes(sizes, self._weights, sampled=sampled)
             for number, size in enumerate(sizes):
-                add_training_pieces(file, number, heldout=[], num_tokens=size, piece_tokens=_piece_tokens(manifest))
+                add_training_chunks(file, number, heldout=[], num_tokens=size, chunk_tokens=_chunk_tokens(manifest))
             shard_tokens = math.ceil(max(SHARD_TOKENS // unit_tokens, 1) * unit_tokens)  # whole work units
             return self._store_shards(manifest, file, sum(sizes), store, shard_tokens) if any(sizes) else None
 
@@ -261,9 +261,9 @@ class RunData:
         width = token_dtype(draft.model.vocab_size).itemsize
         report = ReadReport(total_bytes=num_tokens * width)
         entries = []
-        for pieces in make_shards(file, num_tokens=num_tokens, shard_tokens=shard_tokens):
-            shard = complete_shard(pieces, draft) if draft.memorizes else pieces
-            report.done_bytes += len(pieces)
+        for chunks in make_shards(file, num_tokens=num_tokens, shard_tokens=shard_tokens):
+            shard = complete_shard(chunks, draft) if draft.memorizes else chunks
+            report.done_bytes += len(chunks)
             self.progress("Storing the shards", report)
             if len(shard) // width > draft.inner.sequence_tokens and has_sequence(shard, draft):
                 entries.append((str(store.put(shard)), len(shard) // width))
@@ -275,9 +275,9 @@ class RunData:
     def _tokenise(self, encoder: Encoder, file: TokenFile) -> None:
         for number in range(len(self._trained), len(self._readers)):
             wanted = choose_sample_tokens(0, heldout_tokens=self._heldout_tokens)
-            self._readers[number].tokenise(encoder, file=file, number=number, wanted_tokens=wanted)
+            self._readers[number].tokenise(encoder, file=file, number=number, target_tokens=wanted)
         for number, wanted in enumerate(self._sample_sizes(encoder)):
-            self._readers[number].tokenise(encoder, file=file, number=number, wanted_tokens=wanted)
+            self._readers[number].tokenise(encoder, file=file, number=number, target_tokens=wanted)
 
     def _sample_sizes(self, encoder: Encoder) -> list[float]:
         """The tokens that the run needs of each trained source."""
@@ -326,7 +326,7 @@ class RunData:
                 sources.append(HeldoutSource(number, result.counts, weight, result.use.is_trained))
         num_tokens = sum(reader.result.counts.num_tokens for reader in self._trained)
         sized = draft.model_copy(update={"data": draft.data.model_copy(update={"train_tokens": num_tokens})})
-        run_tokens = length(sized).applied_to(sized).sync.total_tokens or math.inf
+        run_tokens = length(sized).apply_to(sized).sync.total_tokens or math.inf
         chooser = HeldoutChooser(
             draft=draft,
             file=file,
@@ -346,9 +346,9 @@ class RunData:
         lines = []
         if num_copies := sum(result.num_heldout_copies for result in self.results):
             lines.append(f"Overlap: exact copies of held-out data are not trained; dropped: {num_copies:,}")
-        pieces = [piece for part in held for piece in part.pieces]
+        chunks = [chunk for part in held for chunk in part.chunks]
         found = find_overlap(
-            file, heldout=pieces, trained=range(len(self._trained)), dtype=token_dtype(encoder.vocab_size)
+            file, heldout=chunks, trained=range(len(self._trained)), dtype=token_dtype(encoder.vocab_size)
         )
         if found.example is not None:
             kinds = {
@@ -373,14 +373,14 @@ class RunData:
         else:
             unit = "Tokens"
             trained = train_tokens
-            heldout = sum(piece.num_tokens for part in held for piece in part.pieces)
+            heldout = sum(chunk.num_tokens for part in held for chunk in part.chunks)
         rest = "none held out" if draft.memorizes else f"{heldout:,} held out for measuring the loss"
         return f"{unit}: {f'{trained:,} trained, ' if trained else ''}{rest}"
 
     def _mix(self, draft: Manifest, file: TokenFile, held: Sequence[HeldoutPart]) -> list[int]:
-        """Choose the training pieces of all sources, and return the number of tokens of each."""
+        """Choose the training chunks of all sources, and return the number of tokens of each."""
         available = [
-            sum(document.num_tokens for document in training_documents(file, number, each.pieces))
+            sum(document.num_tokens for document in training_documents(file, number, each.chunks))
             for number, each in enumerate(held)
         ]
         results = [reader.result for reader in self._trained]
@@ -400,10 +400,10 @@ class RunData:
                 )
         if sum(sizes) <= draft.inner.sequence_tokens and not draft.memorizes:
             raise UserError(_TOO_LITTLE)
-        piece_tokens = _piece_tokens(draft)
+        chunk_tokens = _chunk_tokens(draft)
         for number, each in enumerate(held):
-            self.num_trained_examples += add_training_pieces(
-                file, number, heldout=each.pieces, num_tokens=sizes[number], piece_tokens=piece_tokens
+            self.num_trained_examples += add_training_chunks(
+                file, number, heldout=each.chunks, num_tokens=sizes[number], chunk_tokens=chunk_tokens
             )
         return sizes
 
@@ -420,8 +420,8 @@ def _store_heldout(draft: Manifest, held: Sequence[HeldoutPart], store: BlobStor
     return blob
 
 
-def _piece_tokens(draft: Manifest) -> int:
-    return max(PIECE_SEQUENCES * draft.inner.sequence_tokens, LEAST_PIECE_TOKENS)
+def _chunk_tokens(draft: Manifest) -> int:
+    return max(CHUNK_SEQUENCES * draft.inner.sequence_tokens, MIN_CHUNK_TOKENS)
 
 
 def private_text_file(folder: Path, heldout: str) -> Path:

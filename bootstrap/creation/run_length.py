@@ -86,7 +86,7 @@ class RunLength:
                 "--epochs needs the size of the data, which is unknown with --data local; use --tokens or --days"
             )
 
-    def applied_to(self, manifest: Manifest) -> Manifest:
+    def apply_to(self, manifest: Manifest) -> Manifest:
         """A copy of the manifest with this length.
 
         Raises:

@@ -24,9 +24,9 @@ from protocol.errors import UserError
 REMOTE_SURVEY_CHARS = 4 << 20
 """Only this much of a download is measured. More data would not change the sequence length."""
 _MAX_FRACTION = 0.9
-_PIECE_CHARS_PER_TOKEN = 8
-_LEAST_PIECE_CHARS = 8192
-"""Long texts are sampled in pieces of about two sequences or more."""
+_CHUNK_CHARS_PER_TOKEN = 8
+_MIN_CHUNK_CHARS = 8192
+"""Long texts are sampled in chunks of about two sequences or more."""
 
 Progress = Callable[[str, ReadReport], None]
 """Is called for each document, with a label such as "Tokenising books" and the report of the source being read."""
@@ -89,14 +89,14 @@ class SourceReader:
             self._survey = survey(self._read(ReadReport(), "Measuring", max_chars), encoder)
         return self._survey
 
-    def tokenise(self, encoder: Encoder, *, file: TokenFile, number: int, wanted_tokens: float) -> None:
-        """Add the source to the file, or a sample of about `wanted_tokens`. Held-out sources must come first."""
+    def tokenise(self, encoder: Encoder, *, file: TokenFile, number: int, target_tokens: float) -> None:
+        """Add the source to the file, or a sample of about `target_tokens`. Held-out sources must come first."""
         result = self.result
-        documents = self._kept_apart(self._read(result.read, "Tokenising"), file)
+        documents = self._exclude_heldout(self._read(result.read, "Tokenising"), file)
         if self.span is not None:
             documents = self._in_span(documents, *self.span)
-        elif wanted_tokens < math.inf:
-            documents = self._sampled(documents, encoder, wanted_tokens)
+        elif target_tokens < math.inf:
+            documents = self._draw_sample(documents, encoder, target_tokens)
         for document in encoder.encode(documents, result.read, name=result.name):
             self._add(document, file, number)
         file.end_source(result.counts.drop_prefix)
@@ -106,7 +106,7 @@ class SourceReader:
     def tokenise_more(self, encoder: Encoder, *, file: TokenFile, number: int, heldout: HeldoutFilter) -> None:
         """Like `tokenise`, for a run that has its held-out set. The result may be empty."""
         result = self.result
-        documents = self._kept_apart(self._read(result.read, "Tokenising"), file)
+        documents = self._exclude_heldout(self._read(result.read, "Tokenising"), file)
         if self.span is not None:
             documents = self._in_span(documents, *self.span)
         if (first := next(documents, None)) is None:
@@ -124,13 +124,13 @@ class SourceReader:
         for document in self._read(ReadReport(), "Reading", REMOTE_SURVEY_CHARS if self.source.is_remote else math.inf):
             file.reserve(document)
 
-    def extent(self, encoder: Encoder, wanted_tokens: float) -> tuple[float, float]:
+    def extent(self, encoder: Encoder, target_tokens: float) -> tuple[float, float]:
         """The entry of `PartsJob.extents` for up to this many tokens, and an estimate of its tokens."""
         size = self.survey(encoder)
         usable = max(size.usable_tokens(encoder.sequence_tokens), 1)
         if self.source.is_remote:
-            return wanted_tokens / usable * size.num_chars, wanted_tokens
-        return (wanted_tokens / usable, wanted_tokens) if wanted_tokens < _MAX_FRACTION * usable else (1.0, usable)
+            return target_tokens / usable * size.num_chars, target_tokens
+        return (target_tokens / usable, target_tokens) if target_tokens < _MAX_FRACTION * usable else (1.0, usable)
 
     def _add(self, document: Encoded, file: TokenFile, number: int) -> None:
         result = self.result
@@ -154,7 +154,7 @@ class SourceReader:
         self.has_reached_end = True
         self.result.sampling = ""
 
-    def _kept_apart(self, documents: Iterable[Document], file: TokenFile) -> Iterator[Document]:
+    def _exclude_heldout(self, documents: Iterable[Document], file: TokenFile) -> Iterator[Document]:
         """No document of a held-out source is trained, even if it is not in the sample of that source."""
         is_empty = True
         for document in documents:
@@ -170,9 +170,9 @@ class SourceReader:
                 f"all text of {self.result.name} is also in the held-out data; name other data with --heldout"
             )
 
-    def _sampled(self, documents: Iterator[Document], encoder: Encoder, wanted_tokens: float) -> Iterator[Document]:
+    def _draw_sample(self, documents: Iterator[Document], encoder: Encoder, target_tokens: float) -> Iterator[Document]:
         size = self.survey(encoder)
-        fraction = wanted_tokens / max(size.usable_tokens(encoder.sequence_tokens), 1)
+        fraction = target_tokens / max(size.usable_tokens(encoder.sequence_tokens), 1)
         purpose = "--tokens" if self.result.use.is_trained else "the held-out set"
         if self.source.is_remote:
             left_chars = fraction * size.num_chars
@@ -190,8 +190,8 @@ class SourceReader:
                 f"Prepared a sample of {100 * fraction:.2g} %, spread over the whole source, "
                 f"which suffices for {purpose}"
             )
-            piece_chars = max(_LEAST_PIECE_CHARS, _PIECE_CHARS_PER_TOKEN * int(encoder.sequence_tokens))
-            yield from fair_sample(documents, fraction=fraction, piece_chars=piece_chars)
+            chunk_chars = max(_MIN_CHUNK_CHARS, _CHUNK_CHARS_PER_TOKEN * int(encoder.sequence_tokens))
+            yield from fair_sample(documents, fraction=fraction, chunk_chars=chunk_chars)
         else:
             yield from documents
 

@@ -68,7 +68,7 @@ def changed_mirrors(mirrors: Sequence[str], *, added: Sequence[str], removed: Se
     if unwanted - set(mirrors):
         remedy = f"choose from {', '.join(mirrors)}" if mirrors else "leave it out"
         raise UserError(f"--remove-mirror names no mirror of this run; {remedy}")
-    urls = list(dict.fromkeys([*(url for url in mirrors if url not in unwanted), *map(_checked, added)]))
+    urls = list(dict.fromkeys([*(url for url in mirrors if url not in unwanted), *map(_validate_url, added)]))
     if len(urls) > MAX_MIRRORS:
         raise UserError(f"a run can have {MAX_MIRRORS} mirrors; name fewer, or use --remove-mirror URL")
     return urls
@@ -78,13 +78,15 @@ async def mirror_problem(url: str, manifest: Manifest) -> str:
     """Why this machine cannot get one of the run's files from a mirror that its user has named; empty if it can."""
     try:
         async with WebClient(Traffic(), permits=lambda ip: True) as client:
-            await fetch_leaf_list(BlobId(manifest.blobs[0]), client=client, url=_checked(url), max_bytes=MAX_BLOB_BYTES)
+            await fetch_leaf_list(
+                BlobId(manifest.blobs[0]), client=client, url=_validate_url(url), max_bytes=MAX_BLOB_BYTES
+            )
     except TransportError as error:
         return str(error)
     return ""
 
 
-def _checked(url: str) -> str:
+def _validate_url(url: str) -> str:
     url = url.rstrip("/")
     if len(url) > MAX_MIRROR_CHARS or not re.fullmatch(MIRROR_PATTERN, url):
         raise UserError(

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 
 from bootstrap.controls import Controls
 from node.events import EventLog
-from node.peer.find_run import Wanted, find_manifest
+from node.peer.find_run import JoinRequest, find_manifest
 from node.peer.options import PeerOptions
 from node.runtime.home import Home
 from node.status.status_node import StatusNode
@@ -45,7 +45,7 @@ async def manifest_of_peers(
         )
     remedy = "restore the organiser's key into an empty home with: llm-node identity restore FILE --home FOLDER"
     try:
-        signed, _ = await find_manifest(transport, Wanted(home, others, link, PeerOptions()), events=events)
+        signed, _ = await find_manifest(transport, JoinRequest(home, others, link, PeerOptions()), events=events)
     except NotInvitedError:
         raise UserError(f"the key in {home.root} is not that of the organiser of that run; {remedy}") from None
     if signed.manifest.organiser != transport.peer_id:

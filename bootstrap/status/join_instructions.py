@@ -6,7 +6,7 @@ The link has the open invitation, which every node gives to strangers anyway. No
 import contextlib
 
 from bootstrap.controls import Controls
-from model.training.memory_estimate import MEMORY_MARGIN, PROGRAM_BYTES, least_bytes_on_any_cpu
+from model.training.memory_estimate import MEMORY_MARGIN, PROGRAM_BYTES, min_bytes_on_any_cpu
 from node.data.disk_estimate import first_download_bytes, max_disk_bytes
 from node.data.traffic_estimate import daily_traffic
 from node.status.document import JoinInstructions
@@ -27,7 +27,7 @@ class JoinInstructionsKeeper:
         if manifest.kind == "custom":
             self._memory_bytes = PROGRAM_BYTES + MEMORY_MARGIN * _CUSTOM_BYTES * manifest.num_trained
         else:
-            self._memory_bytes = least_bytes_on_any_cpu(manifest)
+            self._memory_bytes = min_bytes_on_any_cpu(manifest)
 
     async def poll(self) -> None:
         """Put the current instructions into the status document."""

@@ -45,7 +45,7 @@ def check_wandb(project: str) -> None:
     require_package("wandb", extra="wandb", purpose="--wandb")
     try:
         with _start_child("_has_login") as child:
-            has_login = _checked(child.call())
+            has_login = _validate(child.call())
     except OSError as error:
         raise UserError(f"cannot use wandb ({error}); correct its settings, or leave out --wandb") from None
     if not has_login:
@@ -132,7 +132,7 @@ class WandbLog:
 
     async def _call(self, argument: object) -> Any:
         assert self._child is not None
-        return _checked(await asyncio.to_thread(self._child.call, argument))
+        return _validate(await asyncio.to_thread(self._child.call, argument))
 
     def _close(self) -> None:
         if self._child is not None:
@@ -145,7 +145,7 @@ def _start_child(function: str) -> Child:
     return Child(f"{__name__}:{function}", variables=variables, is_silent=True, timeout_s=_REPLY_S)
 
 
-def _checked(answer: Any) -> Any:
+def _validate(answer: Any) -> Any:
     if isinstance(answer, dict):
         raise ChildProcessError(answer["error"])
     return answer

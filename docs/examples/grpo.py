@@ -17,7 +17,7 @@ import llm_node
 TASKS = [{"prompt": f"{a} + {b} =", "answer": str(a + b)} for a in range(5) for b in range(5)]
 
 
-def is_right(completions, answer, **unused):
+def is_correct(completions, answer, **unused):
     return [float(text.split()[:1] == [wanted]) for text, wanted in zip(completions, answer)]
 
 
@@ -35,7 +35,7 @@ def new_trainer(model, output, *, steps, lr, callbacks, **settings):
         use_cpu=not has_gpu,
         **settings,
     )
-    return GRPOTrainer(model, is_right, config, train_dataset=Dataset.from_list(TASKS), callbacks=callbacks)
+    return GRPOTrainer(model, is_correct, config, train_dataset=Dataset.from_list(TASKS), callbacks=callbacks)
 
 
 if __name__ == "__main__":

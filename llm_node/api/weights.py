@@ -10,12 +10,12 @@ from torch.nn.parallel import DataParallel, DistributedDataParallel
 
 from llm_node.api.errors import SwarmError
 
-_LEAST_VARIANCE_FRACTION = 0.1
+_MIN_VARIANCE_FRACTION = 0.1
 """A correction leaves at least this fraction of a running variance. Rounding could make a small one negative."""
 MAX_NAME_CHARS = 200
 _MARKS_OF_SHARDS = "to_local", "_is_flat_param", "_fsdp_flattened", "ds_id"
 """Attributes of the parameters of FSDP2, of FSDP1 without and with `use_orig_params`, and of DeepSpeed's ZeRO-3."""
-_PIECE = 1 << 24
+_CHUNK = 1 << 24
 """Values that are copied to the device at a time, since it may have no room for a whole embedding in fp32."""
 
 
@@ -87,7 +87,7 @@ class ModelWeights:
     def read(self, vector: Tensor, begin: int, end: int) -> None:
         """Copy this range of the weights into `vector`, fp32 [end − begin]."""
         for part in self._parts_in(begin, end):
-            for own, other in _pieces(part, part.tensor.detach().reshape(-1), vector, begin, end):
+            for own, other in _chunks(part, part.tensor.detach().reshape(-1), vector, begin, end):
                 other.copy_(own)
 
     @torch.no_grad()
@@ -98,11 +98,11 @@ class ModelWeights:
                 continue
             # With `data`, a backward pass that is still due does not fail after a loss check has restored the values.
             flat = part.tensor.data.reshape(-1)  # a copy if the layout is channels_last
-            for own, other in _pieces(part, flat, vector, begin, end):
+            for own, other in _chunks(part, flat, vector, begin, end):
                 new = other.to(own.device)
                 new = own + new if adds else new
                 if part.name.endswith("running_var"):
-                    new = new.clamp(min=_LEAST_VARIANCE_FRACTION * own.float()) if adds else new.abs()
+                    new = new.clamp(min=_MIN_VARIANCE_FRACTION * own.float()) if adds else new.abs()
                 own.copy_(new)
             if not part.tensor.is_contiguous():
                 part.tensor.data.copy_(flat.view(part.tensor.shape))
@@ -124,11 +124,11 @@ def _find(tensors: dict[str, Tensor], name: str, shape: Sequence[int]) -> Tensor
     return tensor
 
 
-def _pieces(part: _Part, flat: Tensor, vector: Tensor, begin: int, end: int) -> Iterator[tuple[Tensor, Tensor]]:
-    """Corresponding pieces of a flattened tensor and of `vector`, which has the values of this range."""
+def _chunks(part: _Part, flat: Tensor, vector: Tensor, begin: int, end: int) -> Iterator[tuple[Tensor, Tensor]]:
+    """Corresponding chunks of a flattened tensor and of `vector`, which has the values of this range."""
     last = min(end, part.begin + len(flat))
-    for first in range(max(begin, part.begin), last, _PIECE):
-        stop = min(first + _PIECE, last)
+    for first in range(max(begin, part.begin), last, _CHUNK):
+        stop = min(first + _CHUNK, last)
         yield flat[first - part.begin : stop - part.begin], vector[first - begin : stop - begin]
 
 

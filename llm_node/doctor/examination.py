@@ -26,7 +26,7 @@ from llm_node.doctor.machine import (
 from llm_node.doctor.run_access import RunNode, check_clock, check_invitation, check_run
 from llm_node.doctor.supervisor import CheckRequest
 from node.limits.monitor import LimitsMonitor
-from node.peer.find_run import Wanted
+from node.peer.find_run import JoinRequest
 from node.peer.options import PeerOptions
 from node.runtime.home import Home
 from protocol.errors import UserError
@@ -59,14 +59,14 @@ async def examine(request: CheckRequest) -> AsyncIterator[Finding]:
             yield finding
         finding, identity = check_home(home)
         yield finding
-        wanted = Wanted(home, tuple(request.addresses), link, PeerOptions())
+        join_request = JoinRequest(home, tuple(request.addresses), link, PeerOptions())
         member = identity or visitor
         node = None
-        if not wanted.given and wanted.folder is None:
+        if not join_request.given and join_request.folder is None:
             yield Finding("run", "ok", "none joined yet; give an invitation link to test the network too")
         elif transport is not None:
-            _present(transport, wanted, visitor=visitor, member=member)
-            search = asyncio.create_task(check_run(transport, wanted, member=member.peer_id))
+            _present(transport, join_request, visitor=visitor, member=member)
+            search = asyncio.create_task(check_run(transport, join_request, member=member.peer_id))
             stack.callback(search.cancel)
             awaited: list[asyncio.Future[Any]] = [search, notice]
             await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
@@ -74,22 +74,28 @@ async def examine(request: CheckRequest) -> AsyncIterator[Finding]:
                 yield Finding("relays", "ok", notice.result())
             finding, node = await search
             yield finding
-        manifest = node.membership.facts.manifest if node else wanted.remembered.manifest if wanted.remembered else None
+        manifest = (
+            node.membership.facts.manifest
+            if node
+            else join_request.remembered.manifest
+            if join_request.remembered
+            else None
+        )
         sized = manifest or planned_run(USUAL_PRESET)
         if sized.kind != "custom":  # only the script knows what its model needs
             yield check_memory(sized, devices=devices, is_peer_running=is_identity_held(home.identity))
-        yield check_disk(sized, home=home, folder=wanted.folder)
+        yield check_disk(sized, home=home, folder=join_request.folder)
         finding, monitor = await check_limits(home, manifest)
         yield finding
         if transport is not None and node is not None:
-            async for finding in _with_node(transport, node, wanted, member, monitor, port=request.port):
+            async for finding in _with_node(transport, node, join_request, member, monitor, port=request.port):
                 yield finding
 
 
-def _present(transport: Libp2pTransport, wanted: Wanted, *, visitor: Identity, member: Identity) -> None:
+def _present(transport: Libp2pTransport, join_request: JoinRequest, *, visitor: Identity, member: Identity) -> None:
     """Prefer a certificate of the test node's own key, because relays accept no other. Only a link can give one."""
-    shown = member if wanted.link is None else visitor
-    Gate(transport).present(shown, next(iter(wanted.certificates(shown.peer_id)), None))
+    shown = member if join_request.link is None else visitor
+    Gate(transport).present(shown, next(iter(join_request.certificates(shown.peer_id)), None))
 
 
 async def _start_node(
@@ -126,7 +132,7 @@ async def _start_node(
 async def _with_node(
     transport: Libp2pTransport,
     node: RunNode,
-    wanted: Wanted,
+    join_request: JoinRequest,
     member: Identity,
     monitor: LimitsMonitor | None,
     *,
@@ -134,12 +140,12 @@ async def _with_node(
 ) -> AsyncIterator[Finding]:
     """The checks that need a node of the run."""
     yield check_clock(await transport.dht.clock_difference_s(node.peer))
-    finding, certificate = check_invitation(node, wanted, member)
+    finding, certificate = check_invitation(node, join_request, member)
     yield finding
     if finding.level == "failure" or not node.is_bootstrap_node:
         return
-    if node.peer == member.peer_id and wanted.folder is not None and is_identity_held(wanted.home.identity):
-        yield reported_reach(wanted.folder)
+    if node.peer == member.peer_id and join_request.folder is not None and is_identity_held(join_request.home.identity):
+        yield reported_reach(join_request.folder)
         return
     if monitor is not None:
         monitor.watch(transport.traffic)  # applies the owner's rates

@@ -18,7 +18,7 @@ from model.hardware.memory import free_on, memory_for_training
 from model.hardware.wsl import MEMORY_REMEDY, is_on_windows_drive, is_wsl
 from model.training.memory_estimate import MemoryEstimate
 from model.training.speed_trial import measure_speed
-from node.data.disk_estimate import least_disk_bytes, max_disk_bytes
+from node.data.disk_estimate import max_disk_bytes, min_disk_bytes
 from node.events import EventLog
 from node.learners.cluster.memory import ClusterEstimate
 from node.limits.monitor import LimitsMonitor
@@ -107,8 +107,8 @@ def check_memory(manifest: Manifest, *, devices: list[str], is_peer_running: boo
         return Finding("memory", "warning", text, "your running peer uses memory too; stop it for an exact answer")
     if (problem := estimate.problem()) is not None:
         return Finding.of_problem("memory", "failure", problem)
-    savings = estimate.cheapest_savings()
-    names = ", ".join(savings.names())
+    optimizations = estimate.cheapest_optimizations()
+    names = ", ".join(optimizations.names())
     return Finding(
         "memory", "warning", f"{text}, so the peer saves memory and is slower, with {names}", "close other programs"
     )
@@ -124,9 +124,9 @@ def check_disk(manifest: Manifest, *, home: Home, folder: Path | None) -> Findin
     if disk.free + stored_bytes >= max_disk_bytes(manifest):
         return Finding("disk", "ok", text)
     remedy = "free some space, or choose another --home"
-    if disk.free + stored_bytes >= least_disk_bytes(manifest):
+    if disk.free + stored_bytes >= min_disk_bytes(manifest):
         return Finding("disk", "warning", text, remedy)
-    return Finding("disk", "failure", f"{text}, and at least {size(least_disk_bytes(manifest))}", remedy)
+    return Finding("disk", "failure", f"{text}, and at least {size(min_disk_bytes(manifest))}", remedy)
 
 
 def _existing_folder(path: Path) -> Path:

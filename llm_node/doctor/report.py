@@ -30,9 +30,9 @@ from model.hardware.devices import (
 )
 from model.hardware.wsl import is_wsl
 from model.training.choose_precision import candidates, likely_precision
+from model.training.memory_optimizations import MemoryOptimizations
 from model.training.recipe import Recipe
 from model.training.recipe_trial import RecipeTrial
-from model.training.savings import Savings
 from model.training.speed_trial import TRIAL_PRESET, standard_trial
 from node.units import gibibytes
 from protocol.errors import is_out_of_memory, one_line
@@ -72,9 +72,9 @@ def _of_device(device: torch.device) -> Iterator[Finding]:
     else:
         yield Finding(check, "warning", "bitsandbytes: missing or wrong", "none; slower code replaces it")
     cases = [(trial, Recipe(precision=each)) for each in (*map(Precision, DTYPES.values()), *candidates(trial, "int8"))]
-    streaming = Savings(checkpointing=True, num_streamed_layers=trial.model.num_layers)
+    streaming = MemoryOptimizations(checkpointing=True, num_streamed_layers=trial.model.num_layers)
     cases += [
-        (replace(trial, lora_rank=16, base_bits=4), Recipe(precision=likely_precision(device), savings=streaming))
+        (replace(trial, lora_rank=16, base_bits=4), Recipe(precision=likely_precision(device), optimizations=streaming))
     ]
     for (trial, recipe), compiles in itertools.product(cases, (False,) if is_cpu(device) else (False, True)):
         yield _of_recipe(check, trial, replace(recipe, device=device, compiles_layers=compiles))
@@ -86,7 +86,7 @@ def _of_recipe(check: str, trial: RecipeTrial, recipe: Recipe) -> Finding:
         return Finding(check, "ok", f"{mode}: not tried, since a product is much slower than in fp32")
     if (found := trial.check(recipe)).problem:
         return Finding(check, "warning", _without_paths(f"{mode}: {found.problem}"), "none; it is not used")
-    if trial.lora_rank:  # `speeds` leaves out the savings
+    if trial.lora_rank:  # `speeds` leaves out the optimizations
         return Finding(check, "ok", f"{mode}: error {100 * found.error:.2f} %")
     speed = (
         trial.speeds([recipe.precision], compiles=recipe.compiles_layers)[recipe.precision] / trial.model.num_parameters
@@ -107,7 +107,7 @@ def _gpu_description(device: torch.device) -> str:
 
 def _is_too_slow(trial: RecipeTrial, precision: Precision) -> bool:
     dtype = torch.int8 if precision.int8 else precision.dtype
-    return is_cpu(trial.device) and trial.product_s(dtype) > _MAX_SLOWDOWN * trial.product_s(torch.float32)
+    return is_cpu(trial.device) and trial.matmul_s(dtype) > _MAX_SLOWDOWN * trial.matmul_s(torch.float32)
 
 
 def _without_paths(text: str) -> str:

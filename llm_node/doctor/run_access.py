@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from llm_node.doctor.finding import Finding
 from node.peer.certificates import choose_certificate
-from node.peer.find_run import Wanted
+from node.peer.find_run import JoinRequest
 from node.runtime.home import ADDRESSES_FILE, read_list
 from node.swarm.control_file import ControlFile
 from node.swarm.control_gossip import exchange_control
@@ -60,7 +60,9 @@ class _Answers:
     """Why the first call through public relays has failed, and the remedy."""
 
 
-async def check_run(transport: Libp2pTransport, wanted: Wanted, *, member: PeerId) -> tuple[Finding, RunNode | None]:
+async def check_run(
+    transport: Libp2pTransport, request: JoinRequest, *, member: PeerId
+) -> tuple[Finding, RunNode | None]:
     """Ask all known addresses at the same time, with the credentials of the transport's gate.
 
     Public relays are third parties. So a volunteer's peer is called through them only if no other node answers, and the home's
@@ -69,43 +71,43 @@ async def check_run(transport: Libp2pTransport, wanted: Wanted, *, member: PeerI
     Returns:
         The finding `run`, or `invitation` if the nodes refuse it. Also the bootstrap node, or else another node that has answered.
     """
-    own = [] if wanted.folder is None else read_list(wanted.folder / ADDRESSES_FILE)  # in the organiser's home
-    known = dict.fromkeys([*wanted.addresses, *filter(None, map(relay_of, wanted.given)), *own])
+    own = [] if request.folder is None else read_list(request.folder / ADDRESSES_FILE)  # in the organiser's home
+    known = dict.fromkeys([*request.addresses, *filter(None, map(relay_of, request.given)), *own])
     addresses = [address for address in known if address != f"{PUBLIC_RELAYS}/p2p/{member}"]
-    later = [each for each in addresses if each.startswith(PUBLIC_RELAYS) and not _is_organisers(each, wanted)]
+    later = [each for each in addresses if each.startswith(PUBLIC_RELAYS) and not _is_organisers(each, request)]
     answers = _Answers()
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(SEARCH_S):
-            await _ask_all(transport, [address for address in addresses if address not in later], wanted, answers)
+            await _ask_all(transport, [address for address in addresses if address not in later], request, answers)
             if answers.found is None and answers.refusal is None and not answers.problems:
-                await _ask_all(transport, later[:_MAX_LATER_CALLS], wanted, answers)
+                await _ask_all(transport, later[:_MAX_LATER_CALLS], request, answers)
     if answers.found is None and answers.refusal is not None:
         return Finding.of_problem("invitation", "failure", answers.refusal), None
     finding = _run_finding(answers.found, answers.problems, addresses=addresses, no_way=answers.no_way)
-    needs_link = wanted.link is None and any(relay_of(each) and _is_organisers(each, wanted) for each in addresses)
+    needs_link = request.link is None and any(relay_of(each) and _is_organisers(each, request) for each in addresses)
     if answers.no_way and needs_link and finding.remedy:
         remedy = "repeat this with your invitation link, because the run's relay admits the test only with it"
         finding = Finding("run", finding.level, finding.text, remedy)
     return finding, answers.found
 
 
-def _is_organisers(address: str, wanted: Wanted) -> bool:
-    return wanted.has_organiser(address.rpartition("/")[2])
+def _is_organisers(address: str, request: JoinRequest) -> bool:
+    return request.has_organiser(address.rpartition("/")[2])
 
 
-async def _ask_all(transport: Libp2pTransport, addresses: list[str], wanted: Wanted, answers: _Answers) -> None:
+async def _ask_all(transport: Libp2pTransport, addresses: list[str], request: JoinRequest, answers: _Answers) -> None:
     """Add to `answers` until the bootstrap node has answered, or all addresses are done."""
 
     async def ask(address: str) -> None:
         try:
             async with asyncio.timeout(None if address.startswith(PUBLIC_RELAYS) else ANSWER_S):
-                node = await _ask(transport, address, wanted)
+                node = await _ask(transport, address, request)
         except NotInvitedError as error:
             answers.refusal = error
         except (UserError, ProtocolError) as error:
             answers.problems.append(escaped(str(error), max_chars=1000))
         except NoWayError as error:
-            name = "the organiser" if _is_organisers(address, wanted) else "a node of the run"
+            name = "the organiser" if _is_organisers(address, request) else "a node of the run"
             answers.no_way = answers.no_way or f"no connection to {name}: {error}"
         except (LlmNodeError, TimeoutError):
             pass
@@ -125,30 +127,30 @@ async def _ask_all(transport: Libp2pTransport, addresses: list[str], wanted: Wan
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def _ask(transport: Libp2pTransport, address: str, wanted: Wanted) -> RunNode:
+async def _ask(transport: Libp2pTransport, address: str, request: JoinRequest) -> RunNode:
     peer = await transport.dial(address)
     try:
         manifest = (await fetch_manifest(transport, peer)).manifest
     except UnreadableRunError as error:
-        if wanted.run in (None, error.run):
+        if request.run in (None, error.run):
             raise
         raise UserError(_MOVED_ON) from None
     except NotInvitedError as error:
         if error.problem in (OTHER_RUN, OTHER_ORGANISER):
             raise UserError(_MOVED_ON) from None
         raise
-    if wanted.run not in (None, manifest.run_id):
+    if request.run not in (None, manifest.run_id):
         raise UserError(f"the node is now in another run, {manifest.name}; ask the organiser for a new invitation link")
-    membership = _stored_membership(manifest, wanted)
+    membership = _stored_membership(manifest, request)
     await exchange_control(transport, peer, membership.facts)
     return RunNode(peer, membership)
 
 
-def _stored_membership(manifest: Manifest, wanted: Wanted) -> Membership:
+def _stored_membership(manifest: Manifest, request: JoinRequest) -> Membership:
     membership = Membership(RunFacts(manifest), unix_time=time.time)
-    if wanted.folder is not None:
+    if request.folder is not None:
         with contextlib.suppress(ProtocolError):
-            membership.facts.update(ControlFile(wanted.folder, manifest).read_signed())
+            membership.facts.update(ControlFile(request.folder, manifest).read_signed())
     return membership
 
 
@@ -187,10 +189,10 @@ def check_clock(difference_s: float | None) -> Finding:
     return Finding("clock", "failure" if abs(difference_s) > MAX_CLOCK_DIFFERENCE_S else "warning", text, remedy)
 
 
-def check_invitation(node: RunNode, wanted: Wanted, member: Identity) -> tuple[Finding, Certificate | None]:
+def check_invitation(node: RunNode, request: JoinRequest, member: Identity) -> tuple[Finding, Certificate | None]:
     """Whether `member` may join; also returns the certificate that `join` would use."""
     try:
-        certificate = choose_certificate(node.membership, member.peer_id, wanted.certificates(member.peer_id))
+        certificate = choose_certificate(node.membership, member.peer_id, request.certificates(member.peer_id))
     except UserError as error:
         return Finding.of_problem("invitation", "failure", error), None
     if certificate is None:

@@ -15,15 +15,15 @@ from bootstrap.creation.defaults import nearest_preset
 from llm_node.estimate.peer_kinds import PEER_KINDS, PeerKind
 from model.architectures.layers.precision import DTYPES, Precision
 from model.hardware.devices import has_own_memory
-from model.training.memory_estimate import MEMORY_MARGIN, MemoryEstimate, least_bytes_on_any_cpu
-from model.training.savings import NO_SAVINGS, Savings
+from model.training.memory_estimate import MEMORY_MARGIN, MemoryEstimate, min_bytes_on_any_cpu
+from model.training.memory_optimizations import NO_OPTIMIZATIONS, MemoryOptimizations
 from model.training.speed_trial import FLOPS_PER_WEIGHT
 from node.data.disk_estimate import first_download_bytes, max_disk_bytes
 from node.data.traffic_estimate import daily_traffic
 from node.limits.monitor import WIRE_OVERHEAD
 from node.peer.pausing import run_needs
 from node.pipeline.advice import estimate_for_any_cpu
-from node.pipeline.forecast import PipelineForecast, flops_with_savings
+from node.pipeline.forecast import PipelineForecast, flops_with_optimizations
 from node.pipeline.memory import StageEstimate
 from node.swarm.missing_stages import machine_bytes
 from protocol.run.manifest import UPLINK_BYTES_PER_S, Manifest
@@ -61,16 +61,16 @@ class Budget:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SavingsCost:
+class OptimizationCost:
     """What a peer with the full model gives up to save memory. Converting quantized weights is not counted.
 
     Attributes:
         read_bytes: the streamed weights of one micro-batch, forward and backward.
         computing_s, reading_s: for one micro-batch. They overlap.
-        slowdown: the time for a token, relative to that without savings.
+        slowdown: the time for a token, relative to that without optimizations.
     """
 
-    savings: Savings
+    optimizations: MemoryOptimizations
     micro_batch_size: int
     read_bytes: float
     computing_s: float
@@ -86,25 +86,25 @@ class PeerNeeds:
 
     Attributes:
         memory_bytes, saving_memory_bytes: free memory on the device, without and with `--save-memory`.
-        main_memory_bytes, least_main_memory_bytes: beside a GPU, for full speed and at least; 0 if the CPU trains.
+        host_bytes, min_host_bytes: beside a GPU, for full speed and at least; 0 if the CPU trains.
         bootstrap_memory_bytes: the further main memory of `train`.
         fits: whether the device has enough memory; True if that is not known.
-        cost: of the savings that a peer chooses, or of `--save-memory` if its memory is not known; None for a split model.
+        cost: of the optimizations that a peer chooses, or of `--save-memory` if its memory is not known; None for a split model.
         daily_traffic_bytes: in each direction.
-        least_uplink_bytes_per_s: with less, not even one exchange ends in time.
+        min_uplink_bytes_per_s: with less, not even one exchange ends in time.
     """
 
     memory_bytes: float
     saving_memory_bytes: float
-    main_memory_bytes: float
-    least_main_memory_bytes: float
+    host_bytes: float
+    min_host_bytes: float
     bootstrap_memory_bytes: float
     fits: bool
-    cost: SavingsCost | None
+    cost: OptimizationCost | None
     download_bytes: float
     disk_bytes: float
     daily_traffic_bytes: float
-    least_uplink_bytes_per_s: float
+    min_uplink_bytes_per_s: float
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -146,33 +146,33 @@ def peer_needs(manifest: Manifest, budget: Budget) -> PeerNeeds:
         num_parts = len(pipeline.held[-1])
         traffic = pipeline.daily_bytes
         staged = stage_estimate(manifest, kind)
-        usual = float(machine_bytes(staged.memories[NO_SAVINGS], len(pipeline.held)))
+        usual = float(machine_bytes(staged.memories[NO_OPTIMIZATIONS], len(pipeline.held)))
         least = float(machine_bytes(staged.offer, len(pipeline.held)))
-        main = least_main = staged.ram_bytes(least)
+        main = min_host = staged.ram_bytes(least)
     else:
         is_known = kind.memory_bytes is not None
-        assumed = replace(memory, free_bytes=kind.main_memory_bytes)
-        cost = _savings_cost(
-            memory, memory.cheapest_savings() if is_known else assumed.most_savings(), flops=kind.flops
+        assumed = replace(memory, free_bytes=kind.host_bytes)
+        cost = _optimization_cost(
+            memory, memory.cheapest_optimizations() if is_known else assumed.all_optimizations(), flops=kind.flops
         )
         speed = outlook(manifest, budget).tokens_per_s
         traffic = daily_traffic(manifest, tokens_per_s=speed, round_s=expected_round_s(manifest, budget)).total_bytes
         usual = memory.announced_bytes(memory.needed_bytes())
-        least = memory.announced_bytes(memory.least_bytes()) if is_known else least_bytes_on_any_cpu(manifest)
-        main, least_main = _main_memory_bytes(memory, cost)
+        least = memory.announced_bytes(memory.min_bytes()) if is_known else min_bytes_on_any_cpu(manifest)
+        main, min_host = _host_bytes(memory, cost)
     available = math.inf if kind.memory_bytes is None else kind.memory_bytes + memory.announced_bytes(0)
     return PeerNeeds(
         memory_bytes=max(usual, least),
         saving_memory_bytes=least,
-        main_memory_bytes=main,
-        least_main_memory_bytes=least_main,
+        host_bytes=main,
+        min_host_bytes=min_host,
         bootstrap_memory_bytes=replace(memory, has_bootstrap_node=True).program_bytes - memory.program_bytes,
         fits=least <= available,
         cost=cost,
         download_bytes=num_parts * first_download_bytes(manifest),
         disk_bytes=max_disk_bytes(manifest),
         daily_traffic_bytes=traffic,
-        least_uplink_bytes_per_s=WIRE_OVERHEAD * run_needs(manifest).bytes_per_s,
+        min_uplink_bytes_per_s=WIRE_OVERHEAD * run_needs(manifest).bytes_per_s,
     )
 
 
@@ -189,7 +189,9 @@ def _pipeline(manifest: Manifest, budget: Budget) -> PipelineForecast | None:
         return None
     flops = budget.kind.flops * FLOPS_PER_WEIGHT * manifest.num_parameters / _flops_per_token(manifest)
     if budget.kind.memory_bytes:
-        flops = flops_with_savings(stage_estimate(manifest, budget.kind), flops=flops, num_machines=budget.num_peers)
+        flops = flops_with_optimizations(
+            stage_estimate(manifest, budget.kind), flops=flops, num_machines=budget.num_peers
+        )
     return PipelineForecast(manifest, budget.num_peers, flops, budget.uplink_bytes_per_s)
 
 
@@ -197,7 +199,7 @@ def _memory_of(manifest: Manifest, kind: PeerKind) -> MemoryEstimate:
     on_gpu = has_own_memory(kind.device)
     return MemoryEstimate(
         manifest,
-        kind.main_memory_bytes if on_gpu else kind.memory_bytes or 0,
+        kind.host_bytes if on_gpu else kind.memory_bytes or 0,
         kind.device,
         precision=Precision(DTYPES[kind.dtype]),
         num_threads=kind.num_threads,
@@ -205,33 +207,33 @@ def _memory_of(manifest: Manifest, kind: PeerKind) -> MemoryEstimate:
     )
 
 
-def _main_memory_bytes(memory: MemoryEstimate, cost: SavingsCost) -> tuple[float, float]:
+def _host_bytes(memory: MemoryEstimate, cost: OptimizationCost) -> tuple[float, float]:
     """See `PeerNeeds`. Both figures leave room for streaming all layers, since other programs may use part of the GPU."""
     if not has_own_memory(memory.device):
         return 0.0, 0.0
-    offloaded = max(map(memory.offloaded_bytes, memory.possible_savings()))
-    least = memory.least_bytes_beside_gpu() + offloaded
-    offloaded = max(offloaded, memory.offloaded_bytes(cost.savings, micro_batch_size=cost.micro_batch_size))
-    usual = memory.bytes_beside_gpu() + offloaded
+    offloaded = max(map(memory.offloaded_bytes, memory.possible_optimizations()))
+    least = memory.min_host_bytes() + offloaded
+    offloaded = max(offloaded, memory.offloaded_bytes(cost.optimizations, micro_batch_size=cost.micro_batch_size))
+    usual = memory.host_bytes() + offloaded
     return memory.program_bytes + MEMORY_MARGIN * usual, memory.program_bytes + MEMORY_MARGIN * least
 
 
-def speed_with_savings(memory: MemoryEstimate, *, flops: float) -> float:
+def expected_speed(memory: MemoryEstimate, *, flops: float) -> float:
     """The tokens per second of a peer with the full model and this memory."""
-    slowdown = _savings_cost(memory, memory.cheapest_savings(), flops=flops).slowdown
+    slowdown = _optimization_cost(memory, memory.cheapest_optimizations(), flops=flops).slowdown
     return flops / _flops_per_token(memory.manifest) / slowdown
 
 
-def _savings_cost(memory: MemoryEstimate, savings: Savings, *, flops: float) -> SavingsCost:
+def _optimization_cost(memory: MemoryEstimate, optimizations: MemoryOptimizations, *, flops: float) -> OptimizationCost:
     manifest = memory.manifest
-    size = min(memory.micro_batch_size(savings), manifest.batch_sequences)
-    repeated = _FORWARD_FLOPS_PER_WEIGHT * manifest.model.num_parameters * savings.checkpointing
+    size = min(memory.micro_batch_size(optimizations), manifest.batch_sequences)
+    repeated = _FORWARD_FLOPS_PER_WEIGHT * manifest.model.num_parameters * optimizations.checkpointing
     usual_s = size * manifest.inner.sequence_tokens * _flops_per_token(manifest) / flops
     computing_s = usual_s * (1 + repeated / _flops_per_token(manifest))
-    read_bytes = 2 * memory.streamed_bytes(savings)
+    read_bytes = 2 * memory.streamed_bytes(optimizations)
     reading_s = read_bytes / DISK_BYTES_PER_S
-    return SavingsCost(
-        savings=savings,
+    return OptimizationCost(
+        optimizations=optimizations,
         micro_batch_size=size,
         read_bytes=read_bytes,
         computing_s=computing_s,
@@ -250,7 +252,7 @@ def outlook(manifest: Manifest, budget: Budget) -> Outlook:
         tokens_per_s = pipeline.tokens_per_s
         flops = tokens_per_s * _flops_per_token(manifest)
     elif budget.kind.memory_bytes:
-        tokens_per_s = speed_with_savings(_memory_of(manifest, budget.kind), flops=flops)
+        tokens_per_s = expected_speed(_memory_of(manifest, budget.kind), flops=flops)
     speedup = math.pow(num_replicas, SPEEDUP_EXPONENT) if manifest.num_partners else 1.0
     best = best_num_parameters(speedup * flops * budget.days * _DAY_S)
     return Outlook(

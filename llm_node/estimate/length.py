@@ -23,7 +23,7 @@ def whole_run(manifest: Manifest, budget: Budget) -> Budget:
     return replace(budget, days=sync.total_s / DAY_S) if sync.total_s else budget
 
 
-def least_swarm_s(manifest: Manifest) -> float:
+def min_swarm_s(manifest: Manifest) -> float:
     """The duration from which a run gains from a swarm."""
     return MIN_PERIODS * manifest.num_slices * manifest.sync.starting_round_s
 
@@ -32,7 +32,7 @@ def is_too_short(manifest: Manifest, budget: Budget) -> bool:
     """Whether these peers would finish the run before averaging has helped them much."""
     if not manifest.has_end or outlook(manifest, budget).speedup == 1:  # no peers average
         return False
-    return whole_run(manifest, budget).days * DAY_S < least_swarm_s(manifest)
+    return whole_run(manifest, budget).days * DAY_S < min_swarm_s(manifest)
 
 
 def shortness_warning(manifest: Manifest, budget: Budget) -> str:
@@ -41,7 +41,7 @@ def shortness_warning(manifest: Manifest, budget: Budget) -> str:
     fast = next((each for each in (budget, on_gpus) if is_too_short(manifest, each)), None)
     if fast is None:
         return ""
-    needed = f"{duration(least_swarm_s(manifest))} or more"
+    needed = f"{duration(min_swarm_s(manifest))} or more"
     takes = duration(whole_run(manifest, fast).days * DAY_S)
     if not manifest.sync.total_tokens:
         return f"Too short to gain from a swarm: the run takes {takes}, but averaging needs {needed}; raise --days"

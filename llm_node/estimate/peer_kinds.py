@@ -18,7 +18,7 @@ class PeerKind:
         source: where `flops` comes from, for the user.
         dtype: for which its memory is estimated.
         memory_bytes: the memory of the device; None if it is not known.
-        main_memory_bytes: the free main memory that is assumed when savings are chosen.
+        host_bytes: the free main memory that is assumed when optimizations are chosen.
     """
 
     name: str
@@ -28,7 +28,7 @@ class PeerKind:
     dtype: str = "bf16"
     num_threads: int = 2
     memory_bytes: int | None = None
-    main_memory_bytes: int = 12 << 30
+    host_bytes: int = 12 << 30
 
 
 def _gpu(name: str, *, peak_tflops: float, mfu: float, gibibytes: int) -> PeerKind:
@@ -69,5 +69,5 @@ def this_machine(manifest: Manifest) -> PeerKind:
         dtype=str(Precision(precision.dtype)),
         num_threads=num_cores(),
         memory_bytes=free_on(device, memory_for_training()),
-        main_memory_bytes=memory_for_training(),
+        host_bytes=memory_for_training(),
     )

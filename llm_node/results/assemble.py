@@ -119,10 +119,10 @@ def assemble(
             ) from None
         if round is None and checkpoint is not current(kept):
             logger.warning("the newest model is damaged, so that of round %d is used", checkpoint.approved.round)
-        return _decoded(manifest, store, files), checkpoint.approved
+        return _decode(manifest, store, files), checkpoint.approved
 
 
-def _decoded(manifest: Manifest, store: BlobStore, files: list[memoryview]) -> dict[str, Tensor]:
+def _decode(manifest: Manifest, store: BlobStore, files: list[memoryview]) -> dict[str, Tensor]:
     weights: dict[str, Tensor] = {}
     for stage, data in enumerate(files):
         try:

@@ -31,7 +31,7 @@ class Chat:
         self._turns: list[dict[str, str]] = []
 
     def ask(self, question: str) -> Iterator[str]:
-        """Yield the answer in pieces. If the caller stops early, only the pieces so far are remembered as the answer.
+        """Yield the answer in chunks. If the caller stops early, only the chunks so far are remembered as the answer.
 
         Raises:
             UserError: the question is longer than the model's context, or the chat template refuses the conversation.
@@ -42,9 +42,9 @@ class Chat:
         self._turns += [turn, answer]
         sampling = self._sampling
         self._sampling = replace(sampling, seed=(sampling.seed + 1) % 2**63)
-        for piece in self._trained.answer(tokens, sampling, self._generator):
-            answer["content"] += piece
-            yield piece
+        for chunk in self._trained.answer(tokens, sampling, self._generator):
+            answer["content"] += chunk
+            yield chunk
 
     def close(self) -> None:
         """End the process of the chat template."""

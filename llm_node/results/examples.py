@@ -36,13 +36,13 @@ class Example:
 def write_examples(
     start: TrainedModel, trained: TrainedModel, heldout: Tokens, *, limit_s: float = math.inf
 ) -> list[Example]:
-    """Let both models answer the first held-out questions. If there are none, they continue pieces of the text.
+    """Let both models answer the first held-out questions. If there are none, they continue chunks of the text.
     Each model has half of `limit_s`. Answers that are cut off after a few tokens are left out."""
     header, ending = _around_question(trained)
     questions = _questions(heldout, trained.tokenizer, ending=ending) if has_conversations(heldout) else []
     sampling = _ANSWERING if questions else _CONTINUING
-    pieces = np.array_split(heldout[heldout >= 0], NUM_EXAMPLES)
-    prompts = questions[:NUM_EXAMPLES] or [piece[:_TEXT_PROMPT_TOKENS].tolist() for piece in pieces if len(piece)]
+    chunks = np.array_split(heldout[heldout >= 0], NUM_EXAMPLES)
+    prompts = questions[:NUM_EXAMPLES] or [chunk[:_TEXT_PROMPT_TOKENS].tolist() for chunk in chunks if len(chunk)]
     short = replace(sampling, max_tokens=_BEFORE_TOKENS)
     after = trained.answer_all(prompts, sampling, deadline_s=time.monotonic() + limit_s / 2)
     before = None

@@ -31,7 +31,7 @@ from model.formats.huggingface_export import (
     model_settings,
 )
 from model.formats.merged_weights import MergedWeight, OnProgress, merged_weights
-from model.formats.published_files import CARD_FILE, LICENCE_FILES, MODEL_SETTINGS, json_file, token_ids
+from model.formats.pretrained_files import CARD_FILE, LICENCE_FILES, MODEL_SETTINGS, json_file, token_ids
 from model.formats.weights import TensorType
 from model.formats.wrapped_export import adapted_names, auto_class, export_weights
 from protocol.errors import NoGgufError, UserError
@@ -100,8 +100,8 @@ def _layers(trained: TrainedModel) -> dict[str, nn.Module]:
     """The modules of the text part that have a weight, by their names in the model that `transformers` loads."""
     if not isinstance(model := trained.model, WrappedModel):
         return {name: each for name, each in model.named_modules() if hasattr(each, "weight")}
-    assert trained.published_files is not None
-    names = adapted_names(model, trained.published_files.settings("config.json"))
+    assert trained.pretrained_files is not None
+    names = adapted_names(model, trained.pretrained_files.settings("config.json"))
     modules = {f"{name}.weight": each for name, each in model.network.named_modules()}
     return {names[name].removesuffix(".weight"): each for name, each in modules.items() if name in names}
 
@@ -109,8 +109,8 @@ def _layers(trained: TrainedModel) -> dict[str, nn.Module]:
 def _loading(trained: TrainedModel, options: ExportOptions) -> Loading:
     manifest = trained.manifest
     loading = Loading()
-    if manifest.transformers and trained.published_files:
-        loading = Loading(auto_class=auto_class(trained.published_files.settings("config.json")))
+    if manifest.transformers and trained.pretrained_files:
+        loading = Loading(auto_class=auto_class(trained.pretrained_files.settings("config.json")))
     if not options.adapter:
         return loading
     unquantized = None
@@ -123,13 +123,13 @@ def _loading(trained: TrainedModel, options: ExportOptions) -> Loading:
 
 def needs_quantized_base(manifest: Manifest) -> bool:
     """Whether the run has quantized its base model, so that a user of its adapters must do the same."""
-    published = manifest.initial_state.published
-    return bool(published and published.quantized_by == "init")
+    pretrained = manifest.initial_state.pretrained
+    return bool(pretrained and pretrained.quantized_by == "init")
 
 
 def _claimed_base(manifest: Manifest) -> tuple[str, str]:
-    published = manifest.initial_state.published
-    return (published.name, published.revision) if published else ("", "")
+    pretrained = manifest.initial_state.pretrained
+    return (pretrained.name, pretrained.revision) if pretrained else ("", "")
 
 
 def _revision(trained: TrainedModel, options: ExportOptions) -> str:
@@ -193,8 +193,8 @@ def _files(trained: TrainedModel, dtype: Dtype) -> dict[str, bytes]:
     """The files beside the weights."""
     manifest = trained.manifest
     template = manifest.tokenizer.chat_template
-    if trained.published_files:
-        return with_chat_format(kept_files(trained.published_files, dtype=dtype), trained.tokenizer, template)
+    if trained.pretrained_files:
+        return with_chat_format(kept_files(trained.pretrained_files, dtype=dtype), trained.tokenizer, template)
     end = manifest.tokenizer.end_of_text
     files = built_files(
         manifest.model, tokenizer=trained.tokenizer_json, end_of_text=end, chat_template=template, dtype=dtype
@@ -231,7 +231,7 @@ def _write_for_llama_cpp(
     from model.formats.modelfile import modelfile
 
     manifest = trained.manifest
-    source = trained.published_files
+    source = trained.pretrained_files
     if template := manifest.tokenizer.chat_template:
         check_template(template)
     settings, weights = gguf_contents(trained)

@@ -168,10 +168,10 @@ def read_export(trained: TrainedModel, folder: Path, options: ExportOptions) -> 
             folder / GGUF_FILE, settings=settings, weights=weights, precision=options.quantize or options.dtype
         )
         prefix = PREFIX if isinstance(model, WrappedModel) else ""
-        assign_frozen(model, _mapped({prefix + name: each for name, each in found.items()}, folder))
+        assign_frozen(model, _memory_map({prefix + name: each for name, each in found.items()}, folder))
     elif isinstance(model, WrappedModel):
         for tensors in read_weights(folder, model):
-            assign_frozen(model, _mapped(tensors, folder))
+            assign_frozen(model, _memory_map(tensors, folder))
     else:
         stored = decode_tensors(map_file(folder / "model.safetensors"))
         shapes = {name: each.shape for name, each in model.named_parameters()}
@@ -189,7 +189,7 @@ def _empty_model(trained: TrainedModel, folder: Path | None) -> LanguageModel:
         return Transformer(read_config(folder) if folder else trained.manifest.decoder)
 
 
-def _mapped(tensors: Mapping[str, Tensor | LazyTensor], folder: Path) -> dict[str, Tensor]:
+def _memory_map(tensors: Mapping[str, Tensor | LazyTensor], folder: Path) -> dict[str, Tensor]:
     """Write the lazy tensors to a file in `folder`, which has no name afterwards."""
     with temporary_folder(folder) as temporary:
         path = Path(temporary, "converted")

@@ -19,7 +19,7 @@ from pathlib import Path
 import psutil
 
 from model.data.reading.folders import EXPORT_RECORD
-from model.formats.published_files import CARD_FILE, FILE_NAMES, LICENCE_FILES
+from model.formats.pretrained_files import CARD_FILE, FILE_NAMES, LICENCE_FILES
 from node.units import size
 from protocol.errors import UserError
 from protocol.helpers.atomic_files import rename_durably
@@ -38,7 +38,7 @@ def is_model_file(name: str) -> bool:
     return any(fnmatchcase(name, pattern) for pattern in (*_WEIGHTS, *_DESCRIPTIONS, *FILE_NAMES))
 
 
-def folder_for_run(wanted: Path, run: str | None, *, may_rename: bool) -> Path:
+def folder_for_run(requested: Path, run: str | None, *, may_rename: bool) -> Path:
     """Check a folder before training begins. It must be new or empty, or hold an unchanged export of this run.
     Hidden files do not count.
 
@@ -49,13 +49,13 @@ def folder_for_run(wanted: Path, run: str | None, *, may_rename: bool) -> Path:
     Raises:
         UserError: it is taken, or cannot be written.
     """
-    folder = wanted
+    folder = requested
     number = 1
     while problem := _why_taken(folder, run):
         if not may_rename:
             raise UserError(f"{folder} {problem}; name a new or empty folder with --output")
         number += 1
-        folder = wanted.with_name(f"{wanted.name}-{number}")
+        folder = requested.with_name(f"{requested.name}-{number}")
     path = Path(os.path.realpath(folder))
     nearest = _nearest_existing(path)
     try:  # the permissions do not tell what root, or a network drive, can write

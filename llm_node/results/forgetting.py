@@ -46,13 +46,13 @@ class GeneralAnswers:
         has_timed_out: whether the initial model ran out of time, so that `lost` may be incomplete.
     """
 
-    num_right: int
+    num_correct: int
     lost: Sequence[Example] = ()
     has_timed_out: bool = False
 
     @property
     def are_mostly_wrong(self) -> bool:
-        return 2 * self.num_right < len(GENERAL_QUESTIONS)
+        return 2 * self.num_correct < len(GENERAL_QUESTIONS)
 
     @property
     def has_forgotten(self) -> bool:
@@ -75,14 +75,14 @@ def ask_general_questions(
     answers = _answers(trained, prompts, deadline_s=deadline_s)
     if time.monotonic() >= deadline_s:  # unfinished answers would count as wrong
         raise TimeoutError
-    wrong = {question: prompts[question] for question, answer in answers.items() if not _is_right(question, answer)}
-    result = GeneralAnswers(num_right=len(answers) - len(wrong))
+    wrong = {question: prompts[question] for question, answer in answers.items() if not _is_correct(question, answer)}
+    result = GeneralAnswers(num_correct=len(answers) - len(wrong))
     if not result.are_mostly_wrong:
         return result
     lost = (
         Example(prompt=question, before=before, after=answers[question])
-        for question, before in _answers(start, wrong, deadline_s=deadline_s, most_right=_MIN_LOST).items()
-        if _is_right(question, before)
+        for question, before in _answers(start, wrong, deadline_s=deadline_s, max_correct=_MIN_LOST).items()
+        if _is_correct(question, before)
     )
     return replace(result, lost=[*islice(lost, _MIN_LOST)], has_timed_out=time.monotonic() >= deadline_s)
 
@@ -97,20 +97,20 @@ def _prompts(model: TrainedModel) -> dict[str, list[int]]:
 
 
 def _answers(
-    model: TrainedModel, prompts: Mapping[str, list[int]], *, deadline_s: float, most_right: float = math.inf
+    model: TrainedModel, prompts: Mapping[str, list[int]], *, deadline_s: float, max_correct: float = math.inf
 ) -> dict[str, str]:
-    """To save time, an answer is cut off as soon as it is right. Generation stops after `most_right` right answers."""
+    """To save time, an answer is cut off as soon as it is right. Generation stops after `max_correct` right answers."""
     questions = [*prompts]
     right: set[int] = set()
 
     def is_enough(number: int, answer: str) -> bool:
-        if _is_right(questions[number], answer):
+        if _is_correct(questions[number], answer):
             right.add(number)
-        return number in right or len(right) >= most_right
+        return number in right or len(right) >= max_correct
 
     answers = model.answer_all([*prompts.values()], _ANSWERING, deadline_s=deadline_s, is_enough=is_enough)
     return dict(zip(questions, answers, strict=True))
 
 
-def _is_right(question: str, answer: str) -> bool:
+def _is_correct(question: str, answer: str) -> bool:
     return re.search(rf"\b{GENERAL_QUESTIONS[question]}", answer, re.IGNORECASE) is not None

@@ -62,15 +62,15 @@ def model_card(trained: TrainedModel, options: ExportOptions, *, base: str, prec
 
 
 def _metadata(manifest: Manifest, options: ExportOptions, *, base: str) -> str:
-    published = manifest.initial_state.published
-    if published and not options.adapter:  # adapters do not fit the ancestor
-        base = base or published.ancestor
+    pretrained = manifest.initial_state.pretrained
+    if pretrained and not options.adapter:  # adapters do not fit the ancestor
+        base = base or pretrained.ancestor
     library = "gguf" if options.format == "gguf" else "peft" if options.adapter else "transformers"
     fields = {
         "library_name": library,
         "pipeline_tag": "text-generation",
         "tags": ["llm-node"],
-        "license": published.licence if published else "",
+        "license": pretrained.licence if pretrained else "",
         "base_model": base,
         "base_model_relation": base and ("adapter" if options.adapter else "finetune"),
     }
@@ -82,8 +82,8 @@ def _introduction(manifest: Manifest, *, base: str, precision: str) -> str:
     origin = "It began with random weights."
     if manifest.is_fine_tuning:
         source = f"[{base}](https://huggingface.co/{base})" if base else "a model that the organiser provided"
-        if not base and (published := manifest.initial_state.published) and published.ancestor:
-            source = f"a model that was made from [{published.ancestor}](https://huggingface.co/{published.ancestor})"
+        if not base and (pretrained := manifest.initial_state.pretrained) and pretrained.ancestor:
+            source = f"a model that was made from [{pretrained.ancestor}](https://huggingface.co/{pretrained.ancestor})"
         origin = f"It is a fine-tune of {source}, whose licence applies."
     if manifest.inner.lora_rank:
         origin += f" Only LoRA adapters of rank {manifest.inner.lora_rank} were trained."

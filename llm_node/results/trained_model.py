@@ -18,7 +18,7 @@ from llm_node.results.assemble import assemble, newer_own_checkpoint, swarm_has_
 from model.architectures.language_model import LanguageModel
 from model.architectures.transformer import Transformer
 from model.data.tokenizer import Tokenizer
-from model.formats.published_files import PublishedFiles
+from model.formats.pretrained_files import PretrainedFiles
 from model.generate import generate, generate_batch
 from model.training.flat_parameters import FlatParameters
 from model.training.initial_model import mapped_model, model_shapes
@@ -52,7 +52,7 @@ class TrainedModel:
     tokenizer: Tokenizer
     tokenizer_json: bytes
     round: int
-    published_files: PublishedFiles | None = None
+    pretrained_files: PretrainedFiles | None = None
     """Configuration and tokenizer files of the published model that the run began with."""
     read_other_parts: Callable[[], dict[str, Tensor]] = dict
     """Returns the tensors outside the text part of a model that `transformers` computes."""
@@ -69,9 +69,9 @@ class TrainedModel:
     @property
     def end_ids(self) -> frozenset[int]:
         """Ids of all tokens that end a text or a turn."""
-        published = self.published_files.end_ids if self.published_files else ()
+        pretrained = self.pretrained_files.end_ids if self.pretrained_files else ()
         return frozenset(
-            {*self.tokenizer.end_ids, *(each for each in published if 0 <= each < self.tokenizer.vocab_size)}
+            {*self.tokenizer.end_ids, *(each for each in pretrained if 0 <= each < self.tokenizer.vocab_size)}
         )
 
     def generator(self) -> Inference:
@@ -79,7 +79,7 @@ class TrainedModel:
         return Inference(self.manifest, self.model, InferenceDevice(self.device), generates=True)
 
     def sample(self, prompt: str, sampling: Sampling) -> Iterator[str]:
-        """Yield pieces of text that continue `prompt`. No piece ends in the middle of a character."""
+        """Yield chunks of text that continue `prompt`. No chunk ends in the middle of a character."""
         tokens = self.tokenizer.encode(prompt) or [self.tokenizer.eot_id]
         # An end at the beginning means that the model took the prompt for a complete document. Then it begins a new one.
         return self._text(tokens, dropwhile(self._is_end, self._generate(tokens, sampling, self.generator())))
@@ -199,7 +199,9 @@ def load_trained(home: Home, run: str | None, *, round: int | None = None, devic
         tokenizer=tokenizer,
         tokenizer_json=tokenizer_json,
         round=loaded.round,
-        published_files=PublishedFiles.unpack(store.read(BlobId(state.published.blob))) if state.published else None,
+        pretrained_files=PretrainedFiles.unpack(store.read(BlobId(state.pretrained.blob)))
+        if state.pretrained
+        else None,
         read_other_parts=functools.partial(other_parts, manifest, store),
         known_base=_noted_base(base_path_file(home.root / "organiser", state)),
         run_folder=folder,

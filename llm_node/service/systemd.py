@@ -42,7 +42,7 @@ class Systemd:
 
     def install_steps(self, job: Job) -> list[Step]:
         program, *arguments = job.arguments
-        command = " ".join(map(_quoted, [f":{program}", *arguments]))  # after a colon, $ is a normal character
+        command = " ".join(map(_quote, [f":{program}", *arguments]))  # after a colon, $ is a normal character
         unit = _UNIT.format(command=command, name=self._name, restart_s=RESTART_S, stop_s=STOP_S)
         secrets = "".join(f"{name}={shlex.quote(value)}\n" for name, value in job.secrets.items())
         return [
@@ -82,5 +82,5 @@ def _systemctl(*arguments: str) -> RunProgram:
     return RunProgram(["systemctl", "--user", *arguments], remedy)
 
 
-def _quoted(word: str) -> str:
+def _quote(word: str) -> str:
     return '"' + word.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%") + '"'

@@ -86,7 +86,7 @@ def _attempts(addresses: list[str]) -> list[list[str]]:
 def _paths_and_peer(addresses: list[str]) -> tuple[list[str], PeerId]:
     paths = [split_address(address)[0] for address in addresses]
     _, peer = split_address(addresses[0])
-    return (paths if any(map(is_relayed, paths)) else [_resolved(path) for path in paths]), peer
+    return (paths if any(map(is_relayed, paths)) else [_resolve(path) for path in paths]), peer
 
 
 def _fetch(fetch: _Client, request: FetchRequest, *, address: str, what: str) -> bytes:
@@ -109,7 +109,7 @@ def _client(*, needs_relays: bool) -> _Client:
     return fetch_with_p2pd
 
 
-def _resolved(path: str) -> str:
+def _resolve(path: str) -> str:
     """`path` with a host name replaced by its IP address, because py-libp2p cannot resolve names."""
     if not path.startswith("/dns"):
         return path

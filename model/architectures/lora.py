@@ -9,8 +9,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from kernels.int8 import Rounded
-from model.architectures.layers.frozen_matrix import FrozenMatrix, frozen_product
+from kernels.int8 import Int8Matrix
+from model.architectures.layers.frozen_matrix import FrozenMatrix, frozen_matmul
 from model.architectures.layers.linear import Linear
 
 SCALE = 2.0
@@ -41,13 +41,13 @@ class AdaptedLinear(Linear):
         self.weight = nn.Parameter(matrix.values, requires_grad=False)
         self.weight_scales = matrix.scales
 
-    def forward(self, input: Tensor, rounded: Rounded | None = None, *, low_rank: Tensor | None = None) -> Tensor:
+    def forward(self, input: Tensor, rounded: Int8Matrix | None = None, *, low_rank: Tensor | None = None) -> Tensor:
         """See `Linear.forward`. `low_rank` is A·x, if known. The adapter, and frozen weights of 4 bits, never use int8."""
         low_rank = F.linear(input, self.lora_A) if low_rank is None else low_rank
         adapted = F.linear(low_rank, SCALE * self.lora_B, self.bias)
         if self.uses_int8 and self.weight.dtype != torch.uint8:
-            return adapted + self._int8_product(input, rounded)
-        return adapted + frozen_product(input, self.weight, self.weight_scales)
+            return adapted + self._int8_matmul(input, rounded)
+        return adapted + frozen_matmul(input, self.weight, self.weight_scales)
 
 
 def add_adapters(part: nn.Module, rank: int) -> None:

@@ -21,7 +21,7 @@ from torch.nn import functional as F
 from model.architectures.compiling import LayerCompiler
 from model.architectures.layers.attention import Attention, KeyValueCache
 from model.architectures.layers.attention_mask import AttentionMask, attention_mask, batch_mask, tree_mask
-from model.architectures.layers.checkpointing import checkpointed, reserve_activations
+from model.architectures.layers.checkpointing import reserve_activations, run_checkpointed
 from model.architectures.layers.feed_forward import FeedForward
 from model.architectures.layers.loss import head_logits, head_loss
 from model.architectures.layers.norm import RMSNorm
@@ -71,7 +71,7 @@ class DecoderLayer(nn.Module):
 
         This is compiled as a whole, so both passes use the same code even if compiling fails between them.
         """
-        out: Tensor = checkpointed(self.compute, hidden, tables, mask, cache)
+        out: Tensor = run_checkpointed(self.compute, hidden, tables, mask, cache)
         return out
 
 

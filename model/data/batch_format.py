@@ -38,12 +38,12 @@ def one_per_row(tokens: Tensor) -> list[Tensor]:
         return [tokens]
     is_start = ~tokens >= START
     is_start[:, 0] = True
-    pieces = tokens.flatten().cpu().tensor_split(is_start.flatten().nonzero()[1:, 0].tolist())
+    chunks = tokens.flatten().cpu().tensor_split(is_start.flatten().nonzero()[1:, 0].tolist())
     groups: list[list[Tensor]] = []
-    for piece in sorted((each for each in pieces if (each[1:] >= 0).any()), key=len, reverse=True):
-        if not groups or 4 * len(piece) < 3 * len(groups[-1][0]):
+    for chunk in sorted((each for each in chunks if (each[1:] >= 0).any()), key=len, reverse=True):
+        if not groups or 4 * len(chunk) < 3 * len(groups[-1][0]):
             groups.append([])
-        groups[-1].append(piece)
+        groups[-1].append(chunk)
     return [pad_sequence(group, batch_first=True, padding_value=~0).to(tokens.device) for group in groups] or [tokens]
 
 

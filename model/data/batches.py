@@ -17,7 +17,7 @@ from numpy.lib.stride_tricks import sliding_window_view
 from torch import Tensor
 
 from model.data.packing import has_conversations, pack
-from model.data.secret_random import draw_each
+from model.data.secret_random import poisson_sample
 from model.data.shards import Tokens, decode_tokens
 from protocol.errors import DataError
 from protocol.run.manifest import DataSpec, Manifest
@@ -66,19 +66,19 @@ class Windows:
 
     @property
     def num_separate(self) -> int:
-        """Number of sequences if the text is cut into pieces that do not overlap."""
+        """Number of sequences if the text is cut into chunks that do not overlap."""
         return len(self._windows[:: self._separate_stride])
 
     def draw_secretly(self, expected: int) -> Tensor:
         """Draw each of the `num_separate` sequences with the same probability, and `expected` of them on average.
 
-        The protection by noise (model/training/privacy.py) needs pieces that do not overlap, and a choice that others cannot
+        The protection by noise (model/training/privacy.py) needs chunks that do not overlap, and a choice that others cannot
         predict. `next` is not affected.
 
         Returns:
             int64 [any number, T + 1].
         """
-        drawn = draw_each(self.num_separate, probability=expected / self.num_separate).numpy()
+        drawn = poisson_sample(self.num_separate, probability=expected / self.num_separate).numpy()
         return _batch(self._windows[drawn * self._separate_stride])
 
     def _start(self, sequence: int) -> int:

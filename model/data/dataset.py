@@ -1,7 +1,7 @@
 """Divides tokenised documents into a held-out set and training shards.
 
 Documents are taken in the order of their hashes (token_file.py). Some are held out for validation. Duplicates have been
-dropped, so no held-out document is also trained on. Long texts are then cut into pieces, which are shuffled, too.
+dropped, so no held-out document is also trained on. Long texts are then cut into chunks, which are shuffled, too.
 Otherwise a shard might contain only a few books, and a peer would learn their style instead of the language.
 """
 
@@ -10,7 +10,7 @@ import itertools
 import math
 from collections.abc import Iterable, Iterator
 
-from model.data.token_file import Piece, TokenFile
+from model.data.token_file import TokenChunk, TokenFile
 
 HELDOUT_FRACTION = 0.08
 """Conversations are held out whole, so this leaves some room below `heldout_limit`."""
@@ -25,7 +25,7 @@ def heldout_limit(amount: int) -> int:
 
 def hold_out(
     file: TokenFile, source: int, num_tokens: int, *, max_tokens: int, max_documents: float = math.inf
-) -> list[Piece]:
+) -> list[TokenChunk]:
     """Choose `num_tokens` tokens of a source for testing, or fewer if it does not have that many.
 
     Short texts are taken first. Of long texts only the beginning is taken, so that the held-out set is varied.
@@ -35,7 +35,7 @@ def hold_out(
             `num_tokens`, but never this number.
     """
     limit = max(1, num_tokens // 4)
-    held: dict[bytes, Piece] = {}
+    held: dict[bytes, TokenChunk] = {}
     total = 0
     # If there are too few short texts, long ones follow, and at last more of each long one.
     for takes_long, most in ((False, limit), (True, limit), (True, num_tokens)):
@@ -44,30 +44,30 @@ def hold_out(
                 return list(held.values())
             taken = held[document.digest].num_tokens if document.digest in held else 0
             if document.is_conversation:
-                pieces = [] if taken or document.num_tokens > max_tokens - total else file.group(document)
+                chunks = [] if taken or document.num_tokens > max_tokens - total else file.group(document)
             elif takes_long or document.num_tokens <= limit:
-                pieces = [document.first(min(taken + num_tokens - total, most))]
+                chunks = [document.first(min(taken + num_tokens - total, most))]
             else:
                 continue
-            added = sum(piece.num_tokens for piece in pieces) - taken
-            if 0 < added <= max_tokens - total and len(held) + len(pieces) <= max_documents:
-                held |= {piece.digest: piece for piece in pieces}
+            added = sum(chunk.num_tokens for chunk in chunks) - taken
+            if 0 < added <= max_tokens - total and len(held) + len(chunks) <= max_documents:
+                held |= {chunk.digest: chunk for chunk in chunks}
                 total += added
     return list(held.values())
 
 
-def split_position(pieces: Iterable[Piece], num_tokens: int) -> int:
-    """The number of tokens in the first part if `pieces` are split after `num_tokens`, but not inside a conversation."""
+def split_position(chunks: Iterable[TokenChunk], num_tokens: int) -> int:
+    """The number of tokens in the first part if `chunks` are split after `num_tokens`, but not inside a conversation."""
     position = 0
-    for piece in pieces:
+    for chunk in chunks:
         if position < num_tokens:
-            position += piece.num_tokens if piece.is_conversation else min(piece.num_tokens, num_tokens - position)
+            position += chunk.num_tokens if chunk.is_conversation else min(chunk.num_tokens, num_tokens - position)
     return position
 
 
-def training_documents(file: TokenFile, source: int, heldout: Iterable[Piece]) -> Iterator[Piece]:
+def training_documents(file: TokenFile, source: int, heldout: Iterable[TokenChunk]) -> Iterator[TokenChunk]:
     """The documents of a source without their held-out parts."""
-    held = {piece.digest: piece.num_tokens for piece in heldout}
+    held = {chunk.digest: chunk.num_tokens for chunk in heldout}
     for document in file.documents(source):
         if document.digest not in held:
             yield document
@@ -75,22 +75,22 @@ def training_documents(file: TokenFile, source: int, heldout: Iterable[Piece]) -
             yield document.after(held[document.digest])
 
 
-def add_training_pieces(
-    file: TokenFile, source: int, *, heldout: list[Piece], num_tokens: int, piece_tokens: int
+def add_training_chunks(
+    file: TokenFile, source: int, *, heldout: list[TokenChunk], num_tokens: int, chunk_tokens: int
 ) -> int:
     """Choose `num_tokens` tokens of a source for `make_shards`. Its documents are repeated if necessary.
 
     Conversations are taken whole, so the last one may exceed the number.
 
     Args:
-        piece_tokens: longer texts are cut into pieces of this length.
+        chunk_tokens: longer texts are cut into chunks of this length.
 
     Returns:
         The number of different documents that are used.
     """
     num_documents = 0
 
-    def pieces() -> Iterator[Piece]:
+    def chunks() -> Iterator[TokenChunk]:
         nonlocal num_documents
         missing = num_tokens
         for epoch in itertools.count():
@@ -100,31 +100,31 @@ def add_training_pieces(
                     return
                 num_documents += not epoch
                 digest = hashlib.sha256(document.digest + bytes([epoch])).digest() if epoch else document.digest
-                piece = document._replace(digest=digest)
-                yield from [piece] if piece.is_conversation else _cut(piece.first(missing), piece_tokens)
+                chunk = document._replace(digest=digest)
+                yield from [chunk] if chunk.is_conversation else _cut(chunk.first(missing), chunk_tokens)
                 missing -= min(missing, document.num_tokens)
             if missing == before:
                 return
 
-    file.add_pieces(pieces())
+    file.add_chunks(chunks())
     return num_documents
 
 
-def _cut(document: Piece, piece_tokens: int) -> Iterator[Piece]:
-    """Cut a document into pieces. Each piece gets a different hash, so sorting by hash shuffles them."""
+def _cut(document: TokenChunk, chunk_tokens: int) -> Iterator[TokenChunk]:
+    """Cut a document into chunks. Each chunk gets a different hash, so sorting by hash shuffles them."""
     digest = document.digest
-    for offset in range(0, document.num_tokens, piece_tokens):
-        yield document.after(offset).first(piece_tokens)._replace(digest=digest)
+    for offset in range(0, document.num_tokens, chunk_tokens):
+        yield document.after(offset).first(chunk_tokens)._replace(digest=digest)
         digest = hashlib.sha256(digest).digest()
 
 
 def make_shards(file: TokenFile, *, num_tokens: int, shard_tokens: int) -> Iterator[bytes]:
-    """The shuffled training pieces of all sources, as shards.
+    """The shuffled training chunks of all sources, as shards.
 
     All shards are about equally long. Peers use each equally often, so the text of a short one would be repeated more.
 
     Args:
-        num_tokens: number of tokens in all pieces.
+        num_tokens: number of tokens in all chunks.
         shard_tokens: most tokens per shard. A shard is longer by the rest of its last conversation. Only one
             of more than a quarter of a shard is divided, between two samples.
     """
@@ -132,8 +132,8 @@ def make_shards(file: TokenFile, *, num_tokens: int, shard_tokens: int) -> Itera
     whole_tokens = shard_tokens // 4
     parts: list[bytes] = []
     missing = shard_tokens
-    for piece in file.shuffled_pieces():
-        rest = piece
+    for chunk in file.shuffled_chunks():
+        rest = chunk
         while rest.num_tokens:
             part = file.first_samples(rest, max(missing, whole_tokens)) if rest.is_conversation else rest.first(missing)
             parts.append(file.read(part))

@@ -171,7 +171,7 @@ class Encoder:
             ids, offsets = next(tokenised)
             if sample is rendered.samples[0]:
                 question = _question(rendered.conversation, sample.text, offsets)
-            tokens, kept = self._fitted(sample, ids, offsets)
+            tokens, kept = self._fit_to_context(sample, ids, offsets)
             num_dropped += len(sample.spans) - len(kept.spans)
             if kept.spans:
                 parts.append(tokens)
@@ -197,7 +197,7 @@ class Encoder:
             rendered.conversation.system_prompt,
         )
 
-    def _fitted(
+    def _fit_to_context(
         self, sample: TrainingSample, ids: list[int], offsets: list[tuple[int, int]]
     ) -> tuple[Tokens, TrainingSample]:
         """The stored tokens of a sample up to the last answer that fits into a sequence, and that part of the sample."""

@@ -22,7 +22,7 @@ from protocol.errors import DataError
 _NEAR = 0.1
 """Rows are nearly equal if their distance is below this fraction of a typical row's distance from the mean row."""
 _MIN_NEAR_ROWS = 3
-_ROWS_AT_ONCE = 1024
+_CHUNK_ROWS = 1024
 
 
 def with_end_of_turn(tokenizer: Tokenizer, chat_template: str) -> Tokenizer:
@@ -40,12 +40,12 @@ def with_end_of_turn(tokenizer: Tokenizer, chat_template: str) -> Tokenizer:
 
 def untrained_tokens(head: Tensor, ids: Sequence[int]) -> list[int]:
     """Those of `ids` whose rows in the output head [V, W] are nearly equal to several other rows."""
-    typical = head[:: max(1, len(head) // _ROWS_AT_ONCE)].float()
+    typical = head[:: max(1, len(head) // _CHUNK_ROWS)].float()
     mean = typical.mean(dim=0)
     limit = _NEAR * (typical - mean).norm(dim=1).median()
     rows = head[list(ids)].float() - mean
     num_near = sum(
-        (torch.cdist(rows, part.float() - mean) <= limit).sum(dim=1) for part in torch.split(head, _ROWS_AT_ONCE)
+        (torch.cdist(rows, part.float() - mean) <= limit).sum(dim=1) for part in torch.split(head, _CHUNK_ROWS)
     )
     return [each for each, count in zip(ids, torch.as_tensor(num_near).tolist(), strict=True) if count > _MIN_NEAR_ROWS]
 

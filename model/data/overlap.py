@@ -15,7 +15,7 @@ import numpy.typing as npt
 from model.data.dataset import training_documents
 from model.data.encoding import Encoded
 from model.data.shards import Tokens, between_boundaries
-from model.data.token_file import Piece, TokenFile
+from model.data.token_file import TokenChunk, TokenFile
 
 PASSAGE_TOKENS = 50
 """The shortest passage that counts, as in Lee et al., arXiv 2107.06499."""
@@ -42,9 +42,11 @@ class Overlap:
     example: Tokens | None = None
 
 
-def find_overlap(file: TokenFile, *, heldout: list[Piece], trained: Sequence[int], dtype: np.dtype[Any]) -> Overlap:
-    """Compare held-out pieces with the rest of the sources whose numbers are in `trained`."""
-    questions = {piece.digest: file.question(piece) for piece in heldout}
+def find_overlap(
+    file: TokenFile, *, heldout: list[TokenChunk], trained: Sequence[int], dtype: np.dtype[Any]
+) -> Overlap:
+    """Compare held-out chunks with the rest of the sources whose numbers are in `trained`."""
+    questions = {chunk.digest: file.question(chunk) for chunk in heldout}
     asked = {question.digest for question in questions.values()}
     repeated = {
         question
@@ -58,8 +60,8 @@ def find_overlap(file: TokenFile, *, heldout: list[Piece], trained: Sequence[int
     for batch in _batches(documents):
         counter.add(_ids(np.frombuffer(batch, dtype)))
     overlap = Overlap(num_checked=len(heldout))
-    for piece, text in zip(heldout, texts, strict=True):
-        if questions[piece.digest].digest in repeated:
+    for chunk, text in zip(heldout, texts, strict=True):
+        if questions[chunk.digest].digest in repeated:
             overlap.num_questions += 1
             shared: Tokens | None = text
         else:

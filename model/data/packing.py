@@ -24,7 +24,7 @@ def has_conversations(tokens: Tokens) -> bool:
 
 
 def best_fit(sizes: Sequence[int], length: int) -> list[list[int]]:
-    """For each sequence of this length, the indexes of the pieces in it. No piece may be longer."""
+    """For each sequence of this length, the indexes of the chunks in it. No chunk may be longer."""
     rows: list[list[int]] = []
     rooms: list[tuple[int, int]] = []  # (free places, number of the row), sorted
     for index, size in sorted(enumerate(sizes), key=lambda each: -each[1]):
@@ -39,26 +39,26 @@ def best_fit(sizes: Sequence[int], length: int) -> list[list[int]]:
 
 
 def pack(tokens: Tokens, length: int) -> Tokens:
-    """Sequences, int32 [N, length], that contain each piece of `tokens` once. In each, at least one token is trained."""
-    unpacked = list(_pieces(tokens, length))
+    """Sequences, int32 [N, length], that contain each chunk of `tokens` once. In each, at least one token is trained."""
+    unpacked = list(_chunks(tokens, length))
     rows = [[unpacked[index] for index in row] for row in best_fit([*map(len, unpacked)], length)]
     packed = np.full((len(rows), length), _PADDING, np.int32)
-    for number, (row, pieces) in enumerate(zip(packed, rows, strict=True)):
+    for number, (row, chunks) in enumerate(zip(packed, rows, strict=True)):
         # A prompt begins at position 0, so short conversations must also be trained there, not only after a long one.
-        first = number % len(pieces)
+        first = number % len(chunks)
         start = 0
-        for piece in pieces[first:] + pieces[:first]:
-            row[start : start + len(piece)] = piece
+        for chunk in chunks[first:] + chunks[:first]:
+            row[start : start + len(chunk)] = chunk
             row[start] = ~(max(row[start], ~row[start]) + START)
-            start += len(piece)
+            start += len(chunk)
         row[start : start + 1] = _PADDING - START
     return packed
 
 
-def _pieces(tokens: Tokens, length: int) -> Iterator[Tokens]:
-    """The tokens between boundaries, cut into pieces of at most `length`. Pieces with nothing to train are left out."""
+def _chunks(tokens: Tokens, length: int) -> Iterator[Tokens]:
+    """The tokens between boundaries, cut into chunks of at most `length`. Chunks with nothing to train are left out."""
     for part in between_boundaries(tokens):
         for start in range(0, len(part), length):
-            piece = part[start : start + length]
-            if (piece[1:] >= 0).any():
-                yield piece
+            chunk = part[start : start + length]
+            if (chunk[1:] >= 0).any():
+                yield chunk

@@ -11,30 +11,30 @@ from io import StringIO
 from model.data.documents import Document
 
 
-def fair_sample(documents: Iterable[Document], *, fraction: float, piece_chars: int) -> Iterator[Document]:
+def fair_sample(documents: Iterable[Document], *, fraction: float, chunk_chars: int) -> Iterator[Document]:
     """About this fraction of the documents, but at least one. The same documents always give the same sample.
 
     Args:
-        piece_chars: longer texts are first cut at the next line end, so that a single book is sampled evenly too.
+        chunk_chars: longer texts are first cut at the next line end, so that a single book is sampled evenly too.
     """
     draw = random.Random(0).random
     num_taken = 0
     position = draw() / fraction
-    piece = None
-    for number, piece in enumerate(_pieces(documents, piece_chars), 1):
+    chunk = None
+    for number, chunk in enumerate(_chunks(documents, chunk_chars), 1):
         if number > position:
-            yield piece
+            yield chunk
             num_taken += 1
             position = (num_taken + draw()) / fraction
-    if piece is not None and not num_taken:
-        yield piece
+    if chunk is not None and not num_taken:
+        yield chunk
 
 
-def _pieces(documents: Iterable[Document], piece_chars: int) -> Iterator[Document]:
+def _chunks(documents: Iterable[Document], chunk_chars: int) -> Iterator[Document]:
     for document in documents:
-        if isinstance(document, str) and len(document) > piece_chars:
+        if isinstance(document, str) and len(document) > chunk_chars:
             text = StringIO(document)
-            while piece := text.read(piece_chars) + text.readline(piece_chars):
-                yield piece
+            while chunk := text.read(chunk_chars) + text.readline(chunk_chars):
+                yield chunk
         else:
             yield document

@@ -1,4 +1,4 @@
-"""Shards: the pieces of tokenised training data that peers fetch from each other. dataset.py makes them.
+"""Shards: the chunks of tokenised training data that peers fetch from each other. dataset.py makes them.
 
 A shard is an array of signed integers. A token that the model learns to predict is stored as its id. A token that the
 model only reads, such as one of a user's question, is stored as `~id`, which is negative. Batches keep this form, so the

@@ -17,7 +17,7 @@ from protocol.errors import DataError
 
 _MAX_DOCUMENTS = 1000
 _MAX_CHARS = 4 << 20
-_PIECE_CHARS = 512
+_CHUNK_CHARS = 512
 _DOCUMENTS_PER_LONGEST = 200
 """A sample would miss the longest conversations, so one of them is added for this many documents."""
 
@@ -49,7 +49,7 @@ def survey(documents: Iterable[Document], encoder: Encoder) -> Survey:
     longest: list[tuple[int, int, Document]] = []
     num_chars = sample_chars = 0
     threshold = 0.0
-    for number, document in enumerate(_pieces(documents)):
+    for number, document in enumerate(_chunks(documents)):
         size = len(plain_text(document))
         num_chars += size
         if (priority := draw()) >= threshold:
@@ -64,8 +64,8 @@ def survey(documents: Iterable[Document], encoder: Encoder) -> Survey:
                 heapq.heappop(longest)
     chosen = {number: document for _, number, _, document in sample}
     longest = heapq.nlargest(len(chosen) // _DOCUMENTS_PER_LONGEST, longest)
-    encoded = _encoded(chosen.values(), encoder)
-    added = _encoded([document for _, number, document in longest if number not in chosen], encoder)
+    encoded = _encode(chosen.values(), encoder)
+    added = _encode([document for _, number, document in longest if number not in chosen], encoder)
     sample_tokens = sum({each.digest: len(each.tokens) for each in encoded}.values())
     return Survey(
         num_chars=num_chars,
@@ -80,15 +80,15 @@ def _lengths(conversation: Encoded) -> list[int]:
     return [max(lengths)] if conversation.is_windowed else lengths
 
 
-def _pieces(documents: Iterable[Document]) -> Iterator[Document]:
+def _chunks(documents: Iterable[Document]) -> Iterator[Document]:
     for document in documents:
         if isinstance(document, str):
-            yield from (document[start : start + _PIECE_CHARS] for start in range(0, len(document), _PIECE_CHARS))
+            yield from (document[start : start + _CHUNK_CHARS] for start in range(0, len(document), _CHUNK_CHARS))
         else:
             yield document
 
 
-def _encoded(documents: Iterable[Document], encoder: Encoder) -> list[Encoded]:
+def _encode(documents: Iterable[Document], encoder: Encoder) -> list[Encoded]:
     try:
         return list(encoder.encode(documents, ReadReport(), name="the sample"))
     except DataError:  # it is reported, with the right counts, when the source is tokenised

@@ -22,7 +22,7 @@ from model.data.turns import GREETING_CONVERSATIONS, HASH_BYTES, group_of
 from protocol.errors import DataError
 
 
-class Piece(NamedTuple):
+class TokenChunk(NamedTuple):
     """A document or a part of one. `start` is the position of its first token in the file."""
 
     digest: bytes
@@ -30,13 +30,13 @@ class Piece(NamedTuple):
     num_tokens: int
     is_conversation: bool
 
-    def first(self, num_tokens: int) -> "Piece":
+    def first(self, num_tokens: int) -> "TokenChunk":
         """Its first tokens."""
         return self._replace(num_tokens=min(num_tokens, self.num_tokens))
 
-    def after(self, num_tokens: int) -> "Piece":
+    def after(self, num_tokens: int) -> "TokenChunk":
         """What follows its first tokens."""
-        return Piece(self.digest, self.start + num_tokens, self.num_tokens - num_tokens, self.is_conversation)
+        return TokenChunk(self.digest, self.start + num_tokens, self.num_tokens - num_tokens, self.is_conversation)
 
 
 class TokenFile:
@@ -59,7 +59,7 @@ class TokenFile:
         index.execute("CREATE TABLE members (digest PRIMARY KEY, source, group_hash) WITHOUT ROWID")
         index.execute("CREATE INDEX groups ON members (source, group_hash)")
         index.execute("CREATE TABLE reserved (digest PRIMARY KEY) WITHOUT ROWID")
-        index.execute("CREATE TABLE pieces (digest, start, size, is_conversation)")
+        index.execute("CREATE TABLE chunks (digest, start, size, is_conversation)")
 
     def add(self, document: Encoded, source: int) -> bool:
         """Store a document of the source with this number. Returns False for a duplicate, which is not stored."""
@@ -96,7 +96,7 @@ class TokenFile:
             "JOIN documents USING (digest) WHERE whole IN prefixes"
         )
         for digest, start, size, *sizes in index.execute(query):
-            tokens = np.frombuffer(self.read(Piece(digest, start, size, True)), f"<i{self._token_bytes}")
+            tokens = np.frombuffer(self.read(TokenChunk(digest, start, size, True)), f"<i{self._token_bytes}")
             on_prefix(Encoded(tokens, digest, *sizes))
         index.execute(
             "DELETE FROM documents WHERE digest IN (SELECT digest FROM conversations WHERE whole IN prefixes)"
@@ -117,15 +117,15 @@ class TokenFile:
             turns = [joined[start : start + HASH_BYTES] for start in range(0, len(joined), HASH_BYTES)]
             self._index.execute("INSERT INTO members VALUES (?, ?, ?)", (digest, source, group_of(turns, greetings)))
 
-    def group(self, document: Piece) -> list[Piece]:
+    def group(self, document: TokenChunk) -> list[TokenChunk]:
         """A document, and all other records of its source that belong to the same conversation."""
         query = (
             "SELECT digest, start, size, is_conversation FROM documents WHERE digest IN (SELECT other.digest FROM "
             "members AS own JOIN members AS other USING (source, group_hash) WHERE own.digest = ?) ORDER BY digest"
         )
-        return [*map(Piece._make, self._index.execute(query, (document.digest,)))] or [document]
+        return [*map(TokenChunk._make, self._index.execute(query, (document.digest,)))] or [document]
 
-    def first_samples(self, conversation: Piece, num_tokens: int) -> Piece:
+    def first_samples(self, conversation: TokenChunk, num_tokens: int) -> TokenChunk:
         """The first `num_tokens` tokens of a conversation, and the rest of the sample in which they end."""
         if conversation.num_tokens <= num_tokens:
             return conversation
@@ -133,10 +133,10 @@ class TokenFile:
         ends = np.flatnonzero(tokens == boundary(tokens.dtype))[1::2] + 1
         return conversation.first(int(ends[np.searchsorted(ends, num_tokens)]))
 
-    def documents(self, source: int) -> Iterator[Piece]:
+    def documents(self, source: int) -> Iterator[TokenChunk]:
         """The documents of a source in the order of their hashes."""
         query = "SELECT digest, start, size, is_conversation FROM documents WHERE source = ? ORDER BY digest"
-        return map(Piece._make, self._index.execute(query, (source,)))
+        return map(TokenChunk._make, self._index.execute(query, (source,)))
 
     def reserve(self, document: Document) -> None:
         """Remember a document that must not be trained. It need not be tokenised."""
@@ -147,10 +147,10 @@ class TokenFile:
         query = "SELECT 1 FROM reserved WHERE digest = ?"
         return self._has_reserved and bool(self._index.execute(query, (_digest(document),)).fetchone())
 
-    def question(self, piece: Piece) -> Question:
-        """The question of the document that a piece belongs to."""
+    def question(self, chunk: TokenChunk) -> Question:
+        """The question of the document that a chunk belongs to."""
         query = "SELECT question, question_start FROM documents WHERE digest = ?"
-        return Question(*self._index.execute(query, (piece.digest,)).fetchone())
+        return Question(*self._index.execute(query, (chunk.digest,)).fetchone())
 
     def questions(self, source: int) -> Iterator[tuple[bytes, bytes]]:
         """The hash of each conversation of a source that has a question, and the hash of that question."""
@@ -158,23 +158,23 @@ class TokenFile:
             "SELECT digest, question FROM documents WHERE source = ? AND question != x''", (source,)
         )
 
-    def is_whole(self, piece: Piece) -> bool:
-        """Whether a piece is a whole document."""
+    def is_whole(self, chunk: TokenChunk) -> bool:
+        """Whether a chunk is a whole document."""
         query = "SELECT 1 FROM documents WHERE digest = ? AND size = ?"
-        return bool(self._index.execute(query, (piece.digest, piece.num_tokens)).fetchone())
+        return bool(self._index.execute(query, (chunk.digest, chunk.num_tokens)).fetchone())
 
-    def add_pieces(self, pieces: Iterable[Piece]) -> None:
-        """Remember pieces for `shuffled_pieces`."""
-        self._index.executemany("INSERT INTO pieces VALUES (?, ?, ?, ?)", pieces)
+    def add_chunks(self, chunks: Iterable[TokenChunk]) -> None:
+        """Remember chunks for `shuffled_chunks`."""
+        self._index.executemany("INSERT INTO chunks VALUES (?, ?, ?, ?)", chunks)
 
-    def shuffled_pieces(self) -> Iterator[Piece]:
-        """All pieces from `add_pieces`, in the order of their hashes."""
-        return map(Piece._make, self._index.execute("SELECT * FROM pieces ORDER BY digest"))
+    def shuffled_chunks(self) -> Iterator[TokenChunk]:
+        """All chunks from `add_chunks`, in the order of their hashes."""
+        return map(TokenChunk._make, self._index.execute("SELECT * FROM chunks ORDER BY digest"))
 
-    def read(self, piece: Piece) -> bytes:
-        """The tokens of a piece, as they are stored in a shard."""
+    def read(self, chunk: TokenChunk) -> bytes:
+        """The tokens of a chunk, as they are stored in a shard."""
         self._file.flush()
-        return os.pread(self._file.fileno(), piece.num_tokens * self._token_bytes, piece.start * self._token_bytes)
+        return os.pread(self._file.fileno(), chunk.num_tokens * self._token_bytes, chunk.start * self._token_bytes)
 
 
 def _digest(document: Document) -> bytes:

@@ -14,7 +14,7 @@ from typing import Any
 
 from model.data.chat_template import ChatTemplate
 from model.data.tokenizer import Tokenizer
-from model.formats.published_files import CHAT_TEMPLATE_FILE, SETTINGS_FILES, PublishedFiles, json_file
+from model.formats.pretrained_files import CHAT_TEMPLATE_FILE, SETTINGS_FILES, PretrainedFiles, json_file
 
 _TOKEN_DEFINITIONS = re.compile(r"""(\{% set [be]os_token = "([^"\\]|\\.)*" %\})*""")
 """`read_chat_template` puts these before a published template."""
@@ -29,7 +29,7 @@ def with_chat_format(files: Mapping[str, bytes], tokenizer: Tokenizer, chat_temp
         DataError: the template exceeds a limit.
     """
     files = _with_only_template(files, chat_template)
-    source = PublishedFiles(files)
+    source = PretrainedFiles(files)
     changes: dict[str, dict[str, Any]] = {}
     for name in _FILES_WITH_END_TOKEN:
         token = source.settings(name).get("eos_token")
@@ -53,9 +53,9 @@ def check_template(chat_template: str) -> None:
 def _with_only_template(files: Mapping[str, bytes], chat_template: str) -> dict[str, bytes]:
     """Every place that has a template gets the run's, unless it has that one already."""
     definitions = _TOKEN_DEFINITIONS.match(chat_template)
-    published = chat_template[definitions.end() if definitions else 0 :]
-    allowed = [chat_template, published] if published else []
-    source = PublishedFiles(files)
+    pretrained = chat_template[definitions.end() if definitions else 0 :]
+    allowed = [chat_template, pretrained] if pretrained else []
+    source = PretrainedFiles(files)
     result = dict(files)
     for name in files.keys() & SETTINGS_FILES:
         settings = source.settings(name)

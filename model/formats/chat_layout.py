@@ -99,7 +99,7 @@ def _add_example(layout: ChatLayout, template: ChatTemplate, example: str) -> bo
     messages, parts = _conversation(words)
     needed = [marker for marker, kind in parts.items() if kind not in _OPTIONAL_KINDS]
     if "system" in start:
-        messages.insert(0, {"role": "system", "content": _padded(_SYSTEM)})
+        messages.insert(0, {"role": "system", "content": _pad(_SYSTEM)})
         needed.append(_SYSTEM)
     if "tools" in start:
         needed += _TOOL_NAMES
@@ -145,12 +145,12 @@ def _conversation(words: list[str]) -> tuple[list[dict[str, Any]], dict[str, str
                 message.setdefault("tool_calls", []).append({"id": name, "type": "function", "function": function})
             else:
                 keys = REASONING_KEYS if kind.endswith("reasoning") else ("content",)
-                message |= dict.fromkeys(keys, _padded(new_marker(kind)))
+                message |= dict.fromkeys(keys, _pad(new_marker(kind)))
         messages.append(message | ({"name": name, "tool_call_id": name} if word == "result" else {}))
     return messages, parts
 
 
-def _padded(marker: str) -> str:
+def _pad(marker: str) -> str:
     """The tabs show whether a template trims or escapes a text."""
     return f"\t{marker}\t"
 
@@ -165,9 +165,9 @@ def _written_form(text: str, marker: str, kind: str) -> tuple[str, TextFilter]:
         return marker, "plain"
     if kind == "arguments":
         return json.dumps(_arguments(marker), ensure_ascii=False), "json"
-    if _padded(marker) in text:
-        return _padded(marker), "plain"
-    if (escaped := json.dumps(_padded(marker))) in text:
+    if _pad(marker) in text:
+        return _pad(marker), "plain"
+    if (escaped := json.dumps(_pad(marker))) in text:
         return escaped, "json"
     return next(iter(re.findall(f"\t?{marker}\t?", text)), marker), "trim"
 

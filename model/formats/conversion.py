@@ -1,7 +1,7 @@
 """Converts the weights of a published model to the files of `initial_state.files`.
 
 The organiser does this in `init`, and peers repeat it with the model on the Hub, so equal weights must give equal bytes. Each
-file is planned from the headers alone. Then its tensors are read, rounded or quantized, and written in pieces of a few megabytes.
+file is planned from the headers alone. Then its tensors are read, rounded or quantized, and written in chunks of a few megabytes.
 wrapped_import.py plans the files of wrapped models.
 """
 
@@ -14,11 +14,11 @@ import torch
 from torch import Tensor, nn
 
 from kernels.blockwise import NF4_BLOCK
-from model.architectures.layers.frozen_matrix import NF4_BYTES, PIECE_VALUES, SCALES_SUFFIX
+from model.architectures.layers.frozen_matrix import CHUNK_VALUES, NF4_BYTES, SCALES_SUFFIX
 from model.architectures.layers.linear import Linear
 from model.architectures.transformer import Transformer
-from model.formats.published_nf4 import Nf4Weight, nf4_codes, nf4_scales, unreadable_layout
-from model.formats.published_tensors import FLOATS, PublishedTensors, PublishedWeight
+from model.formats.pretrained_nf4 import Nf4Weight, nf4_codes, nf4_scales, unreadable_layout
+from model.formats.pretrained_tensors import FLOATS, PretrainedTensors, PretrainedWeight
 from model.formats.weights import Buffer, encode_header, file_number, tensor_chunks
 from model.hardware.mapped_memory import release_pages
 from protocol.errors import DataError
@@ -26,25 +26,25 @@ from protocol.run.manifest import Manifest, ModelSpec
 
 
 class StoredTensor(NamedTuple):
-    """A weight, and the dtype in which it is written. If `quantize` replaces its pieces, `shape` is that of the result."""
+    """A weight, and the dtype in which it is written. If `quantize` replaces its chunks, `shape` is that of the result."""
 
-    weight: PublishedWeight
+    weight: PretrainedWeight
     dtype: torch.dtype
     must_be_finite: bool = True
     quantize: Callable[[Tensor], Tensor] | None = None
     shape: tuple[int, ...] = ()
 
-    def pieces(self) -> Iterator[Tensor]:
+    def chunks(self) -> Iterator[Tensor]:
         """Its values as consecutive vectors."""
         weight = self.weight
-        for piece in weight.pieces() if isinstance(weight, Nf4Weight) else torch.split(weight.flatten(), PIECE_VALUES):
-            yield self.quantize(piece) if self.quantize else piece.to(self.dtype)
-            release_pages(piece)
+        for chunk in weight.chunks() if isinstance(weight, Nf4Weight) else torch.split(weight.flatten(), CHUNK_VALUES):
+            yield self.quantize(chunk) if self.quantize else chunk.to(self.dtype)
+            release_pages(chunk)
 
     def whole(self) -> Tensor:
         """All its values."""
         if isinstance(self.weight, Nf4Weight):
-            return torch.cat([*self.pieces()]).view(self.weight.shape)
+            return torch.cat([*self.chunks()]).view(self.weight.shape)
         return self.weight.to(self.dtype)
 
 
@@ -58,7 +58,7 @@ class PlannedFile(NamedTuple):
     """
 
     sources: list[str]
-    build: Callable[[Mapping[str, PublishedWeight]], dict[str, StoredTensor]]
+    build: Callable[[Mapping[str, PretrainedWeight]], dict[str, StoredTensor]]
     size_bytes: int
     ties: Mapping[str, str]
 
@@ -71,44 +71,44 @@ class Conversion:
         quantizes: whether to quantize the linear layers to 4 bits.
     """
 
-    def __init__(self, tensors: PublishedTensors, *, is_frozen: bool, quantizes: bool = False) -> None:
+    def __init__(self, tensors: PretrainedTensors, *, is_frozen: bool, quantizes: bool = False) -> None:
         self.tensors = tensors
         self._is_frozen = is_frozen
         self._quantizes = quantizes
         self._dtype: torch.dtype = getattr(torch, tensors.dtype())
 
     @classmethod
-    def for_run(cls, tensors: PublishedTensors, manifest: Manifest) -> Self:
+    def for_run(cls, tensors: PretrainedTensors, manifest: Manifest) -> Self:
         """The rules of a run that starts from a published model."""
-        assert manifest.initial_state.published
-        quantizes = manifest.initial_state.published.quantized_by == "init"
+        assert manifest.initial_state.pretrained
+        quantizes = manifest.initial_state.pretrained.quantized_by == "init"
         return cls(tensors, is_frozen=manifest.inner.lora_rank > 0, quantizes=quantizes)
 
-    def unchanged(self, weight: PublishedWeight) -> StoredTensor:
+    def in_source_dtype(self, weight: PretrainedWeight) -> StoredTensor:
         """A weight in the model's own precision."""
         return StoredTensor(weight, self._dtype if isinstance(weight, Nf4Weight) else weight.dtype)
 
-    def rounded(self, weight: PublishedWeight) -> StoredTensor:
+    def in_run_dtype(self, weight: PretrainedWeight) -> StoredTensor:
         """A weight in the precision of the run's matrices."""
-        stored = self.unchanged(weight)
+        stored = self.in_source_dtype(weight)
         return StoredTensor(weight, torch.bfloat16) if self._is_frozen and stored.dtype == torch.float32 else stored
 
-    def parameter(self, name: str, weight: PublishedWeight, *, is_linear: bool) -> dict[str, StoredTensor]:
+    def parameter(self, name: str, weight: PretrainedWeight, *, is_linear: bool) -> dict[str, StoredTensor]:
         """The tensors that store a parameter. Only the weight of a `Linear` can have 4 bits."""
         if not isinstance(weight, Nf4Weight) and weight.dtype not in FLOATS:
             raise self.tensors.wrong_type(name, weight.dtype)
         if is_linear and self._is_frozen and weight.shape.numel() % NF4_BLOCK == 0 and weight.shape[1] % 2 == 0:
             shape = weight.shape[0], weight.shape[1] // 2
             if isinstance(weight, Nf4Weight):
-                codes = self.unchanged(weight.packed.view(shape))
-                return {name: codes, name + SCALES_SUFFIX: self.unchanged(weight.scales)}
+                codes = self.in_source_dtype(weight.packed.view(shape))
+                return {name: codes, name + SCALES_SUFFIX: self.in_source_dtype(weight.scales)}
             if self._quantizes:
                 codes = StoredTensor(weight, torch.uint8, quantize=nf4_codes, shape=shape)
                 scales = StoredTensor(weight, torch.float32, quantize=nf4_scales, shape=(weight.numel() // NF4_BLOCK,))
                 return {name: codes, name + SCALES_SUFFIX: scales}
-        return {name: self.rounded(weight)}
+        return {name: self.in_run_dtype(weight)}
 
-    def check_shape(self, name: str, weight: PublishedWeight, expected: Tensor) -> None:
+    def check_shape(self, name: str, weight: PretrainedWeight, expected: Tensor) -> None:
         """Check a weight against the model that config.json describes."""
         if weight.shape != expected.shape:
             if isinstance(weight, Nf4Weight) or weight.dtype == torch.uint8:
@@ -139,9 +139,9 @@ class Conversion:
         return math.ceil(factor * self.tensors.size_bytes([name]))
 
     def chunks(self, file: PlannedFile) -> Iterator[Buffer]:
-        """The content of a file, in pieces. This first downloads what it needs."""
+        """The content of a file, in chunks. This first downloads what it needs."""
         model = self.tensors.model
-        with self.tensors.opened([*file.sources, *file.ties]) as weights:
+        with self.tensors.open([*file.sources, *file.ties]) as weights:
             for copy, original in file.ties.items():
                 if not _are_equal(weights[copy], weights[original]):
                     raise DataError(
@@ -156,10 +156,10 @@ class Conversion:
                 }
             )
             for name, tensor in stored.items():
-                for piece in tensor.pieces():
-                    if tensor.must_be_finite and len(piece) and not all(map(math.isfinite, torch.aminmax(piece))):
+                for chunk in tensor.chunks():
+                    if tensor.must_be_finite and len(chunk) and not all(map(math.isfinite, torch.aminmax(chunk))):
                         raise DataError(f"{model}: {name} has values that are not finite; use another model")
-                    yield from tensor_chunks(piece)
+                    yield from tensor_chunks(chunk)
 
     def peak_disk_bytes(self, files: Iterable[PlannedFile]) -> int:
         """About the space that is needed to write these files in this order, with their downloads."""
@@ -171,9 +171,9 @@ class Conversion:
         return peak_bytes
 
 
-def _are_equal(one: PublishedWeight, other: PublishedWeight) -> bool:
-    pieces = (StoredTensor(each, torch.float32).pieces() for each in (one, other))
-    return one.shape == other.shape and all(map(torch.equal, *pieces))
+def _are_equal(one: PretrainedWeight, other: PretrainedWeight) -> bool:
+    chunks = (StoredTensor(each, torch.float32).chunks() for each in (one, other))
+    return one.shape == other.shape and all(map(torch.equal, *chunks))
 
 
 def in_order(files: Mapping[int, PlannedFile]) -> dict[int, PlannedFile]:
@@ -206,7 +206,7 @@ def plan_decoder(conversion: Conversion, config: ModelSpec) -> list[PlannedFile]
             "another model"
         )
 
-    def build(names: list[str], weights: Mapping[str, PublishedWeight]) -> dict[str, StoredTensor]:
+    def build(names: list[str], weights: Mapping[str, PretrainedWeight]) -> dict[str, StoredTensor]:
         stored = {}
         for name in names:
             conversion.check_shape(name, weights[name], parameters[name])

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from model.architectures.layers.rotary import stretched
+from model.architectures.layers.rotary import scale_frequencies
 from model.formats.huggingface import LLAMA3_ROPE
 from protocol.errors import NoGgufError
 
@@ -58,7 +58,7 @@ def rope_tensors(settings: Settings) -> dict[str, Tensor]:
         return {}
     width = head_dim(settings)
     angles = 1.0 / rope["rope_theta"] ** (torch.arange(0, width, 2, dtype=torch.float32) / width)
-    return {"rope_freqs.weight": angles / stretched(angles, rope["factor"])}
+    return {"rope_freqs.weight": angles / scale_frequencies(angles, rope["factor"])}
 
 
 def _require(settings: Settings, **values: object) -> None:

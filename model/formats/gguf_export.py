@@ -1,7 +1,7 @@
 """Writes a model as a GGUF file, which llama.cpp and Ollama load, and reads its tensors back.
 
 The `gguf` package writes the container and quantises. llama.cpp's own converter is not used: it is not installable as a
-package, and it refuses every vocabulary that it has not seen before. Tensors are converted and written in pieces.
+package, and it refuses every vocabulary that it has not seen before. Tensors are converted and written in chunks.
 gguf_architectures.py lists the kinds of model that can be written.
 """
 
@@ -96,8 +96,8 @@ def write_gguf(
     with path.open("ab") as file:  # the writer accepts only whole tensors
         writer.write_padding(file, file.tell())
         for tensor in tensors:
-            for piece in _pieces(settings, tensor.name, tensor.weight):
-                written_bytes += file.write(_encoded(tensor, piece).data)
+            for chunk in _chunks(settings, tensor.name, tensor.weight):
+                written_bytes += file.write(_encode(tensor, chunk).data)
                 if on_progress:
                     on_progress(written_bytes, total_bytes)
             writer.write_padding(file, file.tell())
@@ -122,13 +122,13 @@ def read_gguf(
     def read(source: str) -> LazyTensor:
         first, experts = parts[source][0]
         dtype = getattr(torch, first.precision, torch.float16)
-        pieces = (
-            piece.to(dtype)
+        chunks = (
+            chunk.to(dtype)
             for expert in range(len(experts))
             for tensor, encoded in parts[source]
-            for piece in _decoded(settings, tensor, encoded[expert])
+            for chunk in _decode(settings, tensor, encoded[expert])
         )
-        return LazyTensor(torch.empty(weights[source].shape, dtype=dtype, device="meta"), pieces)
+        return LazyTensor(torch.empty(weights[source].shape, dtype=dtype, device="meta"), chunks)
 
     return {source: read(source) for source in weights}
 
@@ -156,22 +156,22 @@ def _layout(settings: Settings, name: str) -> tuple[int, float]:
     return head_dim(settings) if is_rotated else 0, architecture.norm_offset if name.endswith("norm.weight") else 0.0
 
 
-def _pieces(settings: Settings, name: str, weight: MergedWeight) -> Iterator[Tensor]:
+def _chunks(settings: Settings, name: str, weight: MergedWeight) -> Iterator[Tensor]:
     """The rows of a tensor in fp32, in llama.cpp's layout."""
     height, offset = _layout(settings, name)
-    for piece in weight.pieces(row_multiple=height or 1):
-        piece = piece.to("cpu", torch.float32)
+    for chunk in weight.chunks(row_multiple=height or 1):
+        chunk = chunk.to("cpu", torch.float32)
         if height:
-            piece = piece.reshape(-1, 2, height // 2, piece.shape[1]).transpose(1, 2).flatten(0, 2)
-        yield piece + offset if offset else piece
+            chunk = chunk.reshape(-1, 2, height // 2, chunk.shape[1]).transpose(1, 2).flatten(0, 2)
+        yield chunk + offset if offset else chunk
 
 
-def _decoded(settings: Settings, tensor: _GgufTensor, encoded: Tensor) -> Iterator[Tensor]:
-    """The inverse of `_pieces` and `_encoded`, for the bytes [rows, bytes per row] of a matrix."""
+def _decode(settings: Settings, tensor: _GgufTensor, encoded: Tensor) -> Iterator[Tensor]:
+    """The inverse of `_chunks` and `_encode`, for the bytes [rows, bytes per row] of a matrix."""
     height, offset = _layout(settings, tensor.name)
-    for rows in MergedWeight(encoded).pieces(row_multiple=height or 1):
-        piece = torch.from_numpy(gguf.dequantize(rows.numpy(), tensor.kind)) - offset
-        yield piece.reshape(-1, height // 2, 2, piece.shape[1]).transpose(1, 2).flatten(0, 2) if height else piece
+    for rows in MergedWeight(encoded).chunks(row_multiple=height or 1):
+        chunk = torch.from_numpy(gguf.dequantize(rows.numpy(), tensor.kind)) - offset
+        yield chunk.reshape(-1, height // 2, 2, chunk.shape[1]).transpose(1, 2).flatten(0, 2) if height else chunk
 
 
 def _split_experts(name: str, weight: MergedWeight) -> Iterator[tuple[str, MergedWeight]]:
@@ -183,17 +183,17 @@ def _split_experts(name: str, weight: MergedWeight) -> Iterator[tuple[str, Merge
         yield f"{name}.weight" if name.endswith("experts.down_proj") else name, weight
 
 
-def _precision_of(name: str, shape: torch.Size, wanted: TensorType) -> TensorType:
+def _precision_of(name: str, shape: torch.Size, requested: TensorType) -> TensorType:
     if len(shape) == 1 or name.endswith(_ALWAYS_FP32):
         return "float32"
-    if wanted not in ("q8_0", "q4_0"):
-        return wanted
+    if requested not in ("q8_0", "q4_0"):
+        return requested
     if shape[-1] % _BLOCK:
         return "float16"
-    return wanted if name.startswith("blk.") else "q8_0"  # errors of the head change the logits directly
+    return requested if name.startswith("blk.") else "q8_0"  # errors of the head change the logits directly
 
 
-def _encoded(tensor: _GgufTensor, piece: Tensor) -> np.ndarray[Any, Any]:
+def _encode(tensor: _GgufTensor, chunk: Tensor) -> np.ndarray[Any, Any]:
     if tensor.precision == "q8_0" or tensor.precision == "q4_0":
-        return np.ascontiguousarray(gguf.quantize(piece.contiguous().numpy(), tensor.kind))
-    return in_dtype(tensor.name, piece, tensor.precision).contiguous().view(torch.uint8).numpy()
+        return np.ascontiguousarray(gguf.quantize(chunk.contiguous().numpy(), tensor.kind))
+    return in_dtype(tensor.name, chunk, tensor.precision).contiguous().view(torch.uint8).numpy()

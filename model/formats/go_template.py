@@ -146,7 +146,7 @@ def _part(layout: ChatLayout, kind: str, value: str) -> str:
     """Code that writes a part with the text before it. Empty if the layout has no such parts."""
     if not layout.gaps_before(kind):
         return ""
-    return f"{_gap(layout, kind)}  {_filtered(layout, kind, value)}" + _action(f'$previous = "{kind}"') + "\n"
+    return f"{_gap(layout, kind)}  {_apply_filter(layout, kind, value)}" + _action(f'$previous = "{kind}"') + "\n"
 
 
 def _gap(layout: ChatLayout, kind: str) -> str:
@@ -163,12 +163,12 @@ def _gap(layout: ChatLayout, kind: str) -> str:
 
 def _text(layout: ChatLayout, text: str) -> str:
     slots = {DATE_PREFIX + name: code for name, code in DATE_FIELDS.items()}
-    slots[SYSTEM_SLOT] = _filtered(layout, SYSTEM_SLOT, "$system")
+    slots[SYSTEM_SLOT] = _apply_filter(layout, SYSTEM_SLOT, "$system")
     slots[TOOLS_SLOT] = '{{ template "tools" $.Tools }}' if tool_call_tag(layout) else ""
-    return "".join(slots.get(piece, _literal(piece)) for piece in re.split(f"({'|'.join(slots)})", text))
+    return "".join(slots.get(chunk, _literal(chunk)) for chunk in re.split(f"({'|'.join(slots)})", text))
 
 
-def _filtered(layout: ChatLayout, kind: str, value: str) -> str:
+def _apply_filter(layout: ChatLayout, kind: str, value: str) -> str:
     forms = {"plain": value, "trim": f'template "trim" {value}', "json": f'template "json" (json {value})'}
     if kind == "arguments":  # `json` would write null for a call without arguments
         return _action(f'template "json" (print {value})')

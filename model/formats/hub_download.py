@@ -18,8 +18,8 @@ from pathlib import Path
 
 from model.formats.huggingface import weight_files
 from model.formats.model_folder import SMALL_FILES, check_cached, check_file_names
-from model.formats.published_files import CHAT_TEMPLATE_FILE, SETTINGS_FILES, VOCABULARY_FILES
-from model.formats.published_tensors import SourceFile
+from model.formats.pretrained_files import CHAT_TEMPLATE_FILE, SETTINGS_FILES, VOCABULARY_FILES
+from model.formats.pretrained_tensors import SourceFile
 from protocol.errors import DataError, one_line
 from protocol.run.manifest import HUB_NAME
 
@@ -126,9 +126,9 @@ def download_span(url: str, span: range, *, name: str) -> Iterator[bytes]:
     waits_s = iter(_RETRY_WAITS_S)
     while span:
         try:
-            for piece in _request_span(url, span):
-                yield piece[: len(span)]
-                span = span[len(piece) :]
+            for chunk in _request_span(url, span):
+                yield chunk[: len(span)]
+                span = span[len(chunk) :]
                 waits_s = iter(_RETRY_WAITS_S)
             if span:
                 raise ConnectionError("the file is cut off")

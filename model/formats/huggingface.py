@@ -16,7 +16,7 @@ from pydantic import ValidationError
 
 from model.architectures.wrapped.safe_settings import without_code
 from model.data.tokenizer_limits import load_within_limits
-from model.formats.published_files import (
+from model.formats.pretrained_files import (
     CARD_FILE,
     CHAT_TEMPLATE_FILE,
     FILE_NAMES,
@@ -25,7 +25,7 @@ from model.formats.published_files import (
     json_file,
     token_ids,
 )
-from model.formats.published_tensors import SourceFile
+from model.formats.pretrained_tensors import SourceFile
 from protocol.errors import DataError, first_problem
 from protocol.helpers.install_hints import require_package
 from protocol.run.manifest import HUB_NAME, MAX_SEQUENCE_TOKENS, Family, ModelSpec

@@ -16,7 +16,7 @@ from model.data.tokenizer import END_TOKENS, PADDING, Tokenizer
 from model.data.tokenizer_limits import checked_document
 from model.formats.huggingface import LLAMA3_ROPE, OWN_MODEL_KEY
 from model.formats.merged_weights import MergedWeight, OnProgress, write_safetensors
-from model.formats.published_files import PublishedFiles, json_file
+from model.formats.pretrained_files import PretrainedFiles, json_file
 from model.formats.weights import decode_tensors
 from model.hardware.mapped_memory import map_file
 from protocol.errors import DataError
@@ -43,7 +43,7 @@ def export_huggingface(
     _write(folder / "model.safetensors", weights, files, dtype, on_progress)
 
 
-def kept_files(source: PublishedFiles, *, dtype: Dtype) -> dict[str, bytes]:
+def kept_files(source: PretrainedFiles, *, dtype: Dtype) -> dict[str, bytes]:
     """The files of a published model for its export, by name.
 
     Args:
@@ -171,7 +171,7 @@ def _write(
     """Write the weights to `path`, and the other files beside it."""
     path.parent.mkdir(parents=True, exist_ok=True)
     write_safetensors(
-        path, {name: weights[name].converted(name, dtype) for name in sorted(weights)}, on_progress=on_progress
+        path, {name: weights[name].convert(name, dtype) for name in sorted(weights)}, on_progress=on_progress
     )
     for name, data in files.items():
         (path.parent / name).write_bytes(data)

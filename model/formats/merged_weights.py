@@ -1,6 +1,6 @@
 """The weights that an export writes: with their adapters added, and no longer quantized.
 
-A single matrix may have gigabytes. So each is computed in pieces while it is written, and its shape is known before that.
+A single matrix may have gigabytes. So each is computed in chunks while it is written, and its shape is known before that.
 """
 
 import math
@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from kernels.blockwise import NF4_BLOCK
-from model.architectures.layers.frozen_matrix import PIECE_VALUES
+from model.architectures.layers.frozen_matrix import CHUNK_VALUES
 from model.architectures.lora import SCALE, AdaptedLinear, adapters_of
 from model.formats.weights import encode_header, in_dtype, tensor_chunks
 from model.hardware.mapped_memory import release_pages
@@ -28,19 +28,19 @@ class LazyTensor(NamedTuple):
 
     Attributes:
         meta: has its shape and dtype, but no values.
-        pieces: have its values in their order.
+        chunks: have its values in their order.
     """
 
     meta: Tensor
-    pieces: Iterable[Tensor]
+    chunks: Iterable[Tensor]
 
     def whole(self) -> Tensor:
         """The tensor in main memory."""
         values = torch.empty(self.meta.numel(), dtype=self.meta.dtype)
         start = 0
-        for piece in self.pieces:
-            values[start : start + piece.numel()] = piece.flatten()
-            start += piece.numel()
+        for chunk in self.chunks:
+            values[start : start + chunk.numel()] = chunk.flatten()
+            start += chunk.numel()
         return values.view(self.meta.shape)
 
 
@@ -56,33 +56,33 @@ class MergedWeight:
         source = self.source
         return source.shape if isinstance(source, Tensor) else torch.Size((source.out_features, source.in_features))
 
-    def pieces(self, *, row_multiple: int = 1) -> Iterator[Tensor]:
-        """Consecutive rows, cut only at multiples of `row_multiple`. They must not be changed. A vector is one piece."""
+    def chunks(self, *, row_multiple: int = 1) -> Iterator[Tensor]:
+        """Consecutive rows, cut only at multiples of `row_multiple`. They must not be changed. A vector is one chunk."""
         source = self.source
         if not isinstance(source, Tensor):
             yield from _merged_rows(source, self._num_rows(math.lcm(row_multiple, NF4_BLOCK)))
-        elif source.ndim > 2 and source.numel() > PIECE_VALUES:
+        elif source.ndim > 2 and source.numel() > CHUNK_VALUES:
             for part in source.detach():
-                yield from MergedWeight(part).pieces(row_multiple=row_multiple)
+                yield from MergedWeight(part).chunks(row_multiple=row_multiple)
         else:
-            for piece in torch.split(source, self._num_rows(row_multiple)) if source.ndim == 2 else [source]:
-                yield piece.detach()
-                release_pages(piece)
+            for chunk in torch.split(source, self._num_rows(row_multiple)) if source.ndim == 2 else [source]:
+                yield chunk.detach()
+                release_pages(chunk)
 
     def _num_rows(self, multiple: int) -> int:
-        return multiple * max(1, PIECE_VALUES // max(1, multiple * self.shape[1]))
+        return multiple * max(1, CHUNK_VALUES // max(1, multiple * self.shape[1]))
 
-    def converted(self, name: str, dtype: Dtype) -> LazyTensor:
+    def convert(self, name: str, dtype: Dtype) -> LazyTensor:
         """The weight `name` in a precision. Reading it raises DataError if it is too large for float16."""
         meta = torch.empty(self.shape, dtype=getattr(torch, dtype), device="meta")
-        return LazyTensor(meta, (in_dtype(name, piece, dtype) for piece in self.pieces()))
+        return LazyTensor(meta, (in_dtype(name, chunk, dtype) for chunk in self.chunks()))
 
 
 def _merged_rows(layer: AdaptedLinear, num_rows: int) -> Iterator[Tensor]:
-    frozen = layer.frozen.pieces(num_rows * layer.in_features)
-    for piece, rows in zip(frozen, torch.split(layer.lora_B.detach(), num_rows), strict=True):
-        yield torch.addmm(piece.restored(torch.float32), rows, layer.lora_A.detach(), alpha=SCALE)
-        release_pages(piece.values)
+    frozen = layer.frozen.chunks(num_rows * layer.in_features)
+    for chunk, rows in zip(frozen, torch.split(layer.lora_B.detach(), num_rows), strict=True):
+        yield torch.addmm(chunk.dequantize(torch.float32), rows, layer.lora_A.detach(), alpha=SCALE)
+        release_pages(chunk.values)
     if layer.weight_scales is not None:
         release_pages(layer.weight_scales)
 
@@ -103,7 +103,7 @@ def write_safetensors(path: Path, tensors: Mapping[str, LazyTensor], *, on_progr
         start = file.write(
             encode_header({name: each.meta for name, each in aligned.items()}, metadata={"format": "pt"})
         )
-        for piece in (piece for each in aligned.values() for piece in each.pieces):
-            file.writelines(tensor_chunks(piece))
+        for chunk in (chunk for each in aligned.values() for chunk in each.chunks):
+            file.writelines(tensor_chunks(chunk))
             if on_progress:
                 on_progress(file.tell() - start, total_bytes)

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from model.data.symbolic_links import leads_outside
 from model.formats.huggingface import WEIGHT_FILES, WEIGHT_INDEX, optional_json, weight_files
-from model.formats.published_files import CARD_FILE, FILE_NAMES
+from model.formats.pretrained_files import CARD_FILE, FILE_NAMES
 from protocol.errors import DataError, UserError
 from protocol.helpers.safe_text import printable
 

@@ -18,7 +18,7 @@ BLOCK = 128
 BYTES_PER_WEIGHT = 1 + 4 / BLOCK
 _MAX_CODE = 127
 _SCALES = ":scales"
-_PIECE = 1 << 20
+_CHUNK = 1 << 20
 """Number of values that are quantized at a time. A multiple of BLOCK."""
 
 Shapes = Mapping[str, tuple[int, ...]]
@@ -26,7 +26,7 @@ Shapes = Mapping[str, tuple[int, ...]]
 
 def quantization_error(values: Tensor) -> float:
     """The expected L2 norm of the error if `values`, fp32 [N], are quantized."""
-    squares = sum(float(_scales(blocks).double().square().sum()) for blocks in _pieces(values))
+    squares = sum(float(_scales(blocks).double().square().sum()) for blocks in _chunks(values))
     return math.sqrt(squares * BLOCK / 12)
 
 
@@ -37,15 +37,15 @@ def file_bytes(shapes: Shapes) -> int:
 
 
 def encode_quantized(weights: Mapping[str, Tensor]) -> Iterator[Buffer]:
-    """The file in pieces. `weights` are finite tensors in main memory, and must not change until the iterator ends."""
+    """The file in chunks. `weights` are finite tensors in main memory, and must not change until the iterator ends."""
     layout = _layout({name: tuple(weight.shape) for name, weight in weights.items()})
     yield encode_header(layout)
     for name in layout:
         if name not in weights:
-            for blocks in _pieces(weights[name.removesuffix(_SCALES)]):
+            for blocks in _chunks(weights[name.removesuffix(_SCALES)]):
                 yield from tensor_chunks(_scales(blocks))
         elif layout[name].dtype == torch.int8:
-            for blocks in _pieces(weights[name]):
+            for blocks in _chunks(weights[name]):
                 yield from tensor_chunks((blocks / _scales(blocks)).round_().to(torch.int8))
         else:
             yield from tensor_chunks(weights[name].float())
@@ -102,10 +102,10 @@ def _describe(tensors: Mapping[str, Tensor]) -> dict[str, tuple[torch.dtype, tor
     return {name: (tensor.dtype, tensor.shape) for name, tensor in tensors.items()}
 
 
-def _pieces(values: Tensor) -> Iterator[Tensor]:
+def _chunks(values: Tensor) -> Iterator[Tensor]:
     """All values in order, as tensors [blocks, 128]."""
-    for piece in torch.split(values.reshape(-1), _PIECE):
-        yield torch.nn.functional.pad(piece.float(), (0, -len(piece) % BLOCK)).view(-1, BLOCK)
+    for chunk in torch.split(values.reshape(-1), _CHUNK):
+        yield torch.nn.functional.pad(chunk.float(), (0, -len(chunk) % BLOCK)).view(-1, BLOCK)
 
 
 def _scales(blocks: Tensor) -> Tensor:

@@ -34,7 +34,7 @@ TensorType = Dtype | Literal["q8_0", "q4_0"]
 
 
 def encode_chunks(tensors: Mapping[str, Tensor], *, metadata: Mapping[str, str] | None = None) -> Iterator[Buffer]:
-    """A safetensors file in pieces of at most 4 MiB, its tensors in the order of their names.
+    """A safetensors file in chunks of at most 4 MiB, its tensors in the order of their names.
 
     Args:
         tensors: by name, on any device; they must not change until the iterator ends.
@@ -60,7 +60,7 @@ def encode_header(tensors: Mapping[str, Tensor], *, metadata: Mapping[str, str] 
 
 
 def tensor_chunks(tensor: Tensor) -> Iterator[Buffer]:
-    """The bytes of a tensor in pieces of at most 4 MiB. Only one piece at a time is copied from a GPU."""
+    """The bytes of a tensor in chunks of at most 4 MiB. Only one chunk at a time is copied from a GPU."""
     values = tensor.detach().contiguous().view(-1)
     step = _CHUNK_BYTES // tensor.element_size()
     for start in range(0, len(values), step):

@@ -1,7 +1,7 @@
 """Writes the weights of a wrapped model with the names and shapes of its published files, which other programs expect.
 
 `transformers` knows them, but its `save_pretrained` needs all weights in memory. So its conversion first runs on tensors without
-values. Those that it only renames are written in pieces. The others, such as experts, are converted layer by layer.
+values. Those that it only renames are written in chunks. The others, such as experts, are converted layer by layer.
 """
 
 import contextlib
@@ -20,7 +20,7 @@ from model.architectures.wrapped.wrapped_model import WrappedModel
 from model.formats.conversion import Conversion
 from model.formats.huggingface import local_sources, read_json
 from model.formats.merged_weights import LazyTensor, MergedWeight, OnProgress, merged_weights, write_safetensors
-from model.formats.published_tensors import PublishedTensors
+from model.formats.pretrained_tensors import PretrainedTensors
 from model.formats.wrapped_import import names_in_whole, plan_wrapped
 from model.hardware.mapped_memory import release_pages
 from protocol.errors import DataError, is_out_of_memory, one_line
@@ -48,9 +48,9 @@ def export_weights(
     """
     whole, names = _whole_model(model, settings)
     stored = {**others, **{names[name]: each for name, each in model.network.named_buffers() if name in names}}
-    state = {name: LazyTensor(each.to("meta"), MergedWeight(each).pieces()) for name, each in stored.items()}
+    state = {name: LazyTensor(each.to("meta"), MergedWeight(each).chunks()) for name, each in stored.items()}
     for name, weight in merged_weights(model.network).items():
-        tensor = weight.converted(name, dtype)
+        tensor = weight.convert(name, dtype)
         stored.pop(names[name], None)
         if name in model.transposed:
             tensor = LazyTensor(tensor.meta.T, (each.whole().T for each in [tensor]))
@@ -61,40 +61,42 @@ def export_weights(
     for name in sorted(state.keys() - set(whole._keys_to_ignore_on_save or ())):
         prefix = re.match(r".*?\.\d+\.", name)
         layers.setdefault(prefix[0] if prefix else "", {})[name] = state[name]
-    published = [item for layer in layers.values() for item in _as_published(whole, layer, stored).items()]
-    if len(dict(published)) < len(published):
+    pretrained = [item for layer in layers.values() for item in _in_original_layout(whole, layer, stored).items()]
+    if len(dict(pretrained)) < len(pretrained):
         raise DataError("the model cannot be saved, because two of its tensors get the same name; tell the organiser")
-    write_safetensors(folder / "model.safetensors", dict(published), on_progress=on_progress)
+    write_safetensors(folder / "model.safetensors", dict(pretrained), on_progress=on_progress)
 
 
-def _as_published(whole: Any, layer: Mapping[str, LazyTensor], stored: Mapping[str, Tensor]) -> dict[str, LazyTensor]:
+def _in_original_layout(
+    whole: Any, layer: Mapping[str, LazyTensor], stored: Mapping[str, Tensor]
+) -> dict[str, LazyTensor]:
     """The tensors of one layer with their published names and shapes.
 
     Args:
         stored: the values of those tensors that need no copy before their conversion.
     """
-    planned = _reverted(whole, {name: each.meta for name, each in layer.items()})
+    planned = _revert_conversion(whole, {name: each.meta for name, each in layer.items()})
     results = set(planned.values())
     renamed = {each.meta: each for each in layer.values() if each.meta in results}
     changed = {name: each for name, each in layer.items() if each.meta not in results}
 
     @functools.cache
     def unwritten() -> dict[str, Tensor]:
-        return _reverted(
+        return _revert_conversion(
             whole, {name: stored[name] if name in stored else each.whole() for name, each in changed.items()}
         )
 
-    def pieces(name: str) -> Iterator[Tensor]:
-        # The writer keeps its last piece. A view would keep this layer in memory while the next one is converted.
-        yield from map(Tensor.clone, MergedWeight(unwritten().pop(name)).pieces())
+    def chunks(name: str) -> Iterator[Tensor]:
+        # The writer keeps its last chunk. A view would keep this layer in memory while the next one is converted.
+        yield from map(Tensor.clone, MergedWeight(unwritten().pop(name)).chunks())
         if not unwritten():
             for source in changed.keys() & stored.keys():
                 release_pages(stored[source])
 
-    return {name: renamed.pop(meta, LazyTensor(meta, pieces(name))) for name, meta in planned.items()}
+    return {name: renamed.pop(meta, LazyTensor(meta, chunks(name))) for name, meta in planned.items()}
 
 
-def _reverted(whole: Any, tensors: dict[str, Tensor]) -> dict[str, Tensor]:
+def _revert_conversion(whole: Any, tensors: dict[str, Tensor]) -> dict[str, Tensor]:
     from transformers.core_model_loading import revert_weight_conversion
 
     try:
@@ -111,13 +113,13 @@ def read_weights(folder: Path, model: WrappedModel) -> Iterator[dict[str, Tensor
 
     Tensors that need no conversion are views of the file. Raises DataError if the file does not fit the model.
     """
-    tensors = PublishedTensors(local_sources(folder), model=str(folder))
+    tensors = PretrainedTensors(local_sources(folder), model=str(folder))
     config = read_json(folder / "config.json")
     conversion = Conversion(tensors, is_frozen=False)
     for file in plan_wrapped(conversion, model.config, config=config, plain_layers=model.findings.plain_layers)[:-1]:
-        with tensors.opened(file.sources) as published:
-            built = {name: each.whole() for name, each in file.build(published).items()}
-            mapped = set(published.values())
+        with tensors.open(file.sources) as pretrained:
+            built = {name: each.whole() for name, each in file.build(pretrained).items()}
+            mapped = set(pretrained.values())
             yield {
                 name: each if each in mapped else LazyTensor(each.to("meta"), [each]) for name, each in built.items()
             }

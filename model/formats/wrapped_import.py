@@ -37,8 +37,8 @@ from model.architectures.wrapped.trial import check_supported, installed_version
 from model.architectures.wrapped.wrapped_model import PREFIX, WrappedModel
 from model.formats.conversion import Conversion, PlannedFile, StoredTensor, linear_weights
 from model.formats.huggingface import read_json
-from model.formats.published_nf4 import Nf4Weight
-from model.formats.published_tensors import PublishedWeight
+from model.formats.pretrained_nf4 import Nf4Weight
+from model.formats.pretrained_tensors import PretrainedWeight
 from model.formats.weights import Buffer, encode_chunks
 from protocol.errors import DataError, first_problem, one_line
 from protocol.run.manifest import MAX_WEIGHT_FILES, TransformersSpec
@@ -145,7 +145,7 @@ class _Origin(NamedTuple):
     converter: Any
 
 
-def _origins(whole: Any, published: Collection[str]) -> dict[str, _Origin]:
+def _origins(whole: Any, pretrained: Collection[str]) -> dict[str, _Origin]:
     """By the name in `whole`. A converter with several results is listed under the first one."""
     from transformers import core_model_loading as loading
     from transformers.conversion_mapping import get_model_conversion_mapping
@@ -156,7 +156,7 @@ def _origins(whole: Any, published: Collection[str]) -> dict[str, _Origin]:
     by_pattern = {pattern: rule for rule in converters for pattern in rule.source_patterns}
     state = whole.state_dict()
     origins: dict[str, _Origin] = {}
-    for name in sorted(published, key=loading.dot_natural_key):  # expert 10 follows expert 9
+    for name in sorted(pretrained, key=loading.dot_natural_key):  # expert 10 follows expert 9
         target, pattern = loading.rename_source_key(name, renamings, converters, whole.base_model_prefix, state)
         if target not in state:
             # transformers skips some tensors that other programs use, such as the layer for multi-token prediction.
@@ -222,24 +222,24 @@ class _WrappedPlan:
     def _in_file(self, number: int, targets: Collection[str]) -> list[str]:
         return [target for target in targets if self._numbers.get(target, self._last) == number]
 
-    def _build(self, number: int, weights: Mapping[str, PublishedWeight]) -> dict[str, StoredTensor]:
-        found: dict[str, PublishedWeight] = {}
+    def _build(self, number: int, weights: Mapping[str, PretrainedWeight]) -> dict[str, StoredTensor]:
+        found: dict[str, PretrainedWeight] = {}
         # Merging needs twice the memory of its result, so the largest merge comes first.
         for target in sorted(self._in_file(number, self._origins), key=lambda each: -len(self._origins[each].sources)):
-            found |= self._converted(target, weights)
+            found |= self._convert(target, weights)
         self._conversion.check_none_missing(self._in_file(number, self._needed - found.keys()), unknown=self._unknown)
         stored: dict[str, StoredTensor] = {}
         for target in self._in_file(number, found):
-            stored |= self._stored(target, found[target])
+            stored |= self._to_stored(target, found[target])
         return stored
 
-    def _converted(self, target: str, weights: Mapping[str, PublishedWeight]) -> dict[str, PublishedWeight]:
+    def _convert(self, target: str, weights: Mapping[str, PretrainedWeight]) -> dict[str, PretrainedWeight]:
         origin = self._origins[target]
         if origin.converter is None:
             return {target: weights[next(iter(origin.sources))]}
         converter = copy.deepcopy(origin.converter)
         is_matrix = self._numbers.get(target) and self._state[target].ndim > 1
-        in_precision = self._conversion.rounded if is_matrix else self._conversion.unchanged
+        in_precision = self._conversion.in_run_dtype if is_matrix else self._conversion.in_source_dtype
         with _transformers_errors(self._conversion.tensors.model):
             for name, pattern in origin.sources.items():
                 converter.add_tensor(target, name, pattern, in_precision(weights[name]).whole)
@@ -247,23 +247,23 @@ class _WrappedPlan:
             results = results[0] if isinstance(results, tuple) else results  # version 5.0 also returns errors
             return {name: each[0] if isinstance(each, list) else each for name, each in results.items()}
 
-    def _stored(self, target: str, weight: PublishedWeight) -> dict[str, StoredTensor]:
+    def _to_stored(self, target: str, weight: PretrainedWeight) -> dict[str, StoredTensor]:
         conversion = self._conversion
         if target not in self._numbers:
             conversion.check_shape(target, weight, self._state.get(target, weight))
-            return {target: conversion.unchanged(weight)._replace(must_be_finite=False)}
+            return {target: conversion.in_source_dtype(weight)._replace(must_be_finite=False)}
         name = self._own_names[target]
         owner, _, own_name = name.rpartition(".")
         layer = self._network.module.get_submodule(owner)
         if not isinstance(weight, Nf4Weight):
             weight = weight.t() if name in self._network.transposed and weight.ndim == 2 else weight
         elif type(layer).__name__ == "Conv1D":  # bitsandbytes has transposed it, and we have not replaced it
-            weight = conversion.rounded(weight).whole().T
+            weight = conversion.in_run_dtype(weight).whole().T
         conversion.check_shape(target, weight, getattr(layer, own_name))
         if self._numbers[target] == 0 or (
-            len(weight.shape) < 2 and conversion.unchanged(weight).dtype == torch.float32
+            len(weight.shape) < 2 and conversion.in_source_dtype(weight).dtype == torch.float32
         ):
-            return {PREFIX + name: conversion.unchanged(weight)}
+            return {PREFIX + name: conversion.in_source_dtype(weight)}
         return conversion.parameter(PREFIX + name, weight, is_linear=target in self._linear)
 
 

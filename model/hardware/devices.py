@@ -24,7 +24,7 @@ Device = torch.device | str
 
 TYPICAL_GPU = "cuda"
 """For estimates about a GPU that this machine need not have."""
-_PRODUCT_INSTRUCTIONS = "avx2", "avx_vnni", "avx512_vnni", "avx512_bf16", "amx_int8", "amx_bf16", "neon", "i8mm", "bf16"
+_MATMUL_INSTRUCTIONS = "avx2", "avx_vnni", "avx512_vnni", "avx512_bf16", "amx_int8", "amx_bf16", "neon", "i8mm", "bf16"
 _FRACTION_WITHOUT_SPILLING = 0.95
 """Libraries such as cuBLAS allocate some memory that torch does not count."""
 _FUSED_ATTENTION = [SDPBackend.FLASH_ATTENTION, SDPBackend.EFFICIENT_ATTENTION, SDPBackend.OVERRIDEABLE]
@@ -76,7 +76,7 @@ def gpu_software() -> list[str]:
 def cpu_description() -> str:
     """The CPU's model, and those of its instructions that matter for matrix products."""
     found: Mapping[str, object] = getattr(torch.cpu, "get_capabilities", dict)()  # older torch has none
-    instructions = [name for name in _PRODUCT_INSTRUCTIONS if found.get(name)]
+    instructions = [name for name in _MATMUL_INSTRUCTIONS if found.get(name)]
     return f"{found.get('cpu_name') or 'unknown CPU'} with {', '.join(instructions) or 'no known vector instructions'}"
 
 

@@ -33,11 +33,11 @@ def memory_for_training() -> int:
     return max(0, free_memory_bytes() - LOADED_LATER_BYTES)
 
 
-def free_on(device: torch.device | str, main_memory_bytes: int) -> int:
-    """Free memory of the device if it has its own, else as much of `main_memory_bytes` as it may use."""
+def free_on(device: torch.device | str, host_bytes: int) -> int:
+    """Free memory of the device if it has its own, else as much of `host_bytes` as it may use."""
     if is_cpu(device):
-        return main_memory_bytes
-    return int(min(free_gpu_bytes(device), math.inf if has_own_memory(device) else main_memory_bytes))
+        return host_bytes
+    return int(min(free_gpu_bytes(device), math.inf if has_own_memory(device) else host_bytes))
 
 
 def free_memory_bytes(filesystem: Path = Path("/")) -> int:

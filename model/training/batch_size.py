@@ -33,16 +33,16 @@ class BatchSize:
     """The batch of a peer's next step.
 
     Args:
-        wanted_sequences: what suits this peer. It differs from `sequences` if the organiser has fixed the batch size.
+        preferred_sequences: what suits this peer. It differs from `sequences` if the organiser has fixed the batch size.
     """
 
     sequences: int
-    wanted_sequences: int
+    preferred_sequences: int
 
     @classmethod
     def of(cls, sequences: int) -> Self:
         """A batch size that suits this peer."""
-        return cls(sequences=sequences, wanted_sequences=sequences)
+        return cls(sequences=sequences, preferred_sequences=sequences)
 
 
 def choose_batch_size(
@@ -56,16 +56,16 @@ def choose_batch_size(
         local_sequences: the size of its local data, which `init` does not know; 0 if it has none.
     """
     inner = manifest.inner
-    wanted_tokens = min(tokens_per_s * manifest.planned_period_s / STEPS_PER_PERIOD, run_tokens / AMPLE_STEPS)
-    least_tokens = max(run_tokens / AMPLE_STEPS, TOKENS_PER_WIDTH * manifest.model.hidden_size)
-    usual = max(1, round(min(least_tokens / inner.sequence_tokens, inner.step_sequences)))
+    target_tokens = min(tokens_per_s * manifest.planned_period_s / STEPS_PER_PERIOD, run_tokens / AMPLE_STEPS)
+    min_tokens = max(run_tokens / AMPLE_STEPS, TOKENS_PER_WIDTH * manifest.model.hidden_size)
+    usual = max(1, round(min(min_tokens / inner.sequence_tokens, inner.step_sequences)))
     if 0 < manifest.sync.total_tokens <= run_tokens:  # `init` has fitted the batch size to a peer that trains alone
         usual = inner.step_sequences
     least = batch_for_enough_steps(usual, run_sequences=run_tokens / inner.sequence_tokens)
-    wanted = min(max(round(wanted_tokens / inner.sequence_tokens), least), _suitable_sequences(manifest))
+    wanted = min(max(round(target_tokens / inner.sequence_tokens), least), _suitable_sequences(manifest))
     if local_sequences:
         wanted = min(wanted, max(1, local_sequences // MIN_STEPS_PER_EPOCH))
-    return BatchSize(sequences=wanted if inner.steps_grow else inner.step_sequences, wanted_sequences=wanted)
+    return BatchSize(sequences=wanted if inner.steps_grow else inner.step_sequences, preferred_sequences=wanted)
 
 
 def batch_for_enough_steps(usual: int, *, run_sequences: float) -> int:

@@ -23,7 +23,7 @@ from protocol.errors import UserError
 
 logger = logging.getLogger(__name__)
 
-LEAST_GAIN = 1.05
+MIN_SPEEDUP = 1.05
 """A less precise candidate must be this much faster."""
 CLEAR_GAIN = 1.5
 """A GPU prefers bf16, which needs no loss scaling, and then fp16, which needs less memory than fp32. Another dtype
@@ -39,22 +39,22 @@ class PrecisionChoice(NamedTuple):
     compiled: Precision | None = None
 
 
-def choose_precision(trial: RecipeTrial, wanted: str, *, left_s: Callable[[float], float] | None) -> PrecisionChoice:
+def choose_precision(trial: RecipeTrial, requested: str, *, left_s: Callable[[float], float] | None) -> PrecisionChoice:
     """Choose by speeds that are measured once per process.
 
     Args:
-        wanted: auto, or the owner's choice: fp32, bf16, fp16 or int8.
+        requested: auto, or the owner's choice: fp32, bf16, fp16 or int8.
         left_s: how long the run would still take if this device made so many tokens per second; None forbids compiling.
     """
-    precisions = candidates(trial, wanted)
+    precisions = candidates(trial, requested)
     if len(precisions) == 1 and left_s is None:
         return PrecisionChoice(precisions[0])
     speeds = measured_speeds(trial, *precisions)
-    best = functools.reduce(lambda best, other: other if speeds[other] > LEAST_GAIN * speeds[best] else best, speeds)
+    best = functools.reduce(lambda best, other: other if speeds[other] > MIN_SPEEDUP * speeds[best] else best, speeds)
     if left_s is None or left_s(speeds[best] / trial.model.num_parameters) < MIN_COMPILED_S:
         return PrecisionChoice(best)
     last = precisions[-1]
-    gains_from_int8 = last.int8 and CLEAR_GAIN * _product_s(trial, torch.int8) < _product_s(trial, last.dtype)
+    gains_from_int8 = last.int8 and CLEAR_GAIN * _matmul_s(trial, torch.int8) < _matmul_s(trial, last.dtype)
     return PrecisionChoice(best, last if gains_from_int8 else best)
 
 
@@ -66,34 +66,34 @@ def inference_precision(device: torch.device) -> Precision:
     return FP32 if fastest == FP32 or trial.check(Recipe(device=device, precision=fastest)).problem else fastest
 
 
-def likely_precision(device: torch.device | str, wanted: str = "auto") -> Precision:
+def likely_precision(device: torch.device | str, requested: str = "auto") -> Precision:
     """The precision to plan memory for, before any is measured. int8 would need less."""
-    if wanted in DTYPES:
-        return Precision(DTYPES[wanted])
+    if requested in DTYPES:
+        return Precision(DTYPES[requested])
     return FP32 if is_cpu(device) else Precision(torch.bfloat16 if has_bf16(device) else torch.float16)
 
 
-def candidates(trial: RecipeTrial, wanted: str = "auto") -> list[Precision]:
+def candidates(trial: RecipeTrial, requested: str = "auto") -> list[Precision]:
     """The precisions that are worth a trial, the most precise one first."""
-    if wanted in DTYPES:
-        return [Precision(DTYPES[wanted])]
+    if requested in DTYPES:
+        return [Precision(DTYPES[requested])]
     floats = [*map(Precision, _fast_dtypes(trial))]
     if trial.base_bits == 4:  # see `AdaptedLinear.forward`
         return floats
     with_int8 = [replace(each, int8=True) for each in floats]
-    if wanted == "int8":
+    if requested == "int8":
         return with_int8
-    return floats + [each for each in with_int8 if _product_s(trial, torch.int8) < _product_s(trial, each.dtype)]
+    return floats + [each for each in with_int8 if _matmul_s(trial, torch.int8) < _matmul_s(trial, each.dtype)]
 
 
 def _fast_dtypes(trial: RecipeTrial) -> list[torch.dtype]:
     """The float dtypes that are worth a trial. The one with the fastest matmul is last."""
-    product_s = functools.partial(_product_s, trial)
+    matmul_s = functools.partial(_matmul_s, trial)
     if is_cpu(trial.device):
-        return [torch.float32, *[torch.bfloat16] * (product_s(torch.bfloat16) < product_s(torch.float32))]
+        return [torch.float32, *[torch.bfloat16] * (matmul_s(torch.bfloat16) < matmul_s(torch.float32))]
     preferred = [*[torch.bfloat16] * has_bf16(trial.device), torch.float16, torch.float32]
-    least_s = min(map(product_s, preferred))
-    return [next(dtype for dtype in preferred if product_s(dtype) <= CLEAR_GAIN * least_s)]
+    min_s = min(map(matmul_s, preferred))
+    return [next(dtype for dtype in preferred if matmul_s(dtype) <= CLEAR_GAIN * min_s)]
 
 
 def checked_recipe(trial: RecipeTrial, choice: PrecisionChoice, plan: Callable[[Precision], Recipe]) -> Recipe:
@@ -107,9 +107,9 @@ def checked_recipe(trial: RecipeTrial, choice: PrecisionChoice, plan: Callable[[
     """
 
     def problem(recipe: Recipe) -> str:
-        savings = replace(recipe.savings, quantized_state=False)  # kernels/blockwise.py checks that
+        optimizations = replace(recipe.optimizations, quantized_state=False)  # kernels/blockwise.py checks that
         mode = Recipe(device=trial.device, precision=recipe.precision, compiles_layers=recipe.compiles_layers)
-        return _problem(trial, replace(mode, savings=savings))
+        return _problem(trial, replace(mode, optimizations=optimizations))
 
     def first_correct(fastest: Precision) -> Recipe:
         for precision in (fastest, Precision(fastest.dtype), FP32):
@@ -140,8 +140,8 @@ def measured_speeds(trial: RecipeTrial, *precisions: Precision) -> dict[Precisio
 
 
 @functools.cache
-def _product_s(trial: RecipeTrial, dtype: torch.dtype) -> float:
-    return trial.product_s(dtype)
+def _matmul_s(trial: RecipeTrial, dtype: torch.dtype) -> float:
+    return trial.matmul_s(dtype)
 
 
 @functools.cache

@@ -72,9 +72,9 @@ class DeviceBackend:
         return math.nan  # the loss would tell others something about the text
 
     def loss(self, batches: Iterable[Tensor]) -> LossSum:
-        most = self.gradients.micro_batch_size // self.gradients.part_sequences
+        max_workers = self.gradients.micro_batch_size // self.gradients.part_sequences
         with self._mixed.for_evaluation():
-            return LossSum.total(in_threads(self._summed_loss, [*batches], most=most))
+            return LossSum.total(in_threads(self._summed_loss, [*batches], max_workers=max_workers))
 
     @torch.no_grad()  # in each thread
     def _summed_loss(self, batch: Tensor) -> LossSum:

@@ -31,8 +31,8 @@ class FlatWeights:
         Raises:
             RuntimeError: `flat` has another length.
         """
-        pieces = torch.split(flat, [shape.numel() for shape in self.shapes.values()])
-        return {name: piece.view(shape) for (name, shape), piece in zip(self.shapes.items(), pieces, strict=True)}
+        chunks = torch.split(flat, [shape.numel() for shape in self.shapes.values()])
+        return {name: chunk.view(shape) for (name, shape), chunk in zip(self.shapes.items(), chunks, strict=True)}
 
     def names_in(self, span: slice) -> list[str]:
         """The names of the parameters that have values in θ[span]."""

@@ -32,13 +32,13 @@ from protocol.errors import OutOfMemoryError, is_out_of_memory, one_line
 
 logger = logging.getLogger(__name__)
 
-LONGEST_PART_S = 60.0
+MAX_PART_S = 60.0
 """Each thread computes one part of a micro-batch. Training can pause only between two parts, and by default a round
 lasts a minute. If a part would take a single thread longer than this, all threads share it."""
 GROW_S = 3600.0
 """This long after memory has run out, the micro-batch size is doubled again. Another program may have used the memory, such as a
 game."""
-_PIECE_VALUES = 1 << 24
+_CHUNK_VALUES = 1 << 24
 
 
 class _BatchPart(NamedTuple):
@@ -126,15 +126,15 @@ class Gradients:
 
         Its values are kept in main memory, in bf16. That rounding is much smaller than the noise of a gradient.
         """
-        pieces = torch.split(self.vector, _PIECE_VALUES)  # converting all at once would need memory for another copy
-        saved = torch.split(torch.empty(len(self.vector), dtype=torch.bfloat16), _PIECE_VALUES)
-        for piece, copy in zip(pieces, saved, strict=True):
-            copy.copy_(piece)
+        chunks = torch.split(self.vector, _CHUNK_VALUES)  # converting all at once would need memory for another copy
+        saved = torch.split(torch.empty(len(self.vector), dtype=torch.bfloat16), _CHUNK_VALUES)
+        for chunk, copy in zip(chunks, saved, strict=True):
+            copy.copy_(chunk)
         try:
             yield self.vector
         finally:
-            for piece, copy in zip(pieces, saved, strict=True):
-                piece.copy_(copy)
+            for chunk, copy in zip(chunks, saved, strict=True):
+                chunk.copy_(copy)
 
     def _try(self, sequences: Tensor, must_pause: Callable[[], bool]) -> Generator[None, None, float]:
         self.vector.zero_()
@@ -143,12 +143,12 @@ class Gradients:
         counts = [num_targets(part) for part in torch.split(sequences, size)]
         packed = map(is_packed, torch.split(sequences, size))
         parts = [*map(_BatchPart, torch.split(sequences.to(self._device), size), counts, packed)]
-        most = num_threads if self._part_s < LONGEST_PART_S else 1
-        spare_tokens = self._spare_tokens // min(most, len(parts))
+        max_workers = num_threads if self._part_s < MAX_PART_S else 1
+        spare_tokens = self._spare_tokens // min(max_workers, len(parts))
         losses = []
         while parts:
             add = functools.partial(self._add, must_pause=must_pause, started=set[int](), spare_tokens=spare_tokens)
-            found = in_threads(add, parts, most=most)
+            found = in_threads(add, parts, max_workers=max_workers)
             losses += [loss for loss in found if loss is not None]
             parts = [part for part, loss in zip(parts, found, strict=True) if loss is None]
             if parts:

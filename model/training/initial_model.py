@@ -117,7 +117,7 @@ def initial_model(
 
     Args:
         store: has the files that node/data/initial_files.py downloads; not needed for random weights.
-        recipe: gives the device, the precision and the savings.
+        recipe: gives the device, the precision and the optimizations.
 
     Raises:
         UserError: random weights differ from those of the organiser, or a file is damaged.
@@ -130,13 +130,13 @@ def initial_model(
 
 
 def apply_recipe(model: ModelPart, recipe: Recipe) -> None:
-    """Turn on the recipe's savings, and move the model to its device."""
-    if recipe.savings.checkpointing:
+    """Turn on the recipe's optimizations, and move the model to its device."""
+    if recipe.optimizations.checkpointing:
         enable_activation_checkpointing(model)
-    if recipe.savings.bf16_weights:
+    if recipe.optimizations.bf16_weights:
         for parameter in model.parameters():
             parameter.data = parameter.data.bfloat16()
-    place(model, recipe.device, num_streamed=recipe.savings.num_streamed_layers, frozen_dtype=recipe.frozen_dtype)
+    place(model, recipe.device, num_streamed=recipe.optimizations.num_streamed_layers, frozen_dtype=recipe.frozen_dtype)
 
 
 def unplaced_initial_model(manifest: Manifest, store: BlobStore | None) -> LanguageModel:

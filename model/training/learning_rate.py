@@ -76,7 +76,7 @@ def step_settings(
     # The larger updates of a swarm would otherwise shrink the weights faster.
     decay_factor = 1.0 / (factors.swarm_size * (1.0 + 2.0 * factors.momentum_step))
     # With a smaller batch than wanted, the moment estimates still cover as many tokens.
-    smoothing = min(max(batch_size.wanted_sequences / batch_size.sequences, 1.0), MAX_SMOOTHING)
+    smoothing = min(max(batch_size.preferred_sequences / batch_size.sequences, 1.0), MAX_SMOOTHING)
     return StepSettings(
         learning_rate=inner.lr * factors.schedule * batch_factor * factors.swarm_size * loss_factor,
         weight_decay=inner.weight_decay * decay_factor,

@@ -26,14 +26,14 @@ from model.architectures.transformer import trained_parameters
 from model.architectures.wrapped.wrapped_model import WrappedModel
 from model.hardware.devices import has_own_memory, is_cpu
 from model.hardware.memory import free_on
-from model.hardware.wsl import main_memory_remedy
+from model.hardware.wsl import ram_remedy
 from model.training.batch_size import largest_batch_size
 from model.training.initial_model import model_shapes
-from model.training.moments import PIECE_VALUES
+from model.training.memory_optimizations import CHEAPEST_FIRST, NO_OPTIMIZATIONS, MemoryOptimizations
+from model.training.moments import CHUNK_VALUES
 from model.training.muon import in_batches
 from model.training.optimizer import MAX_PARALLEL_BATCHES, parameter_groups, state_bytes
 from model.training.optimizer_table import MatrixRule
-from model.training.savings import CHEAPEST_FIRST, NO_SAVINGS, Savings
 from protocol.errors import UserError
 from protocol.run.manifest import Manifest
 
@@ -58,7 +58,7 @@ _TRANSFORMERS_BYTES = 150 << 20
 _GPU_LIBRARIES_BYTES = 1 << 30
 """A guess for the driver, its libraries and the compiler. It has not been measured with a real GPU."""
 _OPTIMIZER_BYTES = 20
-"""Bytes per value of the batch or piece that the optimizer is working on."""
+"""Bytes per value of the batch or chunk that the optimizer is working on."""
 _COPY_BYTES = 4
 """Bytes per parameter for a copy in main memory. A CPU makes one of all weights to check a quantized snapshot. With a GPU, the
 model is built in main memory, and a loss check makes two copies of a slice."""
@@ -71,7 +71,7 @@ _FRACTION_IN_16_BITS = 0.75
 _WITH_PADDING = 4 / 3
 """See `one_per_row` in model/data/batch_format.py."""
 CPU_PEAK, _CPU_PEAK_WITH_CHECKPOINTING = 1.25, 1.75
-"""In main memory, free pieces that are too small to be used add this much to a training step."""
+"""In main memory, free chunks that are too small to be used add this much to a training step."""
 _MAX_HEAP_ARRAY_BYTES = 128 << 20
 """Temporary attention weights up to this size fragment the heap (`reuse_freed_memory`), so they count twice."""
 
@@ -176,7 +176,7 @@ class MemoryEstimate:
 
     def _indispensable_bytes(self) -> float:
         """The GPU memory that training does not give up for the bootstrap node."""
-        return self.least_bytes()
+        return self.min_bytes()
 
     @classmethod
     def on_any_cpu(cls, manifest: Manifest) -> list[Self]:
@@ -197,11 +197,15 @@ class MemoryEstimate:
     def _model(self) -> LanguageModel:
         return model_shapes(self.manifest, None)
 
-    def needed_bytes(self, *, micro_batch_size: int = 1, savings: Savings = NO_SAVINGS) -> float:
+    def needed_bytes(
+        self, *, micro_batch_size: int = 1, optimizations: MemoryOptimizations = NO_OPTIMIZATIONS
+    ) -> float:
         """The estimated memory on the device."""
         model = self._model
-        total = self._model_bytes(model, savings) + self._averaging_bytes(model) + self._library_bytes(savings)
-        step = self._step_bytes(model, micro_batch_size, savings)
+        total = (
+            self._model_bytes(model, optimizations) + self._averaging_bytes(model) + self._library_bytes(optimizations)
+        )
+        step = self._step_bytes(model, micro_batch_size, optimizations)
         copy = 0 if has_own_memory(self.device) else _COPY_BYTES * count_trained(model)
         # The copy is one large array. It reuses the memory of a step only if a step needs at least twice as much.
         return total + max(step, copy + min(step, copy))
@@ -212,20 +216,20 @@ class MemoryEstimate:
             return 0.0
         return count_trained(part) * (self.manifest.sync.state_bytes + self._payload_bytes)
 
-    def _library_bytes(self, savings: Savings) -> int:
-        uses_library = savings.quantized_state or self.manifest.stored_bits == 4
+    def _library_bytes(self, optimizations: MemoryOptimizations) -> int:
+        uses_library = optimizations.quantized_state or self.manifest.stored_bits == 4
         return _BITSANDBYTES_BYTES if uses_library and not has_own_memory(self.device) else 0
 
-    def _model_bytes(self, part: ModelPart, savings: Savings) -> float:
+    def _model_bytes(self, part: ModelPart, optimizations: MemoryOptimizations) -> float:
         """The weights, their gradient and the optimizer's state."""
         inner = self.manifest.inner
-        weight_bytes = 2 if savings.bf16_weights else 4
+        weight_bytes = 2 if optimizations.bf16_weights else 4
         total: float = count_trained(part) * (2 * weight_bytes + 4 * self.has_noise)
-        total += state_bytes(part, inner.optimizer, bits=savings.state_bits)
-        on_device = set[torch.Tensor](part.parameters()) - streamed_tensors(part, savings.num_streamed_layers)
+        total += state_bytes(part, inner.optimizer, bits=optimizations.state_bits)
+        on_device = set[torch.Tensor](part.parameters()) - streamed_tensors(part, optimizations.num_streamed_layers)
         if not is_cpu(self.device):
             quantized = self._quantized_weights(part)
-            for group in buffer_groups(part, savings.num_streamed_layers):  # each format has its own buffer
+            for group in buffer_groups(part, optimizations.num_streamed_layers):  # each format has its own buffer
                 on_device.update({each in quantized: each for each in group}.values())
         return total + self._frozen_bytes(part, on_device)
 
@@ -243,33 +247,35 @@ class MemoryEstimate:
         value_bytes |= dict.fromkeys(self._quantized_weights(part), self._quantized_weight_bytes)
         return sum(value_bytes.get(each, 4.0) * each.numel() for each in tensors if not each.requires_grad)
 
-    def streamed_bytes(self, savings: Savings) -> float:
+    def streamed_bytes(self, optimizations: MemoryOptimizations) -> float:
         """The size of the weights that a forward pass streams. The backward pass reads them again."""
         model = self._model
-        return self._frozen_bytes(model, streamed_tensors(model, savings.num_streamed_layers))
+        return self._frozen_bytes(model, streamed_tensors(model, optimizations.num_streamed_layers))
 
-    def offloaded_bytes(self, savings: Savings, *, micro_batch_size: int = 1) -> int:
+    def offloaded_bytes(self, optimizations: MemoryOptimizations, *, micro_batch_size: int = 1) -> int:
         """The size of the streamed layers' inputs, which a GPU keeps in main memory."""
         num_values = micro_batch_size * self.manifest.inner.sequence_tokens * self.manifest.model.hidden_size
-        return 4 * num_values * savings.num_streamed_layers * has_own_memory(self.device)
+        return 4 * num_values * optimizations.num_streamed_layers * has_own_memory(self.device)
 
-    def _step_bytes(self, part: ModelPart, micro_batch_size: int, savings: Savings) -> float:
+    def _step_bytes(self, part: ModelPart, micro_batch_size: int, optimizations: MemoryOptimizations) -> float:
         """The memory that a step needs for a short time, first for the gradient and then for the optimizer."""
         num_parts = min(micro_batch_size, self._num_threads)
-        layers = self._activation_bytes(part, micro_batch_size, savings) + num_parts * self._copy_bytes(part, savings)
-        head = self._head_bytes(micro_batch_size * self.manifest.inner.sequence_tokens // num_parts, savings)
-        return max(layers + num_parts * head, self._optimizer_bytes(part, savings))
+        layers = self._activation_bytes(part, micro_batch_size, optimizations) + num_parts * self._copy_bytes(
+            part, optimizations
+        )
+        head = self._head_bytes(micro_batch_size * self.manifest.inner.sequence_tokens // num_parts, optimizations)
+        return max(layers + num_parts * head, self._optimizer_bytes(part, optimizations))
 
-    def _activation_bytes(self, part: ModelPart, micro_batch_size: int, savings: Savings) -> float:
+    def _activation_bytes(self, part: ModelPart, micro_batch_size: int, optimizations: MemoryOptimizations) -> float:
         """What the layers keep for the backward pass, and the gradients of one layer's activations."""
         on_cpu = is_cpu(self.device)
         layer, all_layers = self._saved_bytes(part)
         hidden = 4 * self.manifest.inner.sequence_tokens * self.manifest.model.hidden_size
-        kept = 3 * hidden + (layer + len(part.layers) * hidden if savings.checkpointing else all_layers)
-        kept += self._temporary_attention_bytes(part) - self.offloaded_bytes(savings)
+        kept = 3 * hidden + (layer + len(part.layers) * hidden if optimizations.checkpointing else all_layers)
+        kept += self._temporary_attention_bytes(part) - self.offloaded_bytes(optimizations)
         if on_cpu:
             kept += min(self._temporary_attention_bytes(part), _MAX_HEAP_ARRAY_BYTES)
-            return micro_batch_size * kept * (_CPU_PEAK_WITH_CHECKPOINTING if savings.checkpointing else CPU_PEAK)
+            return micro_batch_size * kept * (_CPU_PEAK_WITH_CHECKPOINTING if optimizations.checkpointing else CPU_PEAK)
         return micro_batch_size * (kept + (layer / 2 if self.has_fused_attention else layer))
 
     def _temporary_attention_bytes(self, part: ModelPart) -> float:
@@ -311,7 +317,7 @@ class MemoryEstimate:
             kept -= scaled_inputs + 2 * value_bytes * length * part.config.intermediate_size
         return layer + mask, layer + (len(part.layers) - 1) * kept + mask
 
-    def _copy_bytes(self, part: ModelPart, savings: Savings) -> float:
+    def _copy_bytes(self, part: ModelPart, optimizations: MemoryOptimizations) -> float:
         """Each thread has its own gradient of the matrix that it has reached, and perhaps 16-bit copies of the weights."""
         num_in_layers = sum(map(count_trained, part.layers))
         largest = max(parameter.numel() for layer in part.layers for parameter in layer.parameters())
@@ -320,47 +326,49 @@ class MemoryEstimate:
             largest = max((each.weight.numel() for each in adapters_of(part).values()), default=0)
             if self.precision.int8:  # a GPU rounds the whole matrix at once, with three arrays in fp32
                 converted = largest * (1 if is_cpu(self.device) else 12)
-            largest = min(largest, 2 * frozen_matrix.PIECE_VALUES) if is_cpu(self.device) else largest
+            largest = min(largest, 2 * frozen_matrix.CHUNK_VALUES) if is_cpu(self.device) else largest
             converted = max(converted, self.precision.dtype.itemsize * largest)
-        if savings.checkpointing:  # the gradient of a whole layer is computed before it is added
-            return converted + (4 + 2 * self._converts_weights(savings)) * num_in_layers / len(part.layers)
-        return max(converted, 4 * largest) + self._kept_weight_bytes(part, savings)
+        if optimizations.checkpointing:  # the gradient of a whole layer is computed before it is added
+            return converted + (4 + 2 * self._converts_weights(optimizations)) * num_in_layers / len(part.layers)
+        return max(converted, 4 * largest) + self._kept_weight_bytes(part, optimizations)
 
-    def _kept_weight_bytes(self, part: ModelPart, savings: Savings) -> float:
+    def _kept_weight_bytes(self, part: ModelPart, optimizations: MemoryOptimizations) -> float:
         """The converted weights that one thread's forward pass keeps for the backward pass, without checkpointing."""
         if not self.precision.int8:
-            return 2 * self._converts_weights(savings) * sum(map(count_trained, part.layers))
+            return 2 * self._converts_weights(optimizations) * sum(map(count_trained, part.layers))
         num_rounded = sum(each.weight.numel() for each in adapters_of(part).values())
         num_rounded += sum(map(count_trained, part.layers))
         return 0 if is_cpu(self.device) else num_rounded  # compiled layers keep their rounded weights
 
-    def _head_bytes(self, num_tokens: int, savings: Savings) -> float:
+    def _head_bytes(self, num_tokens: int, optimizations: MemoryOptimizations) -> float:
         config = self.manifest.model
         value_bytes = self.precision.dtype.itemsize
         positions = min(num_tokens, chunk_positions(config.vocab_size, is_cpu=is_cpu(self.device)))
         per_weight = 0
         if not self.manifest.inner.lora_rank:  # a copy in 16 bits, the gradient, and on a GPU that of a chunk
             per_weight = (
-                2 * self._converts_weights(savings) + 4 + (2 if value_bytes == 2 and not is_cpu(self.device) else 0)
+                2 * self._converts_weights(optimizations)
+                + 4
+                + (2 if value_bytes == 2 and not is_cpu(self.device) else 0)
             )
         per_logit = _LOGIT_BYTES[value_bytes]
         if self.manifest.inner.lora_rank and value_bytes == 4 and not is_cpu(self.device):
-            per_logit *= 2  # a frozen head is converted in pieces, whose logits are then joined
+            per_logit *= 2  # a frozen head is converted in chunks, whose logits are then joined
         return config.vocab_size * (per_logit * positions + per_weight * config.hidden_size)
 
-    def _converts_weights(self, savings: Savings) -> bool:
+    def _converts_weights(self, optimizations: MemoryOptimizations) -> bool:
         """Whether the trained weights are copied to 16 bits for the matrix products."""
-        return self.precision.dtype != torch.float32 and not savings.bf16_weights
+        return self.precision.dtype != torch.float32 and not optimizations.bf16_weights
 
-    def _optimizer_bytes(self, part: ModelPart, savings: Savings) -> float:
+    def _optimizer_bytes(self, part: ModelPart, optimizations: MemoryOptimizations) -> float:
         largest = 0
         for group in parameter_groups(part, self.manifest.inner.optimizer, weight_decay=0.0):
             if isinstance(group["rule"], MatrixRule):
                 batches = in_batches(group["params"], is_cpu=is_cpu(self.device))
                 num_threads = min(self._num_threads, MAX_PARALLEL_BATCHES)
                 largest = max(largest, *(num_threads * len(batch) * batch[0].numel() for batch in batches))
-            elif savings.quantized_state or savings.bf16_weights:
-                largest = max([largest, *(min(each.numel(), PIECE_VALUES) for each in group["params"])])
+            elif optimizations.quantized_state or optimizations.bf16_weights:
+                largest = max([largest, *(min(each.numel(), CHUNK_VALUES) for each in group["params"])])
         return _OPTIMIZER_BYTES * largest
 
     @property
@@ -379,12 +387,12 @@ class MemoryEstimate:
             * (1 + manifest.num_partners)
         )
 
-    def bytes_beside_gpu(self) -> float:
+    def host_bytes(self) -> float:
         """The main memory that is needed if a GPU trains, and the averaging state is not on the disk."""
         return count_trained(self._model) * (self.manifest.sync.state_bytes + self._short_lived_bytes)
 
-    def least_bytes_beside_gpu(self) -> float:
-        """Like `bytes_beside_gpu`, but with the averaging state on the disk."""
+    def min_host_bytes(self) -> float:
+        """Like `host_bytes`, but with the averaging state on the disk."""
         return count_trained(self._model) * max(self._short_lived_bytes, _COPY_BYTES)
 
     @property
@@ -392,13 +400,13 @@ class MemoryEstimate:
         """Bytes of main memory per trained parameter that are needed beside a GPU, without the averaging state."""
         return self._payload_bytes + 2 * _COPY_BYTES / self.manifest.num_slices + _SAVED_GRADIENT_BYTES
 
-    def missing_main_memory_bytes(self) -> float:
+    def missing_host_bytes(self) -> float:
         """How much more main memory a GPU needs to train the full model without its averaging state on the disk."""
         if not has_own_memory(self.device):
             return 0.0
-        return max(0.0, MEMORY_MARGIN * self.bytes_beside_gpu() - self.free_bytes)
+        return max(0.0, MEMORY_MARGIN * self.host_bytes() - self.free_bytes)
 
-    def possible_savings(self) -> list[Savings]:
+    def possible_optimizations(self) -> list[MemoryOptimizations]:
         """All combinations, the cheapest first. Those with streaming stream all layers.
 
         Only a GPU that computes in bf16 can have bf16 weights. In main memory that would save nothing, because
@@ -418,39 +426,50 @@ class MemoryEstimate:
                 possible += [each for each in streaming if each.checkpointing]
         return possible
 
-    def most_savings(self) -> Savings:
+    def all_optimizations(self) -> MemoryOptimizations:
         """The combination that needs the least memory."""
-        return min(self.possible_savings(), key=lambda savings: self.needed_bytes(savings=savings))
+        return min(
+            self.possible_optimizations(), key=lambda optimizations: self.needed_bytes(optimizations=optimizations)
+        )
 
-    def least_bytes(self) -> float:
-        """The lowest `needed_bytes` of all `possible_savings`."""
-        return min(self.needed_bytes(savings=savings) for savings in self.possible_savings())
+    def min_bytes(self) -> float:
+        """The lowest `needed_bytes` of all `possible_optimizations`."""
+        return min(self.needed_bytes(optimizations=optimizations) for optimizations in self.possible_optimizations())
 
-    def cheapest_savings(self) -> Savings:
+    def cheapest_optimizations(self) -> MemoryOptimizations:
         """The cheapest combination that fits, or else the one that needs the least memory.
 
         A smaller micro-batch is cheaper than all of them, except on a GPU that it would leave idle.
         """
-        fitting = (savings for savings in self.possible_savings() if self.fits(savings=savings))
-        savings = next(fitting, None) or self.most_savings()
+        fitting = (
+            optimizations for optimizations in self.possible_optimizations() if self.fits(optimizations=optimizations)
+        )
+        optimizations = next(fitting, None) or self.all_optimizations()
         if not is_cpu(self.device):
-            size = self.micro_batch_size(savings)
-            smaller = replace(savings, quantized_state=True)
+            size = self.micro_batch_size(optimizations)
+            smaller = replace(optimizations, quantized_state=True)
             if size * self.manifest.inner.sequence_tokens < BUSY_GPU_TOKENS and self.micro_batch_size(smaller) > size:
-                savings = smaller
+                optimizations = smaller
         # A CPU streams all layers or none, because the page cache keeps as many as fit.
         return (
-            self._with_resident_layers(savings) if savings.num_streamed_layers and not is_cpu(self.device) else savings
+            self._with_resident_layers(optimizations)
+            if optimizations.num_streamed_layers and not is_cpu(self.device)
+            else optimizations
         )
 
-    def _with_resident_layers(self, savings: Savings) -> Savings:
+    def _with_resident_layers(self, optimizations: MemoryOptimizations) -> MemoryOptimizations:
         """Stream only the layers that do not fit beside a micro-batch that keeps the GPU busy. The head leaves the GPU with
         the last layer, and half of that micro-batch is given up to avoid this."""
-        size = min(self.micro_batch_size(savings), math.ceil(BUSY_GPU_TOKENS / self.manifest.inner.sequence_tokens))
-        choices = [replace(savings, num_streamed_layers=number) for number in range(1, savings.num_streamed_layers + 1)]
+        size = min(
+            self.micro_batch_size(optimizations), math.ceil(BUSY_GPU_TOKENS / self.manifest.inner.sequence_tokens)
+        )
+        choices = [
+            replace(optimizations, num_streamed_layers=number)
+            for number in range(1, optimizations.num_streamed_layers + 1)
+        ]
         if len(choices) > 1 and size / 2 <= (beside_head := self.micro_batch_size(choices[-2])) < size:
             size = beside_head
-        first = bisect.bisect(choices, False, key=lambda each: self.fits(micro_batch_size=size, savings=each))
+        first = bisect.bisect(choices, False, key=lambda each: self.fits(micro_batch_size=size, optimizations=each))
         return choices[min(first, len(choices) - 1)]
 
     @property
@@ -460,16 +479,16 @@ class MemoryEstimate:
 
     def shortage(self) -> Shortage | None:
         """What prevents this machine from training; None if it can."""
-        least = MEMORY_MARGIN * self.least_bytes()
+        least = MEMORY_MARGIN * self.min_bytes()
         kinds = [Shortage(self.program_bytes + least, self.program_bytes + self.free_bytes, self.memory_name)]
         if has_own_memory(self.device):
-            beside_gpu = self.least_bytes_beside_gpu()
+            on_host = self.min_host_bytes()
             if self.manifest.inner.lora_rank:
-                beside_gpu += self.offloaded_bytes(self.cheapest_savings())
+                on_host += self.offloaded_bytes(self.cheapest_optimizations())
             kinds = [
                 Shortage(least, self._free_on_device(self.free_bytes), self.memory_name),
                 Shortage(
-                    self.program_bytes + MEMORY_MARGIN * beside_gpu, self.program_bytes + self.free_bytes, "main memory"
+                    self.program_bytes + MEMORY_MARGIN * on_host, self.program_bytes + self.free_bytes, "main memory"
                 ),
             ]
         return next((each for each in kinds if each.needed_bytes > each.free_bytes), None)
@@ -480,7 +499,7 @@ class MemoryEstimate:
             return None
         needed_bytes, free_bytes, kind = shortage
         needed = math.ceil(100 * needed_bytes / 2**30) / 100  # so that --memory accepts it
-        remedy = "use a machine with more memory" if kind == "memory on the GPU" else main_memory_remedy()
+        remedy = "use a machine with more memory" if kind == "memory on the GPU" else ram_remedy()
         return UserError(
             f"training {self._subject} needs about {needed:.2f} GiB of "
             f"{kind} and {free_bytes / 2**30:.2f} GiB are free; close other programs, raise the memory limit, or {remedy}"
@@ -494,7 +513,7 @@ class MemoryEstimate:
         """The main memory that a peer uses for the EMA of the weights (see `Recipe`); 0 if it keeps none."""
         if self.manifest.has_end:
             return 0
-        needed = self.bytes_beside_gpu() if has_own_memory(self.device) else self.needed_bytes()
+        needed = self.host_bytes() if has_own_memory(self.device) else self.needed_bytes()
         own_bytes = 4 * count_trained(self._model)
         return own_bytes if needed * MEMORY_MARGIN + own_bytes <= self.free_bytes else 0
 
@@ -511,17 +530,17 @@ class MemoryEstimate:
             self.usable_fraction * (self._free_on_device(self.free_bytes - self.ema_bytes()) - self.bootstrap_gpu_bytes)
         )
 
-    def fits(self, *, micro_batch_size: int = 1, savings: Savings = NO_SAVINGS) -> bool:
+    def fits(self, *, micro_batch_size: int = 1, optimizations: MemoryOptimizations = NO_OPTIMIZATIONS) -> bool:
         """Whether the device has enough memory for these settings."""
-        needed = self.needed_bytes(micro_batch_size=micro_batch_size, savings=savings)
+        needed = self.needed_bytes(micro_batch_size=micro_batch_size, optimizations=optimizations)
         return MEMORY_MARGIN * needed <= self.bytes_for_steps()
 
-    def micro_batch_size(self, savings: Savings = NO_SAVINGS) -> int:
+    def micro_batch_size(self, optimizations: MemoryOptimizations = NO_OPTIMIZATIONS) -> int:
         """The number of sequences per micro-batch, at least one. In main memory, further sequences may use at most
         half of what the first one leaves free."""
 
         def needed(number: int) -> float:
-            return MEMORY_MARGIN * self.needed_bytes(micro_batch_size=number, savings=savings)
+            return MEMORY_MARGIN * self.needed_bytes(micro_batch_size=number, optimizations=optimizations)
 
         inner = self.manifest.inner
         most = min(
@@ -533,27 +552,27 @@ class MemoryEstimate:
             most = min(most, max(1, MICRO_BATCH_TOKENS // inner.sequence_tokens) * self._num_threads)
         if not has_own_memory(self.device):
             free_bytes = (free_bytes + needed(1)) / 2
-        if offloaded := self.offloaded_bytes(savings):
+        if offloaded := self.offloaded_bytes(optimizations):
             most = min(
                 most,
-                int((self.free_bytes / MEMORY_MARGIN - self.bytes_beside_gpu() - self.ema_bytes()) / offloaded),
+                int((self.free_bytes / MEMORY_MARGIN - self.host_bytes() - self.ema_bytes()) / offloaded),
             )
         return max(1, bisect.bisect(range(1, most + 1), free_bytes, key=needed))
 
-    def spare_tokens(self, savings: Savings, *, micro_batch_size: int) -> int:
+    def spare_tokens(self, optimizations: MemoryOptimizations, *, micro_batch_size: int) -> int:
         """See `Recipe`. A GPU has none, because it gains more from a larger micro-batch, and would compile its layers twice."""
-        if not (savings.checkpointing and is_cpu(self.device)):
+        if not (optimizations.checkpointing and is_cpu(self.device)):
             return 0
         model = self._model
-        needed = self.needed_bytes(micro_batch_size=micro_batch_size, savings=savings)
-        needed += min(micro_batch_size, self._num_threads) * self._kept_weight_bytes(model, savings)
+        needed = self.needed_bytes(micro_batch_size=micro_batch_size, optimizations=optimizations)
+        needed += min(micro_batch_size, self._num_threads) * self._kept_weight_bytes(model, optimizations)
         token_bytes = CPU_PEAK * self._saved_bytes(model)[1] / len(model.layers) / self.manifest.inner.sequence_tokens
         return max(0, int((self.bytes_for_steps() / MEMORY_MARGIN - needed) / token_bytes))
 
 
-def least_bytes_on_any_cpu(manifest: Manifest) -> float:
+def min_bytes_on_any_cpu(manifest: Manifest) -> float:
     """The lowest `--memory` with which every CPU can train the full model."""
-    return max(each.announced_bytes(each.least_bytes()) for each in MemoryEstimate.on_any_cpu(manifest))
+    return max(each.announced_bytes(each.min_bytes()) for each in MemoryEstimate.on_any_cpu(manifest))
 
 
 def count_trained(module: torch.nn.Module) -> int:

@@ -22,7 +22,7 @@ from model.architectures.layers.precision import Precision
 
 logger = logging.getLogger(__name__)
 
-FIRST_SCALE, LEAST_SCALE = 2.0**6, 2.0**-8
+FIRST_SCALE, MIN_SCALE = 2.0**6, 2.0**-8
 """They multiply the loss summed over tokens, not its mean, so they suit steps of any size."""
 GROW_AFTER = 500
 """The scale is doubled after this many gradients without an overflow, up to FIRST_SCALE."""
@@ -85,7 +85,7 @@ class MixedPrecision:
             return False
         self._num_good = 0
         self.loss_scale /= 4
-        if self.loss_scale < LEAST_SCALE:
+        if self.loss_scale < MIN_SCALE:
             logger.warning("this model's values are too large for fp16, so this peer goes on in fp32")
             self.precision = replace(self.precision, dtype=torch.float32)
             self.loss_scale = 1.0

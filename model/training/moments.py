@@ -20,23 +20,21 @@ State = dict[str, Tensor]
 """The state of one parameter. An 8-bit moment `name` has its scales under `name_scales`."""
 
 MEAN, MEAN_SQUARE, MOMENTUM = "exp_avg", "exp_avg_sq", "momentum_buffer"
-_LEAST_VALUES = 4096
+_MIN_VALUES = 4096
 """Smaller parameters keep 32 bits."""
-PIECE_VALUES = 1 << 24
-"""Large moments are converted in pieces of this size, a multiple of STATE_BLOCK."""
+CHUNK_VALUES = 1 << 24
+"""Large moments are converted in chunks of this size, a multiple of STATE_BLOCK."""
 _ALL = slice(0, None)
 
 
 def moment_bytes(num_values: int, *, bits: int) -> int:
     """The size of one moment of a parameter."""
-    return (
-        num_values + 4 * -(-num_values // STATE_BLOCK) if bits == 8 and num_values >= _LEAST_VALUES else 4 * num_values
-    )
+    return num_values + 4 * -(-num_values // STATE_BLOCK) if bits == 8 and num_values >= _MIN_VALUES else 4 * num_values
 
 
-def pieces_of(parameter: Tensor) -> list[slice]:
+def chunks_of(parameter: Tensor) -> list[slice]:
     """Spans of the flattened parameter in which its moments can be read and written."""
-    return [slice(first, first + PIECE_VALUES) for first in range(0, parameter.numel(), PIECE_VALUES)]
+    return [slice(first, first + CHUNK_VALUES) for first in range(0, parameter.numel(), CHUNK_VALUES)]
 
 
 class Moments:
@@ -59,32 +57,32 @@ class Moments:
             f"{name}_scales": torch.zeros(-(-shape.numel() // STATE_BLOCK), device=self._device),
         }
 
-    def read(self, state: Mapping[str, Tensor], name: str, piece: slice = _ALL) -> Tensor:
-        """A piece of a flattened moment in fp32. Call `write` after changing it."""
-        stored = state[name].view(-1)[piece].to(self._device)
+    def read(self, state: Mapping[str, Tensor], name: str, chunk: slice = _ALL) -> Tensor:
+        """A chunk of a flattened moment in fp32. Call `write` after changing it."""
+        stored = state[name].view(-1)[chunk].to(self._device)
         if stored.dtype != torch.uint8:
             return stored
-        values = dequantize_8bit(stored, _scales(state, name, piece).to(self._device), self._levels[_is_square(name)])
+        values = dequantize_8bit(stored, _scales(state, name, chunk).to(self._device), self._levels[_is_square(name)])
         return values.square_() if _is_square(name) else values
 
-    def write(self, state: State, name: str, values: Tensor, piece: slice = _ALL) -> None:
-        """Store a piece of a flattened moment."""
-        stored = state[name].view(-1)[piece]
+    def write(self, state: State, name: str, values: Tensor, chunk: slice = _ALL) -> None:
+        """Store a chunk of a flattened moment."""
+        stored = state[name].view(-1)[chunk]
         if stored.dtype != torch.uint8:
             if values.untyped_storage() is not stored.untyped_storage():
                 stored.copy_(values)
             return
         codes, scales = quantize_8bit(values.sqrt() if _is_square(name) else values, self._levels[_is_square(name)])
         stored.copy_(codes)
-        _scales(state, name, piece).copy_(scales)
+        _scales(state, name, chunk).copy_(scales)
 
-    def converted(self, saved: Mapping[str, Tensor]) -> State:
+    def convert(self, saved: Mapping[str, Tensor]) -> State:
         """A copy of a state from any device and in any format, on this device and in this format."""
         state = {key: value.to(self._device, copy=True) for key, value in saved.items() if value.ndim == 0}
         for name in [key for key in saved if key not in state and not key.endswith("_scales")]:
             state |= self.zeros(name, saved[name].shape)
-            for piece in pieces_of(saved[name]):
-                self.write(state, name, self.read(saved, name, piece), piece)
+            for chunk in chunks_of(saved[name]):
+                self.write(state, name, self.read(saved, name, chunk), chunk)
         return state
 
     @functools.cached_property
@@ -97,5 +95,5 @@ def _is_square(name: str) -> bool:
     return name.endswith("_sq")
 
 
-def _scales(state: Mapping[str, Tensor], name: str, piece: slice) -> Tensor:
-    return state[f"{name}_scales"][piece.start // STATE_BLOCK : piece.stop and piece.stop // STATE_BLOCK]
+def _scales(state: Mapping[str, Tensor], name: str, chunk: slice) -> Tensor:
+    return state[f"{name}_scales"][chunk.start // STATE_BLOCK : chunk.stop and chunk.stop // STATE_BLOCK]

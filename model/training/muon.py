@@ -24,8 +24,8 @@ _GPU_BATCH_VALUES = 1 << 25
 """A batch has at most this many values, unless it is a single matrix. A GPU needs large batches to be busy."""
 _CPU_BATCH_VALUES = 1 << 17
 """On a CPU, larger batches do not fit into the cache."""
-_LEAST_NORM = 1e-7
-_LEAST_BOUND = 1e-3
+_MIN_NORM = 1e-7
+_MIN_BOUND = 1e-3
 """Only a vanishing matrix has less. In fp16, its Gram matrix may be rounded to zero."""
 
 
@@ -41,7 +41,7 @@ def in_batches(matrices: Iterable[Tensor], *, is_cpu: bool) -> list[list[Tensor]
     return batches
 
 
-def orthogonalised(matrices: Tensor, dtype: torch.dtype, batch_tokens: float = math.inf) -> Tensor:
+def orthogonalize(matrices: Tensor, dtype: torch.dtype, batch_tokens: float = math.inf) -> Tensor:
     """An approximation of U·Vᵀ for each matrix U·S·Vᵀ.
 
     Its singular values are near 1, except where those of the matrix are very small.
@@ -51,13 +51,13 @@ def orthogonalised(matrices: Tensor, dtype: torch.dtype, batch_tokens: float = m
         dtype: of the computation and of the result.
         batch_tokens: the tokens of the training step.
     """
-    norms = torch.linalg.matrix_norm(matrices, keepdim=True).clamp(min=_LEAST_NORM)
+    norms = torch.linalg.matrix_norm(matrices, keepdim=True).clamp(min=_MIN_NORM)
     x: Tensor = (matrices / norms).to(dtype)  # in this order, because gradients are too small for fp16
     is_tall = x.shape[1] > x.shape[2]
     x = x.mT if is_tall else x
     gram = _gram(x)
     # This bounds the square of the largest singular value more tightly, so small ones need fewer steps.
-    bound = torch.linalg.matrix_norm(gram.float(), keepdim=True).clamp(min=_LEAST_BOUND)
+    bound = torch.linalg.matrix_norm(gram.float(), keepdim=True).clamp(min=_MIN_BOUND)
     x = x.mul_(bound.rsqrt())
     is_costly = x.shape[1] >= _CHEAP_SIDE and batch_tokens < SMALL_BATCH_FACTOR * x.shape[1]
     for step, (a, b, c) in enumerate(SHORT_NEWTON_SCHULZ if is_costly else NEWTON_SCHULZ):

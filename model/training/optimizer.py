@@ -18,7 +18,7 @@ from kernels.threads import in_threads
 from model.architectures.layers.linear import Linear
 from model.architectures.transformer import trained_parameters
 from model.training.learning_rate import StepSettings
-from model.training.moments import Moments, State, moment_bytes, pieces_of
+from model.training.moments import Moments, State, chunks_of, moment_bytes
 from model.training.muon import in_batches
 from model.training.optimizer_table import ADAMW, INNER_OPTIMIZERS, Group, MatrixRule
 from model.training.recipe import Recipe
@@ -78,7 +78,7 @@ class InnerOptimizer:
         """Restore a copy of the "state" that `state_dict` returned, with any `state_bits`. The groups keep their settings."""
         parameters = self._parameters()
         for index, state in state_dict["state"].items():
-            self.state[parameters[index]] = self._moments.converted(state)
+            self.state[parameters[index]] = self._moments.convert(state)
 
     def named_tensors(self) -> dict[str, Tensor]:
         """The state, with the names that it has in a checkpoint."""
@@ -117,30 +117,30 @@ class InnerOptimizer:
             if all(each.dtype == torch.float32 for each in (parameter, *self._state_of(parameter, group).values())):
                 in_fp32.append(parameter)
             else:
-                self._step_in_pieces(parameter, group)
+                self._step_in_chunks(parameter, group)
         if in_fp32:
             state = {key: [self.state[each][key] for each in in_fp32] for key in ("step", *group["rule"].moments)}
             group["rule"].step(in_fp32, [*map(_gradient, in_fp32)], state, group)
 
-    def _step_in_pieces(self, parameter: Tensor, group: Group) -> None:
+    def _step_in_chunks(self, parameter: Tensor, group: Group) -> None:
         """An fp32 copy of a whole embedding and its state would need more memory than the small formats save."""
         state = self.state[parameter]
         num_steps = state["step"]
-        for piece in pieces_of(parameter):
-            stored = parameter.view(-1)[piece]
-            weights, gradient = stored.float(), _gradient(parameter).view(-1)[piece].float()
-            moments = {name: [self._moments.read(state, name, piece)] for name in group["rule"].moments}
-            state["step"] = num_steps.clone()  # otherwise each piece would count as a step
+        for chunk in chunks_of(parameter):
+            stored = parameter.view(-1)[chunk]
+            weights, gradient = stored.float(), _gradient(parameter).view(-1)[chunk].float()
+            moments = {name: [self._moments.read(state, name, chunk)] for name in group["rule"].moments}
+            state["step"] = num_steps.clone()  # otherwise each chunk would count as a step
             group["rule"].step([weights], [gradient], moments | {"step": [state["step"]]}, group)
             for name in moments:
-                self._moments.write(state, name, moments[name][0], piece)
+                self._moments.write(state, name, moments[name][0], chunk)
             if weights is not stored:
                 write_rounded(stored, weights)
 
     def _step_matrices(self, matrices: Sequence[Tensor], group: Group) -> None:
         is_cpu = matrices[0].is_cpu
         step = functools.partial(self._step_batch, group=group)
-        in_threads(step, in_batches(matrices, is_cpu=is_cpu), most=MAX_PARALLEL_BATCHES if is_cpu else 1)
+        in_threads(step, in_batches(matrices, is_cpu=is_cpu), max_workers=MAX_PARALLEL_BATCHES if is_cpu else 1)
 
     @torch.no_grad()  # in each thread
     def _step_batch(self, matrices: Sequence[Tensor], group: Group) -> None:
@@ -219,7 +219,7 @@ def optimizer_for_run(model: nn.Module, inner: InnerSpec, recipe: Recipe) -> Inn
         inner.optimizer,
         weight_decay=inner.weight_decay,
         matrix_dtype=recipe.precision.dtype,
-        state_bits=recipe.savings.state_bits,
+        state_bits=recipe.optimizations.state_bits,
     )
 
 

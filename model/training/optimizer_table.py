@@ -19,7 +19,7 @@ from torch import Tensor
 from torch.optim.adamw import adamw
 
 from model.training.moments import MEAN, MEAN_SQUARE, MOMENTUM
-from model.training.muon import orthogonalised
+from model.training.muon import orthogonalize
 
 BETAS = 0.9, 0.95
 """Decay rates of the means of the gradient and of its square in AdamW."""
@@ -36,7 +36,7 @@ StateLists = dict[str, list[Tensor]]
 
 @dataclass(frozen=True, kw_only=True)
 class ElementwiseRule:
-    """A rule that treats each value separately. So it may get only a piece of a parameter, or one rank's rows.
+    """A rule that treats each value separately. So it may get only a chunk of a parameter, or one rank's rows.
 
     Args:
         moments: the names of the state's tensors. Each has the shape of its parameter, and starts at zero. The name of
@@ -118,7 +118,7 @@ ADAMW = ElementwiseRule(moments=(MEAN, MEAN_SQUARE), step=_adamw_step)
 MUON = MatrixRule(
     moments=(MOMENTUM,),
     to_directions=_nesterov_momentum,
-    transform=orthogonalised,
+    transform=orthogonalize,
     step_size=lambda lr, shape: lr * ADAMW_RMS * max(shape) ** 0.5,
 )
 

@@ -4,7 +4,7 @@ Each sequence changes a training step by a limited amount, and random noise hide
 that leave this machine depend little on any single sequence. The number ε states how little: if one sequence is added
 or removed, no result becomes more than e^ε times as likely, except with probability δ. ε grows with each step.
 
-A sequence is a piece of text as long as `inner.sequence_tokens`. A fact that is repeated in many places is protected
+A sequence is a chunk of text as long as `inner.sequence_tokens`. A fact that is repeated in many places is protected
 less. The volunteer's training loss is not published, and partners' weights get no loss check.
 """
 
@@ -66,18 +66,18 @@ class PrivacyAccount:
 
     num_steps: int = 0
     training_s: float = 0.0
-    least_noise: float = 0.0
+    min_noise: float = 0.0
     """The smallest noise of any step; 0 before the first."""
 
     def count_step(self, *, noise: float) -> None:
-        self.least_noise = min(self.least_noise, noise) if self.num_steps else noise
+        self.min_noise = min(self.min_noise, noise) if self.num_steps else noise
         self.num_steps += 1
 
     def continue_from(self, saved: "PrivacyAccount") -> None:
         """Take the numbers of a checkpoint, unless it is older than this account."""
         if saved.num_steps > self.num_steps:
             self.num_steps = saved.num_steps
-            self.least_noise = saved.least_noise
+            self.min_noise = saved.min_noise
         self.training_s = max(self.training_s, saved.training_s)
 
     def is_spent(self, manifest: Manifest) -> bool:

@@ -8,7 +8,7 @@ import torch
 
 from model.architectures.layers.precision import FP32, Precision
 from model.hardware.devices import has_bf16, is_cpu
-from model.training.savings import NO_SAVINGS, Savings
+from model.training.memory_optimizations import NO_OPTIMIZATIONS, MemoryOptimizations
 
 _CPU = torch.device("cpu")
 
@@ -22,7 +22,7 @@ class Recipe:
         precision: of the matrix products, including those of Muon.
         micro_batch_size: sequences per micro-batch on one device; None for all of a step. It is halved whenever
             memory runs out.
-        savings: what is given up to need less memory.
+        optimizations: what is given up to need less memory.
         spare_tokens: with activation checkpointing, memory is left for the activations of this many tokens, summed over
             the layers. So a micro-batch checkpoints only as many layers as its real tokens require.
         keeps_ema: see `TrainingState`.
@@ -36,7 +36,7 @@ class Recipe:
     device: torch.device = _CPU
     precision: Precision = FP32
     micro_batch_size: int | None = None
-    savings: Savings = NO_SAVINGS
+    optimizations: MemoryOptimizations = NO_OPTIMIZATIONS
     spare_tokens: int = 0
     keeps_ema: bool = False
     averages_on_disk: bool = False
@@ -47,7 +47,7 @@ class Recipe:
     @property
     def mode(self) -> str:
         """What a check of this recipe covers, for messages."""
-        return ", ".join([str(self.precision), *["compiled"] * self.compiles_layers, *self.savings.names()])
+        return ", ".join([str(self.precision), *["compiled"] * self.compiles_layers, *self.optimizations.names()])
 
     def frozen_dtype(self, stored: torch.dtype) -> torch.dtype:
         """The dtype in which the device keeps frozen weights that were published in `stored`.

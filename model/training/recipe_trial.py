@@ -1,7 +1,7 @@
 """Checks and times a recipe on a shrunken version of the run's model, with random weights.
 
 A wrong kernel, driver or compiler would otherwise send bad updates to other peers for days. The check computes a gradient with
-the code that trains. Its reference is the CPU in fp32, with dequantized weights, unpacked conversations and no savings.
+the code that trains. Its reference is the CPU in fp32, with dequantized weights, unpacked conversations and no optimizations.
 The check needs several layers, and timing needs a wide one. Each has its own model, so that both stay small.
 """
 
@@ -35,7 +35,7 @@ from model.architectures.wrapped.trial import check_spec
 from model.architectures.wrapped.wrapped_model import WrappedModel
 from model.data.batch_format import START, one_per_row
 from model.data.batches import num_targets
-from model.formats.published_nf4 import nf4_codes, nf4_scales
+from model.formats.pretrained_nf4 import nf4_codes, nf4_scales
 from model.hardware.devices import empty_cache, is_cpu, synchronize
 from model.training.flat_parameters import FlatParameters
 from model.training.gradients import Gradients
@@ -55,7 +55,7 @@ _CHECKED_TOKENS = 256
 _MAX_RANK = 64
 _MIN_TIMED_TOKENS, _MAX_TIMED_TOKENS = 64, 512
 _GPU_SEQUENCES = 8
-_SLOW_PRODUCT_S = 0.002
+_SLOW_MATMUL_S = 0.002
 """If the product for one sequence takes this long, the GPU is slow, and one sequence is enough to keep it busy."""
 _NUM_TIMINGS, _ENOUGH_S = 5, 1.0
 """Each computation is timed twice, and then again until one of these limits is reached."""
@@ -139,14 +139,14 @@ class RecipeTrial:
         self._clean_up(compiles=compiles)
         return {precision: work / each for precision, each in zip(precisions, seconds, strict=True)}
 
-    def product_s(self, dtype: torch.dtype, *, num_sequences: int = 0) -> float:
+    def matmul_s(self, dtype: torch.dtype, *, num_sequences: int = 0) -> float:
         """The seconds of one matrix product in a float dtype or in int8; infinite if the device has none. This is quick
         even where the dtype is a hundred times slower than fp32."""
         rows = (num_sequences or self._num_sequences) * self._timed_shape.max_sequence_tokens
         width = self._timed_shape.hidden_size
         if is_cpu(self.device):
             rows, width = min(rows, 128), min(width, 512)
-        product = int8.integer_product if dtype == torch.int8 else torch.mm
+        product = int8.integer_matmul if dtype == torch.int8 else torch.mm
         ones = functools.cache(lambda height: torch.ones(height, width, dtype=dtype, device=self.device))
         return self._fastest_s([lambda: product(ones(rows), ones(4 * width).T)])[0]
 
@@ -154,7 +154,7 @@ class RecipeTrial:
     def _num_sequences(self) -> int:
         if is_cpu(self.device):  # with few tokens, rounding the weights hides much of the gain from int8
             return 2 if 2 * self.sequence_tokens <= _MAX_TIMED_TOKENS else 1
-        is_slow = self.product_s(torch.float32, num_sequences=1) > _SLOW_PRODUCT_S
+        is_slow = self.matmul_s(torch.float32, num_sequences=1) > _SLOW_MATMUL_S
         return 1 if is_slow else _GPU_SEQUENCES
 
     @property
@@ -226,10 +226,12 @@ class RecipeTrial:
         tokens = self._checked_tokens()
         build, right = self._model_and_reference(tokens)
         model = build()
-        num_streamed = min(recipe.savings.num_streamed_layers, len(model.layers))
-        if recipe.savings.num_streamed_layers < self.model.num_layers:  # a layer and the head stay on the device
+        num_streamed = min(recipe.optimizations.num_streamed_layers, len(model.layers))
+        if recipe.optimizations.num_streamed_layers < self.model.num_layers:  # a layer and the head stay on the device
             num_streamed = min(num_streamed, len(model.layers) - 1)
-        apply_recipe(model, replace(recipe, savings=replace(recipe.savings, num_streamed_layers=num_streamed)))
+        apply_recipe(
+            model, replace(recipe, optimizations=replace(recipe.optimizations, num_streamed_layers=num_streamed))
+        )
         flat = FlatParameters(model)
         mixed = MixedPrecision(model, recipe.precision, compiles=recipe.compiles_layers)
         gradients = Gradients(model, flat, mixed=mixed, micro_batch_size=len(tokens))

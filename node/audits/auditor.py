@@ -1,6 +1,6 @@
 """Audits one public peer after another, within a fraction of this node's time and of its uplink.
 
-The work is cut into pieces of one claimed and one control sequence, and a rest follows each piece. So an audit never
+The work is cut into chunks of one claimed and one control sequence, and a rest follows each chunk. So an audit never
 delays training or an exchange for longer than a micro-batch does.
 """
 
@@ -112,7 +112,7 @@ class Auditor:
         reputations, newest = self._reputations, self._claims.newest
         if not (due := [claim for claim in newest.values() if reputations.is_audit_due(claim.peer)]):
             return None
-        dice = self._dice("audit-order", f"{asyncio.get_running_loop().time()}")
+        dice = self._secret_rng("audit-order", f"{asyncio.get_running_loop().time()}")
         draws = {invitation: dice.random() for invitation in sorted({claim.invitation for claim in due})}
         chosen = max(
             due,
@@ -136,7 +136,7 @@ class Auditor:
             if self._node.directory.trainers:  # otherwise we may be offline
                 self._reputations.count_missing_proof(claim.peer)
             return
-        dice = self._dice("audit-picks", f"{claim.peer} {claim.commitment.proof}")
+        dice = self._secret_rng("audit-picks", f"{claim.peer} {claim.commitment.proof}")
         pairs = await self._data.pairs(claim, num_pairs=config.num_sequences, dice=dice)
         auc = await self._compare(model, shift, pairs)
         evidence = evidence_of(auc, num_sequences=len(pairs), config=config)
@@ -181,7 +181,7 @@ class Auditor:
         await asyncio.sleep(seconds * (1.0 / self._weights.time_fraction() - 1.0))
         return result
 
-    def _dice(self, purpose: str, subject: str) -> random.Random:
+    def _secret_rng(self, purpose: str, subject: str) -> random.Random:
         """Only this node can predict them."""
         return random.Random(self._node.resources.identity.sign(purpose, subject.encode()))
 

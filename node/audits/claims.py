@@ -45,7 +45,7 @@ class Claims:
         """For each peer that trains now, its newest claim, until the auditor takes it."""
         self._node = node
         self._facts = node.facts
-        self._least_tokens = config.num_sequences * self._facts.manifest.inner.sequence_tokens
+        self._min_tokens = config.num_sequences * self._facts.manifest.inner.sequence_tokens
         self._seen: dict[PeerId, _Seen] = {}
         """The peer that has committed last is at the end."""
         self._trainers: set[PeerId] = set()
@@ -91,7 +91,7 @@ class Claims:
         if last is None or commitment is None or not last.end <= commitment.start < commitment.end:
             return None
         tokens = tokens_between(commitment.start, commitment.end, self._ledger.units)
-        if commitment.plan != (data and data.plan) or tokens < self._least_tokens:
+        if commitment.plan != (data and data.plan) or tokens < self._min_tokens:
             return None
         return Claim(
             peer=peer,

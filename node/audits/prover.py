@@ -44,7 +44,7 @@ class Prover:
         self._announcement = announcement
         self._compute = compute
         self._manifest = node.facts.manifest
-        self._least_tokens = config.num_sequences * self._manifest.inner.sequence_tokens
+        self._min_tokens = config.num_sequences * self._manifest.inner.sequence_tokens
         self._span = audited_span(flat.shapes, num_slices=self._manifest.num_slices, config=config)
         self._kept: deque[str] = deque(maxlen=NUM_KEPT)
         self._origin: Tensor | None = None
@@ -77,7 +77,7 @@ class Prover:
         is_continued = self._origin is not None and plan == self._plan
         if is_continued:
             tokens = tokens_between(self._start, position, self._node.facts.ledger.units)
-            if now_s < self._started_s + self._manifest.sync.planned_round_s or tokens < self._least_tokens:
+            if now_s < self._started_s + self._manifest.sync.planned_round_s or tokens < self._min_tokens:
                 return
         proof = await self._compute.run(self._take_proof)
         start = self._start

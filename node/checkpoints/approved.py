@@ -99,7 +99,7 @@ def of_round(checkpoints: Sequence[KeptCheckpoint], round: int) -> KeptCheckpoin
     return current(fitting) or fitting[-1]
 
 
-def thinned(
+def thin_out(
     checkpoints: Sequence[KeptCheckpoint],
     *,
     budget_bytes: int,

@@ -24,7 +24,7 @@ from model.data.local_data import read_local_data, split_local_data
 from model.data.reading.options import DEFAULT_READING, ReadOptions
 from model.data.shards import ShardIndex, Tokens, decode_tokens
 from model.data.tokenizer import MAX_TOKENIZER_BYTES
-from model.formats.published_files import MAX_PUBLISHED_FILES_BYTES
+from model.formats.pretrained_files import MAX_PRETRAINED_FILES_BYTES
 from node.data.data_order import WorkUnit
 from node.data.data_updates import DataUpdates
 from node.data.public_order import PublicOrder, first_position
@@ -290,8 +290,8 @@ async def open_source(
 
     # The tokenizer is also downloaded if it is not used here, so that other peers can get it from this one.
     tokenizer_json = await read(manifest.tokenizer_blob, MAX_TOKENIZER_BYTES)
-    if (published := manifest.initial_state.published) is not None:  # so that this peer can export the model
-        await read(BlobId(published.blob), MAX_PUBLISHED_FILES_BYTES)
+    if (pretrained := manifest.initial_state.pretrained) is not None:  # so that this peer can export the model
+        await read(BlobId(pretrained.blob), MAX_PRETRAINED_FILES_BYTES)
     heldout = decode_tokens(await read(BlobId(manifest.data.heldout), MAX_SHARD_BYTES), manifest.model.vocab_size)
     if local_data is not None and manifest.data.index is not None:
         raise UserError(f"{manifest.name} trains on public text; join without --data")

@@ -47,7 +47,7 @@ def current_plan(manifest: Manifest, control: Control, store: BlobStore) -> Data
     """
     if control.data is None:
         return DataPlan.initial(manifest)
-    return _read_plan(store, control.data.plan).moved_back_to(control.data.since)
+    return _read_plan(store, control.data.plan).rewind_to(control.data.since)
 
 
 def _read_plan(store: BlobStore, blob: str) -> DataPlan:

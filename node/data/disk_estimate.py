@@ -10,7 +10,7 @@ from pathlib import Path
 from model.data.shards import token_dtype
 from model.data.tokenizer import MAX_TOKENIZER_BYTES
 from model.formats import quantized_weights
-from model.formats.published_files import MAX_PUBLISHED_FILES_BYTES
+from model.formats.pretrained_files import MAX_PRETRAINED_FILES_BYTES
 from model.training.optimizer_table import INNER_OPTIMIZERS
 from node.data.batches import MAX_SHARD_BYTES
 from node.data.hub_conversion import max_scratch_bytes
@@ -49,11 +49,11 @@ def first_download_bytes(manifest: Manifest) -> float:
 def _first_bytes(manifest: Manifest, *, published_factor: float = 1) -> float:
     if manifest.kind == "custom":
         return 2 * 4 * manifest.num_trained  # the initial weights and a snapshot
-    published = manifest.initial_files_bytes
+    pretrained = manifest.initial_files_bytes
     # A fine-tune of all weights changes them too little for a quantized snapshot.
     is_quantized = manifest.may_quantize_snapshots and (manifest.inner.lora_rank or not manifest.initial_state.files)
     snapshot = (quantized_weights.BYTES_PER_WEIGHT if is_quantized else 4) * manifest.num_trained
-    return _first_data_bytes(manifest) + (published_factor * published + snapshot) / len(manifest.parts)
+    return _first_data_bytes(manifest) + (published_factor * pretrained + snapshot) / len(manifest.parts)
 
 
 def _first_data_bytes(manifest: Manifest) -> float:
@@ -61,7 +61,7 @@ def _first_data_bytes(manifest: Manifest) -> float:
     model = manifest.model
     heldout = manifest.data.heldout_tokens * token_dtype(model.vocab_size).itemsize
     data = _TOKENIZER_BYTES_PER_TOKEN * model.vocab_size + heldout + _first_shard_bytes(manifest)
-    if manifest.initial_state.published:  # its own tokenizer files
+    if manifest.initial_state.pretrained:  # its own tokenizer files
         data += _TOKENIZER_BYTES_PER_TOKEN * model.vocab_size
     return data
 
@@ -71,10 +71,10 @@ def max_disk_bytes(manifest: Manifest) -> float:
     data = MAX_TOKENIZER_BYTES + MAX_SHARD_BYTES  # the held-out tokens have the limit of a shard
     if manifest.shard_index:
         data += MAX_INDEX_BYTES + stored_shards_bytes(manifest) + MAX_DOWNLOADS * MAX_SHARD_BYTES
-    if manifest.initial_state.published:
-        data += MAX_PUBLISHED_FILES_BYTES
-    published = manifest.initial_files_bytes + max_scratch_bytes(manifest)
-    return data + published + _max_weights_bytes(manifest) + _OTHER_FILES_BYTES
+    if manifest.initial_state.pretrained:
+        data += MAX_PRETRAINED_FILES_BYTES
+    pretrained = manifest.initial_files_bytes + max_scratch_bytes(manifest)
+    return data + pretrained + _max_weights_bytes(manifest) + _OTHER_FILES_BYTES
 
 
 def _max_weights_bytes(manifest: Manifest) -> float:
@@ -101,7 +101,7 @@ def _checkpoint_bytes(manifest: Manifest, *, optimizer_bytes: int) -> float:
     return 4 + full_fraction * (manifest.sync.state_bytes + (0 if manifest.kind == "custom" else optimizer_bytes))
 
 
-def least_disk_bytes(manifest: Manifest, *, stored_bytes: int = 0) -> float:
+def min_disk_bytes(manifest: Manifest, *, stored_bytes: int = 0) -> float:
     """The space for two checkpoints and for the downloads, of which `stored_bytes` are here already."""
     downloads = _first_bytes(manifest)
     if manifest.shard_index:
@@ -131,7 +131,7 @@ def check_free_disk(manifest: Manifest, store: BlobStore, folder: Path | None) -
         return
     try:
         disk = shutil.disk_usage(store.root)
-        needed = least_disk_bytes(manifest, stored_bytes=_stored_bytes(manifest, store))
+        needed = min_disk_bytes(manifest, stored_bytes=_stored_bytes(manifest, store))
     except (OSError, UserError):  # the first write reports what is wrong with this disk
         return
     if disk.total and disk.free < needed:  # some network drives report no sizes

@@ -17,8 +17,8 @@ import psutil
 from model.architectures.wrapped.trial import check_spec
 from model.formats.conversion import Conversion, PlannedFile, in_order, plan_decoder
 from model.formats.model_folder import check_cached
-from model.formats.published_files import PublishedFiles
-from model.formats.published_tensors import Downloader, PublishedTensors, SourceFile
+from model.formats.pretrained_files import PretrainedFiles
+from model.formats.pretrained_tensors import Downloader, PretrainedTensors, SourceFile
 from model.formats.weights import Buffer
 from model.formats.wrapped_import import plan_wrapped
 from model.hardware.memory import memory_for_training
@@ -42,8 +42,8 @@ _DIFFERENT = "its weights differ from those of the run"
 
 def max_scratch_bytes(manifest: Manifest) -> int:
     """How much disk space the conversion may use beyond that of its results; 0 if the model is not on the Hub."""
-    published = manifest.initial_state.published
-    if not (published and published.name):
+    pretrained = manifest.initial_state.pretrained
+    if not (pretrained and pretrained.name):
         return 0
     stored_bytes = manifest.initial_files_bytes
     return int(hub_size_factor(manifest) * max(stored_bytes // 16, min(stored_bytes, _LARGE_FILE_BYTES)))
@@ -111,17 +111,17 @@ def _convert(
     canonical: str, sources: list[Any], numbers: list[int], plain_layers: list[str], blobs: str, scratch: str
 ) -> dict[str, object]:
     manifest = manifest_from_canonical(canonical.encode())
-    assert manifest.initial_state.published
+    assert manifest.initial_state.pretrained
     published_bytes = int(hub_size_factor(manifest) * manifest.initial_files_bytes)
     set_limits({resource.RLIMIT_CPU: _START_S + published_bytes // _SLOWEST_BYTES_PER_S})
     try:
         check_cached(Path(place) for place, _, is_local in sources if is_local)
         store = BlobStore(Path(blobs))
         downloader = Downloader(_ask_parent, Path(scratch))
-        tensors = PublishedTensors([SourceFile(*each) for each in sources], model="the model", downloader=downloader)
+        tensors = PretrainedTensors([SourceFile(*each) for each in sources], model="the model", downloader=downloader)
         conversion = Conversion.for_run(tensors, manifest)
         if manifest.transformers:
-            small_files = PublishedFiles.unpack(store.read(BlobId(manifest.initial_state.published.blob)))
+            small_files = PretrainedFiles.unpack(store.read(BlobId(manifest.initial_state.pretrained.blob)))
             config = small_files.settings("config.json")
             plan = plan_wrapped(conversion, manifest.transformers, config=config, plain_layers=plain_layers)
         else:
@@ -154,13 +154,13 @@ def _store_files(
         room_bytes = manifest.initial_files_bytes - sum(status.st_size for status in here.values())
         if (room_bytes := min(room_bytes, room_bytes + scratch_bytes - sizes[number])) < 0:
             raise DataError(_TOO_LARGE)
-        if unchecked.put_pieces(_limited(conversion.chunks(file), room_bytes)) != blobs[number]:
+        if unchecked.put_chunks(_limit_size(conversion.chunks(file), room_bytes)) != blobs[number]:
             raise DataError(_DIFFERENT)
         store.take_from(unchecked, blobs[number])
         unchecked.remove(blobs[number])
 
 
-def _limited(chunks: Iterable[Buffer], room_bytes: int) -> Iterator[Buffer]:
+def _limit_size(chunks: Iterable[Buffer], room_bytes: int) -> Iterator[Buffer]:
     for chunk in chunks:
         room_bytes -= len(chunk)
         if room_bytes < 0:

@@ -15,17 +15,17 @@ from pathlib import Path
 
 from model.formats.hub_download import cached_file
 from model.formats.huggingface import WEIGHT_INDEX
-from model.formats.published_tensors import MAX_JSON_BYTES
+from model.formats.pretrained_tensors import MAX_JSON_BYTES
 from protocol.blobs.web import NotServedError, WebClient
 from protocol.errors import DataError, TransportError
-from protocol.run.manifest import Manifest, PublishedSpec
+from protocol.run.manifest import Manifest, PretrainedSpec
 
 _MAX_FILES = 256
 _NUM_ATTEMPTS = 3
 _PROGRESS_BYTES = 32 << 20
 """An attempt that gets this far starts the count again. A file of 5 GB may break off more than three times."""
 _RETRY_S = 10.0
-_PIECE_BYTES = 1 << 20
+_CHUNK_BYTES = 1 << 20
 _FILE_NAME = re.compile(r"model[A-Za-z0-9_.-]{0,100}\.safetensors")
 
 
@@ -45,7 +45,7 @@ class HubFile:
         return data
 
     async def copy(self, span: range, *, write: Callable[[bytes], object]) -> None:
-        """Download these bytes, and pass them to `write` in pieces. A broken download is resumed."""
+        """Download these bytes, and pass them to `write` in chunks. A broken download is resumed."""
         num_failures = 0
         while span:
             start = span.start
@@ -54,8 +54,8 @@ class HubFile:
                     if span.start and not reply.is_range:
                         raise TransportError("the server cannot send a part of a file")
                     while span:
-                        await asyncio.to_thread(write, await reply.read(min(_PIECE_BYTES, len(span))))
-                        span = span[_PIECE_BYTES:]
+                        await asyncio.to_thread(write, await reply.read(min(_CHUNK_BYTES, len(span))))
+                        span = span[_CHUNK_BYTES:]
             except TransportError:
                 num_failures = 1 if span.start - start >= _PROGRESS_BYTES else num_failures + 1
                 if num_failures == _NUM_ATTEMPTS:
@@ -66,14 +66,14 @@ class HubFile:
 def hub_size_factor(manifest: Manifest) -> float:
     """About how many times as large as the run's files the weights on the Hub are. Runs with adapters round fp32 to 16
     bits, and may quantize."""
-    published = manifest.initial_state.published
-    if not (published and published.name and manifest.inner.lora_rank):
+    pretrained = manifest.initial_state.pretrained
+    if not (pretrained and pretrained.name and manifest.inner.lora_rank):
         return 1
-    in_16_bits = 2 * manifest.num_parameters / manifest.initial_files_bytes if published.quantized_by == "init" else 1
-    return max(in_16_bits, 1) * (2 if published.dtype == "float32" else 1)
+    in_16_bits = 2 * manifest.num_parameters / manifest.initial_files_bytes if pretrained.quantized_by == "init" else 1
+    return max(in_16_bits, 1) * (2 if pretrained.dtype == "float32" else 1)
 
 
-async def public_weight_files(model: PublishedSpec, client: WebClient) -> list[HubFile]:
+async def public_weight_files(model: PretrainedSpec, client: WebClient) -> list[HubFile]:
     """The safetensors files of a model, at the run's revision.
 
     Raises:
@@ -93,7 +93,7 @@ async def public_weight_files(model: PublishedSpec, client: WebClient) -> list[H
     return [await _find(model, name, client) for name in sorted(names)]
 
 
-async def _find(model: PublishedSpec, name: str, client: WebClient) -> HubFile:
+async def _find(model: PretrainedSpec, name: str, client: WebClient) -> HubFile:
     from huggingface_hub import constants
 
     if constants.HF_HUB_OFFLINE:

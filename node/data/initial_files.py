@@ -97,17 +97,19 @@ async def _report_progress(manifest: Manifest, node: SwarmNode, blobs: set[str],
 
 async def _try_hub(manifest: Manifest, node: SwarmNode, numbers: list[int], *, memory_bytes: int) -> None:
     """Convert the model on the Hub as `init` did, and store the files that have the manifest's hashes."""
-    published = manifest.initial_state.published
+    pretrained = manifest.initial_state.pretrained
     folder = node.resources.folder
     permits = node.transport.permits_web
-    if not (published and published.name and folder and permits) or (folder / HUB_DIFFERS).exists():
+    if not (pretrained and pretrained.name and folder and permits) or (folder / HUB_DIFFERS).exists():
         return
     try:
         async with WebClient(node.transport.traffic, permits=permits) as client:
-            files = await public_weight_files(published, client)
+            files = await public_weight_files(pretrained, client)
             is_cached = all(file.cached for file in files)
-            text = f"Getting {published.name} from {'your Hugging Face cache' if is_cached else 'the Hugging Face Hub'}"
-            node.events.info("hub_used", text, model=published.name, is_cached=is_cached)
+            text = (
+                f"Getting {pretrained.name} from {'your Hugging Face cache' if is_cached else 'the Hugging Face Hub'}"
+            )
+            node.events.info("hub_used", text, model=pretrained.name, is_cached=is_cached)
             await convert_from_hub(
                 files,
                 manifest=manifest,
@@ -118,8 +120,8 @@ async def _try_hub(manifest: Manifest, node: SwarmNode, numbers: list[int], *, m
             )
     except (LlmNodeError, OSError) as error:
         reason = "it is not public there" if isinstance(error, NotServedError) else one_line(error)
-        text = f"Cannot get {published.name} from the Hugging Face Hub ({reason}); trying other sources"
-        node.events.info("hub_failed", text, model=published.name, reason=reason)
+        text = f"Cannot get {pretrained.name} from the Hugging Face Hub ({reason}); trying other sources"
+        node.events.info("hub_failed", text, model=pretrained.name, reason=reason)
         if isinstance(error, DataError):
             with contextlib.suppress(OSError):
                 (folder / HUB_DIFFERS).touch()

@@ -63,7 +63,7 @@ def _text_bytes(manifest: Manifest, control: Control | None, *, num_tokens: floa
     """
     if manifest.shard_index is None:
         return 0.0
-    most_tokens = control.length(manifest).total_tokens if control and control.data_notes else manifest.train_tokens
-    read_bytes = min(num_tokens, most_tokens or num_tokens) * token_dtype(manifest.model.vocab_size).itemsize
+    max_tokens = control.length(manifest).total_tokens if control and control.data_notes else manifest.train_tokens
+    read_bytes = min(num_tokens, max_tokens or num_tokens) * token_dtype(manifest.model.vocab_size).itemsize
     stored_bytes = stored_shards_bytes(manifest)
     return max(read_bytes, stored_bytes) if stored_bytes < MAX_STORED_BYTES else read_bytes

@@ -212,7 +212,7 @@ class FullModelLearner(Learner):
         if (local := self.local_heldout) is not None and meta.get("local_digest") == local.digest and not local.losses:
             local.losses.update(meta["local_losses"])
         self.privacy.continue_from(PrivacyAccount(**meta["privacy"]))
-        if (earlier_noise := self.privacy.least_noise) and not self.recipe.noise:
+        if (earlier_noise := self.privacy.min_noise) and not self.recipe.noise:
             raise UserError(
                 f"this peer has protected its text with noise; join with --noise {earlier_noise:g} again, or with another "
                 "--home folder"

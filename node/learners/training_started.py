@@ -9,11 +9,11 @@ from protocol.run.manifest import InnerSpec
 
 def report_training(events: EventLog, inner: InnerSpec, *, recipe: Recipe, devices: str, round: int) -> None:
     """Report the settings of a learner that begins in `round`."""
-    savings = recipe.savings.names()
+    optimizations = recipe.optimizations.names()
     text = (
         f"Training from round {round} on {devices} in {recipe.precision}; optimizer: {inner.optimizer}; "
         f"micro-batch size: {recipe.micro_batch_size}"
-        + (f"; with {', '.join(savings)}" if savings else "")
+        + (f"; with {', '.join(optimizations)}" if optimizations else "")
         + ("; with compiling" if recipe.compiles_layers else "")
     )
     events.info(
@@ -24,15 +24,15 @@ def report_training(events: EventLog, inner: InnerSpec, *, recipe: Recipe, devic
         precision=str(recipe.precision),
         optimizer=inner.optimizer,
         micro_batch_size=recipe.micro_batch_size,
-        savings=savings,
+        optimizations=optimizations,
         compiles=recipe.compiles_layers,
     )
 
 
 def report_streaming(events: EventLog, estimate: MemoryEstimate, recipe: Recipe) -> None:
     """Say what layer streaming costs."""
-    num_streamed = recipe.savings.num_streamed_layers
-    streamed_bytes = round(estimate.streamed_bytes(recipe.savings))
+    num_streamed = recipe.optimizations.num_streamed_layers
+    streamed_bytes = round(estimate.streamed_bytes(recipe.optimizations))
     num_tokens = (recipe.micro_batch_size or 1) * estimate.manifest.inner.sequence_tokens
     events.info(
         "streaming",

@@ -93,7 +93,7 @@ def read_limits(path: Path) -> Limits:
     Raises:
         UserError: the file cannot be read or has a mistake.
     """
-    return _checked(_parse(path).unwrap(), path, changed=())
+    return _validate(_parse(path).unwrap(), path, changed=())
 
 
 def change_limits(path: Path, changes: Mapping[str, Any]) -> Limits:
@@ -104,7 +104,7 @@ def change_limits(path: Path, changes: Mapping[str, Any]) -> Limits:
     """
     given = {name: value for name, value in changes.items() if value is not None}
     document = _parse(path)
-    limits = _checked(document.unwrap() | given, path, changed=tuple(given))
+    limits = _validate(document.unwrap() | given, path, changed=tuple(given))
     if not given:
         return limits
     repair_limits(path)
@@ -155,7 +155,7 @@ def _parse(path: Path) -> tomlkit.TOMLDocument:
         raise UserError(escaped(f"{path} is not valid TOML: {error}; correct it")) from None
 
 
-def _checked(values: dict[str, Any], path: Path, *, changed: tuple[str, ...]) -> Limits:
+def _validate(values: dict[str, Any], path: Path, *, changed: tuple[str, ...]) -> Limits:
     """Errors name the option if its field is among `changed`, and otherwise the file."""
     try:
         return Limits.model_validate(values)

@@ -11,9 +11,9 @@ from model.hardware.devices import empty_cache, has_fused_attention, is_cpu, lim
 from model.training.batch_size import largest_batch_size
 from model.training.choose_precision import PrecisionChoice, checked_recipe, choose_precision
 from model.training.memory_estimate import MemoryEstimate
+from model.training.memory_optimizations import NO_OPTIMIZATIONS, MemoryOptimizations
 from model.training.recipe import Recipe
 from model.training.recipe_trial import RecipeTrial
-from model.training.savings import NO_SAVINGS, Savings
 from node.learners.cluster.memory import ClusterEstimate
 from node.peer.options import PeerOptions
 from node.swarm.time_left import ENDLESS, WorkLeft
@@ -35,23 +35,25 @@ def choose_recipe(options: PeerOptions, estimate: MemoryEstimate, work_left: Wor
         trial = replace(trial, base_bits=16)
     in_precision = functools.cache(functools.partial(with_precision, estimate))
     recipe = checked_recipe(trial, choice, lambda precision: _plan(options, in_precision(precision)))
-    warn_of_savings(options, recipe.savings)
+    warn_of_optimizations(options, recipe.optimizations)
     return recipe
 
 
 def _plan(options: PeerOptions, estimate: MemoryEstimate) -> Recipe:
     if isinstance(estimate, ClusterEstimate):
         estimate = replace(estimate, is_sharded=options.saves_memory or not _fits_on_each_rank(estimate))
-    savings = estimate.most_savings() if options.saves_memory else estimate.cheapest_savings()
-    micro_batch_size = _micro_batch_size(options, estimate, savings=savings)
+    optimizations = estimate.all_optimizations() if options.saves_memory else estimate.cheapest_optimizations()
+    micro_batch_size = _micro_batch_size(options, estimate, optimizations=optimizations)
     return Recipe(
         device=torch.device(estimate.device),
         precision=estimate.precision,
         micro_batch_size=micro_batch_size,
-        savings=savings,
-        spare_tokens=0 if options.saves_memory else estimate.spare_tokens(savings, micro_batch_size=micro_batch_size),
+        optimizations=optimizations,
+        spare_tokens=0
+        if options.saves_memory
+        else estimate.spare_tokens(optimizations, micro_batch_size=micro_batch_size),
         keeps_ema=estimate.ema_bytes() > 0,
-        averages_on_disk=estimate.missing_main_memory_bytes() > 0,
+        averages_on_disk=estimate.missing_host_bytes() > 0,
         noise=options.noise,
         is_sharded=isinstance(estimate, ClusterEstimate) and estimate.is_sharded,
     )
@@ -80,25 +82,28 @@ def with_precision(estimate: MemoryEstimate, precision: Precision) -> MemoryEsti
     return estimate
 
 
-def warn_of_savings(options: PeerOptions, savings: Savings) -> None:
-    """Tell the owner about savings that `--save-memory` has not asked for."""
-    if savings != NO_SAVINGS and not options.saves_memory:
-        logger.warning("there is little free memory, so this peer uses %s", " and ".join(savings.names()))
+def warn_of_optimizations(options: PeerOptions, optimizations: MemoryOptimizations) -> None:
+    """Tell the owner about optimizations that `--save-memory` has not asked for."""
+    if optimizations != NO_OPTIMIZATIONS and not options.saves_memory:
+        logger.warning("there is little free memory, so this peer uses %s", " and ".join(optimizations.names()))
 
 
 def _fits_on_each_rank(estimate: ClusterEstimate) -> bool:
     """Whether each rank has room for a whole copy, without being slowed by activation checkpointing."""
     copies = replace(estimate, is_sharded=False)
-    return any(copies.fits(savings=savings) for savings in (NO_SAVINGS, Savings(quantized_state=True)))
+    return any(
+        copies.fits(optimizations=optimizations)
+        for optimizations in (NO_OPTIMIZATIONS, MemoryOptimizations(quantized_state=True))
+    )
 
 
-def _micro_batch_size(options: PeerOptions, estimate: MemoryEstimate, *, savings: Savings) -> int:
+def _micro_batch_size(options: PeerOptions, estimate: MemoryEstimate, *, optimizations: MemoryOptimizations) -> int:
     if options.noise:
         return 1  # the gradient of each sequence is clipped separately
     if not options.micro_batch_size:
-        return estimate.micro_batch_size(savings)
+        return estimate.micro_batch_size(optimizations)
     size = min(options.micro_batch_size, largest_batch_size(estimate.manifest))
-    needed_bytes = estimate.needed_bytes(micro_batch_size=size, savings=savings)
+    needed_bytes = estimate.needed_bytes(micro_batch_size=size, optimizations=optimizations)
     if needed_bytes > (free_bytes := estimate.bytes_for_steps()):
         raise UserError(
             f"--micro-batch-size {size} needs about {needed_bytes / 2**30:.2f} GiB of memory and "

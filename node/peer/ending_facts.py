@@ -172,7 +172,7 @@ class EndingFacts:
 
     def keeps_own(self, ref: SnapshotRef, *, loss: float | None, is_approved: bool, deadline_s: float) -> bool:
         """Whether this peer's weights win against a downloaded result with this held-out loss."""
-        own, other = self._own_version(), self._measured(self._version(ref), loss)
+        own, other = self._own_version(), self._measured_version(self._version(ref), loss)
         if (is_approved and self.is_rejected(deadline_s)) or (self.was_over and not own.is_final):
             return False
         if self.was_over and (own.loss is None or other.loss is None):
@@ -205,9 +205,9 @@ class EndingFacts:
 
     def _own_version(self) -> ModelVersion:
         own = self.versions.of(self.ledger, round=self.round) if self.result is None else self._version(self.result)
-        return self._measured(own, self.loss)
+        return self._measured_version(own, self.loss)
 
-    def _measured(self, version: ModelVersion, loss: float | None) -> ModelVersion:
+    def _measured_version(self, version: ModelVersion, loss: float | None) -> ModelVersion:
         """If the peers measure the loss on different data, a small difference must not keep them from agreeing."""
         noise = self.manifest.loss_margin(FINAL_MARGIN, at=loss or 0.0) if self.has_own_heldout_data else 0.0
         return version.with_loss(loss, noise=noise)

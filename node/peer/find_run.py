@@ -39,7 +39,7 @@ _AGAIN_S = 2.0
 _REPLACED = "the organiser has replaced the run of this invitation link by a new one; ask for a new link"
 
 
-class Wanted:
+class JoinRequest:
     """What the owner has asked for, and what this home remembers about it.
 
     Args:
@@ -108,27 +108,27 @@ class Wanted:
 
 
 async def enter_run(
-    transport: Transport, wanted: Wanted, *, events: EventLog
+    transport: Transport, request: JoinRequest, *, events: EventLog
 ) -> tuple[SignedManifest, Certificate | None]:
     """Find the run and this peer's certificate for it. The certificate and the control record are stored in its folder.
 
     Raises:
         UserError: no node of the run answers, this peer is not invited, or the run needs another version.
     """
-    signed, source = await find_manifest(transport, wanted, events=events)
+    signed, source = await find_manifest(transport, request, events=events)
     if (newer := await _ask_organiser(transport, signed, events=events)) is not None:
-        if wanted.options.may_follow(newer.manifest):
+        if request.options.may_follow(newer.manifest):
             signed, source = newer, PeerId(newer.manifest.organiser)
         else:
             report_run_not_joined(events, newer.manifest.name)
     membership = Membership(RunFacts(signed.manifest), unix_time=time.time)
-    file = ControlFile(wanted.home.root / "runs" / signed.manifest.run_id, signed.manifest)
+    file = ControlFile(request.home.root / "runs" / signed.manifest.run_id, signed.manifest)
     with contextlib.suppress(ProtocolError):
         membership.facts.update(file.read_signed())
     if source is not None:
         await exchange_control(transport, source, membership.facts)
-    certificate = choose_certificate(membership, transport.peer_id, wanted.certificates(transport.peer_id))
-    folder = wanted.home.run(signed.manifest.run_id)
+    certificate = choose_certificate(membership, transport.peer_id, request.certificates(transport.peer_id))
+    folder = request.home.run(signed.manifest.run_id)
     if certificate is not None:
         keep_certificate(folder, certificate)
     if membership.facts.signed_control:
@@ -152,7 +152,7 @@ async def _ask_organiser(transport: Transport, signed: SignedManifest, *, events
 
 
 async def find_manifest(
-    transport: Transport, wanted: Wanted, *, events: EventLog
+    transport: Transport, request: JoinRequest, *, events: EventLog
 ) -> tuple[SignedManifest, PeerId | None]:
     """The manifest of the wanted run, and a node that has answered, if there is one.
 
@@ -164,7 +164,7 @@ async def find_manifest(
     has_told = False
     while True:
         try:
-            return await _ask_for_manifest(transport, wanted, events=events)
+            return await _ask_for_manifest(transport, request, events=events)
         except NoWayError as error:
             if not error.may_pass or loop.time() >= deadline_s:
                 raise UserError(f"cannot join the organiser: {error}") from None
@@ -175,7 +175,7 @@ async def find_manifest(
 
 
 async def _ask_for_manifest(
-    transport: Transport, wanted: Wanted, *, events: EventLog
+    transport: Transport, request: JoinRequest, *, events: EventLog
 ) -> tuple[SignedManifest, PeerId | None]:
     """Try each address once. Raises NoWayError if the only trouble is that a node without an open port cannot be reached."""
     no_way: dict[str, NoWayError] = {}
@@ -184,7 +184,7 @@ async def _ask_for_manifest(
     wrong_clock: UserError | None = None
     has_connected = False
     # Without a certificate, a volunteer behind a router cannot be reached. The relay in its address has the manifest too.
-    addresses = dict.fromkeys([*wanted.addresses, *filter(None, map(relay_of, wanted.given))])
+    addresses = dict.fromkeys([*request.addresses, *filter(None, map(relay_of, request.given))])
     # While the transport calls a node through public relays, it also dials the node's other addresses.
     for address in sorted(addresses, key=lambda each: not each.startswith(PUBLIC_RELAYS)):
         if (node := address.rpartition("/")[2]) in no_way and not is_public(address):
@@ -194,14 +194,14 @@ async def _ask_for_manifest(
             has_connected = True
             signed = await fetch_manifest(transport, peer)
         except UnreadableRunError as error:
-            if wanted.run in (None, error.run) or wanted.is_replaced_by(peer, organiser=error.organiser):
+            if request.run in (None, error.run) or request.is_replaced_by(peer, organiser=error.organiser):
                 raise
-            failures += [f"{address} (it is in another run)"] * (address in wanted.given)
+            failures += [f"{address} (it is in another run)"] * (address in request.given)
         except NotInvitedError as error:
-            if error.problem == OTHER_RUN and wanted.is_replaced_by(peer, organiser=peer):
+            if error.problem == OTHER_RUN and request.is_replaced_by(peer, organiser=peer):
                 raise UserError(_REPLACED) from None
             if error.problem in (OTHER_RUN, OTHER_ORGANISER):
-                failures += [f"{address} (it is in another run: {error.problem})"] * (address in wanted.given)
+                failures += [f"{address} (it is in another run: {error.problem})"] * (address in request.given)
             else:
                 refusals[peer] = error
         except UserError as error:
@@ -209,60 +209,60 @@ async def _ask_for_manifest(
         except NoWayError as error:
             no_way[node] = error
         except TransportError as error:
-            failures += [f"{address} ({error})"] * (address in wanted.given)
+            failures += [f"{address} ({error})"] * (address in request.given)
         except LlmNodeError as error:
-            if wanted.run is None:
+            if request.run is None:
                 raise UserError(
                     f"{address} sent an unacceptable manifest: {error}; ask the organiser for another address"
                 ) from None
-            failures += [f"{address} (it sent an unacceptable manifest)"] * (address in wanted.given)
+            failures += [f"{address} (it sent an unacceptable manifest)"] * (address in request.given)
         else:
-            if wanted.run in (None, signed.manifest.run_id):
+            if request.run in (None, signed.manifest.run_id):
                 return signed, peer
-            if wanted.is_replaced_by(peer, organiser=signed.manifest.organiser):
-                if wanted.options.may_follow(signed.manifest):
+            if request.is_replaced_by(peer, organiser=signed.manifest.organiser):
+                if request.options.may_follow(signed.manifest):
                     return signed, peer
                 raise UserError(_REPLACED)
-            failures += [f"{address} (it is in another run)"] * (address in wanted.given)
+            failures += [f"{address} (it is in another run)"] * (address in request.given)
     if wrong_clock is not None:
         raise wrong_clock
-    proxy = "" if has_connected else proxy_problem(wanted.addresses)
-    if wanted.folder is not None:  # continue alone until others come back
+    proxy = "" if has_connected else proxy_problem(request.addresses)
+    if request.folder is not None:  # continue alone until others come back
         if proxy:
             events.warn("proxy", f"This peer trains alone: {proxy}")
         elif no_way and not has_connected:
             events.warn(
                 "no_way", f"This peer trains alone, and keeps calling the others: {next(iter(no_way.values()))}"
             )
-        return kept_manifest(wanted.folder), next(iter(refusals), None)
+        return kept_manifest(request.folder), next(iter(refusals), None)
     if refusals:
         raise next(iter(refusals.values()))
     if no_way and not has_connected and not proxy:
         raise next(iter(no_way.values()))
-    raise UserError(proxy or _not_found(wanted, failures))
+    raise UserError(proxy or _not_found(request, failures))
 
 
-def _not_found(wanted: Wanted, failures: list[str]) -> str:
-    if wanted.link is not None:
+def _not_found(request: JoinRequest, failures: list[str]) -> str:
+    if request.link is not None:
         problem = f"no node of the run answers at {', '.join(failures)}"
         other = "You can also add a running peer's address with another --peer"
-        if any(map(is_public, wanted.link.addresses)):
+        if any(map(is_public, request.link.addresses)):
             return (
                 f"{problem}; either the organiser's machine is offline, or a firewall on either side blocks that port. "
                 f"Try another network, or ask the organiser to start with --public-relays. {other}"
             )
         place = (
             "on the organiser's machine"
-            if all(map(is_loopback, wanted.link.addresses))
+            if all(map(is_loopback, request.link.addresses))
             else "in the organiser's network"
         )
         return f"{problem}; this link works only {place}, and only while the organiser is online. {other}"
-    if wanted.given:
+    if request.given:
         return (
             f"no peer answers at {', '.join(failures)}; check the address, and whether that node is running and its "
             "port is open"
         )
-    return f"{wanted.home.root} holds no run to continue; name one with --peer LINK"
+    return f"{request.home.root} holds no run to continue; name one with --peer LINK"
 
 
 def _is_address(text: str) -> bool:

@@ -64,7 +64,7 @@ class FullModelWorkload(LanguageModelWorkload):
         while fraction < 1.0:
             fraction = await session.compute.run(fractions.__next__)
             session.events.weights_progress(doing, fraction)
-        if recipe.savings.num_streamed_layers:
+        if recipe.optimizations.num_streamed_layers:
             report_streaming(session.events, self._memory.estimate, recipe)
 
     def _build(self, recipe: Recipe, source: BatchSource, heldout: Tokens) -> FullModelLearner:
@@ -103,7 +103,7 @@ class FullModelWorkload(LanguageModelWorkload):
         rounds_per_day = 86_400 / session.run.round_s
         slice_bytes = WRITTEN_BYTES * session.manifest.num_trained / session.manifest.num_slices
         written_bytes = round(slice_bytes * rounds_per_day)
-        missing_bytes = round(self._memory.estimate.missing_main_memory_bytes())
+        missing_bytes = round(self._memory.estimate.missing_host_bytes())
         session.events.warn(
             "averaging_on_disk",
             "Main memory is short, so the averaging state is kept on the disk. That writes up to "
@@ -139,7 +139,7 @@ class FullModelWorkload(LanguageModelWorkload):
         if not self._options.noise or self._data is None or not (num_sequences := self._data[0].num_local_sequences):
             return ""
         found, delta = epsilon(
-            noise=self._privacy.least_noise,
+            noise=self._privacy.min_noise,
             num_steps=self._privacy.num_steps,
             step_sequences=self._session.manifest.inner.step_sequences,
             num_sequences=num_sequences,

@@ -9,8 +9,8 @@ from typing import TypeVar
 from model.data.shards import Tokens
 from model.hardware.devices import is_cpu
 from model.training.memory_estimate import MemoryEstimate
+from model.training.memory_optimizations import NO_OPTIMIZATIONS
 from model.training.recipe import Recipe
-from model.training.savings import NO_SAVINGS
 from node.data.batches import BatchSource, open_source
 from node.data.data_updates import DataUpdates, report_waiting_for_data
 from node.limits.monitor import Pause
@@ -87,7 +87,7 @@ class LanguageModelWorkload(Workload):
 
     def note_recipe(self, recipe: Recipe) -> None:
         """Tell `use_freed_memory` how this phase trains."""
-        self._is_slowed = recipe.savings != NO_SAVINGS and not self._options.saves_memory
+        self._is_slowed = recipe.optimizations != NO_OPTIMIZATIONS and not self._options.saves_memory
 
     async def use_freed_memory(self) -> None:
         """Begin a new training phase if a lack of memory has slowed this one, and more is free now. Otherwise one evening

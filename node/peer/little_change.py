@@ -4,7 +4,7 @@ from protocol.run.manifest import Manifest
 
 FEW_STEPS = 20
 """A few steps can lower the loss a lot without changing the model's answers."""
-LEAST_FALL = 0.02
+MIN_LOSS_DECREASE = 0.02
 """The held-out loss must fall by this fraction of its initial value, or the user gets a warning."""
 MEMORIZED_LOSS = 0.1
 """Above this loss on its own training answers, a model gets some of them wrong."""
@@ -29,7 +29,7 @@ def may_need_memorizing(manifest: Manifest) -> bool:
 
 def _warning(manifest: Manifest, *, before: float | None, after: float | None, num_steps: int) -> str:
     longer = "more --days" if manifest.sync.total_s else "more --epochs or --tokens"
-    if before is not None and after is not None and after > (1 + LEAST_FALL) * before:
+    if before is not None and after is not None and after > (1 + MIN_LOSS_DECREASE) * before:
         lower = f"--set inner.lr={manifest.inner.lr / 3:.1g}"
         if not manifest.memorizes:
             return f"The run has made the model worse on held-out data; train again with more data, fewer --epochs, or {lower}."
@@ -48,9 +48,9 @@ def _warning(manifest: Manifest, *, before: float | None, after: float | None, n
         if after <= MEMORIZED_LOSS or manifest.data.train_on == "all":
             return ""
         return f"The model has not yet memorized all of its data; train again with {longer}."
-    if after <= (1 - LEAST_FALL) * before:
+    if after <= (1 - MIN_LOSS_DECREASE) * before:
         return ""
     return (
-        f"The run has hardly changed the model: the held-out loss moved by less than {100 * LEAST_FALL:.0f} %; train "
+        f"The run has hardly changed the model: the held-out loss moved by less than {100 * MIN_LOSS_DECREASE:.0f} %; train "
         f"again with {longer}, an inner.lr above {manifest.inner.lr:g}, or data that the model does not know yet."
     )

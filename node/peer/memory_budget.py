@@ -13,7 +13,7 @@ from dataclasses import replace
 import psutil
 
 from model.hardware.devices import allowed_gpu_bytes, has_own_memory, is_cpu, total_bytes
-from model.hardware.wsl import main_memory_remedy
+from model.hardware.wsl import ram_remedy
 from model.training.memory_estimate import MemoryEstimate
 from node.limits.monitor import Pause
 from node.peer.options import PeerOptions
@@ -31,7 +31,7 @@ RETRY_AFTER_S = 60.0
 """A peer that has trained before keeps trying. It waits this long if it has not taken a step between two failures."""
 MORE_MEMORY_FACTOR = 1.25
 """A peer that was slowed by a lack of GPU memory starts its training again if it could have this much more."""
-_MOST_FREE_FRACTION = 0.9
+_MAX_FREE_FRACTION = 0.9
 """More of a GPU's memory is never free, because the driver and the desktop use the rest."""
 
 
@@ -44,7 +44,7 @@ def when_idle(estimate: MemoryEstimate) -> MemoryEstimate:
     """The estimate for a time when no other program uses the GPU's own memory."""
     if not has_own_memory(estimate.device):
         return estimate
-    return replace(estimate, assumed_gpu_bytes=int(_MOST_FREE_FRACTION * total_bytes(estimate.device)))
+    return replace(estimate, assumed_gpu_bytes=int(_MAX_FREE_FRACTION * total_bytes(estimate.device)))
 
 
 class MemoryBudget:
@@ -127,7 +127,7 @@ class MemoryBudget:
         self._forget_old_failures(now_s)
         self._num_failures += 1
         if not tokens and self._num_failures >= MAX_FAILURES:
-            remedy = "use a machine with more memory" if has_own_memory(self.estimate.device) else main_memory_remedy()
+            remedy = "use a machine with more memory" if has_own_memory(self.estimate.device) else ram_remedy()
             raise OutOfMemoryError(
                 f"{cause}, {MAX_FAILURES} times before the first step; close other programs, choose another --device, or "
                 f"{remedy}"
@@ -148,6 +148,6 @@ class MemoryBudget:
         if not size or not (has_trained or self._num_failures):
             return options
         estimate = self.estimate
-        savings = estimate.most_savings() if options.saves_memory else estimate.cheapest_savings()
-        fits = estimate.fits(micro_batch_size=size, savings=savings)
+        optimizations = estimate.all_optimizations() if options.saves_memory else estimate.cheapest_optimizations()
+        fits = estimate.fits(micro_batch_size=size, optimizations=optimizations)
         return options if fits else replace(options, micro_batch_size=0)

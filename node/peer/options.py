@@ -34,7 +34,7 @@ class PeerOptions:
         memory_bytes: main memory that the command may use, with all its processes; 0 for all that is free.
         precision: of the matrix products: fp32, bf16, fp16, int8, or auto for the fastest one.
         micro_batch_size: see `Recipe`; 0 to choose by free memory.
-        saves_memory: need as little memory as possible (see `Savings`), even if more is free.
+        saves_memory: need as little memory as possible (see `MemoryOptimizations`), even if more is free.
         compiles: compile the layers if the device is a GPU.
         noise: strength of the noise that protects `local_data`; 0 for none.
         follows: whether to go on to the organiser's next run. A peer with `local_data` never does.

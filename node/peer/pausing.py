@@ -55,7 +55,7 @@ class Pausing:
             monitor.on_poll(lambda: self._apply(monitor))
 
     @property
-    def wanted(self) -> Pause | None:
+    def requested(self) -> Pause | None:
         """Why the peer must pause now; None if it may train."""
         return None if self._monitor is None else self._monitor.pause
 
@@ -89,7 +89,7 @@ class Pausing:
 
     async def _reason_to_wait(self) -> Pause | None:
         # The owner may also ask for a pause while the memory is measured.
-        return self.wanted or await self._workload.pause() or self.wanted
+        return self.requested or await self._workload.pause() or self.requested
 
     def _exchange_round_s(self) -> float:
         """The round that the owner's rates must suit. The automatic pace can grow to the planned length for a trusted peer,

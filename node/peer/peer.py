@@ -349,7 +349,7 @@ class Peer(Participant):
             tasks=self._heartbeat_tasks,
             lifecycle=self.lifecycle,
             max_rounds=self._options.max_rounds,
-            must_pause=lambda: self._pausing.wanted is not None,
+            must_pause=lambda: self._pausing.requested is not None,
         )
         await self._phase.run()
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 from model.training.memory_estimate import MemoryEstimate
-from node.pipeline.forecast import PipelineForecast, Upload, flops_with_savings
+from node.pipeline.forecast import PipelineForecast, Upload, flops_with_optimizations
 from node.pipeline.memory import StageEstimate
 from node.swarm.missing_stages import machine_bytes, machines_text, num_machines
 from node.units import duration, gibibytes, needed_gibibytes, rate, size, speed_text
@@ -63,12 +63,14 @@ def offered_command(split: StageEstimate) -> str:
 
 
 def offered_speed(split: StageEstimate, *, flops: float) -> str:
-    """The speed on the fewest machines like this one, which reaches `flops` without savings."""
+    """The speed on the fewest machines like this one, which reaches `flops` without optimizations."""
     manifest = split.manifest
     num_friends = num_machines(_friend(split), present=[split.offer])
     number = 2 if num_friends is None else 1 + num_friends
     uplink = manifest.sync.uplink_bytes_per_s
-    forecast = PipelineForecast(manifest, number, flops_with_savings(split, flops=flops, num_machines=number), uplink)
+    forecast = PipelineForecast(
+        manifest, number, flops_with_optimizations(split, flops=flops, num_machines=number), uplink
+    )
     where = f"{number} machines as fast as this one, with uplinks of {rate(uplink)}" if number > 1 else "this machine"
     return f"{speed_text(forecast.tokens_per_s)} tokens/s on {where}"
 

@@ -388,7 +388,7 @@ def _lead(state: ControllerState, facts: MachineFacts) -> tuple[ControllerState,
         if facts.planned is not None and facts.planned.held == held:
             is_slow = facts.planned.speedup >= MIN_SPEEDUP
             state = replace(state, slow_since_s=min(state.slow_since_s, facts.now_s) if is_slow else math.inf)
-            if missing or _pays(facts.planned, facts, slow_s=max(facts.now_s - state.slow_since_s, 0.0)):
+            if missing or _is_worth_moving(facts.planned, facts, slow_s=max(facts.now_s - state.slow_since_s, 0.0)):
                 state = replace(state, before_move=None if missing else held)
                 held = dict(facts.planned.stages)
         elif facts.now_s >= state.planned_at_s + (REPLAN_S if missing else REBALANCE_S):
@@ -458,7 +458,7 @@ def _may_move(facts: MachineFacts, held: HeldStages) -> bool:
     return _is_settled(facts, held) and facts.time_left_s > 0.0 and facts.are_links_known
 
 
-def _pays(planned: PlanResult, facts: MachineFacts, *, slow_s: float) -> bool:
+def _is_worth_moving(planned: PlanResult, facts: MachineFacts, *, slow_s: float) -> bool:
     """Whether a placement saves more time than the pipeline waits for its transfers. A new replica causes no wait."""
     held = planned.held
     if _is_blocked(facts, before=held, after=planned.stages):

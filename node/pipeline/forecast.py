@@ -36,10 +36,10 @@ _MESSAGE_BYTES = 1000
 """The messages that go with one payload."""
 
 
-def flops_with_savings(estimate: StageEstimate, *, flops: float, num_machines: int) -> float:
+def flops_with_optimizations(estimate: StageEstimate, *, flops: float, num_machines: int) -> float:
     """The speed that remains if this many equal machines need activation checkpointing, which repeats each forward pass."""
     stages = estimate.manifest.stages
-    plain = (memory for savings, memory in estimate.memories.items() if not savings.checkpointing)
+    plain = (memory for optimizations, memory in estimate.memories.items() if not optimizations.checkpointing)
     fits = any(have_room([memory] * min(num_machines, len(stages)), stages) for memory in plain)
     return flops if fits else flops * PASSES / (PASSES + 1)
 

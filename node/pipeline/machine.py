@@ -312,7 +312,7 @@ class StageMachine(Participant):
             busy=frozenset(stage for action, stage in self._actions if action is not StageAction.FETCH),
             fetching=frozenset(stage for action, stage in self._actions if action is StageAction.FETCH),
             has_wrong_recipe=bool(recipes and self._placed) and recipes[0] != self._recipes.cheapest(self._placed),
-            wish=self._wish(),
+            wish=self._owner_request(),
             has_done_rounds=self._has_done_rounds(),
         )
 
@@ -325,7 +325,7 @@ class StageMachine(Participant):
                 running[stage] = peer.version or max(self._saved.get(stage, 0), self._backup.version(stage))
         copies = {stage: ref.ledger.num_steps for stage, ref in self._backup.kept.items()}
         offer = self.session.announcement.offer = MachineNote(
-            memory=self._recipes.most_room,
+            memory=self._recipes.max_room,
             flops=max(self._trial_flops * self._efficiency * self.session.compute.duty, 1.0),
             efficiency=min(max(self._efficiency, MIN_EFFICIENCY), 1 / MIN_EFFICIENCY),
             step_s=min(self.shown.progress.step_s, MAX_SECONDS),
@@ -333,7 +333,7 @@ class StageMachine(Participant):
             saved_steps=list(map(self._saved.get, self.manifest.stages)),
             copy_steps=list(map(copies.get, self.manifest.stages)),
             awaited=self._views.awaited(self.state),
-            is_leaving=self._wish() is not None,
+            is_leaving=self._owner_request() is not None,
             cannot_move=self._since_failed_move_s < NO_MOVES_S,
             placement=self.state.placement,
         )
@@ -356,12 +356,12 @@ class StageMachine(Participant):
                 phases[stage] = _PHASES.get(peer.lifecycle.state, StagePhase.LOADING)
         return phases
 
-    def _wish(self) -> Literal["stop", "pause"] | None:
+    def _owner_request(self) -> Literal["stop", "pause"] | None:
         if self._is_stopped:
             return "stop"
         phases = set(self._phases().values())
         is_finishing = StagePhase.FINISHING in phases or phases == {StagePhase.DONE}
-        return "pause" if self._pausing.wanted is not None and not is_finishing else None
+        return "pause" if self._pausing.requested is not None and not is_finishing else None
 
     def _has_done_rounds(self) -> bool:
         max_rounds = self._options.max_rounds or math.inf
@@ -465,7 +465,7 @@ class StageMachine(Participant):
 
     async def _stop(self, stage: int) -> None:
         peer = self.stage_peers[stage]
-        is_forced = self._wish() is not None or UNDO_S <= self._since_failed_move_s < NO_MOVES_S
+        is_forced = self._owner_request() is not None or UNDO_S <= self._since_failed_move_s < NO_MOVES_S
         if is_forced or await peer.save():
             await peer.wind_down()
             peer.stop()
@@ -517,7 +517,7 @@ class StageMachine(Participant):
     def _report(self) -> None:
         stages = self.manifest.stages
         records = self.node.directory.neighbourhood.values()
-        if self._wish() or self._is_run_over() or any(record.result for record in records):
+        if self._owner_request() or self._is_run_over() or any(record.result for record in records):
             return
         missing = missing_stages(records, stages)
         if self._is_news(text := missing_stages_text(records, stages), about="missing"):

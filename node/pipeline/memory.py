@@ -17,10 +17,10 @@ from model.hardware.devices import has_own_memory, is_cpu, num_cores
 from model.training.choose_precision import PrecisionChoice, checked_recipe
 from model.training.initial_model import model_shapes
 from model.training.memory_estimate import CPU_PEAK, MEMORY_MARGIN, MemoryEstimate, count_trained
+from model.training.memory_optimizations import NO_OPTIMIZATIONS, MemoryOptimizations
 from model.training.recipe import Recipe
-from model.training.savings import NO_SAVINGS, Savings
 from model.training.speed_trial import measure_speed
-from node.peer.choose_recipe import measure_precision, warn_of_savings, with_precision
+from node.peer.choose_recipe import measure_precision, warn_of_optimizations, with_precision
 from node.peer.options import PeerOptions
 from node.swarm.time_left import WorkLeft
 from protocol.run.manifest import Manifest
@@ -43,32 +43,34 @@ def estimate_type(manifest: Manifest) -> type[MemoryEstimate]:
 class StageEstimate(MemoryEstimate):
     """The memory for stages. The inherited methods are about the smallest stage, which is all that a machine must hold."""
 
-    def needed_bytes(self, *, micro_batch_size: int = 1, savings: Savings = NO_SAVINGS) -> float:
+    def needed_bytes(
+        self, *, micro_batch_size: int = 1, optimizations: MemoryOptimizations = NO_OPTIMIZATIONS
+    ) -> float:
         """This ignores `micro_batch_size`, because the manifest sets it."""
-        shared, own = self._costs(savings)
+        shared, own = self._costs(optimizations)
         return shared + min(own)
 
-    def least_bytes_beside_gpu(self) -> float:
+    def min_host_bytes(self) -> float:
         return min(map(self._host_bytes, set(self._parts)))
 
-    def possible_savings(self) -> list[Savings]:
-        possible = (replace(each, num_streamed_layers=0) for each in super().possible_savings())
+    def possible_optimizations(self) -> list[MemoryOptimizations]:
+        possible = (replace(each, num_streamed_layers=0) for each in super().possible_optimizations())
         return [*dict.fromkeys(possible)]
 
-    def micro_batch_size(self, savings: Savings = NO_SAVINGS) -> int:
+    def micro_batch_size(self, optimizations: MemoryOptimizations = NO_OPTIMIZATIONS) -> int:
         return self.manifest.pipeline.microbatch_sequences
 
     def ema_bytes(self) -> int:
         return 0
 
     @functools.cached_property
-    def memories(self) -> dict[Savings, StageMemory]:
-        """The `stage_memory` of all possible savings, the cheapest first."""
-        return {savings: self.stage_memory(savings) for savings in self.possible_savings()}
+    def memories(self) -> dict[MemoryOptimizations, StageMemory]:
+        """The `stage_memory` of all possible optimizations, the cheapest first."""
+        return {optimizations: self.stage_memory(optimizations) for optimizations in self.possible_optimizations()}
 
     @functools.cached_property
     def offer(self) -> StageMemory:
-        """The memory with the savings that fit the largest part of the model."""
+        """The memory with the optimizations that fit the largest part of the model."""
 
         def rank(memory: StageMemory) -> tuple[bool, float, int]:
             total = sum(memory.stage_bytes)
@@ -80,13 +82,13 @@ class StageEstimate(MemoryEstimate):
 
         return max(self.memories.values(), key=rank)
 
-    def stage_memory(self, savings: Savings) -> StageMemory:
+    def stage_memory(self, optimizations: MemoryOptimizations) -> StageMemory:
         """Which stages this machine can hold together. A saving may reduce `room_bytes`, because its library needs memory."""
-        shared, own = self._costs(savings)
+        shared, own = self._costs(optimizations)
         sizes = [MEMORY_MARGIN * each for each in own]
         room = self.bytes_for_steps() - MEMORY_MARGIN * shared
         distinct_stages = {self._parts.index(part) for part in self._parts}
-        if self.usable_fraction < 1 and savings in map(self._most_savings_for, distinct_stages):
+        if self.usable_fraction < 1 and optimizations in map(self._all_optimizations_for, distinct_stages):
             # Memory has run out before, and nothing more can be saved. The machine may still try again with one stage.
             room = max(room, min(max(sizes), self._free_on_device(self.free_bytes) - MEMORY_MARGIN * shared))
         if has_own_memory(self.device):
@@ -116,16 +118,16 @@ class StageEstimate(MemoryEstimate):
     def _indispensable_bytes(self) -> float:
         """The memory for all stages if they fit, and otherwise for stage 0, because friends must then hold some anyway."""
         whole, first = (
-            min(self._bytes_for(stages, each) for each in self.possible_savings())
+            min(self._bytes_for(stages, each) for each in self.possible_optimizations())
             for stages in (self.manifest.stages, [0])
         )
         return whole if MEMORY_MARGIN * whole <= self._free_on_device(0) else first
 
-    def _most_savings_for(self, stage: int) -> Savings:
-        return min(self.possible_savings(), key=functools.partial(self._bytes_for, [stage]))
+    def _all_optimizations_for(self, stage: int) -> MemoryOptimizations:
+        return min(self.possible_optimizations(), key=functools.partial(self._bytes_for, [stage]))
 
-    def _bytes_for(self, stages: Iterable[int], savings: Savings) -> float:
-        shared, own = self._costs(savings)
+    def _bytes_for(self, stages: Iterable[int], optimizations: MemoryOptimizations) -> float:
+        shared, own = self._costs(optimizations)
         return shared + sum(own[stage] for stage in stages)
 
     @functools.cached_property
@@ -135,29 +137,29 @@ class StageEstimate(MemoryEstimate):
         lengths = [*map(len, self.manifest.decoder.stage_layers(len(self.manifest.stages)))]
         return [build(0), *(build(lengths.index(length, 1)) for length in lengths[1:])]
 
-    def _costs(self, savings: Savings) -> tuple[float, list[float]]:
+    def _costs(self, optimizations: MemoryOptimizations) -> tuple[float, list[float]]:
         """The memory on the device that a machine needs once, and that each stage adds. Only stage 0 pays for the head."""
-        passes = {part: self._pass_bytes(part, savings) for part in set(self._parts)}
+        passes = {part: self._pass_bytes(part, optimizations) for part in set(self._parts)}
         shared = max(passes[part] for part in self._parts[1:])
-        own = {part: self._held_bytes(part, savings) + max(0.0, passes[part] - shared) for part in passes}
-        return shared + self._library_bytes(savings), [own[part] for part in self._parts]
+        own = {part: self._held_bytes(part, optimizations) + max(0.0, passes[part] - shared) for part in passes}
+        return shared + self._library_bytes(optimizations), [own[part] for part in self._parts]
 
-    def _pass_bytes(self, part: ModelPart, savings: Savings) -> float:
+    def _pass_bytes(self, part: ModelPart, optimizations: MemoryOptimizations) -> float:
         """The most that the layers, the loss or the optimizer need for a short time."""
         size = self.micro_batch_size()
-        layers = self._activation_bytes(part, size, savings) - self._waiting_bytes(part, savings)
-        layers += self._num_parts(savings) * self._copy_bytes(part, savings)
+        layers = self._activation_bytes(part, size, optimizations) - self._waiting_bytes(part, optimizations)
+        layers += self._num_parts(optimizations) * self._copy_bytes(part, optimizations)
         if self.precision.dtype == torch.float16:  # see `StageWorker._accumulate`
             layers += 4 * sum(map(count_trained, part.layers))
-        head = self._head_bytes(size * self.manifest.sequence_tokens, savings) if part is self._parts[0] else 0.0
-        return max(layers, head, self._optimizer_bytes(part, savings))
+        head = self._head_bytes(size * self.manifest.sequence_tokens, optimizations) if part is self._parts[0] else 0.0
+        return max(layers, head, self._optimizer_bytes(part, optimizations))
 
-    def _held_bytes(self, part: ModelPart, savings: Savings) -> float:
+    def _held_bytes(self, part: ModelPart, optimizations: MemoryOptimizations) -> float:
         """What a stage may keep while another stage computes."""
-        slot = self._waiting_bytes(part, savings) + 4 * self._num_hidden_values  # with its output
-        if not savings.checkpointing:
-            slot += self._num_parts(savings) * self._kept_weight_bytes(part, savings)
-        total = self._model_bytes(part, savings) + self.manifest.pipeline.slots * slot
+        slot = self._waiting_bytes(part, optimizations) + 4 * self._num_hidden_values  # with its output
+        if not optimizations.checkpointing:
+            slot += self._num_parts(optimizations) * self._kept_weight_bytes(part, optimizations)
+        total = self._model_bytes(part, optimizations) + self.manifest.pipeline.slots * slot
         return total + (0 if has_own_memory(self.device) else self._host_bytes(part))
 
     def _host_bytes(self, part: ModelPart) -> float:
@@ -167,19 +169,19 @@ class StageEstimate(MemoryEstimate):
         averaging = count_trained(part) * (manifest.sync.state_bytes + self._payload_bytes + copies)
         return averaging + manifest.pipeline.slots * _SLOT_HOST_BYTES * self._num_hidden_values + _STAGE_PEER_BYTES
 
-    def _waiting_bytes(self, part: ModelPart, savings: Savings) -> float:
+    def _waiting_bytes(self, part: ModelPart, optimizations: MemoryOptimizations) -> float:
         """What the layers keep of a micro-batch until its gradient arrives."""
         inputs = 4 * len(part.layers) * self._num_hidden_values
-        kept = inputs if savings.checkpointing else self.micro_batch_size() * self._saved_bytes(part)[1]
+        kept = inputs if optimizations.checkpointing else self.micro_batch_size() * self._saved_bytes(part)[1]
         return kept * (CPU_PEAK if is_cpu(self.device) else 1.0)
 
     @property
     def _num_hidden_values(self) -> int:
         return self.micro_batch_size() * self.manifest.sequence_tokens * self.manifest.model.hidden_size
 
-    def _num_parts(self, savings: Savings) -> int:
+    def _num_parts(self, optimizations: MemoryOptimizations) -> int:
         """The number of parts of a micro-batch that threads compute in parallel (`StageWorker._parts`)."""
-        return 1 if savings.checkpointing else min(self.micro_batch_size(), self._num_threads)
+        return 1 if optimizations.checkpointing else min(self.micro_batch_size(), self._num_threads)
 
 
 class StageRecipes:
@@ -194,24 +196,24 @@ class StageRecipes:
 
     def _set_precision(self, precision: Precision) -> None:
         estimate = StageEstimate.like(with_precision(self._estimate, precision))
-        self.most_room = estimate.offer  # this measures the free memory, so it must not be left to the event loop
+        self.max_room = estimate.offer  # this measures the free memory, so it must not be left to the event loop
         self._estimate = estimate
         self._recipe = replace(self._recipe, precision=precision)
 
     def cheapest(self, stages: Collection[int]) -> Recipe:
-        """The fastest recipe in which these stages fit, or else that of `most_room`."""
+        """The fastest recipe in which these stages fit, or else that of `max_room`."""
         estimate = self._estimate
-        fitting = [savings for savings, memory in estimate.memories.items() if memory.fits(stages)]
+        fitting = [optimizations for optimizations, memory in estimate.memories.items() if memory.fits(stages)]
         if not fitting or self._options.saves_memory:
-            fitting = [savings for savings, memory in estimate.memories.items() if memory is estimate.offer]
-        return replace(self._recipe, savings=fitting[0])
+            fitting = [optimizations for optimizations, memory in estimate.memories.items() if memory is estimate.offer]
+        return replace(self._recipe, optimizations=fitting[0])
 
     def choose(self, stages: Collection[int]) -> Recipe:
         """Like `cheapest`, but this makes sure that the recipe works. Call it on the compute thread."""
         self._recipe = checked_recipe(self._trial, self._choice, functools.partial(self._plan, stages))
         precision = self._recipe.precision
         self._choice = PrecisionChoice(precision, precision if self._recipe.compiles_layers else None)
-        warn_of_savings(self._options, self._recipe.savings)
+        warn_of_optimizations(self._options, self._recipe.optimizations)
         return self._recipe
 
     def _plan(self, stages: Collection[int], precision: Precision) -> Recipe:

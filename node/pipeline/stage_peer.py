@@ -66,7 +66,7 @@ class StageJob:
         invited = own.certificate
         if invited is None:  # this machine has the organiser's key
             invited = Ticket.issue(own.identity, run=run, kind="trusted").certify(own.identity.peer_id)
-        certificate = invited.delegated(own.identity, to=identity)
+        certificate = invited.delegate(own.identity, to=identity)
         return LocalResources(
             identity=identity,
             certificate=certificate,

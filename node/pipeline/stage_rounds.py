@@ -149,9 +149,9 @@ class StageRounds:
         ledgers = self._ledgers()
         for stage, ledger in ledgers.items():
             training = [r.ledger for r in self._trainers(stage) if r.ledger is not None]
-            least_units = run.facts.trained.num_used + 1 if stage == self._learner.stage else 0
+            min_units = run.facts.trained.num_used + 1 if stage == self._learner.stage else 0
             is_training = any(
-                not each.is_final and num_used(each, run.facts.ledger.units) >= least_units for each in training
+                not each.is_final and num_used(each, run.facts.ledger.units) >= min_units for each in training
             )
             if not is_training and self._lacks(ledger, *ledgers.values()):
                 return True

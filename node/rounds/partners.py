@@ -48,7 +48,9 @@ class Partners:
             identity=self._identity,
             run=self._run.manifest.run_id,
             partners=num_partners,
-            num_optional=num_partners - MIN_AUTO_PARTNERS if self._run.manifest.sync.wanted_partners == "auto" else 0,
+            num_optional=num_partners - MIN_AUTO_PARTNERS
+            if self._run.manifest.sync.requested_partners == "auto"
+            else 0,
             num_slices=len(state.replica.slices),
             config=state.config.matchmaking,
         )

@@ -199,8 +199,8 @@ def reuse_freed_memory() -> None:
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None) if sys.platform == "linux" else None
     if mallopt is not None:
         mallopt(_M_ARENA_MAX, 1)
-        for most_bytes in (32 << 20, 128 << 20):  # before version 2.35, glibc refuses the second
-            mallopt(_M_MMAP_THRESHOLD, most_bytes)
+        for max_bytes in (32 << 20, 128 << 20):  # before version 2.35, glibc refuses the second
+            mallopt(_M_MMAP_THRESHOLD, max_bytes)
         mallopt(_M_TRIM_THRESHOLD, 2000 << 20)
 
 

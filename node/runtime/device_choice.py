@@ -45,21 +45,21 @@ MIN_PARAMETERS_FOR_TRIAL = 100_000_000
 """A CPU runs smaller models in fp32, because measuring bf16 would take longer than it saves."""
 
 
-def usable_device(wanted: str) -> str:
+def usable_device(requested: str) -> str:
     """The device with this name. `auto` stands for the GPUs, or for the CPU if torch cannot use them. A GPU whose
     memory is full counts as usable.
 
     Raises:
         UserError: torch cannot use the device.
     """
-    device = best_device() if wanted == "auto" else wanted
+    device = best_device() if requested == "auto" else requested
     try:
         torch.zeros(1, device=all_devices(device)[0]).add_(1)
     except (RuntimeError, AssertionError, ImportError) as error:
         if is_out_of_memory(error):
             return device
         reason = one_line(error)
-        if wanted != "auto":
+        if requested != "auto":
             raise UserError(
                 f"cannot use --device {device!r} ({reason}); use cpu, or install a PyTorch build for this device"
             ) from None
@@ -118,7 +118,7 @@ class InferenceDevice:
             if not may_fall_back:
                 raise OutOfMemoryError(f"memory ran out on {self.name}; close other programs, or use --device cpu")
             _warn_once(f"{gpu} has too little free memory, {effect}; close other programs that use the GPU")
-        elif may_fall_back and isinstance(cause := _unwrapped(error), RuntimeError):
+        elif may_fall_back and isinstance(cause := _unwrap(error), RuntimeError):
             _warn_once(f"{gpu} has failed ({one_line(cause)}), {effect}; see `llm-node doctor`")
         else:
             raise error
@@ -163,7 +163,7 @@ class Inference:
                 yield from self._attempt(work, device, num_tokens)
                 return
             except (FloatingPointError, DataError) as error:
-                if not isinstance(_unwrapped(error), FloatingPointError):
+                if not isinstance(_unwrap(error), FloatingPointError):
                     raise
             self.needs_fp32 = True
             release_freed_memory()
@@ -226,7 +226,7 @@ class Inference:
         return bisect.bisect(numbers, False, key=lambda number: needed_bytes(model, num_streamed=number) <= free_bytes)
 
 
-def _unwrapped(error: Exception) -> BaseException | None:
+def _unwrap(error: Exception) -> BaseException | None:
     """A wrapped model raises DataError from the errors of its layers."""
     return error.__cause__ if isinstance(error, DataError) else error
 

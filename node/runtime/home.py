@@ -205,7 +205,7 @@ def base_path_file(folder: Path, state: InitialStateSpec) -> Path:
 
     Another organiser can use the same weights and claim another origin for them. That gives another file.
     """
-    origin = (state.published.name, state.published.revision) if state.published else ()
+    origin = (state.pretrained.name, state.pretrained.revision) if state.pretrained else ()
     return folder / f"{hashlib.sha256(' '.join([*state.blobs, *origin]).encode()).hexdigest()}.path"
 
 

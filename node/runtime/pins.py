@@ -75,9 +75,9 @@ class Pins:
         await fetch_blob(blob, transport=self._transport, store=store, donors=donors, max_bytes=max_bytes)
         return await asyncio.to_thread(store.mapped, blob)
 
-    def put(self, name: PinName, pieces: Iterable[bytes | bytearray | memoryview]) -> BlobId:
+    def put(self, name: PinName, chunks: Iterable[bytes | bytearray | memoryview]) -> BlobId:
         """Store and pin a blob that this node has made. Raises like `BlobStore.put`."""
-        blob = self.store.put_pieces(pieces)
+        blob = self.store.put_chunks(chunks)
         with self._changing():
             self._pins.setdefault(name, set()).add(blob)
             self._deletable.add(blob)

@@ -131,7 +131,7 @@ class MachineStatus(_Strict):
     loading: Stages
     """Further stages, whose weights it does not have yet."""
     used_bytes: Count
-    """The memory that both kinds of stages need with all savings, by the machine's estimate."""
+    """The memory that both kinds of stages need with all optimizations, by the machine's estimate."""
     room_bytes: Count
     """The memory that it has for stages; 0 if not known yet."""
     compute_s: Seconds

@@ -33,7 +33,7 @@ def fold_machines(seen: Iterable[SeenRecord]) -> dict[PeerId, SeenMachine]:
     records = [each.record for group in groups.values() for each in group]
     num_read = sum(record.tokens for record in records if reads_data(record.stage))
     path_length = sum(record.tokens for record in records) / num_read if num_read else 1.0
-    return {machine: _folded(machine, group, path_length) for machine, group in groups.items()}
+    return {machine: _fold(machine, group, path_length) for machine, group in groups.items()}
 
 
 def lost_machines(machines: Collection[SeenMachine], *, now_s: float) -> set[str]:
@@ -44,7 +44,7 @@ def lost_machines(machines: Collection[SeenMachine], *, now_s: float) -> set[str
     return {peer for peer in silent if newest and newest.stages and tail_of(peer) not in newest.stages}
 
 
-def _folded(machine: PeerId, group: list[SeenRecord], path_length: float) -> SeenMachine:
+def _fold(machine: PeerId, group: list[SeenRecord], path_length: float) -> SeenMachine:
     # The record of a stage peer may arrive before that of its machine.
     own = max(group, key=lambda each: (each.record.peer == machine, each.seen_at_s))
     if own.record.peer == machine and own.record.role != "machine" and own.record.stage is None:

@@ -180,7 +180,7 @@ class _DocumentBuilder:
             id=manifest.run_id,
             name=manifest.name,
             organiser=manifest.organiser,
-            partners="all" if manifest.sync.wanted_partners == "all" else str(manifest.num_partners),
+            partners="all" if manifest.sync.requested_partners == "all" else str(manifest.num_partners),
             data=manifest.data.kind if manifest.shard_index else "local",
             parameters=manifest.num_parameters,
             total_rounds=self._facts.total_rounds,

@@ -128,15 +128,15 @@ def _point(swarm: SwarmStatus, now_s: float) -> CurvePoint:
         at_s=round(now_s, 1),
         round=swarm.round,
         tokens=swarm.tokens,
-        tokens_per_s=_rounded(swarm.tokens_per_s),
+        tokens_per_s=_round_value(swarm.tokens_per_s),
         training=swarm.training,
-        train_loss=swarm.train_loss and _rounded(swarm.train_loss),
-        heldout_loss=swarm.heldout_loss and _rounded(swarm.heldout_loss),
+        train_loss=swarm.train_loss and _round_value(swarm.train_loss),
+        heldout_loss=swarm.heldout_loss and _round_value(swarm.heldout_loss),
         heldout_round=swarm.heldout_round,
-        lowest_trusted_loss=swarm.lowest_trusted_loss and _rounded(swarm.lowest_trusted_loss),
+        lowest_trusted_loss=swarm.lowest_trusted_loss and _round_value(swarm.lowest_trusted_loss),
     )
 
 
-def _rounded(number: float) -> float:
+def _round_value(number: float) -> float:
     """Four decimals, or four digits of a small number. The loss of a custom model may be tiny."""
     return round(number, 4) if abs(number) >= 1 else float(f"{number:.4g}")

@@ -7,7 +7,7 @@ A sum of memory would mislead, because each machine needs some for itself and ho
 import bisect
 from collections.abc import Iterable, Sequence
 
-from node.units import duration, gibibytes, numbered
+from node.units import duration, format_ranges, gibibytes
 from protocol.helpers.safe_text import printable
 from protocol.run.manifest import Manifest
 from protocol.run.records import PeerRecord, StageMemory
@@ -75,4 +75,4 @@ def held_stages_text(manifest: Manifest, stages: Sequence[int]) -> str:
         return "no stages"
     layers = manifest.decoder.stage_layers(len(manifest.stages))
     held = (layer for stage in stages for layer in layers[stage])
-    return f"{numbered('stage', stages)} of {len(layers)} ({numbered('layer', held)})"
+    return f"{format_ranges('stage', stages)} of {len(layers)} ({format_ranges('layer', held)})"

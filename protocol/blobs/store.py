@@ -231,13 +231,13 @@ class BlobStore:
             self._cache(leaves)
         return leaves.blob
 
-    def put_pieces(self, pieces: Iterable[bytes | bytearray | memoryview]) -> BlobId:
+    def put_chunks(self, chunks: Iterable[bytes | bytearray | memoryview]) -> BlobId:
         """Like `put`, for data that may not fit into memory."""
         temporary = self.root / f"{secrets.token_hex(8)}.tmp"
         with _disk_errors("keep a blob", self.root):
             try:
                 with temporary.open("wb") as file:
-                    leaves = LeafList.of_leaves(_written_leaves(pieces, file))
+                    leaves = LeafList.of_leaves(_written_leaves(chunks, file))
                     file.flush()
                     os.fsync(file.fileno())
                 if not self._is_intact(leaves.blob):  # replacing it would separate it from its hard links
@@ -489,12 +489,12 @@ def _disk_errors(action: str, where: Path) -> Iterator[None]:
         raise UserError(f"cannot {action} in {where}: {reason}; free space there or choose another folder") from error
 
 
-def _written_leaves(pieces: Iterable[bytes | bytearray | memoryview], file: BinaryIO) -> Iterator[bytes]:
-    """Write the pieces to `file`, and yield the same bytes as leaves."""
+def _written_leaves(chunks: Iterable[bytes | bytearray | memoryview], file: BinaryIO) -> Iterator[bytes]:
+    """Write the chunks to `file`, and yield the same bytes as leaves."""
     waiting = bytearray()
-    for piece in pieces:
-        file.write(piece)
-        waiting += piece
+    for chunk in chunks:
+        file.write(chunk)
+        waiting += chunk
         while len(waiting) >= LEAF_BYTES:
             yield bytes(waiting[:LEAF_BYTES])
             del waiting[:LEAF_BYTES]

@@ -20,7 +20,7 @@ from protocol.wire.transport import Traffic
 PATIENCE_S = 15.0
 SLOWEST_BYTES_PER_S = 500_000
 _MAX_REDIRECTS = 5
-_PIECE_BYTES = 1 << 16
+_CHUNK_BYTES = 1 << 16
 _ABSENT_STATUSES = 401, 403, 404, 410
 """S3 answers 403 for a missing file."""
 
@@ -58,12 +58,12 @@ class WebReply:
             deadline_s = now_s() + self._patience_s
             with _web_errors():
                 async with asyncio.timeout_at(deadline_s):
-                    piece = await self._response.content.read(min(num_bytes - len(data), _PIECE_BYTES))
-            if not piece:
+                    chunk = await self._response.content.read(min(num_bytes - len(data), _CHUNK_BYTES))
+            if not chunk:
                 raise TransportError("the file is cut off")
-            self._patience_s = min(deadline_s - now_s() + len(piece) / SLOWEST_BYTES_PER_S, PATIENCE_S)
-            data += piece
-            await self._count(len(piece))
+            self._patience_s = min(deadline_s - now_s() + len(chunk) / SLOWEST_BYTES_PER_S, PATIENCE_S)
+            data += chunk
+            await self._count(len(chunk))
         return bytes(data)
 
 

@@ -321,7 +321,7 @@ class Directory(DirectoryView):
         for read in reads:
             for entry in read.result():
                 with contextlib.suppress(ProtocolError):
-                    records.append(self._checked(entry.value))
+                    records.append(self._validate(entry.value))
         return records
 
     def _is_still_valid(self, record: PeerRecord) -> bool:
@@ -334,7 +334,7 @@ class Directory(DirectoryView):
             return True
         return record.num_rollbacks == self.membership.facts.control.num_rollbacks
 
-    def _checked(self, value: bytes) -> PeerRecord:
+    def _validate(self, value: bytes) -> PeerRecord:
         """Decode a record. Raises ProtocolError unless it is valid and its peer belongs to the run."""
         record = unpack_record(value, run=self._run)
         if self.membership is not None:
@@ -375,7 +375,7 @@ class Directory(DirectoryView):
             peer = PeerId(entry.subkey)
             known = self._sightings.get(PeerId(entry.subkey))
             try:
-                record = self._checked(entry.value)
+                record = self._validate(entry.value)
             except ProtocolError as error:
                 # This is normal: the DHT keeps a peer's last record after its invitation was revoked or has expired.
                 logger.debug("ignored a record in the directory: %s", error.reason)

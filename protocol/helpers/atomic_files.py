@@ -14,7 +14,7 @@ HASH = "{sha256}"
 
 def write_atomically(
     path: Path,
-    pieces: Iterable[bytes | bytearray | memoryview],
+    chunks: Iterable[bytes | bytearray | memoryview],
     *,
     temporary: Path | None = None,
     is_cache: bool = False,
@@ -26,7 +26,7 @@ def write_atomically(
 
     Args:
         path: the file; an existing one is replaced. If its name contains `HASH`, this becomes the SHA-256 of the content.
-        pieces: the content in order.
+        chunks: the content in order.
         temporary: a file in the same folder; by default `path` with the suffix `.tmp` added. Callers that may write
             `path` at the same time need different ones.
         is_cache: do not wait for the disk, which could stall the event loop. A power cut may then damage the file.
@@ -42,10 +42,10 @@ def write_atomically(
     digest = hashlib.sha256()
     try:
         with open(temporary, "wb", opener=lambda name, flags: os.open(name, flags, mode)) as file:
-            for piece in pieces:
-                file.write(piece)
+            for chunk in chunks:
+                file.write(chunk)
                 if HASH in path.name:
-                    digest.update(piece)
+                    digest.update(chunk)
             if not is_cache:
                 file.flush()
                 os.fsync(file.fileno())

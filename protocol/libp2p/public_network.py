@@ -96,7 +96,7 @@ class KnownNodes:
 
     def __init__(self, config: DaemonConfig) -> None:
         self.entry = bootstrap_nodes()
-        self.in_link = _checked(config.link_relays)
+        self.in_link = _validate(config.link_relays)
         self._file = config.public_nodes_file
         self._remembered: list[str] = []
         if self._file is not None:
@@ -106,7 +106,7 @@ class KnownNodes:
     def all(self) -> Nodes:
         """Each node with its addresses from all sources."""
         nodes: Nodes = {}
-        for source in (self.entry, self.in_link, _checked(self._remembered)):
+        for source in (self.entry, self.in_link, _validate(self._remembered)):
             for node, paths in source.items():
                 nodes[node] = list(dict.fromkeys([*nodes.get(node, []), *paths]))
         return nodes
@@ -119,7 +119,7 @@ class KnownNodes:
                 write_atomically(self._file, ["\n".join(self._remembered).encode()], is_cache=True)
 
 
-def _checked(addresses: Iterable[str]) -> Nodes:
+def _validate(addresses: Iterable[str]) -> Nodes:
     """The nodes at those full addresses that are well formed and public."""
     nodes: Nodes = {}
     for match in map(_NODE_ADDRESS.fullmatch, addresses):

@@ -116,8 +116,8 @@ class Libp2pStream(Stream):
         return await self._read(self._reader.readexactly(num_bytes), num_bytes)
 
     async def read_into(self, out: memoryview) -> None:
-        for piece in self._traffic.download.pieces(out):
-            await self._read(self._reader.read_into(piece), len(piece))
+        for chunk in self._traffic.download.chunks(out):
+            await self._read(self._reader.read_into(chunk), len(chunk))
 
     async def _read(self, reading: Coroutine[Any, Any, T], num_bytes: int) -> T:
         if self.is_closed:
@@ -136,11 +136,11 @@ class Libp2pStream(Stream):
         return data
 
     async def write(self, data: bytes | memoryview) -> None:
-        for piece in self._traffic.upload.pieces(memoryview(data).cast("B")):
-            await self._write(piece)
-            self._traffic.sent_bytes += len(piece)
-            self.num_bytes += len(piece)
-            await self._traffic.upload.pace(len(piece))
+        for chunk in self._traffic.upload.chunks(memoryview(data).cast("B")):
+            await self._write(chunk)
+            self._traffic.sent_bytes += len(chunk)
+            self.num_bytes += len(chunk)
+            await self._traffic.upload.pace(len(chunk))
 
     async def _write(self, data: memoryview) -> None:
         if self.is_closed or self._reader.at_eof() or self._writer.is_closing():

@@ -17,7 +17,7 @@ from protocol.libp2p.addresses import ip_and_port
 TIMEOUT_S = 5.0
 _POLL_S = 0.01, 0.04
 """The range of the pauses. They are random, so that the two peers do not keep missing each other by the same time."""
-_PIECE_BYTES = 1 << 18
+_CHUNK_BYTES = 1 << 18
 
 Origins = dict[tuple[str, int], str]
 """For each open tunnel: the local IP address and port at which p2pd sees the other peer, and that peer's real address."""
@@ -126,7 +126,7 @@ async def _join(
 
 
 async def _copy(source: asyncio.StreamReader, target: asyncio.StreamWriter) -> None:
-    while data := await source.read(_PIECE_BYTES):
+    while data := await source.read(_CHUNK_BYTES):
         target.write(data)
         await target.drain()
     raise EOFError

@@ -100,7 +100,7 @@ class DataPlan(Message):
         known = sum(each.num_units(units) for each, weight in zip(self.datasets, self.weights, strict=False) if weight)
         return known if self.prepared_fraction == 1.0 else max(known, units.num_per_epoch)
 
-    def moved_back_to(self, ledger: LedgerState) -> Self:
+    def rewind_to(self, ledger: LedgerState) -> Self:
         """A copy in which no mixture begins after this ledger. So the newest one holds from there."""
         mixtures = [each.model_copy(update={"since": used_by_both(each.since, ledger)}) for each in self.mixtures]
         return self.model_copy(update={"mixtures": mixtures})

@@ -82,7 +82,7 @@ class Certificate(_Signed):
     delegation: Delegation | None = None
     """Only a stage peer has one. Any other peer has the id of its machine."""
 
-    def delegated(self, machine: Identity, *, to: Identity) -> Self:
+    def delegate(self, machine: Identity, *, to: Identity) -> Self:
         """The certificate for a stage peer of the machine that has this certificate."""
         delegation = Delegation(
             machine=machine.peer_id,

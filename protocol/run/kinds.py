@@ -257,8 +257,8 @@ class CustomManifest(Manifest):
 
     @model_validator(mode="after")
     def _has_one_file(self) -> Self:
-        if len(self.initial_state.files) != 1 or self.initial_state.published:
-            raise ValueError("a custom model needs one file in initial_state.files, and no initial_state.published")
+        if len(self.initial_state.files) != 1 or self.initial_state.pretrained:
+            raise ValueError("a custom model needs one file in initial_state.files, and no initial_state.pretrained")
         return self
 
 

@@ -31,20 +31,20 @@ def used_by_both(one: LedgerState, other: LedgerState) -> LedgerState:
     """The work units that are marked in both states, and the smaller number of steps."""
     earlier, later = sorted((one, other), key=lambda state: state.start)
     shift = min(later.start - earlier.start, MAX_MARKS)
-    marks = _unpacked(earlier) & ((_unpacked(later) << shift) | ((1 << shift) - 1))
-    return LedgerState(start=earlier.start, marks=_packed(marks), num_steps=min(one.num_steps, other.num_steps))
+    marks = _unpack(earlier) & ((_unpack(later) << shift) | ((1 << shift) - 1))
+    return LedgerState(start=earlier.start, marks=_pack(marks), num_steps=min(one.num_steps, other.num_steps))
 
 
 def num_used(state: LedgerState, units: WorkUnits) -> int:
     """The number of marked work units, and as many more as the public tokens would fill."""
-    return state.start + _unpacked(state).bit_count() + int(state.public_tokens / units.mean_tokens)
+    return state.start + _unpack(state).bit_count() + int(state.public_tokens / units.mean_tokens)
 
 
-def _packed(marks: int) -> bytes:
+def _pack(marks: int) -> bytes:
     return marks.to_bytes(MAX_MARKS // 8, "little").rstrip(b"\0")
 
 
-def _unpacked(state: LedgerState) -> int:
+def _unpack(state: LedgerState) -> int:
     return int.from_bytes(state.marks, "little")
 
 
@@ -72,7 +72,7 @@ class Ledger:
         """The form that is sent and stored."""
         return LedgerState(
             start=min(self._start, MAX_TOTAL_TOKENS),
-            marks=_packed(self._marks),
+            marks=_pack(self._marks),
             num_steps=min(self.num_steps, MAX_ROUND),
             last_round=self.last_round,
             num_length_changes=self.num_length_changes,
@@ -143,7 +143,7 @@ class Ledger:
 
     def merge(self, state: LedgerState) -> None:
         """Add what another ledger knows. Its end counts only if it is meant for the same length."""
-        self._add_marks(state.start, _unpacked(state))
+        self._add_marks(state.start, _unpack(state))
         self.num_steps = max(self.num_steps, state.num_steps)
         self.public_tokens = max(self.public_tokens, state.public_tokens)
         if state.num_length_changes == self.num_length_changes:
@@ -165,7 +165,7 @@ class Ledger:
             ledger.keep_shared_with(other)
         shared = used_by_both(self.state, other)
         self._start = self._marks = 0
-        self._add_marks(shared.start, _unpacked(shared))
+        self._add_marks(shared.start, _unpack(shared))
         self.num_steps = shared.num_steps
 
     def count_average(self, partner: LedgerState, *, slice_number: int, num_slices: int) -> None:

@@ -341,7 +341,7 @@ class SyncSpec(Section):
         return OUTER_METHODS[self.outer_optimizer]
 
     @property
-    def wanted_partners(self) -> NumPartners:
+    def requested_partners(self) -> NumPartners:
         """`partners`, or the outer optimizer's choice if that is "auto"."""
         return self.outer_method.partners if self.partners == "auto" else self.partners
 
@@ -436,7 +436,7 @@ class PipelineSpec(Section):
         return sum(stage in stages for stages in pattern) / len(pattern)
 
 
-class PublishedSpec(Section):
+class PretrainedSpec(Section):
     """The published model that the weights come from."""
 
     name: str = Field(default="", pattern=f"^({HUB_NAME})?$")
@@ -453,7 +453,7 @@ class PublishedSpec(Section):
     licence: str = Field(default="", pattern=r"^[a-z0-9._-]{0,64}$")
     """The licence that its model card names; empty if that is unknown."""
     blob: Hash
-    """Merkle root of its configuration, tokenizer and licence files (model/formats/published_files.py)."""
+    """Merkle root of its configuration, tokenizer and licence files (model/formats/pretrained_files.py)."""
 
 
 class InitialStateSpec(Section):
@@ -470,20 +470,20 @@ class InitialStateSpec(Section):
     """Size of these files together. Peers download no more. 0 allows 4 bytes per parameter."""
     unquantized_layers: list[str] = Field(default=[], max_length=MAX_UNQUANTIZED_LAYERS)
     """In a 4-bit base, the linear layers with adapters that stay in 16 bits. Peers plan their memory with this list."""
-    published: PublishedSpec | None = None
+    pretrained: PretrainedSpec | None = None
     """Name, precision and other files of the published model. Exports keep them."""
 
     @property
     def blobs(self) -> list[str]:
         """All blobs of the published model."""
-        return [*self.files, *([self.published.blob] if self.published else [])]
+        return [*self.files, *([self.pretrained.blob] if self.pretrained else [])]
 
     @model_validator(mode="after")
     def _has_one_source(self) -> Self:
         if (self.sha256 is None) != bool(self.files):
             raise ValueError("give either initial_state.sha256 or initial_state.files")
-        if self.published and not self.files:
-            raise ValueError("initial_state.published needs initial_state.files; remove it")
+        if self.pretrained and not self.files:
+            raise ValueError("initial_state.pretrained needs initial_state.files; remove it")
         return self
 
 
@@ -563,7 +563,7 @@ class Manifest(Section):
     @property
     def is_fine_tuning(self) -> bool:
         """Whether the run continues from given weights. A wrapped model has files even if it starts from scratch."""
-        return bool(self.initial_state.published if self.transformers else self.initial_state.files)
+        return bool(self.initial_state.pretrained if self.transformers else self.initial_state.files)
 
     @property
     def initial_files_bytes(self) -> int:
@@ -629,8 +629,8 @@ class Manifest(Section):
     @property
     def stored_bits(self) -> int:
         """4 if the run's frozen weights are in NF4, and otherwise 16. All peers, checks and exports use the same ones."""
-        published = self.initial_state.published
-        return 4 if published and published.quantized_by else 16
+        pretrained = self.initial_state.pretrained
+        return 4 if pretrained and pretrained.quantized_by else 16
 
     def loss_margin(self, nats: float, *, at: float) -> float:
         """A tolerance for comparing with the loss `at`. If the scale of the loss is not known, it grows with `at`."""
@@ -690,17 +690,17 @@ class Manifest(Section):
     def num_partners(self) -> int:
         """The largest number of partners that a peer has in a round: `sync.partners` as a number."""
         sync = self.sync
-        if sync.wanted_partners == "auto":
+        if sync.requested_partners == "auto":
             num_fitting = int(
                 OPTIONAL_PARTNERS_FRACTION * sync.planned_round_s * sync.uplink_bytes_per_s / self.payload_bytes
             )
             return min(max(num_fitting, MIN_AUTO_PARTNERS), MAX_AUTO_PARTNERS)
-        return MAX_PARTNERS if sync.wanted_partners == "all" else sync.wanted_partners
+        return MAX_PARTNERS if sync.requested_partners == "all" else sync.requested_partners
 
     @property
     def num_needed_partners(self) -> int:
         """The number of partners for which a round must be long enough."""
-        return MIN_AUTO_PARTNERS if self.sync.wanted_partners == "auto" else self.num_partners
+        return MIN_AUTO_PARTNERS if self.sync.requested_partners == "auto" else self.num_partners
 
     @property
     def may_have_conversations(self) -> bool:

@@ -233,7 +233,7 @@ class MachineNote(Message):
     """What a machine offers to a run with stages."""
 
     memory: StageMemory
-    """With all savings."""
+    """With all optimizations."""
     flops: Annotated[float, Field(ge=1.0, le=1e18)]
     """Its measured operations per second."""
     efficiency: Annotated[float, Field(ge=MIN_EFFICIENCY, le=1 / MIN_EFFICIENCY)] = 1.0

@@ -53,7 +53,7 @@ def has_moving_stage(records: Collection[PeerRecord], stages: range) -> bool:
     return bool(missing_stages((r for r in records if r.stage in placed.get(tail_of(r.machine), ())), stages))
 
 
-def packed(offers: Mapping[str, MachineNote], stages: range) -> dict[str, frozenset[int]]:
+def pack_stages(offers: Mapping[str, MachineNote], stages: range) -> dict[str, frozenset[int]]:
     """The stages of each machine if it takes the largest ones that are left and that fit, whatever its speed."""
     return dict(zip(offers, _pack([offer.memory for offer in offers.values()], stages), strict=True))
 
@@ -72,7 +72,7 @@ def _pack(memories: Sequence[StageMemory], stages: range) -> list[frozenset[int]
 
 
 def have_room(memories: Sequence[StageMemory], stages: range) -> bool:
-    """Whether `packed` places all stages on these machines."""
+    """Whether `pack_stages` places all stages on these machines."""
     return sum(map(len, _pack(memories, stages))) == len(stages)
 
 

@@ -124,8 +124,8 @@ class Pipe:
             self._arrived.append(memoryview(chunk))
         self._wake()
 
-    async def pieces(self, num_bytes: int) -> AsyncIterator[memoryview]:
-        """The next `num_bytes`, in pieces as they arrive."""
+    async def chunks(self, num_bytes: int) -> AsyncIterator[memoryview]:
+        """The next `num_bytes`, in chunks as they arrive."""
         missing = num_bytes
         while missing:
             while not self._arrived:
@@ -169,23 +169,23 @@ class MemoryStream(Stream):
         owner.streams[self] = None
 
     async def read_exactly(self, num_bytes: int) -> bytes:
-        data = b"".join([piece async for piece in self._read(num_bytes)])
+        data = b"".join([chunk async for chunk in self._read(num_bytes)])
         self._traffic.received_bytes += num_bytes
         self.num_bytes += num_bytes
         return data
 
     async def read_into(self, out: memoryview) -> None:
         num_filled = 0
-        async for piece in self._read(out.nbytes):
-            out[num_filled : num_filled + len(piece)] = piece
-            num_filled += len(piece)
+        async for chunk in self._read(out.nbytes):
+            out[num_filled : num_filled + len(chunk)] = chunk
+            num_filled += len(chunk)
         self._traffic.received_bytes += out.nbytes
         self.num_bytes += out.nbytes
 
     def _read(self, num_bytes: int) -> AsyncIterator[memoryview]:
         if self._is_closed:
             raise StreamClosedError("the stream is closed")
-        return self._incoming.pieces(num_bytes)
+        return self._incoming.chunks(num_bytes)
 
     async def write(self, data: bytes | memoryview) -> None:
         if self._breaks():

@@ -1,6 +1,6 @@
 """Limits the rate of all streams of a node in one direction.
 
-A stream moves a small piece, and then waits until that piece would have passed a connection of the allowed rate. So streams
+A stream moves a small chunk, and then waits until that chunk would have passed a connection of the allowed rate. So streams
 alternate, and a short message never waits behind a whole transfer.
 """
 
@@ -8,13 +8,13 @@ import asyncio
 import math
 from collections.abc import Iterator
 
-PIECE_S = 0.025
-"""A piece takes this long at the allowed rate."""
+CHUNK_S = 0.025
+"""A chunk takes this long at the allowed rate."""
 BURST_S = 0.1
 """Unused time is made up for only up to this length, such as after a late wake-up."""
 MAX_BACKLOG_S = 2.0
-_UNLIMITED_PIECE_BYTES = 1 << 22
-"""Without a limit, pieces are large, but a new limit still applies soon."""
+_UNLIMITED_CHUNK_BYTES = 1 << 22
+"""Without a limit, chunks are large, but a new limit still applies soon."""
 
 
 class Throttle:
@@ -25,11 +25,11 @@ class Throttle:
         self._free_at_s = -math.inf
         """The loop time at which all bytes so far have passed."""
 
-    def pieces(self, data: memoryview) -> Iterator[memoryview]:
-        """Cut bytes into the pieces between which `pace` should be called."""
+    def chunks(self, data: memoryview) -> Iterator[memoryview]:
+        """Cut bytes into the chunks between which `pace` should be called."""
         start = 0
         while start < len(data):
-            end = start + int(min(max(1024.0, PIECE_S * self.bytes_per_s), _UNLIMITED_PIECE_BYTES))
+            end = start + int(min(max(1024.0, CHUNK_S * self.bytes_per_s), _UNLIMITED_CHUNK_BYTES))
             yield data[start:end]
             start = end
 

@@ -40,8 +40,8 @@ class TestPartners:
                 assert result.seconds < OFFER_TIMEOUT_S + 1.0
             else:
                 assert (result.outcome, result.partner) == ("timeout", swarm.ids[1])
-                most_s = {"paired": 2 * OFFER_TIMEOUT_S + 1.0, "sent": CHUNK_TIMEOUT_S + 1.0}  # tried twice; the Ack
-                assert result.seconds <= most_s.get(stage, 40.01)
+                max_s = {"paired": 2 * OFFER_TIMEOUT_S + 1.0, "sent": CHUNK_TIMEOUT_S + 1.0}  # tried twice; the Ack
+                assert result.seconds <= max_s.get(stage, 40.01)
             assert not offenders(caplog)
 
     @pytest.mark.parametrize("crashes", [True, False])

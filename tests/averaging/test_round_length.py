@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 import torch
 
-from averaging.pace import wanted_round_s
+from averaging.pace import target_round_s
 from averaging.rule.replica import Replica
 from bootstrap.creation.defaults import with_pace
 from bootstrap.creation.new_run import planned_run
@@ -23,49 +23,49 @@ def peers(number: int, *, mbit: float, run: Manifest = LARGE, speed: float = 100
     return [record(identity(1), payload_s=run.payload_bytes * 8e-6 / mbit, tokens_per_s=speed, **fields)] * number
 
 
-def wanted_s(records: list[PeerRecord], *, run: Manifest = LARGE, run_s: float = 3600.0) -> float:
-    found = wanted_round_s(run, records, run_s=run_s)
+def target_s(records: list[PeerRecord], *, run: Manifest = LARGE, run_s: float = 3600.0) -> float:
+    found = target_round_s(run, records, run_s=run_s)
     assert found is not None
     return found
 
 
 def test_rounds_follow_the_uplinks_but_never_cause_more_traffic_than_was_stated() -> None:
-    at_home_s = wanted_s(peers(8, mbit=20))
+    at_home_s = target_s(peers(8, mbit=20))
     assert at_home_s < 45.0
-    assert wanted_s(peers(8, mbit=100)) == pytest.approx(at_home_s / 5, rel=0.05)
-    assert wanted_s(peers(8, mbit=5)) == pytest.approx(4 * at_home_s, rel=0.05)
-    most_bytes = LARGE.payload_bytes * 86_400 / wanted_s(peers(8, mbit=10_000))
-    assert most_bytes == pytest.approx(daily_traffic(LARGE).per_partner_bytes)
+    assert target_s(peers(8, mbit=100)) == pytest.approx(at_home_s / 5, rel=0.05)
+    assert target_s(peers(8, mbit=5)) == pytest.approx(4 * at_home_s, rel=0.05)
+    max_bytes = LARGE.payload_bytes * 86_400 / target_s(peers(8, mbit=10_000))
+    assert max_bytes == pytest.approx(daily_traffic(LARGE).per_partner_bytes)
 
 
 def test_a_crowd_that_trains_little_does_not_slow_the_pace() -> None:
-    assert wanted_s(peers(4, mbit=100) + peers(20, mbit=20, speed=30.0)) == wanted_s(peers(4, mbit=100))
+    assert target_s(peers(4, mbit=100) + peers(20, mbit=20, speed=30.0)) == target_s(peers(4, mbit=100))
 
 
 def test_a_peer_on_a_slow_uplink_can_still_finish_an_exchange() -> None:
     (slow,) = peers(1, mbit=3, run=SMALL)
-    assert slow.payload_s < wanted_s([*peers(7, mbit=100, run=SMALL), slow], run=SMALL) < 2 * slow.payload_s
+    assert slow.payload_s < target_s([*peers(7, mbit=100, run=SMALL), slow], run=SMALL) < 2 * slow.payload_s
 
 
 @pytest.mark.parametrize("mbit", [0.01, 1e6])
 def test_the_claims_of_public_peers_change_nothing(mbit: float) -> None:
     certificate = ticket("forum", kind="public", run=RUN).certify(identity(1).peer_id)
     public = peers(100, mbit=mbit, speed=1e12, certificate=certificate)
-    assert wanted_s(peers(2, mbit=50) + public) == wanted_s(peers(2, mbit=50))
-    assert wanted_round_s(LARGE, public, run_s=3600.0) is None
+    assert target_s(peers(2, mbit=50) + public) == target_s(peers(2, mbit=50))
+    assert target_round_s(LARGE, public, run_s=3600.0) is None
 
 
 def test_a_peer_gets_short_rounds_only_if_it_can_have_a_partner() -> None:
     alone = peers(1, mbit=100, run=SMALL)
-    assert wanted_s(alone, run=SMALL) == 60.0
-    short_s = wanted_s(alone + peers(1, mbit=100, run=SMALL, speed=0.0), run=SMALL)
+    assert target_s(alone, run=SMALL) == 60.0
+    short_s = target_s(alone + peers(1, mbit=100, run=SMALL, speed=0.0), run=SMALL)
     assert short_s < 10.0
-    assert wanted_round_s(SMALL, alone, run_s=3600.0, has_public_peers=True) == short_s
+    assert target_round_s(SMALL, alone, run_s=3600.0, has_public_peers=True) == short_s
 
 
 def test_slow_steps_or_a_long_run_keep_rounds_at_a_minute() -> None:
-    assert wanted_s(peers(8, mbit=100, useful_round_s=500.0)) == 60.0
-    assert wanted_s(peers(8, mbit=100), run_s=30 * 86_400.0) == 60.0
+    assert target_s(peers(8, mbit=100, useful_round_s=500.0)) == 60.0
+    assert target_s(peers(8, mbit=100), run_s=30 * 86_400.0) == 60.0
 
 
 def test_a_small_payload_starts_with_short_rounds_unless_the_run_is_long_or_the_organiser_has_chosen() -> None:

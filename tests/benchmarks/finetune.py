@@ -150,8 +150,8 @@ def prepare(folder: Path, *, data: str, num_steps: int) -> Task:
 
 def _split(tokens: Tokens) -> list[Tokens]:
     edge = np.array([boundary(tokens.dtype)], tokens.dtype)
-    pieces = (piece[piece != edge] for piece in np.split(tokens, np.flatnonzero(tokens == edge)))
-    return [np.concatenate([edge, piece, edge]) for piece in pieces if (piece[1:] >= 0).any()]
+    chunks = (chunk[chunk != edge] for chunk in np.split(tokens, np.flatnonzero(tokens == edge)))
+    return [np.concatenate([edge, chunk, edge]) for chunk in chunks if (chunk[1:] >= 0).any()]
 
 
 def our_batches(task: Task) -> tuple[Tensor, ...]:
@@ -193,7 +193,7 @@ def rival(task: Task, variant: Json, *, num_steps: int) -> Any:
         weight_decay=inner.weight_decay,
         max_grad_norm=CLIP_NORM,
         activation_checkpointing=False,
-        bf16=trial.product_s(torch.bfloat16) < trial.product_s(torch.float32),
+        bf16=trial.matmul_s(torch.bfloat16) < trial.matmul_s(torch.float32),
         use_cpu=True,
         save_strategy="no",
         logging_strategy="no",

@@ -9,7 +9,7 @@ compiling. No real GPU is involved. The time is priced with a simple model of th
 The last line is one JSON object with `rows`. Each has
 
     launches, syncs              kernel launches and waits for the GPU, per step; also those of the prefetch thread
-    micro_batch_size, savings    what the peer has chosen
+    micro_batch_size, optimizations    what the peer has chosen
     mfu                             the priced operations per second, as `estimate` counts them, over the GPU's peak in 16 bits
     blocking_gb, overlapped_gb   copies to and from the GPU per micro-batch (tests/gpu/copies.py); `mfu` leaves out their time
 
@@ -39,10 +39,10 @@ from model.training.flat_parameters import FlatParameters
 from model.training.gradients import Gradients
 from model.training.initial_model import initial_model
 from model.training.memory_estimate import MemoryEstimate
+from model.training.memory_optimizations import MemoryOptimizations
 from model.training.mixed_precision import MixedPrecision
 from model.training.optimizer import CLIP_NORM, build_optimizer
 from model.training.recipe import Recipe
-from model.training.savings import Savings
 from protocol.run.manifest import Manifest
 from tests.benchmarks.harness import arguments_for, finish
 from tests.cuda.steps import as_published, without_weights
@@ -54,7 +54,7 @@ from tests.gpu.emulated.spec import KIND, GpuSpec
 ALL_BYTES = 1 << 50
 HOST_S, GAP_S = 10e-6, 2e-6
 """What a launch costs the CPU, and the least time between two kernels."""
-PRODUCT_FRACTION, ATTENTION_FRACTION, BANDWIDTH_FRACTION = 0.9, 0.7, 0.85
+MATMUL_FRACTION, ATTENTION_FRACTION, BANDWIDTH_FRACTION = 0.9, 0.7, 0.85
 """The assumed fractions of the GPU's peaks."""
 
 
@@ -144,18 +144,18 @@ def _weighted_operations(activity: Activity) -> float:
     if activity.name.removesuffix("_") not in ("mm", "addmm", "bmm", "baddbmm", "_int_mm"):
         return 0.0
     left, right = tensors[-2:]
-    return left.numel() * right.shape[-1] * left.element_size() / PRODUCT_FRACTION
+    return left.numel() * right.shape[-1] * left.element_size() / MATMUL_FRACTION
 
 
-def _empty_model(manifest: Manifest, savings: Savings, device: torch.device) -> LanguageModel:
+def _empty_model(manifest: Manifest, optimizations: MemoryOptimizations, device: torch.device) -> LanguageModel:
     if manifest.inner.lora_rank:
         with without_weights(manifest), without_prefetch_thread():
-            return initial_model(manifest, None, mock.Mock(), recipe=Recipe(device=device, savings=savings))
+            return initial_model(manifest, None, mock.Mock(), recipe=Recipe(device=device, optimizations=optimizations))
     with torch.device("meta"):
         model = Transformer(manifest.decoder)
-    if savings.checkpointing:
+    if optimizations.checkpointing:
         enable_activation_checkpointing(model)
-    for parameter in model.parameters() if savings.bf16_weights else ():
+    for parameter in model.parameters() if optimizations.bf16_weights else ():
         parameter.data = parameter.data.bfloat16()
     return model.to_empty(device=device)
 
@@ -177,16 +177,16 @@ def count(row: StepSetting, recorder: Recorder) -> dict[str, Any]:
     recorder.meter.foreign_bytes = ALL_BYTES - int(row.gpu.free_gib * 2**30)
     is_fused = has_fused_attention(device, row.precision.dtype)
     estimate = MemoryEstimate(manifest, ALL_BYTES, device, precision=row.precision, has_fused_attention=is_fused)
-    savings = estimate.cheapest_savings()
-    size = min(estimate.micro_batch_size(savings), inner.step_sequences)
-    model = _empty_model(manifest, savings, device)
+    optimizations = estimate.cheapest_optimizations()
+    size = min(estimate.micro_batch_size(optimizations), inner.step_sequences)
+    model = _empty_model(manifest, optimizations, device)
     mixed = MixedPrecision(model, row.precision)
     gradients = Gradients(model, FlatParameters(model), mixed=mixed, micro_batch_size=size)
     optimizer = build_optimizer(
-        model, inner.optimizer, weight_decay=0.1, matrix_dtype=row.precision.dtype, state_bits=savings.state_bits
+        model, inner.optimizer, weight_decay=0.1, matrix_dtype=row.precision.dtype, state_bits=optimizations.state_bits
     )
     optimizer.step()
-    if savings.num_streamed_layers:
+    if optimizations.num_streamed_layers:
         sequences = sequences[:size]
         gradients.compute(sequences)  # only the first pass finds the buffers empty
     clock = Clock(row.gpu)
@@ -204,7 +204,7 @@ def count(row: StepSetting, recorder: Recorder) -> dict[str, Any]:
         "launches": meter.num_launches - earlier_launches,
         "syncs": meter.num_syncs,
         "micro_batch_size": size,
-        "savings": savings.names(),
+        "optimizations": optimizations.names(),
         "mfu": round(operations / clock.seconds / (1e12 * row.gpu.tflops), 3),
         "blocking_gb": round(copies.blocking_bytes / num_micro_batches / 1e9, 2),
         "overlapped_gb": round(copies.overlapped_bytes / num_micro_batches / 1e9, 2),
@@ -223,7 +223,7 @@ def main() -> None:
         print(
             f"{name}: {row['launches']} launches, {row['syncs']} syncs, {100 * row['mfu']:.0f} % MFU; "
             f"{row['blocking_gb']} GB of blocking copies; "
-            f"micro-batch size {row['micro_batch_size']}; {', '.join(row['savings']) or 'no savings'}",
+            f"micro-batch size {row['micro_batch_size']}; {', '.join(row['optimizations']) or 'no optimizations'}",
             flush=True,
         )
     finish({"rows": rows}, arguments)

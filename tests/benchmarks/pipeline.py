@@ -131,8 +131,8 @@ def final_model(group: MachineGroup, data: Path) -> Line:
     return {**loss, "steps": len(steps), "tokens": sum(step["tokens"] for step in steps)}
 
 
-def savings(group: MachineGroup) -> list[str]:
-    return sorted({name for event in group.events("training") for name in event["savings"]})
+def optimizations(group: MachineGroup) -> list[str]:
+    return sorted({name for event in group.events("training") for name in event["optimizations"]})
 
 
 def unequal(folders: RowFolders) -> Line:
@@ -154,7 +154,7 @@ def unequal(folders: RowFolders) -> Line:
         start_run(alone, run.options(num_steps=UNEQUAL_STEPS, is_split=False), data=folders.data)
         start_run(group, run.options(num_steps=UNEQUAL_STEPS), data=folders.data, limits_bytes=limits, meters=meters)
         placement = wait_for_placement(group, run.num_stages)
-        staged = final_model(group, folders.data) | {"savings": savings(group)}
+        staged = final_model(group, folders.data) | {"optimizations": optimizations(group)}
         single = final_model(alone, folders.data)
         group.wait_for("the end of train", lambda: not group.commands[0].is_running, limit_s=STARTING_S)
     return {
@@ -386,7 +386,7 @@ def _speed(group: MachineGroup) -> Line:
     psutil.cpu_times_percent()
     before_s = _cpu_s(group)
     first, *later = group.wait_for("the timed steps", measured, limit_s=STARTING_S + MEASURED_S)
-    if used := savings(group):
+    if used := optimizations(group):
         raise RuntimeError(f"a machine has used {' and '.join(used)}; free some memory")
     num_tokens = sum(step["tokens"] for step in later)
     return {

@@ -40,8 +40,8 @@ from kernels import int8
 from model.architectures.streaming import _CpuLayerStream
 from model.hardware.devices import cpu_description
 from model.training.device_backend import DeviceBackend
+from model.training.memory_optimizations import MemoryOptimizations
 from model.training.recipe import Recipe
-from model.training.savings import Savings
 from node.runtime.compute import release_freed_memory, reuse_freed_memory
 from protocol.blobs.store import BlobStore
 from protocol.run.kinds import manifest_from_toml
@@ -72,7 +72,11 @@ def training_figures(peer: Command) -> Line:
     first, *later = peer.events("step")
     settings = peer.events("training")[-1]
     tokens_per_s = sum(step["tokens"] for step in later) / (later[-1]["t"] - first["t"])
-    return {"tokens_per_s": round(tokens_per_s, 1), "precision": settings["precision"], "savings": settings["savings"]}
+    return {
+        "tokens_per_s": round(tokens_per_s, 1),
+        "precision": settings["precision"],
+        "optimizations": settings["optimizations"],
+    }
 
 
 def right_answers(folder: Path) -> Line:
@@ -104,7 +108,7 @@ def matmul(_: Path) -> Line:
 
     def gops(threads: int) -> float:
         torch.set_num_threads(threads)
-        seconds = timeit.timeit(lambda: int8._multiply_natively(inputs, weight.T), number=5) / 5
+        seconds = timeit.timeit(lambda: int8._native_matmul(inputs, weight.T), number=5) / 5
         return 2 * len(inputs) * weight.numel() / seconds / 1e9
 
     pairs = [(gops(1), gops(num_threads)) for _ in range(30)]
@@ -125,8 +129,8 @@ def streaming(folder: Path) -> Line:
     reuse_freed_memory()  # as in a peer
 
     def backend(num_streamed: int) -> DeviceBackend:
-        savings = Savings(checkpointing=True, num_streamed_layers=num_streamed)
-        return DeviceBackend(manifest, store=store, recipe=Recipe(savings=savings, micro_batch_size=1))
+        optimizations = MemoryOptimizations(checkpointing=True, num_streamed_layers=num_streamed)
+        return DeviceBackend(manifest, store=store, recipe=Recipe(optimizations=optimizations, micro_batch_size=1))
 
     def seconds(backend: DeviceBackend) -> float:
         empty_page_cache(store)

@@ -172,7 +172,7 @@ def fastest_plain(config: ModelSpec, inner: InnerSpec) -> tuple[str, Loop]:
     best: tuple[str, Loop] | None = None
     hopeless = set()
     trial = RecipeTrial(model=config, device=torch.device("cpu"), sequence_tokens=inner.sequence_tokens)
-    is_bf16_usable = trial.product_s(torch.bfloat16) < 3 * trial.product_s(torch.float32)
+    is_bf16_usable = trial.matmul_s(torch.bfloat16) < 3 * trial.matmul_s(torch.float32)
     precisions = ["fp32", "bf16"] if is_bf16_usable else ["fp32"]
     for compiles, precision, micro_batch_size in itertools.product((False, True), precisions, (1, 4)):
         if (precision, micro_batch_size) in hopeless:

@@ -36,7 +36,7 @@ from model.training.recipe import Recipe
 from model.training.trainer import FullModelTrainer
 from model.training.weight_files import WeightFiles
 from node.runtime.compute import release_freed_memory
-from protocol.run.manifest import InitialStateSpec, Manifest, PublishedSpec
+from protocol.run.manifest import InitialStateSpec, Manifest, PretrainedSpec
 from tests.benchmarks.size_runs.meter import MachineMeter
 from tests.model.architectures.wrapped.families import trials_in_this_process
 
@@ -60,7 +60,7 @@ _OF_BOTH = {
     "max_position_embeddings": 8192,
     "rms_norm_eps": 1e-5,
 }
-FREE_MAIN_MEMORY_BYTES = 13 << 30
+FREE_HOST_BYTES = 13 << 30
 """Of a machine with 16 GiB."""
 
 
@@ -96,13 +96,13 @@ class Report:
     """What happened in the steps.
 
     Attributes:
-        choice: the micro-batch size and the savings that the peer has chosen for the free memory.
+        choice: the micro-batch size and the optimizations that the peer has chosen for the free memory.
         problems: graph breaks, and reasons why a function was not compiled.
         num_compiled_passes: how many forward passes of a layer ran compiled code.
         num_passes: how many there were.
         estimate_bytes: without the peer's margin.
         peak_bytes: the most memory that torch's allocator had handed out.
-        main_memory_bytes: the peak of this process during the steps, with the averaging state that a peer would add.
+        host_bytes: the peak of this process during the steps, with the averaging state that a peer would add.
         pinned_bytes: the pinned memory that torch holds after the steps.
         offloaded_bytes: the estimate of that.
         num_out_of_memory: how often the allocator found no room, also because its free memory was fragmented.
@@ -114,7 +114,7 @@ class Report:
     num_passes: int
     estimate_bytes: float
     peak_bytes: int
-    main_memory_bytes: int
+    host_bytes: int
     pinned_bytes: int
     offloaded_bytes: int
     num_out_of_memory: int
@@ -142,10 +142,10 @@ def take_steps(case: Case, folder: Path, *, compiles: bool) -> Report:
         for _ in range(2):
             list(trainer.step(sequences, factors=RateFactors()))
     statistics = torch.cuda.memory_stats()
-    savings = recipe.savings.names()
-    savings += [f"{number} streamed layers"] if (number := recipe.savings.num_streamed_layers) else []
+    optimizations = recipe.optimizations.names()
+    optimizations += [f"{number} streamed layers"] if (number := recipe.optimizations.num_streamed_layers) else []
     return Report(
-        choice=", ".join([f"micro-batch size {size}", *savings]),
+        choice=", ".join([f"micro-batch size {size}", *optimizations]),
         problems=[
             *filter(None, [backend.model.compiler.failure]),
             *counters["graph_break"],
@@ -153,11 +153,11 @@ def take_steps(case: Case, folder: Path, *, compiles: bool) -> Report:
         ],
         num_compiled_passes=sum(are_compiled),
         num_passes=len(are_compiled),
-        estimate_bytes=estimate.needed_bytes(micro_batch_size=size, savings=recipe.savings),
+        estimate_bytes=estimate.needed_bytes(micro_batch_size=size, optimizations=recipe.optimizations),
         peak_bytes=statistics["allocated_bytes.all.peak"],
-        main_memory_bytes=meter.peak_bytes + manifest.sync.state_bytes * manifest.num_trained,
+        host_bytes=meter.peak_bytes + manifest.sync.state_bytes * manifest.num_trained,
         pinned_bytes=torch.cuda.host_memory_stats().get("allocated_bytes.current", 0),
-        offloaded_bytes=estimate.offloaded_bytes(recipe.savings, micro_batch_size=size),
+        offloaded_bytes=estimate.offloaded_bytes(recipe.optimizations, micro_batch_size=size),
         num_out_of_memory=statistics["num_ooms"],
     )
 
@@ -203,11 +203,11 @@ def manifest_of(case: Case, folder: Path) -> Manifest:
 def as_published(manifest: Manifest, *, lora_bits: int) -> Manifest:
     """The run with a pretrained base, also if its model is a preset. See `Case` for `lora_bits`."""
     inner = manifest.inner.model_copy(update={"lora_rank": 16 if lora_bits else 0})
-    base = PublishedSpec(dtype="bfloat16", quantized_by="init" if lora_bits == 4 else "", blob=manifest.tokenizer.blob)
+    base = PretrainedSpec(dtype="bfloat16", quantized_by="init" if lora_bits == 4 else "", blob=manifest.tokenizer.blob)
     state = manifest.initial_state
     if not state.files:
         state = InitialStateSpec(files=[manifest.data.heldout] * (1 + manifest.model.num_layers))
-    return manifest.model_copy(update={"inner": inner, "initial_state": state.model_copy(update={"published": base})})
+    return manifest.model_copy(update={"inner": inner, "initial_state": state.model_copy(update={"pretrained": base})})
 
 
 def _estimate(case: Case, manifest: Manifest) -> MemoryEstimate:
@@ -222,19 +222,19 @@ def _estimate(case: Case, manifest: Manifest) -> MemoryEstimate:
         has_fused_attention=is_fused,
         has_bootstrap_node=case.has_bootstrap_node,
     )
-    return estimate.within(FREE_MAIN_MEMORY_BYTES) if case.model in LARGE else estimate
+    return estimate.within(FREE_HOST_BYTES) if case.model in LARGE else estimate
 
 
 def _recipe(case: Case, estimate: MemoryEstimate, *, compiles: bool) -> Recipe:
     """What `choose_recipe` makes of the estimate."""
-    savings = estimate.cheapest_savings()
-    assert estimate.fits(savings=savings), "the case is too large for the card"
+    optimizations = estimate.cheapest_optimizations()
+    assert estimate.fits(optimizations=optimizations), "the case is too large for the card"
     assert estimate.problem() is None
     return Recipe(
         device=torch.device(estimate.device),
         precision=estimate.precision,
-        micro_batch_size=estimate.micro_batch_size(savings),
-        savings=savings,
+        micro_batch_size=estimate.micro_batch_size(optimizations),
+        optimizations=optimizations,
         compiles_layers=compiles,
     )
 

@@ -44,7 +44,7 @@ def peak_and_estimate(folder: Path, *, is_on_disk: bool) -> tuple[int, float]:
     device = torch.device("cuda", 0)
     recipe = Recipe(device=device, precision=Precision(torch.bfloat16), micro_batch_size=1)
     estimate = MemoryEstimate(manifest, device=device)
-    needed_bytes = estimate.least_bytes_beside_gpu() if is_on_disk else estimate.bytes_beside_gpu()
+    needed_bytes = estimate.min_host_bytes() if is_on_disk else estimate.host_bytes()
     with watching_memory() as samples:
         heldout = np.zeros(manifest.inner.sequence_tokens + 1, dtype=np.uint16)
         trainer = FullModelTrainer(manifest, DeviceBackend(manifest, recipe=recipe), heldout=heldout)
@@ -58,7 +58,7 @@ def peak_and_estimate(folder: Path, *, is_on_disk: bool) -> tuple[int, float]:
             payload = memoryview(bytearray(own.payload))
             state.apply(own, [RemoteUpdate(peer=peer_id(1), round=own.round, tokens=1, payload=payload)])
         state.result_loss()
-        blob = store.put_pieces(encode_quantized(state.flat.views(state.result)))
+        blob = store.put_chunks(encode_quantized(state.flat.views(state.result)))
         weights = QuantizedWeights(store.mapped(blob), state.flat.shapes)
         trainer.heldout_losses(weights)
         state.adopt(weights, 3)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cuda.steps import FREE_MAIN_MEMORY_BYTES, LARGE, Case, take_steps
+from tests.cuda.steps import FREE_HOST_BYTES, LARGE, Case, take_steps
 from tests.cuda.stub import RTX_3060, RTX_4090, RTX_5060, T4, compiled_architectures
 
 CASES = {
@@ -36,9 +36,9 @@ CASES = {
     ],
     RTX_3060: [Case("70b", "bf16", lora_bits=4)],
 }
-LEAST_RATIO = 0.97
+MIN_RATIO = 0.97
 """Of the estimate to the peak. The peer adds a margin of a tenth, most of which fragmentation needs."""
-MOST_RATIO = 1.4
+MAX_RATIO = 1.4
 """Only without compiling. Compiled layers keep less, but the estimate must also hold if compiling fails."""
 
 
@@ -56,13 +56,13 @@ def test_steps_compile_and_fit_the_estimate(
     with capsys.disabled():
         sys.stdout.write(
             f"\nsm_{architecture} {case}, {'compiled' if compiles else 'eager'}: peak {report.peak_bytes / 2**30:.2f} GiB, "
-            f"estimate {report.estimate_bytes / 2**30:.2f}, main memory {report.main_memory_bytes / 2**30:.1f}; {report.choice} "
+            f"estimate {report.estimate_bytes / 2**30:.2f}, main memory {report.host_bytes / 2**30:.1f}; {report.choice} "
         )
     assert not report.problems
     assert report.num_compiled_passes == (report.num_passes if compiles else 0)
     if compiles:
         assert machine.submit(compiled_architectures).result() == {architecture}
-    assert case.model not in LARGE or report.main_memory_bytes < FREE_MAIN_MEMORY_BYTES
+    assert case.model not in LARGE or report.host_bytes < FREE_HOST_BYTES
     assert report.pinned_bytes == pytest.approx(report.offloaded_bytes, abs=1 << 20)
     assert report.num_out_of_memory == 0
-    assert LEAST_RATIO < report.estimate_bytes / report.peak_bytes < (math.inf if compiles else MOST_RATIO)
+    assert MIN_RATIO < report.estimate_bytes / report.peak_bytes < (math.inf if compiles else MAX_RATIO)

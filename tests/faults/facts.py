@@ -131,7 +131,7 @@ class TrueHistory:
         return sum(self.steps[step].tokens for step in steps)
 
     @property
-    def most_tokens(self) -> int:
+    def max_tokens(self) -> int:
         """The most training that any stored weights have had."""
         return max((self.tokens_of(steps) for _, _, steps in self._stored), default=0)
 

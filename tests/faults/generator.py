@@ -27,7 +27,7 @@ def story_of(seed: int, *, kind: RunKind | None = None) -> Story:
 
 class _Author:
     def __init__(self, dice: random.Random, kind: RunKind | None) -> None:
-        self._dice = dice
+        self._secret_rng = dice
         self._run = self._choose_run(kind)
         self._peers = self._choose_peers()
         self._actions: list[Action] = []
@@ -35,7 +35,7 @@ class _Author:
         """For each fault that lasts, the actions that would end it."""
 
     def write(self) -> Story:
-        dice = self._dice
+        dice = self._secret_rng
         for number, name in enumerate(self._peers):
             if number and dice.random() < 0.25:
                 self._repairs.append([("start", name)])
@@ -55,14 +55,14 @@ class _Author:
 
     def _with_method(self) -> StoryRun:
         """Half of the runs keep the defaults. So do those with a public peer, which the other methods would refuse."""
-        dice = self._dice
+        dice = self._secret_rng
         if "p" in self._peers or dice.random() < 0.5:
             return self._run
         method = {"outer_optimizer": dice.choice([*OUTER_METHODS]), "codec": dice.choice([*CODEC_FORMATS])}
         return self._run.model_copy(update=method)
 
     def _choose_run(self, kind: RunKind | None) -> StoryRun:
-        dice = self._dice
+        dice = self._secret_rng
         kind = kind or dice.choices(list(RUN_KINDS), list(RUN_KINDS.values()))[0]
         length, unit = self._choose_length()
         # Half of the pipelines train for long before their first backup, and go on for long enough after a restart.
@@ -79,12 +79,12 @@ class _Author:
         )
 
     def _choose_length(self, *, factor: int = 1) -> tuple[int, Literal["steps", "seconds"]]:
-        if self._dice.random() < 0.65:
-            return self._dice.randint(20, 40 * factor), "steps"
-        return 6 * self._dice.randint(5, 10 * factor), "seconds"
+        if self._secret_rng.random() < 0.65:
+            return self._secret_rng.randint(20, 40 * factor), "steps"
+        return 6 * self._secret_rng.randint(5, 10 * factor), "seconds"
 
     def _choose_peers(self) -> dict[str, StoryPeer]:
-        dice, run = self._dice, self._run
+        dice, run = self._secret_rng, self._run
         if run.kind == "stages":
             return self._choose_machines()
         num_trusted = dice.choice([1, 2, 2, 2, 2, 3, 3, 5 if dice.random() < 0.3 else 2])
@@ -99,7 +99,7 @@ class _Author:
 
     def _choose_machines(self) -> dict[str, StoryPeer]:
         """Together they have room for all stages. In about half of the stories, they can take over from each other."""
-        dice = self._dice
+        dice = self._secret_rng
         num_stages = self._run.num_stages
         rooms = [dice.randint(1, num_stages)]
         if self._run.snapshot_rounds > 2 and dice.random() < 0.7:  # no machine has all weights, and any two have room
@@ -118,7 +118,7 @@ class _Author:
         return fault not in (("lr", "data") if self._run.kind == "scripts" else ("end_script",))
 
     def _pass_time(self) -> None:
-        dice = self._dice
+        dice = self._secret_rng
         if (chance := dice.random()) < 0.45:
             events = EVENTS + END_EVENTS * bool(self._run.length or ("finish",) in self._actions)
             self._actions += [("wait_for", dice.choice(events)), ("wait", round(dice.uniform(0.0, 1.5), 1))]
@@ -128,7 +128,7 @@ class _Author:
             )
 
     def _add_fault(self, fault: str) -> None:
-        dice = self._dice
+        dice = self._secret_rng
         peer = dice.choice(list(self._peers))
         # `llm-node train` runs the bootstrap node and a peer on one laptop.
         nodes = dice.choice([[peer], [peer], [ORGANISER_NAME], [ORGANISER_NAME, "a"]])
@@ -180,7 +180,7 @@ class _Author:
 
     def _add_late_return(self) -> None:
         """Some or all machines stop, and one of them returns late. A newcomer may join meanwhile."""
-        dice = self._dice
+        dice = self._secret_rng
         while self._repairs:
             self._actions += self._repairs.pop()
         names = dice.sample(list(self._peers), len(self._peers))
@@ -197,7 +197,7 @@ class _Author:
 
     def _add_absence(self) -> None:
         """The organiser's laptop is away while the others finish. It then goes on alone, until they return."""
-        begin, end = self._dice.choice([("stop", "start"), ("suspend", "wake")])
+        begin, end = self._secret_rng.choice([("stop", "start"), ("suspend", "wake")])
         laptop = [ORGANISER_NAME, "a"]
         self._actions += [(begin, name) for name in laptop]
         self._actions += [("wait_for", "finished"), ("wait", 5)]

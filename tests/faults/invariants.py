@@ -121,7 +121,7 @@ class Referee(logging.Handler):
         length = control.length(self._world.manifest)
         tokens = [history.tokens_of(steps) for steps in history.steps_in(weights)] or [0]
         if any(event.name == "earlier_model" for life in history.lives for event in life.events):
-            tokens = [history.most_tokens]
+            tokens = [history.max_tokens]
         if control.last_round:
             return
         if min(tokens) < TRAINED_FRACTION * length.total_tokens - history.num_learners * STEP_TOKENS:

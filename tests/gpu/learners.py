@@ -4,8 +4,8 @@ import torch
 
 from model.architectures.layers.precision import DTYPES, Precision
 from model.data.shards import decode_tokens
+from model.training.memory_optimizations import MemoryOptimizations
 from model.training.recipe import Recipe
-from model.training.savings import Savings
 from node.learners.full_model_learner import FullModelLearner
 from node.pipeline.stage_learner import StageLearner
 from protocol.identity import BlobId
@@ -42,9 +42,11 @@ def recipe_for(device: torch.device, precision: str, *, saves_memory: bool, has_
     if device == CPU:
         return Recipe()
     is_bf16 = chosen.dtype == torch.bfloat16
-    savings = Savings(
+    optimizations = MemoryOptimizations(
         quantized_state=True,
         checkpointing=True,
         bf16_weights=is_bf16 and not has_adapters,
     )
-    return Recipe(device=device, precision=chosen, savings=savings if saves_memory else Savings())
+    return Recipe(
+        device=device, precision=chosen, optimizations=optimizations if saves_memory else MemoryOptimizations()
+    )

@@ -97,7 +97,7 @@ def test_a_peer_that_would_stream_the_wrong_layer_does_not_train(gpu: Gpu) -> No
 @on(GpuSpec(wrong_in="bf16"))
 @pytest.mark.expects_warning("fails in bf16, activation checkpointing")
 @in_own_process
-def test_stages_are_checked_with_their_savings(gpu: Gpu) -> None:
+def test_stages_are_checked_with_their_optimizations(gpu: Gpu) -> None:
     options = PeerOptions(device=str(gpu.device), threads=1, precision="bf16", saves_memory=True, compiles=True)
     manifest = planned_run("1m", overrides={"pipeline.stages": 2, "inner.sequence_tokens": 64})
     recipes = StageRecipes(options, options.estimate_memory(manifest), ENDLESS)
@@ -108,12 +108,14 @@ def test_stages_are_checked_with_their_savings(gpu: Gpu) -> None:
 @on(GpuSpec(memory_bytes=ALL_BYTES), real=False)
 @in_own_process
 def test_a_peer_gives_up_the_cheapest_thing_first(gpu: Gpu) -> None:
-    def savings(gibibytes: float, dtype: torch.dtype = torch.bfloat16) -> list[str]:
+    def optimizations(gibibytes: float, dtype: torch.dtype = torch.bfloat16) -> list[str]:
         gpu.meter.foreign_bytes = ALL_BYTES - int(gibibytes * 2**30)
         estimate = MemoryEstimate(planned_run("1b"), ALL_BYTES, gpu.device, precision=Precision(dtype))
-        return estimate.cheapest_savings().names()
+        return estimate.cheapest_optimizations().names()
 
-    assert savings(40) == []
-    assert savings(22.5) == savings(17) == ["8-bit optimizer state"]
-    assert savings(13) == savings(7.5, torch.float16) == ["8-bit optimizer state", "activation checkpointing"]
-    assert savings(7.5) == ["8-bit optimizer state", "activation checkpointing", "bf16 weights"]
+    assert optimizations(40) == []
+    assert optimizations(22.5) == optimizations(17) == ["8-bit optimizer state"]
+    assert (
+        optimizations(13) == optimizations(7.5, torch.float16) == ["8-bit optimizer state", "activation checkpointing"]
+    )
+    assert optimizations(7.5) == ["8-bit optimizer state", "activation checkpointing", "bf16 weights"]

@@ -36,7 +36,7 @@ TOKENS = torch.arange(5, 22)[None]
 
 @contextlib.contextmanager
 def equally_fast_dtypes() -> Iterator[None]:
-    with mock.patch("model.training.recipe_trial.RecipeTrial.product_s", return_value=1.0):
+    with mock.patch("model.training.recipe_trial.RecipeTrial.matmul_s", return_value=1.0):
         yield
 
 

@@ -58,7 +58,7 @@ def test_a_peer_on_a_gpu_averages_with_a_peer_on_a_cpu(swarm: RealSwarm, gpu: Gp
 def test_a_gpu_with_little_main_memory_keeps_the_averaging_state_in_a_file(gpu: Gpu, tmp_path: Path) -> None:
     with RealSwarm(tmp_path) as swarm:
         estimate = MemoryEstimate(manifest_from_toml((tmp_path / "run.toml").read_text()), device="cuda")
-        enough_bytes = estimate.program_bytes + MEMORY_MARGIN * estimate.least_bytes_beside_gpu() + 1000
+        enough_bytes = estimate.program_bytes + MEMORY_MARGIN * estimate.min_host_bytes() + 1000
         with joined(swarm, gpu, f"--memory={enough_bytes / 2**30:.9f}") as peer:
             assert_trains_on(gpu, peer)
             assert peer.wait_for("averaging_on_disk")["missing_bytes"] > 0

@@ -20,7 +20,7 @@ from node.pipeline.passes.stage_trainer import StageTrainer
 from node.runtime.compute import release_freed_memory
 from protocol.run.manifest import Manifest
 from protocol.run.records import MachineNote
-from protocol.run.stages import packed
+from protocol.run.stages import pack_stages
 from tests.gpu.emulated.spec import GpuSpec
 from tests.gpu.gpu import Gpu
 from tests.gpu.scenarios import in_own_process, on
@@ -39,9 +39,9 @@ def fine_tuning(settings: dict[str, Any]) -> Manifest:
 def trainer_without_values(manifest: Manifest, stage: int, recipe: Recipe) -> StageTrainer:
     model = model_shapes(manifest, stage)
     assert isinstance(model, Stage)
-    if recipe.savings.checkpointing:
+    if recipe.optimizations.checkpointing:
         enable_activation_checkpointing(model)
-    for parameter in model.parameters() if recipe.savings.bf16_weights else ():
+    for parameter in model.parameters() if recipe.optimizations.bf16_weights else ():
         parameter.data = parameter.data.bfloat16()
     trainer = StageTrainer(manifest, model.to_empty(device=recipe.device), recipe=recipe)
     trainer.optimizer.step()  # allocates its state
@@ -73,14 +73,18 @@ def test_llama_8b_fits_on_four_gpus_with_the_advised_stages(gpu: Gpu) -> None:
     assert organiser.bootstrap_gpu_bytes > 0
     manifest = organiser.manifest
     machines = {"organiser": organiser} | dict.fromkeys("abc", replace(organiser, has_bootstrap_node=False))
-    held = packed({name: MachineNote(memory=each.offer, flops=1.0) for name, each in machines.items()}, manifest.stages)
+    held = pack_stages(
+        {name: MachineNote(memory=each.offer, flops=1.0) for name, each in machines.items()}, manifest.stages
+    )
     assert sum(map(len, held.values())) == len(manifest.stages)
     for name in filter(held.get, machines):
         estimate = machines[name]
-        savings, memory = next(each for each in estimate.memories.items() if each[1].fits(held[name]))
+        optimizations, memory = next(each for each in estimate.memories.items() if each[1].fits(held[name]))
         release_freed_memory()
         gpu.meter.peak_bytes = 0
         gpu.meter.foreign_bytes = estimate.bootstrap_gpu_bytes
-        train_with_full_slots(manifest, held[name], Recipe(device=gpu.device, precision=BF16, savings=savings))
+        train_with_full_slots(
+            manifest, held[name], Recipe(device=gpu.device, precision=BF16, optimizations=optimizations)
+        )
         announced_bytes = memory.overhead_bytes + sum(memory.stage_bytes[stage] for stage in held[name])
         assert gpu.meter.peak_bytes < announced_bytes < 1.2 * gpu.meter.peak_bytes

@@ -13,7 +13,7 @@ from model.training.initial_model import mapped_initial_model
 from model.training.memory_estimate import MemoryEstimate
 from model.training.recipe import Recipe
 from node.runtime.device_choice import Inference, InferenceDevice
-from tests.cuda.steps import FREE_MAIN_MEMORY_BYTES, large_run, without_weights
+from tests.cuda.steps import FREE_HOST_BYTES, large_run, without_weights
 from tests.gpu.copies import CopyCounter, without_prefetch_thread
 from tests.gpu.emulated.memory import host_of, is_on_gpu
 from tests.gpu.emulated.meter import Activity
@@ -23,7 +23,7 @@ from tests.gpu.learners import recipe_for
 from tests.gpu.scenarios import in_own_process, on
 from tests.model.architectures.test_streaming import TOKENS, backend_of, gradient_of
 from tests.model.architectures.wrapped.families import run_of, trials_in_this_process
-from tests.node.peer.test_published_models import run_from
+from tests.node.peer.test_pretrained_models import run_from
 from tests.node.runs import Run, changed
 
 pytestmark = pytest.mark.slow
@@ -145,12 +145,12 @@ def test_32b_fits_8_gib_and_70b_fits_12(gpu: Gpu, tmp_path: Path) -> None:
     manifest = large_run("32b" if gpu.spec.memory_bytes == 8 << 30 else "70b", tmp_path)
     gpu.meter.foreign_bytes = 1 << 30
     precision = Precision(torch.bfloat16)
-    estimate = MemoryEstimate(manifest, 1 << 40, gpu.device, precision=precision).within(FREE_MAIN_MEMORY_BYTES)
+    estimate = MemoryEstimate(manifest, 1 << 40, gpu.device, precision=precision).within(FREE_HOST_BYTES)
     assert estimate.problem() is None
-    savings = estimate.cheapest_savings()
-    size = estimate.micro_batch_size(savings)
-    recipe = Recipe(device=gpu.device, precision=precision, savings=savings, micro_batch_size=size)
+    optimizations = estimate.cheapest_optimizations()
+    size = estimate.micro_batch_size(optimizations)
+    recipe = Recipe(device=gpu.device, precision=precision, optimizations=optimizations, micro_batch_size=size)
     with without_weights(manifest):
         backend = DeviceBackend(manifest, store=mock.Mock(), recipe=recipe)
     backend.gradients.compute(torch.zeros(size, manifest.inner.sequence_tokens + 1).long())
-    assert gpu.meter.peak_bytes < estimate.needed_bytes(micro_batch_size=size, savings=savings)
+    assert gpu.meter.peak_bytes < estimate.needed_bytes(micro_batch_size=size, optimizations=optimizations)

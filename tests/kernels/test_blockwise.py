@@ -17,10 +17,8 @@ VALUES = torch.randn(70, 96, generator=torch.Generator().manual_seed(0))
 
 def results() -> tuple[Tensor, dict[str, Tensor]]:
     """Inference and exports need the first, and optimizers the second."""
-    state = Moments(CPU, bits=8).converted(
-        {MEAN: VALUES, MEAN_SQUARE: VALUES.square() * (torch.arange(70) > 9)[:, None]}
-    )
-    return frozen_in(VALUES, 4).restored(torch.float32), Moments(CPU, bits=32).converted(state)
+    state = Moments(CPU, bits=8).convert({MEAN: VALUES, MEAN_SQUARE: VALUES.square() * (torch.arange(70) > 9)[:, None]})
+    return frozen_in(VALUES, 4).dequantize(torch.float32), Moments(CPU, bits=32).convert(state)
 
 
 @pytest.mark.parametrize("fault", ["missing", "dequantize_4bit", "quantize_blockwise", "dequantize_blockwise"])

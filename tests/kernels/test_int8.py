@@ -22,9 +22,9 @@ def _either(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
 
 @pytest.fixture
 def _new_choice() -> Iterator[None]:
-    int8._cpu_product.cache_clear()
+    int8._cpu_matmul.cache_clear()
     yield
-    int8._cpu_product.cache_clear()
+    int8._cpu_matmul.cache_clear()
 
 
 def random(*shape: int, seed: int = 0) -> Tensor:
@@ -35,16 +35,16 @@ def error(found: Tensor, exact: Tensor) -> float:
     return float((found - exact).norm() / exact.norm())
 
 
-def three_products(x: Tensor, weight: Tensor, grad: Tensor) -> tuple[Tensor, Tensor, Tensor]:
-    rows, weights = int8.rounded(x), int8.rounded(weight)
-    return int8.times_transposed(rows, weights, dtype=x.dtype), int8.times(grad, weights), int8.times(grad.T, rows)
+def three_matmuls(x: Tensor, weight: Tensor, grad: Tensor) -> tuple[Tensor, Tensor, Tensor]:
+    rows, weights = int8.quantize(x), int8.quantize(weight)
+    return int8.matmul_transposed(rows, weights, dtype=x.dtype), int8.matmul(grad, weights), int8.matmul(grad.T, rows)
 
 
 @pytest.mark.usefixtures("_either")
 @pytest.mark.parametrize(("tokens", "width", "outputs"), [(101, 128, 192), (1, 64, 64), (30, 48, 20), (9, 7, 64)])
 def test_all_three_products_are_close_to_those_in_fp32(tokens: int, width: int, outputs: int) -> None:
     x, weight, grad = random(tokens, width), random(outputs, width, seed=1), 1e-9 * random(tokens, outputs, seed=2)
-    for found, exact in zip(three_products(x, weight, grad), (x @ weight.T, grad @ weight, grad.T @ x), strict=True):
+    for found, exact in zip(three_matmuls(x, weight, grad), (x @ weight.T, grad @ weight, grad.T @ x), strict=True):
         assert error(found, exact) < 0.015
 
 
@@ -52,9 +52,9 @@ def test_all_three_products_are_close_to_those_in_fp32(tokens: int, width: int, 
 @pytest.mark.usefixtures("six_threads")
 def test_the_native_kernels_agree_with_torch(monkeypatch: pytest.MonkeyPatch) -> None:
     arguments = random(203, 192), random(448, 192, seed=1), random(203, 448, seed=2)
-    native = three_products(*arguments)
+    native = three_matmuls(*arguments)
     monkeypatch.setattr(int8, "_library", lambda: None)
-    for found, expected in zip(native, three_products(*arguments), strict=True):
+    for found, expected in zip(native, three_matmuls(*arguments), strict=True):
         assert error(found, expected) < 5e-4, "only a few values may be rounded in the other direction"
 
 
@@ -66,7 +66,7 @@ def test_the_native_kernels_agree_with_torch(monkeypatch: pytest.MonkeyPatch) ->
 def test_the_native_product_is_exact_in_every_layout(rows: int, inner: int, width: int) -> None:
     a, b = ((100 * random(*shape)).clamp(-127, 127).to(torch.int8) for shape in ((rows, inner), (inner, width)))
     for left, right in itertools.product((a, a.T.contiguous().T), (b, b.T.contiguous().T)):
-        assert torch.equal(int8._multiply_natively(left, right), a.int() @ b.int())
+        assert torch.equal(int8._native_matmul(left, right), a.int() @ b.int())
 
 
 @pytest.mark.parametrize("shape", [(1, 2048), (84, 2048), (144, 8192), (1024, 256)])
@@ -80,9 +80,9 @@ def test_few_tokens_give_each_of_32_threads_two_tasks(shape: tuple[int, int], mo
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
 def test_16_bit_matrices_are_rounded_like_the_same_values_in_fp32(dtype: torch.dtype) -> None:
     weight, grad = random(448, 128).to(dtype), random(448, 64, seed=1).to(dtype)
-    found = int8.rounded(weight)
-    assert all(map(torch.equal, found, int8.rounded(weight.float())))
-    assert error(int8.times(grad.T, found).float(), grad.float().T @ weight.float()) < 0.015
+    found = int8.quantize(weight)
+    assert all(map(torch.equal, found, int8.quantize(weight.float())))
+    assert error(int8.matmul(grad.T, found).float(), grad.float().T @ weight.float()) < 0.015
 
 
 @pytest.mark.usefixtures("_either")
@@ -90,7 +90,7 @@ def test_an_outlier_channel_leaves_the_others_enough_bits() -> None:
     """Without the rotation, the error would be 0.45."""
     x = random(50, 256)
     x[:, 3] = 200.0
-    restored = int8.times(torch.eye(50), int8.rounded(x))
+    restored = int8.matmul(torch.eye(50), int8.quantize(x))
     assert error(restored[:, 64:], x[:, 64:]) < 0.07
 
 
@@ -100,9 +100,9 @@ def test_values_that_are_not_finite_stay_so_and_zeros_stay_zero(value: float) ->
     """Otherwise a diverged peer, or an overflow in fp16, would go unnoticed."""
     x, weight, grad = torch.zeros(3, 8, 64).unbind()
     weight = random(64, 64)
-    assert not any(each.any() for each in three_products(x, weight, grad))
+    assert not any(each.any() for each in three_matmuls(x, weight, grad))
     x[2, 5] = grad[2, 5] = value
-    assert not any(each.isfinite().all() for each in three_products(x, weight, grad))
+    assert not any(each.isfinite().all() for each in three_matmuls(x, weight, grad))
 
 
 def saturating(a: Tensor, b: Tensor) -> Tensor:
@@ -127,5 +127,5 @@ def test_a_cpu_on_which_torch_saturates_uses_our_product(monkeypatch: pytest.Mon
 def test_autocast_does_not_make_plain_rounding_overflow() -> None:
     x = torch.randn(200, 48, generator=torch.Generator().manual_seed(0))  # the native kernel does not take this width
     with torch.autocast("cpu", torch.bfloat16):
-        found = int8.rounded(x)
-    assert (found.values.int() - int8.rounded(x).values).abs().max() <= 2
+        found = int8.quantize(x)
+    assert (found.values.int() - int8.quantize(x).values).abs().max() <= 2

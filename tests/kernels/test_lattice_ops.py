@@ -83,7 +83,7 @@ def test_c_gives_the_same_bits_as_torch(
     numel: int, change: Callable[[Tensor], object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     in_c = whole_round(numel, change)
-    monkeypatch.setattr(lattice_ops, "_PIECE", 512)
+    monkeypatch.setattr(lattice_ops, "_CHUNK", 512)
     in_threads = whole_round(numel, change)
     monkeypatch.setattr(lattice_ops, "_library", lambda: None)
     in_torch = whole_round(numel, change)

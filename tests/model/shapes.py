@@ -11,7 +11,7 @@ from model.architectures.initial_weights import initialise
 from model.architectures.layers.frozen_matrix import FrozenMatrix
 from model.architectures.lora import adapters_of
 from model.architectures.transformer import Stage, Transformer
-from model.formats.published_nf4 import nf4_codes, nf4_scales
+from model.formats.pretrained_nf4 import nf4_codes, nf4_scales
 from protocol.run.manifest import ModelSpec
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from model.training.savings import Savings
+from model.training.memory_optimizations import MemoryOptimizations
 from node.pipeline.memory import StageEstimate
 from node.pipeline.passes.worker import StageWorker
 from protocol.run.records import StageMemory
@@ -50,7 +50,7 @@ def _obeying(computed: Callable[..., Any], kind: str, orders: Path) -> Callable[
 def faulty_main(orders: Path, stage: int) -> None:
     """`llm-node` with an order file, for `program` of `NodeProcess`. It has room only for this stage."""
 
-    def stage_memory(self: StageEstimate, savings: Savings) -> StageMemory:
+    def stage_memory(self: StageEstimate, optimizations: MemoryOptimizations) -> StageMemory:
         sizes = [1 if each == stage else 2 for each in self.manifest.stages]
         return StageMemory(stage_bytes=sizes, room_bytes=1, overhead_bytes=0)
 

@@ -41,7 +41,7 @@ FOR_CHATS: dict[str, Any] = {"inner.sequence_tokens": 64}
 
 
 def write_corpus(folder: Path) -> Path:
-    """Fill a folder with a few dozen text files: pieces of Python sources."""
+    """Fill a folder with a few dozen text files: chunks of Python sources."""
     folder.mkdir(parents=True, exist_ok=True)
     for module in (shlex, textwrap, inspect):
         source = inspect.getsource(module)

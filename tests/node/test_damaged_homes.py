@@ -46,7 +46,7 @@ from protocol.simulated.virtual_time import run_virtual
 from tests.bootstrap.stories import LIMIT_S, ROUND_S, STEP_S, key_of
 from tests.events import recording
 from tests.node.limits.fakes import FakeSensors
-from tests.node.peer.test_published_models import SETTINGS, published
+from tests.node.peer.test_pretrained_models import SETTINGS, published
 from tests.node.runs import TINY, with_settings, write_corpus
 from tests.node.virtual_swarm import Room, StepCompute
 from tests.protocol.samples import ORGANISER

@@ -138,7 +138,7 @@ def is_event_name(part: ast.AST) -> bool:
 
 
 def names_read_by(part: ast.AST) -> Iterator[str]:
-    """The event names that a piece of code waits for or compares with."""
+    """The event names that a chunk of code waits for or compares with."""
     match part:
         case ast.Compare(left, _, [right]) if is_event_name(left):
             yield from strings(right)

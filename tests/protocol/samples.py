@@ -177,12 +177,12 @@ def damaged(draw: st.DrawFn, data: bytes) -> bytes:
     for _ in range(draw(st.integers(1, 4))):
         start = draw(st.integers(0, len(changed)))
         end = min(len(changed), start + draw(st.sampled_from([0, 1, 1, 2, 8, 64])))
-        piece = bytes(changed[start:end])
+        chunk = bytes(changed[start:end])
         new = [
-            piece * 2,
+            chunk * 2,
             b"",
             draw(st.binary(max_size=8)),
-            bytes(len(piece)),
+            bytes(len(chunk)),
             b"\xdf" + b"\xff" * 4,
             b"\xc7\x01\x40\xc0",
         ]

@@ -37,9 +37,9 @@ class SharedUplinks(MemoryNetwork):
             view, bytes_per_s = memoryview(data).cast("B"), self.bytes_per_s(writer)
             burst_bytes = max(1, int(self._burst_s * bytes_per_s))
             for start in range(0, len(view), burst_bytes):
-                piece = view[start : start + burst_bytes]
+                chunk = view[start : start + burst_bytes]
                 async with self._uplinks[writer]:
-                    await asyncio.sleep(len(piece) / bytes_per_s)
-                await write(piece)
+                    await asyncio.sleep(len(chunk) / bytes_per_s)
+                await write(chunk)
 
         stream.write = write_slowly  # type: ignore[method-assign]

@@ -46,7 +46,7 @@ def estimate(
 ) -> None:
     """Estimate what a run needs from each peer, what it achieves, and which model size suits your volunteers."""
     overrides = run_settings(settings, lora=lora, stages=stages)
-    from bootstrap.creation.defaults import fitted_to_length, with_pace
+    from bootstrap.creation.defaults import fit_to_length, with_pace
     from bootstrap.creation.new_run import planned_run
     from bootstrap.creation.run_length import RunLength, parse_tokens
     from llm_node.cli.reports.estimate_report import estimate_lines, estimate_warnings
@@ -57,7 +57,7 @@ def estimate(
 
     length = RunLength(tokens=None if tokens is None else parse_tokens(tokens), days=days)
     draft = planned_run(model, from_scratch=from_scratch, base_bits=base_bits, overrides=overrides)
-    manifest = with_pace(fitted_to_length(length.applied_to(draft), fixed=overrides), fixed=overrides)
+    manifest = with_pace(fit_to_length(length.apply_to(draft), fixed=overrides), fixed=overrides)
     machine = this_machine(manifest) if kind == "this" else PEER_KINDS[kind]
     if tflops is not None:
         machine = replace(machine, flops=tflops * 1e12, source="given with --tflops")

@@ -322,10 +322,10 @@ def _own_run(home: Home, run: str | None, link: InvitationLink | None, *, has_pe
     from node.runtime.home import kept_manifest, load_run
     from protocol.identity import Identity
 
-    wanted = load_run(home, run)[0].run_id if run else link and link.run
+    requested = load_run(home, run)[0].run_id if run else link and link.run
     if home.identity.exists():
         for manifest in published_runs(home, Identity.load(home.identity).peer_id):
-            if wanted in (None, manifest.run_id):
+            if requested in (None, manifest.run_id):
                 return kept_manifest(home.run(manifest.run_id))
     if not has_peers:
         raise UserError(

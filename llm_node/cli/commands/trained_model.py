@@ -142,11 +142,11 @@ def _valid(text: str) -> str:
     return text.encode(errors="replace").decode()
 
 
-def _stream(pieces: Iterable[str]) -> None:
-    """Print each piece of a model's text at once, and then end the line."""
-    for piece in pieces:
+def _stream(chunks: Iterable[str]) -> None:
+    """Print each chunk of a model's text at once, and then end the line."""
+    for chunk in chunks:
         if sys.stdout.isatty():  # a tokenizer from the internet may contain sequences that control the terminal
-            piece = "".join("·" if category(char) == "Cc" and char not in "\n\t" else char for char in piece)
-        sys.stdout.write(piece)
+            chunk = "".join("·" if category(char) == "Cc" and char not in "\n\t" else char for char in chunk)
+        sys.stdout.write(chunk)
         sys.stdout.flush()
     sys.stdout.write("\n")

@@ -22,7 +22,7 @@ def forgetting_lines(answers: GeneralAnswers | None) -> list[str]:
     """The number of right answers to general questions. If many are lost, an example and a warning follow."""
     if answers is None:
         return []
-    count = f"General questions: {answers.num_right} of {len(GENERAL_QUESTIONS)} right"
+    count = f"General questions: {answers.num_correct} of {len(GENERAL_QUESTIONS)} right"
     if answers.has_timed_out and not answers.has_forgotten:
         return [
             count,

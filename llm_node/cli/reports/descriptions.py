@@ -13,7 +13,7 @@ from node.data.disk_estimate import first_download_bytes, max_disk_bytes
 from node.data.traffic_estimate import daily_traffic
 from node.limits.settings import Limits
 from node.pipeline.advice import pipeline_lines
-from node.units import count, duration, epochs_text, length_text, numbered, size, time_use_text
+from node.units import count, duration, epochs_text, format_ranges, length_text, size, time_use_text
 from protocol.run.control import Control
 from protocol.run.manifest import Manifest, SyncSpec
 from protocol.run.model_version import planned_rounds
@@ -31,7 +31,7 @@ def run_lines(manifest: Manifest, control: Control | None = None) -> list[str]:
     control = control or Control.initial(manifest)
     sync = manifest.sync
     averaging = {0: "no averaging", 1: "peers average in pairs", "all": "all peers average together"}
-    partners = averaging.get(sync.wanted_partners, f"up to {manifest.num_partners} partners each")
+    partners = averaging.get(sync.requested_partners, f"up to {manifest.num_partners} partners each")
     pipeline = pipeline_lines(manifest, flops=_EXAMPLE_FLOPS)
     download = size(first_download_bytes(manifest)) + " for each stage" * bool(pipeline)
     return [
@@ -60,13 +60,13 @@ def host_lines(manifest: Manifest, control: Control) -> list[str]:
 
 def _base_lines(manifest: Manifest) -> list[str]:
     state = manifest.initial_state
-    if manifest.kind == "custom" or not (state.published and manifest.inner.lora_rank):
+    if manifest.kind == "custom" or not (state.pretrained and manifest.inner.lora_rank):
         return []
     base = {
-        "": f"{'rounded to' if state.published.dtype == 'float32' else 'as published, in'} 16 bits (--base-bits 16)",
+        "": f"{'rounded to' if state.pretrained.dtype == 'float32' else 'as published, in'} 16 bits (--base-bits 16)",
         "init": "quantized to 4 bits (--base-bits 4)",
         "publisher": "as published, in 4 bits",
-    }[state.published.quantized_by]
+    }[state.pretrained.quantized_by]
     skipped = f"; linear layers left in 16 bits: {len(state.unquantized_layers)}" * bool(state.unquantized_layers)
     return [f"Frozen weights: {base}{skipped}"]
 
@@ -130,7 +130,7 @@ def _averaging_traffic_lines(manifest: Manifest, control: Control) -> list[str]:
     """What a peer sends and receives in the whole run, or in a day if the run can take longer."""
     sync = manifest.sync
     length = control.length(manifest)
-    run_s = _longest_run_s(manifest, control)
+    run_s = _max_run_s(manifest, control)
     estimate = partial(daily_traffic, manifest, control=control)
     span = "a day each way"
     if run_s < DAY_S:
@@ -152,7 +152,7 @@ def _averaging_traffic_lines(manifest: Manifest, control: Control) -> list[str]:
     return lines
 
 
-def _longest_run_s(manifest: Manifest, control: Control) -> float:
+def _max_run_s(manifest: Manifest, control: Control) -> float:
     """The run's length, or the time that one small CPU needs for its tokens; infinite if that is not known."""
     length = control.length(manifest)
     if length.total_s or not length.total_tokens or manifest.kind == "custom":
@@ -195,7 +195,7 @@ def summary_lines(summary: Summary) -> list[str]:
         lines.append(summary.little_change)
     elif summary.finished and summary.stages is not None:
         has_all = "; the bootstrap node has all stages" * summary.is_handed_over
-        lines.append(f"The run is complete. This machine has {numbered('stage', summary.stages)}{has_all}.")
+        lines.append(f"The run is complete. This machine has {format_ranges('stage', summary.stages)}{has_all}.")
     elif summary.finished:
         lines.append(
             "The run is complete. `llm-node generate` continues a text with the model, `llm-node export FOLDER` saves it."

@@ -24,7 +24,7 @@ from llm_node.estimate.forecast import (
 )
 from llm_node.estimate.length import (
     is_too_short,
-    least_swarm_s,
+    min_swarm_s,
     repetition_warning,
     shortness_warning,
     whole_run,
@@ -60,7 +60,7 @@ def estimate_lines(manifest: Manifest, budget: Budget, needs: PeerNeeds, result:
         ("Speed", f"{kind.flops / 1e12:.3g} TFLOPS each ({kind.source})"),
         ("Memory", _memory_text(needs)),
         *_pipeline_rows(manifest, budget, result),
-        *_savings_rows(manifest, budget, needs),
+        *_optimization_rows(manifest, budget, needs),
         *_need_rows(needs),
         *_outlook_rows(manifest, result),
         *(("Warning", text) for text in estimate_warnings(manifest, budget, needs, result)),
@@ -71,8 +71,8 @@ def estimate_lines(manifest: Manifest, budget: Budget, needs: PeerNeeds, result:
 
 def _memory_text(needs: PeerNeeds) -> str:
     text = f"{needed_gibibytes(needs.memory_bytes)} per peer, or {needed_gibibytes(needs.saving_memory_bytes)} with --save-memory"
-    usual, least = map(needed_gibibytes, (needs.main_memory_bytes, needs.least_main_memory_bytes))
-    if needs.main_memory_bytes:
+    usual, least = map(needed_gibibytes, (needs.host_bytes, needs.min_host_bytes))
+    if needs.host_bytes:
         text += f", on the GPU; and {usual} of main memory"
     if least != usual:
         text += f", or {least} with more use of the disk"
@@ -88,27 +88,27 @@ def _pipeline_rows(manifest: Manifest, budget: Budget, result: Outlook) -> list[
     return [("Stages", f"all {len(manifest.parts)} need {machines}"), ("Pipeline", speed)]
 
 
-def _savings_rows(manifest: Manifest, budget: Budget, needs: PeerNeeds) -> list[tuple[str, str]]:
+def _optimization_rows(manifest: Manifest, budget: Budget, needs: PeerNeeds) -> list[tuple[str, str]]:
     cost = needs.cost
-    if cost is None or not needs.fits or not (names := cost.savings.names()):
+    if cost is None or not needs.fits or not (names := cost.optimizations.names()):
         return []
     memory_bytes = budget.kind.memory_bytes
     text = f"with {gibibytes(memory_bytes) if memory_bytes else '--save-memory'}, a peer uses {', '.join(names)}"
     if cost.slowdown > 1:
         text += f"; a step takes {cost.slowdown:.1f} times as long (calculated, and {'' if memory_bytes else 'not '}counted below)"
     if not cost.read_bytes:
-        return [("Savings", text)]
+        return [("MemoryOptimizations", text)]
     streaming = (
-        f"{cost.savings.num_streamed_layers} of {manifest.model.num_layers} layers; a micro-batch of "
+        f"{cost.optimizations.num_streamed_layers} of {manifest.model.num_layers} layers; a micro-batch of "
         f"{cost.micro_batch_size * manifest.inner.sequence_tokens:,} tokens computes for {_two_digits(cost.computing_s)} s "
         f"and meanwhile reads {size(cost.read_bytes)}, in {_two_digits(cost.reading_s)} s from an NVMe disk with "
         f"{size(DISK_BYTES_PER_S)}/s; reading limits the speed below {size(cost.read_bytes / cost.computing_s)}/s"
     )
-    return [("Savings", text), ("Streaming", streaming)]
+    return [("MemoryOptimizations", text), ("Streaming", streaming)]
 
 
 def _need_rows(needs: PeerNeeds) -> list[tuple[str, str]]:
-    uplink = f"needs an uplink of {rate(needs.least_uplink_bytes_per_s)}"
+    uplink = f"needs an uplink of {rate(needs.min_uplink_bytes_per_s)}"
     return [
         ("Disk", f"up to {size(needs.disk_bytes)}; download at the start about {size(needs.download_bytes)}"),
         ("Traffic", f"up to {size(needs.daily_traffic_bytes)} a day each way; {uplink}"),
@@ -156,7 +156,7 @@ def estimate_warnings(manifest: Manifest, budget: Budget, needs: PeerNeeds, resu
     if not manifest.is_fine_tuning and result.tokens < FAR_TOO_LITTLE * result.suitable_tokens:
         warnings.append("the budget is far too small for this model; use a smaller one, or more peers or days")
     if is_too_short(manifest, budget):
-        needed = duration(least_swarm_s(manifest))
+        needed = duration(min_swarm_s(manifest))
         warnings.append(f"the run is too short to gain from a swarm, which needs {needed}; make it longer")
     return warnings
 
@@ -207,7 +207,7 @@ def short_estimate_lines(manifest: Manifest) -> list[str]:
     trained = "these " if manifest.sync.total_tokens else "up to "
     trained += f"{count(result.tokens)} tokens in {_days(budget)}"
     return [
-        f"Each of {budget.num_peers} peers needs about {memory} and an uplink of {rate(needs.least_uplink_bytes_per_s)}",
+        f"Each of {budget.num_peers} peers needs about {memory} and an uplink of {rate(needs.min_uplink_bytes_per_s)}",
         f"{budget.num_peers} small CPUs may train {trained}; see `llm-node estimate --help`",
         *filter(None, [shortness_warning(manifest, budget)]),
     ]

@@ -55,7 +55,7 @@ def evaluation_document(
 def _general_entry(answers: GeneralAnswers) -> dict[str, Any]:
     return {
         "asked": len(GENERAL_QUESTIONS),
-        "right": answers.num_right,
+        "right": answers.num_correct,
         "has_forgotten": answers.has_forgotten,
         "examples": [{"question": each.prompt, "start": each.before, "trained": each.after} for each in answers.lost],
     }

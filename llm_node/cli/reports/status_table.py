@@ -22,7 +22,7 @@ from node.status.document import (
     SwarmStatus,
     display_name,
 )
-from node.units import count, duration, epochs_done_text, gibibytes, loss_text, numbered, size, speed_text
+from node.units import count, duration, epochs_done_text, format_ranges, gibibytes, loss_text, size, speed_text
 
 _MAX_ROWS = 20
 _NAME_CHARS = 18
@@ -118,7 +118,7 @@ def _pipeline_lines(pipeline: PipelineStatus, stages: list[StageStatus]) -> list
     """What each machine holds, and the bottleneck or the missing stages."""
     table = Table("machine", "holds", "layers", "memory", box=None, pad_edge=False, header_style="dim")
     for machine in pipeline.machines:
-        holds = numbered("stage", machine.stages) + f"; {numbered('loading stage', machine.loading)}" * bool(
+        holds = format_ranges("stage", machine.stages) + f"; {format_ranges('loading stage', machine.loading)}" * bool(
             machine.loading
         )
         memory = f"{gibibytes(machine.used_bytes)} of {gibibytes(machine.room_bytes)}" if machine.room_bytes else "–"

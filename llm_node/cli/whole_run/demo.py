@@ -32,9 +32,9 @@ from protocol.errors import UserError
 from protocol.identity import Identity
 
 MODEL = "1m"
-LEAST_TOKENS = 300_000
+MIN_TOKENS = 300_000
 """Enough for the three skills. A slow or busy machine takes longer for them, and learns as much."""
-LEAST_S = 60.0
+MIN_DURATION_S = 60.0
 """The peers need about a dozen rounds to combine their skills, so a fast machine trains more tokens."""
 LISTEN = "/ip4/127.0.0.1/tcp/0"
 MARKER = ".llm-node-demo"
@@ -93,7 +93,7 @@ def suitable_tokens(num_peers: int) -> int:
     planned = planned_run(MODEL)
     core_flops = measure_speed(torch.device("cpu"), planned).flops / num_cores()
     peer_tokens_per_s = core_flops / (FLOPS_PER_WEIGHT * planned.num_parameters)
-    return max(LEAST_TOKENS, int(round(LEAST_S * peer_tokens_per_s * min(num_peers, num_cores()), -4)))
+    return max(MIN_TOKENS, int(round(MIN_DURATION_S * peer_tokens_per_s * min(num_peers, num_cores()), -4)))
 
 
 def _write_data(folder: Path, skills: list[Skill]) -> None:

@@ -43,8 +43,8 @@ def score_skills(start: TrainedModel, trained: TrainedModel, skills: Sequence[Sk
             prompt = template.prompt([{"role": "user", "content": question}]) or ""
             return model.answer(model.tokenizer.encode_conversations([prompt])[0][0], _SAMPLING)
 
-        def num_right(model: TrainedModel, skill: Skill) -> int:
-            return sum(is_right(ask(model, question), expected) for question, expected in skill.test.items())
+        def num_correct(model: TrainedModel, skill: Skill) -> int:
+            return sum(is_correct(ask(model, question), expected) for question, expected in skill.test.items())
 
         def shown(skill: Skill) -> list[ShownAnswer]:
             return [
@@ -53,16 +53,18 @@ def score_skills(start: TrainedModel, trained: TrainedModel, skills: Sequence[Sk
             ]
 
         return [
-            SkillScore(skill.name, len(skill.test), num_right(start, skill), num_right(trained, skill), shown(skill))
+            SkillScore(
+                skill.name, len(skill.test), num_correct(start, skill), num_correct(trained, skill), shown(skill)
+            )
             for skill in skills
         ]
 
 
-def is_right(pieces: Iterable[str], expected: str) -> bool:
-    """Whether the pieces give exactly this text. To save time, none is read after a wrong one."""
+def is_correct(chunks: Iterable[str], expected: str) -> bool:
+    """Whether the chunks give exactly this text. To save time, none is read after a wrong one."""
     text = ""
-    for piece in pieces:
-        text += piece
+    for chunk in chunks:
+        text += chunk
         if not expected.startswith(text):
             return False
     return text == expected

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 NUM_TEST_QUESTIONS = 50
 """For each skill."""
-_MOST_QUESTIONS = 2000
+_MAX_QUESTIONS = 2000
 _SMALL_NUMBERS = (
     *("zero", "one", "two", "three", "four", "five", "six", "seven", "eight", "nine", "ten", "eleven", "twelve"),
     *("thirteen", "fourteen", "fifteen", "sixteen", "seventeen", "eighteen", "nineteen"),
@@ -68,5 +68,5 @@ def write_conversations(file: Path, answers: Iterable[Mapping[str, str]]) -> Non
 
 
 def _split(name: str, answers: dict[str, str]) -> Skill:
-    pairs = random.Random(0).sample([*answers.items()], min(len(answers), _MOST_QUESTIONS))
+    pairs = random.Random(0).sample([*answers.items()], min(len(answers), _MAX_QUESTIONS))
     return Skill(name, train=dict(pairs[NUM_TEST_QUESTIONS:]), test=dict(pairs[:NUM_TEST_QUESTIONS]))

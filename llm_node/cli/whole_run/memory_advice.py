@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from bootstrap.creation.new_run import Drafts
-from llm_node.estimate.forecast import ADAPTERS_REMEDY, speed_with_savings
+from llm_node.estimate.forecast import ADAPTERS_REMEDY, expected_speed
 from node.choose_devices import memory_problem
 from node.peer.memory_budget import when_idle
 from node.peer.options import PeerOptions
@@ -42,7 +42,7 @@ def _offers(drafts: Drafts, options: PeerOptions) -> Iterator[str]:
         if memory_problem(adapters, options=options) is None:
             yield f"To train only adapters, run `llm-node ... --lora {LORA_RANK}`"
             if (memory := when_idle(estimate(adapters))).problem() is None:  # otherwise other devices would train
-                yield f"  Expected speed: {speed_text(speed_with_savings(memory, flops=flops()))} tokens/s on this machine alone"
+                yield f"  Expected speed: {speed_text(expected_speed(memory, flops=flops()))} tokens/s on this machine alone"
     with contextlib.suppress(ValueError):  # this run cannot have stages
         if (split := suitable_split(drafts, machine)).problem() is None:
             yield offered_command(split)

@@ -227,12 +227,12 @@ def run_training(
 ) -> None:
     """Do all that `llm-node train` does. Without `output`, the model's folder is named after the run."""
     usable_device(peer.device)
-    wanted = output or Path(f"{request.name}-model")
-    folder_for_run(wanted, None, may_rename=output is None)  # preparing the data can take hours
+    requested = output or Path(f"{request.name}-model")
+    folder_for_run(requested, None, may_rename=output is None)  # preparing the data can take hours
     check = functools.partial(check_memory, options=replace(peer, is_organisers_own=True))
     run = LocalRun(home, request, hosting=hosting, if_changed=if_changed, check_draft=check)
     run.say(*run.report, "")
-    folder = folder_for_run(wanted, run.manifest.run_id, may_rename=output is None)
+    folder = folder_for_run(requested, run.manifest.run_id, may_rename=output is None)
     home_bytes = 0 if has_trained(home, run.manifest) else checkpoints_bytes(run.manifest)
     check_room(folder, 4 * run.manifest.num_parameters, home=home.root, home_bytes=home_bytes)
     summary = None

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from model.architectures.activation_memory import ATTENTION_BLOCK
-from model.architectures.layers.precision import product_dtype
+from model.architectures.layers.precision import matmul_dtype
 from model.architectures.layers.prefix_tree import PrefixTree
 
 _ALIGNMENT = 32
@@ -52,7 +52,7 @@ def attention_mask(hidden: Tensor, *, positions: Tensor | None, window: int, num
     last = keys[None, num_cached:num_keys]
     num_earlier = last if positions is None else positions
     first = last - (num_earlier.clamp(max=window - 1) if has_window else num_earlier)
-    bias = hidden.new_zeros((len(first), num_tokens, len(keys)), dtype=product_dtype(hidden))
+    bias = hidden.new_zeros((len(first), num_tokens, len(keys)), dtype=matmul_dtype(hidden))
     bias.masked_fill_(keys < first[..., None], -math.inf)
     bias.masked_fill_(keys > last[..., None], -math.inf)
     # The first query of a block has its earliest key.
@@ -67,7 +67,7 @@ def tree_mask(hidden: Tensor, tree: PrefixTree, *, window: int) -> AttentionMask
     is_visible = (keys <= keys[:, None]) & (keys[:, None] < tree.ends)
     if window:
         is_visible &= tree.positions[:, None] - tree.positions < window
-    bias = hidden.new_zeros(is_visible.shape, dtype=product_dtype(hidden)).masked_fill_(~is_visible, -math.inf)
+    bias = hidden.new_zeros(is_visible.shape, dtype=matmul_dtype(hidden)).masked_fill_(~is_visible, -math.inf)
     block_keys: list[slice | Tensor] = [slice(0, ATTENTION_BLOCK)]
     for start in range(ATTENTION_BLOCK, len(keys), ATTENTION_BLOCK):
         # The earlier keys of a block are ancestors of its first query. Masked ones fill them up to an aligned number.
@@ -91,5 +91,5 @@ def batch_mask(hidden: Tensor, *, texts: Tensor, positions: Tensor, window: int)
     if window:
         is_visible &= distances < window
     shape = len(is_visible), _ALIGNMENT * math.ceil(len(texts) / _ALIGNMENT)
-    bias = hidden.new_zeros(shape, dtype=product_dtype(hidden))[:, : len(texts)]
+    bias = hidden.new_zeros(shape, dtype=matmul_dtype(hidden))[:, : len(texts)]
     return AttentionMask(bias.masked_fill_(~is_visible, -math.inf)[None, None], ())

@@ -23,15 +23,15 @@ class _HeapLimit:
     """All threads use one object, because they share one heap."""
 
     def __init__(self) -> None:
-        self._least_bytes = math.inf
+        self._min_bytes = math.inf
         """The least memory that this process has had after a layer, since the heap was last trimmed."""
 
     def enforce(self) -> None:
         used_bytes = anonymous_bytes()
-        self._least_bytes = min(self._least_bytes, used_bytes)
-        if used_bytes > self._least_bytes + MAX_GROWTH_BYTES:
+        self._min_bytes = min(self._min_bytes, used_bytes)
+        if used_bytes > self._min_bytes + MAX_GROWTH_BYTES:
             trim_heap()
-            self._least_bytes = math.inf
+            self._min_bytes = math.inf
 
 
 HEAP_LIMIT = _HeapLimit()
@@ -56,7 +56,7 @@ def reserve_activations(hidden: torch.Tensor) -> bool:
     return fits
 
 
-def checkpointed(compute: Callable[..., Any], *arguments: Any) -> Any:
+def run_checkpointed(compute: Callable[..., Any], *arguments: Any) -> Any:
     """Call `compute`, and let the backward pass call it again. It must use no random numbers."""
 
     def in_both_passes(*inputs: Any) -> Any:

@@ -13,9 +13,9 @@ import torch
 from torch import Tensor, nn
 
 from kernels import int8
-from kernels.int8 import Rounded
-from model.architectures.layers.frozen_matrix import frozen_product
-from model.architectures.layers.precision import product_dtype
+from kernels.int8 import Int8Matrix
+from model.architectures.layers.frozen_matrix import frozen_matmul
+from model.architectures.layers.precision import matmul_dtype
 
 
 class Linear(nn.Linear):
@@ -28,24 +28,24 @@ class Linear(nn.Linear):
         if not self.weight.is_meta:
             super().reset_parameters()
 
-    def round_input(self, input: Tensor) -> Rounded | None:
+    def round_input(self, input: Tensor) -> Int8Matrix | None:
         """The input in int8, if this layer uses that. Layers with the same input can share it."""
-        return int8.rounded(input.detach().flatten(0, -2)) if self.uses_int8 else None
+        return int8.quantize(input.detach().flatten(0, -2)) if self.uses_int8 else None
 
-    def forward(self, input: Tensor, rounded: Rounded | None = None) -> Tensor:
-        """Transform `input` [..., in_features]. `rounded` is the result of `round_input`, if that is known."""
+    def forward(self, input: Tensor, rounded: Int8Matrix | None = None) -> Tensor:
+        """Transform `input` [..., in_features]. `quantize` is the result of `round_input`, if that is known."""
         if self.uses_int8:
-            product = self._int8_product(input, rounded)
+            product = self._int8_matmul(input, rounded)
         elif self.weight.requires_grad or self.weight.dtype == input.dtype:
             return super().forward(input)
         else:
-            product = frozen_product(input, self.weight)
+            product = frozen_matmul(input, self.weight)
         return product if self.bias is None else product + self.bias.to(product.dtype)
 
-    def _int8_product(self, input: Tensor, rounded: Rounded | None) -> Tensor:
+    def _int8_matmul(self, input: Tensor, rounded: Int8Matrix | None) -> Tensor:
         rounded = rounded or self.round_input(input)
         assert rounded is not None
-        rows: Tensor = _Int8Product.apply(input.flatten(0, -2), *rounded, self.weight)  # type: ignore[no-untyped-call]
+        rows: Tensor = _Int8Matmul.apply(input.flatten(0, -2), *rounded, self.weight)  # type: ignore[no-untyped-call]
         return rows.view(*input.shape[:-1], self.out_features)
 
 
@@ -56,17 +56,17 @@ def set_int8(model: nn.Module, *, enabled: bool) -> None:
             module.uses_int8 = enabled
 
 
-class _Int8Product(torch.autograd.Function):
+class _Int8Matmul(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, input: Tensor, values: Tensor, scales: Tensor, weight: Tensor) -> Tensor:
         is_weight_trained = ctx.needs_input_grad[3]
         ctx.save_for_backward(values if is_weight_trained else None, scales, weight)
-        return int8.times_transposed(Rounded(values, scales), int8.rounded(weight), dtype=product_dtype(input))
+        return int8.matmul_transposed(Int8Matrix(values, scales), int8.quantize(weight), dtype=matmul_dtype(input))
 
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
         values, scales, weight = ctx.saved_tensors
         grad = grads[0].contiguous()
-        of_input = int8.times(grad, int8.rounded(weight)) if ctx.needs_input_grad[0] else None
-        of_weight = int8.times(grad.T, Rounded(values, scales)) if ctx.needs_input_grad[3] else None
+        of_input = int8.matmul(grad, int8.quantize(weight)) if ctx.needs_input_grad[0] else None
+        of_weight = int8.matmul(grad.T, Int8Matrix(values, scales)) if ctx.needs_input_grad[3] else None
         return of_input, None, None, of_weight

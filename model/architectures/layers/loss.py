@@ -18,12 +18,12 @@ from torch import Tensor
 
 from model.architectures.activation_memory import chunk_positions
 from model.architectures.compiling import LayerCompiler
-from model.architectures.layers.frozen_matrix import times, times_transposed
-from model.architectures.layers.precision import product_dtype
+from model.architectures.layers.frozen_matrix import matmul, matmul_transposed
+from model.architectures.layers.precision import matmul_dtype
 
 _CHUNK_ROWS = 1024
 """Rows of a 16-bit gradient that a CPU converts to fp32 at once. With 8192, it takes a quarter longer."""
-_GPU_PIECE_ROWS = 8192
+_GPU_BLOCK_ROWS = 8192
 _FP16_SHRINK = 256.0
 """The weight's gradient is a sum over a whole chunk, which could exceed the range of fp16."""
 
@@ -31,8 +31,8 @@ _FP16_SHRINK = 256.0
 def head_logits(hidden: Tensor, weight: Tensor, *, cap: float = 0.0) -> Tensor:
     """The logits [..., V] of a few positions' `hidden` [..., W], in fp32 and in main memory. See `head_loss` for the arguments."""
     rows = hidden.to(weight.device, torch.float32).reshape(-1, hidden.shape[-1])
-    dtype = product_dtype(rows)
-    logits = _logits(rows.to(dtype), _pieces(weight, dtype)).float().cpu().reshape(*hidden.shape[:-1], -1)
+    dtype = matmul_dtype(rows)
+    logits = _logits(rows.to(dtype), _row_blocks(weight, dtype)).float().cpu().reshape(*hidden.shape[:-1], -1)
     return cap * torch.tanh(logits / cap) if cap else logits
 
 
@@ -43,7 +43,7 @@ def head_loss(
 
     Args:
         hidden: [N, W].
-        weight: [V, W], fp32 or 16 bits. A frozen one may be in main memory, and is then copied to the GPU in pieces.
+        weight: [V, W], fp32 or 16 bits. A frozen one may be in main memory, and is then copied to the GPU in blocks.
         targets: int64 [N]. Negative ones do not count, and at least one must not be negative.
         cap: if it is not 0, each logit x becomes cap · tanh(x / cap), as in Gemma.
 
@@ -70,22 +70,24 @@ class _ChunkedLoss(torch.autograd.Function):
         grad_hidden = torch.empty_like(hidden) if ctx.needs_input_grad[0] else None
         grad_weight = torch.zeros_like(weight, dtype=torch.float32) if ctx.needs_input_grad[1] else None
         total = torch.zeros((), dtype=torch.float32, device=hidden.device)
-        dtype = product_dtype(hidden)
+        dtype = matmul_dtype(hidden)
         size = chunk_positions(len(weight), is_cpu=hidden.is_cpu, is_training=any(ctx.needs_input_grad))
-        pieces = _pieces(weight.to(dtype) if weight.dtype == torch.float32 else weight, dtype)
+        blocks = _row_blocks(weight.to(dtype) if weight.dtype == torch.float32 else weight, dtype)
         with torch.autocast(hidden.device.type, enabled=False):  # it would convert the weight again for every chunk
             for start in range(0, len(hidden), size):
                 chunk = slice(start, start + size)
                 rows = hidden[chunk].to(dtype)
                 if cap:
-                    loss, grad_logits = compiler.call(_capped, _logits(rows, pieces), targets[chunk, None], cap)
+                    loss, grad_logits = compiler.call(
+                        _softcapped_loss, _logits(rows, blocks), targets[chunk, None], cap
+                    )
                 else:
-                    loss, grad_logits = compiler.call(_loss_and_gradient, _logits(rows, pieces), targets[chunk, None])
+                    loss, grad_logits = compiler.call(_loss_and_gradient, _logits(rows, blocks), targets[chunk, None])
                 total += loss
                 if grad_hidden is not None:
-                    grad_hidden[chunk] = _times_pieces(grad_logits, pieces)
+                    grad_hidden[chunk] = _matmul_blocks(grad_logits, blocks)
                 if grad_weight is not None:
-                    _add_product(grad_weight, grad_logits.t(), rows)
+                    _add_matmul(grad_weight, grad_logits.t(), rows)
                 del grad_logits  # before the next chunk needs as much memory
         ctx.save_for_backward(grad_hidden, None if grad_weight is None else grad_weight.to(weight.dtype))
         ctx.num_positions = (targets >= 0).sum()
@@ -99,19 +101,19 @@ class _ChunkedLoss(torch.autograd.Function):
         return *(None if each is None else each.mul_(scale) for each in ctx.saved_tensors), None, None, None
 
 
-def _pieces(weight: Tensor, dtype: torch.dtype) -> Sequence[Tensor]:
+def _row_blocks(weight: Tensor, dtype: torch.dtype) -> Sequence[Tensor]:
     """A GPU has no room to convert a whole 16-bit head. frozen_matrix.py itself splits one that is in main memory."""
-    return [weight] if weight.is_cpu or weight.dtype == dtype else torch.split(weight, _GPU_PIECE_ROWS)
+    return [weight] if weight.is_cpu or weight.dtype == dtype else torch.split(weight, _GPU_BLOCK_ROWS)
 
 
-def _times_pieces(grad_logits: Tensor, pieces: Sequence[Tensor]) -> Tensor:
-    """[N, V] times the head's weight [V, W], whose consecutive rows are `pieces`."""
-    parts = torch.split(grad_logits, [len(piece) for piece in pieces], dim=1)
-    products = (times(part, piece) for part, piece in zip(parts, pieces, strict=True))
+def _matmul_blocks(grad_logits: Tensor, blocks: Sequence[Tensor]) -> Tensor:
+    """[N, V] times the head's weight [V, W], whose consecutive rows are `blocks`."""
+    parts = torch.split(grad_logits, [len(block) for block in blocks], dim=1)
+    products = (matmul(part, block) for part, block in zip(parts, blocks, strict=True))
     return functools.reduce(lambda total, product: total.float().add_(product), products)
 
 
-def _add_product(total: Tensor, left: Tensor, right: Tensor) -> None:
+def _add_matmul(total: Tensor, left: Tensor, right: Tensor) -> None:
     """Add `left @ right` to the fp32 matrix `total`."""
     if left.dtype == torch.float32:
         total.addmm_(left, right)
@@ -123,9 +125,9 @@ def _add_product(total: Tensor, left: Tensor, right: Tensor) -> None:
         some.add_(part @ right, alpha=shrink)
 
 
-def _logits(rows: Tensor, pieces: Sequence[Tensor]) -> Tensor:
-    """Logits [N, V] of hidden states [N, W], in their dtype. `pieces` are consecutive rows of the head's weight."""
-    products = [times_transposed(rows, piece) for piece in pieces]
+def _logits(rows: Tensor, blocks: Sequence[Tensor]) -> Tensor:
+    """Logits [N, V] of hidden states [N, W], in their dtype. `blocks` are consecutive rows of the head's weight."""
+    products = [matmul_transposed(rows, block) for block in blocks]
     return products[0] if len(products) == 1 else torch.cat(products, dim=1)
 
 
@@ -143,7 +145,7 @@ def _loss_and_gradient(logits: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]
     return loss, logits.copy_(probabilities).scatter_(1, targets, of_targets).mul_(is_counted)
 
 
-def _capped(logits: Tensor, targets: Tensor, cap: float) -> tuple[Tensor, Tensor]:
+def _softcapped_loss(logits: Tensor, targets: Tensor, cap: float) -> tuple[Tensor, Tensor]:
     """Like `_loss_and_gradient`, for the logits cap · tanh(logits / cap)."""
     squashed = torch.tanh(logits.float() / cap)
     loss, gradient = _loss_and_gradient(cap * squashed, targets)

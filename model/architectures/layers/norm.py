@@ -6,7 +6,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from model.architectures.layers.precision import product_dtype
+from model.architectures.layers.precision import matmul_dtype
 
 
 class RMSNorm(nn.Module):
@@ -20,4 +20,4 @@ class RMSNorm(nn.Module):
     def forward(self, hidden: Tensor) -> Tensor:
         """Normalise `hidden` [..., width]. The result has the dtype that the following matrix products need."""
         weight = self.weight.to(hidden.dtype)  # the fast kernel needs equal dtypes
-        return F.rms_norm(hidden, weight.shape, weight, self._eps).to(product_dtype(hidden))
+        return F.rms_norm(hidden, weight.shape, weight, self._eps).to(matmul_dtype(hidden))

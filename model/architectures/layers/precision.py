@@ -35,7 +35,7 @@ class Precision:
 FP32 = Precision()
 
 
-def product_dtype(hidden: Tensor) -> torch.dtype:
+def matmul_dtype(hidden: Tensor) -> torch.dtype:
     """The dtype in which matrix products with `hidden` are computed."""
     device = hidden.device.type
     is_cast = device != "meta" and torch.is_autocast_enabled(device)

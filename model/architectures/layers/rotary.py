@@ -33,14 +33,14 @@ def rotary_tables(config: ModelSpec) -> RotaryTables:
     second. The first half of the sine table is negated, so that `rotate` needs no other sign.
     """
     exponents = torch.arange(0, config.head_dim, 2, dtype=torch.float32, device="cpu") / config.head_dim
-    inverse = stretched(1.0 / (config.rope_theta**exponents), config.rope_factor)
+    inverse = scale_frequencies(1.0 / (config.rope_theta**exponents), config.rope_factor)
     positions = torch.arange(config.max_sequence_tokens, dtype=torch.float32, device="cpu")
     angles = torch.outer(positions, inverse)[:, None, :]
     cos, sin = angles.cos(), angles.sin()
     return RotaryTables(torch.cat((cos, cos), dim=-1), torch.cat((-sin, sin), dim=-1))
 
 
-def stretched(inverse: Tensor, factor: float) -> Tensor:
+def scale_frequencies(inverse: Tensor, factor: float) -> Tensor:
     """Llama 3.1's rotary angles per token for contexts beyond 8192 tokens.
 
     Angles with a period of more than 8192 tokens are divided by `factor`. Those with a period below 2048 stay as they

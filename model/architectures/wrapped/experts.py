@@ -12,8 +12,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from model.architectures.layers.frozen_matrix import frozen_product
-from model.architectures.layers.precision import product_dtype
+from model.architectures.layers.frozen_matrix import frozen_matmul
+from model.architectures.layers.precision import matmul_dtype
 
 
 def has_experts(module: nn.Module) -> bool:
@@ -25,13 +25,13 @@ def forward_of_experts(experts: Any, /, *arguments: Tensor, **named: Tensor) -> 
     """Replaces the forward pass of a module that `has_experts`."""
     weight = experts.down_proj
     hidden = arguments[0] if arguments else named["hidden_states"]
-    avoids_bf16 = weight.dtype == torch.bfloat16 and product_dtype(hidden) != torch.bfloat16
+    avoids_bf16 = weight.dtype == torch.bfloat16 and matmul_dtype(hidden) != torch.bfloat16
     if (weight.is_cpu or avoids_bf16) and not weight.requires_grad:
-        return _mixed(experts, *arguments, **named)
+        return _mix_experts(experts, *arguments, **named)
     return type(experts).forward(experts, *arguments, **named)
 
 
-def _mixed(experts: Any, hidden_states: Tensor, top_k_index: Tensor, top_k_weights: Tensor) -> Tensor:
+def _mix_experts(experts: Any, hidden_states: Tensor, top_k_index: Tensor, top_k_weights: Tensor) -> Tensor:
     """The weighted sum [N, W] of the outputs of each token's experts [N, K]."""
     mixed = torch.zeros_like(hidden_states)
     for number in sorted({*top_k_index.flatten().tolist()}):
@@ -44,7 +44,7 @@ def _mixed(experts: Any, hidden_states: Tensor, top_k_index: Tensor, top_k_weigh
 def _output(experts: Any, number: int, hidden: Tensor) -> Tensor:
     def project(name: str, input: Tensor) -> Tensor:
         weight = getattr(experts, name)[number]
-        product = frozen_product(input, weight.T if experts.is_transposed else weight)
+        product = frozen_matmul(input, weight.T if experts.is_transposed else weight)
         return product + getattr(experts, f"{name}_bias")[number] if experts.has_bias else product
 
     name, activation = ("gate_up_proj", experts._apply_gate) if experts.has_gate else ("up_proj", experts.act_fn)

@@ -151,7 +151,7 @@ def build_network(settings: Mapping[str, Any], *, plain_layers: Collection[str] 
     module.set_submodule(name_of(head, module), Head(head))
     for part in module.modules():
         if isinstance(part, nn.Embedding):
-            part.register_forward_hook(_in_32_bits)
+            part.register_forward_hook(_to_fp32)
     return Network(module, _replace_linear_layers(module, plain_layers))
 
 
@@ -187,7 +187,7 @@ def set_tensor(module: nn.Module, name: str, tensor: Tensor) -> None:
     setattr(module.get_submodule(owner), own_name, tensor)
 
 
-def _in_32_bits(embedding: nn.Module, inputs: object, output: object) -> object:
+def _to_fp32(embedding: nn.Module, inputs: object, output: object) -> object:
     return output.float() if isinstance(output, Tensor) else output  # frozen weights may have 16 bits
 
 

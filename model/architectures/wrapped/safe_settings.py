@@ -26,17 +26,17 @@ def without_code(document: dict[str, Any], *, is_private: bool = False) -> dict[
         is_private: also remove the paths that `transformers` has noted when it saved the model.
     """
 
-    def cleaned(value: Any, depth: int) -> Any:
+    def clean(value: Any, depth: int) -> Any:
         if depth > _MAX_DEPTH:
             return None
         if isinstance(value, list | tuple):
-            return type(value)(cleaned(each, depth + 1) for each in value)
+            return type(value)(clean(each, depth + 1) for each in value)
         if not isinstance(value, dict):
             return value
-        items = ((key, cleaned(each, depth + 1)) for key, each in value.items())
+        items = ((key, clean(each, depth + 1)) for key, each in value.items())
         return {key: each for key, each in items if not _is_unwanted(str(key), each, is_private=is_private)}
 
-    return dict(cleaned(document, 0))
+    return dict(clean(document, 0))
 
 
 def _is_unwanted(key: str, value: object, *, is_private: bool) -> bool:

@@ -58,7 +58,7 @@ def examine(settings: Mapping[str, Any]) -> Findings:
     weights = _set_small_weights(module)
     original_weights = weights.clone()
     ids = ids[:, : int(shape["max_sequence_tokens"])]
-    with quiet_and_offline(), _CheapProducts(weights):
+    with quiet_and_offline(), _CheapMatmuls(weights):
         _check_is_causal(module, ids[:, :_ALL_TOKENS])
         has_cache = _has_cache(module, ids[:, :_ALL_TOKENS])
         keeps_apart = _keeps_apart(module, ids[:, :_ALL_TOKENS])
@@ -131,7 +131,7 @@ def _set_small_weights(module: nn.Module) -> Tensor:
     return values
 
 
-class _CheapProducts(TorchDispatchMode):
+class _CheapMatmuls(TorchDispatchMode):
     """Replaces `input @ weight` by some columns of the input. Autograd still saves what the real product needs."""
 
     def __init__(self, weights: Tensor) -> None:
@@ -166,7 +166,7 @@ def _layers_with_read_weights(module: Any, ids: Tensor) -> tuple[str, ...]:
 
     for layer in names:
         layer.__class__ = Watched
-    with quiet_and_offline(), _CheapProducts(weights):
+    with quiet_and_offline(), _CheapMatmuls(weights):
         run_network(module, ids)
     return tuple(sorted(found))
 

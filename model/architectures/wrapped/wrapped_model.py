@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from model.architectures.compiling import LayerCompiler
-from model.architectures.layers.checkpointing import checkpointed, reserve_activations
+from model.architectures.layers.checkpointing import reserve_activations, run_checkpointed
 from model.architectures.layers.loss import head_logits, head_loss
 from model.architectures.wrapped.experts import forward_of_experts, has_experts
 from model.architectures.wrapped.network import (
@@ -194,4 +194,4 @@ def _compute(layer: nn.Module, arguments: tuple[Any, ...], options: dict[str, An
 
 def _compute_checkpointed(layer: nn.Module, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
     compute = functools.partial(type(layer).forward, layer, **options)
-    return checkpointed(compute, *arguments)
+    return run_checkpointed(compute, *arguments)

@@ -15,7 +15,7 @@ from model.data.reading.conversations import CONVERSATION_COLUMNS, conversation_
 from model.data.reading.labels import LABEL_KEYS
 from model.data.reading.messages import as_message_list
 from model.data.reading.options import ReadOptions, comparable
-from model.data.reading.report import UnusableFileError, quoted
+from model.data.reading.report import UnusableFileError, quote_name
 
 Row = tuple[int, Any]
 """The line or number of a record, and the record."""
@@ -72,9 +72,9 @@ def choose_columns(records: list[dict[str, Any]], *, reading: ReadOptions, is_na
         UnusableFileError: a column is missing, or several could be meant.
     """
     columns = list(dict.fromkeys(column for record in records for column in record))
-    spellings = {_typed(column).lower(): column for column in columns}
+    spellings = {_as_argument(column).lower(): column for column in columns}
     names = [reading.answer_column, *reading.prompt_columns] if reading.answer_column else []
-    found = [name if name in columns else spellings.get(_typed(name).lower(), "") for name in names]
+    found = [name if name in columns else spellings.get(_as_argument(name).lower(), "") for name in names]
     if found and all(found):
         return ChosenColumns(found[0], tuple(found[1:]), is_given=True)
     if not any(found) and (not records or any(map(conversation_columns, records))):
@@ -83,11 +83,13 @@ def choose_columns(records: list[dict[str, Any]], *, reading: ReadOptions, is_na
     if not any(found) and (column := _text_column(candidates, records, is_named=is_named)):
         return ChosenColumns(column)
     if names:
-        raise UnusableFileError(f"no column {quoted(names[found.index('')])}; name one of {listed(columns)}")
+        raise UnusableFileError(
+            f"no column {quote_name(names[found.index('')])}; name one of {format_columns(columns)}"
+        )
     raise UnusableFileError(_advice(columns, candidates, records))
 
 
-def _typed(column: str) -> str:
+def _as_argument(column: str) -> str:
     """A name as it is written in a command: without line breaks, and without characters that could end its quoting."""
     return " ".join("".join(char if char.isprintable() and char not in "`'\\" else " " for char in column).split())
 
@@ -144,19 +146,19 @@ def _advice(columns: list[str], candidates: list[str], records: list[dict[str, A
         return "a column has no name; the first row must have the names of all columns"
     if len(candidates) < 2:
         candidates = [column for column in columns if column in candidates or sizes[column]]
-    candidates = [column for column in candidates if _typed(column)]
+    candidates = [column for column in candidates if _as_argument(column)]
     chats = [column for column in candidates if _has_messages(column, records)]
     if not candidates or not (sizes or chats):
-        return f"no column holds text or conversations (columns: {listed(columns)})"
+        return f"no column holds text or conversations (columns: {format_columns(columns)})"
     if chats or len(candidates) == 1:
         column = (chats or candidates)[0]
-        command = f"`llm-node ... --answer-column {shlex.quote(_typed(column))}`"
-        return f"the columns are not clear; to train only {quoted(column)}, run {command} (columns: {listed(columns)})"
+        command = f"`llm-node ... --answer-column {shlex.quote(_as_argument(column))}`"
+        return f"the columns are not clear; to train only {quote_name(column)}, run {command} (columns: {format_columns(columns)})"
     prompt, answer = _likely_pair(candidates, sizes)
-    options = shlex.join(["--prompt-column", _typed(prompt), "--answer-column", _typed(answer)])
+    options = shlex.join(["--prompt-column", _as_argument(prompt), "--answer-column", _as_argument(answer)])
     return (
-        f"the columns are not clear; if {quoted(prompt)} is the prompt and {quoted(answer)} is the answer, run "
-        f"`llm-node ... {options}`; --answer-column alone trains a column as plain text (columns: {listed(columns)})"
+        f"the columns are not clear; if {quote_name(prompt)} is the prompt and {quote_name(answer)} is the answer, run "
+        f"`llm-node ... {options}`; --answer-column alone trains a column as plain text (columns: {format_columns(columns)})"
     )
 
 
@@ -187,7 +189,7 @@ def check_filtered_columns(reading: ReadOptions, *, records: list[dict[str, Any]
         columns = list(dict.fromkeys(key for part in records + turns if isinstance(part, dict) for key in part))
         if condition.column not in map(str.lower, columns):
             raise UnusableFileError(
-                f"no column {quoted(condition.column)} for --where (columns: {listed(columns) or 'none'}); correct the "
+                f"no column {quote_name(condition.column)} for --where (columns: {format_columns(columns) or 'none'}); correct the "
                 "name, or put ? after it to keep data without that column"
             )
 
@@ -208,7 +210,7 @@ def _text_sizes(records: list[dict[str, Any]]) -> Counter[str]:
     return sizes
 
 
-def listed(columns: list[str]) -> str:
+def format_columns(columns: list[str]) -> str:
     """The first of these names, for a message."""
     num_more = len(columns) - _NUM_COLUMNS_SHOWN
-    return ", ".join(map(quoted, columns[:_NUM_COLUMNS_SHOWN])) + (f" and {num_more} more" if num_more > 0 else "")
+    return ", ".join(map(quote_name, columns[:_NUM_COLUMNS_SHOWN])) + (f" and {num_more} more" if num_more > 0 else "")

@@ -20,7 +20,7 @@ from model.data.reading.messages import (
     unread_fields,
 )
 from model.data.reading.preferences import PREFERENCE_COLUMNS, preference_columns, prompt_and_chosen
-from model.data.reading.report import ReadReport, UnusableRecordError, quoted
+from model.data.reading.report import ReadReport, UnusableRecordError, quote_name
 
 _LIST_COLUMNS = ("messages", "conversations", "conversation")
 _PAIRS = (("instruction", "output"), ("instruction", "response"), ("prompt", "completion"), ("prompt", "response"))
@@ -101,7 +101,7 @@ def to_conversation(
     """
     if media := sorted(column for column in MEDIA_COLUMNS.intersection(record) if record[column]):
         raise UnusableRecordError(
-            f"only text can be trained on; remove {quoted(media[0])} if the answer does not need it"
+            f"only text can be trained on; remove {quote_name(media[0])} if the answer does not need it"
         )
     context, turns = _context_and_turns(record, columns)
     if not isinstance(turns, list) or not turns:
@@ -170,7 +170,7 @@ def _report_unread_fields(turn: dict[str, Any], place: SourcePlace, labels: Labe
                 if may_be_text(value)
                 else 'to mask an answer, give it "weight": 0'
             )
-            report.ignore_field(f"the field {quoted(key)} is not read; {remedy}", place)
+            report.ignore_field(f"the field {quote_name(key)} is not read; {remedy}", place)
 
 
 def _question(record: dict[str, Any], column: str) -> list[Any]:

@@ -36,13 +36,13 @@ def with_equations_as_text(content: bytes) -> tuple[BytesIO, list[str]]:
                     "embedded objects, such as old equations, are left out; convert these to Office Math in Word"
                 )
             if b"oMath>" in part:
-                part = _rewritten(part)
+                part = _rewrite(part)
                 changes.add("equations are written in the style of LaTeX, without their formatting")
             target.writestr(name, part)
     return copy, sorted(changes)
 
 
-def _rewritten(xml: bytes) -> bytes:
+def _rewrite(xml: bytes) -> bytes:
     from lxml import etree
 
     root = etree.fromstring(xml, etree.XMLParser(resolve_entities=False))

@@ -121,11 +121,11 @@ class Exclusions:
         """The rules that hold in a folder. The last one that matches decides."""
         lines = [line for name in _IGNORE_FILES for line in _lines(folder / name)]
         if folder != self._root:
-            return [*self._rules(folder.parent), *_parsed(lines, folder)]
+            return [*self._rules(folder.parent), *_parse(lines, folder)]
         # "*" with "!.gitignore" is a usual way to ignore the folder itself. With other exceptions, it chooses files.
         if all(_KEPT_PLACEHOLDER.fullmatch(line) for line in lines if line.startswith("!")):
             lines = [line for line in lines if not _EVERYTHING.fullmatch(line)]
-        return list(_parsed(lines, folder))
+        return list(_parse(lines, folder))
 
 
 def _lines(path: Path) -> list[str]:
@@ -136,7 +136,7 @@ def _lines(path: Path) -> list[str]:
     return content.decode(encoding_of(content), "replace").lstrip("\ufeff").splitlines()
 
 
-def _parsed(lines: list[str], folder: Path) -> Iterator[_IgnoreRule]:
+def _parse(lines: list[str], folder: Path) -> Iterator[_IgnoreRule]:
     for line in lines:
         is_for_folders = line.rstrip().endswith("/")
         with suppress(ValueError, re.error):  # git also passes over a pattern that is not valid

@@ -23,7 +23,7 @@ def iter_paths(
     """Regular files below a folder in the order of their paths, each once. `is_wanted` is also asked for folders."""
     seen = {_file_id(folder.stat())}
 
-    def wanted(parent: str, names: list[str]) -> Iterator[str]:
+    def filter_names(parent: str, names: list[str]) -> Iterator[str]:
         for name in sorted(names):
             path = Path(parent, name)
             if reason := _reason_to_skip(path, folder):
@@ -38,8 +38,8 @@ def iter_paths(
         report.skip(str(error.strerror), SourcePlace(str(Path(error.filename).relative_to(folder))))
 
     for parent, folders, names in os.walk(folder, followlinks=True, onerror=unreadable):
-        folders[:] = wanted(parent, folders)
-        yield from (Path(parent, name) for name in wanted(parent, names))
+        folders[:] = filter_names(parent, folders)
+        yield from (Path(parent, name) for name in filter_names(parent, names))
 
 
 def _reason_to_skip(path: Path, folder: Path) -> str | None:

@@ -12,7 +12,7 @@ import ijson
 from model.data.documents import SourcePlace
 from model.data.reading.columns import MAX_RECORD_CHARS, RECORD_COLUMNS, Row
 from model.data.reading.messages import ROLE_KEYS
-from model.data.reading.report import ReadReport, UnusableFileError, quoted
+from model.data.reading.report import ReadReport, UnusableFileError, quote_name
 from model.data.reading.streams import CHUNK_BYTES, as_file
 
 _WRAPPER_KEYS = frozenset({"data", "train", "rows", "records", "items", "examples", "instances", "documents", "texts"})
@@ -68,7 +68,9 @@ def json_rows(file: TextIO, name: str, report: ReadReport, *, head: str) -> Iter
     """
     prefix = _records_prefix(head)
     if prefix.endswith(".item"):
-        report.note(f"the records are the list {quoted(prefix.removesuffix('.item'))}; other fields are not read", name)
+        report.note(
+            f"the records are the list {quote_name(prefix.removesuffix('.item'))}; other fields are not read", name
+        )
     number = num_chars = 0
 
     def chunks() -> Iterator[bytes]:

@@ -9,7 +9,7 @@ from typing import Any
 
 from model.data.reading.options import Condition, comparable
 from model.data.reading.preferences import preference_columns
-from model.data.reading.report import ReadReport, UnusableRecordError, quoted
+from model.data.reading.report import ReadReport, UnusableRecordError, quote_name
 
 _WEIGHTS = frozenset({"weight", "loss_weight", "loss_scale", "sample_weight", "train_weight"})
 _FLAGS = _WEIGHTS | {
@@ -55,7 +55,7 @@ class Labels:
         """Call this after the last record. A misspelt condition would otherwise pass unnoticed."""
         for column in sorted({each.column for each in self._idle}):
             hint = "it compares one plain column with one value, and reads no lists or nested fields"
-            self._report.note(f"--where has excluded nothing by {quoted(column)}; {hint}", self._name)
+            self._report.note(f"--where has excluded nothing by {quote_name(column)}; {hint}", self._name)
 
     def _why_filtered(self, *parts: dict[str, Any]) -> str:
         problems = {each: problem for each in self._where if (problem := each.problem(*parts))}
@@ -67,11 +67,11 @@ class Labels:
             name = key.lower()
             is_bad = _is_bad(name, fields[key]) if is_answer and name not in self._ignored else None
             if is_bad:
-                return f"marked as bad by {quoted(key)}; remove that field to train on all answers"
+                return f"marked as bad by {quote_name(key)}; remove that field to train on all answers"
             if is_bad is None and name not in self._hinted and comparable(fields[key]) != "":
                 self._hinted.add(name)
                 option = f'--where "{key}{">=NUMBER" if name in _RATINGS else "=VALUE"}"'
-                hint = f"records are used whatever their {quoted(key)} is; to keep only good ones, add {option}"
+                hint = f"records are used whatever their {quote_name(key)} is; to keep only good ones, add {option}"
                 self._report.note(hint, self._name)
         return ""
 

@@ -7,7 +7,7 @@ import json
 from typing import Any
 
 from model.data.documents import REASONING_KEYS
-from model.data.reading.report import UnusableRecordError, quoted
+from model.data.reading.report import UnusableRecordError, quote_name
 
 ROLE_KEYS = ("role", "from")
 _CONTENT_KEYS = ("content", "value", "text")
@@ -55,7 +55,7 @@ def to_message(turn: Any) -> dict[str, Any]:
         raise UnusableRecordError("a message has no role")
     kind = given_role.strip().lower()
     if kind not in _ROLES:
-        raise UnusableRecordError(f"unknown role {quoted(given_role)}; use system, user, assistant or tool")
+        raise UnusableRecordError(f"unknown role {quote_name(given_role)}; use system, user, assistant or tool")
     content = _first(turn, _CONTENT_KEYS)
     calls = turn.get("tool_calls") or turn.get("function_call")
     if kind in ("function_call", "tool_call") and not calls:
@@ -161,7 +161,7 @@ def _text(content: Any, *, is_result: bool) -> str:
 def _part_text(part: Any) -> str:
     kind = part.get("type", "text") if isinstance(part, dict) else "text"
     if kind not in _TEXT_PARTS:
-        raise UnusableRecordError(f"a message has a part of type {quoted(kind)}; only text can be trained on")
+        raise UnusableRecordError(f"a message has a part of type {quote_name(kind)}; only text can be trained on")
     text = _first(part, _CONTENT_KEYS) if isinstance(part, dict) else part
     if not isinstance(text, str):
         raise UnusableRecordError("the content of a message is not text")

@@ -49,7 +49,7 @@ _KEPT_STYLE = re.compile(r"(?:display|white-space)\s*:\s*[\w-]+", re.IGNORECASE)
 
 
 def serve() -> None:
-    """Parse files until the parent ends this process. Each comes as its format and limits, and then its bytes in pieces."""
+    """Parse files until the parent ends this process. Each comes as its format and limits, and then its bytes in chunks."""
     set_limits({})
     signal.signal(signal.SIGPROF, signal.SIG_DFL)
     while True:
@@ -57,7 +57,7 @@ def serve() -> None:
         with suppress(ValueError, OSError):  # the limit is lower already, or the system has none (macOS)
             resource.setrlimit(resource.RLIMIT_AS, (memory_bytes, resource.getrlimit(resource.RLIMIT_AS)[1]))
         signal.setitimer(signal.ITIMER_PROF, cpu_s)
-        content = b"".join(base64.b64decode(piece) for [piece] in iter(receive, []))
+        content = b"".join(base64.b64decode(chunk) for [chunk] in iter(receive, []))
         try:
             reply(parse(content, suffix))
         except UnusableFileError as error:
@@ -194,10 +194,10 @@ def _excel_sheets(content: bytes) -> list[Sheet]:
 
 def _filled_cells(row: tuple[Any, ...]) -> dict[int, SheetCell]:
     """The cells by the numbers of their columns. A row may have thousands of empty cells."""
-    return {number: _shown(cell) for number, cell in enumerate(row) if cell.value not in (None, "")}
+    return {number: _format_cell(cell) for number, cell in enumerate(row) if cell.value not in (None, "")}
 
 
-def _shown(cell: Any) -> SheetCell:
+def _format_cell(cell: Any) -> SheetCell:
     """If the cell's format cannot be applied, it has only its value."""
     from xlfmt import format_value
 

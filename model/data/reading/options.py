@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Self
 
-from model.data.reading.report import quoted
+from model.data.reading.report import quote_name
 from protocol.errors import UserError
 
 _CONDITION = re.compile(r"([^<>=!?]+)(\??)\s*([<>=]=?|!=)([^<>=]+)")
@@ -52,13 +52,15 @@ class Condition:
     def parse(cls, text: str) -> Self:
         if not (match := _CONDITION.fullmatch(text.strip())):
             raise UserError(
-                f'--where {quoted(text)} is not one condition; write it in quotes, like --where "rating>=4"'
+                f'--where {quote_name(text)} is not one condition; write it in quotes, like --where "rating>=4"'
             )
         value = comparable(match[4].strip(" '\""))
         if value == "":
-            raise UserError(f"--where {quoted(text)} has no value; to keep data without one, put ? after the column")
+            raise UserError(
+                f"--where {quote_name(text)} has no value; to keep data without one, put ? after the column"
+            )
         if match[3] in _ORDERINGS and isinstance(value, str):
-            raise UserError(f"--where {quoted(text)} needs a number after {match[3]}; compare text with = or !=")
+            raise UserError(f"--where {quote_name(text)} needs a number after {match[3]}; compare text with = or !=")
         return cls(match[1].strip().lower(), bool(match[2]), match[3], value)
 
     def value_in(self, *parts: Mapping[str, Any]) -> float | str:
@@ -68,7 +70,7 @@ class Condition:
 
     def problem(self, *parts: Mapping[str, Any]) -> str:
         """The reason for the report if the condition does not hold; otherwise empty."""
-        column = quoted(self.column)
+        column = quote_name(self.column)
         if (found := self.value_in(*parts)) == "":
             return "" if self.is_optional else f"it has no {column} for --where; to keep it, put ? after that name"
         if self.relation not in _ORDERINGS:
@@ -110,7 +112,7 @@ class ReadOptions:
                 "--prompt-column needs --answer-column; add it, with the column that the model should learn"
             )
         if answer_column in (prompt_columns or ()):
-            raise UserError(f"{quoted(answer_column)} cannot be both the prompt and the answer; name two columns")
+            raise UserError(f"{quote_name(answer_column)} cannot be both the prompt and the answer; name two columns")
         return cls(tuple(prompt_columns or ()), answer_column, tuple(map(Condition.parse, where or ())), keep_secrets)
 
 

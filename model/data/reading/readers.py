@@ -23,7 +23,7 @@ from model.data.reading.options import ReadOptions
 from model.data.reading.parquet_rows import parquet_rows, require_extra
 from model.data.reading.records import read_records
 from model.data.reading.report import ReadReport, UnusableFileError
-from model.data.reading.streams import COMPRESSED_SUFFIXES, as_file, decompressed, look_ahead
+from model.data.reading.streams import COMPRESSED_SUFFIXES, as_file, decompress, look_ahead
 from model.data.reading.text import check_encoding, decode, decode_head, read_text
 
 RECORD_SUFFIXES = (".json", ".jsonl", ".ndjson", ".csv", ".tsv", ".parquet", ".xlsx")
@@ -72,7 +72,7 @@ def read_file(file: InputFile, report: ReadReport, *, reading: ReadOptions, offi
 
 def _documents(file: InputFile, report: ReadReport, reading: ReadOptions, office: OfficeReader) -> Iterator[Document]:
     start_bytes = report.done_bytes
-    head_bytes, chunks = look_ahead(decompressed(_counted(file.chunks, report)), _HEAD_BYTES)
+    head_bytes, chunks = look_ahead(decompress(_count_bytes(file.chunks, report)), _HEAD_BYTES)
     head = decode_head(head_bytes)
     suffix = _format(file, head)
     if (
@@ -131,7 +131,7 @@ def _notebook_text(name: str, chunks: Iterator[bytes], report: ReadReport) -> Te
     return StringIO("\n\n".join(filter(None, cells)) + "\n")
 
 
-def _counted(chunks: Iterator[bytes], report: ReadReport) -> Iterator[bytes]:
+def _count_bytes(chunks: Iterator[bytes], report: ReadReport) -> Iterator[bytes]:
     for chunk in chunks:
         report.done_bytes += len(chunk)
         yield chunk

@@ -7,7 +7,7 @@ from itertools import chain
 from typing import Any
 
 from model.data.documents import Conversation, Document, SourcePlace
-from model.data.reading.columns import ChosenColumns, Row, check_filtered_columns, choose_columns, listed
+from model.data.reading.columns import ChosenColumns, Row, check_filtered_columns, choose_columns, format_columns
 from model.data.reading.conversations import (
     BESIDE_NAMED_PAIR,
     CONVERSATION_COLUMNS,
@@ -22,7 +22,7 @@ from model.data.reading.labels import LABEL_KEYS, Labels, class_columns
 from model.data.reading.messages import as_message_list
 from model.data.reading.options import ReadOptions
 from model.data.reading.preferences import PREFERENCE_COLUMNS
-from model.data.reading.report import ReadReport, UnusableRecordError, quoted
+from model.data.reading.report import ReadReport, UnusableRecordError, quote_name
 from model.data.reading.secrets import redact
 from model.data.reading.text import REPLACED, clean, cut
 
@@ -55,7 +55,7 @@ def read_records(
             notes.name_unread([record])
         try:
             document = _document(record, chosen, place, reading=reading, labels=labels, report=report)
-            documents = _cleaned(document, place, report, keep_secrets=reading.keep_secrets)
+            documents = _clean(document, place, report, keep_secrets=reading.keep_secrets)
         except UnusableRecordError as error:
             report.lose_record(str(error), place)
         except RecursionError:
@@ -83,15 +83,19 @@ class _ColumnNotes:
         pair = [*chosen.prompts, chosen.answer]
         if not chosen.is_given:
             if self._reading.answer_column:
-                self._note(f"there is no column {quoted(self._reading.answer_column)}, so the columns were detected")
+                self._note(
+                    f"there is no column {quote_name(self._reading.answer_column)}, so the columns were detected"
+                )
             record = next(filter(conversation_columns, records), {})
             if len(columns := conversation_columns(record)) == 2 and columns[0] not in PREFERENCE_COLUMNS:
                 more = [column for column in ("input", "context") if column in record and column not in columns]
                 pair = [columns[0], *more, columns[1]]
         if len(pair) > 1:
-            self._note(f"the prompt is the column {listed(pair[:-1])}, and the answer is {quoted(pair[-1])}")
+            self._note(
+                f"the prompt is the column {format_columns(pair[:-1])}, and the answer is {quote_name(pair[-1])}"
+            )
         elif chosen.answer != "text" and not chosen.is_given:
-            self._note(f"the text is the column {quoted(chosen.answer)}; --answer-column chooses another")
+            self._note(f"the text is the column {quote_name(chosen.answer)}; --answer-column chooses another")
         self.name_unread(records)
 
     def name_unread(self, records: list[dict[str, Any]]) -> None:
@@ -109,7 +113,7 @@ class _ColumnNotes:
         unread = [column for column in new if column not in used and column.lower() not in filters]
         if unread := [column for column in unread if column or any(record.get(column) for record in records)]:
             self._note(
-                f"these columns are not read: {listed(unread)}; --prompt-column and --answer-column choose others"
+                f"these columns are not read: {format_columns(unread)}; --prompt-column and --answer-column choose others"
             )
 
     def _note(self, text: str) -> None:
@@ -161,14 +165,14 @@ def _document(
     if as_message_list(value):
         return to_conversation(record, (column,), place, labels=labels, report=report)
     if not isinstance(value, str):
-        raise UnusableRecordError(f"neither a conversation nor a text in the column {quoted(column)}")
+        raise UnusableRecordError(f"neither a conversation nor a text in the column {quote_name(column)}")
     if not value or value.isspace():
         raise UnusableRecordError("the text is empty")
     labels.check(record, answers=None)
     return value
 
 
-def _cleaned(document: Document, place: SourcePlace, report: ReadReport, *, keep_secrets: bool) -> Iterable[Document]:
+def _clean(document: Document, place: SourcePlace, report: ReadReport, *, keep_secrets: bool) -> Iterable[Document]:
     """Replaces invalid characters and secrets, cuts a long text, and adds the size to the report."""
     documents: Iterable[Document]
     cleaner = _Cleaner(keep_secrets=keep_secrets)

@@ -31,12 +31,12 @@ class UnusableRecordError(DataError):
     """A record is skipped. The message is the reason for the report."""
 
 
-def quoted(value: object) -> str:
+def quote_name(value: object) -> str:
     """A name from the data, short enough for a message. It has no backticks, which mark commands."""
     return f"'{escaped(str(value), 40)}'".replace("`", "'")
 
 
-def _counted(number: int, noun: str) -> str:
+def _pluralize(number: int, noun: str) -> str:
     return f"{number:,} {noun}{'s' * (number != 1)}"
 
 
@@ -76,7 +76,7 @@ class _ReasonCounts:
     def lines(self, verb: str, noun: str = "") -> list[str]:
         lines = []
         for reason, found in self.entries():
-            amount = _counted(found.number, noun or ("record" if found.first.line else "file"))
+            amount = _pluralize(found.number, noun or ("record" if found.first.line else "file"))
             if any(name.endswith("/") for name in (found.first.file, *found.further_places)):
                 amount = "1 folder" if found.number == 1 else f"{amount} or folders"
             place = "first: " * (found.number > 1) + escaped(str(found.first))
@@ -188,8 +188,8 @@ class ReadReport:
 
     def lines(self) -> list[str]:
         """A summary, and then one line for each choice and reason. They are safe to print."""
-        files = f" from {_counted(self.num_files, 'file')}" if self.num_files else ""
-        summary = f"Read {_counted(self.num_records, 'record')} ({size_text(self.num_bytes)}){files}"
+        files = f" from {_pluralize(self.num_files, 'file')}" if self.num_files else ""
+        summary = f"Read {_pluralize(self.num_records, 'record')} ({size_text(self.num_bytes)}){files}"
         summary += f"; repaired {self.num_repaired:,}, skipped {self.num_skipped:,}"
         if self._omitted_answers.total or self._changed_answers.total:
             summary += f"; answers left out {self._omitted_answers.total:,}, changed {self._changed_answers.total:,}"
@@ -200,11 +200,11 @@ class ReadReport:
 
     def _largest_lines(self) -> list[str]:
         """Names the files that have much of the text, and clearly more than the average file."""
-        least_bytes = self.num_bytes * max(_MIN_LARGE_FRACTION, 1.5 / max(self.num_files, 1))
+        min_bytes = self.num_bytes * max(_MIN_LARGE_FRACTION, 1.5 / max(self.num_files, 1))
         files = [
             f"{escaped(name)} ({100 * size / self.num_bytes:.0f} %)"
             for size, name in self._largest_files
-            if size > least_bytes
+            if size > min_bytes
         ]
         remedy = "to leave a file out, list it in a file named .ignore in the folder"
         return [f"Much of the text is from {', '.join(files)}; {remedy}"] if files else []

@@ -179,15 +179,15 @@ def redact(text: str, *, field: str = "") -> tuple[str, list[tuple[str, int]]]:
     return "".join([*parts, text[end:]]), found
 
 
-def with_whole_secrets(pieces: Iterable[str]) -> Iterator[str]:
-    """The pieces of a text. A cut inside a secret is moved behind it, because its halves would not be recognised."""
+def with_whole_secrets(chunks: Iterable[str]) -> Iterator[str]:
+    """The chunks of a text. A cut inside a secret is moved behind it, because its halves would not be recognised."""
     previous = ""
-    for piece in pieces:
+    for chunk in chunks:
         if tail := previous[-_MAX_MATCH_CHARS:]:
-            contexts = (secret.context for secret in _find(tail + piece[:_MAX_MATCH_CHARS]))
+            contexts = (secret.context for secret in _find(tail + chunk[:_MAX_MATCH_CHARS]))
             moved = max((end - len(tail) for start, end in contexts if start <= len(tail) < end), default=0)
-            yield previous + piece[:moved]
-            piece = piece[moved:]
-        previous = piece
+            yield previous + chunk[:moved]
+            chunk = chunk[moved:]
+        previous = chunk
     if previous:
         yield previous

@@ -255,7 +255,7 @@ def _rows(name: str) -> Generator[Row, None, None]:
     except UnusableFileError:
         raise
     except Exception as error:  # `datasets` passes on the errors of its HTTP library and of every format's reader
-        raise UnusableFileError(_explained(error)) from None
+        raise UnusableFileError(_explain(error)) from None
 
 
 def _open(name: str) -> Any:
@@ -272,7 +272,7 @@ def _open(name: str) -> Any:
     return splits[split].decode(False) if splits[split].features else splits[split]  # images and sounds stay encoded
 
 
-def _explained(error: Exception) -> str:
+def _explain(error: Exception) -> str:
     message = " ".join(str(error).split()) or type(error).__name__
     if "Config name is missing" in message or "BuilderConfig" in message:
         names = escaped(message.partition("[")[2].partition("]")[0].replace("'", ""), 200)

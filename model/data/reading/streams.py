@@ -54,7 +54,7 @@ def look_ahead(chunks: Iterator[bytes], num_bytes: int) -> tuple[bytes, Iterator
     return bytes(head[:num_bytes]), chain([bytes(head)], chunks)
 
 
-def decompressed(chunks: Iterator[bytes]) -> Iterator[bytes]:
+def decompress(chunks: Iterator[bytes]) -> Iterator[bytes]:
     """The content of a gzip, zstd, xz or bzip2 stream. Other streams are not changed.
 
     Raises:

@@ -19,7 +19,7 @@ from model.data.reading.report import ReadReport, UnusableFileError, UnusableRec
 from model.data.reading.secrets import redact, with_whole_secrets
 
 DOCUMENT_CHARS = 256 * 1024
-_SAMPLE_PIECE_CHARS = 64 * 1024
+_SAMPLE_CHUNK_CHARS = 64 * 1024
 _INVALID = "\ufdd0"
 """Stands for bytes that cannot be decoded. Unicode reserves it for such internal use; valid text may contain U+FFFD."""
 _MIN_VALID_PER_INVALID = 10
@@ -83,17 +83,17 @@ def read_text(file: TextIO, name: str, report: ReadReport, *, keep_secrets: bool
     """
     is_counted = is_repaired = False
     first_line = 1
-    for piece in with_whole_secrets(_pieces(file)):
-        if not is_counted and "\0" in piece:
+    for chunk in with_whole_secrets(_chunks(file)):
+        if not is_counted and "\0" in chunk:
             raise UnusableFileError(BINARY)
         if not is_counted:
-            check_encoding(piece)
-        document, num_bytes, num_invalid = clean(_valid_lines(piece, SourcePlace(name, first_line), report))
+            check_encoding(chunk)
+        document, num_bytes, num_invalid = clean(_valid_lines(chunk, SourcePlace(name, first_line), report))
         if not keep_secrets:
             document, found = redact(document)
             for kind, line in found:
                 report.count_secret(kind, SourcePlace(name, first_line + line))
-        first_line += piece.count("\n")
+        first_line += chunk.count("\n")
         if num_invalid and not is_repaired:
             report.repair(REPLACED, SourcePlace(name))
             is_repaired = True
@@ -120,15 +120,15 @@ def _valid_lines(text: str, start: SourcePlace, report: ReadReport) -> str:
 
 def cut(text: str) -> Iterable[str]:
     """Documents of at most `DOCUMENT_CHARS` characters and one more line."""
-    return (text,) if len(text) <= DOCUMENT_CHARS else _pieces(StringIO(text))
+    return (text,) if len(text) <= DOCUMENT_CHARS else _chunks(StringIO(text))
 
 
-def _pieces(file: TextIO) -> Iterator[str]:
-    return iter(lambda: file.read(DOCUMENT_CHARS) + file.readline(_SAMPLE_PIECE_CHARS), "")
+def _chunks(file: TextIO) -> Iterator[str]:
+    return iter(lambda: file.read(DOCUMENT_CHARS) + file.readline(_SAMPLE_CHUNK_CHARS), "")
 
 
 def sample_texts(read: Callable[[], Iterable[str]], max_chars: int) -> list[str]:
-    """Evenly spread pieces of at most 64 Ki characters, of about `max_chars` characters in all.
+    """Evenly spread chunks of at most 64 Ki characters, of about `max_chars` characters in all.
 
     The choice depends on the texts alone, so the same texts always give the same sample.
 
@@ -136,9 +136,9 @@ def sample_texts(read: Callable[[], Iterable[str]], max_chars: int) -> list[str]
         read: returns the texts. It is called twice, so that they need not fit into memory.
     """
     stride = max(1, -(-sum(map(len, read())) // max_chars))
-    size = _SAMPLE_PIECE_CHARS
-    pieces = (text[start : start + size] for text in read() for start in range(0, len(text), size))
-    return list(islice(pieces, 0, None, stride))
+    size = _SAMPLE_CHUNK_CHARS
+    chunks = (text[start : start + size] for text in read() for start in range(0, len(text), size))
+    return list(islice(chunks, 0, None, stride))
 
 
 def encoding_of(head: bytes) -> str:

@@ -18,7 +18,7 @@ from model.data.reading.office import OfficeReader
 from model.data.reading.options import ReadOptions
 from model.data.reading.readers import RECORD_SUFFIXES, InputFile, format_suffix, read_file
 from model.data.reading.report import ReadReport, UnusableFileError
-from model.data.reading.streams import CHUNK_BYTES, decompressed
+from model.data.reading.streams import CHUNK_BYTES, decompress
 
 _TIMEOUT_S = 60.0
 _REMEDY = "try again, or download the file and give its path"
@@ -52,7 +52,7 @@ def read_address(address: str, report: ReadReport, *, reading: ReadOptions) -> I
             raise UnusableFileError("a web page instead of data, perhaps a login page; use the address of the raw file")
         chunks = _download(response)
         if response.headers.get("Content-Encoding") == "gzip":
-            chunks = decompressed(chunks)
+            chunks = decompress(chunks)
         elif response.length is not None:
             report.total_bytes = report.done_bytes + response.length
         yield from read_file(InputFile(name, chunks, is_named=True), report, reading=reading, office=office)

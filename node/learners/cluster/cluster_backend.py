@@ -37,14 +37,14 @@ logger = logging.getLogger(__name__)
 class ClusterBackend:
     """The run's initial model on all ranks of `cluster`. The other arguments are those of `DeviceBackend`.
 
-    It has no noise, no streaming and no bf16 weights (see `Savings`). The ranks hold a 4-bit base
+    It has no noise, no streaming and no bf16 weights (see `MemoryOptimizations`). The ranks hold a 4-bit base
     dequantized, in the dtype to which a single device dequantizes it for each matmul.
     All methods may raise the errors of `Cluster.run`.
     """
 
     def __init__(self, manifest: Manifest, *, cluster: Cluster, store: BlobStore | None, recipe: Recipe) -> None:
         assert not recipe.noise
-        assert not recipe.savings.bf16_weights
+        assert not recipe.optimizations.bf16_weights
         self.recipe = recipe
         self._inner = manifest.inner
         self._cluster = cluster
@@ -67,13 +67,13 @@ class ClusterBackend:
             buffers={
                 name: each for name, each in model.named_buffers() if not name.endswith(f".weight{SCALES_SUFFIX}")
             },
-            savings=recipe.savings,
+            optimizations=recipe.optimizations,
             is_sharded=recipe.is_sharded,
             compiles_layers=recipe.compiles_layers,
         )
         cluster.load(plan)
         for name, weight in weights.items():  # one at a time, because a converted copy of all may not fit into memory
-            self._scatter({name: matrices.get(name, FrozenMatrix(weight)).restored(plan.stored_dtypes[name])})
+            self._scatter({name: matrices.get(name, FrozenMatrix(weight)).dequantize(plan.stored_dtypes[name])})
         self.flat = FlatParameters(model)
         if (num_sequences := largest_batch_size(manifest)) < cluster.place.num_ranks:
             logger.warning("a batch has only %d sequences, so further ranks do not make training faster", num_sequences)

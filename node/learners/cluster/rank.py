@@ -95,7 +95,10 @@ class Rank:
         if not self._place.rank or self._group is not None:
             return
         recipe = Recipe(
-            device=device, precision=plan.precision, savings=plan.savings, compiles_layers=plan.compiles_layers
+            device=device,
+            precision=plan.precision,
+            optimizations=plan.optimizations,
+            compiles_layers=plan.compiles_layers,
         )
         found = replace(RecipeTrial.of_run(plan.manifest, device), base_bits=16).check(recipe)
         if found.problem and not found.has_compiling_failed:

@@ -17,10 +17,10 @@ from model.architectures.transformer import enable_activation_checkpointing
 from model.data.batch_format import is_packed, known_packing
 from model.data.batches import num_targets
 from model.training.initial_model import model_shapes
+from model.training.memory_optimizations import MemoryOptimizations
 from model.training.mixed_precision import MixedPrecision
 from model.training.moments import State
 from model.training.optimizer import InnerOptimizer
-from model.training.savings import Savings
 from protocol.run.manifest import Manifest
 
 OptimizerState = dict[int, State]
@@ -42,7 +42,7 @@ class RankPlan:
     precision: Precision
     stored_dtypes: Mapping[str, torch.dtype]
     buffers: Mapping[str, Tensor]
-    savings: Savings
+    optimizations: MemoryOptimizations
     is_sharded: bool
     compiles_layers: bool
 
@@ -59,7 +59,7 @@ class RankModel(ABC):
         self._model = model_shapes(plan.manifest, None)
         for name, parameter in self._model.named_parameters():
             parameter.data = parameter.data.to(plan.stored_dtypes[name])
-        if plan.savings.checkpointing:
+        if plan.optimizations.checkpointing:
             enable_activation_checkpointing(self._model)
         self._mean_loss = self._allocate()
         for name, buffer in self._model.named_buffers():

@@ -37,7 +37,7 @@ class ReplicatedModel(RankModel):
             plan.manifest.inner.optimizer,
             weight_decay=plan.manifest.inner.weight_decay,
             matrix_dtype=plan.precision.dtype,
-            state_bits=plan.savings.state_bits,
+            state_bits=plan.optimizations.state_bits,
         )
 
     def gather_optimizer(self) -> OptimizerState:

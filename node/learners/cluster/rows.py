@@ -22,9 +22,9 @@ def gather_rows(own: Tensor, num_rows: int, *, target: int, group: dist.ProcessG
 def scatter_rows(own: Tensor, num_rows: int, *, whole: Tensor | None, source: int, group: dist.ProcessGroup) -> None:
     """Overwrite `own` with this rank's rows of `whole` [num_rows, …], which only the rank `source` has, on any device."""
     padded = own.new_empty(math.ceil(num_rows / group.size()), *own.shape[1:])
-    pieces = None
+    chunks = None
     if whole is not None:
-        pieces = own.new_zeros(group.size(), *padded.shape)
-        pieces.flatten(0, 1)[:num_rows] = whole
-    dist.scatter(padded, None if pieces is None else [*pieces], src=source, group=group)
+        chunks = own.new_zeros(group.size(), *padded.shape)
+        chunks.flatten(0, 1)[:num_rows] = whole
+    dist.scatter(padded, None if chunks is None else [*chunks], src=source, group=group)
     own.copy_(padded[: len(own)])

@@ -87,7 +87,7 @@ class ShardedModel(RankModel):
             shapes={rows: parameter.shape for parameter, rows in self._rows.items()},
             ranks=self._group,
             matrix_dtype=self._plan.precision.dtype,
-            state_bits=self._plan.savings.state_bits,
+            state_bits=self._plan.optimizations.state_bits,
         )
 
     def gather_optimizer(self) -> OptimizerState:
@@ -196,7 +196,7 @@ class ShardedOptimizer(InnerOptimizer):
         in_fp32 = Moments(torch.device("cpu"), bits=32)
         for index in indices:
             rows = parameters[index]
-            wholes = {} if saved is None else in_fp32.converted(saved[index])
+            wholes = {} if saved is None else in_fp32.convert(saved[index])
             own = {}
             for key in self._keys(rows):
                 if key == "step":

@@ -26,7 +26,7 @@ from model.training.recipe import PLAIN_RECIPE, Recipe
 from node.pipeline.passes.codec import plain_tokens
 from protocol.helpers.time_account import spending
 
-_LEAST_GRADIENT = 1e-12
+_MIN_GRADIENT = 1e-12
 
 _Graph = list[tuple[Tensor, Tensor]]
 """For each thread's sequences, the hidden states before and after the layers."""
@@ -58,7 +58,7 @@ class StageWorker:
     def __init__(self, stage: Stage, recipe: Recipe = PLAIN_RECIPE) -> None:
         self.stage = stage
         self._mixed = MixedPrecision(stage, recipe.precision, compiles=recipe.compiles_layers)
-        self._saves_memory = recipe.savings.checkpointing
+        self._saves_memory = recipe.optimizations.checkpointing
         self.num_tokens = 0
         """Tokens whose gradients are counted in this iteration."""
         self._num_targets = 0
@@ -89,16 +89,16 @@ class StageWorker:
             visit.graph = graph = self._new_graph(visit)
             return [after.detach() for _, after in graph]
 
-        return _joined(self._mixed.without_overflow(run))
+        return _concatenate(self._mixed.without_overflow(run))
 
     def infer(self, inputs: Tensor) -> Tensor:
         """Like `forward`, without a graph."""
-        return self.run_layers(self._embedded(inputs), self.admit(inputs).tokens)
+        return self.run_layers(self._embed(inputs), self.admit(inputs).tokens)
 
     def run_layers(self, hidden: Tensor, tokens: Tensor) -> Tensor:
         """Send the hidden states [B, T, W] of `tokens` through this stage's layers, without gradients."""
         parts = self._parts(hidden, tokens)
-        return _joined(self._mixed.without_overflow(lambda: in_threads(torch.no_grad()(self._run), parts)))
+        return _concatenate(self._mixed.without_overflow(lambda: in_threads(torch.no_grad()(self._run), parts)))
 
     def loss(self, visit: Visit, hidden: Tensor) -> tuple[float, Tensor]:
         """Compute head and loss, at stage 0, and count the gradient of the head.
@@ -136,7 +136,7 @@ class StageWorker:
         """Count the micro-batch, given the `gradient` [B, T, W] of its outputs. Returns that of its inputs; None at stage 0."""
         scale = 1.0
         if self._mixed.precision.dtype == torch.float16:  # a gradient of size 1 is far from both ends of its range
-            scale = 1.0 / max(float(gradient.square().mean().sqrt()), _LEAST_GRADIENT)
+            scale = 1.0 / max(float(gradient.square().mean().sqrt()), _MIN_GRADIENT)
 
         def run() -> Tensor:
             graph = visit.graph or self._new_graph(visit)
@@ -145,7 +145,7 @@ class StageWorker:
             # Given a gradient, `backward` would import sympy, which takes seconds.
             products = [(after * part).sum() for (_, after), part in zip(graph, parts, strict=True)]
             in_threads(torch.autograd.backward, products)
-            return _joined([before.grad for before, _ in graph if before.grad is not None])
+            return _concatenate([before.grad for before, _ in graph if before.grad is not None])
 
         onward = self._accumulate(run, scale=scale)
         self.num_tokens += visit.tokens[:, 1:].numel()
@@ -172,7 +172,7 @@ class StageWorker:
         self._summed_loss = 0.0
 
     @torch.no_grad()
-    def _embedded(self, inputs: Tensor) -> Tensor:
+    def _embed(self, inputs: Tensor) -> Tensor:
         """The hidden states [B, T, W] with which the layers of this stage begin."""
         inputs = inputs.to(self._device)
         return self.stage.embed(inputs[:, :-1]) if self.stage.number == 0 else inputs
@@ -197,7 +197,7 @@ class StageWorker:
             before = hidden.detach().requires_grad_()
             return before, self._run((before, tokens))
 
-        return in_threads(run, self._parts(self._embedded(visit.inputs), visit.tokens))
+        return in_threads(run, self._parts(self._embed(visit.inputs), visit.tokens))
 
     def _accumulate(self, run: Callable[[], Tensor], *, scale: float) -> Tensor:
         """Add the gradients of a backward pass to the sums, and return that of its input.
@@ -226,7 +226,7 @@ class StageWorker:
         return scaled / scale
 
 
-def _joined(parts: Sequence[Tensor]) -> Tensor:
+def _concatenate(parts: Sequence[Tensor]) -> Tensor:
     return parts[0] if len(parts) == 1 else torch.cat([*parts])
 
 

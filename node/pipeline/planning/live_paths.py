@@ -20,7 +20,7 @@ from node.pipeline.planning.problem import Costs
 from node.pipeline.planning.simulate import Simulator, num_simulations
 from node.pipeline.planning.swarm_costs import Routing, choose_routing, measured_flops, swarm_costs
 from node.pipeline.stage_records import Records
-from node.units import numbered
+from node.units import format_ranges
 from protocol.errors import LlmNodeError
 from protocol.identity import PeerId
 from protocol.run.manifest import Manifest
@@ -90,7 +90,7 @@ class LivePaths:
     def _report_skipping(self) -> None:
         if not self._has_reported_skipping:
             self._has_reported_skipping = True
-            skipped = numbered("stage", self._manifest.stages[self._manifest.pipeline.fixed_stages :])
+            skipped = format_ranges("stage", self._manifest.stages[self._manifest.pipeline.fixed_stages :])
             self._events.info(
                 "stages_skipped",
                 f"Slow machines or connections delay the pipeline, so two of three micro-batches skip {skipped} for now. "

@@ -21,7 +21,7 @@ from node.pipeline.planning.simulate import num_simulations
 from node.pipeline.planning.swarm_costs import choose_routing, swarm_costs, total_work, transfers_s
 from protocol.run.manifest import Manifest
 from protocol.run.records import MachineNote, PeerRecord
-from protocol.run.stages import offers_of, packed
+from protocol.run.stages import offers_of, pack_stages
 
 Holdings = dict[str, frozenset[int]]
 """The stages of each machine, by its `IdTail`."""
@@ -153,7 +153,7 @@ class _PlacementSearch(Annealing[Holdings]):
     def propose(self) -> ProposedPlacement | None:
         """Search from the best of a few simple placements."""
         nodes = range(len(self._machines))
-        starts = [_take_over(self._offers, self._present, self._missing), packed(self._offers, self._stages)]
+        starts = [_take_over(self._offers, self._present, self._missing), pack_stages(self._offers, self._stages)]
         for key in (functools.partial(transfers_s, self._costs), self._costs.forward_s.__getitem__):
             order = sorted(nodes, key=key)
             starts += [self._divide(order[: math.ceil(len(order) * eighths / 8)]) for eighths in range(1, 9)]

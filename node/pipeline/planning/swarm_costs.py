@@ -56,7 +56,7 @@ def swarm_costs(records: Iterable[PeerRecord], manifest: Manifest, flops: Mappin
                 link = nodes[tail_of(record.peer)], nodes[note.peer]
                 latency_s[link] = note.latency_s
                 rates[link] = note.bytes_per_s
-    up = _filled(rates.max(axis=1), manifest.sync.uplink_bytes_per_s)
+    up = _fill_zeros(rates.max(axis=1), manifest.sync.uplink_bytes_per_s)
     np.fill_diagonal(rates, 0.0)
     np.fill_diagonal(latency_s, 0.0)
     # A downlink is measurable only if some sender is clearly faster. Otherwise it counts as at least as fast as the uplink.
@@ -64,11 +64,11 @@ def swarm_costs(records: Iterable[PeerRecord], manifest: Manifest, flops: Mappin
     is_shown = (up[:, None] * (rates > 0.0)).max(axis=0) > 1.5 * received
     down = np.where(is_shown, received, np.maximum(received, up))
     rates = np.where(rates > 0.0, rates, np.minimum.outer(up, down))
-    speeds = _filled(np.array([*flops.values()]), max(_forward_flops(manifest)[0]))
-    return _costs(manifest, speeds, latency_s=_filled(latency_s, 0.0), rates=rates, up=up, down=down)
+    speeds = _fill_zeros(np.array([*flops.values()]), max(_forward_flops(manifest)[0]))
+    return _costs(manifest, speeds, latency_s=_fill_zeros(latency_s, 0.0), rates=rates, up=up, down=down)
 
 
-def _filled(values: Numbers, otherwise: float) -> Numbers:
+def _fill_zeros(values: Numbers, otherwise: float) -> Numbers:
     """Replace zeros by the median of the other values, or by `otherwise` if there are none."""
     known = values[values > 0.0]
     return np.where(values > 0.0, values, np.median(known) if known.size else otherwise)

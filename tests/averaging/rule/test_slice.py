@@ -75,7 +75,7 @@ def test_a_new_peer_whose_adapters_are_still_zero_can_be_read() -> None:
 
 def test_weights_with_16_bits_are_averaged_like_others(monkeypatch: pytest.MonkeyPatch) -> None:
     """GPUs with little memory have such weights."""
-    monkeypatch.setattr("averaging.rule.slice._PIECE", 1000)
+    monkeypatch.setattr("averaging.rule.slice._CHUNK", 1000)
     starts = [noise(0, 0.02).bfloat16(), (noise(0, 0.02) + noise(1, 1e-3)).bfloat16()]
     whole, half = [new_replica(start.float()) for start in starts], [new_replica(start) for start in starts]
     for replicas in (whole, half):

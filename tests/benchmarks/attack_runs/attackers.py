@@ -145,10 +145,10 @@ class AttackerCompute(CheckedCompute):
     def __init__(self, attacker: Attacker, sequence_s: float, *, sequence_tokens: int) -> None:
         super().__init__(sequence_s, sequence_tokens=sequence_tokens)
         self._attacker = attacker
-        self._dice = random.Random(0)
+        self._secret_rng = random.Random(0)
 
     async def timed_in_parts(self, start: Any) -> tuple[Any, float]:
-        if self._dice.random() < self._attacker.trained_fraction:
+        if self._secret_rng.random() < self._attacker.trained_fraction:
             return await super().timed_in_parts(start)
         num_sequences = len(start.args[0])
         await asyncio.sleep(seconds := num_sequences * self._step_s)

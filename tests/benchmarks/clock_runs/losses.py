@@ -58,7 +58,7 @@ def judge_answers(folder: Path, *, examples: Sequence[Example]) -> Line:
     scores = [_score(model, completions[at:][:REQUESTS_PER_PASS]) for at in range(0, len(examples), REQUESTS_PER_PASS)]
     return {
         "loss": round(sum(nats for nats, _ in scores) / len(examples), 4),
-        "right_answers": sum(num_right for _, num_right in scores),
+        "right_answers": sum(num_correct for _, num_correct in scores),
         "requests": len(examples),
     }
 

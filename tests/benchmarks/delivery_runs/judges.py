@@ -93,4 +93,4 @@ def mean_loss(judge: Judge, samples: list[list[int]]) -> float:
 def accuracy(judge: Judge, questions: Questions) -> float:
     """The fraction of right answers, with greedy decoding."""
     answers = judge.answers(questions)
-    return statistics.fmean(is_right(answer) for is_right, answer in zip(questions.values(), answers, strict=True))
+    return statistics.fmean(is_correct(answer) for is_correct, answer in zip(questions.values(), answers, strict=True))

@@ -24,7 +24,7 @@ from unittest import mock
 import torch
 from torch import Tensor
 
-from bootstrap.creation.defaults import fitted_to_length
+from bootstrap.creation.defaults import fit_to_length
 from bootstrap.creation.new_run import planned_run
 from llm_node.estimate.peer_kinds import PEER_KINDS
 from model.architectures.layers.precision import Precision
@@ -91,7 +91,7 @@ class ScaleModel:
         self._estimate = suitable_split(draft, machine)
         planned = self._estimate.manifest
         sync = planned.sync.model_copy(update={"total_tokens": WEEK_TOKENS})
-        self.real = fitted_to_length(planned.model_copy(update={"sync": sync}), fixed=changes)
+        self.real = fit_to_length(planned.model_copy(update={"sync": sync}), fixed=changes)
         self._codec = ActivationCodec.of_run(self.real)
         self._byte_ratio = compression / NARROWING**2
         self._microbatch_tokens = self.real.pipeline.microbatch_sequences * self.real.sequence_tokens

@@ -47,15 +47,15 @@ def _documents(text: str) -> Iterator[str]:
 
 
 def short_documents(text: str) -> Iterator[str]:
-    """Python's standard library if `text` is "python", or else torch's C++ headers, in pieces of DOCUMENT_CHARS."""
+    """Python's standard library if `text` is "python", or else torch's C++ headers, in chunks of DOCUMENT_CHARS."""
     return (each[at : at + DOCUMENT_CHARS] for each in _documents(text) for at in range(0, len(each), DOCUMENT_CHARS))
 
 
 def _write_text(folder: Path, text: str) -> Path:
     """Write the text of a row into `folder`, cut into short documents."""
     folder.mkdir()
-    pieces = short_documents(text)
-    (folder / "text.jsonl").write_text("".join(json.dumps({"text": piece}) + "\n" for piece in pieces))
+    chunks = short_documents(text)
+    (folder / "text.jsonl").write_text("".join(json.dumps({"text": chunk}) + "\n" for chunk in chunks))
     return folder
 
 

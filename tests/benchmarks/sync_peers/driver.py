@@ -47,8 +47,8 @@ def initial_weights(numel: int) -> Tensor:
 
 def drift(theta: Tensor, random: torch.Generator) -> None:
     """Change the weights by half a per cent of their size, which is about as much as a round of training."""
-    for piece in theta.split(1 << 20):  # type: ignore[no-untyped-call]
-        piece.add_(torch.empty_like(piece).normal_(std=1e-4, generator=random))
+    for chunk in theta.split(1 << 20):  # type: ignore[no-untyped-call]
+        chunk.add_(torch.empty_like(chunk).normal_(std=1e-4, generator=random))
 
 
 def used_cpu_s() -> float:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from bootstrap.checkpoints.sampler import CODE_PROMPTS, QUESTIONS, thinned_samples, write_samples
+from bootstrap.checkpoints.sampler import CODE_PROMPTS, QUESTIONS, thin_out_samples, write_samples
 from model.architectures.transformer import trained_parameters
 from model.data.chat_template import simple_template
 from model.data.system_prompt import with_default_prompt
@@ -22,7 +22,7 @@ from protocol.run.records import SnapshotRef
 from protocol.run.signed_manifest import SignedManifest
 from protocol.simulated.network import MemoryTransport
 from tests.bootstrap.stories import STEP_S, approved_round, kept, key_of, story, swarm_of
-from tests.node.peer.test_published_models import run_from
+from tests.node.peer.test_pretrained_models import run_from
 from tests.node.runs import Run, changed, tiny_run
 from tests.node.status.samples import sample_set
 from tests.node.virtual_swarm import VirtualSwarm
@@ -97,7 +97,7 @@ async def test_an_open_run_offers_its_public_link_until_that_is_revoked(run: Run
 def test_a_long_run_keeps_the_first_and_the_last_samples_and_some_of_every_age() -> None:
     sets: list[SampleSet] = []
     for round in range(0, 4000, 4):
-        sets = thinned_samples([*sets, SampleSet.model_validate(sample_set(round, "text"))])
+        sets = thin_out_samples([*sets, SampleSet.model_validate(sample_set(round, "text"))])
     rounds = [each.round for each in sets]
     assert (len(rounds), rounds[0], rounds[-1]) == (MAX_SAMPLE_SETS, 0, 3996)
     assert all(any(low <= round < 10 * low for round in rounds[1:-1]) for low in (1, 10, 100, 1000))

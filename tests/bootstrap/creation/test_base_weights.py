@@ -16,7 +16,7 @@ from model.architectures.transformer import Transformer
 from model.data.reading.report import ReadReport
 from model.formats.hub_download import download_small_files
 from model.formats.huggingface_export import model_settings
-from model.formats.published_files import json_file
+from model.formats.pretrained_files import json_file
 from model.formats.weights import encode_weights
 from protocol.blobs.store import BlobStore
 from protocol.errors import UserError

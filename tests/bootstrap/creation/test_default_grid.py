@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from bootstrap.creation.data_defaults import choose_heldout_size, choose_sequence_tokens
-from bootstrap.creation.defaults import fitted_to_length, inner_spec
+from bootstrap.creation.defaults import fit_to_length, inner_spec
 from bootstrap.creation.new_run import NO_HASH, planned_run, take_section
 from bootstrap.creation.run_length import RunLength, default_epochs
 from llm_node.cli.reports.estimate_report import data_warnings, steps_lines
@@ -48,7 +48,7 @@ def default_run(preset: str, kind: str, data_tokens: int, overrides: dict[str, A
             "initial_state": planned.initial_state if kind == "new" else published,
         }
     )
-    return fitted_to_length(RunLength(epochs=default_epochs(run)).applied_to(run), fixed=overrides or {})
+    return fit_to_length(RunLength(epochs=default_epochs(run)).apply_to(run), fixed=overrides or {})
 
 
 @pytest.mark.parametrize("kind", ["new", "all weights", "lora"])
@@ -114,7 +114,7 @@ def test_a_long_run_keeps_the_batch_that_the_organiser_has_chosen(setting: str) 
 def test_an_hour_on_much_data_is_not_a_long_run() -> None:
     run = default_run("1b", "lora", 10**9, {"pipeline.stages": 4})
     hour = run.model_copy(update={"sync": run.sync.model_copy(update={"total_tokens": 0, "total_s": 3600})})
-    assert fitted_to_length(hour, fixed=()).pipeline.microbatches == 8
+    assert fit_to_length(hour, fixed=()).pipeline.microbatches == 8
 
 
 @pytest.mark.parametrize(("preset", "slots"), [("1b", 8), ("8b", 16)])

@@ -10,7 +10,7 @@ import pytest
 from bootstrap.creation.new_run import make_run, planned_run
 from llm_node.results.export import export_model
 from llm_node.results.export_options import ExportOptions
-from model.formats.published_files import PublishedFiles
+from model.formats.pretrained_files import PretrainedFiles
 from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
 from protocol.identity import BlobId
@@ -37,7 +37,7 @@ def test_the_address_of_a_models_page_works_like_its_name(
     with fake_hub(tmp_path / "cache") as hub:
         hub.files = {path.name: path.read_bytes() for path in export.iterdir()}
         assert planned_run(address).model == planned_run(str(export)).model
-        published = make_run(request(corpus, model=address, overrides={}), store).initial_state.published
+        published = make_run(request(corpus, model=address, overrides={}), store).initial_state.pretrained
     assert published
     assert published.name == NAME
 
@@ -100,9 +100,9 @@ def test_the_context_of_an_own_export_grows_only_if_conversations_need_it(
     chats = write_records(tmp_path / "chats.jsonl", pairs(30, "Long answer " * 20))
     made = prepare(tmp_path, chats, model=str(export), overrides={})
     assert made.data.num_trained_examples + made.data.num_heldout_examples == 30
-    published = made.manifest.initial_state.published
+    published = made.manifest.initial_state.pretrained
     assert published
-    files = PublishedFiles.unpack(BlobStore(tmp_path / "blobs").read(BlobId(published.blob)))
+    files = PretrainedFiles.unpack(BlobStore(tmp_path / "blobs").read(BlobId(published.blob)))
     assert files.settings("config.json")["max_position_embeddings"] == made.manifest.inner.sequence_tokens > 256
     assert prepare(tmp_path, corpus, model=str(export), overrides={}).manifest.inner.sequence_tokens == 32
 

@@ -58,7 +58,7 @@ def test_init_announces_only_the_tokens_of_the_run(tmp_path: Path) -> None:
 def run_of(length: RunLength, *, train_tokens: int = 10**8) -> Manifest:
     planned = planned_run("10m")
     data = planned.data.model_copy(update={"train_tokens": train_tokens})
-    return length.applied_to(planned.model_copy(update={"data": data}))
+    return length.apply_to(planned.model_copy(update={"data": data}))
 
 
 def test_days_become_rounds() -> None:

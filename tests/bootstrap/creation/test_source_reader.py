@@ -66,7 +66,7 @@ def test_of_a_download_only_the_beginning_is_prepared(tmp_path: Path) -> None:
 
 
 def test_alternating_records_are_sampled_fairly_and_a_sample_is_never_empty() -> None:
-    sample = list(fair_sample(["a", "b"] * 5000, fraction=0.1, piece_chars=100))
+    sample = list(fair_sample(["a", "b"] * 5000, fraction=0.1, chunk_chars=100))
     assert len(sample) == 1000
     assert 450 < sample.count("a") < 550
-    assert list(fair_sample(["a"], fraction=0.001, piece_chars=100)) == ["a"]
+    assert list(fair_sample(["a"], fraction=0.001, chunk_chars=100)) == ["a"]

@@ -19,7 +19,7 @@ ONLY_ON_GPUS: dict[str, Callable[..., Any]] = {
     ),
 }
 """CUDA has kernels for these operations, and the CPU has none."""
-_PRODUCTS = ("mm", "bmm", "addmm", "addmm_", "baddbmm", "baddbmm_", "addbmm", "mv", "addmv", "dot")
+_MATMULS = ("mm", "bmm", "addmm", "addmm_", "baddbmm", "baddbmm_", "addbmm", "mv", "addmv", "dot")
 _ATTENTION = ("_scaled_dot_product_flash_attention_for_cpu", "_scaled_dot_product_flash_attention_for_cpu_backward")
 _DTYPE_NAMES = {torch.bfloat16: "bf16", torch.float16: "fp16", torch.float32: "fp32"}
 _HALVES = (torch.bfloat16, torch.float16)
@@ -31,10 +31,10 @@ def kernel_for(operation: Any, spec: GpuSpec) -> Callable[..., Any]:
     """The function that computes the operation as this GPU does."""
     name = operation._opname
     if name == "_int_mm":
-        return functools.partial(_int8_product, spec)
+        return functools.partial(_int8_matmul, spec)
     if name == "histc":  # a CPU has it only for floats
         return lambda input, *args, **kwargs: operation(input.float(), *args, **kwargs).to(input.dtype)
-    if name in _PRODUCTS:
+    if name in _MATMULS:
         return functools.partial(_product, spec, operation)
     if name in ONLY_ON_GPUS:
         return ONLY_ON_GPUS[name]
@@ -56,7 +56,7 @@ def require_dtype(spec: GpuSpec, dtype: torch.dtype) -> None:
         raise RuntimeError("CUBLAS_STATUS_NOT_SUPPORTED: this GPU cannot multiply matrices in bfloat16")
 
 
-def _int8_product(spec: GpuSpec, left: Tensor, right: Tensor, *, out: Tensor | None = None) -> Tensor:
+def _int8_matmul(spec: GpuSpec, left: Tensor, right: Tensor, *, out: Tensor | None = None) -> Tensor:
     """Computed with floats, because `_int_mm` is very slow or wrong on some CPUs."""
     if not (left.dtype == right.dtype == torch.int8 and left.ndim == right.ndim == 2):
         raise RuntimeError("_int_mm expects two matrices of dtype int8")

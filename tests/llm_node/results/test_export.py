@@ -15,7 +15,7 @@ from safetensors.torch import load_file
 from llm_node.results.export import export_model
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.trained_model import Sampling, TrainedModel, load_trained
-from model.formats.published_files import PublishedFiles
+from model.formats.pretrained_files import PretrainedFiles
 from node.runtime.home import Home, load_run
 from protocol.errors import UserError
 from protocol.run.kinds import manifest_from_toml
@@ -202,14 +202,14 @@ def test_a_run_from_scratch_claims_neither_base_nor_context_of_the_source(source
 
 def with_files(trained: TrainedModel, changes: dict[str, Any]) -> TrainedModel:
     """The same model, whose organiser has added these settings to the published files, or these texts as files."""
-    source = trained.published_files
+    source = trained.pretrained_files
     assert source is not None
     texts = {
         name: each if isinstance(each, str) else json.dumps(source.settings(name) | each)
         for name, each in changes.items()
     }
     return replace(
-        trained, published_files=PublishedFiles({**source.files, **{k: v.encode() for k, v in texts.items()}})
+        trained, pretrained_files=PretrainedFiles({**source.files, **{k: v.encode() for k, v in texts.items()}})
     )
 
 

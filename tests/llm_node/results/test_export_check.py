@@ -18,7 +18,7 @@ from llm_node.results.export_check import ExportCheck, export_and_check, read_ex
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.trained_model import TrainedModel
 from model.formats.huggingface_export import kept_files
-from model.formats.published_files import PublishedFiles, json_file
+from model.formats.pretrained_files import PretrainedFiles, json_file
 from tests.llm_node.results.exports import checked, started
 from tests.model.architectures.wrapped.families import change_config, publish, trials_in_this_process
 
@@ -122,7 +122,7 @@ def test_the_default_keeps_merged_adapters_that_rounding_would_erase(fragile: Tr
 
 def test_the_dtype_of_each_part_is_replaced_and_the_settings_of_other_programs_stay() -> None:
     others = {"transformers.js_config": {"dtype": "q4"}}
-    source = PublishedFiles({"config.json": json_file({"text_config": {"dtype": "bfloat16"}} | others)})
+    source = PretrainedFiles({"config.json": json_file({"text_config": {"dtype": "bfloat16"}} | others)})
     written = json.loads(kept_files(source, dtype="float32")["config.json"])
     assert written == {"torch_dtype": "float32", "text_config": {"dtype": "float32"}, **others}
 
@@ -130,11 +130,11 @@ def test_the_dtype_of_each_part_is_replaced_and_the_settings_of_other_programs_s
 @pytest.mark.parametrize("change", [{"num_hidden_layers": 1}, {"intermediate_size": 32}, {"hidden_act": "relu"}])
 def test_no_loss_is_claimed_for_the_settings_of_another_model(tmp_path: Path, change: dict[str, Any]) -> None:
     trained = tuned(tmp_path, "qwen2")
-    source = trained.published_files
+    source = trained.pretrained_files
     assert source
-    files = PublishedFiles({**source.files, "config.json": json_file(source.settings("config.json") | change)})
+    files = PretrainedFiles({**source.files, "config.json": json_file(source.settings("config.json") | change)})
     lines: list[str] = []
-    export_and_check(replace(trained, published_files=files), tmp_path / "out", ExportOptions(), say=lines.append)
+    export_and_check(replace(trained, pretrained_files=files), tmp_path / "out", ExportOptions(), say=lines.append)
     assert "not measured: its config.json describes another model" in lines[-1]
 
 

@@ -15,7 +15,7 @@ from model.architectures.lora import adapters_of
 from tests.llm_node.results.exports import started
 from tests.model.architectures.wrapped.families import publish, trials_in_this_process
 from tests.model.shapes import frozen_in
-from tests.node.peer.test_published_models import published
+from tests.node.peer.test_pretrained_models import published
 
 pytestmark = pytest.mark.slow
 
@@ -56,7 +56,7 @@ def tuned(request: pytest.FixtureRequest, tmp_path: Path) -> TrainedModel:
 
 
 @pytest.mark.parametrize("format", ["huggingface", "gguf"])
-def test_small_pieces_give_the_same_file_with_little_memory(
+def test_small_chunks_give_the_same_file_with_little_memory(
     tuned: TrainedModel, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, format: Literal["huggingface", "gguf"]
 ) -> None:
     for number, layer in enumerate(adapters_of(tuned.model).values()):
@@ -66,14 +66,14 @@ def test_small_pieces_give_the_same_file_with_little_memory(
         layer.lora_B.data[:, 1:] = 0
     options = ExportOptions(format=format, dtype="float32")
     names = export_model(tuned, tmp_path / "whole", options)
-    monkeypatch.setattr("model.formats.merged_weights.PIECE_VALUES", 1000)
+    monkeypatch.setattr("model.formats.merged_weights.CHUNK_VALUES", 1000)
     fractions: list[float] = []
     with NewMemory() as memory:
         export_model(
-            tuned, tmp_path / "pieces", options, on_progress=lambda part, total: fractions.append(part / total)
+            tuned, tmp_path / "chunks", options, on_progress=lambda part, total: fractions.append(part / total)
         )
     (name,) = (each for each in names if each.startswith("model."))
-    assert (tmp_path / "pieces" / name).read_bytes() == (tmp_path / "whole" / name).read_bytes()
+    assert (tmp_path / "chunks" / name).read_bytes() == (tmp_path / "whole" / name).read_bytes()
     layer_bytes = 4 * sum(each.numel() for each in tuned.model.layers[0].parameters())
     assert 0 < memory.peak_bytes < 2 * layer_bytes < 4 * 8192 * tuned.manifest.model.hidden_size
     assert fractions == sorted(fractions)

@@ -67,7 +67,7 @@ def use_run(folder: Path, *, model: str) -> None:
 
     def snapshot(stage: int) -> SnapshotRef:
         built = in_little_memory(lambda: initial_model(manifest, stage, store))
-        return SnapshotRef(round=1, root=store.put_pieces(encode_chunks(built.state_dict())))
+        return SnapshotRef(round=1, root=store.put_chunks(encode_chunks(built.state_dict())))
 
     def command(*arguments: object) -> str:
         return in_little_memory(lambda: done(*arguments, f"--home={home.root}"))

@@ -77,9 +77,9 @@ def test_after_ctrl_c_the_last_step_of_the_peer_inside_train_is_used_if_it_is_be
 
 def test_samples_have_at_most_max_tokens_tokens(home: Home) -> None:
     trained = load_trained(home, None)
-    pieces = list(trained.sample("x", Sampling(max_tokens=30, temperature=1.5, seed=3)))
-    assert 0 < len(pieces) <= 30
-    assert not any(piece.endswith("\N{REPLACEMENT CHARACTER}") for piece in pieces), "no piece ends inside a character"
+    chunks = list(trained.sample("x", Sampling(max_tokens=30, temperature=1.5, seed=3)))
+    assert 0 < len(chunks) <= 30
+    assert not any(chunk.endswith("\N{REPLACEMENT CHARACTER}") for chunk in chunks), "no chunk ends inside a character"
 
 
 @pytest.mark.parametrize("prompt", ["", "ü€\N{GRINNING FACE}", "\0", "x" * 5000], ids=["empty", "emoji", "0", "long"])
@@ -97,8 +97,8 @@ def test_a_space_between_prompt_and_sample_is_kept_with_the_tokenizers_of_llama(
     monkeypatch.setattr(
         "llm_node.results.trained_model.generate", lambda *_args, **_more: iter(loaded.encode("a time"))
     )
-    pieces = trained.sample("once upon", Sampling(max_tokens=9))
-    assert "".join(pieces) == " a time"
+    chunks = trained.sample("once upon", Sampling(max_tokens=9))
+    assert "".join(chunks) == " a time"
 
 
 def test_a_run_is_found_by_its_name_or_the_beginning_of_its_id(home: Home, run: Run) -> None:

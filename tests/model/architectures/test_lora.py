@@ -77,4 +77,4 @@ def test_frozen_weights_with_few_bits_are_used_as_if_they_had_32(tmp_path: Path,
 
 
 def merged_state(model: Transformer) -> dict[str, torch.Tensor]:
-    return {name: each.converted(name, "float32").whole() for name, each in merged_weights(model).items()}
+    return {name: each.convert(name, "float32").whole() for name, each in merged_weights(model).items()}

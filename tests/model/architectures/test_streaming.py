@@ -17,7 +17,7 @@ from model.architectures.streaming import frozen_matrices
 from model.training.device_backend import DeviceBackend
 from model.training.recipe import Recipe
 from tests.model.architectures.wrapped.families import FAMILIES, load, run_of, trials_in_this_process
-from tests.node.peer.test_published_models import run_from
+from tests.node.peer.test_pretrained_models import run_from
 from tests.node.runs import Run
 
 pytestmark = pytest.mark.slow
@@ -27,8 +27,10 @@ TOKENS = torch.randint(1, 300, (2, 33), generator=torch.Generator().manual_seed(
 
 def backend_of(run: Run, recipe: Recipe, *, num_streamed: int, recomputes: bool = True) -> DeviceBackend:
     """With random adapters, because those of a new run get no gradient in their first matrix."""
-    savings = replace(recipe.savings, checkpointing=recomputes, num_streamed_layers=num_streamed)
-    backend = DeviceBackend(run[0].manifest, store=run[1], recipe=replace(recipe, savings=savings, micro_batch_size=1))
+    optimizations = replace(recipe.optimizations, checkpointing=recomputes, num_streamed_layers=num_streamed)
+    backend = DeviceBackend(
+        run[0].manifest, store=run[1], recipe=replace(recipe, optimizations=optimizations, micro_batch_size=1)
+    )
     backend.flat.theta.copy_(0.05 * torch.randn(len(backend.flat.theta), generator=torch.Generator().manual_seed(0)))
     return backend
 
@@ -87,7 +89,7 @@ def test_freed_memory_is_given_back_when_the_heap_has_grown(
     trim = mock.Mock()
     with (
         mock.patch.multiple(checkpointing, trim_heap=trim, anonymous_bytes=sizes.__next__),
-        mock.patch.object(checkpointing.HEAP_LIMIT, "_least_bytes", math.inf),
+        mock.patch.object(checkpointing.HEAP_LIMIT, "_min_bytes", math.inf),
     ):
         gradient_of(backend)
     assert trim.call_count == num_trims

@@ -9,14 +9,14 @@ from model.architectures.layers.attention import KeyValueCache
 from tests.model.shapes import random_tokens, small_config, small_model
 
 
-@pytest.mark.parametrize("pieces", [[1] * 20, [7, 13], [5, 1, 1, 9, 4]])
+@pytest.mark.parametrize("chunks", [[1] * 20, [7, 13], [5, 1, 1, 9, 4]])
 @pytest.mark.parametrize("num_kv_heads", [1, 2, 4])
-def test_logits_with_a_cache_equal_those_of_the_whole_text(pieces: list[int], num_kv_heads: int) -> None:
+def test_logits_with_a_cache_equal_those_of_the_whole_text(chunks: list[int], num_kv_heads: int) -> None:
     config = small_config(num_kv_heads=num_kv_heads)
     model, tokens = small_model(config), random_tokens(1, 20)
     cache = KeyValueCache(config, max_tokens=20, device=torch.device("cpu"))
     with torch.no_grad():
-        parts = [model.logits(part, cache) for part in torch.split(tokens, pieces, dim=1)]
+        parts = [model.logits(part, cache) for part in torch.split(tokens, chunks, dim=1)]
         torch.testing.assert_close(torch.cat(parts, dim=1), model.logits(tokens), rtol=1e-5, atol=1e-6)
 
 

@@ -39,7 +39,7 @@ def test_a_sample_depends_only_on_its_seed_and_does_not_change_the_order() -> No
     assert bool((sample.diff(dim=1) == 1).all())
 
 
-def test_a_secret_draw_has_each_piece_of_the_text_in_only_one_sequence(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_secret_draw_has_each_chunk_of_the_text_in_only_one_sequence(monkeypatch: pytest.MonkeyPatch) -> None:
     seeds = itertools.count()
     monkeypatch.setattr("secrets.randbits", lambda bits: next(seeds))
     batches = Windows(TOKENS, seed=1, sequence_tokens=10)

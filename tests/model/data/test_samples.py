@@ -119,7 +119,7 @@ def test_a_tool_call_without_an_end_token_ends_with_the_marker_of_its_result() -
 def test_the_samples_of_a_conversation_are_held_out_together_and_never_cut() -> None:
     chats = [conversation(f"#{number}#", "<think>hm</think>b.", "c?", "d.") for number in range(60)]
     template = DROPS_EARLIER_REASONING.replace("<|im_end|>", "<|endoftext|>")
-    dataset = build_dataset(chats, TOKENIZER, shard_tokens=900, heldout_tokens=700, template=template, piece_tokens=50)
+    dataset = build_dataset(chats, TOKENIZER, shard_tokens=900, heldout_tokens=700, template=template, chunk_tokens=50)
     seen = []
     for data in (dataset.heldout, *dataset.shards):
         tokens = decode_tokens(data, 400)

@@ -6,7 +6,7 @@ import pytest
 import scipy  # scipy.stats takes a second to load, at its first use
 import torch
 
-from model.data.secret_random import PIECE_VALUES, add_normal_noise, draw_each
+from model.data.secret_random import CHUNK_VALUES, add_normal_noise, poisson_sample
 
 
 @pytest.fixture(autouse=True)
@@ -15,8 +15,8 @@ def _fixed_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("secrets.randbits", lambda bits: next(keys))
 
 
-def test_noise_is_normal_and_independent_between_and_within_pieces() -> None:
-    values = torch.full((8 * PIECE_VALUES + 1,), 5.0)
+def test_noise_is_normal_and_independent_between_and_within_chunks() -> None:
+    values = torch.full((8 * CHUNK_VALUES + 1,), 5.0)
     add_normal_noise(values, std=3.0)
     noise = (values - 5.0) / 3.0
     assert noise[-1] != 0.0
@@ -27,8 +27,8 @@ def test_noise_is_normal_and_independent_between_and_within_pieces() -> None:
 
 
 def test_each_number_is_drawn_with_the_same_probability() -> None:
-    count = 2 * PIECE_VALUES + 1000
-    assert torch.equal(draw_each(count, probability=1.0), torch.arange(count))
-    drawn = draw_each(count, probability=0.1)
+    count = 2 * CHUNK_VALUES + 1000
+    assert torch.equal(poisson_sample(count, probability=1.0), torch.arange(count))
+    drawn = poisson_sample(count, probability=0.1)
     assert len(drawn) == pytest.approx(0.1 * count, rel=0.05)
     assert scipy.stats.kstest(drawn.numpy() / count, "uniform").pvalue > 0.01

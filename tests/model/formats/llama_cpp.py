@@ -84,13 +84,13 @@ def our_choices(model: Transformer, prompt: Sequence[int], tokens: Sequence[int]
 def perplexities(
     model: Transformer, file: Path, *, text: str, tokens: Sequence[int], context: int
 ) -> tuple[float, float]:
-    """Ours and that of llama.cpp, which scores the second half of each piece of `context` tokens."""
+    """Ours and that of llama.cpp, which scores the second half of each chunk of `context` tokens."""
     options = f"-c {context} -b {context} -t 2 --no-escape --no-warmup".split()
     command = "llama-perplexity", "-m", str(file), "-p", text, *options
     # It prints from a thread of its own, and on a busy machine it can exit before that has printed the result.
     outputs = (subprocess.check_output(command, stderr=subprocess.STDOUT) for _ in range(10))
     theirs = next(float(found[1]) for each in outputs if (found := re.search(rb"estimate: PPL = ([\d.]+) ", each)))
-    pieces = [tokens[start : start + context] for start in range(0, len(tokens) - context + 1, context)]
+    chunks = [tokens[start : start + context] for start in range(0, len(tokens) - context + 1, context)]
     half = context // 2 + 1
-    scores = [score for piece in pieces for score in our_choices(model, piece[:half], piece[half:])[1]]
+    scores = [score for chunk in chunks for score in our_choices(model, chunk[:half], chunk[half:])[1]]
     return float(torch.tensor(scores).mean().neg().exp()), theirs

@@ -14,7 +14,7 @@ from model.formats.conversion import Conversion, plan_decoder
 from model.formats.huggingface import local_sources
 from model.formats.huggingface_export import built_files, export_huggingface
 from model.formats.merged_weights import merged_weights
-from model.formats.published_tensors import PublishedTensors
+from model.formats.pretrained_tensors import PretrainedTensors
 from model.formats.weights import decode_tensors
 from protocol.run.manifest import ModelSpec
 from tests.model.shapes import TEXTS, small_model
@@ -65,7 +65,7 @@ def published(folder: Path, name: str) -> Any:
 
 def read_weights(folder: Path, config: ModelSpec) -> list[bytes]:
     """The files of a run that trains all weights of the model in a folder."""
-    conversion = Conversion(PublishedTensors(local_sources(folder), model=str(folder)), is_frozen=False)
+    conversion = Conversion(PretrainedTensors(local_sources(folder), model=str(folder)), is_frozen=False)
     return [b"".join(conversion.chunks(file)) for file in plan_decoder(conversion, config)]
 
 

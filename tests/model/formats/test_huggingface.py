@@ -13,7 +13,7 @@ from safetensors.torch import load_file, save_file
 
 from model.data.tokenizer import END_OF_TEXT, Tokenizer, train_tokenizer
 from model.formats.huggingface import is_our_decoder, read_chat_template, read_config, read_tokenizer
-from model.formats.published_files import PublishedFiles
+from model.formats.pretrained_files import PretrainedFiles
 from model.generate import generate
 from protocol.errors import DataError
 from tests.model.formats.reference_models import (
@@ -203,7 +203,7 @@ def test_a_tokenizer_in_an_older_format_is_converted(tmp_path: Path) -> None:
     expected = old_tokenizer(tmp_path).encode(TEXTS[0]).ids
     data, end_of_text = read_tokenizer(tmp_path)
     assert Tokenizer(data, end_of_text=end_of_text).encode(TEXTS[0]) == expected
-    assert "vocab.json" in PublishedFiles.read(tmp_path, is_private=True).files
+    assert "vocab.json" in PretrainedFiles.read(tmp_path, is_private=True).files
 
 
 def test_converting_a_tokenizer_runs_no_code_of_the_model(tmp_path: Path) -> None:

@@ -49,9 +49,9 @@ def test_the_bytes_do_not_depend_on_the_order_of_the_tensors() -> None:
     assert b"".join(encode_chunks(TENSORS)) == encode_weights(TENSORS)
 
 
-def test_large_tensors_are_encoded_in_small_pieces() -> None:
-    pieces = list(encode_chunks({"a": torch.zeros(5 << 20)}))
-    assert max(len(piece) for piece in pieces) <= 4 << 20
+def test_large_tensors_are_encoded_in_small_chunks() -> None:
+    chunks = list(encode_chunks({"a": torch.zeros(5 << 20)}))
+    assert max(len(chunk) for chunk in chunks) <= 4 << 20
 
 
 @pytest.mark.parametrize("bad", [float("nan"), float("inf"), float("-inf")])

@@ -73,7 +73,7 @@ def test_the_optimizer_uses_the_learning_rate_and_the_smoothing_of_the_batch_siz
 ) -> None:
     signed, store = changed(run, inner__optimizer=optimizer, inner__weight_decay=0.0)
     moved, means = [], []
-    for size in (BatchSize.of(4), BatchSize(sequences=36, wanted_sequences=72)):
+    for size in (BatchSize.of(4), BatchSize(sequences=36, preferred_sequences=72)):
         learner = learner_of(signed.manifest, store)
         learner.trainer.batch_size, start = size, learner.flat.theta.clone()
         list(learner.train(batches_of(signed.manifest, store).next(6)))

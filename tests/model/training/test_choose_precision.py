@@ -21,7 +21,7 @@ def made_up_trial(device: str, speeds: Sequence[float], wrong: Sequence[str] = (
     """`speeds` are those of a product in fp32, bf16, fp16 and int8. They are also the model's tokens per second."""
     of_dtype = dict(zip((*DTYPES.values(), torch.int8), speeds, strict=True))
     trial = mock.Mock(RecipeTrial, device=torch.device(device), model=PRESETS["1m"], base_bits=base_bits)
-    trial.product_s = lambda dtype: 1 / of_dtype[dtype] if of_dtype[dtype] else math.inf
+    trial.matmul_s = lambda dtype: 1 / of_dtype[dtype] if of_dtype[dtype] else math.inf
     trial.check.side_effect = lambda recipe: TrialResult(
         problem="it is wrong" * any(word in recipe.mode for word in wrong)
     )

@@ -11,7 +11,7 @@ from bootstrap.creation.new_run import planned_run
 from model.architectures.layers.precision import DTYPES, Precision
 from model.architectures.presets import PRESETS
 from model.training.memory_estimate import MEMORY_MARGIN, MemoryEstimate
-from model.training.savings import Savings
+from model.training.memory_optimizations import MemoryOptimizations
 from node.learners.cluster.memory import ClusterEstimate
 from node.pipeline.memory import estimate_type
 from protocol.run.manifest import Manifest, ModelSpec, SyncSpec
@@ -34,8 +34,8 @@ def test_a_model_that_needs_more_memory_than_is_free_is_refused(num_stages: int,
     manifest = staged_manifest(num_stages, slots=2, microbatches=1)
     manifest = manifest.model_copy(update={"optional_model": PRESETS["10m"]})
     kind = estimate_type(manifest)
-    needed = kind(manifest).least_bytes()
-    assert num_stages == 1 or needed < 0.8 * MemoryEstimate(manifest).least_bytes()
+    needed = kind(manifest).min_bytes()
+    assert num_stages == 1 or needed < 0.8 * MemoryEstimate(manifest).min_bytes()
     assert kind(manifest, 1 << 32).problem() is None
     line = str(kind(manifest, int(needed)).problem())
     assert re.match(f"training {part} needs about [0-9.]+ GiB of memory and [0-9.]+ GiB are free", line)
@@ -68,8 +68,10 @@ def test_the_expected_memory_is_close_to_measurements(
     measured += config.num_parameters * momentum.element_size() >> 20
     chosen = Precision(int8=True) if precision == "int8" else Precision(DTYPES[precision])
     estimate = MemoryEstimate(manifest, precision=chosen, num_threads=threads)
-    savings = Savings(quantized_state=saves_memory, checkpointing=saves_memory)
-    assert estimate.needed_bytes(micro_batch_size=threads, savings=savings) / 2**20 == pytest.approx(measured, rel=0.1)
+    optimizations = MemoryOptimizations(quantized_state=saves_memory, checkpointing=saves_memory)
+    assert estimate.needed_bytes(micro_batch_size=threads, optimizations=optimizations) / 2**20 == pytest.approx(
+        measured, rel=0.1
+    )
 
 
 @pytest.mark.slow
@@ -77,12 +79,12 @@ def test_the_expected_memory_is_close_to_measurements(
 def test_the_micro_batch_size_fits_into_memory(name: str) -> None:
     manifest = manifest_of(PRESETS[name], optimizer="adamw", sequence_tokens=128, step_sequences=16)
     numbers = set()
-    for savings in (Savings(), Savings(checkpointing=True)):
-        least = MemoryEstimate(manifest).needed_bytes(savings=savings) * MEMORY_MARGIN
+    for optimizations in (MemoryOptimizations(), MemoryOptimizations(checkpointing=True)):
+        least = MemoryEstimate(manifest).needed_bytes(optimizations=optimizations) * MEMORY_MARGIN
         for factor in (0.5, 1.0, 1.1, 1.5, 9.0):
             estimate = MemoryEstimate(manifest, int(factor * least) + 1)
-            numbers.add(number := estimate.micro_batch_size(savings))
-            assert estimate.fits(micro_batch_size=number, savings=savings) == (factor >= 1.0)
+            numbers.add(number := estimate.micro_batch_size(optimizations))
+            assert estimate.fits(micro_batch_size=number, optimizations=optimizations) == (factor >= 1.0)
     assert (min(numbers), max(numbers)) == (1, 8), "a micro-batch has at most 1,024 tokens per thread"
 
 
@@ -122,7 +124,7 @@ def test_the_ema_is_kept_only_with_enough_memory_and_in_runs_without_end(run: Ru
 def test_a_gpu_and_main_memory_are_checked_separately(monkeypatch: pytest.MonkeyPatch) -> None:
     manifest, on_gpu = staged_manifest(1), 1 << 30
     monkeypatch.setattr("model.training.memory_estimate.free_on", lambda device, main: on_gpu)
-    too_little_without_gpu = int(MemoryEstimate(manifest).least_bytes())
+    too_little_without_gpu = int(MemoryEstimate(manifest).min_bytes())
     assert MemoryEstimate(manifest, too_little_without_gpu, "cuda").problem() is None
     assert "of memory and" in str(MemoryEstimate(manifest, too_little_without_gpu).problem())
     assert "of main memory and" in str(MemoryEstimate(manifest, 1000, "cuda").problem())
@@ -132,40 +134,43 @@ def test_a_gpu_and_main_memory_are_checked_separately(monkeypatch: pytest.Monkey
 
 def test_a_cpu_streams_all_layers_or_none() -> None:
     estimate = MemoryEstimate(manifest_of(PRESETS["1b"], lora_rank=16), 1 << 40)
-    assert estimate.cheapest_savings() == Savings()
-    assert estimate.within(2 << 30).cheapest_savings().num_streamed_layers == 22
+    assert estimate.cheapest_optimizations() == MemoryOptimizations()
+    assert estimate.within(2 << 30).cheapest_optimizations().num_streamed_layers == 22
 
 
 def test_a_cpu_that_streams_checkpoints_only_what_does_not_fit() -> None:
     estimate = MemoryEstimate(manifest_of(PRESETS["1b"], lora_rank=16, sequence_tokens=256), 1 << 40)
-    streaming = Savings(num_streamed_layers=22)
-    enough = MEMORY_MARGIN * estimate.needed_bytes(savings=streaming)
-    assert replace(estimate, free_bytes=int(1.01 * enough)).cheapest_savings() == streaming
+    streaming = MemoryOptimizations(num_streamed_layers=22)
+    enough = MEMORY_MARGIN * estimate.needed_bytes(optimizations=streaming)
+    assert replace(estimate, free_bytes=int(1.01 * enough)).cheapest_optimizations() == streaming
     short = replace(estimate, free_bytes=int(0.99 * enough))
-    savings = short.cheapest_savings()
-    assert savings == replace(streaming, checkpointing=True)
-    assert 16 <= short.spare_tokens(savings, micro_batch_size=1) // 256 < 22
+    optimizations = short.cheapest_optimizations()
+    assert optimizations == replace(streaming, checkpointing=True)
+    assert 16 <= short.spare_tokens(optimizations, micro_batch_size=1) // 256 < 22
 
 
 def test_a_gpu_keeps_as_many_layers_as_fit_beside_a_busy_micro_batch(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("model.training.memory_estimate.free_on", lambda device, main: 6 << 30)
     manifest = manifest_of(PRESETS["8b"], lora_rank=16, sequence_tokens=1024, step_sequences=8)
     estimate = MemoryEstimate(manifest, 1 << 34, "cuda", precision=Precision(torch.bfloat16))
-    savings = estimate.cheapest_savings()
-    assert 2 < savings.num_streamed_layers < 32
-    assert estimate.micro_batch_size(savings) == 4
+    optimizations = estimate.cheapest_optimizations()
+    assert 2 < optimizations.num_streamed_layers < 32
+    assert estimate.micro_batch_size(optimizations) == 4
     assert not estimate.fits(
-        micro_batch_size=4, savings=replace(savings, num_streamed_layers=savings.num_streamed_layers - 1)
+        micro_batch_size=4,
+        optimizations=replace(optimizations, num_streamed_layers=optimizations.num_streamed_layers - 1),
     )
 
 
 def test_a_gpu_gives_up_half_of_its_micro_batch_before_its_head() -> None:
     manifest = manifest_of(PRESETS["8b"], lora_rank=16, sequence_tokens=1024, step_sequences=8)
     estimate = MemoryEstimate(manifest, 1 << 34, "cuda", precision=Precision(torch.bfloat16))
-    with_head = Savings(checkpointing=True, num_streamed_layers=31)
-    needed = MEMORY_MARGIN * estimate.needed_bytes(micro_batch_size=2, savings=with_head)
-    chosen = [replace(estimate, assumed_gpu_bytes=int(factor * needed)).cheapest_savings() for factor in (1.01, 0.99)]
-    assert [savings.num_streamed_layers for savings in chosen] == [31, 32]
+    with_head = MemoryOptimizations(checkpointing=True, num_streamed_layers=31)
+    needed = MEMORY_MARGIN * estimate.needed_bytes(micro_batch_size=2, optimizations=with_head)
+    chosen = [
+        replace(estimate, assumed_gpu_bytes=int(factor * needed)).cheapest_optimizations() for factor in (1.01, 0.99)
+    ]
+    assert [optimizations.num_streamed_layers for optimizations in chosen] == [31, 32]
 
 
 def test_the_owners_limit_includes_the_program_and_the_bootstrap_node() -> None:
@@ -177,7 +182,9 @@ def test_the_owners_limit_includes_the_program_and_the_bootstrap_node() -> None:
 
 def test_a_cluster_shards_the_model_rather_than_take_the_memory_for_loss_checks() -> None:
     copies = ClusterEstimate(planned_run("1b"), 1 << 40, "cuda", num_ranks=8, is_sharded=False)
-    savings = copies.most_savings()
-    copies = replace(copies, assumed_gpu_bytes=int(MEMORY_MARGIN * copies.needed_bytes(savings=savings)) + 1)
-    assert copies.fits(savings=savings)
-    assert not replace(copies, has_bootstrap_node=True).fits(savings=savings)
+    optimizations = copies.all_optimizations()
+    copies = replace(
+        copies, assumed_gpu_bytes=int(MEMORY_MARGIN * copies.needed_bytes(optimizations=optimizations)) + 1
+    )
+    assert copies.fits(optimizations=optimizations)
+    assert not replace(copies, has_bootstrap_node=True).fits(optimizations=optimizations)

@@ -12,7 +12,7 @@ import torch
 from model.architectures.presets import PRESETS
 from model.architectures.transformer import Transformer
 from model.training import moments, optimizer_table
-from model.training.muon import orthogonalised
+from model.training.muon import orthogonalize
 from model.training.optimizer import InnerOptimizer, build_optimizer, set_learning_rate, state_bytes
 from model.training.optimizer_table import ADAMW, BETAS, MUON
 from tests.model.shapes import small_model
@@ -70,7 +70,7 @@ def test_a_state_of_8_bits_gives_nearly_the_same_steps_and_is_as_large_as_estima
     monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
     """In the third step, each optimizer goes on with the state of the other."""
-    monkeypatch.setattr(moments, "PIECE_VALUES", 1 << 15)
+    monkeypatch.setattr(moments, "CHUNK_VALUES", 1 << 15)
     models = {bits: small_model(PRESETS["1m"].model_copy(update={"num_layers": 1})) for bits in (32, 8)}
     optimizers = {bits: optimizer_of(model, kind, state_bits=bits) for bits, model in models.items()}
     start = [parameter.detach().clone() for parameter in models[32].parameters()]
@@ -131,7 +131,7 @@ def test_muon_on_batches_takes_the_steps_of_torch_up_to_rounding(
     """torch gets our Newton-Schulz steps. Other tests compare those with a singular value decomposition."""
     monkeypatch.setattr(
         "torch.optim._muon._zeropower_via_newtonschulz",
-        lambda matrix, *_: orthogonalised(matrix[None], torch.float32)[0],
+        lambda matrix, *_: orthogonalize(matrix[None], torch.float32)[0],
     )
     monkeypatch.setattr(optimizer_table, "MUON_MOMENTUM", momentum)
     mine, theirs = matrices(), matrices()
@@ -143,15 +143,15 @@ def test_muon_on_batches_takes_the_steps_of_torch_up_to_rounding(
 
 def test_each_matrix_of_a_batch_is_orthogonalised_by_itself_and_tiny_ones_too() -> None:
     batch = torch.randn(3, 24, 40, generator=torch.Generator().manual_seed(3))
-    found = orthogonalised(batch * torch.tensor([1e-8, 1.0, 1e4])[:, None, None], dtype=torch.float16)
-    expected = torch.cat([orthogonalised(each[None], dtype=torch.float32) for each in batch])
+    found = orthogonalize(batch * torch.tensor([1e-8, 1.0, 1e4])[:, None, None], dtype=torch.float16)
+    expected = torch.cat([orthogonalize(each[None], dtype=torch.float32) for each in batch])
     torch.testing.assert_close(found.float(), expected, rtol=0.0, atol=0.005)
 
 
 @pytest.mark.parametrize("shape", SHAPES[:3])
 def test_the_singular_values_of_a_step_are_close_to_one(shape: tuple[int, int]) -> None:
     matrix = torch.randn(shape, generator=torch.Generator().manual_seed(3)) * 1e-3
-    values = torch.linalg.svdvals(orthogonalised(matrix[None], dtype=torch.float32))
+    values = torch.linalg.svdvals(orthogonalize(matrix[None], dtype=torch.float32))
     assert float(values.min()) > 0.4
     assert float(values.max()) < 1.3
 
@@ -163,7 +163,7 @@ def test_a_step_keeps_the_singular_vectors_and_rounding_does_not_blow_it_up(dtyp
     left, _, right = torch.linalg.svd(torch.randn(64, 24, 40, generator=generator), full_matrices=False)
     left, right = left[:, :, :rank], right[:, :rank]
     values = 0.03 ** torch.rand(64, 1, rank, generator=generator)
-    found = orthogonalised((left * values) @ right, dtype=dtype).float()
+    found = orthogonalize((left * values) @ right, dtype=dtype).float()
     assert torch.linalg.matrix_norm(left.mT @ found @ right.mT - torch.eye(rank), ord=2).max() < 0.35
     assert torch.linalg.matrix_norm(found, ord=2).max() < 1.35
 
@@ -171,8 +171,7 @@ def test_a_step_keeps_the_singular_vectors_and_rounding_does_not_blow_it_up(dtyp
 def test_a_small_batch_gets_a_rougher_step() -> None:
     matrix = torch.randn(1, 128, 384, generator=torch.Generator().manual_seed(3))
     rough, usual = (
-        (torch.linalg.svdvals(orthogonalised(matrix, torch.float32, tokens)) - 1.0).abs().max()
-        for tokens in (512, 2048)
+        (torch.linalg.svdvals(orthogonalize(matrix, torch.float32, tokens)) - 1.0).abs().max() for tokens in (512, 2048)
     )
     assert usual < 0.25 < rough < 0.4
 

@@ -9,9 +9,9 @@ from torch import Tensor
 
 from bootstrap.creation.defaults import inner_spec
 from model.architectures.presets import PRESETS
+from model.training.memory_optimizations import MemoryOptimizations
 from model.training.optimizer import state_bytes
 from model.training.optimizer_table import INNER_OPTIMIZERS, ElementwiseRule, Group, OptimizerEntry, StateLists
-from model.training.savings import Savings
 from protocol.run.manifest import InnerSpec
 from tests.node.learners.learners import batches_of, learner_of, step
 from tests.node.runs import tiny_run
@@ -54,7 +54,9 @@ def test_a_new_optimizer_trains_and_keeps_its_state_through_a_checkpoint(tmp_pat
     signed, store = tiny_run(tmp_path)
     inner = signed.manifest.inner.model_copy(update={"optimizer": "lion"})
     manifest = signed.manifest.model_copy(update={"inner": inner})
-    first, second = (learner_of(manifest, store, savings=Savings(quantized_state=bits == 8)) for _ in range(2))
+    first, second = (
+        learner_of(manifest, store, optimizations=MemoryOptimizations(quantized_state=bits == 8)) for _ in range(2)
+    )
     batches = batches_of(manifest, store)
     untrained = first.evaluate()
     for _ in range(20):

@@ -12,15 +12,15 @@ from model.architectures.presets import PRESETS
 from model.architectures.shrinking import shrink_settings
 from model.training import recipe_trial
 from model.training.initial_model import apply_recipe
+from model.training.memory_optimizations import MemoryOptimizations
 from model.training.recipe import Recipe
 from model.training.recipe_trial import RecipeTrial
-from model.training.savings import Savings
 from tests.model.architectures.wrapped.families import FAMILIES, default_spec
 
 QLORA = RecipeTrial(
     device=torch.device("cpu"), model=PRESETS["8b"], sequence_tokens=24, lora_rank=4, base_bits=4, is_packed=True
 )
-STREAMING = Recipe(savings=Savings(checkpointing=True, num_streamed_layers=32))
+STREAMING = Recipe(optimizations=MemoryOptimizations(checkpointing=True, num_streamed_layers=32))
 
 
 def spoil(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
@@ -56,9 +56,9 @@ def test_a_large_wrapped_model_is_checked_with_its_own_layers(monkeypatch: pytes
 @pytest.mark.parametrize(("num_streamed", "expected"), [(0, 0), (1, 1), (31, 3), (32, 4)])
 def test_a_layer_and_the_head_stay_on_the_device_if_they_do_in_training(num_streamed: int, expected: int) -> None:
     with mock.patch.object(recipe_trial, "apply_recipe", wraps=apply_recipe) as applied:
-        assert not QLORA.check(Recipe(savings=Savings(num_streamed_layers=num_streamed))).problem
+        assert not QLORA.check(Recipe(optimizations=MemoryOptimizations(num_streamed_layers=num_streamed))).problem
     model, recipe = applied.call_args.args
-    assert (recipe.savings.num_streamed_layers, len(model.layers)) == (expected, 4)
+    assert (recipe.optimizations.num_streamed_layers, len(model.layers)) == (expected, 4)
 
 
 def test_a_narrow_model_with_large_layers_and_adapters_gets_small_trials() -> None:
@@ -79,7 +79,7 @@ def test_each_token_goes_to_all_shrunken_experts() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("part", "problem"), [("checkpointed", "no kernel"), ("run_network", "")])
+@pytest.mark.parametrize(("part", "problem"), [("run_checkpointed", "no kernel"), ("run_network", "")])
 def test_an_error_of_a_wrapped_model_counts_unless_the_reference_has_it_too(part: str, problem: str) -> None:
     trial = replace(QLORA, model=default_spec("gpt2", **FAMILIES["gpt2"]))
     with mock.patch(f"model.architectures.wrapped.wrapped_model.{part}", side_effect=RuntimeError("no kernel")):

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from model.architectures.layers.precision import Precision
-from model.training.savings import Savings
+from model.training.memory_optimizations import MemoryOptimizations
 from tests.node.learners.learners import backend_of, batches_of, learner_of, step, weights_of
 from tests.node.runs import tiny_run
 
@@ -31,8 +31,8 @@ def test_measuring_the_loss_of_other_weights_does_not_change_ours(tmp_path: Path
 def test_a_peer_with_little_memory_learns(tmp_path: Path, dtype: torch.dtype) -> None:
     torch.manual_seed(0)  # weights in 16 bits are rounded at random
     signed, store = tiny_run(tmp_path)
-    savings = Savings(quantized_state=True, checkpointing=True, bf16_weights=dtype == torch.bfloat16)
-    learner = learner_of(signed.manifest, store, savings=savings, precision=Precision(dtype))
+    optimizations = MemoryOptimizations(quantized_state=True, checkpointing=True, bf16_weights=dtype == torch.bfloat16)
+    learner = learner_of(signed.manifest, store, optimizations=optimizations, precision=Precision(dtype))
     batches = batches_of(signed.manifest, store)
     assert learner.flat.theta.dtype == backend_of(learner).gradients.vector.dtype == dtype
     untrained = learner.evaluate()

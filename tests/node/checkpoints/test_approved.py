@@ -2,7 +2,7 @@
 
 from itertools import pairwise
 
-from node.checkpoints.approved import KeptCheckpoint, thinned
+from node.checkpoints.approved import KeptCheckpoint, thin_out
 from protocol.run.control import Approved
 from protocol.run.records import SnapshotRef
 
@@ -27,7 +27,7 @@ def rounds(kept: list[KeptCheckpoint]) -> list[int]:
 def test_older_checkpoints_are_kept_ever_more_sparsely() -> None:
     kept: list[KeptCheckpoint] = []
     for round in range(1, 301):
-        kept = thinned([*kept, checkpoint(round)], budget_bytes=800)
+        kept = thin_out([*kept, checkpoint(round)], budget_bytes=800)
         assert len(kept) == min(round, 8)
     gaps = [later - earlier for earlier, later in pairwise(rounds(kept))]
     assert rounds(kept)[-1] == 300
@@ -45,5 +45,5 @@ def test_the_current_the_best_and_the_last_trusted_one_are_kept_beyond_the_budge
         checkpoint(5, is_from_trusted=False),
         checkpoint(6, loss=0.001, is_discarded=True),
     ]
-    assert rounds(thinned(kept, budget_bytes=500)) == [1, 2, 3, 4, 5]
-    assert rounds(thinned(kept, budget_bytes=0)) == [2, 3, 5]
+    assert rounds(thin_out(kept, budget_bytes=500)) == [1, 2, 3, 4, 5]
+    assert rounds(thin_out(kept, budget_bytes=0)) == [2, 3, 5]

@@ -99,13 +99,13 @@ async def test_a_new_peer_requests_a_snapshot_and_waits_for_it(
 async def test_a_snapshot_that_is_replaced_during_its_download_is_deleted_and_the_next_one_is_tried(
     run: Run, learner: FullModelLearner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The first piece of each snapshot takes longer than the time for which a new peer waits without progress. By then
+    """The first chunk of each snapshot takes longer than the time for which a new peer waits without progress. By then
     the other peers have replaced the snapshot."""
-    piece_s = 50.0
-    monkeypatch.setattr("node.checkpoints.joining.WAIT_FOR_STATE_S", piece_s / 2)
+    chunk_s = 50.0
+    monkeypatch.setattr("node.checkpoints.joining.WAIT_FOR_STATE_S", chunk_s / 2)
     async with among(run, learner, tmp_path, 4) as scene:
         joiner, donor = scene.nodes[:2]
-        slow = LinkSpec(latency_s=0.01, bytes_per_s=LEAF_BYTES / piece_s)
+        slow = LinkSpec(latency_s=0.01, bytes_per_s=LEAF_BYTES / chunk_s)
         set_link(donor.transport.network, donor.peer, joiner.peer, slow)
         replaced = [random.Random(round).randbytes(LEAF_BYTES + 1) for round in (5, 6, 7)]
         snapshots = [reference(round, data, donor) for round, data in enumerate(replaced, 5)]

@@ -15,7 +15,7 @@ import torch
 from llm_node.results.assemble import weights_in_checkpoint
 from model.architectures.layers.precision import Precision
 from model.formats.checkpoint import load_newest, save_checkpoint
-from model.training.savings import Savings
+from model.training.memory_optimizations import MemoryOptimizations
 from node.checkpoints.own_checkpoints import BYTES_PER_S, MAX_UNSAVED_S, Checkpoints
 from protocol.errors import CheckpointError, OutOfMemoryError
 from protocol.run.ledger import Ledger
@@ -227,7 +227,10 @@ async def test_without_memory_the_last_save_has_the_weights_unless_a_full_checkp
 
 def test_a_weights_only_checkpoint_of_the_final_model_is_not_rounded(run: Run) -> None:
     state = learner_of(
-        run[0].manifest, run[1], savings=Savings(bf16_weights=True), precision=Precision(torch.bfloat16)
+        run[0].manifest,
+        run[1],
+        optimizations=MemoryOptimizations(bf16_weights=True),
+        precision=Precision(torch.bfloat16),
     ).state
     state.end_training()
     final = state.result + 1e-5

@@ -82,7 +82,7 @@ async def test_a_snapshot_that_cannot_be_written_is_reported_and_not_listed(
         raise UserError("cannot keep a blob: No space left on device; free space there")
 
     async with among(run, learner, tmp_path, 1) as scene:
-        monkeypatch.setattr(scene.nodes[0].store, "put_pieces", refuse)
+        monkeypatch.setattr(scene.nodes[0].store, "put_chunks", refuse)
         await scene.sharing.after_rounds(range(1, 2))
         assert scene.named("snapshot_failed")
         assert scene.snapshots.held == []

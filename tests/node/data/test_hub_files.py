@@ -36,7 +36,7 @@ from tests.llm_node.results.exports import started
 from tests.model.architectures.wrapped.families import publish, trials_in_this_process
 from tests.model.formats.fake_hub import COMMIT, NAME, FakeHub, fake_hub
 from tests.model.formats.real_models import download
-from tests.model.formats.test_published_nf4 import publish_in_4_bits
+from tests.model.formats.test_pretrained_nf4 import publish_in_4_bits
 from tests.node.runs import write_corpus
 from tests.node.virtual_swarm import neighbourhood, session_of
 from tests.protocol.samples import ORGANISER, flip_bit
@@ -227,7 +227,7 @@ async def test_a_broken_download_is_resumed_while_it_makes_progress(monkeypatch:
     async def break_off(request: web.BaseRequest) -> web.Response:
         return web.Response(status=206, body=data[request.http_range][:15])
 
-    for name, value in {"_PIECE_BYTES": 10, "_PROGRESS_BYTES": 10, "_RETRY_S": 0}.items():
+    for name, value in {"_CHUNK_BYTES": 10, "_PROGRESS_BYTES": 10, "_RETRY_S": 0}.items():
         monkeypatch.setattr(f"node.data.hub_files.{name}", value)
     async with RawTestServer(break_off) as server, WebClient(Traffic(), permits=lambda ip: True) as client:
         file = HubFile(client=client, url=str(server.make_url("/")), size_bytes=100, cached=None)

@@ -113,18 +113,18 @@ async def test_an_interrupted_download_is_continued(run: MirroredRun, has_ranges
 
 
 @pytest.mark.parametrize("file", ["hashes", "blob"])
-@pytest.mark.parametrize("piece_bytes", [0, 1, 1 << 18])
+@pytest.mark.parametrize("chunk_bytes", [0, 1, 1 << 18])
 async def test_a_silent_slow_or_endless_mirror_is_given_up(
-    run: MirroredRun, file: str, piece_bytes: int, monkeypatch: pytest.MonkeyPatch
+    run: MirroredRun, file: str, chunk_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def send_for_ever(request: web.BaseRequest) -> web.StreamResponse:
         if file == "blob" and request.path.endswith(".hashes"):
             return await run.send_file(request)
         response = web.StreamResponse(headers={"Content-Length": str(10**15)})
         while request.transport and not request.transport.is_closing():
-            if piece_bytes:
+            if chunk_bytes:
                 await response.prepare(request)
-                await response.write(b"x" * piece_bytes)
+                await response.write(b"x" * chunk_bytes)
             await asyncio.sleep(0.01)
         return response
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from node.join import _remember_run
-from node.peer.find_run import Wanted, enter_run
+from node.peer.find_run import JoinRequest, enter_run
 from node.peer.options import PeerOptions
 from node.peer.peer import newer_run
 from node.runtime.home import Home
@@ -40,7 +40,7 @@ FIRST, CACHED, ANOTHER = (f"/ip4/192.0.2.{number}/tcp/4001/p2p/{ORGANISER.peer_i
 
 def tried(home: Home, *given: str) -> tuple[str, ...]:
     """The addresses that are tried if the owner gives these."""
-    return Wanted(home, given, None, PeerOptions()).addresses
+    return JoinRequest(home, given, None, PeerOptions()).addresses
 
 
 def test_without_an_address_the_peers_of_the_latest_run_are_tried(tmp_path: Path, run: Run) -> None:
@@ -111,7 +111,7 @@ class JoinScene:
     async def join(self, *addresses: str, link: InvitationLink | None = None, **options: Any) -> SignedManifest:
         """The run that `llm-node join` enters. `options` are those of PeerOptions."""
         given = (*addresses, *(() if link is None else link.addresses))
-        wanted = Wanted(self.home, given, link, PeerOptions(**options))
+        wanted = JoinRequest(self.home, given, link, PeerOptions(**options))
         self.present(next(iter(wanted.certificates(self.own.peer)), None))
         signed, self.certificate = await enter_run(self.own.transport, wanted, events=self.events)
         _remember_run(self.home, signed, given)

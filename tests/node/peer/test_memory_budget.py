@@ -126,7 +126,7 @@ async def test_a_peer_that_had_to_save_memory_uses_it_again_when_it_is_free(
 ) -> None:
     monkeypatch.setattr("node.peer.language_model_workload.FORGET_FAILURE_S", 20.0)
     run = tiny_run(tmp_path / "run", sync__total_rounds=0, model__num_layers=4, inner__sequence_tokens=64)
-    memory.free_bytes = int(1.11 * MemoryEstimate(run[0].manifest).least_bytes())
+    memory.free_bytes = int(1.11 * MemoryEstimate(run[0].manifest).min_bytes())
     swarm = VirtualSwarm(run, tmp_path)
     async with asyncio.timeout(300), asyncio.TaskGroup() as tasks:
         swarm.start(tasks, "a", step_s=2.0)
@@ -135,7 +135,7 @@ async def test_a_peer_that_had_to_save_memory_uses_it_again_when_it_is_free(
         memory.free_bytes = GIB
         await asyncio.sleep(80.0)
         swarm.stop()
-    assert [bool(event["savings"]) for event in swarm.events("a", "training")] == [True, False]
+    assert [bool(event["optimizations"]) for event in swarm.events("a", "training")] == [True, False]
 
 
 @pytest.mark.slow

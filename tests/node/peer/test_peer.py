@@ -26,8 +26,8 @@ def test_the_owner_can_choose_how_a_peer_trains(tmp_path: Path, monkeypatch: pyt
     swarm.train("a", max_rounds=1, precision="int8", micro_batch_size=2)
     swarm.train("a", max_rounds=1, precision="fp16", saves_memory=True)
     first, last = swarm.events("a", "training")
-    assert (first["precision"][:4], first["micro_batch_size"], first["savings"]) == ("int8", 2, [])
-    assert (last["precision"], last["savings"]) == ("fp16", ["activation checkpointing"])
+    assert (first["precision"][:4], first["micro_batch_size"], first["optimizations"]) == ("int8", 2, [])
+    assert (last["precision"], last["optimizations"]) == ("fp16", ["activation checkpointing"])
     monkeypatch.setattr(
         MemoryEstimate, "needed_bytes", lambda _, stage=None, micro_batch_size=1, **__: 2**50 * (micro_batch_size - 1)
     )

@@ -7,13 +7,15 @@ from torch import Tensor
 from model.architectures.layers.precision import Precision
 from model.formats.weights import encode_weights
 from model.training.initial_model import decode_stage
+from model.training.memory_optimizations import MemoryOptimizations
 from model.training.recipe import Recipe
-from model.training.savings import Savings
 from node.pipeline.stage_learner import StageLearner
 from tests.node.learners.learners import stage_learner
 from tests.node.pipeline.stages import microbatches, staged_manifest
 
-BF16 = Recipe(precision=Precision(torch.bfloat16), savings=Savings(checkpointing=True, bf16_weights=True))
+BF16 = Recipe(
+    precision=Precision(torch.bfloat16), optimizations=MemoryOptimizations(checkpointing=True, bf16_weights=True)
+)
 
 
 def exact_and_rounded() -> tuple[StageLearner, StageLearner]:

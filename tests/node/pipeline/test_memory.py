@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from bootstrap.creation.new_run import planned_run
-from model.training.savings import NO_SAVINGS
+from model.training.memory_optimizations import NO_OPTIMIZATIONS
 from node.pipeline.memory import StageEstimate
 from node.swarm.missing_stages import machines_text
 from protocol.run.stages import have_room
@@ -37,7 +37,7 @@ def test_only_stage_0_pays_for_the_head() -> None:
     small, large = (
         StageEstimate(
             planned_run("10m", overrides={"pipeline.stages": 6, "inner.step_sequences": 8, "model.vocab_size": size})
-        ).memories[NO_SAVINGS]
+        ).memories[NO_OPTIMIZATIONS]
         for size in (1000, 100_000)
     )
     assert large.stage_bytes[1] == pytest.approx(small.stage_bytes[1], rel=0.05)

@@ -11,8 +11,8 @@ import pytest
 import torch
 
 from model.training.learning_rate import RateFactors
+from model.training.memory_optimizations import MemoryOptimizations
 from model.training.recipe import Recipe
-from model.training.savings import Savings
 from node.pipeline.steps import PipelineSteps
 from tests.node.learners.learners import device_learner, stage_learner
 from tests.node.pipeline.records import swarm
@@ -22,7 +22,7 @@ from tests.protocol.samples import virtual
 
 
 def test_a_stage_with_little_memory_trains_with_activation_checkpointing() -> None:
-    recipe = Recipe(savings=Savings(quantized_state=True, checkpointing=True))
+    recipe = Recipe(optimizations=MemoryOptimizations(quantized_state=True, checkpointing=True))
     first, learner = two_workers()[0], stage_learner(staged_manifest(2), stage=1, recipe=recipe)
     before = learner.flat.theta.clone()
     _, visit, gradient = run_forward(first, learner.trainer.worker, microbatches(1)[0])

@@ -122,9 +122,9 @@ def test_a_session_without_training_does_not_count_as_unprotected(tmp_path: Path
     learner = learner_of(signed.manifest, store)
     for earlier_steps, expected in ((0, 1.0), (1, 0.0)):
         learner.privacy = PrivacyAccount()
-        learner.state.count_earlier({"tokens": 0, "privacy": {"num_steps": earlier_steps, "least_noise": 0.0}})
+        learner.state.count_earlier({"tokens": 0, "privacy": {"num_steps": earlier_steps, "min_noise": 0.0}})
         learner.privacy.count_step(noise=1.0)
-        assert learner.privacy.least_noise == expected
+        assert learner.privacy.min_noise == expected
 
 
 def test_training_that_diverges_is_undone_in_all_slices(tmp_path: Path) -> None:

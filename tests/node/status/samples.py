@@ -218,7 +218,7 @@ def machine(
         record(number, name=name, links=links, role="machine", state="serving", offer=offer, train_loss=None, **idle)
     ]
     for stage in stages:
-        proof = samples.certificate(peer_id(number)).delegated(
+        proof = samples.certificate(peer_id(number)).delegate(
             samples.identity(number), to=samples.identity(100 * number + stage)
         )
         usual = {"forward_s": 0.1, "backward_s": 0.2, "train_loss": None if stage else 4.0}

@@ -229,12 +229,12 @@ def test_a_symbolic_link_in_place_of_a_partial_blob_is_not_followed(store: BlobS
 
 @pytest.mark.expects_warning("was damaged")
 @pytest.mark.parametrize("sizes", [(), (5,), (LEAF_BYTES,), (3, 2 * LEAF_BYTES, 0, LEAF_BYTES - 3, 1)])
-def test_a_blob_can_be_written_in_pieces_and_read_without_a_copy(tmp_path: Path, sizes: tuple[int, ...]) -> None:
-    pieces = [bytes([number]) * size for number, size in enumerate(sizes)]
-    store = BlobStore(tmp_path / "pieces")
-    blob = store.put_pieces(pieces)
-    assert blob == BlobStore(tmp_path / "whole").put(b"".join(pieces))
-    assert store.mapped(blob) == b"".join(pieces)
+def test_a_blob_can_be_written_in_chunks_and_read_without_a_copy(tmp_path: Path, sizes: tuple[int, ...]) -> None:
+    chunks = [bytes([number]) * size for number, size in enumerate(sizes)]
+    store = BlobStore(tmp_path / "chunks")
+    blob = store.put_chunks(chunks)
+    assert blob == BlobStore(tmp_path / "whole").put(b"".join(chunks))
+    assert store.mapped(blob) == b"".join(chunks)
     store.path(blob).write_bytes(b"damaged")
     with pytest.raises(BlobDamagedError):
         store.mapped(blob)
@@ -243,14 +243,14 @@ def test_a_blob_can_be_written_in_pieces_and_read_without_a_copy(tmp_path: Path,
 def test_storing_a_blob_again_keeps_its_hard_links(tmp_path: Path) -> None:
     store = BlobStore(tmp_path / "prepared")
     BlobStore(tmp_path / "run").take_from(store, store.put(b"weights"))
-    assert store.path(store.put_pieces([b"weights"])).stat().st_nlink == 2
+    assert store.path(store.put_chunks([b"weights"])).stat().st_nlink == 2
 
 
 def test_the_nodes_of_one_machine_hash_a_large_file_once(
     store: BlobStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("protocol.blobs.store.leaf_hash", counted := Mock(wraps=leaf_hash))
-    blob = store.put_pieces([some_bytes(2 * LEAF_BYTES)])
+    blob = store.put_chunks([some_bytes(2 * LEAF_BYTES)])
     for name in ("bootstrap", "peer"):
         BlobStore(tmp_path / name).take_from(store, blob)
         store = BlobStore(tmp_path / name)
@@ -265,7 +265,7 @@ def test_the_nodes_of_one_machine_hash_a_large_file_once(
 def test_a_file_is_hashed_again_if_it_has_changed_or_its_check_has_expired(
     store: BlobStore, monkeypatch: pytest.MonkeyPatch, is_silent: bool
 ) -> None:
-    blob = store.put_pieces([some_bytes(2 * LEAF_BYTES)])
+    blob = store.put_chunks([some_bytes(2 * LEAF_BYTES)])
     modified_ns = store.path(blob).stat().st_mtime_ns
     store.path(blob).write_bytes(some_bytes(2 * LEAF_BYTES, 1))
     os.utime(store.path(blob), ns=(0, modified_ns if is_silent else modified_ns + 10**9))

@@ -161,7 +161,7 @@ async def test_a_machine_that_is_counted_as_gone_takes_its_stage_peers_along_unt
     dht: TableDht,
 ) -> None:
     reader, machine, stage_peer, other = (DirectoryPeer(number, dht) for number in range(4))
-    delegated = certificate(machine.id).delegated(machine.identity, to=stage_peer.identity)
+    delegated = certificate(machine.id).delegate(machine.identity, to=stage_peer.identity)
     await machine.publish(role="machine", state="serving")
     await other.publish()
     await reader.poll()

@@ -16,7 +16,7 @@ def buffer(num_bytes: int) -> memoryview:
 
 
 @pytest.mark.parametrize("seed", range(10))
-async def test_data_that_arrives_in_pieces_of_any_size_is_read_completely(seed: int) -> None:
+async def test_data_that_arrives_in_chunks_of_any_size_is_read_completely(seed: int) -> None:
     chance = random.Random(seed)
     data = chance.randbytes(5000)
     reader, out = DirectReader(), buffer(len(data))

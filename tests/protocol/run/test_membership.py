@@ -37,7 +37,7 @@ PEER = identity(1).peer_id
 PUBLIC = ticket("forum", kind="public", run=MANIFEST.run_id)
 STAGED = in_stages(MANIFEST, 2)
 MACHINE = identity(2)
-DELEGATED = certificate(MACHINE.peer_id).delegated(MACHINE, to=identity(1))
+DELEGATED = certificate(MACHINE.peer_id).delegate(MACHINE, to=identity(1))
 """The certificate of PEER as a stage peer."""
 
 
@@ -114,8 +114,8 @@ def with_delegation(**changes: bytes) -> Certificate:
     [
         (PEER, with_delegation(signature=identity(1).sign("delegation", PEER.encode()))),
         (PEER, with_delegation(consent=MACHINE.sign("consent", MACHINE.peer_id.encode()))),
-        (PEER, certificate(MACHINE.peer_id).delegated(identity(3), to=identity(1))),
-        (identity(3).peer_id, DELEGATED.delegated(identity(1), to=identity(3))),
+        (PEER, certificate(MACHINE.peer_id).delegate(identity(3), to=identity(1))),
+        (identity(3).peer_id, DELEGATED.delegate(identity(1), to=identity(3))),
         (ORGANISER.peer_id, DELEGATED),
     ],
     ids=["not signed by the machine", "no consent", "machine not invited", "passed on", "claims the bootstrap node"],

@@ -53,7 +53,7 @@ async def two_machines() -> AsyncIterator[list[Machine]]:
             machine = Machine(transport, Membership(RunFacts(MANIFEST), unix_time=network.now_s), [])
             multiplexer = Multiplexer(transport, machine.membership)
             for key in (identity(10 * number), identity(10 * number + 1)):
-                peer = StageTransport(multiplexer, key.peer_id, certificate(own.peer_id).delegated(own, to=key))
+                peer = StageTransport(multiplexer, key.peer_id, certificate(own.peer_id).delegate(own, to=key))
                 machine.stage_peers.append(await stack.enter_async_context(peer))
             for each in (transport, *machine.stage_peers):
                 each.handle(ECHO, echo)
@@ -88,7 +88,7 @@ async def test_a_stream_to_a_stage_peer_that_is_not_running_fails_at_once() -> N
     async with two_machines() as (one, other):
         for number, error in ((1, PeerUnreachableError), (2, StreamClosedError)):
             machine, gone = identity(number), identity(30 + number)
-            one.membership.admit(gone.peer_id, certificate(machine.peer_id).delegated(machine, to=gone))
+            one.membership.admit(gone.peer_id, certificate(machine.peer_id).delegate(machine, to=gone))
             with pytest.raises(error):
                 await seen_as(one.stage_peers[0], gone.peer_id)
         assert other.transport.incoming.num_bugs == 0

@@ -24,7 +24,7 @@ def test_only_valid_invitations_of_the_named_organisers_count_and_public_ones_on
     assert "needs an invitation" in users.problem(PEER, None)
     assert "organiser" in users.problem(PEER, Ticket.issue(identity(3), run=RUN, kind="trusted").certify(PEER))
     assert users.problem(PEER, ticket().certify(identity(3).peer_id)), "the certificate of another peer"
-    assert users.problem(PEER, ticket().certify(SECOND.peer_id).delegated(SECOND, to=identity(1))), "a stage peer"
+    assert users.problem(PEER, ticket().certify(SECOND.peer_id).delegate(SECOND, to=identity(1))), "a stage peer"
     expired = Ticket.issue(ORGANISER, run=RUN, kind="trusted", expires_at_s=999)
     assert "expired" in users.problem(PEER, expired.certify(PEER))
     assert "public" in users.problem(PEER, public)

@@ -11,8 +11,8 @@ from tests.protocol.samples import virtual
 async def move(throttle: Throttle, num_bytes: int) -> float:
     """Seconds that a stream needs for these bytes."""
     started_s = asyncio.get_running_loop().time()
-    for piece in throttle.pieces(memoryview(bytes(num_bytes))):
-        await throttle.pace(len(piece))
+    for chunk in throttle.chunks(memoryview(bytes(num_bytes))):
+        await throttle.pace(len(chunk))
     return asyncio.get_running_loop().time() - started_s
 
 
@@ -38,14 +38,14 @@ async def test_a_new_rate_applies_to_a_transfer_in_progress() -> None:
     assert await move(throttle, 1_000_000) == pytest.approx(6, rel=0.03)
 
 
-@pytest.mark.parametrize(("other_bytes_per_s", "least_s", "most_s"), [(5e4, 1.7, 2.0), (1e6, 10, 120)])
+@pytest.mark.parametrize(("other_bytes_per_s", "min_s", "max_s"), [(5e4, 1.7, 2.0), (1e6, 10, 120)])
 @virtual
 async def test_streams_leave_room_for_the_dht_but_never_stop(
-    other_bytes_per_s: float, least_s: float, most_s: float
+    other_bytes_per_s: float, min_s: float, max_s: float
 ) -> None:
     throttle = limited(1e5)
     moving = asyncio.create_task(move(throttle, 100_000))
     while not moving.done():
         throttle.charge(int(other_bytes_per_s / 20))
         await asyncio.sleep(0.05)
-    assert least_s < moving.result() < most_s
+    assert min_s < moving.result() < max_s

@@ -198,7 +198,7 @@ def test_a_fine_tune_that_is_larger_than_the_gpu_streams_and_is_slower(tmp_path:
     assert not re.search("Best size|--stages|does not fit", shown)
     fast = estimated(*options, "--tflops=100000")
     cost = fast["peer"]["cost"]
-    assert 0 < cost["savings"]["num_streamed_layers"] < 28
+    assert 0 < cost["optimizations"]["num_streamed_layers"] < 28
     length = planned_run(str(tmp_path), overrides={"inner.lora_rank": 16}).inner.sequence_tokens
     num_passes = 86_400 * 3e9 / cost["read_bytes"]
     assert fast["swarm"]["tokens"] == pytest.approx(num_passes * cost["micro_batch_size"] * length)

@@ -1,6 +1,6 @@
 """How the demo judges and shows answers."""
 
-from llm_node.cli.whole_run.demo_answers import ShownAnswer, SkillScore, answer_lines, is_right
+from llm_node.cli.whole_run.demo_answers import ShownAnswer, SkillScore, answer_lines, is_correct
 from llm_node.cli.whole_run.demo_skills import make_skills
 
 
@@ -9,9 +9,9 @@ def lines_for(*shown: ShownAnswer) -> list[str]:
 
 
 def test_only_the_exact_answer_is_right() -> None:
-    assert is_right(["one", " hundred"], "one hundred")
-    for pieces in ([], ["one"], ["one", " hundred", " and"], ["two", " hundred"]):
-        assert not is_right(pieces, "one hundred")
+    assert is_correct(["one", " hundred"], "one hundred")
+    for chunks in ([], ["one"], ["one", " hundred", " and"], ["two", " hundred"]):
+        assert not is_correct(chunks, "one hundred")
 
 
 def test_the_table_has_the_score_and_marks_a_wrong_answer() -> None:

@@ -25,7 +25,7 @@ def test_the_chunked_loss_equals_the_plain_cross_entropy(num_positions: int) -> 
         torch.testing.assert_close(mine, reference, rtol=1e-4, atol=1e-7)
 
 
-@pytest.mark.parametrize("vocab_size", [300, 8200], ids=["converted at once", "in pieces"])
+@pytest.mark.parametrize("vocab_size", [300, 8200], ids=["converted at once", "in chunks"])
 def test_a_frozen_weight_in_16_bits_gives_the_same_loss_and_gradient(vocab_size: int) -> None:
     source = torch.Generator().manual_seed(1)
     hidden = torch.randn(300, 16, generator=source).requires_grad_()

@@ -17,7 +17,7 @@ from llm_node.results.trained_model import TrainedModel
 from model.architectures.wrapped.trial import run_trial
 from model.architectures.wrapped.wrapped_model import WrappedModel
 from model.data.tokenizer import Tokenizer
-from model.formats.published_files import PublishedFiles
+from model.formats.pretrained_files import PretrainedFiles
 from model.formats.weights import encode_weights
 from model.training.initial_model import initial_model
 from model.training.weight_files import other_parts
@@ -33,7 +33,7 @@ pytestmark = pytest.mark.slow
 
 def untrained(run: Run) -> TrainedModel:
     manifest, store = run[0].manifest, run[1]
-    assert manifest.initial_state.published
+    assert manifest.initial_state.pretrained
     data = store.read(manifest.tokenizer_blob)
     return TrainedModel(
         manifest=manifest,
@@ -42,7 +42,7 @@ def untrained(run: Run) -> TrainedModel:
         tokenizer_json=data,
         round=0,
         read_other_parts=lambda: other_parts(manifest, store),
-        published_files=PublishedFiles.unpack(store.read(BlobId(manifest.initial_state.published.blob))),
+        pretrained_files=PretrainedFiles.unpack(store.read(BlobId(manifest.initial_state.pretrained.blob))),
     )
 
 
@@ -128,10 +128,10 @@ def test_files_that_are_too_large_are_not_read_into_memory(tmp_path: Path, monke
 )
 def test_an_export_refuses_the_config_of_another_model(tmp_path: Path, settings: dict[str, Any]) -> None:
     trained = untrained(run_of(tmp_path, "phi3"))
-    assert trained.published_files
-    files = PublishedFiles({**trained.published_files.files, "config.json": json.dumps(settings).encode()})
+    assert trained.pretrained_files
+    files = PretrainedFiles({**trained.pretrained_files.files, "config.json": json.dumps(settings).encode()})
     with pytest.raises(UserError, match="describes another model than the one that was trained"):
-        export_model(replace(trained, published_files=files), tmp_path / "exported", ExportOptions())
+        export_model(replace(trained, pretrained_files=files), tmp_path / "exported", ExportOptions())
 
 
 def test_gguf_has_the_defaults_of_settings_that_the_manifest_leaves_out(tmp_path: Path) -> None:

@@ -19,10 +19,10 @@ from model.data.shards import boundary
 from model.generate import generate
 from model.training.initial_model import initial_model
 from model.training.memory_estimate import MemoryEstimate
+from model.training.memory_optimizations import MemoryOptimizations
 from model.training.mixed_precision import MixedPrecision
 from model.training.optimizer import parameter_groups
 from model.training.recipe import Recipe
-from model.training.savings import Savings
 from tests.model.architectures.wrapped.families import FAMILIES, load, publish, run_of, trials_in_this_process
 from tests.node.runs import Run
 
@@ -172,4 +172,9 @@ def test_the_estimate_covers_eager_attention_on_a_long_sequence(tmp_path: Path, 
     # A training process needs up to three times the peak, because its heap is fragmented.
     assert 1.5 <= peer.needed_bytes() / peak_bytes(model, tokens, trains=True) < 4
     enable_activation_checkpointing(model)
-    assert 3 <= peer.needed_bytes(savings=Savings(checkpointing=True)) / peak_bytes(model, tokens, trains=True) < 4
+    assert (
+        3
+        <= peer.needed_bytes(optimizations=MemoryOptimizations(checkpointing=True))
+        / peak_bytes(model, tokens, trains=True)
+        < 4
+    )

@@ -43,7 +43,7 @@ def test_fields_that_only_other_rows_have_are_left_out(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_huge_row_group_is_read_in_pieces_with_progress(tmp_path: Path) -> None:
+def test_a_huge_row_group_is_read_in_chunks_with_progress(tmp_path: Path) -> None:
     records = [{"text": random.Random(seed).randbytes(1000).hex()} for seed in range(20_000)]
     path = write(tmp_path / "a.parquet", records, compression="none")
     report = ReadReport()

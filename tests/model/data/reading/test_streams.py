@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import zstandard
 
-from model.data.reading.streams import decompressed
+from model.data.reading.streams import decompress
 from protocol.errors import DataError
 from tests.model.data.reading.files import jsonl, read, written
 
@@ -59,7 +59,7 @@ def test_a_file_that_is_cut_off_or_damaged_is_reported(tmp_path: Path, suffix: s
 def test_a_small_file_that_expands_a_lot_does_not_fill_the_memory(suffix: str) -> None:
     content = COMPRESS[suffix](b"a" * 10_000_000) * 10
     tracemalloc.start()
-    num_bytes = sum(map(len, decompressed(iter([content]))))
+    num_bytes = sum(map(len, decompress(iter([content]))))
     peak_bytes = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
     assert num_bytes == 100_000_000

@@ -11,14 +11,14 @@ from torch import distributed as dist
 
 from averaging.rule.slice import RemoteUpdate
 from model.architectures.layers.precision import Precision
-from model.training.savings import Savings
+from model.training.memory_optimizations import MemoryOptimizations
 from node.learners.cluster.commands import Cluster
 from node.learners.cluster.rank_model import RankModel
 from node.learners.cluster.sharded_model import ShardedModel
 from tests.model.architectures.wrapped.families import FAMILIES, publish, run_of, trials_in_this_process
 from tests.node.learners.cluster.clusters import assert_same_state, cluster_of, learner_on, other_ranks, train
 from tests.node.learners.learners import batches_of, step, weights_of
-from tests.node.peer.test_published_models import run_from
+from tests.node.peer.test_pretrained_models import run_from
 from tests.node.runs import Run, in_slices, tiny_run, write_conversations
 from tests.protocol.samples import identity
 
@@ -69,7 +69,11 @@ def test_two_ranks_reach_the_weights_of_one_process(
         inner__step_sequences=5,
     )
     assert_trains_like_one(
-        two, run, micro_batch_size=2, savings=Savings(checkpointing=not is_tied), is_sharded=is_sharded
+        two,
+        run,
+        micro_batch_size=2,
+        optimizations=MemoryOptimizations(checkpointing=not is_tied),
+        is_sharded=is_sharded,
     )
 
 
@@ -136,8 +140,11 @@ def test_an_optimizer_state_of_8_bits_moves_between_a_cluster_and_one_process(
     two: Cluster, tmp_path: Path, is_sharded: bool
 ) -> None:
     run = tiny_run(tmp_path, inner__lr=LR, inner__optimizer="muon", model__intermediate_size=320)
-    small = Savings(quantized_state=True)
-    alone, together = learner_on(None, run, savings=small), learner_on(two, run, savings=small, is_sharded=is_sharded)
+    small = MemoryOptimizations(quantized_state=True)
+    alone, together = (
+        learner_on(None, run, optimizations=small),
+        learner_on(two, run, optimizations=small, is_sharded=is_sharded),
+    )
     train(alone, run, range(2))
     together.state.restore(*alone.state.checkpoint())
     assert train(together, run, range(2, 5)) == pytest.approx(train(alone, run, range(2, 5)), abs=1e-3)

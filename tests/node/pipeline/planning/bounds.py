@@ -87,7 +87,7 @@ class _Program:
         num_paths = sum(math.prod(len(self._stages[stage]) for stage in order) for order in self._orders)
         self._is_exact = num_paths <= MAX_PATHS
         self.shortest_trip_s = min(
-            float(self._least_rest(order)[0] + self._both[self._stages[0]].min()) for order in self._orders
+            float(self._min_rest(order)[0] + self._both[self._stages[0]].min()) for order in self._orders
         )
         stage_of = {node: stage for stage, nodes in enumerate(plan.partition) for node in nodes}
         self.columns = {path: self._held_s(path, tuple(stage_of[node] for node in path)) for path in plan.paths}
@@ -164,7 +164,7 @@ class _Program:
         """The same with the shortest times between stages, so that each node can be chosen independently."""
         costs = [
             (visit - prices.slot * rest_s)[self._stages[stage]]
-            for stage, rest_s in zip(order, self._least_rest(order), strict=True)
+            for stage, rest_s in zip(order, self._min_rest(order), strict=True)
         ]
         others = [int(self._stages[stage][cost.argmin()]) for stage, cost in zip(order[1:], costs[1:], strict=True)]
         rest = sum(float(cost.min()) for cost in costs[1:])
@@ -174,7 +174,7 @@ class _Program:
     def _held_s(self, path: tuple[int, ...], order: tuple[int, ...]) -> tuple[float, ...]:
         own = self._forward[list(path)]
         if not self._is_exact:
-            return tuple((own + self._least_rest(order)).tolist())
+            return tuple((own + self._min_rest(order)).tolist())
         rest = self._loss[path[0]] + self._both_ways[path[-1], path[0]]
         held = [0.0] * len(path)
         for place in reversed(range(len(path))):
@@ -182,7 +182,7 @@ class _Program:
             rest += self._both[path[place]] + self._both_ways[path[place - 1], path[place]]
         return tuple(held)
 
-    def _least_rest(self, order: tuple[int, ...]) -> Numbers:
+    def _min_rest(self, order: tuple[int, ...]) -> Numbers:
         """The shortest time between the forward and the backward pass, for every position of an order."""
         stages = [self._stages[stage] for stage in order]
         rest = [float(self._closing(stages).min())]

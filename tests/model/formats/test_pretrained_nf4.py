@@ -17,10 +17,10 @@ from model.architectures.lora import adapters_of
 from model.architectures.presets import PRESETS
 from model.architectures.streaming import streamed_tensors
 from model.formats.huggingface_export import model_settings
-from model.formats.published_nf4 import nf4_codes, nf4_scales, read_nf4
+from model.formats.pretrained_nf4 import nf4_codes, nf4_scales, read_nf4
 from model.formats.weights import decode_tensors, encode_weights
 from model.training.memory_estimate import MemoryEstimate
-from model.training.savings import Savings
+from model.training.memory_optimizations import MemoryOptimizations
 from protocol.errors import DataError, UserError
 from tests.llm_node.results.exports import started
 from tests.model.architectures.wrapped.families import change_config, load, publish, trials_in_this_process
@@ -70,7 +70,7 @@ def test_the_run_and_its_export_have_the_logits_of_bitsandbytes(
     expected = publish_in_4_bits(tmp_path, family, skipped=skipped)(TOKENS).logits[0, -1]
     trained = started(tmp_path, model=str(tmp_path / "model"), rank=2)
     assert trained.manifest.stored_bits == 4
-    estimate = MemoryEstimate(trained.manifest).streamed_bytes(Savings(num_streamed_layers=2))
+    estimate = MemoryEstimate(trained.manifest).streamed_bytes(MemoryOptimizations(num_streamed_layers=2))
     assert estimate == sum(each.nbytes for each in streamed_tensors(trained.model, 2))
     for name, layer in adapters_of(trained.model).items():
         assert layer.weight.dtype == (torch.bfloat16 if name.startswith(tuple(skipped)) else torch.uint8)
@@ -86,13 +86,13 @@ def test_values_are_those_of_bitsandbytes(
 ) -> None:
     from bitsandbytes.functional import dequantize_4bit, quantize_4bit
 
-    monkeypatch.setattr("model.formats.published_nf4.PIECE_VALUES", 4096)
+    monkeypatch.setattr("model.formats.pretrained_nf4.CHUNK_VALUES", 4096)
     matrix = torch.randn(150, 256, generator=torch.Generator().manual_seed(0))
     packed, state = quantize_4bit(
         matrix, blocksize=block, compress_statistics=is_nested, quant_type="nf4", quant_storage=storage
     )
     tensors = {"w": packed} | {f"w.{name}": each for name, each in state.as_dict(packed=True).items()}
-    found = torch.cat([*read_nf4(tensors, "w", model="m").pieces()])
+    found = torch.cat([*read_nf4(tensors, "w", model="m").chunks()])
     assert torch.equal(found, dequantize_4bit(packed, state).flatten())
     for name, tensor in tensors.items():
         with pytest.raises(DataError, match="4-bit weight w is damaged"):
@@ -135,7 +135,7 @@ def test_init_quantizes_a_model_as_transformers_does(
 ) -> None:
     import transformers
 
-    monkeypatch.setattr("model.formats.conversion.PIECE_VALUES", 3 * 64)
+    monkeypatch.setattr("model.formats.conversion.CHUNK_VALUES", 3 * 64)
     plain = publish(tmp_path / "plain", family)
     settings = transformers.BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4")
     theirs = in_fp32(type(load(plain)).from_pretrained(plain, quantization_config=settings, device_map="cpu"))

@@ -213,7 +213,7 @@ def test_a_peer_with_little_memory_saves_some(tmp_path: Path) -> None:
 def test_saving_memory_helps_on_gpus_too(tmp_path: Path) -> None:
     signed, _ = run_from(tmp_path)
     estimate = MemoryEstimate(signed.manifest, device="cuda", precision=Precision(torch.bfloat16))
-    assert estimate.least_bytes() < 0.8 * estimate.needed_bytes()
+    assert estimate.min_bytes() < 0.8 * estimate.needed_bytes()
 
 
 @pytest.mark.slow

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Savings:
+class MemoryOptimizations:
     """The ways to save memory that are in use, from the cheapest to the most costly.
 
     Args:
@@ -38,9 +38,9 @@ class Savings:
         return [name for name, is_used in ways.items() if is_used]
 
 
-NO_SAVINGS = Savings()
+NO_OPTIMIZATIONS = MemoryOptimizations()
 CHEAPEST_FIRST = tuple(
-    Savings(quantized_state=quantized_state, checkpointing=checkpointing)
+    MemoryOptimizations(quantized_state=quantized_state, checkpointing=checkpointing)
     for checkpointing in (False, True)
     for quantized_state in (False, True)
 )

@@ -18,7 +18,7 @@ from model.architectures.wrapped.safe_settings import without_code
 from protocol.errors import DataError
 
 CARD_FILE = "README.md"
-MAX_PUBLISHED_FILES_BYTES = 64 << 20
+MAX_PRETRAINED_FILES_BYTES = 64 << 20
 CHAT_TEMPLATE_FILE = "chat_template.jinja"
 MODEL_SETTINGS = "config.json", "generation_config.json"
 _PROCESSOR_SETTINGS = "preprocessor_config.json", "processor_config.json", "video_preprocessor_config.json"
@@ -32,7 +32,7 @@ _MAX_SETTINGS_BYTES = 4 << 20
 
 
 @dataclass(frozen=True, slots=True)
-class PublishedFiles:
+class PretrainedFiles:
     """The content of each file by its name. Create it with `read` or `unpack`, which check the files."""
 
     files: Mapping[str, bytes]
@@ -49,9 +49,9 @@ class PublishedFiles:
         """
         paths = [folder / name for name in FILE_NAMES if (folder / name).is_file()]
         try:
-            if sum(path.stat().st_size + 100 for path in paths) > MAX_PUBLISHED_FILES_BYTES:
-                raise ValueError(f"they have more than {MAX_PUBLISHED_FILES_BYTES >> 20} MiB")
-            return cls(_checked({path.name: path.read_bytes() for path in paths}, is_private=is_private))
+            if sum(path.stat().st_size + 100 for path in paths) > MAX_PRETRAINED_FILES_BYTES:
+                raise ValueError(f"they have more than {MAX_PRETRAINED_FILES_BYTES >> 20} MiB")
+            return cls(_validate({path.name: path.read_bytes() for path in paths}, is_private=is_private))
         except (OSError, ValueError) as error:
             raise DataError(f"the files in {folder} cannot be used ({error}); download the model again") from None
 
@@ -63,7 +63,7 @@ class PublishedFiles:
             DataError: the blob has other files than those of a model, or they are damaged.
         """
         try:
-            return cls(_checked(msgpack.unpackb(blob, max_map_len=len(FILE_NAMES), max_array_len=0), is_private=False))
+            return cls(_validate(msgpack.unpackb(blob, max_map_len=len(FILE_NAMES), max_array_len=0), is_private=False))
         except ValueError as error:
             raise DataError(
                 f"the run's copy of the published model's files cannot be used ({error}); the organiser must create "
@@ -76,7 +76,7 @@ class PublishedFiles:
 
     def settings(self, name: str) -> dict[str, Any]:
         """The content of a JSON file with settings; empty if the model has no such file."""
-        return _parsed(name, self.files.get(name, b"{}"))
+        return _parse(name, self.files.get(name, b"{}"))
 
     def with_context(self, num_tokens: int) -> Self:
         """A copy whose settings name a context of at least this length."""
@@ -111,7 +111,7 @@ def token_ids(key: str, *documents: Mapping[str, Any]) -> list[int]:
     return []
 
 
-def _checked(files: object, *, is_private: bool) -> dict[str, bytes]:
+def _validate(files: object, *, is_private: bool) -> dict[str, bytes]:
     if not isinstance(files, dict) or not all(name in FILE_NAMES and type(files[name]) is bytes for name in files):
         raise ValueError("there is a file that does not belong to a model")
     if "config.json" not in files:
@@ -119,13 +119,13 @@ def _checked(files: object, *, is_private: bool) -> dict[str, bytes]:
     if not files.keys() & VOCABULARY_FILES:
         raise ValueError("the tokenizer is missing")
     for name in files.keys() & SETTINGS_FILES:
-        document = _parsed(name, files[name])
+        document = _parse(name, files[name])
         if (kept := without_code(document, is_private=is_private)) != document:
             files[name] = json_file(kept)
     return files
 
 
-def _parsed(name: str, data: bytes) -> dict[str, Any]:
+def _parse(name: str, data: bytes) -> dict[str, Any]:
     try:
         document = json.loads(data.decode()) if len(data) <= _MAX_SETTINGS_BYTES else None
     except (ValueError, RecursionError):

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from kernels.blockwise import NF4_BLOCK, NF4_LEVELS
-from model.architectures.layers.frozen_matrix import PIECE_VALUES
+from model.architectures.layers.frozen_matrix import CHUNK_VALUES
 from protocol.errors import DataError
 
 STATE_SUFFIX = ".quant_state.bitsandbytes__nf4"
@@ -32,13 +32,13 @@ class Nf4Weight(NamedTuple):
     levels: Tensor
     shape: torch.Size
 
-    def pieces(self) -> Iterator[Tensor]:
+    def chunks(self) -> Iterator[Tensor]:
         """The dequantized values in fp32, as consecutive vectors."""
-        for start in range(0, self.shape.numel(), PIECE_VALUES):
-            num_values = min(PIECE_VALUES, self.shape.numel() - start)
-            packed = self.packed[start // 2 :][: PIECE_VALUES // 2]
+        for start in range(0, self.shape.numel(), CHUNK_VALUES):
+            num_values = min(CHUNK_VALUES, self.shape.numel() - start)
+            packed = self.packed[start // 2 :][: CHUNK_VALUES // 2]
             indices = torch.stack([packed >> 4, packed & 15], dim=1).flatten()[:num_values]
-            scales = self.scales[start // NF4_BLOCK :][: PIECE_VALUES // NF4_BLOCK]
+            scales = self.scales[start // NF4_BLOCK :][: CHUNK_VALUES // NF4_BLOCK]
             yield self.levels[indices.int()] * scales.repeat_interleave(NF4_BLOCK)[:num_values]
 
 
@@ -70,10 +70,10 @@ def read_nf4(tensors: Mapping[str, Tensor], name: str, *, model: str) -> Nf4Weig
             raise ValueError
         scales = tensors[name + ".absmax"].flatten()
         if "nested_offset" in state:
-            factors = _repeated(tensors[name + ".nested_absmax"], state["nested_blocksize"], length=len(scales))
+            factors = _repeat(tensors[name + ".nested_absmax"], state["nested_blocksize"], length=len(scales))
             scales = tensors[name + ".nested_quant_map"].float().view(256)[scales.int()] * factors
             scales += torch.tensor(state["nested_offset"], dtype=torch.float32)
-        scales = _repeated(scales, state["blocksize"] // NF4_BLOCK, length=-(-shape.numel() // NF4_BLOCK))
+        scales = _repeat(scales, state["blocksize"] // NF4_BLOCK, length=-(-shape.numel() // NF4_BLOCK))
         weight = Nf4Weight(packed, scales, tensors[name + ".quant_map"].float().view(16), shape)
     except (ArithmeticError, LookupError, TypeError, ValueError, RuntimeError):
         raise DataError(f"{model}: the 4-bit weight {name} is damaged; download the model again") from None
@@ -89,7 +89,7 @@ def unreadable_layout(name: str, *, model: str) -> DataError:
     )
 
 
-def _repeated(factors: Tensor, times: int, *, length: int) -> Tensor:
+def _repeat(factors: Tensor, times: int, *, length: int) -> Tensor:
     if factors.shape != (-(-length // times),) or not factors.is_floating_point():
         raise ValueError
     return factors.float().repeat_interleave(times)[:length]

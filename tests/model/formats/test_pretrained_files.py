@@ -8,7 +8,7 @@ import msgpack
 import pytest
 
 from model.architectures.wrapped.safe_settings import without_code
-from model.formats.published_files import PublishedFiles
+from model.formats.pretrained_files import PretrainedFiles
 from protocol.errors import DataError
 
 FILES = {"config.json": b'{ "eos_token_id": 7 }', "tokenizer.json": b"{}", "tokenizer_config.json": b"{}"}
@@ -29,19 +29,19 @@ FILES = {"config.json": b'{ "eos_token_id": 7 }', "tokenizer.json": b"{}", "toke
 )
 def test_a_blob_with_other_content_than_the_files_of_a_model_is_refused(content: Any) -> None:
     with pytest.raises(DataError, match="the organiser must create the run again"):
-        PublishedFiles.unpack(msgpack.packb(content))
+        PretrainedFiles.unpack(msgpack.packb(content))
 
 
 def test_a_blob_that_is_cut_off_is_refused() -> None:
     with pytest.raises(DataError):
-        PublishedFiles.unpack(msgpack.packb(FILES)[:-1])
+        PretrainedFiles.unpack(msgpack.packb(FILES)[:-1])
 
 
 def test_settings_that_name_code_or_other_files_are_removed() -> None:
     harmless = {"attn_implementation": "sdpa", "tokenizer_file": None}
     hostile = {"auto_map": {"AutoConfig": "a/b--c.D"}, "_attn_implementation_internal": "a/b", "vocab_file": "/etc/x"}
     blob = msgpack.packb(FILES | {"tokenizer_config.json": json.dumps(harmless | hostile).encode()})
-    unpacked = PublishedFiles.unpack(blob)
+    unpacked = PretrainedFiles.unpack(blob)
     assert unpacked.settings("tokenizer_config.json") == harmless
     assert unpacked.files["config.json"] == FILES["config.json"]
     assert unpacked.end_ids == {7}
@@ -69,12 +69,12 @@ def test_settings_that_name_code_are_removed_at_every_depth(file: str, hostile: 
 
     assert without_code(nested(hostile)) == nested({})
     blob = msgpack.packb(FILES | {file: json.dumps(nested(hostile)).encode()})
-    assert PublishedFiles.unpack(blob).settings(file) == nested({})
+    assert PretrainedFiles.unpack(blob).settings(file) == nested({})
 
 
 def test_very_deep_settings_are_cut_off() -> None:
     deep = b'{"a":' * 600 + b'{"auto_map": 1}' + b"}" * 600
-    assert b"auto_map" not in PublishedFiles.unpack(msgpack.packb(FILES | {"config.json": deep})).files["config.json"]
+    assert b"auto_map" not in PretrainedFiles.unpack(msgpack.packb(FILES | {"config.json": deep})).files["config.json"]
 
 
 def test_a_model_with_a_vision_part_keeps_its_processor_and_end_tokens_but_no_private_path(tmp_path: Path) -> None:
@@ -82,7 +82,7 @@ def test_a_model_with_a_vision_part_keeps_its_processor_and_end_tokens_but_no_pr
     for name in (*names, "tokenizer.json"):
         (tmp_path / name).write_text("{}")
     (tmp_path / "config.json").write_text('{"text_config": {"eos_token_id": [1, 2], "_name_or_path": "/home/me"}}')
-    read = PublishedFiles.read(tmp_path, is_private=True)
+    read = PretrainedFiles.read(tmp_path, is_private=True)
     assert read.files.keys() >= set(names)
     assert read.end_ids == {1, 2}
     assert b"/home/me" not in read.pack()

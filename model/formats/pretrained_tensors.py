@@ -15,7 +15,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from model.formats.published_nf4 import PART_SUFFIXES, STATE_SUFFIX, Nf4Weight, read_nf4
+from model.formats.pretrained_nf4 import PART_SUFFIXES, STATE_SUFFIX, Nf4Weight, read_nf4
 from model.formats.weights import DTYPES
 from model.hardware.mapped_memory import map_file
 from protocol.errors import DataError
@@ -25,7 +25,7 @@ FLOATS: dict[torch.dtype, Dtype] = {torch.float32: "float32", torch.float16: "fl
 MAX_JSON_BYTES = 64 << 20
 """Limit of the index, and of all headers together. A mixture of experts in 4 bits can have 200,000 tensors."""
 
-PublishedWeight = Tensor | Nf4Weight
+PretrainedWeight = Tensor | Nf4Weight
 
 
 class SourceFile(NamedTuple):
@@ -55,7 +55,7 @@ class _Entry(NamedTuple):
     shape: list[int]
 
 
-class PublishedTensors:
+class PretrainedTensors:
     """The weights in some files. The tensors of a 4-bit matrix count as one weight.
 
     The constructor reads the headers. All methods raise DataError if a file is damaged, and OSError if the disk fails.
@@ -127,10 +127,10 @@ class PublishedTensors:
         return sum(span.stop - span.start for span in spans if not (only_remote and self._files[span.file].is_local))
 
     @contextlib.contextmanager
-    def opened(self, names: Collection[str]) -> Iterator[dict[str, PublishedWeight]]:
+    def open(self, names: Collection[str]) -> Iterator[dict[str, PretrainedWeight]]:
         """These weights, which must not be changed. Their download is kept only if the block is interrupted."""
         entries = self._parts(names)
-        with self._mapped(entry.span for entry in entries.values()) as views:
+        with self._memory_map(entry.span for entry in entries.values()) as views:
             tensors = {name: _as_tensor(views[entry.span], entry) for name, entry in entries.items()}
             yield {
                 name: read_nf4(tensors, name, model=self.model) if self.is_4_bit(name) else tensors[name]
@@ -142,11 +142,11 @@ class PublishedTensors:
         return {part: self._entries[part] for part in parts if part in self._entries}
 
     def _read(self, span: _Span) -> bytes:
-        with self._mapped([span]) as views:
+        with self._memory_map([span]) as views:
             return bytes(views[span])
 
     @contextlib.contextmanager
-    def _mapped(self, spans: Iterable[_Span]) -> Iterator[dict[_Span, memoryview]]:
+    def _memory_map(self, spans: Iterable[_Span]) -> Iterator[dict[_Span, memoryview]]:
         views: dict[_Span, memoryview] = {}
         downloads = []
         for group in _adjacent(spans):
