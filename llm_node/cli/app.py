@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import tempfile
-from typing import Annotated
+from collections.abc import Callable
+from typing import Annotated, Any
 
 import typer
 
@@ -41,18 +42,22 @@ app = typer.Typer(
     rich_markup_mode=None,
     help="Train one language model together with other volunteers: peer to peer, no central trainer.",
 )
-# `--help` lists the commands in this order.
-app.command(cls=CommandWithHelp)(train)
-app.command(cls=CommandWithHelp, epilog=describe_fields())(init)
-app.command(cls=CommandWithHelp)(estimate)
-app.command(cls=CommandWithHelp)(bootstrap)
-app.command(cls=JoinCommand, context_settings={"auto_envvar_prefix": ENVIRONMENT_PREFIX})(join)
-for command in (relay, doctor, status, generate, chat, evaluate, export, plan, demo):
-    app.command(cls=CommandWithHelp)(command)
-for owners in (limits, pause, resume, runs):
-    app.command(cls=CommandWithHelp, rich_help_panel="For the owner of a peer")(owners)
-for control in (invite, revoke, amend, mirror, finish, checkpoints, rollback):
-    app.command(cls=CommandWithHelp, rich_help_panel="For the organiser of a published run")(control)
+_MACHINE_SECTION = "Manage this machine"
+_SECTIONS: dict[str, list[Callable[..., None]]] = {
+    "Start here": [train, join, bootstrap, status, demo],
+    "Use the model": [chat, generate, evaluate, export],
+    "Prepare a run": [init, estimate, plan, relay],
+    "Manage your run": [invite, revoke, amend, mirror, finish, checkpoints, rollback],
+    _MACHINE_SECTION: [doctor, limits, pause, resume, runs],
+}
+"""All commands, in the order of `--help`."""
+_SETTINGS: dict[object, dict[str, Any]] = {
+    init: {"epilog": describe_fields()},
+    join: {"cls": JoinCommand, "context_settings": {"auto_envvar_prefix": ENVIRONMENT_PREFIX}},
+}
+for section, commands in _SECTIONS.items():
+    for command in commands:
+        app.command(rich_help_panel=section, **{"cls": CommandWithHelp, **_SETTINGS.get(command, {})})(command)
 
 identity_app = typer.Typer(
     cls=GroupWithHelp, no_args_is_help=True, help="Show this peer's id, and back up or restore its key."
@@ -60,7 +65,7 @@ identity_app = typer.Typer(
 identity_app.command("show", cls=CommandWithHelp)(identity_show)
 identity_app.command("backup", cls=CommandWithHelp)(identity_backup)
 identity_app.command("restore", cls=CommandWithHelp)(identity_restore)
-app.add_typer(identity_app, name="identity")
+app.add_typer(identity_app, name="identity", rich_help_panel=_MACHINE_SECTION)
 
 service_app = typer.Typer(
     cls=GroupWithHelp, no_args_is_help=True, help="Keep a node running in the background, with systemd or launchd."
@@ -68,11 +73,11 @@ service_app = typer.Typer(
 service_app.command("install", cls=CommandWithHelp, context_settings={"ignore_unknown_options": True})(service_install)
 service_app.command("status", cls=CommandWithHelp)(service_status)
 service_app.command("remove", cls=CommandWithHelp)(service_remove)
-app.add_typer(service_app, name="service")
+app.add_typer(service_app, name="service", rich_help_panel=_MACHINE_SECTION)
 
 
-def _show_version(is_wanted: bool) -> None:
-    if is_wanted:
+def _show_version(is_requested: bool) -> None:
+    if is_requested:
         say(f"llm-node {VERSION}")
         raise typer.Exit
 

@@ -3,7 +3,7 @@
 Typer's own table gives the flags, the negative flags and the types a column each, and cuts off what does not fit.
 
 Options come first unless they name a section with `rich_help_panel`. So give a section to each option of a large
-command that a beginner does not need. The same holds for commands.
+command that a beginner does not need. app.py has the sections of the commands.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class GroupWithHelp(TyperGroup):
     """A group of commands with our help text."""
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
-        sections: Sections = {"Commands": []}
+        sections: Sections = {}
         commands: dict[str, Any] = dict(self.commands)
         for name, command in commands.items():
             summary = _paragraphs(command.help)[0]
@@ -63,8 +63,8 @@ def usage(context: Any) -> str:
     """Such as `llm-node export [OPTIONS] FOLDER`."""
     if isinstance(context.command, TyperGroup):
         return f"{context.command_path} COMMAND [OPTIONS]"
-    arguments = [each for each in context.command.params if each.param_type_name == "argument"]
-    names = [_argument_name(each) if each.required else f"[{_argument_name(each)}]" for each in arguments]
+    arguments = [param for param in context.command.params if param.param_type_name == "argument"]
+    names = [_argument_name(param) if param.required else f"[{_argument_name(param)}]" for param in arguments]
     return " ".join([context.command_path, "[OPTIONS]", *names])
 
 

@@ -55,8 +55,9 @@ def evaluate(
     run: RunOption = None,
     home: HomeOption = None,
 ) -> None:
-    """Measure the loss and the bits per byte of the trained model, beside those of the starting model. A fine-tuned
-    chat model also gets ten general questions, which show what it has forgotten.
+    """Compare the loss and the bits per byte of the trained and the initial model.
+
+    A fine-tuned chat model also gets ten general questions, which show what it has forgotten.
 
     If the model is split into stages, use the --home folder of the bootstrap node: only that folder holds all stages.
     """

@@ -56,8 +56,9 @@ def export(
     run: RunOption = None,
     home: HomeOption = None,
 ) -> None:
-    """Write the trained model to a folder, for Hugging Face transformers or for llama.cpp and Ollama, and measure the
-    loss of the written files. A custom model becomes a state dict in a safetensors file.
+    """Write the trained model for transformers, llama.cpp or Ollama.
+
+    This also measures the loss of the written files. A custom model becomes a state dict in a safetensors file.
 
     If the model is split into stages, use the --home folder of the bootstrap node: only that folder holds all stages.
     """

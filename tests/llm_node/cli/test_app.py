@@ -63,6 +63,12 @@ def test_the_options_that_a_beginner_needs_come_first(command: str, needed: list
     assert not first & set(rare)
 
 
+def test_the_help_groups_the_commands_and_begins_with_the_main_ones() -> None:
+    shown = done("--help")
+    assert re.findall(r"^  (\w+) ", shown, flags=re.MULTILINE)[:4] == ["train", "join", "bootstrap", "status"]
+    assert "Commands:" not in shown, "every command has a section"
+
+
 def test_the_help_names_the_values_and_defaults_of_options() -> None:
     text = " ".join(done("train", "--help").split())
     for part in (
