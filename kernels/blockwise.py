@@ -69,7 +69,7 @@ def dequantize_8bit(codes: Tensor, scales: Tensor, levels: Tensor) -> Tensor:
 def dynamic_levels(*, is_signed: bool) -> Tensor:
     """The 256 levels of arXiv 2110.02861, in order. Each power of ten has twice as many as the one below it."""
     edges = (torch.linspace(0.1, 1, 2 ** (power + (not is_signed)) + 1) for power in range(7))
-    levels = torch.cat([10.0 ** (power - 6) * (each[:-1] + each[1:]) / 2 for power, each in enumerate(edges)])
+    levels = torch.cat([10.0 ** (power - 6) * (edge[:-1] + edge[1:]) / 2 for power, edge in enumerate(edges)])
     return torch.cat([levels, *[-levels] * is_signed, torch.tensor([0.0, 1.0])]).sort().values
 
 

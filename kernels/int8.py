@@ -135,8 +135,8 @@ def _is_native(x: Tensor, *widths: int) -> bool:
 
 def _call(name: str, *arguments: Tensor | int | None) -> None:
     values = (
-        ctypes.c_void_p(each.data_ptr()) if isinstance(each, Tensor) else ctypes.c_int64(each or 0)
-        for each in (*arguments, torch.get_num_threads())
+        ctypes.c_void_p(argument.data_ptr()) if isinstance(argument, Tensor) else ctypes.c_int64(argument or 0)
+        for argument in (*arguments, torch.get_num_threads())
     )
     getattr(_library(), name)(*values)
 
@@ -163,8 +163,8 @@ def _native_matmul(a: Tensor, b: Tensor) -> Tensor:
         return _native_matmul(a, F.pad(b, (0, more_columns)))[:, : b.shape[1]]
     b = b.contiguous() if len(b) % _TILE_COLUMNS else b  # the kernel transposes only whole tiles
     sums = torch.empty(len(a), b.shape[1], dtype=torch.int32)
-    are_transposed = [not each.is_contiguous() for each in (a, b)]
-    stored = [each if each.is_contiguous() else each.T.contiguous() for each in (a, b)]
+    are_transposed = [not matrix.is_contiguous() for matrix in (a, b)]
+    stored = [matrix if matrix.is_contiguous() else matrix.T.contiguous() for matrix in (a, b)]
     _call("multiply", *stored, sums, *a.shape, b.shape[1], *are_transposed, *_task_shape(*sums.shape))
     return sums
 

@@ -69,12 +69,12 @@ def pack(theta: Tensor, base: Tensor, distance: Tensor, payload: Tensor, *, drif
         return math.sqrt(sum(squares))
     squares_moved = _squares(theta - base)
     motion = _rms(squares_moved, numel)
-    most = lattice.in_blocks(theta).abs().amax(dim=1)
-    drifted = torch.minimum(distance + drift * motion, most)
+    peaks = lattice.in_blocks(theta).abs().amax(dim=1)
+    drifted = torch.minimum(distance + drift * motion, peaks)
     grown = torch.where(
         distance > 0.0, torch.maximum(torch.maximum(distance, drifted), motion), _FIRST_DISTANCE * motion
     )
-    distance.copy_(grown.clamp(_MIN_DISTANCE * most, _MAX_DISTANCE * most.clamp(min=_SMALL_WEIGHT)))
+    distance.copy_(grown.clamp(_MIN_DISTANCE * peaks, _MAX_DISTANCE * peaks.clamp(min=_SMALL_WEIGHT)))
     payload.copy_(lattice.encode(theta, distance))
     base.copy_(theta)
     return math.sqrt(float(squares_moved.double().sum()))

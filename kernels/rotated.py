@@ -109,7 +109,7 @@ def _rotate(x: Tensor) -> Tensor:
     Hadamard transform, this works for any width.
     """
     width = x.shape[1]
-    num_rows = max(each for each in range(1, math.isqrt(width) + 1) if width % each == 0)
+    num_rows = max(factor for factor in range(1, math.isqrt(width) + 1) if width % factor == 0)
     matrices = x.reshape(len(x), num_rows, -1) @ _hartley(width // num_rows, x.device)
     return (_hartley(num_rows, x.device) @ matrices).reshape(x.shape)
 

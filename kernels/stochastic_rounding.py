@@ -20,6 +20,6 @@ def copy_rounded(target: Tensor, values: Tensor) -> None:
 
     Weights are loaded in this way too. Rounding to nearest would turn most fine-tuned weights back into the pretrained ones.
     """
-    chunks = (torch.split(each, _CHUNK_VALUES) for each in (target, values.view(target.shape)))
+    chunks = (torch.split(vector, _CHUNK_VALUES) for vector in (target, values.view(target.shape)))
     for chunk, new in zip(*chunks, strict=True):
         write_rounded(chunk, new.float())

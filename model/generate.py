@@ -109,7 +109,7 @@ def generate_batch(
     while pending and time.monotonic() < deadline_s:
         chunk, pending = pending[:_PREFILL_TOKENS], pending[_PREFILL_TOKENS:]
         hidden = read(chunk)
-        rows = [row for row, each in enumerate(chunk) if each.position >= len(prompts[each.text]) - 1]
+        rows = [row for row, token in enumerate(chunk) if token.position >= len(prompts[token.text]) - 1]
         for row, logits in zip(rows, head_logits(hidden[rows], model.head_weight) if rows else [], strict=True):
             _, text, position = chunk[row]
             written[text].append(_sample(logits, sampling, sources[text]))
@@ -120,8 +120,8 @@ def generate_batch(
 
 def _with_common_prefix(prompts: Sequence[Sequence[int]]) -> list[BatchToken]:
     """The tokens of all prompts, with their common prefix only once. Each prompt keeps its last token."""
-    most = min(map(len, prompts)) - 1
-    num_common = next((place for place in range(most) if len({each[place] for each in prompts}) > 1), most)
+    limit = min(map(len, prompts)) - 1
+    num_common = next((place for place in range(limit) if len({prompt[place] for prompt in prompts}) > 1), limit)
     tokens = [BatchToken(prompts[0][place], -1, place) for place in range(num_common)]
     for text, prompt in enumerate(prompts):
         tokens += [BatchToken(prompt[place], text, place) for place in range(num_common, len(prompt))]

@@ -77,21 +77,21 @@ class BatchesHash:
         self._digests: list[bytes] = []
         self._has_input = False
         self._num_steps = 0
-        modules = [each for each in model.modules() if not isinstance(each, torch.jit.ScriptModule)]
+        modules = [module for module in model.modules() if not isinstance(module, torch.jit.ScriptModule)]
         _hashes.update(dict.fromkeys(modules, self))
-        self._hooks = [each.register_forward_pre_hook(_on_forward, with_kwargs=True) for each in modules]
+        self._hooks = [module.register_forward_pre_hook(_on_forward, with_kwargs=True) for module in modules]
 
     def add(self, inputs: tuple[Any, ...]) -> None:
         """Take the arguments of a module."""
         if self._has_input:
             return
         tensors = [
-            each for each in inputs if type(each) is Tensor and each.layout == torch.strided and not each.is_nested
+            value for value in inputs if type(value) is Tensor and value.layout == torch.strided and not value.is_nested
         ]
         if tensors:
             self._has_input = True
-            samples = [each.detach().reshape(-1)[:: each.numel() // _MAX_HASHED_VALUES + 1] for each in tensors]
-            data = b"".join(each.cpu().to(torch.complex64).numpy().tobytes() for each in samples)
+            samples = [tensor.detach().reshape(-1)[:: tensor.numel() // _MAX_HASHED_VALUES + 1] for tensor in tensors]
+            data = b"".join(sample.cpu().to(torch.complex64).numpy().tobytes() for sample in samples)
             self._digests.append(hashlib.sha256(data).digest())
 
     def end_step(self) -> int:

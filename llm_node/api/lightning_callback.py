@@ -81,12 +81,12 @@ class LightningCallback(TrainerPeer, _Callback):  # type: ignore[misc]
 
 def _batch_size(batch: Any) -> int:
     """The length of the first tensor in the batch; 1 if there is none."""
-    return next((len(each) for each in _tensors_in(batch) if each.dim()), 1)
+    return next((len(tensor) for tensor in _tensors_in(batch) if tensor.dim()), 1)
 
 
 def _tensors_in(value: Any) -> Iterator[Tensor]:
     if isinstance(value, Tensor):
         yield value
     elif isinstance(value, Mapping | list | tuple):
-        for each in value.values() if isinstance(value, Mapping) else value:
-            yield from _tensors_in(each)
+        for item in value.values() if isinstance(value, Mapping) else value:
+            yield from _tensors_in(item)

@@ -193,6 +193,6 @@ def _call_after_backward(model: nn.Module, function: Callable[[], None]) -> list
     def on_gradient(parameter: Tensor) -> None:
         torch.autograd.Variable._execution_engine.queue_callback(function)  # as DDP does
 
-    trained = [each for each in model.parameters() if each.requires_grad]
+    trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
     chosen = trained[:1] + trained[-1:]  # one of them may be unused
-    return [each.register_post_accumulate_grad_hook(on_gradient) for each in chosen]  # type: ignore[no-untyped-call]
+    return [parameter.register_post_accumulate_grad_hook(on_gradient) for parameter in chosen]  # type: ignore[no-untyped-call]

@@ -175,7 +175,7 @@ def _evaluating(model: nn.Module, seed: int) -> Iterator[None]:
     """Evaluation mode, with the random numbers of `seed`, so that two losses can be compared. Afterwards, the
     script's modes and random numbers go on as if nothing had happened."""
     modes = {module: module.training for module in model.modules()}
-    parallel = {each: each.require_forward_param_sync for each in modes if isinstance(each, DistributedDataParallel)}
+    parallel = {ddp: ddp.require_forward_param_sync for ddp in modes if isinstance(ddp, DistributedDataParallel)}
     gpus = {parameter.device for parameter in model.parameters() if not parameter.is_cpu}
     states = random.getstate(), np.random.get_state()
     try:
@@ -186,16 +186,16 @@ def _evaluating(model: nn.Module, seed: int) -> Iterator[None]:
             random.seed(seed)
             np.random.seed(seed)
             model.eval()
-            for each in parallel:  # the other ranks do not take part
-                each.require_forward_param_sync = False
+            for ddp in parallel:  # the other ranks do not take part
+                ddp.require_forward_param_sync = False
             yield
     finally:
         random.setstate(states[0])
         np.random.set_state(states[1])
         for module, is_training in modes.items():
             module.training = is_training
-        for each, syncs in parallel.items():
-            each.require_forward_param_sync = syncs
+        for ddp, syncs in parallel.items():
+            ddp.require_forward_param_sync = syncs
 
 
 class UndoCheck:
@@ -206,7 +206,9 @@ class UndoCheck:
     """
 
     def __init__(self, model: nn.Module) -> None:
-        self._parameters = [each for each in model.parameters() if each.requires_grad and each.numel()]
+        self._parameters = [
+            parameter for parameter in model.parameters() if parameter.requires_grad and parameter.numel()
+        ]
         self._before: Tensor | None = None
         self._after = torch.empty(0)
         self._num_undone = 0
@@ -244,5 +246,7 @@ class UndoCheck:
 
     def _sample(self) -> Tensor:
         num_values = max(_NUM_VALUES // max(len(self._parameters), 1), _MIN_VALUES_PER_TENSOR)
-        parts = [each.detach().reshape(-1)[:: each.numel() // num_values + 1] for each in self._parameters]
+        parts = [
+            parameter.detach().reshape(-1)[:: parameter.numel() // num_values + 1] for parameter in self._parameters
+        ]
         return torch.cat([part.to(parts[0].device, torch.float32) for part in parts]).cpu()

@@ -274,16 +274,16 @@ class _Ranks:
 
 def _has_stepped(optimizer: torch.optim.Optimizer) -> bool:
     """Some optimizers make their state in the constructor, and cannot make it again."""
-    return not all(isinstance(each, dict) and each.get("step") == 0 for each in optimizer.state.values())
+    return not all(isinstance(state, dict) and state.get("step") == 0 for state in optimizer.state.values())
 
 
 def _as_list(optimizer: Optimizers) -> list[torch.optim.Optimizer]:
     if optimizer is None:
         return []
     found = list(optimizer) if isinstance(optimizer, Iterable) else [optimizer]
-    for each in found:
-        if not hasattr(getattr(each, "state", None), "clear"):
+    for candidate in found:
+        if not hasattr(getattr(candidate, "state", None), "clear"):
             raise SwarmError(
-                f"a {type(each).__name__} is no optimizer; give Swarm one of torch.optim, or a list of them"
+                f"a {type(candidate).__name__} is no optimizer; give Swarm one of torch.optim, or a list of them"
             )
     return found

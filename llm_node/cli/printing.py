@@ -75,7 +75,7 @@ class StageRepeats:
     def is_repeat(self, event: NodeEvent) -> bool:
         """Call this once for each event. If one stage reports a message twice, it has happened twice."""
         now_s = self._clock()
-        self._reported = {key: each for key, each in self._reported.copy().items() if now_s - each[0] < REPEAT_S}
+        self._reported = {key: entry for key, entry in self._reported.copy().items() if now_s - entry[0] < REPEAT_S}
         key = event.name if event.name in _ALIKE_IN_ALL_STAGES else event.text
         stage = event.fields.get("stage")
         _, stages = self._reported.get(key, (now_s, {stage}))

@@ -54,7 +54,7 @@ def check_devices(usable: list[str]) -> Iterator[Finding]:
             yield Finding(check, "ok", f"{_name(device)}, {speed}; {_largest_presets(device)}")
     if not gpus and shutil.which("nvidia-smi") and os.environ.get("CUDA_VISIBLE_DEVICES") not in ("", "-1"):
         remedy = (
-            "update the driver" if any("CUDA" in each for each in gpu_software()) else "install a torch build for CUDA"
+            "update the driver" if any("CUDA" in name for name in gpu_software()) else "install a torch build for CUDA"
         )
         yield Finding("gpu", "warning", "NVIDIA's driver is installed, but torch finds no GPU", remedy)
 
@@ -89,13 +89,13 @@ def check_memory(manifest: Manifest, *, devices: list[str], is_peer_running: boo
         except UserError as error:
             return Finding.of_problem("model", "failure", error)
     options = (PeerOptions(device=device, precision="auto") for device in sorted(devices, key=is_cpu))
-    estimates = [each.estimate_memory(manifest, estimate_type(manifest)) for each in options]
+    estimates = [choice.estimate_memory(manifest, estimate_type(manifest)) for choice in options]
     estimates = estimates or [PeerOptions().estimate_memory(manifest, estimate_type(manifest))]
     if sum(map(has_own_memory, devices)) > 1 and not manifest.why_one_device:
         num_gpus = len(all_devices(torch.device(estimates[0].device).type))
         if num_gpus > 1:
             estimates.insert(0, ClusterEstimate.like(estimates[0], num_ranks=num_gpus, num_local_ranks=num_gpus))
-    estimate = next((each for each in estimates if each.problem() is None), estimates[-1])
+    estimate = next((estimate for estimate in estimates if estimate.problem() is None), estimates[-1])
     needed_bytes = estimate.announced_bytes(estimate.needed_bytes())
     # As in `join`, the memory of the program counts as free, because this process has already taken it.
     free_bytes = free_on(estimate.device, estimate.program_bytes + memory_for_training())
@@ -131,7 +131,7 @@ def check_disk(manifest: Manifest, *, home: Home, folder: Path | None) -> Findin
 
 def _existing_folder(path: Path) -> Path:
     """`path`, or the nearest of its parents that exists."""
-    return next(each for each in (path, *path.parents) if os.path.exists(each))
+    return next(folder for folder in (path, *path.parents) if os.path.exists(folder))
 
 
 def check_wsl(home: Home) -> Iterator[Finding]:

@@ -71,7 +71,10 @@ def _of_device(device: torch.device) -> Iterator[Finding]:
         yield Finding(check, "ok", "bitsandbytes: correct in 4 and 8 bits")
     else:
         yield Finding(check, "warning", "bitsandbytes: missing or wrong", "none; slower code replaces it")
-    cases = [(trial, Recipe(precision=each)) for each in (*map(Precision, DTYPES.values()), *candidates(trial, "int8"))]
+    cases = [
+        (trial, Recipe(precision=precision))
+        for precision in (*map(Precision, DTYPES.values()), *candidates(trial, "int8"))
+    ]
     streaming = MemoryOptimizations(checkpointing=True, num_streamed_layers=trial.model.num_layers)
     cases += [
         (replace(trial, lora_rank=16, base_bits=4), Recipe(precision=likely_precision(device), optimizations=streaming))

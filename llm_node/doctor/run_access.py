@@ -74,7 +74,7 @@ async def check_run(
     own = [] if request.folder is None else read_list(request.folder / ADDRESSES_FILE)  # in the organiser's home
     known = dict.fromkeys([*request.addresses, *filter(None, map(relay_of, request.given)), *own])
     addresses = [address for address in known if address != f"{PUBLIC_RELAYS}/p2p/{member}"]
-    later = [each for each in addresses if each.startswith(PUBLIC_RELAYS) and not _is_organisers(each, request)]
+    later = [path for path in addresses if path.startswith(PUBLIC_RELAYS) and not _is_organisers(path, request)]
     answers = _Answers()
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(SEARCH_S):
@@ -84,7 +84,7 @@ async def check_run(
     if answers.found is None and answers.refusal is not None:
         return Finding.of_problem("invitation", "failure", answers.refusal), None
     finding = _run_finding(answers.found, answers.problems, addresses=addresses, no_way=answers.no_way)
-    needs_link = request.link is None and any(relay_of(each) and _is_organisers(each, request) for each in addresses)
+    needs_link = request.link is None and any(relay_of(path) and _is_organisers(path, request) for path in addresses)
     if answers.no_way and needs_link and finding.remedy:
         remedy = "repeat this with your invitation link, because the run's relay admits the test only with it"
         finding = Finding("run", finding.level, finding.text, remedy)
@@ -122,8 +122,8 @@ async def _ask_all(transport: Libp2pTransport, addresses: list[str], request: Jo
             if answers.found is not None and answers.found.is_bootstrap_node:
                 break
     finally:
-        for each in tasks:
-            each.cancel()
+        for unfinished in tasks:
+            unfinished.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
 

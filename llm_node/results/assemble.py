@@ -36,8 +36,8 @@ def newer_own_checkpoint(manifest: Manifest, folder: Path) -> LoadedCheckpoint |
         UserError: there is neither, because the run has diverged.
     """
     inside_train = peer_home(folder).root / "runs" / folder.name
-    saved = filter(None, (load_newest(each / "checkpoints") for each in (inside_train, folder)))
-    loaded = max(saved, key=lambda each: (each.meta["num_rollbacks"], ledger_in(each).num_steps), default=None)
+    saved = filter(None, (load_newest(run / "checkpoints") for run in (inside_train, folder)))
+    loaded = max(saved, key=lambda found: (found.meta["num_rollbacks"], ledger_in(found).num_steps), default=None)
     kept = current(read_approved(folder))
     if loaded is None:
         if kept is None and swarm_has_diverged(manifest, folder):
@@ -45,7 +45,7 @@ def newer_own_checkpoint(manifest: Manifest, folder: Path) -> LoadedCheckpoint |
             raise UserError(f"run {manifest.name} diverged before any checkpoint was approved. {remedy}")
         return None
     store = blobs_of(folder)
-    if (kept := current([each for each in read_approved(folder) if each.is_in(store)])) is None:
+    if (kept := current([checkpoint for checkpoint in read_approved(folder) if checkpoint.is_in(store)])) is None:
         return loaded
     versions = Versions(manifest, ControlFile(folder, manifest).read())
     approved = versions.of(kept.approved.ledger, round=kept.approved.round)
@@ -66,7 +66,7 @@ def weights_in_checkpoint(manifest: Manifest, saved: LoadedCheckpoint, flat: Fla
     # θ also has the steps since the last average. In a final model the base has them too, and is never rounded.
     names = ("ema", "replica.base", "theta") if ledger_in(saved).is_final else ("ema", "theta", "replica.base")
     saved_weights = (saved.tensors[name] for name in names if name in saved.tensors)
-    weights = next((each for each in saved_weights if each.sum().isfinite()), None)
+    weights = next((weights for weights in saved_weights if weights.sum().isfinite()), None)
     if weights is None or weights.shape != flat.theta.shape:
         raise UserError(
             f"this home's checkpoint does not fit run {manifest.name}; use the version of llm-node that has trained it"
@@ -100,7 +100,7 @@ def assemble(
     """
     while True:
         kept = read_approved(folder)
-        intact = current([each for each in kept if each.is_in(store)])
+        intact = current([checkpoint for checkpoint in kept if checkpoint.is_in(store)])
         checkpoint = (intact or current(kept)) if round is None else of_round(kept, round)
         if checkpoint is None:
             raise UserError(

@@ -111,9 +111,9 @@ def in_total(comparisons: Sequence[Comparison], name: str) -> Comparison:
     """The comparison on the tokens of several sources together."""
     return Comparison(
         name=name,
-        num_bytes=sum(each.num_bytes for each in comparisons),
-        start=LossSum.total(each.start for each in comparisons),
-        trained=LossSum.total(each.trained for each in comparisons),
+        num_bytes=sum(part.num_bytes for part in comparisons),
+        start=LossSum.total(part.start for part in comparisons),
+        trained=LossSum.total(part.trained for part in comparisons),
     )
 
 

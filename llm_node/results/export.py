@@ -93,17 +93,17 @@ def export_model(
 
 def peft_adapters(trained: TrainedModel) -> dict[str, AdaptedLinear]:
     """The layers that have adapters, by their names in the model that `transformers` loads."""
-    return {name: each for name, each in _layers(trained).items() if isinstance(each, AdaptedLinear)}
+    return {name: layer for name, layer in _layers(trained).items() if isinstance(layer, AdaptedLinear)}
 
 
 def _layers(trained: TrainedModel) -> dict[str, nn.Module]:
     """The modules of the text part that have a weight, by their names in the model that `transformers` loads."""
     if not isinstance(model := trained.model, WrappedModel):
-        return {name: each for name, each in model.named_modules() if hasattr(each, "weight")}
+        return {name: layer for name, layer in model.named_modules() if hasattr(layer, "weight")}
     assert trained.pretrained_files is not None
     names = adapted_names(model, trained.pretrained_files.settings("config.json"))
-    modules = {f"{name}.weight": each for name, each in model.network.named_modules()}
-    return {names[name].removesuffix(".weight"): each for name, each in modules.items() if name in names}
+    modules = {f"{name}.weight": layer for name, layer in model.network.named_modules()}
+    return {names[name].removesuffix(".weight"): layer for name, layer in modules.items() if name in names}
 
 
 def _loading(trained: TrainedModel, options: ExportOptions) -> Loading:
@@ -115,9 +115,11 @@ def _loading(trained: TrainedModel, options: ExportOptions) -> Loading:
         return loading
     unquantized = None
     if needs_quantized_base(manifest):
-        matrices = {name: each for name, each in _layers(trained).items() if each.get_parameter("weight").ndim == 2}
-        linear = {name: each for name, each in matrices.items() if not isinstance(each, nn.Embedding)}
-        unquantized = sorted({"lm_head", *(name for name, each in linear.items() if each.weight.dtype != torch.uint8)})
+        matrices = {name: layer for name, layer in _layers(trained).items() if layer.get_parameter("weight").ndim == 2}
+        linear = {name: layer for name, layer in matrices.items() if not isinstance(layer, nn.Embedding)}
+        unquantized = sorted(
+            {"lm_head", *(name for name, layer in linear.items() if layer.weight.dtype != torch.uint8)}
+        )
     return replace(loading, revision=_revision(trained, options), unquantized=unquantized)
 
 

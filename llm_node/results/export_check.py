@@ -168,14 +168,14 @@ def read_export(trained: TrainedModel, folder: Path, options: ExportOptions) -> 
             folder / GGUF_FILE, settings=settings, weights=weights, precision=options.quantize or options.dtype
         )
         prefix = PREFIX if isinstance(model, WrappedModel) else ""
-        assign_frozen(model, _memory_map({prefix + name: each for name, each in found.items()}, folder))
+        assign_frozen(model, _memory_map({prefix + name: tensor for name, tensor in found.items()}, folder))
     elif isinstance(model, WrappedModel):
         for tensors in read_weights(folder, model):
             assign_frozen(model, _memory_map(tensors, folder))
     else:
         stored = decode_tensors(map_file(folder / "model.safetensors"))
-        shapes = {name: each.shape for name, each in model.named_parameters()}
-        if not is_our_decoder(folder) or shapes != {name: each.shape for name, each in stored.items()}:
+        shapes = {name: tensor.shape for name, tensor in model.named_parameters()}
+        if not is_our_decoder(folder) or shapes != {name: tensor.shape for name, tensor in stored.items()}:
             raise DataError("its config.json describes another model than the one that was trained; tell the organiser")
         assign_frozen(model, stored)
     return replace(trained, model=model.eval())
@@ -193,7 +193,7 @@ def _memory_map(tensors: Mapping[str, Tensor | LazyTensor], folder: Path) -> dic
     """Write the lazy tensors to a file in `folder`, which has no name afterwards."""
     with temporary_folder(folder) as temporary:
         path = Path(temporary, "converted")
-        write_safetensors(path, {name: each for name, each in tensors.items() if isinstance(each, LazyTensor)})
+        write_safetensors(path, {name: tensor for name, tensor in tensors.items() if isinstance(tensor, LazyTensor)})
         return decode_tensors(map_file(path)) | {
-            name: each for name, each in tensors.items() if isinstance(each, Tensor)
+            name: tensor for name, tensor in tensors.items() if isinstance(tensor, Tensor)
         }

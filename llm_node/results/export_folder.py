@@ -81,7 +81,7 @@ def check_room(folder: Path, num_bytes: float, *, home: Path, home_bytes: float)
 
 
 def _nearest_existing(path: Path) -> Path:
-    return next(each for each in (path, *path.parents) if os.path.exists(each))
+    return next(folder for folder in (path, *path.parents) if os.path.exists(folder))
 
 
 def _why_taken(folder: Path, run: str | None) -> str:

@@ -92,8 +92,8 @@ def _prompts(model: TrainedModel) -> dict[str, list[int]]:
     if not (source := model.manifest.tokenizer.chat_template):
         return {}
     with closing(ChatTemplate(source)) as template:
-        texts = {each: template.prompt([{"role": "user", "content": each}]) for each in GENERAL_QUESTIONS}
-    return {each: model.tokenizer.encode_conversations([text])[0][0] for each, text in texts.items() if text}
+        texts = {question: template.prompt([{"role": "user", "content": question}]) for question in GENERAL_QUESTIONS}
+    return {question: model.tokenizer.encode_conversations([text])[0][0] for question, text in texts.items() if text}
 
 
 def _answers(

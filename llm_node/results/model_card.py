@@ -103,7 +103,7 @@ def _amended_data(trained: TrainedModel) -> str:
         datasets = current_plan(trained.manifest, control, blobs_of(folder)).datasets
     except UserError:
         return f"{_data(trained.manifest.data)}\n\nThe organiser changed the data during the run."
-    lines = [f"- `{each.name.replace('`', ' ')}`: {each.num_tokens:,} tokens" for each in datasets]
+    lines = [f"- `{dataset.name.replace('`', ' ')}`: {dataset.num_tokens:,} tokens" for dataset in datasets]
     return "\n".join(["Data that the organiser chose, of which some was added during the run.", "", *lines])
 
 
@@ -113,7 +113,9 @@ def _data(data: DataSpec) -> str:
     what = "the source code of Python's standard library" if data.kind == "stdlib" else "data that the organiser chose"
     # Names are shown as code, so that they cannot add links or images.
     sources = [
-        f"- `{each.name.replace('`', ' ')}`: {each.train_tokens:,} tokens" for each in data.sources if each.train_tokens
+        f"- `{source.name.replace('`', ' ')}`: {source.train_tokens:,} tokens"
+        for source in data.sources
+        if source.train_tokens
     ]
     return "\n".join([f"{data.train_tokens:,} tokens of {what}.", "", *sources]).strip()
 
@@ -126,7 +128,7 @@ def _training(trained: TrainedModel) -> list[str]:
     if records and trained.run_folder:
         facts.append(
             f"Peers that claim to have trained: {len(records):,}. Together they claim "
-            f"{sum(record.tokens for record in records):,} tokens, up to round {max(each.round for each in records)}."
+            f"{sum(record.tokens for record in records):,} tokens, up to round {max(record.round for record in records)}."
         )
         facts += _claims_by_standing(records, verified=_verified_peers(trained.manifest, trained.run_folder))
     return facts
@@ -137,22 +139,22 @@ def _claims_by_standing(records: list[PeerRecord], *, verified: set[str]) -> lis
     groups = [
         (
             "Trusted",
-            [each for each in records if each.is_trusted],
+            [record for record in records if record.is_trusted],
             "The organiser invited them; they were not audited.",
         ),
         (
             "Verified",
-            [each for each in public if each.peer in verified],
+            [record for record in public if record.peer in verified],
             "They passed their last audit, which tested a sample of their training.",
         ),
         (
             "Other",
-            [each for each in public if each.peer not in verified],
+            [record for record in public if record.peer not in verified],
             "They were not audited, failed their last audit, or were found harmful.",
         ),
     ]
     return [
-        f"{name} peers: {len(group):,}, which claim {sum(each.tokens for each in group):,} tokens. {meaning}"
+        f"{name} peers: {len(group):,}, which claim {sum(record.tokens for record in group):,} tokens. {meaning}"
         for name, group, meaning in groups
         if group
     ]
@@ -171,10 +173,10 @@ def _last_records(manifest: Manifest, folder: Path) -> list[PeerRecord]:
     """The newest record of each machine that has trained and is not revoked; empty if this home has no usable history."""
     try:
         revoked = set(ControlFile(folder, manifest).read().revoked)
-        records = [each.record for each in fold_machines(stored_records(folder)).values()]
+        records = [seen.record for seen in fold_machines(stored_records(folder)).values()]
     except UserError:
         return []
-    return [each for each in records if each.tokens and revoked.isdisjoint({each.peer, each.invitation})]
+    return [record for record in records if record.tokens and revoked.isdisjoint({record.peer, record.invitation})]
 
 
 def _system_prompt(manifest: Manifest) -> list[str]:

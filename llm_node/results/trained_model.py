@@ -71,7 +71,7 @@ class TrainedModel:
         """Ids of all tokens that end a text or a turn."""
         pretrained = self.pretrained_files.end_ids if self.pretrained_files else ()
         return frozenset(
-            {*self.tokenizer.end_ids, *(each for each in pretrained if 0 <= each < self.tokenizer.vocab_size)}
+            {*self.tokenizer.end_ids, *(token for token in pretrained if 0 <= token < self.tokenizer.vocab_size)}
         )
 
     def generator(self) -> Inference:

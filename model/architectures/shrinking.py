@@ -25,7 +25,7 @@ def shrink_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
     """Fewer and narrower layers of the same kinds. Families name their sizes freely, so the result may be large or invalid."""
 
     def find(pattern: str) -> dict[str, int]:
-        return {name: each for name, each in settings.items() if re.fullmatch(pattern, name) and type(each) is int}
+        return {name: value for name, value in settings.items() if re.fullmatch(pattern, name) and type(value) is int}
 
     small = dict(settings)
     for pattern, limit in _LIMITS.items():
@@ -39,9 +39,9 @@ def shrink_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
         kinds = settings.get("layer_types") or []
         of_second_kind = next((number for number, kind in enumerate(kinds) if kind != kinds[0]), 1)
         kept = 0, of_second_kind, num_layers - 2, num_layers - 1
-        for name, each in settings.items():
-            if isinstance(each, list) and len(each) == num_layers:
-                small[name] = [each[number] for number in kept]
-        if by_layer := {int(key): each for key, each in (settings.get("per_layer_config") or {}).items()}:
+        for name, value in settings.items():
+            if isinstance(value, list) and len(value) == num_layers:
+                small[name] = [value[number] for number in kept]
+        if by_layer := {int(key): value for key, value in (settings.get("per_layer_config") or {}).items()}:
             small["per_layer_config"] = {new: by_layer[old] for new, old in enumerate(kept) if old in by_layer}
     return small

@@ -40,9 +40,9 @@ _PINNED_CHUNK_BYTES = 4 << 20
 
 def frozen_matrices(model: ModelPart) -> set[Tensor]:
     """The large frozen tensors, which are used as they are stored. All other parameters are converted to fp32."""
-    in_layers = [each for layer in model.layers for each in _layer_matrices(layer).values()]
-    embeddings = [each.get_parameter("weight") for each in model.embeddings]
-    return {*in_layers, *(each for each in embeddings if not each.requires_grad)}
+    in_layers = [matrix for layer in model.layers for matrix in _layer_matrices(layer).values()]
+    embeddings = [module.get_parameter("weight") for module in model.embeddings]
+    return {*in_layers, *(weight for weight in embeddings if not weight.requires_grad)}
 
 
 def _layer_matrices(layer: nn.Module) -> dict[str, Tensor]:
@@ -53,8 +53,8 @@ def _layer_matrices(layer: nn.Module) -> dict[str, Tensor]:
         elif isinstance(module, Linear):
             found[f"{name}.weight"] = module.weight
         elif has_experts(module):
-            found |= {own: each for own, each in module.named_parameters(name, recurse=False) if each.ndim == 3}
-    return {name: each for name, each in found.items() if each is not None and not each.requires_grad}
+            found |= {own: weight for own, weight in module.named_parameters(name, recurse=False) if weight.ndim == 3}
+    return {name: weight for name, weight in found.items() if weight is not None and not weight.requires_grad}
 
 
 def _streamed_layers(model: ModelPart, num_streamed: int) -> list[nn.Module]:
@@ -66,13 +66,15 @@ def _streamed_layers(model: ModelPart, num_streamed: int) -> list[nn.Module]:
 def _streamed_embeddings(model: ModelPart, num_streamed: int) -> list[nn.Module]:
     if num_streamed == len(model.layers):
         return model.embeddings
-    return [each for each in model.embeddings if num_streamed and each.weight is not model.head_weight]
+    return [module for module in model.embeddings if num_streamed and module.weight is not model.head_weight]
 
 
 def streamed_tensors(model: ModelPart, num_streamed: int) -> set[Tensor]:
     """The tensors that stay in their files, if this many layers are streamed."""
-    in_layers = (each for layer in _streamed_layers(model, num_streamed) for each in _layer_matrices(layer).values())
-    outside = (each for module in _streamed_embeddings(model, num_streamed) for _, each in _own_tensors(module))
+    in_layers = (
+        matrix for layer in _streamed_layers(model, num_streamed) for matrix in _layer_matrices(layer).values()
+    )
+    outside = (tensor for module in _streamed_embeddings(model, num_streamed) for _, tensor in _own_tensors(module))
     return {*in_layers, *outside}
 
 
@@ -106,10 +108,10 @@ def place(
         # Experts compute in the dtype of their weights, so in fp16 they could overflow even if the precision is fp32.
         return frozen_dtype(tensor.dtype) if tensor in frozen and tensor.ndim == 2 else tensor.dtype
 
-    placed = {each: each for each in streamed_tensors(model, num_streamed)}
+    placed = {tensor: tensor for tensor in streamed_tensors(model, num_streamed)}
     for group in [] if is_cpu(device) else buffer_groups(model, num_streamed):
         buffer = torch.empty(group[0].shape, dtype=dtype_of(group[0]), device=device)
-        placed |= {each: _like(each, buffer.detach()) for each in group}
+        placed |= {tensor: _like(tensor, buffer.detach()) for tensor in group}
     for module in model.modules():
         for name, tensor in _own_tensors(module):
             if tensor not in placed:
@@ -130,13 +132,15 @@ def place(
 
 def shallow_copy(model: M) -> M:
     """A copy that shares the model's tensors."""
-    return copy.deepcopy(model, {id(each): each for each in (*model.parameters(), *model.buffers())})
+    return copy.deepcopy(model, {id(tensor): tensor for tensor in (*model.parameters(), *model.buffers())})
 
 
 def gpu_bytes(model: ModelPart, num_streamed: int) -> int:
     """The memory that `place` takes on a GPU."""
     resident = {*model.parameters(), *model.buffers()} - streamed_tensors(model, num_streamed)
-    return sum(each.nbytes for each in resident) + sum(group[0].nbytes for group in buffer_groups(model, num_streamed))
+    return sum(tensor.nbytes for tensor in resident) + sum(
+        group[0].nbytes for group in buffer_groups(model, num_streamed)
+    )
 
 
 def _own_tensors(module: nn.Module) -> list[tuple[str, Tensor]]:
@@ -179,7 +183,7 @@ class _GpuLayerStream:
 
     def __init__(self, stored: Sequence[Sequence[Tensor]], placed: dict[Tensor, Tensor], device: torch.device) -> None:
         # Autograd does not see writes to `data`. That is safe, because a layer is copied again for its backward pass.
-        self._copies = [[(each, placed[each].data) for each in layer] for layer in stored]
+        self._copies = [[(tensor, placed[tensor].data) for tensor in layer] for layer in stored]
         self._device = device
         self._gpu = torch.get_device_module(device)
         self._copy_stream = self._gpu.Stream(device) if hasattr(self._gpu, "Stream") else None  # Apple's GPUs have none
@@ -232,9 +236,9 @@ def _streamed_forward(
     stream.prepare(number, 1)
     output = forward(*arguments, **options)
     # Autograd runs operations in the reverse of their order, so all later layers are done when this hook is called.
-    for each in output if isinstance(output, tuple | list) else [output]:
-        if isinstance(each, Tensor) and each.requires_grad and not any(each is given for given in arguments):
-            each.register_hook(lambda _: stream.prepare(number, -1))  # type: ignore[no-untyped-call]
+    for value in output if isinstance(output, tuple | list) else [output]:
+        if isinstance(value, Tensor) and value.requires_grad and not any(value is given for given in arguments):
+            value.register_hook(lambda _: stream.prepare(number, -1))  # type: ignore[no-untyped-call]
     return output
 
 
@@ -318,4 +322,4 @@ def _forward_on_cpu(forward: Callable[..., Tensor], device: torch.device, /, *ar
     def on_cpu(value: object) -> object:
         return value.cpu() if isinstance(value, Tensor) else value
 
-    return forward(*map(on_cpu, arguments), **{name: on_cpu(each) for name, each in options.items()}).to(device)
+    return forward(*map(on_cpu, arguments), **{name: on_cpu(value) for name, value in options.items()}).to(device)

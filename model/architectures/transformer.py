@@ -143,7 +143,7 @@ class Stage(nn.Module):
     @property
     def embeddings(self) -> list[nn.Module]:
         """The embedding and the head, if this stage has them."""
-        return [each for each in self.modules() if type(each) in (nn.Embedding, nn.Linear)]
+        return [module for module in self.modules() if type(module) in (nn.Embedding, nn.Linear)]
 
     @property
     def device(self) -> torch.device:

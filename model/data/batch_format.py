@@ -40,7 +40,7 @@ def one_per_row(tokens: Tensor) -> list[Tensor]:
     is_start[:, 0] = True
     chunks = tokens.flatten().cpu().tensor_split(is_start.flatten().nonzero()[1:, 0].tolist())
     groups: list[list[Tensor]] = []
-    for chunk in sorted((each for each in chunks if (each[1:] >= 0).any()), key=len, reverse=True):
+    for chunk in sorted((part for part in chunks if (part[1:] >= 0).any()), key=len, reverse=True):
         if not groups or 4 * len(chunk) < 3 * len(groups[-1][0]):
             groups.append([])
         groups[-1].append(chunk)

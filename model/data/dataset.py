@@ -38,7 +38,7 @@ def hold_out(
     held: dict[bytes, TokenChunk] = {}
     total = 0
     # If there are too few short texts, long ones follow, and at last more of each long one.
-    for takes_long, most in ((False, limit), (True, limit), (True, num_tokens)):
+    for takes_long, budget in ((False, limit), (True, limit), (True, num_tokens)):
         for document in file.documents(source):
             if total >= num_tokens or len(held) >= max_documents:
                 return list(held.values())
@@ -46,7 +46,7 @@ def hold_out(
             if document.is_conversation:
                 chunks = [] if taken or document.num_tokens > max_tokens - total else file.group(document)
             elif takes_long or document.num_tokens <= limit:
-                chunks = [document.first(min(taken + num_tokens - total, most))]
+                chunks = [document.first(min(taken + num_tokens - total, budget))]
             else:
                 continue
             added = sum(chunk.num_tokens for chunk in chunks) - taken

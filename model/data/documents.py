@@ -51,4 +51,4 @@ def plain_text(document: Document) -> str:
     """For a conversation, about the text that the simple chat template writes."""
     if isinstance(document, str):
         return document
-    return "".join(f"### {each['role'].capitalize()}:\n{each['content']}\n\n" for each in document.messages)
+    return "".join(f"### {message['role'].capitalize()}:\n{message['content']}\n\n" for message in document.messages)

@@ -118,12 +118,14 @@ class Encoder:
         is_empty = True
         with closing(ChatTemplate(self.chat_template)) as template, ThreadPoolExecutor(1) as thread:
             batches = _batches(self._texts(documents, template, report), batch_chars)
-            for batch, (plain, samples) in _one_ahead((each, thread.submit(self._tokenise, each)) for each in batches):
-                for each in batch:
-                    if isinstance(each, str):
-                        encoded: Encoded | None = self._text(each, next(plain))
+            for batch, (plain, samples) in _one_ahead(
+                (batch, thread.submit(self._tokenise, batch)) for batch in batches
+            ):
+                for item in batch:
+                    if isinstance(item, str):
+                        encoded: Encoded | None = self._text(item, next(plain))
                     else:
-                        encoded = self._conversation(each, samples, report)
+                        encoded = self._conversation(item, samples, report)
                     if encoded is not None:
                         is_empty = False
                         yield encoded
@@ -150,8 +152,8 @@ class Encoder:
                     report.drop(str(error), document)
 
     def _tokenise(self, batch: list[str | Rendered]) -> tuple[Iterator[list[int]], Iterator[_Tokenised]]:
-        plain = self.tokenizer.encode_many([each for each in batch if isinstance(each, str)])
-        texts = [sample.text for each in batch if isinstance(each, Rendered) for sample in each.samples]
+        plain = self.tokenizer.encode_many([item for item in batch if isinstance(item, str)])
+        texts = [sample.text for item in batch if isinstance(item, Rendered) for sample in item.samples]
         return iter(plain), iter(self.tokenizer.encode_conversations(texts) if texts else ())
 
     def _text(self, text: str, ids: list[int]) -> Encoded:
@@ -240,10 +242,10 @@ class Encoder:
 
 
 def _question(conversation: Conversation, text: str, offsets: list[tuple[int, int]]) -> Question:
-    asked = [each["content"].strip() for each in conversation.messages if each["role"] == "user"]
+    asked = [message["content"].strip() for message in conversation.messages if message["role"] == "user"]
     if not any(asked):
         return Question()
-    words = "\n".join(" ".join(each.casefold().split()).rstrip("?!. ") for each in asked)
+    words = "\n".join(" ".join(question.casefold().split()).rstrip("?!. ") for question in asked)
     position = text.find(asked[0], len((conversation.system_prompt or "").strip()))
     start = bisect_right(offsets, position, key=lambda offset: offset[1])
     return Question(hashlib.sha256(words.encode()).digest()[:8], start)
@@ -263,9 +265,9 @@ def _one_ahead(started: Iterable[tuple[T, Future[U]]]) -> Iterator[tuple[T, U]]:
 def _batches(texts: Iterable[str | Rendered], max_chars: int) -> Iterator[list[str | Rendered]]:
     batch = []
     num_chars = 0
-    for each in texts:
-        batch.append(each)
-        num_chars += len(each) if isinstance(each, str) else 1 + sum(len(sample.text) for sample in each.samples)
+    for text in texts:
+        batch.append(text)
+        num_chars += len(text) if isinstance(text, str) else 1 + sum(len(sample.text) for sample in text.samples)
         if num_chars >= max_chars:
             yield batch
             batch = []

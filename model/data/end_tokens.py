@@ -31,7 +31,7 @@ def with_end_of_turn(tokenizer: Tokenizer, chat_template: str) -> Tokenizer:
     with closing(ChatTemplate(chat_template)) as template:
         texts = [template.render(messages) or "" for messages in (turns, [*turns, turns[0]])]
     tails = tokenizer.encode_conversations([text.partition("ANSWER0X")[2] for text in texts])
-    last, earlier = ([tokenizer.name(each) for each in ids if each in tokenizer.added_ids] for ids, _ in tails)
+    last, earlier = ([tokenizer.name(token) for token in ids if token in tokenizer.added_ids] for ids, _ in tails)
     # Phi adds an end-of-text token after the last turn. GLM writes no end token, and stops at the marker of the next turn.
     shared = [one for one, _ in takewhile(lambda pair: pair[0] == pair[1], zip(last, earlier, strict=False))]
     names = [*(name for name in shared if name in tokenizer.end_tokens), *last, *earlier]
@@ -47,7 +47,9 @@ def untrained_tokens(head: Tensor, ids: Sequence[int]) -> list[int]:
     num_near = sum(
         (torch.cdist(rows, part.float() - mean) <= limit).sum(dim=1) for part in torch.split(head, _CHUNK_ROWS)
     )
-    return [each for each, count in zip(ids, torch.as_tensor(num_near).tolist(), strict=True) if count > _MIN_NEAR_ROWS]
+    return [
+        token for token, count in zip(ids, torch.as_tensor(num_near).tolist(), strict=True) if count > _MIN_NEAR_ROWS
+    ]
 
 
 def for_frozen_head(encoder: Encoder, head: Tensor) -> tuple[Encoder, list[str]]:
@@ -58,8 +60,8 @@ def for_frozen_head(encoder: Encoder, head: Tensor) -> tuple[Encoder, list[str]]
     """
     tokenizer = encoder.tokenizer
     template = encoder.chat_template
-    ids = tokenizer.end_ids | {each for each in tokenizer.added_ids if tokenizer.name(each) in template}
-    untrained = [tokenizer.name(each) for each in untrained_tokens(head, sorted(ids))]
+    ids = tokenizer.end_ids | {token for token in tokenizer.added_ids if tokenizer.name(token) in template}
+    untrained = [tokenizer.name(token) for token in untrained_tokens(head, sorted(ids))]
     encoder = replace(encoder, untrained=tuple(untrained))
     used = tokenizer.end_of_text, tokenizer.end_of_turn
     replaced = [name for name in untrained if name in used or (name in tokenizer.end_tokens and name in template)]

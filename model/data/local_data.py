@@ -69,7 +69,7 @@ def read_local_data(
         counts.add(document, is_duplicate=document.digest in documents)
         documents.setdefault(document.digest, document)
     prefixes = {prefix for document in documents.values() for prefix in document.hashes.prefixes}
-    for document in [each for each in documents.values() if each.hashes.whole in prefixes]:
+    for document in [document for document in documents.values() if document.hashes.whole in prefixes]:
         counts.drop_prefix(documents.pop(document.digest))
     if counts.num_tokens <= manifest.inner.sequence_tokens:
         raise DataError(
@@ -87,14 +87,14 @@ def split_local_data(documents: Sequence[Encoded], *, sequence_tokens: int, memo
     example. Conversations with the same question stay together. They are trained if they exceed `heldout_limit`.
     """
     examples = [*_examples(documents)]
-    ranked = sorted((each for each in examples if len(each[1]) > 1), key=lambda example: example[0])
+    ranked = sorted((example for example in examples if len(example[1]) > 1), key=lambda example: example[0])
     sizes: Counter[float] = Counter()
     for key, tokens in ranked:
         sizes[key] += len(tokens)
     max_tokens = heldout_limit(sizes.total())
     small = [key for key, size in sizes.items() if size <= max_tokens]
-    wanted = {*small[:2], *(key for key in small if key <= HELDOUT_FRACTION)}  # at least two examples
-    held = _up_to_limit(each for each in ranked if each[0] in wanted)
+    chosen_keys = {*small[:2], *(key for key in small if key <= HELDOUT_FRACTION)}  # at least two examples
+    held = _up_to_limit(example for example in ranked if example[0] in chosen_keys)
     hashes = {key for key, _ in held}
     training = [tokens for key, tokens in examples if key not in hashes]
     is_large = len(examples) >= MIN_EXAMPLES_TO_HOLD_OUT and sum(map(len, training)) > sequence_tokens

@@ -54,9 +54,11 @@ def find_overlap(
         for digest, question in file.questions(source)
         if question in asked and digest not in questions
     }
-    texts = [_without_preamble(np.frombuffer(file.read(each), dtype), questions[each.digest].start) for each in heldout]
+    texts = [
+        _without_preamble(np.frombuffer(file.read(chunk), dtype), questions[chunk.digest].start) for chunk in heldout
+    ]
     counter = _NgramCounter(texts)
-    documents = (file.read(each) for source in trained for each in training_documents(file, source, heldout))
+    documents = (file.read(chunk) for source in trained for chunk in training_documents(file, source, heldout))
     for batch in _batches(documents):
         counter.add(_ids(np.frombuffer(batch, dtype)))
     overlap = Overlap(num_checked=len(heldout))
@@ -80,7 +82,7 @@ class HeldoutFilter:
 
     def __init__(self, heldout: Tokens) -> None:
         self._bytes = heldout.tobytes()
-        self._samples = {each.tobytes() for each in between_boundaries(heldout)}
+        self._samples = {sample.tobytes() for sample in between_boundaries(heldout)}
         self._counter = _NgramCounter([heldout])
         self._counter.add(heldout)
 
@@ -88,7 +90,7 @@ class HeldoutFilter:
         """None for a held-out document. Of other texts, held-out passages are cut out. If nothing is, the document itself."""
         tokens = document.tokens
         if document.is_conversation:
-            return None if any(each.tobytes() in self._samples for each in between_boundaries(tokens)) else document
+            return None if any(sample.tobytes() in self._samples for sample in between_boundaries(tokens)) else document
         counts = self._counter.counts_in_other(tokens)
         if counts.all() and tokens.tobytes() in self._bytes:
             return None

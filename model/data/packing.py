@@ -27,7 +27,7 @@ def best_fit(sizes: Sequence[int], length: int) -> list[list[int]]:
     """For each sequence of this length, the indexes of the chunks in it. No chunk may be longer."""
     rows: list[list[int]] = []
     rooms: list[tuple[int, int]] = []  # (free places, number of the row), sorted
-    for index, size in sorted(enumerate(sizes), key=lambda each: -each[1]):
+    for index, size in sorted(enumerate(sizes), key=lambda pair: -pair[1]):
         found = bisect_left(rooms, (size, 0))
         room, number = rooms.pop(found) if found < len(rooms) else (length, len(rows))
         if number == len(rows):

@@ -166,7 +166,7 @@ class SampleWriter:
             raise UnusableRecordError(_NO_ANSWER)
         rendered = Rendered(conversation)
         answers = self._in_windows(_Turns(messages), numbers, conversation.tools)
-        for first_turn, window in itertools.groupby(answers, key=lambda each: each[0]):
+        for first_turn, window in itertools.groupby(answers, key=lambda answer: answer[0]):
             samples: list[TrainingSample] = []
             for _, turn in window:
                 if turn.span.start > _MAX_CHARS_PER_TOKEN * self._max_tokens:
@@ -270,7 +270,7 @@ class SampleWriter:
     def _check_nothing_is_missing(self, messages: Sequence[Message], tools: list[Any] | None, text: str) -> None:
         """An answer must not be trained without a message or tool that it may depend on."""
         calls = [call for message in messages for call in message.get("tool_calls") or ()]
-        if any(_tool_name(each) not in text for each in [*calls, *(tools or ())]):
+        if any(_tool_name(tool) not in text for tool in [*calls, *(tools or ())]):
             raise UnusableRecordError(_missing("tools"))
         # Templates may escape or edit a message, so one that is not found is looked for again with a marker as its text.
         for number, message in enumerate(messages):

@@ -38,7 +38,7 @@ class Survey:
 
     def usable_tokens(self, sequence_tokens: float) -> float:
         """A low estimate of the tokens that remain if longer conversations are dropped."""
-        dropped = sum(each for each in self.conversation_tokens if each > sequence_tokens + 1)
+        dropped = sum(length for length in self.conversation_tokens if length > sequence_tokens + 1)
         return self.num_tokens * (1 - dropped / max(sum(self.conversation_tokens), 1))
 
 
@@ -66,11 +66,13 @@ def survey(documents: Iterable[Document], encoder: Encoder) -> Survey:
     longest = heapq.nlargest(len(chosen) // _DOCUMENTS_PER_LONGEST, longest)
     encoded = _encode(chosen.values(), encoder)
     added = _encode([document for _, number, document in longest if number not in chosen], encoder)
-    sample_tokens = sum({each.digest: len(each.tokens) for each in encoded}.values())
+    sample_tokens = sum({document.digest: len(document.tokens) for document in encoded}.values())
     return Survey(
         num_chars=num_chars,
         num_tokens=round(sample_tokens * num_chars / max(sample_chars, 1)),
-        conversation_tokens=[length for each in encoded + added if each.is_conversation for length in _lengths(each)],
+        conversation_tokens=[
+            length for document in encoded + added if document.is_conversation for length in _lengths(document)
+        ],
     )
 
 

@@ -23,8 +23,8 @@ def leads_outside(path: Path, folder: Path) -> bool:
     target = Path(os.path.realpath(path))
     root = Path(os.path.realpath(folder))
     if target.is_relative_to(root):
-        below = [each for each in (target, *target.parents) if root in each.parents]
-        return any(each.name.startswith(".") or is_home(each) for each in below)
+        below = [parent for parent in (target, *target.parents) if root in parent.parents]
+        return any(parent.name.startswith(".") or is_home(parent) for parent in below)
     return not _is_cached_blob(target, root)
 
 
@@ -35,7 +35,7 @@ def is_home(path: Path) -> bool:
 
 def _is_cached_blob(target: Path, root: Path) -> bool:
     """Whether `root` is in a repository of a cache, and `target` is a blob of that cache."""
-    repository = next((each for each in (root, *root.parents) if _REPOSITORY.fullmatch(each.name)), None)
+    repository = next((parent for parent in (root, *root.parents) if _REPOSITORY.fullmatch(parent.name)), None)
     if repository is None:
         return False
     shared = repository.parent / "blobs"

@@ -110,13 +110,13 @@ def _longest_text(value: object) -> int:
     longest = 0
     waiting = [value]
     while waiting:
-        each = waiting.pop()
-        if isinstance(each, str):
-            longest = max(longest, len(each))
-        elif isinstance(each, dict):
-            waiting += [*each, *each.values()]
-        elif isinstance(each, list | tuple):
-            waiting += each
+        item = waiting.pop()
+        if isinstance(item, str):
+            longest = max(longest, len(item))
+        elif isinstance(item, dict):
+            waiting += [*item, *item.values()]
+        elif isinstance(item, list | tuple):
+            waiting += item
     return longest
 
 
@@ -124,8 +124,8 @@ def _steps(step: dict[str, Any] | None) -> Iterator[dict[str, Any]]:
     """The steps of one part, with those in nested sequences."""
     if step is not None and step["type"] == "Sequence":
         (name,) = step.keys() - {"type"}
-        for each in step[name]:
-            yield from _steps(each)
+        for substep in step[name]:
+            yield from _steps(substep)
     elif step is not None:
         yield step
 

@@ -180,7 +180,7 @@ def _with_slots(layout: ChatLayout, text: str) -> str:
         text = text.replace(written, SYSTEM_SLOT)
     for indent in (0, 2, 4):
         whole, first, second = (
-            re.escape(json.dumps(each, indent=indent or None, ensure_ascii=False)) for each in (_TOOLS, *_TOOLS)
+            re.escape(json.dumps(tools, indent=indent or None, ensure_ascii=False)) for tools in (_TOOLS, *_TOOLS)
         )
         if found := re.search(f"{whole}|{first}(.*?){second}", text, re.DOTALL):
             if _MARKER.search(found[1] or ""):

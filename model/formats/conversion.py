@@ -151,8 +151,8 @@ class Conversion:
             stored = dict(sorted(file.build(weights).items()))
             yield encode_header(
                 {
-                    name: torch.empty(each.shape or each.weight.shape, dtype=each.dtype, device="meta")
-                    for name, each in stored.items()
+                    name: torch.empty(tensor.shape or tensor.weight.shape, dtype=tensor.dtype, device="meta")
+                    for name, tensor in stored.items()
                 }
             )
             for name, tensor in stored.items():
@@ -172,7 +172,7 @@ class Conversion:
 
 
 def _are_equal(one: PretrainedWeight, other: PretrainedWeight) -> bool:
-    chunks = (StoredTensor(each, torch.float32).chunks() for each in (one, other))
+    chunks = (StoredTensor(weight, torch.float32).chunks() for weight in (one, other))
     return one.shape == other.shape and all(map(torch.equal, *chunks))
 
 

@@ -84,14 +84,14 @@ def write_gguf(
         writer.add_quantization_version(gguf.GGML_QUANT_VERSION)
         tokenizer.add_to(writer)
         tensors = [*_tensors(settings, weights, precision)]
-        for each in tensors:
+        for entry in tensors:
             writer.add_tensor_info(
-                each.name, each.weight.shape, np.dtype(np.float32), each.size_bytes, raw_dtype=each.kind
+                entry.name, entry.weight.shape, np.dtype(np.float32), entry.size_bytes, raw_dtype=entry.kind
             )
         writer.write_header_to_file()
         writer.write_kv_data_to_file()
         writer.write_ti_data_to_file()
-    total_bytes = sum(each.size_bytes for each in tensors)
+    total_bytes = sum(tensor.size_bytes for tensor in tensors)
     written_bytes = 0
     with path.open("ab") as file:  # the writer accepts only whole tensors
         writer.write_padding(file, file.tell())
@@ -137,7 +137,9 @@ def _tensors(settings: Settings, weights: Mapping[str, MergedWeight], precision:
     architecture = gguf_architecture(settings)
     kind = next(kind for kind, name in gguf.MODEL_ARCH_NAMES.items() if name == architecture.name)
     names = gguf.get_tensor_name_map(kind, int(architecture.keys(settings)["block_count"]))
-    yield from (_GgufTensor(name, "", MergedWeight(each), "float32") for name, each in rope_tensors(settings).items())
+    yield from (
+        _GgufTensor(name, "", MergedWeight(tensor), "float32") for name, tensor in rope_tensors(settings).items()
+    )
     for source, whole in weights.items():
         for part, weight in _split_experts(source, whole):
             name = names.get_name(part, try_suffixes=(".weight", ".bias"))

@@ -67,7 +67,7 @@ class GgufTokenizer:
         self._num_tokens = loaded.vocab_size
         self.tokens: list[str] = [names.get(number, f"[PAD{number}]") for number in range(vocab_size)]
         # llama.cpp has room for three end tokens, and recognises the usual ones by their names.
-        others = sorted(set(end_ids) - {loaded.eot_id}, key=lambda each: (self.tokens[each] in END_TOKENS, each))
+        others = sorted(set(end_ids) - {loaded.eot_id}, key=lambda token: (self.tokens[token] in END_TOKENS, token))
         self.end_ids = [loaded.eot_id, *others]
         around, example = loaded.encode(""), loaded.encode("a")
         self.adds_begin = bool(around) and example[:1] == around[:1]
@@ -127,7 +127,7 @@ def _steps(part: dict[str, Any] | None) -> list[dict[str, Any]]:
         return []
     if part["type"] != "Sequence":
         return [part]
-    return [step for each in part.get("normalizers", part.get("pretokenizers", [])) for step in _steps(each)]
+    return [step for child in part.get("normalizers", part.get("pretokenizers", [])) for step in _steps(child)]
 
 
 def _splitting_name(document: dict[str, Any]) -> str:

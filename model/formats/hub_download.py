@@ -234,8 +234,8 @@ def _is_refusal(error: BaseException) -> bool:
 
 def _response(error: BaseException) -> tuple[int, Mapping[str, str]]:
     """The HTTP status and the headers that caused an error; the status is 0 if there was no response."""
-    for each in (error, error.__cause__):
-        if (response := getattr(each, "response", None)) is not None:
+    for cause in (error, error.__cause__):
+        if (response := getattr(cause, "response", None)) is not None:
             return response.status_code, response.headers
     return 0, {}
 

@@ -144,7 +144,7 @@ def read_tokenizer(folder: Path, *, vocab_size: float = math.inf) -> tuple[bytes
     """
     document = _tokenizer_json(folder) | {"truncation": None, "padding": None}
     with suppress(LookupError, TypeError):  # a damaged file is reported when it is loaded
-        document["added_tokens"] = [each for each in document["added_tokens"] if each["id"] < vocab_size]
+        document["added_tokens"] = [token for token in document["added_tokens"] if token["id"] < vocab_size]
     if not (end := _special_token(folder, "eos_token")):
         raise DataError(f"{folder} names no token that ends a text; add an eos_token to its tokenizer_config.json")
     return json.dumps(document, ensure_ascii=False).encode(), end
@@ -200,7 +200,7 @@ def _chat_template(folder: Path) -> str:
     for file in ("tokenizer_config.json", "chat_template.json", "processor_config.json"):
         found = optional_json(folder / file).get("chat_template")
         if isinstance(found, list):  # several templates with names
-            found = {each.get("name"): each.get("template") for each in found if isinstance(each, dict)}
+            found = {entry.get("name"): entry.get("template") for entry in found if isinstance(entry, dict)}
         found = found.get("default") if isinstance(found, dict) else found
         if found and isinstance(found, str):
             return found
@@ -270,7 +270,7 @@ def _folder_for_transformers(folder: Path) -> Iterator[Path]:
     """
     with tempfile.TemporaryDirectory() as name:
         copy = Path(name)
-        for file in filter(Path.is_file, (folder / each for each in FILE_NAMES)):
+        for file in filter(Path.is_file, (folder / name for name in FILE_NAMES)):
             if file.name in SETTINGS_FILES:
                 (copy / file.name).write_bytes(json_file(without_code(read_json(file), is_private=True)))
             else:

@@ -64,7 +64,7 @@ def kept_files(source: PretrainedFiles, *, dtype: Dtype) -> dict[str, bytes]:
 
 
 def _with_dtype(config: Mapping[str, Any], dtype: Dtype) -> dict[str, Any]:
-    parts = {key: _with_dtype(each, dtype) for key, each in config.items() if isinstance(each, dict)}
+    parts = {key: _with_dtype(value, dtype) for key, value in config.items() if isinstance(value, dict)}
     keys = [key for key in ("dtype", "torch_dtype") if config.get(key) in get_args(Dtype)]
     return {**config, **parts, **dict.fromkeys(keys, dtype)}
 
@@ -186,7 +186,9 @@ def _padding_id(tokenizer: dict[str, Any], *, begin_id: int, end_id: int, chat_t
     """
     added = tokenizer["added_tokens"]
     special = [token for token in added if token["special"] and token["id"] not in (begin_id, end_id)]
-    special = [each for each in special if each["content"] not in END_TOKENS and each["content"] not in chat_template]
+    special = [
+        token for token in special if token["content"] not in END_TOKENS and token["content"] not in chat_template
+    ]
     if special:
         return int(max(special, key=lambda token: ("pad" in token["content"], token["id"]))["id"])
     vocabulary = tokenizer["model"]["vocab"]

@@ -91,19 +91,21 @@ def merged_weights(model: nn.Module) -> dict[str, MergedWeight]:
     """The weights of a model by name. Tied ones appear once."""
     adapted = {f"{name}.weight": layer for name, layer in adapters_of(model).items()}
     return {
-        name: MergedWeight(adapted.get(name, each)) for name, each in model.named_parameters() if ".lora_" not in name
+        name: MergedWeight(adapted.get(name, weight))
+        for name, weight in model.named_parameters()
+        if ".lora_" not in name
     }
 
 
 def write_safetensors(path: Path, tensors: Mapping[str, LazyTensor], *, on_progress: OnProgress | None = None) -> None:
     """Write a file for `transformers`. Tensors of one dtype are read in the given order. Raises OSError."""
     aligned = dict(sorted(tensors.items(), key=lambda item: -item[1].meta.element_size()))
-    total_bytes = sum(each.meta.nbytes for each in aligned.values())
+    total_bytes = sum(tensor.meta.nbytes for tensor in aligned.values())
     with path.open("wb") as file:
         start = file.write(
-            encode_header({name: each.meta for name, each in aligned.items()}, metadata={"format": "pt"})
+            encode_header({name: tensor.meta for name, tensor in aligned.items()}, metadata={"format": "pt"})
         )
-        for chunk in (chunk for each in aligned.values() for chunk in each.chunks):
+        for chunk in (chunk for tensor in aligned.values() for chunk in tensor.chunks):
             file.writelines(tensor_chunks(chunk))
             if on_progress:
                 on_progress(file.tell() - start, total_bytes)

@@ -90,8 +90,10 @@ def _translate(source: str, added_begin: str) -> tuple[str, list[str]]:
             "export for transformers"
         )
     without_thinking = _layout(_THINKING_OFF + source) if "<think>" in source else None
-    for each in filter(None, (layout, without_thinking)):
-        each.gaps |= {kinds: gap.removeprefix(added_begin) for kinds, gap in each.gaps.items() if "start" in kinds[0]}
+    for variant in filter(None, (layout, without_thinking)):
+        variant.gaps |= {
+            kinds: gap.removeprefix(added_begin) for kinds, gap in variant.gaps.items() if "start" in kinds[0]
+        }
     return go_template(layout, without_thinking=without_thinking), warnings
 
 

@@ -106,7 +106,7 @@ def token_ids(key: str, *documents: Mapping[str, Any]) -> list[int]:
     for document in documents:
         for part in (document, document.get("text_config")):
             found = part.get(key) if isinstance(part, Mapping) else None
-            if ids := [each for each in (found if isinstance(found, list) else [found]) if type(each) is int]:
+            if ids := [token for token in (found if isinstance(found, list) else [found]) if type(token) is int]:
                 return ids
     return []
 

@@ -95,7 +95,7 @@ class PretrainedTensors:
             if (dtype := DTYPES.get(entry["dtype"])) is None:
                 raise self.wrong_type(name, entry["dtype"])
             shape, offsets = entry["shape"], entry["data_offsets"]
-            if not all(type(each) is int and each >= 0 for each in (*shape, *offsets)):
+            if not all(type(number) is int and number >= 0 for number in (*shape, *offsets)):
                 raise ValueError
             start, stop = (8 + length + offset for offset in offsets)
             if stop > size_bytes or stop - start != math.prod(shape) * dtype.itemsize:
@@ -118,7 +118,7 @@ class PretrainedTensors:
     def dtype(self) -> Dtype:
         """The precision of most matrices that are not quantized."""
         plain = [self._entries[name] for name in self.names if not self.is_4_bit(name)]
-        counts = Counter(each.dtype for each in plain if len(each.shape) == 2)
+        counts = Counter(entry.dtype for entry in plain if len(entry.shape) == 2)
         return FLOATS[max(FLOATS, key=lambda dtype: counts[dtype])]
 
     def size_bytes(self, names: Iterable[str], *, only_remote: bool = False) -> int:

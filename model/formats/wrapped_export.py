@@ -47,13 +47,13 @@ def export_weights(
         OSError: the folder cannot be written.
     """
     whole, names = _whole_model(model, settings)
-    stored = {**others, **{names[name]: each for name, each in model.network.named_buffers() if name in names}}
-    state = {name: LazyTensor(each.to("meta"), MergedWeight(each).chunks()) for name, each in stored.items()}
+    stored = {**others, **{names[name]: buffer for name, buffer in model.network.named_buffers() if name in names}}
+    state = {name: LazyTensor(tensor.to("meta"), MergedWeight(tensor).chunks()) for name, tensor in stored.items()}
     for name, weight in merged_weights(model.network).items():
         tensor = weight.convert(name, dtype)
         stored.pop(names[name], None)
         if name in model.transposed:
-            tensor = LazyTensor(tensor.meta.T, (each.whole().T for each in [tensor]))
+            tensor = LazyTensor(tensor.meta.T, (lazy.whole().T for lazy in [tensor]))
         elif isinstance(weight.source, Tensor) and weight.source.dtype == tensor.meta.dtype:
             stored[names[name]] = weight.source.detach()
         state[names[name]] = tensor
@@ -75,15 +75,15 @@ def _in_original_layout(
     Args:
         stored: the values of those tensors that need no copy before their conversion.
     """
-    planned = _revert_conversion(whole, {name: each.meta for name, each in layer.items()})
+    planned = _revert_conversion(whole, {name: tensor.meta for name, tensor in layer.items()})
     results = set(planned.values())
-    renamed = {each.meta: each for each in layer.values() if each.meta in results}
-    changed = {name: each for name, each in layer.items() if each.meta not in results}
+    renamed = {tensor.meta: tensor for tensor in layer.values() if tensor.meta in results}
+    changed = {name: tensor for name, tensor in layer.items() if tensor.meta not in results}
 
     @functools.cache
     def unwritten() -> dict[str, Tensor]:
         return _revert_conversion(
-            whole, {name: stored[name] if name in stored else each.whole() for name, each in changed.items()}
+            whole, {name: stored[name] if name in stored else tensor.whole() for name, tensor in changed.items()}
         )
 
     def chunks(name: str) -> Iterator[Tensor]:
@@ -118,10 +118,11 @@ def read_weights(folder: Path, model: WrappedModel) -> Iterator[dict[str, Tensor
     conversion = Conversion(tensors, is_frozen=False)
     for file in plan_wrapped(conversion, model.config, config=config, plain_layers=model.findings.plain_layers)[:-1]:
         with tensors.open(file.sources) as pretrained:
-            built = {name: each.whole() for name, each in file.build(pretrained).items()}
+            built = {name: tensor.whole() for name, tensor in file.build(pretrained).items()}
             mapped = set(pretrained.values())
             yield {
-                name: each if each in mapped else LazyTensor(each.to("meta"), [each]) for name, each in built.items()
+                name: tensor if tensor in mapped else LazyTensor(tensor.to("meta"), [tensor])
+                for name, tensor in built.items()
             }
 
 
@@ -154,7 +155,7 @@ def _whole_model(model: WrappedModel, settings: Mapping[str, Any]) -> tuple[Any,
             whole = empty_model(parse_config(settings))
     with contextlib.suppress(AttributeError, StopIteration, ValueError):  # it has no decoder or no head
         names = names_in_whole(text, whole)
-        own, in_whole = ({name: each.shape for name, each in part.state_dict().items()} for part in (text, whole))
+        own, in_whole = ({name: tensor.shape for name, tensor in part.state_dict().items()} for part in (text, whole))
         if all(in_whole.get(names.get(name)) == shape for name, shape in own.items()):
             return whole, names
     raise DataError("the run's config.json describes another model than the one that was trained; tell the organiser")

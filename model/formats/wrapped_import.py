@@ -225,7 +225,7 @@ class _WrappedPlan:
     def _build(self, number: int, weights: Mapping[str, PretrainedWeight]) -> dict[str, StoredTensor]:
         found: dict[str, PretrainedWeight] = {}
         # Merging needs twice the memory of its result, so the largest merge comes first.
-        for target in sorted(self._in_file(number, self._origins), key=lambda each: -len(self._origins[each].sources)):
+        for target in sorted(self._in_file(number, self._origins), key=lambda name: -len(self._origins[name].sources)):
             found |= self._convert(target, weights)
         self._conversion.check_none_missing(self._in_file(number, self._needed - found.keys()), unknown=self._unknown)
         stored: dict[str, StoredTensor] = {}
@@ -245,7 +245,7 @@ class _WrappedPlan:
                 converter.add_tensor(target, name, pattern, in_precision(weights[name]).whole)
             results = converter.convert(target, model=self._whole, config=self._whole.config)
             results = results[0] if isinstance(results, tuple) else results  # version 5.0 also returns errors
-            return {name: each[0] if isinstance(each, list) else each for name, each in results.items()}
+            return {name: result[0] if isinstance(result, list) else result for name, result in results.items()}
 
     def _to_stored(self, target: str, weight: PretrainedWeight) -> dict[str, StoredTensor]:
         conversion = self._conversion
@@ -271,7 +271,9 @@ def _file_numbers(network: Any) -> dict[str, int]:
     """For each saved buffer and each parameter of a text part, the number of its file."""
     layers = layers_of(network)
     layers_per_file = math.ceil(len(layers) / (MAX_WEIGHT_FILES - 3))
-    numbers = {each: 2 + index // layers_per_file for index, layer in enumerate(layers) for each in layer.parameters()}
+    numbers = {
+        weight: 2 + index // layers_per_file for index, layer in enumerate(layers) for weight in layer.parameters()
+    }
     saved = network.state_dict()
     buffers = {name: 0 for name, _ in network.named_buffers() if name in saved}
     return buffers | {name: numbers.get(parameter, 1) for name, parameter in network.named_parameters()}

@@ -26,7 +26,7 @@ def is_on_windows_drive(path: Path) -> bool:
     """Whether WSL has to ask Windows for each access to `path`, which need not exist."""
     if not is_wsl():
         return False
-    file_systems = {Path(each.mountpoint): each.fstype for each in psutil.disk_partitions(all=True)}
+    file_systems = {Path(mount.mountpoint): mount.fstype for mount in psutil.disk_partitions(all=True)}
     path = path.resolve()
     nearest = next((file_systems[folder] for folder in (path, *path.parents) if folder in file_systems), None)
     return nearest in _WINDOWS_FILE_SYSTEMS

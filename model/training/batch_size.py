@@ -61,11 +61,11 @@ def choose_batch_size(
     usual = max(1, round(min(min_tokens / inner.sequence_tokens, inner.step_sequences)))
     if 0 < manifest.sync.total_tokens <= run_tokens:  # `init` has fitted the batch size to a peer that trains alone
         usual = inner.step_sequences
-    least = batch_for_enough_steps(usual, run_sequences=run_tokens / inner.sequence_tokens)
-    wanted = min(max(round(target_tokens / inner.sequence_tokens), least), _suitable_sequences(manifest))
+    minimum = batch_for_enough_steps(usual, run_sequences=run_tokens / inner.sequence_tokens)
+    preferred = min(max(round(target_tokens / inner.sequence_tokens), minimum), _suitable_sequences(manifest))
     if local_sequences:
-        wanted = min(wanted, max(1, local_sequences // MIN_STEPS_PER_EPOCH))
-    return BatchSize(sequences=wanted if inner.steps_grow else inner.step_sequences, preferred_sequences=wanted)
+        preferred = min(preferred, max(1, local_sequences // MIN_STEPS_PER_EPOCH))
+    return BatchSize(sequences=preferred if inner.steps_grow else inner.step_sequences, preferred_sequences=preferred)
 
 
 def batch_for_enough_steps(usual: int, *, run_sequences: float) -> int:

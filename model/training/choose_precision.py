@@ -80,10 +80,10 @@ def candidates(trial: RecipeTrial, requested: str = "auto") -> list[Precision]:
     floats = [*map(Precision, _fast_dtypes(trial))]
     if trial.base_bits == 4:  # see `AdaptedLinear.forward`
         return floats
-    with_int8 = [replace(each, int8=True) for each in floats]
+    with_int8 = [replace(mode, int8=True) for mode in floats]
     if requested == "int8":
         return with_int8
-    return floats + [each for each in with_int8 if _matmul_s(trial, torch.int8) < _matmul_s(trial, each.dtype)]
+    return floats + [mode for mode in with_int8 if _matmul_s(trial, torch.int8) < _matmul_s(trial, mode.dtype)]
 
 
 def _fast_dtypes(trial: RecipeTrial) -> list[torch.dtype]:

@@ -82,8 +82,8 @@ class FlatParameters(FlatWeights):
 
 def writable_span(module: nn.Module, span: slice) -> Tensor:
     """θ[span] of `FlatParameters`, but only the parameters with values in it are copied. The others may stay in a file."""
-    parameters = [each for each in module.parameters() if each.requires_grad]
-    starts = [0, *itertools.accumulate(each.numel() for each in parameters)]
+    parameters = [parameter for parameter in module.parameters() if parameter.requires_grad]
+    starts = [0, *itertools.accumulate(parameter.numel() for parameter in parameters)]
     begin, end, _ = span.indices(starts[-1])
     first = bisect.bisect(starts, begin) - 1
     flat = FlatParameters(nn.ParameterList(parameters[first : bisect.bisect_left(starts, end)]))

@@ -78,7 +78,7 @@ def assign_frozen(model: LanguageModel, tensors: Mapping[str, Tensor]) -> None:
     """Freeze the model, and give it these parameters and buffers. Matrices are not copied, so they may be views of files."""
     matrices = frozen_matrices(model.requires_grad_(requires_grad=False))
     old = model.state_dict(keep_vars=True)
-    new = {name: each if old[name] in matrices else each.to(old[name].dtype) for name, each in tensors.items()}
+    new = {name: tensor if old[name] in matrices else tensor.to(old[name].dtype) for name, tensor in tensors.items()}
     model.load_state_dict(new, strict=False, assign=True)
 
 
@@ -89,7 +89,7 @@ def mapped_initial_model(manifest: Manifest, store: BlobStore) -> LanguageModel:
     """
     model = model_shapes(manifest, None)
     if not manifest.initial_state.files:
-        shapes = {name: each.shape for name, each in model.named_parameters()}
+        shapes = {name: weight.shape for name, weight in model.named_parameters()}
         values = zeros_on_disk(manifest.num_parameters, torch.float32, folder=store.root, content="initial weights")
         model.load_state_dict(FlatWeights(shapes, values).views(values), assign=True)
     elif not manifest.inner.lora_rank:
@@ -148,7 +148,7 @@ def unplaced_initial_model(manifest: Manifest, store: BlobStore | None) -> Langu
 
 def allocate(model: ModelPart) -> None:
     """Give main memory to the parameters that are on the meta device."""
-    empty = {name: torch.empty(each.shape) for name, each in model.named_parameters() if each.is_meta}
+    empty = {name: torch.empty(weight.shape) for name, weight in model.named_parameters() if weight.is_meta}
     model.load_state_dict(empty, strict=False, assign=True)
 
 

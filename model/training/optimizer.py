@@ -71,7 +71,9 @@ class InnerOptimizer:
     def state_dict(self) -> dict[str, Any]:
         """Under "state", the state of each parameter by its index. The tensors are not copied."""
         return {
-            "state": {index: self.state[each] for index, each in enumerate(self._parameters()) if each in self.state}
+            "state": {
+                index: self.state[weight] for index, weight in enumerate(self._parameters()) if weight in self.state
+            }
         }
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -114,12 +116,14 @@ class InnerOptimizer:
     def _step_elementwise(self, parameters: Sequence[Tensor], group: Group) -> None:
         in_fp32 = []
         for parameter in parameters:
-            if all(each.dtype == torch.float32 for each in (parameter, *self._state_of(parameter, group).values())):
+            if all(tensor.dtype == torch.float32 for tensor in (parameter, *self._state_of(parameter, group).values())):
                 in_fp32.append(parameter)
             else:
                 self._step_in_chunks(parameter, group)
         if in_fp32:
-            state = {key: [self.state[each][key] for each in in_fp32] for key in ("step", *group["rule"].moments)}
+            state = {
+                key: [self.state[parameter][key] for parameter in in_fp32] for key in ("step", *group["rule"].moments)
+            }
             group["rule"].step(in_fp32, [*map(_gradient, in_fp32)], state, group)
 
     def _step_in_chunks(self, parameter: Tensor, group: Group) -> None:

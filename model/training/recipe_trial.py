@@ -127,7 +127,7 @@ class RecipeTrial:
         while True:
             try:
                 seconds = self._fastest_s(
-                    [functools.partial(_pass, model, each, tokens, compiles=compiles) for each in precisions]
+                    [functools.partial(_pass, model, mode, tokens, compiles=compiles) for mode in precisions]
                 )
                 break
             except RuntimeError:  # memory has run out
@@ -137,7 +137,7 @@ class RecipeTrial:
         work = shape.num_parameters * tokens[:, 1:].numel()
         del model, tokens
         self._clean_up(compiles=compiles)
-        return {precision: work / each for precision, each in zip(precisions, seconds, strict=True)}
+        return {precision: work / pass_s for precision, pass_s in zip(precisions, seconds, strict=True)}
 
     def matmul_s(self, dtype: torch.dtype, *, num_sequences: int = 0) -> float:
         """The seconds of one matrix product in a float dtype or in int8; infinite if the device has none. This is quick
@@ -309,6 +309,6 @@ def _reference_gradient(model: LanguageModel, tokens: Tensor, *, noise: float = 
 
 
 def _largest_error(flat: FlatParameters, found: Tensor, right: Tensor) -> float:
-    errors, norms = (torch.stack([*map(torch.norm, flat.views(each).values())]) for each in (found - right, right))
+    errors, norms = (torch.stack([*map(torch.norm, flat.views(vector).values())]) for vector in (found - right, right))
     # Some gradients are zero but for rounding, such as that of the keys' bias.
     return float((errors / norms.clamp(min=0.01 * float(norms.mean()))).max())

@@ -55,7 +55,7 @@ def measure_speed(device: torch.device, manifest: Manifest | None = None) -> Spe
         if is_cpu(device) and not _cpu_learns():
             raise cannot_train(device, "it computes wrong results")
         choice = choose_precision(trial, "auto", left_s=None)
-        precision = checked_recipe(trial, choice, lambda each: Recipe(device=device, precision=each)).precision
+        precision = checked_recipe(trial, choice, lambda mode: Recipe(device=device, precision=mode)).precision
         speed = measured_speeds(trial, *dict.fromkeys([*candidates(trial), precision]))[precision]
     except (RuntimeError, AssertionError, MemoryError) as error:
         if is_out_of_memory(error):

@@ -43,7 +43,7 @@ class WeightFiles:
         self._model = model
         self._store = store
         self._adapted = {f"{name}.weight": layer for name, layer in adapters_of(model).items()}
-        self._parameters = {name: each for name, each in model.named_parameters() if ".lora_" not in name}
+        self._parameters = {name: weight for name, weight in model.named_parameters() if ".lora_" not in name}
         files = [*map(BlobId, manifest.initial_state.files)]
         if isinstance(model, WrappedModel):
             self._files = files[1:-1]

@@ -84,7 +84,7 @@ def _list_invitations(controls: Controls) -> None:
     reports = trusted_reports(peers, controls.file.read())
     with controls.book() as book:
         book.add_unknown(controls.seen_invitations())
-        valid = [each for each in book.invitations(run) if book.state_of(each, now_s=now_s) == "valid"]
+        valid = [entry for entry in book.invitations(run) if book.state_of(entry, now_s=now_s) == "valid"]
         statuses = invitation_statuses(valid, reports)
         table = invitation_table(book, statuses, run=run, now_s=now_s)
         peer_table = invited_peer_table(book, machines, run=run, now_s=now_s)

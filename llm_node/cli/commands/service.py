@@ -116,7 +116,7 @@ def _job(parsed: Any, home: Home) -> Job:
         raise UserError("other users could read the invitation link in a bootstrap service; leave it out")
     if parsed.info_name == "bootstrap" and not (continues or os.path.isfile(values["manifest"] or "")):
         raise UserError("a bootstrap service needs a run; name the manifest that `llm-node init` wrote")
-    peers = ["".join(each.split()) for each in values["peer"] or []] if parsed.info_name == "join" else []
+    peers = ["".join(peer.split()) for peer in values["peer"] or []] if parsed.info_name == "join" else []
     left_out = {"home", *Limits.model_fields, *(["peer"] if peers else [])}
     arguments = [sys.executable, "-P", "-m", "llm_node", parsed.info_name, f"--home={home.root}"]
     for parameter in parsed.command.params:
@@ -134,7 +134,7 @@ def _words(parameter: Any, value: Any) -> list[str]:
     if isinstance(value, bool):
         return list(parameter.opts if value else parameter.secondary_opts)[:1]
     if isinstance(value, list | tuple):
-        return [word for each in value for word in _words(parameter, each)]
+        return [word for item in value for word in _words(parameter, item)]
     if parameter.name == "manifest":
         return [os.path.abspath(value)]
     return [f"{parameter.opts[0]}={value.expanduser().absolute() if isinstance(value, Path) else value}"]

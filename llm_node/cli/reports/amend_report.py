@@ -35,10 +35,12 @@ def mixture_lines(controls: Controls) -> list[str]:
     ledger = ledger_under(controls.manifest, control)
     fractions = token_fractions(plan, ledger.units)
     lines = ["The mixture is now:"]
-    for each in plan.datasets:
-        epochs = fractions[each.name] * ledger.tokens_left / each.num_tokens
+    for dataset in plan.datasets:
+        epochs = fractions[dataset.name] * ledger.tokens_left / dataset.num_tokens
         repeated = f"; the rest of the run repeats it {epochs:.0f} times" if epochs > MAX_EPOCHS else ""
-        lines.append(f"  {100 * fractions[each.name]:3.0f} %  {each.name} ({count(each.num_tokens)} tokens){repeated}")
+        lines.append(
+            f"  {100 * fractions[dataset.name]:3.0f} %  {dataset.name} ({count(dataset.num_tokens)} tokens){repeated}"
+        )
     return lines
 
 

@@ -24,7 +24,7 @@ def invitation_table(book: InvitationBook, statuses: Sequence[InvitationStatus],
         column.no_wrap = column.header != "for"
     for column in table.columns[4:]:
         column.justify = "right"
-    by_key = {each.key: each for each in statuses}
+    by_key = {status.key: status for status in statuses}
     for invitation in book.invitations(run):
         state = book.state_of(invitation, now_s=now_s)
         if state == "valid" and invitation.expires_at_s:
@@ -48,15 +48,15 @@ def invited_peer_table(book: InvitationBook, peers: Sequence[SeenRecord], *, run
 
 def checkpoint_table(checkpoints: Sequence[KeptCheckpoint], *, now_s: float) -> Table:
     """The kept checkpoints, oldest first. Those of a custom model have no loss, so the column is left out."""
-    has_loss = any(each.approved.loss is not None for each in checkpoints)
+    has_loss = any(checkpoint.approved.loss is not None for checkpoint in checkpoints)
     table = _table("round", *["loss"] * has_loss, "approved", "size", "from", "")
-    for each in checkpoints:
-        note = "current" if each is current(checkpoints) else "rolled back" if each.is_discarded else ""
-        note = "damaged" if each.is_damaged else note
-        source = printable(each.source) + ("" if each.is_from_trusted else " (public)")
-        age = f"{duration(now_s - each.approved_at_s)} ago"
-        loss = [loss_text(each.approved.loss)] * has_loss
-        cells = [str(each.approved.round), *loss, age, size(each.size_bytes), source, note]
+    for checkpoint in checkpoints:
+        note = "current" if checkpoint is current(checkpoints) else "rolled back" if checkpoint.is_discarded else ""
+        note = "damaged" if checkpoint.is_damaged else note
+        source = printable(checkpoint.source) + ("" if checkpoint.is_from_trusted else " (public)")
+        age = f"{duration(now_s - checkpoint.approved_at_s)} ago"
+        loss = [loss_text(checkpoint.approved.loss)] * has_loss
+        cells = [str(checkpoint.approved.round), *loss, age, size(checkpoint.size_bytes), source, note]
         table.add_row(*map(Text, cells))
     return table
 

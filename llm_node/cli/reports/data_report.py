@@ -148,8 +148,8 @@ def marked_sample(tokens: Tokens, tokenizer: Tokenizer) -> str:
     parts = []
     samples = np.split(tokens, np.flatnonzero(tokens == boundary(tokens.dtype)))
     first = samples[1][1:] if len(samples) > 1 else tokens
-    for is_trained, run in itertools.groupby(first.tolist(), lambda each: each >= 0):
-        text = tokenizer.decode([max(each, ~each) for each in run], with_special=True)
+    for is_trained, run in itertools.groupby(first.tolist(), lambda token: token >= 0):
+        text = tokenizer.decode([max(token, ~token) for token in run], with_special=True)
         if len(text) > _MAX_PART_CHARS:
             text = f"{text[: _MAX_PART_CHARS * 3 // 4]} … {text[-_MAX_PART_CHARS // 4 :]}"
         parts.append(f"[[{text}]]" if is_trained else text)

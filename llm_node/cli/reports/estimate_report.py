@@ -71,11 +71,11 @@ def estimate_lines(manifest: Manifest, budget: Budget, needs: PeerNeeds, result:
 
 def _memory_text(needs: PeerNeeds) -> str:
     text = f"{needed_gibibytes(needs.memory_bytes)} per peer, or {needed_gibibytes(needs.saving_memory_bytes)} with --save-memory"
-    usual, least = map(needed_gibibytes, (needs.host_bytes, needs.min_host_bytes))
+    usual, minimum = map(needed_gibibytes, (needs.host_bytes, needs.min_host_bytes))
     if needs.host_bytes:
         text += f", on the GPU; and {usual} of main memory"
-    if least != usual:
-        text += f", or {least} with more use of the disk"
+    if minimum != usual:
+        text += f", or {minimum} with more use of the disk"
     return f"{text}; `train` needs {needed_gibibytes(needs.bootstrap_memory_bytes)} more main memory than `join`"
 
 

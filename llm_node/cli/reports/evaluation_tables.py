@@ -57,7 +57,7 @@ def _general_entry(answers: GeneralAnswers) -> dict[str, Any]:
         "asked": len(GENERAL_QUESTIONS),
         "right": answers.num_correct,
         "has_forgotten": answers.has_forgotten,
-        "examples": [{"question": each.prompt, "start": each.before, "trained": each.after} for each in answers.lost],
+        "examples": [{"question": lost.prompt, "start": lost.before, "trained": lost.after} for lost in answers.lost],
     }
 
 

@@ -55,7 +55,7 @@ def render_status(document: StatusDocument) -> RenderableType:
     title = Text.assemble((run.name, "bold"), about, (f"  run {run.id[:12]}…", "dim"))
     parts: list[RenderableType] = [title, _swarm_line(document.swarm, run)]
     amendments = document.amendments[-_MAX_AMENDMENTS:]
-    parts += [Text(f"amended from round {each.from_round}: {each.text}") for each in amendments]
+    parts += [Text(f"amended from round {change.from_round}: {change.text}") for change in amendments]
     parts += [Text(f"! {warning}", style="yellow") for warning in [*document.notices, *document.warnings]]
     if document.pipeline is not None:
         parts += [Text(), *_pipeline_lines(document.pipeline, document.stages)]
@@ -134,9 +134,9 @@ def _pipeline_lines(pipeline: PipelineStatus, stages: list[StageStatus]) -> list
 
 def _layers_text(stages: list[StageStatus]) -> str:
     """The layers are not enumerated, because another node has chosen their numbers."""
-    held = {each.stage for each in stages}
-    firsts = [each.first_layer for each in stages if each.stage - 1 not in held]
-    lasts = [each.last_layer for each in stages if each.stage + 1 not in held]
+    held = {status.stage for status in stages}
+    firsts = [status.first_layer for status in stages if status.stage - 1 not in held]
+    lasts = [status.last_layer for status in stages if status.stage + 1 not in held]
     ranges = [str(first) if first == last else f"{first}–{last}" for first, last in zip(firsts, lasts, strict=False)]
     return ", ".join(ranges + ["embedding", "head"] * (0 in held)) or "–"
 

@@ -137,11 +137,11 @@ def _result(summaries: list[Summary]) -> dict[str, Any]:
     return {
         "heldout_loss_start": summaries[0].heldout_loss_start,
         "heldout_loss_end": summaries[0].heldout_loss_end,
-        "agreed": all(each.agreed for each in summaries),
-        "rounds": min(each.rounds for each in summaries),
-        "exchanges_ok": sum(each.exchanges_ok for each in summaries) // 2,  # both partners count it
-        "exchanges_failed": sum(each.exchanges_failed for each in summaries),
-        "bytes_sent": sum(each.sent_bytes for each in summaries),
-        "tokens": sum(each.tokens for each in summaries),
-        "time_to_first_step_s": round(max(each.time_to_first_step_s or 0.0 for each in summaries), 2),
+        "agreed": all(peer.agreed for peer in summaries),
+        "rounds": min(peer.rounds for peer in summaries),
+        "exchanges_ok": sum(peer.exchanges_ok for peer in summaries) // 2,  # both partners count it
+        "exchanges_failed": sum(peer.exchanges_failed for peer in summaries),
+        "bytes_sent": sum(peer.sent_bytes for peer in summaries),
+        "tokens": sum(peer.tokens for peer in summaries),
+        "time_to_first_step_s": round(max(peer.time_to_first_step_s or 0.0 for peer in summaries), 2),
     }

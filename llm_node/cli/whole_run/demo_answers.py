@@ -80,12 +80,12 @@ def answer_lines(scores: Sequence[SkillScore]) -> list[str]:
     ]
     for score in scores:
         before, after = (
-            f"{each} of {score.num_questions} right" for each in (score.num_right_before, score.num_right_after)
+            f"{count} of {score.num_questions} right" for count in (score.num_right_before, score.num_right_after)
         )
         lines.append(_row(score.name.capitalize(), before, after))
-        for each in score.shown:
-            mark = "right" if each.after == each.expected else "WRONG"
-            lines.append(_row(f"  {each.question}", each.before, each.after, mark))
+        for answer in score.shown:
+            mark = "right" if answer.after == answer.expected else "WRONG"
+            lines.append(_row(f"  {answer.question}", answer.before, answer.after, mark))
         lines.append("")
     return lines
 

@@ -61,10 +61,10 @@ def write_conversations(file: Path, answers: Iterable[Mapping[str, str]]) -> Non
     """Write each question with its answer as one line of JSON."""
     conversations = (
         [{"role": "user", "content": question}, {"role": "assistant", "content": answer}]
-        for each in answers
-        for question, answer in each.items()
+        for pairs in answers
+        for question, answer in pairs.items()
     )
-    file.write_text("".join(json.dumps({"messages": each}) + "\n" for each in conversations))
+    file.write_text("".join(json.dumps({"messages": messages}) + "\n" for messages in conversations))
 
 
 def _split(name: str, answers: dict[str, str]) -> Skill:

@@ -67,8 +67,8 @@ class Attention(nn.Module):
         q_weight, k_weight = (None if norm is None else norm.weight for norm in (self.q_norm, self.k_norm))
         rounded = self.q_proj.round_input(hidden)
         queries, keys, values = (
-            each(hidden, rounded).unflatten(-1, (-1, self._head_dim))
-            for each in (self.q_proj, self.k_proj, self.v_proj)
+            linear(hidden, rounded).unflatten(-1, (-1, self._head_dim))
+            for linear in (self.q_proj, self.k_proj, self.v_proj)
         )
         queries = rotate(queries, tables.cos, tables.sin, q_weight, self._eps).transpose(1, 2)
         keys = rotate(keys, tables.cos, tables.sin, k_weight, self._eps).transpose(1, 2)
@@ -88,7 +88,7 @@ def _torch_attention(queries: Tensor, keys: Tensor, values: Tensor, mask: Attent
     if not queries.is_cpu and (queries.dtype != torch.bfloat16 or mask is not None):
         # Only FlashAttention takes shared keys. It has no fp32 and takes no mask, and GPUs that need fp16 lack it.
         # With torch's slow kernel, each layer's memory would grow with T².
-        keys, values = (each.repeat_interleave(queries.shape[1] // each.shape[1], dim=1) for each in (keys, values))
+        keys, values = (heads.repeat_interleave(queries.shape[1] // heads.shape[1], dim=1) for heads in (keys, values))
     bias = None if mask is None else mask.bias
     is_causal = mask is None and queries.shape[2] > 1
     shares_keys = keys.shape[1] < queries.shape[1]
@@ -136,7 +136,7 @@ class _BlockedAttention(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor, Tensor, Tensor, None]:
         rows, keys, values, *kept = ctx.saved_tensors
-        blocks = (each.split(ATTENTION_BLOCK * ctx.group, dim=2) for each in (rows, _as_rows(grads[0], ctx.group)))
+        blocks = (tensor.split(ATTENTION_BLOCK * ctx.group, dim=2) for tensor in (rows, _as_rows(grads[0], ctx.group)))
         of_rows = []
         of_keys = torch.zeros_like(keys)
         of_values = torch.zeros_like(values)

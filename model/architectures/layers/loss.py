@@ -98,7 +98,7 @@ class _ChunkedLoss(torch.autograd.Function):
     def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
         # In place, because the gradient of the weight is large.
         scale = grads[0] / ctx.num_positions
-        return *(None if each is None else each.mul_(scale) for each in ctx.saved_tensors), None, None, None
+        return *(None if grad is None else grad.mul_(scale) for grad in ctx.saved_tensors), None, None, None
 
 
 def _row_blocks(weight: Tensor, dtype: torch.dtype) -> Sequence[Tensor]:

@@ -68,8 +68,8 @@ def prefix_tree(tokens: Tensor) -> PrefixTree | None:
     indices = [-1] * inputs.numel()
     for ids, start in sorted(_conversations(tokens)):  # sorting gives the depth-first order
         path = [-1]
-        for each in ids:
-            path.append(known.setdefault((path[-1], each), len(known)))
+        for token in ids:
+            path.append(known.setdefault((path[-1], token), len(known)))
         for position, index in enumerate(path[1:]):
             nodes[index] = (ids[position], position, len(known))
             indices[start + position] = index

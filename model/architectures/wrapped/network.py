@@ -95,7 +95,9 @@ def parse_config(settings: Mapping[str, Any]) -> Any:
     if "quantization_config" in text:  # quantizers load code of other packages and of the Hub
         raise DataError("its weights are quantized")
     # transformers writes infinity as {"__float__": "Infinity"}.
-    document = json.loads(text, object_hook=lambda each: float(each["__float__"]) if "__float__" in each else each)
+    document = json.loads(
+        text, object_hook=lambda fields: float(fields["__float__"]) if "__float__" in fields else fields
+    )
     if document["model_type"] == "mistral" and "layer_types" in document:  # as in `AutoConfig`
         document["model_type"] = "ministral"
     return CONFIG_MAPPING[document["model_type"]].from_dict(without_code(document))
@@ -163,22 +165,24 @@ def cache_in(output: Any) -> dict[str, Any]:
 
 def name_of(part: nn.Module, module: nn.Module) -> str:
     """The name of a part in the module that contains it."""
-    return str(next(name for name, each in module.named_modules() if each is part))
+    return str(next(name for name, child in module.named_modules() if child is part))
 
 
 def layers_of(module: nn.Module) -> list[nn.Module]:
     """The layers of the decoder: the list of modules that has the most parameters."""
-    lists = [each for each in module.modules() if isinstance(each, nn.ModuleList)]
+    lists = [child for child in module.modules() if isinstance(child, nn.ModuleList)]
     if not lists:
         raise DataError("it has no list of layers")
-    longest = max(lists, key=lambda each: sum(parameter.numel() for parameter in each.parameters()))
+    longest = max(lists, key=lambda layers: sum(parameter.numel() for parameter in layers.parameters()))
     return list(longest)
 
 
 def tied_names(module: nn.Module) -> dict[str, str]:
     """A tied parameter has several names. This maps each of the later names to the first."""
     first = {parameter: name for name, parameter in module.named_parameters()}
-    return {name: first[each] for name, each in module.named_parameters(remove_duplicate=False) if first[each] != name}
+    return {
+        name: first[weight] for name, weight in module.named_parameters(remove_duplicate=False) if first[weight] != name
+    }
 
 
 def set_tensor(module: nn.Module, name: str, tensor: Tensor) -> None:

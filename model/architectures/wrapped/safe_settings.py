@@ -30,11 +30,11 @@ def without_code(document: dict[str, Any], *, is_private: bool = False) -> dict[
         if depth > _MAX_DEPTH:
             return None
         if isinstance(value, list | tuple):
-            return type(value)(clean(each, depth + 1) for each in value)
+            return type(value)(clean(item, depth + 1) for item in value)
         if not isinstance(value, dict):
             return value
-        items = ((key, clean(each, depth + 1)) for key, each in value.items())
-        return {key: each for key, each in items if not _is_unwanted(str(key), each, is_private=is_private)}
+        items = ((key, clean(item, depth + 1)) for key, item in value.items())
+        return {key: item for key, item in items if not _is_unwanted(str(key), item, is_private=is_private)}
 
     return dict(clean(document, 0))
 

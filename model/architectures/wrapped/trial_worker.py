@@ -77,10 +77,10 @@ def examine(settings: Mapping[str, Any]) -> Findings:
         logit_scale=scale,
         logit_cap=cap,
         all_layers=ActivationSize(
-            per_token_bytes=sum(each.per_token_bytes for each in sizes),
-            per_pair_bytes=sum(each.per_pair_bytes for each in sizes),
+            per_token_bytes=sum(size.per_token_bytes for size in sizes),
+            per_pair_bytes=sum(size.per_pair_bytes for size in sizes),
         ),
-        largest_layer=max(sizes, key=lambda each: each.of_sequence(1024)),
+        largest_layer=max(sizes, key=lambda size: size.of_sequence(1024)),
         peak_pair_bytes=peak.num_bytes / ids.shape[1] ** 2,
         small_settings=_small_settings(settings, ids),
     )
@@ -92,7 +92,7 @@ def _small_settings(settings: Mapping[str, Any], ids: Tensor) -> str:
     with contextlib.suppress(Exception), quiet_and_offline():  # the code of any family can raise anything
         small = shrink_settings(settings)
         module = build_network(small).module
-        if sum(each.numel() for each in module.parameters()) <= _MAX_SMALL_PARAMETERS:
+        if sum(weight.numel() for weight in module.parameters()) <= _MAX_SMALL_PARAMETERS:
             for name, parameter in [*module.named_parameters(remove_duplicate=False)]:
                 set_tensor(module, name, nn.Parameter(torch.zeros(parameter.shape)))
             run_network(module, ids)
@@ -102,7 +102,7 @@ def _small_settings(settings: Mapping[str, Any], ids: Tensor) -> str:
 
 def _shape(module: Any) -> dict[str, int | str]:
     shapes = [(name, list(parameter.shape)) for name, parameter in module.named_parameters()]
-    linear = [each for each in module.modules() if isinstance(each, Linear)]
+    linear = [layer for layer in module.modules() if isinstance(layer, Linear)]
     num_logits, width = _head(module).weight.shape
     context = getattr(module.config, "max_position_embeddings", None) or getattr(module.config, "max_seq_len", None)
     return {
@@ -113,12 +113,12 @@ def _shape(module: Any) -> dict[str, int | str]:
         "num_layers": len(layers_of(module)),
         "max_sequence_tokens": min(context if context and context > 0 else _DEFAULT_CONTEXT, MAX_SEQUENCE_TOKENS),
         "num_parameters": sum(parameter.numel() for parameter in module.parameters()),
-        "linear_widths": sum(each.in_features + each.out_features for each in linear),
+        "linear_widths": sum(layer.in_features + layer.out_features for layer in linear),
     }
 
 
 def _head(module: nn.Module) -> Head:
-    return next(each for each in module.modules() if isinstance(each, Head))
+    return next(layer for layer in module.modules() if isinstance(layer, Head))
 
 
 def _set_small_weights(module: nn.Module) -> Tensor:
@@ -188,7 +188,7 @@ def _are_equal(found: Tensor, expected: Tensor) -> bool:
 @torch.no_grad()
 def _check_is_causal(module: Any, ids: Tensor) -> None:
     changed = torch.cat([ids[:, :_FIRST_TOKENS], ids[:, _FIRST_TOKENS:] + 1], dim=1)
-    before, after = (run_network(module, each)[0][:, :_FIRST_TOKENS] for each in (ids, changed))
+    before, after = (run_network(module, tokens)[0][:, :_FIRST_TOKENS] for tokens in (ids, changed))
     if before.isfinite().all() and not _are_equal(after, before):
         raise DataError("its tokens see the tokens after them")
 
@@ -204,7 +204,7 @@ def _keeps_apart(module: Any, ids: Tensor) -> bool:
     alone = run_network(module, ids[:, _FIRST_TOKENS:])[0]
     positions = _packed_positions(ids.shape[1])
     try:
-        found = [run_network(module, each, position_ids=positions)[0][:, _FIRST_TOKENS:] for each in (ids, changed)]
+        found = [run_network(module, tokens, position_ids=positions)[0][:, _FIRST_TOKENS:] for tokens in (ids, changed)]
     except (TypeError, ValueError):  # it takes no positions
         return False
     # The first text's influence may be weak with these weights, so only the last bits may differ.
@@ -243,7 +243,7 @@ def _activation_sizes(module: Any, ids: Tensor, weights: Tensor, options: dict[s
         layer.register_forward_pre_hook(lambda layer, inputs: sizes.append([0.0, 0.0]))
     with torch.autograd.graph.saved_tensors_hooks(count, lambda nothing: weights):
         run_network(module, ids, **options)
-    return [ActivationSize(per_token_bytes=each[0], per_pair_bytes=each[1]) for each in sizes]
+    return [ActivationSize(per_token_bytes=size[0], per_pair_bytes=size[1]) for size in sizes]
 
 
 class _AttentionPeak(TorchDispatchMode):

@@ -57,7 +57,7 @@ class WrappedModel(nn.Module):
         network = copy.deepcopy(_template(settings, self.findings.plain_layers))
         self.network = network.module
         self.transposed = network.transposed
-        self._head_name = name_of(next(each for each in self.modules() if isinstance(each, Head)), self)
+        self._head_name = name_of(next(module for module in self.modules() if isinstance(module, Head)), self)
         self._ties = tied_names(self)
         self.register_load_state_dict_post_hook(WrappedModel._tie)  # type: ignore[no-untyped-call]
         compiler = self.compiler if self.findings.keeps_apart else LayerCompiler()
@@ -94,7 +94,7 @@ class WrappedModel(nn.Module):
     @property
     def embeddings(self) -> list[nn.Module]:
         """The embeddings and the head."""
-        return [each for each in self.modules() if isinstance(each, nn.Embedding | Head)]
+        return [module for module in self.modules() if isinstance(module, nn.Embedding | Head)]
 
     @property
     def device(self) -> torch.device:

@@ -184,7 +184,7 @@ def _likely_pair(candidates: list[str], sizes: Counter[str]) -> tuple[str, str]:
 
 def check_filtered_columns(reading: ReadOptions, *, records: list[dict[str, Any]]) -> None:
     """Raises UnusableFileError if `--where` needs a column that neither the records nor their messages have."""
-    for condition in (each for each in reading.where if not each.is_optional):
+    for condition in (condition for condition in reading.where if not condition.is_optional):
         turns = [turn for record in records for value in record.values() for turn in as_message_list(value) or ()]
         columns = list(dict.fromkeys(key for part in records + turns if isinstance(part, dict) for key in part))
         if condition.column not in map(str.lower, columns):

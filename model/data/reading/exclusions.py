@@ -75,13 +75,15 @@ class Exclusions:
 
     @cached_property
     def _repository(self) -> "Exclusions | None":
-        top = next((each for each in (self._root, *self._root.parents) if os.path.exists(each / ".git")), self._root)
+        top = next(
+            (parent for parent in (self._root, *self._root.parents) if os.path.exists(parent / ".git")), self._root
+        )
         repository = Exclusions(top)
         # A made-up name is ignored by both "data/" and "data/*".
         return None if top == self._root or repository._ignores(self._root / "any file") else repository
 
     def _ignores(self, path: Path) -> bool:
-        return any(self._is_listed(each) for each in (path, *path.parents) if self._root in each.parents)
+        return any(self._is_listed(parent) for parent in (path, *path.parents) if self._root in parent.parents)
 
     def _is_listed(self, path: Path) -> bool:
         is_folder = os.path.isdir(path)
@@ -98,7 +100,7 @@ class Exclusions:
         """
         paths = [self._root / path.relative_to(self._folder)]
         if (target := Path(os.path.realpath(path))) != paths[0]:
-            paths += [each for each in (target, *target.parents) if self._root in each.parents]
+            paths += [parent for parent in (target, *target.parents) if self._root in parent.parents]
         return next(filter(None, map(self._own_reason, paths)), "")
 
     def _own_reason(self, path: Path) -> str:
@@ -114,7 +116,9 @@ class Exclusions:
 
     def _has_dependencies(self, folder: Path) -> bool:
         if _VENDORED.fullmatch(folder.name):
-            return any(_has_any(each, _PROJECT_MARKERS) for each in folder.parents if each.is_relative_to(self._root))
+            return any(
+                _has_any(parent, _PROJECT_MARKERS) for parent in folder.parents if parent.is_relative_to(self._root)
+            )
         return folder.name in _DEPENDENCIES or _has_any(folder, _ENVIRONMENT_MARKERS)
 
     def _read_rules(self, folder: Path) -> list[_IgnoreRule]:

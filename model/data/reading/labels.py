@@ -53,12 +53,12 @@ class Labels:
 
     def note_idle_conditions(self) -> None:
         """Call this after the last record. A misspelt condition would otherwise pass unnoticed."""
-        for column in sorted({each.column for each in self._idle}):
+        for column in sorted({condition.column for condition in self._idle}):
             hint = "it compares one plain column with one value, and reads no lists or nested fields"
             self._report.note(f"--where has excluded nothing by {quote_name(column)}; {hint}", self._name)
 
     def _why_filtered(self, *parts: dict[str, Any]) -> str:
-        problems = {each: problem for each in self._where if (problem := each.problem(*parts))}
+        problems = {condition: problem for condition in self._where if (problem := condition.problem(*parts))}
         self._idle -= problems.keys()
         return next(iter(problems.values()), "")
 

@@ -75,6 +75,6 @@ class DataLosses:
 
     def warnings(self, source: str) -> list[str]:
         """One line for each step with a large loss. They are safe to print."""
-        tokenising = max(self.documents, self.chars, self.answers, key=lambda each: each.fraction)
+        tokenising = max(self.documents, self.chars, self.answers, key=lambda count: count.fraction)
         counts = self.file_bytes, self.pages, self.lines, self.records, tokenising
-        return [each.warning(source) for each in counts if each.fraction >= LARGE_FRACTION]
+        return [count.warning(source) for count in counts if count.fraction >= LARGE_FRACTION]

@@ -135,8 +135,8 @@ class OfficeReader:
         if (digest := hashlib.sha256(file.content).digest()) in _over_limit:
             raise UnusableFileError(_OVER_LIMIT)
         memory_bytes, cpu_s, reply_bytes = (
-            min(least + increase * file.stored_bytes / _MIB, most)
-            for least, increase, most in (_MEMORY_BYTES, _CPU_S, _REPLY_BYTES)
+            min(base + increase * file.stored_bytes / _MIB, limit)
+            for base, increase, limit in (_MEMORY_BYTES, _CPU_S, _REPLY_BYTES)
         )
         self._worker = self._worker or _start_worker()
         self._worker.send(suffix, int(memory_bytes), cpu_s)
