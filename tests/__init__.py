@@ -1,6 +1,10 @@
 """The tests and benchmarks."""
 
 import os
+from pathlib import Path
+
+ROOT = Path(__file__).parents[1]
+"""The folder of the repository."""
 
 # No test or benchmark may reach the real public network. Tests that need one start their own (tests/net/internet.py).
 os.environ["LIBP2P_BOOTSTRAP_PEERS"] = ""

@@ -5,12 +5,11 @@ An event's name is only a string. Without the check, a test that expects no such
 
 import functools
 import re
-from pathlib import Path
 from typing import Any
 
 from node.events import EventLog, NodeEvent
+from tests import ROOT
 
-ROOT = Path(__file__).parents[1]
 _REPORT = re.compile(r'\.(?:detail|info|warn)\(\s*"([a-z_]+)"')
 
 

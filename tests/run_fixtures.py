@@ -22,6 +22,7 @@ from protocol.run.manifest import Manifest, SyncSpec
 if TYPE_CHECKING:
     from model.data.shards import Tokens
     from node.learners.full_model_learner import FullModelLearner
+    from node.runtime.home import Home
     from tests.node.runs import Run
 
 _FOLDERS_WITH_STABLE_IDS = (
@@ -137,3 +138,29 @@ def learner(run: Run, heldout: Tokens) -> FullModelLearner:
     from tests.node.learners.learners import device_learner
 
     return device_learner(run[0].manifest, heldout=heldout)
+
+
+@pytest.fixture(scope="module")
+def corpus(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A folder with text files."""
+    from tests.node.runs import write_corpus
+
+    return write_corpus(tmp_path_factory.mktemp("corpus"))
+
+
+@pytest.fixture(scope="module")  # the id of a run depends on the test's folder
+def chat_home(tmp_path_factory: pytest.TempPathFactory) -> Home:
+    """A home with a tiny model that was trained on conversations."""
+    from tests.node.homes import left_home
+    from tests.node.learners.learners import batches_of, learner_of, step
+    from tests.node.runs import tiny_run, write_conversations
+
+    folder = tmp_path_factory.mktemp("chat")
+    data = write_conversations(folder / "chats.jsonl")
+    signed, store = run = tiny_run(folder, data=data, inner__sequence_tokens=64)
+    learner = learner_of(signed.manifest, store)
+    batches = batches_of(signed.manifest, store)
+    for _ in range(60):
+        step(learner, batches)
+    learner.state.replica.base.copy_(learner.flat.theta)
+    return left_home(folder / "home", run, learner, num_checkpoints=1)

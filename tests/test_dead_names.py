@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[1]
+from tests import ROOT
+
 PACKAGES = ("averaging", "bootstrap", "kernels", "llm_node", "model", "node", "protocol", "tests")
 FOLDERS = (*PACKAGES, "docs", ".ci", ".github")
 LOG = "docs/log.md"

@@ -12,10 +12,10 @@ from unittest.mock import Mock
 import pytest
 
 from node.runtime.home import Home
+from tests import ROOT
 from tests.bootstrap.creation.prepared import pairs, write_records
-from tests.net.process import ROOT
+from tests.installing import VARIABLES, copy_of_sources
 from tests.node.runs import FOR_CHATS, TINY
-from tests.test_wheel import VARIABLES, copy_of_sources
 
 EXAMPLES = Path("docs", "examples")
 CELLS = {

@@ -4,7 +4,6 @@ import importlib.metadata
 import json
 import os
 import re
-import shutil
 import subprocess
 import sys
 import sysconfig
@@ -15,16 +14,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.net.process import ROOT
+from tests import ROOT
+from tests.installing import PACKAGES, VARIABLES, copy_of_sources
 from tests.net.swarm import LISTEN, RUN_SETTINGS, init_arguments
-from tests.strict.plugin import STARTUP
 
-PACKAGES = ("averaging", "bootstrap", "kernels", "model", "node", "protocol")
 EXTENSIONS = {
     f"{name}.abi3.so" for name in ("kernels/_lattice_ops", "kernels/_int8", "node/pipeline/planning/_simulate")
 }
 SETTINGS = tomllib.loads((ROOT / "pyproject.toml").read_text())
-VARIABLES = os.environ | {"PYTHONPATH": STARTUP}  # without the checkout
 PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check")
 
 pytestmark = [pytest.mark.net, pytest.mark.expects_warning("(ext-modules|distutils).* is still .experimental")]
@@ -34,16 +31,6 @@ def run(*command: object, folder: Path, **variables: str) -> str:
     done = subprocess.run([*map(str, command)], cwd=folder, env=VARIABLES | variables, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
-
-
-def copy_of_sources(folder: Path) -> Path:
-    """The tests build from a copy, so that the checkout gets no build files."""
-    source = folder / "source"
-    for package in ("llm_node", *PACKAGES):
-        shutil.copytree(ROOT / package, source / package, ignore=shutil.ignore_patterns("__pycache__", "*.so"))
-    for name in ("pyproject.toml", "README.md", "LICENSE"):
-        shutil.copy(ROOT / name, source)
-    return source
 
 
 def build(kind: str, source: Path, **variables: str) -> Path:

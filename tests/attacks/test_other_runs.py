@@ -1,14 +1,11 @@
 """A member or the organiser of one run tries to get the files of another run of the same home."""
 
-import asyncio
-import contextlib
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from bootstrap.serve import ServeOptions, serve_run
 from node.events import EventLog
 from node.join import join
 from node.peer.options import PeerOptions
@@ -18,7 +15,7 @@ from protocol.identity import BlobId, RunId
 from protocol.libp2p.process import DaemonConfig
 from protocol.run.signed_manifest import SignedManifest
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
-from tests.bootstrap.test_serve import home_and_manifest
+from tests.bootstrap.homes import home_and_manifest, served_store
 from tests.node.runs import Run
 from tests.protocol.samples import ORGANISER, flip_bit, virtual
 
@@ -27,21 +24,6 @@ def keep_secrets(home: Home) -> list[BlobId]:
     """The weights of a private run, and data that `init` has made for yet another one."""
     weights = blobs_of(home.run(RunId("ab" * 32))).put(b"weights trained on local data")
     return [weights, BlobStore(home.prepared).put(b"private text")]
-
-
-async def served_store(home: Home, path: Path, monkeypatch: pytest.MonkeyPatch) -> BlobStore:
-    """Start a bootstrap node, and return the store from which it answers."""
-    served = Mock()
-    monkeypatch.setattr("node.swarm.swarm_node.serve_blobs", served)
-    monkeypatch.setattr(
-        "bootstrap.serve.Libp2pTransport", lambda identity, **_: MemoryTransport(MemoryNetwork(), identity.peer_id)
-    )
-    monkeypatch.setattr("bootstrap.serve._for_links", lambda _: [f"/ip4/8.8.8.8/tcp/1/p2p/{ORGANISER.peer_id}"])
-    config = DaemonConfig(announce=["/ip4/8.8.8.8/tcp/1"])
-    with contextlib.suppress(TimeoutError):
-        await asyncio.wait_for(serve_run(home, path, config, ServeOptions(), events=Mock()), timeout=1)
-    store: BlobStore = served.call_args.args[1]
-    return store
 
 
 @virtual

@@ -28,8 +28,9 @@ from protocol.wire.slots import DAILY_QUOTA_FRACTION, Member
 from protocol.wire.transport import MAX_STREAMS, Stream, Transport
 from tests.attacks.sybils import NUM_SYBILS, WAYS, Way, forged_ticket
 from tests.averaging.swarm import RUN, limits, make_update, open_swarm
-from tests.protocol.nodes import echo, transport_in
+from tests.protocol.nodes import transport_in
 from tests.protocol.samples import ORGANISER, identity, manifest, record, ticket, virtual
+from tests.protocol.simulated.peers import echo
 
 MANIFEST = manifest(ORGANISER)
 SERVICE = "/test/service"

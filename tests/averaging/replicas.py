@@ -15,13 +15,14 @@ from averaging.rule.swarm_size import SwarmSize
 from kernels import lattice
 from protocol.identity import PeerId
 from protocol.run.sync_methods import OUTER_METHODS
+from tests.kernels.vectors import normal
 
 NUMEL = 16 * 256 + 50
 STRANGER = PeerId("stranger")
 
 
 def noise(seed: int, scale: float = 1.0, numel: int = NUMEL) -> Tensor:
-    return torch.randn(numel, generator=torch.Generator().manual_seed(seed)) * scale
+    return normal(numel, scale, seed)
 
 
 class TrustingAdmission(Admission):

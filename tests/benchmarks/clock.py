@@ -44,6 +44,7 @@ from queue import SimpleQueue
 
 from bootstrap.creation.run_length import FINE_TUNING_EPOCHS
 from model.hardware.devices import cpu_description
+from tests import ROOT
 from tests.benchmarks.clock_runs.losses import judge_answers, judge_text, read_passages
 from tests.benchmarks.clock_runs.machines import time_run
 from tests.benchmarks.clock_runs.packages import examples, write_table
@@ -52,7 +53,6 @@ from tests.benchmarks.learning_runs.texts import write_text
 from tests.benchmarks.speedup_runs.setup import short_documents
 from tests.model.formats.real_models import download
 from tests.net.namespaces import obstacle
-from tests.net.process import ROOT
 
 MODELS = {
     "large": "HuggingFaceTB/SmolLM2-1.7B-Instruct",

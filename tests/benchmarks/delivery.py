@@ -22,12 +22,12 @@ from concurrent.futures import ProcessPoolExecutor
 from multiprocessing import get_context
 
 from model.hardware.devices import cpu_description
+from tests import ROOT
 from tests.benchmarks.delivery_runs.cases import REAL_MODEL, ROWS, DeliveryCase, pairwise_cases
 from tests.benchmarks.delivery_runs.checks import MAX_LOSS_GAP, check_case
 from tests.benchmarks.delivery_runs.small_base import small_base
 from tests.benchmarks.harness import Line, arguments_for, finish
 from tests.model.formats.real_models import download
-from tests.net.process import ROOT
 
 FOLDER = ROOT / "build" / "delivery"
 CI_LLAMA_CPP = "~/.cache/llm-node-ci/llama.cpp/bin"

@@ -50,9 +50,9 @@ from node.runtime.compute import reuse_freed_memory
 from protocol.blobs.store import BlobStore
 from protocol.identity import BlobId, Identity
 from protocol.run.manifest import Manifest
+from tests import ROOT
 from tests.benchmarks.harness import arguments_for, finish
 from tests.model.formats.real_models import download
-from tests.net.process import ROOT
 from tests.node.learners.learners import device_learner
 
 Json = dict[str, Any]

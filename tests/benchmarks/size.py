@@ -45,13 +45,13 @@ from model.training.recipe import Recipe
 from node.runtime.compute import release_freed_memory, reuse_freed_memory
 from protocol.blobs.store import BlobStore
 from protocol.run.kinds import manifest_from_toml
+from tests import ROOT
 from tests.benchmarks.delivery_runs.judges import TransformersJudge, accuracy
 from tests.benchmarks.delivery_runs.tasks import TABLE_QUESTIONS
 from tests.benchmarks.harness import Line, arguments_for, finish
 from tests.benchmarks.learning_runs.commands import NETWORK, Command
 from tests.benchmarks.size_runs.meter import MachineMeter
 from tests.model.formats.real_models import download
-from tests.net.process import ROOT
 
 LARGE, MEDIUM = "HuggingFaceTB/SmolLM2-1.7B-Instruct", "HuggingFaceTB/SmolLM2-360M-Instruct"
 TABLE = Path(__file__).parent / "delivery_runs" / "requests.csv"

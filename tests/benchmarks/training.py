@@ -50,8 +50,9 @@ from protocol.blobs.store import BlobStore
 from protocol.identity import BlobId
 from protocol.run.kinds import manifest_from_toml
 from protocol.run.manifest import InnerSpec, ModelSpec
+from tests import ROOT
 from tests.benchmarks.harness import arguments_for, finish
-from tests.net.process import ROOT, command_line
+from tests.net.process import command_line
 from tests.node.learners.learners import device_learner
 
 Json = dict[str, Any]

@@ -2,13 +2,18 @@
 
 import asyncio
 import contextlib
+import json
+import random
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
 import torch
 
+from bootstrap.amendments.amending import AmendOptions
+from bootstrap.data.more_data import prepare_more
 from llm_node.results.trained_model import load_trained
+from model.data.reading.options import DEFAULT_READING
 from node.checkpoints.approved import KeptCheckpoint, read_approved
 from node.runtime.home import Home
 from protocol.errors import UserError, first_leaf
@@ -86,3 +91,18 @@ def has_weights(swarm: VirtualSwarm, name: str, weights: dict[str, torch.Tensor]
     learner = swarm.peers[name].shown.learner
     assert learner is not None
     return all(torch.equal(own, weights[key]) for key, own in learner.flat.views(learner.state.replica.base).items())
+
+
+def write_texts(path: Path, num: int = 150) -> Path:
+    """Different texts, each with one "#"."""
+    draw = random.Random(0)
+    texts = [f"#{number} " + "".join(draw.choices("abcdefgh ", k=40)) for number in range(num)]
+    path.write_text("".join(json.dumps({"text": text, "rating": 5}) + "\n" for text in texts))
+    return path
+
+
+def amend(swarm: VirtualSwarm, *arguments: object) -> None:
+    swarm.store("organiser")
+    private = Home.at(swarm.folder("organiser")).organiser_folder()
+    new, _ = prepare_more(swarm.controls(), [*map(str, arguments)], private=private, reading=DEFAULT_READING)
+    swarm.controls().amend(AmendOptions(data=new))

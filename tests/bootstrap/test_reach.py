@@ -24,7 +24,7 @@ from protocol.run.gate import Gate
 from protocol.run.invitation_link import InvitationLink
 from protocol.run.manifest_transfer import fetch_manifest
 from protocol.run.run_facts import RunFacts
-from tests.bootstrap.test_serve import home_and_manifest
+from tests.bootstrap.homes import home_and_manifest
 from tests.events import Recorded, recording
 from tests.node.runs import Run
 from tests.protocol.nodes import free_port, relay_server_in, transport_in

@@ -3,18 +3,16 @@
 import asyncio
 import itertools
 import json
-import shutil
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from bootstrap.serve import ServeOptions, read_manifest, serve_run
-from node.runtime.home import Home
-from protocol.identity import Identity
 from protocol.libp2p.process import DaemonConfig
 from protocol.run.invitation_link import InvitationLink
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
+from tests.bootstrap.homes import home_and_manifest
 from tests.events import recording
 from tests.node.runs import Run
 from tests.protocol.nodes import transport_in
@@ -27,14 +25,6 @@ CASES = [
     (["127.0.0.1"], "127.0.0.1"),
     (["10.0.0.5", "10.0.0.5", "8.8.8.8"], "8.8.8.8"),  # the router has opened a port
 ]
-
-
-def home_and_manifest(folder: Path, run: Run) -> tuple[Home, Path]:
-    home, path = Home.at(folder / "home"), folder / "run.toml"
-    shutil.copytree(run[1].root, home.prepared)
-    organiser = Identity.load_or_create(home.identity).peer_id
-    path.write_text(run[0].manifest.model_copy(update={"organiser": organiser}).to_toml())
-    return home, path
 
 
 @pytest.mark.parametrize(("hosts", "linked"), CASES)

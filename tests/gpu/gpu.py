@@ -10,12 +10,12 @@ from pathlib import Path
 
 import torch
 
+from tests import ROOT
 from tests.gpu.emulated.install import install
 from tests.gpu.emulated.meter import Meter, Recorder
 from tests.gpu.emulated.spec import KIND, GpuSpec
 from tests.gpu.real_gpu import limit_memory, watch
 
-_ROOT = Path(__file__).parents[2]
 _VARIABLE = "TEST_GPU"
 """Without the prefix LLM_NODE, because `train` hides such variables from its bootstrap node."""
 _RECORDERS: list[Recorder] = []
@@ -69,7 +69,7 @@ class Gpu:
         (package / "METADATA").write_text("Name: test-gpu\nVersion: 0\n")
         (package / "entry_points.txt").write_text(f"[torch.backends]\ntest_gpu = {__name__}:attach_inherited_gpu\n")
         os.environ[_VARIABLE] = pickle.dumps(self).hex()
-        os.environ["PYTHONPATH"] = os.pathsep.join([str(self.folder), str(_ROOT), os.environ.get("PYTHONPATH", "")])
+        os.environ["PYTHONPATH"] = os.pathsep.join([str(self.folder), str(ROOT), os.environ.get("PYTHONPATH", "")])
         sys.path.append(str(self.folder))
 
     def _attach(self) -> None:

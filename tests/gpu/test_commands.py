@@ -12,7 +12,6 @@ from tests.gpu.emulated.spec import GpuSpec
 from tests.gpu.gpu import Gpu
 from tests.gpu.scenarios import on
 from tests.llm_node.cli.runner import done
-from tests.llm_node.results.conftest import chat_home as chat_home
 from tests.net.process import Fork
 
 pytestmark = [pytest.mark.net, pytest.mark.slow]

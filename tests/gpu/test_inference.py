@@ -24,7 +24,6 @@ from protocol.blobs.store import BlobStore
 from tests.gpu.emulated.spec import GpuSpec
 from tests.gpu.gpu import Gpu
 from tests.gpu.scenarios import in_own_process, on
-from tests.llm_node.results.conftest import chat_home as chat_home
 from tests.model.architectures.wrapped.families import publish as publish_model
 from tests.model.architectures.wrapped.families import run_of, trials_in_this_process
 from tests.node.pipeline.stage_backups import MANIFEST, publish

@@ -21,9 +21,9 @@ from tests.gpu.emulated.spec import GpuSpec
 from tests.gpu.gpu import Gpu
 from tests.gpu.learners import recipe_for
 from tests.gpu.scenarios import in_own_process, on
-from tests.model.architectures.test_streaming import TOKENS, backend_of, gradient_of
+from tests.model.architectures.streamed import TOKENS, backend_of, gradient_of
 from tests.model.architectures.wrapped.families import run_of, trials_in_this_process
-from tests.node.peer.test_pretrained_models import run_from
+from tests.node.pretrained import run_from
 from tests.node.runs import Run, changed
 
 pytestmark = pytest.mark.slow

@@ -20,9 +20,9 @@ from tests.model.architectures.wrapped.families import run_of, trials_in_this_pr
 from tests.model.data.packed import as_batch, conversations
 from tests.model.shapes import small_config, small_model
 from tests.node.learners.learners import backend_of, batches_of, step, weights_of
-from tests.node.peer.test_pretrained_models import run_from
 from tests.node.pipeline.records import peer_id
 from tests.node.pipeline.stages import microbatches, staged_manifest
+from tests.node.pretrained import run_from
 from tests.node.runs import Run, changed, tiny_run
 
 pytestmark = [pytest.mark.net, pytest.mark.slow]

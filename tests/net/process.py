@@ -24,9 +24,9 @@ import psutil
 from llm_node.cli.main import main
 from node.learners.full_model_learner import FullModelLearner
 from node.pipeline.steps import PipelineSteps
+from tests import ROOT
 from tests.events import check_names
 
-ROOT = Path(__file__).parents[2]
 PATIENCE_S = 1100.0
 """Only ends a wait that would never end. It is just below pytest's timeout (pyproject.toml), so that the error can say
 which events came instead."""

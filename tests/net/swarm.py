@@ -14,7 +14,8 @@ from types import TracebackType
 from typing import Any, Self
 from urllib.request import urlopen
 
-from tests.net.process import PATIENCE_S, ROOT, Fork, NodeProcess, command_line, environment, main_with_pauses
+from tests import ROOT
+from tests.net.process import PATIENCE_S, Fork, NodeProcess, command_line, environment, main_with_pauses
 from tests.node.runs import TINY, write_corpus
 from tests.waiting import eventually_blocking
 

@@ -7,7 +7,7 @@ import pytest
 from node.data.data_blobs import data_blobs
 from node.runtime.home import Home, blobs_of, load_run
 from node.swarm.control_file import ControlFile
-from tests.bootstrap.amendments.test_data_change import write_texts
+from tests.bootstrap.stories import write_texts
 from tests.net.process import has_averaged
 from tests.net.swarm import RealSwarm, status_until
 from tests.waiting import eventually_blocking

@@ -12,7 +12,6 @@ from pathlib import Path
 
 import pytest
 
-from llm_node.doctor import examination
 from node.runtime.home import Home
 from node.status.document import serve_status
 from protocol.discovery.checkup import Checkups
@@ -27,21 +26,17 @@ from protocol.run.manifest_transfer import publish_manifest
 from protocol.run.membership import Membership
 from protocol.run.run_facts import RunFacts
 from protocol.run.signed_manifest import SignedManifest
+from tests import ROOT
+from tests.net.doctor import examined
 from tests.net.internet import Internet
-from tests.net.process import ROOT, command_line, environment, main_with_pauses
+from tests.net.process import command_line, environment, main_with_pauses
 from tests.net.public_network import PublicNetwork, obstacle
 from tests.net.swarm import RealSwarm
-from tests.net.test_doctor import examined
 from tests.node.status.samples import document_of, record
 from tests.protocol.nodes import relay_server_in, transport_in
 from tests.protocol.samples import ORGANISER, identity, manifest, ticket
 
 pytestmark = [pytest.mark.net, pytest.mark.slow]
-
-
-@pytest.fixture(autouse=True)
-def without_devices(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(examination, "check_devices", lambda usable: [])
 
 
 def status(*options: str) -> subprocess.CompletedProcess[str]:

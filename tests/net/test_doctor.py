@@ -3,7 +3,6 @@
 import json
 import socket
 import subprocess
-import tempfile
 import time
 from dataclasses import replace
 from pathlib import Path
@@ -11,14 +10,13 @@ from typing import Any
 
 import pytest
 
-from llm_node.doctor import examination
-from llm_node.doctor.finding import Finding
-from llm_node.doctor.supervisor import CheckRequest
 from protocol.identity import RunId
 from protocol.libp2p import dht, process
 from protocol.run.invitation_link import InvitationLink
+from tests import ROOT
+from tests.net.doctor import examined
 from tests.net.namespaces import Namespaces, obstacle
-from tests.net.process import ROOT, command_line, environment, main_with_pauses
+from tests.net.process import command_line, environment, main_with_pauses
 from tests.net.swarm import RUN_SETTINGS, RealSwarm
 from tests.node.runs import with_settings
 from tests.protocol.nodes import free_port
@@ -29,23 +27,6 @@ pytestmark = [pytest.mark.net, pytest.mark.slow]
 
 Patch = pytest.MonkeyPatch
 NETWORK = ("run", "clock", "invitation", "reachable", "upload", "download")
-
-
-@pytest.fixture(autouse=True)
-def without_devices(monkeypatch: Patch) -> None:
-    """The test of the devices takes seconds. It still runs in the tests that start the whole command."""
-    monkeypatch.setattr(examination, "check_devices", lambda usable: [])
-
-
-async def examined(home: Path, link: str = "", *, address: str = "", port: int = 0) -> dict[str, Finding]:
-    addresses = list(InvitationLink.decode(link).addresses) if link else [address] * bool(address)
-    with tempfile.TemporaryDirectory() as scratch, Patch.context() as patch:
-        patch.setattr(tempfile, "tempdir", scratch)
-        patch.setattr(dht, "_CALL_TIMEOUT_S", 300.0)  # the node is asked for its time only once, and may be busy
-        assignment = CheckRequest(home=str(home), scratch=scratch, link=link, addresses=addresses, port=port)
-        found = {finding.check: finding async for finding in examination.examine(assignment)}
-    assert all(finding.remedy for finding in found.values() if finding.level != "ok")
-    return found
 
 
 def content(home: Path) -> dict[Path, int]:

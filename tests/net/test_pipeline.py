@@ -25,9 +25,10 @@ from node.runtime.home import Home, load_run
 from protocol.identity import Identity
 from protocol.libp2p.process import DaemonConfig
 from protocol.libp2p.transport import Libp2pTransport
+from tests import ROOT
 from tests.events import check_names
 from tests.net.faulty import faulty_main, give_order
-from tests.net.process import ROOT, Event, NodeProcess, command_line, environment
+from tests.net.process import Event, NodeProcess, command_line, environment
 from tests.net.swarm import LISTEN, RealSwarm
 from tests.node.pipeline.stages import Pipeline, whole_gradients
 from tests.node.runs import TINY

@@ -1,16 +1,21 @@
 """Home folders with the files of an earlier session."""
 
 import json
+import os
 import shutil
 from pathlib import Path
 
 from model.formats.checkpoint import save_checkpoint
+from node.events import EventLog
 from node.join import _remember_run
 from node.learners.full_model_learner import FullModelLearner
-from node.runtime.home import Home, keep_manifest
+from node.peer.old_runs import remove_old_runs
+from node.runtime.home import Home, blobs_of, keep_manifest
+from protocol.identity import Identity, RunId
 from protocol.run.records import LedgerState
 from protocol.run.signed_manifest import SignedManifest
 from tests.node.runs import Run
+from tests.protocol.samples import identity, manifest
 
 
 def left_home(folder: Path, run: Run, learner: FullModelLearner, *, num_checkpoints: int = 2) -> Home:
@@ -40,3 +45,30 @@ def newest_checkpoint(home: Home) -> Path:
     """The file of the newest checkpoint in a home with one run."""
     (folder,) = home.runs()
     return max((folder / "checkpoints").iterdir())
+
+
+OWN, STRANGER = identity(1), identity(2)
+
+
+class History:
+    """A home with runs, in the order in which they were added."""
+
+    def __init__(self, root: Path) -> None:
+        self.home = Home.at(root)
+        self.folders: dict[str, Path] = {}
+
+    def add(self, *names: str, organiser: Identity = STRANGER) -> None:
+        for name in names:
+            made = manifest(organiser, name=name)
+            folder = self.folders[name] = self.home.run(made.run_id)
+            keep_manifest(folder, SignedManifest.sign(made, organiser))
+            os.utime(folder / "manifest.bin", (0, len(self.folders)))
+            (folder / "pins.json").write_text(json.dumps({"deletable": [blobs_of(folder).put(bytes(50_000))]}))
+            (folder / "checkpoints").mkdir()
+
+    def clean(self, current: str, events: EventLog | None = None) -> set[str]:
+        """Remove the old runs, and return the names of the others."""
+        remove_old_runs(
+            self.home, current=RunId(self.folders[current].name), own=OWN.peer_id, events=events or EventLog()
+        )
+        return {name for name, folder in self.folders.items() if folder.exists()}

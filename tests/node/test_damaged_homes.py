@@ -46,8 +46,8 @@ from protocol.simulated.virtual_time import run_virtual
 from tests.bootstrap.stories import LIMIT_S, ROUND_S, STEP_S, key_of
 from tests.events import recording
 from tests.node.limits.fakes import FakeSensors
-from tests.node.peer.test_pretrained_models import SETTINGS, published
-from tests.node.runs import TINY, with_settings, write_corpus
+from tests.node.pretrained import SETTINGS, published
+from tests.node.runs import TINY, with_settings
 from tests.node.virtual_swarm import Room, StepCompute
 from tests.protocol.samples import ORGANISER
 from tests.waiting import eventually
@@ -183,11 +183,6 @@ class Homes:
 
     def newcomer(self) -> Machine:
         return Machine(self.folder / "newcomer", key_of("newcomer"))
-
-
-@pytest.fixture(scope="module")
-def corpus(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return write_corpus(tmp_path_factory.mktemp("corpus"))
 
 
 @pytest.fixture(scope="module")

@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 
 from node.events import EventLog, LogToEvents, NodeEvent
-from tests.events import ROOT, Recorded, event_names, recording
+from tests import ROOT
+from tests.events import Recorded, event_names, recording
 
 
 def lines(path: Path) -> list[dict[str, Any]]:

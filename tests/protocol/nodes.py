@@ -18,19 +18,15 @@ from protocol.libp2p.process import DaemonConfig
 from protocol.libp2p.relay_server import relay_server
 from protocol.libp2p.transport import Libp2pTransport
 from protocol.run.relay_users import RelayUsers
-from protocol.wire.transport import Stream, Validator
+from protocol.wire.transport import Validator
+from tests import ROOT
+from tests.protocol.simulated.peers import echo
 
 ECHO = "/llm-node/echo/1"
-_ROOT = Path(__file__).parents[2]
 
 
 def validate(key: str, subkey: str, value: bytes, expires_at_s: float) -> bool:
     return key.startswith("run/") and value.startswith(subkey.encode())
-
-
-async def echo(stream: Stream) -> None:
-    while True:
-        await stream.write(await stream.read_exactly(1))
 
 
 def free_port() -> int:
@@ -76,7 +72,7 @@ def daemon_of(folder: Path) -> psutil.Process:
 def node_process(folder: Path) -> Iterator[tuple[subprocess.Popen[str], str]]:
     """A node in its own process, and its address."""
     command = [sys.executable, "-m", "tests.protocol.nodes", str(folder)]
-    with subprocess.Popen(command, cwd=_ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+    with subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         try:
             yield process, process.stdout.readline().strip()

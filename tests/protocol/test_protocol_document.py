@@ -2,7 +2,6 @@
 
 import hashlib
 import re
-from pathlib import Path
 
 from averaging.exchange import payload_hash
 from averaging.matchmaking.pairing import priority
@@ -19,9 +18,9 @@ from protocol.run.records import LedgerState, MachineNote, Placement, StageMemor
 from protocol.version import FORMAT
 from protocol.wire.messages import MAX_MESSAGE_BYTES, encode_message, pack
 from protocol.wire.transport import MAX_VALUE_BYTES
+from tests import ROOT
 from tests.protocol.samples import RUN
 
-ROOT = Path(__file__).parents[2]
 TEXT = (ROOT / "docs" / "protocol.md").read_text()
 
 

@@ -22,12 +22,13 @@ from unittest import mock
 from llm_node.cli.main import main
 from node.learners.full_model_learner import FullModelLearner
 from node.pipeline.steps import PipelineSteps
+from tests import ROOT
 from tests.benchmarks.delivery_runs.cases import DeliveryCase
 from tests.benchmarks.delivery_runs.tasks import Task, pretraining_conversations, write_conversations
 from tests.events import check_names
 from tests.gpu.emulated.spec import KIND, GpuSpec
 from tests.gpu.gpu import Gpu
-from tests.net.process import PATIENCE_S, ROOT, Event, Fork, main_with_pauses
+from tests.net.process import PATIENCE_S, Event, Fork, main_with_pauses
 from tests.waiting import eventually, eventually_blocking
 
 RUN_TOKENS = 40_000

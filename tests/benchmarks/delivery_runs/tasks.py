@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.net.process import ROOT
+from tests import ROOT
 
 Conversation = list[dict[str, str]]
 Questions = dict[str, Callable[[str], bool]]

@@ -18,9 +18,10 @@ import numpy as np
 import psutil
 
 from node.runtime.home import Home, kept_manifest
+from tests import ROOT
 from tests.benchmarks.harness import Line
 from tests.benchmarks.learning_runs.texts import write_public_text
-from tests.net.process import ROOT, command_line
+from tests.net.process import command_line
 
 POLL_S = 0.25
 SCAN_S = 3.0

@@ -9,14 +9,14 @@ import sys
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from pathlib import Path
 from typing import Any
 
 import psutil
 import torch
 from torch import Tensor
 
-_ROOT = Path(__file__).parents[3]
+from tests import ROOT
+
 _HEAD_START_S = 0.1
 """Time from sending a command to the common start. Both peers must have read the command by then."""
 
@@ -114,7 +114,7 @@ def running(module: str, arguments: Sequence[Sequence[str]]) -> Iterator[PeerPro
     processes = [
         subprocess.Popen(
             [sys.executable, "-m", f"tests.benchmarks.{module}", *each],
-            cwd=_ROOT,
+            cwd=ROOT,
             env=environment,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,

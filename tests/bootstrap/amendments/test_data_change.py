@@ -2,19 +2,16 @@
 
 import asyncio
 import json
-import random
 from pathlib import Path
 
 import pytest
 from typer.testing import CliRunner
 
-from bootstrap.amendments.amending import AmendOptions
 from bootstrap.amendments.data_change import token_fractions, with_plan
 from bootstrap.creation.new_run import RunRequest, make_run
 from bootstrap.creation.run_length import RunLength
-from bootstrap.data.more_data import prepare_more
 from llm_node.cli.app import app
-from model.data.reading.options import DEFAULT_READING, ReadOptions
+from model.data.reading.options import ReadOptions
 from model.data.shards import between_boundaries, decode_tokens
 from model.data.tokenizer import Tokenizer
 from node.data.data_blobs import current_plan, data_blobs
@@ -30,26 +27,11 @@ from protocol.run.control import Control, pack_control, unpack_control
 from protocol.run.data_plan import DataPlan
 from protocol.run.signed_manifest import SignedManifest
 from protocol.run.work_units import WorkUnits
-from tests.bootstrap.stories import kept, public_ticket, story, swarm_of
+from tests.bootstrap.stories import amend, kept, public_ticket, story, swarm_of, write_texts
 from tests.node.runs import FOR_CHATS, TINY, Run, tiny_run, write_conversations, write_corpus
 from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import ORGANISER, virtual
 from tests.waiting import eventually
-
-
-def write_texts(path: Path, num: int = 150) -> Path:
-    """Different texts, each with one "#"."""
-    draw = random.Random(0)
-    texts = [f"#{number} " + "".join(draw.choices("abcdefgh ", k=40)) for number in range(num)]
-    path.write_text("".join(json.dumps({"text": text, "rating": 5}) + "\n" for text in texts))
-    return path
-
-
-def amend(swarm: VirtualSwarm, *arguments: object) -> None:
-    swarm.store("organiser")
-    private = Home.at(swarm.folder("organiser")).organiser_folder()
-    new, _ = prepare_more(swarm.controls(), [*map(str, arguments)], private=private, reading=DEFAULT_READING)
-    swarm.controls().amend(AmendOptions(data=new))
 
 
 def plan_of(swarm: VirtualSwarm) -> DataPlan:

@@ -23,7 +23,7 @@ from tests.bootstrap.stories import (
     story,
     swarm_of,
 )
-from tests.node.peer.test_run_length import STEP_TOKENS, common_end, ledger_of, steps_of, swarm_for
+from tests.node.peer.outcomes import STEP_TOKENS, common_end, ledger_of, steps_of, swarm_for
 from tests.node.runs import Run, tiny_run, write_corpus
 from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import virtual

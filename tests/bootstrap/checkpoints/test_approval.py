@@ -10,7 +10,7 @@ from node.runtime.pins import PinName, Pins
 from protocol.run.amendments import DataNote, LengthChange
 from protocol.run.model_version import MAX_AMENDED_RISE
 from tests.bootstrap.stories import STEP_S, kept, story, swarm_of
-from tests.node.peer.test_pretrained_models import run_from
+from tests.node.pretrained import run_from
 from tests.node.runs import Run
 from tests.node.virtual_swarm import Room
 from tests.protocol.samples import ORGANISER, virtual

@@ -22,7 +22,7 @@ from protocol.run.records import SnapshotRef
 from protocol.run.signed_manifest import SignedManifest
 from protocol.simulated.network import MemoryTransport
 from tests.bootstrap.stories import STEP_S, approved_round, kept, key_of, story, swarm_of
-from tests.node.peer.test_pretrained_models import run_from
+from tests.node.pretrained import run_from
 from tests.node.runs import Run, changed, tiny_run
 from tests.node.status.samples import sample_set
 from tests.node.virtual_swarm import VirtualSwarm

@@ -22,7 +22,7 @@ from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
 from tests.model.formats.fake_hub import NAME, FakeHub, fake_hub
 from tests.model.formats.real_models import download
-from tests.node.data.test_disk_estimate import folder_bytes, set_free_bytes
+from tests.protocol.full_disk import folder_bytes, set_free_bytes
 from tests.protocol.samples import flip_bit, manifest
 
 WEIGHTS = "model.safetensors"

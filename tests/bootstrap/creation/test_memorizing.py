@@ -16,7 +16,7 @@ from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
 from protocol.identity import BlobId
 from tests.bootstrap.creation.prepared import pairs, prepare, write_records
-from tests.node.peer.test_pretrained_models import published
+from tests.node.pretrained import published
 
 ADVICE = "If the model must learn every example, as in a list of facts, add --memorize"
 

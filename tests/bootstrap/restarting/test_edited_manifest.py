@@ -9,8 +9,7 @@ from bootstrap.restarting.edited_manifest import check_unedited, note_draft
 from bootstrap.serve import read_manifest
 from node.runtime.home import Home
 from protocol.simulated.virtual_time import run_virtual
-from tests.attacks.test_other_runs import served_store
-from tests.bootstrap.test_serve import home_and_manifest
+from tests.bootstrap.homes import home_and_manifest, served_store
 from tests.llm_node.cli.runner import done, refused
 from tests.net.swarm import LISTEN
 from tests.node.runs import Run

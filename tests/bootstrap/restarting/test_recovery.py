@@ -13,9 +13,8 @@ from node.data.shard_supply import listed_shards
 from node.runtime.home import blobs_of
 from protocol.errors import UserError
 from protocol.identity import BlobId, Identity
-from tests.attacks.test_other_runs import served_store
+from tests.bootstrap.homes import home_and_manifest, served_store
 from tests.bootstrap.stories import STEP_S, error_of, key_of, story, swarm_of
-from tests.bootstrap.test_serve import home_and_manifest
 from tests.node.runs import Run, tiny_run
 from tests.protocol.samples import virtual
 from tests.waiting import eventually

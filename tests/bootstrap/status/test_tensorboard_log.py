@@ -1,15 +1,12 @@
 """The run's curves for TensorBoard, read back from the event files."""
 
 import functools
-import struct
 import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from tensorboardX.proto.event_pb2 import Event, SessionLog
-from tensorboardX.record_writer import masked_crc32c
 
 from bootstrap.serve import ServeOptions
 from bootstrap.status.curves import CurveReader
@@ -18,7 +15,7 @@ from node.events import EventLog, NodeEvent
 from node.status.document import SwarmStatus
 from protocol.run.control import Approved
 from protocol.run.manifest import Manifest
-from protocol.run.records import SnapshotRef
+from tests.bootstrap.status.curves import approved, curves, swarm
 from tests.bootstrap.stories import STEP_S, story, swarm_of
 from tests.llm_node.cli.runner import refused
 from tests.node.runs import Run
@@ -28,36 +25,10 @@ from tests.protocol.samples import virtual
 from tests.waiting import eventually
 
 
-def swarm(round: int, loss: float = 3.0) -> SwarmStatus:
-    losses = {"train_loss": loss, "heldout_loss": loss + 0.5, "heldout_round": round}
-    return document_of(record(1, round=round, run_started_at_s=None, gradient_norm=1.5, **losses)).swarm
-
-
-def approved(round: int) -> Approved:
-    return Approved(parts=[SnapshotRef(round=round, root="ab" * 32)], loss=2.5)
-
-
 def writer(folder: Path, manifest: Manifest, events: EventLog) -> Callable[[SwarmStatus, Approved | None], None]:
     reader = CurveReader(manifest)
     log = TensorBoardLog(folder, manifest, events=events)
     return lambda swarm, approved: log.write(reader.read(swarm, approved))
-
-
-def curves(folder: Path) -> dict[str, list[tuple[int, float]]]:
-    """The points that TensorBoard shows for each tag."""
-    points: list[tuple[str, int, float]] = []
-    for path in sorted(folder.glob("*/events.out.tfevents.*")):
-        data = path.read_bytes()
-        while data:
-            size, of_size = struct.unpack_from("<QI", data)
-            body, of_body = struct.unpack_from(f"<{size}sI", data, 12)
-            assert (of_size, of_body) == (masked_crc32c(data[:8]), masked_crc32c(body))
-            data = data[size + 16 :]
-            event = Event.FromString(body)
-            if event.session_log.status == SessionLog.START:
-                points = [point for point in points if point[1] < event.step]
-            points += [(value.tag, event.step, value.simple_value) for value in event.summary.value]
-    return {tag: [point[1:] for point in points if point[0] == tag] for tag, _, _ in points}
 
 
 def test_each_round_is_written_once(tmp_path: Path) -> None:

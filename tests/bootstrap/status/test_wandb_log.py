@@ -14,7 +14,7 @@ from bootstrap.status.curves import CurveNews, CurveReader, CurveValue
 from bootstrap.status.tensorboard_log import TensorBoardLog
 from bootstrap.status.wandb_log import WandbLog, check_wandb
 from protocol.errors import UserError
-from tests.bootstrap.status.test_tensorboard_log import approved, curves, swarm
+from tests.bootstrap.status.curves import approved, curves, swarm
 from tests.bootstrap.status.wandb_files import wandb_curves, wandb_records
 from tests.events import recording
 from tests.llm_node.cli.runner import refused

@@ -11,8 +11,9 @@ from pathlib import Path
 from typing import Any
 
 from protocol.run.kinds import manifest_from_toml
+from tests import ROOT
 from tests.llm_node.cli.runner import done
-from tests.net.process import ROOT, NodeProcess, environment
+from tests.net.process import NodeProcess, environment
 from tests.net.swarm import LISTEN
 
 EXAMPLES = ROOT / "docs" / "examples"

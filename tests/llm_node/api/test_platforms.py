@@ -10,7 +10,7 @@ from packaging.requirements import Requirement
 
 import llm_node
 from llm_node.api.platforms import platform_problem
-from tests.net.process import ROOT
+from tests import ROOT
 
 AS_ON_WINDOWS = """
 import platform, runpy, sys

@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from llm_node.cli.hosting import free_node_port, free_page_address
-from tests.net.process import ROOT
+from tests import ROOT
 
 
 @pytest.mark.net

@@ -18,9 +18,9 @@ from llm_node.cli.pasting import pasteable
 from llm_node.cli.printing import print_message
 from node.events import NodeEvent
 from protocol.errors import DataError
+from tests import ROOT
 from tests.llm_node.cli.runner import done, invoke
 from tests.model.data.reading.files import read, turns, written
-from tests.net.process import ROOT
 
 
 def test_a_printed_command_acts_on_the_same_home(tmp_path: Path) -> None:

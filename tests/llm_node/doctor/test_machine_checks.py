@@ -1,9 +1,7 @@
 """The checks that need no network, each with its faults."""
 
 import os
-import shutil
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 import torch
@@ -20,6 +18,7 @@ from node.limits.own_pause import pause
 from node.runtime.home import Home
 from protocol.identity import Identity
 from tests.model.hardware.fake_gpus import FakeGpu, plug_in
+from tests.protocol.full_disk import set_free_bytes
 
 Patch = pytest.MonkeyPatch
 RUN = planned_run("100m")
@@ -103,7 +102,7 @@ def test_the_memory_of_several_gpus_counts_together(monkeypatch: Patch, num_gpus
 
 @pytest.mark.parametrize(("free_bytes", "level"), [(20e9, "ok"), (7e9, "warning"), (1e9, "failure")])
 def test_disk_space_is_compared_with_the_run(tmp_path: Path, monkeypatch: Patch, free_bytes: float, level: str) -> None:
-    monkeypatch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(total=1e12, free=free_bytes))
+    set_free_bytes(monkeypatch, free_bytes)
     assert check_disk(RUN, home=Home(tmp_path / "new"), folder=None).level == level
 
 

@@ -9,8 +9,7 @@ import torch
 from llm_node.results.export import export_model
 from llm_node.results.export_options import ExportOptions
 from tests.llm_node.results.exports import started
-from tests.model.data.chats import CHAT_ML, chat_tokenizer
-from tests.model.data.test_end_tokens import head_without
+from tests.model.data.chats import CHAT_ML, chat_tokenizer, head_without
 from tests.model.formats.reference_models import SHAPE, in_transformers
 
 pytestmark = pytest.mark.slow

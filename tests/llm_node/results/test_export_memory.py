@@ -15,7 +15,7 @@ from model.architectures.lora import adapters_of
 from tests.llm_node.results.exports import started
 from tests.model.architectures.wrapped.families import publish, trials_in_this_process
 from tests.model.shapes import frozen_in
-from tests.node.peer.test_pretrained_models import published
+from tests.node.pretrained import published
 
 pytestmark = pytest.mark.slow
 

@@ -21,6 +21,7 @@ from protocol.run.gate import Gate
 from protocol.run.invitation_link import InvitationLink
 from protocol.run.membership import Membership
 from protocol.run.run_facts import RunFacts
+from tests import ROOT
 from tests.node.status.samples import document_of, record
 from tests.protocol.nodes import transport_in
 from tests.protocol.samples import ORGANISER, identity, manifest, ticket
@@ -29,7 +30,6 @@ pytestmark = pytest.mark.slow
 
 net = pytest.mark.net
 Ask = Callable[..., list[dict[str, Any]]]
-ROOT = Path(__file__).parents[3]
 OTHER_PEER = "12D3KooWEyoppNCUx8Yx66oV9fJnriXwCcXwDDUA2kj6vnc6iDEp"
 DOCUMENT = document_of(record(1, name="Zoë"), record(2)).model_dump(mode="json")
 

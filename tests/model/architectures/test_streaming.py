@@ -2,7 +2,6 @@
 
 import itertools
 import math
-from dataclasses import replace
 from pathlib import Path
 from unittest import mock
 
@@ -14,31 +13,12 @@ from torch import Tensor
 from model.architectures.layers import checkpointing
 from model.architectures.layers.precision import Precision
 from model.architectures.streaming import frozen_matrices
-from model.training.device_backend import DeviceBackend
 from model.training.recipe import Recipe
+from tests.model.architectures.streamed import TOKENS, backend_of, gradient_of
 from tests.model.architectures.wrapped.families import FAMILIES, load, run_of, trials_in_this_process
-from tests.node.peer.test_pretrained_models import run_from
-from tests.node.runs import Run
+from tests.node.pretrained import run_from
 
 pytestmark = pytest.mark.slow
-
-TOKENS = torch.randint(1, 300, (2, 33), generator=torch.Generator().manual_seed(0))
-
-
-def backend_of(run: Run, recipe: Recipe, *, num_streamed: int, recomputes: bool = True) -> DeviceBackend:
-    """With random adapters, because those of a new run get no gradient in their first matrix."""
-    optimizations = replace(recipe.optimizations, checkpointing=recomputes, num_streamed_layers=num_streamed)
-    backend = DeviceBackend(
-        run[0].manifest, store=run[1], recipe=replace(recipe, optimizations=optimizations, micro_batch_size=1)
-    )
-    backend.flat.theta.copy_(0.05 * torch.randn(len(backend.flat.theta), generator=torch.Generator().manual_seed(0)))
-    return backend
-
-
-def gradient_of(backend: DeviceBackend) -> Tensor:
-    backend.gradients.compute(TOKENS)
-    assert backend.gradients.vector.norm() > 0
-    return backend.gradients.vector.cpu()
 
 
 def are_in_files(tensors: set[Tensor], folder: Path) -> set[bool]:

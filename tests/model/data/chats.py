@@ -6,6 +6,7 @@ from typing import Any
 
 import numpy as np
 import tokenizers
+import torch
 from tokenizers.processors import TemplateProcessing
 
 from model.data.chat_template import simple_template
@@ -67,3 +68,11 @@ def samples(encoder: Encoder, document: Encoded) -> list[str]:
 def trained_parts(encoder: Encoder, chat: Conversation) -> list[str]:
     (document,) = encoder.encode([chat], ReadReport(), name="chats")
     return re.findall(r"\[\[(.*?)]]", "".join(samples(encoder, document)), re.DOTALL)
+
+
+def head_without(*names: str) -> torch.Tensor:
+    """A head in which the rows of these tokens are nearly those of the unused last ones."""
+    head = 5 + torch.randn(420, 32, generator=torch.Generator().manual_seed(0))
+    rows = [*map(chat_tokenizer().token_to_id, names), *range(412, 420)]
+    head[rows] = head[419] + 0.01 * head[rows]
+    return head.bfloat16()

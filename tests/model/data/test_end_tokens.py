@@ -1,22 +1,13 @@
 """Answers end with a token that the model can learn, and at which generation stops."""
 
 import pytest
-import torch
 
 from model.data.end_tokens import for_frozen_head, untrained_tokens
 from model.data.reading.report import ReadReport
 from protocol.errors import DataError
-from tests.model.data.chats import CHAT_ML, chat_tokenizer, conversation, encoder_for, trained_parts
+from tests.model.data.chats import CHAT_ML, conversation, encoder_for, head_without, trained_parts
 
 CHAT = conversation("a?", "b.", "c?", "d.")
-
-
-def head_without(*names: str) -> torch.Tensor:
-    """A head in which the rows of these tokens are nearly those of the unused last ones."""
-    head = 5 + torch.randn(420, 32, generator=torch.Generator().manual_seed(0))
-    rows = [*map(chat_tokenizer().token_to_id, names), *range(412, 420)]
-    head[rows] = head[419] + 0.01 * head[rows]
-    return head.bfloat16()
 
 
 @pytest.mark.parametrize(

@@ -3,6 +3,7 @@
 transformers is imported inside the functions. At the top it would slow down every process that only collects tests.
 """
 
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,7 @@ from model.formats.merged_weights import merged_weights
 from model.formats.pretrained_tensors import PretrainedTensors
 from model.formats.weights import decode_tensors
 from protocol.run.manifest import ModelSpec
+from tests.model.architectures.wrapped.families import load, publish
 from tests.model.shapes import TEXTS, small_model
 
 VOCABULARY = 400
@@ -111,3 +113,27 @@ def exported(folder: Path, config: ModelSpec, *, scale: float = 1.0) -> Transfor
             parameter.mul_(scale)
     export_built(folder, model)
     return model
+
+
+def publish_in_4_bits(folder: Path, family: str, *, skipped: list[str]) -> Any:
+    """Write `folder`/model; returns it as transformers loads it."""
+    import transformers
+
+    plain = publish(folder / "plain", family)
+    settings = transformers.BitsAndBytesConfig(
+        load_in_4bit=True,
+        bnb_4bit_quant_type="nf4",
+        bnb_4bit_use_double_quant=True,
+        llm_int8_skip_modules=["lm_head", *skipped],
+    )
+    read = type(load(plain)).from_pretrained
+    read(plain, quantization_config=settings, device_map="cpu").save_pretrained(folder / "model")
+    for path in plain.glob("tokenizer*"):
+        shutil.copy(path, folder / "model")
+    return in_fp32(read(folder / "model", device_map="cpu"))
+
+
+def in_fp32(theirs: Any) -> Any:
+    for module in theirs.modules():
+        module.support_avx512bf16_for_cpu = False  # that kernel rounds to bf16
+    return theirs

@@ -6,7 +6,6 @@ import random
 from collections.abc import Callable
 from multiprocessing.connection import Connection
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -15,7 +14,7 @@ import torch
 from model.formats.checkpoint import LoadedCheckpoint, load_newest, save_checkpoint
 from protocol.errors import CheckpointError
 from tests.net.process import FORKS
-from tests.protocol.full_disk import largest_file
+from tests.protocol.full_disk import largest_file, set_free_bytes
 from tests.protocol.samples import flip_bit
 
 _SHAPES = {"small": (100,), "large": (400_000,)}
@@ -70,7 +69,7 @@ def test_saving_goes_on_if_the_disk_has_room_for_only_two_checkpoints(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     save(tmp_path, 1, 2)
-    monkeypatch.setattr("shutil.disk_usage", lambda folder: SimpleNamespace(free=10))
+    set_free_bytes(monkeypatch, 10)
     save(tmp_path, 3, 4)
     assert generations(tmp_path) == [3, 4]
     with pytest.raises(CheckpointError, match="No space left"):

@@ -1,10 +1,8 @@
 """A 4-bit base is the one that transformers and bitsandbytes load, whether it was published so or `init` has quantized it."""
 
 import json
-import shutil
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 import torch
@@ -24,6 +22,7 @@ from model.training.memory_optimizations import MemoryOptimizations
 from protocol.errors import DataError, UserError
 from tests.llm_node.results.exports import started
 from tests.model.architectures.wrapped.families import change_config, load, publish, trials_in_this_process
+from tests.model.formats.reference_models import in_fp32, publish_in_4_bits
 
 NF4 = {"load_in_4bit": True, "bnb_4bit_quant_type": "nf4"}
 TOKENS = torch.arange(5, 25)[None]
@@ -33,30 +32,6 @@ TOKENS = torch.arange(5, 25)[None]
 def _quick_trials() -> Iterator[None]:
     with trials_in_this_process():
         yield
-
-
-def publish_in_4_bits(folder: Path, family: str, *, skipped: list[str]) -> Any:
-    """Write `folder`/model; returns it as transformers loads it."""
-    import transformers
-
-    plain = publish(folder / "plain", family)
-    settings = transformers.BitsAndBytesConfig(
-        load_in_4bit=True,
-        bnb_4bit_quant_type="nf4",
-        bnb_4bit_use_double_quant=True,
-        llm_int8_skip_modules=["lm_head", *skipped],
-    )
-    read = type(load(plain)).from_pretrained
-    read(plain, quantization_config=settings, device_map="cpu").save_pretrained(folder / "model")
-    for path in plain.glob("tokenizer*"):
-        shutil.copy(path, folder / "model")
-    return in_fp32(read(folder / "model", device_map="cpu"))
-
-
-def in_fp32(theirs: Any) -> Any:
-    for module in theirs.modules():
-        module.support_avx512bf16_for_cpu = False  # that kernel rounds to bf16
-    return theirs
 
 
 @pytest.mark.slow

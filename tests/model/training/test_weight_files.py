@@ -15,7 +15,7 @@ from protocol.blobs.store import BlobStore
 from protocol.errors import CheckpointError, UserError
 from protocol.identity import BlobId
 from protocol.run.manifest import Manifest
-from tests.node.peer.test_pretrained_models import run_from
+from tests.node.pretrained import run_from
 from tests.node.runs import Run
 from tests.protocol.samples import flip_bit
 

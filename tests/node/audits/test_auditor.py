@@ -18,8 +18,7 @@ from node.data.batches import BatchSource, open_source
 from protocol.errors import UserError
 from protocol.identity import BlobId, PeerId
 from protocol.run.records import Commitment
-from tests.bootstrap.amendments.test_data_change import amend, write_texts
-from tests.bootstrap.stories import swarm_of
+from tests.bootstrap.stories import amend, swarm_of, write_texts
 from tests.node.audits.scenes import AuditScene, audit_scene
 from tests.node.runs import FOR_CHATS, Run, tiny_run, write_conversations
 from tests.node.virtual_swarm import VirtualCompute

@@ -1,7 +1,6 @@
 """What `join` says about downloads and disk space is true, and a run that cannot fit is refused."""
 
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
@@ -14,14 +13,7 @@ from protocol.errors import UserError, first_leaf
 from tests.node.learners.learners import snapshot_of, weights_of
 from tests.node.runs import Run, changed, tiny_run
 from tests.node.virtual_swarm import VirtualSwarm
-
-
-def set_free_bytes(monkeypatch: pytest.MonkeyPatch, free_bytes: float) -> None:
-    monkeypatch.setattr("shutil.disk_usage", lambda path: SimpleNamespace(total=10**12, free=free_bytes))
-
-
-def folder_bytes(folder: Path) -> int:
-    return sum(path.stat().st_size for path in folder.rglob("*") if path.is_file())
+from tests.protocol.full_disk import folder_bytes, set_free_bytes
 
 
 def test_the_estimates_agree_with_the_files_of_a_real_peer(tmp_path: Path) -> None:

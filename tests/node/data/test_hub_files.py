@@ -36,7 +36,7 @@ from tests.llm_node.results.exports import started
 from tests.model.architectures.wrapped.families import publish, trials_in_this_process
 from tests.model.formats.fake_hub import COMMIT, NAME, FakeHub, fake_hub
 from tests.model.formats.real_models import download
-from tests.model.formats.test_pretrained_nf4 import publish_in_4_bits
+from tests.model.formats.reference_models import publish_in_4_bits
 from tests.node.runs import write_corpus
 from tests.node.virtual_swarm import neighbourhood, session_of
 from tests.protocol.samples import ORGANISER, flip_bit

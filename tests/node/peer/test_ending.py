@@ -21,8 +21,7 @@ from protocol.errors import CheckpointError, first_leaf
 from protocol.run.model_version import has_ended
 from tests.bootstrap.stories import approved_round, exported, has_weights, kept, public_ticket, story, swarm_of
 from tests.events import recording
-from tests.node.peer.outcomes import NAMES, assert_one_model
-from tests.node.peer.test_run_length import swarm_for
+from tests.node.peer.outcomes import NAMES, assert_one_model, swarm_for
 from tests.node.runs import Run, changed, in_slices
 from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import stall, virtual

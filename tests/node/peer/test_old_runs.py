@@ -1,45 +1,13 @@
 """Old runs are deleted, but not those that this home organises."""
 
-import json
 import os
 from pathlib import Path
 
 import pytest
 
-from node.events import EventLog
-from node.peer.old_runs import remove_old_runs
-from node.runtime.home import Home, blobs_of, keep_manifest
 from protocol.helpers.state_files import copy_of
-from protocol.identity import Identity, RunId
-from protocol.run.signed_manifest import SignedManifest
 from tests.events import recording
-from tests.protocol.samples import identity, manifest
-
-OWN, STRANGER = identity(1), identity(2)
-
-
-class History:
-    """A home with runs, in the order in which they were added."""
-
-    def __init__(self, root: Path) -> None:
-        self.home = Home.at(root)
-        self.folders: dict[str, Path] = {}
-
-    def add(self, *names: str, organiser: Identity = STRANGER) -> None:
-        for name in names:
-            made = manifest(organiser, name=name)
-            folder = self.folders[name] = self.home.run(made.run_id)
-            keep_manifest(folder, SignedManifest.sign(made, organiser))
-            os.utime(folder / "manifest.bin", (0, len(self.folders)))
-            (folder / "pins.json").write_text(json.dumps({"deletable": [blobs_of(folder).put(bytes(50_000))]}))
-            (folder / "checkpoints").mkdir()
-
-    def clean(self, current: str, events: EventLog | None = None) -> set[str]:
-        """Remove the old runs, and return the names of the others."""
-        remove_old_runs(
-            self.home, current=RunId(self.folders[current].name), own=OWN.peer_id, events=events or EventLog()
-        )
-        return {name for name, folder in self.folders.items() if folder.exists()}
+from tests.node.homes import OWN, History
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from protocol.run.invitation_link import InvitationLink
 from protocol.run.manifest_transfer import MANIFEST_PROTOCOL
 from protocol.run.run_facts import RunFacts
 from protocol.wire.messages import pack
-from tests.node.peer.test_find_run import joining, link_to
+from tests.node.peer.scenes import joining, link_to
 from tests.node.runs import Run, tiny_run
 from tests.node.virtual_swarm import VirtualSwarm, neighbourhood
 from tests.protocol.other_versions import (

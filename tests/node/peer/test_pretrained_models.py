@@ -18,7 +18,6 @@ from llm_node.results.trained_model import Sampling, load_trained
 from model.architectures.layers.precision import Precision
 from model.data.batches import heldout_batches
 from model.data.shards import decode_tokens
-from model.data.tokenizer import train_tokenizer
 from model.formats.checkpoint import save_checkpoint
 from model.formats.huggingface import read_chat_template
 from model.training.memory_estimate import MEMORY_MARGIN, MemoryEstimate
@@ -30,60 +29,14 @@ from protocol.identity import BlobId
 from protocol.run.kinds import manifest_from_toml
 from protocol.run.manifest import Manifest
 from protocol.run.records import SnapshotRef
-from protocol.run.signed_manifest import SignedManifest
 from tests.net.swarm import RealSwarm
 from tests.node.learners.learners import device_learner, snapshot_of, stage_learner
 from tests.node.pipeline.stage_backups import approve
-from tests.node.runs import TINY, Run, write_corpus
+from tests.node.pretrained import END, SETTINGS, published, run_from
 from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import ORGANISER
 
 pytestmark = pytest.mark.slow
-
-END = "<|end|>"
-SETTINGS = {name: value for name, value in TINY.items() if not name.startswith("model.")}
-
-
-def published(folder: Path) -> Path:
-    """The folder of a small random model of the family Qwen 3, whose tokenizer ends texts with its own token."""
-    import transformers  # slow
-
-    torch.manual_seed(0)
-    texts = [path.read_text() for path in sorted(write_corpus(folder / "corpus").iterdir())]
-    data = train_tokenizer(texts, 300).decode().replace("<|endoftext|>", END)
-    (folder / "tokenizer.json").write_text(data)
-    tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_file=str(folder / "tokenizer.json"), eos_token=END)
-    config = transformers.Qwen3Config(
-        vocab_size=320,  # larger than the tokenizer's
-        hidden_size=32,
-        intermediate_size=64,
-        num_hidden_layers=4,
-        num_attention_heads=4,
-        num_key_value_heads=2,
-        head_dim=16,
-        max_position_embeddings=64,
-        tie_word_embeddings=True,
-    )
-    model: Any = transformers.AutoModelForCausalLM.from_config(config)
-    model.save_pretrained(folder / "model")
-    tokenizer.chat_template = "{{ messages }}"
-    tokenizer.save_pretrained(folder / "model")
-    return folder / "model"
-
-
-def run_from(folder: Path, **changes: Any) -> Run:
-    """A run that continues from `published`. `changes` are fields of the request or, with `__`, settings."""
-    settings = {name.replace("__", "."): changes.pop(name) for name in list(changes) if "__" in name}
-    request: dict[str, Any] = {
-        "name": "published",
-        "organiser": ORGANISER.peer_id,
-        "model": str(published(folder)),
-        "data": [str(folder / "corpus")],
-        "heldout_tokens": 256,
-        "overrides": SETTINGS | settings,
-    }
-    store = BlobStore(folder / "blobs")
-    return SignedManifest.sign(make_run(RunRequest(**request | changes), store), ORGANISER), store
 
 
 def heldout_loss(model: Any, manifest: Manifest, store: BlobStore) -> float:

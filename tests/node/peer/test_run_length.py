@@ -3,7 +3,6 @@
 import asyncio
 import math
 from pathlib import Path
-from typing import Any
 from unittest.mock import AsyncMock, patch
 
 import pytest
@@ -17,6 +16,7 @@ from protocol.run.ledger import Ledger
 from protocol.run.records import LedgerState
 from tests.bootstrap.stories import ROUND_S, approved_round, kept, public_ticket, story, swarm_of
 from tests.node.learners.learners import learner_of
+from tests.node.peer.outcomes import STEP_TOKENS, common_end, ledger_of, steps_of, swarm_for
 from tests.node.runs import Run, tiny_run
 from tests.node.virtual_swarm import Room, VirtualSwarm
 from tests.protocol.samples import virtual
@@ -24,30 +24,9 @@ from tests.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
-STEP_TOKENS = 64
-
-
-def swarm_for(run: Run, folder: Path, *, num_steps: int, **settings: Any) -> VirtualSwarm:
-    return swarm_of(run, folder, sync__total_tokens=num_steps * STEP_TOKENS, **settings)
-
-
-def ledger_of(swarm: VirtualSwarm, name: str) -> Ledger:
-    return swarm.peers[name].session.run.facts.ledger
-
 
 async def until_used(swarm: VirtualSwarm, name: str, fraction: float) -> None:
     await eventually(lambda: name in swarm.peers and ledger_of(swarm, name).used_fraction >= fraction)
-
-
-def common_end(swarm: VirtualSwarm, *names: str) -> int:
-    """The round in which all these peers have finished the run."""
-    assert all(swarm.summaries[name].finished for name in names)
-    (last_round,) = {swarm.peers[name].shown.progress.round for name in names}
-    return last_round
-
-
-def steps_of(swarm: VirtualSwarm, *names: str) -> int:
-    return sum(len(swarm.events(name, "step")) for name in names)
 
 
 @virtual

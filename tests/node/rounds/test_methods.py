@@ -9,7 +9,7 @@ import torch
 
 from averaging.rule import outer_optimizers
 from protocol.run import sync_methods
-from tests.net.process import ROOT
+from tests import ROOT
 from tests.node.runs import Run, changed
 from tests.node.virtual_swarm import VirtualSwarm
 

@@ -9,7 +9,7 @@ from node.data.batches import ShardSource
 from node.rounds.loop import RoundLoop
 from protocol.simulated.links import LinkSpec
 from tests.bootstrap.stories import ROUND_S, key_of, public_ticket, story, swarm_of
-from tests.node.peer.test_run_length import steps_of, swarm_for
+from tests.node.peer.outcomes import steps_of, swarm_for
 from tests.node.runs import Run, changed
 from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import virtual

@@ -36,11 +36,6 @@ def sha(data: bytes) -> bytes:
     return hashlib.sha256(data).digest()
 
 
-@pytest.fixture
-def store(tmp_path: Path) -> BlobStore:
-    return BlobStore(tmp_path / "blobs")
-
-
 def test_a_blob_id_is_the_documented_tree_hash() -> None:
     parts = [some_bytes(LEAF_BYTES, 1), some_bytes(LEAF_BYTES, 2), some_bytes(7, 3)]
     a, b, c = (sha(b"\0" + part) for part in parts)

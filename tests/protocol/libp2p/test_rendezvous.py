@@ -24,8 +24,9 @@ from protocol.run.gate import Gate
 from protocol.run.membership import Membership
 from protocol.run.run_facts import RunFacts
 from protocol.wire.transport import Stream
-from tests.protocol.nodes import answers, echo, transport_in
+from tests.protocol.nodes import answers, transport_in
 from tests.protocol.samples import ORGANISER, identity, manifest, ticket, virtual
+from tests.protocol.simulated.peers import echo
 from tests.waiting import eventually
 
 MANIFEST = manifest(ORGANISER)

@@ -2,12 +2,9 @@
 
 import asyncio
 import math
-import os
-import resource
 import subprocess
 import sys
 from collections.abc import Awaitable, Callable
-from pathlib import Path
 from typing import Annotated, Literal, TypeVar
 
 import msgpack
@@ -17,20 +14,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 from pydantic import Field
 
-from protocol.blobs.store import MAX_BLOB_BYTES, LeafList
-from protocol.blobs.transfer import BlobReply, BlobRequest
-from protocol.discovery.directory import validate_entry
-from protocol.errors import DeadlineError, LlmNodeError, ProtocolError, StreamClosedError
-from protocol.identity import RunId
-from protocol.run.records import unpack_record
-from protocol.run.signed_manifest import SignedManifest
+from protocol.errors import DeadlineError, ProtocolError, StreamClosedError
 from protocol.simulated.links import LinkSpec
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.simulated.virtual_time import run_virtual
 from protocol.wire import messages as wire
-from protocol.wire.messages import Message, Value, decode_message, pack, unpack
+from protocol.wire.messages import Message, Value, pack, unpack
 from protocol.wire.transport import Stream
-from tests.protocol.samples import RUN, ByteStream, bomb, damaged, fuzz, identity, stall
+from tests import ROOT
+from tests.protocol.samples import ByteStream, damaged, fuzz, identity, stall
 
 T = TypeVar("T")
 A, B = identity(1).peer_id, identity(2).peer_id
@@ -162,57 +154,10 @@ def test_a_damaged_message_is_read_as_a_valid_one_or_raises_a_protocol_error(dat
 
 # ---- short messages that claim huge contents, for every decoder ----
 
-ROOT = Path(__file__).parents[3]
-BLOB = LeafList.of_leaves([b"x" * 100]).blob
-
-MSGPACK_BOMBS = [
-    b"\xc6" + b"\xff" * 4,  # binary of 4 GiB
-    b"\xdb" + b"\xff" * 4,  # text of 4 GiB
-    b"\xdd" + b"\xff" * 4,  # list of 4 G entries
-    b"\xdf" + b"\xff" * 4,  # map of 4 G entries
-    b"\xc9" + b"\xff" * 4 + b"\x40",  # extension of 4 GiB
-    b"\x82\xa4blob\xdd" + b"\xff" * 4 + b"\xa4leaf\xc0",
-    b"\xdc\xff\xff" * 12,  # lists of 64 k in lists
-    bomb(300),
-    b"\x91" * 20_000,
-    b"\xdd\xff\xff\xff\xff" * 1000,  # many lists and extensions that claim 4 GiB
-    b"\xc9\xff\xff\xff\xff\x40" * 1000,
-    pack([[{}] * 1000] * 20),  # valid, with many empty maps
-]
-JSON_BOMBS = [
-    b"[" * 60_000,
-    b'{"a":' * 12_000,
-    b'{"model":' + b"[" * 60_000,
-    b'{"format":' + b"9" * 60_000 + b"}",
-    b'{"format":1e999999999}',
-    bytes(range(256)) * 100,
-    b"",
-]
-DECODERS: list[Callable[[bytes], object]] = [
-    lambda data: decode_message(data, BlobRequest),
-    lambda data: decode_message(data, BlobReply),
-    lambda data: unpack_record(bytes(64) + data, run=RunId(RUN)),
-    lambda data: SignedManifest.unpack(bytes(64) + data),
-    lambda data: LeafList.checked(BLOB, size_bytes=MAX_BLOB_BYTES, hashes=data),
-    lambda data: LeafList.checked(BLOB, size_bytes=2**63, hashes=data),
-]
-
-
-def decode_bombs() -> None:
-    """Give every bomb to every decoder, in a process that can allocate only 16 MiB more."""
-    used_bytes = int(Path("/proc/self/statm").read_text().split()[0]) * os.sysconf("SC_PAGE_SIZE")
-    resource.setrlimit(resource.RLIMIT_AS, (used_bytes + (16 << 20), resource.RLIM_INFINITY))
-    for data in MSGPACK_BOMBS + JSON_BOMBS:
-        for decoder in DECODERS:
-            with pytest.raises(LlmNodeError) as error:
-                decoder(data)
-            assert str(error.value).isprintable()
-        assert not validate_entry(f"{RUN}/peers/0/0", identity(1).peer_id, bytes(64) + data, 1e9)
-
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux can limit the memory of the test's process")
 def test_every_decoder_refuses_every_bomb_without_allocating_much_memory() -> None:
-    script = "from tests.protocol.wire.test_messages import decode_bombs; decode_bombs()"
+    script = "from tests.protocol.wire.bombs import decode_bombs; decode_bombs()"
     done = subprocess.run([sys.executable, "-c", script], cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
 

@@ -8,9 +8,9 @@ import pytest
 from protocol.errors import DeadlineError, PeerUnreachableError, ProtocolError, StreamClosedError, TransportError
 from protocol.identity import PeerId
 from protocol.wire.transport import MAX_STREAMS_PER_PEER, MAX_VALUE_BYTES, Handler, Stream, Transport
-from tests.protocol.conftest import Transports
 from tests.protocol.nodes import validate
 from tests.protocol.samples import Log, identity, offenders
+from tests.protocol.transports import Transports
 from tests.waiting import eventually
 
 ECHO = "/llm-node/framed-echo/1"

@@ -11,11 +11,11 @@ import pytest
 from llm_node.cli.commands.relay import address_lines
 from protocol.identity import Identity
 from protocol.libp2p.relay import reserve
+from tests import ROOT
 from tests.llm_node.cli.runner import done, refused
 from tests.protocol.nodes import answers, transport_in
 from tests.protocol.samples import identity
 
-ROOT = Path(__file__).parents[4]
 ID = identity(1).peer_id
 WITHOUT_MODULES = """
 import sys

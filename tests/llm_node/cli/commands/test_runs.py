@@ -11,7 +11,7 @@ from protocol.blobs.store import BlobStore
 from protocol.identity import BlobId, Identity, hold_identity
 from protocol.run.manifest import InitialStateSpec
 from tests.llm_node.cli.runner import done, refused
-from tests.node.peer.test_old_runs import History
+from tests.node.homes import History
 from tests.protocol.samples import manifest
 
 

@@ -16,7 +16,7 @@ from llm_node.results.export_folder import folder_for_run, write_folder
 from protocol.errors import UserError
 from protocol.identity import hold_identity
 from tests.llm_node.cli.runner import done, invoke, refused
-from tests.node.peer.test_pretrained_models import published
+from tests.node.pretrained import published
 
 
 @pytest.mark.parametrize(

@@ -1,17 +1,16 @@
 """The lines that `join` prints at the beginning and at the end."""
 
 import re
-from dataclasses import fields
 
 import pytest
 
 from llm_node.cli.reports.descriptions import run_lines, summary_lines
-from node.peer.summary import Summary
 from node.units import count
 from protocol.run.amendments import DataChange, DataNote, LengthChange
 from protocol.run.control import Control
 from protocol.run.round_times import PaceChange
 from protocol.run.work_units import WorkUnits
+from tests.node.peer.samples import summary
 from tests.node.runs import Run, changed
 
 
@@ -50,13 +49,6 @@ def test_a_short_run_states_the_traffic_of_the_whole_run(run: Run) -> None:
     assert re.match(r"Traffic: up to [\d.]+ MB each way in the whole run if that takes 1\d min", run_lines(tokens)[4])
     two_days = changed(run, sync__total_rounds=57_600)[0].manifest
     assert run_lines(two_days)[4] == "Traffic: up to 11.2 GB a day each way, of which 281 MB per partner"
-
-
-def summary(**changes: object) -> Summary:
-    zeros: dict[str, object] = {field.name: 0 for field in fields(Summary)}
-    values = zeros | {"stages": None, "agreed": None, "unit": "tokens", "evaluation_set": "held-out"}
-    loss = {"heldout_loss_start": None, "heldout_loss_end": None, "time_to_first_step_s": None, "finished": False}
-    return Summary(**(values | loss | changes))  # type: ignore[arg-type]
 
 
 def test_the_summary_names_what_was_contributed_and_what_can_be_done_next() -> None:

@@ -24,7 +24,8 @@ from protocol.identity import Identity
 from protocol.run.invitation_link import InvitationLink
 from protocol.run.signed_manifest import SignedManifest
 from tests.bootstrap.creation.requests import request
-from tests.llm_node.cli.reports.test_descriptions import summary
+from tests.node.peer.samples import summary
+from tests.protocol.full_disk import set_free_bytes
 
 SIGNALS = signal.SIGINT, signal.SIGTERM, signal.SIGHUP
 PUBLISH = train.LocalRun.publish
@@ -103,7 +104,7 @@ def test_a_disk_without_room_for_the_model_and_the_checkpoints_is_refused_before
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mocked_nodes: AsyncMock
 ) -> None:
     model_bytes = 4 * planned_run("1m").num_parameters
-    monkeypatch.setattr("shutil.disk_usage", lambda _: Mock(total=10**12, free=2 * model_bytes))
+    set_free_bytes(monkeypatch, 2 * model_bytes)
     with pytest.raises(UserError, match=r"free some space.*--output"):
         train_in(tmp_path)
     assert not mocked_nodes.called

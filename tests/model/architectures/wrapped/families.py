@@ -11,11 +11,15 @@ from typing import Any
 from unittest import mock
 
 import torch
+from torch import Tensor
 
 from bootstrap.creation.new_run import RunRequest, make_run
 from model.architectures.wrapped.trial import installed_version, run_trial
 from model.architectures.wrapped.trial_worker import reply_to
+from model.architectures.wrapped.wrapped_model import WrappedModel
 from model.data.tokenizer import END_OF_TEXT, train_tokenizer
+from model.training.initial_model import initial_model
+from model.training.recipe import Recipe
 from protocol.blobs.store import BlobStore
 from protocol.errors import DataError
 from protocol.run.manifest import TransformersSpec
@@ -167,3 +171,25 @@ def run_of(folder: Path, family: str, **changes: Any) -> Run:
     }
     store = BlobStore(folder / "blobs")
     return SignedManifest.sign(make_run(RunRequest(**request | changes), store), ORGANISER), store
+
+
+def settings_of(family: str, **changes: Any) -> str:
+    return json.dumps(json.loads(config_of(family).to_json_string(use_diff=False)) | changes)
+
+
+def spec_of(settings: str, **changes: Any) -> TransformersSpec:
+    fields = {"version": installed_version(), "settings": settings}
+    return TransformersSpec.model_validate(fields | run_trial(settings_of("phi3")).shape | changes)
+
+
+TOKENS = torch.randint(3, 300, (2, 25), generator=torch.Generator().manual_seed(0))
+
+
+def model_of(run: Run, **recipe: Any) -> WrappedModel:
+    model = initial_model(run[0].manifest, None, run[1], recipe=Recipe(**recipe))
+    assert isinstance(model, WrappedModel)
+    return model
+
+
+def their_loss(theirs: Any, tokens: Tensor) -> Tensor:
+    return torch.nn.functional.cross_entropy(theirs(tokens[:, :-1]).logits.flatten(0, 1), tokens[:, 1:].flatten())

@@ -23,9 +23,16 @@ from model.training.initial_model import initial_model
 from model.training.weight_files import other_parts
 from protocol.errors import CheckpointError, DataError, UserError
 from protocol.identity import BlobId
-from tests.model.architectures.wrapped.families import change_config, load, publish, run_of
-from tests.model.architectures.wrapped.test_trial import spec_of
-from tests.model.architectures.wrapped.test_wrapped_model import TOKENS, model_of, their_loss
+from tests.model.architectures.wrapped.families import (
+    TOKENS,
+    change_config,
+    load,
+    model_of,
+    publish,
+    run_of,
+    spec_of,
+    their_loss,
+)
 from tests.node.runs import Run
 
 pytestmark = pytest.mark.slow

@@ -13,23 +13,12 @@ from model.architectures.wrapped.trial import (
     VERSION_LIMIT,
     check_spec,
     check_supported,
-    installed_version,
     newer_version_remedy,
     run_trial,
 )
 from model.architectures.wrapped.wrapped_model import WrappedModel
 from protocol.errors import DataError
-from protocol.run.manifest import TransformersSpec
-from tests.model.architectures.wrapped.families import RWKV, config_of
-
-
-def settings_of(family: str, **changes: Any) -> str:
-    return json.dumps(json.loads(config_of(family).to_json_string(use_diff=False)) | changes)
-
-
-def spec_of(settings: str, **changes: Any) -> TransformersSpec:
-    fields = {"version": installed_version(), "settings": settings}
-    return TransformersSpec.model_validate(fields | run_trial(settings_of("phi3")).shape | changes)
+from tests.model.architectures.wrapped.families import RWKV, settings_of, spec_of
 
 
 @pytest.mark.slow

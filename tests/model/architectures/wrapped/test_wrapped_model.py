@@ -17,24 +17,23 @@ from model.architectures.wrapped.wrapped_model import WrappedModel
 from model.data.packing import pack
 from model.data.shards import boundary
 from model.generate import generate
-from model.training.initial_model import initial_model
 from model.training.memory_estimate import MemoryEstimate
 from model.training.memory_optimizations import MemoryOptimizations
 from model.training.mixed_precision import MixedPrecision
 from model.training.optimizer import parameter_groups
-from model.training.recipe import Recipe
-from tests.model.architectures.wrapped.families import FAMILIES, load, publish, run_of, trials_in_this_process
+from tests.model.architectures.wrapped.families import (
+    FAMILIES,
+    TOKENS,
+    load,
+    model_of,
+    publish,
+    run_of,
+    their_loss,
+    trials_in_this_process,
+)
 from tests.node.runs import Run
 
 pytestmark = pytest.mark.slow
-
-TOKENS = torch.randint(3, 300, (2, 25), generator=torch.Generator().manual_seed(0))
-
-
-def model_of(run: Run, **recipe: Any) -> WrappedModel:
-    model = initial_model(run[0].manifest, None, run[1], recipe=Recipe(**recipe))
-    assert isinstance(model, WrappedModel)
-    return model
 
 
 @pytest.fixture(scope="module", params=FAMILIES)
@@ -43,10 +42,6 @@ def pair(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
     folder = tmp_path_factory.mktemp(request.param)
     with trials_in_this_process():
         return run_of(folder, request.param), load(folder / "model")
-
-
-def their_loss(theirs: Any, tokens: Tensor) -> Tensor:
-    return torch.nn.functional.cross_entropy(theirs(tokens[:, :-1]).logits.flatten(0, 1), tokens[:, 1:].flatten())
 
 
 def gradient(model: WrappedModel) -> Tensor:

@@ -37,3 +37,22 @@ def turns(conversation: Conversation) -> list[str]:
         f"{'*' * (index in conversation.answers)}{message['role']}: {message['content']}"
         for index, message in enumerate(conversation.messages)
     ]
+
+
+def pdf(*pages: str, trailer: str = "") -> bytes:
+    """Each page is given by its lines. An empty page is like a scan."""
+    kids = " ".join(f"{3 + 2 * number} 0 R" for number in range(len(pages)))
+    objects = ["<</Type/Catalog/Pages 2 0 R>>", f"<</Type/Pages/Kids[{kids}]/Count {len(pages)}>>"]
+    font = "<</Font<</F<</Type/Font/Subtype/Type1/BaseFont/Helvetica/Encoding/WinAnsiEncoding>>>>>>"
+    for page in pages:
+        stream = "BT /F 12 Tf 14 TL 50 700 Td " + "".join(f"({line}) Tj T* " for line in page.splitlines()) + "ET"
+        objects.append(
+            f"<</Type/Page/Parent 2 0 R/MediaBox[0 0 600 800]/Resources{font}/Contents {len(objects) + 2} 0 R>>"
+        )
+        objects.append(f"<</Length {len(stream)}>>stream\n{stream}\nendstream")
+    return pdf_of(objects, trailer)
+
+
+def pdf_of(objects: list[str], trailer: str = "") -> bytes:
+    body = "".join(f"{number} 0 obj\n{each}\nendobj\n" for number, each in enumerate(objects, 1))
+    return f"%PDF-1.3\n{body}trailer<</Root 1 0 R{trailer}>>\n%%EOF".encode("cp1252")

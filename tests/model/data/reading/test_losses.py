@@ -9,8 +9,7 @@ from model.data.reading.report import ReadReport
 from model.data.reading.sources import Source, read_source
 from tests.bootstrap.creation.prepared import SHAPE, pairs, prepare, write_records
 from tests.llm_node.cli.runner import done
-from tests.model.data.reading.files import jsonl, written
-from tests.model.data.reading.test_office import pdf
+from tests.model.data.reading.files import jsonl, pdf, written
 
 pytestmark = pytest.mark.slow
 

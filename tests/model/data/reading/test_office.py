@@ -15,30 +15,11 @@ from model.data.reading import office, office_worker
 from model.data.reading.options import ReadOptions
 from model.data.reading.sources import Source, read_source
 from protocol.errors import DataError
-from tests.model.data.reading.files import read, turns, written
+from tests.model.data.reading.files import pdf, pdf_of, read, turns, written
 
 pytestmark = pytest.mark.slow
 
 LOCK = f"/Encrypt<</Filter/Standard/V 1/R 2/P -4/O<{'1' * 64}>/U<{'2' * 64}>>>/ID[<00><00>]"
-
-
-def pdf(*pages: str, trailer: str = "") -> bytes:
-    """Each page is given by its lines. An empty page is like a scan."""
-    kids = " ".join(f"{3 + 2 * number} 0 R" for number in range(len(pages)))
-    objects = ["<</Type/Catalog/Pages 2 0 R>>", f"<</Type/Pages/Kids[{kids}]/Count {len(pages)}>>"]
-    font = "<</Font<</F<</Type/Font/Subtype/Type1/BaseFont/Helvetica/Encoding/WinAnsiEncoding>>>>>>"
-    for page in pages:
-        stream = "BT /F 12 Tf 14 TL 50 700 Td " + "".join(f"({line}) Tj T* " for line in page.splitlines()) + "ET"
-        objects.append(
-            f"<</Type/Page/Parent 2 0 R/MediaBox[0 0 600 800]/Resources{font}/Contents {len(objects) + 2} 0 R>>"
-        )
-        objects.append(f"<</Length {len(stream)}>>stream\n{stream}\nendstream")
-    return pdf_of(objects, trailer)
-
-
-def pdf_of(objects: list[str], trailer: str = "") -> bytes:
-    body = "".join(f"{number} 0 obj\n{each}\nendobj\n" for number, each in enumerate(objects, 1))
-    return f"%PDF-1.3\n{body}trailer<</Root 1 0 R{trailer}>>\n%%EOF".encode("cp1252")
 
 
 def docx(body: str) -> bytes:

@@ -18,7 +18,7 @@ from node.learners.cluster.sharded_model import ShardedModel
 from tests.model.architectures.wrapped.families import FAMILIES, publish, run_of, trials_in_this_process
 from tests.node.learners.cluster.clusters import assert_same_state, cluster_of, learner_on, other_ranks, train
 from tests.node.learners.learners import batches_of, step, weights_of
-from tests.node.peer.test_pretrained_models import run_from
+from tests.node.pretrained import run_from
 from tests.node.runs import Run, in_slices, tiny_run, write_conversations
 from tests.protocol.samples import identity
 
