@@ -8,16 +8,14 @@ import contextlib
 import math
 
 from node.swarm.swarm_node import SwarmNode
+from protocol.deadlines import CONNECT_S, RETRY_LATER_S
 from protocol.errors import LlmNodeError
 from protocol.libp2p.addresses import PUBLIC_RELAYS, is_relayed, split_address
 from protocol.run.relay_users import send_revocations
 from protocol.wire.transport import Way
 
 REMEDIES = "Remedies, easiest first:"
-RESERVATION_WAIT_S = 15.0
 _POLL_S = 0.2
-_REPEAT_S = 60.0
-"""Unchanged revocations are sent again after this time, because the server may have lost them."""
 _WORKS: dict[Way, str] = {
     "local": "No other machine can join, because --listen has only loopback addresses.",
     "direct": "Friends can reach this machine directly, at {host} port {port}. If a firewall blocks that port, "
@@ -101,7 +99,7 @@ class RelayContact:
             return
         await self._node.beat()
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(RESERVATION_WAIT_S):
+            async with asyncio.timeout(CONNECT_S):
                 while not await self._has_reservation():  # noqa: ASYNC110
                     await asyncio.sleep(_POLL_S)
         await self._poll()
@@ -132,7 +130,8 @@ class RelayContact:
     async def _send_revocations(self) -> None:
         node, control = self._node, self._node.facts.control
         now_s = asyncio.get_running_loop().time()
-        if control.revoked == self._sent and now_s < self._sent_at_s + _REPEAT_S:
+        # Unchanged revocations are also sent again, because the server may have lost them.
+        if control.revoked == self._sent and now_s < self._sent_at_s + RETRY_LATER_S:
             return
         reply = await send_revocations(node.transport, split_address(control.relay[0])[1], control.revoked)
         self._sent = control.revoked

@@ -17,13 +17,12 @@ from bootstrap.controls import can_end_without_peers
 from node.data.work_unit_choice import earliest_end_round
 from node.swarm.control_file import ControlFile
 from node.swarm.swarm_node import SwarmNode
+from protocol.deadlines import OVERDUE_S
 from protocol.identity import PeerId
 from protocol.run.control import Control
 from protocol.run.model_version import ended_with_approved
 from protocol.run.run_time import confirms, recent_starts
 
-PAUSE_AFTER_S = 10.0
-"""The run counts as paused if no trainer has been listed for this long."""
 MEMORY_POLLS = 15
 """The start time of a trainer that has fallen silent still counts for this many heartbeats. This machine may have slept,
 and the trainer may have gone on."""
@@ -55,7 +54,7 @@ class Timekeeper:
             # The pause begins at once, because a script that hosts this node stops it right after handing over
             # (node/peer/stopped_script.py).
             is_paused = all(r.is_done for r in trainers) and any(r.result and r.is_trusted for r in trainers)
-        elif now_s >= self._trained_at_s + PAUSE_AFTER_S:
+        elif now_s >= self._trained_at_s + OVERDUE_S:
             is_paused = True
         self._propose_end()
         last_round = self._node.facts.ledger.last_round
@@ -72,7 +71,7 @@ class Timekeeper:
             self._trusted_at_s = now_s
             return False
         is_finishing = control.last_round and can_end_without_peers(manifest, control)
-        return bool(is_finishing) and now_s >= self._trusted_at_s + PAUSE_AFTER_S
+        return bool(is_finishing) and now_s >= self._trusted_at_s + OVERDUE_S
 
     def _propose_end(self) -> None:
         node, directory = self._node, self._node.directory

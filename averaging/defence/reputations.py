@@ -20,13 +20,12 @@ from dataclasses import dataclass
 from pydantic import TypeAdapter
 
 from averaging.config import DEFAULT_CONFIG, ReputationConfig
+from protocol.deadlines import NOTICE_S
 from protocol.identity import Identity, PeerId
 from protocol.run.membership import Membership
 from protocol.run.records import MAX_SECONDS, MAX_VERDICTS, AuditVerdict, PeerRecord, Standing, VerdictKind
 
 MAX_REMEMBERED = 4096
-_NEWS_S = 15.0
-"""A new verdict is in every record for this long. Each record also has some of the older ones."""
 _LATE_RENEWAL_FACTOR = 2.0
 """A peer is still shown as verified this long after its verdict has expired."""
 
@@ -223,7 +222,8 @@ class Reputations:
         """Some of our own valid verdicts, for the next record."""
         valid = [each.own for each in self._table.values() if each.own is not None and self._if_valid(each.own)]
         valid.sort(key=lambda verdict: -verdict.made_at_s)
-        news = [each for each in valid[: MAX_VERDICTS - 1] if self._unix_time() < each.made_at_s + _NEWS_S]
+        # A new verdict is in every record at first. Each record also has some of the older ones.
+        news = [each for each in valid[: MAX_VERDICTS - 1] if self._unix_time() < each.made_at_s + NOTICE_S]
         older = valid[len(news) :]
         first = self._num_published % max(len(older), 1)
         chosen = [*older[first:], *older[:first]][: MAX_VERDICTS - len(news)]

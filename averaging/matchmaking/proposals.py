@@ -15,6 +15,7 @@ from averaging.exchange import (
     RejectReason,
     Terms,
 )
+from protocol.deadlines import REPLY_S
 from protocol.errors import DeadlineError, LlmNodeError, ProtocolError, StreamClosedError, TransportError
 from protocol.identity import Identity, PeerId
 from protocol.wire.messages import read_message, write_message
@@ -22,8 +23,6 @@ from protocol.wire.transport import Stream, log_violation
 
 MAX_HELD = 64
 """Once this many proposals are held, only candidates can add more. Each peer can have one."""
-_MESSAGE_TIMEOUT_S = 10.0
-"""Time limit for receiving a proposal on a new stream, and for sending a rejection."""
 
 
 class Proposal:
@@ -157,12 +156,12 @@ class Proposals:
                 proposal.set_offer(StreamClosedError("the transport has shut down"))
             if answer is not None:
                 with suppress(TransportError, TimeoutError):
-                    async with asyncio.timeout(_MESSAGE_TIMEOUT_S):
+                    async with asyncio.timeout(REPLY_S):
                         await write_message(stream, answer)
 
     async def _read_proposal(self, stream: Stream) -> Proposal:
         try:
-            async with asyncio.timeout(_MESSAGE_TIMEOUT_S):
+            async with asyncio.timeout(REPLY_S):
                 message = await read_message(stream, Propose)
         except TimeoutError:
             raise DeadlineError("no proposal arrived on a new stream") from None

@@ -20,13 +20,11 @@ from averaging.exchange import (
 )
 from averaging.matchmaking.pairing import Accept, Action, CallPeer, Matcher, Reject, StayAlone, Withdraw
 from averaging.matchmaking.proposals import Proposal
+from protocol.deadlines import REPLY_S
 from protocol.errors import LlmNodeError
 from protocol.identity import Identity, PeerId
 from protocol.wire.messages import read_message, write_message
 from protocol.wire.transport import Stream, Transport, log_violation
-
-OFFER_TIMEOUT_S = 10.0
-"""Time from the acceptance of a proposal until both Offers have arrived."""
 
 
 class Patience:
@@ -259,7 +257,7 @@ class PartnerSearch:
         stream = pairing.stream
         exchange = pairing.exchange
         try:
-            async with asyncio.timeout(OFFER_TIMEOUT_S):
+            async with asyncio.timeout(REPLY_S):
                 if pairing.proposal is not None:
                     await write_message(stream, exchange.accept(self.contribution))
                 payload, digest = await self._payload_for(exchange.partner_distance)

@@ -15,17 +15,14 @@ from bootstrap.amendments.length_change import (
 )
 from bootstrap.creation.run_length import RunLength
 from node.checkpoints.approved import KeptCheckpoint
-from node.swarm.swarm_node import HEARTBEAT_S
 from protocol.blobs.store import BlobStore
+from protocol.deadlines import NOTICE_S
 from protocol.errors import UserError
 from protocol.run.amendments import RateChange, with_rate_change
 from protocol.run.control import Control
 from protocol.run.manifest import Manifest
 from protocol.run.model_version import has_ended, total_rounds
 from protocol.run.round_times import PaceChange, RoundTimes, with_change
-
-NOTICE_S = 5 * HEARTBEAT_S
-"""An amendment is signed at least this long before it holds, so that all peers that are online get it in time."""
 
 _Change = TypeVar("_Change", RateChange, PaceChange)
 

@@ -35,7 +35,8 @@ from node.checkpoints.available_snapshots import evaluation_patience_s, final_pa
 from node.peer.little_change import MEMORIZE_REMEDY, may_need_memorizing
 from node.runtime.compute import Compute
 from node.swarm.control_file import ControlFile
-from node.swarm.swarm_node import HEARTBEAT_S, SwarmNode
+from node.swarm.swarm_node import SwarmNode
+from protocol.deadlines import HEARTBEAT_S
 from protocol.errors import CheckpointError, LlmNodeError, UserError
 from protocol.identity import BlobId, PeerId
 from protocol.run.control import Approved

@@ -26,18 +26,15 @@ from node.data.run_files import fetch_run_file
 from node.swarm.control_file import ControlFile
 from node.swarm.swarm_node import SwarmNode
 from protocol.blobs.store import MAX_BLOB_BYTES, BlobStore
-from protocol.blobs.transfer import PATIENCE_S, fetch_blob
+from protocol.blobs.transfer import fetch_blob
+from protocol.deadlines import PATIENCE_S, RETRY_RARELY_S
 from protocol.errors import LlmNodeError, TransportError, UserError
 from protocol.identity import BlobId
 
 logger = logging.getLogger(__name__)
 
-RETRY_S = 600.0
-"""Time between two searches for missing shards."""
 NUM_DOWNLOADS = 3
 """A donor serves four streams per peer. One is left for checkpoints."""
-PUBLISH_EVERY_S = 600.0
-"""During a long search, the shards that have not arrived yet count as lost."""
 PAUSE_PER_SEARCH = 10.0
 """After a search that left shards missing, this node waits this many times as long as the search took."""
 INIT_AGAIN = (
@@ -97,7 +94,7 @@ class BlobRepair:
         blobs = await asyncio.to_thread(data_blobs, self._manifest, control, self._store)
         self._node.pins.keep_forever(blobs)  # even a lost shard that returns because a peer names it as a snapshot
         await self._rescue.search(set[str](blobs).difference(self._small))
-        await asyncio.sleep(RETRY_S)
+        await asyncio.sleep(RETRY_RARELY_S)
 
     async def replace_checkpoints(self) -> None:
         """Mark the checkpoints with a damaged part, and let the control record name the newest intact one."""
@@ -174,7 +171,8 @@ class ShardRescue:
             queue = iter(missing)
             async with asyncio.TaskGroup() as tasks:
                 downloads = [tasks.create_task(self._download(queue)) for _ in range(NUM_DOWNLOADS)]
-                while (await asyncio.wait(downloads, timeout=PUBLISH_EVERY_S))[1]:
+                # During a long search, the shards that have not arrived yet count as lost.
+                while (await asyncio.wait(downloads, timeout=RETRY_RARELY_S))[1]:
                     await self._publish(shards)
             self._has_searched = True
         if await self._publish(shards):

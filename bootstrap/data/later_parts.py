@@ -19,13 +19,12 @@ from bootstrap.creation.run_data import RunData
 from bootstrap.creation.run_length import RunLength
 from node.data.data_blobs import current_plan
 from node.swarm.swarm_node import SwarmNode
+from protocol.deadlines import RETRY_RARELY_S
 from protocol.errors import UserError
 from protocol.run.control import Control
 from protocol.run.data_plan import DataPart, DataPlan
 
 logger = logging.getLogger(__name__)
-
-RETRY_S = 300.0
 
 
 class LaterParts:
@@ -61,7 +60,7 @@ class LaterParts:
             raise
         except UserError as error:
             logger.warning("the rest of the data cannot be prepared now, so the peers may have to wait: %s", error)
-            await asyncio.sleep(RETRY_S)
+            await asyncio.sleep(RETRY_RARELY_S)
 
     def _read_job(self, plan: DataPlan) -> PartsJob:
         path = job_file(self._private, self._manifest)

@@ -20,6 +20,7 @@ from node.peer.find_run import JoinRequest, find_manifest
 from node.peer.options import PeerOptions
 from node.runtime.home import Home
 from node.status.status_node import StatusNode
+from protocol.deadlines import LONG_PATIENCE_S, SPREAD_S
 from protocol.errors import UserError
 from protocol.run.invitation_link import InvitationLink
 from protocol.run.private_streams import NotInvitedError
@@ -27,11 +28,6 @@ from protocol.run.signed_manifest import SignedManifest
 from protocol.wire.transport import Transport
 
 logger = logging.getLogger(__name__)
-
-SETTLE_S = 6.0
-"""The trusted peers must report no newer record for this long."""
-UNCONFIRMED_S = 60.0
-"""After this time, a record is used even if no trusted peer confirms it."""
 
 
 async def manifest_of_peers(
@@ -89,11 +85,11 @@ async def _is_confirmed(node: StatusNode) -> bool:
     """Wait until the trusted peers have no newer record than ours. A revoked peer may have sent an old one."""
     confirmed_s = 0.0
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(UNCONFIRMED_S):
-            while confirmed_s < SETTLE_S:
+        async with asyncio.timeout(LONG_PATIENCE_S):
+            while confirmed_s < SPREAD_S:
                 await asyncio.sleep(1.0)
                 records = node.directory.all_records.values()
                 numbers = [r.control_number for r in records if r.is_trusted and r.peer != node.transport.peer_id]
                 is_newest = bool(numbers) and max(numbers) <= node.facts.control.number
                 confirmed_s = confirmed_s + 1.0 if is_newest else 0.0
-    return confirmed_s >= SETTLE_S
+    return confirmed_s >= SPREAD_S

@@ -20,6 +20,7 @@ from typing import Any
 
 from bootstrap.status.curves import CurveNews, CurveValue
 from node.events import EventLog
+from protocol.deadlines import RETRY_RARELY_S
 from protocol.errors import UserError
 from protocol.helpers.child_main import receive, reply
 from protocol.helpers.child_process import Child
@@ -28,7 +29,6 @@ from protocol.run.manifest import Manifest
 
 MAX_UNSENT_VALUES = 60_000
 """While W&B fails, the newest values are kept in memory. This is enough for about 10,000 rounds."""
-RETRY_S = 300.0
 _REPLY_S = 120.0
 """The library itself gives up connecting after 90 s."""
 _FINISH_S = 7.0
@@ -110,7 +110,7 @@ class WandbLog:
                 if is_ending.is_set():
                     return
                 with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(is_ending.wait(), RETRY_S)
+                    await asyncio.wait_for(is_ending.wait(), RETRY_RARELY_S)
 
     async def _open(self) -> None:
         self._child = _start_child("_serve")

@@ -12,6 +12,7 @@ from node.runtime.home import ADDRESSES_FILE, read_list
 from node.swarm.control_file import ControlFile
 from node.swarm.control_gossip import exchange_control
 from node.units import duration
+from protocol.deadlines import CONNECT_S, MAX_CLOCK_DIFFERENCE_S
 from protocol.errors import LlmNodeError, NoWayError, ProtocolError, UserError
 from protocol.helpers.safe_text import escaped
 from protocol.identity import Identity, PeerId
@@ -25,10 +26,7 @@ from protocol.run.membership import OTHER_ORGANISER, OTHER_RUN, Membership
 from protocol.run.private_streams import NotInvitedError
 from protocol.run.run_facts import RunFacts
 from protocol.run.signed_manifest import UnreadableRunError
-from protocol.wire.transport import MAX_CLOCK_DIFFERENCE_S
 
-ANSWER_S = 12.0
-"""The time for one address. A call through public relays has its own limit."""
 SEARCH_S = 75.0
 """The time for all addresses. It allows one whole call, and is below CHECK_TIMEOUT_S of supervisor.py."""
 NOTICEABLE_DIFFERENCE_S = 10.0
@@ -100,7 +98,8 @@ async def _ask_all(transport: Libp2pTransport, addresses: list[str], request: Jo
 
     async def ask(address: str) -> None:
         try:
-            async with asyncio.timeout(None if address.startswith(PUBLIC_RELAYS) else ANSWER_S):
+            # A call through public relays has its own limit.
+            async with asyncio.timeout(None if address.startswith(PUBLIC_RELAYS) else CONNECT_S):
                 node = await _ask(transport, address, request)
         except NotInvitedError as error:
             answers.refusal = error

@@ -12,6 +12,7 @@ from importlib.util import find_spec
 from llm_node.status_client.fetch_request import FetchFailure, FetchRequest
 from llm_node.status_client.inquiry import Inquiry
 from node.status.document import MAX_DOCUMENT_BYTES, STATUS_PROTOCOL, StatusDocument, parse_document
+from protocol.deadlines import CONNECT_S
 from protocol.errors import UserError
 from protocol.identity import PeerId
 from protocol.libp2p.addresses import is_relayed, split_address
@@ -23,7 +24,7 @@ MAX_ASKED = 4
 _Client = Callable[[FetchRequest], bytes | FetchFailure]
 
 
-def fetch_status(inquiry: Inquiry, *, timeout_s: float = 15.0) -> StatusDocument:
+def fetch_status(inquiry: Inquiry, *, timeout_s: float = CONNECT_S) -> StatusDocument:
     """Fetch and check the status document of a run.
 
     Args:
@@ -38,7 +39,7 @@ def fetch_status(inquiry: Inquiry, *, timeout_s: float = 15.0) -> StatusDocument
     )
 
 
-def fetch_frame(inquiry: Inquiry, protocol: str, *, what: str, max_bytes: int, timeout_s: float = 15.0) -> bytes:
+def fetch_frame(inquiry: Inquiry, protocol: str, *, what: str, max_bytes: int, timeout_s: float = CONNECT_S) -> bytes:
     """Open a private stream of `protocol` to a few addresses in turn, and return the first frame that a peer sends.
 
     If a stream breaks, it tries once more on a new connection. This function runs its own event loop, so it must not be

@@ -28,6 +28,7 @@ from model.data.batches import num_targets
 from model.hardware.devices import empty_cache, is_cpu, synchronize
 from model.training.flat_parameters import FlatParameters
 from model.training.mixed_precision import MixedPrecision
+from protocol.deadlines import FORGET_FAILURE_S
 from protocol.errors import OutOfMemoryError, is_out_of_memory, one_line
 
 logger = logging.getLogger(__name__)
@@ -35,9 +36,6 @@ logger = logging.getLogger(__name__)
 MAX_PART_S = 60.0
 """Each thread computes one part of a micro-batch. Training can pause only between two parts, and by default a round
 lasts a minute. If a part would take a single thread longer than this, all threads share it."""
-GROW_S = 3600.0
-"""This long after memory has run out, the micro-batch size is doubled again. Another program may have used the memory, such as a
-game."""
 _CHUNK_VALUES = 1 << 24
 
 
@@ -72,6 +70,7 @@ class Gradients:
         self._max_micro_batch_size = micro_batch_size
         self._spare_tokens = spare_tokens
         self._grows_at_s = 0.0
+        """When the micro-batch size is doubled again. Another program, such as a game, may have used the memory."""
         self.vector = flat.new_gradient()
         """The gradient [P], of the same type as the weights. The `grad` of each parameter is a view of it."""
         self._model = model
@@ -107,7 +106,7 @@ class Gradients:
         """Like `compute`, but yields soon after `must_pause()` has become true. Then no thread is computing."""
         if self.micro_batch_size < self._max_micro_batch_size and time.monotonic() >= self._grows_at_s:
             self.micro_batch_size = min(2 * self.micro_batch_size, self._max_micro_batch_size)
-            self._grows_at_s = time.monotonic() + GROW_S
+            self._grows_at_s = time.monotonic() + FORGET_FAILURE_S
         while True:
             try:
                 loss = yield from self._try(sequences, must_pause)
@@ -163,7 +162,7 @@ class Gradients:
             self._spare_tokens = 0
         elif self.micro_batch_size > 1:
             self.micro_batch_size //= 2
-            self._grows_at_s = time.monotonic() + GROW_S
+            self._grows_at_s = time.monotonic() + FORGET_FAILURE_S
             logger.warning("memory ran out; for an hour, the micro-batch size is at most %d", self.micro_batch_size)
         elif enable_activation_checkpointing(self._model):
             logger.warning("memory ran out; from now on this peer uses activation checkpointing and trains more slowly")

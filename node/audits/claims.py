@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from averaging.config import DEFAULT_CONFIG, AuditConfig
 from node.data.public_order import tokens_between
 from node.swarm.swarm_node import SwarmNode
-from protocol.discovery.directory import GONE_AFTER_S
+from protocol.deadlines import GONE_AFTER_S
 from protocol.identity import PeerId
 from protocol.run.records import Commitment, PeerRecord
 

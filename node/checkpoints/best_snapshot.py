@@ -13,10 +13,10 @@ from node.checkpoints.snapshots import Snapshots
 from node.rounds.training_state import MeasuredSnapshot
 from node.swarm.run_state import RunState
 from node.swarm.swarm_node import SwarmNode
+from protocol.deadlines import MAX_SILENCE_S
 from protocol.identity import BlobId
 from protocol.run.model_version import loss_noise, wins
 from protocol.run.records import SnapshotRef
-from protocol.run.run_time import MAX_SILENCE_S
 
 
 def keep_if_best(snapshots: Snapshots, *, node: SwarmNode, published: SnapshotRef, loss: float | None) -> None:

@@ -16,13 +16,12 @@ from node.data.work_unit_choice import WorkUnitChoice
 from node.events import EventLog
 from node.runtime.home import read_list
 from node.swarm.swarm_node import SwarmNode
+from protocol.deadlines import RETRY_S
 from protocol.errors import LlmNodeError, UserError
 from protocol.helpers.state_files import write_state
 from protocol.identity import BlobId
 from protocol.run.amendments import DataChange
 from protocol.wire.messages import MAX_MESSAGE_BYTES
-
-RETRY_S = 30.0
 
 
 class DataUpdates:

@@ -17,6 +17,7 @@ from model.formats.hub_download import cached_file
 from model.formats.huggingface import WEIGHT_INDEX
 from model.formats.pretrained_tensors import MAX_JSON_BYTES
 from protocol.blobs.web import NotServedError, WebClient
+from protocol.deadlines import RETRY_S
 from protocol.errors import DataError, TransportError
 from protocol.run.manifest import Manifest, PretrainedSpec
 
@@ -24,7 +25,6 @@ _MAX_FILES = 256
 _NUM_ATTEMPTS = 3
 _PROGRESS_BYTES = 32 << 20
 """An attempt that gets this far starts the count again. A file of 5 GB may break off more than three times."""
-_RETRY_S = 10.0
 _CHUNK_BYTES = 1 << 20
 _FILE_NAME = re.compile(r"model[A-Za-z0-9_.-]{0,100}\.safetensors")
 
@@ -60,7 +60,7 @@ class HubFile:
                 num_failures = 1 if span.start - start >= _PROGRESS_BYTES else num_failures + 1
                 if num_failures == _NUM_ATTEMPTS:
                     raise
-                await asyncio.sleep(_RETRY_S)  # while the network is down, attempts fail at once
+                await asyncio.sleep(RETRY_S)  # while the network is down, attempts fail at once
 
 
 def hub_size_factor(manifest: Manifest) -> float:

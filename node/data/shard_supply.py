@@ -15,6 +15,7 @@ from node.events import EventLog
 from node.runtime.pins import Pins
 from node.swarm.progress import DataShortage
 from protocol.blobs.store import BlobDamagedError, BlobStore
+from protocol.deadlines import RETRY_LATER_S, RETRY_SOON_S
 from protocol.errors import LlmNodeError, UserError
 from protocol.identity import BlobId, PeerId
 from protocol.run.manifest import Manifest
@@ -32,14 +33,11 @@ MAX_QUEUED = 64
 """Downloads that run or are queued."""
 PREFETCH_S = 10.0
 """A shard is requested this long before it is needed. Training waits for it until this long after the request."""
-RETRY_S = 2.0
-"""Time between two attempts to download a shard."""
 MAX_REPEATS = 4
 """Epochs over the stored shards while the next one is missing. Up to four epochs teach almost as much as new text
 (Muennighoff et al., arXiv 2305.16264)."""
 FETCH_ALL_FRACTION = 0.25
 """Downloading the whole dataset takes this fraction of the time, so that it leaves the links to the averaging."""
-FETCH_ALL_AGAIN_S = 60.0
 
 
 class ShardSupply:
@@ -124,7 +122,7 @@ class ShardSupply:
                     with suppress(LlmNodeError):  # it is reported once training needs this shard
                         await self._fetch(shard)
                     await asyncio.sleep((loop.time() - began_s) * (1 / FETCH_ALL_FRACTION - 1))
-        await asyncio.sleep(FETCH_ALL_AGAIN_S)
+        await asyncio.sleep(RETRY_LATER_S)
 
     def stop_downloads(self) -> None:
         """Cancel all downloads in the background."""
@@ -188,7 +186,7 @@ class ShardSupply:
                     self._events.warn("shard_unavailable", text, shard=wanted[:12], reason=reason)
                 others = (each for each in self._shards if each not in self._failures and each not in self._dropped)
                 self._request(next(others, wanted))  # it may be lost
-            await asyncio.sleep(RETRY_S)
+            await asyncio.sleep(RETRY_SOON_S)
             wanted = self.blob_of(number)  # it may have been replaced
             self._request(wanted)
         self._repeated_tokens = 0
@@ -200,14 +198,14 @@ class ShardSupply:
         try:
             return await asyncio.to_thread(self._store.read, blob)
         except BlobDamagedError:  # the store has reported and removed it, so it is downloaded again
-            await asyncio.sleep(RETRY_S if self._store.has(blob) else 0.0)  # it stays on a read-only disk
+            await asyncio.sleep(RETRY_SOON_S if self._store.has(blob) else 0.0)  # it stays on a read-only disk
         return None
 
     def _request(self, blob: BlobId) -> None:
         now_s = asyncio.get_running_loop().time()
         if blob in self._downloads or len(self._downloads) >= MAX_QUEUED or self._store.has(blob):
             return
-        if blob not in self._failures or now_s >= self._due_s[blob] + RETRY_S:
+        if blob not in self._failures or now_s >= self._due_s[blob] + RETRY_SOON_S:
             self._due_s.setdefault(blob, now_s + PREFETCH_S)
             self._downloads[blob] = asyncio.create_task(self._download(blob))
 

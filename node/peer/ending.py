@@ -19,13 +19,13 @@ from node.rounds.loop import RoundLoop
 from node.rounds.partners import report_exchange
 from node.swarm.session import Session
 from node.units import duration, loss_text, peers_text
+from protocol.deadlines import RETRY_S
 from protocol.helpers.time_account import spending
 from protocol.run.invitations import is_organisers_peer
 
 SLEEP_S = 0.1
 REMINDER_INTERVAL_S = 600.0
 POLL_INTERVAL_S = 1.0
-PUBLISH_AGAIN_S = 10.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -254,7 +254,7 @@ class Ending:
         await snapshots.publish(self._round)
         self._session.announcement.result = next((ref for ref in snapshots.held if ref.round == self._round), None)
         if self._session.announcement.result is None:  # the disk is full
-            await asyncio.sleep(PUBLISH_AGAIN_S)
+            await asyncio.sleep(RETRY_S)
 
     async def _compare(self, before: EndingFacts) -> None:
         session = self._session

@@ -23,17 +23,14 @@ from enum import Enum, auto
 from node.checkpoints.available_snapshots import final_patience_s
 from node.checkpoints.sharing import drawn_order
 from node.peer.ending_facts import EndingFacts, claims_final
+from protocol.deadlines import AGREEMENT_S, MARGIN_S
 from protocol.identity import PeerId
 from protocol.run.invitations import is_organisers_peer
 from protocol.run.manifest import Manifest
 from protocol.run.model_version import loss_tolerance
 
-HANDOVER_S = 12.0
-"""The hand-over may take this long, plus the time to send the weights at HANDOVER_UPLINK_FRACTION of the run's uplink."""
 HANDOVER_UPLINK_FRACTION = 0.1
 """The publisher may have to send its weights to several nodes at the same time."""
-APPROVAL_MARGIN_S = 300.0
-"""Further time for what is not measured, such as a new connection or a download that is tried again."""
 
 
 class EndingStep(Enum):
@@ -190,7 +187,7 @@ def _is_result_settled(state: EndingState, facts: EndingFacts) -> bool:
     if facts.result is None:
         return False
     if not facts.may_get_approval:  # the peers with the rest of the model may still measure its loss
-        return facts.has_whole_model or facts.now_s >= state.began_s + HANDOVER_S
+        return facts.has_whole_model or facts.now_s >= state.began_s + AGREEMENT_S
     expects_other_model = facts.was_over and facts.expects_other_final_model
     return facts.is_approved or (facts.is_rejected(state.deadline_s) and not expects_other_model)
 
@@ -339,7 +336,7 @@ def _without_publisher(state: EndingState, facts: EndingFacts) -> EndingState:
 
 def hand_over_limit_s(manifest: Manifest) -> float:
     """The longest wait for a bootstrap node that is online, besides evaluations. One machine may have to send all stages."""
-    return HANDOVER_S + len(manifest.parts) * _sending_s(manifest) + APPROVAL_MARGIN_S
+    return AGREEMENT_S + len(manifest.parts) * _sending_s(manifest) + MARGIN_S
 
 
 def _sending_s(manifest: Manifest) -> float:

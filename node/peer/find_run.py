@@ -17,6 +17,7 @@ from node.peer.peer import newer_run, report_run_not_invited, report_run_not_joi
 from node.runtime.home import Home, keep_certificate, kept_manifest, read_certificate, read_list
 from node.swarm.control_file import ControlFile
 from node.swarm.control_gossip import exchange_control
+from protocol.deadlines import LONG_PATIENCE_S, PING_S, RETRY_SOON_S
 from protocol.errors import LlmNodeError, NoWayError, ProtocolError, TransportError, UserError
 from protocol.identity import PeerId
 from protocol.libp2p.addresses import PUBLIC_RELAYS, is_loopback, is_public, relay_of, split_address
@@ -30,12 +31,6 @@ from protocol.run.run_facts import RunFacts
 from protocol.run.signed_manifest import SignedManifest, UnreadableRunError
 from protocol.wire.transport import Transport
 
-ORGANISER_S = 3.0
-"""How long to wait for the bootstrap node, which may be offline, to ask whether there is a new run."""
-PATIENCE_S = 60.0
-"""How long a new peer calls a node that is not at its public relays. After a change of its address, it needs to find new ones.
-The pauses between calls are 10 and 20 s, so there is a third call if each takes less than 15 s."""
-_AGAIN_S = 2.0
 _REPLACED = "the organiser has replaced the run of this invitation link by a new one; ask for a new link"
 
 
@@ -140,7 +135,7 @@ async def enter_run(
 async def _ask_organiser(transport: Transport, signed: SignedManifest, *, events: EventLog) -> SignedManifest | None:
     """The organiser's new run, if there is one that this version can join."""
     try:
-        async with asyncio.timeout(ORGANISER_S):
+        async with asyncio.timeout(PING_S):
             return await newer_run(transport, signed.manifest)
     except UnreadableRunError as error:
         warn_of_unreadable_run(error)
@@ -160,7 +155,8 @@ async def find_manifest(
     could refuse falsely. Its control stream then proves a revocation.
     """
     loop = asyncio.get_running_loop()
-    deadline_s = loop.time() + PATIENCE_S
+    # After a change of its address, a node must find new public relays. This time allows three calls.
+    deadline_s = loop.time() + LONG_PATIENCE_S
     has_told = False
     while True:
         try:
@@ -171,7 +167,7 @@ async def find_manifest(
         if not has_told:
             has_told = True
             events.info("still_connecting", "The organiser's machine has not answered yet; trying for up to a minute")
-        await asyncio.sleep(_AGAIN_S)
+        await asyncio.sleep(RETRY_SOON_S)
 
 
 async def _ask_for_manifest(

@@ -16,12 +16,13 @@ from node.data.data_updates import DataUpdates, report_waiting_for_data
 from node.limits.monitor import Pause
 from node.peer.lifecycle import Lifecycle, Trigger
 from node.peer.little_change import little_change_warning
-from node.peer.memory_budget import FORGET_FAILURE_S, MemoryBudget
+from node.peer.memory_budget import MemoryBudget
 from node.peer.options import PeerOptions
 from node.peer.workload import Workload
 from node.swarm.session import Session
 from node.swarm.swarm_node import HeartbeatCallback
 from node.swarm.time_left import WorkLeft
+from protocol.deadlines import FORGET_FAILURE_S
 from protocol.errors import TransportError
 
 DATA_TIMEOUT_S = 120.0

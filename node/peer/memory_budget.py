@@ -18,17 +18,13 @@ from model.training.memory_estimate import MemoryEstimate
 from node.limits.monitor import Pause
 from node.peer.options import PeerOptions
 from node.runtime.compute import Compute, release_freed_memory
+from protocol.deadlines import FORGET_FAILURE_S, REFRESH_S, RETRY_LATER_S
 from protocol.errors import OutOfMemoryError
 from protocol.run.manifest import Manifest
 
 FRACTION_AFTER_FAILURE = 0.8
-FORGET_FAILURE_S = 3600.0
-"""A training that begins this long after the last failure plans with all free memory again."""
 MAX_FAILURES = 6
 """A peer that has never trained ends at this failure. By then it has planned with a third of the free memory."""
-MEASURE_AGAIN_S = 10.0
-RETRY_AFTER_S = 60.0
-"""A peer that has trained before keeps trying. It waits this long if it has not taken a step between two failures."""
 MORE_MEMORY_FACTOR = 1.25
 """A peer that was slowed by a lack of GPU memory starts its training again if it could have this much more."""
 _MAX_FREE_FRACTION = 0.9
@@ -85,7 +81,7 @@ class MemoryBudget:
                 if await self._compute.run(self._measure):
                     return None
             await self._compute.run(release_freed_memory)  # a pass of the last stage may have ended only now
-            self._waits_until_s = now_s + MEASURE_AGAIN_S
+            self._waits_until_s = now_s + REFRESH_S
         if is_cpu(self._options.device):
             return Pause("load", "too little memory is free; training goes on when other programs have freed it")
         return Pause(
@@ -133,7 +129,8 @@ class MemoryBudget:
                 f"{remedy}"
             )
         if tokens and tokens == self._tokens_at_failure:
-            self._waits_until_s = now_s + RETRY_AFTER_S
+            # A peer that has trained before keeps trying, even without a step between two failures.
+            self._waits_until_s = now_s + RETRY_LATER_S
         self._failed_at_s = now_s
         self._tokens_at_failure = tokens
 

@@ -35,6 +35,7 @@ from node.runtime.compute import Compute, out_of_memory_cause, release_freed_mem
 from node.status.status_node import StatusNode
 from node.swarm.session import Session
 from node.swarm.swarm_node import HeartbeatCallback, LocalResources, SwarmNode
+from protocol.deadlines import RETRY_RARELY_S
 from protocol.errors import LlmNodeError, UserError, is_out_of_memory
 from protocol.identity import PeerId
 from protocol.run.invitations import machine_of
@@ -46,9 +47,6 @@ from protocol.run.signed_manifest import SignedManifest, UnreadableRunError
 from protocol.wire.transport import Transport
 
 logger = logging.getLogger(__name__)
-
-NEW_RUN_S = 600.0
-"""How often a peer asks the bootstrap node whether there is a new run."""
 
 
 class Participant(ABC):
@@ -239,7 +237,7 @@ class Participant(ABC):
 
     async def _poll_for_new_run(self) -> None:
         """Leave if there is a new run that this peer may follow. The same command then joins it."""
-        await asyncio.sleep(NEW_RUN_S)
+        await asyncio.sleep(RETRY_RARELY_S)
         try:
             found = await newer_run(self.node.transport, self.manifest)
         except UnreadableRunError as error:

@@ -24,10 +24,8 @@ from node.rounds.training_state import TrainingState
 from node.runtime.compute import out_of_memory_cause
 from node.swarm.session import Session
 from node.swarm.swarm_node import HeartbeatCallback
+from protocol.deadlines import RETRY_S
 from protocol.errors import OutOfMemoryError, UserError
-
-SAVE_AGAIN_S = 10.0
-"""Pause between two attempts to save the final model."""
 
 
 class TrainingPhase:
@@ -198,4 +196,4 @@ class TrainingPhase:
     async def _save_final_model(self, state: TrainingState) -> None:
         """This waits while the disk is full, because soon only this peer may have the model."""
         while not await self._checkpoints.save(state, final=True):  # noqa: ASYNC110
-            await asyncio.sleep(SAVE_AGAIN_S)
+            await asyncio.sleep(RETRY_S)

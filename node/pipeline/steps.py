@@ -42,7 +42,7 @@ from node.pipeline.planning.live_paths import LivePaths
 from node.pipeline.planning.simulate import BACKWARD, FORWARD, LOSS
 from node.pipeline.stage_records import stage_peers
 from node.swarm.session import Session
-from protocol.discovery.directory import GONE_AFTER_S
+from protocol.deadlines import GONE_AFTER_S
 from protocol.errors import LlmNodeError
 from protocol.helpers.time_account import spending
 from protocol.identity import PeerId

@@ -13,6 +13,7 @@ from typing import Annotated, Literal, Self
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError, model_validator
 
+from protocol.deadlines import SLOW_REPLY_S
 from protocol.errors import DeadlineError, ProtocolError, VersionError
 from protocol.helpers.safe_text import printable
 from protocol.identity import PeerId
@@ -49,7 +50,6 @@ MAX_SAMPLE_SETS = 12
 MAX_PROMPTS = 3
 MAX_SAMPLE_CHARS = 400
 MAX_WARNINGS = 20
-_TIMEOUT_S = 30.0
 
 PeerState = Literal["joining", "waiting", "training", "paused", "leaving", "serving", "spare", "silent"]
 """The state that the peer published last. silent: its records have stopped, and the last state was not `leaving`.
@@ -448,10 +448,10 @@ def serve_status(transport: Transport, get_document: Callable[[], StatusDocument
     async def handle(stream: Stream) -> None:
         payload = encode_document(get_document())
         try:
-            async with asyncio.timeout(_TIMEOUT_S):
+            async with asyncio.timeout(SLOW_REPLY_S):
                 await write_frame(stream, payload)
         except TimeoutError:
-            raise DeadlineError(f"the peer did not read the status document within {_TIMEOUT_S:.0f} s") from None
+            raise DeadlineError(f"the peer did not read the status document within {SLOW_REPLY_S:.0f} s") from None
 
     serve_private(transport, STATUS_PROTOCOL, handle)
 
@@ -463,7 +463,7 @@ async def ask_for_status(transport: Transport, peer: PeerId) -> StatusDocument:
         LlmNodeError: the node cannot be reached, refuses us, is too slow, or has sent an invalid document.
     """
     try:
-        async with asyncio.timeout(_TIMEOUT_S), open_private(transport, peer, STATUS_PROTOCOL) as stream:
+        async with asyncio.timeout(SLOW_REPLY_S), open_private(transport, peer, STATUS_PROTOCOL) as stream:
             return parse_document(await read_frame(stream, max_bytes=MAX_DOCUMENT_BYTES))
     except TimeoutError:
-        raise DeadlineError(f"the peer did not send its status document within {_TIMEOUT_S:.0f} s") from None
+        raise DeadlineError(f"the peer did not send its status document within {SLOW_REPLY_S:.0f} s") from None

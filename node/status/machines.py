@@ -8,12 +8,10 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 
 from node.status.store import SeenRecord
-from protocol.discovery.directory import GONE_AFTER_S
+from protocol.deadlines import GONE_AFTER_S, OVERDUE_S
 from protocol.identity import PeerId
 from protocol.run.records import PeerRecord, reads_data, tail_of
 
-LOST_AFTER_S = 10.0
-"""About three heartbeats."""
 _OF_FIRST_STAGE = ("stage", "round", "step", "tokens_per_s", "train_loss", "heldout_loss", "heldout_round", "recent")
 
 
@@ -38,7 +36,7 @@ def fold_machines(seen: Iterable[SeenRecord]) -> dict[PeerId, SeenMachine]:
 
 def lost_machines(machines: Collection[SeenMachine], *, now_s: float) -> set[str]:
     """The silent machines that the newest placement leaves out. The others take over long before GONE_AFTER_S."""
-    silent = {each.record.peer for each in machines if each.record.offer and now_s - each.seen_at_s > LOST_AFTER_S}
+    silent = {each.record.peer for each in machines if each.record.offer and now_s - each.seen_at_s > OVERDUE_S}
     offers = [each.record.offer for each in machines if each.record.offer and each.record.peer not in silent]
     newest = max((offer.placement for offer in offers), key=lambda placement: placement.number, default=None)
     return {peer for peer in silent if newest and newest.stages and tail_of(peer) not in newest.stages}

@@ -7,13 +7,12 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from node.status.document import MAX_INVITATIONS, InvitationStatus
 from node.status.store import SeenRecord
+from protocol.deadlines import FORGET_AFTER_S
 from protocol.run.control import Control
 from protocol.run.invitations import Invitation
 from protocol.run.records import InvitationNote, PeerRecord
 from protocol.run.round_times import RoundTimes
 
-MAX_AGE_S = 600.0
-"""A report is ignored if it is this much older than the newest one. So the last reports remain after a run has ended."""
 MIN_REFUSED = 12
 """Fewer refusals can be chance."""
 MIN_SILENT = 64
@@ -32,7 +31,8 @@ def trusted_reports(seen: Iterable[SeenRecord], control: Control) -> list[PeerRe
         and not {each.record.peer, each.record.machine, each.record.invitation} & revoked
     ]
     newest_s = max((each.seen_at_s for each in trusted), default=0.0)
-    return [each.record for each in trusted if each.seen_at_s >= newest_s - MAX_AGE_S]
+    # Ages count from the newest report, so that the last ones remain after a run has ended.
+    return [each.record for each in trusted if each.seen_at_s >= newest_s - FORGET_AFTER_S]
 
 
 def usual_lag_rounds(times: RoundTimes) -> int:

@@ -19,6 +19,7 @@ from node.status.summary import swarm_status
 from node.status.timeline import Timeline
 from node.status.web import serve_web
 from node.swarm.swarm_node import HeartbeatCallback, LocalResources, SwarmNode
+from protocol.deadlines import LONG_PATIENCE_S
 from protocol.errors import LlmNodeError, UserError
 from protocol.run.records import PeerRecord, without_stage_peers
 from protocol.run.run_facts import RunFacts
@@ -29,8 +30,6 @@ STATUS_AGE_S = 1.0
 ASK_BOOTSTRAP_S = 20.0
 ASK_BOOTSTRAP_S_PER_PEER = 0.5
 """A large swarm has a larger document and more open pages, so each node asks less often."""
-BOOTSTRAP_LATE_S = 60.0
-"""If the bootstrap node's next answer is this late, a node shows its own curve."""
 SPARE_POINT_S = 60.0
 """A peer without a page adds a point to its curve this often, in case the bootstrap node loses its own."""
 NUM_ASKED_FOR_CURVE = 4
@@ -192,7 +191,7 @@ class StatusNode(SwarmNode):
                 self.join_instructions = document.join
                 if document.curve.points:
                     self._bootstrap_curve = document.curve
-                    self._bootstrap_curve_until_s = self.resources.unix_time() + wait_s + BOOTSTRAP_LATE_S
+                    self._bootstrap_curve_until_s = self.resources.unix_time() + wait_s + LONG_PATIENCE_S
         await asyncio.sleep(wait_s)
 
     def _open_history(self) -> StatusStore:

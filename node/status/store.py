@@ -20,7 +20,8 @@ from typing import Self
 from pydantic import TypeAdapter
 
 from node.status.document import MAX_EXCHANGES
-from protocol.discovery.directory import GONE_AFTER_S, is_newer_record
+from protocol.deadlines import GONE_AFTER_S
+from protocol.discovery.directory import is_newer_record
 from protocol.errors import UserError, one_line
 from protocol.helpers.state_files import report_damage, set_aside
 from protocol.identity import PeerId

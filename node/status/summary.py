@@ -41,15 +41,13 @@ from node.status.reports import diverged_majority, invitation_statuses, trusted_
 from node.status.store import SeenRecord, StatusStore
 from node.swarm.amendment_list import describe_amendments
 from node.swarm.time_left import overhead_left_s
-from protocol.discovery.directory import GONE_AFTER_S
+from protocol.deadlines import FORGET_AFTER_S, GONE_AFTER_S
 from protocol.identity import PeerId
 from protocol.run.records import ExchangeNote, PeerRecord, Standing, reads_data
 from protocol.run.run_facts import RunFacts
 from protocol.run.run_time import run_time
 from protocol.version import VERSION
 
-FORGET_AFTER_S = 600.0
-"""After this time, silent peers and those that have left are removed from the list. The totals still include them."""
 CLOCK_SKEW_S = 30.0
 """A larger difference between a peer's clock and ours causes a warning. Records take some seconds to arrive."""
 SLOW_FRACTION = 0.5

@@ -12,7 +12,7 @@ from pydantic import BaseModel
 
 from node.status.document import MAX_MARKS, MAX_POINTS, Curve, CurveMark, CurvePoint, SwarmStatus, display_name
 from node.status.store import SeenRecord
-from protocol.discovery.directory import GONE_AFTER_S
+from protocol.deadlines import GONE_AFTER_S
 from protocol.helpers.state_files import load_state, write_state
 from protocol.identity import PeerId
 

@@ -35,11 +35,10 @@ from prometheus_client.registry import Collector
 from node.status.document import Curve, StatusDocument, encode_document
 from node.status.own_node import NODE_PATH, OwnNode, OwnNodeRoutes, is_from_private_network, is_from_this_machine
 from node.status.page_address import is_own_host
+from protocol.deadlines import QUICK_REPLY_S
 from protocol.errors import UserError
 
 MAX_HEADER_BYTES = 8192
-HEADER_TIMEOUT_S = 5.0
-"""A connection is closed if no complete request headers arrive within this time."""
 
 CONTENT_SECURITY_POLICY = "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 _HEADERS = {
@@ -121,7 +120,8 @@ async def serve_web(
         logger=_REQUEST_LOG,
         # aiohttp starts this timeout when a connection opens and after each response, and stops it when all headers of
         # a request have arrived. So it also limits the time for sending headers.
-        keepalive_timeout=HEADER_TIMEOUT_S,
+        # This also closes a connection whose request headers are not complete in time.
+        keepalive_timeout=QUICK_REPLY_S,
         max_line_size=MAX_HEADER_BYTES,
         max_field_size=MAX_HEADER_BYTES,
         max_headers=64,

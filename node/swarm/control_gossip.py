@@ -13,6 +13,7 @@ from pathlib import Path
 
 from node.events import EventLog
 from node.swarm.control_file import ControlFile
+from protocol.deadlines import NOTICE_S, QUICK_REPLY_S
 from protocol.discovery.directory import Directory
 from protocol.errors import LlmNodeError, ProtocolError, UserError
 from protocol.identity import PeerId
@@ -24,10 +25,8 @@ from protocol.wire.messages import read_frame, write_frame
 from protocol.wire.transport import Stream, Transport
 
 CONTROL_PROTOCOL = "/llm-node/control/1"
-TIMEOUT_S = 5.0
 NUM_ASKED = 3
 """Nodes that are asked after one heartbeat."""
-ASK_WHEN_ALONE_S = 15.0
 
 
 async def exchange_control(transport: Transport, peer: PeerId, facts: RunFacts, *, offer: bytes = b"") -> None:
@@ -39,7 +38,7 @@ async def exchange_control(transport: Transport, peer: PeerId, facts: RunFacts, 
         offer: a record for `peer`, which may not have it yet.
     """
     try:
-        async with asyncio.timeout(TIMEOUT_S), open_private(transport, peer, CONTROL_PROTOCOL) as stream:
+        async with asyncio.timeout(QUICK_REPLY_S), open_private(transport, peer, CONTROL_PROTOCOL) as stream:
             await write_frame(stream, offer)
             if signed := await read_frame(stream, max_bytes=MAX_CONTROL_BYTES):
                 facts.update(signed)
@@ -109,7 +108,7 @@ class ControlGossip:
         now_s = asyncio.get_running_loop().time()
         records = without_stage_peers(self._directory.all_records)
         records.pop(self._transport.peer_id, None)
-        if not records and now_s >= self._asked_alone_at_s + ASK_WHEN_ALONE_S:
+        if not records and now_s >= self._asked_alone_at_s + NOTICE_S:
             self._asked_alone_at_s = now_s
             return [
                 *list(without_stage_peers(self._directory.departed))[:NUM_ASKED],
@@ -134,7 +133,7 @@ class ControlGossip:
         return sorted(self._vanished - known, key=lambda peer: (not departed[peer].is_trusted, peer))[:NUM_ASKED]
 
     async def _serve(self, stream: Stream) -> None:
-        async with asyncio.timeout(TIMEOUT_S):
+        async with asyncio.timeout(QUICK_REPLY_S):
             if offer := await read_frame(stream, max_bytes=MAX_CONTROL_BYTES):
                 self._facts.update(offer)
             await write_frame(stream, self._facts.signed_control)

@@ -25,15 +25,16 @@ from pydantic import Field
 
 from node.events import EventLog
 from node.units import duration
+from protocol.deadlines import MAX_CLOCK_DIFFERENCE_S, MAX_SILENCE_S, QUICK_REPLY_S
 from protocol.discovery.directory import Directory
 from protocol.errors import LlmNodeError
 from protocol.helpers.steady_clock import MAX_STEP_S, SteadyClock
 from protocol.identity import PeerId
 from protocol.run.records import PeerRecord, UnixTime, without_stage_peers
-from protocol.run.run_time import MAX_SILENCE_S, invitation_medians
+from protocol.run.run_time import invitation_medians
 from protocol.wire.messages import Message, read_message, write_message
 from protocol.wire.slots import Member
-from protocol.wire.transport import MAX_CLOCK_DIFFERENCE_S, Stream, Transport
+from protocol.wire.transport import Stream, Transport
 
 TIME_PROTOCOL = "/llm-node/time/1"
 NUM_REFERENCES = 5
@@ -41,7 +42,6 @@ NUM_REFERENCES = 5
 INTERVAL_HEARTBEATS = 40
 MAX_REQUESTS = 4
 """On one stream. A further one is sent only if the last answer has changed the estimate."""
-TIMEOUT_S = 5.0
 MIN_STEP_S = 0.2
 """If the system clock is set by this much, the node measures again at once."""
 MAX_REFINEMENT_S = 24.0
@@ -229,7 +229,7 @@ class NodeClock:
     async def _serve(self, stream: Stream) -> None:
         """Answer, except while the time is in doubt. Otherwise nodes that have all slept would confirm each other's old time."""
         with contextlib.suppress(LlmNodeError, TimeoutError):
-            async with asyncio.timeout(TIMEOUT_S):
+            async with asyncio.timeout(QUICK_REPLY_S):
                 for _ in range(MAX_REQUESTS):
                     await read_message(stream, TimeRequest)
                     if self._clock.has_unconfirmed_jump:
@@ -244,7 +244,7 @@ class NodeClock:
         reading = None
         known_s = self._readings[peer].ahead_s if peer in self._readings else base_s
         with contextlib.suppress(LlmNodeError, TimeoutError):
-            async with asyncio.timeout(TIMEOUT_S):
+            async with asyncio.timeout(QUICK_REPLY_S):
                 if peer in self._references:
                     await self._transport.learn(peer, self._references[peer].addresses)
                 async with await self._transport.open(peer, TIME_PROTOCOL) as stream:

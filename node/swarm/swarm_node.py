@@ -35,6 +35,7 @@ from node.units import duration
 from protocol.blobs.mirrors import Mirrors
 from protocol.blobs.store import BlobStore
 from protocol.blobs.transfer import serve_blobs
+from protocol.deadlines import CLOSE_S, HEARTBEAT_S
 from protocol.discovery.directory import Directory
 from protocol.discovery.speed_groups import SpeedGroups
 from protocol.errors import LlmNodeError
@@ -57,13 +58,9 @@ logger = logging.getLogger(__name__)
 HeartbeatCallback = Callable[[], Coroutine[Any, Any, None]]
 """A function that runs after every heartbeat."""
 
-HEARTBEAT_S = 3.0
-"""Seconds between two heartbeats. At each heartbeat a node publishes its record and reads the directory."""
-LEAVING_S = 1.5
-"""A node that leaves tries this long to publish its last record."""
 NUM_CACHED_ADDRESSES = 64
 REPUTATIONS_FILE = "reputations.json"
-PATIENCE_S = 20.0
+REPORT_AFTER_S = 20.0
 """Network problems that last less than this are not reported."""
 
 
@@ -232,7 +229,7 @@ class SwarmNode:
                     if task is not None:
                         task.cancel()
                 with contextlib.suppress(LlmNodeError, TimeoutError):
-                    async with asyncio.timeout(LEAVING_S):
+                    async with asyncio.timeout(CLOSE_S):
                         await self.directory.publish(self._record(await self.transport.addresses()))
 
     async def _enter_swarm(self) -> None:
@@ -355,7 +352,7 @@ class Contact:
     """Reports problems with the network: `swarm_unreachable` and `swarm_reachable` if it fails, `alone` and
     `no_longer_alone` if it works but no other peer is left.
 
-    The network often fails for a few seconds, which does no harm. So a problem is reported once, after PATIENCE_S. A
+    The network often fails for a few seconds, which does no harm. So a problem is reported once, after REPORT_AFTER_S. A
     peer that has never met another one does not report `alone`, because it may be the first of the run.
     """
 
@@ -391,7 +388,7 @@ class Contact:
 
 
 class _LastingProblem:
-    """A problem that is reported after it has lasted PATIENCE_S."""
+    """A problem that is reported after it has lasted REPORT_AFTER_S."""
 
     def __init__(self) -> None:
         self.lasted_s = 0.0
@@ -405,7 +402,7 @@ class _LastingProblem:
         elif not holds:
             self._since_s = None
         self.lasted_s = 0.0 if self._since_s is None else now_s - self._since_s
-        was_reported, self.is_reported = self.is_reported, holds and self.lasted_s >= PATIENCE_S
+        was_reported, self.is_reported = self.is_reported, holds and self.lasted_s >= REPORT_AFTER_S
         return was_reported != self.is_reported
 
 

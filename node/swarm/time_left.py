@@ -3,14 +3,13 @@
 import math
 from typing import NamedTuple
 
+from protocol.deadlines import AGREEMENT_S
 from protocol.run.run_facts import RunFacts
 
 NUM_CURVE_PARTS = 5
 """The held-out loss is measured after each of this many equal parts of a run (node/rounds/evaluation.py)."""
 FORWARD_FRACTION = 0.5
 """Evaluating a token takes up to this fraction of the time of training on it. Adapters come close to that."""
-AGREEMENT_S = 12.0
-"""Four heartbeats: the end, the result, its approval, and leaving."""
 
 
 class WorkLeft(NamedTuple):

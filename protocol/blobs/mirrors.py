@@ -17,16 +17,12 @@ from pathlib import Path
 from protocol.blobs.store import HASH_BYTES, LEAF_BYTES, BlobStore, LeafList, PartialBlob, num_leaves
 from protocol.blobs.transfer import finish_blob
 from protocol.blobs.web import SLOWEST_BYTES_PER_S, NotServedError, WebClient
+from protocol.deadlines import FORGET_FAILURE_S, PING_S, RETRY_LATER_S
 from protocol.errors import ProtocolError, TransportError
 from protocol.helpers.atomic_files import write_atomically
 from protocol.identity import BlobId
 from protocol.wire.transport import Transport
 
-FIRST_PAUSE_S = 60.0
-LAST_PAUSE_S = 3600.0
-"""A mirror that fails is not used for a time, which doubles with each failure in a row."""
-QUICK_REFUSAL_S = 2.0
-"""A missing file is no failure if the mirror says so in this time. The organiser may still be uploading."""
 MAX_DELAY_S = 8.0
 """A complete file is a failure if it is this far behind the slowest rate. Otherwise a mirror could make every shard late,
 and peers would repeat their stored shards for ever."""
@@ -66,7 +62,8 @@ async def fetch_leaf_list(blob: BlobId, *, client: WebClient, url: str, max_byte
 @dataclass(slots=True)
 class _MirrorState:
     retry_at_s: float = -math.inf
-    next_pause_s: float = FIRST_PAUSE_S
+    # A mirror that fails is not used for a time, which doubles with each failure in a row.
+    next_pause_s: float = RETRY_LATER_S
     has_lacked_file: bool = False
 
 
@@ -99,7 +96,7 @@ class Mirrors:
                         await self._download(blob, leaves, client=client, url=url)
                     if now_s() - started_s - client.throttled_s > MAX_DELAY_S + leaves.size_bytes / SLOWEST_BYTES_PER_S:
                         raise TransportError("the server is too slow")
-                    self._states[url].next_pause_s = FIRST_PAUSE_S
+                    self._states[url].next_pause_s = RETRY_LATER_S
                 except TransportError as error:
                     self._note_failure(url, error, started_s=started_s)
 
@@ -119,11 +116,12 @@ class Mirrors:
     def _note_failure(self, url: str, error: TransportError, *, started_s: float) -> None:
         state = self._states[url]
         now_s = asyncio.get_running_loop().time()
-        if isinstance(error, NotServedError) and now_s - started_s < QUICK_REFUSAL_S:
+        # A missing file is no failure if the mirror says so quickly. The organiser may still be uploading.
+        if isinstance(error, NotServedError) and now_s - started_s < PING_S:
             if not state.has_lacked_file:
                 self._report(url, str(error))
             state.has_lacked_file = True
         elif now_s >= state.retry_at_s:  # downloads that fail together count once
             state.retry_at_s = now_s + state.next_pause_s
-            state.next_pause_s = min(2 * state.next_pause_s, LAST_PAUSE_S)
+            state.next_pause_s = min(2 * state.next_pause_s, FORGET_FAILURE_S)
             self._report(url, str(error))

@@ -19,18 +19,10 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from protocol.blobs.store import HASH_BYTES, MAX_BLOB_BYTES, BlobStore, LeafList, PartialBlob, num_leaves
+from protocol.deadlines import PATIENCE_S, REPLY_S, RETRY_S, SLOW_REPLY_S
 from protocol.errors import DeadlineError, ProtocolError, StreamClosedError, TransportError, UserError
 from protocol.identity import BlobId, PeerId
-from protocol.wire.messages import (
-    CHUNK_TIMEOUT_S,
-    MIN_BYTES_PER_S,
-    Hash,
-    Message,
-    read_bulk,
-    read_message,
-    write_bulk,
-    write_message,
-)
+from protocol.wire.messages import MIN_BYTES_PER_S, Hash, Message, read_bulk, read_message, write_bulk, write_message
 from protocol.wire.slots import Slots
 from protocol.wire.transport import Incoming, Stream, Transport
 
@@ -117,7 +109,7 @@ class _BlobServer:
 
 async def _send(stream: Stream, reply: BlobReply, data: bytes = b"") -> None:
     try:
-        async with asyncio.timeout(CHUNK_TIMEOUT_S):
+        async with asyncio.timeout(REPLY_S):
             await write_message(stream, reply)
     except TimeoutError:
         raise DeadlineError("the peer does not read our answers") from None
@@ -132,13 +124,9 @@ DONOR_BYTES_PER_S = 4 * MIN_BYTES_PER_S
 """Under a download limit, each donor needs this much of it. Otherwise all of them would seem to send too slowly."""
 WINDOW_LEAVES = 4
 """Leaves requested ahead from each donor: 4 MiB on their way fill a path of 40 MB/s with a round trip of 100 ms."""
-REPLY_TIMEOUT_S = 30.0
 MAX_FAILURES = 4
 """A donor from a fixed list is not asked again after this many failures in a row."""
 FIRST_RETRY_S = 0.5
-LAST_RETRY_S = 8.0
-PATIENCE_S = 30.0
-"""If `donors` is a callable, the fetch ends after this time without a new leaf."""
 POLL_S = 0.25
 
 Donors = Sequence[PeerId] | Callable[[], Sequence[PeerId]]
@@ -330,7 +318,7 @@ class _Fetch:
             logger.debug("donor %s: %s", donor, error)
             num_failures = MAX_FAILURES if isinstance(error, _AbsentError) else self._num_failures[donor] + 1
             self._num_failures[donor] = num_failures
-            delay_s = min(FIRST_RETRY_S * 2.0 ** min(num_failures - 1, 100), LAST_RETRY_S)
+            delay_s = min(FIRST_RETRY_S * 2.0 ** min(num_failures - 1, 100), RETRY_S)
             self._retry_at_s[donor] = self._now_s() + delay_s
             self._last_problem = f"{donor}: {error}"
         except UserError as error:
@@ -348,14 +336,14 @@ class _Fetch:
 
     async def _ask(self, stream: Stream, leaf: int | None) -> None:
         try:
-            async with asyncio.timeout(REPLY_TIMEOUT_S):
+            async with asyncio.timeout(SLOW_REPLY_S):
                 await write_message(stream, BlobRequest(blob=self._blob, leaf=leaf))
         except TimeoutError:
             raise DeadlineError("the donor does not read requests") from None
 
     async def _read_reply(self, stream: Stream) -> BlobReply:
         try:
-            async with asyncio.timeout(REPLY_TIMEOUT_S):
+            async with asyncio.timeout(SLOW_REPLY_S):
                 reply = await read_message(stream, BlobReply)
         except TimeoutError:
             raise DeadlineError("the donor does not answer") from None

@@ -3,7 +3,7 @@
 Requests are anonymous. They use no token, netrc file, cookie or proxy. The IP address is checked when a socket is created,
 so a redirect or a changing host name cannot avoid the check. Downloads count for the owner's rate and quota.
 
-A download may fall PATIENCE_S behind a rate of SLOWEST_BYTES_PER_S. Waiting for the owner's rate limit does not count.
+A download may fall CONNECT_S behind a rate of SLOWEST_BYTES_PER_S. Waiting for the owner's rate limit does not count.
 """
 
 import asyncio
@@ -14,10 +14,10 @@ from typing import Any, Self
 
 import aiohttp
 
+from protocol.deadlines import CONNECT_S
 from protocol.errors import DeadlineError, TransportError, one_line
 from protocol.wire.transport import Traffic
 
-PATIENCE_S = 15.0
 SLOWEST_BYTES_PER_S = 500_000
 _MAX_REDIRECTS = 5
 _CHUNK_BYTES = 1 << 16
@@ -43,7 +43,7 @@ class WebReply:
         self.is_range = response.status == 206
         self._response = response
         self._count = count
-        self._patience_s = PATIENCE_S
+        self._patience_s = CONNECT_S
 
     def header(self, name: str) -> str:
         """The first value of a header in the redirects or the answer; empty if there is none."""
@@ -61,7 +61,7 @@ class WebReply:
                     chunk = await self._response.content.read(min(num_bytes - len(data), _CHUNK_BYTES))
             if not chunk:
                 raise TransportError("the file is cut off")
-            self._patience_s = min(deadline_s - now_s() + len(chunk) / SLOWEST_BYTES_PER_S, PATIENCE_S)
+            self._patience_s = min(deadline_s - now_s() + len(chunk) / SLOWEST_BYTES_PER_S, CONNECT_S)
             data += chunk
             await self._count(len(chunk))
         return bytes(data)
@@ -99,7 +99,7 @@ class WebClient:
         """Request a file, or a span of its bytes. Raises NotServedError or another TransportError."""
         headers = {"Range": f"bytes={span.start}-{span.stop - 1}"} if span else {}
         with _web_errors():
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(CONNECT_S):
                 response = await self._session.request(method, url, headers=headers, max_redirects=_MAX_REDIRECTS)
         async with response:
             for each in (*response.history, response):

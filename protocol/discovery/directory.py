@@ -30,6 +30,7 @@ from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from protocol.deadlines import FORGET_AFTER_S, GONE_AFTER_S, MAX_SILENCE_S, RECORD_TTL_S, REFRESH_S
 from protocol.errors import ProtocolError, TransportError
 from protocol.identity import Identity, PeerId, RunId
 from protocol.run.membership import Membership
@@ -39,13 +40,8 @@ from protocol.wire.transport import Dht, DhtEntry
 logger = logging.getLogger(__name__)
 BUCKET_RECORDS = 32
 """A peer goes up a level when its bucket holds more records than this."""
-GONE_AFTER_S = 45.0
-"""A peer counts as gone this long after its record last changed."""
-DEPARTED_S = 600.0
-"""`Directory.departed` lists peers for this long after their record last changed."""
-MAX_LIFE_S = 120.0
+MAX_LIFE_S = RECORD_TTL_S + MAX_SILENCE_S
 """A DHT entry may expire at most this long after its record was made, by the clock of the peer that made it."""
-_CLOCK_SKEW_S = 60.0
 _MAX_LEVEL = 16
 _FULL_READ_EVERY = 20
 """One in this many calls of `refresh` reads all levels."""
@@ -65,7 +61,6 @@ _MAX_PUBLIC_SIGHTINGS = 1536
 _TRUSTED = "trusted"
 _ENOUGH_TRUSTED = 8
 """A peer that has this many trusted peers in its bucket does not use the key of the trusted ones."""
-_TRUSTED_READ_EVERY_S = 10.0
 _SHARED_READ_S = 1.0
 """The stage peers of a machine share a read of the directory for this long."""
 _ALL_PEERS = "peers"
@@ -228,13 +223,13 @@ class Directory(DirectoryView):
 
     @property
     def departed(self) -> Mapping[PeerId, PeerRecord]:
-        """The last record of every member that left or vanished within the last DEPARTED_S."""
+        """The last record of every member that left or vanished within the last FORGET_AFTER_S."""
         now_s = asyncio.get_running_loop().time()
         present = self.peers
         return {
             peer: sighting.record
             for peer, sighting in self._sightings.items()
-            if now_s - sighting.grown_at_s <= DEPARTED_S
+            if now_s - sighting.grown_at_s <= FORGET_AFTER_S
             and peer not in present
             and self._is_current(sighting.record)
             and self._is_still_valid(sighting.record)
@@ -273,7 +268,7 @@ class Directory(DirectoryView):
         keys = set(own.values())
         visited = [] if extra is None else [self._key(level, extra) for level in (self.level, self.level + 1)]
         keys.update(visited)
-        if asyncio.get_running_loop().time() >= self._read_trusted_at_s + _TRUSTED_READ_EVERY_S:
+        if asyncio.get_running_loop().time() >= self._read_trusted_at_s + REFRESH_S:
             keys.update(self._needed_trusted_keys())
         async with asyncio.TaskGroup() as group:
             reads = {key: group.create_task(self._read(key)) for key in keys}
@@ -351,10 +346,9 @@ class Directory(DirectoryView):
         return [self._trusted_key] if num_trusted < _ENOUGH_TRUSTED else []
 
     async def _store(self, key: str, value: bytes) -> bool:
-        ttl_s = GONE_AFTER_S + _CLOCK_SKEW_S
         try:
             return await self._dht.store(
-                key, self._identity.peer_id, value, ttl_s=ttl_s, trusted_only=key == self._trusted_key
+                key, self._identity.peer_id, value, ttl_s=RECORD_TTL_S, trusted_only=key == self._trusted_key
             )
         except TransportError as error:
             logger.debug("could not publish the record: %s", error)

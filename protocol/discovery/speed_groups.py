@@ -9,15 +9,14 @@ overlap by half, so two peers that differ by less than a factor of two always sh
 import asyncio
 import math
 
-from protocol.discovery.directory import GONE_AFTER_S, Directory, bucket_to_visit, speed_groups_of
+from protocol.deadlines import MAX_SILENCE_S
+from protocol.discovery.directory import Directory, bucket_to_visit, speed_groups_of
 from protocol.identity import Identity, PeerId, RunId
 from protocol.run.records import PeerRecord
 from protocol.wire.transport import Dht
 
 ENOUGH_NEIGHBOURS = 4
 """A peer with this many neighbours of similar speed does not use the speed groups."""
-UPDATE_S = GONE_AFTER_S / 3
-"""Time between two updates. It is longer than a heartbeat, to limit the load on the DHT."""
 
 
 class SpeedGroups:
@@ -50,7 +49,8 @@ class SpeedGroups:
         own = self._directory.all_records.get(self._identity.peer_id)
         if own is None or now_s < self._next_update_s:
             return False
-        self._next_update_s = now_s + UPDATE_S
+        # Not at every heartbeat, to limit the load on the DHT.
+        self._next_update_s = now_s + MAX_SILENCE_S
         run = RunId(own.run)
         names = speed_groups_of(own) if self._needs_groups(own) else []
         self._groups = {

@@ -12,10 +12,10 @@ import threading
 import time
 from collections.abc import Callable
 
+from protocol.deadlines import LONG_PATIENCE_S
+
 MAX_STEP_S = 12.0
 """Smaller steps of the system clock are followed at once. Network time makes them to correct a drift."""
-FOLLOW_JUMP_AFTER_S = 60.0
-"""A jump ahead is followed after this time, unless `set_offset` is called."""
 
 
 def monotonic_with_sleep_s() -> float:
@@ -52,7 +52,8 @@ class SteadyClock:
                 offset_s = self.offset_s - jump_s
                 self._set_offset(offset_s if abs(offset_s) > MAX_STEP_S else 0.0)
                 if jump_s > 0.0 and self.offset_s < 0.0:
-                    self._follows_at_s = monotonic_s + FOLLOW_JUMP_AFTER_S
+                    # A jump ahead is followed after this time, unless `set_offset` is called.
+                    self._follows_at_s = monotonic_s + LONG_PATIENCE_S
             if monotonic_s >= self._follows_at_s:
                 self._set_offset(0.0)
             return system_s + self.offset_s

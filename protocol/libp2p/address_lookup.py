@@ -15,6 +15,7 @@ from typing import Annotated
 
 from pydantic import Field
 
+from protocol.deadlines import PING_S
 from protocol.errors import LlmNodeError
 from protocol.identity import PeerId
 from protocol.libp2p.daemon import Daemon
@@ -23,7 +24,6 @@ from protocol.wire.transport import Stream
 
 ADDRESSES_PROTOCOL = "/llm-node/addresses/1"
 MAX_ADDRESSES = 8
-_TIMEOUT_S = 3.0
 
 
 class AddressRequest(Message):
@@ -42,8 +42,8 @@ async def ask_for_addresses(daemon: Daemon, node: PeerId, *, of: PeerId) -> list
     """The unchecked addresses that `node` gives for a peer; none if it does not answer."""
     with contextlib.suppress(LlmNodeError, TimeoutError):
         async with (
-            asyncio.timeout(_TIMEOUT_S),
-            await daemon.open_stream(node, ADDRESSES_PROTOCOL, timeout_s=_TIMEOUT_S) as stream,
+            asyncio.timeout(PING_S),
+            await daemon.open_stream(node, ADDRESSES_PROTOCOL, timeout_s=PING_S) as stream,
         ):
             await write_message(stream, AddressRequest(peer=of))
             return (await read_message(stream, AddressReply)).addresses
@@ -52,7 +52,7 @@ async def ask_for_addresses(daemon: Daemon, node: PeerId, *, of: PeerId) -> list
 
 async def serve_addresses(stream: Stream, *, addresses_of: Callable[[PeerId], Awaitable[list[str]]]) -> None:
     """Answer one request."""
-    async with asyncio.timeout(_TIMEOUT_S):
+    async with asyncio.timeout(PING_S):
         request = await read_message(stream, AddressRequest)
         addresses = await addresses_of(PeerId(request.peer))
         await write_message(stream, AddressReply(addresses=addresses[:MAX_ADDRESSES]))

@@ -14,6 +14,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from pathlib import Path
 from typing import Any
 
+from protocol.deadlines import QUICK_REPLY_S, RETRY_LATER_S
 from protocol.errors import PeerUnreachableError, UserError, one_line
 from protocol.helpers.background_tasks import BackgroundTasks
 from protocol.identity import PeerId
@@ -34,8 +35,7 @@ from protocol.libp2p.streams import DirectReader, Libp2pStream, abort
 from protocol.wire.transport import Stream, Traffic
 
 logger = logging.getLogger(__name__)
-_FIRST_RESPAWN_DELAY_S, _LAST_RESPAWN_DELAY_S = 0.2, 60.0
-_HEADER_TIMEOUT_S = 5.0
+_FIRST_RESPAWN_DELAY_S = 0.2
 _CIRCUIT = Multiaddr("/p2p-circuit").to_bytes()
 _UNWANTED_PROTOCOLS = ("/ipfs/id/push/1.0.0", "/ipfs/ping/1.0.0", "/libp2p/circuit/relay/0.2.0/hop")
 """p2pd would serve these to strangers, and has no options against that. It would store, echo and relay what they send."""
@@ -183,7 +183,7 @@ class Daemon(RestartableP2P):
                     logger.error("could not start p2pd again, retrying: %s", error)
                     await self._end()
                     await asyncio.sleep(delay_s)
-                    delay_s = min(2.0 * delay_s, _LAST_RESPAWN_DELAY_S)
+                    delay_s = min(2.0 * delay_s, RETRY_LATER_S)
             self.num_respawns += 1
             self._tasks.spawn(self._on_respawn())
 
@@ -323,7 +323,7 @@ class Daemon(RestartableP2P):
         """Read from p2pd which peer has opened the stream, then pass the stream on."""
         info = p2pd_pb2.StreamInfo()
         try:
-            async with asyncio.timeout(_HEADER_TIMEOUT_S):
+            async with asyncio.timeout(QUICK_REPLY_S):
                 await read_pbmsg_safe(reader, info)
             peer = PeerId(PeerID(info.peer).to_base58())
             stream = self._new_stream(peer, reader, writer)

@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import Any, NamedTuple
 
+from protocol.deadlines import MAX_TTL_S, PING_S, RECONNECT_S, REPLY_S
 from protocol.errors import LlmNodeError, ProtocolError
 from protocol.helpers.steady_clock import unix_time
 from protocol.identity import PeerId
@@ -38,7 +39,6 @@ from protocol.libp2p.hivemind import (
 )
 from protocol.wire.slots import Member
 from protocol.wire.transport import (
-    MAX_TTL_S,
     NUM_HOLDERS,
     NUM_TRUSTED_HOLDERS,
     Dht,
@@ -53,12 +53,8 @@ _NUM_READ = 2
 """A search asks 20 nodes, of which 8 send all records of the key. At every heartbeat, that would be more traffic than training has.
 So its result is used for _HOLDERS_LIFE_S, and meanwhile only this many holders are read. They are drawn anew each time, and a peer
 counts as gone only after 15 heartbeats, so a few holders that hide its record do not make it disappear."""
-_CALL_TIMEOUT_S = 3.0
 _MAX_CALLS = 128
 """Calls that wait for an answer at the same time."""
-_SEARCH_S = 10.0
-"""A search ends after this time, and uses the nodes that have answered."""
-_SILENT_PEER_PAUSE_S = 5.0
 _MAX_REMEMBERED_SILENT_PEERS = 4096
 _MAX_NAMED_PEERS = 4096
 _NUM_SOURCES = 2
@@ -133,9 +129,9 @@ class Libp2pDht(Dht):
             p2p=self._daemon,
             node_id=node_id(self._daemon.peer_id),
             num_replicas=NUM_HOLDERS,
-            wait_timeout=_CALL_TIMEOUT_S,
+            wait_timeout=PING_S,
             parallel_rpc=_MAX_CALLS,
-            blacklist_time=_SILENT_PEER_PAUSE_S,
+            blacklist_time=RECONNECT_S,
             backoff_rate=1.0,  # keeps the pause constant; if it grew, a peer that comes back would be ignored for long
             record_validator=self._validator,
         )
@@ -175,7 +171,7 @@ class Libp2pDht(Dht):
         """How far the clock of `peer` is ahead of ours, in seconds; None if it does not answer."""
         stub = self._node.protocol.get_stub(PeerID.from_base58(peer))
         try:
-            answer = await stub.rpc_ping(dht_pb2.PingRequest(), timeout=_CALL_TIMEOUT_S)
+            answer = await stub.rpc_ping(dht_pb2.PingRequest(), timeout=PING_S)
         except (LlmNodeError, P2PDaemonError, P2PHandlerError, OSError, TimeoutError):
             return None
         return float(answer.dht_time - unix_time())
@@ -301,7 +297,8 @@ class Libp2pDht(Dht):
                 use(value)
 
         with suppress(TimeoutError):
-            async with asyncio.timeout(_SEARCH_S):
+            # After this time, the search uses the nodes that have answered.
+            async with asyncio.timeout(REPLY_S):
                 while True:
                     # Again each time, because silent nodes are removed from the routing table.
                     known.update(protocol.routing_table.get_nearest_neighbors(key, width, exclude=own))
@@ -323,7 +320,7 @@ class Libp2pDht(Dht):
         member = self.gate.member(PeerId(peer.to_base58()))
         if member is None and not trusted_only:
             with suppress(TimeoutError):  # p2pd goes on dialling and the gate asking, for the next search
-                async with asyncio.timeout(_CALL_TIMEOUT_S):
+                async with asyncio.timeout(PING_S):
                     await self._connect(PeerId(peer.to_base58()))
                     member = await self.gate.identify(PeerId(peer.to_base58()))
         return member is not None and (member.is_trusted or not trusted_only)

@@ -7,12 +7,13 @@ may have any size. `CallGuard` and `check_response` prevent this. `Daemon` appli
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from protocol.deadlines import MAX_TTL_S
 from protocol.errors import ProtocolError
 from protocol.helpers.steady_clock import unix_time
 from protocol.identity import PeerId
 from protocol.libp2p.hivemind import DHTID, PeerID, dht_pb2
 from protocol.wire.slots import Member, Slots
-from protocol.wire.transport import MAX_TTL_S, Gatekeeper
+from protocol.wire.transport import Gatekeeper
 
 MAX_CALLS = 128
 """Incoming DHT calls served at the same time."""

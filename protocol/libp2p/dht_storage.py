@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
+from protocol.deadlines import MAX_TTL_S
 from protocol.helpers.steady_clock import unix_time
 from protocol.libp2p.hivemind import (
     DHTID,
@@ -15,7 +16,6 @@ from protocol.libp2p.hivemind import (
     ValueWithExpiration,
 )
 from protocol.wire.slots import Member
-from protocol.wire.transport import MAX_TTL_S
 
 MAX_KEYS = 1024
 MAX_ENTRIES_PER_KEY = 512

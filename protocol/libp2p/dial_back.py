@@ -8,7 +8,8 @@ import asyncio
 import contextlib
 from collections.abc import Sequence
 
-TIMEOUT_S = 3.0
+from protocol.deadlines import PING_S
+
 _GREETING = b"\x13/multistream/1.0.0\n"
 
 
@@ -32,7 +33,7 @@ async def answering(paths: Sequence[str]) -> list[str]:
 
 async def _greets(host: str, port: int) -> bool:
     with contextlib.suppress(OSError, EOFError, UnicodeError):  # TimeoutError is an OSError
-        async with asyncio.timeout(TIMEOUT_S):
+        async with asyncio.timeout(PING_S):
             reader, writer = await asyncio.open_connection(host, port)
             with contextlib.closing(writer):
                 return await reader.readexactly(len(_GREETING)) == _GREETING

@@ -25,10 +25,10 @@ from enum import IntEnum
 
 import psutil
 
+from protocol.deadlines import RETRY_RARELY_S
 from protocol.libp2p.addresses import PUBLIC_RELAYS, has_valid_host
 from protocol.libp2p.process import DaemonConfig
 
-_NAME_LIFETIME_S = 300.0
 _MAX_NAMES = 1024
 _MAX_LOOKUPS = 4
 _MAX_IPS_PER_NAME = 4
@@ -134,7 +134,7 @@ class HostNames:
         """The last known IP addresses of a name of kind dns, dns4 or dns6. Starts a lookup if they are missing or old."""
         name = kind, host
         now_s = time.monotonic()
-        is_due = name not in self._started_at_s or now_s > self._started_at_s[name] + _NAME_LIFETIME_S
+        is_due = name not in self._started_at_s or now_s > self._started_at_s[name] + RETRY_RARELY_S
         if is_due and self._free_threads.acquire(blocking=False):
             if len(self._started_at_s) >= _MAX_NAMES:
                 self._started_at_s.clear()

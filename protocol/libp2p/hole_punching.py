@@ -28,6 +28,7 @@ from typing import Annotated, Any
 
 from pydantic import Field
 
+from protocol.deadlines import QUICK_REPLY_S, RECONNECT_S, SLOW_REPLY_S
 from protocol.errors import LlmNodeError
 from protocol.helpers.background_tasks import BackgroundTasks
 from protocol.identity import PeerId
@@ -47,8 +48,6 @@ logger = logging.getLogger(__name__)
 PUNCH_PROTOCOL = "/llm-node/punch/1"
 MAX_PATHS = 6
 _CONNECTED = b"\1"
-_TIMEOUT_S = 30.0
-_STEP_TIMEOUT_S = 5.0
 _MAX_ATTEMPTS = 4
 """Peers that are tried at the same time."""
 _MAX_TUNNELS = 128
@@ -97,7 +96,7 @@ class HolePunching:
         self._relays = relays
         self._member = member
         self._slots = Slots(per_peer=_MAX_TUNNELS_PER_PEER, in_total=_MAX_TUNNELS)
-        self._retries = Retries(first_s=5.0, last_s=1800.0)
+        self._retries = Retries(first_s=RECONNECT_S, last_s=1800.0)
         self._calling: set[PeerId] = set()
         self._called_by: set[PeerId] = set()
 
@@ -117,7 +116,7 @@ class HolePunching:
             return  # both have called at the same time, and the call of the lower id goes on
         self._called_by.add(stream.peer)
         try:
-            async with asyncio.timeout(_TIMEOUT_S):
+            async with asyncio.timeout(SLOW_REPLY_S):
                 paths = (await read_message(stream, PunchMessage)).paths
                 own, listen = await self._own_end()
                 await write_message(stream, own)
@@ -177,7 +176,7 @@ class HolePunching:
         self._retries.postpone(peer)
         self._calling.add(peer)
         try:
-            async with asyncio.timeout(_TIMEOUT_S):
+            async with asyncio.timeout(SLOW_REPLY_S):
                 path = await self._open_path(peer)
                 if path is not None:
                     await self._change_over(peer, path)
@@ -188,11 +187,11 @@ class HolePunching:
 
     async def _change_over(self, peer: PeerId, path: str) -> None:
         """Replace the relayed connection, if its streams end soon."""
-        async with asyncio.timeout(tunnel.TIMEOUT_S - 1.0):
+        async with asyncio.timeout(QUICK_REPLY_S - 1.0):
             while self._daemon.has_streams(peer):  # noqa: ASYNC110
                 await asyncio.sleep(0.1)
         await self._daemon.disconnect(peer)
-        await self._daemon.connect(peer, [path], timeout_s=_STEP_TIMEOUT_S)
+        await self._daemon.connect(peer, [path], timeout_s=QUICK_REPLY_S)
         if peer not in await self._daemon.relayed_peers():
             self._retries.forget(peer)
 
@@ -201,7 +200,7 @@ class HolePunching:
         own, listen = await self._own_end()
         if peer in self._called_by:
             return None
-        async with await self._daemon.open_stream(peer, PUNCH_PROTOCOL, timeout_s=_STEP_TIMEOUT_S) as stream:
+        async with await self._daemon.open_stream(peer, PUNCH_PROTOCOL, timeout_s=QUICK_REPLY_S) as stream:
             await write_message(stream, own)
             paths = (await read_message(stream, PunchMessage)).paths
             if tested := await answering(self._permitted(paths)):

@@ -19,6 +19,7 @@ from pathlib import Path
 
 import psutil
 
+from protocol.deadlines import CONNECT_S
 from protocol.errors import UserError
 from protocol.libp2p.addresses import check_port_is_free, is_loopback
 from protocol.libp2p.hivemind import P2PD_PATH
@@ -29,7 +30,6 @@ logger = logging.getLogger(__name__)
 MAX_MESSAGE_BYTES = 4 << 20
 ROUTER_S = 12
 """p2pd needs up to ten seconds to let the router open a port. Until then this machine may have no public address."""
-_START_TIMEOUT_S = 15.0
 _STOP_TIMEOUT_S = 1.0
 _USUAL_PARENT = "/tmp"
 _MAX_PARENT_BYTES = 67  # on macOS, the whole path of a socket may have 103 bytes
@@ -134,12 +134,10 @@ class DaemonProcess:
             self._pid_file.write_text(f"{child.pid} {psutil.Process(child.pid).create_time()!r}")
         assert child.stdout is not None
         try:
-            async with asyncio.timeout(_START_TIMEOUT_S):
+            async with asyncio.timeout(CONNECT_S):
                 await _wait_until_up(child.stdout)
         except TimeoutError:
-            raise UserError(
-                f"p2pd did not start within {_START_TIMEOUT_S:g} s; close other programs and try again"
-            ) from None
+            raise UserError(f"p2pd did not start within {CONNECT_S:g} s; close other programs and try again") from None
         self._drain = asyncio.get_running_loop().create_task(_drain(child.stdout))
 
     def _arguments(self) -> list[str]:

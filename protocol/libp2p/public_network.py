@@ -20,6 +20,7 @@ from collections.abc import AsyncIterator, Callable, Collection, Iterable, Seque
 from dataclasses import dataclass
 from pathlib import Path
 
+from protocol.deadlines import QUICK_REPLY_S
 from protocol.errors import LlmNodeError, UserError
 from protocol.helpers.atomic_files import write_atomically
 from protocol.identity import PeerId
@@ -42,7 +43,6 @@ _BOOTSTRAP_ADDRESSES = (
 """The nodes through which IPFS programs enter the network."""
 
 NUM_NEAREST = 16
-QUERY_TIMEOUT_S = 6.0
 LOOKUP_TIMEOUT_S = 20.0
 _MAX_PARALLEL_QUERIES = 6
 _SLOW_S = 1.5
@@ -215,9 +215,9 @@ class PublicNetwork:
     async def _ask_for_nearer(self, node: PeerId, paths: list[str], target: PeerId) -> Nodes | None:
         """The nodes near `target` that `node` knows; None if it does not answer."""
         try:
-            async with asyncio.timeout(QUERY_TIMEOUT_S):
-                await self.daemon.connect(node, paths, timeout_s=QUERY_TIMEOUT_S)
-                async with await self.daemon.open_stream(node, _KADEMLIA, timeout_s=QUERY_TIMEOUT_S) as stream:
+            async with asyncio.timeout(QUICK_REPLY_S):
+                await self.daemon.connect(node, paths, timeout_s=QUICK_REPLY_S)
+                async with await self.daemon.open_stream(node, _KADEMLIA, timeout_s=QUICK_REPLY_S) as stream:
                     await write_protobuf(stream, KademliaMessage(type=_FIND_NODE, key=binary_id(target)))
                     answer = await read_protobuf(stream, KademliaMessage, max_bytes=_MAX_ANSWER_BYTES)
         except (LlmNodeError, TimeoutError):
@@ -249,9 +249,9 @@ class PublicNetwork:
     async def is_alive(self, node: PeerId) -> bool:
         """Whether the existing connection to a node still works. This also keeps the port open in the router."""
         with contextlib.suppress(LlmNodeError, TimeoutError):
-            async with asyncio.timeout(QUERY_TIMEOUT_S):
+            async with asyncio.timeout(QUICK_REPLY_S):
                 if await self.daemon.is_connected(node):
-                    async with await self.daemon.open_stream(node, _PING, timeout_s=QUERY_TIMEOUT_S) as stream:
+                    async with await self.daemon.open_stream(node, _PING, timeout_s=QUICK_REPLY_S) as stream:
                         await stream.write(bytes(_PING_BYTES))
                         return await stream.read_exactly(_PING_BYTES) == bytes(_PING_BYTES)
         return False
@@ -296,8 +296,8 @@ async def observed_path(daemon: Daemon, peer: PeerId) -> str:
     """The IP address and port from which a connected peer sees us connect; empty if it does not say."""
     with contextlib.suppress(LlmNodeError, TimeoutError):
         async with (
-            asyncio.timeout(QUERY_TIMEOUT_S),
-            await daemon.open_stream(peer, _IDENTIFY, timeout_s=QUERY_TIMEOUT_S) as stream,
+            asyncio.timeout(QUICK_REPLY_S),
+            await daemon.open_stream(peer, _IDENTIFY, timeout_s=QUICK_REPLY_S) as stream,
         ):
             answer = await read_protobuf(stream, IdentifyMessage, max_bytes=_MAX_ANSWER_BYTES)
         return _path_of(answer.observed_address)

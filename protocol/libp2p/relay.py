@@ -14,6 +14,7 @@ from enum import IntEnum
 from itertools import takewhile
 from typing import Any
 
+from protocol.deadlines import CONNECT_S, MAX_TTL_S
 from protocol.errors import PeerUnreachableError, ProtocolError, StreamClosedError, TransportError
 from protocol.helpers.steady_clock import unix_time
 from protocol.identity import PeerId
@@ -26,8 +27,6 @@ from protocol.wire.transport import Incoming, Stream
 
 HOP = "/libp2p/circuit/relay/0.2.0/hop"
 _STOP = "/libp2p/circuit/relay/0.2.0/stop"
-_TIMEOUT_S = 15.0
-_RESERVATION_S = 600
 _MAX_RESERVATIONS = 100_000
 MAX_MESSAGE_BYTES = 4096
 
@@ -58,7 +57,7 @@ class Relay:
         if not self.is_on:
             return
         try:
-            async with asyncio.timeout(_TIMEOUT_S):
+            async with asyncio.timeout(CONNECT_S):
                 request = await read_relay_message(stream, HopMessage)
         except ProtocolError:
             await _answer(stream, RelayStatus.MALFORMED_MESSAGE)
@@ -89,13 +88,13 @@ class Relay:
             await _answer(stream, RelayStatus.RESERVATION_REFUSED)
             return
         self._members[peer] = stream.peer, member
-        expires_at_s = int(now_s) + _RESERVATION_S
+        expires_at_s = int(now_s + MAX_TTL_S)
         self._reservations[peer] = expires_at_s
         await _answer(stream, RelayStatus.OK, reservation={"expire": expires_at_s})
 
     async def _connect(self, stream: Libp2pStream, target: PeerId) -> None:
         try:
-            other = await self._daemon.open_stream(target, _STOP, timeout_s=_TIMEOUT_S)
+            other = await self._daemon.open_stream(target, _STOP, timeout_s=CONNECT_S)
         except PeerUnreachableError:
             await _answer(stream, RelayStatus.CONNECTION_FAILED)
             return
@@ -124,7 +123,7 @@ async def reserve(daemon: Daemon, relay: PeerId) -> float:
         TransportError: the relay refuses, or cannot be reached.
         ProtocolError: its answer is malformed.
     """
-    async with await daemon.open_stream(relay, HOP, timeout_s=_TIMEOUT_S) as stream:
+    async with await daemon.open_stream(relay, HOP, timeout_s=CONNECT_S) as stream:
         await write_protobuf(stream, HopMessage(type=HopType.RESERVE))
         answer = await read_relay_message(stream, HopMessage)
     if answer.status != RelayStatus.OK:
@@ -135,7 +134,7 @@ async def reserve(daemon: Daemon, relay: PeerId) -> float:
 async def can_relay_to(daemon: Daemon, target: PeerId) -> bool:
     """Whether `target` accepts a connection that this node relays. The connection is closed again at once."""
     try:
-        async with await daemon.open_stream(target, _STOP, timeout_s=_TIMEOUT_S) as stream:
+        async with await daemon.open_stream(target, _STOP, timeout_s=CONNECT_S) as stream:
             return await _accepts(stream, source=daemon.own_id)
     except (TransportError, TimeoutError):
         return False
@@ -144,7 +143,7 @@ async def can_relay_to(daemon: Daemon, target: PeerId) -> bool:
 async def _accepts(target: Stream, *, source: PeerId) -> bool:
     """Ask the peer at the other end of `target` whether it accepts a connection from `source`."""
     try:
-        async with asyncio.timeout(_TIMEOUT_S):
+        async with asyncio.timeout(CONNECT_S):
             await write_protobuf(target, StopMessage(type=StopType.CONNECT, peer={"id": binary_id(source)}))
             answer = await read_relay_message(target, StopMessage)
     except ProtocolError:

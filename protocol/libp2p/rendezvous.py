@@ -24,6 +24,7 @@ from typing import Annotated
 
 from pydantic import Field
 
+from protocol.deadlines import CALL_S, HANDSHAKE_S, QUICK_REPLY_S, REFRESH_S, RETRY_S, SLOW_REPLY_S
 from protocol.errors import LlmNodeError, NoWayError, PeerUnreachableError, UserError
 from protocol.helpers.background_tasks import BackgroundTasks
 from protocol.identity import PeerId
@@ -41,14 +42,7 @@ from protocol.libp2p.dial_back import answering
 from protocol.libp2p.dial_policy import DialPolicy
 from protocol.libp2p.hole_punching import HolePunching, MappedPort, PathText
 from protocol.libp2p.process import ROUTER_S, DaemonConfig
-from protocol.libp2p.public_network import (
-    BOOTSTRAP_VARIABLE,
-    QUERY_TIMEOUT_S,
-    KnownNodes,
-    OutsideView,
-    PublicNetwork,
-    visit,
-)
+from protocol.libp2p.public_network import BOOTSTRAP_VARIABLE, KnownNodes, OutsideView, PublicNetwork, visit
 from protocol.libp2p.relay import reserve
 from protocol.libp2p.retries import Retries
 from protocol.wire.messages import (
@@ -71,22 +65,16 @@ NOTICE = (
     "peer ids, but get no data and no weights. --no-public-relays turns this off"
 )
 NUM_RELAYS = 3
-CHECK_S = 10.0
-"""How often a listener checks that its relays still answer."""
 MIN_HOLD_S, MAX_HOLD_S = 120.0, 3000.0
 """Within these limits, a listener looks for relays again shortly before half of its reservations have expired."""
 HEAD_START_S = 2.0
 """A call waits this long, so that no third party is contacted if another address works."""
-CALL_TIMEOUT_S = 60.0
-_FIRST_SEARCH_S = 30.0
 MAX_ADDRESSES = 8
 _MAX_CALLS = 3
 """Calls that a node makes at the same time. Each needs a p2pd."""
 _MAX_WAITING_CALLS = 16
 """Records can name any number of peers. A peer that the user has given is called also if this many calls wait."""
 _MAX_REQUEST_BYTES = 4096
-_REQUEST_TIMEOUT_S = 5.0
-_DIAL_TIMEOUT_S = 8.0
 _WAYS_IN = (
     "check that this machine is online and may open TCP connections to any port, ask the organiser for a new link, set "
     f"{BOOTSTRAP_VARIABLE} to the address of any running IPFS node, or ask for a VPN or a small server with llm-node relay "
@@ -171,8 +159,8 @@ class Rendezvous:
         self._calls: dict[PeerId, asyncio.Task[None]] = {}
         self._failures: dict[PeerId, NoWayError] = {}
         self._given = {split_address(each)[1] for each in config.initial_peers if each not in config.cached_peers}
-        self._retries_of_given = Retries(first_s=10.0, last_s=600.0)
-        self._retries_of_others = Retries(first_s=10.0, last_s=7200.0)
+        self._retries_of_given = Retries(first_s=RETRY_S, last_s=600.0)
+        self._retries_of_others = Retries(first_s=RETRY_S, last_s=7200.0)
         """Peers that have left stay known, and each call needs a lookup. A peer that comes back calls us."""
         self._call_slots = asyncio.Semaphore(_MAX_CALLS)
 
@@ -216,7 +204,7 @@ class Rendezvous:
         """See `Transport.public_relays`."""
         if self.is_listening:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout_at(self._needed_since_s + _FIRST_SEARCH_S):
+                async with asyncio.timeout_at(self._needed_since_s + SLOW_REPLY_S):
                     await self._has_searched.wait()
         return self._relays
 
@@ -267,7 +255,7 @@ class Rendezvous:
         due_s = loop.time() + min(max(0.9 * statistics.median_low(lifetimes_s.values()), MIN_HOLD_S), MAX_HOLD_S)
         relays = list(lifetimes_s)
         while self.is_listening and loop.time() < due_s and 2 * len(relays) > len(lifetimes_s):
-            await asyncio.sleep(CHECK_S)
+            await asyncio.sleep(REFRESH_S)
             alive = await asyncio.gather(*map(network.is_alive, relays))
             relays = [relay for relay, is_alive in zip(relays, alive, strict=True) if is_alive]
 
@@ -280,10 +268,10 @@ class Rendezvous:
                 self._incoming.count_if_stranger(CALL_PROTOCOL, stream)
 
     async def _answer(self, stream: Stream, network: PublicNetwork, outside: OutsideView) -> None:
-        async with asyncio.timeout(_REQUEST_TIMEOUT_S):
+        async with asyncio.timeout(QUICK_REPLY_S):
             request = decode_message(await read_frame(stream, max_bytes=_MAX_REQUEST_BYTES), CallRequest)
         gate, caller = self._incoming.gate, request.caller
-        async with asyncio.timeout(CALL_TIMEOUT_S):
+        async with asyncio.timeout(CALL_S):
             if gate is not None and (refusal := gate.refusal(request.credentials, caller=stream.peer)):
                 await write_message(stream, CallReply(refusal=refusal))
                 return
@@ -350,7 +338,7 @@ class Rendezvous:
             self._report_once(NOTICE)
             refused = Incoming(self._traffic)
             async with (
-                asyncio.timeout(CALL_TIMEOUT_S),
+                asyncio.timeout(CALL_S),
                 visit(self._nodes.all(), traffic=self._traffic, on_stream=refused.accept) as network,
             ):
                 await self._call(peer, network)
@@ -382,7 +370,7 @@ class Rendezvous:
             path = await self._punching.punch(stream, peer, listener.sources, listen=listen)
         if path is None:
             raise _no_hole(is_here=outside.has_random_ports, is_there=listener.has_random_ports)
-        await self._daemon.connect(peer, [path], timeout_s=_DIAL_TIMEOUT_S)
+        await self._daemon.connect(peer, [path], timeout_s=HANDSHAKE_S)
         if outside.path:  # the tunnel keeps this port's place in the router after the visit
             self._punching.mapped_port = MappedPort(local=network.daemon.listen[0], public=outside.path)
 
@@ -418,7 +406,7 @@ class Rendezvous:
         open_paths = await answering([path for path in paths if not is_relayed(path)])
         for group in filter(None, (open_paths, [path for path in paths if is_relayed(path)])):
             with contextlib.suppress(PeerUnreachableError):
-                await self._daemon.connect(PeerId(other.peer), group, timeout_s=_DIAL_TIMEOUT_S)
+                await self._daemon.connect(PeerId(other.peer), group, timeout_s=HANDSHAKE_S)
                 return True
         return False
 
@@ -439,7 +427,7 @@ async def _reserve_at_some(network: PublicNetwork, nearest: list[PeerId]) -> dic
     for relay in nearest:
         if len(lifetimes_s) < NUM_RELAYS:
             with contextlib.suppress(LlmNodeError, TimeoutError):
-                async with asyncio.timeout(QUERY_TIMEOUT_S):
+                async with asyncio.timeout(QUICK_REPLY_S):
                     lifetimes_s[relay] = await reserve(network.daemon, relay)
     if not lifetimes_s:
         raise PeerUnreachableError(f"none of {len(nearest)} public nodes relays")
@@ -450,8 +438,8 @@ async def _open_call(network: PublicNetwork, peer: PeerId, *, relays: list[PeerI
     """Ask the relays in the order in which the listener reserves. p2pd would ask them one by one too, but in any order."""
     for relay in relays:
         with contextlib.suppress(PeerUnreachableError):
-            await network.daemon.connect(peer, [f"/p2p/{relay}/p2p-circuit"], timeout_s=_DIAL_TIMEOUT_S)
-            return await network.daemon.open_stream(peer, CALL_PROTOCOL, timeout_s=_DIAL_TIMEOUT_S)
+            await network.daemon.connect(peer, [f"/p2p/{relay}/p2p-circuit"], timeout_s=HANDSHAKE_S)
+            return await network.daemon.open_stream(peer, CALL_PROTOCOL, timeout_s=HANDSHAKE_S)
     if len(relays) < NUM_RELAYS:
         raise NoWayError(
             f"too few public IPFS nodes answer to tell whether that machine is online; {_WAYS_IN}", may_pass=True

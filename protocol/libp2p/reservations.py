@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
 
+from protocol.deadlines import RECONNECT_S, REPLY_S
 from protocol.errors import LlmNodeError
 from protocol.identity import PeerId
 from protocol.libp2p.addresses import is_relayed, one_per_ip_version
@@ -28,9 +29,6 @@ from protocol.libp2p.retries import Retries
 logger = logging.getLogger(__name__)
 
 NUM_RELAYS = 2
-RENEWAL_S = 5.0
-FIRST_RETRY_S = 5.0
-_TIMEOUT_S = 10.0
 _MAX_TRIED = 8
 """Relays that are tried at the same time, so that one that stalls does not delay the others."""
 _NUM_GUESSES = 4
@@ -59,7 +57,7 @@ class Reservations:
         self._daemon = daemon
         self._paths_of = paths_of
         self._held: dict[PeerId, _Reservation] = {}
-        self._retries = Retries(first_s=FIRST_RETRY_S, last_s=600.0)
+        self._retries = Retries(first_s=RECONNECT_S, last_s=600.0)
 
     @property
     def relays(self) -> list[PeerId]:
@@ -81,7 +79,7 @@ class Reservations:
     async def update(self) -> None:
         """Renew the reservations that are due, replace lost ones, and change to better relays."""
         now_s = asyncio.get_running_loop().time()
-        due = {relay: held.paths for relay, held in self._held.items() if now_s >= held.renewed_at_s + RENEWAL_S}
+        due = {relay: held.paths for relay, held in self._held.items() if now_s >= held.renewed_at_s + RECONNECT_S}
         await asyncio.gather(*(self._reserve(relay, paths) for relay, paths in due.items()))
         await asyncio.gather(*map(self._try_candidate, self._better_candidates()[:_MAX_TRIED]))
 
@@ -123,8 +121,8 @@ class Reservations:
 
     async def _reserve(self, relay: PeerId, paths: list[str]) -> None:
         try:
-            async with asyncio.timeout(_TIMEOUT_S):
-                await self._daemon.connect(relay, paths, timeout_s=_TIMEOUT_S)
+            async with asyncio.timeout(REPLY_S):
+                await self._daemon.connect(relay, paths, timeout_s=REPLY_S)
                 await reserve(self._daemon, relay)
         except (LlmNodeError, TimeoutError) as error:
             logger.debug("no reservation at %s: %s", relay, str(error) or "timeout")

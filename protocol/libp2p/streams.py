@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Coroutine, Iterable
 from typing import Any, SupportsIndex, TypeVar, cast
 
+from protocol.deadlines import CLOSE_S
 from protocol.errors import StreamClosedError
 from protocol.identity import PeerId
 from protocol.wire.transport import Stream, Traffic
@@ -11,8 +12,6 @@ from protocol.wire.transport import Stream, Traffic
 T = TypeVar("T")
 
 READ_BUFFER_BYTES = 1 << 18
-_LINGER_S = 2.0
-"""Time that a closed stream has to pass its last bytes to p2pd."""
 
 
 def abort(writer: asyncio.StreamWriter) -> None:
@@ -169,7 +168,7 @@ class Libp2pStream(Stream):
         self.is_closed = True
         self._writer.close()
         try:
-            async with asyncio.timeout(_LINGER_S):
+            async with asyncio.timeout(CLOSE_S):
                 await self._writer.wait_closed()
         except (OSError, TimeoutError):
             pass

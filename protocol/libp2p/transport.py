@@ -20,6 +20,7 @@ from itertools import islice
 from typing import Any, Self
 from weakref import WeakValueDictionary
 
+from protocol.deadlines import CONNECT_S, QUICK_REPLY_S, RECONNECT_S
 from protocol.errors import DeadlineError, PeerUnreachableError, TransportError, UserError
 from protocol.helpers.background_tasks import BackgroundTasks
 from protocol.identity import Identity, PeerId, is_peer_id
@@ -52,9 +53,6 @@ from protocol.wire.transport import (
 
 logger = logging.getLogger(__name__)
 
-_CONNECT_TIMEOUT_S = 15.0
-_JOIN_TIMEOUT_S = 5.0
-_UPKEEP_INTERVAL_S = 5.0
 _LONELY_UPKEEP_INTERVAL_S = 1.0
 """The interval while the routing table is empty."""
 _RELAYS_INTERVAL_S = 1.0
@@ -210,11 +208,9 @@ class Libp2pTransport(Transport):
         if peer == self.peer_id:
             raise PeerUnreachableError(f"{address} is this peer's own address")
         try:
-            async with asyncio.timeout(
-                None if path == PUBLIC_RELAYS else _CONNECT_TIMEOUT_S
-            ):  # a call has its own limit
+            async with asyncio.timeout(None if path == PUBLIC_RELAYS else CONNECT_S):  # a call has its own limit
                 await self._ready()
-                await self._connect(peer, [path], timeout_s=_CONNECT_TIMEOUT_S)
+                await self._connect(peer, [path], timeout_s=CONNECT_S)
         except TimeoutError:
             raise PeerUnreachableError(f"{peer} does not answer at {path}") from None
         self._dial_policy.add_given(address)
@@ -241,7 +237,7 @@ class Libp2pTransport(Transport):
     async def open_if_connected(self, peer: PeerId, protocol: str) -> Stream:
         if not await self.daemon.is_connected(peer):
             raise PeerUnreachableError(f"{peer} is no longer connected")
-        return await self.daemon.open_stream(peer, protocol, timeout_s=_CONNECT_TIMEOUT_S)
+        return await self.daemon.open_stream(peer, protocol, timeout_s=CONNECT_S)
 
     async def dial_back(self, stream: Stream, ports: list[int]) -> Reach:
         assert isinstance(stream, Libp2pStream)
@@ -381,7 +377,7 @@ class Libp2pTransport(Transport):
         """p2pd knows the way to a peer in the routing table already."""
         if not self.dht.knows(peer):
             with contextlib.suppress(PeerUnreachableError):  # the call then fails in the way that hivemind expects
-                await self._find(peer, _CONNECT_TIMEOUT_S)
+                await self._find(peer, CONNECT_S)
 
     async def _reconnect(self) -> None:
         """Dial some known peers that are missing in the routing table, and join the DHT through them."""
@@ -394,19 +390,19 @@ class Libp2pTransport(Transport):
         async def join_through(peer: PeerId) -> None:
             # p2pd continues to dial after we stop waiting. If it gave up as early as we do, it would refuse for some
             # time to dial that peer again.
-            if await self._try_connect(peer, _CONNECT_TIMEOUT_S):
+            if await self._try_connect(peer, CONNECT_S):
                 await self.dht.join(peer)
 
         missing = [peer for peer in dict.fromkeys([*self._initial, *known]) if not self.dht.knows(peer)]
         try:
-            async with asyncio.timeout(_JOIN_TIMEOUT_S):
+            async with asyncio.timeout(QUICK_REPLY_S):
                 await asyncio.gather(*map(join_through, missing))
         except TimeoutError:
             logger.debug("no longer waiting for known peers to answer")
 
     async def _upkeep(self) -> None:
         while True:
-            await asyncio.sleep(_UPKEEP_INTERVAL_S if self.dht.num_neighbours else _LONELY_UPKEEP_INTERVAL_S)
+            await asyncio.sleep(RECONNECT_S if self.dht.num_neighbours else _LONELY_UPKEEP_INTERVAL_S)
             self.daemon.forget_ended_calls()
             self.dht.tidy()
             self._relay_service.close_former_members()

@@ -12,9 +12,9 @@ import random
 import socket
 from collections.abc import Sequence
 
+from protocol.deadlines import QUICK_REPLY_S
 from protocol.libp2p.addresses import ip_and_port
 
-TIMEOUT_S = 5.0
 _POLL_S = 0.01, 0.04
 """The range of the pauses. They are random, so that the two peers do not keep missing each other by the same time."""
 _CHUNK_BYTES = 1 << 18
@@ -24,7 +24,7 @@ Origins = dict[tuple[str, int], str]
 
 
 async def connect_to_any(paths: Sequence[str], *, listen: Sequence[str]) -> socket.socket | None:
-    """The first connection to one of these IP addresses that comes about within TIMEOUT_S; None if there is none.
+    """The first connection to one of these IP addresses that comes about within QUICK_REPLY_S; None if there is none.
 
     Some routers answer an early SYN with a reset. So a failed attempt is repeated, until two SYNs cross on the way.
 
@@ -37,7 +37,7 @@ async def connect_to_any(paths: Sequence[str], *, listen: Sequence[str]) -> sock
         if (source := ip_and_port(own)) and (target := ip_and_port(path)):
             routes.append((source, target))
     loop = asyncio.get_running_loop()
-    deadline_s = loop.time() + TIMEOUT_S
+    deadline_s = loop.time() + QUICK_REPLY_S
     attempts: dict[tuple[tuple[str, int], tuple[str, int]], socket.socket] = {}
     try:
         while routes and loop.time() < deadline_s:
@@ -99,7 +99,7 @@ async def pass_from_daemon(remote: socket.socket, entrance: socket.socket, *, or
     """Connect `remote` to the first connection at `entrance`. Returns when either side has closed."""
     with remote, contextlib.suppress(OSError):  # TimeoutError is an OSError
         with entrance:
-            async with asyncio.timeout(2.0 * TIMEOUT_S):
+            async with asyncio.timeout(2.0 * QUICK_REPLY_S):
                 local, _ = await asyncio.get_running_loop().sock_accept(entrance)
         await _join(remote, await asyncio.open_connection(sock=local), origins)
 

@@ -14,6 +14,7 @@ from typing import Annotated
 
 from pydantic import Field
 
+from protocol.deadlines import HANDSHAKE_S, RECONNECT_S
 from protocol.errors import LlmNodeError, ProtocolError
 from protocol.identity import SIGNATURE_BYTES, Identity, PeerId, verify
 from protocol.run.invitations import Certificate
@@ -24,9 +25,6 @@ from protocol.wire.slots import Member
 from protocol.wire.transport import Gatekeeper, Stream, Transport
 
 CERTIFICATE_PROTOCOL = "/llm-node/certificate/1"
-ASK_TIMEOUT_S = 8.0
-ASK_AGAIN_S = 5.0
-"""A peer that has shown no valid certificate is refused for this long before it is asked again."""
 MAX_QUESTIONS = 256
 """Peers that are asked at the same time. A further one replaces the oldest, so silent strangers block no newcomer."""
 _MAX_REFUSED = 4096
@@ -135,7 +133,7 @@ class Gate(Gatekeeper):
     async def _ask(self, peer: PeerId, membership: AdmittedPeers) -> None:
         with contextlib.suppress(LlmNodeError, TimeoutError):
             async with (
-                asyncio.timeout(ASK_TIMEOUT_S),
+                asyncio.timeout(HANDSHAKE_S),
                 await self._transport.open_if_connected(peer, CERTIFICATE_PROTOCOL) as stream,
             ):
                 try:
@@ -149,10 +147,10 @@ class Gate(Gatekeeper):
     def _refuse(self, peer: PeerId) -> None:
         if len(self._refused_until_s) >= _MAX_REFUSED:
             self._refused_until_s.clear()
-        self._refused_until_s[peer] = asyncio.get_running_loop().time() + ASK_AGAIN_S
+        self._refused_until_s[peer] = asyncio.get_running_loop().time() + RECONNECT_S
 
     async def _serve(self, stream: Stream) -> None:
-        async with asyncio.timeout(ASK_TIMEOUT_S):
+        async with asyncio.timeout(HANDSHAKE_S):
             await self._has_certificate.wait()
             await write_message(stream, CertificateReply(certificate=self._certificate))
 

@@ -2,6 +2,7 @@
 
 import asyncio
 
+from protocol.deadlines import RETRY_SOON_S, SLOW_REPLY_S
 from protocol.errors import DeadlineError, ProtocolError, StreamClosedError, UserError
 from protocol.identity import PeerId
 from protocol.run.private_streams import open_private, serve_private
@@ -10,8 +11,6 @@ from protocol.wire.messages import MAX_MESSAGE_BYTES, read_frame, write_frame
 from protocol.wire.transport import Stream, Transport
 
 MANIFEST_PROTOCOL = "/llm-node/manifest/1"
-FETCH_TIMEOUT_S = 20.0
-TRY_AGAIN_S = 1.0
 NUM_TRIES = 3
 """A new connection sometimes breaks at once, for example when many peers join together."""
 
@@ -35,21 +34,21 @@ async def fetch_manifest(transport: Transport, peer: PeerId) -> SignedManifest:
         ProtocolError: the peer sent no valid, signed manifest.
         PeerUnreachableError: the peer cannot be reached or serves no manifest.
         StreamClosedError: the stream ended early each time.
-        DeadlineError: it took longer than FETCH_TIMEOUT_S.
+        DeadlineError: it took longer than SLOW_REPLY_S.
     """
     try:
-        async with asyncio.timeout(FETCH_TIMEOUT_S):
+        async with asyncio.timeout(SLOW_REPLY_S):
             for tries_left in reversed(range(NUM_TRIES)):
                 try:
-                    async with open_private(transport, peer, MANIFEST_PROTOCOL, timeout_s=FETCH_TIMEOUT_S) as stream:
+                    async with open_private(transport, peer, MANIFEST_PROTOCOL, timeout_s=SLOW_REPLY_S) as stream:
                         data = await read_frame(stream, max_bytes=MAX_MESSAGE_BYTES)
                         break
                 except StreamClosedError:
                     if not tries_left:
                         raise
-                    await asyncio.sleep(TRY_AGAIN_S)
+                    await asyncio.sleep(RETRY_SOON_S)
     except TimeoutError:
-        raise DeadlineError(f"the peer did not send its manifest within {FETCH_TIMEOUT_S:g} s") from None
+        raise DeadlineError(f"the peer did not send its manifest within {SLOW_REPLY_S:g} s") from None
     try:
         return SignedManifest.unpack(data)
     except UnreadableRunError:

@@ -11,6 +11,7 @@ from typing import Annotated, Self
 
 from pydantic import Field
 
+from protocol.deadlines import REPLY_S
 from protocol.errors import PeerUnreachableError, ProtocolError, StreamClosedError
 from protocol.identity import PeerId
 from protocol.run.invitations import Certificate, machine_of
@@ -19,7 +20,6 @@ from protocol.wire.messages import Message, PeerIdText, read_message, write_mess
 from protocol.wire.transport import MAX_STREAMS, Incoming, Reach, Stream, Transport
 
 MULTIPLEX_PROTOCOL = "/llm-node/multiplex/1"
-ENVELOPE_TIMEOUT_S = 10.0
 
 
 class Envelope(Message):
@@ -71,7 +71,7 @@ class Multiplexer:
         return _LocalStream(peer, incoming=back, outgoing=out, closed=closed)
 
     async def _serve(self, stream: Stream) -> None:
-        async with asyncio.timeout(ENVELOPE_TIMEOUT_S):
+        async with asyncio.timeout(REPLY_S):
             envelope = await read_message(stream, Envelope)
         sender = PeerId(envelope.sender)
         if machine_of(sender, envelope.certificate) != stream.peer:

@@ -12,6 +12,7 @@ do here, because these callers may have a temporary key, and their owners must l
 import contextlib
 from collections.abc import AsyncIterator, Callable
 
+from protocol.deadlines import REPLY_S
 from protocol.errors import UserError
 from protocol.identity import PeerId
 from protocol.run.control import SignedRevocations
@@ -83,7 +84,7 @@ async def admit(
 
 @contextlib.asynccontextmanager
 async def open_private(
-    transport: Transport, peer: PeerId, protocol: str, *, timeout_s: float = 10.0
+    transport: Transport, peer: PeerId, protocol: str, *, timeout_s: float = REPLY_S
 ) -> AsyncIterator[Stream]:
     """Like `Transport.open`, and show the credentials of the transport's gate. Leaving the block closes the stream.
 

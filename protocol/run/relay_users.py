@@ -13,6 +13,7 @@ from pathlib import Path
 
 from pydantic import Field, TypeAdapter
 
+from protocol.deadlines import REPLY_S
 from protocol.helpers.state_files import load_state, write_state
 from protocol.identity import PeerId
 from protocol.run.control import MAX_REVOKED
@@ -22,7 +23,6 @@ from protocol.wire.messages import Message, PeerIdText, read_message, write_mess
 from protocol.wire.transport import Stream, Transport
 
 REVOCATIONS_PROTOCOL = "/llm-node/revocations/1"
-_TIMEOUT_S = 10.0
 _STORED = TypeAdapter(dict[str, frozenset[str]])
 
 
@@ -79,7 +79,7 @@ class RelayUsers(AdmittedPeers):
         """Take the revoked keys of an organiser. They count only for that organiser's invitations."""
         if stream.peer not in self._organisers:
             return
-        async with asyncio.timeout(_TIMEOUT_S):
+        async with asyncio.timeout(REPLY_S):
             revoked = frozenset((await read_message(stream, Revocations)).revoked)
             if revoked != self._revocations.get(stream.peer, frozenset()):
                 self._revocations[stream.peer] = revoked
@@ -90,6 +90,6 @@ class RelayUsers(AdmittedPeers):
 
 async def send_revocations(transport: Transport, server: PeerId, revoked: list[str]) -> RevocationsReply:
     """Tell a relay server which keys this organiser has revoked. Raises LlmNodeError or TimeoutError if that fails."""
-    async with asyncio.timeout(_TIMEOUT_S), await transport.open(server, REVOCATIONS_PROTOCOL) as stream:
+    async with asyncio.timeout(REPLY_S), await transport.open(server, REVOCATIONS_PROTOCOL) as stream:
         await write_message(stream, Revocations(revoked=revoked))
         return await read_message(stream, RevocationsReply)

@@ -14,17 +14,12 @@ import statistics
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
+from protocol.deadlines import LONG_PATIENCE_S, MAX_SILENCE_S
 from protocol.run.control import Control
 from protocol.run.manifest import Manifest
 from protocol.run.model_version import total_rounds
 from protocol.run.records import PeerRecord
 from protocol.run.round_times import RoundTimes
-
-MAX_SILENCE_S = 15.0
-"""A record is recent for this long, and a process that has not run for longer has slept. So a pause adds at most this much
-to the time of a run."""
-_GONE_S = 4 * MAX_SILENCE_S
-"""A trainer has been killed if its last record is this much older than that of a trusted peer."""
 
 Claims = Sequence[tuple[str, float]]
 """Values that peers have published, each after the key of its peer's invitation."""
@@ -61,7 +56,8 @@ def run_time(
     peers = [r for r in records if r.role == "trainer" and r.num_rollbacks == control.num_rollbacks]
     peers = [r for r in peers if revoked.isdisjoint((r.machine, r.invitation))]
     newest_s = min(max((r.sent_at_s for r in peers if r.is_trusted), default=0.0), now_s)
-    trainers = [r for r in peers if r.state == "training" and r.sent_at_s >= newest_s - _GONE_S]
+    # A trainer has been killed if its last record is much older than that of a trusted peer.
+    trainers = [r for r in peers if r.state == "training" and r.sent_at_s >= newest_s - LONG_PATIENCE_S]
     trusted = [r for r in trainers if r.is_trusted]
     claims = recent_starts(trainers, now_s=now_s)
     start_s = None

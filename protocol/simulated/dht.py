@@ -16,9 +16,10 @@ from itertools import islice
 from operator import attrgetter
 from typing import Protocol
 
+from protocol.deadlines import MAX_TTL_S
 from protocol.identity import PeerId
 from protocol.simulated.links import Counts, LinkSpec
-from protocol.wire.transport import MAX_TTL_S, NUM_HOLDERS, Dht, DhtEntry, Validator, is_admissible
+from protocol.wire.transport import NUM_HOLDERS, Dht, DhtEntry, Validator, is_admissible
 
 _BUCKET_SIZE = 20
 """Contacts per distance in a Kademlia node's routing table. Each hop of a look-up reduces the distance by this

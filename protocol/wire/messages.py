@@ -17,6 +17,7 @@ from typing import Annotated, TypeVar, cast
 import msgpack
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
+from protocol.deadlines import REPLY_S
 from protocol.errors import DeadlineError, ProtocolError, first_problem
 from protocol.identity import PeerId
 from protocol.wire.transport import Stream
@@ -26,8 +27,6 @@ MAX_ITEMS = 1024
 """Maximum number of entries of one list or map in a message."""
 CHUNK_BYTES = 1 << 20
 """Bulk data is sent and received in chunks of this size. Each chunk has its own deadline."""
-CHUNK_TIMEOUT_S = 10.0
-"""Time allowed for one chunk, in addition to the time that its transfer takes at MIN_BYTES_PER_S."""
 MIN_BYTES_PER_S = 16_384.0
 """Slowest transfer that is allowed."""
 
@@ -142,12 +141,10 @@ async def read_message(stream: Stream, message_type: type[M]) -> M:
 
 def chunk_time_s(num_bytes: int) -> float:
     """The longest time that the first chunk of this much bulk data may take."""
-    return CHUNK_TIMEOUT_S + min(num_bytes, CHUNK_BYTES) / MIN_BYTES_PER_S
+    return REPLY_S + min(num_bytes, CHUNK_BYTES) / MIN_BYTES_PER_S
 
 
-async def write_bulk(
-    stream: Stream, data: bytes | bytearray | memoryview, *, chunk_timeout_s: float = CHUNK_TIMEOUT_S
-) -> None:
+async def write_bulk(stream: Stream, data: bytes | bytearray | memoryview, *, chunk_timeout_s: float = REPLY_S) -> None:
     """Write all of `data` in chunks.
 
     Raises:

@@ -15,6 +15,7 @@ from collections import Counter
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 
+from protocol.deadlines import SLOW_REPLY_S
 from protocol.identity import PeerId
 
 _TRUSTED_FRACTION = 3 / 4
@@ -23,7 +24,6 @@ _PUBLIC_FRACTION = 1 / 4
 _ALL_PUBLIC_FRACTION = 1 / 2
 MAX_GUESTS = 256
 MAX_GUESTS_PER_PEER = 16
-GUEST_TIMEOUT_S = 30.0
 DAILY_QUOTA_FRACTION = 0.001
 """The fraction of the remaining quota that strangers may use per day and protocol. With seven protocols, that is about a
 fifth of the quota in a month."""
@@ -79,7 +79,7 @@ class Slots:
 
 
 class Guests:
-    """A group of streams that take no slot, because their peer may have no invitation. Each ends after GUEST_TIMEOUT_S.
+    """A group of streams that take no slot, because their peer may have no invitation. Each ends after SLOW_REPLY_S.
 
     If the group is full, one stream is ended, so that silent streams block no newcomer. It is taken from the peer with the
     most streams. If no peer has more than usual, it is taken from the peer that we have known longest. So an attacker
@@ -97,7 +97,7 @@ class Guests:
         self._first_came_s.setdefault(peer, asyncio.get_running_loop().time())
         if len(self._first_came_s) > _MAX_REMEMBERED:
             del self._first_came_s[next(iter(self._first_came_s))]
-        async with asyncio.timeout(GUEST_TIMEOUT_S) as limit:
+        async with asyncio.timeout(SLOW_REPLY_S) as limit:
             self._streams.setdefault(peer, []).append(limit)
             if len(self._streams[peer]) > MAX_GUESTS_PER_PEER:
                 self._end_oldest(peer)

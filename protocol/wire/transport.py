@@ -21,6 +21,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Literal, Self, TypeVar
 
+from protocol.deadlines import MAX_CLOCK_DIFFERENCE_S, MAX_TTL_S, REPLY_S
 from protocol.errors import ProtocolError, TransportError, UserError
 from protocol.helpers.background_tasks import BackgroundTasks
 from protocol.identity import PeerId
@@ -35,9 +36,6 @@ MAX_STREAMS = 256
 MAX_KEY_CHARS = 256
 MAX_VALUE_BYTES = 8192
 """The largest record has 5.5 KiB. The rest is room for the fields of later versions, which every node must store."""
-MAX_TTL_S = 600.0
-MAX_CLOCK_DIFFERENCE_S = 90.0
-"""With a larger difference, the records of other peers seem to have expired, or to expire impossibly late."""
 NUM_HOLDERS = 8
 NUM_TRUSTED_HOLDERS = 2
 
@@ -274,7 +272,7 @@ class Transport(ABC):
             PeerUnreachableError: there is no answer, or another peer answers.
         """
 
-    async def open(self, peer: PeerId, protocol: str, *, timeout_s: float = 10.0) -> Stream:
+    async def open(self, peer: PeerId, protocol: str, *, timeout_s: float = REPLY_S) -> Stream:
         """Open a stream to `peer`, using existing connections, known addresses or those that other members know.
 
         Raises:

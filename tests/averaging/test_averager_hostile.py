@@ -5,8 +5,7 @@ import asyncio
 import pytest
 
 from averaging.exchange import Ack, Answer, Offer, Propose
-from averaging.matchmaking.search import OFFER_TIMEOUT_S
-from protocol.wire.messages import CHUNK_TIMEOUT_S
+from protocol.deadlines import REPLY_S
 from tests.averaging.swarm import Actor, against, make_update, open_swarm
 from tests.protocol.samples import Log, offenders, virtual
 
@@ -37,10 +36,10 @@ class TestPartners:
                 assert result.outcome == "averaged"
             elif (stage, role) in (("before", "proposer"), ("paired", "proposer")):
                 assert result.remote is None
-                assert result.seconds < OFFER_TIMEOUT_S + 1.0
+                assert result.seconds < REPLY_S + 1.0
             else:
                 assert (result.outcome, result.partner) == ("timeout", swarm.ids[1])
-                max_s = {"paired": 2 * OFFER_TIMEOUT_S + 1.0, "sent": CHUNK_TIMEOUT_S + 1.0}  # tried twice; the Ack
+                max_s = {"paired": 2 * REPLY_S + 1.0, "sent": REPLY_S + 1.0}  # tried twice; the Ack
                 assert result.seconds <= max_s.get(stage, 40.01)
             assert not offenders(caplog)
 

@@ -79,7 +79,7 @@ async def test_a_friend_reaches_the_node_through_the_relay_until_the_invitation_
 async def test_the_organiser_gets_the_right_command_if_the_relay_serves_another_organiser(
     tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("bootstrap.reach.RESERVATION_WAIT_S", 1.5)
+    monkeypatch.setattr("bootstrap.reach.CONNECT_S", 1.5)
     home, path = home_and_manifest(tmp_path, run)
     async with (
         relay_server_in(tmp_path / "server", identity(7).peer_id) as server,

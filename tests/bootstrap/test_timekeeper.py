@@ -21,7 +21,7 @@ from tests.protocol.samples import ORGANISER, RUN, identity, record
 def test_a_finished_run_ends_early_only_if_no_trusted_peer_can_go_on(
     state: str, is_trusted: bool, last_round: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("bootstrap.timekeeper.PAUSE_AFTER_S", 0.0)
+    monkeypatch.setattr("bootstrap.timekeeper.OVERDUE_S", 0.0)
     manifest = CustomManifest(
         kind="custom",
         name="custom",

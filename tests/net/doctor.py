@@ -17,7 +17,7 @@ async def examined(home: Path, link: str = "", *, address: str = "", port: int =
     with tempfile.TemporaryDirectory() as scratch, pytest.MonkeyPatch.context() as patch:
         patch.setattr(examination, "check_devices", lambda usable: [])  # it takes seconds
         patch.setattr(tempfile, "tempdir", scratch)
-        patch.setattr(dht, "_CALL_TIMEOUT_S", 300.0)  # the node is asked for its time only once, and may be busy
+        patch.setattr(dht, "PING_S", 300.0)  # the node is asked for its time only once, and may be busy
         assignment = CheckRequest(home=str(home), scratch=scratch, link=link, addresses=addresses, port=port)
         found = {finding.check: finding async for finding in examination.examine(assignment)}
     assert all(finding.remedy for finding in found.values() if finding.level != "ok")

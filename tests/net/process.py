@@ -55,7 +55,7 @@ def main_with_pauses() -> None:
     for kind in (FullModelLearner, PipelineSteps):
         kind.step = _with_pause(kind.step)  # type: ignore[assignment,method-assign]
     mock.patch("llm_node.cli.running.progress_log.PROGRESS_INTERVAL_S", 1.0).start()
-    mock.patch("node.swarm.swarm_node.LEAVING_S", 60.0).start()
+    mock.patch("node.swarm.swarm_node.CLOSE_S", 60.0).start()
     main()
 
 

@@ -10,7 +10,7 @@ from node.checkpoints.approved import KeptCheckpoint, current
 from node.status.document import InvitationStatus
 from node.status.store import SeenRecord
 from node.units import duration, loss_text, size
-from protocol.discovery.directory import GONE_AFTER_S
+from protocol.deadlines import GONE_AFTER_S
 from protocol.helpers.safe_text import printable
 
 _MAX_PEERS = 10

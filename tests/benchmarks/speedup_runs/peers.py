@@ -11,7 +11,6 @@ from unittest import mock
 
 from torch import Tensor
 
-from bootstrap.amendments.amending import NOTICE_S
 from bootstrap.checkpoints.approval import PUBLIC_BYTES_PER_S
 from bootstrap.serve import ServeOptions, serve
 from model.training.trainer import StepStats
@@ -21,7 +20,8 @@ from node.peer.options import PeerOptions
 from node.peer.peer import Peer
 from node.rounds.training_state import TrainingState
 from node.runtime.home import Home
-from node.swarm.swarm_node import HEARTBEAT_S, LocalResources, SwarmNode
+from node.swarm.swarm_node import LocalResources, SwarmNode
+from protocol.deadlines import HEARTBEAT_S, NOTICE_S
 from protocol.discovery.directory import validate_entry
 from protocol.identity import Identity, PeerId
 from protocol.run.invitations import Ticket

@@ -120,7 +120,7 @@ def test_a_damaged_package_is_refused(stand_in: Path) -> None:
 
 @pytest.mark.expects_warning("wandb_failed")
 async def test_each_outage_gives_one_warning_and_loses_nothing(stand_in: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("bootstrap.status.wandb_log.RETRY_S", 0.0)
+    monkeypatch.setattr("bootstrap.status.wandb_log.RETRY_RARELY_S", 0.0)
     events, recorded = recording()
     log = WandbLog("project", manifest(), folder=stand_in, events=events)
     others = set(psutil.Process().children())

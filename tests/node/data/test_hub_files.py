@@ -227,7 +227,7 @@ async def test_a_broken_download_is_resumed_while_it_makes_progress(monkeypatch:
     async def break_off(request: web.BaseRequest) -> web.Response:
         return web.Response(status=206, body=data[request.http_range][:15])
 
-    for name, value in {"_CHUNK_BYTES": 10, "_PROGRESS_BYTES": 10, "_RETRY_S": 0}.items():
+    for name, value in {"_CHUNK_BYTES": 10, "_PROGRESS_BYTES": 10, "RETRY_S": 0}.items():
         monkeypatch.setattr(f"node.data.hub_files.{name}", value)
     async with RawTestServer(break_off) as server, WebClient(Traffic(), permits=lambda ip: True) as client:
         file = HubFile(client=client, url=str(server.make_url("/")), size_bytes=100, cached=None)

@@ -94,7 +94,7 @@ async def test_peers_complete_a_damaged_file_and_the_mirror_is_paused(run: Mirro
 
 
 async def test_a_file_that_is_uploaded_later_is_used_at_once(run: MirroredRun, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("protocol.blobs.mirrors.QUICK_REFUSAL_S", 1000.0)
+    monkeypatch.setattr("protocol.blobs.mirrors.PING_S", 1000.0)
     (run.folder / run.blob).unlink()
     assert await run.fetch() == 3
     (run.folder / run.blob).write_bytes(DATA)
@@ -128,7 +128,7 @@ async def test_a_silent_slow_or_endless_mirror_is_given_up(
             await asyncio.sleep(0.01)
         return response
 
-    monkeypatch.setattr("protocol.blobs.web.PATIENCE_S", 0.1)
+    monkeypatch.setattr("protocol.blobs.web.CONNECT_S", 0.1)
     run.answer = send_for_ever
     assert await run.fetch() == 3
     assert run.peer.transport.traffic.received_bytes // LEAF_BYTES <= 4

@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from node.data.shard_supply import MAX_DOWNLOADS, MAX_QUEUED, MAX_REPEATS, PREFETCH_S, RETRY_S
+from node.data.shard_supply import MAX_DOWNLOADS, MAX_QUEUED, MAX_REPEATS, PREFETCH_S
+from protocol.deadlines import RETRY_SOON_S
 from protocol.errors import TransportError, UserError
 from tests.node.data.shelves import NUM_SHARDS, PEER, SHARD_BYTES, SHARD_TOKENS, Shelf
 from tests.protocol.samples import flip_bit, identity, manifest, virtual
@@ -36,7 +37,7 @@ async def test_while_a_shard_is_missing_another_one_is_used(shelf: Shelf, error:
     assert asyncio.get_running_loop().time() == began_s
     assert shelf.recorded.names() == ["prefetch_failed", "shard_late"]
     shelf.failing = None
-    await asyncio.sleep(RETRY_S)
+    await asyncio.sleep(RETRY_SOON_S)
     shelf.supply.prefetch([0])
     await asyncio.sleep(0.1)
     assert await shelf.supply.choose(0) == shelf.blobs[0]
@@ -101,7 +102,7 @@ async def test_stalled_downloads_do_not_pile_up(shelf: Shelf) -> None:
 async def test_without_any_shard_training_waits_until_a_download_succeeds(shelf: Shelf) -> None:
     shelf.failing = TransportError("no peer has the shard")
     choosing = asyncio.ensure_future(shelf.supply.choose(0))
-    await asyncio.sleep(3.5 * RETRY_S)
+    await asyncio.sleep(3.5 * RETRY_SOON_S)
     assert not choosing.done()
     assert {fields["reason"] for fields in shelf.recorded.fields("shard_unavailable")} == {str(shelf.failing)}
     shelf.failing = None
@@ -112,7 +113,7 @@ async def test_without_any_shard_training_waits_until_a_download_succeeds(shelf:
 @virtual
 async def test_a_new_peer_whose_first_shard_is_lost_for_good_takes_another(shelf: Shelf) -> None:
     shelf.lost = set(shelf.blobs[:2])
-    assert await asyncio.wait_for(shelf.supply.choose(0), timeout=10 * RETRY_S) == shelf.blobs[2]
+    assert await asyncio.wait_for(shelf.supply.choose(0), timeout=10 * RETRY_SOON_S) == shelf.blobs[2]
 
 
 @pytest.mark.expects_warning("was damaged; it is not used")

@@ -14,11 +14,12 @@ from model.training.optimizer import InnerOptimizer
 from node.learners.full_model_learner import FullModelLearner
 from node.limits import own_pause
 from node.peer.language_model_workload import LanguageModelWorkload
-from node.peer.memory_budget import FORGET_FAILURE_S, MAX_FAILURES, MEASURE_AGAIN_S, RETRY_AFTER_S, MemoryBudget
+from node.peer.memory_budget import MAX_FAILURES, MemoryBudget
 from node.peer.options import PeerOptions
 from node.pipeline.passes.worker import StageWorker
 from node.rounds.training_state import TrainingState
 from node.runtime.home import Home
+from protocol.deadlines import FORGET_FAILURE_S, REFRESH_S, RETRY_LATER_S
 from protocol.errors import OutOfMemoryError, first_leaf
 from tests.model.hardware.fake_gpus import GIB
 from tests.node.runs import Run, changed, tiny_run
@@ -159,7 +160,7 @@ async def test_a_peer_that_has_trained_keeps_trying_slowly(run: Run, tmp_path: P
         swarm.start(tasks, "a", micro_batch_size=2)
         await swarm.until("a", "step")
         failed = memory.runs_out(InnerOptimizer, "step", when=lambda: len(failed) <= MAX_FAILURES)
-        await asyncio.sleep(2.5 * RETRY_AFTER_S)
+        await asyncio.sleep(2.5 * RETRY_LATER_S)
         assert len(failed) == 4
         swarm.recorded["a"].clear()
         await swarm.until("a", "step")
@@ -178,7 +179,7 @@ async def test_a_peer_waits_for_a_full_gpu_and_can_be_stopped_meanwhile(
     memory.free_bytes = 0
     async with asyncio.timeout(300), asyncio.TaskGroup() as tasks:
         swarm.start(tasks, "a", "b")
-        await asyncio.sleep(2 * MEASURE_AGAIN_S)
+        await asyncio.sleep(2 * REFRESH_S)
         (pause,) = swarm.recorded["a"].texts("paused")
         assert "too little memory is free" in pause
         swarm.stop("b")

@@ -104,7 +104,7 @@ def test_a_run_whose_peers_all_slept_continues_where_it_stopped(
 async def test_when_the_organiser_has_started_a_new_run_only_peers_that_may_follow_leave(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("node.peer.peer.NEW_RUN_S", 4.0)
+    monkeypatch.setattr("node.peer.peer.RETRY_RARELY_S", 4.0)
     swarm = VirtualSwarm(changed(run, sync__total_rounds=0), tmp_path)
     new = SignedManifest.sign(run[0].manifest.model_copy(update={"name": "new"}), ORGANISER)
     async with MemoryTransport(swarm.network, ORGANISER.peer_id) as organiser, asyncio.TaskGroup() as tasks:

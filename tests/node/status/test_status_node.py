@@ -5,7 +5,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 from node.status.document import Curve, StatusDocument
-from node.swarm.swarm_node import HEARTBEAT_S
+from protocol.deadlines import HEARTBEAT_S
 from protocol.discovery.directory import Directory
 from tests.node.runs import Run
 from tests.node.status.samples import point

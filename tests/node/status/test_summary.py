@@ -26,8 +26,7 @@ from node.status.document import (
 )
 from node.status.notices import NO_AUDITS, NONE_VERIFIED, UNVERIFIED_FACTOR
 from node.status.store import StatusStore
-from node.status.summary import FORGET_AFTER_S
-from protocol.discovery.directory import GONE_AFTER_S
+from protocol.deadlines import FORGET_AFTER_S, GONE_AFTER_S
 from protocol.run.amendments import RateChange
 from protocol.run.control import Control
 from protocol.run.manifest import Manifest

@@ -9,7 +9,7 @@ from node.status.document import MAX_MARKS, MAX_POINTS, Curve
 from node.status.store import SeenRecord
 from node.status.timeline import Timeline
 from node.status.web import encode_csv
-from protocol.discovery.directory import GONE_AFTER_S
+from protocol.deadlines import GONE_AFTER_S
 from protocol.identity import PeerId
 from tests.node.status.samples import NOW_S, document_of, peer_id, record
 

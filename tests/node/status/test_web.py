@@ -49,7 +49,7 @@ async def url() -> AsyncIterator[str]:
 @pytest_asyncio.fixture
 async def impatient_url(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[str]:
     """The address of a server that closes a connection after 0.1 s without a complete request header."""
-    monkeypatch.setattr("node.status.web.HEADER_TIMEOUT_S", 0.1)
+    monkeypatch.setattr("node.status.web.QUICK_REPLY_S", 0.1)
     async with serve_web("127.0.0.1", 0, lambda: DOCUMENT) as address:
         yield address
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from protocol.discovery.directory import GONE_AFTER_S
+from protocol.deadlines import GONE_AFTER_S
 from protocol.identity import PeerId
 from protocol.simulated.dht import MemoryDht
 from tests.bootstrap.stories import error_of, key_of, seen_by, story, swarm_of

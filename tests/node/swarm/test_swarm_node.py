@@ -11,7 +11,8 @@ from unittest.mock import AsyncMock, patch
 import pytest
 
 from node.events import LogToEvents, NodeEvent
-from node.swarm.swarm_node import HEARTBEAT_S, PATIENCE_S, Contact, ranked_relays
+from node.swarm.swarm_node import REPORT_AFTER_S, Contact, ranked_relays
+from protocol.deadlines import HEARTBEAT_S
 from protocol.errors import TransportError
 from protocol.identity import PeerId
 from protocol.libp2p.reservations import NUM_RELAYS, relay_order
@@ -93,7 +94,7 @@ async def test_an_unreachable_directory_and_its_return_are_each_reported_once(
         with monkeypatch.context() as broken:
             broken.setattr(dht, "store", fails)
             broken.setattr(dht, "get", fails)
-            await asyncio.sleep(10 * PATIENCE_S)
+            await asyncio.sleep(10 * REPORT_AFTER_S)
         await asyncio.sleep(3 * HEARTBEAT_S)
         assert here.named("swarm_unreachable", "swarm_reachable") == ["swarm_unreachable", "swarm_reachable"]
         warning, end = here.recorded.named("swarm_unreachable", "swarm_reachable")
@@ -185,7 +186,7 @@ class Heartbeats:
 def test_short_problems_are_not_reported() -> None:
     heart = Heartbeats()
     for _ in range(10):
-        heart.beat(PATIENCE_S - BEAT_S, "down", 2)
+        heart.beat(REPORT_AFTER_S - BEAT_S, "down", 2)
         heart.beat(BEAT_S, None, 2)
     assert heart.events == []
 
@@ -207,8 +208,8 @@ def test_a_peer_that_cannot_reach_the_swarm_does_not_also_report_that_it_is_alon
 def test_a_peer_that_is_alone_does_not_report_others_when_the_network_fails() -> None:
     heart = Heartbeats()
     heart.beat(BEAT_S, None, 1)
-    assert heart.beat(10 * PATIENCE_S, None, 0) == ["alone"]
-    assert heart.beat(10 * PATIENCE_S, "down", 0) == ["swarm_unreachable"]
+    assert heart.beat(10 * REPORT_AFTER_S, None, 0) == ["alone"]
+    assert heart.beat(10 * REPORT_AFTER_S, "down", 0) == ["swarm_unreachable"]
     assert heart.beat(60.0, None, 1) == ["swarm_reachable", "no_longer_alone"]
 
 

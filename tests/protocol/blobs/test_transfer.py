@@ -16,7 +16,6 @@ from protocol.blobs.transfer import (
     IDLE_TIMEOUT_S,
     MAX_DONORS,
     MAX_STREAMS_PER_PEER,
-    PATIENCE_S,
     BlobReply,
     BlobRequest,
     BlobUnavailableError,
@@ -24,6 +23,7 @@ from protocol.blobs.transfer import (
     fetch_blob,
     serve_blobs,
 )
+from protocol.deadlines import PATIENCE_S
 from protocol.errors import StreamClosedError, TransportError, UserError
 from protocol.identity import PeerId
 from protocol.simulated.links import LinkSpec
@@ -298,7 +298,7 @@ async def test_a_fetch_gives_up_only_after_a_time_without_progress(net: Donors) 
 
 @virtual
 async def test_a_donor_may_fail_more_than_a_thousand_times(net: Donors) -> None:
-    with patch("protocol.blobs.transfer.LAST_RETRY_S", 0.0), pytest.raises(BlobUnavailableError):
+    with patch("protocol.blobs.transfer.RETRY_S", 0.0), pytest.raises(BlobUnavailableError):
         await net.fetch(donors=lambda: [A])
 
 

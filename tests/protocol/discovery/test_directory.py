@@ -11,10 +11,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from protocol.deadlines import FORGET_AFTER_S, GONE_AFTER_S
 from protocol.discovery.directory import (
     BUCKET_RECORDS,
-    DEPARTED_S,
-    GONE_AFTER_S,
     MAX_LIFE_S,
     Directory,
     bucket_key,
@@ -190,7 +189,7 @@ async def test_a_silent_peer_counts_as_gone_although_the_dht_still_has_its_recor
     assert a.directory.departed[b.id].round == 7
     await b.publish()
     assert await a.poll() == {b.id}
-    await asyncio.sleep(DEPARTED_S + 1.0)
+    await asyncio.sleep(FORGET_AFTER_S + 1.0)
     await a.poll()
     assert a.directory.departed == {}
 

@@ -6,8 +6,9 @@ from collections.abc import AsyncIterator, Sequence
 
 import pytest
 
+from protocol.deadlines import MAX_SILENCE_S
 from protocol.discovery.directory import Directory, validate_entry
-from protocol.discovery.speed_groups import UPDATE_S, SpeedGroups
+from protocol.discovery.speed_groups import SpeedGroups
 from protocol.identity import RunId
 from protocol.run.records import pack_record
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
@@ -44,7 +45,7 @@ async def swarm_of(speeds: Sequence[float], *, level: int) -> AsyncIterator[list
         for _ in range(2):
             await asyncio.gather(*(member.beat() for member in members))
             await asyncio.gather(*(member.groups.update() for member in members))
-            await asyncio.sleep(UPDATE_S)
+            await asyncio.sleep(MAX_SILENCE_S)
         yield members
 
 

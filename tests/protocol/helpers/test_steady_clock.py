@@ -2,7 +2,8 @@
 
 import pytest
 
-from protocol.helpers.steady_clock import FOLLOW_JUMP_AFTER_S, SteadyClock
+from protocol.deadlines import LONG_PATIENCE_S
+from protocol.helpers.steady_clock import SteadyClock
 
 
 class Machine:
@@ -30,7 +31,7 @@ def test_small_steps_are_followed_at_once_jumps_ahead_later_and_jumps_back_never
 ) -> None:
     machine = Machine()
     machine.error_s = jump_s
-    assert machine.shown_error_s(after_s=FOLLOW_JUMP_AFTER_S - 1.0) == at_first_s
+    assert machine.shown_error_s(after_s=LONG_PATIENCE_S - 1.0) == at_first_s
     assert machine.shown_error_s(after_s=1.0) == later_s
 
 
@@ -39,7 +40,7 @@ def test_a_jump_ahead_is_not_followed_once_the_old_time_is_confirmed() -> None:
     machine.error_s = 600.0
     assert machine.clock.has_unconfirmed_jump
     machine.clock.set_offset(machine.clock.offset_s)
-    assert machine.shown_error_s(after_s=2 * FOLLOW_JUMP_AFTER_S) == 0.0
+    assert machine.shown_error_s(after_s=2 * LONG_PATIENCE_S) == 0.0
 
 
 def test_a_system_clock_that_is_set_right_again_is_used_at_once() -> None:

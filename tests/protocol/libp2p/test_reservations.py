@@ -22,8 +22,7 @@ NOWHERE = ["/ip4/127.0.0.1/tcp/1"]
 @pytest.fixture(autouse=True)
 def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("protocol.libp2p.transport._RELAYS_INTERVAL_S", 0.05)
-    monkeypatch.setattr("protocol.libp2p.reservations.RENEWAL_S", 0.1)
-    monkeypatch.setattr("protocol.libp2p.reservations.FIRST_RETRY_S", 0.1)
+    monkeypatch.setattr("protocol.libp2p.reservations.RECONNECT_S", 0.1)
 
 
 @pytest.fixture(autouse=True)
@@ -68,7 +67,7 @@ async def test_a_candidate_that_never_answers_does_not_delay_the_next(
     async def stall(stream: Stream) -> None:
         await asyncio.Event().wait()
 
-    monkeypatch.setattr("protocol.libp2p.reservations._TIMEOUT_S", 3600.0)
+    monkeypatch.setattr("protocol.libp2p.reservations.REPLY_S", 3600.0)
     async with (
         transport_in(tmp_path / "stalling", relay_service=True) as stalling,
         transport_in(tmp_path / "good", relay_service=True) as good,

@@ -68,7 +68,7 @@ def test_a_manifest_can_be_fetched_from_a_peer() -> None:
     [
         (forge, ProtocolError, "not signed"),
         (claim_4_gib, ProtocolError, "allowed"),
-        (stall, DeadlineError, "within 20 s"),
+        (stall, DeadlineError, "within 30 s"),
         (leave, StreamClosedError, "early"),
     ],
 )

@@ -14,6 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from pydantic import Field
 
+from protocol.deadlines import REPLY_S
 from protocol.errors import DeadlineError, ProtocolError, StreamClosedError
 from protocol.simulated.links import LinkSpec
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
@@ -165,7 +166,7 @@ def test_every_decoder_refuses_every_bomb_without_allocating_much_memory() -> No
 # ---- bulk data ----
 
 BULK = bytes(range(256)) * 12_288 + b"tail"  # three chunks and 4 bytes
-CHUNK_DEADLINE_S = wire.CHUNK_TIMEOUT_S + wire.CHUNK_BYTES / wire.MIN_BYTES_PER_S
+CHUNK_DEADLINE_S = REPLY_S + wire.CHUNK_BYTES / wire.MIN_BYTES_PER_S
 
 
 def over_link(
