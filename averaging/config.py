@@ -31,7 +31,7 @@ class RuleConfig:
     """The mean (rule/slice.py, rule/replica.py). The outer optimizers' hyperparameters are in protocol/run/sync_methods.py."""
 
     max_missed_factor: int = 2
-    """In multiples of `Manifest.planned_period_s`. After a longer absence, each slice reports no tokens until
+    """In multiples of `ExchangePlan.planned_period_s`. After a longer absence, each slice reports no tokens until
     it has averaged once. Measured, but not against other values: "A peer with old weights counts nothing at first"."""
     rounding: RoundingConfig = RoundingConfig()
 
@@ -66,7 +66,7 @@ class EmaConfig:
     """The EMA covers about this fraction of all rounds so far.
     Measured, but not against other values: "Peers publish an EMA of their weights"."""
     max_span_factor: int = 16
-    """The longest time that it covers, in multiples of `Manifest.planned_period_s`. Chosen, not measured."""
+    """The longest time that it covers, in multiples of `ExchangePlan.planned_period_s`. Chosen, not measured."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -146,7 +146,7 @@ class HarmConfig:
 @dataclass(frozen=True, kw_only=True)
 class ReputationConfig:
     """Verdicts on public peers (defence/reputations.py). Each `_factor` gives a time, as a multiple of
-    `Manifest.planned_period_s`.
+    `ExchangePlan.planned_period_s`.
     Unless noted, the values are chosen, not measured."""
 
     evidence_to_pass: float = 5.0

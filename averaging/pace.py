@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterable, Sequence
 from averaging.config import DEFAULT_CONFIG, PaceConfig
 from protocol.run.manifest import Manifest
 from protocol.run.records import PeerRecord
+from protocol.run.sizes import exchange_plan
 
 
 def useful_round_s(
@@ -30,7 +31,8 @@ def useful_round_s(
 
 def shortest_round_s(manifest: Manifest, config: PaceConfig = DEFAULT_CONFIG.pace) -> float:
     """The limit for a new run. With it, a peer with `sync.uplink_mbit` can still finish one exchange in time."""
-    num_payloads = max(manifest.num_needed_partners / config.fast_uplink_factor, 1 / manifest.exchange_rounds)
+    plan = exchange_plan(manifest)
+    num_payloads = max(plan.num_needed_partners / config.fast_uplink_factor, 1 / plan.exchange_rounds)
     round_s = max(num_payloads * _assumed_payload_s(manifest) / config.busy_fraction, config.shortest_s)
     return min(_round_up(round_s), manifest.sync.planned_round_s)
 
@@ -39,8 +41,9 @@ def initial_round_s(
     manifest: Manifest, *, uplink_bytes_per_s: float, run_s: float, config: PaceConfig = DEFAULT_CONFIG.pace
 ) -> float:
     """The length of a round before anything is measured. `run_s` is the run's duration, or 0 if that is unknown."""
-    serving_s = manifest.num_needed_partners * manifest.payload_bytes / uplink_bytes_per_s / config.busy_fraction
-    paying_s = run_s / (config.max_periods * manifest.num_slices)
+    plan = exchange_plan(manifest)
+    serving_s = plan.num_needed_partners * plan.payload_bytes / uplink_bytes_per_s / config.busy_fraction
+    paying_s = run_s / (config.max_periods * plan.num_slices)
     return min(_round_up(max(serving_s, paying_s, manifest.sync.shortest_round_s)), manifest.sync.planned_round_s)
 
 
@@ -70,12 +73,13 @@ def target_round_s(
     if measured:
         usual_s = _enough_for(measured, lambda record: record.payload_s, fraction=config.served_fraction)
         slow_s = _enough_for(measured, lambda record: record.payload_s, fraction=config.included_fraction)
+    plan = exchange_plan(manifest)
     # Two partners even in a smaller swarm, so that there is room for a peer that joins.
-    num_partners = min(manifest.num_needed_partners, max(len(peers) - 1, 2))
+    num_partners = min(plan.num_needed_partners, max(len(peers) - 1, 2))
     serving_s = num_partners * usual_s / config.busy_fraction
-    including_s = slow_s / (config.busy_fraction * manifest.exchange_rounds)
+    including_s = slow_s / (config.busy_fraction * plan.exchange_rounds)
     useful_s = _enough_for(peers, lambda record: record.useful_round_s, fraction=0.5)
-    paying_s = run_s / (config.max_periods * manifest.num_slices)
+    paying_s = run_s / (config.max_periods * plan.num_slices)
     round_s = _round_up(max(serving_s, min(max(including_s, useful_s, paying_s), sync.planned_round_s)))
     return min(max(round_s, sync.shortest_round_s), config.longest_factor * sync.planned_round_s, 86_400.0)
 
@@ -88,7 +92,7 @@ def _enough_for(peers: Sequence[PeerRecord], need: Callable[[PeerRecord], float]
 
 
 def _assumed_payload_s(manifest: Manifest) -> float:
-    return manifest.payload_bytes / manifest.sync.uplink_bytes_per_s
+    return exchange_plan(manifest).payload_bytes / manifest.sync.uplink_bytes_per_s
 
 
 def _round_up(seconds: float) -> float:

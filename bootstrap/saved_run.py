@@ -32,6 +32,7 @@ from protocol.errors import UserError
 from protocol.helpers.atomic_files import write_atomically
 from protocol.run import model_version
 from protocol.run.manifest import Manifest
+from protocol.run.manifest_file import manifest_to_toml
 
 IfChanged = Literal["stop", "resume", "new"]
 """What to do with an unfinished run if the options or the files have changed."""
@@ -96,7 +97,7 @@ class SavedRun:
         try:
             self.manifest_file.parent.mkdir(exist_ok=True)
             self._hash_file.unlink(missing_ok=True)  # a crash must not leave the old hash with the new manifest
-            write_atomically(self.manifest_file, [manifest.to_toml().encode()])
+            write_atomically(self.manifest_file, [manifest_to_toml(manifest).encode()])
             write_atomically(self._hash_file, [self._inputs.model_dump_json().encode()])
             note_draft(self._home, self.manifest_file, manifest)
         except OSError as error:

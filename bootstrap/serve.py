@@ -18,6 +18,7 @@ from pathlib import Path
 
 import numpy as np
 
+from averaging.defence.reputations import why_no_audits
 from bootstrap.amendments.pace_setter import PaceSetter
 from bootstrap.checkpoints.approval import DEFAULT_BUDGET_BYTES, Approval
 from bootstrap.checkpoints.auditing import checkpoint_weights
@@ -73,9 +74,9 @@ from protocol.libp2p.addresses import PUBLIC_RELAYS, is_behind_router, is_public
 from protocol.libp2p.process import ROUTER_S, DaemonConfig
 from protocol.libp2p.transport import Libp2pTransport
 from protocol.run.gate import Gate
-from protocol.run.invitation_link import MAX_ADDRESSES, InvitationLink
-from protocol.run.kinds import manifest_from_toml
+from protocol.run.invitation_link import MAX_ADDRESSES, InvitationLink, join_template
 from protocol.run.manifest import Manifest
+from protocol.run.manifest_file import manifest_from_toml
 from protocol.run.multiplexing import Multiplexer
 from protocol.run.run_facts import RunFacts
 from protocol.run.signed_manifest import SignedManifest
@@ -273,7 +274,7 @@ async def serve(
                 link=link,  # a trusted invitation, so it is a secret
                 is_open=node.facts.control.admits_strangers,
                 allows_public=not manifest.why_only_trusted,
-                join_template=manifest.join_template,
+                join_template=join_template(manifest),
             )
             if is_first:
                 events.info(
@@ -299,7 +300,7 @@ def _start_callbacks(
     approval = Approval(
         node, folder=controls.folder, compute=compute, machine=machine, tokens=tokens, budget_bytes=options.budget_bytes
     )
-    if not manifest.why_no_audits:
+    if not why_no_audits(manifest):
         for callback in Auditor(node, checkpoint_weights(node, approval, machine=machine), compute=compute).callbacks:
             node.on_heartbeat(callback)
     node.on_heartbeat(Timekeeper(node, controls.file).poll)

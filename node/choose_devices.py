@@ -73,10 +73,10 @@ def choose_devices(manifest: Manifest, options: PeerOptions) -> PeerOptions:
     """
     together = replace(options, device=usable_device(options.device))
     if options.cluster is not None and not isinstance(options.cluster, LocalCluster):
-        if manifest.why_one_device:
+        if manifest.stages:
             raise UserError(
-                f"{manifest.why_one_device}; join without torchrun, once for each GPU, "
-                "each with its own --device and --home"
+                f"the model of {manifest.name} is split into stages, and a stage trains on one device; "
+                "join without torchrun, once for each GPU, each with its own --device and --home"
             )
         return together
     if is_cpu(together.device):
@@ -85,7 +85,7 @@ def choose_devices(manifest: Manifest, options: PeerOptions) -> PeerOptions:
     if has_choice:  # the first GPU may be one that is left out
         together = replace(together, device=str(all_devices(together.device)[0]))
     choices = {"one GPU": replace(together, cluster=None)}
-    if options.cluster is not None and not manifest.why_one_device:
+    if options.cluster is not None and not manifest.stages:
         choices = {"all GPUs": together} | choices
     if options.device == "auto":
         choices["the CPU"] = replace(together, cluster=None, device="cpu")
@@ -111,7 +111,7 @@ def memory_problem(manifest: Manifest, *, options: PeerOptions) -> UserError | N
         return None
     alone = replace(options, device=usable_device(options.device)).estimate_memory(manifest, estimate_type(manifest))
     estimates = [alone]
-    if (num_gpus := len(_gpus(options.device))) > 1 and not manifest.why_one_device:
+    if (num_gpus := len(_gpus(options.device))) > 1 and not manifest.stages:
         estimates.append(ClusterEstimate.like(alone, num_ranks=num_gpus, num_local_ranks=num_gpus))
     if options.device == "auto":
         estimates.append(replace(options, device="cpu").estimate_memory(manifest, estimate_type(manifest)))

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Sequence
 
 from averaging.config import UplinkConfig
-from protocol.run.manifest import MAX_EXCHANGE_ROUNDS, OPTIONAL_PARTNERS_FRACTION
+from protocol.run.sizes import MAX_EXCHANGE_ROUNDS, OPTIONAL_PARTNERS_FRACTION
 
 
 class UplinkCapacity:

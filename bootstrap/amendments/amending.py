@@ -102,8 +102,8 @@ def check_rate_and_pace(options: AmendOptions, *, manifest: Manifest) -> None:
     if lr is not None and not 0.0 < lr <= 1.0:
         raise UserError(f"--lr {lr:g} is not a learning rate; use a number above 0 and up to 1")
     round_s = options.round_s
-    if round_s == "auto" and manifest.why_no_automatic_pace:
-        raise UserError(f"{manifest.why_no_automatic_pace}; name a time")
+    if round_s == "auto" and manifest.stages:
+        raise UserError("stages need their uplinks for activations, so their pace cannot be measured; name a time")
     if round_s is None or round_s == "auto":
         return
     shortest_s = manifest.sync.shortest_round_s

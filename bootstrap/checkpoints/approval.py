@@ -25,6 +25,7 @@ from dataclasses import dataclass, replace
 from itertools import chain
 from pathlib import Path
 
+from averaging.defence.reputations import why_no_audits
 from bootstrap.checkpoints.machine_use import MachineUse
 from bootstrap.checkpoints.model_check import check_weights, full_model_loss, initial_loss, is_heldout_set
 from model.data.shards import Tokens
@@ -42,7 +43,8 @@ from protocol.identity import BlobId, PeerId
 from protocol.run.control import Approved
 from protocol.run.ledger import Ledger
 from protocol.run.local_losses import pooled_losses, works_on_local_data
-from protocol.run.manifest import MAX_EXCHANGE_ROUNDS, MAX_TOTAL_TOKENS
+from protocol.run.loss_scale import guessing_loss
+from protocol.run.manifest import MAX_TOTAL_TOKENS
 from protocol.run.model_version import (
     MAX_RISE,
     ModelVersion,
@@ -55,6 +57,7 @@ from protocol.run.model_version import (
 )
 from protocol.run.records import MAX_LOSS, MAX_REJECTED, MAX_ROUND, LedgerState, LocalLosses, PeerRecord, SnapshotRef
 from protocol.run.run_time import unpaused_s
+from protocol.run.sizes import MAX_EXCHANGE_ROUNDS, max_snapshot_bytes, may_quantize_snapshots
 from protocol.run.stages import holds_stage, lacks_training, used_by_all
 
 DEFAULT_BUDGET_BYTES = 20 * 10**9
@@ -261,7 +264,7 @@ class Approval:
             return
         if verified := {peer: record for peer, record in trainers.items() if self._may_approve(record)}:
             trainers = verified
-        elif self._manifest.why_no_audits:
+        elif why_no_audits(self._manifest):
             return
         after_round = -1 if held is None else held.round
         if not verified and self._unapproved is not None:
@@ -310,7 +313,7 @@ class Approval:
         return {ref for record in trainers for ref in record.snapshots[-1:] if first <= ref.round <= last} - checked
 
     async def _download(self, offer: _OfferedSnapshot) -> bool:
-        node, blob, limit = self._node, offer.ref.root, self._manifest.max_snapshot_bytes
+        node, blob, limit = self._node, offer.ref.root, max_snapshot_bytes(self._manifest)
         is_public = offer.source is not None and not offer.source.is_trusted
         try:
             async with asyncio.timeout(30.0 + limit / PUBLIC_BYTES_PER_S if is_public else None):
@@ -411,7 +414,7 @@ class Approval:
             loss = await self._compute.run(
                 full_model_loss, manifest, store, parts, self._tokens, self._machine.device()
             )
-        is_worse_than_guessing = loss is not None and loss > manifest.guessing_loss
+        is_worse_than_guessing = loss is not None and loss > guessing_loss(manifest)
         if is_worse_than_guessing and manifest.inner.lora_rank and not self._initial_loss:
             self._initial_loss = await self._compute.run(
                 initial_loss, manifest, store, self._tokens, self._machine.device()
@@ -434,7 +437,7 @@ class Approval:
     def _with_own_quantized_copy(self, ref: SnapshotRef) -> SnapshotRef:
         """Make the quantized copy from the checked weights. The publisher's copy has the same id, unless it has other weights."""
         quantized = None
-        if ref.quantized is not None and not self._is_final(ref) and self._manifest.may_quantize_snapshots:
+        if ref.quantized is not None and not self._is_final(ref) and may_quantize_snapshots(self._manifest):
             with contextlib.suppress(UserError):  # the disk is full, so new peers get the exact weights
                 stored = decode_tensors(self._node.store.mapped(BlobId(ref.root)))
                 quantized = self._pins.put("approved", encode_quantized(stored))
@@ -510,7 +513,7 @@ class Approval:
         if loss is not None and best(kept) is None:
             limit = (1.0 + MAX_RISE) * self._untrained_loss + self._noise_nats * is_trusted
             if not loss <= limit:  # true for NaN
-                return f"its loss is {loss:.3f}, but random guessing has {self._manifest.guessing_loss:.3f}"
+                return f"its loss is {loss:.3f}, but random guessing has {guessing_loss(self._manifest):.3f}"
         new = self._measured_version(parts, loss, noise=self._noise_nats * is_trusted)
         if not is_trusted:  # its round was checked before, and no amendment excuses a higher loss
             new = replace(new, num_units=MAX_TOTAL_TOKENS, is_final=False, amended_limit=-math.inf)
@@ -526,15 +529,15 @@ class Approval:
 
     @property
     def _untrained_loss(self) -> float:
-        return max(self._manifest.guessing_loss, self._initial_loss)
+        return max(guessing_loss(self._manifest), self._initial_loss)
 
     def _damage(self, ref: SnapshotRef, loss: float | None, kept: list[KeptCheckpoint]) -> str:
         """The only objection that public text can raise in a run on local data."""
-        guessing_loss = self._manifest.guessing_loss
+        guessing = guessing_loss(self._manifest)
         earlier = best(kept)
         lowest = self._untrained_loss if earlier is None else earlier.approved.loss or 0.0
-        is_intact = works_on_local_data(ref.root, self._judges(), guessing_loss=guessing_loss)
-        limit = MAX_LOSS if is_intact else lowest + damage_margin(lowest, guessing_loss)
+        is_intact = works_on_local_data(ref.root, self._judges(), guessing_loss=guessing)
+        limit = MAX_LOSS if is_intact else lowest + damage_margin(lowest, guessing)
         if loss is None or loss < limit:  # false for NaN
             return ""
         return f"its loss on public text is {loss:.3f}, which is above the limit of {limit:.3f}"

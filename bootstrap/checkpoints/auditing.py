@@ -19,6 +19,7 @@ from node.audits.proof import AuditModel, audited_span
 from node.runtime.device_choice import Inference
 from node.swarm.swarm_node import SwarmNode
 from protocol.errors import CheckpointError
+from protocol.run.sizes import exchange_plan
 
 
 def checkpoint_weights(node: SwarmNode, approval: Approval, *, machine: MachineUse) -> AuditWeights:
@@ -55,7 +56,9 @@ class _AuditWeightSource:
         shapes = {name: each.shape for name, each in trained_parameters(model_shapes(self._manifest, None)).items()}
         for name in shapes:  # the span counts only trained parameters
             model.get_parameter(name).requires_grad_()
-        span = audited_span(shapes, num_slices=self._manifest.num_slices, config=DEFAULT_CONFIG.defence.audit)
+        span = audited_span(
+            shapes, num_slices=exchange_plan(self._manifest).num_slices, config=DEFAULT_CONFIG.defence.audit
+        )
         audited = writable_span(model, span)
         model.requires_grad_(requires_grad=False)  # only frozen layers are streamed
         inference = Inference(self._manifest, model, self._machine.device(), needs_fp32=True)

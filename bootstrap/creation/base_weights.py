@@ -84,7 +84,7 @@ class BaseWeights:
             version,
             read_json(self._folder / "config.json"),
             self._draft.transformers,
-            self._draft.stored_bits,
+            self._draft.initial_state.stored_bits,
         )
         return hashlib.sha256(repr(facts).encode()).hexdigest()[:32]
 
@@ -181,7 +181,7 @@ def _lock(folder: Path) -> Iterator[None]:
 
 def stored_sizes(draft: Manifest, blobs: Iterable[BlobId], store: BlobStore) -> Mapping[str, object]:
     """`stored_bytes` and `unquantized_layers` of the `InitialStateSpec` with these files."""
-    adapted = linear_weights(on_meta_device(draft, None)) if draft.stored_bits == 4 else set()
+    adapted = linear_weights(on_meta_device(draft, None)) if draft.initial_state.stored_bits == 4 else set()
     stored_bytes = 0
     layers = []
     for blob in blobs:

@@ -14,6 +14,7 @@ from protocol.blobs.store import BlobStore
 from protocol.errors import CheckpointError, UserError
 from protocol.run.kinds import CustomManifest
 from protocol.run.manifest import CustomSpec, InitialStateSpec, Manifest, SyncSpec
+from protocol.run.sizes import max_snapshot_bytes
 
 
 def make_custom_run(request: RunRequest, weights: Path, store: BlobStore, *, unit: str, has_loss: bool) -> Manifest:
@@ -43,7 +44,7 @@ def make_custom_run(request: RunRequest, weights: Path, store: BlobStore, *, uni
         )
     except ValidationError as error:
         raise setting_error(error) from None
-    if len(data) > draft.max_snapshot_bytes:
+    if len(data) > max_snapshot_bytes(draft):
         raise UserError(f"{weights} has too many tensors ({len(tensors):,}); merge some, or give them shorter names")
     draft = draft.model_copy(update={"sync": SyncSpec(**{"snapshot_interval_s": snapshot_interval_s(draft)} | sync)})
     return with_pace(request.length.apply_to(draft), fixed=request.overrides or {})

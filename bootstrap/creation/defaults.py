@@ -8,12 +8,13 @@ from averaging.config import DEFAULT_CONFIG, PaceConfig
 from averaging.pace import initial_round_s, shortest_round_s
 from model.architectures.presets import PRESETS
 from model.data.mixing import MAX_EPOCHS
-from model.training.batch_size import STEPS_PER_PERIOD, batch_for_enough_steps, largest_batch_size
+from model.training.batch_size import STEPS_PER_PERIOD, batch_for_enough_steps, batch_sequences, largest_batch_size
 from model.training.lr_schedule import MAX_WARMUP_FRACTION
 from model.training.optimizer_table import DEFAULT_OPTIMIZER, FULL_FINE_TUNING_OPTIMIZER, INNER_OPTIMIZERS
 from node.pipeline.defaults import pipeline_defaults
 from protocol.run.kinds import manifest_from_fields
 from protocol.run.manifest import MAX_TOTAL_S, InnerSpec, Manifest, ModelSpec, TransformersSpec
+from protocol.run.sizes import exchange_plan, num_trained_per_peer
 
 NARROWEST_WIDTH = 96
 """Narrower models get the learning rate of this width. docs/decisions.md says where each rate comes from."""
@@ -49,7 +50,7 @@ def with_pace(draft: Manifest, *, fixed: Collection[str], config: PaceConfig = D
     is_short = _num_planned_periods(draft) < config.max_periods
     if is_short and method.short_run and not draft.sync.outer:
         draft = with_defaults(draft, outer=dict(method.short_run))
-    if draft.why_no_automatic_pace or not draft.num_partners:
+    if draft.stages or not exchange_plan(draft).num_partners:  # activations would falsify the measured uplinks
         return draft
     if (shortest_s := shortest_round_s(draft, config)) < draft.sync.planned_round_s:
         draft = with_defaults(draft, min_round_s=shortest_s)
@@ -64,7 +65,7 @@ def _num_planned_periods(draft: Manifest) -> float:
     """The run's length in planned periods. Tokens count as for a fast peer, since a short run's settings are the safer ones."""
     sync = draft.sync
     if not sync.total_tokens:
-        return (sync.total_s or math.inf) / draft.planned_period_s
+        return (sync.total_s or math.inf) / exchange_plan(draft).planned_period_s
     if draft.kind == "custom":  # only the scripts know their batch size
         return 0.0
     return sync.total_tokens / (STEPS_PER_PERIOD * largest_batch_size(draft) * draft.sequence_tokens)
@@ -75,7 +76,7 @@ def snapshot_interval_s(draft: Manifest) -> float:
 
     With stages, a machine is assumed to send at least a third of the model.
     """
-    sending_s = 3 * 4 * max(draft.num_trained_per_peer, draft.num_trained / 3) / draft.sync.uplink_bytes_per_s
+    sending_s = 3 * 4 * max(num_trained_per_peer(draft), draft.num_trained / 3) / draft.sync.uplink_bytes_per_s
     round_s = draft.sync.planned_round_s
     return min(max(4, math.ceil(4 * sending_s / round_s)) * round_s, float(MAX_TOTAL_S))
 
@@ -130,7 +131,7 @@ def fit_to_length(manifest: Manifest, *, fixed: Collection[str]) -> Manifest:
     wanted = batch_for_enough_steps(wanted, run_sequences=run_sequences)
     manifest = _with_settings(manifest, {"inner.step_sequences": min(wanted, inner.step_sequences)}, fixed=fixed)
     manifest = with_microbatches(manifest, fixed=fixed, run_tokens=run_tokens)
-    batch = manifest.batch_sequences
+    batch = batch_sequences(manifest)
     schedule = {}
     if manifest.is_fine_tuning:
         schedule["inner.lr"] = float(f"{inner.lr * min(batch / inner.step_sequences, 1) ** RATE_EXPONENT:.2g}")

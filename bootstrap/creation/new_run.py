@@ -80,6 +80,7 @@ from protocol.run.manifest import (
     TokenizerSpec,
     TransformersSpec,
 )
+from protocol.run.work_units import num_epochs
 
 NO_HASH = "0" * 64
 MIN_QUANTIZED_WEIGHTS = 5 * 10**9
@@ -254,7 +255,7 @@ def _save_job(data: RunData, request: RunRequest, manifest: Manifest, private: P
     """Tell the bootstrap node how to prepare the rest of a large dataset."""
     if data.job is not None and private is not None:
         is_in_tokens = request.length.tokens or "sync.total_tokens" in (request.overrides or {})
-        data.job.epochs = None if is_in_tokens else request.length.epochs or manifest.num_epochs
+        data.job.epochs = None if is_in_tokens else request.length.epochs or num_epochs(manifest)
         data.job.save(job_file(private, manifest))
 
 

@@ -79,7 +79,7 @@ class RunLength:
 
     def check(self, draft: Manifest) -> None:
         """Raise UserError if this length does not fit the other settings. The size of the data need not be known."""
-        if self and draft.has_end:
+        if self and draft.sync.has_end:
             raise UserError(f"{next(iter(self._given))} and --set both set the length of the run; use only one of them")
         if self.epochs and draft.has_local_data and not draft.train_tokens:
             raise UserError(

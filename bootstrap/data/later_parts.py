@@ -23,6 +23,7 @@ from protocol.deadlines import RETRY_RARELY_S
 from protocol.errors import UserError
 from protocol.run.control import Control
 from protocol.run.data_plan import DataPart, DataPlan
+from protocol.run.work_units import num_epochs
 
 logger = logging.getLogger(__name__)
 
@@ -112,7 +113,7 @@ class LaterParts:
     def _with_exact_length(self, control: Control, epochs: float) -> Control:
         """The manifest's length was computed from an estimate. A length that the organiser has set since then stays."""
         manifest = self._manifest
-        is_edited = not math.isclose(manifest.num_epochs or 0.0, epochs, rel_tol=1e-3)
+        is_edited = not math.isclose(num_epochs(manifest) or 0.0, epochs, rel_tol=1e-3)
         if is_edited or control.length_changes or control.last_round or control.data_end_round:
             return control
         length = total_length(RunLength(epochs=epochs), manifest=manifest, control=control)

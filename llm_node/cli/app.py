@@ -31,7 +31,7 @@ from llm_node.cli.help import CommandWithHelp, GroupWithHelp
 from llm_node.cli.output import say
 from llm_node.cli.pasting import learn_commands
 from protocol.errors import UserError
-from protocol.run.kinds import describe_fields
+from protocol.run.manifest_file import describe_fields
 from protocol.version import VERSION
 
 app = typer.Typer(

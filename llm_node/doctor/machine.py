@@ -91,7 +91,7 @@ def check_memory(manifest: Manifest, *, devices: list[str], is_peer_running: boo
     options = (PeerOptions(device=device, precision="auto") for device in sorted(devices, key=is_cpu))
     estimates = [choice.estimate_memory(manifest, estimate_type(manifest)) for choice in options]
     estimates = estimates or [PeerOptions().estimate_memory(manifest, estimate_type(manifest))]
-    if sum(map(has_own_memory, devices)) > 1 and not manifest.why_one_device:
+    if sum(map(has_own_memory, devices)) > 1 and not manifest.stages:
         num_gpus = len(all_devices(torch.device(estimates[0].device).type))
         if num_gpus > 1:
             estimates.insert(0, ClusterEstimate.like(estimates[0], num_ranks=num_gpus, num_local_ranks=num_gpus))

@@ -15,6 +15,7 @@ from bootstrap.creation.defaults import nearest_preset
 from llm_node.estimate.peer_kinds import PEER_KINDS, PeerKind
 from model.architectures.layers.precision import DTYPES, Precision
 from model.hardware.devices import has_own_memory
+from model.training.batch_size import batch_sequences
 from model.training.memory_estimate import MEMORY_MARGIN, MemoryEstimate, min_bytes_on_any_cpu
 from model.training.memory_optimizations import NO_OPTIMIZATIONS, MemoryOptimizations
 from model.training.speed_trial import FLOPS_PER_WEIGHT
@@ -27,6 +28,7 @@ from node.pipeline.forecast import PipelineForecast, flops_with_optimizations
 from node.pipeline.memory import StageEstimate
 from node.swarm.missing_stages import machine_bytes
 from protocol.run.manifest import UPLINK_BYTES_PER_S, Manifest
+from protocol.run.sizes import exchange_plan
 
 MEASURED_PEERS = 8
 MEASURED_SPEEDUP = 4.8
@@ -226,7 +228,7 @@ def expected_speed(memory: MemoryEstimate, *, flops: float) -> float:
 
 def _optimization_cost(memory: MemoryEstimate, optimizations: MemoryOptimizations, *, flops: float) -> OptimizationCost:
     manifest = memory.manifest
-    size = min(memory.micro_batch_size(optimizations), manifest.batch_sequences)
+    size = min(memory.micro_batch_size(optimizations), batch_sequences(manifest))
     repeated = _FORWARD_FLOPS_PER_WEIGHT * manifest.model.num_parameters * optimizations.checkpointing
     usual_s = size * manifest.inner.sequence_tokens * _flops_per_token(manifest) / flops
     computing_s = usual_s * (1 + repeated / _flops_per_token(manifest))
@@ -253,7 +255,7 @@ def outlook(manifest: Manifest, budget: Budget) -> Outlook:
         flops = tokens_per_s * _flops_per_token(manifest)
     elif budget.kind.memory_bytes:
         tokens_per_s = expected_speed(_memory_of(manifest, budget.kind), flops=flops)
-    speedup = math.pow(num_replicas, SPEEDUP_EXPONENT) if manifest.num_partners else 1.0
+    speedup = math.pow(num_replicas, SPEEDUP_EXPONENT) if exchange_plan(manifest).num_partners else 1.0
     best = best_num_parameters(speedup * flops * budget.days * _DAY_S)
     return Outlook(
         tokens=num_replicas * tokens_per_s * budget.days * _DAY_S,

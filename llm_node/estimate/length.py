@@ -9,6 +9,7 @@ from llm_node.estimate.peer_kinds import PEER_KINDS
 from model.data.mixing import MAX_EPOCHS
 from node.units import count, duration, epochs_text, length_text
 from protocol.run.manifest import Manifest
+from protocol.run.sizes import exchange_plan
 
 MIN_PERIODS = 20
 """If each weight is averaged less often in the whole run, the peers mostly train alone. This is a rule of thumb."""
@@ -25,12 +26,12 @@ def whole_run(manifest: Manifest, budget: Budget) -> Budget:
 
 def min_swarm_s(manifest: Manifest) -> float:
     """The duration from which a run gains from a swarm."""
-    return MIN_PERIODS * manifest.num_slices * manifest.sync.starting_round_s
+    return MIN_PERIODS * exchange_plan(manifest).num_slices * manifest.sync.starting_round_s
 
 
 def is_too_short(manifest: Manifest, budget: Budget) -> bool:
     """Whether these peers would finish the run before averaging has helped them much."""
-    if not manifest.has_end or outlook(manifest, budget).speedup == 1:  # no peers average
+    if not manifest.sync.has_end or outlook(manifest, budget).speedup == 1:  # no peers average
         return False
     return whole_run(manifest, budget).days * DAY_S < min_swarm_s(manifest)
 

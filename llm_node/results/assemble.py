@@ -22,6 +22,7 @@ from protocol.blobs.store import BlobDamagedError, BlobStore
 from protocol.errors import CheckpointError, UserError
 from protocol.identity import BlobId
 from protocol.run.control import Approved
+from protocol.run.loss_scale import divergence_remedy
 from protocol.run.manifest import Manifest
 from protocol.run.model_version import Versions, wins
 from protocol.run.round_times import RoundTimes
@@ -41,7 +42,7 @@ def newer_own_checkpoint(manifest: Manifest, folder: Path) -> LoadedCheckpoint |
     kept = current(read_approved(folder))
     if loaded is None:
         if kept is None and swarm_has_diverged(manifest, folder):
-            remedy = manifest.divergence_remedy
+            remedy = divergence_remedy(manifest)
             raise UserError(f"run {manifest.name} diverged before any checkpoint was approved. {remedy}")
         return None
     store = blobs_of(folder)

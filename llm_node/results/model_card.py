@@ -87,7 +87,7 @@ def _introduction(manifest: Manifest, *, base: str, precision: str) -> str:
         origin = f"It is a fine-tune of {source}, whose licence applies."
     if manifest.inner.lora_rank:
         origin += f" Only LoRA adapters of rank {manifest.inner.lora_rank} were trained."
-    if manifest.stored_bits == 4:
+    if manifest.initial_state.stored_bits == 4:
         origin += " They were trained on frozen weights in 4 bits (NF4), and fit only those weights."
     return (
         f"A {model.family} model with {model.num_parameters:,} parameters, trained peer to peer with llm-node and "

@@ -1,7 +1,7 @@
 """Chooses a peer's batch size.
 
 A swarm gains little if its peers train on hundreds of small batches between two averages: their weights drift apart in the
-noise. So a peer takes about STEPS_PER_PERIOD steps in `Manifest.planned_period_s`, and a faster peer takes larger
+noise. So a peer takes about STEPS_PER_PERIOD steps in `ExchangePlan.planned_period_s`, and a faster peer takes larger
 batches. They grow from `inner.step_sequences` up to what suits the model, but only as far as the peer keeps AMPLE_STEPS
 steps in the run. If many peers share a short run, batches shrink for the same reason. But the optimizer's step costs the
 same for any batch. So a batch is smaller than TOKENS_PER_WIDTH allows only if the peer would otherwise have fewer than
@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Self
 
 from protocol.run.manifest import Manifest
+from protocol.run.sizes import exchange_plan
 
 STEPS_PER_PERIOD = 8
 AMPLE_STEPS = 500
@@ -56,7 +57,9 @@ def choose_batch_size(
         local_sequences: the size of its local data, which `init` does not know; 0 if it has none.
     """
     inner = manifest.inner
-    target_tokens = min(tokens_per_s * manifest.planned_period_s / STEPS_PER_PERIOD, run_tokens / AMPLE_STEPS)
+    target_tokens = min(
+        tokens_per_s * exchange_plan(manifest).planned_period_s / STEPS_PER_PERIOD, run_tokens / AMPLE_STEPS
+    )
     min_tokens = max(run_tokens / AMPLE_STEPS, TOKENS_PER_WIDTH * manifest.model.hidden_size)
     usual = max(1, round(min(min_tokens / inner.sequence_tokens, inner.step_sequences)))
     if 0 < manifest.sync.total_tokens <= run_tokens:  # `init` has fitted the batch size to a peer that trains alone
@@ -75,6 +78,13 @@ def batch_for_enough_steps(usual: int, *, run_sequences: float) -> int:
     """
     fitting = run_sequences / ENOUGH_STEPS
     return usual if fitting >= usual else 1 << int(math.log2(max(fitting, 1.0)))
+
+
+def batch_sequences(manifest: Manifest) -> int:
+    """The batch size of a slow peer that trains alone, or of a pipeline with one peer in each stage."""
+    if manifest.stages:
+        return manifest.pipeline.microbatches * manifest.pipeline.microbatch_sequences
+    return manifest.inner.step_sequences
 
 
 def largest_batch_size(manifest: Manifest) -> int:

@@ -34,7 +34,7 @@ class RateFactors:
     Args:
         schedule: warmup and decay (lr_schedule.py), times the organiser's amendment of the rate.
         swarm_size, slow_peer: at least 1; see averaging/rule/swarm_size.py.
-        momentum_step: the multiple of the outer momentum that is added to the weights in `Manifest.planned_period_s`.
+        momentum_step: the multiple of the outer momentum that is added to the weights in `ExchangePlan.planned_period_s`.
     """
 
     schedule: float = 1.0

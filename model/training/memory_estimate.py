@@ -36,6 +36,7 @@ from model.training.optimizer import MAX_PARALLEL_BATCHES, parameter_groups, sta
 from model.training.optimizer_table import MatrixRule
 from protocol.errors import UserError
 from protocol.run.manifest import Manifest
+from protocol.run.sizes import exchange_plan
 
 MEMORY_MARGIN = 1.1
 MICRO_BATCH_TOKENS = 1024
@@ -217,7 +218,7 @@ class MemoryEstimate:
         return count_trained(part) * (self.manifest.sync.state_bytes + self._payload_bytes)
 
     def _library_bytes(self, optimizations: MemoryOptimizations) -> int:
-        uses_library = optimizations.quantized_state or self.manifest.stored_bits == 4
+        uses_library = optimizations.quantized_state or self.manifest.initial_state.stored_bits == 4
         return _BITSANDBYTES_BYTES if uses_library and not has_own_memory(self.device) else 0
 
     def _model_bytes(self, part: ModelPart, optimizations: MemoryOptimizations) -> float:
@@ -234,7 +235,7 @@ class MemoryEstimate:
         return total + self._frozen_bytes(part, on_device)
 
     def _quantized_weights(self, part: ModelPart) -> set[torch.Tensor]:
-        adapted = adapters_of(part) if self.manifest.stored_bits == 4 else {}
+        adapted = adapters_of(part) if self.manifest.initial_state.stored_bits == 4 else {}
         return {adapted[name].weight for name in adapted.keys() - self.manifest.initial_state.unquantized_layers}
 
     @property
@@ -381,10 +382,10 @@ class MemoryEstimate:
         """Bytes of main memory per trained parameter."""
         manifest = self.manifest
         return (
-            manifest.exchange_rounds
-            / manifest.num_slices
+            exchange_plan(manifest).exchange_rounds
+            / exchange_plan(manifest).num_slices
             * manifest.sync.bytes_per_weight
-            * (1 + manifest.num_partners)
+            * (1 + exchange_plan(manifest).num_partners)
         )
 
     def host_bytes(self) -> float:
@@ -398,7 +399,7 @@ class MemoryEstimate:
     @property
     def _short_lived_bytes(self) -> float:
         """Bytes of main memory per trained parameter that are needed beside a GPU, without the averaging state."""
-        return self._payload_bytes + 2 * _COPY_BYTES / self.manifest.num_slices + _SAVED_GRADIENT_BYTES
+        return self._payload_bytes + 2 * _COPY_BYTES / exchange_plan(self.manifest).num_slices + _SAVED_GRADIENT_BYTES
 
     def missing_host_bytes(self) -> float:
         """How much more main memory a GPU needs to train the full model without its averaging state on the disk."""
@@ -511,7 +512,7 @@ class MemoryEstimate:
 
     def ema_bytes(self) -> int:
         """The main memory that a peer uses for the EMA of the weights (see `Recipe`); 0 if it keeps none."""
-        if self.manifest.has_end:
+        if self.manifest.sync.has_end:
             return 0
         needed = self.host_bytes() if has_own_memory(self.device) else self.needed_bytes()
         own_bytes = 4 * count_trained(self._model)

@@ -101,7 +101,7 @@ class RecipeTrial:
             model=manifest.model,
             sequence_tokens=manifest.inner.sequence_tokens,
             lora_rank=manifest.inner.lora_rank,
-            base_bits=manifest.stored_bits,
+            base_bits=manifest.initial_state.stored_bits,
             is_packed=manifest.may_have_conversations,
         )
 

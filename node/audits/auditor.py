@@ -36,6 +36,8 @@ from protocol.blobs.store import BlobStore
 from protocol.blobs.transfer import fetch_blob
 from protocol.errors import LlmNodeError, ProtocolError, TransportError, UserError
 from protocol.identity import BlobId
+from protocol.run.loss_scale import guessing_loss
+from protocol.run.sizes import exchange_plan
 
 T = TypeVar("T")
 
@@ -44,7 +46,7 @@ DOWNLOAD_FACTOR = 2
 MIN_DOWNLOAD_S = 10.0
 BURST_FACTOR = 8
 """The traffic of this much time may be used at once, because all volunteers of a new run need an audit.
-In multiples of `Manifest.planned_period_s`."""
+In multiples of `ExchangePlan.planned_period_s`."""
 MIN_CLAIMS_PER_PASS = 8
 """A pass holds at least as long as this many claims take, and this many audits of each verified peer. So it does not expire
 only because the peer or the auditor is slow."""
@@ -101,7 +103,9 @@ class Auditor:
         """A token bucket."""
         now_s = asyncio.get_running_loop().time()
         bytes_per_s = self._config.traffic_fraction * self._manifest.sync.uplink_bytes_per_s
-        self._paid_until_s = max(self._paid_until_s, now_s - BURST_FACTOR * self._manifest.planned_period_s)
+        self._paid_until_s = max(
+            self._paid_until_s, now_s - BURST_FACTOR * exchange_plan(self._manifest).planned_period_s
+        )
         self._paid_until_s += self._data.downloaded_bytes / bytes_per_s
         self._data.downloaded_bytes = 0
         await asyncio.sleep(self._paid_until_s - now_s)
@@ -141,7 +145,7 @@ class Auditor:
         auc = await self._compare(model, shift, pairs)
         evidence = evidence_of(auc, num_sequences=len(pairs), config=config)
         self._node.events.detail("peer_audited", peer=claim.peer, auc=round(auc, 3), evidence=round(evidence, 2))
-        if not loss <= config.max_loss_fraction * self._manifest.guessing_loss:  # honest peers would fail too
+        if not loss <= config.max_loss_fraction * guessing_loss(self._manifest):  # honest peers would fail too
             evidence = max(evidence, -max(self._reputations.evidence(claim.peer), 0.0))
         # Unverified peers come last. So they do not delay the next audit, and cannot make a pass last longer.
         num_verified = 1 + sum(map(self._reputations.uses_updates_of, self._node.directory.trainers))

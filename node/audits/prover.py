@@ -16,6 +16,7 @@ from node.swarm.announcement import Announcement
 from node.swarm.swarm_node import SwarmNode
 from protocol.errors import UserError
 from protocol.run.records import Commitment
+from protocol.run.sizes import exchange_plan
 
 NUM_KEPT = 4
 """An auditor may begin its download just before the next commitment, and `auditor.DOWNLOAD_FACTOR` limits its time."""
@@ -45,7 +46,7 @@ class Prover:
         self._compute = compute
         self._manifest = node.facts.manifest
         self._min_tokens = config.num_sequences * self._manifest.inner.sequence_tokens
-        self._span = audited_span(flat.shapes, num_slices=self._manifest.num_slices, config=config)
+        self._span = audited_span(flat.shapes, num_slices=exchange_plan(self._manifest).num_slices, config=config)
         self._kept: deque[str] = deque(maxlen=NUM_KEPT)
         self._origin: Tensor | None = None
         """The audited weights when the present claim began, plus all that averaging has added since."""

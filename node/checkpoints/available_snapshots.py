@@ -7,9 +7,11 @@ from node.swarm.run_state import RunState
 from protocol.discovery.directory import DirectoryView
 from protocol.identity import PeerId
 from protocol.run.ledger import num_used
+from protocol.run.loss_scale import guessing_loss, has_known_loss_scale
 from protocol.run.manifest import Manifest
 from protocol.run.records import LedgerState, PeerRecord, SnapshotRef
 from protocol.run.run_time import median_per_invitation
+from protocol.run.sizes import exchange_plan
 
 RESUME_LAG_FACTOR = 8
 """Weights of this age are always recent enough to continue from, if there are no newer ones.
@@ -21,7 +23,7 @@ MAX_PATIENCE_S_PER_PARAMETER = 2 * 16_384 / 20e9
 
 def final_patience_s(manifest: Manifest) -> float:
     """The time limit of the averaging after the last round. Choosing one model afterwards has the same limit."""
-    return max(2 * manifest.planned_period_s, MIN_FINAL_S)
+    return max(2 * exchange_plan(manifest).planned_period_s, MIN_FINAL_S)
 
 
 def evaluation_patience_s(manifest: Manifest, evaluation_s: float) -> float:
@@ -103,7 +105,7 @@ class AvailableSnapshots:
         manifest = self.run.manifest
         records = self.view.trusted_trainers.values()
         losses = [(record.invitation, record.heldout_loss) for record in records if record.heldout_loss is not None]
-        return median_per_invitation(losses) if losses and manifest.has_known_loss_scale else manifest.guessing_loss
+        return median_per_invitation(losses) if losses and has_known_loss_scale(manifest) else guessing_loss(manifest)
 
 
 def lists(record: PeerRecord, ref: SnapshotRef) -> bool:

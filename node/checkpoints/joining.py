@@ -2,7 +2,7 @@
 
 A peer with a checkpoint loads it, and then adopts an offered snapshot if that wins against it (protocol/run/model_version.py).
 It waits for such a snapshot if trusted peers train and have left it far behind. Otherwise it does not delay its start by more
-than `Manifest.planned_period_s`, because averaging soon gives it the training of the others.
+than `ExchangePlan.planned_period_s`, because averaging soon gives it the training of the others.
 
 A peer without a checkpoint waits for a snapshot. It starts from the initial weights only if the run has just begun, or if it is
 the run's first trusted peer.
@@ -28,6 +28,7 @@ from protocol.errors import LlmNodeError, TransportError, UserError
 from protocol.run.control import Control
 from protocol.run.model_version import ModelVersion
 from protocol.run.records import LedgerState
+from protocol.run.sizes import exchange_plan
 
 WAIT_FOR_STATE_S = 1200.0
 """A new peer tries for at least this long to get the current weights."""
@@ -99,12 +100,14 @@ class Joining:
         start = Start()
         if saved is not None:
             # Early in a run the weights change quickly, so a checkpoint that has missed half of it is old, too.
-            is_recent &= others_round <= max(2 * saved.meta["round"], self._run.manifest.num_slices)
+            is_recent &= others_round <= max(2 * saved.meta["round"], exchange_plan(self._run.manifest).num_slices)
             start = await self._resume(saved, is_recent=is_recent)
         elif not await self._wait_for_snapshot() and swarm_round:
             self._state.align_round(at_least=swarm_round)
             if self._run.facts.ledger.num_steps:  # otherwise the first average would undo half of these steps
-                self._state.replica.fall_behind(math.inf, planned_period_s=self._run.manifest.planned_period_s)
+                self._state.replica.fall_behind(
+                    math.inf, planned_period_s=exchange_plan(self._run.manifest).planned_period_s
+                )
         if start.resumed_round is not None:
             self._note_missed_rounds(start.resumed_round, others_round)
         self._snapshots.delete_unheld()  # last, so that downloads can be continued
@@ -114,7 +117,9 @@ class Joining:
         if own_round < others_round and self._offers.is_reached(self._run.facts.trained.state):
             self._state.replica.forget_meetings()  # otherwise the first partners would be refused
             missed_s = self._run.facts.times.between_s(own_round, others_round)
-            self._state.replica.fall_behind(missed_s, planned_period_s=self._run.manifest.planned_period_s)
+            self._state.replica.fall_behind(
+                missed_s, planned_period_s=exchange_plan(self._run.manifest).planned_period_s
+            )
 
     @property
     def _approved_round(self) -> int:
@@ -154,7 +159,9 @@ class Joining:
         # Trusted trainers publish a new snapshot on request. Other peers cannot, so waiting for them is useless.
         if offers.view.trusted_trainers and (is_old or self._run.is_far_behind(self._run.facts.ledger.state)):
             return await self._wait_for_snapshot(against=own)
-        async with asyncio.timeout(self._run.manifest.planned_period_s if offers.view.trusted_trainers else None):
+        async with asyncio.timeout(
+            exchange_plan(self._run.manifest).planned_period_s if offers.view.trusted_trainers else None
+        ):
             found = await self._snapshots.download_best(against=own)
         if found is not None:
             await self._adopt(found)
@@ -194,7 +201,10 @@ class Joining:
                 if offers.swarm_round is not None:  # a single poll may miss the peers
                     swarm_round = offers.swarm_round
                 is_approved = offers.approved is not None and offers.approved.root not in snapshots.refused
-                has_just_begun = self._run.facts.times.elapsed_s(swarm_round) < 2 * self._run.manifest.planned_period_s
+                has_just_begun = (
+                    self._run.facts.times.elapsed_s(swarm_round)
+                    < 2 * exchange_plan(self._run.manifest).planned_period_s
+                )
                 is_first_trusted &= not offers.view.trusted_trainers
                 is_early = self._run.facts.ledger.used_fraction < EARLY_FRACTION
                 may_begin = is_first_trusted or (has_just_begun and is_early)

@@ -17,7 +17,9 @@ from node.swarm.announcement import Announcement
 from node.swarm.progress import Progress
 from protocol.identity import PeerId, RunId
 from protocol.run.invitations import is_organisers_peer
+from protocol.run.loss_scale import loss_margin
 from protocol.run.records import PeerRecord, SnapshotRef
+from protocol.run.sizes import may_quantize_snapshots
 
 NUM_KEEPERS = 4
 """Number of peers that store each snapshot, including its publisher."""
@@ -54,7 +56,7 @@ class Sharing:
             rounds = rounds[-1:]
         round = next(filter(self._is_due, reversed(rounds)), None)
         if round is not None and self._order(round)[0] == self._peer:
-            return await self._snapshots.publish(round, may_quantize=self._run.manifest.may_quantize_snapshots)
+            return await self._snapshots.publish(round, may_quantize=may_quantize_snapshots(self._run.manifest))
         return None
 
     async def keep_copies(self) -> None:
@@ -90,7 +92,7 @@ class Sharing:
 
     def _max_loss(self, round: int) -> float:
         own = self._progress.heldout_loss_after(round)
-        return math.inf if own is None else own + self._run.manifest.loss_margin(KEEPER_MARGIN, at=own)
+        return math.inf if own is None else own + loss_margin(self._run.manifest, nats=KEEPER_MARGIN, at=own)
 
     def _is_due(self, round: int) -> bool:
         """Whether a snapshot may be published after `round`. New peers can request additional snapshots. Requests can

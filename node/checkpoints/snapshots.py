@@ -33,8 +33,10 @@ from protocol.blobs.transfer import BlobUnavailableError, Donors
 from protocol.errors import CheckpointError, LlmNodeError, UserError
 from protocol.helpers.time_account import spending
 from protocol.run.local_losses import works_on_local_data
+from protocol.run.loss_scale import guessing_loss
 from protocol.run.model_version import ModelVersion, damage_margin, wins
 from protocol.run.records import SnapshotRef
+from protocol.run.sizes import exchange_plan, max_snapshot_bytes
 
 NUM_KEPT = 2
 """Number of snapshots that a peer stores. The older one is kept, because others may still be downloading it."""
@@ -126,7 +128,7 @@ class Snapshots:
         manifest = self.offers.run.manifest
         records = self.offers.view.trainers.values()
         return manifest.has_local_data and (
-            ref == self.offers.approved or works_on_local_data(ref.root, records, guessing_loss=manifest.guessing_loss)
+            ref == self.offers.approved or works_on_local_data(ref.root, records, guessing_loss=guessing_loss(manifest))
         )
 
     async def download(
@@ -148,7 +150,7 @@ class Snapshots:
         has_copy = may_quantize and ref.quantized is not None and ref.quantized not in self.refused
         for blob in reversed(ref.blobs) if has_copy else [ref.root]:
             max_bytes = (
-                self.offers.run.manifest.max_snapshot_bytes if blob == ref.root else file_bytes(self.state.flat.shapes)
+                max_snapshot_bytes(self.offers.run.manifest) if blob == ref.root else file_bytes(self.state.flat.shapes)
             )
             try:
                 data = await self._pins.fetch("snapshots", blob, donors=donors, max_bytes=max_bytes)
@@ -181,7 +183,7 @@ class Snapshots:
             raise _UnusableError(str(error)) from None
         if (manifest := self.offers.run.manifest).has_local_data:
             self._announce_loss(ref, await self.learner.measure_local_loss(weights))
-            max_loss += math.inf if self._is_intact(ref) else damage_margin(max_loss, manifest.guessing_loss)
+            max_loss += math.inf if self._is_intact(ref) else damage_margin(max_loss, guessing_loss(manifest))
         limit = max_loss if is_exact else min(max_loss, self._approved_loss(ref) + ADOPTION_MARGIN)
         loss = await self.learner.compute.run(self.learner.evaluate, weights)
         if loss is None:
@@ -253,7 +255,9 @@ class Snapshots:
         self.state.is_shared = True
         self.offers.run.replace_ledger(found.ref.ledger)
         missed_s = self.offers.run.facts.times.between_s(found.ref.round, round)
-        self.state.replica.fall_behind(missed_s, planned_period_s=self.offers.run.manifest.planned_period_s)
+        self.state.replica.fall_behind(
+            missed_s, planned_period_s=exchange_plan(self.offers.run.manifest).planned_period_s
+        )
         num_donors = len(self.offers.holders(found.ref))
         text = f"Downloaded the weights of round {found.ref.round} from {peers_text(num_donors)}"
         if found.loss is not None:

@@ -22,6 +22,7 @@ from node.units import size
 from protocol.blobs.store import LEAF_BYTES, BlobStore
 from protocol.errors import UserError
 from protocol.run.manifest import Manifest
+from protocol.run.sizes import initial_files_bytes, max_snapshot_bytes, may_quantize_snapshots, num_trained_per_peer
 
 _TOKENIZER_BYTES_PER_TOKEN = 75
 """The usual size of a `tokenizer.json`, per token of the vocabulary."""
@@ -49,9 +50,9 @@ def first_download_bytes(manifest: Manifest) -> float:
 def _first_bytes(manifest: Manifest, *, published_factor: float = 1) -> float:
     if manifest.kind == "custom":
         return 2 * 4 * manifest.num_trained  # the initial weights and a snapshot
-    pretrained = manifest.initial_files_bytes
+    pretrained = initial_files_bytes(manifest)
     # A fine-tune of all weights changes them too little for a quantized snapshot.
-    is_quantized = manifest.may_quantize_snapshots and (manifest.inner.lora_rank or not manifest.initial_state.files)
+    is_quantized = may_quantize_snapshots(manifest) and (manifest.inner.lora_rank or not manifest.initial_state.files)
     snapshot = (quantized_weights.BYTES_PER_WEIGHT if is_quantized else 4) * manifest.num_trained
     return _first_data_bytes(manifest) + (published_factor * pretrained + snapshot) / len(manifest.parts)
 
@@ -73,7 +74,7 @@ def max_disk_bytes(manifest: Manifest) -> float:
         data += MAX_INDEX_BYTES + stored_shards_bytes(manifest) + MAX_DOWNLOADS * MAX_SHARD_BYTES
     if manifest.initial_state.pretrained:
         data += MAX_PRETRAINED_FILES_BYTES
-    pretrained = manifest.initial_files_bytes + max_scratch_bytes(manifest)
+    pretrained = initial_files_bytes(manifest) + max_scratch_bytes(manifest)
     return data + pretrained + _max_weights_bytes(manifest) + _OTHER_FILES_BYTES
 
 
@@ -82,21 +83,21 @@ def _max_weights_bytes(manifest: Manifest) -> float:
     per_checkpoint = (
         _checkpoint_bytes(manifest, optimizer_bytes=max(_OPTIMIZER_BYTES.values()))
         + _OTHER_STATE_BYTES
-        + (0 if manifest.has_end else _EMA_BYTES)
+        + (0 if manifest.sync.has_end else _EMA_BYTES)
     )
     checkpoints = _NUM_CHECKPOINTS * per_checkpoint * manifest.num_trained
     if manifest.kind == "custom":  # it may have only tensors that are not quantized
-        return checkpoints + _MAX_SNAPSHOTS * 2 * manifest.max_snapshot_bytes
-    snapshot = manifest.max_snapshot_bytes * (
-        1 + manifest.may_quantize_snapshots * quantized_weights.BYTES_PER_WEIGHT / 4
+        return checkpoints + _MAX_SNAPSHOTS * 2 * max_snapshot_bytes(manifest)
+    snapshot = max_snapshot_bytes(manifest) * (
+        1 + may_quantize_snapshots(manifest) * quantized_weights.BYTES_PER_WEIGHT / 4
     )
-    snapshots = _MAX_SNAPSHOTS * snapshot + manifest.max_snapshot_bytes
+    snapshots = _MAX_SNAPSHOTS * snapshot + max_snapshot_bytes(manifest)
     return checkpoints + snapshots + manifest.sync.state_bytes * manifest.num_trained
 
 
 def _checkpoint_bytes(manifest: Manifest, *, optimizer_bytes: int) -> float:
     """Per trained parameter, without the EMA. If the largest part saves only its weights, the others may still save all."""
-    num_small = len(manifest.parts) - (manifest.num_trained_per_peer > MAX_FULL_CHECKPOINT_WEIGHTS)
+    num_small = len(manifest.parts) - (num_trained_per_peer(manifest) > MAX_FULL_CHECKPOINT_WEIGHTS)
     full_fraction = min(1.0, num_small * MAX_FULL_CHECKPOINT_WEIGHTS / manifest.num_trained)
     return 4 + full_fraction * (manifest.sync.state_bytes + (0 if manifest.kind == "custom" else optimizer_bytes))
 

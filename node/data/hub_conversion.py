@@ -30,6 +30,7 @@ from protocol.helpers.child_process import Child, ChildEndedError
 from protocol.identity import BlobId
 from protocol.run.kinds import manifest_from_canonical
 from protocol.run.manifest import Manifest
+from protocol.run.sizes import initial_files_bytes
 
 _LIBRARIES_BYTES = 2 << 30
 _LARGE_FILE_BYTES = 2 * 10**9
@@ -45,7 +46,7 @@ def max_scratch_bytes(manifest: Manifest) -> int:
     pretrained = manifest.initial_state.pretrained
     if not (pretrained and pretrained.name):
         return 0
-    stored_bytes = manifest.initial_files_bytes
+    stored_bytes = initial_files_bytes(manifest)
     return int(hub_size_factor(manifest) * max(stored_bytes // 16, min(stored_bytes, _LARGE_FILE_BYTES)))
 
 
@@ -70,7 +71,7 @@ async def convert_from_hub(
     """
     sources = [SourceFile(str(file.cached or file.url), file.size_bytes, bool(file.cached)) for file in files]
     plain_layers = (await asyncio.to_thread(check_spec, spec)).plain_layers if (spec := manifest.transformers) else ()
-    max_bytes = min(_LIBRARIES_BYTES + 3 * manifest.initial_files_bytes, memory_for_training())
+    max_bytes = min(_LIBRARIES_BYTES + 3 * initial_files_bytes(manifest), memory_for_training())
     if memory_bytes:
         max_bytes = min(max_bytes, memory_bytes - _anonymous_bytes(None))
     with Child(f"{__name__}:_convert", variables={"OMP_NUM_THREADS": "1"}, is_silent=True) as child:
@@ -112,7 +113,7 @@ def _convert(
 ) -> dict[str, object]:
     manifest = manifest_from_canonical(canonical.encode())
     assert manifest.initial_state.pretrained
-    published_bytes = int(hub_size_factor(manifest) * manifest.initial_files_bytes)
+    published_bytes = int(hub_size_factor(manifest) * initial_files_bytes(manifest))
     set_limits({resource.RLIMIT_CPU: _START_S + published_bytes // _SLOWEST_BYTES_PER_S})
     try:
         check_cached(Path(place) for place, _, is_local in sources if is_local)
@@ -146,12 +147,12 @@ def _store_files(
     blobs = [*map(BlobId, manifest.initial_state.files)]
     scratch_bytes = max_scratch_bytes(manifest)
     sizes = {number: conversion.tensors.size_bytes(file.sources, only_remote=True) for number, file in files.items()}
-    if sum(sizes.values()) > hub_size_factor(manifest) * manifest.initial_files_bytes + scratch_bytes:
+    if sum(sizes.values()) > hub_size_factor(manifest) * initial_files_bytes(manifest) + scratch_bytes:
         raise DataError(_TOO_LARGE)
     unchecked.remove_leftovers()
     for number, file in files.items():
         here = store.files({*filter(store.has, blobs)})
-        room_bytes = manifest.initial_files_bytes - sum(status.st_size for status in here.values())
+        room_bytes = initial_files_bytes(manifest) - sum(status.st_size for status in here.values())
         if (room_bytes := min(room_bytes, room_bytes + scratch_bytes - sizes[number])) < 0:
             raise DataError(_TOO_LARGE)
         if unchecked.put_chunks(_limit_size(conversion.chunks(file), room_bytes)) != blobs[number]:

@@ -20,6 +20,7 @@ from protocol.blobs.web import NotServedError, WebClient
 from protocol.deadlines import RETRY_S
 from protocol.errors import DataError, TransportError
 from protocol.run.manifest import Manifest, PretrainedSpec
+from protocol.run.sizes import initial_files_bytes
 
 _MAX_FILES = 256
 _NUM_ATTEMPTS = 3
@@ -69,7 +70,7 @@ def hub_size_factor(manifest: Manifest) -> float:
     pretrained = manifest.initial_state.pretrained
     if not (pretrained and pretrained.name and manifest.inner.lora_rank):
         return 1
-    in_16_bits = 2 * manifest.num_parameters / manifest.initial_files_bytes if pretrained.quantized_by == "init" else 1
+    in_16_bits = 2 * manifest.num_parameters / initial_files_bytes(manifest) if pretrained.quantized_by == "init" else 1
     return max(in_16_bits, 1) * (2 if pretrained.dtype == "float32" else 1)
 
 

@@ -17,7 +17,8 @@ from node.units import size
 from protocol.blobs.web import NotServedError, WebClient
 from protocol.errors import DataError, LlmNodeError, UserError, one_line
 from protocol.identity import BlobId
-from protocol.run.manifest import FILE_HEADER_BYTES, Manifest
+from protocol.run.manifest import Manifest
+from protocol.run.sizes import FILE_HEADER_BYTES, initial_files_bytes
 
 _PROGRESS_S = 1.0
 _DOWNLOADING = "Downloading the weights"
@@ -42,7 +43,7 @@ async def fetch_initial_files(manifest: Manifest, node: SwarmNode, stage: int | 
     if not missing:
         await _remove_scratch(node)
         return
-    total_bytes = manifest.initial_files_bytes * sum(max_bytes.values()) // sum(_size_limits(manifest, None).values())
+    total_bytes = initial_files_bytes(manifest) * sum(max_bytes.values()) // sum(_size_limits(manifest, None).values())
     text = f"Downloading the weights of the published model ({size(total_bytes)} in all)"
     node.events.info("fetching_weights", text, files=len(missing))
     blobs = {files[number] for number in max_bytes}
@@ -54,7 +55,7 @@ async def fetch_initial_files(manifest: Manifest, node: SwarmNode, stage: int | 
             others = node.store.files(
                 {each for each in files if each != files[number] and node.store.has(BlobId(each))}
             )
-            room_bytes = max(0, manifest.initial_files_bytes - sum(status.st_size for status in others.values()))
+            room_bytes = max(0, initial_files_bytes(manifest) - sum(status.st_size for status in others.values()))
             await fetch_run_file(BlobId(files[number]), node=node, max_bytes=min(max_bytes[number], room_bytes))
     finally:
         reporting.cancel()
@@ -64,7 +65,7 @@ async def fetch_initial_files(manifest: Manifest, node: SwarmNode, stage: int | 
 def _size_limits(manifest: Manifest, stage: int | None) -> dict[int, int]:
     """For the number of each file that is needed, its largest size."""
     if manifest.transformers:
-        return dict.fromkeys(range(len(manifest.initial_state.files)), manifest.initial_files_bytes)
+        return dict.fromkeys(range(len(manifest.initial_state.files)), initial_files_bytes(manifest))
     max_bytes = defaultdict[int, int](lambda: FILE_HEADER_BYTES)
     for name, parameter in on_meta_device(manifest, stage).named_parameters():
         max_bytes[file_number(name)] += 4 * parameter.numel()

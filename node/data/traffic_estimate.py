@@ -8,6 +8,7 @@ from model.training.speed_trial import FLOPS_PER_WEIGHT
 from node.data.shard_supply import MAX_STORED_BYTES, stored_shards_bytes
 from protocol.run.control import Control
 from protocol.run.manifest import Manifest
+from protocol.run.sizes import exchange_plan
 
 DIRECTORY_BYTES_PER_DAY = 9e9
 """The estimated traffic of the DHT with 32 peers, which fill one bucket. With 3 nodes it is 2 GB (docs/log.md)."""
@@ -40,13 +41,14 @@ def daily_traffic(
         days: for how long the peer trains.
     """
     seconds = 86_400 * days
-    per_partner = manifest.payload_bytes * seconds / (round_s or manifest.sync.shortest_round_s)
+    plan = exchange_plan(manifest)
+    per_partner = plan.payload_bytes * seconds / (round_s or manifest.sync.shortest_round_s)
     # A snapshot has 4 bytes per weight. A peer downloads it at most once, and the peers share the work of sending it.
     snapshots = 4 * manifest.num_trained * seconds / manifest.sync.snapshot_interval_s
     if tokens_per_s is None:
         tokens_per_s = FAST_GPU_FLOPS / (FLOPS_PER_WEIGHT * manifest.num_parameters)
     text = _text_bytes(manifest, control, num_tokens=seconds * tokens_per_s)
-    total = manifest.num_partners * per_partner + snapshots + DIRECTORY_BYTES_PER_DAY * days + text
+    total = plan.num_partners * per_partner + snapshots + DIRECTORY_BYTES_PER_DAY * days + text
     return TrafficEstimate(per_partner, text, total)
 
 

@@ -27,6 +27,7 @@ from node.runtime.compute import Compute
 from node.swarm.run_state import RunState
 from protocol.errors import UserError, is_out_of_memory
 from protocol.helpers.time_account import spending
+from protocol.run.sizes import exchange_plan
 
 NUM_KNOWN_LOSSES = 16
 MIN_SAMPLE_TOKENS, MAX_SAMPLE_TOKENS = 256, 2048
@@ -176,7 +177,7 @@ class FullModelLearner(Learner):
     def audit_model(self) -> AuditModel:
         """This peer's model, for audits of public peers."""
         span = audited_span(
-            self.flat.shapes, num_slices=self.manifest.num_slices, config=self.state.config.defence.audit
+            self.flat.shapes, num_slices=exchange_plan(self.manifest).num_slices, config=self.state.config.defence.audit
         )
         return AuditModel(
             weights=self.state.replica.base[span].clone(),

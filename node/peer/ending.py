@@ -22,6 +22,7 @@ from node.units import duration, loss_text, peers_text
 from protocol.deadlines import RETRY_S
 from protocol.helpers.time_account import spending
 from protocol.run.invitations import is_organisers_peer
+from protocol.run.sizes import exchange_plan
 
 SLEEP_S = 0.1
 REMINDER_INTERVAL_S = 600.0
@@ -219,13 +220,19 @@ class Ending:
         session = self._session
         manifest = session.manifest
         partners = self._rounds.partners
-        tokens = 0 if self._run.far_ahead else math.ceil(session.progress.tokens_per_s * manifest.planned_period_s)
+        tokens = (
+            0
+            if self._run.far_ahead
+            else math.ceil(session.progress.tokens_per_s * exchange_plan(manifest).planned_period_s)
+        )
         pack = functools.partial(self._training.replica.slice_of(round).pack, round=round, tokens=tokens)
         update = await session.compute.run(spending("averaging")(pack))
         ledger = session.announcement.ledger()
         facts = self.facts()
         round_s = manifest.sync.planned_round_s
-        deadline_s = min(facts.now_s + max(manifest.exchange_rounds * round_s, MIN_FINAL_S), self.state.deadline_s)
+        deadline_s = min(
+            facts.now_s + max(exchange_plan(manifest).exchange_rounds * round_s, MIN_FINAL_S), self.state.deadline_s
+        )
         limits = ExchangeLimits(search_deadline_s=deadline_s, transfer_deadline_s=deadline_s, round_s=round_s)
         results = await partners.exchange(
             update, facts.partners, round=round, ledger=ledger, limits=limits, is_final=True

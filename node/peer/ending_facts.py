@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from node.checkpoints.available_snapshots import lists
 from protocol.identity import PeerId
 from protocol.run.invitations import member_of
+from protocol.run.loss_scale import loss_margin
 from protocol.run.manifest import Manifest
 from protocol.run.model_version import ModelVersion, Versions, has_final_model, wins
 from protocol.run.records import LedgerState, PeerRecord, SnapshotRef
@@ -167,7 +168,7 @@ class EndingFacts:
         """
         may_refuse = self.member.is_trusted and self.has_own_heldout_data
         if ref == self.approved and self.is_rejected(deadline_s) and self.loss is not None and may_refuse:
-            return self.loss + self.manifest.loss_margin(FINAL_MARGIN, at=self.loss)
+            return self.loss + loss_margin(self.manifest, nats=FINAL_MARGIN, at=self.loss)
         return math.inf
 
     def keeps_own(self, ref: SnapshotRef, *, loss: float | None, is_approved: bool, deadline_s: float) -> bool:
@@ -209,7 +210,7 @@ class EndingFacts:
 
     def _measured_version(self, version: ModelVersion, loss: float | None) -> ModelVersion:
         """If the peers measure the loss on different data, a small difference must not keep them from agreeing."""
-        noise = self.manifest.loss_margin(FINAL_MARGIN, at=loss or 0.0) if self.has_own_heldout_data else 0.0
+        noise = loss_margin(self.manifest, nats=FINAL_MARGIN, at=loss or 0.0) if self.has_own_heldout_data else 0.0
         return version.with_loss(loss, noise=noise)
 
 

@@ -28,6 +28,7 @@ from protocol.identity import PeerId
 from protocol.run.invitations import is_organisers_peer
 from protocol.run.manifest import Manifest
 from protocol.run.model_version import loss_tolerance
+from protocol.run.sizes import num_trained_per_peer
 
 HANDOVER_UPLINK_FRACTION = 0.1
 """The publisher may have to send its weights to several nodes at the same time."""
@@ -340,7 +341,7 @@ def hand_over_limit_s(manifest: Manifest) -> float:
 
 
 def _sending_s(manifest: Manifest) -> float:
-    return 4 * manifest.num_trained_per_peer / (HANDOVER_UPLINK_FRACTION * manifest.sync.uplink_bytes_per_s)
+    return 4 * num_trained_per_peer(manifest) / (HANDOVER_UPLINK_FRACTION * manifest.sync.uplink_bytes_per_s)
 
 
 def _num_mixing_periods(num_others: int) -> int:

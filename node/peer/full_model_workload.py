@@ -3,6 +3,7 @@
 import functools
 import math
 
+from averaging.defence.reputations import why_no_audits
 from averaging.rule.replica import Allocator, zeros_in_memory
 from model.data.shards import Tokens
 from model.hardware.devices import is_cpu
@@ -28,6 +29,7 @@ from node.peer.options import PeerOptions
 from node.runtime.compute import release_freed_memory
 from node.swarm.session import Session
 from node.units import gibibytes, size
+from protocol.run.sizes import exchange_plan
 
 WRITTEN_BYTES = 2 * 4 + 2
 """Per weight of its slice, a round writes `base` twice and the outer momentum once."""
@@ -86,7 +88,7 @@ class FullModelWorkload(LanguageModelWorkload):
             zeros=self._zeros(recipe),
             privacy=self._privacy,
         )
-        if not (session.run.member.is_trusted or manifest.why_no_audits):
+        if not (session.run.member.is_trusted or why_no_audits(manifest)):
             learner.prover = Prover(
                 learner.flat,
                 read_weights=learner.read_weights,
@@ -101,7 +103,7 @@ class FullModelWorkload(LanguageModelWorkload):
             return zeros_in_memory
         session = self._session
         rounds_per_day = 86_400 / session.run.round_s
-        slice_bytes = WRITTEN_BYTES * session.manifest.num_trained / session.manifest.num_slices
+        slice_bytes = WRITTEN_BYTES * session.manifest.num_trained / exchange_plan(session.manifest).num_slices
         written_bytes = round(slice_bytes * rounds_per_day)
         missing_bytes = round(self._memory.estimate.missing_host_bytes())
         session.events.warn(

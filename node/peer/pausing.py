@@ -15,6 +15,7 @@ from node.peer.lifecycle import Lifecycle, PeerState, Trigger
 from node.peer.workload import Workload
 from node.swarm.session import Session
 from protocol.run.manifest import Manifest
+from protocol.run.sizes import exchange_plan
 
 
 def run_needs(manifest: Manifest, *, round_s: float | None = None) -> RunNeeds:
@@ -24,13 +25,14 @@ def run_needs(manifest: Manifest, *, round_s: float | None = None) -> RunNeeds:
         round_s: None for `sync.planned_round_s`.
     """
     round_s = round_s or manifest.sync.planned_round_s
-    has_partners = manifest.num_partners > 0
+    plan = exchange_plan(manifest)
+    has_partners = plan.num_partners > 0
     busy_fraction = DEFAULT_CONFIG.matchmaking.uplink.max_busy_fraction
     return RunNeeds(
         disk_bytes=max_disk_bytes(manifest),
-        bytes_per_s=has_partners * manifest.payload_bytes / (busy_fraction * manifest.exchange_rounds * round_s),
+        bytes_per_s=has_partners * plan.payload_bytes / (busy_fraction * plan.exchange_rounds * round_s),
         round_s=round_s,
-        round_bytes=2 * manifest.num_partners * manifest.payload_bytes,
+        round_bytes=2 * plan.num_partners * plan.payload_bytes,
     )
 
 

@@ -18,6 +18,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 
+from averaging.defence.reputations import why_no_audits
 from node.data.disk_estimate import check_free_disk
 from node.events import EventLog
 from node.limits.monitor import LimitsMonitor
@@ -39,6 +40,7 @@ from protocol.deadlines import RETRY_RARELY_S
 from protocol.errors import LlmNodeError, UserError, is_out_of_memory
 from protocol.identity import PeerId
 from protocol.run.invitations import machine_of
+from protocol.run.loss_scale import divergence_remedy
 from protocol.run.manifest import Manifest
 from protocol.run.manifest_transfer import fetch_manifest
 from protocol.run.membership import OTHER_RUN
@@ -228,7 +230,7 @@ class Participant(ABC):
             evaluation_set=progress.local_set or self.manifest.evaluation_set,
             unit=self.manifest.unit,
             privacy=self._workload.privacy(),
-            divergence=self.manifest.divergence_remedy if progress.has_diverged else "",
+            divergence=divergence_remedy(self.manifest) if progress.has_diverged else "",
             is_stopped=self._is_stopped,
             is_replaced=self.lifecycle.state is PeerState.FOLLOWING,
             is_out_of_quota=self.lifecycle.state is PeerState.OUT_OF_QUOTA,
@@ -331,7 +333,7 @@ class Peer(Participant):
         match workload := self._workload:
             case FullModelWorkload():
                 yield from workload.tasks()  # for data and memory
-                if not self.manifest.why_no_audits:
+                if not why_no_audits(self.manifest):
                     yield from workload.new_auditor().callbacks
             case ScriptWorkload():
                 yield workload.compare_batches

@@ -13,6 +13,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from model.training.batch_size import batch_sequences
 from model.training.speed_trial import FLOPS_PER_WEIGHT
 from node.checkpoints.sharing import NUM_KEEPERS
 from node.data.traffic_estimate import directory_bytes_per_s
@@ -26,6 +27,7 @@ from node.rounds.evaluation import EVALUATION_FRACTION
 from node.swarm.time_left import NUM_CURVE_PARTS
 from protocol.run.manifest import Manifest
 from protocol.run.records import MAX_LINKS
+from protocol.run.sizes import exchange_plan
 from protocol.run.stages import have_room, trained_per_stage
 
 LATENCY_S = 0.02
@@ -85,7 +87,7 @@ class PipelineForecast:
         other_bytes_per_s = max(self._sent_per_s(stages, tokens_per_s=0.0) for stages in self.held)
         free = max(uplink - other_bytes_per_s, uplink / 2) / WIRE_OVERHEAD
         iteration_s = expected_iteration_s(manifest, self.held, flops=self.flops, bytes_per_s=free, latency_s=LATENCY_S)
-        return manifest.batch_sequences * manifest.sequence_tokens / iteration_s
+        return batch_sequences(manifest) * manifest.sequence_tokens / iteration_s
 
     @property
     def computing_fraction(self) -> float:
@@ -112,12 +114,13 @@ class PipelineForecast:
         # In an evaluation, stage 0 sends activations to each other stage, and gets them back.
         num_hops = num_stages - len(stages) if 0 in stages else len(stages)
         evaluation = num_hops * self._heldout_bytes / num_replicas
-        averaging = min(manifest.num_partners, num_replicas - 1) * manifest.sync.bytes_per_weight * num_weights
+        plan = exchange_plan(manifest)
+        averaging = min(plan.num_partners, num_replicas - 1) * manifest.sync.bytes_per_weight * num_weights
         per_s = (
             directory_bytes_per_s(1 + self.num_machines + max(num_stages, self.num_machines))
             + self._probe_bytes / links.PAUSE_S
             + evaluation / self._evaluation_interval_s
-            + averaging / manifest.planned_period_s
+            + averaging / plan.planned_period_s
         )
         num_copies = min(NUM_BACKUPS, self.num_machines) + min(NUM_KEEPERS, num_replicas) - 1
         per_backup = 4 * num_weights * num_copies / num_replicas

@@ -25,6 +25,7 @@ from node.peer.options import PeerOptions
 from node.swarm.time_left import WorkLeft
 from protocol.run.manifest import Manifest
 from protocol.run.records import StageMemory
+from protocol.run.sizes import exchange_plan
 
 _STAGE_PEER_BYTES = 4 << 20
 """A guess for the records, tasks and streams of one stage peer."""
@@ -165,7 +166,7 @@ class StageEstimate(MemoryEstimate):
     def _host_bytes(self, part: ModelPart) -> float:
         """What a stage keeps in main memory on any device. Snapshots need none, because they are mapped files."""
         manifest = self.manifest
-        copies = _SLICE_COPY_BYTES / manifest.num_slices * has_own_memory(self.device)
+        copies = _SLICE_COPY_BYTES / exchange_plan(manifest).num_slices * has_own_memory(self.device)
         averaging = count_trained(part) * (manifest.sync.state_bytes + self._payload_bytes + copies)
         return averaging + manifest.pipeline.slots * _SLOT_HOST_BYTES * self._num_hidden_values + _STAGE_PEER_BYTES
 

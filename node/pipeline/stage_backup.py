@@ -23,6 +23,7 @@ from protocol.errors import CheckpointError, LlmNodeError, TransportError, UserE
 from protocol.helpers.state_files import load_state, write_state
 from protocol.identity import BlobId, PeerId, RunId
 from protocol.run.records import MAX_ROUND, SnapshotRef, Stage
+from protocol.run.sizes import max_snapshot_bytes
 from protocol.wire.messages import Hash, Message, read_message, write_message
 from protocol.wire.transport import Stream, Transport
 
@@ -169,7 +170,7 @@ class StageBackup:
         return copies + [(ref, donor) for each, ref, _, donor in listed_snapshots(node) if each == stage]
 
     async def _download(self, stage: int, ref: SnapshotRef, donors: Sequence[PeerId]) -> bool:
-        limit = self._manifest.max_snapshot_bytes
+        limit = max_snapshot_bytes(self._manifest)
         try:
             data = await self._node.pins.fetch("stage_backup", ref.root, donors=donors, max_bytes=limit)
             await asyncio.to_thread(decode_stage, self._manifest, stage, data)

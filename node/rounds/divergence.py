@@ -19,6 +19,7 @@ from typing import Any, Self
 from node.events import EventLog
 from node.swarm.progress import Progress
 from node.units import loss_text
+from protocol.run.loss_scale import divergence_remedy, guessing_loss, has_known_loss_scale
 from protocol.run.manifest import Manifest
 from protocol.run.model_version import damage_margin
 
@@ -65,7 +66,9 @@ class LossHistory:
         if self.num_too_high:
             return True
         usual = (
-            manifest.guessing_loss if self.last_train is None or not manifest.has_known_loss_scale else self.last_train
+            guessing_loss(manifest)
+            if self.last_train is None or not has_known_loss_scale(manifest)
+            else self.last_train
         )
         return train_loss is not None and train_loss > usual + MAX_RISE_NATS
 
@@ -106,21 +109,21 @@ class LossHistory:
 
     def _has_recovered(self, loss: float, manifest: Manifest) -> bool:
         """A diverged loss also falls with the learning rate at the end of a run, but the model stays bad."""
-        if not manifest.has_known_loss_scale or self.best is None:
+        if not has_known_loss_scale(manifest) or self.best is None:
             return True
-        return loss < min(self.best + NOISE_NATS, manifest.guessing_loss)
+        return loss < min(self.best + NOISE_NATS, guessing_loss(manifest))
 
     def _is_too_high(self, loss: float, train_loss: float | None, manifest: Manifest) -> bool:
-        if not math.isfinite(loss) or loss > manifest.guessing_loss + MAX_RISE_NATS:
+        if not math.isfinite(loss) or loss > guessing_loss(manifest) + MAX_RISE_NATS:
             return True
         if self.first is None or self.best is None:
             return False
-        if not manifest.has_known_loss_scale:
+        if not has_known_loss_scale(manifest):
             return loss > self.first + MAX_CUSTOM_RISE * max(1.0, abs(self.first), self.first - self.best)
         max_rise = MAX_RISE_NATS
         if manifest.has_local_data:  # averaging with a peer that has other data raises both losses
-            max_rise = damage_margin(self.best, manifest.guessing_loss)
-        elif loss > max(self.best, manifest.guessing_loss) + NOISE_NATS:
+            max_rise = damage_margin(self.best, guessing_loss(manifest))
+        elif loss > max(self.best, guessing_loss(manifest)) + NOISE_NATS:
             return True
         if loss <= self.best + max_rise:
             return False
@@ -139,7 +142,7 @@ def report_divergence(losses: LossHistory, *, manifest: Manifest, progress: Prog
             if loss is None
             else f"the {progress.local_set or manifest.evaluation_set} loss has risen to {loss_text(loss)}"
         )
-        text = f"Training has diverged: {sign}. {manifest.divergence_remedy}"
+        text = f"Training has diverged: {sign}. {divergence_remedy(manifest)}"
         events.warn("run_diverged", text, until=["run_recovered"], loss=loss)
     else:
         events.info("run_recovered", "Training has recovered from its divergence")

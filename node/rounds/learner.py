@@ -27,6 +27,7 @@ from node.runtime.compute import Compute
 from node.runtime.local_heldout import LocalHeldout
 from protocol.errors import UserError
 from protocol.run.manifest import Manifest
+from protocol.run.sizes import exchange_plan
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +68,12 @@ class Learner(ABC):
         self.flat = flat
         self.compute = compute
         self.state = TrainingState(
-            self, flat, sync=manifest.sync, num_slices=manifest.num_slices, keeps_ema=keeps_ema, zeros=zeros
+            self,
+            flat,
+            sync=manifest.sync,
+            num_slices=exchange_plan(manifest).num_slices,
+            keeps_ema=keeps_ema,
+            zeros=zeros,
         )
 
     # ---- training

@@ -35,6 +35,7 @@ from node.swarm.session import Session
 from protocol.discovery.directory import DirectoryView, bucket_to_visit
 from protocol.run.invitations import machine_of
 from protocol.run.records import LedgerState
+from protocol.run.sizes import exchange_plan
 
 GRACE_FRACTION = 0.15
 """Exchanges may begin this fraction of a round after its end. Partners wait longer than that for an answer."""
@@ -147,7 +148,7 @@ class RoundLoop:
 
     def _old_exchanges(self, ending: int) -> dict[int, asyncio.Task[None]]:
         """Those of `_averaging` that must be done before this peer packs for the round `ending`."""
-        num_rounds = self._session.manifest.exchange_rounds
+        num_rounds = exchange_plan(self._session.manifest).exchange_rounds
         return {round: task for round, task in self._averaging.items() if not 0 < ending - round < num_rounds}
 
     async def _wait_for_old_exchanges(self, ending: int) -> None:
@@ -233,7 +234,7 @@ class RoundLoop:
         session = self._session
         state = self._state
         if (leader := self._run.far_ahead) is not None:  # its weights replace ours, instead of being pulled back
-            state.replica.fall_behind(math.inf, planned_period_s=self._run.manifest.planned_period_s)
+            state.replica.fall_behind(math.inf, planned_period_s=exchange_plan(self._run.manifest).planned_period_s)
             self._run.facts.trained.keep_shared_with(leader)
         state.replica.pace = self._run.facts.times.pace(state.round)
         num_divergences = state.num_divergences
@@ -290,7 +291,7 @@ class RoundLoop:
     def _useful_round_s(self) -> float:
         """The shortest round that pays for this peer, and in which it usually packs on time."""
         step_s = self._session.progress.step_s
-        num_slices = self._session.manifest.num_slices
+        num_slices = exchange_plan(self._session.manifest).num_slices
         paying_s = useful_round_s(step_s=step_s, averaging_s=self._state.averaging_s, num_slices=num_slices)
         return max(
             paying_s, min(statistics.median_high(self._delays_s), step_s)
@@ -300,7 +301,7 @@ class RoundLoop:
         """Exchange the update when its round ends. With a single slice, any round will do. So the update then stays on
         offer until it has a partner, or until a newer one can be packed."""
         run = self._run
-        has_one_slice = run.manifest.num_slices == 1
+        has_one_slice = exchange_plan(run.manifest).num_slices == 1
         round = update.round
         results: list[ExchangeResult] = []
         while run.manifest.sync.partners:

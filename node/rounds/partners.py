@@ -19,8 +19,8 @@ from node.swarm.run_state import RunState
 from protocol.identity import Identity, PeerId
 from protocol.run.cut_off import MAX_PERIODS_WITHOUT_AVERAGE
 from protocol.run.invitations import member_of
-from protocol.run.manifest import MIN_AUTO_PARTNERS
 from protocol.run.records import ExchangeNote, ExchangeOutcome, LedgerState, PeerRecord
+from protocol.run.sizes import MIN_AUTO_PARTNERS, exchange_plan
 from protocol.wire.transport import Transport
 
 MIN_EXCHANGE_FRACTION = 0.5
@@ -42,7 +42,7 @@ class Partners:
         self._state = state
         self._reputations = run.reputations
         run.facts.cut_off.restart_count()
-        num_partners = max(self._run.manifest.num_partners, 1)
+        num_partners = max(exchange_plan(self._run.manifest).num_partners, 1)
         self.averager = Averager(
             transport=self._transport,
             identity=self._identity,
@@ -59,7 +59,10 @@ class Partners:
         """The limits of the exchanges after `round`. They begin now, and may not outlast the round after the run's end."""
         round_s = self._run.facts.times.length_s(round + 1)
         search_s = max(self._run.clock.left_s(round + 1), MIN_EXCHANGE_FRACTION * round_s)
-        num_rounds = min(self._run.manifest.exchange_rounds, max((self._run.facts.total_rounds or math.inf) - round, 1))
+        num_rounds = min(
+            exchange_plan(self._run.manifest).exchange_rounds,
+            max((self._run.facts.total_rounds or math.inf) - round, 1),
+        )
         search_deadline_s = asyncio.get_running_loop().time() + search_s
         traffic = self._transport.traffic
         # A quota must last until the run or the month ends. It counts both directions.
@@ -159,7 +162,9 @@ class Partners:
         if has_averaged or not needs_average:
             run.facts.cut_off.reset()
         elif has_tried:
-            max_rounds = run.facts.times.num_rounds_in(MAX_PERIODS_WITHOUT_AVERAGE * run.manifest.planned_period_s)
+            max_rounds = run.facts.times.num_rounds_in(
+                MAX_PERIODS_WITHOUT_AVERAGE * exchange_plan(run.manifest).planned_period_s
+            )
             run.facts.cut_off.count_lonely_round(max_rounds=max_rounds)
 
     def _candidates(
@@ -180,7 +185,7 @@ class Partners:
         A partner that is far behind and has no tokens is left out. Otherwise it would be half of the mean whenever this peer
         has no tokens either.
         """
-        period_s = self._run.manifest.num_slices * self._run.round_s
+        period_s = exchange_plan(self._run.manifest).num_slices * self._run.round_s
         usable = []
         for each in filter(None, updates):
             if not each.tokens and each.ledger is not None and self._run.is_far_ahead_of(each.ledger):

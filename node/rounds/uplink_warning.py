@@ -14,6 +14,7 @@ from averaging.transfer import ExchangeResult
 from node.events import EventLog
 from node.swarm.run_state import RunState
 from node.units import duration
+from protocol.run.sizes import exchange_plan
 from protocol.wire.transport import Traffic
 
 
@@ -38,7 +39,7 @@ class UplinkWarning:
             return
         config = DEFAULT_CONFIG.matchmaking.uplink
         round_s = self._run.round_s
-        allowed_s = self._run.manifest.exchange_rounds * round_s
+        allowed_s = exchange_plan(self._run.manifest).exchange_rounds * round_s
         bytes_per_s = payload_bytes / (config.max_busy_fraction * allowed_s)
         is_limited = min(self._traffic.upload.bytes_per_s, self._traffic.download.bytes_per_s) < bytes_per_s
         # The outcome is "lost" instead of "timeout" if the partner's deadline passes first.

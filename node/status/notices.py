@@ -5,9 +5,12 @@ from itertools import pairwise
 from statistics import median
 from typing import NamedTuple
 
+from averaging.defence.reputations import why_no_audits
 from node.status.document import Curve, InvitationStatus
+from protocol.run.loss_scale import divergence_remedy
 from protocol.run.manifest import Manifest
 from protocol.run.records import PeerRecord
+from protocol.run.sizes import exchange_plan
 from protocol.version import checked_version, is_older
 
 MIN_RISE = 0.02
@@ -15,7 +18,7 @@ MIN_RISE = 0.02
 MIN_WINDOW, NUM_WINDOWS = 3, 20
 """Losses are compared as medians of at least 3 measurements, and of a twentieth of all in a long run."""
 UNVERIFIED_FACTOR = 20
-"""How long a run may lack verified peers, in multiples of `Manifest.planned_period_s`. The first audits need a model that
+"""How long a run may lack verified peers, in multiples of `ExchangePlan.planned_period_s`. The first audits need a model that
 has learnt something."""
 
 NONE_VERIFIED = (
@@ -48,15 +51,15 @@ def unverified_notices(manifest: Manifest, *, unverified_s: float, total_tokens:
     Args:
         total_tokens: the present length of the run; 0 if it has none in tokens.
     """
-    if manifest.why_no_audits:
+    if why_no_audits(manifest):
         return [NO_AUDITS] if total_tokens else []
-    return [NONE_VERIFIED] if unverified_s >= UNVERIFIED_FACTOR * manifest.planned_period_s else []
+    return [NONE_VERIFIED] if unverified_s >= UNVERIFIED_FACTOR * exchange_plan(manifest).planned_period_s else []
 
 
 def divergence_notice(manifest: Manifest) -> str:
     """The notice of a run in which most trusted peers have diverged."""
     return (
-        f"The run has diverged. {manifest.divergence_remedy}. If an attack or a faulty peer was the cause, "
+        f"The run has diverged. {divergence_remedy(manifest)}. If an attack or a faulty peer was the cause, "
         "`llm-node rollback` returns to a good checkpoint."
     )
 

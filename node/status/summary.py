@@ -43,9 +43,11 @@ from node.swarm.amendment_list import describe_amendments
 from node.swarm.time_left import overhead_left_s
 from protocol.deadlines import FORGET_AFTER_S, GONE_AFTER_S
 from protocol.identity import PeerId
+from protocol.run.loss_scale import guessing_loss
 from protocol.run.records import ExchangeNote, PeerRecord, Standing, reads_data
 from protocol.run.run_facts import RunFacts
 from protocol.run.run_time import run_time
+from protocol.run.sizes import exchange_plan
 from protocol.version import VERSION
 
 CLOCK_SKEW_S = 30.0
@@ -141,7 +143,7 @@ class _DocumentBuilder:
             self._round = median_low(record.round for record in self._training)
         self._usual_lag_rounds = usual_lag_rounds(self._times)
         # An untrained model guesses uniformly, with a loss of ln(vocab_size). A bad start may double it, but not more.
-        self._max_loss = 2.0 * self._manifest.guessing_loss
+        self._max_loss = 2.0 * guessing_loss(self._manifest)
 
     def document(self, curve: Curve) -> StatusDocument:
         control = self._facts.control
@@ -178,7 +180,7 @@ class _DocumentBuilder:
             id=manifest.run_id,
             name=manifest.name,
             organiser=manifest.organiser,
-            partners="all" if manifest.sync.requested_partners == "all" else str(manifest.num_partners),
+            partners="all" if manifest.sync.requested_partners == "all" else str(exchange_plan(manifest).num_partners),
             data=manifest.data.kind if manifest.shard_index else "local",
             parameters=manifest.num_parameters,
             total_rounds=self._facts.total_rounds,

@@ -16,6 +16,7 @@ from protocol.run.membership import Membership
 from protocol.run.model_version import ModelVersion, has_final_model, wins
 from protocol.run.records import LedgerState, PeerRecord, SnapshotRef, reads_data
 from protocol.run.run_time import run_time
+from protocol.run.sizes import exchange_plan
 from protocol.wire.slots import Member
 
 USUAL_LAG_PERIODS = 4
@@ -121,7 +122,7 @@ class RunState:
         return self._is_far_apart(behind=num_used(ledger, self.facts.ledger.units), ahead=self.facts.trained.num_used)
 
     def _is_far_apart(self, *, behind: int, ahead: int) -> bool:
-        period_tokens = self._counted_tokens_per_s() * self.manifest.num_slices * self.round_s
+        period_tokens = self._counted_tokens_per_s() * exchange_plan(self.manifest).num_slices * self.round_s
         usual = (
             USUAL_LAG_PERIODS * period_tokens / self.facts.ledger.units.mean_tokens + len(self.directory.trainers) + 1
         )

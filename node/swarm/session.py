@@ -73,7 +73,7 @@ class Session:
         node: SwarmNode = node_type(signed, resources, facts=facts, record=announcement.record)
         clock: RoundClock = RoundClock(
             facts,
-            has_end=manifest.has_end,
+            has_end=manifest.sync.has_end,
             unix_time=unix_time,
             slept_s=lambda: node.clock.slept_s,
             own=member,

@@ -5,6 +5,7 @@ from typing import NamedTuple
 
 from protocol.deadlines import AGREEMENT_S
 from protocol.run.run_facts import RunFacts
+from protocol.run.sizes import exchange_plan, num_trained_per_peer
 
 NUM_CURVE_PARTS = 5
 """The held-out loss is measured after each of this many equal parts of a run (node/rounds/evaluation.py)."""
@@ -40,6 +41,7 @@ def overhead_left_s(facts: RunFacts, *, tokens_per_s: float, payload_s: float) -
         num_evaluations += NUM_CURVE_PARTS - 1 - curve_part(facts.ledger.used_fraction)
     heldout_tokens = 0 if manifest.kind == "custom" else manifest.data.heldout_tokens
     evaluation_s = FORWARD_FRACTION * heldout_tokens / tokens_per_s if tokens_per_s else 0.0
+    plan = exchange_plan(manifest)
     # Each slice is averaged once more, and then the result is sent in fp32.
-    num_payloads = manifest.num_slices + 4 * manifest.num_trained_per_peer / manifest.payload_bytes
+    num_payloads = plan.num_slices + 4 * num_trained_per_peer(manifest) / plan.payload_bytes
     return num_evaluations * evaluation_s + num_payloads * payload_s + AGREEMENT_S

@@ -62,7 +62,7 @@ class DataNote(Message):
 def rate_factor(manifest: Manifest, changes: Sequence[RateChange], *, round: int) -> float:
     """The peak learning rate in a round, divided by that of the manifest."""
     rates = [each.lr for each in changes if each.from_round <= round]
-    return manifest.relative_lr(rates[-1]) if rates else 1.0
+    return rates[-1] / manifest.inner.lr if rates and manifest.kind != "custom" else 1.0
 
 
 def with_rate_change(changes: Sequence[RateChange], new: RateChange) -> list[RateChange]:

@@ -8,7 +8,7 @@ the other has used, and no weights would be trained on all of it.
 """
 
 MAX_PERIODS_WITHOUT_AVERAGE = 8
-"""A peer is cut off after this long without an average. In multiples of `Manifest.planned_period_s`."""
+"""A peer is cut off after this long without an average. In multiples of `ExchangePlan.planned_period_s`."""
 
 
 class CutOff:

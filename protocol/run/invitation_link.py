@@ -15,6 +15,7 @@ import base58
 from protocol.errors import ProtocolError
 from protocol.identity import Identity, RunId
 from protocol.run.invitations import Invitation, Ticket
+from protocol.run.manifest import Manifest
 from protocol.version import upgrade_here
 from protocol.wire.messages import Value, pack, unpack
 
@@ -125,3 +126,10 @@ def _address(place: object) -> str:
 
 def _checksum(content: bytes) -> bytes:
     return hashlib.sha256(content).digest()[:_CHECKSUM_BYTES]
+
+
+def join_template(manifest: Manifest) -> str:
+    """How a volunteer joins with an invitation `{link}`."""
+    if manifest.kind == "custom":
+        return 'llm_node.Swarm("{link}", model, optimizer, ...)  # in the training script'
+    return "llm-node join --peer {link}"

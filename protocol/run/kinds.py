@@ -10,17 +10,13 @@ the members that these classes override. What a peer does for each kind is in it
 """
 
 import itertools
-import math
 import re
-import tomllib
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Literal, NoReturn, Self, get_args
+from typing import TYPE_CHECKING, Any, Literal, NoReturn, Self
 
 from pydantic import BaseModel, Field, ValidationError, model_validator
-from pydantic.fields import FieldInfo
 
-from protocol.errors import UserError, first_problem
-from protocol.helpers.safe_text import escaped
+from protocol.errors import UserError
 from protocol.identity import BlobId
 from protocol.run.manifest import (
     CustomSpec,
@@ -30,24 +26,16 @@ from protocol.run.manifest import (
     Manifest,
     ModelSpec,
     PipelineSpec,
-    Section,
     TokenizerSpec,
     TransformersSpec,
-    in_file_order,
 )
-from protocol.run.stages import trained_per_stage
 from protocol.version import FORMAT, upgrade_here
 
 OLDER_FORMAT = "the run has an older format; its organiser must upgrade, and create the run again with llm-node init"
-MIN_AUDITED_SEQUENCES = 500
-"""On a GPU, a volunteer would read smaller data so often between two commitments that no control sequence is left."""
 
 
 class LanguageModelManifest(Manifest):
     """What the two kinds with a language model share."""
-
-    join_template = "llm-node join --peer {link}"
-    how_to_set_lr = "(amend --lr)"
 
     optional_model: ModelSpec | None = Field(default=None, alias="model")
     tokenizer: TokenizerSpec
@@ -96,27 +84,11 @@ class LanguageModelManifest(Manifest):
     def warmup_steps(self) -> int:
         return self.inner.warmup_steps
 
-    def relative_lr(self, lr: float) -> float:
-        return lr / self.inner.lr
-
-    @property
-    def guessing_loss(self) -> float:
-        return math.log(self.model.vocab_size)
-
-    def loss_margin(self, nats: float, *, at: float) -> float:
-        return nats
-
     @property
     def why_only_trusted(self) -> str:
         if self.data.kind == "local":
             return "strangers could learn about the volunteers' local data from the weights"
         return super().why_only_trusted
-
-    @property
-    def why_no_audits(self) -> str:
-        if self.train_tokens < MIN_AUDITED_SEQUENCES * self.inner.sequence_tokens:
-            return f"its data has fewer than {MIN_AUDITED_SEQUENCES} sequences"
-        return self.why_only_trusted
 
     @model_validator(mode="after")
     def _settings_fit_model(self) -> Self:
@@ -173,28 +145,8 @@ class StagedManifest(LanguageModelManifest):
         return range(self.pipeline.stages)
 
     @property
-    def batch_sequences(self) -> int:
-        return self.pipeline.microbatches * self.pipeline.microbatch_sequences
-
-    @property
-    def num_trained_per_peer(self) -> int:
-        return max(trained_per_stage(self))
-
-    @property
     def why_only_trusted(self) -> str:
         return "the work of a stranger on one stage cannot be checked"
-
-    @property
-    def may_quantize_snapshots(self) -> bool:
-        return False  # the backup of a stage needs exact weights, also after their publisher has left
-
-    @property
-    def why_one_device(self) -> str:
-        return f"the model of {self.name} is split into stages, and a stage trains on one device"
-
-    @property
-    def why_no_automatic_pace(self) -> str:
-        return "stages need their uplinks for activations, so their pace cannot be measured"
 
     @model_validator(mode="after")
     def _can_be_split(self) -> Self:
@@ -216,9 +168,6 @@ class CustomManifest(Manifest):
 
     Reading a section of a language model raises UserError. So a command that needs one ends with advice.
     """
-
-    join_template = 'llm_node.Swarm("{link}", model, optimizer, ...)  # in the training script'
-    how_to_set_lr = "in the script"
 
     kind: Literal["custom"]
     """The peers train the organiser's own model in their scripts."""
@@ -250,10 +199,6 @@ class CustomManifest(Manifest):
         if not self.has_loss:
             return "its scripts measure no loss with which a stranger's work could be checked"
         return super().why_only_trusted
-
-    @property
-    def why_no_audits(self) -> str:
-        return "each script has its own data, which no other peer can read"
 
     @model_validator(mode="after")
     def _has_one_file(self) -> Self:
@@ -290,22 +235,6 @@ def manifest_from_fields(fields: dict[str, Any]) -> Manifest:
     return KINDS[_ManifestTag.model_validate(fields).kind].model_validate(fields)
 
 
-def manifest_from_toml(text: str) -> Manifest:
-    """Parse and check the organiser's file.
-
-    Raises:
-        UserError: `text` is not TOML, or a key or value is wrong; the message names the field.
-    """
-    try:
-        return manifest_from_fields(tomllib.loads(text))
-    except ValidationError as error:
-        raise UserError(first_problem(error, "manifest")) from None
-    except RecursionError:
-        raise UserError("manifest is not valid TOML: nested too deeply; remove the nesting") from None
-    except ValueError as error:  # TOMLDecodeError, or an integer of thousands of digits
-        raise UserError(escaped(f"manifest is not valid TOML: {error}; correct that line")) from None
-
-
 def manifest_from_canonical(data: bytes) -> Manifest:
     """Parse the canonical form. The run's id is the hash of exactly these bytes.
 
@@ -327,25 +256,3 @@ def _setting_of(error: ValidationError) -> str:
     parts = map(str, error.errors(include_input=False)[0]["loc"])
     name = ".".join(itertools.takewhile(re.compile(r"[a-z0-9_]{1,32}").fullmatch, parts))
     return f"setting or value in {name}" if name else "settings"
-
-
-def describe_fields() -> str:
-    """Every field of the manifest with its default and meaning, as Markdown."""
-    lines = [
-        "**What the manifest holds** (`--set section.field=value`; `init` replaces some defaults to fit the model):"
-    ]
-    kinds: list[type[Section]] = [*KINDS.values(), Manifest]
-    fields = {field.alias or name: field for kind in kinds for name, field in kind.model_fields.items()}
-    for name, field in in_file_order(fields):
-        section = (*get_args(field.annotation), field.annotation)[0]
-        if isinstance(section, type) and issubclass(section, Section):
-            lines.append(f"**[{name}]** {(section.__doc__ or '').strip()}")
-            lines += [_describe(key, sub) for key, sub in section.model_fields.items()]
-        else:
-            lines.append(_describe(name, field))
-    return "\n\n".join(lines)
-
-
-def _describe(name: str, field: FieldInfo) -> str:
-    default = "" if field.is_required() or field.default is None else f" [{field.default}]"
-    return f"`{name}`{default}: {' '.join((field.description or '').split())}"

@@ -16,7 +16,7 @@ import functools
 
 from protocol.run.manifest import MAX_TOTAL_TOKENS, Manifest
 from protocol.run.records import MAX_MARKS, MAX_ROUND, LedgerState
-from protocol.run.work_units import WorkUnits
+from protocol.run.work_units import WorkUnits, num_epochs
 
 COMPLETE_FRACTION = 0.95
 """Weights with this fraction of the run's work units may end it. The learning rate is then too low to repeat the rest."""
@@ -127,9 +127,9 @@ class Ledger:
         self._add_marks(self._start, 1 << (unit - self._start) if unit >= self._start else 0)
 
     def total_epochs(self, manifest: Manifest) -> float | None:
-        """`Manifest.num_epochs` with all amendments."""
+        """`num_epochs` with all amendments."""
         if self.units == self.manifest_units and self.epoch_units == self.units.num_per_epoch:
-            return manifest.num_epochs
+            return num_epochs(manifest)
         return self.units.total / self.epoch_units if self.units.total and manifest.train_tokens else None
 
     def change_length(self, total_tokens: int, *, number: int) -> None:

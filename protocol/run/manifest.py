@@ -2,28 +2,23 @@
 
 The organiser edits a TOML file that `llm-node init` creates. The file is checked strictly and then converted to one
 canonical form: JSON with sorted keys and no spaces. The run id is the SHA-256 of these bytes, and the organiser's key signs
-them (protocol/run/signed_manifest.py). The manifest never changes. The sizes of weights and activations follow from it, so peers
-need not trust sizes that other peers send.
+them (protocol/run/signed_manifest.py). The manifest never changes.
 
 Fields that have their default are left out. So a new field changes no run's id, and older versions can join all runs that do
 not use it. A changed default changes what existing manifests mean, so it needs a new FORMAT (protocol/version.py).
 
-This file has the sections, and what all runs share. protocol/run/kinds.py has the three kinds of run, and reads manifests.
-`llm-node init --help` and the TOML file show the description of each field.
+This file has the sections, and what all runs share. protocol/run/kinds.py has the three kinds of run.
+`llm-node init --help` and the TOML file show the description of each field (protocol/run/manifest_file.py).
 """
 
 import hashlib
 import itertools
 import json
-import math
 from abc import abstractmethod
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, Self
+from typing import TYPE_CHECKING, Annotated, Any, Literal, Self
 
-import tomlkit
 from pydantic import BaseModel, ConfigDict, Field, PrivateAttr, model_validator
-from pydantic.fields import FieldInfo
-from tomlkit.items import InlineTable, Table
 
 from protocol.identity import BlobId, RunId
 from protocol.run.sync_methods import (
@@ -42,8 +37,6 @@ MAX_SEQUENCE_TOKENS = 131_072
 MAX_TEMPLATE_CHARS = 32_768
 MAX_WEIGHT_FILES = 257
 MAX_UNQUANTIZED_LAYERS = 512
-FILE_HEADER_BYTES = 1 << 16
-"""Room for the header in a file with one layer of a published model."""
 MAX_TOTAL_TOKENS = 10**15
 MICROBATCHES_LIMIT = 1024
 MAX_TOTAL_S = 10**9
@@ -51,18 +44,7 @@ MAX_PARTNERS = 16
 """Maximum number of partners per round. Each peer sends its weights to every partner."""
 UPLINK_BYTES_PER_S = 2.5e6
 """Upload speed of a typical home connection."""
-UPLINK_FRACTION = 0.5
-"""Slices are so small that sending one to the partners takes at most this fraction of a round."""
 MIN_ROUND_S = 1.0
-MAX_SLICES = 4096
-MAX_EXCHANGE_ROUNDS = 4
-"""On a slow uplink, an exchange may last this many rounds, but it ends before its slice is due again."""
-MIN_AUTO_PARTNERS, MAX_AUTO_PARTNERS = 2, 4
-"""Range of `sync.partners = "auto"`. With one partner, a peer in a swarm of three is left out. More than four gain little."""
-OPTIONAL_PARTNERS_FRACTION = 0.25
-"""With "auto", a peer takes more than two partners only if all transfers fit into this fraction of a round. Otherwise the delay of
-the average raises the loss more than the further partners lower it (docs/log.md)."""
-_TOML_HEADING = "Manifest of an llm-node run. Edit it only before you publish the run; afterwards use `llm-node amend`."
 
 Name = Annotated[str, Field(pattern=r"^[a-z0-9_-]{1,64}$")]
 Kind = Literal["full_model", "stages", "custom"]
@@ -365,6 +347,11 @@ class SyncSpec(Section):
         return ""
 
     @property
+    def has_end(self) -> bool:
+        """Whether the run has a length, in seconds or in tokens."""
+        return bool(self.total_s or self.total_tokens)
+
+    @property
     def shortest_round_s(self) -> float:
         """The lower limit of a round's length."""
         return min(max(self.min_round_s or self.planned_round_s, MIN_ROUND_S), self.planned_round_s)
@@ -478,6 +465,11 @@ class InitialStateSpec(Section):
         """All blobs of the published model."""
         return [*self.files, *([self.pretrained.blob] if self.pretrained else [])]
 
+    @property
+    def stored_bits(self) -> int:
+        """4 if the run's frozen weights are in NF4, and otherwise 16. All peers, checks and exports use the same ones."""
+        return 4 if self.pretrained and self.pretrained.quantized_by else 16
+
     @model_validator(mode="after")
     def _has_one_source(self) -> Self:
         if (self.sha256 is None) != bool(self.files):
@@ -501,14 +493,9 @@ class CustomSpec(Section):
 class Manifest(Section):
     """A validated run manifest. Each kind of run is a subclass (protocol/run/kinds.py).
 
-    This class describes a run that is only a vector of weights: it has one part, no shared data, and a loss of any scale.
-    These defaults suit a custom run, and the other kinds override them. So most code need not ask for the kind.
+    Its properties read the signed fields, so that most code need not ask for the kind. Their defaults suit a custom run,
+    and the other kinds override them. What is calculated or decided from the fields belongs to the code that uses it.
     """
-
-    join_template: ClassVar[str]
-    """How a volunteer joins with an invitation `{link}`."""
-    how_to_set_lr: ClassVar[str]
-    """Completes the advice to "set a lower learning rate"."""
 
     format: int = FORMAT
     """The format of the run's messages and files. Nodes with another one cannot take part."""
@@ -566,13 +553,6 @@ class Manifest(Section):
         return bool(self.initial_state.pretrained if self.transformers else self.initial_state.files)
 
     @property
-    def initial_files_bytes(self) -> int:
-        """The size limit of all `initial_state.files` together."""
-        state = self.initial_state
-        in_fp32 = 4 * self.num_parameters + len(state.files) * FILE_HEADER_BYTES
-        return (state.stored_bytes or in_fp32) if state.files else 0
-
-    @property
     def unit(self) -> str:
         """What the peers count, in the plural. The code calls it tokens in either case."""
         return "tokens"
@@ -593,58 +573,14 @@ class Manifest(Section):
         return 1
 
     @property
-    def batch_sequences(self) -> int:
-        """The batch size of a slow peer that trains alone, or of a pipeline with one peer in each stage."""
-        return self.inner.step_sequences
-
-    @property
     def warmup_steps(self) -> int:
         """The length of the warmup in the swarm's learning-rate schedule."""
         return 0
-
-    def relative_lr(self, lr: float) -> float:
-        """The factor that turns the run's first peak learning rate into `lr`; 1 if the manifest sets none."""
-        return 1.0
-
-    @property
-    def divergence_remedy(self) -> str:
-        """What to do if the run has diverged. Volunteers read it too, so its command is not completed for their home."""
-        return f"The organiser should set a lower learning rate {self.how_to_set_lr} and roll back, or start a new run"
 
     @property
     def has_loss(self) -> bool:
         """Whether the peers measure a held-out loss."""
         return True
-
-    @property
-    def guessing_loss(self) -> float:
-        """The loss of random guessing; infinite if it is not known."""
-        return math.inf
-
-    @property
-    def has_known_loss_scale(self) -> bool:
-        """Whether the loss is in nats per token. Otherwise it may have any size and sign."""
-        return math.isfinite(self.guessing_loss)
-
-    @property
-    def stored_bits(self) -> int:
-        """4 if the run's frozen weights are in NF4, and otherwise 16. All peers, checks and exports use the same ones."""
-        pretrained = self.initial_state.pretrained
-        return 4 if pretrained and pretrained.quantized_by else 16
-
-    def loss_margin(self, nats: float, *, at: float) -> float:
-        """A tolerance for comparing with the loss `at`. If the scale of the loss is not known, it grows with `at`."""
-        return nats * max(1.0, abs(at))
-
-    @property
-    def may_quantize_snapshots(self) -> bool:
-        """Whether a snapshot may have a quantized copy, which other peers then store instead of it."""
-        return True
-
-    @property
-    def max_snapshot_bytes(self) -> int:
-        """Size limit of a snapshot: 4 bytes per trained parameter, and 1 MiB for the header."""
-        return 4 * self.num_trained + (1 << 20)
 
     @property
     @abstractmethod
@@ -657,85 +593,41 @@ class Manifest(Section):
         return self.num_parameters
 
     @property
-    def num_trained_per_peer(self) -> int:
-        """The part of `num_trained` that one peer has. If the model is split, that of the largest stage."""
-        return self.num_trained
-
-    @property
-    def num_slices(self) -> int:
-        """The number of slices that are exchanged one after another (averaging/rule/replica.py)."""
-        sync = self.sync
-        all_bytes = self.num_needed_partners * sync.bytes_per_weight * self.num_trained_per_peer
-        return min(
-            max(math.ceil(all_bytes / (UPLINK_FRACTION * sync.planned_round_s * sync.uplink_bytes_per_s)), 1),
-            MAX_SLICES,
-        )
-
-    @property
-    def planned_period_s(self) -> float:
-        """The time in which every slice is exchanged once, if rounds last `sync.planned_round_s`."""
-        return self.num_slices * self.sync.planned_round_s
-
-    @property
-    def exchange_rounds(self) -> int:
-        """The number of rounds after which an exchange is given up."""
-        return min(self.num_slices, MAX_EXCHANGE_ROUNDS)
-
-    @property
-    def payload_bytes(self) -> float:
-        """About how many bytes a peer sends to one partner in a round."""
-        return self.sync.bytes_per_weight * self.num_trained_per_peer / self.num_slices
-
-    @property
-    def num_partners(self) -> int:
-        """The largest number of partners that a peer has in a round: `sync.partners` as a number."""
-        sync = self.sync
-        if sync.requested_partners == "auto":
-            num_fitting = int(
-                OPTIONAL_PARTNERS_FRACTION * sync.planned_round_s * sync.uplink_bytes_per_s / self.payload_bytes
-            )
-            return min(max(num_fitting, MIN_AUTO_PARTNERS), MAX_AUTO_PARTNERS)
-        return MAX_PARTNERS if sync.requested_partners == "all" else sync.requested_partners
-
-    @property
-    def num_needed_partners(self) -> int:
-        """The number of partners for which a round must be long enough."""
-        return MIN_AUTO_PARTNERS if self.sync.requested_partners == "auto" else self.num_partners
-
-    @property
     def may_have_conversations(self) -> bool:
         """Whether the data may contain conversations. They need a chat template."""
         return bool(self.tokenizer.chat_template)
 
     @property
-    def has_end(self) -> bool:
-        """Whether the run has a length, in seconds or in tokens."""
-        return bool(self.sync.total_s or self.sync.total_tokens)
+    def memorizes(self) -> bool:
+        """See `DataSpec.memorizes`."""
+        return False
 
     @property
-    def num_epochs(self) -> float | None:
-        """The length of the run in epochs; None if it has no length in tokens, or the size of the data is unknown."""
-        return self.sync.total_tokens / self.train_tokens if self.sync.total_tokens and self.train_tokens else None
+    def has_local_data(self) -> bool:
+        """Whether each peer trains a language model on its own files (protocol/run/local_losses.py)."""
+        return False
+
+    @property
+    def evaluation_set(self) -> EvaluationSet:
+        """What the blob `data.heldout` is. Messages put this before the word "loss"."""
+        if self.has_local_data:
+            return "public-text"
+        return "training-set" if self.memorizes else "held-out"
+
+    @property
+    def tokenizer_blob(self) -> BlobId:
+        """The blob id of the tokenizer."""
+        return BlobId(self.tokenizer.blob)
+
+    @property
+    def blobs(self) -> list[str]:
+        """All blobs that the manifest names."""
+        return self.initial_state.blobs
 
     @property
     def why_only_trusted(self) -> str:
         """Why this run cannot have peers with public invitations; empty if it can."""
         return self.sync.why_only_trusted
-
-    @property
-    @abstractmethod
-    def why_no_audits(self) -> str:
-        """Why the public peers of this run cannot prove their training (node/audits/); empty if they can."""
-
-    @property
-    def why_one_device(self) -> str:
-        """Why a peer cannot train on several GPUs together; empty if it can."""
-        return ""
-
-    @property
-    def why_no_automatic_pace(self) -> str:
-        """Why the length of the rounds cannot follow the peers' uplinks; empty if it can."""
-        return ""
 
     @model_validator(mode="after")
     def _sections_agree(self) -> Self:
@@ -759,78 +651,12 @@ class Manifest(Section):
             copy._received = b""
         return copy
 
-    def to_toml(self) -> str:
-        """A TOML file with each field's description as a comment. `manifest_from_toml` reads it back."""
-        document = tomlkit.document()
-        document.add(tomlkit.comment(_TOML_HEADING))
-        _add_fields(document, self)
-        return tomlkit.dumps(document)
-
     @property
     def run_id(self) -> RunId:
         """SHA-256 of the canonical form."""
         return RunId(hashlib.sha256(self.canonical()).hexdigest())
 
-    @property
-    def memorizes(self) -> bool:
-        """See `DataSpec.memorizes`."""
-        return False
-
-    @property
-    def has_local_data(self) -> bool:
-        """Whether each peer trains a language model on its own files (protocol/run/local_losses.py)."""
-        return False
-
-    @property
-    def evaluation_set(self) -> EvaluationSet:
-        """What the blob `data.heldout` is. Messages put this before the word "loss"."""
-        if self.has_local_data:
-            return "public-text"
-        return "training-set" if self.memorizes else "held-out"
-
-    @property
-    def blobs(self) -> list[str]:
-        """All blobs that the manifest names."""
-        return self.initial_state.blobs
-
-    @property
-    def tokenizer_blob(self) -> BlobId:
-        """The blob id of the tokenizer."""
-        return BlobId(self.tokenizer.blob)
-
 
 def canonical_json(fields: object) -> bytes:
     """JSON with sorted keys, no spaces and only ASCII. Raises ValueError for numbers that are not finite."""
     return json.dumps(fields, sort_keys=True, separators=(",", ":"), ensure_ascii=True, allow_nan=False).encode()
-
-
-def in_file_order(fields: Mapping[str, FieldInfo]) -> list[tuple[str, FieldInfo]]:
-    """The sections of a kind come before those that all runs have."""
-    return sorted(fields.items(), key=lambda item: item[0] in ("sync", "initial_state"))
-
-
-def _add_fields(table: tomlkit.TOMLDocument | Table, section: Section) -> None:
-    """Add the fields of `section` that have a value, each below its description."""
-    for name, field in in_file_order(type(section).model_fields):
-        value, name = getattr(section, name), field.alias or name
-        if isinstance(value, Section):
-            inner = tomlkit.table()
-            _add_fields(inner, value)
-            table.add(tomlkit.nl())
-            table.add(tomlkit.comment((value.__doc__ or "").strip().splitlines()[0]))
-            table.add(name, inner)
-            inner.trivia.indent = ""  # tomlkit would put an empty line between the comment and the table
-        elif isinstance(value, list) and value and isinstance(value[0], Section):
-            table.add(tomlkit.comment(" ".join((field.description or "").split())))
-            table.add(name, [each.model_dump() for each in value])
-        elif value is not None:
-            if field.description:
-                table.add(tomlkit.comment(" ".join(field.description.split())))
-            table.add(name, _inline_table(value) if isinstance(value, dict) else value)
-
-
-def _inline_table(values: Mapping[str, Any]) -> InlineTable:
-    """A usual table would be moved away from its comment, to the end of the section."""
-    table = tomlkit.inline_table()
-    table.update(values)
-    return table

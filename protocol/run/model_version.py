@@ -22,6 +22,7 @@ from typing import Self
 
 from protocol.run.control import Control
 from protocol.run.ledger import COMPLETE_FRACTION, Ledger, earliest_end, num_used
+from protocol.run.loss_scale import guessing_loss
 from protocol.run.manifest import Manifest
 from protocol.run.records import LedgerState
 from protocol.run.round_times import RoundTimes
@@ -127,8 +128,8 @@ class Versions:
             num_steps=ledger.num_steps,
             is_final=is_final(ledger, control),
             round=round,
-            amended_limit=self._manifest.guessing_loss if has_warmed_up or control.data_notes else -math.inf,
-            public_limit=self._manifest.guessing_loss if self._manifest.has_local_data else None,
+            amended_limit=guessing_loss(self._manifest) if has_warmed_up or control.data_notes else -math.inf,
+            public_limit=guessing_loss(self._manifest) if self._manifest.has_local_data else None,
         )
 
     def with_finality(

@@ -77,3 +77,9 @@ class WorkUnits:
     def _first_of(self, block: int) -> int:
         first = block * self.num_per_epoch // math.ceil(self.num_per_epoch / BLOCK_UNITS)
         return min(first, self.total or first)
+
+
+def num_epochs(manifest: Manifest) -> float | None:
+    """The length of the run in epochs; None if it has no length in tokens, or the size of the data is unknown."""
+    total_tokens = manifest.sync.total_tokens
+    return total_tokens / manifest.train_tokens if total_tokens and manifest.train_tokens else None

@@ -13,6 +13,7 @@ from node.data.traffic_estimate import daily_traffic
 from protocol.run.manifest import Manifest
 from protocol.run.records import PeerRecord
 from protocol.run.round_times import RoundTimes
+from protocol.run.sizes import exchange_plan
 from tests.protocol.samples import RUN, identity, record, ticket
 
 LARGE = planned_run("300m")
@@ -20,7 +21,9 @@ SMALL = planned_run("10m")
 
 
 def peers(number: int, *, mbit: float, run: Manifest = LARGE, speed: float = 1000.0, **fields: Any) -> list[PeerRecord]:
-    return [record(identity(1), payload_s=run.payload_bytes * 8e-6 / mbit, tokens_per_s=speed, **fields)] * number
+    return [
+        record(identity(1), payload_s=exchange_plan(run).payload_bytes * 8e-6 / mbit, tokens_per_s=speed, **fields)
+    ] * number
 
 
 def target_s(records: list[PeerRecord], *, run: Manifest = LARGE, run_s: float = 3600.0) -> float:
@@ -34,7 +37,7 @@ def test_rounds_follow_the_uplinks_but_never_cause_more_traffic_than_was_stated(
     assert at_home_s < 45.0
     assert target_s(peers(8, mbit=100)) == pytest.approx(at_home_s / 5, rel=0.05)
     assert target_s(peers(8, mbit=5)) == pytest.approx(4 * at_home_s, rel=0.05)
-    max_bytes = LARGE.payload_bytes * 86_400 / target_s(peers(8, mbit=10_000))
+    max_bytes = exchange_plan(LARGE).payload_bytes * 86_400 / target_s(peers(8, mbit=10_000))
     assert max_bytes == pytest.approx(daily_traffic(LARGE).per_partner_bytes)
 
 

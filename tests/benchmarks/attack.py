@@ -26,6 +26,7 @@ from pathlib import Path
 
 import torch
 
+from protocol.run.sizes import exchange_plan
 from tests.benchmarks.attack_runs.attackers import ATTACKS
 from tests.benchmarks.attack_runs.swarm import AttackedSwarm, Cast
 from tests.benchmarks.harness import arguments_for, finish
@@ -62,7 +63,7 @@ def train_cast(cast: Cast, folder: Path, *, periods: int = PERIODS) -> dict[str,
     setup = Setup(Row(speeds=speeds, periods=periods, finds_pace=True, counts_tokens=not cast.num_trusted), folder)
     result = train_swarm(swarm := AttackedSwarm(setup, cast))
     used, attacks = (each["averaged"] + each["clipped"] for each in (swarm.of_honest, swarm.of_attackers))
-    num_rounds = result.periods * result.pace * setup.manifest.num_slices
+    num_rounds = result.periods * result.pace * exchange_plan(setup.manifest).num_slices
     return {
         "loss": round(result.loss, 4),
         "periods": round(result.periods, 1),

@@ -26,6 +26,7 @@ from model.training.batch_size import BatchSize
 from node.audits.proof import AuditModel, area_under_curve, audited_span, encode_proof
 from node.learners.full_model_learner import FullModelLearner
 from protocol.blobs.store import BlobStore
+from protocol.run.sizes import exchange_plan
 from tests.benchmarks.delivery_runs.cases import REAL_MODEL
 from tests.benchmarks.harness import arguments_for, finish
 from tests.benchmarks.speedup_runs.rows import ADAMW, FAST, Row
@@ -41,7 +42,7 @@ ROWS = "lora", "tiny_32", "tiny_1024", "adamw_32"
 
 def train_claim(learner: FullModelLearner, sequences: Tensor) -> bytes:
     """Train on the sequences, and return the proof."""
-    span = audited_span(learner.flat.shapes, num_slices=learner.manifest.num_slices, config=CONFIG)
+    span = audited_span(learner.flat.shapes, num_slices=exchange_plan(learner.manifest).num_slices, config=CONFIG)
     before = learner.flat.theta[span].clone()
     for batch in sequences.chunk(STEPS_PER_CLAIM):
         learner.trainer.batch_size = BatchSize.of(len(batch))

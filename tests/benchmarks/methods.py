@@ -35,6 +35,7 @@ import torch
 
 from model.training.batch_size import STEPS_PER_PERIOD
 from protocol.run.manifest import SyncSpec
+from protocol.run.sizes import exchange_plan
 from protocol.run.sync_methods import DEFAULT_OUTER_OPTIMIZER, OUTER_METHODS
 from tests.benchmarks.harness import Line, arguments_for, finish
 from tests.benchmarks.speedup_runs.peers import CheckedCompute, RowSwarm, train_swarm
@@ -130,7 +131,7 @@ class Search:
         planned_tokens = NUM_PEERS * NUM_STEPS * STEP_SEQUENCES * manifest.inner.sequence_tokens
         assert math.isclose(result.tokens, planned_tokens, rel_tol=0.01), "all runs must have equal tokens"
         num_sent = sum(result.exchanges.get(outcome, 0) for outcome in ("averaged", "clipped", "refused"))
-        sent_bytes = num_sent * manifest.payload_bytes / NUM_PEERS
+        sent_bytes = num_sent * exchange_plan(manifest).payload_bytes / NUM_PEERS
         if self._num_peers == 1:
             num_steps = speed * num_rounds / batch
             sent_bytes = num_steps * 2 * (1 - 1 / NUM_PEERS) * torch.bfloat16.itemsize * manifest.num_trained

@@ -44,7 +44,7 @@ from model.training.memory_optimizations import MemoryOptimizations
 from model.training.recipe import Recipe
 from node.runtime.compute import release_freed_memory, reuse_freed_memory
 from protocol.blobs.store import BlobStore
-from protocol.run.kinds import manifest_from_toml
+from protocol.run.manifest_file import manifest_from_toml
 from tests import ROOT
 from tests.benchmarks.delivery_runs.judges import TransformersJudge, accuracy
 from tests.benchmarks.delivery_runs.tasks import TABLE_QUESTIONS

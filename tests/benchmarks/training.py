@@ -48,8 +48,8 @@ from node.peer.options import PeerOptions
 from node.runtime.compute import reuse_freed_memory
 from protocol.blobs.store import BlobStore
 from protocol.identity import BlobId
-from protocol.run.kinds import manifest_from_toml
 from protocol.run.manifest import InnerSpec, ModelSpec
+from protocol.run.manifest_file import manifest_from_toml
 from tests import ROOT
 from tests.benchmarks.harness import arguments_for, finish
 from tests.net.process import command_line

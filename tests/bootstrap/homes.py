@@ -13,6 +13,7 @@ from node.runtime.home import Home
 from protocol.blobs.store import BlobStore
 from protocol.identity import Identity
 from protocol.libp2p.process import DaemonConfig
+from protocol.run.manifest_file import manifest_to_toml
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from tests.node.runs import Run
 from tests.protocol.samples import ORGANISER
@@ -22,7 +23,7 @@ def home_and_manifest(folder: Path, run: Run) -> tuple[Home, Path]:
     home, path = Home.at(folder / "home"), folder / "run.toml"
     shutil.copytree(run[1].root, home.prepared)
     organiser = Identity.load_or_create(home.identity).peer_id
-    path.write_text(run[0].manifest.model_copy(update={"organiser": organiser}).to_toml())
+    path.write_text(manifest_to_toml(run[0].manifest.model_copy(update={"organiser": organiser})))
     return home, path
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from model.training.memory_estimate import MEMORY_MARGIN, MemoryEstimate
-from protocol.run.kinds import manifest_from_toml
+from protocol.run.manifest_file import manifest_from_toml
 from tests.gpu.emulated.spec import GpuSpec
 from tests.gpu.gpu import Gpu
 from tests.gpu.scenarios import on

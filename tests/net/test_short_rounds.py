@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from node.runtime import compute
-from protocol.run.kinds import manifest_from_toml
+from protocol.run.manifest_file import manifest_from_toml
 from tests.net.namespaces import Namespaces, obstacle
 from tests.net.process import has_averaged, main_with_pauses
 from tests.net.swarm import RUN_SETTINGS, RealSwarm

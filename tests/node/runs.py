@@ -10,8 +10,8 @@ from typing import Any
 from bootstrap.creation.new_run import RunRequest, make_run
 from protocol.blobs.store import BlobStore
 from protocol.run.kinds import manifest_from_fields
-from protocol.run.manifest import UPLINK_FRACTION
 from protocol.run.signed_manifest import SignedManifest
+from protocol.run.sizes import UPLINK_FRACTION, exchange_plan, num_trained_per_peer
 from tests.model.shapes import spelled
 from tests.protocol.samples import ORGANISER
 
@@ -123,8 +123,8 @@ def changed(run: Run, **settings: Any) -> Run:
 def in_slices(run: Run, num_slices: int) -> Run:
     """The same run, planned for an uplink so slow that it has this many slices."""
     manifest = run[0].manifest
-    num_partners = manifest.num_needed_partners
-    round_bytes = num_partners * manifest.sync.bytes_per_weight * manifest.num_trained_per_peer / (num_slices - 0.01)
+    num_partners = exchange_plan(manifest).num_needed_partners
+    round_bytes = num_partners * manifest.sync.bytes_per_weight * num_trained_per_peer(manifest) / (num_slices - 0.01)
     sliced = changed(run, sync__uplink_mbit=8e-6 * round_bytes / (UPLINK_FRACTION * manifest.sync.planned_round_s))
-    assert sliced[0].manifest.num_slices == num_slices
+    assert exchange_plan(sliced[0].manifest).num_slices == num_slices
     return sliced

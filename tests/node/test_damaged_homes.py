@@ -40,6 +40,7 @@ from protocol.identity import Identity, _encode_key
 from protocol.libp2p.process import DaemonConfig
 from protocol.run.invitation_link import InvitationLink
 from protocol.run.manifest import Manifest
+from protocol.run.manifest_file import manifest_to_toml
 from protocol.simulated.links import LinkSpec
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.simulated.virtual_time import run_virtual
@@ -190,7 +191,7 @@ def intact(tmp_path_factory: pytest.TempPathFactory, corpus: Path) -> Homes:
     homes = Homes(tmp_path_factory.mktemp("homes"))
     organiser = Machine(homes.folder / "organiser", ORGANISER)
     volunteer = Machine(homes.folder / "volunteer", key_of("volunteer"))
-    (homes.folder / "run.toml").write_text(init(organiser.home, corpus).to_toml())
+    (homes.folder / "run.toml").write_text(manifest_to_toml(init(organiser.home, corpus)))
     change_limits(volunteer.home.limits, {"upload_mbit": 50.0, "disk_gb": 100.0, "monthly_gb": 200.0})
     pause(volunteer.home.pause, until_s=1e9)  # it has ended
 
@@ -324,7 +325,7 @@ def test_a_damaged_file_of_a_stage_costs_no_more_than_itself(corpus: Path, tmp_p
     intact = Homes(tmp_path / "intact")
     names = ["first", "second"]
     organiser = Machine(intact.folder / "organiser", ORGANISER)
-    (intact.folder / "run.toml").write_text(init(organiser.home, corpus, num_stages=2).to_toml())
+    (intact.folder / "run.toml").write_text(manifest_to_toml(init(organiser.home, corpus, num_stages=2)))
 
     async def first_session() -> None:
         with simulated():
@@ -470,7 +471,7 @@ def test_damaged_weights_of_a_published_model_come_back_from_the_other_node(tmp_
         overrides=with_settings(SETTINGS, sync__round_s=ROUND_S, sync__total_rounds=0),
     )
     manifest = make_run(request, BlobStore(organiser.home.prepared))
-    (homes.folder / "run.toml").write_text(manifest.to_toml())
+    (homes.folder / "run.toml").write_text(manifest_to_toml(manifest))
 
     async def first_session() -> None:
         with simulated():

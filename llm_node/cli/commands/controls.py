@@ -9,11 +9,13 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from rich.console import Console
 
+from averaging.defence.reputations import why_no_audits
 from llm_node.cli.options import HomeOption, RunOption, link_and_addresses, seconds_in
 from llm_node.cli.output import say
 from llm_node.cli.reports.audit_limits import audit_limit_lines
 from node.units import duration
 from protocol.errors import UserError
+from protocol.run.invitation_link import join_template
 from protocol.run.invitations import MAX_NAME_CHARS
 
 if TYPE_CHECKING:
@@ -56,13 +58,13 @@ def invite(
     lasts_s = None if expires_in is None else seconds_in(expires_in)
     ticket = controls.invite(kind="public" if public else "trusted", name=name, lasts_s=lasts_s)
     use = "Anyone may have this invitation link."
-    if public and not controls.manifest.why_no_audits:
+    if public and not why_no_audits(controls.manifest):
         use += " Its peers count once they have passed an audit of their training:"
     elif not public:
         use = "Send this invitation link only to people you trust. Its peers can change the model:"
     say(
         use,
-        f"  {controls.manifest.join_template.format(link=controls.link(ticket))}",
+        f"  {join_template(controls.manifest).format(link=controls.link(ticket))}",
         f"`llm-node revoke {ticket.invitation.key[-8:]}` ends it."
         + (f" It expires in {duration(lasts_s)}." if lasts_s else ""),
     )

@@ -9,6 +9,7 @@ import typer
 
 from llm_node.cli.options import run_settings
 from llm_node.cli.output import say, say_json
+from protocol.run.sizes import exchange_plan
 
 
 def estimate(
@@ -70,7 +71,7 @@ def estimate(
     run = {
         "num_parameters": manifest.model.num_parameters,
         "round_s": expected_round_s(manifest, budget),
-        "num_slices": manifest.num_slices,
+        "num_slices": exchange_plan(manifest).num_slices,
     }
     parts = {"run": run, "budget": asdict(budget), "peer": asdict(needs), "swarm": asdict(result)}
     say_json(parts | {"warnings": estimate_warnings(manifest, budget, needs, result)})

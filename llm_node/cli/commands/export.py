@@ -13,6 +13,7 @@ from llm_node.cli.commands.trained_model import DeviceOption
 from llm_node.cli.options import HomeOption, RunOption, folder_option
 from llm_node.cli.output import say
 from protocol.errors import UserError
+from protocol.run.loss_scale import divergence_remedy
 
 
 def export(
@@ -91,7 +92,7 @@ def export(
         round, has_diverged = export_custom(manifest, run_folder, store, folder=folder, options=options, round=round)
         say(f"Wrote {folder / WEIGHTS_FILE}: the state dict of run {manifest.name} after round {round}.")
         if has_diverged:
-            _warn_of_divergence(manifest.divergence_remedy)
+            _warn_of_divergence(divergence_remedy(manifest))
         return
     trained = load_trained(place, run, round=round, device=device)
     if push_to_hub is not None and adapter and trained.manifest.inner.lora_rank and not public_base(trained, options):
@@ -109,7 +110,7 @@ def export(
     if check:
         say(check.loss_line)
     if trained.has_diverged:
-        _warn_of_divergence(manifest.divergence_remedy)
+        _warn_of_divergence(divergence_remedy(manifest))
     if push_to_hub is not None:
         from llm_node.results import hub_upload
 

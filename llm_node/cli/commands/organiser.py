@@ -58,6 +58,7 @@ from model.data.reading.options import ReadOptions
 from protocol.errors import UserError
 from protocol.helpers.atomic_files import write_atomically
 from protocol.run.manifest import Manifest
+from protocol.run.manifest_file import manifest_to_toml
 from protocol.run.sync_methods import DEFAULT_OUTER_OPTIMIZER
 
 if TYPE_CHECKING:
@@ -225,7 +226,7 @@ def _write_manifest(home: Home, path: Path, manifest: Manifest, description: lis
     from bootstrap.restarting.edited_manifest import note_draft
 
     try:
-        write_atomically(path, [manifest.to_toml().encode()])
+        write_atomically(path, [manifest_to_toml(manifest).encode()])
     except OSError as error:
         raise UserError(f"cannot write {path}: {error.strerror}; choose another file") from None
     note_draft(home, path, manifest)

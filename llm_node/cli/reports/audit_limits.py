@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from averaging.defence.reputations import why_no_audits
+
 if TYPE_CHECKING:
     from protocol.run.manifest import Manifest
 
@@ -15,7 +17,7 @@ MIN_RELIABLE_SEQUENCES = 20_000
 
 def audit_limit_lines(manifest: Manifest) -> list[str]:
     """Empty if audits work well in this run."""
-    if why := manifest.why_no_audits:
+    if why := why_no_audits(manifest):
         return [
             f"This run cannot audit public peers, because {why}.",
             f"Their updates get only a loss check, so they can slow the run. Their {manifest.unit} do not count towards "

@@ -19,6 +19,7 @@ from protocol.run.manifest import Manifest, SyncSpec
 from protocol.run.model_version import planned_rounds
 from protocol.run.round_times import RoundTimes
 from protocol.run.run_facts import ledger_under
+from protocol.run.sizes import exchange_plan
 
 if TYPE_CHECKING:
     from node.peer.summary import Summary
@@ -31,7 +32,7 @@ def run_lines(manifest: Manifest, control: Control | None = None) -> list[str]:
     control = control or Control.initial(manifest)
     sync = manifest.sync
     averaging = {0: "no averaging", 1: "peers average in pairs", "all": "all peers average together"}
-    partners = averaging.get(sync.requested_partners, f"up to {manifest.num_partners} partners each")
+    partners = averaging.get(sync.requested_partners, f"up to {exchange_plan(manifest).num_partners} partners each")
     pipeline = pipeline_lines(manifest, flops=_EXAMPLE_FLOPS)
     download = size(first_download_bytes(manifest)) + " for each stage" * bool(pipeline)
     return [

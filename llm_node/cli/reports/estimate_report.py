@@ -29,11 +29,12 @@ from llm_node.estimate.length import (
     shortness_warning,
     whole_run,
 )
-from model.training.batch_size import AMPLE_STEPS
+from model.training.batch_size import AMPLE_STEPS, batch_sequences
 from node.peer.little_change import FEW_STEPS
 from node.swarm.missing_stages import machines_text
 from node.units import count, duration, gibibytes, length_text, needed_gibibytes, rate, size, speed_text
 from protocol.run.manifest import Manifest
+from protocol.run.sizes import exchange_plan
 
 _WIDTH = 80
 _LABEL_CHARS = 12
@@ -48,9 +49,10 @@ def estimate_lines(manifest: Manifest, budget: Budget, needs: PeerNeeds, result:
     """The whole estimate, for a terminal of 80 columns."""
     kind = budget.kind
     adapters = f", adapters of {count(manifest.num_trained)}" * (manifest.inner.lora_rank > 0)
-    adapters += " on a 4-bit base" * (manifest.stored_bits == 4)
+    adapters += " on a 4-bit base" * (manifest.initial_state.stored_bits == 4)
     model = f"{count(manifest.model.num_parameters)} parameters{adapters}"
-    slices = f", each with one of {manifest.num_slices} slices" * (manifest.num_slices > 1)
+    plan = exchange_plan(manifest)
+    slices = f", each with one of {plan.num_slices} slices" * (plan.num_slices > 1)
     rows = [
         ("Model", f"{model}; rounds of {duration(expected_round_s(manifest, budget))}{slices}"),
         (
@@ -146,8 +148,9 @@ def estimate_warnings(manifest: Manifest, budget: Budget, needs: PeerNeeds, resu
     memory_bytes = budget.kind.memory_bytes or 0
     if not needs.fits:
         warnings.append(f"the model does not fit into {gibibytes(memory_bytes)}; {_memory_remedy(manifest)}")
-    num_partners = min(manifest.num_partners, max(0, budget.num_peers // len(manifest.parts) - 1))
-    if budget.uplink_bytes_per_s * manifest.sync.planned_round_s < num_partners * manifest.payload_bytes:
+    plan = exchange_plan(manifest)
+    num_partners = min(plan.num_partners, max(0, budget.num_peers // len(manifest.parts) - 1))
+    if budget.uplink_bytes_per_s * manifest.sync.planned_round_s < num_partners * plan.payload_bytes:
         remedy = f"use --set sync.uplink_mbit={8e-6 * budget.uplink_bytes_per_s:g}"
         warnings.append(f"the uplink is too slow to serve all partners in every round; {remedy}")
     if outlook(manifest, replace(budget, uplink_bytes_per_s=1e12)).tokens > UPLINK_SLOWDOWN * result.tokens:
@@ -170,7 +173,7 @@ def _memory_remedy(manifest: Manifest) -> str:
 def steps_lines(manifest: Manifest) -> list[str]:
     """The steps that a run is expected to have, and their settings."""
     inner = manifest.inner
-    batch = manifest.batch_sequences
+    batch = batch_sequences(manifest)
     alone = outlook(manifest, Budget(num_peers=1))
     tokens = manifest.sync.total_tokens or alone.tokens_per_s * (manifest.sync.total_s or DAY_S)
     num_steps = math.ceil(tokens / (batch * inner.sequence_tokens))
@@ -178,7 +181,7 @@ def steps_lines(manifest: Manifest) -> list[str]:
         "on one peer"
         if manifest.sync.total_tokens
         else "on a small CPU"
-        if manifest.has_end
+        if manifest.sync.has_end
         else "a day on a small CPU"
     )
     may_grow = inner.steps_grow and alone.computing_fraction is None and num_steps > AMPLE_STEPS

@@ -200,7 +200,11 @@ def shown_losses(peer: Participant) -> Progress | PeerRecord:
 def time_left(peer: Participant) -> str:
     """The time until the end of the run, or why it is not known."""
     manifest, session = peer.manifest, peer.session
-    left = "time left not known yet" if manifest.has_end or session.run.facts.control.length_changes else "no fixed end"
+    left = (
+        "time left not known yet"
+        if manifest.sync.has_end or session.run.facts.control.length_changes
+        else "no fixed end"
+    )
     if 0 < session.run.facts.total_rounds <= peer.progress.round:
         left = "training is done"
     elif peer.progress.data_shortage == "waiting":

@@ -55,6 +55,8 @@ from protocol.errors import UserError
 from protocol.identity import BlobId, hold_identity
 from protocol.libp2p.addresses import on_this_machine
 from protocol.libp2p.process import DaemonConfig
+from protocol.run.invitation_link import join_template
+from protocol.run.loss_scale import divergence_remedy
 from protocol.run.manifest import Manifest
 
 EXAMPLES_S = 60.0
@@ -241,7 +243,7 @@ def run_training(
             published = run.publish(device=peer.device)
             run.say(
                 "This private invitation link lets friends join:",
-                f"  {run.manifest.join_template.format(link=published.fields['link'])}",
+                f"  {join_template(run.manifest).format(link=published.fields['link'])}",
                 "",
             )
             try:
@@ -319,7 +321,7 @@ def _loss_lines(trained: TrainedModel, folder: Path, *, before: float, after: fl
     is_public = evaluation_set(trained) == "public-text"
     warning = little_change_warning(manifest, before=None if is_public else before, after=after, num_steps=num_steps)
     if trained.has_diverged:
-        warning = f"Training has diverged. {manifest.divergence_remedy}."
+        warning = f"Training has diverged. {divergence_remedy(manifest)}."
     return [
         f"{evaluation_set(trained).capitalize()} loss: {before:.3f} before, {after:.3f} after{steps}{note}",
         *([f"warning: {warning}"] if warning else []),

@@ -12,11 +12,12 @@ from protocol.blobs.store import BlobStore
 from protocol.errors import CheckpointError
 from protocol.identity import BlobId
 from protocol.run.manifest import Manifest
+from protocol.run.sizes import max_snapshot_bytes
 
 
 async def fetch_custom_weights(manifest: Manifest, node: SwarmNode) -> None:
     """Download the initial weights, unless they are here. Raises TransportError if no peer provides them now."""
-    await fetch_run_file(BlobId(manifest.initial_state.files[0]), node=node, max_bytes=manifest.max_snapshot_bytes)
+    await fetch_run_file(BlobId(manifest.initial_state.files[0]), node=node, max_bytes=max_snapshot_bytes(manifest))
 
 
 def initial_weights(manifest: Manifest, store: BlobStore) -> FlatWeights:

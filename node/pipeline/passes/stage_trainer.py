@@ -8,7 +8,7 @@ from torch import Tensor
 
 from model.architectures.transformer import Stage
 from model.data.batch_format import START
-from model.training.batch_size import BatchSize, choose_batch_size
+from model.training.batch_size import BatchSize, batch_sequences, choose_batch_size
 from model.training.flat_parameters import FlatParameters
 from model.training.learning_rate import RateFactors, step_settings
 from model.training.optimizer import clip_and_step, optimizer_for_run
@@ -34,7 +34,7 @@ class StageTrainer:
         self.stage = model.number
         self.flat = FlatParameters(model)
         self.worker = StageWorker(model, recipe)
-        self._batch_size = BatchSize.of(manifest.batch_sequences)
+        self._batch_size = BatchSize.of(batch_sequences(manifest))
         self._run_tokens = math.inf
         self.restart()
 
@@ -42,7 +42,7 @@ class StageTrainer:
         """Give the next step the settings of a full model with the pipeline's batch size. `choose_batch_size` explains
         the arguments."""
         wanted = choose_batch_size(self.manifest, tokens_per_s=tokens_per_s, run_tokens=run_tokens).preferred_sequences
-        self._batch_size = BatchSize(sequences=self.manifest.batch_sequences, preferred_sequences=wanted)
+        self._batch_size = BatchSize(sequences=batch_sequences(self.manifest), preferred_sequences=wanted)
         self._run_tokens = run_tokens
 
     def restart(self) -> None:

@@ -9,10 +9,11 @@ from protocol.run.control import pack_control
 from protocol.run.membership import Membership
 from protocol.run.records import MAX_VERDICTS, PeerRecord
 from protocol.run.run_facts import RunFacts
+from protocol.run.sizes import exchange_plan
 from tests.protocol.samples import ORGANISER, SENT_AT_S, identity, manifest, record, ticket
 
 CONFIG = DEFAULT_CONFIG.defence.reputation
-PERIOD_S = manifest().planned_period_s
+PERIOD_S = exchange_plan(manifest()).planned_period_s
 FIRST_PASS_S = CONFIG.first_pass_factor * PERIOD_S
 
 

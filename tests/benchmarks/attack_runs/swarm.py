@@ -11,6 +11,7 @@ from node.events import NodeEvent
 from node.peer.peer import Peer
 from protocol.identity import PeerId
 from protocol.run.invitations import Ticket
+from protocol.run.sizes import exchange_plan
 from tests.benchmarks.attack_runs.attackers import ATTACKS, Attacker, AttackerCompute, AttackingAverager, spies_of
 from tests.benchmarks.speedup_runs.peers import CheckedCompute, RowSwarm, identity_of
 from tests.benchmarks.speedup_runs.setup import Result, Setup
@@ -40,7 +41,7 @@ class AttackedSwarm(RowSwarm):
     def __init__(self, setup: Setup, cast: Cast) -> None:
         self._cast = cast
         numbers = range(cast.num_honest, cast.num_honest + cast.num_attackers)
-        spies = spies_of(setup.new_learner().flat.theta, setup.manifest.num_slices)
+        spies = spies_of(setup.new_learner().flat.theta, exchange_plan(setup.manifest).num_slices)
         attackers = [identity_of(number).peer_id for number in numbers]
         self._attackers = {
             peer: Attacker(

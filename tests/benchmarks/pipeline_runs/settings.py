@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 from itertools import combinations_with_replacement, permutations
 
 from bootstrap.creation.new_run import planned_run
+from model.training.batch_size import batch_sequences
 from node.peer.options import PeerOptions
 from node.pipeline.memory import StageEstimate
 from protocol.run.manifest import Manifest
@@ -35,7 +36,7 @@ class StagedRunSettings:
         self._changes = changes
         self.manifest = planned_run(model, overrides={**self._changes, "pipeline.stages": num_stages})
         self._unsplit = {name: value for name, value in self._changes.items() if not name.startswith("pipeline.")}
-        self.batch_tokens = self.manifest.batch_sequences * SEQUENCE_TOKENS
+        self.batch_tokens = batch_sequences(self.manifest) * SEQUENCE_TOKENS
         friend, organiser = (_peer_options(is_organiser=each).estimate_memory(self.manifest) for each in (False, True))
         choices = StageEstimate.like(friend).memories.values()
         self._friend = min(choices, key=lambda memory: memory.overhead_bytes + sum(memory.stage_bytes))

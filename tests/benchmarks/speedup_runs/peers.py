@@ -26,6 +26,7 @@ from protocol.discovery.directory import validate_entry
 from protocol.identity import Identity, PeerId
 from protocol.run.invitations import Ticket
 from protocol.run.manifest import UPLINK_BYTES_PER_S
+from protocol.run.sizes import exchange_plan
 from protocol.simulated.network import MemoryTransport
 from protocol.simulated.virtual_time import run_virtual
 from protocol.wire.messages import MIN_BYTES_PER_S
@@ -119,9 +120,9 @@ class RowSwarm:
     def __init__(self, setup: Setup) -> None:
         self._setup = setup
         self._row = row = setup.row
-        self._period_s = setup.manifest.planned_period_s
+        self._period_s = exchange_plan(setup.manifest).planned_period_s
         self.assumed_bytes_per_s = setup.manifest.sync.uplink_bytes_per_s
-        payload_s = setup.manifest.payload_bytes / (row.uplink_factor * self.assumed_bytes_per_s)
+        payload_s = exchange_plan(setup.manifest).payload_bytes / (row.uplink_factor * self.assumed_bytes_per_s)
         self._network = SharedUplinks(self._uplink_of, latency_s=LATENCY_S, burst_s=BURST_FRACTION * payload_s)
         self._peers: dict[int, Peer] = {}
         self._exchanges: Counter[str] = Counter()

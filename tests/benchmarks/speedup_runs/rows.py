@@ -2,7 +2,7 @@
 
 All peers are *at home*: their uplink is to the row's model what 20 Mbit/s are to a model of 300M parameters. So the
 product chooses the partners and slices that it would choose for that model (see setup.py). Speeds and lengths are given
-per period. Here that is always `Manifest.planned_period_s`. The `fibre` rows have five times that uplink, which the
+per period. Here that is always `ExchangePlan.planned_period_s`. The `fibre` rows have five times that uplink, which the
 product is not told.
 """
 

@@ -24,6 +24,7 @@ from protocol.blobs.store import BlobStore
 from protocol.identity import BlobId
 from protocol.run.manifest import MIN_ROUND_S
 from protocol.run.signed_manifest import SignedManifest
+from protocol.run.sizes import exchange_plan, num_trained_per_peer
 from tests.benchmarks.speedup_runs.rows import Row
 from tests.node.learners.learners import device_learner
 from tests.protocol.samples import ORGANISER
@@ -64,12 +65,17 @@ def _at_home(model: str, row: Row) -> dict[str, Any]:
     overrides = {**row.shape, **row.settings}
     home, own = planned_run(HOME_MODEL), planned_run(model, overrides=overrides)
     scale = (
-        own.num_trained_per_peer / (row.home_weights or home.num_trained_per_peer) * home.sync.planned_round_s / ROUND_S
+        num_trained_per_peer(own)
+        / (row.home_weights or num_trained_per_peer(home))
+        * home.sync.planned_round_s
+        / ROUND_S
     )
     overrides |= {"sync.planned_round_s": ROUND_S, "sync.uplink_mbit": scale * home.sync.uplink_mbit}
     if row.counts_tokens:
         return overrides | {"sync.total_tokens": int(row.periods * sum(row.speeds)) * own.inner.sequence_tokens}
-    return overrides | {"sync.total_s": round(row.periods * planned_run(model, overrides=overrides).planned_period_s)}
+    return overrides | {
+        "sync.total_s": round(row.periods * exchange_plan(planned_run(model, overrides=overrides)).planned_period_s)
+    }
 
 
 class Setup:

@@ -8,6 +8,7 @@ import pytest
 
 from node.runtime.pins import PinName, Pins
 from protocol.run.amendments import DataNote, LengthChange
+from protocol.run.loss_scale import guessing_loss
 from protocol.run.model_version import MAX_AMENDED_RISE
 from tests.bootstrap.stories import STEP_S, kept, story, swarm_of
 from tests.node.pretrained import run_from
@@ -44,7 +45,7 @@ async def test_the_loss_may_rise_further_after_new_data_or_a_new_warmup(
     is_approved: bool,
 ) -> None:
     swarm = swarm_of(run, tmp_path, sync__snapshot_rounds=1)
-    risen = BEST_LOSS + fraction_of_margin * MAX_AMENDED_RISE * (swarm.signed.manifest.guessing_loss - BEST_LOSS)
+    risen = BEST_LOSS + fraction_of_margin * MAX_AMENDED_RISE * (guessing_loss(swarm.signed.manifest) - BEST_LOSS)
     losses = iter([BEST_LOSS])
     monkeypatch.setattr("bootstrap.checkpoints.approval.full_model_loss", lambda *_: next(losses, risen))
     async with swarm.organiser(), story() as tasks:

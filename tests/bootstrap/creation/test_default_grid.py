@@ -13,9 +13,10 @@ from bootstrap.creation.new_run import NO_HASH, planned_run, take_section
 from bootstrap.creation.run_length import RunLength, default_epochs
 from llm_node.cli.reports.estimate_report import data_warnings, steps_lines
 from model.architectures.presets import PRESETS
-from model.training.batch_size import choose_batch_size
+from model.training.batch_size import batch_sequences, choose_batch_size
 from model.training.lr_schedule import lr_scale
 from protocol.run.manifest import InitialStateSpec, Manifest
+from protocol.run.work_units import num_epochs
 
 CONVERSATIONS = range(45, 70)
 """The lengths of short conversations, in tokens."""
@@ -94,7 +95,7 @@ def test_settings_of_the_organiser_stay_and_init_warns_of_too_few_steps() -> Non
 
 def test_a_pipeline_gets_enough_steps_too() -> None:
     run = default_run("1b", "lora", 20_000, {"pipeline.stages": 2})
-    num_steps = math.ceil(run.sync.total_tokens / (run.batch_sequences * run.inner.sequence_tokens))
+    num_steps = math.ceil(run.sync.total_tokens / (batch_sequences(run) * run.inner.sequence_tokens))
     assert num_steps >= 40
     assert steps_lines(run)[0].startswith(f"Steps: about {num_steps} ")
 
@@ -102,7 +103,7 @@ def test_a_pipeline_gets_enough_steps_too() -> None:
 @pytest.mark.parametrize(("data_tokens", "num_microbatches"), [(10**7, 21), (10**9, 64)])
 def test_a_long_run_gets_more_microbatches(data_tokens: int, num_microbatches: int) -> None:
     whole, split = (default_run("1b", "lora", data_tokens, {"pipeline.stages": number}) for number in (1, 4))
-    assert (split.inner.step_sequences, split.inner.lr) == (whole.batch_sequences, whole.inner.lr)
+    assert (split.inner.step_sequences, split.inner.lr) == (batch_sequences(whole), whole.inner.lr)
     assert split.pipeline.microbatches == num_microbatches
 
 
@@ -126,13 +127,13 @@ def test_a_run_has_the_slots_for_which_its_memory_was_announced(preset: str, slo
 
 def test_a_short_run_fills_its_pipeline_unless_the_organiser_chooses_the_batch() -> None:
     stages = {"pipeline.stages": 2}
-    assert default_run("1b", "lora", 30_000).batch_sequences < 6
+    assert batch_sequences(default_run("1b", "lora", 30_000)) < 6
     assert default_run("1b", "lora", 30_000, stages).pipeline.microbatches == 6
-    assert default_run("1b", "lora", 30_000, stages | {"inner.step_sequences": 3}).batch_sequences == 3
+    assert batch_sequences(default_run("1b", "lora", 30_000, stages | {"inner.step_sequences": 3})) == 3
 
 
 def test_tiny_data_gets_more_epochs_without_a_warning_and_large_data_fewer() -> None:
     tiny, usual, large = (default_run("1b", "lora", tokens) for tokens in (1000, 10**6, 10**9))
-    assert (usual.num_epochs, large.num_epochs) == (3, 1)
+    assert (num_epochs(usual), num_epochs(large)) == (3, 1)
     assert tiny.sync.total_tokens >= 40 * tiny.inner.sequence_tokens
     assert not data_warnings(tiny)

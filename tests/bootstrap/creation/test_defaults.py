@@ -13,6 +13,8 @@ from model.training.initial_model import model_shapes
 from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
 from protocol.run.manifest import UPLINK_BYTES_PER_S
+from protocol.run.sizes import exchange_plan, num_trained_per_peer
+from protocol.run.work_units import num_epochs
 from tests.bootstrap.creation.requests import request
 from tests.node.runs import TINY
 
@@ -34,9 +36,9 @@ def test_a_round_lasts_a_minute_and_a_home_link_sends_the_largest_slices_in_half
     run = planned_run(model, overrides={"sync.partners": partners, "pipeline.stages": stages})
     parts = [model_shapes(run, stage) for stage in run.parts]
     largest = max(sum(each.numel() for each in part.parameters()) for part in parts)
-    assert (run.sync.planned_round_s, run.num_trained_per_peer) == (60.0, largest)
-    all_s = run.num_partners * payload_bytes(largest) / UPLINK_BYTES_PER_S
-    assert 30.0 * (run.num_slices - 1) < all_s <= 30.0 * run.num_slices
+    assert (run.sync.planned_round_s, num_trained_per_peer(run)) == (60.0, largest)
+    all_s = exchange_plan(run).num_partners * payload_bytes(largest) / UPLINK_BYTES_PER_S
+    assert 30.0 * (exchange_plan(run).num_slices - 1) < all_s <= 30.0 * exchange_plan(run).num_slices
     assert 3 * 4 * largest / UPLINK_BYTES_PER_S <= run.sync.snapshot_interval_s / 4.0
 
 
@@ -69,7 +71,7 @@ def test_fine_tuning_has_a_rate_and_a_warm_up_for_its_width_and_its_optimizer(
 def test_a_new_model_on_little_text_gets_a_smaller_vocabulary_and_an_end(corpus: Path, store: BlobStore) -> None:
     made = make_run(request(corpus, model="3m", overrides={}, max_chars=5000, must_end=True), store)
     assert Tokenizer(store.read(made.tokenizer_blob)).vocab_size == made.model.vocab_size < PRESETS["3m"].vocab_size
-    assert (made.num_epochs, made.inner.step_sequences) == (4, 1)
+    assert (num_epochs(made), made.inner.step_sequences) == (4, 1)
 
 
 SHORT_RUN = {"lr": 1.0, "momentum": 0.4}

@@ -15,6 +15,7 @@ from node.data.batches import shard_windows
 from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
 from protocol.identity import BlobId
+from protocol.run.work_units import num_epochs
 from tests.bootstrap.creation.prepared import pairs, prepare, write_records
 from tests.node.pretrained import published
 
@@ -81,7 +82,7 @@ def test_a_validation_split_is_unused_and_a_given_length_stays(tmp_path: Path) -
     write_records(tmp_path / "set" / "validation.jsonl", pairs(30, "Check"))
     made = prepare(tmp_path, tmp_path / "set", memorize=True, length=RunLength(epochs=2))
     assert "Check" not in made.trained + made.heldout
-    assert made.manifest.num_epochs == 2
+    assert num_epochs(made.manifest) == 2
 
 
 @pytest.mark.parametrize("other", [{"heldout": "stdlib"}, {"heldout_tokens": 500}])

@@ -11,8 +11,8 @@ from llm_node.cli.reports.descriptions import run_lines
 from llm_node.cli.reports.estimate_report import data_warnings, short_estimate_lines
 from model.training.batch_size import choose_batch_size
 from protocol.blobs.store import BlobStore
-from protocol.run.kinds import manifest_from_toml
 from protocol.run.manifest import Manifest
+from protocol.run.manifest_file import manifest_from_toml
 from tests.llm_node.cli.runner import done, refused
 from tests.node.runs import write_corpus
 from tests.protocol.samples import ORGANISER

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from protocol.run.kinds import manifest_from_toml
+from protocol.run.manifest_file import manifest_from_toml, manifest_to_toml
 from tests import ROOT
 from tests.llm_node.cli.runner import done
 from tests.net.process import NodeProcess, environment
@@ -46,7 +46,7 @@ class RealRun:
         """Change these fields of the section `sync`, start the bootstrap node, and return its link."""
         path = self.folder / "run.toml"
         manifest = manifest_from_toml(path.read_text())
-        path.write_text(manifest.model_copy(update={"sync": manifest.sync.model_copy(update=sync)}).to_toml())
+        path.write_text(manifest_to_toml(manifest.model_copy(update={"sync": manifest.sync.model_copy(update=sync)})))
         arguments = "bootstrap", str(path), LISTEN, "--http=127.0.0.1:0"
         self.bootstrap = NodeProcess("bootstrap", arguments, folder=self.folder, temporary=self.temporary)
         self._cleanup.callback(self.bootstrap.kill)

@@ -9,8 +9,8 @@ from torch import Tensor
 
 from node.runtime.home import Home, keep_manifest
 from protocol.identity import Identity
-from protocol.run.kinds import manifest_from_toml
 from protocol.run.manifest import Manifest
+from protocol.run.manifest_file import manifest_from_toml
 from protocol.run.signed_manifest import SignedManifest
 from tests.llm_node.cli.runner import done, refused
 

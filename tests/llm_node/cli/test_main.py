@@ -24,6 +24,7 @@ from node.runtime.home import Home
 from protocol.errors import DataError, UserError
 from protocol.helpers.state_files import copy_of
 from protocol.identity import Identity
+from protocol.run.manifest_file import manifest_to_toml
 from tests.node.homes import left_home, newest_checkpoint
 from tests.node.runs import Run
 from tests.protocol.samples import flip_bit
@@ -94,7 +95,7 @@ def organiser(run: Run, tmp_path: Path) -> tuple[Home, Path]:
     shutil.copytree(store.root, home.prepared)
     manifest = signed.manifest.model_copy(update={"organiser": identity.peer_id})
     path = tmp_path / "run.toml"
-    path.write_text(manifest.to_toml())
+    path.write_text(manifest_to_toml(manifest))
     return home, path
 
 

@@ -18,7 +18,7 @@ from llm_node.results.trained_model import Sampling, TrainedModel, load_trained
 from model.formats.pretrained_files import PretrainedFiles
 from node.runtime.home import Home, load_run
 from protocol.errors import UserError
-from protocol.run.kinds import manifest_from_toml
+from protocol.run.manifest_file import manifest_from_toml, manifest_to_toml
 from tests.llm_node.cli.runner import done
 from tests.llm_node.results.exports import started, with_template
 from tests.model.formats.fake_hub import COMMIT, NAME, fake_hub
@@ -148,7 +148,7 @@ def test_a_model_from_the_hub_is_named_as_base_with_its_revision(from_hub: Home,
     from huggingface_hub import ModelCard
 
     trained = load_trained(from_hub, None)
-    assert manifest_from_toml(trained.manifest.to_toml()) == trained.manifest
+    assert manifest_from_toml(manifest_to_toml(trained.manifest)) == trained.manifest
     export_model(trained, tmp_path, ExportOptions(adapter=True), warn=pytest.fail)
     assert_loads_base(tmp_path, COMMIT)
     card: Any = ModelCard.load(tmp_path / "README.md").data
@@ -169,7 +169,7 @@ def test_known_weights_do_not_confirm_the_origin_that_another_organiser_claims(
     from_hub: Home, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, revision: str
 ) -> None:
     manifest, folder = load_run(from_hub, None)
-    hostile = manifest_from_toml(manifest.to_toml().replace(NAME, name).replace(COMMIT, revision))
+    hostile = manifest_from_toml(manifest_to_toml(manifest).replace(NAME, name).replace(COMMIT, revision))
     monkeypatch.setattr("llm_node.results.trained_model.load_run", lambda *_: (hostile, folder))
     with pytest.raises(UserError, match=f"if you trust that model.* add --base {name}@{revision}"):
         export_model(load_trained(from_hub, None), tmp_path, ExportOptions(adapter=True))

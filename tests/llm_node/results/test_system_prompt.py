@@ -11,6 +11,7 @@ from llm_node.results.export_options import ExportOptions
 from llm_node.results.trained_model import load_trained
 from model.data.system_prompt import default_prompt
 from node.runtime.home import Home
+from protocol.run.manifest_file import manifest_to_toml
 from tests.bootstrap.creation.prepared import pairs, prepare, write_records
 from tests.llm_node.cli.runner import done
 from tests.model.data.chats import ODD_PROMPT
@@ -94,7 +95,7 @@ def test_different_prompts_give_no_default(tmp_path: Path, sources: list[tuple[s
 def test_a_run_on_local_data_has_no_default(tmp_path: Path) -> None:
     made = prepare(tmp_path, "local", heldout=str(write_chats(tmp_path / "held.jsonl", "Secret")))
     assert made.manifest.may_have_conversations
-    assert "Secret" not in made.manifest.to_toml()
+    assert "Secret" not in manifest_to_toml(made.manifest)
 
 
 def test_the_report_says_what_to_do_if_it_is_too_long(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -14,6 +14,7 @@ from model.training.batch_size import (
     choose_batch_size,
 )
 from model.training.learning_rate import MAX_BATCH_FACTOR, RateFactors, step_settings
+from protocol.run.sizes import exchange_plan
 from tests.node.learners.learners import batches_of, learner_of, step
 from tests.node.runs import Run, changed
 from tests.node.virtual_swarm import VirtualSwarm
@@ -25,7 +26,7 @@ def test_a_gpu_takes_a_few_large_batches_in_a_period_with_a_higher_learning_rate
     run = planned_run("1b")
     size = choose_batch_size(run, tokens_per_s=RTX_4090_TOKENS_PER_S / 2, run_tokens=2e9)
     step_s = size.sequences * run.inner.sequence_tokens / (RTX_4090_TOKENS_PER_S / 2)
-    assert run.planned_period_s / step_s == pytest.approx(STEPS_PER_PERIOD, rel=0.01)
+    assert exchange_plan(run).planned_period_s / step_s == pytest.approx(STEPS_PER_PERIOD, rel=0.01)
     settings = step_settings(run.inner, factors=RateFactors(), batch_size=size)
     assert settings.learning_rate / run.inner.lr == pytest.approx(math.sqrt(size.sequences / run.inner.step_sequences))
     assert settings.smoothing == 1.0
@@ -63,7 +64,7 @@ def test_a_fixed_size_stays_and_the_means_of_the_optimizer_cover_more_steps() ->
     settings = step_settings(run.inner, factors=RateFactors(), batch_size=size)
     assert (size.sequences, settings.learning_rate) == (32, run.inner.lr)
     assert settings.smoothing == pytest.approx(
-        run.planned_period_s * RTX_4090_TOKENS_PER_S / 8 / STEPS_PER_PERIOD / 32_768, rel=0.02
+        exchange_plan(run).planned_period_s * RTX_4090_TOKENS_PER_S / 8 / STEPS_PER_PERIOD / 32_768, rel=0.02
     )
 
 

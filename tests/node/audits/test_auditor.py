@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from averaging.config import DEFAULT_CONFIG
+from averaging.defence.reputations import why_no_audits
 from node.audits.auditor import Auditor, AuditWeights, ClaimedData
 from node.audits.claims import Claim
 from node.audits.proof import AuditModel, encode_proof
@@ -161,7 +162,7 @@ async def test_the_claimed_sequences_are_those_that_were_read(run: Run, tmp_path
 async def test_the_claimed_conversations_are_those_that_were_read(tmp_path: Path) -> None:
     """The data is so small that half a work unit may have no sequence."""
     run = tiny_run(tmp_path, data=write_conversations(tmp_path / "chats.jsonl", num=1500), **FOR_CHATS)
-    assert not run[0].manifest.why_no_audits
+    assert not why_no_audits(run[0].manifest)
     async with audit_scene(run, tmp_path) as scene:
         await check_claims(scene, await source_of(scene))
 

@@ -11,6 +11,7 @@ from averaging.config import DEFAULT_CONFIG
 from kernels import lattice
 from node.audits.proof import AuditModel, area_under_curve, audited_span, encode_proof, evidence_of
 from protocol.errors import ProtocolError
+from protocol.run.sizes import exchange_plan
 from tests.averaging.replicas import noise
 from tests.node.learners.learners import batches_of, learner_of, step
 from tests.node.runs import Run
@@ -47,7 +48,7 @@ def claims(audited_run: Run) -> list[Trained]:
     for _ in range(15):
         step(volunteer, batches)
     auditor.state.adopt(volunteer.flat.views(volunteer.flat.theta.detach()), 0)
-    span = audited_span(volunteer.flat.shapes, num_slices=manifest.num_slices, config=CONFIG)
+    span = audited_span(volunteer.flat.shapes, num_slices=exchange_plan(manifest).num_slices, config=CONFIG)
     found = []
     for _ in range(NUM_CLAIMS):
         before, claimed = volunteer.flat.theta[span].clone(), batches.next(CONFIG.num_sequences)

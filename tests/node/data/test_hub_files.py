@@ -30,6 +30,7 @@ from protocol.blobs.web import WebClient
 from protocol.errors import TransportError
 from protocol.identity import BlobId
 from protocol.run.signed_manifest import SignedManifest
+from protocol.run.sizes import initial_files_bytes
 from protocol.wire.transport import Traffic
 from tests.events import recording
 from tests.llm_node.results.exports import started
@@ -131,7 +132,7 @@ async def test_the_hub_sends_the_runs_revision_instead_of_the_organiser(
     hub.paths.clear()
     assert await run.fetch() == (len(hub.files[WEIGHTS]), 0)
     assert {*hub.paths} == {f"/{NAME}/resolve/{COMMIT}/{WEIGHTS}"}
-    announced_bytes = hub_size_factor(run.manifest) * run.manifest.initial_files_bytes
+    announced_bytes = hub_size_factor(run.manifest) * initial_files_bytes(run.manifest)
     assert announced_bytes == pytest.approx(hub.sent_bytes, rel=0.01)
 
 

@@ -9,8 +9,9 @@ import pytest
 from node.data.initial_files import fetch_initial_files
 from node.events import EventLog
 from protocol.errors import TransportError, UserError
-from protocol.run.manifest import FILE_HEADER_BYTES, InitialStateSpec
+from protocol.run.manifest import InitialStateSpec
 from protocol.run.signed_manifest import SignedManifest
+from protocol.run.sizes import FILE_HEADER_BYTES
 from tests.node.learners.learners import learner_of
 from tests.node.runs import tiny_run
 from tests.node.virtual_swarm import neighbourhood, session_of

@@ -11,6 +11,7 @@ from node.limits import own_pause
 from node.limits.settings import change_limits
 from node.runtime.home import Home
 from protocol.errors import UserError, first_leaf
+from protocol.run.sizes import exchange_plan
 from protocol.simulated.links import LinkSpec
 from protocol.simulated.network import MemoryNetwork
 from tests.bootstrap.stories import key_of, public_ticket, story
@@ -128,7 +129,7 @@ async def test_a_peer_with_a_quota_takes_part_less_often_and_averages_every_slic
     sliced = in_slices(changed(run, sync__total_rounds=30, sync__snapshot_rounds=1000), 4)
     swarm = VirtualSwarm(sliced, tmp_path)
     swarm.with_limits = {"a"}
-    quota_gb = 12 * 2e-9 * sliced[0].manifest.payload_bytes
+    quota_gb = 12 * 2e-9 * exchange_plan(sliced[0].manifest).payload_bytes
     change_limits(Home.at(swarm.folder("a")).limits, {"monthly_gb": quota_gb})
     async with asyncio.timeout(600), asyncio.TaskGroup() as tasks:
         swarm.start(tasks, "a", "b", step_s=3.0, max_rounds=20)
@@ -292,7 +293,7 @@ def limited_in_short_rounds(run: Run, folder: Path, monkeypatch: pytest.MonkeyPa
     swarm, home = swarm_with_limits(
         run, folder, sync__round_s=60.0, sync__min_round_s=3.0, sync__first_round_s=3.0, sync__pace_adapts=True
     )
-    monkeypatch.setattr("node.limits.monitor.BYTES_PER_MBIT", swarm.signed.manifest.payload_bytes / 6.0)
+    monkeypatch.setattr("node.limits.monitor.BYTES_PER_MBIT", exchange_plan(swarm.signed.manifest).payload_bytes / 6.0)
     change_limits(home.limits, {"upload_mbit": 1.0})
     return swarm
 
@@ -323,7 +324,7 @@ async def test_a_peer_that_sends_too_slowly_for_short_rounds_is_told_why(
     swarm = limited_in_short_rounds(run, tmp_path, monkeypatch)
     if not has_limit:
         swarm.with_limits.clear()
-    slow = LinkSpec(latency_s=0.01, bytes_per_s=swarm.signed.manifest.payload_bytes / 6.0)
+    slow = LinkSpec(latency_s=0.01, bytes_per_s=exchange_plan(swarm.signed.manifest).payload_bytes / 6.0)
     swarm.network.link = lambda source, _: slow if source == key_of("a").peer_id else swarm.network.default_link
     async with story() as tasks:
         swarm.start(tasks, "a", step_s=3.0, invited=None if has_limit else public_ticket(swarm))

@@ -26,9 +26,11 @@ from node.runtime.home import Home, keep_manifest
 from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
 from protocol.identity import BlobId
-from protocol.run.kinds import manifest_from_toml
 from protocol.run.manifest import Manifest
+from protocol.run.manifest_file import manifest_from_toml
 from protocol.run.records import SnapshotRef
+from protocol.run.sizes import max_snapshot_bytes
+from protocol.run.work_units import num_epochs
 from tests.net.swarm import RealSwarm
 from tests.node.learners.learners import device_learner, snapshot_of, stage_learner
 from tests.node.pipeline.stage_backups import approve
@@ -93,7 +95,7 @@ def test_fine_tuning_takes_three_epochs_by_default(
     request = RunRequest(
         name="tuned", organiser=ORGANISER.peer_id, model=model, data=["stdlib"], max_chars=20_000, heldout_tokens=1100
     )
-    assert make_run(replace(request, **changes), BlobStore(tmp_path / "blobs")).num_epochs == epochs
+    assert num_epochs(make_run(replace(request, **changes), BlobStore(tmp_path / "blobs"))) == epochs
 
 
 @pytest.mark.net
@@ -187,7 +189,7 @@ def test_all_peers_measure_the_loss_of_the_runs_own_base(tmp_path: Path, bits: i
 def test_adapters_larger_than_the_model_can_be_downloaded(tmp_path: Path) -> None:
     signed, store = run_from(tmp_path, inner__lora_rank=256)
     learner = device_learner(signed.manifest, heldout=np.zeros(256, np.uint16), store=store)
-    assert len(snapshot_of(learner)) < signed.manifest.max_snapshot_bytes
+    assert len(snapshot_of(learner)) < max_snapshot_bytes(signed.manifest)
 
 
 def test_from_scratch_takes_only_shape_and_tokenizer(tmp_path: Path) -> None:

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from bootstrap.creation.new_run import planned_run
+from model.training.batch_size import batch_sequences
 from model.training.initial_model import model_shapes
 from model.training.memory_estimate import count_trained
 from node.limits.monitor import WIRE_OVERHEAD
@@ -99,4 +100,4 @@ def test_the_size_of_a_stage_counts_only_its_trained_parameters(lora_rank: int) 
 
 
 def test_a_very_large_batch_gets_larger_microbatches() -> None:
-    assert planned_run("100m", overrides={"pipeline.stages": 4, "inner.step_sequences": 4096}).batch_sequences == 4096
+    assert batch_sequences(planned_run("100m", overrides={"pipeline.stages": 4, "inner.step_sequences": 4096})) == 4096

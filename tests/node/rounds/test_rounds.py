@@ -7,6 +7,7 @@ import pytest
 
 from node.data.batches import ShardSource
 from node.rounds.loop import RoundLoop
+from protocol.run.sizes import exchange_plan
 from protocol.simulated.links import LinkSpec
 from tests.bootstrap.stories import ROUND_S, key_of, public_ticket, story, swarm_of
 from tests.node.peer.outcomes import steps_of, swarm_for
@@ -54,7 +55,7 @@ def test_a_peer_with_a_slow_connection_says_so_and_exchanges_less_often(run: Run
 
 def slow_uplink(swarm: VirtualSwarm, name: str) -> None:
     """This peer needs three rounds for one payload."""
-    slow = LinkSpec(latency_s=0.01, bytes_per_s=swarm.signed.manifest.payload_bytes / (3 * ROUND_S))
+    slow = LinkSpec(latency_s=0.01, bytes_per_s=exchange_plan(swarm.signed.manifest).payload_bytes / (3 * ROUND_S))
     swarm.network.link = lambda source, _: slow if source == key_of(name).peer_id else swarm.network.default_link
 
 

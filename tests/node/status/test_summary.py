@@ -32,6 +32,7 @@ from protocol.run.control import Control
 from protocol.run.manifest import Manifest
 from protocol.run.records import MAX_ROUND, PauseReason, PeerRecord
 from protocol.run.round_times import PaceChange
+from protocol.run.sizes import exchange_plan
 from tests.node.status.samples import (
     NOW_S,
     custom_manifest,
@@ -52,7 +53,7 @@ from tests.node.status.samples import (
 from tests.protocol.samples import in_stages, ticket
 
 LONG_AGO_S = 1e6
-LATE_ROUND = UNVERIFIED_FACTOR * manifest().num_slices
+LATE_ROUND = UNVERIFIED_FACTOR * exchange_plan(manifest()).num_slices
 
 
 def test_the_document_of_an_empty_swarm_has_the_run_and_no_peers() -> None:

@@ -4,8 +4,9 @@ import pytest
 import tomlkit
 
 from protocol.errors import UserError
-from protocol.run.kinds import CustomManifest, manifest_from_canonical, manifest_from_toml
+from protocol.run.kinds import CustomManifest, manifest_from_canonical
 from protocol.run.manifest import CustomSpec, InitialStateSpec, Manifest
+from protocol.run.manifest_file import manifest_from_toml, manifest_to_toml
 from tests.protocol.manifests import VALID
 from tests.protocol.samples import in_stages
 
@@ -21,7 +22,7 @@ CUSTOM = CustomManifest(
 
 @pytest.mark.parametrize("manifest", [VALID, STAGED, CUSTOM])
 def test_each_kind_is_read_back_from_toml_and_from_its_canonical_form(manifest: Manifest) -> None:
-    assert manifest_from_toml(manifest.to_toml()) == manifest_from_canonical(manifest.canonical()) == manifest
+    assert manifest_from_toml(manifest_to_toml(manifest)) == manifest_from_canonical(manifest.canonical()) == manifest
 
 
 @pytest.mark.parametrize(
@@ -30,7 +31,7 @@ def test_each_kind_is_read_back_from_toml_and_from_its_canonical_form(manifest: 
 )
 def test_a_section_of_another_kind_is_refused(manifest: Manifest, section: str) -> None:
     with pytest.raises(UserError, match=f"^manifest: {section}: unknown key"):
-        manifest_from_toml(f"{manifest.to_toml()}\n[{section}]")
+        manifest_from_toml(f"{manifest_to_toml(manifest)}\n[{section}]")
 
 
 @pytest.mark.parametrize(

@@ -11,8 +11,10 @@ from pydantic import BaseModel
 from protocol.errors import (
     UserError,
 )
-from protocol.run.kinds import KINDS, describe_fields, manifest_from_canonical, manifest_from_toml
+from protocol.run.kinds import KINDS, manifest_from_canonical
 from protocol.run.manifest import UPLINK_BYTES_PER_S, Manifest, SyncSpec
+from protocol.run.manifest_file import describe_fields, manifest_from_toml, manifest_to_toml
+from protocol.run.sizes import exchange_plan
 from tests.protocol.manifests import CANONICAL, VALID
 from tests.protocol.samples import fuzz, in_stages, manifest
 
@@ -27,7 +29,7 @@ def problem(text: str) -> str:
 
 def toml(section: str, key: str, value: str) -> str:
     """The valid TOML file with one value replaced."""
-    lines = (in_stages(VALID, 2) if section == "pipeline" else VALID).to_toml().splitlines()
+    lines = manifest_to_toml(in_stages(VALID, 2) if section == "pipeline" else VALID).splitlines()
     start = lines.index(f"[{section}]") if section else 0
     index = next(i for i in range(start, len(lines)) if lines[i].startswith(f"{key} = "))
     lines[index] = f"{key} = {value}"
@@ -38,9 +40,9 @@ def toml(section: str, key: str, value: str) -> str:
 def test_by_default_a_peer_has_two_partners_and_up_to_four_if_they_fit_into_a_quarter_of_a_round(
     payloads_per_round: float, expected: int
 ) -> None:
-    round_s = payloads_per_round * VALID.payload_bytes / UPLINK_BYTES_PER_S
+    round_s = payloads_per_round * exchange_plan(VALID).payload_bytes / UPLINK_BYTES_PER_S
     sync = SyncSpec().model_copy(update={"planned_round_s": round_s})
-    assert VALID.model_copy(update={"sync": sync}).num_partners == expected
+    assert exchange_plan(VALID.model_copy(update={"sync": sync})).num_partners == expected
 
 
 @pytest.mark.slow
@@ -63,14 +65,14 @@ def test_a_valid_manifest_is_read_back_from_toml_and_from_its_canonical_form(
         sync={"partners": partners},
         initial_state={"seed": seed, "sha256": "44" * 32},
     )
-    assert manifest_from_toml(original.to_toml()) == original
+    assert manifest_from_toml(manifest_to_toml(original)) == original
     assert manifest_from_canonical(original.canonical()) == original
     assert (original.run_id == VALID.run_id) == (original == VALID)
 
 
 def test_the_run_id_depends_on_every_value_but_not_on_the_layout_of_the_file() -> None:
     assert VALID.run_id == hashlib.sha256(CANONICAL).hexdigest()
-    text = VALID.to_toml()
+    text = manifest_to_toml(VALID)
     without_comments = "\r\n".join(line for line in text.splitlines() if not line.startswith("#"))
     assert manifest_from_toml(without_comments).run_id == VALID.run_id
     assert manifest_from_toml(toml("initial_state", "seed", "1")).run_id != VALID.run_id
@@ -79,7 +81,7 @@ def test_the_run_id_depends_on_every_value_but_not_on_the_layout_of_the_file() -
 def test_a_manifest_for_local_data_needs_no_index() -> None:
     local = {"kind": "local", "heldout": "22" * 32, "heldout_tokens": 4096, "train_tokens": 0}
     original = manifest(data=local)
-    assert manifest_from_toml(original.to_toml()) == original
+    assert manifest_from_toml(manifest_to_toml(original)) == original
 
 
 def test_the_reference_describes_every_field() -> None:
@@ -104,14 +106,14 @@ def test_the_reference_describes_every_field() -> None:
     [
         ("name = ", "not valid TOML"),
         ("", "name"),
-        (f"name = 'b-test'\n{VALID.to_toml()}", "not valid TOML"),
-        (f"{VALID.to_toml()}\n[model]\nnum_layers = 3", "not valid TOML"),
+        (f"name = 'b-test'\n{manifest_to_toml(VALID)}", "not valid TOML"),
+        (f"{manifest_to_toml(VALID)}\n[model]\nnum_layers = 3", "not valid TOML"),
         ("a = " + "[" * 10_000, "not valid TOML"),
         ("a = " + "9" * 10_000, "not valid TOML"),
-        (f"naem = 1\n{VALID.to_toml()}", "naem: unknown key"),
-        (VALID.to_toml().replace("[model]", "[model]\nnum_layer = 1"), "model.num_layer: unknown key"),
-        ('"\\u001b[2J\\n\\u202e" = 1\n' + VALID.to_toml(), "unknown key"),
-        ("a" * 10_000 + " = 1\n" + VALID.to_toml(), "aaa"),
+        (f"naem = 1\n{manifest_to_toml(VALID)}", "naem: unknown key"),
+        (manifest_to_toml(VALID).replace("[model]", "[model]\nnum_layer = 1"), "model.num_layer: unknown key"),
+        ('"\\u001b[2J\\n\\u202e" = 1\n' + manifest_to_toml(VALID), "unknown key"),
+        ("a" * 10_000 + " = 1\n" + manifest_to_toml(VALID), "aaa"),
         (toml("", "format", "1"), "create the run again with llm-node init"),
         (toml("", "format", "99"), "and must upgrade; "),
     ],

@@ -11,6 +11,7 @@ from protocol.errors import ProtocolError, UserError, VersionError
 from protocol.identity import RunId
 from protocol.run.invitation_link import PREFIX, InvitationLink
 from protocol.run.kinds import FullModelManifest
+from protocol.run.manifest_file import manifest_to_toml
 from protocol.run.signed_manifest import SignedManifest
 from protocol.version import FORMAT
 from protocol.wire.messages import pack, unpack
@@ -32,7 +33,9 @@ def test_a_new_field_changes_a_manifest_only_if_it_is_used() -> None:
         colour: str = "grey"
 
     later = LaterManifest.model_validate(SIGNED.manifest.model_dump())
-    assert LaterManifest.model_validate(tomllib.loads(later.to_toml())).canonical() == SIGNED.manifest.canonical()
+    assert (
+        LaterManifest.model_validate(tomllib.loads(manifest_to_toml(later))).canonical() == SIGNED.manifest.canonical()
+    )
     with pytest.raises(VersionError, match="colour"):
         SignedManifest.unpack(SignedManifest.sign(later.model_copy(update={"colour": "red"}), ORGANISER).pack())
 

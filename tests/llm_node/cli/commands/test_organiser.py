@@ -17,8 +17,10 @@ from node.runtime.home import Home
 from protocol.blobs.store import BlobStore
 from protocol.identity import BlobId
 from protocol.run.control import Control
-from protocol.run.kinds import manifest_from_canonical, manifest_from_toml
+from protocol.run.kinds import manifest_from_canonical
 from protocol.run.manifest import Manifest
+from protocol.run.manifest_file import manifest_from_toml
+from protocol.run.sizes import exchange_plan
 from tests.llm_node.cli.runner import done, refused
 from tests.node.runs import TINY, write_conversations, write_corpus
 
@@ -233,7 +235,11 @@ def test_the_outer_optimizer_and_its_hyperparameters_can_be_chosen(
     assert "Outer optimizer: noloco" in " ".join(
         host_lines(manifest, Control.initial(manifest))
     )  # as `train` prints it
-    assert (manifest.sync.outer, manifest.num_partners, manifest.payload_bytes) == ({"lr": 1.0}, 1, 32)
+    assert (manifest.sync.outer, exchange_plan(manifest).num_partners, exchange_plan(manifest).payload_bytes) == (
+        {"lr": 1.0},
+        1,
+        32,
+    )
     assert (manifest.sync.starting_round_s, manifest.sync.pace_adapts) == (60.0, False)
     assert manifest_from_canonical(manifest.canonical()) == manifest
 

@@ -16,6 +16,7 @@ from protocol.blobs.store import BlobStore
 from protocol.discovery.directory import validate_entry
 from protocol.helpers.steady_clock import SteadyClock
 from protocol.run.records import AuditVerdict, ExchangeNote, PeerRecord, VerdictKind
+from protocol.run.sizes import exchange_plan
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from tests.llm_node.cli.consoles import terminal, written
 from tests.node.runs import Run, changed
@@ -232,9 +233,11 @@ async def test_a_public_peer_reports_each_change_of_its_standing_once(peer: Peer
     async def printed_after(kind: VerdictKind | None, *, periods: float = 1.0) -> str:
         """Each verdict lasts for half a period."""
         nonlocal now_s
-        now_s += periods * signed.manifest.planned_period_s
+        now_s += periods * exchange_plan(signed.manifest).planned_period_s
         if kind is not None:
-            verdict = AuditVerdict(peer=own, kind=kind, made_at_s=now_s, lasts_s=signed.manifest.planned_period_s / 2)
+            verdict = AuditVerdict(
+                peer=own, kind=kind, made_at_s=now_s, lasts_s=exchange_plan(signed.manifest).planned_period_s / 2
+            )
             public.node.reputations.read([record(PARTNER, verdicts=[verdict])])
         view._console = console = terminal(300)
         await public.standing.poll()

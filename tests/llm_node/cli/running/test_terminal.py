@@ -8,7 +8,6 @@ from llm_node.cli.running.terminal import BootstrapView
 from node.events import EventLog
 from protocol.identity import RunId
 from protocol.run.invitation_link import InvitationLink
-from protocol.run.kinds import FullModelManifest
 from tests.llm_node.cli.consoles import plain, terminal, written
 from tests.protocol.samples import RUN, identity, ticket
 
@@ -30,7 +29,7 @@ def test_the_bootstrap_node_prints_the_command_for_joining_the_swarm_and_warning
             link=link,
             is_open=False,
             allows_public=True,
-            join_template=FullModelManifest.join_template,
+            join_template="llm-node join --peer {link}",
         )
         events.detail("progress", "2 of 3 peers training · round 7")
         events.detail("swarm", "2 of 3 peers training · round 8")
