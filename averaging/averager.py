@@ -82,7 +82,7 @@ class Averager:
         self._sent: deque[tuple[float, int]] = deque(maxlen=4)
         """The loop time and all bytes sent so far, after each of the last rounds."""
         self.payload_s = 0.0
-        """See `PeerRecord`. It is 0 without a trusted candidate, so that public peers cannot move the pace."""
+        """See `TrainerRecord`. It is 0 without a trusted candidate, so that public peers cannot move the pace."""
         self.is_uplink_too_slow = False
         """Whether the exchanges have timed out in many rounds in a row."""
 

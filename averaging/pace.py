@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 from averaging.config import DEFAULT_CONFIG, PaceConfig
 from protocol.run.manifest import Manifest
-from protocol.run.records import PeerRecord
+from protocol.run.records import TrainerRecord
 from protocol.run.sizes import exchange_plan
 
 
@@ -49,7 +49,7 @@ def initial_round_s(
 
 def target_round_s(
     manifest: Manifest,
-    trainers: Iterable[PeerRecord],
+    trainers: Iterable[TrainerRecord],
     *,
     run_s: float,
     has_public_peers: bool = False,
@@ -84,7 +84,7 @@ def target_round_s(
     return min(max(round_s, sync.shortest_round_s), config.longest_factor * sync.planned_round_s, 86_400.0)
 
 
-def _enough_for(peers: Sequence[PeerRecord], need: Callable[[PeerRecord], float], *, fraction: float) -> float:
+def _enough_for(peers: Sequence[TrainerRecord], need: Callable[[TrainerRecord], float], *, fraction: float) -> float:
     """The smallest value that covers the need of the peers that do this fraction of the training: a weighted quantile."""
     ordered = sorted(peers, key=need)
     sums = list(itertools.accumulate(record.tokens_per_s for record in ordered))

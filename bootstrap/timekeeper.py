@@ -21,6 +21,7 @@ from protocol.deadlines import OVERDUE_S
 from protocol.identity import PeerId
 from protocol.run.control import Control
 from protocol.run.model_version import ended_with_approved
+from protocol.run.records import TrainerRecord
 from protocol.run.run_time import confirms, recent_starts
 
 MEMORY_POLLS = 15
@@ -67,7 +68,7 @@ class Timekeeper:
         """Whether the organiser has finished a custom run, and no trusted peer is left that could have newer weights than the
         approved checkpoint. Public peers do not matter, because their weights are never approved."""
         manifest, records = self._node.facts.manifest, self._node.directory.peers.values()
-        if any(r.role == "trainer" and r.is_trusted for r in records):
+        if any(isinstance(r, TrainerRecord) and r.is_trusted for r in records):
             self._trusted_at_s = now_s
             return False
         is_finishing = control.last_round and can_end_without_peers(manifest, control)

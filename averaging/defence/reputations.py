@@ -24,7 +24,15 @@ from protocol.deadlines import NOTICE_S
 from protocol.identity import Identity, PeerId
 from protocol.run.manifest import Manifest
 from protocol.run.membership import Membership
-from protocol.run.records import MAX_SECONDS, MAX_VERDICTS, AuditVerdict, PeerRecord, Standing, VerdictKind
+from protocol.run.records import (
+    MAX_SECONDS,
+    MAX_VERDICTS,
+    AuditVerdict,
+    PeerRecord,
+    Standing,
+    VerdictKind,
+    WeightsRecord,
+)
 from protocol.run.sizes import exchange_plan
 
 MAX_REMEMBERED = 4096
@@ -206,7 +214,7 @@ class Reputations:
         dice = random.Random(self._identity.sign("public-candidates", b"%d" % round))
         return [peer for peer in ordered if dice.random() < self._chance(peer)] or ordered
 
-    def read(self, records: Iterable[PeerRecord]) -> None:
+    def read(self, records: Iterable[WeightsRecord]) -> None:
         """Take over the verdicts in these records of members, and forget those of revoked nodes."""
         revoked = set(self._membership.facts.control.revoked)
         for entry in self._table.values() if revoked else ():

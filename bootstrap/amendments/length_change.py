@@ -12,7 +12,7 @@ from protocol.run.control import Control
 from protocol.run.ledger import Ledger
 from protocol.run.manifest import MAX_TOTAL_S, MAX_TOTAL_TOKENS, Manifest
 from protocol.run.model_version import total_rounds
-from protocol.run.records import LedgerState, PeerRecord
+from protocol.run.records import LedgerState, PeerRecord, WeightsRecord
 from protocol.run.round_times import RoundTimes
 from protocol.run.run_facts import ledger_under
 
@@ -53,7 +53,8 @@ def reached_by(manifest: Manifest, control: Control, records: Iterable[PeerRecor
     round = 0 if control.approved is None else control.approved.round
     for record in records:
         is_member = record.is_trusted and not {record.peer, record.invitation} & set(control.revoked)
-        if is_member and record.ledger is not None and record.num_rollbacks == control.num_rollbacks:
+        is_current = record.num_rollbacks == control.num_rollbacks
+        if is_member and is_current and isinstance(record, WeightsRecord) and record.ledger is not None:
             ledger.merge(record.ledger)
             round = max(round, record.round)
     return Reached(min(round, total_rounds(manifest, control) or round), ledger.state)

@@ -55,7 +55,18 @@ from protocol.run.model_version import (
     loss_tolerance,
     wins,
 )
-from protocol.run.records import MAX_LOSS, MAX_REJECTED, MAX_ROUND, LedgerState, LocalLosses, PeerRecord, SnapshotRef
+from protocol.run.records import (
+    MAX_LOSS,
+    MAX_REJECTED,
+    MAX_ROUND,
+    FullModelRecord,
+    LedgerState,
+    LocalLosses,
+    SnapshotRef,
+    StageRecord,
+    TrainerRecord,
+    of_role,
+)
 from protocol.run.run_time import unpaused_s
 from protocol.run.sizes import MAX_EXCHANGE_ROUNDS, max_snapshot_bytes, may_quantize_snapshots
 from protocol.run.stages import holds_stage, lacks_training, used_by_all
@@ -77,7 +88,7 @@ class _OfferedSnapshot:
 
     ref: SnapshotRef
     holders: list[PeerId]
-    source: PeerRecord | None
+    source: TrainerRecord | None
 
 
 class Approval:
@@ -120,7 +131,7 @@ class Approval:
         self._num_rollbacks = 0
         self._refused: set[SnapshotRef] = set()
         self.rejected: list[str] = []
-        """See `PeerRecord.rejected`."""
+        """See `BootstrapRecord.rejected`."""
         self._next_try_s: dict[str, float] = {}
         """For each public invitation, the loop time before which none of its snapshots is downloaded."""
 
@@ -205,7 +216,7 @@ class Approval:
                 await asyncio.wait(sending.values(), timeout=HEARTBEAT_S, return_when=asyncio.FIRST_COMPLETED)
                 sending = {machine: task for machine, task in sending.items() if not task.done()}
 
-    def _keeps_final(self, stage: int, holders: list[PeerRecord]) -> bool:
+    def _keeps_final(self, stage: int, holders: list[StageRecord]) -> bool:
         """A final stage waits here for the others. It is forgotten if its peers go back to training, or reduce its ledger."""
         if stage not in self._pending or not self._is_final(ref := self._pending[stage].ref):
             return False
@@ -242,7 +253,7 @@ class Approval:
             is_newer = held is None or (not self._is_final(held) and wins(self._version(ref), self._version(held)))
             return is_newer and ref.round <= last_round
 
-        def offer_of(ref: SnapshotRef, source: PeerRecord | None) -> _OfferedSnapshot:
+        def offer_of(ref: SnapshotRef, source: TrainerRecord | None) -> _OfferedSnapshot:
             return _OfferedSnapshot(ref, [peer for peer, record in trainers.items() if lists(record, ref)], source)
 
         versions = self._facts.versions
@@ -260,7 +271,8 @@ class Approval:
             yield offer_of(signed, None)  # this home is older than the control record
         if self._manifest.kind == "custom":  # this node could not check those of public peers
             return
-        if trusted or control.is_paused or any(r.is_trusted and r.tokens for r in directory.departed.values()):
+        departed = of_role(TrainerRecord, directory.departed).values()
+        if trusted or control.is_paused or any(r.is_trusted and r.tokens for r in departed):
             return
         if verified := {peer: record for peer, record in trainers.items() if self._may_approve(record)}:
             trainers = verified
@@ -290,7 +302,7 @@ class Approval:
                 self._next_try_s[record.invitation] = now_s + self._manifest.sync.planned_round_s / 4
                 yield offer_of(ref, record)
 
-    def _may_approve(self, source: PeerRecord | None) -> bool:
+    def _may_approve(self, source: TrainerRecord | None) -> bool:
         standing = "trusted" if source is None else self._node.reputations.standing(source)
         if standing == "pending" and source is not None and self._is_time_over():  # it can no longer renew its pass
             return self._node.reputations.was_verified(source.peer)
@@ -300,7 +312,7 @@ class Approval:
     def _is_time_over(self) -> bool:
         return 0 < self._facts.total_rounds <= self._node.run_time().round + 1
 
-    def _rivals(self, trainers: Iterable[PeerRecord]) -> set[SnapshotRef]:
+    def _rivals(self, trainers: Iterable[TrainerRecord]) -> set[SnapshotRef]:
         """Unchecked snapshots that are no newer than the current checkpoint, but may replace it, because it is from a public
         peer. Only a final model can replace a final model."""
         kept = read_approved(self._folder)
@@ -343,19 +355,20 @@ class Approval:
         """Whether a trusted peer may still measure these weights. Peers wait longer than this for the approval."""
         is_missing = any(
             record.local_losses.of(final.root) is None if record.local_losses else record.result is None
-            for record in self._node.directory.trusted_trainers.values()
+            for record in of_role(FullModelRecord, self._node.directory.trusted_trainers).values()
         )
         limit_s = LOCAL_LOSSES_S + self._patience_s(self._node.directory.trusted_trainers.values())
         return is_missing and asyncio.get_running_loop().time() < self._downloaded_at_s + limit_s
 
-    def _patience_s(self, peers: Iterable[PeerRecord]) -> float:
+    def _patience_s(self, peers: Iterable[TrainerRecord]) -> float:
         return evaluation_patience_s(self._manifest, max((record.evaluation_s for record in peers), default=0.0))
 
-    def _judges(self) -> list[PeerRecord]:
+    def _judges(self) -> list[FullModelRecord]:
         """The peers whose local losses count: those that train, and those that have left with a final model."""
         directory = self._node.directory
-        finished = [r for r in directory.departed.values() if r.result is not None and self._is_final(r.result)]
-        return [*directory.trainers.values(), *finished]
+        departed = of_role(FullModelRecord, directory.departed).values()
+        finished = [r for r in departed if r.result is not None and self._is_final(r.result)]
+        return [*of_role(FullModelRecord, directory.trainers).values(), *finished]
 
     def _local_losses(self) -> LocalLosses | None:
         return pooled_losses(self._judges()) if self._manifest.has_local_data else None
@@ -502,7 +515,7 @@ class Approval:
             return False
         return loss is None or not loss < (kept.approved.loss or 0.0)
 
-    def _objection(self, parts: list[SnapshotRef], loss: float | None, *, source: PeerRecord | None) -> str:
+    def _objection(self, parts: list[SnapshotRef], loss: float | None, *, source: TrainerRecord | None) -> str:
         """Why weights with this loss are not approved; empty if they are."""
         is_trusted = source is None or source.is_trusted
         if loss is None and not is_trusted:
@@ -600,7 +613,7 @@ class Approval:
         self._pins.replace("approved", [*newest, *(ref.root for ref in [*refs, *partial])])
 
 
-def _invitation_name(record: PeerRecord | None) -> str:
+def _invitation_name(record: TrainerRecord | None) -> str:
     if record is None or record.certificate is None:
         return "the organiser"
     invitation = record.certificate.invitation

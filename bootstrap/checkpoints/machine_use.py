@@ -18,7 +18,7 @@ from node.swarm.progress import Progress
 from node.swarm.swarm_node import SwarmNode
 from protocol.errors import UserError
 from protocol.identity import Identity
-from protocol.run.records import PeerRecord, SnapshotRef
+from protocol.run.records import PeerRecord, SnapshotRef, TrainerRecord
 
 TIME_FRACTION = 1 / 3
 SHARED_TIME_FRACTION = 0.05
@@ -70,9 +70,9 @@ class MachineUse:
     def measured_loss(self, result: SnapshotRef) -> float | None:
         """The held-out loss of a final model, if the organiser's own peer has measured it."""
         record = self._own_record()
-        if record is None or record.result != result or record.heldout_round != result.round or record.has_diverged:
+        if not isinstance(record, TrainerRecord) or record.has_diverged:
             return None
-        return record.heldout_loss
+        return record.heldout_loss if record.result == result and record.heldout_round == result.round else None
 
     def _own_record(self) -> PeerRecord | None:
         """The peer is known by its key in this home, so no other peer can pose as it."""

@@ -22,7 +22,7 @@ from node.swarm.swarm_node import REPUTATIONS_FILE
 from protocol.errors import ProtocolError, UserError
 from protocol.helpers.state_files import read_state
 from protocol.run.manifest import DataSpec, Manifest
-from protocol.run.records import PeerRecord
+from protocol.run.records import TrainerRecord
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -134,7 +134,7 @@ def _training(trained: TrainedModel) -> list[str]:
     return facts
 
 
-def _claims_by_standing(records: list[PeerRecord], *, verified: set[str]) -> list[str]:
+def _claims_by_standing(records: list[TrainerRecord], *, verified: set[str]) -> list[str]:
     public = [record for record in records if not record.is_trusted]
     groups = [
         (
@@ -169,7 +169,7 @@ def _verified_peers(manifest: Manifest, folder: Path) -> set[str]:
         return set()
 
 
-def _last_records(manifest: Manifest, folder: Path) -> list[PeerRecord]:
+def _last_records(manifest: Manifest, folder: Path) -> list[TrainerRecord]:
     """The newest record of each machine that has trained and is not revoked; empty if this home has no usable history."""
     try:
         revoked = set(ControlFile(folder, manifest).read().revoked)

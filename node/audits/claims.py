@@ -13,7 +13,7 @@ from node.data.public_order import tokens_between
 from node.swarm.swarm_node import SwarmNode
 from protocol.deadlines import GONE_AFTER_S
 from protocol.identity import PeerId
-from protocol.run.records import Commitment, PeerRecord
+from protocol.run.records import Commitment, FullModelRecord, of_role
 
 MAX_REMEMBERED = 4096
 
@@ -61,7 +61,8 @@ class Claims:
             self._num_rollbacks = self._facts.control.num_rollbacks
             self._seen.clear()
             self.newest.clear()
-        trainers = {peer: record for peer, record in self._node.directory.trainers.items() if not record.is_trusted}
+        trainers = of_role(FullModelRecord, self._node.directory.trainers)
+        trainers = {peer: record for peer, record in trainers.items() if not record.is_trusted}
         was_away = not self._seen or now_s > self._polled_at_s + GONE_AFTER_S
         if was_away:  # other nodes have counted meanwhile, also the claims that we see now
             self._counted = self._ledger.public_tokens
@@ -77,7 +78,7 @@ class Claims:
                 if last is not None and not was_away:
                     self._count(claim, elapsed_s=now_s - last.at_s)
 
-    def _new_claim(self, peer: PeerId, record: PeerRecord, *, now_s: float) -> Claim | None:
+    def _new_claim(self, peer: PeerId, record: FullModelRecord, *, now_s: float) -> Claim | None:
         commitment, last = record.commitment, self._seen.get(peer)
         end = 0.0 if commitment is None else commitment.end
         if last is not None and end <= last.end:

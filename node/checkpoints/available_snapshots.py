@@ -9,7 +9,7 @@ from protocol.identity import PeerId
 from protocol.run.ledger import num_used
 from protocol.run.loss_scale import guessing_loss, has_known_loss_scale
 from protocol.run.manifest import Manifest
-from protocol.run.records import LedgerState, PeerRecord, SnapshotRef
+from protocol.run.records import LedgerState, SnapshotRef, TrainerRecord
 from protocol.run.run_time import median_per_invitation
 from protocol.run.sizes import exchange_plan
 
@@ -80,15 +80,15 @@ class AvailableSnapshots:
 
     def holders(self, ref: SnapshotRef) -> list[PeerId]:
         """The nodes that offer this snapshot, trusted ones first."""
-        listing = {peer: record for peer, record in self.view.trainers.items() if lists(record, ref)}
-        if self.approved is not None and ref.root == self.approved.root:
-            listing |= {peer: record for peer, record in self.run.bootstrap_record.items() if not record.wants_state}
-        return sorted(listing, key=lambda peer: not listing[peer].is_trusted)
+        is_trusted = {peer: record.is_trusted for peer, record in self.view.trainers.items() if lists(record, ref)}
+        bootstrap = self.run.bootstrap_record
+        if self.approved is not None and ref.root == self.approved.root and bootstrap and not bootstrap.wants_state:
+            is_trusted[PeerId(bootstrap.peer)] = bootstrap.is_trusted
+        return sorted(is_trusted, key=lambda peer: not is_trusted[peer])
 
-    def finishers(self, round: int) -> dict[PeerId, PeerRecord]:
+    def finishers(self, round: int) -> dict[PeerId, TrainerRecord]:
         """The trainers of this part, and those that have left it with a result or after this many rounds."""
-        departed = self.run.with_own_part(self.run.directory.departed)
-        alike = {peer: r for peer, r in departed.items() if r.role == "trainer"}
+        alike = self.run.with_own_part(self.run.directory.departed)
         return {peer: r for peer, r in alike.items() if r.result is not None or r.round >= round} | self.view.trainers
 
     @property
@@ -108,12 +108,12 @@ class AvailableSnapshots:
         return median_per_invitation(losses) if losses and has_known_loss_scale(manifest) else guessing_loss(manifest)
 
 
-def lists(record: PeerRecord, ref: SnapshotRef) -> bool:
+def lists(record: TrainerRecord, ref: SnapshotRef) -> bool:
     """Whether a peer offers these weights, under whatever round."""
     return any(each.root == ref.root for each in record.snapshots)
 
 
-def vouched_snapshots(trusted: Mapping[PeerId, PeerRecord]) -> dict[SnapshotRef, list[PeerId]]:
+def vouched_snapshots(trusted: Mapping[PeerId, TrainerRecord]) -> dict[SnapshotRef, list[PeerId]]:
     """The snapshots that these trusted trainers list, newest first, each with the peers that list it. Snapshots of rounds
     that most of them have not reached are left out, unless they are final."""
     holders: dict[SnapshotRef, list[PeerId]] = {}

@@ -18,7 +18,7 @@ from node.swarm.progress import Progress
 from protocol.identity import PeerId, RunId
 from protocol.run.invitations import is_organisers_peer
 from protocol.run.loss_scale import loss_margin
-from protocol.run.records import PeerRecord, SnapshotRef
+from protocol.run.records import SnapshotRef, TrainerRecord, WeightsRecord, of_role
 from protocol.run.sizes import may_quantize_snapshots
 
 NUM_KEEPERS = 4
@@ -104,7 +104,7 @@ class Sharing:
         publishers = self._offers.view.trusted_trainers or (
             {} if self._run.member.is_trusted else self._offers.view.trainers
         )
-        is_wanted = any(record.wants_state for record in self._offers.view.peers.values())
+        is_wanted = any(record.wants_state for record in of_role(WeightsRecord, self._offers.view.peers).values())
         known = {*self._snapshots.held, *(ref for record in publishers.values() for ref in record.snapshots)}
         newest = max((ref.round for ref in known if ref.round < round), default=-math.inf)
         has_waited = round - newest >= times.num_rounds_in(max(times.planned_s, interval_s / 4))
@@ -115,7 +115,7 @@ class Sharing:
         rate come last, because a snapshot is as large as two to eight exchanges. An early snapshot comes from the peer
         on the bootstrap node's machine."""
 
-        def rank(peer: PeerId, about: PeerRecord | Announcement, *, is_trusted: bool) -> tuple[bool, int, bool]:
+        def rank(peer: PeerId, about: TrainerRecord | Announcement, *, is_trusted: bool) -> tuple[bool, int, bool]:
             is_preferred = self._is_early(round) and is_organisers_peer(about.certificate)
             return not is_preferred, self._run.reputations.rank(peer, is_trusted=is_trusted), about.is_throttled
 

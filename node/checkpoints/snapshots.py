@@ -35,7 +35,7 @@ from protocol.helpers.time_account import spending
 from protocol.run.local_losses import works_on_local_data
 from protocol.run.loss_scale import guessing_loss
 from protocol.run.model_version import ModelVersion, damage_margin, wins
-from protocol.run.records import SnapshotRef
+from protocol.run.records import FullModelRecord, SnapshotRef, of_role
 from protocol.run.sizes import exchange_plan, max_snapshot_bytes
 
 NUM_KEPT = 2
@@ -126,7 +126,7 @@ class Snapshots:
     def _is_intact(self, ref: SnapshotRef) -> bool:
         """Whether a high loss on public text is known to come from training on local data."""
         manifest = self.offers.run.manifest
-        records = self.offers.view.trainers.values()
+        records = of_role(FullModelRecord, self.offers.view.trainers).values()
         return manifest.has_local_data and (
             ref == self.offers.approved or works_on_local_data(ref.root, records, guessing_loss=guessing_loss(manifest))
         )

@@ -108,9 +108,7 @@ class Ending:
         offered = {ref.root for record in trainers.values() for ref in record.snapshots}
         if offers.approved is not None and offers.holders(offers.approved):
             offered.add(offers.approved.root)
-        reported = (
-            record.evaluation_s for record in [*trainers.values(), *run.bootstrap_record.values()] if record.is_trusted
-        )
+        reported = (r.evaluation_s for r in [*trainers.values(), run.bootstrap_record] if r and r.is_trusted)
         self._evaluation_s = max(self._evaluation_s, progress.evaluation_s, *reported)
         return EndingFacts(
             now_s=asyncio.get_running_loop().time(),
@@ -138,7 +136,7 @@ class Ending:
             has_whole_model=snapshots.learner.has_whole_model,
             has_own_heldout_data=snapshots.learner.has_own_heldout_data,
             publishes_at_once=self._publishes_at_once,
-            bootstrap=run.bootstrap_record.get(run.facts.bootstrap_node),
+            bootstrap=run.bootstrap_record,
             patience_s=evaluation_patience_s(run.manifest, self._evaluation_s),
             trainers=trainers,
             finishers=finishers,

@@ -14,7 +14,7 @@ from protocol.run.invitations import member_of
 from protocol.run.loss_scale import loss_margin
 from protocol.run.manifest import Manifest
 from protocol.run.model_version import ModelVersion, Versions, has_final_model, wins
-from protocol.run.records import LedgerState, PeerRecord, SnapshotRef
+from protocol.run.records import BootstrapRecord, LedgerState, SnapshotRef, TrainerRecord
 from protocol.wire.slots import Member
 
 FINAL_MARGIN = 0.15
@@ -56,10 +56,10 @@ class EndingFacts:
     publishes_at_once: bool  # its weights have won against a result, or were final before and may be the approved ones
 
     # the other nodes
-    bootstrap: PeerRecord | None  # None while that node is offline
+    bootstrap: BootstrapRecord | None  # None while that node is offline
     patience_s: float  # `evaluation_patience_s` for the slowest of this peer and the trusted nodes; it never falls
-    trainers: Mapping[PeerId, PeerRecord]
-    finishers: Mapping[PeerId, PeerRecord]  # the trainers, and those that have left after the last round
+    trainers: Mapping[PeerId, TrainerRecord]
+    finishers: Mapping[PeerId, TrainerRecord]  # the trainers, and those that have left after the last round
     verified: frozenset[PeerId]  # this peer may be among them
     offered: frozenset[str]  # ids of the weights that some node offers
     refused: frozenset[str]  # ids of results that failed this peer's checks; they are checked again once the run ends
@@ -72,7 +72,7 @@ class EndingFacts:
         return bool(self.manifest.sync.partners)
 
     @property
-    def trusted_trainers(self) -> list[PeerRecord]:
+    def trusted_trainers(self) -> list[TrainerRecord]:
         return [record for record in self.trainers.values() if record.is_trusted]
 
     @property
@@ -81,7 +81,7 @@ class EndingFacts:
         return all(record.is_done for record in self.trusted_trainers)
 
     @property
-    def partners(self) -> dict[PeerId, PeerRecord]:
+    def partners(self) -> dict[PeerId, TrainerRecord]:
         """Those for the averaging after the last round. Trusted and public peers do not mix, because without training
         nothing shows whether the update of a public peer is useful."""
         is_trusted = self.member.is_trusted
@@ -157,7 +157,7 @@ class EndingFacts:
             untried, key=lambda ref: (len({member for member, each in results if each == ref}), ref.root), default=None
         )
 
-    def vouchers(self, ref: SnapshotRef) -> list[PeerRecord]:
+    def vouchers(self, ref: SnapshotRef) -> list[TrainerRecord]:
         """The trusted peers that list these weights."""
         return [record for record in self.finishers.values() if record.is_trusted and lists(record, ref)]
 
@@ -214,6 +214,6 @@ class EndingFacts:
         return version.with_loss(loss, noise=noise)
 
 
-def claims_final(record: PeerRecord) -> bool:
+def claims_final(record: TrainerRecord) -> bool:
     """Whether a peer says that its weights are final."""
     return record.ledger is not None and record.ledger.is_final

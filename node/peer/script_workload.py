@@ -14,6 +14,7 @@ from node.rounds.learner import Learner
 from node.rounds.loop import RoundLoop
 from node.swarm.session import Session
 from protocol.errors import UserError
+from protocol.run.records import FullModelRecord, of_role
 
 
 class ScriptWorkload(Workload):
@@ -40,7 +41,9 @@ class ScriptWorkload(Workload):
         """Warn once if a trusted peer has begun with the same batches."""
         session = self._session
         own = session.announcement.batches_hash = int(self._channel.counters.batches_hash)
-        trainers = session.node.directory.trusted_trainers  # a public peer could copy our hash
+        trainers = of_role(
+            FullModelRecord, session.node.directory.trusted_trainers
+        )  # a public peer could copy our hash
         same = [peer for peer, record in trainers.items() if own and record.batches_hash == own]
         if same and not self._has_warned:
             self._has_warned = True

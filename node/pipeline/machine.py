@@ -52,7 +52,7 @@ from node.swarm.missing_stages import held_stages_text, missing_stages_text
 from node.swarm.swarm_node import LocalResources
 from protocol.errors import CheckpointError, LlmNodeError, TransportError, first_leaf
 from protocol.run.multiplexing import Multiplexer
-from protocol.run.records import MAX_SECONDS, MIN_EFFICIENCY, MachineNote, tail_of
+from protocol.run.records import MAX_SECONDS, MIN_EFFICIENCY, MachineNote, MachineRecord, StageRecord, of_role, tail_of
 from protocol.run.signed_manifest import SignedManifest
 from protocol.run.stages import have_room, missing_stages, offers_of
 
@@ -288,7 +288,8 @@ class StageMachine(Participant):
         offers = offers_of(self.node.directory.neighbours.values(), manifest.stages)
         offers |= {} if own.is_leaving else {self._name: own}
         held = fitting(offers, self.state.placement.stages)
-        if has_links := are_links_known(self.node.directory.neighbourhood.values(), manifest.stages):
+        machines = of_role(MachineRecord, self.node.directory.neighbourhood)
+        if has_links := are_links_known(machines.values(), manifest.stages):
             self._links_known_at_s = now_s
         recipes = [peer.job.recipe for peer in self.stage_peers.values()]
         return MachineFacts(
@@ -377,7 +378,8 @@ class StageMachine(Participant):
 
     def _is_run_over(self) -> bool:
         directory = self.node.directory
-        final = {r.stage for r in [*directory.departed.values(), *directory.peers.values()] if r.result is not None}
+        records = of_role(StageRecord, directory.departed) | directory.stage_peers
+        final = {record.stage for record in records.values() if record.result is not None}
         is_unattended = not self.session.run.bootstrap_record
         return self.node.facts.has_ended or (is_unattended and final.issuperset(self.manifest.stages))
 
@@ -397,7 +399,7 @@ class StageMachine(Participant):
     # ---- actions
 
     async def _plan(self, held: HeldStages) -> PlanResult | None:
-        records = list(self.node.directory.neighbourhood.values())
+        records = of_role(MachineRecord, self.node.directory.neighbourhood).values()
         is_complete = not set(self.manifest.stages).difference(*held.values())
         found = await plan_placement(records, self.manifest, held=held, may_move=is_complete or not any(held.values()))
         return None if found is None else PlanResult(held, found.stages, found.before_s / found.after_s)
@@ -508,7 +510,7 @@ class StageMachine(Participant):
     async def _measure_speed(self) -> None:
         """The passes of real micro-batches correct the trial. Their times include the rests of `--duty`."""
         measured = [
-            r for r in self.node.directory.peers.values() if r.machine == self.session.run.peer and r.backward_s
+            r for r in self.node.directory.stage_peers.values() if r.machine == self.session.run.peer and r.backward_s
         ]
         if measured and StagePhase.WAITING not in self._phases().values():
             flops = measured_flops(measured, self.manifest) / self.session.compute.duty
@@ -517,7 +519,11 @@ class StageMachine(Participant):
     def _report(self) -> None:
         stages = self.manifest.stages
         records = self.node.directory.neighbourhood.values()
-        if self._owner_request() or self._is_run_over() or any(record.result for record in records):
+        if (
+            self._owner_request()
+            or self._is_run_over()
+            or any(isinstance(r, StageRecord) and r.result for r in records)
+        ):
             return
         missing = missing_stages(records, stages)
         if self._is_news(text := missing_stages_text(records, stages), about="missing"):

@@ -18,7 +18,7 @@ from node.pipeline.stage_backup import ask_for_copy, listed_snapshots
 from node.swarm.swarm_node import SwarmNode
 from protocol.helpers.state_files import load_state, write_state
 from protocol.identity import PeerId
-from protocol.run.records import MAX_SECONDS, AwaitedMachine, MachineNote, Placement, tail_of
+from protocol.run.records import MAX_SECONDS, AwaitedMachine, MachineNote, MachineRecord, Placement, of_role, tail_of
 from protocol.run.run_time import unpaused_s
 from protocol.run.stages import offers_of, trained_per_stage
 
@@ -106,10 +106,11 @@ class MachineViews:
         ready = offers_of(self._directory.neighbours.values(), self._stages)
         organiser = node.facts.bootstrap_node
         views = {tail_of(organiser): MachineView(status="passive" if organiser in self._directory.peers else "gone")}
-        for peer, record in self._directory.all_records.items():
+        for known in self._directory.all_records.values():
+            self._file.names[tail_of(known.machine)] = known.name
+            self._file.invitations[tail_of(known.machine)] = known.invitation
+        for peer, record in of_role(MachineRecord, self._directory.all_records).items():
             name = tail_of(record.machine)
-            self._file.names[name] = record.name
-            self._file.invitations[name] = record.invitation
             if record.offer is not None and record.num_rollbacks == node.facts.control.num_rollbacks:
                 views[name] = self._view(record.offer, is_ready=tail_of(peer) in ready)
                 if record.state in ("paused", "leaving"):
@@ -147,7 +148,8 @@ class MachineViews:
     def transfer_s(self) -> dict[int, float]:
         """The time to send each stage in fp32, on the slowest measured link."""
         manifest = self._node.facts.manifest
-        speeds = [link.bytes_per_s for record in self._directory.neighbourhood.values() for link in record.links]
+        machines = of_role(MachineRecord, self._directory.neighbourhood)
+        speeds = [link.bytes_per_s for record in machines.values() for link in record.links]
         bytes_per_s = min(filter(None, speeds), default=manifest.sync.uplink_bytes_per_s)
         return {stage: 4 * size / bytes_per_s for stage, size in enumerate(self._sizes)}
 
@@ -156,9 +158,8 @@ class MachineViews:
         num_rollbacks = self._node.facts.control.num_rollbacks
         return frozenset(
             tail_of(peer)
-            for peer, record in self._directory.all_records.items()
-            if record.role == "machine"
-            and (record.state == "joining" or (record.state == "serving" and record.num_rollbacks != num_rollbacks))
+            for peer, record in of_role(MachineRecord, self._directory.all_records).items()
+            if record.state == "joining" or (record.state == "serving" and record.num_rollbacks != num_rollbacks)
         )
 
     async def drop_silent_machines(self) -> None:
@@ -171,7 +172,7 @@ class MachineViews:
     async def _drop_if_silent(self, machine: PeerId) -> None:
         reply = await ask_for_copy(machine, 0, self._node.facts.run, self._node.transport)
         if reply is None and self._directory.silence_s(machine) > SILENCE_S:
-            machines = {peer: r for peer, r in self._directory.all_records.items() if r.role == "machine"}
+            machines = of_role(MachineRecord, self._directory.all_records)
             self._node.events.info("machine_lost", f"Lost contact with {peer_name(machine, machines)}", peer=machine)
             self._directory.count_as_gone(machine)
             self._lost_at_s = asyncio.get_running_loop().time()

@@ -64,8 +64,8 @@ def listed_snapshots(node: SwarmNode) -> Iterator[tuple[int, SnapshotRef, PeerId
     organiser = node.facts.bootstrap_node
     approved = node.facts.control.approved
     found = [(stage, ref, organiser, organiser) for stage, ref in enumerate(approved.parts if approved else [])]
-    for peer, record in node.directory.peers.items():
-        if record.stage is not None and record.stage in node.facts.manifest.stages:
+    for peer, record in node.directory.stage_peers.items():
+        if record.stage in node.facts.manifest.stages:
             found += [(record.stage, ref, record.machine, peer) for ref in record.snapshots if not ref.ledger.is_final]
     for stage, ref, machine, donor in found:
         is_reduced = ref.ledger.num_steps > 1 and not ref.ledger.is_final  # 0 would mean the initial weights
@@ -162,7 +162,7 @@ class StageBackup:
 
     async def _offered(self, stage: int) -> list[tuple[SnapshotRef, PeerId]]:
         node = self._node
-        machines = [peer for peer, r in node.directory.peers.items() if r.offer is not None and stage in r.offer.copies]
+        machines = [peer for peer, r in node.directory.machines.items() if r.offer and stage in r.offer.copies]
         replies = await asyncio.gather(
             *(ask_for_copy(each, stage, node.facts.run, node.transport) for each in machines)
         )

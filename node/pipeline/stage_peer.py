@@ -98,7 +98,7 @@ class StageJoining(Joining):
             start = Start(resumed_round=self._state.round)
         elif copy := self._job.backup.kept.get(stage):
             await self._load_copy(copy)
-        elif not self._offers.view.trainers and any(record.tokens for record in run.directory.peers.values()):
+        elif not self._offers.view.trainers and any(record.tokens for record in run.directory.stage_peers.values()):
             text = f"No machine has the weights of stage {stage}; this stage starts again from its initial weights"
             self._events.warn("stage_lost", text, stage=stage)
         self._note_missed_rounds(self._state.round, self._offers.swarm_round or 0)

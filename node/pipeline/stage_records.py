@@ -28,15 +28,10 @@ class StageView(DirectoryView):
     @property
     def peers(self) -> Records:
         """The other live peers of the stage."""
-        records = self._directory.peers
+        records = self._directory.stage_peers
         return {peer: record for peer, record in records.items() if record.stage == self._stage}
 
     async def refresh(self, *, extra: bytes | None = None) -> Records:
         """Read the directory again; returns the new `peers`."""
         await self._directory.refresh(extra=extra)
         return self.peers
-
-
-def stage_peers(records: Records) -> dict[PeerId, PeerRecord]:
-    """The records of the peers that are training a stage."""
-    return {peer: r for peer, r in records.items() if r.state == "training" and r.stage is not None}

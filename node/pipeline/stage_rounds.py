@@ -19,7 +19,7 @@ from node.pipeline.steps import POLL_INTERVAL_S
 from node.rounds.loop import RoundLoop
 from protocol.run.ledger import Ledger, num_used
 from protocol.run.model_version import planned_rounds
-from protocol.run.records import LedgerState, PeerRecord
+from protocol.run.records import LedgerState, StageRecord, of_role
 from protocol.run.stages import has_moving_stage, holds_stage, lacks_training, used_by_all
 
 MAX_SKIPPED = 8
@@ -166,7 +166,8 @@ class StageRounds:
     @property
     def _may_finish(self) -> bool:
         """A stage that is being loaded may turn out to lack training, so final weights wait for it."""
-        loading = {r.stage for r in self._run.directory.neighbours.values() if r.state == "joining"} - {None}
+        records = of_role(StageRecord, self._run.directory.neighbours).values()
+        loading = {record.stage for record in records if record.state == "joining"}
         is_settled = self._run.facts.has_ended or loading.issubset(self._ledgers())
         return self._run.has_final_model and is_settled
 
@@ -174,12 +175,12 @@ class StageRounds:
     def _has_all_stages(self) -> bool:
         return {self._learner.stage, *(record.stage for record in self._holders())}.issuperset(range(self._num_stages))
 
-    def _holders(self, stage: int | None = None) -> list[PeerRecord]:
+    def _holders(self, stage: int | None = None) -> list[StageRecord]:
         """The other peers of this stage, or of all stages."""
         records = self._run.directory.neighbours.values()
         return [record for record in records if holds_stage(record) and stage in (None, record.stage)]
 
-    def _trainers(self, stage: int | None = None) -> list[PeerRecord]:
+    def _trainers(self, stage: int | None = None) -> list[StageRecord]:
         """The `_holders` that do not wait."""
         return [record for record in self._holders(stage) if record.state == "training"]
 

@@ -40,14 +40,13 @@ from node.pipeline.passes.terms import StageTerms
 from node.pipeline.passes.worker import StageWorker
 from node.pipeline.planning.live_paths import LivePaths
 from node.pipeline.planning.simulate import BACKWARD, FORWARD, LOSS
-from node.pipeline.stage_records import stage_peers
 from node.swarm.session import Session
 from protocol.deadlines import GONE_AFTER_S
 from protocol.errors import LlmNodeError
 from protocol.helpers.time_account import spending
 from protocol.identity import PeerId
 from protocol.run.invitations import machine_of
-from protocol.run.records import PeerRecord
+from protocol.run.records import StageRecord, of_role
 from protocol.run.stages import holds_stage
 from protocol.wire.messages import read_bulk, read_message, write_bulk, write_message
 
@@ -149,7 +148,6 @@ class PipelineSteps:
         self._seen_at_s = {}
         records = self._other_records()
         for peer, record in records.items():
-            assert record.stage is not None
             since_s = self._seen_at_s[peer, record.stage] = seen.get((peer, record.stage), now_s)
             is_new = now_s - since_s < SETTLING_S
             holders[peer] = Holder(
@@ -176,9 +174,9 @@ class PipelineSteps:
         self.iteration_timeout_s = max(2 * manifest.sync.planned_round_s, 4 * expected_s)
         self._terms.hop_timeout_s = self.iteration_timeout_s / 4
 
-    def _other_records(self) -> dict[PeerId, PeerRecord]:
+    def _other_records(self) -> dict[PeerId, StageRecord]:
         """The records of the other live peers in this peer's pipeline."""
-        return stage_peers(self._directory.neighbours)
+        return {p: r for p, r in of_role(StageRecord, self._directory.neighbours).items() if r.state == "training"}
 
     async def poll_directory(self) -> None:
         """`poll` as a heartbeat task."""

@@ -19,7 +19,7 @@ from node.swarm.run_state import RunState
 from protocol.identity import Identity, PeerId
 from protocol.run.cut_off import MAX_PERIODS_WITHOUT_AVERAGE
 from protocol.run.invitations import member_of
-from protocol.run.records import ExchangeNote, ExchangeOutcome, LedgerState, PeerRecord
+from protocol.run.records import ExchangeNote, ExchangeOutcome, LedgerState, PeerRecord, TrainerRecord
 from protocol.run.sizes import MIN_AUTO_PARTNERS, exchange_plan
 from protocol.wire.transport import Transport
 
@@ -79,7 +79,7 @@ class Partners:
     async def exchange(
         self,
         update: Update,
-        trainers: Mapping[PeerId, PeerRecord],
+        trainers: Mapping[PeerId, TrainerRecord],
         *,
         round: int,
         ledger: LedgerState | None,
@@ -168,8 +168,8 @@ class Partners:
             run.facts.cut_off.count_lonely_round(max_rounds=max_rounds)
 
     def _candidates(
-        self, trainers: Mapping[PeerId, PeerRecord], *, round: int
-    ) -> tuple[dict[PeerId, PeerRecord], dict[PeerId, OneWay]]:
+        self, trainers: Mapping[PeerId, TrainerRecord], *, round: int
+    ) -> tuple[dict[PeerId, TrainerRecord], dict[PeerId, OneWay]]:
         """The trainers with which at least one side would gain, and those with which only one would."""
         reputations = self._reputations
         gives = {peer for peer, record in trainers.items() if record.is_trusted or reputations.uses_updates_of(peer)}

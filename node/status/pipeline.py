@@ -28,7 +28,7 @@ def stage_statuses(manifest: Manifest, records: Sequence[PeerRecord]) -> list[St
     """Each stage, according to these live peers."""
     statuses = []
     for stage, layers in enumerate(manifest.decoder.stage_layers(len(manifest.stages)) if manifest.stages else ()):
-        forward_s = [record.forward_s for record in records if record.stage == stage and holds_stage(record)]
+        forward_s = [record.forward_s for record in records if holds_stage(record) and record.stage == stage]
         status = StageStatus(
             stage=stage,
             first_layer=layers[0],
@@ -80,7 +80,7 @@ class _PipelineBuilder:
 
     def _stages_of(self, machine: SeenMachine) -> list[int]:
         """The stages that the machine holds, or has been told to load."""
-        offer = machine.record.offer
+        offer = machine.offer
         placed = [] if offer is None else offer.placement.stages.get(tail_of(machine.record.peer), [])
         return [stage for stage in self._manifest.stages if stage in machine.stage_peers or stage in placed]
 
@@ -89,7 +89,7 @@ class _PipelineBuilder:
         record = machine.record
         stages = self._stages_of(machine)
         held = [stage for stage in stages if stage in machine.stage_peers and holds_stage(machine.stage_peers[stage])]
-        stage_bytes = [] if record.offer is None else record.offer.memory.stage_bytes
+        stage_bytes = [] if machine.offer is None else machine.offer.memory.stage_bytes
         compute_s = math.fsum(self._compute_s(stop) for stop in self._training if stop.machine == place)
         return MachineStatus(
             peer=record.peer,
@@ -97,7 +97,7 @@ class _PipelineBuilder:
             stages=held,
             loading=[stage for stage in stages if stage not in held],
             used_bytes=sum(num_bytes for stage, num_bytes in enumerate(stage_bytes) if stage in stages),
-            room_bytes=0 if record.offer is None else record.offer.memory.room_bytes,
+            room_bytes=0 if machine.offer is None else machine.offer.memory.room_bytes,
             compute_s=compute_s,
             uplink_s=min(uplink_s, MAX_SECONDS),
         )
@@ -118,7 +118,7 @@ class _PipelineBuilder:
 
     def _uplink_speeds(self) -> dict[int, float]:
         """For each machine that has measured it, the most bytes per second that it has sent."""
-        speeds = (max((note.bytes_per_s for note in each.record.links), default=0.0) for each in self._machines)
+        speeds = (max((note.bytes_per_s for note in each.links), default=0.0) for each in self._machines)
         return {place: speed for place, speed in enumerate(speeds) if speed >= 1.0}
 
     def _uplink_s(self) -> dict[int, float]:

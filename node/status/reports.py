@@ -10,7 +10,7 @@ from node.status.store import SeenRecord
 from protocol.deadlines import FORGET_AFTER_S
 from protocol.run.control import Control
 from protocol.run.invitations import Invitation
-from protocol.run.records import InvitationNote, PeerRecord
+from protocol.run.records import InvitationNote, TrainerRecord
 from protocol.run.round_times import RoundTimes
 
 MIN_REFUSED = 12
@@ -19,20 +19,20 @@ MIN_SILENT = 64
 """Honest peers on slow connections often answer too late, but not this often without a single answer in time."""
 
 
-def trusted_reports(seen: Iterable[SeenRecord], control: Control) -> list[PeerRecord]:
+def trusted_reports(seen: Iterable[SeenRecord], control: Control) -> list[TrainerRecord]:
     """The newest records of trusted trainers, without revoked ones and those from before the last rollback."""
     revoked = set(control.revoked)
     trusted = [
-        each
-        for each in seen
-        if each.record.is_trusted
-        and each.record.role == "trainer"
-        and each.record.num_rollbacks == control.num_rollbacks
-        and not {each.record.peer, each.record.machine, each.record.invitation} & revoked
+        (record, seen_at_s)
+        for record, seen_at_s in ((peer.record, peer.seen_at_s) for peer in seen)
+        if isinstance(record, TrainerRecord)
+        and record.is_trusted
+        and record.num_rollbacks == control.num_rollbacks
+        and not {record.peer, record.machine, record.invitation} & revoked
     ]
-    newest_s = max((each.seen_at_s for each in trusted), default=0.0)
+    newest_s = max((seen_at_s for _, seen_at_s in trusted), default=0.0)
     # Ages count from the newest report, so that the last ones remain after a run has ended.
-    return [each.record for each in trusted if each.seen_at_s >= newest_s - FORGET_AFTER_S]
+    return [record for record, seen_at_s in trusted if seen_at_s >= newest_s - FORGET_AFTER_S]
 
 
 def usual_lag_rounds(times: RoundTimes) -> int:
@@ -40,7 +40,7 @@ def usual_lag_rounds(times: RoundTimes) -> int:
     return times.num_rounds_in(times.planned_s)
 
 
-def diverged_majority(reports: Sequence[PeerRecord], *, times: RoundTimes) -> list[PeerRecord]:
+def diverged_majority(reports: Sequence[TrainerRecord], *, times: RoundTimes) -> list[TrainerRecord]:
     """The diverged peers if they are a majority; otherwise none. Only up-to-date peers with a measured loss count."""
     measured = [record for record in reports if record.has_diverged or record.heldout_loss is not None]
     last_round = max((record.round for record in measured), default=0)
@@ -51,7 +51,7 @@ def diverged_majority(reports: Sequence[PeerRecord], *, times: RoundTimes) -> li
 
 
 def invitation_statuses(
-    invitations: Iterable[Invitation], reports: Sequence[PeerRecord], *, num_harmful: Mapping[str, int] | None = None
+    invitations: Iterable[Invitation], reports: Sequence[TrainerRecord], *, num_harmful: Mapping[str, int] | None = None
 ) -> list[InvitationStatus]:
     """The invitations with reports or harmful peers: harmful ones first, then those with the most exchanges.
 
@@ -59,7 +59,7 @@ def invitation_statuses(
         num_harmful: the number of harmful peers, by the key of their invitation.
     """
     num_harmful = num_harmful or {}
-    notes: dict[str, list[tuple[PeerRecord, InvitationNote]]] = {key[-8:]: [] for key in num_harmful}
+    notes: dict[str, list[tuple[TrainerRecord, InvitationNote]]] = {key[-8:]: [] for key in num_harmful}
     for record in reports:
         for note in record.invitations:
             notes.setdefault(note.key, []).append((record, note))
@@ -73,7 +73,7 @@ def invitation_statuses(
 
 
 def _status(
-    invitation: Invitation, notes: list[tuple[PeerRecord, InvitationNote]], num_harmful: int
+    invitation: Invitation, notes: list[tuple[TrainerRecord, InvitationNote]], num_harmful: int
 ) -> InvitationStatus:
     # A diverged peer refuses good updates too. Peers of the same invitation would be revoked with it.
     evidence = [note for record, note in notes if not record.has_diverged and record.invitation != invitation.key]

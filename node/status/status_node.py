@@ -21,7 +21,7 @@ from node.status.web import serve_web
 from node.swarm.swarm_node import HeartbeatCallback, LocalResources, SwarmNode
 from protocol.deadlines import LONG_PATIENCE_S
 from protocol.errors import LlmNodeError, UserError
-from protocol.run.records import PeerRecord, without_stage_peers
+from protocol.run.records import PeerRecord, TrainerRecord, without_stage_peers
 from protocol.run.run_facts import RunFacts
 from protocol.run.signed_manifest import SignedManifest
 
@@ -94,7 +94,7 @@ class StatusNode(SwarmNode):
     async def copy_curve(self) -> bool:
         """Take the earlier part of the curve from a few trusted peers; returns whether any of them has a curve."""
         trusted = {
-            peer: record.tokens
+            peer: record.tokens if isinstance(record, TrainerRecord) else 0
             for peer, record in without_stage_peers(self.directory.peers).items()
             if record.is_trusted
         }

@@ -25,7 +25,7 @@ from protocol.discovery.directory import is_newer_record
 from protocol.errors import UserError, one_line
 from protocol.helpers.state_files import report_damage, set_aside
 from protocol.identity import PeerId
-from protocol.run.records import ExchangeNote, Loss, PeerRecord, Round
+from protocol.run.records import ExchangeNote, Loss, PeerRecord, Round, TrainerRecord, record_from_json
 
 STATUS_FILE = "status.db"
 NUM_PEERS = 10_000
@@ -52,6 +52,11 @@ class SeenRecord:
     """Unix time of its arrival by our clock."""
     losses: Mapping[int, float] = field(default_factory=dict)
     """The held-out losses of this record and of earlier ones, by round."""
+
+    @property
+    def exchanges(self) -> list[ExchangeNote]:
+        """Those in the record."""
+        return self.record.recent if isinstance(self.record, TrainerRecord) else []
 
 
 class StatusStore:
@@ -131,13 +136,14 @@ class StatusStore:
         peer = PeerId(record.peer)
         known = self.latest.get(peer)
         losses = dict(known.losses) if known else {}
-        if with_loss and record.heldout_loss is not None and record.heldout_round is not None:
-            losses[record.heldout_round] = record.heldout_loss
-        if len(losses) > NUM_LOSSES:
-            del losses[next(iter(losses))]
+        if isinstance(record, TrainerRecord):
+            if with_loss and record.heldout_loss is not None and record.heldout_round is not None:
+                losses[record.heldout_round] = record.heldout_loss
+            if len(losses) > NUM_LOSSES:
+                del losses[next(iter(losses))]
+            reported = known.exchanges if known else []
+            self.exchanges.extend((peer, note) for note in record.recent if note not in reported)
         self.latest[peer] = SeenRecord(record=record, seen_at_s=now_s, losses=losses)
-        reported = known.record.recent if known else []
-        self.exchanges.extend((peer, note) for note in record.recent if note not in reported)
 
     def _drop_oldest_peers(self) -> list[PeerId]:
         """Returns the peers that were dropped."""
@@ -151,10 +157,10 @@ class StatusStore:
         self._db.executescript(_SCHEMA)
         for seen_at_s, text, losses in self._db.execute("SELECT seen_at_s, record, losses FROM peers"):
             with contextlib.suppress(ValueError):  # the row is damaged
-                record = PeerRecord.model_validate_json(text)
+                record = record_from_json(text)
                 seen = SeenRecord(record=record, seen_at_s=seen_at_s, losses=_LOSSES.validate_json(losses))
                 self.latest[PeerId(record.peer)] = seen
-        notes = ((peer, note) for peer, seen in self.latest.items() for note in seen.record.recent)
+        notes = ((peer, note) for peer, seen in self.latest.items() for note in seen.exchanges)
         self.exchanges.extend(sorted(notes, key=lambda item: item[1].round))
 
     def _write(self, peers: Sequence[PeerId]) -> None:

@@ -44,7 +44,7 @@ from node.swarm.time_left import overhead_left_s
 from protocol.deadlines import FORGET_AFTER_S, GONE_AFTER_S
 from protocol.identity import PeerId
 from protocol.run.loss_scale import guessing_loss
-from protocol.run.records import ExchangeNote, PeerRecord, Standing, reads_data
+from protocol.run.records import ExchangeNote, PeerRecord, Standing, TrainerRecord, reads_data
 from protocol.run.run_facts import RunFacts
 from protocol.run.run_time import run_time
 from protocol.run.sizes import exchange_plan
@@ -61,7 +61,7 @@ _MEASURING_FACTOR = 2
 _NAMED_INVITATIONS = 5
 _MAX_LEFT_S = 1e15
 _LIVE_STATES = ("joining", "waiting", "training", "spare")
-_PUBLISHED = [name for name in PeerStatus.model_fields if name in PeerRecord.model_fields]
+_PUBLISHED = [name for name in PeerStatus.model_fields if name in TrainerRecord.model_fields]
 
 _SENTENCES: dict[Reason, str] = {
     "owner": "Its owner has paused it.",
@@ -95,12 +95,12 @@ def swarm_status(
 class _Listed(NamedTuple):
     """A machine with a recent record. A `PeerStatus` is slow to build, so only the first MAX_PEERS get one."""
 
-    record: PeerRecord
+    record: TrainerRecord
     state: PeerState
     age_s: float
     skew_s: float
     """How far its clock is ahead of ours."""
-    stage_peers: Mapping[int, PeerRecord]
+    stage_peers: Mapping[int, TrainerRecord]
     """Empty if it is gone."""
 
 
@@ -130,6 +130,7 @@ class _DocumentBuilder:
             if revoked.isdisjoint((peer, seen.record.machine, seen.record.invitation))
         ]
         self._records = [seen.record for seen in self._seen]
+        self._trainers = [record for record in self._records if isinstance(record, TrainerRecord)]
         self._machines = fold_machines(self._seen)
         self._listed = _listed(self._machines.values(), now_s)
         self._present = [peer for peer in self._listed if peer.state in _LIVE_STATES and peer.record.role == "trainer"]
@@ -193,8 +194,8 @@ class _DocumentBuilder:
             evaluation_set=manifest.evaluation_set,
         )
 
-    def _swarm(self, diverged: list[PeerRecord]) -> SwarmStatus:
-        records = self._records
+    def _swarm(self, diverged: list[TrainerRecord]) -> SwarmStatus:
+        records = self._trainers
         readers = [record for record in self._live if reads_data(record.stage)]
         round_left_s = self._round_left_s()
         losses = self._losses_of_diverged(diverged) if diverged else self._losses()
@@ -251,7 +252,7 @@ class _DocumentBuilder:
         ]
         return median_low(each_s) if each_s and not self._facts.has_ended else 0.0
 
-    def _counted_tokens_per_s(self, record: PeerRecord) -> float:
+    def _counted_tokens_per_s(self, record: TrainerRecord) -> float:
         """The part of the peer's speed that counts towards the run's length."""
         if record.is_trusted:
             return record.tokens_per_s
@@ -302,7 +303,7 @@ class _DocumentBuilder:
         trusted = [seen.losses[newest] for seen in measured[newest] if seen.record.is_trusted]
         return _Losses(train_loss, mean, newest, min(trusted, default=None))
 
-    def _losses_of_diverged(self, diverged: list[PeerRecord]) -> _Losses:
+    def _losses_of_diverged(self, diverged: list[TrainerRecord]) -> _Losses:
         """The losses of a diverged run, which `_losses` would leave out as false."""
         train = [record.train_loss for record in diverged if record.train_loss is not None]
         train_loss = median(train) if train and self._training else None
@@ -328,14 +329,14 @@ class _DocumentBuilder:
     def _standing(self, record: PeerRecord) -> Standing:
         return self._reputations.shown_standing(record.peer, is_trusted=record.is_trusted)
 
-    def _was_verified(self, record: PeerRecord) -> bool:
+    def _was_verified(self, record: TrainerRecord) -> bool:
         """Whether this is a public peer that has passed its last audit, however long ago."""
         return not record.is_trusted and self._reputations.was_verified(record.peer)
 
     def _refused_peers(self) -> set[str]:
         """The peers that a partner has refused in the newest round for which their partners report an exchange."""
         window = RECENT_FACTOR * self._usual_lag_rounds
-        notes = [note for record in self._records for note in record.recent if abs(note.round - self._round) <= window]
+        notes = [note for record in self._trainers for note in record.recent if abs(note.round - self._round) <= window]
         notes.sort(key=lambda note: (note.round, note.outcome == "refused"))
         newest = {note.partner: note.outcome for note in notes}
         return {self._machine_of(peer) for peer, outcome in newest.items() if peer and outcome == "refused"}
@@ -344,7 +345,7 @@ class _DocumentBuilder:
         seen = self._store.latest.get(PeerId(peer))
         return peer if seen is None else seen.record.machine
 
-    def _exchange_problem(self, record: PeerRecord, refused: set[str]) -> Reason | None:
+    def _exchange_problem(self, record: TrainerRecord, refused: set[str]) -> Reason | None:
         if record.peer in refused:
             return "refused"
         if self._round - record.round > self._usual_lag_rounds:
@@ -377,15 +378,15 @@ class _DocumentBuilder:
         Peers with the same name count together only if they also have the same invitation. So a stranger who copies a name
         gets another row. All peers of a public link share one invitation, so verified peers and others also get separate rows.
         """
-        groups: defaultdict[tuple[str, str, bool], list[PeerRecord]] = defaultdict(list)
+        groups: defaultdict[tuple[str, str, bool], list[TrainerRecord]] = defaultdict(list)
         for record in (each.record for each in self._machines.values()):
-            if record.role == "trainer" and record.tokens:
+            if record.tokens:
                 name = display_name(record.name, record.peer)
                 groups[name, record.invitation, self._was_verified(record)].append(record)
         first = heapq.nsmallest(MAX_CONTRIBUTORS, groups, key=lambda key: (-sum(r.tokens for r in groups[key]), key))
         return [self._contributor(groups[key]) for key in first]
 
-    def _contributor(self, records: list[PeerRecord]) -> Contributor:
+    def _contributor(self, records: list[TrainerRecord]) -> Contributor:
         first = records[0]
         return Contributor(
             name=display_name(first.name, first.peer),
@@ -415,7 +416,7 @@ class _DocumentBuilder:
         if not self._training or any(self._standing(record) in ("trusted", "verified") for record in self._training):
             return None
         present = {record.peer for record in self._training}
-        stopped = (record for record in self._records if record.role == "trainer" and record.peer not in present)
+        stopped = (record for record in self._trainers if record.peer not in present)
         last_round = max((each.round for each in stopped if each.is_trusted or self._was_verified(each)), default=0)
         return self._times.between_s(min(last_round, self._round), self._round)
 
@@ -473,7 +474,7 @@ def _listed(seen: Collection[SeenMachine], now_s: float) -> list[_Listed]:
     return shown
 
 
-def _most_trusted(records: list[PeerRecord]) -> list[PeerRecord]:
+def _most_trusted(records: list[TrainerRecord]) -> list[TrainerRecord]:
     """The trusted peers, or all peers if none is trusted. A stranger can create any number of public peers."""
     return [record for record in records if record.is_trusted] or records
 
@@ -496,7 +497,7 @@ def _peer_status(peer: _Listed, standing: Standing, reason: Reason | None) -> Pe
     return PeerStatus(**fields, age_s=peer.age_s, reason=reason, why=why, standing=standing)
 
 
-def _median_speeds(training: Iterable[PeerRecord]) -> dict[int | None, float]:
+def _median_speeds(training: Iterable[TrainerRecord]) -> dict[int | None, float]:
     """Tokens per second by stage."""
     speeds: defaultdict[int | None, list[float]] = defaultdict(list)
     for record in training:
@@ -505,7 +506,7 @@ def _median_speeds(training: Iterable[PeerRecord]) -> dict[int | None, float]:
     return {stage: median(each) for stage, each in speeds.items()}
 
 
-def _slowness(record: PeerRecord, typical_tokens_per_s: float) -> Reason | None:
+def _slowness(record: TrainerRecord, typical_tokens_per_s: float) -> Reason | None:
     if record.duty < 100:
         return "duty"
     if 0.0 < record.tokens_per_s < SLOW_FRACTION * typical_tokens_per_s:

@@ -3,7 +3,7 @@
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Literal
+from typing import Any, Literal
 
 from node.swarm.progress import Progress
 from protocol.helpers.safe_text import printable
@@ -16,13 +16,17 @@ from protocol.run.records import (
     MAX_SECONDS,
     PATH_ID_CHARS,
     AuditVerdict,
+    BootstrapRecord,
     Commitment,
+    FullModelRecord,
     LedgerState,
     LocalLosses,
     MachineNote,
+    MachineRecord,
     PauseReason,
     PeerRecord,
     SnapshotRef,
+    StageRecord,
 )
 from protocol.run.run_facts import RunFacts
 from protocol.version import VERSION
@@ -44,7 +48,7 @@ LISTS_BYTES = 2200
 class Announcement:
     """A node's role, state and offers. Other peers see a change after the next heartbeat.
 
-    `PeerRecord` explains the fields. On a training peer, `Lifecycle` sets the state,
+    protocol/run/records.py explains the fields. On a training peer, `Lifecycle` sets the state,
     `StageMachine` the offer, `Snapshots` the snapshots, and `Prover` the commitment.
     """
 
@@ -77,79 +81,90 @@ class Announcement:
     _sequence: int = 0
 
     def ledger(self) -> LedgerState | None:
-        """The training in this node's weights. A public peer publishes none, and a machine has no weights."""
-        has_ledger = self.role != "machine" and member_of(self.peer, self.certificate).is_trusted
-        return self.facts.trained.state if has_ledger else None
+        """The training in this node's weights. A public peer publishes none."""
+        return self.facts.trained.state if member_of(self.peer, self.certificate).is_trusted else None
 
     def record(self, addresses: Sequence[str]) -> PeerRecord:
-        """Create this node's current record.
-
-        The sequence number always increases: it follows the clock, so that it increases over restarts, and grows by one
-        if the clock has been set back.
-        """
-        self._sequence = max(self._sequence + 1, int(1000 * self.unix_time()))
+        """Create this node's current record."""
         progress = self.progress
         room_bytes = max(0, LISTS_BYTES - sum(map(len, addresses[:8])))
-        links = list(progress.links)[: min(MAX_LINKS, room_bytes // LINK_BYTES)]
-        room_bytes -= len(links) * LINK_BYTES
-        is_trusted = member_of(self.peer, self.certificate).is_trusted
-        return PeerRecord(
-            run=self.run,
-            peer=self.peer,
-            sequence=self._sequence,
-            role=self.role,
-            state="serving" if (self.role, self.state) == ("machine", "training") else self.state,
-            pause_reason=self.pause_reason,
-            duty=self.duty,
-            is_throttled=self.is_throttled,
-            is_relay=self.is_relay,
-            num_relayed=progress.traffic.num_relayed_peers,
-            certificate=self.certificate,
-            control_number=self.facts.control.number,
-            num_rollbacks=self.num_rollbacks,
-            name=printable(self.name)[:32],
-            version=VERSION,
-            addresses=list(addresses)[:8],
-            sent_at_s=self.unix_time(),
-            stage=self.stage,
-            offer=self.offer,
+        fields = self._common_fields(addresses)
+        if self.role == "machine":
+            fields["state"] = "serving" if self.state == "training" else self.state
+            links = list(progress.links)[: min(MAX_LINKS, room_bytes // LINK_BYTES)]
+            return MachineRecord(**fields, offer=self.offer, links=links)
+        fields |= {
+            "round": progress.round,
+            "ledger": self.ledger(),
+            "wants_state": self.wants_state,
+            "evaluation_s": min(progress.evaluation_s, MAX_SECONDS),
+            "verdicts": self.verdicts(),
+        }
+        if self.role == "bootstrap":
+            return BootstrapRecord(**fields, rejected=list(self.rejected[-MAX_REJECTED:]))
+        fields |= self._trainer_fields(room_bytes)
+        if self.stage is None:
+            return FullModelRecord(
+                **fields, commitment=self.commitment, local_losses=self.local_losses, batches_hash=self.batches_hash
+            )
+        return StageRecord(
+            **fields,
             iteration=progress.iteration,
             forward_s=progress.forward_s,
             backward_s=progress.backward_s,
             loss_s=progress.loss_s,
-            links=links,
             paths=_path_notes(progress.paths),
-            round=progress.round,
-            step=progress.step,
-            run_started_at_s=self.run_started_at_s(),
-            tokens=progress.tokens,
-            tokens_per_s=round(progress.current_tokens_per_s, 1),
-            payload_s=min(progress.payload_s, MAX_SECONDS),
-            useful_round_s=min(progress.useful_round_s, MAX_SECONDS),
-            evaluation_s=min(progress.evaluation_s, MAX_SECONDS),
-            ledger=self.ledger(),
-            is_cut_off=self.facts.cut_off.is_active,
-            train_loss=_reportable(progress.train_loss),
-            gradient_norm=progress.gradient_norm,
-            heldout_loss=_reportable(progress.reported_loss),
-            heldout_round=progress.heldout_round,
-            has_diverged=progress.has_diverged,
-            sent_bytes=progress.traffic.sent_bytes,
-            received_bytes=progress.traffic.received_bytes,
-            exchanges_ok=progress.exchanges_ok,
-            exchanges_failed=progress.exchanges_failed,
-            recent=list(progress.recent),
-            invitations=progress.partners.notes[: room_bytes // INVITATION_NOTE_BYTES] if is_trusted else [],
-            commitment=self.commitment,
-            verdicts=self.verdicts(),
-            snapshots=list(self.snapshots[-2:]),
-            local_losses=self.local_losses,
-            wants_state=self.wants_state,
-            batches_hash=self.batches_hash,
-            is_done=self.is_done,
-            result=self.result,
-            rejected=list(self.rejected[-MAX_REJECTED:]),
         )
+
+    def _common_fields(self, addresses: Sequence[str]) -> dict[str, Any]:
+        """The sequence number follows the clock, so that it increases over restarts. It also grows if the clock is set back."""
+        self._sequence = max(self._sequence + 1, int(1000 * self.unix_time()))
+        return {
+            "run": self.run,
+            "peer": self.peer,
+            "sequence": self._sequence,
+            "sent_at_s": self.unix_time(),
+            "certificate": self.certificate,
+            "state": self.state,
+            "control_number": self.facts.control.number,
+            "num_rollbacks": self.num_rollbacks,
+            "name": printable(self.name)[:32],
+            "version": VERSION,
+            "addresses": list(addresses)[:8],
+            "pause_reason": self.pause_reason,
+            "duty": self.duty,
+            "is_throttled": self.is_throttled,
+            "is_relay": self.is_relay,
+            "num_relayed": self.progress.traffic.num_relayed_peers,
+            "sent_bytes": self.progress.traffic.sent_bytes,
+            "received_bytes": self.progress.traffic.received_bytes,
+        }
+
+    def _trainer_fields(self, room_bytes: int) -> dict[str, Any]:
+        progress = self.progress
+        is_trusted = member_of(self.peer, self.certificate).is_trusted
+        return {
+            "stage": self.stage,
+            "step": progress.step,
+            "run_started_at_s": self.run_started_at_s(),
+            "tokens": progress.tokens,
+            "tokens_per_s": round(progress.current_tokens_per_s, 1),
+            "train_loss": _reportable(progress.train_loss),
+            "gradient_norm": progress.gradient_norm,
+            "heldout_loss": _reportable(progress.reported_loss),
+            "heldout_round": progress.heldout_round,
+            "has_diverged": progress.has_diverged,
+            "payload_s": min(progress.payload_s, MAX_SECONDS),
+            "useful_round_s": min(progress.useful_round_s, MAX_SECONDS),
+            "is_cut_off": self.facts.cut_off.is_active,
+            "exchanges_ok": progress.exchanges_ok,
+            "exchanges_failed": progress.exchanges_failed,
+            "recent": list(progress.recent),
+            "invitations": progress.partners.notes[: room_bytes // INVITATION_NOTE_BYTES] if is_trusted else [],
+            "snapshots": list(self.snapshots[-2:]),
+            "is_done": self.is_done,
+            "result": self.result,
+        }
 
 
 def _path_notes(paths: Sequence[Sequence[str]]) -> list[list[str]]:

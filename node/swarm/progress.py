@@ -99,7 +99,7 @@ class PartnerCounts:
 
 @dataclass(kw_only=True)
 class Progress:
-    """Counters and latest measurements. They are changed only on the event loop. See `PeerRecord` for the units."""
+    """Counters and latest measurements. They are changed only on the event loop. protocol/run/records.py has the units."""
 
     traffic: Traffic
     iteration: int = 0

@@ -18,7 +18,7 @@ import statistics
 from collections.abc import Callable, Mapping
 
 from protocol.identity import PeerId
-from protocol.run.records import PeerRecord
+from protocol.run.records import TrainerRecord
 from protocol.run.run_facts import RunFacts
 from protocol.run.run_time import Claims, by_invitation, confirms, median_per_invitation, recent_starts
 from protocol.wire.slots import Member
@@ -27,7 +27,7 @@ MAX_CORRECTION_FACTOR = 8
 """A time that neither a trusted peer nor the control record vouches for is used only if it is this close to our own.
 In multiples of `sync.planned_round_s`."""
 
-Records = Mapping[PeerId, PeerRecord]
+Records = Mapping[PeerId, TrainerRecord]
 
 
 class RoundClock:

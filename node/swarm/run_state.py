@@ -14,7 +14,15 @@ from protocol.run.control import Approved
 from protocol.run.ledger import num_used
 from protocol.run.membership import Membership
 from protocol.run.model_version import ModelVersion, has_final_model, wins
-from protocol.run.records import LedgerState, PeerRecord, SnapshotRef, reads_data
+from protocol.run.records import (
+    BootstrapRecord,
+    LedgerState,
+    PeerRecord,
+    SnapshotRef,
+    TrainerRecord,
+    of_role,
+    reads_data,
+)
 from protocol.run.run_time import run_time
 from protocol.run.sizes import exchange_plan
 from protocol.wire.slots import Member
@@ -66,9 +74,9 @@ class RunState:
         """The part of this checkpoint that this peer trains."""
         return checkpoint.parts[self.stage or 0]
 
-    def with_own_part(self, records: Mapping[PeerId, PeerRecord]) -> dict[PeerId, PeerRecord]:
+    def with_own_part(self, records: Mapping[PeerId, PeerRecord]) -> dict[PeerId, TrainerRecord]:
         """Those of these peers that have the same part of the model as this one."""
-        return {peer: record for peer, record in records.items() if record.stage == self.stage}
+        return {peer: record for peer, record in of_role(TrainerRecord, records).items() if record.stage == self.stage}
 
     @property
     def tokens_per_s(self) -> float:
@@ -80,7 +88,7 @@ class RunState:
         """The length of this peer's current round."""
         return self.facts.times.length_s(self._progress.round)
 
-    def round_of(self, trainers: Iterable[PeerRecord]) -> int | None:
+    def round_of(self, trainers: Iterable[TrainerRecord]) -> int | None:
         """The present round of these trainers; None if there are none, or if no trusted source confirms their round."""
         time = run_time(self.facts.control, trainers, manifest=self.manifest, now_s=self.unix_time())
         return min(time.round, self.facts.total_rounds or time.round) if time.has_trainers else None
@@ -217,22 +225,19 @@ class RunState:
     def _counted_tokens_per_s(self) -> float:
         """The speed at which the ledger fills."""
         directory, reputations = self.directory, self.reputations
-        trainers = directory.trainers
         speeds = [
             r.tokens_per_s if r.is_trusted else min(r.tokens_per_s, reputations.max_tokens_per_s(peer))
-            for peer, r in directory.neighbours.items()
-            if peer in trainers and reads_data(r.stage)
+            for peer, r in of_role(TrainerRecord, directory.neighbours).items()
+            if r.state == "training" and reads_data(r.stage)
         ]
         if (self.member.is_trusted or reputations.is_verified(self.peer)) and reads_data(self.stage):
             speeds.append(self.tokens_per_s)
         return sum(speeds) * (1 << directory.level)  # the neighbours are one bucket of the directory
 
     @property
-    def bootstrap_record(self) -> dict[PeerId, PeerRecord]:
-        """The record of the bootstrap node by its peer id; empty if that node is offline."""
-        bootstrap_node = self.facts.bootstrap_node
-        record = self.directory.peers.get(bootstrap_node)
-        return {bootstrap_node: record} if record is not None and record.role == "bootstrap" else {}
+    def bootstrap_record(self) -> BootstrapRecord | None:
+        """None while the bootstrap node is offline."""
+        return of_role(BootstrapRecord, self.directory.peers).get(self.facts.bootstrap_node)
 
     @property
     def done_fraction(self) -> float | None:

@@ -47,7 +47,7 @@ from protocol.run.gate import Gate
 from protocol.run.invitations import Certificate, member_of
 from protocol.run.manifest_transfer import publish_manifest
 from protocol.run.membership import Membership
-from protocol.run.records import PeerRecord, without_stage_peers
+from protocol.run.records import PeerRecord, WeightsRecord, of_role, without_stage_peers
 from protocol.run.run_facts import RunFacts
 from protocol.run.run_time import RunTime, run_time
 from protocol.run.signed_manifest import SignedManifest
@@ -294,7 +294,7 @@ class SwarmNode:
         await self.directory.refresh()
         own = self.directory.all_records.get(self.transport.peer_id)
         self.facts.read_ledgers(self.directory.peers.values(), own=own)
-        self.reputations.read(self.directory.all_records.values())
+        self.reputations.read(of_role(WeightsRecord, self.directory.all_records).values())
 
     async def _save_reputations(self) -> None:
         if self._folder is not None and self.reputations.num_changes != self._num_saved_verdicts:

@@ -34,7 +34,15 @@ from protocol.deadlines import FORGET_AFTER_S, GONE_AFTER_S, MAX_SILENCE_S, RECO
 from protocol.errors import ProtocolError, TransportError
 from protocol.identity import Identity, PeerId, RunId
 from protocol.run.membership import Membership
-from protocol.run.records import PeerRecord, pack_record, unpack_record
+from protocol.run.records import (
+    MachineRecord,
+    PeerRecord,
+    StageRecord,
+    TrainerRecord,
+    of_role,
+    pack_record,
+    unpack_record,
+)
 from protocol.wire.transport import Dht, DhtEntry
 
 logger = logging.getLogger(__name__)
@@ -70,7 +78,7 @@ _KEY = re.compile(r"([0-9a-f]{64})/([a-z0-9]{1,8})/(0|[1-9][0-9]?)/(0|[1-9][0-9]
 
 def speed_groups_of(record: PeerRecord) -> list[str]:
     """The names of the two speed groups in which a record may be published; none if it has no speed."""
-    if record.tokens_per_s <= 0.0:
+    if not isinstance(record, TrainerRecord) or record.tokens_per_s <= 0.0:
         return []
     number = math.floor(math.log2(max(record.tokens_per_s, 1.0)))
     return [f"speed{number}", f"speed{number + 1}"]
@@ -131,12 +139,12 @@ class DirectoryView(ABC):
         """The newest record of every other peer that is alive and not leaving."""
 
     @property
-    def trainers(self) -> dict[PeerId, PeerRecord]:
+    def trainers(self) -> dict[PeerId, TrainerRecord]:
         """Those of `peers` that are training now."""
-        return {peer: r for peer, r in self.peers.items() if r.role == "trainer" and r.state == "training"}
+        return {peer: r for peer, r in of_role(TrainerRecord, self.peers).items() if r.state == "training"}
 
     @property
-    def trusted_trainers(self) -> dict[PeerId, PeerRecord]:
+    def trusted_trainers(self) -> dict[PeerId, TrainerRecord]:
         """Those of `trainers` that may vouch for snapshots, the time and the final model."""
         return {peer: record for peer, record in self.trainers.items() if record.is_trusted}
 
@@ -215,6 +223,16 @@ class Directory(DirectoryView):
         now_s = asyncio.get_running_loop().time()
         near = {peer for peer, seen in self._sightings.items() if now_s - seen.near_at_s <= GONE_AFTER_S}
         return {peer: record for peer, record in self.peers.items() if peer in near}
+
+    @property
+    def machines(self) -> dict[PeerId, MachineRecord]:
+        """Those of `peers` that are machines of a pipeline."""
+        return of_role(MachineRecord, self.peers)
+
+    @property
+    def stage_peers(self) -> dict[PeerId, StageRecord]:
+        """Those of `peers` that have a stage, in any state."""
+        return of_role(StageRecord, self.peers)
 
     @property
     def neighbourhood(self) -> Mapping[PeerId, PeerRecord]:

@@ -12,7 +12,7 @@ import math
 from protocol.deadlines import MAX_SILENCE_S
 from protocol.discovery.directory import Directory, bucket_to_visit, speed_groups_of
 from protocol.identity import Identity, PeerId, RunId
-from protocol.run.records import PeerRecord
+from protocol.run.records import TrainerRecord, of_role
 from protocol.wire.transport import Dht
 
 ENOUGH_NEIGHBOURS = 4
@@ -34,7 +34,7 @@ class SpeedGroups:
         self._next_update_s = -math.inf
 
     @property
-    def trainers(self) -> dict[PeerId, PeerRecord]:
+    def trainers(self) -> dict[PeerId, TrainerRecord]:
         """The training peers that were found in our groups; empty if this peer uses none."""
         found = {peer: record for group in self._groups.values() for peer, record in group.trainers.items()}
         leaving = {peer for peer, record in self._directory.all_records.items() if record.state == "leaving"}
@@ -47,7 +47,7 @@ class SpeedGroups:
         """
         now_s = asyncio.get_running_loop().time()
         own = self._directory.all_records.get(self._identity.peer_id)
-        if own is None or now_s < self._next_update_s:
+        if not isinstance(own, TrainerRecord) or now_s < self._next_update_s:
             return False
         # Not at every heartbeat, to limit the load on the DHT.
         self._next_update_s = now_s + MAX_SILENCE_S
@@ -65,8 +65,9 @@ class SpeedGroups:
             await group.refresh(extra=bucket_to_visit(run, own.round, self._identity.peer_id))
         return True
 
-    def _needs_groups(self, own: PeerRecord) -> bool:
+    def _needs_groups(self, own: TrainerRecord) -> bool:
         if self._directory.level == 0 or own.state != "training":  # at level 0, a peer sees the whole swarm
             return False
-        speeds = [record.tokens_per_s for record in self._directory.neighbours.values() if record.stage == own.stage]
+        neighbours = of_role(TrainerRecord, self._directory.neighbours)
+        speeds = [record.tokens_per_s for record in neighbours.values() if record.stage == own.stage]
         return sum(own.tokens_per_s / 2 < speed < 2 * own.tokens_per_s for speed in speeds) < ENOUGH_NEIGHBOURS

@@ -8,10 +8,10 @@ The organiser's public text only detects damage (`damage_margin`).
 from collections.abc import Iterable
 
 from protocol.run.model_version import damage_margin
-from protocol.run.records import LocalLosses, PeerRecord
+from protocol.run.records import FullModelRecord, LocalLosses
 
 
-def pooled_losses(records: Iterable[PeerRecord]) -> LocalLosses:
+def pooled_losses(records: Iterable[FullModelRecord]) -> LocalLosses:
     """The losses on the data of all trusted peers together, for the snapshots that all of them have measured."""
     reports = [record.local_losses for record in records if record.is_trusted and record.local_losses]
     if not reports:
@@ -22,7 +22,7 @@ def pooled_losses(records: Iterable[PeerRecord]) -> LocalLosses:
     return LocalLosses.model_construct(num_tokens=total, losses=losses)  # the sum may exceed a message's limits
 
 
-def works_on_local_data(root: str, records: Iterable[PeerRecord], *, guessing_loss: float) -> bool:
+def works_on_local_data(root: str, records: Iterable[FullModelRecord], *, guessing_loss: float) -> bool:
     """Whether trusted peers have found these weights intact. Their loss on public text then does not matter: a small
     model that has learnt narrow data can be worse than random guessing on other text."""
     measured = [

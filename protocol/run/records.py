@@ -1,12 +1,17 @@
 """Peer records: what each peer says about itself, signed with its key.
 
 Peers publish their records in the directory (protocol/discovery/directory.py). The signature proves who made a record, but its
-numbers may still be false.
+numbers may still be false. A record is a tagged union: its `role` selects one of the four classes on the right.
+
+    PeerRecord ─┬────────────────────────────────────── MachineRecord
+                └─ WeightsRecord ─┬──────────────────── BootstrapRecord
+                                  └─ TrainerRecord ─┬── FullModelRecord
+                                                    └── StageRecord
 """
 
 import functools
 from collections.abc import Iterable, Mapping
-from typing import Annotated, Literal, Self
+from typing import Annotated, Literal, Self, TypeVar
 
 from pydantic import Field, model_validator
 
@@ -263,31 +268,28 @@ class MachineNote(Message):
         return [stage for stage, num_steps in enumerate(self.copy_steps) if num_steps]
 
 
-class PeerRecord(Message):
-    """What one peer says about itself at one moment. Signed, it has at most 7.5 of the 8 KiB that the DHT accepts."""
+class RoleTag(Message):
+    """The field of a record that is read first."""
+
+    role: Literal["trainer", "stage", "machine", "bootstrap"]
+
+
+class PeerRecord(RoleTag):
+    """What every node says about itself. A signed record has at most 7.5 of the 8 KiB that the DHT accepts."""
 
     run: Hash
     peer: PeerIdText
     sequence: Count
     """Grows with every record of this identity, also after restarts. The record with the higher number is the newer
     one, whatever their times say."""
-    role: Literal["trainer", "bootstrap", "machine"]
-    """In a run with stages, each `join` is a machine. It runs one trainer, a *stage peer*, for each stage that it holds."""
+    sent_at_s: UnixTime
+    """When this record was made, by the peer's clock. It also limits the expiry of the DHT entry
+    (`validate_entry` in protocol/discovery/directory.py)."""
+    certificate: Certificate | None = None
+    """None for the organiser. The directory accepts only records with a valid one (protocol/run/membership.py)."""
     state: Literal["joining", "waiting", "training", "paused", "leaving", "serving"]
     """joining: fetches the model; waiting: holds a stage, but the pipeline is not complete; training; paused: online, but not
     training; leaving: about to stop; serving: a bootstrap node, or a machine that is ready for stages."""
-    pause_reason: PauseReason | None = None
-    """Why the peer is paused. A peer whose quota is used leaves, with this reason in its last record."""
-    duty: Annotated[int, Field(ge=0, le=100)] = 100
-    """The percentage of the time in which the owner lets the peer compute."""
-    is_throttled: bool = False
-    """Whether the owner limits the peer's upload or download rate."""
-    is_relay: bool = False
-    """Whether the owner's limits allow the peer to relay. It may still be behind a router. A bootstrap node always relays."""
-    num_relayed: Count = 0
-    """The number of nodes to which this one is connected only through a relay."""
-    certificate: Certificate | None = None
-    """None for the organiser. The directory accepts only records with a valid one (protocol/run/membership.py)."""
     control_number: Count = 0
     """`Control.number` of the newest control record that this node has."""
     num_rollbacks: Round = 0
@@ -298,77 +300,18 @@ class PeerRecord(Message):
     """Of llm-node. Show it only through `checked_version`."""
     addresses: list[Annotated[str, Field(max_length=256)]] = Field(default=[], max_length=8)
     """Where the peer says it can be dialled. Unchecked; see `Transport.learn`."""
-    sent_at_s: UnixTime
-    """When this record was made, by the peer's clock. It also limits the expiry of the DHT entry
-    (`validate_entry` in protocol/discovery/directory.py)."""
-
-    stage: Stage | None = None
-    """The pipeline stage that this peer holds; None for a whole replica."""
-    offer: MachineNote | None = None
-    """Only a machine has one."""
-    iteration: Round = 0
-    """Current iteration of the pipeline."""
-    forward_s: Seconds = 0.0
-    """Time of this stage's forward pass for one micro-batch; 0 if not measured yet."""
-    backward_s: Seconds = 0.0
-    """The same for the backward pass."""
-    loss_s: Seconds = 0.0
-    """The same for the output head and the loss, at stage 0."""
-    links: list[LinkNote] = Field(default=[], max_length=MAX_LINKS)
-    paths: list[PathNote] = Field(default=[], max_length=MAX_PATHS)
-    """At stage 0, the peers that the last finished micro-batches have visited. Only the status page uses them."""
-    round: Round = 0
-    step: Count = 0
-    """Steps trained in this round."""
-    run_started_at_s: UnixTime | None = None
-    """When round 0 began, as far as this peer knows; None before it trains."""
-    tokens: Count = 0
-    """Tokens that this peer has trained in this run."""
-    tokens_per_s: Speed = 0.0
-    payload_s: Seconds = 0.0
-    """How long this peer's uplink needs for one payload, under its owner's limits; 0 if not measured yet."""
-    useful_round_s: Seconds = 0.0
-    """Shorter rounds would not pay for this peer, even on a fast uplink (averaging/pace.py)."""
-    evaluation_s: Seconds = 0.0
-    """The longest time that this node has needed to measure a model's loss, including a measurement in progress."""
-    ledger: LedgerState | None = None
-    """That of this peer's weights. Only trusted nodes publish one."""
-    is_cut_off: bool = False
-    """Whether this peer has not averaged for long, although others train. They then ignore its ledger, and it ignores theirs."""
-    train_loss: Loss | None = None
-    gradient_norm: Annotated[float, Field(ge=0.0, le=MAX_GRADIENT_NORM)] | None = None
-    """The L2 norm of a recent step's gradient before clipping; in a pipeline, that of this peer's stage."""
-    heldout_loss: Loss | None = None
-    """Loss on the held-out data after `heldout_round` rounds, in nats per token."""
-    heldout_round: Round | None = None
-    has_diverged: bool = False
-    """Whether this peer's own measurements say so (node/rounds/divergence.py)."""
-    local_losses: LocalLosses | None = None
-    """Only in a run on local data. They take the room of `paths`, because such a run has no stages."""
+    pause_reason: PauseReason | None = None
+    """Why the peer is paused. A peer whose quota is used leaves, with this reason in its last record."""
+    duty: Annotated[int, Field(ge=0, le=100)] = 100
+    """The percentage of the time in which the owner lets the peer compute."""
+    is_throttled: bool = False
+    """Whether the owner limits the peer's upload or download rate."""
+    is_relay: bool = False
+    """Whether the owner's limits allow the peer to relay. It may still be behind a router. A bootstrap node always relays."""
+    num_relayed: Count = 0
+    """The number of nodes to which this one is connected only through a relay."""
     sent_bytes: Count = 0
     received_bytes: Count = 0
-    exchanges_ok: Count = 0
-    exchanges_failed: Count = 0
-    recent: list[ExchangeNote] = Field(default=[], max_length=4)
-    """The last exchanges, newest last."""
-    invitations: list[InvitationNote] = Field(default=[], max_length=MAX_INVITATION_NOTES)
-    """Only trusted trainers publish these."""
-    commitment: Commitment | None = None
-    """Only public trainers publish one."""
-    verdicts: list[AuditVerdict] = Field(default=[], max_length=MAX_VERDICTS)
-    """Some of this node's own. The next record has others."""
-    snapshots: list[SnapshotRef] = Field(default=[], max_length=2)
-    """Newest last."""
-    wants_state: bool = False
-    """This peer has no model to start from, and asks other peers to publish a snapshot now."""
-    batches_hash: Annotated[int, Field(ge=0, lt=1 << 32)] = 0
-    """Of the first batches of this peer's script; 0 if unknown. Peers with the same hash train the same batches."""
-    is_done: bool = False
-    """This peer's script has stopped training before the end of the run (node/peer/stopped_script.py)."""
-    result: SnapshotRef | None = None
-    """The snapshot with which this peer will leave: after the run's end, or after all trusted scripts are done."""
-    rejected: list[Hash] = Field(default=[], max_length=MAX_REJECTED)
-    """The last results that the bootstrap node has checked and not approved."""
 
     @property
     def is_trusted(self) -> bool:
@@ -386,6 +329,123 @@ class PeerRecord(Message):
         return self.peer if self.certificate is None else self.certificate.invitation.key
 
 
+class MachineRecord(PeerRecord):
+    """In a run with stages, each `join` is a machine. It runs a stage peer for each stage that it holds."""
+
+    role: Literal["machine"] = "machine"
+    offer: MachineNote | None = None
+    """None until it has measured its device."""
+    links: list[LinkNote] = Field(default=[], max_length=MAX_LINKS)
+
+
+class WeightsRecord(PeerRecord):
+    """A node that keeps and checks weights."""
+
+    round: Round = 0
+    ledger: LedgerState | None = None
+    """That of this peer's weights. Only trusted nodes publish one."""
+    wants_state: bool = False
+    """This peer has no model to start from, and asks other peers to publish a snapshot now."""
+    evaluation_s: Seconds = 0.0
+    """The longest time that this node has needed to measure a model's loss, including a measurement in progress."""
+    verdicts: list[AuditVerdict] = Field(default=[], max_length=MAX_VERDICTS)
+    """Some of this node's own. The next record has others."""
+
+
+class BootstrapRecord(WeightsRecord):
+    """The directory accepts it only from the run's bootstrap node. Its round is that of the approved checkpoint."""
+
+    role: Literal["bootstrap"] = "bootstrap"
+    rejected: list[Hash] = Field(default=[], max_length=MAX_REJECTED)
+    """The last results that the bootstrap node has checked and not approved."""
+
+
+class TrainerRecord(WeightsRecord):
+    """A peer that trains one part of the model, and averages it with other peers."""
+
+    stage: Stage | None = None
+    """The pipeline stage that this peer holds; None for a whole replica."""
+    step: Count = 0
+    """Steps trained in this round."""
+    run_started_at_s: UnixTime | None = None
+    """When round 0 began, as far as this peer knows; None before it trains."""
+    tokens: Count = 0
+    """Tokens that this peer has trained in this run."""
+    tokens_per_s: Speed = 0.0
+    train_loss: Loss | None = None
+    gradient_norm: Annotated[float, Field(ge=0.0, le=MAX_GRADIENT_NORM)] | None = None
+    """The L2 norm of a recent step's gradient before clipping; in a pipeline, that of this peer's stage."""
+    heldout_loss: Loss | None = None
+    """Loss on the held-out data after `heldout_round` rounds, in nats per token."""
+    heldout_round: Round | None = None
+    has_diverged: bool = False
+    """Whether this peer's own measurements say so (node/rounds/divergence.py)."""
+
+    payload_s: Seconds = 0.0
+    """How long this peer's uplink needs for one payload, under its owner's limits; 0 if not measured yet."""
+    useful_round_s: Seconds = 0.0
+    """Shorter rounds would not pay for this peer, even on a fast uplink (averaging/pace.py)."""
+    is_cut_off: bool = False
+    """Whether this peer has not averaged for long, although others train. They then ignore its ledger, and it ignores theirs."""
+    exchanges_ok: Count = 0
+    exchanges_failed: Count = 0
+    recent: list[ExchangeNote] = Field(default=[], max_length=4)
+    """The last exchanges, newest last."""
+    invitations: list[InvitationNote] = Field(default=[], max_length=MAX_INVITATION_NOTES)
+    """Only trusted trainers publish these."""
+
+    snapshots: list[SnapshotRef] = Field(default=[], max_length=2)
+    """Newest last."""
+    is_done: bool = False
+    """This peer's script has stopped training before the end of the run (node/peer/stopped_script.py)."""
+    result: SnapshotRef | None = None
+    """The snapshot with which this peer will leave: after the run's end, or after all trusted scripts are done."""
+
+
+class FullModelRecord(TrainerRecord):
+    """A trainer of a whole language model, or of a script's model."""
+
+    role: Literal["trainer"] = "trainer"
+    stage: None = None
+    commitment: Commitment | None = None
+    """Only public trainers publish one."""
+    local_losses: LocalLosses | None = None
+    """Only in a run on local data."""
+    batches_hash: Annotated[int, Field(ge=0, lt=1 << 32)] = 0
+    """Of the first batches of this peer's script; 0 if unknown. Peers with the same hash train the same batches."""
+
+
+class StageRecord(TrainerRecord):
+    """A stage peer."""
+
+    role: Literal["stage"] = "stage"
+    stage: Stage
+    iteration: Round = 0
+    """Current iteration of the pipeline."""
+    forward_s: Seconds = 0.0
+    """Time of this stage's forward pass for one micro-batch; 0 if not measured yet."""
+    backward_s: Seconds = 0.0
+    """The same for the backward pass."""
+    loss_s: Seconds = 0.0
+    """The same for the output head and the loss, at stage 0."""
+    paths: list[PathNote] = Field(default=[], max_length=MAX_PATHS)
+    """At stage 0, the peers that the last finished micro-batches have visited. Only the status page uses them."""
+
+
+RECORD_TYPES: Mapping[str, type[PeerRecord]] = {
+    "trainer": FullModelRecord,
+    "stage": StageRecord,
+    "machine": MachineRecord,
+    "bootstrap": BootstrapRecord,
+}
+R = TypeVar("R", bound=PeerRecord)
+
+
+def of_role(role: type[R], records: Mapping[PeerId, PeerRecord]) -> dict[PeerId, R]:
+    """The records of this class."""
+    return {peer: record for peer, record in records.items() if isinstance(record, role)}
+
+
 def tail_of(peer: str) -> str:
     """The `IdTail` of a peer."""
     return peer[-8:]
@@ -399,6 +459,11 @@ def without_stage_peers(records: Mapping[PeerId, PeerRecord]) -> dict[PeerId, Pe
 def reads_data(stage: int | None) -> bool:
     """Whether a peer with this stage reads training data: it has the full model, or stage 0."""
     return not stage
+
+
+def record_from_json(text: str) -> PeerRecord:
+    """The reverse of `model_dump_json`. Raises ValueError."""
+    return RECORD_TYPES[RoleTag.model_validate_json(text).role].model_validate_json(text)
 
 
 def pack_record(record: PeerRecord, identity: Identity) -> bytes:
@@ -420,7 +485,7 @@ def unpack_record(data: bytes, *, run: RunId) -> PeerRecord:
     if len(data) > MAX_VALUE_BYTES:
         raise ProtocolError(f"record longer than {MAX_VALUE_BYTES} bytes")
     signature, body = data[:SIGNATURE_BYTES], data[SIGNATURE_BYTES:]
-    record = decode_message(body, PeerRecord)
+    record = decode_message(body, RECORD_TYPES[decode_message(body, RoleTag).role])
     if record.run != run:
         raise ProtocolError("record of another run")
     if not verify(PeerId(record.peer), _DOMAIN, body, signature):

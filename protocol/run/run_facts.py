@@ -11,7 +11,7 @@ from protocol.run.cut_off import CutOff
 from protocol.run.ledger import Ledger, earliest_end
 from protocol.run.manifest import Manifest
 from protocol.run.model_version import Versions, has_ended, planned_rounds, total_rounds
-from protocol.run.records import LedgerState, PeerRecord
+from protocol.run.records import LedgerState, PeerRecord, TrainerRecord, WeightsRecord
 from protocol.run.round_times import RoundTimes
 from protocol.run.work_units import WorkUnits
 
@@ -87,20 +87,21 @@ class RunFacts:
         Only a trusted trainer counts the training in its own weights. All other nodes begin with the approved checkpoint.
         """
         control, ledger, trained = self.control, self.ledger, self.trained
-        is_trusted_trainer = own is None or (own.role == "trainer" and own.is_trusted)
+        is_trusted_trainer = own is None or (isinstance(own, TrainerRecord) and own.is_trusted)
         if is_trusted_trainer:
             ledger.replace(trained.state)
         else:
             ledger.replace(LedgerState() if control.approved is None else control.approved.ledger)
         for record in records:
             is_current = record.is_trusted and record.num_rollbacks == control.num_rollbacks
-            counts = record.state in ("training", "serving") and not (record.is_cut_off or self.cut_off.is_active)
-            if record.ledger is not None and is_current and counts:
+            is_cut_off = self.cut_off.is_active or (isinstance(record, TrainerRecord) and record.is_cut_off)
+            counts = record.state in ("training", "serving") and not is_cut_off
+            if isinstance(record, WeightsRecord) and record.ledger is not None and is_current and counts:
                 ledger.merge(record.ledger)
         ledger.public_tokens = max(ledger.public_tokens, trained.public_tokens)
         end = earliest_end(ledger.last_round, trained.last_round, control.data_end_round)
         ledger.last_round = trained.last_round = end if ledger.is_complete else 0
-        if own is not None and own.state == "training" and own.num_rollbacks == control.num_rollbacks:
+        if isinstance(own, TrainerRecord) and own.state == "training" and own.num_rollbacks == control.num_rollbacks:
             trained.public_tokens = ledger.public_tokens
             # A public peer cannot count its training itself. For stages, see node/pipeline/stage_rounds.py.
             if own.stage is None and not (is_trusted_trainer and self.manifest.sync.partners):

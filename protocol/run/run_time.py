@@ -18,7 +18,7 @@ from protocol.deadlines import LONG_PATIENCE_S, MAX_SILENCE_S
 from protocol.run.control import Control
 from protocol.run.manifest import Manifest
 from protocol.run.model_version import total_rounds
-from protocol.run.records import PeerRecord
+from protocol.run.records import PeerRecord, TrainerRecord
 from protocol.run.round_times import RoundTimes
 
 Claims = Sequence[tuple[str, float]]
@@ -53,7 +53,7 @@ def run_time(
     """
     times = RoundTimes(manifest.sync, control.pace_changes)
     revoked = set(control.revoked)
-    peers = [r for r in records if r.role == "trainer" and r.num_rollbacks == control.num_rollbacks]
+    peers = [r for r in records if isinstance(r, TrainerRecord) and r.num_rollbacks == control.num_rollbacks]
     peers = [r for r in peers if revoked.isdisjoint((r.machine, r.invitation))]
     newest_s = min(max((r.sent_at_s for r in peers if r.is_trusted), default=0.0), now_s)
     # A trainer has been killed if its last record is much older than that of a trusted peer.
@@ -89,7 +89,7 @@ def unpaused_s(control: Control, *, now_s: float) -> float:
     return 0.0 if control.started_at_s is None else max(0.0, now_s - control.started_at_s)
 
 
-def recent_starts(trainers: Iterable[PeerRecord], *, now_s: float) -> list[tuple[PeerRecord, float]]:
+def recent_starts(trainers: Iterable[TrainerRecord], *, now_s: float) -> list[tuple[TrainerRecord, float]]:
     """The records that are recent and have a start time, each with that time."""
     recent = [record for record in trainers if abs(now_s - record.sent_at_s) <= MAX_SILENCE_S]
     return [(record, record.run_started_at_s) for record in recent if record.run_started_at_s is not None]

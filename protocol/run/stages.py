@@ -6,10 +6,21 @@ Peers follow this rule in node/pipeline/stage_rounds.py, and the bootstrap node 
 
 import functools
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import TypeGuard
 
 from protocol.run.ledger import COMPLETE_FRACTION, num_used, used_by_both
 from protocol.run.manifest import Manifest
-from protocol.run.records import MAX_MACHINES, LedgerState, MachineNote, PeerRecord, Placement, StageMemory, tail_of
+from protocol.run.records import (
+    MAX_MACHINES,
+    LedgerState,
+    MachineNote,
+    MachineRecord,
+    PeerRecord,
+    Placement,
+    StageMemory,
+    StageRecord,
+    tail_of,
+)
 from protocol.run.work_units import WorkUnits
 
 
@@ -22,14 +33,14 @@ def trained_per_stage(manifest: Manifest) -> list[int]:
     return [outside_layers + first, *later]
 
 
-def holds_stage(record: PeerRecord) -> bool:
+def holds_stage(record: PeerRecord) -> TypeGuard[StageRecord]:
     """Whether a peer has loaded the weights of a stage, and trains it or waits for the other stages."""
-    return record.stage is not None and record.state in ("training", "waiting")
+    return isinstance(record, StageRecord) and record.state in ("training", "waiting")
 
 
 def missing_stages(records: Iterable[PeerRecord], stages: range) -> list[int]:
     """The stages that none of these live peers holds or is about to load."""
-    taken = {record.stage for record in records if holds_stage(record) or record.state == "joining"}
+    taken = {r.stage for r in records if isinstance(r, StageRecord) and r.state in ("joining", "training", "waiting")}
     return [stage for stage in stages if stage not in taken]
 
 
@@ -38,7 +49,8 @@ def offers_of(records: Iterable[PeerRecord], stages: range) -> dict[str, Machine
     offers = {
         tail_of(record.peer): record.offer
         for record in records
-        if record.offer is not None
+        if isinstance(record, MachineRecord)
+        and record.offer is not None
         and record.state == "serving"
         and not record.offer.is_leaving
         and len(record.offer.memory.stage_bytes) == len(stages)
@@ -50,7 +62,8 @@ def has_moving_stage(records: Collection[PeerRecord], stages: range) -> bool:
     """Whether some stage has no peer yet on the machines to which the newest placement gives it."""
     known = (offer.placement for offer in offers_of(records, stages).values())
     placed = max(known, key=lambda each: each.number, default=Placement()).stages
-    return bool(missing_stages((r for r in records if r.stage in placed.get(tail_of(r.machine), ())), stages))
+    arrived = (r for r in records if isinstance(r, StageRecord) and r.stage in placed.get(tail_of(r.machine), ()))
+    return bool(missing_stages(arrived, stages))
 
 
 def pack_stages(offers: Mapping[str, MachineNote], stages: range) -> dict[str, frozenset[int]]:

@@ -11,7 +11,7 @@ from bootstrap.creation.defaults import with_pace
 from bootstrap.creation.new_run import planned_run
 from node.data.traffic_estimate import daily_traffic
 from protocol.run.manifest import Manifest
-from protocol.run.records import PeerRecord
+from protocol.run.records import TrainerRecord
 from protocol.run.round_times import RoundTimes
 from protocol.run.sizes import exchange_plan
 from tests.protocol.samples import RUN, identity, record, ticket
@@ -20,13 +20,15 @@ LARGE = planned_run("300m")
 SMALL = planned_run("10m")
 
 
-def peers(number: int, *, mbit: float, run: Manifest = LARGE, speed: float = 1000.0, **fields: Any) -> list[PeerRecord]:
+def peers(
+    number: int, *, mbit: float, run: Manifest = LARGE, speed: float = 1000.0, **fields: Any
+) -> list[TrainerRecord]:
     return [
         record(identity(1), payload_s=exchange_plan(run).payload_bytes * 8e-6 / mbit, tokens_per_s=speed, **fields)
     ] * number
 
 
-def target_s(records: list[PeerRecord], *, run: Manifest = LARGE, run_s: float = 3600.0) -> float:
+def target_s(records: list[TrainerRecord], *, run: Manifest = LARGE, run_s: float = 3600.0) -> float:
     found = target_round_s(run, records, run_s=run_s)
     assert found is not None
     return found

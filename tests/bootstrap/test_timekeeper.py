@@ -10,7 +10,7 @@ from bootstrap.timekeeper import MEMORY_POLLS, Timekeeper
 from protocol.run.control import Approved, Control
 from protocol.run.kinds import CustomManifest
 from protocol.run.manifest import CustomSpec, InitialStateSpec
-from protocol.run.records import SnapshotRef
+from protocol.run.records import SnapshotRef, TrainerRecord
 from tests.protocol.samples import ORGANISER, RUN, identity, record
 
 
@@ -34,7 +34,7 @@ def test_a_finished_run_ends_early_only_if_no_trusted_peer_can_go_on(
     node = Mock()
     node.resources.identity = ORGANISER
     node.facts = Mock(manifest=manifest, control=control, ledger=Mock(last_round=0, is_used_up=False))
-    peers = {"peer": Mock(role="trainer", state=state, is_trusted=is_trusted, is_done=False)}
+    peers = {"peer": Mock(spec=TrainerRecord, state=state, is_trusted=is_trusted, is_done=False)}
     node.directory = Mock(trainers=peers if state == "training" else {}, peers={} if state == "leaving" else peers)
     monkeypatch.setattr(Timekeeper, "_observed_start_s", lambda self, control: 0.0)
     file = Mock(locked=lambda: contextlib.nullcontext(control))

@@ -31,7 +31,7 @@ from protocol.discovery.directory import validate_entry
 from protocol.helpers.steady_clock import SteadyClock
 from protocol.identity import Identity, PeerId
 from protocol.run.invitations import Ticket
-from protocol.run.records import PeerRecord, SnapshotRef, StageMemory
+from protocol.run.records import SnapshotRef, StageMemory, TrainerRecord
 from protocol.run.signed_manifest import SignedManifest
 from protocol.simulated.links import LinkSpec
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
@@ -332,7 +332,7 @@ def reference(round: int, data: bytes, *holders: Node) -> SnapshotRef:
     return SnapshotRef(round=round, root=root)
 
 
-def learners(offers: dict[int, list[SnapshotRef]], *, round: int = 8) -> dict[PeerId, PeerRecord]:
+def learners(offers: dict[int, list[SnapshotRef]], *, round: int = 8) -> dict[PeerId, TrainerRecord]:
     """Records of training peers. `offers` holds the snapshots that each lists, by the number of its identity."""
     return {
         identity(number).peer_id: record(identity(number), round=round, snapshots=refs)

@@ -6,7 +6,7 @@ import hashlib
 import os
 from collections.abc import Callable, Coroutine
 from pathlib import Path
-from typing import Any, ParamSpec
+from typing import Any, ParamSpec, TypeVar
 
 import msgpack
 import pytest
@@ -24,13 +24,15 @@ from protocol.run.kinds import manifest_from_fields
 from protocol.run.manifest import Manifest
 from protocol.run.records import (
     MAX_MARKS,
-    MAX_REJECTED,
     MAX_ROUND,
     MAX_VERDICTS,
     AuditVerdict,
     Commitment,
+    FullModelRecord,
     LedgerState,
     PeerRecord,
+    StageRecord,
+    TrainerRecord,
 )
 from protocol.simulated.links import LinkSpec
 from protocol.simulated.network import MemoryNetwork
@@ -39,6 +41,7 @@ from protocol.wire.transport import Stream
 
 Log = pytest.LogCaptureFixture
 P = ParamSpec("P")
+R = TypeVar("R", bound=PeerRecord)
 RUN = "ab" * 32
 SENT_AT_S = 1.7e9
 ORGANISER = Identity.generate(bytes(32))
@@ -112,18 +115,38 @@ def certificate(peer: PeerId) -> Certificate:
     return ticket().certify(peer)
 
 
-def record(own: Identity, **changes: Any) -> PeerRecord:
+def record(own: Identity, **changes: Any) -> TrainerRecord:
     """A trusted trainer's record."""
     fields: dict[str, Any] = {
         "run": RUN,
         "peer": own.peer_id,
         "sequence": 1,
-        "role": "trainer",
         "state": "training",
         "sent_at_s": SENT_AT_S,
         "certificate": None if own == ORGANISER else certificate(own.peer_id),
     }
-    return PeerRecord.model_validate(fields | changes)
+    return trainer_record(fields | changes)
+
+
+def trainer_record(fields: dict[str, Any]) -> TrainerRecord:
+    """That of a stage peer if `fields` has a stage."""
+    role = FullModelRecord if fields.get("stage") is None else StageRecord
+    assert fields.keys() <= role.model_fields.keys()
+    return role.model_validate(fields)
+
+
+def of_trainer(found: PeerRecord) -> FullModelRecord:
+    """Check that this is the record of a trainer without a stage."""
+    assert isinstance(found, FullModelRecord)
+    return found
+
+
+def as_role(role: type[R], trainer: PeerRecord, **changes: Any) -> R:
+    """The record of a serving node with another role, and with the fields that it shares with this trainer."""
+    assert changes.keys() <= role.model_fields.keys()
+    return role.model_validate(
+        dict(trainer) | {"role": role.model_fields["role"].default, "state": "serving"} | changes
+    )
 
 
 LARGEST_LEDGER = LedgerState(
@@ -140,7 +163,7 @@ LARGEST_VERDICTS = [
 ] * MAX_VERDICTS
 
 
-def largest_record(peer: Identity) -> PeerRecord:
+def largest_record(peer: Identity) -> TrainerRecord:
     """A record of a peer without a pipeline stage, with every field as long as it may be."""
     note = {"round": MAX_ROUND, "partner": peer.peer_id, "outcome": "averaged", "seconds": 999_999.9}
     snapshot = {"round": MAX_ROUND, "root": "ff" * 32, "quantized": "ee" * 32, "ledger": LARGEST_LEDGER}
@@ -150,7 +173,6 @@ def largest_record(peer: Identity) -> PeerRecord:
         peer,
         **dict.fromkeys(counts, 2**63 - 1),
         round=MAX_ROUND,
-        rejected=["ff" * 32] * MAX_REJECTED,
         name="\N{GRINNING FACE}" * 32,
         version="\N{GRINNING FACE}" * 32,
         addresses=["/" * 256] * 8,

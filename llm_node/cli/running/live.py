@@ -26,7 +26,7 @@ from node.swarm.progress import Progress
 from node.swarm.time_left import overhead_left_s
 from node.units import count, duration, epochs_done_text, size
 from protocol.run.invitations import machine_of
-from protocol.run.records import ExchangeNote, PeerRecord, reads_data
+from protocol.run.records import ExchangeNote, StageRecord, reads_data
 
 if TYPE_CHECKING:
     from node.peer.peer import Participant
@@ -189,11 +189,11 @@ def num_other_peers(peer: Participant) -> int:
     return len(machines - {machine_of(own.peer, own.certificate)})
 
 
-def shown_losses(peer: Participant) -> Progress | PeerRecord:
+def shown_losses(peer: Participant) -> Progress | StageRecord:
     """The source of the losses. Only stage 0 computes them, so a later stage shows those of a peer of stage 0."""
     if reads_data(peer.session.announcement.stage):
         return peer.progress
-    records = [record for record in peer.node.directory.peers.values() if record.stage == 0]
+    records = [record for record in peer.node.directory.stage_peers.values() if record.stage == 0]
     return max(records, key=lambda record: record.heldout_round or 0) if records else peer.progress
 
 

@@ -38,7 +38,7 @@ class Counters(ctypes.Structure):
     Attributes:
         num_samples: trained since the script began.
         loss: of the last step; NaN if it is unknown.
-        batches_hash: see `PeerRecord`.
+        batches_hash: see `FullModelRecord`.
         is_done: the script has stopped training, so the peer must hand over its weights (node/peer/stopped_script.py).
         is_waiting: after that, the script still waits for the other peers.
         can_hand_over: the peer reacts to `is_done` now. Otherwise only a signal lets it leave.

@@ -23,7 +23,7 @@ from node.swarm.progress import Progress
 from node.swarm.swarm_node import SwarmNode
 from protocol.errors import LlmNodeError
 from protocol.identity import PeerId
-from protocol.run.records import MAX_LINKS, LinkNote, PeerRecord, tail_of
+from protocol.run.records import MAX_LINKS, LinkNote, MachineRecord, tail_of
 from protocol.run.stages import offers_of
 from protocol.wire.messages import Message, read_bulk, read_message, write_bulk, write_message
 from protocol.wire.transport import Stream
@@ -52,7 +52,7 @@ class Probe(Message):
     num_bytes: Annotated[int, Field(ge=0, le=MAX_PROBE_BYTES)] = 0
 
 
-def are_links_known(records: Collection[PeerRecord], stages: range) -> bool:
+def are_links_known(records: Collection[MachineRecord], stages: range) -> bool:
     """Whether each machine has tried its links to the others, or in a large swarm to some of them."""
     machines = offers_of(records, stages).keys()
     tried = ({tail_of(r.peer), *(note.peer for note in r.links)} for r in records if tail_of(r.peer) in machines)
@@ -116,8 +116,7 @@ class NetworkLinks:
 
     def _receivers(self) -> list[PeerId]:
         """The machines whose ids follow ours, so that not all machines probe the same one at the same time."""
-        records = self._directory.peers
-        machines = [peer for peer, record in records.items() if (record.role, record.state) == ("machine", "serving")]
+        machines = [peer for peer, record in self._directory.machines.items() if record.state == "serving"]
         return sorted(machines, key=lambda peer: (peer < self._own, peer))[: MAX_LINKS - 1]
 
     async def _measure(self, targets: Iterable[PeerId], others: list[PeerId]) -> None:

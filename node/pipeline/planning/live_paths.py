@@ -24,7 +24,7 @@ from node.units import format_ranges
 from protocol.errors import LlmNodeError
 from protocol.identity import PeerId
 from protocol.run.manifest import Manifest
-from protocol.run.records import MAX_STAGES, IdTail, PeerRecord, tail_of
+from protocol.run.records import MAX_STAGES, IdTail, MachineRecord, StageRecord, of_role, tail_of
 from protocol.wire.messages import Message, read_message, write_message
 from protocol.wire.transport import Stream, Transport
 
@@ -78,7 +78,8 @@ class LivePaths:
     async def estimate(self) -> None:
         """Update `iteration_s`, `num_microbatches` and the skipped stages, if the peers or their measurements have changed."""
         records = self._stages.records
-        basis = self._stages.peers, [(r.forward_s, r.backward_s, r.links) for r in records.values()]
+        passes = [(record.forward_s, record.backward_s) for record in of_role(StageRecord, records).values()]
+        basis = self._stages.peers, passes, [record.links for record in of_role(MachineRecord, records).values()]
         if basis != self._estimated_for and self._stages.is_complete:
             _, routing, peers = await asyncio.to_thread(self._route, records, self._stages.peers)
             self._pattern, plans, self.iteration_s = routing
@@ -114,11 +115,11 @@ class LivePaths:
     def _route(self, records: Records, members: list[PeerId]) -> tuple[Costs, Routing, list[str]]:
         """The costs with the latest speeds, first plans, and the id of each of their peers."""
         manifest = self._manifest
-        machines = defaultdict[str, dict[int, PeerRecord]](dict)
-        for record in map(records.__getitem__, members):
-            machines[tail_of(record.machine)][record.stage or 0] = record
+        machines = defaultdict[str, dict[int, StageRecord]](dict)
+        for record in map(of_role(StageRecord, records).__getitem__, members):
+            machines[tail_of(record.machine)][record.stage] = record
         flops = {machine: measured_flops(own.values(), manifest) for machine, own in machines.items()}
-        costs = swarm_costs(records.values(), manifest, flops)
+        costs = swarm_costs(of_role(MachineRecord, records).values(), manifest, flops)
         held = [*machines.values()]
         routing = choose_routing(Simulator(costs), held, manifest.pipeline.patterns)
         plan = routing.plans[0]

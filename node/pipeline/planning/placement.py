@@ -20,7 +20,7 @@ from node.pipeline.planning.annealing import Annealing
 from node.pipeline.planning.simulate import num_simulations
 from node.pipeline.planning.swarm_costs import choose_routing, swarm_costs, total_work, transfers_s
 from protocol.run.manifest import Manifest
-from protocol.run.records import MachineNote, PeerRecord
+from protocol.run.records import MachineNote, MachineRecord
 from protocol.run.stages import offers_of, pack_stages
 
 Holdings = dict[str, frozenset[int]]
@@ -57,7 +57,7 @@ class ProposedPlacement:
 
 
 async def plan_placement(
-    records: Iterable[PeerRecord], manifest: Manifest, *, held: Mapping[str, Collection[int]], may_move: bool
+    records: Iterable[MachineRecord], manifest: Manifest, *, held: Mapping[str, Collection[int]], may_move: bool
 ) -> ProposedPlacement | None:
     """Place all stages on the machines among these live nodes; None if they have too little memory.
 
@@ -134,7 +134,9 @@ class _PlacementSearch(Annealing[Holdings]):
 
     _temperatures = 0.08, 0.002
 
-    def __init__(self, records: Sequence[PeerRecord], manifest: Manifest, present: Holdings, *, may_move: bool) -> None:
+    def __init__(
+        self, records: Sequence[MachineRecord], manifest: Manifest, present: Holdings, *, may_move: bool
+    ) -> None:
         self._offers = offers_of(records, manifest.stages)
         super().__init__(swarm_costs(records, manifest, {m: offer.flops for m, offer in self._offers.items()}), seed=0)
         spec = manifest.pipeline

@@ -12,7 +12,7 @@ from node.pipeline.passes.codec import ActivationCodec
 from node.pipeline.planning.problem import Costs, Plan
 from node.pipeline.planning.simulate import Numbers, Simulator
 from protocol.run.manifest import Manifest, PathPattern
-from protocol.run.records import PeerRecord, tail_of
+from protocol.run.records import MachineRecord, StageRecord, tail_of
 
 BACKWARD_MULTIPLIER = 2.0
 """A backward pass has this many times the operations of a forward pass, without activation checkpointing."""
@@ -33,17 +33,17 @@ def _forward_flops(manifest: Manifest) -> tuple[list[float], float]:
     return [per_weight * max(count, 1) / PASSES for count in weights], per_weight * model.vocab_size * model.hidden_size
 
 
-def measured_flops(peers: Iterable[PeerRecord], manifest: Manifest) -> float:
+def measured_flops(peers: Iterable[StageRecord], manifest: Manifest) -> float:
     """The operations per second in the latest passes of one machine's stage peers; 0 if none is measured."""
     forward, loss = _forward_flops(manifest)
     passes = []
     for peer in peers:
-        own = forward[peer.stage or 0]
+        own = forward[peer.stage]
         passes += [(own, peer.forward_s), (BACKWARD_MULTIPLIER * own, peer.backward_s), (loss, peer.loss_s)]
     return sum(flops for flops, seconds in passes if seconds) / max(sum(seconds for _, seconds in passes), MIN_PASS_S)
 
 
-def swarm_costs(records: Iterable[PeerRecord], manifest: Manifest, flops: Mapping[str, float]) -> Costs:
+def swarm_costs(records: Iterable[MachineRecord], manifest: Manifest, flops: Mapping[str, float]) -> Costs:
     """The costs with the links in the machines' records. `flops` has the speed of each node, by its `IdTail`.
 
     Missing measurements are replaced by medians. Without any, the links have the speed that the run assumes.

@@ -7,7 +7,7 @@ from averaging.defence.reputations import Reputations
 from protocol.identity import Identity, PeerId
 from protocol.run.control import pack_control
 from protocol.run.membership import Membership
-from protocol.run.records import MAX_VERDICTS, PeerRecord
+from protocol.run.records import MAX_VERDICTS, TrainerRecord
 from protocol.run.run_facts import RunFacts
 from protocol.run.sizes import exchange_plan
 from tests.protocol.samples import ORGANISER, SENT_AT_S, identity, manifest, record, ticket
@@ -24,7 +24,7 @@ class Tables:
         self.now_s = SENT_AT_S
         data = manifest().data.model_dump() | ({} if is_audited else {"train_tokens": 1000})
         self.membership = Membership(RunFacts(manifest(ORGANISER, data=data)), unix_time=lambda: self.now_s)
-        self.records: dict[str, PeerRecord] = {}
+        self.records: dict[str, TrainerRecord] = {}
         self._keys: dict[Reputations, Identity] = {}
 
     def peer(self, invitation: str = "forum") -> PeerId:
@@ -43,7 +43,7 @@ class Tables:
     def id_of(self, table: Reputations) -> PeerId:
         return self._keys[table].peer_id
 
-    def record_of(self, table: Reputations) -> PeerRecord:
+    def record_of(self, table: Reputations) -> TrainerRecord:
         """The next record of a node."""
         return self.records[self.id_of(table)].model_copy(update={"verdicts": table.next_to_publish()})
 

@@ -15,11 +15,11 @@ from node.checkpoints.snapshots import Snapshots
 from node.learners.full_model_learner import FullModelLearner
 from protocol.discovery.directory import Directory
 from protocol.run.control import Approved, pack_control
-from protocol.run.records import SnapshotRef
+from protocol.run.records import PeerRecord, SnapshotRef
 from tests.events import recording
 from tests.node.runs import Run, changed
 from tests.node.virtual_swarm import Node, neighbourhood, session_of
-from tests.protocol.samples import ORGANISER, record, ticket
+from tests.protocol.samples import ORGANISER, as_role, record, ticket
 
 
 class SyncScene:
@@ -47,6 +47,7 @@ class SyncScene:
         round: int = 8,
         level: int = 0,
         public: Collection[int] = (),
+        role: type[PeerRecord] | None = None,
         **changes: Any,
     ) -> None:
         """Publish new records of other trainers. `offers` holds the snapshots that each lists, by its node number. The
@@ -60,7 +61,7 @@ class SyncScene:
             if number in public:
                 fields["certificate"] = ticket("anyone", kind="public", run=self.manifest.run_id).certify(node.peer)
             own = record(node.identity, run=self.manifest.run_id, round=round, snapshots=refs, **fields)
-            assert await directory.publish(own)
+            assert await directory.publish(as_role(role, own) if role else own)
 
     async def offer(self, offers: dict[int, list[SnapshotRef]], **options: Any) -> None:
         """`publish`, and let the tested peer store copies."""

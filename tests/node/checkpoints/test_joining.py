@@ -13,7 +13,7 @@ from node.learners.full_model_learner import FullModelLearner
 from protocol.blobs.store import LEAF_BYTES, LeafList
 from protocol.errors import TransportError, UserError
 from protocol.identity import BlobId
-from protocol.run.records import LedgerState
+from protocol.run.records import BootstrapRecord, LedgerState
 from protocol.simulated.links import LinkSpec
 from tests.node.checkpoints.scenes import SyncScene, among
 from tests.node.runs import Run
@@ -152,7 +152,7 @@ async def test_a_peer_that_comes_after_the_end_of_a_run_does_not_train_it_again(
         scene = SyncScene(run, learner, nodes, tmp_path)
         ref = reference(round, scene.weights(1.01), nodes[1])
         scene.approve(ref.model_copy(update={"ledger": LedgerState(is_final=round == 6)}))
-        await scene.publish({1: []}, round=round, level=3, role="bootstrap", state="serving")  # in another bucket
+        await scene.publish({1: []}, round=round, level=3, role=BootstrapRecord)  # in another bucket
         with pytest.raises(UserError, match="ended after 6 rounds") if round == 6 else contextlib.nullcontext():
             await scene.start()
 
@@ -167,11 +167,11 @@ async def test_if_nobody_trains_a_new_peer_waits_until_it_can_copy_the_weights_f
         scene.approve(copy)
         data = nodes[1].store.read(BlobId(copy.root))
         nodes[1].store.remove(BlobId(copy.root))
-        await scene.publish({1: []}, round=4, role="bootstrap", state="serving")
+        await scene.publish({1: []}, round=4, role=BootstrapRecord)
         starting = asyncio.create_task(scene.start())
         await asyncio.sleep(13.0)
         nodes[1].store.put(data)
-        await scene.publish({1: []}, round=4, role="bootstrap", state="serving")
+        await scene.publish({1: []}, round=4, role=BootstrapRecord)
         await starting
         assert scene.snapshots.held == [copy]
 

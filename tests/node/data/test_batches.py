@@ -26,7 +26,7 @@ from tests.events import recording
 from tests.node.data.shelves import NUM_SHARDS, SHARD_SEQUENCES, Shelf
 from tests.node.runs import Run, write_corpus
 from tests.node.virtual_swarm import neighbourhood, session_of
-from tests.protocol.samples import virtual
+from tests.protocol.samples import of_trainer, virtual
 
 EPOCH = NUM_SHARDS * SHARD_SEQUENCES
 
@@ -181,11 +181,11 @@ async def test_a_peer_trains_the_work_units_that_it_has_before_it_repeats_or_wai
         await asyncio.sleep(60.0)
         assert state() == (0.5, "waiting")
         session.progress.count_step(loss=1.0, tokens=100, seconds=1.0, now_s=0.0)
-        assert session.announcement.record([]).tokens_per_s == 0.0
+        assert of_trainer(session.announcement.record([])).tokens_per_s == 0.0
         shelf.have(1, 3, 4)
         await rest
         assert state() == (1.0, None)
-        assert session.announcement.record([]).tokens_per_s == 100.0
+        assert of_trainer(session.announcement.record([])).tokens_per_s == 100.0
 
 
 @virtual

@@ -21,9 +21,9 @@ from node.peer.ending_machine import (
 from protocol.run.control import Control
 from protocol.run.invitations import OWN_NAME
 from protocol.run.model_version import Versions
-from protocol.run.records import LedgerState, SnapshotRef
+from protocol.run.records import BootstrapRecord, LedgerState, SnapshotRef
 from protocol.wire.slots import Member
-from tests.protocol.samples import ORGANISER, RUN, identity, manifest, record, ticket
+from tests.protocol.samples import ORGANISER, RUN, as_role, identity, manifest, record, ticket
 
 Changes = dict[str, Any]
 MANIFEST = manifest()
@@ -57,7 +57,7 @@ FACTS = EndingFacts(
     num_full_averages=0,
     control_number=0,
     publishes_at_once=False,
-    bootstrap=record(ORGANISER, role="bootstrap"),
+    bootstrap=as_role(BootstrapRecord, record(ORGANISER)),
     patience_s=0.0,
     trainers={},
     finishers={},
@@ -85,9 +85,11 @@ NO_AVERAGING: Changes = {"manifest": manifest(sync={"partners": 0})}
 PUBLIC: Changes = {"member": Member(invitation="own", is_trusted=False)}
 PUBLISHED: Changes = {"result": OWN}
 APPROVED: Changes = PUBLISHED | {"approved": OWN, "has_ended": True}
-REJECTED: Changes = PUBLISHED | {"bootstrap": record(ORGANISER, role="bootstrap", rejected=[OWN.root])}
+REJECTED: Changes = PUBLISHED | {"bootstrap": as_role(BootstrapRecord, record(ORGANISER), rejected=[OWN.root])}
 ENDED_WITH_OTHER: Changes = REJECTED | {"approved": OTHER, "has_ended": True}
-NEWER_CONTROL: Changes = {"bootstrap": record(ORGANISER, role="bootstrap", rejected=[OWN.root], control_number=1)}
+NEWER_CONTROL: Changes = {
+    "bootstrap": as_role(BootstrapRecord, record(ORGANISER), rejected=[OWN.root], control_number=1)
+}
 
 CASES: list[tuple[str, Changes, str, str]] = [
     ("MIXING", {}, "", "STOPPED_EARLY"),

@@ -16,7 +16,7 @@ from protocol.run.model_version import has_ended
 from tests.bootstrap.stories import story
 from tests.node.runs import Run, changed
 from tests.node.virtual_swarm import VirtualSwarm
-from tests.protocol.samples import virtual
+from tests.protocol.samples import of_trainer, virtual
 
 
 def local_swarm(run: Run, folder: Path, *, rounds: int = 8, memorizes: bool = False) -> VirtualSwarm:
@@ -47,7 +47,7 @@ async def test_the_last_weights_win_although_they_are_worse_on_public_text(run: 
         assert (summary.evaluation_set, summary.divergence, summary.little_change) == ("local held-out", "", "")
         assert (summary.heldout_loss_end or 9.0) < 2.0
         record = swarm.peers[name].session.announcement.record([])
-        assert record.heldout_loss == pytest.approx(approved[-1]["loss"], abs=0.01)
+        assert of_trainer(record).heldout_loss == pytest.approx(approved[-1]["loss"], abs=0.01)
 
 
 @virtual
@@ -111,7 +111,11 @@ async def test_with_noise_nothing_is_measured_on_local_data_and_public_text_dete
     assert has_ended(swarm.controls().file.read())
     assert bool(swarm.events("organiser", "earlier_model")) == (factor > 1.0)
     record = swarm.peers["a"].session.announcement.record([])
-    assert (record.local_losses, record.train_loss, summary.evaluation_set) == (None, None, "public-text")
+    assert (of_trainer(record).local_losses, of_trainer(record).train_loss, summary.evaluation_set) == (
+        None,
+        None,
+        "public-text",
+    )
     assert "worse" not in summary.little_change
     assert read_local_heldout(swarm.folder("a"), swarm.signed.manifest) is None
 

@@ -17,7 +17,7 @@ from protocol.simulated.network import MemoryNetwork
 from tests.bootstrap.stories import key_of, public_ticket, story
 from tests.node.runs import Run, changed, in_slices, tiny_run
 from tests.node.virtual_swarm import Room, VirtualSwarm
-from tests.protocol.samples import virtual
+from tests.protocol.samples import of_trainer, virtual
 from tests.waiting import eventually
 
 
@@ -88,7 +88,7 @@ async def test_a_paused_peer_has_no_model_says_why_and_rejoins_afterwards(run: R
         await asyncio.sleep(40)
         assert learner() is None
         record = swarm.peers["b"].node.directory.peers[peer.session.identity.peer_id]
-        assert (record.state, record.pause_reason, record.tokens) == ("paused", "battery", tokens)
+        assert (record.state, record.pause_reason, of_trainer(record).tokens) == ("paused", "battery", tokens)
         assert not record.is_relay
         round = swarm.peers["b"].progress.round
         swarm.sensors.on_battery = False

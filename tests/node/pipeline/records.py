@@ -3,10 +3,11 @@
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from protocol.discovery.directory import DirectoryView
+from protocol.discovery.directory import Directory, DirectoryView
 from protocol.identity import Identity, PeerId, RunId
 from protocol.run.invitations import Certificate, Delegation, Ticket
-from protocol.run.records import PeerRecord
+from protocol.run.records import PeerRecord, TrainerRecord
+from tests.protocol.samples import trainer_record
 
 RUN = RunId("5a" * 32)
 
@@ -21,10 +22,10 @@ def peer_id(number: int) -> PeerId:
     return identity(number).peer_id
 
 
-def record(number: int, stage: int | None, **fields: Any) -> PeerRecord:
+def record(number: int, stage: int | None, **fields: Any) -> TrainerRecord:
     """The record of peer `number`, which trains this stage."""
-    known = {"run": RUN, "role": "trainer", "state": "training", "sequence": 1, "sent_at_s": 0.0}
-    return PeerRecord.model_validate({"peer": peer_id(number), "stage": stage} | known | fields)
+    known = {"run": RUN, "state": "training", "sequence": 1, "sent_at_s": 0.0}
+    return trainer_record({"peer": peer_id(number), "stage": stage} | known | fields)
 
 
 def on_machine(number: int) -> Certificate:
@@ -44,6 +45,9 @@ class FixedView(DirectoryView):
     @property
     def peers(self) -> Mapping[PeerId, PeerRecord]:
         return self.records
+
+    machines = Directory.machines
+    stage_peers = Directory.stage_peers
 
     async def refresh(self, *, extra: bytes | None = None) -> Mapping[PeerId, PeerRecord]:
         return self.records

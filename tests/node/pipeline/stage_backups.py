@@ -15,7 +15,7 @@ from protocol.blobs.transfer import serve_blobs
 from protocol.errors import TransportError
 from protocol.identity import BlobId
 from protocol.run.control import Approved, Control
-from protocol.run.records import LedgerState, PeerRecord, SnapshotRef
+from protocol.run.records import LedgerState, SnapshotRef, TrainerRecord
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.simulated.virtual_time import run_virtual
 from tests.events import recording
@@ -27,7 +27,9 @@ MANIFEST = staged_manifest(3)
 CONTROL = Control.initial(MANIFEST)
 
 
-def publish(store: BlobStore, stage: int, *, round: int, value: float | None = None, data: bytes = b"") -> PeerRecord:
+def publish(
+    store: BlobStore, stage: int, *, round: int, value: float | None = None, data: bytes = b""
+) -> TrainerRecord:
     """Put a snapshot of a stage into the store, and return the record of a peer that lists it.
 
     Args:
@@ -51,7 +53,7 @@ def _backup(resources: LocalResources, view: FixedView, control: Control) -> Sta
 def back_up(
     store: BlobStore,
     folder: Path,
-    records: Sequence[PeerRecord],
+    records: Sequence[TrainerRecord],
     *,
     donor: BlobStore,
     stage: int = 1,
@@ -107,6 +109,6 @@ def approve(folder: Path, parts: Sequence[SnapshotRef]) -> None:
     )
 
 
-def kept(store: BlobStore, *records: PeerRecord) -> list[bool]:
+def kept(store: BlobStore, *records: TrainerRecord) -> list[bool]:
     """Whether the store still has these snapshots."""
     return [store.has(BlobId(each.snapshots[0].root)) for each in records]

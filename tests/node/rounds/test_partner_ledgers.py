@@ -31,7 +31,7 @@ from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from tests.bootstrap.stories import story, swarm_of
 from tests.node.runs import Run
 from tests.node.virtual_swarm import VirtualCompute
-from tests.protocol.samples import ORGANISER, identity, manifest, now_s, ticket, virtual
+from tests.protocol.samples import ORGANISER, identity, manifest, now_s, of_trainer, ticket, virtual
 
 SIGNED = SignedManifest.sign(manifest(ORGANISER), ORGANISER)
 NUM_SLICES = 2
@@ -193,13 +193,13 @@ async def test_an_update_does_not_count_if_our_weights_were_replaced_meanwhile(t
 async def test_a_peer_is_cut_off_until_it_averages_or_trains_alone(tmp_path: Path, does_partner_leave: bool) -> None:
     async with before_last_average(tmp_path) as (ours, partner, last):
         for number in range(1, MAX_PERIODS_WITHOUT_AVERAGE + 2):
-            assert not ours.session.announcement.record([]).is_cut_off
+            assert not of_trainer(ours.session.announcement.record([])).is_cut_off
             await ours.average(await ours.exchange(NUM_SLICES * number, has_candidates=False))
-        assert ours.session.announcement.record([]).is_cut_off
+        assert of_trainer(ours.session.announcement.record([])).is_cut_off
         if does_partner_leave:
             partner.session.announcement.state = "leaving"
             await partner.session.node.beat()
             await ours.session.node.beat()
             last = await ours.exchange(100)
         await ours.average(last)
-        assert not ours.session.announcement.record([]).is_cut_off
+        assert not of_trainer(ours.session.announcement.record([])).is_cut_off

@@ -34,18 +34,22 @@ from protocol.run.membership import Membership
 from protocol.run.records import (
     PATH_ID_CHARS,
     AuditVerdict,
+    BootstrapRecord,
     ExchangeNote,
     LinkNote,
     MachineNote,
+    MachineRecord,
     PeerRecord,
     Placement,
     StageMemory,
+    StageRecord,
+    TrainerRecord,
     VerdictKind,
 )
 from protocol.run.round_times import RoundTimes
 from protocol.run.run_facts import RunFacts
 from tests.protocol import samples
-from tests.protocol.samples import in_stages
+from tests.protocol.samples import as_role, in_stages
 
 NOW_S = 1_800_000_000.0
 Model = TypeVar("Model", bound=BaseModel)
@@ -121,7 +125,7 @@ def custom_document(losses: list[float]) -> StatusDocument:
     return replaced(document, curve=timeline.curve(), join=offer if losses else None)
 
 
-def record(number: int, **fields: Any) -> PeerRecord:
+def record(number: int, **fields: Any) -> TrainerRecord:
     """The record of a training peer. `fields` replace its fields."""
     base: dict[str, Any] = {
         "run": manifest().run_id,
@@ -142,7 +146,7 @@ def record(number: int, **fields: Any) -> PeerRecord:
     return samples.record(samples.identity(number), **base | fields)
 
 
-def public(number: int, **fields: Any) -> PeerRecord:
+def public(number: int, **fields: Any) -> TrainerRecord:
     """Like `record`, with the public invitation "forum"."""
     invited = samples.ticket("forum", kind="public", run=manifest().run_id)
     return record(number, certificate=invited.certify(peer_id(number)), **fields)
@@ -211,12 +215,9 @@ def machine(
     """The records of a machine and its stage peers. A stage needs 2 GiB. `fields` replace those of the stage peers."""
     memory = StageMemory(stage_bytes=[2 << 30] * 6, room_bytes=room_gib << 30, overhead_bytes=1 << 30)
     placement = Placement(number=1, stages={peer_id(1)[-8:]: [0], peer_id(number)[-8:]: list(stages)})
-    idle = dict.fromkeys(("round", "tokens", "tokens_per_s", "exchanges_ok", "exchanges_failed"), 0)
     offer = MachineNote(memory=memory, flops=1e12, placement=placement)
     links = [LinkNote(peer=peer_id(number)[-8:], latency_s=0.02, bytes_per_s=bytes_per_s)]
-    records = [
-        record(number, name=name, links=links, role="machine", state="serving", offer=offer, train_loss=None, **idle)
-    ]
+    records: list[PeerRecord] = [as_role(MachineRecord, record(number, name=name), links=links, offer=offer)]
     for stage in stages:
         proof = samples.certificate(peer_id(number)).delegate(
             samples.identity(number), to=samples.identity(100 * number + stage)
@@ -242,7 +243,9 @@ def three_machines(*, attic_bytes_per_s: float = 2.5e6) -> list[PeerRecord]:
         *machine(3, [4, 5], name="laptop", room_gib=5, forward_s=0.2, backward_s=0.4),
     ]
     return [
-        replaced(r, tokens=r.tokens // 3, tokens_per_s=r.tokens_per_s / 3) if r.stage in (3, 4, 5) else r
+        replaced(r, tokens=r.tokens // 3, tokens_per_s=r.tokens_per_s / 3)
+        if isinstance(r, StageRecord) and r.stage in (3, 4, 5)
+        else r
         for r in records
     ]
 
@@ -312,7 +315,7 @@ def busy_store() -> StatusStore:
                 ],
                 now_s=NOW_S,
             )
-    boot = record(0, role="bootstrap", state="serving", name="", round=0, step=0, tokens=0, train_loss=None)
+    boot = as_role(BootstrapRecord, record(0), name="", round=0)
     store.observe(
         [boot.model_copy(update={"tokens_per_s": 0.0, "exchanges_ok": 0, "exchanges_failed": 0})], now_s=NOW_S
     )

@@ -14,6 +14,7 @@ from node.status.document import AmendmentStatus, Curve, CurveMark, StatusDocume
 from node.status.own_node import OwnNode
 from node.status.store import StatusStore
 from node.status.web import CONTENT_SECURITY_POLICY, serve_web
+from protocol.run.records import BootstrapRecord
 from tests.node.status.browser import DESKTOP, NEEDS_CHROMIUM, PHONE, chromium, find_axe
 from tests.node.status.samples import (
     NOW_S,
@@ -36,6 +37,7 @@ from tests.node.status.samples import (
     status_of,
     waiting_document,
 )
+from tests.protocol.samples import as_role
 from tests.waiting import eventually
 
 pytestmark = [
@@ -262,7 +264,7 @@ async def test_empty_swarms_and_huge_numbers_fit_on_the_page(browser: BrowserCon
         record(i, name="W" * 32, tokens=2**62, tokens_per_s=1e12, train_loss=1e6, sent_bytes=2**62, step=2**60)
         for i in (1, 2)
     ]
-    boot = record(3, name="", role="bootstrap", state="serving", round=0, tokens=0, recent=[])
+    boot = as_role(BootstrapRecord, record(3, name=""), round=0)
     document = {"empty": document_of(boot), "one": document_of(lone), "liars": document_of(*wild)}[case]
     async with opened(browser, lambda: document) as page:
         await expect(page.locator("#run-name")).to_have_text("stdlib-1m")

@@ -10,7 +10,7 @@ from node.status.store import StatusStore
 from node.swarm.progress import NUM_ROUNDS, PartnerCounts
 from protocol.identity import PeerId
 from protocol.run.control import Control
-from protocol.run.records import MAX_INVITATION_NOTES, InvitationNote, PeerRecord
+from protocol.run.records import MAX_INVITATION_NOTES, InvitationNote, TrainerRecord
 from tests.node.status.samples import NOW_S, document_of, manifest, note, peer_id, record, status_of
 from tests.protocol.samples import ticket
 
@@ -94,7 +94,7 @@ def test_a_report_is_limited_and_prefers_public_invitations() -> None:
     assert (len(counts.notes), counts.notes[0].key) == (MAX_INVITATION_NOTES, KEY)
 
 
-def diverged(number: int, **fields: Any) -> PeerRecord:
+def diverged(number: int, **fields: Any) -> TrainerRecord:
     return record(number, has_diverged=True, heldout_loss=53.0, heldout_round=8, **fields)
 
 
@@ -111,7 +111,7 @@ def test_a_run_has_diverged_if_most_trusted_peers_say_so() -> None:
 
 def test_a_rollback_and_a_revocation_end_their_notices() -> None:
     initial = Control.initial(manifest())
-    cases: list[tuple[PeerRecord, dict[str, Any]]] = [
+    cases: list[tuple[TrainerRecord, dict[str, Any]]] = [
         (diverged(1), {"num_rollbacks": 1}),
         (record(1, invitations=counted(lambda _: [(10, "refused")], 20)), {"revoked": [FORUM.invitation.key]}),
     ]

@@ -10,13 +10,14 @@ from node.status.document import MAX_EXCHANGES
 from node.status.store import NUM_LOSSES, StatusStore, stored_records
 from protocol.errors import UserError
 from tests.node.status.samples import NOW_S, note, peer_id, record
+from tests.protocol.samples import of_trainer
 
 
 def test_only_a_record_with_a_higher_sequence_is_stored() -> None:
     with StatusStore(":memory:") as store:
         for later_s, sequence in enumerate((5, 5, 4)):
             store.observe([record(1, sequence=sequence, round=10 + later_s)], now_s=NOW_S + later_s)
-        assert store.latest[peer_id(1)].record.round == 10
+        assert of_trainer(store.latest[peer_id(1)].record).round == 10
         assert store.latest[peer_id(1)].seen_at_s == NOW_S
 
 
@@ -105,7 +106,7 @@ def test_if_the_database_is_damaged_the_problem_is_reported_and_records_stay_vis
         store._db.execute("DROP TABLE peers")
         store.observe([record(1)], now_s=NOW_S)
         assert "no such table" in (store.problem or "")
-        assert store.latest[peer_id(1)].record.round == 8
+        assert of_trainer(store.latest[peer_id(1)].record).round == 8
 
 
 def test_the_history_is_there_after_a_restart(tmp_path: Path) -> None:
@@ -114,7 +115,7 @@ def test_the_history_is_there_after_a_restart(tmp_path: Path) -> None:
         store.observe([record(1, sequence=1), record(2)], now_s=NOW_S)
         store.observe([record(1, sequence=2, round=9, recent=[note(8, 2)])], now_s=NOW_S + 5)
     with StatusStore(path) as store:
-        assert store.latest[peer_id(1)].record.round == 9
+        assert of_trainer(store.latest[peer_id(1)].record).round == 9
         assert store.latest[peer_id(1)].seen_at_s == NOW_S + 5
         assert len(store.latest) == 2
         assert list(store.exchanges) == [(peer_id(1), note(8, 2))]

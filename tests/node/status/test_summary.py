@@ -30,7 +30,7 @@ from protocol.deadlines import FORGET_AFTER_S, GONE_AFTER_S
 from protocol.run.amendments import RateChange
 from protocol.run.control import Control
 from protocol.run.manifest import Manifest
-from protocol.run.records import MAX_ROUND, PauseReason, PeerRecord
+from protocol.run.records import MAX_ROUND, BootstrapRecord, PauseReason, PeerRecord
 from protocol.run.round_times import PaceChange
 from protocol.run.sizes import exchange_plan
 from tests.node.status.samples import (
@@ -50,7 +50,7 @@ from tests.node.status.samples import (
     sample_set,
     status_of,
 )
-from tests.protocol.samples import in_stages, ticket
+from tests.protocol.samples import as_role, in_stages, ticket
 
 LONG_AGO_S = 1e6
 LATE_ROUND = UNVERIFIED_FACTOR * exchange_plan(manifest()).num_slices
@@ -67,14 +67,14 @@ def test_the_document_of_an_empty_swarm_has_the_run_and_no_peers() -> None:
 
 
 def test_totals_count_trainers_as_peers_and_the_traffic_of_all_nodes() -> None:
-    boot = record(3, role="bootstrap", state="serving", tokens=0, tokens_per_s=0.0)
+    boot = as_role(BootstrapRecord, record(3))
     document = document_of(record(1), record(2, state="joining", tokens_per_s=100.0), boot)
     swarm = document.swarm
     assert (swarm.peers, swarm.training) == (2, 1)
     assert swarm.tokens_per_s == 600.0
     assert swarm.tokens == 200_000
     assert swarm.sent_bytes == 6_000_000
-    assert (swarm.exchanges_ok, swarm.exchanges_failed) == (21, 3)
+    assert (swarm.exchanges_ok, swarm.exchanges_failed) == (14, 2)
     assert [peer.state for peer in document.peers] == ["training", "joining", "serving"]
 
 
@@ -140,7 +140,7 @@ def test_the_current_loss_is_the_same_after_a_restart(tmp_path: Path) -> None:
 
 def test_the_round_and_losses_of_a_finished_run_stay_visible() -> None:
     gone = [record(i, state="leaving", round=30, heldout_loss=2.0, heldout_round=29) for i in (1, 2)]
-    document = document_of(*gone, record(3, role="bootstrap", state="serving", round=0))
+    document = document_of(*gone, as_role(BootstrapRecord, record(3), round=0))
     assert document.swarm.round == 30
     assert document.swarm.heldout_loss == 2.0
     assert document.swarm.training == 0

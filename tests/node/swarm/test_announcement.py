@@ -1,7 +1,9 @@
 """The record that a node publishes."""
 
 from collections.abc import Callable
+from dataclasses import replace
 from itertools import pairwise
+from typing import Any
 
 import pytest
 
@@ -9,14 +11,16 @@ from protocol.identity import RunId
 from protocol.run.records import (
     MAX_INVITATION_NOTES,
     MAX_PATHS,
+    RECORD_TYPES,
     InvitationNote,
-    PeerRecord,
     SnapshotRef,
+    TrainerRecord,
     pack_record,
+    record_from_json,
     unpack_record,
 )
 from tests.node.swarm.samples import OWN, announcement, note
-from tests.protocol.samples import LARGEST_COMMITMENT, LARGEST_LEDGER, LARGEST_VERDICTS, RUN, ticket
+from tests.protocol.samples import LARGEST_COMMITMENT, LARGEST_LEDGER, LARGEST_VERDICTS, RUN, of_trainer, ticket
 
 
 @pytest.mark.parametrize(
@@ -58,6 +62,7 @@ def test_a_record_with_every_field_at_its_largest_is_not_too_long(address_chars:
     own.ledger = lambda: LARGEST_LEDGER  # type: ignore[method-assign]
     own.certificate = ticket("x" * 32, run=RUN).certify(OWN.peer_id)
     record = own.record(["/ip4/".ljust(address_chars, "x")] * 20)
+    assert isinstance(record, TrainerRecord)
     assert record.invitations
     data = pack_record(record, OWN)
     assert len(data) <= 5.5 * 1024
@@ -70,28 +75,34 @@ def test_a_loss_that_does_not_fit_into_a_record_is_left_out(loss: float) -> None
     own.progress.count_step(loss=loss, tokens=1, seconds=1.0, now_s=0.0)
     own.progress.count_heldout_loss(loss, 1)
     record = own.record([])
+    assert isinstance(record, TrainerRecord)
     assert record.train_loss is None
     assert record.heldout_loss is None
 
 
-def test_the_record_contains_all_counters_and_announced_values() -> None:
+@pytest.mark.parametrize("role", RECORD_TYPES)
+def test_the_record_contains_all_counters_and_announced_values(role: Any) -> None:
     """A field that is added to the record needs a line in `Announcement.record`."""
-    assert announcement().record([]).model_fields_set == set(PeerRecord.model_fields)
+    own = replace(announcement(), stage=1) if role == "stage" else replace(announcement(), role=role)
+    record = own.record([])
+    assert record.model_fields_set | {"role"} == set(RECORD_TYPES[role].model_fields)
+    assert unpack_record(pack_record(record, OWN), run=RunId(RUN)) == record
+    assert record_from_json(record.model_dump_json()) == record
 
 
 @pytest.mark.parametrize(("norm", "reported"), [(2.5, 2.5), (float("nan"), None), (float("inf"), 1e12), (1e30, 1e12)])
 def test_any_gradient_norm_gives_a_valid_record(norm: float, reported: float | None) -> None:
     own = announcement()
     own.progress.count_step(loss=3.0, tokens=1, seconds=1.0, now_s=0.0, gradient_norm=norm)
-    assert own.record([]).gradient_norm == reported
+    assert of_trainer(own.record([])).gradient_norm == reported
 
 
 @pytest.mark.parametrize("path_length", [2, 12, 64])
 def test_the_paths_of_a_stage_peer_need_less_room_than_audits(path_length: int) -> None:
-    staged = announcement()
+    staged = replace(announcement(), stage=0)
     staged.progress.paths = [[OWN.peer_id] * path_length] * MAX_PATHS
     audited = announcement()
     audited.commitment = LARGEST_COMMITMENT
     audited.verdicts = lambda: LARGEST_VERDICTS
-    assert staged.record([]).paths[0] == [OWN.peer_id[-4:]] * path_length
+    assert dict(staged.record([]))["paths"][0] == [OWN.peer_id[-4:]] * path_length
     assert len(pack_record(staged.record([]), OWN)) < len(pack_record(audited.record([]), OWN))

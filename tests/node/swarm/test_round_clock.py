@@ -9,7 +9,7 @@ from protocol.identity import PeerId
 from protocol.run.control import Control
 from protocol.run.invitations import Ticket
 from protocol.run.manifest import SyncSpec
-from protocol.run.records import PeerRecord
+from protocol.run.records import TrainerRecord
 from protocol.run.round_times import RoundTimes
 from protocol.run.run_facts import RunFacts
 from protocol.wire.slots import Member
@@ -35,7 +35,7 @@ def clock(
     )
 
 
-def trainers(*started_ago_s: float, sequence: int = 1) -> dict[PeerId, PeerRecord]:
+def trainers(*started_ago_s: float, sequence: int = 1) -> dict[PeerId, TrainerRecord]:
     """Records of peers, which say that round 0 began so many seconds ago."""
     found = {}
     for number, ago_s in enumerate(started_ago_s):
@@ -44,7 +44,7 @@ def trainers(*started_ago_s: float, sequence: int = 1) -> dict[PeerId, PeerRecor
     return found
 
 
-def later(records: dict[PeerId, PeerRecord], seconds: float) -> dict[PeerId, PeerRecord]:
+def later(records: dict[PeerId, TrainerRecord], seconds: float) -> dict[PeerId, TrainerRecord]:
     return {peer: each.model_copy(update={"sent_at_s": NOW_S + seconds}) for peer, each in records.items()}
 
 
@@ -112,7 +112,9 @@ def test_a_peer_that_started_without_a_network_takes_over_the_time_of_the_others
     assert own.position == theirs, "from now on, a single other peer cannot change it"
 
 
-def with_invitation(records: dict[PeerId, PeerRecord], invited: Ticket, *numbers: int) -> dict[PeerId, PeerRecord]:
+def with_invitation(
+    records: dict[PeerId, TrainerRecord], invited: Ticket, *numbers: int
+) -> dict[PeerId, TrainerRecord]:
     """The records, in which the peers with these numbers have another invitation."""
     peers = [identity(number).peer_id for number in numbers]
     return records | {peer: records[peer].model_copy(update={"certificate": invited.certify(peer)}) for peer in peers}

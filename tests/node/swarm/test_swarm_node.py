@@ -4,6 +4,7 @@ import asyncio
 import json
 import logging
 from collections import Counter
+from collections.abc import Sequence
 from itertools import islice
 from pathlib import Path
 from unittest.mock import AsyncMock, patch
@@ -16,11 +17,11 @@ from protocol.deadlines import HEARTBEAT_S
 from protocol.errors import TransportError
 from protocol.identity import PeerId
 from protocol.libp2p.reservations import NUM_RELAYS, relay_order
-from protocol.run.records import PeerRecord
+from protocol.run.records import BootstrapRecord, PeerRecord
 from tests.events import recording
 from tests.node.runs import Run
 from tests.node.swarm.scenes import scene
-from tests.protocol.samples import ORGANISER, identity, record, ticket, virtual
+from tests.protocol.samples import ORGANISER, as_role, identity, record, ticket, virtual
 
 BEAT_S = 3.0
 IPV4, IPV6 = "/ip4/8.8.8.8/tcp/1", "/ip6/2606:4700::1111/tcp/1"
@@ -220,7 +221,7 @@ def test_relays_with_public_addresses_come_first_and_of_those_the_trusted_ones_w
         record(identity(2), is_relay=True, addresses=[IPV4]),
         record(identity(3), is_relay=True, addresses=[IPV4], is_throttled=True),
         record(identity(5), is_relay=True, addresses=[IPV4, IPV6], certificate=public),
-        record(ORGANISER, role="bootstrap", state="serving", addresses=["/ip4/192.168.0.2/tcp/1"]),
+        as_role(BootstrapRecord, record(ORGANISER), addresses=["/ip4/192.168.0.2/tcp/1"]),
         record(identity(4), is_relay=True, addresses=[f"{IPV4}/p2p/{ORGANISER.peer_id}/p2p-circuit"]),
     ]
     unwilling = record(identity(6), addresses=[IPV4, IPV6])
@@ -229,10 +230,10 @@ def test_relays_with_public_addresses_come_first_and_of_those_the_trusted_ones_w
 
 
 def test_the_peers_spread_over_all_equally_good_relays_and_few_move_when_one_leaves() -> None:
-    relays = [record(identity(n), is_relay=True, addresses=[IPV4]) for n in range(1, 8)]
-    relays.append(record(ORGANISER, role="bootstrap", state="serving", addresses=[IPV4]))
+    relays: list[PeerRecord] = [record(identity(n), is_relay=True, addresses=[IPV4]) for n in range(1, 8)]
+    relays.append(as_role(BootstrapRecord, record(ORGANISER), addresses=[IPV4]))
 
-    def choices(relays: list[PeerRecord]) -> list[set[PeerId]]:
+    def choices(relays: Sequence[PeerRecord]) -> list[set[PeerId]]:
         groups = ranked_relays({PeerId(each.peer): each for each in relays})
         return [set(islice(relay_order(PeerId(f"peer {n}"), groups), NUM_RELAYS)) for n in range(800)]
 

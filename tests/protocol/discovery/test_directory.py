@@ -22,10 +22,21 @@ from protocol.discovery.directory import (
 )
 from protocol.errors import StreamClosedError
 from protocol.identity import PeerId, RunId
-from protocol.run.records import pack_record
+from protocol.run.records import BootstrapRecord, MachineRecord, PeerRecord, pack_record
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.wire.transport import Dht, DhtEntry, is_admissible
-from tests.protocol.samples import RUN, SENT_AT_S, certificate, damaged, fuzz, identity, record, virtual
+from tests.protocol.samples import (
+    RUN,
+    SENT_AT_S,
+    as_role,
+    certificate,
+    damaged,
+    fuzz,
+    identity,
+    of_trainer,
+    record,
+    virtual,
+)
 
 RUN_ID = RunId(RUN)
 A, B = identity(1), identity(2)
@@ -123,10 +134,11 @@ class DirectoryPeer:
         self._dht = dht
         self._sequence = 0
 
-    async def publish(self, **changes: Any) -> bool:
+    async def publish(self, role: type[PeerRecord] | None = None, **changes: Any) -> bool:
         self._sequence += 1
         fields = {"sequence": self._sequence, "sent_at_s": self._dht.now_s()} | changes
-        return await self.directory.publish(record(self.identity, **fields))
+        own = record(self.identity, **fields)
+        return await self.directory.publish(as_role(role, own) if role else own)
 
     async def poll(self) -> set[PeerId]:
         return set(await self.directory.refresh())
@@ -161,7 +173,7 @@ async def test_a_machine_that_is_counted_as_gone_takes_its_stage_peers_along_unt
 ) -> None:
     reader, machine, stage_peer, other = (DirectoryPeer(number, dht) for number in range(4))
     delegated = certificate(machine.id).delegate(machine.identity, to=stage_peer.identity)
-    await machine.publish(role="machine", state="serving")
+    await machine.publish(MachineRecord)
     await other.publish()
     await reader.poll()
     await asyncio.sleep(4.0)
@@ -171,7 +183,7 @@ async def test_a_machine_that_is_counted_as_gone_takes_its_stage_peers_along_unt
     assert reader.directory.silence_s(machine.id) == 2.0
     reader.directory.count_as_gone(machine.id)
     assert set(reader.directory.peers) == {other.id} == await reader.poll()
-    await machine.publish(role="machine", state="serving")
+    await machine.publish(MachineRecord)
     await stage_peer.publish(certificate=delegated)
     assert await reader.poll() == {machine.id, stage_peer.id, other.id}
 
@@ -186,7 +198,7 @@ async def test_a_silent_peer_counts_as_gone_although_the_dht_still_has_its_recor
             seen_until_s = asyncio.get_running_loop().time()
         await asyncio.sleep(3.0)
     assert seen_until_s == GONE_AFTER_S
-    assert a.directory.departed[b.id].round == 7
+    assert of_trainer(a.directory.departed[b.id]).round == 7
     await b.publish()
     assert await a.poll() == {b.id}
     await asyncio.sleep(FORGET_AFTER_S + 1.0)
@@ -244,7 +256,7 @@ async def test_the_record_with_the_highest_sequence_counts_and_invalid_entries_a
         ]:
             dht.table[KEY][subkey] = DhtEntry(subkey=subkey, value=value, expires_at_s=good.expires_at_s)
         assert await a.poll() == {b.id}
-        assert a.directory.peers[b.id].round == seen
+        assert of_trainer(a.directory.peers[b.id]).round == seen
 
 
 @virtual
@@ -310,7 +322,7 @@ async def test_in_a_larger_swarm_buckets_stay_small_and_each_peer_sees_all_other
 async def test_in_a_larger_swarm_a_survey_finds_all_peers_and_all_peers_find_the_bootstrap_node(dht: TableDht) -> None:
     peers = [DirectoryPeer(number, dht, level=1 + number % 2) for number in range(60)]
     bootstrap = DirectoryPeer(60, dht, level=1)
-    await bootstrap.publish(role="bootstrap", state="serving")
+    await bootstrap.publish(BootstrapRecord)
     for peer in peers:
         await peer.publish()
     found = [record.peer for _ in range(6) for record in await bootstrap.directory.survey()]

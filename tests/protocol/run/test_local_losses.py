@@ -6,17 +6,17 @@ import numpy as np
 
 from node.runtime.local_heldout import LocalHeldout
 from protocol.run.local_losses import pooled_losses, works_on_local_data
-from protocol.run.records import MAX_LOCAL_LOSSES, MAX_LOSS, LocalLosses, PeerRecord, pack_record
+from protocol.run.records import MAX_LOCAL_LOSSES, MAX_LOSS, FullModelRecord, LocalLosses, pack_record
 from protocol.wire.transport import MAX_VALUE_BYTES
-from tests.protocol.samples import identity, largest_record, record, ticket
+from tests.protocol.samples import identity, largest_record, of_trainer, record, ticket
 
 
-def report(num_tokens: int, **losses: float) -> PeerRecord:
-    return record(identity(1), local_losses=LocalLosses(num_tokens=num_tokens, losses=losses))
+def report(num_tokens: int, **losses: float) -> FullModelRecord:
+    return of_trainer(record(identity(1), local_losses=LocalLosses(num_tokens=num_tokens, losses=losses)))
 
 
 def test_only_snapshots_that_all_peers_have_measured_are_compared() -> None:
-    with_noise = record(identity(2))
+    with_noise = of_trainer(record(identity(2)))
     records = [report(100, first=0.1, second=1.0, last=2.0), report(300, second=5.0, last=4.0), with_noise]
     assert pooled_losses(records).losses == {"second": 4.0, "last": 3.5}
 

@@ -14,13 +14,14 @@ from protocol.identity import PeerId
 from protocol.run.control import Control, pack_control
 from protocol.run.invitations import Certificate, Ticket
 from protocol.run.membership import Membership
-from protocol.run.records import pack_record
+from protocol.run.records import RECORD_TYPES, pack_record
 from protocol.run.run_facts import RunFacts
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.wire.messages import decode_message, encode_message
 from tests.protocol.samples import (
     ORGANISER,
     RUN,
+    as_role,
     certificate,
     damaged,
     fuzz,
@@ -143,11 +144,11 @@ async def test_a_trusted_peer_cannot_claim_to_be_the_bootstrap_node(role: str) -
     network = MemoryNetwork()
     peer = identity(1)
     async with MemoryTransport(network, ORGANISER.peer_id, validator=validate_entry) as transport:
-        claim = record(
-            peer, run=MANIFEST.run_id, role=role, certificate=ticket().certify(peer.peer_id), sent_at_s=network.now_s()
-        )
+        claim = record(peer, run=MANIFEST.run_id, certificate=ticket().certify(peer.peer_id), sent_at_s=network.now_s())
         key = bucket_key(MANIFEST.run_id, 0, bytes(8))
-        assert await transport.dht.store(key, peer.peer_id, pack_record(claim, peer), ttl_s=60.0)
+        assert await transport.dht.store(
+            key, peer.peer_id, pack_record(as_role(RECORD_TYPES[role], claim), peer), ttl_s=60.0
+        )
         membership = Membership(RunFacts(MANIFEST), unix_time=network.now_s)
         directory = Directory(dht=transport.dht, identity=ORGANISER, run=MANIFEST.run_id, membership=membership)
         assert (peer.peer_id in await directory.refresh()) == (role == "trainer")

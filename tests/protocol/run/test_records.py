@@ -10,10 +10,10 @@ from pydantic import ValidationError
 
 from protocol.errors import ProtocolError
 from protocol.identity import RunId
-from protocol.run.records import MAX_MACHINES, MAX_ROUND, MAX_STAGES, pack_record, unpack_record
+from protocol.run.records import MAX_MACHINES, MAX_ROUND, MAX_STAGES, MachineRecord, pack_record, unpack_record
 from protocol.wire.messages import encode_message, pack
 from protocol.wire.transport import MAX_VALUE_BYTES
-from tests.protocol.samples import RUN, damaged, fuzz, identity, largest_record, record
+from tests.protocol.samples import RUN, as_role, damaged, fuzz, identity, largest_record, record
 
 RUN_ID = RunId(RUN)
 
@@ -40,6 +40,9 @@ def test_a_record_is_read_back(original: object) -> None:
         {"run": "ab" * 32 + "\n"},
         {"peer": "QmYyQSo1c1Ym7orWxLYvCrM2EmxFTANf8wXmmE7DWjhx5N"},
         {"role": "king"},
+        {"role": ["trainer"]},
+        {"role": "stage"},
+        {"role": "trainer", "stage": 1},
         {"name": "x" * 33},
         {"addresses": ["/x"] * 9},
         {"addresses": ["x" * 257]},
@@ -129,5 +132,5 @@ def test_the_largest_offer_of_a_machine_fits_into_a_record() -> None:
         "placement": {"number": 2**62, "stages": {name: [0, 1] for name in names}},
         **{f"{kind}_steps": [MAX_ROUND] * MAX_STAGES for kind in ("running", "saved", "copy")},
     }
-    machine = record(A, role="machine", offer=offer, name=largest.name, addresses=largest.addresses)
+    machine = as_role(MachineRecord, record(A), offer=offer, name=largest.name, addresses=largest.addresses)
     assert len(pack_record(machine, A)) <= MAX_VALUE_BYTES - 1024

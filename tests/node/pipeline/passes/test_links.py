@@ -20,14 +20,14 @@ from node.pipeline.passes.links import (
     link_note,
 )
 from protocol.errors import LlmNodeError
-from protocol.run.records import MAX_LINKS, tail_of
+from protocol.run.records import MAX_LINKS, MachineRecord, tail_of
 from protocol.simulated.links import LinkSpec
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.wire.messages import read_bulk, read_message, write_message
 from protocol.wire.transport import Stream
 from tests.node.pipeline.planning.swarms import Offered, records_of, run_of
 from tests.node.pipeline.records import peer_id, record
-from tests.protocol.samples import Log, offenders, set_link, virtual
+from tests.protocol.samples import Log, as_role, offenders, set_link, virtual
 from tests.protocol.uplinks import SharedUplinks
 
 SLOW, FAST = LinkSpec(latency_s=0.05, bytes_per_s=1e6), LinkSpec(latency_s=0.002, bytes_per_s=2e7)
@@ -44,7 +44,7 @@ async def measuring(network: MemoryNetwork, num_machines: int) -> AsyncIterator[
             session.node.transport = await stack.enter_async_context(MemoryTransport(network, peer_id(number)))
             links = NetworkLinks(session.node, progress=session.progress, uplink=Uplink())
         others = range(1, num_machines)
-        session.node.directory.peers = {peer_id(n): record(n, None, role="machine", state="serving") for n in others}
+        session.node.directory.machines = {peer_id(n): as_role(MachineRecord, record(n, None)) for n in others}
         stack.callback(asyncio.create_task(links.run()).cancel)
         await asyncio.sleep(5.0)
         yield session
@@ -80,10 +80,10 @@ async def test_probes_show_whether_the_uplink_or_the_receivers_are_the_limit(is_
 @virtual
 async def test_a_machine_that_cannot_be_reached_is_listed_without_a_speed_until_it_has_left() -> None:
     async with measuring(MemoryNetwork(link=FAST), 2) as session:
-        session.node.directory.peers[peer_id(9)] = record(9, None, role="machine", state="serving")
+        session.node.directory.machines[peer_id(9)] = as_role(MachineRecord, record(9, None))
         await asyncio.sleep(20.0)
         assert speeds(session, 9) == [0.0]
-        del session.node.directory.peers[peer_id(9)]
+        del session.node.directory.machines[peer_id(9)]
         await asyncio.sleep(PAUSE_S)
         assert [note.peer for note in session.progress.links] == [tail_of(peer_id(1))]
 
@@ -134,7 +134,7 @@ async def test_delayed_pings_do_not_make_a_link_seem_fast() -> None:
 
     async with measuring(network, 1) as session, MemoryTransport(network, peer_id(1)) as receiver:
         receiver.handle(PROBE_PROTOCOL, answer_pings_late)
-        session.node.directory.peers[peer_id(1)] = record(1, None, role="machine", state="serving")
+        session.node.directory.machines[peer_id(1)] = as_role(MachineRecord, record(1, None))
         delay_s = 0.0
         await asyncio.sleep(5.0)
         delay_s = 1.0

@@ -6,10 +6,10 @@ from dataclasses import dataclass
 from node.pipeline.planning.placement import ProposedPlacement, plan_placement
 from protocol.run.kinds import manifest_from_fields
 from protocol.run.manifest import Manifest
-from protocol.run.records import LinkNote, MachineNote, PeerRecord, StageMemory
+from protocol.run.records import LinkNote, MachineNote, MachineRecord, StageMemory
 from protocol.simulated.virtual_time import run_virtual
 from tests.node.pipeline.records import record
-from tests.protocol.samples import manifest
+from tests.protocol.samples import as_role, manifest
 
 
 @dataclass(frozen=True)
@@ -31,7 +31,7 @@ def run_of(num_stages: int, **pipeline: float | str) -> Manifest:
     return manifest_from_fields(manifest().model_dump(exclude_none=True) | changes)
 
 
-def records_of(run: Manifest, machines: Mapping[str, Offered]) -> list[PeerRecord]:
+def records_of(run: Manifest, machines: Mapping[str, Offered]) -> list[MachineRecord]:
     """The names stand for the machines' ids."""
     records = []
     for name, own in machines.items():
@@ -43,8 +43,8 @@ def records_of(run: Manifest, machines: Mapping[str, Offered]) -> list[PeerRecor
         offer = MachineNote(
             memory=memory, flops=1e9 * own.speed, saved_steps=_one_step(own.saved), copy_steps=_one_step(own.copies)
         )
-        fields = {"peer": name, "role": "machine", "state": "serving", "offer": offer, "links": links}
-        records.append(record(0, None).model_copy(update=fields))
+        fields = {"peer": name, "offer": offer, "links": links}
+        records.append(as_role(MachineRecord, record(0, None)).model_copy(update=fields))
     return records
 
 

@@ -8,6 +8,7 @@ import pytest
 from node.pipeline.passes.codec import ActivationCodec
 from node.pipeline.planning.annealing import improve
 from node.pipeline.planning.swarm_costs import expected_iteration_s, measured_flops, route, swarm_costs
+from protocol.run.stages import holds_stage
 from tests.node.pipeline.planning.swarms import Offered, propose, records_of, run_of
 from tests.node.pipeline.records import record
 
@@ -38,7 +39,9 @@ def test_impossible_measurements_do_not_prevent_a_placement(lie: Offered) -> Non
 def test_one_machine_needs_the_measured_time_of_all_its_passes() -> None:
     run = run_of(2)
     peers = [record(0, 0, forward_s=1.0, backward_s=2.0, loss_s=7.0), record(1, 1, forward_s=2.0, backward_s=6.0)]
-    seconds = expected_iteration_s(run, [{0, 1}], flops=measured_flops(peers, run), bytes_per_s=1.0)
+    seconds = expected_iteration_s(
+        run, [{0, 1}], flops=measured_flops(filter(holds_stage, peers), run), bytes_per_s=1.0
+    )
     assert seconds == pytest.approx(8 * 18.0)
 
 
