@@ -6,6 +6,8 @@ few timers, and each has one meaning. So use one of these before you add a numbe
 use a constant to wait for weights or for a computation.
 """
 
+DAY_S = 86_400.0
+
 # ---- requests
 
 REPLY_S = 10.0
@@ -29,7 +31,11 @@ CLOSE_S = REPLY_S / 5
 
 HEARTBEAT_S = 3.0
 """A node publishes its record and reads the directory this often."""
-SPREAD_S = 2 * HEARTBEAT_S + 1.0
+NEXT_RECORD_S = HEARTBEAT_S + 0.5
+"""Every node that is online normally publishes a record within this time."""
+MACHINE_SILENCE_S = 2 * HEARTBEAT_S
+"""A pipeline cannot wait for GONE_AFTER_S. Its machines count as gone after this time, unless they answer a request."""
+SPREAD_S = 2 * NEXT_RECORD_S
 """A change is published with one heartbeat, and read with the next."""
 REFRESH_S = 3 * HEARTBEAT_S + 1.0
 """The interval of regular work that would cost too much at every heartbeat."""
@@ -57,10 +63,14 @@ MAX_TTL_S = 200 * HEARTBEAT_S
 
 PATIENCE_S = 10 * HEARTBEAT_S
 """For a node that should soon be listed, or be ready."""
+LEAVING_S = 15 * HEARTBEAT_S
+"""After Ctrl-C, for other machines to take over the stages. The owner is waiting, so large stages are not sent."""
 LONG_PATIENCE_S = 20 * HEARTBEAT_S
 """For a node that may first have to notice a failure, and connect again."""
 MARGIN_S = 100 * HEARTBEAT_S
 """Added to a wait for weights, for what is not measured: saving them, a new connection, or a retry."""
+MAX_LOST_TRAINING_S = 3600.0
+"""A crash costs at most this much training, however slow it is to save a checkpoint."""
 
 # ---- pauses after a failure
 

@@ -3,9 +3,10 @@
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from bootstrap.creation.run_length import DAY_S, RunLength
+from bootstrap.creation.run_length import RunLength
 from node.rounds.schedule import amended_decay_fraction, finish_fraction
 from node.units import count, duration
+from protocol.deadlines import DAY_S
 from protocol.errors import UserError
 from protocol.run.amendments import MAX_LENGTH_CHANGES, LengthChange
 from protocol.run.control import Control

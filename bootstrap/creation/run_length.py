@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from model.data.mixing import MAX_EPOCHS
 from model.training.batch_size import ENOUGH_STEPS
+from protocol.deadlines import DAY_S
 from protocol.errors import UserError
 from protocol.run.manifest import MAX_TOTAL_S, MAX_TOTAL_TOKENS, Manifest
 
@@ -20,7 +21,6 @@ MEMORIZING_SEQUENCES = 100
 """A run that memorizes its data trains at least this many of both. They sufficed for twelve facts (docs/log.md)."""
 TOKENS_PER_PARAMETER = 20
 """For a new model (Hoffmann et al., arXiv 2203.15556)."""
-DAY_S = 86_400.0
 _FACTORS = {"": 1.0, "k": 1e3, "m": 1e6, "b": 1e9, "g": 1e9, "t": 1e12}
 _TOKENS = re.compile(r"(\d+\.?\d*(?:e\+?\d+)?) ?([kmbgt]?)")
 

@@ -12,7 +12,7 @@ from node.runtime.home import ADDRESSES_FILE, read_list
 from node.swarm.control_file import ControlFile
 from node.swarm.control_gossip import exchange_control
 from node.units import duration
-from protocol.deadlines import CONNECT_S, MAX_CLOCK_DIFFERENCE_S
+from protocol.deadlines import CALL_S, CONNECT_S, MAX_CLOCK_DIFFERENCE_S
 from protocol.errors import LlmNodeError, NoWayError, ProtocolError, UserError
 from protocol.helpers.safe_text import escaped
 from protocol.identity import Identity, PeerId
@@ -27,7 +27,7 @@ from protocol.run.private_streams import NotInvitedError
 from protocol.run.run_facts import RunFacts
 from protocol.run.signed_manifest import UnreadableRunError
 
-SEARCH_S = 75.0
+SEARCH_S = CONNECT_S + CALL_S
 """The time for all addresses. It allows one whole call, and is below CHECK_TIMEOUT_S of supervisor.py."""
 NOTICEABLE_DIFFERENCE_S = 10.0
 _MAX_LATER_CALLS = 3

@@ -27,6 +27,7 @@ from node.pipeline.advice import estimate_for_any_cpu
 from node.pipeline.forecast import PipelineForecast, flops_with_optimizations
 from node.pipeline.memory import StageEstimate
 from node.swarm.missing_stages import machine_bytes
+from protocol.deadlines import DAY_S
 from protocol.run.manifest import UPLINK_BYTES_PER_S, Manifest
 from protocol.run.sizes import exchange_plan
 
@@ -46,7 +47,6 @@ DISK_BYTES_PER_S = 3e9
 """Streamed layers are assumed to come from an NVMe disk."""
 
 _FORWARD_FLOPS_PER_WEIGHT = 2
-_DAY_S = 86_400
 _FLOPS_PER_FROZEN_WEIGHT = 4
 """A frozen weight needs no gradient of its own."""
 ADAPTERS_REMEDY = "adapters need less with a lower --lora or --set inner.sequence_tokens=N, and without --stages"
@@ -135,7 +135,7 @@ def expected_round_s(manifest: Manifest, budget: Budget) -> float:
     """The length of a round on these uplinks, if the peers' steps are quick enough."""
     if not manifest.sync.pace_adapts:
         return manifest.sync.starting_round_s
-    return initial_round_s(manifest, uplink_bytes_per_s=budget.uplink_bytes_per_s, run_s=budget.days * _DAY_S)
+    return initial_round_s(manifest, uplink_bytes_per_s=budget.uplink_bytes_per_s, run_s=budget.days * DAY_S)
 
 
 def peer_needs(manifest: Manifest, budget: Budget) -> PeerNeeds:
@@ -256,9 +256,9 @@ def outlook(manifest: Manifest, budget: Budget) -> Outlook:
     elif budget.kind.memory_bytes:
         tokens_per_s = expected_speed(_memory_of(manifest, budget.kind), flops=flops)
     speedup = math.pow(num_replicas, SPEEDUP_EXPONENT) if exchange_plan(manifest).num_partners else 1.0
-    best = best_num_parameters(speedup * flops * budget.days * _DAY_S)
+    best = best_num_parameters(speedup * flops * budget.days * DAY_S)
     return Outlook(
-        tokens=num_replicas * tokens_per_s * budget.days * _DAY_S,
+        tokens=num_replicas * tokens_per_s * budget.days * DAY_S,
         tokens_per_s=tokens_per_s,
         computing_fraction=pipeline.computing_fraction if pipeline else None,
         speedup=speedup,

@@ -3,11 +3,12 @@
 import math
 from dataclasses import replace
 
-from bootstrap.creation.run_length import DAY_S, default_epochs
+from bootstrap.creation.run_length import default_epochs
 from llm_node.estimate.forecast import Budget, outlook
 from llm_node.estimate.peer_kinds import PEER_KINDS
 from model.data.mixing import MAX_EPOCHS
 from node.units import count, duration, epochs_text, length_text
+from protocol.deadlines import DAY_S
 from protocol.run.manifest import Manifest
 from protocol.run.sizes import exchange_plan
 

@@ -20,11 +20,10 @@ from model.formats.huggingface import weight_files
 from model.formats.model_folder import SMALL_FILES, check_cached, check_file_names
 from model.formats.pretrained_files import CHAT_TEMPLATE_FILE, SETTINGS_FILES, VOCABULARY_FILES
 from model.formats.pretrained_tensors import SourceFile
+from protocol.deadlines import PING_S
 from protocol.errors import DataError, one_line
 from protocol.run.manifest import HUB_NAME
 
-WAIT_WITH_CACHE_S = 3.0
-"""How long the Hub may take to answer if the cache has the model. Otherwise HF_HUB_ETAG_TIMEOUT applies."""
 _RETRY_WAITS_S = 1.0, 5.0, 15.0
 _HUB_ADDRESS = re.compile(r"(?:https?://)?(?:www\.)?(?:huggingface|hf)\.co/|hf://", re.IGNORECASE)
 _OTHER_PAGES = "datasets", "spaces", "collections", "papers", "docs", "blog"
@@ -75,7 +74,7 @@ def download_small_files(name: str, *, needs_weights: bool = True) -> Path:
     missing = _missing_file(name, cached) if cached else ""
     usable = None if missing else cached
     try:
-        names = _listed_files(name, timeout_s=WAIT_WITH_CACHE_S if usable else constants.HF_HUB_ETAG_TIMEOUT)
+        names = _listed_files(name, timeout_s=PING_S if usable else constants.HF_HUB_ETAG_TIMEOUT)
         folder = _download(name, is_listed=bool(names))
     except Exception as error:  # errors of the HTTP library, which differs between versions of huggingface_hub
         if usable:

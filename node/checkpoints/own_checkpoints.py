@@ -20,19 +20,16 @@ from node.data.disk_estimate import MAX_FULL_CHECKPOINT_WEIGHTS
 from node.events import EventLog
 from node.rounds.training_state import TrainingState
 from node.runtime.compute import Compute
+from protocol.deadlines import DAY_S, MAX_LOST_TRAINING_S
 from protocol.errors import CheckpointError, OutOfMemoryError, UserError
 from protocol.helpers.time_account import spending
 from protocol.run.ledger import Ledger
 from protocol.run.records import LedgerState
 
-MAX_UNSAVED_S = 3600.0
-"""The most training that a crash can cost. It takes priority over the two budgets below."""
 SAVING_FRACTION = 0.03
 """Saving may take this fraction of the time."""
 BYTES_PER_S = 3e6
 """Long-term limit, because writing wears out SSDs: 5 TB in three weeks are about 1 % of the life of a common one."""
-MAX_WEIGHTS_ONLY_S = 86_400.0
-"""After a slow full save, the next one is tried within this time. The disk may only have been busy."""
 
 
 class Checkpoints:
@@ -95,10 +92,10 @@ class Checkpoints:
         self._num_saved_changes = state.num_changes
 
     def is_overdue(self) -> bool:
-        """Whether a full save has just failed, or the last attempt was MAX_UNSAVED_S ago. The first call starts the clock."""
+        """Whether a full save has just failed, or the last attempt was MAX_LOST_TRAINING_S ago. The first call starts the clock."""
         now_s = asyncio.get_running_loop().time()
         if self._overdue_at_s is None:
-            self._overdue_at_s = now_s + MAX_UNSAVED_S
+            self._overdue_at_s = now_s + MAX_LOST_TRAINING_S
         return now_s >= self._overdue_at_s
 
     async def save(self, state: TrainingState, *, final: bool = False) -> bool:
@@ -136,20 +133,21 @@ class Checkpoints:
             return block.seconds, sum(tensor.nbytes for tensor in tensors.values())
 
         self._next_at_s = self._overdue_at_s = float("inf")  # no second save begins meanwhile
-        pause_s, overdue_in_s = 0.0, MAX_UNSAVED_S
+        pause_s, overdue_in_s = 0.0, MAX_LOST_TRAINING_S
         try:
             seconds, num_bytes = await self._compute.run(write)
             pause_s = self._num_parts * max(seconds / SAVING_FRACTION, num_bytes / BYTES_PER_S)
         except CheckpointError as error:
             self.report_failure(str(error))
             if is_full:
-                self._weights_only_until_s, overdue_in_s = loop.time() + MAX_UNSAVED_S, 0.0
+                self._weights_only_until_s, overdue_in_s = loop.time() + MAX_LOST_TRAINING_S, 0.0
             return False
         finally:
-            self._next_at_s = loop.time() + min(pause_s, MAX_UNSAVED_S)
+            self._next_at_s = loop.time() + min(pause_s, MAX_LOST_TRAINING_S)
             self._overdue_at_s = loop.time() + overdue_in_s
         if is_full:
-            self._weights_only_until_s = loop.time() + min(pause_s, MAX_WEIGHTS_ONLY_S)
+            # The next full save is tried within a day, because the disk may only have been busy.
+            self._weights_only_until_s = loop.time() + min(pause_s, DAY_S)
         self._events.detail("checkpoint_saved", seconds=round(seconds, 3))
         return True
 

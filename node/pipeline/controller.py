@@ -20,23 +20,23 @@ from enum import Enum, auto
 from functools import cached_property
 from typing import Literal
 
+from protocol.deadlines import (
+    DAY_S,
+    HEARTBEAT_S,
+    LEAVING_S,
+    MARGIN_S,
+    MAX_LOST_TRAINING_S,
+    PATIENCE_S,
+    RETRY_LATER_S,
+    RETRY_SOON_S,
+)
 from protocol.run.records import MAX_MACHINES, Placement, StageMemory
 
-GATHER_S = 4.0
+GATHER_S = HEARTBEAT_S + 1.0
 """A new run waits this long for further machines."""
-PATIENCE_S = 30.0
-"""Stages stay without a machine for this long while a machine is starting, or while the other stages finish the run."""
-REPLAN_S = 2.0
-REBALANCE_S = 60.0
 MIN_SPEEDUP = 1.15
 MIN_LOST_S = 60.0
 """Stages move for speed only after the present placement has lost this much time, because a machine may be busy for a moment."""
-PAYBACK_S = 86_400.0
-"""The pipeline waits while a stage moves. A faster placement must make up for that within this time."""
-DELIVERY_S = 300.0
-"""A machine that is online gets this much more time to provide its weights."""
-HANDOVER_S = 45.0
-"""The longest handover after Ctrl-C."""
 OVERDUE_FACTOR = 1.25
 MAX_REPLICA_LAG = 8
 """Replicas that average with each other may differ by this many steps."""
@@ -160,7 +160,7 @@ class MachineFacts:
     @property
     def max_wait_s(self) -> float:
         """A true claim is seldom further ahead of the backups, and a false one must not block the run."""
-        return max(3600.0, 4 * self.backup_interval_s)
+        return max(MAX_LOST_TRAINING_S, 4 * self.backup_interval_s)
 
     def newest(self, stage: int) -> int:
         """The newest available version."""
@@ -272,7 +272,7 @@ def _disk_action(state: ControllerState, facts: MachineFacts, stage: int) -> Sta
     lacks_backup = len(ready) > 1 and (version - newest_copy) * facts.step_s > OVERDUE_FACTOR * facts.backup_interval_s
     can_fetch = version < newest_copy and stage not in facts.fetching and not facts.is_run_over
     # The download of an old backup would delay that of the export.
-    is_recently_due = facts.now_s < state.due_since_s.get(stage, -math.inf) + DELIVERY_S / 2
+    is_recently_due = facts.now_s < state.due_since_s.get(stage, -math.inf) + MARGIN_S / 2
     awaits_export = is_recently_due and newest_copy < needed.get(facts.name, 0)
     is_backup = stage in facts.backups and facts.name not in holders
     is_complete = not state.waited_s  # otherwise backups would follow a temporary placement
@@ -317,7 +317,7 @@ def _may_start(state: ControllerState, facts: MachineFacts, stage: int, *, neede
     num_missing = needed - facts.own.version(stage)
     has_newest = num_missing <= 0 and facts.runners(stage) <= state.holders(stage)
     downloads_s = min(2 * sum(facts.transfer_s[due] for due in state.due_since_s), facts.max_wait_s)  # with one retry
-    limit_s = state.due_since_s[stage] + DELIVERY_S + downloads_s + facts.training_s(max(num_missing, 0))
+    limit_s = state.due_since_s[stage] + MARGIN_S + downloads_s + facts.training_s(max(num_missing, 0))
     gives_up = facts.now_s >= limit_s and stage not in facts.fetching
     return (has_newest or gives_up or facts.is_run_over) and memory.fits({*facts.phases, *state.due_since_s})
 
@@ -339,7 +339,7 @@ def remember(state: ControllerState, facts: MachineFacts) -> ControllerState:
     for stage in idle:
         newest = facts.newest(stage)
         waits = [
-            (facts.training_s(versions[stage] - newest) + DELIVERY_S * (name in coming), name)
+            (facts.training_s(versions[stage] - newest) + MARGIN_S * (name in coming), name)
             for name, versions in heard.items()
             if versions.get(stage, 0) > newest
         ]
@@ -391,7 +391,7 @@ def _lead(state: ControllerState, facts: MachineFacts) -> tuple[ControllerState,
             if missing or _is_worth_moving(facts.planned, facts, slow_s=max(facts.now_s - state.slow_since_s, 0.0)):
                 state = replace(state, before_move=None if missing else held)
                 held = dict(facts.planned.stages)
-        elif facts.now_s >= state.planned_at_s + (REPLAN_S if missing else REBALANCE_S):
+        elif facts.now_s >= state.planned_at_s + (RETRY_SOON_S if missing else RETRY_LATER_S):
             state = replace(state, planned_at_s=facts.now_s)
             plan = held
     stages = {name: sorted(each) for name, each in held.items()}
@@ -437,6 +437,7 @@ def _held(state: ControllerState, facts: MachineFacts) -> dict[str, frozenset[in
 
 
 def _may_complete(state: ControllerState, facts: MachineFacts, held: HeldStages) -> bool:
+    """Stages wait for a machine that is starting, and while the others finish the run."""
     if any(held.values()):
         is_finishing = not facts.time_left_s and StagePhase.WAITING not in facts.phases.values()
         delay_s = PATIENCE_S if facts.starting or is_finishing else 0.0
@@ -468,7 +469,8 @@ def _is_worth_moving(planned: PlanResult, facts: MachineFacts, *, slow_s: float)
     employs_spare = sum(map(bool, planned.stages.values())) > sum(map(bool, held.values()))
     saved_fraction = max(1.0 - 1.0 / planned.speedup, 0.0)
     is_wanted = employs_spare or saved_fraction * slow_s >= MIN_LOST_S
-    return is_wanted and saved_fraction * min(facts.time_left_s, PAYBACK_S) >= wait_s
+    # The gain must make up for the wait within a day.
+    return is_wanted and saved_fraction * min(facts.time_left_s, DAY_S) >= wait_s
 
 
 # ---- leaving
@@ -482,14 +484,14 @@ def _to_hand_over(facts: MachineFacts) -> set[int]:
     if facts.wish == "pause":
         return {stage for stage in stages if own.version(stage) > own.copies.get(stage, 0)}
     stages = {stage for stage in stages if not facts.is_in_training(stage, own.version(stage))}
-    is_quick = sum(facts.transfer_s[stage] for stage in stages) <= HANDOVER_S / 2
+    is_quick = sum(facts.transfer_s[stage] for stage in stages) <= LEAVING_S / 2
     return stages if is_quick and facts.has_room and not facts.is_run_over else set()
 
 
 def _may_leave(state: ControllerState, facts: MachineFacts) -> bool:
     phases = set(facts.phases.values())
     if facts.wish is not None:
-        is_late = facts.now_s >= state.leaving_since_s + (HANDOVER_S if facts.wish == "stop" else DELIVERY_S)
+        is_late = facts.now_s >= state.leaving_since_s + (LEAVING_S if facts.wish == "stop" else MARGIN_S)
         return not facts.own.running and not facts.busy and (is_late or not _to_hand_over(facts))
     if facts.has_done_rounds and phases >= {StagePhase.DONE, StagePhase.WAITING}:
         return True

@@ -28,7 +28,6 @@ from node.peer.peer import Participant, Peer
 from node.peer.summary import Summary
 from node.pipeline.advice import upload_text
 from node.pipeline.controller import (
-    DELIVERY_S,
     ControllerState,
     HeldStages,
     MachineFacts,
@@ -50,6 +49,7 @@ from node.pipeline.stage_peer import StageJob, StagePeer
 from node.runtime.compute import Compute, release_freed_memory
 from node.swarm.missing_stages import held_stages_text, missing_stages_text
 from node.swarm.swarm_node import LocalResources
+from protocol.deadlines import FORGET_FAILURE_S, LONG_PATIENCE_S, MARGIN_S, OVERDUE_S, REFRESH_S, RETRY_S
 from protocol.errors import CheckpointError, LlmNodeError, TransportError, first_leaf
 from protocol.run.multiplexing import Multiplexer
 from protocol.run.records import MAX_SECONDS, MIN_EFFICIENCY, MachineNote, MachineRecord, StageRecord, of_role, tail_of
@@ -57,15 +57,8 @@ from protocol.run.signed_manifest import SignedManifest
 from protocol.run.stages import have_room, missing_stages, offers_of
 
 POLL_INTERVAL_S = 1.0
-RETRY_S = 10.0
-UNDO_S = 20.0
+UNDO_S = 2 * RETRY_S
 """A stage that cannot be saved keeps running for this long, so that the leader can undo its move."""
-NO_MOVES_S = 3600.0
-"""How long `MachineNote.cannot_move` holds."""
-HURRY_S = 10.0
-"""After a change, records travel faster than with heartbeats alone for this long, because the pipeline may be waiting."""
-SAVE_INTERVAL_S = 10.0
-LINKS_TIMEOUT_S = 60.0
 LATEST_SPEED_WEIGHT = 0.01
 """The weight of one heartbeat in the EMA of the machine's speed. A busy minute must not move stages."""
 _PHASES = {
@@ -249,7 +242,7 @@ class StageMachine(Participant):
             # These are not heartbeat tasks, because a silent machine also delays the heartbeats.
             tasks.create_task(_repeat(self._views.drop_silent_machines, POLL_INTERVAL_S))
             tasks.create_task(_repeat(self._hurry, POLL_INTERVAL_S))
-            tasks.create_task(_repeat(self._save_state, SAVE_INTERVAL_S))
+            tasks.create_task(_repeat(self._save_state, REFRESH_S))
             planning: asyncio.Task[PlanResult | None] | None = None
             while self.node.facts.control.num_rollbacks == self.session.announcement.num_rollbacks:
                 planned = None
@@ -270,7 +263,8 @@ class StageMachine(Participant):
                         self._actions.add(action)
                         tasks.create_task(self._act(*action))
                 if (self.state.placement, set(self.state.awaited)) != before or facts.wish:
-                    self._hurry_until_s = facts.now_s + HURRY_S
+                    # After a change, records travel faster than with heartbeats alone, because the pipeline may be waiting.
+                    self._hurry_until_s = facts.now_s + OVERDUE_S
                 self._update_offer()
                 self._report()
                 await asyncio.sleep(POLL_INTERVAL_S / 2)
@@ -305,7 +299,7 @@ class StageMachine(Participant):
             time_left_s=self._time_left_s(),
             is_run_over=self._is_run_over(),
             has_bootstrap_node=bool(self.session.run.bootstrap_record),
-            are_links_known=has_links or now_s >= self._links_known_at_s + LINKS_TIMEOUT_S,
+            are_links_known=has_links or now_s >= self._links_known_at_s + LONG_PATIENCE_S,
             planned=planned,
             backups=backup_stages(offers, held).get(self._name, frozenset()),
             phases=self._phases(),
@@ -335,7 +329,7 @@ class StageMachine(Participant):
             copy_steps=list(map(copies.get, self.manifest.stages)),
             awaited=self._views.awaited(self.state),
             is_leaving=self._owner_request() is not None,
-            cannot_move=self._since_failed_move_s < NO_MOVES_S,
+            cannot_move=self._since_failed_move_s < FORGET_FAILURE_S,
             placement=self.state.placement,
         )
         return offer
@@ -429,8 +423,8 @@ class StageMachine(Participant):
     def _note_failure(self, action: StageAction, stage: int, error: BaseException) -> None:
         now_s = asyncio.get_running_loop().time()
         self._retry_at_s[action, stage] = now_s + RETRY_S
-        is_late = now_s > self.state.due_since_s.get(stage, math.inf) + DELIVERY_S / 2
-        if (is_late or not isinstance(error, TransportError)) and self._since_failed_move_s >= NO_MOVES_S:
+        is_late = now_s > self.state.due_since_s.get(stage, math.inf) + MARGIN_S / 2
+        if (is_late or not isinstance(error, TransportError)) and self._since_failed_move_s >= FORGET_FAILURE_S:
             self._move_failed_at_s = now_s
         text = f"Could not {action.name.lower()} stage {stage}: {error}"
         if action is StageAction.FETCH and isinstance(error, TransportError) and stage not in self.state.due_since_s:
@@ -467,7 +461,7 @@ class StageMachine(Participant):
 
     async def _stop(self, stage: int) -> None:
         peer = self.stage_peers[stage]
-        is_forced = self._owner_request() is not None or UNDO_S <= self._since_failed_move_s < NO_MOVES_S
+        is_forced = self._owner_request() is not None or UNDO_S <= self._since_failed_move_s < FORGET_FAILURE_S
         if is_forced or await peer.save():
             await peer.wind_down()
             peer.stop()

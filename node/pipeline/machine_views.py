@@ -1,7 +1,7 @@
 """What a machine knows about the other machines, in the form that controller.py needs.
 
 The directory needs 45 seconds to notice that a machine is gone, and the whole pipeline would wait for that. So a machine
-also counts as gone if its records have stopped for SILENCE_S, and it does not answer a request.
+also counts as gone if its records have stopped for MACHINE_SILENCE_S, and it does not answer a request.
 """
 
 import asyncio
@@ -16,20 +16,17 @@ from node.events import peer_name
 from node.pipeline.controller import ControllerState, MachineView
 from node.pipeline.stage_backup import ask_for_copy, listed_snapshots
 from node.swarm.swarm_node import SwarmNode
+from protocol.deadlines import MACHINE_SILENCE_S, MAX_LOST_TRAINING_S, NEXT_RECORD_S
 from protocol.helpers.state_files import load_state, write_state
 from protocol.identity import PeerId
 from protocol.run.records import MAX_SECONDS, AwaitedMachine, MachineNote, MachineRecord, Placement, of_role, tail_of
 from protocol.run.run_time import unpaused_s
 from protocol.run.stages import offers_of, trained_per_stage
 
-SILENCE_S = 6.0
-ASK_AFTER_S = 3.5
-"""A little more than a heartbeat. The request is sent before SILENCE_S, because it takes seconds to fail."""
 MIN_STEP_S = 1e-3
 VERSIONS_FILE = "versions.json"
 UNSEEN = "unseen"
 """In place of an `IdTail`: the machines that have trained before a newcomer came."""
-MAX_UNSEEN_S = 3600.0
 
 
 class _VersionsFile(BaseModel):
@@ -69,7 +66,7 @@ class MachineViews:
         if not facts.control.started_at_s or self._file.step_s or self._path.exists():
             return {}
         age_s = unpaused_s(facts.control, now_s=self._node.resources.unix_time())
-        num_missing = int(min(age_s, facts.manifest.sync.snapshot_interval_s, MAX_UNSEEN_S) / self.step_s)
+        num_missing = int(min(age_s, facts.manifest.sync.snapshot_interval_s, MAX_LOST_TRAINING_S) / self.step_s)
         parts = facts.control.approved.parts if facts.control.approved else []
         return {UNSEEN: {s: num_missing + (parts[s].ledger.num_steps if parts else 0) for s in self._stages}}
 
@@ -90,7 +87,7 @@ class MachineViews:
     @property
     def unnoticed_s(self) -> float:
         """See `MachineFacts.unnoticed_s`."""
-        return SILENCE_S if asyncio.get_running_loop().time() <= self._lost_at_s + 1.0 else 0.0
+        return MACHINE_SILENCE_S if asyncio.get_running_loop().time() <= self._lost_at_s + 1.0 else 0.0
 
     def awaited(self, state: ControllerState) -> AwaitedMachine | None:
         """The longest of this machine's waits, for its record."""
@@ -166,12 +163,13 @@ class MachineViews:
         """Ask the machines whose records have stopped, and count those that do not answer as gone."""
         machines = {record.machine for record in self._directory.neighbours.values() if record.role != "bootstrap"}
         others = machines - {self._node.transport.peer_id}
-        silent = [each for each in others if self._directory.silence_s(each) > ASK_AFTER_S]
+        # The request is sent before MACHINE_SILENCE_S, because it takes seconds to fail.
+        silent = [each for each in others if self._directory.silence_s(each) > NEXT_RECORD_S]
         await asyncio.gather(*map(self._drop_if_silent, sorted(silent)))
 
     async def _drop_if_silent(self, machine: PeerId) -> None:
         reply = await ask_for_copy(machine, 0, self._node.facts.run, self._node.transport)
-        if reply is None and self._directory.silence_s(machine) > SILENCE_S:
+        if reply is None and self._directory.silence_s(machine) > MACHINE_SILENCE_S:
             machines = of_role(MachineRecord, self._directory.all_records)
             self._node.events.info("machine_lost", f"Lost contact with {peer_name(machine, machines)}", peer=machine)
             self._directory.count_as_gone(machine)

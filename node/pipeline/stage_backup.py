@@ -19,6 +19,7 @@ from node.checkpoints.own_checkpoints import ledger_in
 from node.checkpoints.snapshots import report_refused_snapshot
 from node.runtime.compute import Compute
 from node.swarm.swarm_node import SwarmNode
+from protocol.deadlines import QUICK_REPLY_S
 from protocol.errors import CheckpointError, LlmNodeError, TransportError, UserError
 from protocol.helpers.state_files import load_state, write_state
 from protocol.identity import BlobId, PeerId, RunId
@@ -28,7 +29,6 @@ from protocol.wire.messages import Hash, Message, read_message, write_message
 from protocol.wire.transport import Stream, Transport
 
 STATE_PROTOCOL = "/llm-node/stage-state/1"
-ASK_TIMEOUT_S = 5.0
 COPIES_FILE = "copies.json"
 MAX_EXTRA_STEPS = 1000
 """A stage may be this far ahead of stages that have been taken over from old weights."""
@@ -50,7 +50,7 @@ class StateReply(Message):
 async def ask_for_copy(peer: PeerId, stage: int, run: RunId, transport: Transport) -> StateReply | None:
     """None if the machine does not answer."""
     with contextlib.suppress(LlmNodeError, TimeoutError):
-        async with asyncio.timeout(ASK_TIMEOUT_S), await transport.open(peer, STATE_PROTOCOL) as stream:
+        async with asyncio.timeout(QUICK_REPLY_S), await transport.open(peer, STATE_PROTOCOL) as stream:
             await write_message(stream, StateRequest(run=run, stage=stage))
             return await read_message(stream, StateReply)
     return None
@@ -109,7 +109,7 @@ class StageBackup:
         return ref.ledger.num_steps if (ref := self.kept.get(stage)) else 0
 
     async def _serve(self, stream: Stream) -> None:
-        async with asyncio.timeout(ASK_TIMEOUT_S):
+        async with asyncio.timeout(QUICK_REPLY_S):
             request = await read_message(stream, StateRequest)
         kept = self.kept.get(request.stage) if request.run == self._manifest.run_id else None
         await write_message(stream, StateReply(kept=kept))

@@ -13,10 +13,10 @@ import asyncio
 
 from node.checkpoints.snapshots import Snapshots
 from node.peer.lifecycle import Lifecycle, Trigger
-from node.pipeline.passes.microbatches import SETTLING_S
 from node.pipeline.stage_learner import StageLearner
 from node.pipeline.steps import POLL_INTERVAL_S
 from node.rounds.loop import RoundLoop
+from protocol.deadlines import SPREAD_S
 from protocol.run.ledger import Ledger, num_used
 from protocol.run.model_version import planned_rounds
 from protocol.run.records import LedgerState, StageRecord, of_role
@@ -60,7 +60,7 @@ class StageRounds:
         await rounds.run(max_rounds=max_rounds)
         round = self._learner.state.round
         loop = asyncio.get_running_loop()
-        deadline_s = loop.time() + SETTLING_S
+        deadline_s = loop.time() + SPREAD_S
         await self._session.node.beat()
         # The last work units are in the ledgers of stage 0 only once its records show the last round.
         while any(record.round < round for record in self._holders(0)) and loop.time() < deadline_s:

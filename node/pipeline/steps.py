@@ -33,7 +33,7 @@ from node.data.batches import BatchSource
 from node.pipeline.passes.codec import ActivationCodec, PassResult
 from node.pipeline.passes.forwarder import Uplink
 from node.pipeline.passes.messages import EVALUATION_PROTOCOL, EvaluationRequest, Reply
-from node.pipeline.passes.microbatches import MAX_LEAD, SETTLING_S, MicrobatchLostError
+from node.pipeline.passes.microbatches import MAX_LEAD, MicrobatchLostError
 from node.pipeline.passes.routing import Holder, StageMap
 from node.pipeline.passes.server import StageServer
 from node.pipeline.passes.terms import StageTerms
@@ -41,7 +41,7 @@ from node.pipeline.passes.worker import StageWorker
 from node.pipeline.planning.live_paths import LivePaths
 from node.pipeline.planning.simulate import BACKWARD, FORWARD, LOSS
 from node.swarm.session import Session
-from protocol.deadlines import GONE_AFTER_S
+from protocol.deadlines import GONE_AFTER_S, SPREAD_S
 from protocol.errors import LlmNodeError
 from protocol.helpers.time_account import spending
 from protocol.identity import PeerId
@@ -149,7 +149,7 @@ class PipelineSteps:
         records = self._other_records()
         for peer, record in records.items():
             since_s = self._seen_at_s[peer, record.stage] = seen.get((peer, record.stage), now_s)
-            is_new = now_s - since_s < SETTLING_S
+            is_new = now_s - since_s < SPREAD_S
             holders[peer] = Holder(
                 stage=record.stage, forward_s=record.forward_s, is_new=is_new, machine=record.machine
             )

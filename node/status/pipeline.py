@@ -16,10 +16,8 @@ from node.units import rate
 from protocol.run.manifest import Manifest
 from protocol.run.records import MAX_MACHINES, MAX_PATHS, MAX_SECONDS, PATH_ID_CHARS, PeerRecord, tail_of
 from protocol.run.run_facts import RunFacts
-from protocol.run.stages import holds_stage
+from protocol.run.stages import MIN_PASS_S, holds_stage
 
-MIN_PASS_S = 1e-6
-"""Lower bound for the time of a forward pass. A shorter time must be false, and dividing by it could give infinity."""
 _VALUE_BYTES = {"q4": 0.52, "bf16": 2.0}
 """The approximate size of one value in a payload. The codec has the exact size, but it needs torch."""
 

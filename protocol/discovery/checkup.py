@@ -60,7 +60,7 @@ class SpeedTest(Message):
 
 
 class Checkups:
-    """Serves checkups from now on. Like every open stream, each ends after GUEST_TIMEOUT_S."""
+    """Serves checkups from now on. Like every open stream, each ends after SLOW_REPLY_S."""
 
     def __init__(self, transport: Transport, membership: Membership) -> None:
         self._transport = transport

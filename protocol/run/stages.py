@@ -23,6 +23,9 @@ from protocol.run.records import (
 )
 from protocol.run.work_units import WorkUnits
 
+MIN_PASS_S = 1e-6
+"""Lower bound for the time of a forward pass. A shorter time must be false, and dividing by it could give infinity."""
+
 
 def trained_per_stage(manifest: Manifest) -> list[int]:
     """The number of trained parameters in each stage. With LoRA, only the layers have some."""

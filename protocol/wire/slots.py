@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 
-from protocol.deadlines import SLOW_REPLY_S
+from protocol.deadlines import DAY_S, SLOW_REPLY_S
 from protocol.identity import PeerId
 
 _TRUSTED_FRACTION = 3 / 4
@@ -27,7 +27,6 @@ MAX_GUESTS_PER_PEER = 16
 DAILY_QUOTA_FRACTION = 0.001
 """The fraction of the remaining quota that strangers may use per day and protocol. With seven protocols, that is about a
 fifth of the quota in a month."""
-_DAY_S = 86_400.0
 _USUAL_STREAMS = 4
 """A newcomer opens up to this many streams together."""
 _MAX_REMEMBERED = 4096
@@ -133,7 +132,7 @@ class StrangerTraffic:
     def allows(self, protocol: str, *, quota_left_bytes: float) -> bool:
         """Whether another stream may begin. Without a quota, it always may."""
         if (now_s := asyncio.get_running_loop().time()) >= self._day_ends_s:
-            self._day_ends_s = now_s + _DAY_S
+            self._day_ends_s = now_s + DAY_S
             self._used_bytes.clear()
         return self._used_bytes[protocol] <= DAILY_QUOTA_FRACTION * quota_left_bytes
 

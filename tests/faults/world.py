@@ -13,7 +13,7 @@ from typing import Any
 
 from bootstrap.amendments.amending import AmendOptions
 from bootstrap.controls import Controls
-from bootstrap.creation.run_length import DAY_S, RunLength
+from bootstrap.creation.run_length import RunLength
 from bootstrap.data.more_data import prepare_more
 from bootstrap.serve import ServeOptions, serve
 from llm_node.results.assemble import assemble, newer_own_checkpoint, weights_in_checkpoint
@@ -22,12 +22,12 @@ from node.checkpoints.approved import read_approved
 from node.events import EventLog, NodeEvent
 from node.peer.lifecycle import PeerState
 from node.peer.options import PeerOptions
-from node.pipeline.controller import HANDOVER_S
 from node.pipeline.machine import new_peer
 from node.runtime.compute import Compute
 from node.runtime.home import Home, blobs_of, keep_manifest
 from node.swarm.control_file import ControlFile
 from node.swarm.swarm_node import LocalResources
+from protocol.deadlines import DAY_S, LEAVING_S
 from protocol.discovery.directory import validate_entry
 from protocol.errors import LlmNodeError, UserError
 from protocol.identity import Identity, PeerId
@@ -199,7 +199,7 @@ class StoryWorld:
         life.is_stopped = True
         is_joining = life.peer is None or life.peer.lifecycle.state is PeerState.JOINING
         life.process.call(life.stop if life.peer is None or is_joining else life.peer.stop)
-        limit_s = STOP_S + HANDOVER_S * bool(self.manifest.stages)
+        limit_s = STOP_S + LEAVING_S * bool(self.manifest.stages)
         deadline_s = self.loop.true_s + limit_s
         while name in self.running and self.loop.true_s < deadline_s:  # noqa: ASYNC110
             await asyncio.sleep(0.2)

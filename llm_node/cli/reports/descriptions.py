@@ -6,7 +6,6 @@ import math
 from functools import partial
 from typing import TYPE_CHECKING
 
-from bootstrap.creation.run_length import DAY_S
 from llm_node.estimate.peer_kinds import PEER_KINDS
 from model.training.speed_trial import FLOPS_PER_WEIGHT
 from node.data.disk_estimate import first_download_bytes, max_disk_bytes
@@ -14,6 +13,7 @@ from node.data.traffic_estimate import daily_traffic
 from node.limits.settings import Limits
 from node.pipeline.advice import pipeline_lines
 from node.units import count, duration, epochs_text, format_ranges, length_text, size, time_use_text
+from protocol.deadlines import DAY_S
 from protocol.run.control import Control
 from protocol.run.manifest import Manifest, SyncSpec
 from protocol.run.model_version import planned_rounds

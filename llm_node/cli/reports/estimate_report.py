@@ -6,7 +6,6 @@ from dataclasses import replace
 
 import numpy as np
 
-from bootstrap.creation.run_length import DAY_S
 from llm_node.estimate.forecast import (
     ADAPTERS_REMEDY,
     DISK_BYTES_PER_S,
@@ -33,6 +32,7 @@ from model.training.batch_size import AMPLE_STEPS, batch_sequences
 from node.peer.little_change import FEW_STEPS
 from node.swarm.missing_stages import machines_text
 from node.units import count, duration, gibibytes, length_text, needed_gibibytes, rate, size, speed_text
+from protocol.deadlines import DAY_S
 from protocol.run.manifest import Manifest
 from protocol.run.sizes import exchange_plan
 

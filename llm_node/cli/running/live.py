@@ -34,7 +34,7 @@ from llm_node.cli.pasting import pasteable
 from llm_node.cli.printing import OUTCOME_STYLE, print_message
 from node.units import loss_text, speed_text
 
-REFRESH_S = 0.5
+REDRAW_S = 0.5
 NUM_EXCHANGES = 4
 
 
@@ -103,7 +103,7 @@ class LiveView:
     async def _redraw(self, live: Live, peer: Participant) -> None:
         while True:
             live.update(self.draw(peer), refresh=True)
-            await asyncio.sleep(REFRESH_S)
+            await asyncio.sleep(REDRAW_S)
 
     def draw(self, peer: Participant, hint: str = "Ctrl-C leaves the run, after saving its progress") -> RenderableType:
         """The current panel."""

@@ -19,8 +19,8 @@ from model.data.reading.options import ReadOptions
 from model.data.reading.readers import RECORD_SUFFIXES, InputFile, format_suffix, read_file
 from model.data.reading.report import ReadReport, UnusableFileError
 from model.data.reading.streams import CHUNK_BYTES, decompress
+from protocol.deadlines import LONG_PATIENCE_S
 
-_TIMEOUT_S = 60.0
 _REMEDY = "try again, or download the file and give its path"
 
 
@@ -67,7 +67,7 @@ def _open(address: str) -> HTTPResponse:
         credentials = unquote(f"{parts.username}:{parts.password or ''}").encode()
         request.add_unredirected_header("Authorization", f"Basic {base64.b64encode(credentials).decode()}")
     try:
-        response: HTTPResponse = build_opener(_SafeRedirects).open(request, timeout=_TIMEOUT_S)
+        response: HTTPResponse = build_opener(_SafeRedirects).open(request, timeout=LONG_PATIENCE_S)
     except UnusableFileError:
         raise
     except HTTPError as error:

@@ -18,13 +18,12 @@ from node.learners.cluster.commands import Cluster
 from node.learners.cluster.rank import RankLostError, follow, ignore_stop_signals
 from node.learners.cluster.rank_model import RankPlan
 from node.learners.cluster.torchrun import RankPlace
+from protocol.deadlines import CLOSE_S
 from protocol.errors import OutOfMemoryError, UserError
 from protocol.helpers.child_main import reply
 from protocol.helpers.child_process import Child, ChildEndedError
 
 _OUT_OF_MEMORY_EXIT_CODE = 75
-_EXIT_S = 2.0
-"""The most time between the break of a rank's connections and the end of its process."""
 
 
 class LocalCluster(Cluster):
@@ -76,7 +75,8 @@ class LocalCluster(Cluster):
 
     def _explain(self, error: Exception) -> Exception:
         explained = super()._explain(error)
-        deadline_s = time.monotonic() + _EXIT_S
+        # A rank's process ends shortly after its connections break.
+        deadline_s = time.monotonic() + CLOSE_S
         if isinstance(explained, RankLostError):
             for rank, child in enumerate(self._children, start=1):
                 with contextlib.suppress(subprocess.TimeoutExpired):

@@ -28,12 +28,12 @@ from node.pipeline.passes.microbatches import Held
 from node.pipeline.passes.routing import StageMap
 from node.pipeline.passes.terms import StageTerms
 from node.runtime.compute import Compute
+from protocol.deadlines import PING_S
 from protocol.errors import LlmNodeError, TransportError
 from protocol.identity import PeerId
 from protocol.wire.messages import read_message, write_bulk, write_message
 from protocol.wire.transport import Stream, Transport
 
-CLOSE_TIMEOUT_S = 3.0
 PENALTY = 4.0
 """A peer that timed out is tried last for this many times the time that it cost."""
 HOLD_FRACTION = 0.97
@@ -99,7 +99,7 @@ class Forwarder:
     async def notify(self, peer: PeerId, notice: Notice) -> None:
         """Send a notice. Errors are ignored: a receiver without the notice only waits until its deadline."""
         with contextlib.suppress(LlmNodeError, TimeoutError):
-            async with asyncio.timeout(CLOSE_TIMEOUT_S):
+            async with asyncio.timeout(PING_S):
                 async with await self._transport.open(peer, NOTICE_PROTOCOL) as stream:
                     await write_message(stream, notice)
                     # Wait until the other side closes. On a busy machine, p2pd may drop data sent right before the end.

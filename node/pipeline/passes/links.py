@@ -21,6 +21,7 @@ from node.pipeline.passes.codec import ActivationCodec
 from node.pipeline.passes.forwarder import Uplink
 from node.swarm.progress import Progress
 from node.swarm.swarm_node import SwarmNode
+from protocol.deadlines import REPLY_S
 from protocol.errors import LlmNodeError
 from protocol.identity import PeerId
 from protocol.run.records import MAX_LINKS, LinkNote, MachineRecord, tail_of
@@ -42,7 +43,6 @@ PAUSE_S = 30.0
 """Between two probes, once all links are known."""
 POLL_INTERVAL_S = 1.0
 NUM_RECEIVERS = 3
-PROBE_TIMEOUT_S = 10.0
 MAX_BYTES_PER_S = 1e10
 
 
@@ -140,17 +140,17 @@ class NetworkLinks:
         num_bytes = sum(sizes.values())
         async with contextlib.AsyncExitStack() as stack:
             stack.callback(await self._uplink.acquire(num_bytes, hop=0))
-            await stack.enter_async_context(asyncio.timeout(PROBE_TIMEOUT_S))
+            await stack.enter_async_context(asyncio.timeout(REPLY_S))
             streams = {p: await stack.enter_async_context(await self._transport.open(p, PROBE_PROTOCOL)) for p in sizes}
             for peer in sorted([self._own, *sizes]):  # all machines lock in the same order, which prevents deadlocks
                 await (_send(streams[peer]) if peer in streams else stack.enter_async_context(self._probing))
             pings = await asyncio.gather(*map(_send, streams.values()))
             seconds = max(await asyncio.gather(*map(_send, streams.values(), sizes.values())))
-        return ProbeResult(num_bytes, seconds, min(*pings, PROBE_TIMEOUT_S))
+        return ProbeResult(num_bytes, seconds, min(*pings, REPLY_S))
 
     async def _serve(self, stream: Stream) -> None:
         """The first of three messages takes the lock, the second is a ping, and the third has the bytes."""
-        async with asyncio.timeout(PROBE_TIMEOUT_S):
+        async with asyncio.timeout(REPLY_S):
             await read_message(stream, Probe)
             async with self._probing:
                 for _ in range(2):

@@ -20,13 +20,12 @@ from node.pipeline.passes.routing import StageMap
 from node.pipeline.passes.scheduler import Scheduler
 from node.pipeline.passes.terms import StageTerms
 from node.pipeline.passes.worker import Visit
+from protocol.deadlines import SPREAD_S
 from protocol.errors import LlmNodeError
 from protocol.identity import PeerId
 
 MAX_WAITING = 4
 """Number of micro-batches that a peer accepts in addition to its slots."""
-SETTLING_S = 7.0
-"""Time until all peers have read a new peer's record: a little more than two heartbeats."""
 MAX_LEAD = 1024
 """Iterations by which other peers may be ahead; a peer that is further behind must join again."""
 
@@ -217,7 +216,7 @@ class Microbatches:
         if task.kind == "forward" and sender == task.path[0] and self._stages.stage_of(sender) == 0:
             self.note_end(sender, task.iteration - 1)  # in case the notice of that end was lost
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(min(SETTLING_S, self._terms.hop_timeout_s / 2)):  # an unknown peer may be dead
+            async with asyncio.timeout(min(SPREAD_S, self._terms.hop_timeout_s / 2)):  # an unknown peer may be dead
                 while not (self._has_left or self._stages.is_path(task.path)):
                     await self._changed.wait()
         with contextlib.suppress(TimeoutError):

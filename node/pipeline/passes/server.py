@@ -36,6 +36,7 @@ from node.pipeline.passes.terms import StageTerms
 from node.pipeline.passes.worker import StageWorker, Visit
 from node.pipeline.planning.simulate import BACKWARD, FORWARD, LOSS
 from node.runtime.compute import Compute, out_of_memory_cause
+from protocol.deadlines import CLOSE_S, REPLY_S
 from protocol.errors import OutOfMemoryError, ProtocolError, TransportError, is_out_of_memory
 from protocol.helpers.time_account import spending
 from protocol.identity import PeerId
@@ -45,10 +46,6 @@ from protocol.wire.transport import Stream, Transport
 
 T = TypeVar("T")
 
-HEADER_TIMEOUT_S = 10.0
-"""Time limit for the first message of a stream."""
-ANNOUNCE_TIMEOUT_S = 1.0
-"""A peer that leaves waits at most this long until the others know that its last iteration has ended."""
 LATEST_WEIGHT = 0.2
 """Weight of the latest pass in the moving averages of this peer's speed."""
 
@@ -96,12 +93,12 @@ class StageServer:
             transport.handle(protocol, handler)
 
     async def close(self) -> None:
-        """Accept no more requests. Announcements in progress have ANNOUNCE_TIMEOUT_S to arrive."""
+        """Accept no more requests. Announcements in progress have CLOSE_S to arrive."""
         for protocol in self._handlers:
             self._transport.unhandle(protocol)
         self.microbatches.close(for_good=True)
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(ANNOUNCE_TIMEOUT_S):
+            async with asyncio.timeout(CLOSE_S):
                 await asyncio.gather(*self._announcements)
 
     async def raise_when_out_of_memory(self) -> None:
@@ -186,7 +183,7 @@ class StageServer:
     async def serve_task(self, stream: Stream) -> None:
         """Handler of `/llm-node/stage/1`; see node/pipeline/passes/messages.py."""
         serve = {"forward": self._forward, "loss": self._loss, "backward": self._backward}
-        async with asyncio.timeout(HEADER_TIMEOUT_S):
+        async with asyncio.timeout(REPLY_S):
             task = await read_message(stream, Task)
         refusal = await self.microbatches.refusal(task, stream.peer)
         if refusal is not None:
@@ -200,7 +197,7 @@ class StageServer:
 
     async def serve_notice(self, stream: Stream) -> None:
         """Handler of `/llm-node/stage-notice/1`."""
-        async with asyncio.timeout(HEADER_TIMEOUT_S):
+        async with asyncio.timeout(REPLY_S):
             notice = await read_message(stream, Notice)
         if notice.run != self._terms.run:
             return

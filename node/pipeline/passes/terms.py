@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from node.pipeline.passes.codec import ActivationCodec
+from protocol.deadlines import SLOW_REPLY_S
 from protocol.identity import RunId
 
 
@@ -23,4 +24,4 @@ class StageTerms:
     codec: ActivationCodec
     slots: int
     per_origin: int = 64
-    hop_timeout_s: float = 30.0
+    hop_timeout_s: float = SLOW_REPLY_S

@@ -21,6 +21,7 @@ from node.pipeline.planning.simulate import Simulator, num_simulations
 from node.pipeline.planning.swarm_costs import Routing, choose_routing, measured_flops, swarm_costs
 from node.pipeline.stage_records import Records
 from node.units import format_ranges
+from protocol.deadlines import REPLY_S
 from protocol.errors import LlmNodeError
 from protocol.identity import PeerId
 from protocol.run.manifest import Manifest
@@ -35,7 +36,6 @@ MOVES_PER_MICROBATCH = 200
 MAX_TASKS = 10_000_000
 MAX_STOPS = 4096
 """The paths in one message name at most this many peers. Further micro-batches take greedy paths."""
-FETCH_TIMEOUT_S = 10.0
 
 
 class PlannedPaths(Message):
@@ -143,6 +143,6 @@ class LivePaths:
 
     async def _fetch(self, leader: PeerId) -> list[list[str]]:
         with contextlib.suppress(LlmNodeError, TimeoutError):
-            async with asyncio.timeout(FETCH_TIMEOUT_S), await self._transport.open(leader, PLAN_PROTOCOL) as stream:
+            async with asyncio.timeout(REPLY_S), await self._transport.open(leader, PLAN_PROTOCOL) as stream:
                 return (await read_message(stream, PlannedPaths)).paths
         return []

@@ -13,11 +13,11 @@ from node.pipeline.planning.problem import Costs, Plan
 from node.pipeline.planning.simulate import Numbers, Simulator
 from protocol.run.manifest import Manifest, PathPattern
 from protocol.run.records import MachineRecord, StageRecord, tail_of
+from protocol.run.stages import MIN_PASS_S
 
 BACKWARD_MULTIPLIER = 2.0
 """A backward pass has this many times the operations of a forward pass, without activation checkpointing."""
 PASSES = 1.0 + BACKWARD_MULTIPLIER
-MIN_PASS_S = 1e-6
 MIN_SKIPPING_SPEEDUP = 1.5
 """Skipping around slow machines must shorten an iteration by this factor. The run then needs about 1.4 times the steps for the
 same loss (tests/benchmarks/partial.py)."""

@@ -8,10 +8,11 @@ from typing import Any
 import pytest
 
 from bootstrap.amendments.amending import AmendOptions
-from bootstrap.creation.run_length import DAY_S, RunLength
+from bootstrap.creation.run_length import RunLength
 from node.peer.lifecycle import PeerState
 from node.rounds.schedule import Schedule
 from node.swarm.amendment_list import describe_amendments
+from protocol.deadlines import DAY_S
 from protocol.errors import UserError
 from tests.bootstrap.stories import (
     ROUND_S,

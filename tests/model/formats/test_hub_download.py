@@ -77,7 +77,7 @@ def test_the_cache_is_used_if_the_hub_does_not_answer(
     hub: FakeHub, state: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder = download_small_files(NAME)
-    monkeypatch.setattr("model.formats.hub_download.WAIT_WITH_CACHE_S", 0.05)
+    monkeypatch.setattr("model.formats.hub_download.PING_S", 0.05)
     hub.state = state
     assert download_small_files(NAME) == download_small_files(NAME, needs_weights=False) == folder
 

@@ -16,7 +16,8 @@ from llm_node.results.assemble import weights_in_checkpoint
 from model.architectures.layers.precision import Precision
 from model.formats.checkpoint import load_newest, save_checkpoint
 from model.training.memory_optimizations import MemoryOptimizations
-from node.checkpoints.own_checkpoints import BYTES_PER_S, MAX_UNSAVED_S, Checkpoints
+from node.checkpoints.own_checkpoints import BYTES_PER_S, Checkpoints
+from protocol.deadlines import MAX_LOST_TRAINING_S
 from protocol.errors import CheckpointError, OutOfMemoryError
 from protocol.run.ledger import Ledger
 from protocol.run.work_units import WorkUnits
@@ -102,7 +103,7 @@ async def test_after_a_slow_save_only_the_weights_are_saved(
         await checkpoints.save(state)
         assert (saved := load_newest(tmp_path)) is not None
         assert (saved.generation, "replica.base" in saved.tensors) == (generation, is_full)
-        await asyncio.sleep(MAX_UNSAVED_S)
+        await asyncio.sleep(MAX_LOST_TRAINING_S)
 
 
 @pytest.mark.parametrize(("slow_s", "num_weights_only"), [(270.0, 2), (36_000.0, 23)])
@@ -120,7 +121,7 @@ async def test_full_checkpoints_return_after_one_slow_save(
         await checkpoints.save(state)
         assert (saved := load_newest(tmp_path)) is not None
         assert ("replica.base" in saved.tensors) == is_full
-        await asyncio.sleep(MAX_UNSAVED_S + 1.0)
+        await asyncio.sleep(MAX_LOST_TRAINING_S + 1.0)
 
 
 def save_to_small_disk(folder: Path, tensors: dict[str, torch.Tensor], *arguments: Any, **options: Any) -> None:
@@ -165,7 +166,7 @@ async def test_if_only_the_weights_fit_on_the_disk_they_are_saved(
     assert [*saved.tensors] == ["theta"]
 
     monkeypatch.undo()  # the owner has made room
-    await asyncio.sleep(MAX_UNSAVED_S + 1.0)
+    await asyncio.sleep(MAX_LOST_TRAINING_S + 1.0)
     await checkpoints.save(state)
     assert (saved := load_newest(tmp_path)) is not None
     assert "replica.base" in saved.tensors
@@ -187,7 +188,7 @@ async def test_a_killed_peer_keeps_its_work_even_if_no_round_has_ended(
     pipeline: dict[str, Any] = {"pipeline__stages": num_stages, "pipeline__microbatches": 1} if num_stages > 1 else {}
     run = tiny_run(tmp_path, sync__round_s=86_400.0, model__num_layers=2, **pipeline)
     as_large_as_8b(monkeypatch, run[0].manifest.num_trained)
-    monkeypatch.setattr("node.checkpoints.own_checkpoints.MAX_UNSAVED_S", 20.0)
+    monkeypatch.setattr("node.checkpoints.own_checkpoints.MAX_LOST_TRAINING_S", 20.0)
     swarm, names = VirtualSwarm(run, tmp_path), "ab"[:num_stages]
     swarm.assign_stages(a=0, b=1)
     async with asyncio.timeout(200.0), asyncio.TaskGroup() as tasks:

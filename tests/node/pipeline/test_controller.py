@@ -5,15 +5,8 @@ from dataclasses import replace
 
 import pytest
 
-from node.pipeline.controller import (
-    DELIVERY_S,
-    ControllerState,
-    MachineFacts,
-    MachineView,
-    StageAction,
-    StagePhase,
-    reconcile,
-)
+from node.pipeline.controller import ControllerState, MachineFacts, MachineView, StageAction, StagePhase, reconcile
+from protocol.deadlines import MARGIN_S
 from protocol.run.records import MAX_MACHINES, MAX_STAGES, Placement, StageMemory
 from tests.node.pipeline.controlled_swarm import MAX_DELAY, STAGES, ControlledMachine, ControlledSwarm
 
@@ -186,7 +179,7 @@ def test_full_machines_swap_stages_without_a_loss_but_only_if_that_pays(transfer
 def test_a_false_claim_delays_the_run_for_a_limited_time(claim: MachineView) -> None:
     swarm = ControlledSwarm({"a": 3}, backup_interval_s=240.0)
     swarm.false_records[8 * "z"] = claim
-    assert trains(swarm, after_s=3600 + int(DELIVERY_S) + 20)
+    assert trains(swarm, after_s=3600 + int(MARGIN_S) + 20)
 
 
 @pytest.mark.parametrize("name", "abc")

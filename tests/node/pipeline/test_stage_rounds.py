@@ -79,7 +79,7 @@ async def test_training_that_a_stage_has_missed_is_repeated_even_after_the_other
     staged: Run, tmp_path: Path, length: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The others finish in the time that the directory needs to notice the crash."""
-    monkeypatch.setattr("node.pipeline.machine_views.SILENCE_S", math.inf)
+    monkeypatch.setattr("node.pipeline.machine_views.MACHINE_SILENCE_S", math.inf)
     swarm = machines_of(staged, tmp_path, **length)
     async with swarm.organiser(), story() as tasks:
         swarm.start(tasks, "s0", "s1", step_s=STEP_S)
