@@ -16,10 +16,10 @@ from averaging.exchange import (
     Terms,
 )
 from protocol.deadlines import REPLY_S
-from protocol.errors import DeadlineError, LlmNodeError, ProtocolError, StreamClosedError, TransportError
+from protocol.errors import LlmNodeError, ProtocolError, StreamClosedError, TransportError
 from protocol.identity import Identity, PeerId
 from protocol.wire.messages import read_message, write_message
-from protocol.wire.transport import Stream, log_violation
+from protocol.wire.transport import Stream, log_violation, time_limit
 
 MAX_HELD = 64
 """Once this many proposals are held, only candidates can add more. Each peer can have one."""
@@ -160,11 +160,8 @@ class Proposals:
                         await write_message(stream, answer)
 
     async def _read_proposal(self, stream: Stream) -> Proposal:
-        try:
-            async with asyncio.timeout(REPLY_S):
-                message = await read_message(stream, Propose)
-        except TimeoutError:
-            raise DeadlineError("no proposal arrived on a new stream") from None
+        async with time_limit(REPLY_S, "no proposal arrived on a new stream"):
+            message = await read_message(stream, Propose)
         exchange = Exchange(terms=self._terms, identity=self._identity, partner=stream.peer)
         exchange.receive_propose(message)
         proposal = Proposal(stream=stream, message=message, exchange=exchange)

@@ -6,7 +6,6 @@ All lists have a maximum length, so that the document stays below MAX_DOCUMENT_B
 their own names, which are shown in browsers and terminals, so characters that are not printable are replaced.
 """
 
-import asyncio
 import contextlib
 from collections.abc import Callable
 from typing import Annotated, Literal, Self
@@ -14,7 +13,7 @@ from typing import Annotated, Literal, Self
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError, model_validator
 
 from protocol.deadlines import SLOW_REPLY_S
-from protocol.errors import DeadlineError, ProtocolError, VersionError
+from protocol.errors import ProtocolError, VersionError
 from protocol.helpers.safe_text import printable
 from protocol.identity import PeerId
 from protocol.run.invitation_link import PREFIX, InvitationLink
@@ -33,7 +32,7 @@ from protocol.run.records import (
 )
 from protocol.version import FORMAT, checked_version, upgrade_here
 from protocol.wire.messages import Hash, PeerIdText, read_frame, write_frame
-from protocol.wire.transport import Stream, Transport
+from protocol.wire.transport import Stream, Transport, time_limit
 
 STATUS_PROTOCOL = "/llm-node/status/5"
 MAX_DOCUMENT_BYTES = 2 << 20
@@ -447,11 +446,8 @@ def serve_status(transport: Transport, get_document: Callable[[], StatusDocument
 
     async def handle(stream: Stream) -> None:
         payload = encode_document(get_document())
-        try:
-            async with asyncio.timeout(SLOW_REPLY_S):
-                await write_frame(stream, payload)
-        except TimeoutError:
-            raise DeadlineError(f"the peer did not read the status document within {SLOW_REPLY_S:.0f} s") from None
+        async with time_limit(SLOW_REPLY_S, f"the peer did not read the status document within {SLOW_REPLY_S:.0f} s"):
+            await write_frame(stream, payload)
 
     serve_private(transport, STATUS_PROTOCOL, handle)
 
@@ -462,8 +458,8 @@ async def ask_for_status(transport: Transport, peer: PeerId) -> StatusDocument:
     Raises:
         LlmNodeError: the node cannot be reached, refuses us, is too slow, or has sent an invalid document.
     """
-    try:
-        async with asyncio.timeout(SLOW_REPLY_S), open_private(transport, peer, STATUS_PROTOCOL) as stream:
-            return parse_document(await read_frame(stream, max_bytes=MAX_DOCUMENT_BYTES))
-    except TimeoutError:
-        raise DeadlineError(f"the peer did not send its status document within {SLOW_REPLY_S:.0f} s") from None
+    async with (
+        time_limit(SLOW_REPLY_S, f"the peer did not send its status document within {SLOW_REPLY_S:.0f} s"),
+        open_private(transport, peer, STATUS_PROTOCOL) as stream,
+    ):
+        return parse_document(await read_frame(stream, max_bytes=MAX_DOCUMENT_BYTES))

@@ -18,13 +18,22 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from protocol.blobs.store import HASH_BYTES, MAX_BLOB_BYTES, BlobStore, LeafList, PartialBlob, num_leaves
+from protocol.blobs.store import HASH_BYTES, LEAF_BYTES, MAX_BLOB_BYTES, BlobStore, LeafList, PartialBlob, num_leaves
 from protocol.deadlines import PATIENCE_S, REPLY_S, RETRY_S, SLOW_REPLY_S
-from protocol.errors import DeadlineError, ProtocolError, StreamClosedError, TransportError, UserError
+from protocol.errors import ProtocolError, StreamClosedError, TransportError, UserError
 from protocol.identity import BlobId, PeerId
-from protocol.wire.messages import MIN_BYTES_PER_S, Hash, Message, read_bulk, read_message, write_bulk, write_message
+from protocol.wire.messages import (
+    MIN_BYTES_PER_S,
+    Hash,
+    Message,
+    chunk_time_s,
+    read_bulk,
+    read_message,
+    write_bulk,
+    write_message,
+)
 from protocol.wire.slots import Slots
-from protocol.wire.transport import Incoming, Stream, Transport
+from protocol.wire.transport import Incoming, Stream, Transport, time_limit
 
 logger = logging.getLogger(__name__)
 
@@ -53,8 +62,6 @@ class BlobReply(Message):
 MAX_STREAMS = 32
 """Streams served at the same time. Each holds one leaf in memory."""
 MAX_STREAMS_PER_PEER = 4
-IDLE_TIMEOUT_S = 60.0
-"""A stream without a request for this long is closed."""
 
 
 def serve_blobs(transport: Transport, store: BlobStore) -> None:
@@ -83,7 +90,7 @@ class _BlobServer:
         blob: BlobId | None = None
         while True:
             try:
-                async with asyncio.timeout(IDLE_TIMEOUT_S):
+                async with asyncio.timeout(chunk_time_s(LEAF_BYTES)):  # the last leaf may still be on its way
                     request = await read_message(stream, BlobRequest)
             except (StreamClosedError, TimeoutError):
                 return
@@ -108,11 +115,8 @@ class _BlobServer:
 
 
 async def _send(stream: Stream, reply: BlobReply, data: bytes = b"") -> None:
-    try:
-        async with asyncio.timeout(REPLY_S):
-            await write_message(stream, reply)
-    except TimeoutError:
-        raise DeadlineError("the peer does not read our answers") from None
+    async with time_limit(REPLY_S, "the peer does not read our answers"):
+        await write_message(stream, reply)
     await write_bulk(stream, data)
 
 
@@ -335,18 +339,12 @@ class _Fetch:
                 self._queue = LeafQueue(partial.missing)
 
     async def _ask(self, stream: Stream, leaf: int | None) -> None:
-        try:
-            async with asyncio.timeout(SLOW_REPLY_S):
-                await write_message(stream, BlobRequest(blob=self._blob, leaf=leaf))
-        except TimeoutError:
-            raise DeadlineError("the donor does not read requests") from None
+        async with time_limit(SLOW_REPLY_S, "the donor does not read requests"):
+            await write_message(stream, BlobRequest(blob=self._blob, leaf=leaf))
 
     async def _read_reply(self, stream: Stream) -> BlobReply:
-        try:
-            async with asyncio.timeout(SLOW_REPLY_S):
-                reply = await read_message(stream, BlobReply)
-        except TimeoutError:
-            raise DeadlineError("the donor does not answer") from None
+        async with time_limit(SLOW_REPLY_S, "the donor does not answer"):
+            reply = await read_message(stream, BlobReply)
         if reply.status != "ok":
             raise _AbsentError("it lacks the blob") if reply.status == "missing" else TransportError("it is busy")
         return reply

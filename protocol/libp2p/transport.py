@@ -21,7 +21,7 @@ from typing import Any, Self
 from weakref import WeakValueDictionary
 
 from protocol.deadlines import CONNECT_S, QUICK_REPLY_S, RECONNECT_S
-from protocol.errors import DeadlineError, PeerUnreachableError, TransportError, UserError
+from protocol.errors import PeerUnreachableError, TransportError, UserError
 from protocol.helpers.background_tasks import BackgroundTasks
 from protocol.identity import Identity, PeerId, is_peer_id
 from protocol.libp2p.address_lookup import ADDRESSES_PROTOCOL, ask_for_addresses, serve_addresses
@@ -49,6 +49,7 @@ from protocol.wire.transport import (
     Validator,
     Way,
     check_clock_difference,
+    time_limit,
 )
 
 logger = logging.getLogger(__name__)
@@ -226,13 +227,10 @@ class Libp2pTransport(Transport):
     async def open_directly(self, peer: PeerId, protocol: str, *, timeout_s: float) -> Stream:
         if peer == self.peer_id:
             raise PeerUnreachableError("a peer cannot open a stream to itself")
-        try:
-            async with asyncio.timeout(timeout_s):
-                await self._ready()
-                await self._find(peer, timeout_s)
-                return await self.daemon.open_stream(peer, protocol, timeout_s=timeout_s)
-        except TimeoutError:
-            raise DeadlineError(f"no stream to {peer} within {timeout_s:g} s") from None
+        async with time_limit(timeout_s, f"no stream to {peer} within {timeout_s:g} s"):
+            await self._ready()
+            await self._find(peer, timeout_s)
+            return await self.daemon.open_stream(peer, protocol, timeout_s=timeout_s)
 
     async def open_if_connected(self, peer: PeerId, protocol: str) -> Stream:
         if not await self.daemon.is_connected(peer):

@@ -3,12 +3,12 @@
 import asyncio
 
 from protocol.deadlines import RETRY_SOON_S, SLOW_REPLY_S
-from protocol.errors import DeadlineError, ProtocolError, StreamClosedError, UserError
+from protocol.errors import ProtocolError, StreamClosedError, UserError
 from protocol.identity import PeerId
 from protocol.run.private_streams import open_private, serve_private
 from protocol.run.signed_manifest import SignedManifest, UnreadableRunError
 from protocol.wire.messages import MAX_MESSAGE_BYTES, read_frame, write_frame
-from protocol.wire.transport import Stream, Transport
+from protocol.wire.transport import Stream, Transport, time_limit
 
 MANIFEST_PROTOCOL = "/llm-node/manifest/1"
 NUM_TRIES = 3
@@ -36,19 +36,16 @@ async def fetch_manifest(transport: Transport, peer: PeerId) -> SignedManifest:
         StreamClosedError: the stream ended early each time.
         DeadlineError: it took longer than SLOW_REPLY_S.
     """
-    try:
-        async with asyncio.timeout(SLOW_REPLY_S):
-            for tries_left in reversed(range(NUM_TRIES)):
-                try:
-                    async with open_private(transport, peer, MANIFEST_PROTOCOL, timeout_s=SLOW_REPLY_S) as stream:
-                        data = await read_frame(stream, max_bytes=MAX_MESSAGE_BYTES)
-                        break
-                except StreamClosedError:
-                    if not tries_left:
-                        raise
-                    await asyncio.sleep(RETRY_SOON_S)
-    except TimeoutError:
-        raise DeadlineError(f"the peer did not send its manifest within {SLOW_REPLY_S:g} s") from None
+    async with time_limit(SLOW_REPLY_S, f"the peer did not send its manifest within {SLOW_REPLY_S:g} s"):
+        for tries_left in reversed(range(NUM_TRIES)):
+            try:
+                async with open_private(transport, peer, MANIFEST_PROTOCOL, timeout_s=SLOW_REPLY_S) as stream:
+                    data = await read_frame(stream, max_bytes=MAX_MESSAGE_BYTES)
+                    break
+            except StreamClosedError:
+                if not tries_left:
+                    raise
+                await asyncio.sleep(RETRY_SOON_S)
     try:
         return SignedManifest.unpack(data)
     except UnreadableRunError:

@@ -15,7 +15,7 @@ import asyncio
 import time
 from typing import Self
 
-from protocol.errors import DeadlineError, PeerUnreachableError, UserError
+from protocol.errors import PeerUnreachableError, UserError
 from protocol.helpers.steady_clock import SteadyClock
 from protocol.identity import PeerId
 from protocol.simulated.dht import Keyspace, MemoryDht
@@ -31,6 +31,7 @@ from protocol.wire.transport import (
     Validator,
     check_clock_difference,
     choose_holders,
+    time_limit,
 )
 
 KEEPALIVE_S = 30.0
@@ -249,11 +250,8 @@ class MemoryTransport(Transport):
         return other.peer_id
 
     async def open_directly(self, peer: PeerId, protocol: str, *, timeout_s: float) -> Stream:
-        try:
-            async with asyncio.timeout(timeout_s):
-                await self._round_trip(peer)
-        except TimeoutError:
-            raise DeadlineError(f"no stream to {peer} within {timeout_s:g} s") from None
+        async with time_limit(timeout_s, f"no stream to {peer} within {timeout_s:g} s"):
+            await self._round_trip(peer)
         other = self._reach(peer)
         if protocol not in other.incoming.handlers:
             raise PeerUnreachableError(f"{peer} does not serve {protocol}")

@@ -8,7 +8,6 @@ A frame is a 32-bit big-endian length and that many bytes. A message is a frame 
 stream raise StreamClosedError if the stream ends too early.
 """
 
-import asyncio
 import mmap
 from collections.abc import Callable
 from contextlib import suppress
@@ -18,9 +17,9 @@ import msgpack
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from protocol.deadlines import REPLY_S
-from protocol.errors import DeadlineError, ProtocolError, first_problem
+from protocol.errors import ProtocolError, first_problem
 from protocol.identity import PeerId
-from protocol.wire.transport import Stream
+from protocol.wire.transport import Stream, time_limit
 
 MAX_MESSAGE_BYTES = 1 << 16
 MAX_ITEMS = 1024
@@ -153,11 +152,9 @@ async def write_bulk(stream: Stream, data: bytes | bytearray | memoryview, *, ch
     view = memoryview(data).cast("B")
     for start in range(0, len(view), CHUNK_BYTES):
         chunk = view[start : start + CHUNK_BYTES]
-        try:
-            async with asyncio.timeout(chunk_timeout_s + len(chunk) / MIN_BYTES_PER_S):
-                await stream.write(chunk)
-        except TimeoutError:
-            raise DeadlineError(f"the peer took too long to read, after {start} of {len(view)} bytes") from None
+        limit_s = chunk_timeout_s + len(chunk) / MIN_BYTES_PER_S
+        async with time_limit(limit_s, f"the peer took too long to read, after {start} of {len(view)} bytes"):
+            await stream.write(chunk)
 
 
 async def read_bulk(stream: Stream, num_bytes: int) -> memoryview:
@@ -189,11 +186,9 @@ async def read_bulk_into(
     """
     for start in range(0, out.nbytes, CHUNK_BYTES):
         chunk = out[start : start + CHUNK_BYTES]
-        try:
-            async with asyncio.timeout(max_pause_s + chunk_time_s(chunk.nbytes)):
-                await stream.read_into(chunk)
-        except TimeoutError:
-            raise DeadlineError(f"the peer sent too slowly, {start} of {out.nbytes} bytes arrived") from None
+        limit_s = max_pause_s + chunk_time_s(chunk.nbytes)
+        async with time_limit(limit_s, f"the peer sent too slowly, {start} of {out.nbytes} bytes arrived"):
+            await stream.read_into(chunk)
         if take_chunk is not None:
             take_chunk(chunk)
 

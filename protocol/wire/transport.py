@@ -8,21 +8,22 @@ A stream has a protocol name like `/llm-node/blob/1` and carries bytes in order,
 that the other end has the private key of the peer id `stream.peer`.
 
 Every coroutine may be cancelled. After a cancelled read or write the stream is unusable and must be closed. Callers set
-their own deadlines with `asyncio.timeout`; only `open` has a timeout of its own.
+their own deadlines with `asyncio.timeout` or `time_limit`; only `open` has a timeout of its own.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Literal, Self, TypeVar
 
 from protocol.deadlines import MAX_CLOCK_DIFFERENCE_S, MAX_TTL_S, REPLY_S
-from protocol.errors import ProtocolError, TransportError, UserError
+from protocol.errors import DeadlineError, ProtocolError, TransportError, UserError
 from protocol.helpers.background_tasks import BackgroundTasks
 from protocol.identity import PeerId
 from protocol.wire.slots import Guests, Member, Slots, StrangerTraffic, expire
@@ -338,6 +339,16 @@ def check_clock_difference(difference_s: float, *, address: str) -> None:
 def choose_holders(nearest: Sequence[T], nearest_trusted: Sequence[T]) -> list[T]:
     """The nodes that hold a key, given all nodes and the trusted ones in the order of their distance from it."""
     return list(dict.fromkeys([*nearest_trusted[:NUM_TRUSTED_HOLDERS], *nearest]))[:NUM_HOLDERS]
+
+
+@contextlib.asynccontextmanager
+async def time_limit(seconds: float, problem: str) -> AsyncIterator[None]:
+    """Like `asyncio.timeout`, but it raises a DeadlineError that names the problem."""
+    try:
+        async with asyncio.timeout(seconds):
+            yield
+    except TimeoutError:
+        raise DeadlineError(problem) from None
 
 
 def log_violation(error: Exception, peer: PeerId, protocol: str) -> None:

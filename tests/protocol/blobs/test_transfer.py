@@ -13,7 +13,6 @@ import pytest
 from protocol.blobs.store import LEAF_BYTES, MAX_BLOB_BYTES, BlobStore, LeafList
 from protocol.blobs.transfer import (
     BLOB_PROTOCOL,
-    IDLE_TIMEOUT_S,
     MAX_DONORS,
     MAX_STREAMS_PER_PEER,
     BlobReply,
@@ -28,7 +27,7 @@ from protocol.errors import StreamClosedError, TransportError, UserError
 from protocol.identity import PeerId
 from protocol.simulated.links import LinkSpec
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
-from protocol.wire.messages import Value, pack, read_message, write_bulk, write_frame, write_message
+from protocol.wire.messages import Value, chunk_time_s, pack, read_message, write_bulk, write_frame, write_message
 from protocol.wire.transport import Handler, Stream
 from tests.protocol.full_disk import largest_file
 from tests.protocol.samples import Log, bomb, leaves_of, now_s, offenders, set_link, stall, virtual
@@ -436,7 +435,7 @@ async def test_streams_of_peers_that_write_slowly_or_do_not_read_are_closed(net:
                 await write_message(stream, BlobRequest(blob=BLOB, leaf=index))
         with pytest.raises(StreamClosedError):
             await write_slowly(streams[0], (90).to_bytes(4) + bytes(90))
-        assert now_s() == pytest.approx(IDLE_TIMEOUT_S, abs=8)
+        assert now_s() == pytest.approx(chunk_time_s(LEAF_BYTES), abs=8)
         await asyncio.sleep(60)
         await net.fetch(A)
 
