@@ -2,5 +2,5 @@
 
 Start with wire/transport.py, the interface that libp2p/ (the real network) and simulated/ implement. run/ describes a
 run, discovery/ finds its peers, and blobs/ stores and sends its files. docs/protocol.md has the wire formats.
-helpers/ has general code that all higher packages use.
+deadlines.py has the timeouts, and helpers/ has general code that all higher packages use.
 """

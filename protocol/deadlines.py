@@ -3,8 +3,12 @@
 They derive from five quantities. Two are the same in every run: a reply and the heartbeat. Three grow
 with the model: a round, a transfer of the weights, and an evaluation. As in QUIC (RFC 9002), there are
 few timers, and each has one meaning. So use one of these before you add a number elsewhere, and never
-use a constant to wait for weights or for a computation.
+use a constant to wait for weights or for a computation. Those waits are in `Deadlines`.
+
+tests/protocol/test_deadlines.py says which deadline must be longer than which.
 """
+
+from dataclasses import dataclass
 
 DAY_S = 86_400.0
 
@@ -69,6 +73,8 @@ LONG_PATIENCE_S = 20 * HEARTBEAT_S
 """For a node that may first have to notice a failure, and connect again."""
 MARGIN_S = 100 * HEARTBEAT_S
 """Added to a wait for weights, for what is not measured: saving them, a new connection, or a retry."""
+MIN_JOINING_S = 4 * MARGIN_S
+"""A new peer tries for at least this long to get the current weights."""
 MAX_LOST_TRAINING_S = 3600.0
 """A crash costs at most this much training, however slow it is to save a checkpoint."""
 
@@ -86,3 +92,72 @@ RETRY_RARELY_S = 30 * RETRY_S
 """If a person or another service must act first."""
 FORGET_FAILURE_S = 360 * RETRY_S
 """What has failed is avoided for at most this long."""
+
+# ---- what grows with the model
+
+PUBLIC_BYTES_PER_S = 100_000.0
+"""A public peer may send its weights this slowly, however fast the run's typical uplink is."""
+MAX_PATIENCE_S_PER_PARAMETER = 2 * 16_384 / 20e9
+"""The longest loss check at 20 GFLOPS, a third of one CPU core: 3.6 hours for 8B, and 32 for 70B."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Deadlines:
+    """The deadlines of one run. `deadlines_of` in protocol/run/sizes.py makes them from the manifest."""
+
+    round_s: float
+    """As planned. A faster pace shortens none of these deadlines."""
+    transfer_s: float
+    """The time to send one part of the model in fp32, on the run's typical uplink."""
+    num_slices: int
+    exchange_rounds: int
+    num_parts: int
+    num_parameters: int
+
+    @property
+    def download_s(self) -> float:
+        """For a download of one part. Its holder may be sending it to several nodes at the same time."""
+        return 5 * self.transfer_s
+
+    @property
+    def serving_s(self) -> float:
+        """A peer serves its final weights to the others for this long, so that a download can be repeated."""
+        return 2 * self.download_s
+
+    def public_download_s(self, num_bytes: int) -> float:
+        """For a public peer's snapshot, because the bootstrap node cannot try other snapshots meanwhile."""
+        return SLOW_REPLY_S + max(num_bytes / PUBLIC_BYTES_PER_S, self.download_s)
+
+    @property
+    def proof_s(self) -> float:
+        """For the download of a proof in an audit. A proof is no larger than one payload."""
+        return max(2 * self.round_s, REPLY_S)
+
+    def iteration_s(self, expected_s: float) -> float:
+        """For one step of a pipeline that should take `expected_s`."""
+        return max(2 * self.round_s, 4 * expected_s)
+
+    def evaluation_s(self, reported_s: float) -> float:
+        """For a loss from a node that reports this time for one. Two other evaluations may come first.
+        The node may hang or lie, so the model's size sets a limit."""
+        return min(3 * reported_s, MAX_PATIENCE_S_PER_PARAMETER * self.num_parameters)
+
+    @property
+    def final_exchange_s(self) -> float:
+        """For one exchange after the last round."""
+        return max(self.exchange_rounds * self.round_s, 2 * REPLY_S)
+
+    @property
+    def turn_s(self) -> float:
+        """For all averaging after the last round, and then for each peer's turn to publish the result."""
+        return max(2 * self.num_slices * self.round_s, self.final_exchange_s)
+
+    @property
+    def local_losses_s(self) -> float:
+        """In a run on local data, the bootstrap node waits this long for all peers to get the final weights."""
+        return 3 * LONG_PATIENCE_S + self.download_s
+
+    @property
+    def hand_over_s(self) -> float:
+        """For the approval of the final weights, besides evaluations. One machine may have to send all parts."""
+        return AGREEMENT_S + self.num_parts * self.serving_s + MARGIN_S

@@ -32,7 +32,7 @@ from model.data.shards import Tokens
 from model.formats.quantized_weights import encode_quantized
 from model.formats.weights import decode_tensors
 from node.checkpoints.approved import KeptCheckpoint, best, current, read_approved, thin_out, write_approved
-from node.checkpoints.available_snapshots import evaluation_patience_s, final_patience_s, lists, vouched_snapshots
+from node.checkpoints.available_snapshots import lists, vouched_snapshots
 from node.peer.little_change import MEMORIZE_REMEDY, may_need_memorizing
 from node.runtime.compute import Compute
 from node.swarm.control_file import ControlFile
@@ -68,18 +68,14 @@ from protocol.run.records import (
     of_role,
 )
 from protocol.run.run_time import unpaused_s
-from protocol.run.sizes import MAX_EXCHANGE_ROUNDS, max_snapshot_bytes, may_quantize_snapshots
+from protocol.run.sizes import MAX_EXCHANGE_ROUNDS, deadlines_of, max_snapshot_bytes, may_quantize_snapshots
 from protocol.run.stages import holds_stage, lacks_training, used_by_all
 
 DEFAULT_BUDGET_BYTES = 20 * 10**9
-PUBLIC_BYTES_PER_S = 100_000.0
-"""A slower download from public peers is given up, because it keeps this node from trying other snapshots."""
 _LAG_FACTOR = 2 + MAX_EXCHANGE_ROUNDS
 """A new snapshot of an honest peer is up to this far behind the newest round that a peer may claim.
 In multiples of `sync.planned_round_s`."""
 _MAX_REFUSED = 4096
-LOCAL_LOSSES_S = 180.0
-"""The time for all peers to get the final weights of a run on local data, besides `evaluation_patience_s`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,6 +109,7 @@ class Approval:
         self._node = node
         self._facts = node.facts
         self._manifest = node.facts.manifest
+        self._deadlines = deadlines_of(self._manifest)
         self._folder = folder
         self._compute = compute
         self._machine = machine
@@ -183,14 +180,13 @@ class Approval:
     def _is_final_overdue(self, kept: KeptCheckpoint | None) -> bool:
         """Whether only bad final weights have come from public peers, and honest ones would have published theirs by now.
 
-        They first wait for the attacker to publish, for twice the final patience (node/peer/ending_machine.py).
+        They first wait for the attacker to publish, for two turns (node/peer/ending_machine.py).
         """
         if self._pending or kept is None or self._facts.has_ended or not self._facts.total_rounds:
             return False
-        manifest, control = self._manifest, self._facts.control
-        due_s = self._facts.times.elapsed_s(self._facts.total_rounds) + 3 * final_patience_s(manifest)
+        due_s = self._facts.times.elapsed_s(self._facts.total_rounds) + 3 * self._deadlines.turn_s
         due_s += self._patience_s(filter(self._may_approve, self._node.directory.trainers.values()))
-        is_late = unpaused_s(control, now_s=self._node.resources.unix_time()) > due_s
+        is_late = unpaused_s(self._facts.control, now_s=self._node.resources.unix_time()) > due_s
         return is_late and any(map(self._is_final, self._refused))
 
     async def _download_newer(self, held: dict[int, SnapshotRef]) -> None:
@@ -328,7 +324,7 @@ class Approval:
         node, blob, limit = self._node, offer.ref.root, max_snapshot_bytes(self._manifest)
         is_public = offer.source is not None and not offer.source.is_trusted
         try:
-            async with asyncio.timeout(30.0 + limit / PUBLIC_BYTES_PER_S if is_public else None):
+            async with asyncio.timeout(self._deadlines.public_download_s(limit) if is_public else None):
                 await self._pins.fetch("approved", blob, donors=offer.holders, max_bytes=limit)
         except (LlmNodeError, TimeoutError) as error:
             if isinstance(error, UserError):
@@ -357,11 +353,11 @@ class Approval:
             record.local_losses.of(final.root) is None if record.local_losses else record.result is None
             for record in of_role(FullModelRecord, self._node.directory.trusted_trainers).values()
         )
-        limit_s = LOCAL_LOSSES_S + self._patience_s(self._node.directory.trusted_trainers.values())
+        limit_s = self._deadlines.local_losses_s + self._patience_s(self._node.directory.trusted_trainers.values())
         return is_missing and asyncio.get_running_loop().time() < self._downloaded_at_s + limit_s
 
     def _patience_s(self, peers: Iterable[TrainerRecord]) -> float:
-        return evaluation_patience_s(self._manifest, max((record.evaluation_s for record in peers), default=0.0))
+        return self._deadlines.evaluation_s(max((record.evaluation_s for record in peers), default=0.0))
 
     def _judges(self) -> list[FullModelRecord]:
         """The peers whose local losses count: those that train, and those that have left with a final model."""

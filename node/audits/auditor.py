@@ -37,13 +37,10 @@ from protocol.blobs.transfer import fetch_blob
 from protocol.errors import LlmNodeError, ProtocolError, TransportError, UserError
 from protocol.identity import BlobId
 from protocol.run.loss_scale import guessing_loss
-from protocol.run.sizes import exchange_plan
+from protocol.run.sizes import deadlines_of, exchange_plan
 
 T = TypeVar("T")
 
-DOWNLOAD_FACTOR = 2
-"""The time limit for a proof, in multiples of `sync.planned_round_s`. A proof is no larger than one payload."""
-MIN_DOWNLOAD_S = 10.0
 BURST_FACTOR = 8
 """The traffic of this much time may be used at once, because all volunteers of a new run need an audit.
 In multiples of `ExchangePlan.planned_period_s`."""
@@ -163,7 +160,7 @@ class Auditor:
         public peer could otherwise hold up the download of a snapshot or a shard, by sending it slowly as its proof."""
         transport, blob = self._node.transport, BlobId(claim.commitment.proof)
         max_bytes = lattice.payload_bytes(self._config.max_weights)
-        limit_s = max(DOWNLOAD_FACTOR * self._manifest.sync.planned_round_s, MIN_DOWNLOAD_S)
+        limit_s = deadlines_of(self._manifest).proof_s
         folder = self._node.store.root.with_name(f"{self._node.store.root.name}-audited")
         try:
             store = BlobStore(folder)

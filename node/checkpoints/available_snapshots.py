@@ -8,28 +8,12 @@ from protocol.discovery.directory import DirectoryView
 from protocol.identity import PeerId
 from protocol.run.ledger import num_used
 from protocol.run.loss_scale import guessing_loss, has_known_loss_scale
-from protocol.run.manifest import Manifest
 from protocol.run.records import LedgerState, SnapshotRef, TrainerRecord
 from protocol.run.run_time import median_per_invitation
-from protocol.run.sizes import exchange_plan
 
 RESUME_LAG_FACTOR = 8
 """Weights of this age are always recent enough to continue from, if there are no newer ones.
 In multiples of `sync.planned_round_s`."""
-MIN_FINAL_S = 20.0
-MAX_PATIENCE_S_PER_PARAMETER = 2 * 16_384 / 20e9
-"""The longest loss check at 20 GFLOPS, a third of one CPU core: 3.6 hours for 8B, and 32 for 70B."""
-
-
-def final_patience_s(manifest: Manifest) -> float:
-    """The time limit of the averaging after the last round. Choosing one model afterwards has the same limit."""
-    return max(2 * exchange_plan(manifest).planned_period_s, MIN_FINAL_S)
-
-
-def evaluation_patience_s(manifest: Manifest, evaluation_s: float) -> float:
-    """How long to wait for a node that reports this `evaluation_s`. Two other evaluations may precede the awaited one.
-    The node may hang or lie, so the model's size sets a limit."""
-    return min(3 * evaluation_s, MAX_PATIENCE_S_PER_PARAMETER * manifest.num_parameters)
 
 
 def max_lag(run: RunState) -> int:

@@ -24,14 +24,13 @@ from node.swarm.announcement import Announcement
 from node.units import count
 from protocol.blobs.store import BlobDamagedError
 from protocol.blobs.transfer import BlobUnavailableError
+from protocol.deadlines import MIN_JOINING_S
 from protocol.errors import LlmNodeError, TransportError, UserError
 from protocol.run.control import Control
 from protocol.run.model_version import ModelVersion
 from protocol.run.records import LedgerState
 from protocol.run.sizes import exchange_plan
 
-WAIT_FOR_STATE_S = 1200.0
-"""A new peer tries for at least this long to get the current weights."""
 EARLY_FRACTION = 0.2
 """Once the swarm has used this fraction of a run's tokens, no peer joins it with the initial weights. A short run reaches it in
 its first round."""
@@ -189,7 +188,7 @@ class Joining:
             against: the version of this peer's checkpoint. The wait ends if it wins, or if no trusted peer trains any more.
         """
         snapshots, offers, sync = self._snapshots, self._offers, self._run.manifest.sync
-        patience_s = max(WAIT_FOR_STATE_S, sync.snapshot_interval_s + self._run.facts.times.newest_s)
+        patience_s = max(MIN_JOINING_S, sync.snapshot_interval_s + self._run.facts.times.newest_s)
         self._waiting_since_s = asyncio.get_running_loop().time()
         num_polls = swarm_round = 0
         is_first_trusted = self._run.member.is_trusted and offers.approved is None

@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from typing import assert_never
 
 from averaging.partner_pool import ExchangeLimits
-from node.checkpoints.available_snapshots import MIN_FINAL_S, evaluation_patience_s
 from node.checkpoints.best_snapshot import restore_best
 from node.checkpoints.snapshots import Snapshots
 from node.events import EventLog
@@ -22,7 +21,7 @@ from node.units import duration, loss_text, peers_text
 from protocol.deadlines import RETRY_S
 from protocol.helpers.time_account import spending
 from protocol.run.invitations import is_organisers_peer
-from protocol.run.sizes import exchange_plan
+from protocol.run.sizes import deadlines_of, exchange_plan
 
 SLEEP_S = 0.1
 REMINDER_INTERVAL_S = 600.0
@@ -137,7 +136,7 @@ class Ending:
             has_own_heldout_data=snapshots.learner.has_own_heldout_data,
             publishes_at_once=self._publishes_at_once,
             bootstrap=run.bootstrap_record,
-            patience_s=evaluation_patience_s(run.manifest, self._evaluation_s),
+            patience_s=deadlines_of(run.manifest).evaluation_s(self._evaluation_s),
             trainers=trainers,
             finishers=finishers,
             verified=frozenset(filter(run.reputations.is_verified, [run.peer, *trainers])),
@@ -228,9 +227,7 @@ class Ending:
         ledger = session.announcement.ledger()
         facts = self.facts()
         round_s = manifest.sync.planned_round_s
-        deadline_s = min(
-            facts.now_s + max(exchange_plan(manifest).exchange_rounds * round_s, MIN_FINAL_S), self.state.deadline_s
-        )
+        deadline_s = min(facts.now_s + deadlines_of(manifest).final_exchange_s, self.state.deadline_s)
         limits = ExchangeLimits(search_deadline_s=deadline_s, transfer_deadline_s=deadline_s, round_s=round_s)
         results = await partners.exchange(
             update, facts.partners, round=round, ledger=ledger, limits=limits, is_final=True

@@ -57,7 +57,7 @@ class EndingFacts:
 
     # the other nodes
     bootstrap: BootstrapRecord | None  # None while that node is offline
-    patience_s: float  # `evaluation_patience_s` for the slowest of this peer and the trusted nodes; it never falls
+    patience_s: float  # `Deadlines.evaluation_s` for the slowest of this peer and the trusted nodes; it never falls
     trainers: Mapping[PeerId, TrainerRecord]
     finishers: Mapping[PeerId, TrainerRecord]  # the trainers, and those that have left after the last round
     verified: frozenset[PeerId]  # this peer may be among them

@@ -20,18 +20,14 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 
-from node.checkpoints.available_snapshots import final_patience_s
 from node.checkpoints.sharing import drawn_order
 from node.peer.ending_facts import EndingFacts, claims_final
-from protocol.deadlines import AGREEMENT_S, MARGIN_S
+from protocol.deadlines import AGREEMENT_S
 from protocol.identity import PeerId
 from protocol.run.invitations import is_organisers_peer
 from protocol.run.manifest import Manifest
 from protocol.run.model_version import loss_tolerance
-from protocol.run.sizes import num_trained_per_peer
-
-HANDOVER_UPLINK_FRACTION = 0.1
-"""The publisher may have to send its weights to several nodes at the same time."""
+from protocol.run.sizes import deadlines_of
 
 
 class EndingStep(Enum):
@@ -175,7 +171,7 @@ def _is_time_to_leave(state: EndingState, facts: EndingFacts) -> bool:
 
 def _is_needed_by_peers(state: EndingState, facts: EndingFacts) -> bool:
     """Another peer lacks this peer's result, and still has time to download it."""
-    limit_s = _sending_s(facts.manifest) + (0.0 if facts.has_ended else facts.patience_s)
+    limit_s = deadlines_of(facts.manifest).serving_s + (0.0 if facts.has_ended else facts.patience_s)
     if not facts.run_has_averaging or facts.now_s >= state.deadline_s + limit_s:
         return False
     # Once the bootstrap node has the model, public peers can get it there, and cannot hold up this peer.
@@ -258,7 +254,7 @@ TRANSITIONS: dict[EndingStep, list[_Row]] = {
 
 def begin(step: EndingStep, facts: EndingFacts) -> EndingState:
     """The state of an ending that begins now."""
-    deadline_s = facts.now_s + final_patience_s(facts.manifest)
+    deadline_s = facts.now_s + deadlines_of(facts.manifest).turn_s
     return EndingState(step=step, began_s=facts.now_s, deadline_s=deadline_s, mixing_since=facts.rounds_done)
 
 
@@ -271,7 +267,7 @@ def advance(state: EndingState, facts: EndingFacts) -> tuple[EndingState, list[E
 
 
 def _after(action: EndingAction, state: EndingState, facts: EndingFacts) -> EndingState:
-    manifest = facts.manifest
+    deadlines = deadlines_of(facts.manifest)
     match action:
         case EndingAction.RESTART_MIXING:
             return replace(state, mixing_since=facts.rounds_done)
@@ -283,13 +279,13 @@ def _after(action: EndingAction, state: EndingState, facts: EndingFacts) -> Endi
         case (
             EndingAction.FINALIZE
         ):  # the first turn begins at the old deadline, because the publisher may average until then
-            return replace(state, deadline_s=state.deadline_s + final_patience_s(manifest))
+            return replace(state, deadline_s=state.deadline_s + deadlines.turn_s)
         case EndingAction.HEARTBEAT:  # FINALIZE may have taken longer than the first turn
-            return replace(state, deadline_s=max(state.deadline_s, facts.now_s + final_patience_s(manifest)))
+            return replace(state, deadline_s=max(state.deadline_s, facts.now_s + deadlines.turn_s))
         case EndingAction.SKIP_PUBLISHER:
-            return replace(_without_publisher(state, facts), deadline_s=facts.now_s + final_patience_s(manifest))
+            return replace(_without_publisher(state, facts), deadline_s=facts.now_s + deadlines.turn_s)
         case EndingAction.BEGIN_HAND_OVER:
-            return replace(state, leave_at_s=max(facts.now_s, state.deadline_s) + hand_over_limit_s(manifest))
+            return replace(state, leave_at_s=max(facts.now_s, state.deadline_s) + deadlines.hand_over_s)
     return state
 
 
@@ -333,15 +329,6 @@ def _without_publisher(state: EndingState, facts: EndingFacts) -> EndingState:
     if late in likely:
         return replace(state, skipped=state.skipped | {late})
     return replace(state, skipped=state.skipped | (facts.trainers.keys() - likely), skips_unverified=True)
-
-
-def hand_over_limit_s(manifest: Manifest) -> float:
-    """The longest wait for a bootstrap node that is online, besides evaluations. One machine may have to send all stages."""
-    return AGREEMENT_S + len(manifest.parts) * _sending_s(manifest) + MARGIN_S
-
-
-def _sending_s(manifest: Manifest) -> float:
-    return 4 * num_trained_per_peer(manifest) / (HANDOVER_UPLINK_FRACTION * manifest.sync.uplink_bytes_per_s)
 
 
 def _num_mixing_periods(num_others: int) -> int:

@@ -47,6 +47,7 @@ from protocol.helpers.time_account import spending
 from protocol.identity import PeerId
 from protocol.run.invitations import machine_of
 from protocol.run.records import StageRecord, of_role
+from protocol.run.sizes import deadlines_of
 from protocol.run.stages import holds_stage
 from protocol.wire.messages import read_bulk, read_message, write_bulk, write_message
 
@@ -83,7 +84,7 @@ class PipelineSteps:
         node = session.node
         spec = manifest.pipeline
         inner = manifest.inner
-        round_s = manifest.sync.planned_round_s
+        self.iteration_timeout_s = deadlines_of(manifest).iteration_s(expected_s=0.0)
         self._session = session
         self._worker = worker
         self._source = source
@@ -98,7 +99,7 @@ class PipelineSteps:
             codec=self._codec,
             slots=spec.slots,
             per_origin=spec.microbatches,
-            hop_timeout_s=round_s / 2,
+            hop_timeout_s=self.iteration_timeout_s / 4,
         )
         self._server = StageServer(
             self._terms,
@@ -114,7 +115,6 @@ class PipelineSteps:
         self._silent: dict[PeerId, int] = {}
         """For each origin: the number of iterations since its last message."""
         self._reads_data = worker.stage.number == 0
-        self.iteration_timeout_s = 2 * round_s
         self._heldout = heldout_microbatches(heldout, spec.microbatch_sequences, inner.sequence_tokens)
         self._iterating = asyncio.Lock()
         self._is_measured = True
@@ -171,7 +171,7 @@ class PipelineSteps:
         # All micro-batches are uploaded, and the last one travels along its path and back.
         num_bytes = 2 * (self._spec.microbatches + self._spec.stages) * self._codec.mean_bytes
         expected_s = max(self._paths.iteration_s, num_bytes / manifest.sync.uplink_bytes_per_s)
-        self.iteration_timeout_s = max(2 * manifest.sync.planned_round_s, 4 * expected_s)
+        self.iteration_timeout_s = deadlines_of(manifest).iteration_s(expected_s)
         self._terms.hop_timeout_s = self.iteration_timeout_s / 4
 
     def _other_records(self) -> dict[PeerId, StageRecord]:

@@ -6,6 +6,7 @@ All sizes follow from the manifest, so a peer need not trust those that other pe
 import math
 from dataclasses import dataclass
 
+from protocol.deadlines import Deadlines
 from protocol.run.manifest import MAX_PARTNERS, Manifest
 from protocol.run.stages import trained_per_stage
 
@@ -58,6 +59,19 @@ def exchange_plan(manifest: Manifest) -> ExchangePlan:
         payload_bytes=payload_bytes,
         num_partners=max(num_needed, num_fitting) if requested == "auto" else num_needed,
         num_needed_partners=num_needed,
+    )
+
+
+def deadlines_of(manifest: Manifest) -> Deadlines:
+    """The deadlines that follow from these sizes."""
+    plan = exchange_plan(manifest)
+    return Deadlines(
+        round_s=manifest.sync.planned_round_s,
+        transfer_s=4 * num_trained_per_peer(manifest) / manifest.sync.uplink_bytes_per_s,
+        num_slices=plan.num_slices,
+        exchange_rounds=plan.exchange_rounds,
+        num_parts=len(manifest.parts),
+        num_parameters=manifest.num_parameters,
     )
 
 

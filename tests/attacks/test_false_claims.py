@@ -8,12 +8,12 @@ import pytest
 import torch
 
 from model.training.initial_model import decode_stage
-from node.checkpoints.available_snapshots import final_patience_s
 from node.data.shard_supply import listed_shards
 from protocol.blobs.store import BlobStore
 from protocol.errors import TransportError, first_leaf
 from protocol.identity import BlobId
 from protocol.run.records import MAX_ROUND, LedgerState, SnapshotRef
+from protocol.run.sizes import deadlines_of
 from tests.attacks.sybils import WAYS, Sybils, Way
 from tests.bootstrap.stories import (
     ROUND_S,
@@ -277,7 +277,7 @@ async def test_an_unverified_peer_cannot_supply_the_model_before_the_first_trust
 async def test_a_public_newcomer_learns_why_a_run_without_trusted_peers_has_no_weights_for_it(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("node.checkpoints.joining.WAIT_FOR_STATE_S", 0.0)
+    monkeypatch.setattr("node.checkpoints.joining.MIN_JOINING_S", 0.0)
     swarm = swarm_of(run, tmp_path)
     async with swarm.organiser(), story() as tasks:
         swarm.start(tasks, "early", step_s=STEP_S, invited=public_ticket(swarm))
@@ -303,7 +303,7 @@ async def test_new_keys_do_not_keep_a_public_peer_from_publishing_its_result(run
         sybils.keys = [first]
         async with sybils.claiming(lambda: NEXT_PUBLISHER):
             await eventually(lambda: swarm.peers["a"].session.run.facts.trained.is_final)
-            await asyncio.sleep(2 * final_patience_s(swarm.signed.manifest) - 5.0)
+            await asyncio.sleep(2 * deadlines_of(swarm.signed.manifest).turn_s - 5.0)
         for key in later:
             sybils.keys = [key]
             async with sybils.claiming(lambda: NEXT_PUBLISHER):

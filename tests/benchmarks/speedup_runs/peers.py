@@ -11,7 +11,6 @@ from unittest import mock
 
 from torch import Tensor
 
-from bootstrap.checkpoints.approval import PUBLIC_BYTES_PER_S
 from bootstrap.serve import ServeOptions, serve
 from model.training.trainer import StepStats
 from node.events import EventLog, NodeEvent
@@ -21,7 +20,7 @@ from node.peer.peer import Peer
 from node.rounds.training_state import TrainingState
 from node.runtime.home import Home
 from node.swarm.swarm_node import LocalResources, SwarmNode
-from protocol.deadlines import HEARTBEAT_S, NOTICE_S
+from protocol.deadlines import HEARTBEAT_S, NOTICE_S, PUBLIC_BYTES_PER_S
 from protocol.discovery.directory import validate_entry
 from protocol.identity import Identity, PeerId
 from protocol.run.invitations import Ticket
@@ -66,7 +65,7 @@ def train_swarm(swarm: "RowSwarm") -> Result:
         mock.patch("protocol.wire.messages.MIN_BYTES_PER_S", slowest),
         mock.patch("protocol.blobs.transfer.MIN_BYTES_PER_S", slowest),
         mock.patch("protocol.blobs.transfer.DONOR_BYTES_PER_S", 4 * slowest),
-        mock.patch("bootstrap.checkpoints.approval.PUBLIC_BYTES_PER_S", PUBLIC_BYTES_PER_S * slowest / MIN_BYTES_PER_S),
+        mock.patch("protocol.deadlines.PUBLIC_BYTES_PER_S", PUBLIC_BYTES_PER_S * slowest / MIN_BYTES_PER_S),
     ):
         return run_virtual(swarm.train())
 

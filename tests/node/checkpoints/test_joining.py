@@ -102,7 +102,7 @@ async def test_a_snapshot_that_is_replaced_during_its_download_is_deleted_and_th
     """The first chunk of each snapshot takes longer than the time for which a new peer waits without progress. By then
     the other peers have replaced the snapshot."""
     chunk_s = 50.0
-    monkeypatch.setattr("node.checkpoints.joining.WAIT_FOR_STATE_S", chunk_s / 2)
+    monkeypatch.setattr("node.checkpoints.joining.MIN_JOINING_S", chunk_s / 2)
     async with among(run, learner, tmp_path, 4) as scene:
         joiner, donor = scene.nodes[:2]
         slow = LinkSpec(latency_s=0.01, bytes_per_s=LEAF_BYTES / chunk_s)

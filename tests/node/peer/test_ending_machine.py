@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from node.checkpoints.available_snapshots import final_patience_s
 from node.peer.ending_facts import EndingFacts
 from node.peer.ending_machine import (
     TRANSITIONS,
@@ -15,19 +14,19 @@ from node.peer.ending_machine import (
     EndingStep,
     advance,
     begin,
-    hand_over_limit_s,
     publisher,
 )
 from protocol.run.control import Control
 from protocol.run.invitations import OWN_NAME
 from protocol.run.model_version import Versions
 from protocol.run.records import BootstrapRecord, LedgerState, SnapshotRef
+from protocol.run.sizes import deadlines_of
 from protocol.wire.slots import Member
 from tests.protocol.samples import ORGANISER, RUN, as_role, identity, manifest, record, ticket
 
 Changes = dict[str, Any]
 MANIFEST = manifest()
-TURN_S = final_patience_s(MANIFEST)
+TURN_S = deadlines_of(MANIFEST).turn_s
 FINAL = LedgerState(start=100, is_final=True)
 OWN = SnapshotRef(round=9, root="aa" * 32, ledger=FINAL)
 OTHER = SnapshotRef(round=9, root="bb" * 32, ledger=FINAL)
@@ -178,7 +177,7 @@ def test_the_end_comes_in_bounded_time_even_if_no_action_has_an_effect(step: End
     cases = [replace(FACTS, **changes) for _, changes, _, _ in CASES]
     cases = [facts for facts in cases if facts.are_others_done or step is not EndingStep.MIXING]
     # One turn for the averaging, and one for each of the two peers.
-    limit_s = 3 * TURN_S + hand_over_limit_s(MANIFEST) + 2 * pause_s
+    limit_s = 3 * TURN_S + deadlines_of(MANIFEST).hand_over_s + 2 * pause_s
     for choices in [[facts] for facts in cases] + [[facts, dice.choice(cases)] for facts in cases]:
         state = state_in(step.name)
         num_pauses = 0

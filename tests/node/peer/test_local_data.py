@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 import torch
 
-from bootstrap.checkpoints.approval import LOCAL_LOSSES_S
 from node.learners.full_model_learner import FullModelLearner
 from node.rounds.training_state import TrainingState
 from node.runtime.local_heldout import read_local_heldout
@@ -153,7 +152,7 @@ async def test_a_peer_with_noise_neither_delays_the_end_nor_reports_a_loss_after
         async with story() as tasks:
             swarm.start(tasks, "a", local_data=diary(tmp_path, "QZ"))
             swarm.start(tasks, "b", local_data=diary(tmp_path, "JX"), noise=0.2)
-        assert asyncio.get_running_loop().time() - started_s < LOCAL_LOSSES_S
+        assert asyncio.get_running_loop().time() - started_s < 180.0  # less than any wait for local losses
         assert all(summary.is_handed_over for summary in swarm.summaries.values())
         with pytest.RaisesGroup(pytest.RaisesExc(UserError, match="protected its text")):
             await swarm.live("b", local_data=diary(tmp_path, "JX"))

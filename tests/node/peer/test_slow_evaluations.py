@@ -29,7 +29,7 @@ def slow_down(monkeypatch: pytest.MonkeyPatch, name: str, seconds: float, *, cal
         return await real(compute, function, *args, **kwargs)
 
     monkeypatch.setattr(VirtualCompute, "run", run)
-    monkeypatch.setattr("node.checkpoints.available_snapshots.MAX_PATIENCE_S_PER_PARAMETER", 1.0)
+    monkeypatch.setattr("protocol.deadlines.MAX_PATIENCE_S_PER_PARAMETER", 1.0)
     monkeypatch.setattr("node.peer.ending.POLL_INTERVAL_S", 10.0)
 
 
@@ -55,7 +55,7 @@ async def test_a_check_that_never_ends_does_not_hold_a_peer(
     swarm = swarm_of(run, tmp_path, total_rounds=2)
     if fate == "hangs":
         per_parameter_s = 100 / swarm.signed.manifest.num_parameters
-        monkeypatch.setattr("node.checkpoints.available_snapshots.MAX_PATIENCE_S_PER_PARAMETER", per_parameter_s)
+        monkeypatch.setattr("protocol.deadlines.MAX_PATIENCE_S_PER_PARAMETER", per_parameter_s)
     async with asyncio.timeout(700), asyncio.TaskGroup() as tasks, swarm.organiser():
         peer = tasks.create_task(swarm.live("a"))
         await (peer if fate == "hangs" else asyncio.sleep(500))
