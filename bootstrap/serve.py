@@ -228,13 +228,12 @@ async def serve(
         name=options.name,
         facts=facts,
         progress=Progress(traffic=transport.traffic),
-        verdicts=lambda: node.reputations.next_to_publish(),  # `node` is made below
         unix_time=resources.unix_time,
         role="bootstrap",
         state="serving",
     )
     announcement.wants_state = controls.file.is_awaited  # so that peers with the final model stay for a restored home
-    node: StatusNode = StatusNode(signed, resources, facts=facts, record=announcement.record, http=options.http)
+    node = StatusNode(signed, resources, announcement=announcement, http=options.http)
     node.awaits_curve = controls.file.is_awaited
     Checkups(transport, node.membership)
     if manifest.stages:

@@ -3,15 +3,14 @@
 import asyncio
 import contextlib
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 from torch import Tensor
 
-from averaging.config import DEFAULT_CONFIG, AuditConfig
-from model.training.flat_parameters import FlatWeights
+from averaging.config import DEFAULT_CONFIG
 from node.audits.proof import audited_span, encode_proof
 from node.data.public_order import tokens_between
-from node.runtime.compute import Compute
+from node.rounds.learner import Learner
 from node.swarm.announcement import Announcement
 from node.swarm.swarm_node import SwarmNode
 from protocol.errors import UserError
@@ -23,30 +22,19 @@ NUM_KEPT = 4
 
 
 class Prover:
-    """Follows the training of `flat`.
+    """Follows the training of `learner`."""
 
-    Args:
-        read_weights: see `Learner.read_weights`.
-    """
-
-    def __init__(
-        self,
-        flat: FlatWeights,
-        *,
-        read_weights: Callable[[slice], None],
-        node: SwarmNode,
-        announcement: Announcement,
-        compute: Compute,
-        config: AuditConfig = DEFAULT_CONFIG.defence.audit,
-    ) -> None:
-        self._theta = flat.theta
-        self._read_weights = read_weights
+    def __init__(self, learner: Learner, *, node: SwarmNode, announcement: Announcement) -> None:
+        config = DEFAULT_CONFIG.defence.audit
+        self._learner = learner
+        self._theta = learner.flat.theta
         self._node = node
         self._announcement = announcement
-        self._compute = compute
         self._manifest = node.facts.manifest
         self._min_tokens = config.num_sequences * self._manifest.inner.sequence_tokens
-        self._span = audited_span(flat.shapes, num_slices=exchange_plan(self._manifest).num_slices, config=config)
+        self._span = audited_span(
+            learner.flat.shapes, num_slices=exchange_plan(self._manifest).num_slices, config=config
+        )
         self._kept: deque[str] = deque(maxlen=NUM_KEPT)
         self._origin: Tensor | None = None
         """The audited weights when the present claim began, plus all that averaging has added since."""
@@ -80,7 +68,7 @@ class Prover:
             tokens = tokens_between(self._start, position, self._node.facts.ledger.units)
             if now_s < self._started_s + self._manifest.sync.planned_round_s or tokens < self._min_tokens:
                 return
-        proof = await self._compute.run(self._take_proof)
+        proof = await self._learner.compute.run(self._take_proof)
         start = self._start
         self._plan, self._start, self._started_s = plan, position, now_s
         if proof is not None and is_continued:
@@ -89,7 +77,7 @@ class Prover:
                 self._announcement.commitment = Commitment(start=start, end=position, plan=plan, proof=root)
 
     def _take_proof(self) -> bytes | None:
-        self._read_weights(self._span)
+        self._learner.read_weights(self._span)
         origin, self._origin = self._origin, self._theta[self._span].to("cpu", copy=True).float()
         return None if origin is None else encode_proof(self._origin - origin)
 

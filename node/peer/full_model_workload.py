@@ -2,6 +2,7 @@
 
 import functools
 import math
+from collections.abc import Iterator
 
 from averaging.defence.reputations import why_no_audits
 from averaging.rule.replica import Allocator, zeros_in_memory
@@ -26,8 +27,10 @@ from node.peer.choose_recipe import choose_recipe
 from node.peer.language_model_workload import LanguageModelWorkload
 from node.peer.lifecycle import Lifecycle
 from node.peer.options import PeerOptions
+from node.rounds.learner import Learner
 from node.runtime.compute import release_freed_memory
 from node.swarm.session import Session
+from node.swarm.swarm_node import HeartbeatCallback
 from node.units import gibibytes, size
 from protocol.run.sizes import exchange_plan
 
@@ -41,7 +44,6 @@ class FullModelWorkload(LanguageModelWorkload):
     def __init__(self, session: Session, options: PeerOptions, *, lifecycle: Lifecycle) -> None:
         super().__init__(session, options, lifecycle=lifecycle)
         self._privacy = PrivacyAccount()
-        self._learner: FullModelLearner | None = None
 
     async def new_learner(self) -> FullModelLearner:
         assert self._data is not None
@@ -49,9 +51,9 @@ class FullModelWorkload(LanguageModelWorkload):
         await fetch_initial_files(session.manifest, session.node, None, memory_bytes=self._options.memory_bytes)
         recipe = await self.choose(choose_recipe)
         await self._check_weights(recipe)
-        self._learner = await session.compute.run(self._build, recipe, *self._data)
+        learner = await session.compute.run(self._build, recipe, *self._data)
         self.note_recipe(recipe)
-        return self._learner
+        return learner
 
     async def _check_weights(self, recipe: Recipe) -> None:
         """Checking them can take minutes, so the owner can stop it after each file."""
@@ -89,13 +91,7 @@ class FullModelWorkload(LanguageModelWorkload):
             privacy=self._privacy,
         )
         if not (session.run.member.is_trusted or why_no_audits(manifest)):
-            learner.prover = Prover(
-                learner.flat,
-                read_weights=learner.read_weights,
-                node=session.node,
-                announcement=session.announcement,
-                compute=session.compute,
-            )
+            learner.prover = Prover(learner, node=session.node, announcement=session.announcement)
         return learner
 
     def _zeros(self, recipe: Recipe) -> Allocator:
@@ -115,10 +111,13 @@ class FullModelWorkload(LanguageModelWorkload):
         )
         return functools.partial(zeros_on_disk, folder=session.node.store.root)
 
-    def new_auditor(self) -> Auditor:
-        """An auditor that uses the weights of the newest learner."""
-        learner = self._learner
-        assert learner is not None
+    def tasks(self, learner: Learner) -> Iterator[HeartbeatCallback]:
+        assert isinstance(learner, FullModelLearner)
+        yield from self.data_and_memory_tasks()
+        if not why_no_audits(self._session.manifest):
+            yield from self._new_auditor(learner).callbacks
+
+    def _new_auditor(self, learner: FullModelLearner) -> Auditor:
         progress = self._session.progress
         weights = AuditWeights(
             loss=lambda: progress.train_loss or progress.heldout_loss,
@@ -129,7 +128,6 @@ class FullModelWorkload(LanguageModelWorkload):
 
     async def release(self) -> None:
         """Raises OutOfMemoryError if memory ran out in the ranks of torchrun, which this peer cannot start again."""
-        self._learner = None
         if self._options.cluster is not None:
             await self._session.compute.run(self._options.cluster.unload)
 

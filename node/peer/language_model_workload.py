@@ -52,7 +52,7 @@ class LanguageModelWorkload(Workload):
         self._data: tuple[BatchSource, Tokens] | None = None
         self._is_slowed = False
 
-    def tasks(self) -> Iterator[HeartbeatCallback]:
+    def data_and_memory_tasks(self) -> Iterator[HeartbeatCallback]:
         """What to do after each heartbeat of a training phase."""
         yield self.use_freed_memory
         if (updates := self.data_updates) is not None:

@@ -3,50 +3,34 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 from node.limits import own_pause
 from node.limits.monitor import LimitsMonitor
 from node.status.document import display_name
 from node.status.own_node import OwnNodeStatus
-from node.swarm.announcement import Announcement
-from node.swarm.progress import Progress
 from node.swarm.session import Session
 from node.units import time_use_text
 from protocol.helpers.safe_text import printable
-from protocol.helpers.time_account import TimeAccount
 from protocol.run.records import Standing
+
+if TYPE_CHECKING:
+    from node.peer.peer import Participant
 
 
 class OwnerView:
-    """The `OwnNode` of a training peer. Its buttons have the same effect as `llm-node pause` and `resume`.
+    """The `OwnNode` of a training peer. Its buttons have the same effect as `llm-node pause` and `resume`."""
 
-    Args:
-        announcement: returns the peer's announcement, which is created after this view.
-        shown: returns the state and the progress to show. A machine shows those of its first stage.
-        standing: returns the peer's standing.
-    """
-
-    def __init__(
-        self,
-        monitor: LimitsMonitor,
-        announcement: Callable[[], Announcement],
-        *,
-        shown: Callable[[], tuple[str, Progress]],
-        standing: Callable[[], str],
-        account: TimeAccount,
-    ) -> None:
+    def __init__(self, peer: Participant, monitor: LimitsMonitor) -> None:
+        self._peer = peer
         self._monitor = monitor
-        self._announcement = announcement
-        self._shown = shown
-        self._standing = standing
-        self._account = account
 
     def status(self) -> OwnNodeStatus:
         monitor = self._monitor
-        own = self._announcement()
-        state, progress = self._shown()
-        standing = self._standing()
+        own = self._peer.session.announcement
+        state = self._peer.shown_state
+        progress = self._peer.shown.progress
+        standing = self._peer.standing.current
         return OwnNodeStatus(
             peer=own.peer,
             name=display_name(printable(own.name), own.peer),
@@ -57,7 +41,7 @@ class OwnerView:
             tokens_per_s=progress.current_tokens_per_s if state == "training" else 0.0,
             exchanges_ok=progress.exchanges_ok,
             month_bytes=monitor.month_bytes,
-            time_use=time_use_text(self._account.totals_s()),
+            time_use=time_use_text(self._peer.session.compute.account.totals_s()),
             limits=monitor.limits.lines(),
             standing=standing,
             standing_text=STANDING_SENTENCES.get(standing, ""),

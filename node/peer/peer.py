@@ -5,7 +5,7 @@
 lifecycle.py has the states, and training_phase.py the last three steps. A peer that is stopped saves a checkpoint and announces
 in the directory that it leaves. If its process is killed instead, the training since the last checkpoint is lost.
 If memory runs out, the peer deletes its model and gets the weights again, with less memory (memory_budget.py).
-`Peer._heartbeat_tasks` lists what it does besides its rounds.
+`TrainingPhase._heartbeat_tasks` lists what it does besides its rounds.
 `Participant` is the part that needs no weights. The machines of a pipeline use it too (node/pipeline/machine.py).
 """
 
@@ -15,10 +15,9 @@ import asyncio
 import functools
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import replace
 
-from averaging.defence.reputations import why_no_audits
 from node.data.disk_estimate import check_free_disk
 from node.events import EventLog
 from node.limits.monitor import LimitsMonitor
@@ -76,13 +75,12 @@ class Participant(ABC):
     ) -> None:
         self.manifest = signed.manifest
         self._options = options
-        self._compute = compute
         self.monitor = monitor
         self.session = Session.create(
             signed, resources, compute=compute, name=options.name, node_type=self._node_type()
         )
         self.node, self.progress = self.session.node, self.session.progress
-        self.standing: OwnStanding = OwnStanding(self.session)
+        self.standing = OwnStanding(self.session)
         self.lifecycle = Lifecycle(self.session.announcement)
         self._workload = self._new_workload()
         if machine_of(self.session.run.peer, resources.certificate) == self.session.run.peer:  # once per machine
@@ -95,18 +93,11 @@ class Participant(ABC):
         self._is_stopped = False
         for task in self._duties():
             self.node.on_heartbeat(task)
+        if monitor is not None and isinstance(self.node, StatusNode):
+            self.node.owner_view = OwnerView(self, monitor)
 
     def _node_type(self) -> Callable[..., SwarmNode]:
-        view = None
-        if self.monitor is not None:
-            view = OwnerView(
-                self.monitor,
-                lambda: self.session.announcement,
-                shown=lambda: (self.shown_state, self.shown.progress),
-                standing=lambda: self.standing.current,
-                account=self._compute.account,
-            )
-        return functools.partial(StatusNode, http=self._options.http, owner_view=view)
+        return functools.partial(StatusNode, http=self._options.http)
 
     @abstractmethod
     def _new_workload(self) -> Workload: ...
@@ -320,24 +311,6 @@ class Peer(Participant):
             raise UserError(f"{self.manifest.name} trains a language model of llm-node; take part with `llm-node join`")
         return ScriptWorkload(self.session, self._options.script)
 
-    def _heartbeat_tasks(self, phase: TrainingPhase) -> Iterator[HeartbeatCallback]:
-        """What a running peer does besides its rounds during a training phase.
-
-        After each heartbeat, the node starts every task that is not still running. It adds the services that a bootstrap
-        node has too (`SwarmNode.services`).
-        """
-        yield phase.sharing.keep_copies  # of snapshots
-        yield phase.save_if_overdue
-        yield phase.pause_if_asked
-        yield phase.go_on_if_longer
-        match workload := self._workload:
-            case FullModelWorkload():
-                yield from workload.tasks()  # for data and memory
-                if not why_no_audits(self.manifest):
-                    yield from workload.new_auditor().callbacks
-            case ScriptWorkload():
-                yield workload.compare_batches
-
     @property
     def learner(self) -> Learner | None:
         return None if self._phase is None else self._phase.learner
@@ -346,10 +319,9 @@ class Peer(Participant):
         self._phase = TrainingPhase(
             self.session,
             workload=self._workload,
-            tasks=self._heartbeat_tasks,
             lifecycle=self.lifecycle,
             max_rounds=self._options.max_rounds,
-            must_pause=lambda: self._pausing.requested is not None,
+            pausing=self._pausing,
         )
         await self._phase.run()
 

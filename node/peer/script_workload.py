@@ -1,6 +1,7 @@
 """A peer whose model is trained by a user's script."""
 
 import asyncio
+from collections.abc import Iterator
 
 from node.checkpoints.snapshots import Snapshots
 from node.data.work_unit_choice import WorkUnitChoice
@@ -13,6 +14,7 @@ from node.peer.workload import Workload
 from node.rounds.learner import Learner
 from node.rounds.loop import RoundLoop
 from node.swarm.session import Session
+from node.swarm.swarm_node import HeartbeatCallback
 from protocol.errors import UserError
 from protocol.run.records import FullModelRecord, of_role
 
@@ -36,6 +38,9 @@ class ScriptWorkload(Workload):
             ScriptLearner, flat, frozen=frozen, channel=self._channel, choice=choice, compute=session.compute
         )
         return self._learner
+
+    def tasks(self, learner: Learner) -> Iterator[HeartbeatCallback]:
+        yield self.compare_batches
 
     async def compare_batches(self) -> None:
         """Warn once if a trusted peer has begun with the same batches."""

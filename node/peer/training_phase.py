@@ -4,7 +4,7 @@ A peer begins a new training phase after each pause, rollback or lack of memory.
 """
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Iterator
 
 from node.checkpoints.available_snapshots import AvailableSnapshots
 from node.checkpoints.best_snapshot import keep_if_best
@@ -16,6 +16,7 @@ from node.checkpoints.snapshots import Snapshots
 from node.peer.ending import Ending, RunOutcome, report_end
 from node.peer.ending_machine import EndingStep
 from node.peer.lifecycle import Lifecycle, PeerState, Trigger
+from node.peer.pausing import Pausing
 from node.peer.workload import Workload
 from node.rounds.divergence import LossHistory, report_divergence
 from node.rounds.learner import Learner
@@ -32,31 +33,20 @@ class TrainingPhase:
     """The training with one learner of `workload`.
 
     Args:
-        tasks: lists the functions to run after every heartbeat, once the weights are loaded.
         lifecycle: the peer's state, which tells this object when to stop.
-        must_pause: whether the owner's limits ask for a pause now.
         max_rounds: see `RoundLoop.run`.
     """
 
-    sharing: Sharing
     _rounds: RoundLoop
-    """Both are set once the weights are loaded."""
+    """Set once the weights are loaded."""
 
     def __init__(
-        self,
-        session: Session,
-        *,
-        workload: Workload,
-        tasks: Callable[["TrainingPhase"], Iterable[HeartbeatCallback]],
-        lifecycle: Lifecycle,
-        must_pause: Callable[[], bool],
-        max_rounds: int,
+        self, session: Session, *, workload: Workload, lifecycle: Lifecycle, pausing: Pausing, max_rounds: int
     ) -> None:
         self._session = session
         self._workload = workload
-        self._tasks = tasks
         self._lifecycle = lifecycle
-        self._must_pause = must_pause
+        self._pausing = pausing
         self._max_rounds = max_rounds
         folder = None if session.folder is None else session.folder / "checkpoints"
         self._checkpoints = Checkpoints(
@@ -105,7 +95,7 @@ class TrainingPhase:
 
     async def _run_rounds(self, snapshots: Snapshots, start: Start) -> None:
         session, learner = self._session, snapshots.learner
-        self.sharing = sharing = Sharing(
+        sharing = Sharing(
             snapshots, progress=session.progress, announcement=session.announcement, events=session.events
         )
         catch_up = CatchUp(snapshots, events=session.events, resumed_round=start.resumed_round)
@@ -119,20 +109,28 @@ class TrainingPhase:
                 await self._checkpoints.save(learner.state)
 
         self._rounds = rounds = RoundLoop(session, learner=learner, view=self._workload.view, after_round=after_round)
-        async with session.node.on_heartbeats(self._tasks(self)):
+        async with session.node.on_heartbeats(self._heartbeat_tasks(learner, sharing)):
             self._lifecycle.advance(Trigger.WEIGHTS_LOADED)
             session.compute.account.set_default("waiting")
             learner.report_start(session.events)
             await self._lifecycle.work(lambda: self._train(rounds, snapshots))
 
-    async def save_if_overdue(self) -> None:
+    def _heartbeat_tasks(self, learner: Learner, sharing: Sharing) -> Iterator[HeartbeatCallback]:
+        """What a peer does besides its rounds and `SwarmNode.services`. Each heartbeat starts those that are not running."""
+        yield sharing.keep_copies  # of snapshots
+        yield self._save_if_overdue
+        yield self._pause_if_asked
+        yield self._go_on_if_longer
+        yield from self._workload.tasks(learner)
+
+    async def _save_if_overdue(self) -> None:
         """The end of a round may be hours away, and a slow exchange or a download delays `after_round`."""
         if self.learner and self._lifecycle.state is PeerState.TRAINING and self._checkpoints.is_overdue():
             await self._try_to_save(self.learner.state, final=False)
 
-    async def pause_if_asked(self) -> None:
+    async def _pause_if_asked(self) -> None:
         """End this phase if the owner's limits ask for a pause."""
-        if self._must_pause() and self._lifecycle.state is PeerState.TRAINING:
+        if self._pausing.requested is not None and self._lifecycle.state is PeerState.TRAINING:
             await self._rounds.wind_down()
             self._lifecycle.advance(Trigger.LIMIT_REACHED)
 
@@ -141,7 +139,7 @@ class TrainingPhase:
         if self._lifecycle.state is PeerState.TRAINING:
             await self._rounds.wind_down()
 
-    async def go_on_if_longer(self) -> None:
+    async def _go_on_if_longer(self) -> None:
         """After the last round, begin a new phase if the run is no longer over."""
         if self.learner:
             self._goes_on(self.learner.state)

@@ -3,6 +3,8 @@
 Each kind of run (protocol/run/kinds.py) has one workload: full_model_workload.py, stage_peer.py and script_workload.py.
 """
 
+from collections.abc import Iterator
+
 from node.checkpoints.joining import Joining, Start
 from node.checkpoints.own_checkpoints import Checkpoints
 from node.checkpoints.snapshots import Snapshots
@@ -10,12 +12,13 @@ from node.limits.monitor import Pause
 from node.rounds.learner import Learner
 from node.rounds.loop import RoundLoop
 from node.swarm.session import Session
+from node.swarm.swarm_node import HeartbeatCallback
 from protocol.discovery.directory import DirectoryView
 from protocol.errors import OutOfMemoryError
 
 
 class Workload:
-    """The decisions of a kind of run. A peer with weights needs `new_learner`. `Peer._heartbeat_tasks` lists its regular tasks."""
+    """The decisions of a kind of run. A peer with weights needs `new_learner` and `tasks`."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
@@ -45,6 +48,10 @@ class Workload:
         """Give the new learner the weights from which it starts. Raises like `Joining.start`."""
         session = self._session
         return await Joining(snapshots, checkpoints, announcement=session.announcement, events=session.events).start()
+
+    def tasks(self, learner: Learner) -> Iterator[HeartbeatCallback]:
+        """What to do after each heartbeat while `learner` trains."""
+        raise NotImplementedError
 
     async def run_rounds(self, rounds: RoundLoop, snapshots: Snapshots, *, max_rounds: int) -> bool:
         """See `RoundLoop.run`. Returns False if the peer leaves without making the run's final model."""

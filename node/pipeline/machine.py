@@ -214,7 +214,7 @@ class StageMachine(Participant):
         self.state = remember(self.state, self._facts(None))
         self._update_offer()
         try:
-            async with self.node.on_heartbeats([*self._workload.tasks(), self._measure_speed]):
+            async with self.node.on_heartbeats([*self._workload.data_and_memory_tasks(), self._measure_speed]):
                 self.lifecycle.advance(Trigger.WEIGHTS_LOADED)
                 session.compute.account.set_default("waiting")
                 await self.lifecycle.work(self._supervise)

@@ -1,13 +1,10 @@
 """The node of a stage peer. It publishes its own record, and leaves the rest of a heartbeat to its machine."""
 
-from collections.abc import Callable, Sequence
-
+from node.swarm.announcement import Announcement
 from node.swarm.swarm_node import HeartbeatCallback, LocalResources, SwarmNode
 from protocol.blobs.transfer import serve_blobs
 from protocol.discovery.directory import StageDirectory
 from protocol.identity import PeerId
-from protocol.run.records import PeerRecord
-from protocol.run.run_facts import RunFacts
 from protocol.run.signed_manifest import SignedManifest
 
 
@@ -15,15 +12,9 @@ class StageNode(SwarmNode):
     """Takes the time, the control record and the other peers' records from `machine`. See `SwarmNode` for the rest."""
 
     def __init__(
-        self,
-        signed: SignedManifest,
-        resources: LocalResources,
-        *,
-        facts: RunFacts,
-        record: Callable[[Sequence[str]], PeerRecord],
-        machine: SwarmNode,
+        self, signed: SignedManifest, resources: LocalResources, *, announcement: Announcement, machine: SwarmNode
     ) -> None:
-        super().__init__(signed, resources, facts=facts, record=record)
+        super().__init__(signed, resources, announcement=announcement)
         self._machine = machine
         self.directory = StageDirectory(machine.directory, identity=resources.identity, membership=self.membership)
         self.clock = machine.clock

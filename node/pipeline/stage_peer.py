@@ -20,7 +20,6 @@ from node.peer.language_model_workload import open_data
 from node.peer.lifecycle import Lifecycle, PeerState, Trigger
 from node.peer.options import PeerOptions
 from node.peer.peer import Peer
-from node.peer.training_phase import TrainingPhase
 from node.peer.workload import Workload
 from node.pipeline.passes.forwarder import Uplink
 from node.pipeline.passes.stage_trainer import StageTrainer
@@ -121,7 +120,7 @@ class StageJoining(Joining):
 class StageWorkload(Workload):
     """One stage of our decoder."""
 
-    source: BatchSource
+    _source: BatchSource
     _heldout: Tokens
     """Both are set by `prepare`."""
 
@@ -139,7 +138,7 @@ class StageWorkload(Workload):
     async def prepare(self) -> None:
         await self._job.fetch_initial_files(self._job.stage)
         await asyncio.to_thread(self._link_blobs)
-        self.source, self._heldout = await open_data(self._session, self._options)
+        self._source, self._heldout = await open_data(self._session, self._options)
 
     def _link_blobs(self) -> None:
         store = self._session.node.store
@@ -164,8 +163,17 @@ class StageWorkload(Workload):
         model = initial_model(session.manifest, job.stage, session.node.store, recipe=job.recipe)
         trainer = StageTrainer(session.manifest, model, recipe=job.recipe)
         return StageLearner(
-            trainer, session=session, source=self.source, heldout=self._heldout, uplink=self._job.uplink
+            trainer, session=session, source=self._source, heldout=self._heldout, uplink=self._job.uplink
         )
+
+    def tasks(self, learner: Learner) -> Iterator[HeartbeatCallback]:
+        assert isinstance(learner, StageLearner)
+        if (updates := self._source.updates) is not None and reads_data(self._job.stage):
+            yield updates.lost_shards.poll
+            yield updates.poll
+        yield learner.steps.poll_directory
+        yield learner.steps.measure_speed
+        yield learner.steps.update_plan
 
     async def run_rounds(self, rounds: RoundLoop, snapshots: Snapshots, *, max_rounds: int) -> bool:
         assert isinstance(snapshots.learner, StageLearner)
@@ -194,17 +202,6 @@ class StagePeer(Peer):
 
     def _duties(self) -> list[HeartbeatCallback]:
         return []
-
-    def _heartbeat_tasks(self, phase: TrainingPhase) -> Iterator[HeartbeatCallback]:
-        learner = phase.learner
-        assert isinstance(learner, StageLearner)
-        yield from super()._heartbeat_tasks(phase)
-        if (updates := self._workload.source.updates) is not None and reads_data(self.job.stage):
-            yield updates.lost_shards.poll
-            yield updates.poll
-        yield learner.steps.poll_directory
-        yield learner.steps.measure_speed
-        yield learner.steps.update_plan
 
     async def take_part(self) -> None:
         async with self.node.transport:

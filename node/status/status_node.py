@@ -8,7 +8,7 @@ open, because that costs traffic.
 import asyncio
 import contextlib
 import math
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator
 
 from node.status.document import Curve, JoinInstructions, SampleSet, StatusDocument, ask_for_status, serve_status
 from node.status.machines import fold_machines
@@ -18,11 +18,11 @@ from node.status.store import STATUS_FILE, StatusStore, set_aside_if_damaged
 from node.status.summary import swarm_status
 from node.status.timeline import Timeline
 from node.status.web import serve_web
+from node.swarm.announcement import Announcement
 from node.swarm.swarm_node import HeartbeatCallback, LocalResources, SwarmNode
 from protocol.deadlines import LONG_PATIENCE_S
 from protocol.errors import LlmNodeError, UserError
-from protocol.run.records import PeerRecord, TrainerRecord, without_stage_peers
-from protocol.run.run_facts import RunFacts
+from protocol.run.records import TrainerRecord, without_stage_peers
 from protocol.run.signed_manifest import SignedManifest
 
 STATUS_AGE_S = 1.0
@@ -39,9 +39,8 @@ class StatusNode(SwarmNode):
     """A node that also stores the history of the swarm and serves a status document made from it.
 
     Args:
-        signed, resources, facts, record: see `SwarmNode`.
+        signed, resources, announcement: see `SwarmNode`.
         http: address of the status page, or None for no page.
-        owner_view: what the page shows to the owner; None on a bootstrap node.
     """
 
     def __init__(
@@ -49,13 +48,11 @@ class StatusNode(SwarmNode):
         signed: SignedManifest,
         resources: LocalResources,
         *,
-        facts: RunFacts,
-        record: Callable[[Sequence[str]], PeerRecord],
+        announcement: Announcement,
         http: PageAddress | None = None,
-        owner_view: OwnNode | None = None,
     ) -> None:
         self._http = http  # first, because `services` needs it
-        super().__init__(signed, resources, facts=facts, record=record)
+        super().__init__(signed, resources, announcement=announcement)
         self.samples: list[SampleSet] = []
         """The samples in the status document."""
         self.join_instructions: JoinInstructions | None = None
@@ -64,7 +61,8 @@ class StatusNode(SwarmNode):
         """While True, the status has no curve; `copy_curve` resets it. Otherwise a peer with an open page would take
         the short curve of a restored node, and `copy_curve` would get that one back."""
         self._history = self._open_history()
-        self._owner_view = owner_view
+        self.owner_view: OwnNode | None = None
+        """What the page shows to the owner. A peer sets it before `running`."""
         self._timeline = Timeline(None if self._folder is None else self._folder / "timeline.json")
         self._bootstrap_curve = Curve()
         self._bootstrap_curve_until_s = -math.inf
@@ -134,7 +132,7 @@ class StatusNode(SwarmNode):
                 http.port,
                 self._status_for_page,
                 names=http.names,
-                node=self._owner_view,
+                node=self.owner_view,
                 is_private=is_private,
             )
         )

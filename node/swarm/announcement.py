@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 from node.swarm.progress import Progress
+from node.swarm.round_clock import RoundClock
 from protocol.helpers.safe_text import printable
 from protocol.identity import PeerId, RunId
 from protocol.run.invitations import Certificate, member_of
@@ -58,8 +59,7 @@ class Announcement:
     facts: RunFacts
     progress: Progress
     certificate: Certificate | None = None
-    verdicts: Callable[[], list[AuditVerdict]] = list
-    run_started_at_s: Callable[[], float | None] = lambda: None
+    clock: RoundClock | None = None
     unix_time: Callable[[], float] = time.time
     role: Literal["trainer", "bootstrap", "machine"] = "trainer"
     state: AnnouncedState = "joining"
@@ -84,7 +84,7 @@ class Announcement:
         """The training in this node's weights. A public peer publishes none."""
         return self.facts.trained.state if member_of(self.peer, self.certificate).is_trusted else None
 
-    def record(self, addresses: Sequence[str]) -> PeerRecord:
+    def record(self, addresses: Sequence[str], verdicts: Sequence[AuditVerdict] = ()) -> PeerRecord:
         """Create this node's current record."""
         progress = self.progress
         room_bytes = max(0, LISTS_BYTES - sum(map(len, addresses[:8])))
@@ -98,7 +98,7 @@ class Announcement:
             "ledger": self.ledger(),
             "wants_state": self.wants_state,
             "evaluation_s": min(progress.evaluation_s, MAX_SECONDS),
-            "verdicts": self.verdicts(),
+            "verdicts": list(verdicts),
         }
         if self.role == "bootstrap":
             return BootstrapRecord(**fields, rejected=list(self.rejected[-MAX_REJECTED:]))
@@ -146,7 +146,7 @@ class Announcement:
         return {
             "stage": self.stage,
             "step": progress.step,
-            "run_started_at_s": self.run_started_at_s(),
+            "run_started_at_s": None if self.clock is None else self.clock.started_at_s,
             "tokens": progress.tokens,
             "tokens_per_s": round(progress.current_tokens_per_s, 1),
             "train_loss": _reportable(progress.train_loss),

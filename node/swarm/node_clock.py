@@ -108,21 +108,11 @@ class NodeClock:
         self._warning: _ClockDifference | None = None
         self._interval = 1
         self._num_polls_left = 0
-        self._awake_at_s = math.inf
-        self._slept_s = 0.0
-
-    @property
-    def slept_s(self) -> float:
-        """How much of this node's time has passed while the process did not run. A large move of the time counts too,
-        and is negative if it goes back. So such a move does not change the round."""
-        gap_s = self._clock.now_s() - self._awake_at_s
-        return self._slept_s + (gap_s if gap_s > MAX_SILENCE_S else 0.0)
 
     async def count_sleep(self) -> None:
-        """Keep `slept_s` up to date until this is cancelled. Heartbeats cannot do that, because a slow network delays them."""
+        """Keep `SteadyClock.slept_s` up to date. Heartbeats cannot do that, because a slow network delays them."""
         while True:
-            self._slept_s = self.slept_s
-            self._awake_at_s = self._clock.now_s()
+            self._clock.note_awake(max_gap_s=MAX_SILENCE_S)
             await asyncio.sleep(AWAKE_POLL_S)
 
     async def start(self) -> None:
@@ -277,8 +267,7 @@ class NodeClock:
         self._readings = {peer: readings[peer] for peer in self._references if peer in readings}
         self._refined_s = _refinement_s(base_s, list(self._readings.values()))
         if (move_s := base_s + self._refined_s - self._clock.offset_s) < -MAX_CLOCK_DIFFERENCE_S:
-            self._slept_s += move_s
-            self._awake_at_s += move_s
+            self._clock.count_as_sleep(move_s)
         self._clock.set_offset(base_s + self._refined_s)
         self._is_unsure = False
         self._warn(_ClockDifference(behind_s=round(base_s), is_corrected=True) if base_s else None)

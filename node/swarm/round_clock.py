@@ -15,8 +15,9 @@ own. But a peer that started without a network takes over the time of the others
 
 import math
 import statistics
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 
+from protocol.helpers.steady_clock import SteadyClock
 from protocol.identity import PeerId
 from protocol.run.records import TrainerRecord
 from protocol.run.run_facts import RunFacts
@@ -35,25 +36,14 @@ class RoundClock:
 
     Args:
         facts: has the lengths of the rounds and the newest control record.
-        has_end: whether the manifest gives the run a length.
-        unix_time: returns the node's time.
-        slept_s: returns `NodeClock.slept_s`.
+        clock: the node's time.
         own: this peer's membership.
     """
 
-    def __init__(
-        self,
-        facts: RunFacts,
-        *,
-        has_end: bool,
-        unix_time: Callable[[], float],
-        slept_s: Callable[[], float],
-        own: Member,
-    ) -> None:
+    def __init__(self, facts: RunFacts, *, clock: SteadyClock, own: Member) -> None:
         self._facts = facts
-        self._has_end = has_end
-        self._unix_time = unix_time
-        self._slept_s = slept_s
+        self._has_end = facts.manifest.sync.has_end
+        self._clock = clock
         self._own = own
         self._is_certain = False
         self._origin_s: float | None = None
@@ -67,14 +57,14 @@ class RoundClock:
         """The start time; None while the clock is stopped."""
         if self._origin_s is None:
             return None
-        return max(self._origin_s + self._slept_s(), self._unix_time() - self._max_elapsed_s)
+        return max(self._origin_s + self._clock.slept_s, self._clock.now_s() - self._max_elapsed_s)
 
     @property
     def position(self) -> float:
         """The time of the run in rounds; its whole part is the number of the current round."""
         start_s = self.started_at_s
         assert start_s is not None, "start first"
-        return self._facts.times.position(max(0.0, self._unix_time() - start_s))
+        return self._facts.times.position(max(0.0, self._clock.now_s() - start_s))
 
     def left_s(self, round: int) -> float:
         """Seconds until `round` ends; negative afterwards."""
@@ -88,14 +78,14 @@ class RoundClock:
             is_online: whether any other node was found. Otherwise this time is uncertain until a trainer is found.
         """
         trusted, public_s = self._recent_starts(trainers)
-        self._settled_s = self._slept_s()
+        self._settled_s = self._clock.slept_s
         self._is_certain = True
         if trusted:
             self._set(median_per_invitation(trusted))
         elif self._is_confirmed(public_s):
             self._set(self._signed_s)
         else:
-            own_s = max(0.0, self._unix_time() - self._facts.times.elapsed_s(round))
+            own_s = max(0.0, self._clock.now_s() - self._facts.times.elapsed_s(round))
             self._set(statistics.median_low(self._near(public_s, own_s) or [own_s]))
             has_old_records = any(r.is_trusted and r.run_started_at_s is not None for r in trainers.values())
             self._is_certain = is_online and not has_old_records
@@ -108,7 +98,7 @@ class RoundClock:
     def run_until(self, position: float | None) -> None:
         """Let the running clock stand still at this position, until the next call. None sets no limit."""
         if (start_s := self.started_at_s) is not None:
-            self._origin_s = start_s - self._slept_s()
+            self._origin_s = start_s - self._clock.slept_s
             self._max_elapsed_s = math.inf if position is None else self._facts.times.elapsed_s(position)
 
     def follow(self, trainers: Records) -> None:
@@ -126,13 +116,13 @@ class RoundClock:
             self._set(self._skip_sleep(own_s, [self._signed_s] if is_confirmed else self._near(public_s, own_s)))
 
     def _set(self, start_s: float) -> None:
-        self._origin_s = max(start_s, self._signed_s) - self._slept_s()
+        self._origin_s = max(start_s, self._signed_s) - self._clock.slept_s
 
     def _skip_sleep(self, own_s: float, starts_s: list[float]) -> float:
         """Our start time without that part of our sleep in which the peers with these start times have trained."""
         earliest_s = max(min(starts_s, default=own_s), self._signed_s)
-        skipped_s = max(0.0, min(own_s - earliest_s, self._slept_s() - self._settled_s))
-        self._settled_s = min(self._settled_s + skipped_s, self._slept_s())  # the time may have moved back
+        skipped_s = max(0.0, min(own_s - earliest_s, self._clock.slept_s - self._settled_s))
+        self._settled_s = min(self._settled_s + skipped_s, self._clock.slept_s)  # the time may have moved back
         return own_s - skipped_s
 
     def _agreed_s(self, own_s: float, trusted: Claims) -> float:
@@ -160,7 +150,7 @@ class RoundClock:
 
     def _recent_starts(self, trainers: Records) -> tuple[Claims, list[float]]:
         """Those of the trusted trainers, and those of the public ones."""
-        found = recent_starts(trainers.values(), now_s=self._unix_time())
+        found = recent_starts(trainers.values(), now_s=self._clock.now_s())
         trusted = [(record.invitation, start_s) for record, start_s in found if record.is_trusted]
         return trusted, [start_s for record, start_s in found if not record.is_trusted]
 

@@ -55,10 +55,11 @@ class Session:
         node_type: Callable[..., SwarmNode] = SwarmNode,
     ) -> Session:
         """Create the node, the clock and the counters of a peer called `name`."""
-        manifest, unix_time = signed.manifest, resources.unix_time
+        manifest = signed.manifest
         facts = RunFacts(manifest)
         progress = Progress(traffic=resources.transport.traffic)
         member = member_of(resources.identity.peer_id, resources.certificate)
+        clock = RoundClock(facts, clock=resources.clock, own=member)
         announcement = Announcement(
             run=manifest.run_id,
             peer=resources.identity.peer_id,
@@ -66,18 +67,10 @@ class Session:
             facts=facts,
             progress=progress,
             certificate=resources.certificate,
-            run_started_at_s=lambda: clock.started_at_s,
-            verdicts=lambda: node.reputations.next_to_publish(),  # `node` is made below
-            unix_time=unix_time,
+            clock=clock,
+            unix_time=resources.unix_time,
         )
-        node: SwarmNode = node_type(signed, resources, facts=facts, record=announcement.record)
-        clock: RoundClock = RoundClock(
-            facts,
-            has_end=manifest.sync.has_end,
-            unix_time=unix_time,
-            slept_s=lambda: node.clock.slept_s,
-            own=member,
-        )
+        node = node_type(signed, resources, announcement=announcement)
         return cls(
             manifest=manifest,
             node=node,

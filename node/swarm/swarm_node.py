@@ -29,6 +29,7 @@ from node.events import EventLog
 from node.runtime.home import keep_local_addresses
 from node.runtime.pins import Pins
 from node.swarm.amendment_list import AmendmentWatch
+from node.swarm.announcement import Announcement
 from node.swarm.control_gossip import ControlGossip
 from node.swarm.node_clock import NodeClock
 from node.units import duration
@@ -48,7 +49,6 @@ from protocol.run.invitations import Certificate, member_of
 from protocol.run.manifest_transfer import publish_manifest
 from protocol.run.membership import Membership
 from protocol.run.records import PeerRecord, WeightsRecord, of_role, without_stage_peers
-from protocol.run.run_facts import RunFacts
 from protocol.run.run_time import RunTime, run_time
 from protocol.run.signed_manifest import SignedManifest
 from protocol.wire.transport import Transport
@@ -103,26 +103,20 @@ class SwarmNode:
     Args:
         signed: the run's manifest.
         resources: what the node needs on its machine.
-        facts: the control record and the ledgers, which each heartbeat updates.
-        record: creates this node's current record from the addresses at which it can be reached.
+        announcement: makes this node's record. Each heartbeat updates its `facts`.
     """
 
     heartbeat_s = HEARTBEAT_S
 
-    def __init__(
-        self,
-        signed: SignedManifest,
-        resources: LocalResources,
-        *,
-        facts: RunFacts,
-        record: Callable[[Sequence[str]], PeerRecord],
-    ) -> None:
+    def __init__(self, signed: SignedManifest, resources: LocalResources, *, announcement: Announcement) -> None:
         self.resources = resources
         self.transport, self.store, self.events = resources.transport, resources.store, resources.events
         self.pins = resources.pins
         self.pins.keep_forever(signed.manifest.blobs)
-        self._signed, self._record, self._folder = signed, record, resources.folder
-        self.facts = facts
+        self._signed = signed
+        self._announcement = announcement
+        self._folder = resources.folder
+        self.facts = facts = announcement.facts
         self.membership = membership = Membership(facts, unix_time=resources.unix_time)
         self.directory = Directory(
             dht=self.transport.dht, identity=resources.identity, run=facts.run, membership=membership
@@ -231,6 +225,9 @@ class SwarmNode:
                 with contextlib.suppress(LlmNodeError, TimeoutError):
                     async with asyncio.timeout(CLOSE_S):
                         await self.directory.publish(self._record(await self.transport.addresses()))
+
+    def _record(self, addresses: Sequence[str]) -> PeerRecord:
+        return self._announcement.record(addresses, self.reputations.next_to_publish())
 
     async def _enter_swarm(self) -> None:
         Gate(self.transport, self.membership).present(self.resources.identity, self.resources.certificate)

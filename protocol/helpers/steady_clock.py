@@ -39,6 +39,8 @@ class SteadyClock:
         """The system time at monotonic time 0."""
         self._follows_at_s = math.inf
         self._lock = threading.Lock()
+        self._awake_at_s = self._max_gap_s = math.inf
+        self._slept_s = 0.0
 
     def now_s(self) -> float:
         """The Unix time."""
@@ -63,6 +65,23 @@ class SteadyClock:
         """Whether the system clock has jumped ahead, and it is not decided yet whether to follow it."""
         self.now_s()
         return self._follows_at_s < math.inf
+
+    @property
+    def slept_s(self) -> float:
+        """How much of this clock's time has passed while the process did not run."""
+        gap_s = self.now_s() - self._awake_at_s
+        return self._slept_s + (gap_s if gap_s > self._max_gap_s else 0.0)
+
+    def note_awake(self, *, max_gap_s: float) -> None:
+        """The time until the next call counts as sleep if it exceeds `max_gap_s`. So does a large move ahead."""
+        self._slept_s = self.slept_s
+        self._awake_at_s = self.now_s()
+        self._max_gap_s = max_gap_s
+
+    def count_as_sleep(self, move_s: float) -> None:
+        """Count a move back as negative sleep, so that it does not change the round."""
+        self._slept_s += move_s
+        self._awake_at_s += move_s
 
     def set_offset(self, offset_s: float) -> None:
         """Stay this far ahead of the system clock from now on."""

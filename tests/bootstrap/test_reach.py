@@ -114,14 +114,13 @@ async def test_a_member_uses_the_relay_server_and_the_bootstrap_node_reserves_at
             certificate=certificate,
             facts=facts,
             progress=Progress(traffic=transport.traffic),
-            verdicts=list,
             unix_time=time.time,
             is_relay=True,
         )
         resources = LocalResources(
             identity=own, certificate=certificate, transport=transport, store=blobs_of(tmp_path), events=recording()[0]
         )
-        node = SwarmNode(signed, resources, facts=facts, record=announcement.record)
+        node = SwarmNode(signed, resources, announcement=announcement)
 
         def relays_of(peer: PeerId) -> set[str]:
             record = node.directory.all_records.get(peer)

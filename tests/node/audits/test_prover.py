@@ -24,13 +24,8 @@ from tests.protocol.samples import virtual
 
 def prover_of(scene: AuditScene, learner: FullModelLearner) -> Prover:
     session = scene.volunteer
-    learner.prover = Prover(
-        learner.flat,
-        read_weights=learner.read_weights,
-        node=session.node,
-        announcement=session.announcement,
-        compute=session.compute,
-    )
+    learner.compute = session.compute
+    learner.prover = Prover(learner, node=session.node, announcement=session.announcement)
     return learner.prover
 
 

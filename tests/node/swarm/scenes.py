@@ -3,6 +3,7 @@
 import contextlib
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
+from unittest.mock import Mock
 
 from node.status.status_node import StatusNode
 from node.swarm.swarm_node import LocalResources
@@ -25,7 +26,7 @@ class SwarmScene:
         self.swarm_nodes = [self._swarm_node(run[0], node, folder if node is nodes[0] else None) for node in nodes]
 
     def _swarm_node(self, signed: SignedManifest, node: Node, folder: Path | None) -> StatusNode:
-        def own_record(addresses: Sequence[str]) -> PeerRecord:
+        def own_record(addresses: Sequence[str], verdicts: object) -> PeerRecord:
             self._sequence += 1
             fields = {"run": self.run, "sequence": self._sequence, "sent_at_s": node.transport.network.now_s()}
             return record(node.identity, addresses=list(addresses), **fields)
@@ -34,7 +35,7 @@ class SwarmScene:
         resources = LocalResources(
             identity=node.identity, transport=node.transport, store=node.store, events=events, folder=folder
         )
-        return StatusNode(signed, resources, facts=RunFacts(signed.manifest), record=own_record)
+        return StatusNode(signed, resources, announcement=Mock(facts=RunFacts(signed.manifest), record=own_record))
 
     def named(self, *events: str) -> list[str]:
         """The recorded events with one of these names, in order."""

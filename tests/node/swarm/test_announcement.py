@@ -58,10 +58,9 @@ def test_a_record_with_every_field_at_its_largest_is_not_too_long(address_chars:
     counts = dict.fromkeys(("used", "refused", "broken", "silent"), 65_535)
     own.progress.partners.notes = [InvitationNote(key="x" * 8, **counts)] * MAX_INVITATION_NOTES
     own.commitment = LARGEST_COMMITMENT
-    own.verdicts = lambda: LARGEST_VERDICTS
     own.ledger = lambda: LARGEST_LEDGER  # type: ignore[method-assign]
     own.certificate = ticket("x" * 32, run=RUN).certify(OWN.peer_id)
-    record = own.record(["/ip4/".ljust(address_chars, "x")] * 20)
+    record = own.record(["/ip4/".ljust(address_chars, "x")] * 20, LARGEST_VERDICTS)
     assert isinstance(record, TrainerRecord)
     assert record.invitations
     data = pack_record(record, OWN)
@@ -103,6 +102,5 @@ def test_the_paths_of_a_stage_peer_need_less_room_than_audits(path_length: int) 
     staged.progress.paths = [[OWN.peer_id] * path_length] * MAX_PATHS
     audited = announcement()
     audited.commitment = LARGEST_COMMITMENT
-    audited.verdicts = lambda: LARGEST_VERDICTS
     assert dict(staged.record([]))["paths"][0] == [OWN.peer_id[-4:]] * path_length
-    assert len(pack_record(staged.record([]), OWN)) < len(pack_record(audited.record([]), OWN))
+    assert len(pack_record(staged.record([]), OWN)) < len(pack_record(audited.record([], LARGEST_VERDICTS), OWN))

@@ -1,10 +1,12 @@
 """Rounds are slots of time: peers agree on the current round."""
 
 from collections.abc import Sequence
+from unittest.mock import Mock
 
 import pytest
 
 from node.swarm.round_clock import RoundClock
+from protocol.helpers.steady_clock import SteadyClock
 from protocol.identity import PeerId
 from protocol.run.control import Control
 from protocol.run.invitations import Ticket
@@ -19,6 +21,20 @@ ROUND_S = 60.0
 NOW_S = 1.8e9
 
 
+class SleepingClock(SteadyClock):
+    """Its time passes only in sleep."""
+
+    def __init__(self, sleeps_s: Sequence[float]) -> None:
+        self._sleeps_s = sleeps_s
+
+    def now_s(self) -> float:
+        return NOW_S + self.slept_s
+
+    @property
+    def slept_s(self) -> float:
+        return sum(self._sleeps_s)
+
+
 def clock(
     *, has_end: bool = True, signed_ago_s: float | None = None, sleeps_s: Sequence[float] = (), is_trusted: bool = True
 ) -> RoundClock:
@@ -26,11 +42,10 @@ def clock(
     facts = RunFacts(manifest())
     facts.times = RoundTimes(SyncSpec(planned_round_s=ROUND_S))
     facts.control = Control(run=RUN, started_at_s=None if signed_ago_s is None else NOW_S - signed_ago_s)
+    facts.manifest = Mock(sync=Mock(has_end=has_end))
     return RoundClock(
         facts,
-        has_end=has_end,
-        unix_time=lambda: NOW_S + sum(sleeps_s),
-        slept_s=lambda: sum(sleeps_s),
+        clock=SleepingClock(sleeps_s),
         own=Member(invitation=ticket("friends").invitation.key, is_trusted=is_trusted),
     )
 
