@@ -102,7 +102,7 @@ class Joining:
             is_recent &= others_round <= max(2 * saved.meta["round"], exchange_plan(self._run.manifest).num_slices)
             start = await self._resume(saved, is_recent=is_recent)
         elif not await self._wait_for_snapshot() and swarm_round:
-            self._state.align_round(at_least=swarm_round)
+            self._state.round = swarm_round
             if self._run.facts.ledger.num_steps:  # otherwise the first average would undo half of these steps
                 self._state.replica.fall_behind(
                     math.inf, planned_period_s=exchange_plan(self._run.manifest).planned_period_s

@@ -245,7 +245,7 @@ class Ending:
         if not self._run.facts.trained.is_final:
             self._run.decide_final(self._training.round)
         if self._run.facts.trained.is_final:
-            self._training.align_round(at_least=self._round, at_most=self._round)
+            self._training.round = self._round
             self._session.progress.round = self._round
             if (loss := await restore_best(self._snapshots, node=self._session.node, last_loss=self.loss)) is not None:
                 await self._count_loss(loss)

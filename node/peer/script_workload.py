@@ -60,20 +60,20 @@ class ScriptWorkload(Workload):
                 name=name,
             )
 
-    async def run_rounds(self, rounds: RoundLoop, snapshots: Snapshots, *, max_rounds: int) -> bool:
+    async def run_rounds(self, rounds: RoundLoop, snapshots: Snapshots) -> bool:
         counters = self._channel.counters
         stopped = StoppedScript(self._session, snapshots=snapshots, rounds=rounds, counters=counters)
         counters.can_hand_over = True
         try:
             async with asyncio.TaskGroup() as tasks:
-                training = tasks.create_task(rounds.run(max_rounds=max_rounds))
+                training = tasks.create_task(rounds.run())
                 waiting = tasks.create_task(stopped.wait_until_ending_is_due())
                 await asyncio.wait((training, waiting), return_when=asyncio.FIRST_COMPLETED)
                 training.cancel()
                 waiting.cancel()
             if self._session.run.is_over(snapshots.state.round):
                 return True
-            if waiting.cancelled() and not max_rounds:
+            if waiting.cancelled() and not rounds.max_rounds:
                 return True  # the run has become longer after its last round
             counters.may_train = False
             await stopped.run_ending()

@@ -34,7 +34,7 @@ class TrainingPhase:
 
     Args:
         lifecycle: the peer's state, which tells this object when to stop.
-        max_rounds: see `RoundLoop.run`.
+        max_rounds: see `RoundLoop`.
     """
 
     _rounds: RoundLoop
@@ -108,7 +108,9 @@ class TrainingPhase:
             if any(times.is_due(round, every_s=times.planned_s) for round in ended):
                 await self._checkpoints.save(learner.state)
 
-        self._rounds = rounds = RoundLoop(session, learner=learner, view=self._workload.view, after_round=after_round)
+        self._rounds = rounds = RoundLoop(
+            session, learner=learner, view=self._workload.view, after_round=after_round, max_rounds=self._max_rounds
+        )
         async with session.node.on_heartbeats(self._heartbeat_tasks(learner, sharing)):
             self._lifecycle.advance(Trigger.WEIGHTS_LOADED)
             session.compute.account.set_default("waiting")
@@ -155,9 +157,9 @@ class TrainingPhase:
     async def _train(self, rounds: RoundLoop, snapshots: Snapshots) -> None:
         state = snapshots.state
         async with rounds.partners.averager:
-            if not await self._workload.run_rounds(rounds, snapshots, max_rounds=self._max_rounds):
+            if not await self._workload.run_rounds(rounds, snapshots):
                 return
-            if not self._is_over(state) and 0 < self._max_rounds <= self._session.progress.rounds_done:
+            if not self._is_over(state) and rounds.has_done_max_rounds:
                 return
             self._lifecycle.advance(Trigger.LAST_ROUND_DONE)
             if self._goes_on(state):

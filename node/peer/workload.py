@@ -53,9 +53,9 @@ class Workload:
         """What to do after each heartbeat while `learner` trains."""
         raise NotImplementedError
 
-    async def run_rounds(self, rounds: RoundLoop, snapshots: Snapshots, *, max_rounds: int) -> bool:
+    async def run_rounds(self, rounds: RoundLoop, snapshots: Snapshots) -> bool:
         """See `RoundLoop.run`. Returns False if the peer leaves without making the run's final model."""
-        await rounds.run(max_rounds=max_rounds)
+        await rounds.run()
         return True
 
     async def release(self) -> None:

@@ -175,9 +175,9 @@ class StageWorkload(Workload):
         yield learner.steps.measure_speed
         yield learner.steps.update_plan
 
-    async def run_rounds(self, rounds: RoundLoop, snapshots: Snapshots, *, max_rounds: int) -> bool:
+    async def run_rounds(self, rounds: RoundLoop, snapshots: Snapshots) -> bool:
         assert isinstance(snapshots.learner, StageLearner)
-        await StageRounds(snapshots.learner, self._lifecycle).run(rounds, snapshots, max_rounds=max_rounds)
+        await StageRounds(snapshots.learner, self._lifecycle).run(rounds, snapshots)
         return True
 
 

@@ -40,12 +40,12 @@ class StageRounds:
         self._last_step: tuple[int, float] | None = None
         """The steps of all stage peers together, and the clock's position when that number last changed."""
 
-    async def run(self, rounds: RoundLoop, snapshots: Snapshots, *, max_rounds: int) -> None:
+    async def run(self, rounds: RoundLoop, snapshots: Snapshots) -> None:
         """Like `RoundLoop.run`, with a wait whenever the pipeline is not complete."""
         while True:
-            await self._wait(snapshots)
+            await self._wait(rounds, snapshots)
             async with asyncio.TaskGroup() as tasks:
-                training = tasks.create_task(self._train(rounds, max_rounds=max_rounds))
+                training = tasks.create_task(self._train(rounds))
                 while not training.done():
                     await asyncio.wait((training,), timeout=POLL_INTERVAL_S)
                     self._follow_ledger()
@@ -56,8 +56,8 @@ class StageRounds:
             if not must_wait:
                 return
 
-    async def _train(self, rounds: RoundLoop, *, max_rounds: int) -> None:
-        await rounds.run(max_rounds=max_rounds)
+    async def _train(self, rounds: RoundLoop) -> None:
+        await rounds.run()
         round = self._learner.state.round
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + SPREAD_S
@@ -96,11 +96,11 @@ class StageRounds:
         is_ending = is_last_round_over or run.is_over(self._learner.state.round)
         return self.has_lagging_stage or not (self._has_all_stages or is_ending)
 
-    async def _wait(self, snapshots: Snapshots) -> None:
+    async def _wait(self, rounds: RoundLoop, snapshots: Snapshots) -> None:
         """Return once the pipeline is complete, or the run has a final model."""
         session, run, state = self._session, self._run, self._learner.state
         while True:
-            self._go_back(snapshots)
+            self._go_back(rounds, snapshots)
             if not self.has_lagging_stage and (self._may_start or self._may_finish):
                 break
             session.progress.round = state.round
@@ -109,7 +109,7 @@ class StageRounds:
                 await session.node.beat()
             await asyncio.sleep(POLL_INTERVAL_S)
         if not run.has_final_model:
-            state.align_round(at_least=max((r.round for r in self._holders() if r.state == "waiting"), default=0))
+            rounds.timetable.skip_to(max((r.round for r in self._holders() if r.state == "waiting"), default=0))
         self._lifecycle.advance(Trigger.MODEL_COMPLETE)
         run.facts.cut_off.reset()
         self._previous = self._union([run.facts.trained.state, *(record.ledger for record in self._holders())])
@@ -117,7 +117,7 @@ class StageRounds:
         self._last_step = None
         self._follow_ledger()
 
-    def _go_back(self, snapshots: Snapshots) -> None:
+    def _go_back(self, rounds: RoundLoop, snapshots: Snapshots) -> None:
         """If a stage lacks training, reduce this peer's ledger and round to what all stages have."""
         run, state = self._run, self._learner.state
         if run.facts.has_ended or not self._has_all_stages:
@@ -133,7 +133,7 @@ class StageRounds:
         units = run.facts.ledger.units
         others = [(num_used(record.ledger or LedgerState(), units), record.round) for record in self._holders()]
         most_units, most_round = max([(run.facts.trained.num_used, state.round), *others])
-        state.align_round(at_most=most_round * num_used(common, units) // max(most_units, 1))
+        rounds.timetable.go_back_to(most_round * num_used(common, units) // max(most_units, 1))
         run.replace_ledger(used_by_all([own, common]).with_steps(own.num_steps))
         if own.is_final or run.facts.trained.num_used < num_used(own, units):
             snapshots.withdraw(lambda ref: True)  # their ledgers are larger

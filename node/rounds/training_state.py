@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import math
 import statistics
-import sys
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
@@ -96,7 +95,8 @@ class TrainingState:
         )
         self.num_rollbacks = 0
         """`Control.num_rollbacks` when the weights were loaded."""
-        self._round = 0
+        self.round = 0
+        """It is loaded with the weights. During the rounds, `Timetable` chooses it."""
         self.steps_in_round = 0
         self.tokens = 0
         self.num_changes = 0
@@ -112,18 +112,6 @@ class TrainingState:
         self.is_shared = False
         """Whether these weights contain training of other peers, from this session or an earlier one."""
         self._ema = self.replica.base.clone() if keeps_ema else None
-
-    @property
-    def round(self) -> int:
-        """The round in progress. It changes when a round ends, when other weights are loaded, and in `align_round`."""
-        return self._round
-
-    def align_round(self, *, at_least: int = 0, at_most: int = sys.maxsize) -> None:
-        """Skip or repeat rounds to stay with the swarm. The weights do not change, so the event loop may call this."""
-        if self._round < at_least:
-            self._round = at_least
-        elif self._round > at_most:
-            self._round = at_most
 
     @property
     def result(self) -> Tensor:
@@ -190,7 +178,7 @@ class TrainingState:
             self._undo_training()
             update = self._pack(round)
         self.num_changes += 1
-        self._round = next_round
+        self.round = next_round
         self.steps_in_round = 0
         return update
 
@@ -288,7 +276,7 @@ class TrainingState:
             self._ema.copy_(self.replica.base)
         self._learner.restart()
         self.num_changes += 1
-        self._round = round
+        self.round = round
 
     def checkpoint(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         """Everything needed to continue later: tensors, and a JSON-compatible dict with the other values."""
@@ -338,7 +326,7 @@ class TrainingState:
         if self._ema is not None:
             self._ema.copy_(tensors.get("ema", self.replica.base))  # none if that session had too little memory
         self.count_earlier(meta)
-        self._round = int(meta["round"])
+        self.round = int(meta["round"])
         self.steps_in_round = int(meta["steps_in_round"])
         self.is_shared = bool(meta["is_shared"])
         if meta.get("local_digest") == self._learner.saved_values().get("local_digest"):  # losses on the same data

@@ -25,7 +25,7 @@ def left_home(folder: Path, run: Run, learner: FullModelLearner, *, num_checkpoi
     shutil.copytree(store.root, home.run(signed.manifest.run_id) / "blobs", dirs_exist_ok=True)
     keep_manifest(home.run(signed.manifest.run_id), signed)
     for round in range(1, num_checkpoints + 1):
-        learner.state.align_round(at_least=round)
+        learner.state.round = round
         learner.state.replica.base.add_(0.001)
         learner.flat.theta.copy_(learner.state.replica.base)
         tensors, meta = learner.state.checkpoint()

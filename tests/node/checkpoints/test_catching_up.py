@@ -22,7 +22,7 @@ async def test_a_peer_whose_machine_slept_downloads_the_weights_of_the_others_un
         loss, adopted = learner.evaluate(), []
         monkeypatch.setattr(learner.state, "result_loss", lambda: loss + own_offset)
         for round in (9, 15, 100, 101):
-            learner.state.align_round(at_least=round + 1)
+            learner.state.round = round + 1
             await scene.catch_up.after_round(round)
             adopted.append(len(scene.named("snapshot_adopted")))
             assert learner.state.round == round + 1

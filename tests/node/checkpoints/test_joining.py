@@ -34,7 +34,7 @@ async def test_the_weights_with_more_training_win_whatever_their_round_and_bring
     run: Run, learner: FullModelLearner, tmp_path: Path, own_units: int, is_adopted: bool
 ) -> None:
     async with among(run, learner, tmp_path, 2) as scene:
-        learner.state.align_round(at_least=39 if is_adopted else 18)
+        learner.state.round = 39 if is_adopted else 18
         save_own_checkpoint(learner, tmp_path, num_units=own_units)
         round, ledger = 18 if is_adopted else 39, LedgerState(start=50)
         offered = reference(round, scene.weights(1.001), scene.nodes[1]).model_copy(update={"ledger": ledger})
@@ -182,7 +182,7 @@ async def test_an_old_checkpoint_is_used_if_there_is_no_snapshot(
     run: Run, learner: FullModelLearner, tmp_path: Path
 ) -> None:
     async with among(run, learner, tmp_path, 3) as scene:
-        learner.state.align_round(at_least=5)
+        learner.state.round = 5
         save_own_checkpoint(learner, tmp_path)
         await scene.publish({1: [], 2: []}, round=100)
         await scene.start()
@@ -195,7 +195,7 @@ async def test_a_snapshot_that_is_older_than_the_checkpoint_is_not_even_download
     run: Run, learner: FullModelLearner, tmp_path: Path, is_newer_published: bool
 ) -> None:
     async with among(run, learner, tmp_path, 3) as scene:
-        learner.state.align_round(at_least=50)
+        learner.state.round = 50
         save_own_checkpoint(learner, tmp_path)
         older = reference(40, scene.weights(1.01), *scene.nodes[1:])
         newer = reference(99, scene.weights(1.02), *scene.nodes[1:])
@@ -234,7 +234,7 @@ async def test_a_recent_checkpoint_is_replaced_by_a_newer_and_better_snapshot_th
         offered = reference(snapshot_round, data, donor)
         own_loss = learner.evaluate() + (0.5 if is_better else -0.5)
         monkeypatch.setattr(learner.state, "result_loss", lambda: own_loss)
-        learner.state.align_round(at_least=5)
+        learner.state.round = 5
         save_own_checkpoint(learner, tmp_path)
         await scene.publish({1: [offered]}, round=8)
         async with asyncio.timeout(10.0):
@@ -248,7 +248,7 @@ async def test_a_peer_that_has_missed_most_of_a_young_run_waits_for_newer_weight
     run: Run, learner: FullModelLearner, tmp_path: Path
 ) -> None:
     async with among(run, learner, tmp_path, 3) as scene:
-        learner.state.align_round(at_least=3)
+        learner.state.round = 3
         save_own_checkpoint(learner, tmp_path)
         await scene.publish({1: [], 2: []}, round=8)
         starting = asyncio.ensure_future(scene.start())
@@ -267,7 +267,7 @@ async def test_after_missed_rounds_a_partner_that_has_moved_on_is_not_refused(
     async with among(run, learner, tmp_path, 4) as scene:
         for node in scene.nodes[1:]:
             learner.state.replica.slices[0].admission.judge(node.peer, 1.0, own=1.0)
-        learner.state.align_round(at_least=5)
+        learner.state.round = 5
         save_own_checkpoint(learner, tmp_path)
         await scene.publish({1: [], 2: [], 3: []}, round=swarm_round)
         await scene.start()

@@ -137,7 +137,7 @@ async def test_a_peer_leaves_even_if_the_cancellation_of_its_exchange_is_lost(
         except asyncio.CancelledError:
             monkeypatch.undo()  # the next exchange is a normal one
 
-    monkeypatch.setattr(RoundLoop, "_average", losing)
+    monkeypatch.setattr(RoundLoop, "_synchronize", losing)
     swarm = VirtualSwarm(changed(run, sync__total_rounds=0), tmp_path)
     living = asyncio.create_task(swarm.live("a"))
     await swarm.until("a", "step", round=1)
