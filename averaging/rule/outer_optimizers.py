@@ -25,15 +25,18 @@ from averaging.rule.swarm_size import SwarmSize
 _CHUNK = 1 << 20
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(kw_only=True)
 class OuterOptimizer:
     """The base class, which is plain averaging (local SGD). The methods get fp32 vectors [N] in main memory.
 
     Args:
-        hyperparameters: see `OuterMethod.defaults`.
+        hyperparameters: see `OuterMethod`.
         state: a vector [N] for each entry of `STATE`. They are saved in checkpoints, and set to zero when the weights are replaced.
         shapes: of all trained tensors, in the order in which they form the vector of weights.
         span: the place of this optimizer's N weights in that vector. It may begin and end inside a tensor.
+        num_steps: the finished outer steps in `state`, as for Adam's bias correction. It is saved and set to zero with `state`.
+        period: the number of this outer step in the whole run, from 0, as for a schedule. It follows from the round, so it
+            is also right on a peer that has skipped rounds, or has started from a snapshot.
     """
 
     STATE: ClassVar[Mapping[str, torch.dtype]] = {}
@@ -43,6 +46,8 @@ class OuterOptimizer:
     swarm_size: SwarmSize
     shapes: Mapping[str, torch.Size]
     span: slice
+    num_steps: int = 0
+    period: int = 0
 
     def before_exchange(self, theta: Tensor, phi: Tensor, *, pace: float) -> None:
         """Change `theta` in place to what is sent and averaged. See `RoundTimes.pace` for `pace`."""

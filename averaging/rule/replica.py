@@ -139,6 +139,7 @@ class Replica:
         number = round % len(self.slices)
         current = self.slices[number]
         tokens = 0 if current.is_behind else self._tokens[number]
+        current.outer.period = round // len(self.slices)
         update = current.begin_outer_step(round=round, tokens=tokens, pace=self.pace)
         self._tokens[number] = 0
         return update
@@ -204,6 +205,7 @@ class Replica:
         histories = {
             "tokens": self._tokens,
             "admission": [each.admission.state_dict() for each in self.slices],
+            "outer_steps": [part.outer.num_steps for part in self.slices],
             "swarm_size": self.swarm_size.state_dict(),
         }
         return tensors, histories
@@ -222,5 +224,7 @@ class Replica:
             tensor.copy_(tensors[name])
         for each, state in zip(self.slices, histories["admission"], strict=True):
             each.admission.load_state_dict(state)
+        for part, num_steps in zip(self.slices, histories["outer_steps"], strict=True):
+            part.outer.num_steps = num_steps
         self._tokens = list(histories["tokens"])
         self.swarm_size.load_state_dict(histories["swarm_size"])

@@ -143,7 +143,7 @@ class Slice:
     ) -> None:
         self._rule = config.rule
         self._defence = defence = config.defence
-        self._outer = outer
+        self.outer = outer
         self._learnt = slice(outer.span.stop - outer.span.start)
         self._codec = codec
         self.theta = theta
@@ -188,7 +188,7 @@ class Slice:
     def _prepare_theta(self) -> None:
         theta = self.theta[self._learnt]
         weights = theta.cpu().float()
-        self._outer.before_exchange(weights, self.base[self._learnt], pace=self._pace)
+        self.outer.before_exchange(weights, self.base[self._learnt], pace=self._pace)
         if weights is not theta:
             copy_rounded(theta, weights)
 
@@ -261,7 +261,7 @@ class Slice:
     def has_added(self, partners: Sequence[RemoteUpdate]) -> bool:
         """Whether `apply` would leave θ as it is, because `add` has got all these updates."""
         pending = self._pending
-        if type(self._outer).after_exchange is not OuterOptimizer.after_exchange:
+        if type(self.outer).after_exchange is not OuterOptimizer.after_exchange:
             return False
         if pending is None or any(each.peer not in pending.verdicts for each in partners):
             return not partners
@@ -269,7 +269,7 @@ class Slice:
 
     def state_dict(self) -> dict[str, Tensor]:
         """The tensors that only this slice has. They are not copies."""
-        return {**self._outer.state, **self._codec.state_dict()}
+        return {**self.outer.state, **self._codec.state_dict()}
 
     def start_from(self, weights: Tensor) -> None:
         """Replace our weights by those of another peer, fp32 [N], and forget the outer optimizer's state and all distances."""
@@ -284,7 +284,8 @@ class Slice:
 
     def _finish_outer_step(self) -> None:
         mean = self.base[self._learnt]
-        phi = self._outer.after_exchange(mean)
+        phi = self.outer.after_exchange(mean)
+        self.outer.num_steps += 1
         if phi is mean:
             return
         if not math.isfinite(motion := float(torch.dist(phi, mean))):  # `undo_training` needs a finite `base`
@@ -296,7 +297,8 @@ class Slice:
 
     def _reset_outer_optimizer(self) -> None:
         self._outer_motion = 0.0
-        for tensor in self._outer.state.values():
+        self.outer.num_steps = 0
+        for tensor in self.outer.state.values():
             tensor.zero_()
 
     def _measure(self, own: Update, partner: RemoteUpdate) -> MeasuredUpdate:

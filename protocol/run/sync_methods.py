@@ -11,11 +11,20 @@ NumPartners = int | Literal["auto", "all"]
 
 
 @dataclass(frozen=True, kw_only=True)
+class Hyperparameter:
+    """A number of an outer optimizer. A manifest with a value outside the bounds is refused."""
+
+    default: float
+    min: float
+    max: float
+
+
+@dataclass(frozen=True, kw_only=True)
 class OuterMethod:
     """What a run needs to know about an outer optimizer.
 
     Args:
-        defaults: its hyperparameters. `--set sync.outer.NAME=VALUE` changes one.
+        hyperparameters: `--set sync.outer.NAME=VALUE` changes one.
         short_run: the values that `init` sets instead in a short run (bootstrap/creation/defaults.py).
         state_bytes: the size of its state for each weight.
         partners: what `sync.partners = "auto"` stands for.
@@ -24,12 +33,17 @@ class OuterMethod:
         allows_public_peers: whether the limits on bad updates hold. They do not if a partner's update enters the momentum.
     """
 
-    defaults: Mapping[str, float]
+    hyperparameters: Mapping[str, Hyperparameter]
     short_run: Mapping[str, float] | None = None
     state_bytes: int
     partners: NumPartners = "auto"
     is_adaptive: bool = False
     allows_public_peers: bool = False
+
+    @property
+    def defaults(self) -> dict[str, float]:
+        """The default of each hyperparameter."""
+        return {name: hyperparameter.default for name, hyperparameter in self.hyperparameters.items()}
 
 
 _SHORT_RUN = {"lr": 1.0, "momentum": 0.4}
@@ -37,25 +51,41 @@ _SHORT_RUN = {"lr": 1.0, "momentum": 0.4}
 DEFAULT_OUTER_OPTIMIZER = "local-momentum"
 OUTER_METHODS = {
     "local-momentum": OuterMethod(
-        defaults={"momentum": 0.85}, state_bytes=2, is_adaptive=True, allows_public_peers=True
+        hyperparameters={"momentum": Hyperparameter(default=0.85, min=0.0, max=0.999)},
+        state_bytes=2,
+        is_adaptive=True,
+        allows_public_peers=True,
     ),
     "noloco": OuterMethod(
-        defaults={"lr": 0.7, "momentum": 0.5, "pull": 1.0}, short_run=_SHORT_RUN, state_bytes=8, partners=1
+        hyperparameters={
+            "lr": Hyperparameter(default=0.7, min=0.001, max=10.0),
+            "momentum": Hyperparameter(default=0.5, min=0.0, max=0.999),
+            "pull": Hyperparameter(default=1.0, min=0.1, max=10.0),
+        },
+        short_run=_SHORT_RUN,
+        state_bytes=8,
+        partners=1,
     ),
-    "diloco": OuterMethod(defaults={"lr": 0.7, "momentum": 0.9}, short_run=_SHORT_RUN, state_bytes=8, partners="all"),
+    "diloco": OuterMethod(
+        hyperparameters={
+            "lr": Hyperparameter(default=0.7, min=0.001, max=10.0),
+            "momentum": Hyperparameter(default=0.9, min=0.0, max=0.999),
+        },
+        short_run=_SHORT_RUN,
+        state_bytes=8,
+        partners="all",
+    ),
 }
 
 
 def check_hyperparameters(optimizer: str, given: Mapping[str, float]) -> None:
     """Raise ValueError, with the remedy, if the outer optimizer cannot use these values."""
-    defaults = OUTER_METHODS[optimizer].defaults
+    known = OUTER_METHODS[optimizer].hyperparameters
     for name, value in given.items():
-        if name not in defaults:
-            raise ValueError(f"{optimizer} has no hyperparameter {name}; choose from {', '.join(defaults)}")
-        if name == "momentum" and not 0.0 <= value < 1.0:
-            raise ValueError("sync.outer.momentum must be at least 0, and less than 1")
-        if name in ("lr", "pull") and not 0.1 <= value <= 10.0:
-            raise ValueError(f"sync.outer.{name} must be between 0.1 and 10")
+        if name not in known:
+            raise ValueError(f"{optimizer} has no hyperparameter {name}; choose from {', '.join(known)}")
+        if not known[name].min <= value <= known[name].max:
+            raise ValueError(f"sync.outer.{name} must be between {known[name].min:g} and {known[name].max:g}")
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -1,7 +1,8 @@
 """With equal peers, exact weights and no delay, the outer optimizers equal their papers."""
 
+import contextlib
 import random
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import pytest
@@ -15,6 +16,7 @@ from model.formats.weights import decode_tensors, encode_weights
 from protocol.identity import PeerId
 from protocol.run.manifest import SyncSpec
 from protocol.run.sync_methods import CODEC_FORMATS, OUTER_METHODS
+from tests.averaging.contributed import EXAMPLE, example_pasted_in
 from tests.averaging.replicas import NUMEL, TrustingAdmission, noise
 
 START = noise(0, 0.02)
@@ -114,8 +116,31 @@ def test_a_peer_with_old_weights_takes_the_mean_without_overshooting() -> None:
     torch.testing.assert_close(behind.theta, mean, **EXACTLY)
 
 
-@pytest.mark.parametrize("name", OUTER_METHODS)
+def test_each_method_has_its_own_bounds() -> None:
+    with example_pasted_in():
+        for name, lr in [("diloco", 0.03), ("diloco", 3.0), (EXAMPLE, 0.03)]:
+            assert SyncSpec(outer_optimizer=name, outer={"lr": lr}).outer == {"lr": lr}
+        with pytest.raises(ValueError, match=r"lr must be between 0\.01 and 2"):
+            SyncSpec(outer_optimizer=EXAMPLE, outer={"lr": 3.0})
+
+
+def test_a_snapshot_resets_the_age_of_the_state_but_not_the_period() -> None:
+    old, new = replicas = peers("diloco", 2, num_slices=2)
+    for round in range(10):
+        if round == 6:
+            new.start_from(old.base)
+        train(replicas, round)
+        finish(replicas, [replica.end_round(round) for replica in replicas])
+    assert [(part.outer.num_steps, part.outer.period) for part in old.slices] == [(5, 4)] * 2
+    assert [(part.outer.num_steps, part.outer.period) for part in new.slices] == [(2, 4)] * 2
+
+
 class TestEveryMethod:
+    @pytest.fixture(params=sorted({*OUTER_METHODS, EXAMPLE}))
+    def name(self, request: pytest.FixtureRequest) -> Iterator[str]:
+        with contextlib.nullcontext() if request.param in OUTER_METHODS else example_pasted_in():
+            yield request.param
+
     def test_its_state_has_the_announced_size(self, name: str) -> None:
         assert sum(each.itemsize for each in OUTER_OPTIMIZERS[name].STATE.values()) == OUTER_METHODS[name].state_bytes
 

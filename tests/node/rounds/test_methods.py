@@ -1,6 +1,5 @@
 """Whole runs with each outer optimizer, and with the one that CONTRIBUTING.md adds."""
 
-import re
 from pathlib import Path
 from unittest import mock
 
@@ -8,8 +7,7 @@ import pytest
 import torch
 
 from averaging.rule import outer_optimizers
-from protocol.run import sync_methods
-from tests import ROOT
+from tests.averaging.contributed import EXAMPLE, example_pasted_in
 from tests.node.runs import Run, changed
 from tests.node.virtual_swarm import VirtualSwarm
 
@@ -39,10 +37,5 @@ def test_a_swarm_trains_with_a_papers_method(
 
 
 def test_the_recipe_for_a_new_outer_optimizer_works(run: Run, tmp_path: Path) -> None:
-    recipe = (ROOT / "CONTRIBUTING.md").read_text().partition("## Add an outer optimizer")[2].partition("\n## ")[0]
-    blocks = re.findall(r"```python\n(.*?)```", recipe, re.DOTALL)
-    with mock.patch.dict(outer_optimizers.OUTER_OPTIMIZERS), mock.patch.dict(sync_methods.OUTER_METHODS):
-        for module, code in zip((outer_optimizers, sync_methods), blocks, strict=True):
-            assert code.startswith(f"# {module.__name__.replace('.', '/')}.py\n")
-            exec(code, dict(vars(module)))
-        check_run(run, tmp_path, optimizer="outer-sgd", codec="4bit", num_partners=2)
+    with example_pasted_in():
+        check_run(run, tmp_path, optimizer=EXAMPLE, codec="4bit", num_partners=2)

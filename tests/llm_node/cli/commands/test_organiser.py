@@ -251,7 +251,7 @@ def test_the_outer_optimizer_and_its_hyperparameters_can_be_chosen(
         ("--outer-optimizer=DiLoCo", "choose from local-momentum, noloco, diloco"),
         ("--set=sync.codec=bf16", "choose from 4bit, fp32"),
         ("--set=sync.outer.lr=0.5", "local-momentum has no hyperparameter lr; choose from momentum"),
-        ("--set=sync.outer.momentum=1", "less than 1"),
+        ("--set=sync.outer.momentum=1", "between 0 and 0.999"),
         ("--outer-optimizer=noloco --set=sync.outer.pull=0", "between 0.1 and 10"),
         ("--outer-optimizer=noloco --open", "cannot be open, because its outer optimizer noloco"),
         ("--outer-optimizer=diloco --open", "cannot be open, because its outer optimizer diloco"),
