@@ -6,7 +6,7 @@ ARGS ?=
 # Keep compiled Python files even if the user's environment says otherwise. Without them, each test process starts slowly.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: demo test test-slow test-all test-gpu test-cuda check bench clean
+.PHONY: demo test test-slow test-all test-gpu test-cuda coverage check bench clean
 
 # pip would compile all Python files, one after the other, which takes as long as the rest of the installation.
 # Python compiles the files that it needs.
@@ -55,6 +55,14 @@ test-slow: .venv/extra-test-slow ## the tests marked slow; over 30 minutes on 2 
 
 test-all: .venv/extra-test-slow  ## the slow and the very slow tests too
 	@$(BIN)/python -m pytest -m 'not gpu' $(ARGS)
+
+# The settings are in pyproject.toml. The report is also printed if tests have failed.
+COVERAGE := $(BIN)/python -m coverage
+coverage: .venv/extra-test-slow  ## branch coverage of the fast and the slow tests, with their child processes
+	@rm -rf build/coverage
+	@$(COVERAGE) run -m pytest -n 4 $(PARALLEL) -m 'not (very_slow or gpu)' $(ARGS); status=$$?; \
+	  $(COVERAGE) combine --quiet && $(COVERAGE) report | tee build/coverage/missing.txt && $(COVERAGE) json --quiet && \
+	  $(BIN)/python -m tests.coverage_report build/coverage/report.json && exit $$status
 
 test-gpu: .venv/extra-test-slow  ## the tests that need a real GPU; `make test-slow` runs most of them on an emulated GPU
 	@TEST_REAL_GPU=1 $(BIN)/python -m pytest -m gpu $(ARGS)

@@ -12,15 +12,19 @@ from unittest import mock
 
 import torch
 
+from bootstrap.checkpoints.auditing import _AuditWeightSource
 from bootstrap.controls import Controls
 from bootstrap.serve import ServeOptions, serve
+from node.audits.proof import AuditModel
 from node.events import EventLog
+from node.learners.full_model_learner import FullModelLearner
 from node.limits.monitor import LimitsMonitor
 from node.peer.options import PeerOptions
 from node.peer.peer import Participant
 from node.peer.summary import Summary
 from node.pipeline.machine import new_peer
 from node.pipeline.memory import StageEstimate, StageRecipes
+from node.pipeline.passes.stage_trainer import StageTrainer
 from node.runtime.compute import Compute
 from node.runtime.home import Home, keep_manifest
 from node.swarm.session import Session
@@ -45,6 +49,9 @@ from tests.waiting import eventually
 P = ParamSpec("P")
 T = TypeVar("T")
 
+_REAL_MEASURE_FORWARD = StageTrainer.measure_forward
+"""A test that patches this method keeps its own results."""
+
 
 class VirtualCompute(Compute):
     """Runs functions directly. Each call takes `seconds_per_call` of the event loop's virtual time."""
@@ -58,9 +65,15 @@ class VirtualCompute(Compute):
         return result
 
 
+def unbound(function: Callable[..., object]) -> object:
+    """The function of a bound method. Fakes compare it with `Class.method`, so that a renamed method is an error."""
+    return getattr(function, "__func__", function)
+
+
 def is_audit(function: Callable[..., object]) -> bool:
     """Whether a function for `Compute.timed` is a part of an audit."""
-    return getattr(function, "__name__", "") in ("audit_model", "read_shift", "loss_drops")
+    loading = (FullModelLearner.audit_model, _AuditWeightSource.audit_model)
+    return unbound(function) in (*loading, AuditModel.read_shift, AuditModel.loss_drops)
 
 
 async def timed_audit(function: Callable[..., T], *args: object, pair_s: float) -> tuple[T, float]:
@@ -95,13 +108,13 @@ class StepCompute(VirtualCompute):
         self._room = room
 
     async def run(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        if getattr(function, "__name__", "") == "measure_flops":  # about what the passes of a tiny stage will show
+        if unbound(function) is StageRecipes.measure_flops:  # about what the passes of a tiny stage will show
             return cast(T, 1e6 / self._step_s)
-        if cast(object, function) is StageRecipes and (room := self._room):
+        if unbound(function) is StageRecipes and (room := self._room):
             with mock.patch.object(StageEstimate, "stage_memory", lambda own, _: room.memory(own.manifest.stages)):
                 return function(*args, **kwargs)
         result = await super().run(function, *args, **kwargs)
-        is_speed = getattr(function, "__name__", "") == "measure_forward"
+        is_speed = unbound(function) is _REAL_MEASURE_FORWARD
         return cast(T, self._step_s) if is_speed else result  # the real time depends on the machine
 
     async def timed(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> tuple[T, float]:

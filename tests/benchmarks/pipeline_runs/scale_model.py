@@ -34,6 +34,7 @@ from model.formats.huggingface_export import model_settings
 from model.training.memory_estimate import MemoryEstimate
 from node.limits.monitor import WIRE_OVERHEAD
 from node.pipeline.advice import suitable_split
+from node.pipeline.memory import StageRecipes
 from node.pipeline.passes.codec import ActivationCodec, ActivationFormat, FloatFormat, PayloadFormat, Shape
 from node.pipeline.passes.stage_trainer import StageTrainer
 from node.pipeline.passes.worker import StageWorker
@@ -41,6 +42,7 @@ from node.runtime.compute import Compute
 from protocol.run.manifest import Manifest
 from tests.faults.machines import patch
 from tests.node.runs import Run, tiny_run
+from tests.node.virtual_swarm import unbound
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -189,7 +191,7 @@ class ScaledGpu(Compute):
         self._busy = asyncio.Lock()
 
     async def run(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        if getattr(function, "__name__", "") == "measure_flops":
+        if unbound(function) is StageRecipes.measure_flops:
             return cast(T, GPU.flops * self._scale.token_ratio / NARROWING**2)
         return (await self.timed(function, *args, **kwargs))[0]
 

@@ -30,7 +30,7 @@ from protocol.simulated.network import MemoryTransport
 from protocol.simulated.virtual_time import run_virtual
 from protocol.wire.messages import MIN_BYTES_PER_S
 from tests.benchmarks.speedup_runs.setup import ROUND_S, Result, Setup
-from tests.node.virtual_swarm import StepCompute, VirtualCompute, is_audit, timed_audit
+from tests.node.virtual_swarm import StepCompute, VirtualCompute, is_audit, timed_audit, unbound
 from tests.protocol.samples import ORGANISER, ticket
 from tests.protocol.uplinks import SharedUplinks
 
@@ -86,7 +86,8 @@ class CheckedCompute(StepCompute):
     async def run(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         state = getattr(function, "__self__", None)
         learner = state._learner if isinstance(state, TrainingState) else None
-        if not isinstance(learner, FullModelLearner) or function.__name__ not in ("add", "apply"):
+        is_averaging = unbound(function) in (TrainingState.add, TrainingState.apply)
+        if not isinstance(learner, FullModelLearner) or not is_averaging:
             return await super().run(function, *args, **kwargs)
         with mock.patch.object(learner.trainer, "loss_with", wraps=learner.trainer.loss_with) as check:
             result = function(*args, **kwargs)

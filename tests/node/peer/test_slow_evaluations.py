@@ -9,9 +9,11 @@ from typing import Any
 import pytest
 import torch
 
+from bootstrap.checkpoints.model_check import full_model_loss
+from node.rounds.training_state import TrainingState
 from tests.bootstrap.stories import swarm_of
 from tests.node.runs import Run
-from tests.node.virtual_swarm import VirtualCompute
+from tests.node.virtual_swarm import VirtualCompute, unbound
 from tests.protocol.samples import virtual
 
 pytestmark = pytest.mark.slow
@@ -19,12 +21,12 @@ pytestmark = pytest.mark.slow
 HOUR_S = 3600.0
 
 
-def slow_down(monkeypatch: pytest.MonkeyPatch, name: str, seconds: float, *, call_s: float = 0.05) -> None:
-    """A function takes this long on the nodes with this `call_s`. The tiny model gets the time limit of a large one."""
+def slow_down(monkeypatch: pytest.MonkeyPatch, slow: object, seconds: float, *, call_s: float = 0.05) -> None:
+    """The function `slow` takes this long on the nodes with this `call_s`. The tiny model gets the time limit of a large one."""
     real = VirtualCompute.run
 
     async def run(compute: VirtualCompute, function: Callable[..., object], /, *args: Any, **kwargs: Any) -> object:
-        if getattr(function, "__name__", "") == name and compute._seconds == call_s:
+        if unbound(function) is slow and compute._seconds == call_s:
             await asyncio.sleep(seconds)
         return await real(compute, function, *args, **kwargs)
 
@@ -37,7 +39,7 @@ def slow_down(monkeypatch: pytest.MonkeyPatch, name: str, seconds: float, *, cal
 async def test_a_peer_waits_for_checks_that_take_hours(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    slow_down(monkeypatch, "full_model_loss", HOUR_S)
+    slow_down(monkeypatch, full_model_loss, HOUR_S)
     swarm = swarm_of(run, tmp_path, total_rounds=2)
     started_s = asyncio.get_running_loop().time()
     async with swarm.organiser():
@@ -51,7 +53,7 @@ async def test_a_peer_waits_for_checks_that_take_hours(
 async def test_a_check_that_never_ends_does_not_hold_a_peer(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fate: str
 ) -> None:
-    slow_down(monkeypatch, "full_model_loss", 1000 * HOUR_S)
+    slow_down(monkeypatch, full_model_loss, 1000 * HOUR_S)
     swarm = swarm_of(run, tmp_path, total_rounds=2)
     if fate == "hangs":
         per_parameter_s = 100 / swarm.signed.manifest.num_parameters
@@ -66,7 +68,7 @@ async def test_a_check_that_never_ends_does_not_hold_a_peer(
 async def test_peers_with_slow_evaluations_agree_without_the_bootstrap_node(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    slow_down(monkeypatch, "keep_better_result", 600.0, call_s=0.06)
+    slow_down(monkeypatch, TrainingState.keep_better_result, 600.0, call_s=0.06)
     swarm = swarm_of(run, tmp_path, total_rounds=2)
     await asyncio.gather(swarm.live("a"), swarm.live("slow", call_s=0.06))
     assert torch.equal(swarm.weights("a"), swarm.weights("slow"))
@@ -76,7 +78,7 @@ async def test_peers_with_slow_evaluations_agree_without_the_bootstrap_node(
 async def test_the_approval_waits_for_a_slow_loss_on_local_data(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    slow_down(monkeypatch, "keep_better_result", 600.0, call_s=0.06)
+    slow_down(monkeypatch, TrainingState.keep_better_result, 600.0, call_s=0.06)
     swarm = swarm_of(run, tmp_path, total_rounds=2, data__kind="local", data__index=None, data__train_tokens=0)
     (text := tmp_path / "diary.txt").write_text("".join(random.Random(0).choices("QZ", k=12_000)))
     async with swarm.organiser(), asyncio.TaskGroup() as tasks:

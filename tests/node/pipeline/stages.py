@@ -28,7 +28,7 @@ from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.wire.transport import Transport
 from tests.model.shapes import SIX_LAYERS
 from tests.node.pipeline.records import RUN, peer_id
-from tests.node.virtual_swarm import VirtualCompute
+from tests.node.virtual_swarm import VirtualCompute, unbound
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -37,7 +37,7 @@ CONFIG = SIX_LAYERS
 SEQUENCES, TOKENS = 2, 16
 PER_MICROBATCH = SEQUENCES * TOKENS
 STEP_S = 0.1
-FORWARD, LOSS, BACKWARD = "_run_forward", "_run_loss", "_run_backward"
+FORWARD, LOSS, BACKWARD = StageServer._run_forward, StageServer._run_loss, StageServer._run_backward
 """The functions that compute the passes, for `StallingCompute`."""
 
 
@@ -68,23 +68,23 @@ def microbatches(count: int) -> list[Tensor]:
 class StallingCompute(VirtualCompute):
     """Every call takes STEP_S of virtual time.
 
-    `stalls` holds additional seconds by the name of a function. They apply to its next call only.
+    `stalls` holds additional seconds for a method such as FORWARD. They apply to its next call only.
     """
 
     def __init__(self) -> None:
         super().__init__(seconds_per_call=STEP_S)
-        self.stalls: dict[str, float] = {}
-        self._begun: dict[str, asyncio.Event] = defaultdict(asyncio.Event)
+        self.stalls: dict[object, float] = {}
+        self._begun: dict[object, asyncio.Event] = defaultdict(asyncio.Event)
 
     async def run(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        name = getattr(function, "__name__", "")
-        self._begun[name].set()
-        await asyncio.sleep(self.stalls.pop(name, 0.0))
+        method = unbound(function)
+        self._begun[method].set()
+        await asyncio.sleep(self.stalls.pop(method, 0.0))
         return await super().run(function, *args, **kwargs)
 
-    async def begins(self, name: str) -> None:
-        """Wait until a function with this name has been called."""
-        await self._begun[name].wait()
+    async def begins(self, method: object) -> None:
+        """Wait until this method has been called."""
+        await self._begun[method].wait()
 
 
 @dataclass(kw_only=True)

@@ -2,7 +2,7 @@
 
 Python imports `sitecustomize` when it starts, and the plugin puts this folder on PYTHONPATH. So this reaches every Python
 process below a test. It imports only the standard library, and the process prints the same as without it.
-For the same reason, this is also the place that hides the machine's GPUs.
+For the same reason, this is also the place that hides the machine's GPUs, and that loads coverage_at_exit.py.
 """
 
 import contextlib
@@ -14,6 +14,7 @@ import threading
 import traceback
 import warnings
 from collections.abc import Callable, Sequence
+from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import ModuleType
 from typing import Any
@@ -127,3 +128,6 @@ if __name__ == "sitecustomize":
     if not os.environ.get(REAL_GPU):
         after_import("torch", hide_gpus)
     _watch_interpreter()
+    # coverage.py has started with this process, or it is the main program.
+    if "coverage" in sys.modules or sys.orig_argv[1:4] == ["-m", "coverage", "run"]:
+        import_module("coverage_at_exit").install()

@@ -47,7 +47,7 @@ async def test_a_peer_holds_only_a_limited_number_of_microbatches_of_each_origin
 
 @pytest.mark.parametrize(("stage", "what"), [(0, LOSS), (1, BACKWARD), (0, BACKWARD), (2, FORWARD)])
 @virtual
-async def test_if_an_iteration_ends_during_a_pass_its_microbatches_are_dropped(stage: int, what: str) -> None:
+async def test_if_an_iteration_ends_during_a_pass_its_microbatches_are_dropped(stage: int, what: object) -> None:
     async with Pipeline(3, slots=2) as pipeline:
         pipeline.at(stage).compute.stalls[what] = 4.0
         training = asyncio.create_task(pipeline.train(*[pipeline.path(0, 1, 2)] * 4))
@@ -65,7 +65,7 @@ async def test_if_an_iteration_ends_during_a_pass_its_microbatches_are_dropped(s
 
 @pytest.mark.parametrize(("stage", "what"), [(1, BACKWARD), (2, FORWARD)])
 @virtual
-async def test_a_peer_that_drops_a_microbatch_notifies_the_origin(stage: int, what: str) -> None:
+async def test_a_peer_that_drops_a_microbatch_notifies_the_origin(stage: int, what: object) -> None:
     """Stage 1 ends its iteration before the others."""
     async with Pipeline(3, replicas=2) as pipeline:
         pipeline.at(stage).compute.stalls[what] = 8.0

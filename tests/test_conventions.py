@@ -1,0 +1,42 @@
+"""The rules of CONTRIBUTING.md that let tests survive changes to other tests and to the source."""
+
+import re
+
+import pytest
+
+from tests import ROOT
+
+RULES = {
+    "Move the helper out of the test module or conftest.py": re.compile(
+        r"(?:from|import) (?:tests|\.)[\w.]*(?: import (?:\([^)]*|.*))?\b(?:test_\w+|conftest)\b"
+    ),
+    "Compare functions instead of their names": re.compile(
+        r"""__(?:qual)?name__(?:["'][,)]|(?<=\w\.__name__)(?: [=!]=| (?:not )?in))"""
+    ),
+}
+
+
+def test_all_tests_and_benchmarks_follow_the_rules() -> None:
+    found = [
+        f"{path.relative_to(ROOT)}: {match}: {remedy}"
+        for path in (ROOT / "tests").rglob("*.py")
+        if not path.samefile(__file__)
+        for remedy, pattern in RULES.items()
+        for match in pattern.findall(path.read_text())
+    ]
+    assert not found, "\n".join(found)
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "from tests.node.test_events import helper",
+        "from tests.node import runs, test_events",
+        "from .test_events import helper",
+        "import tests.net.conftest",
+        'getattr(function, "__name__", "")',
+        'function.__name__ not in ("add", "apply")',
+    ],
+)
+def test_each_kind_of_violation_is_found(code: str) -> None:
+    assert any(pattern.search(code) for pattern in RULES.values())
