@@ -42,7 +42,7 @@ from model.architectures.presets import PRESETS
 from model.architectures.wrapped.network import build_network
 from model.data.chat_template import simple_template
 from model.data.encoding import Encoder
-from model.data.end_tokens import for_frozen_head, with_end_of_turn
+from model.data.end_tokens import find_head, for_frozen_head, with_end_of_turn
 from model.data.reading.options import DEFAULT_READING, ReadOptions
 from model.data.system_prompt import with_default_prompt
 from model.data.tokenizer import END_OF_TEXT, Tokenizer, train_tokenizer
@@ -59,7 +59,6 @@ from model.formats.huggingface import (
     read_tokenizer,
 )
 from model.formats.model_folder import check_folder
-from model.formats.output_head import find_head
 from model.formats.pretrained_files import PretrainedFiles
 from model.formats.wrapped_import import random_files, read_spec
 from model.training.weight_files import stored_tensors

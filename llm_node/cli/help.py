@@ -99,7 +99,7 @@ def _description(parameter: Any) -> str:
     if isinstance(default, bool):
         flags = parameter.opts if default else parameter.secondary_opts
         default = flags[0] if flags else None
-    if default in (None, "") or not parameter.show_default:
+    if default in (None, "") or "[default:" in text:
         return text
     return f"{text} [default: {f'{default:g}' if isinstance(default, float) else default}]"
 

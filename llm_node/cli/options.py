@@ -107,7 +107,6 @@ PublicRelaysOption = Annotated[
     typer.Option(
         "--public-relays/--no-public-relays",
         rich_help_panel=NETWORK_SECTION,
-        show_default=False,
         help="Meet peers through public libp2p relays, which learn IP addresses but get no data. Turn it on behind a "
         "firewall [default: only behind a router, or if the organiser is behind one]",
     ),
@@ -193,7 +192,6 @@ AnswerColumnOption = Annotated[
     typer.Option(
         "--answer-column",
         metavar="NAME",
-        show_default=False,
         help="Column of a table with what the model learns to write. Without --prompt-column, it has plain texts or "
         "whole conversations [default: detected]",
     ),
@@ -276,7 +274,6 @@ HeldoutOption = Annotated[
         "--heldout",
         rich_help_panel=DATA_SECTION,
         metavar="SOURCE",
-        show_default=False,
         help="Data for testing the model, which is never trained: a source as for --data, or a split of --data such as "
         "`validation`. It is sent to all volunteers. --data local needs it, with conversations if volunteers have some "
         "[default: a folder's validation split, or else a part of --data]",
@@ -307,7 +304,6 @@ HeldoutTokensOption = Annotated[
         "--heldout-tokens",
         rich_help_panel=DATA_SECTION,
         min=0,
-        show_default=False,
         help="Number of tokens kept for testing the model [default: 8,192, but under a tenth of the data]",
     ),
 ]

@@ -74,13 +74,8 @@ async def examine(request: CheckRequest) -> AsyncIterator[Finding]:
                 yield Finding("relays", "ok", notice.result())
             finding, node = await search
             yield finding
-        manifest = (
-            node.membership.facts.manifest
-            if node
-            else join_request.remembered.manifest
-            if join_request.remembered
-            else None
-        )
+        known = node.membership.facts if node else join_request.remembered
+        manifest = known.manifest if known else None
         sized = manifest or planned_run(USUAL_PRESET)
         if sized.kind != "custom":  # only the script knows what its model needs
             yield check_memory(sized, devices=devices, is_peer_running=is_identity_held(home.identity))

@@ -8,11 +8,10 @@ import contextlib
 import signal
 import tempfile
 from collections.abc import Iterator
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from subprocess import TimeoutExpired
 
 from llm_node.doctor.finding import Finding
-from node.runtime.home import Home
 from protocol.helpers.child_process import Child, ChildEndedError
 
 CHECK_TIMEOUT_S = 90.0
@@ -27,7 +26,7 @@ class CheckRequest:
     """What the checking process is told.
 
     Attributes:
-        scratch: a temporary folder, which serves as the home of the test node.
+        scratch: a temporary folder, which serves as the home of the test node. `findings` makes it.
         link: the volunteer's link; empty if none was given.
         addresses: all given addresses, including those in the link.
         port: the port on which the volunteer's peer listens; 0 if the machine chooses one.
@@ -37,43 +36,24 @@ class CheckRequest:
     """
 
     home: str
-    scratch: str
     link: str
     addresses: list[str]
     port: int
     port_mapping: bool = True
     public_relays: bool = True
     is_report: bool = False
+    scratch: str = ""
 
 
-def findings(
-    home: Home,
-    *,
-    link: str,
-    addresses: list[str],
-    port: int,
-    port_mapping: bool = True,
-    public_relays: bool = True,
-    is_report: bool = False,
-) -> Iterator[Finding]:
-    """Run all checks, and yield each finding as soon as it is known. See `CheckRequest` for the arguments."""
-    timeout_s = REPORT_TIMEOUT_S if is_report else CHECK_TIMEOUT_S
+def findings(request: CheckRequest) -> Iterator[Finding]:
+    """Run all checks, and yield each finding as soon as it is known."""
+    timeout_s = REPORT_TIMEOUT_S if request.is_report else CHECK_TIMEOUT_S
     with (
         tempfile.TemporaryDirectory(prefix="llm-node-doctor-") as scratch,
         Child("llm_node.doctor.worker:check", is_silent=True, timeout_s=timeout_s) as worker,
     ):
         try:
-            request = CheckRequest(
-                home=str(home.root),
-                scratch=scratch,
-                link=link,
-                addresses=addresses,
-                port=port,
-                port_mapping=port_mapping,
-                public_relays=public_relays,
-                is_report=is_report,
-            )
-            yield from _follow(worker, request)
+            yield from _follow(worker, replace(request, scratch=scratch))
         finally:
             _stop(worker)
 

@@ -4,15 +4,16 @@ import contextlib
 import logging
 from dataclasses import replace
 from pathlib import Path
+from typing import NamedTuple
 
 from torch import Tensor
 
 from model.formats.checkpoint import LoadedCheckpoint, load_newest
-from model.training.flat_parameters import FlatWeights
-from model.training.initial_model import decode_stage
+from model.training.flat_parameters import FlatParameters, FlatWeights
+from model.training.initial_model import decode_stage, model_shapes
 from node.checkpoints.approved import current, of_round, read_approved
 from node.checkpoints.own_checkpoints import ledger_in
-from node.learners.script.custom_weights import decode_snapshot
+from node.learners.script.custom_weights import decode_snapshot, initial_weights
 from node.rounds.divergence import LossHistory
 from node.runtime.home import blobs_of, peer_home
 from node.status.reports import diverged_majority, trusted_reports
@@ -28,6 +29,28 @@ from protocol.run.model_version import Versions, wins
 from protocol.run.round_times import RoundTimes
 
 logger = logging.getLogger(__name__)
+
+
+class TrainedWeights(NamedTuple):
+    """The weights of the full model by name. See `TrainedModel` for the other fields."""
+
+    weights: dict[str, Tensor]
+    round: int
+    has_diverged: bool
+    own_tokens: int = 0
+
+
+def load_weights(manifest: Manifest, folder: Path, *, round: int | None) -> TrainedWeights:
+    """The approved weights of `round`. Without a round, this home's own checkpoint is taken if it is newer."""
+    store = blobs_of(folder)
+    if round is not None or (saved := newer_own_checkpoint(manifest, folder)) is None:
+        weights, approved = assemble(manifest, folder, store, round=round)
+        return TrainedWeights(weights, approved.round, swarm_has_diverged(manifest, folder))
+    is_custom = manifest.kind == "custom"
+    flat = initial_weights(manifest, store) if is_custom else FlatParameters(model_shapes(manifest, None))
+    weights = weights_in_checkpoint(manifest, saved, flat)
+    has_diverged = LossHistory.of_checkpoint(saved.meta).has_diverged
+    return TrainedWeights(weights, int(saved.meta["round"]), has_diverged, int(saved.meta["tokens"]))
 
 
 def newer_own_checkpoint(manifest: Manifest, folder: Path) -> LoadedCheckpoint | None:

@@ -2,16 +2,13 @@
 
 from pathlib import Path
 
-from torch import Tensor
-
-from llm_node.results.assemble import assemble, newer_own_checkpoint, swarm_has_diverged, weights_in_checkpoint
+from llm_node.results.assemble import (
+    load_weights,
+)
 from llm_node.results.export_folder import write_folder
 from llm_node.results.export_options import ExportOptions
 from model.formats.weights import encode_weights, in_dtype
-from node.learners.script.custom_weights import initial_weights
 from node.learners.script.shared_memory import RUNNING_STATISTICS
-from node.rounds.divergence import LossHistory
-from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
 from protocol.run.manifest import Manifest
 
@@ -19,7 +16,7 @@ WEIGHTS_FILE = "model.safetensors"
 
 
 def export_custom(
-    manifest: Manifest, run_folder: Path, store: BlobStore, *, folder: Path, options: ExportOptions, round: int | None
+    manifest: Manifest, run_folder: Path, *, folder: Path, options: ExportOptions, round: int | None
 ) -> tuple[int, bool]:
     """Write the newest weights, or the approved ones of `round`, and return their round and whether training has diverged.
 
@@ -28,15 +25,7 @@ def export_custom(
     """
     if options.format != "huggingface" or options.adapter or options.base:
         raise UserError(f"{manifest.name} is exported as a state dict; leave out --format, --adapter and --base")
-    weights: dict[str, Tensor]
-    if round is None and (saved := newer_own_checkpoint(manifest, run_folder)) is not None:
-        weights = weights_in_checkpoint(manifest, saved, initial_weights(manifest, store))
-        round = int(saved.meta["round"])
-        has_diverged = LossHistory.of_checkpoint(saved.meta).has_diverged
-    else:
-        weights, approved = assemble(manifest, run_folder, store, round=round)
-        round = approved.round
-        has_diverged = swarm_has_diverged(manifest, run_folder)
+    weights, round, has_diverged, _ = load_weights(manifest, run_folder, round=round)
     dtype = options.dtype
     for name, tensor in weights.items():  # rounding could make a small variance negative
         weights[name] = in_dtype(name, tensor.abs() if name.endswith(RUNNING_STATISTICS[1]) else tensor, dtype)

@@ -194,6 +194,5 @@ def _memory_map(tensors: Mapping[str, Tensor | LazyTensor], folder: Path) -> dic
     with temporary_folder(folder) as temporary:
         path = Path(temporary, "converted")
         write_safetensors(path, {name: tensor for name, tensor in tensors.items() if isinstance(tensor, LazyTensor)})
-        return decode_tensors(map_file(path)) | {
-            name: tensor for name, tensor in tensors.items() if isinstance(tensor, Tensor)
-        }
+        ready = {name: tensor for name, tensor in tensors.items() if isinstance(tensor, Tensor)}
+        return decode_tensors(map_file(path)) | ready

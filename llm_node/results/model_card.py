@@ -24,6 +24,12 @@ from protocol.helpers.state_files import read_state
 from protocol.run.manifest import DataSpec, Manifest
 from protocol.run.records import TrainerRecord
 
+_STANDINGS = {
+    "Trusted": "The organiser invited them; they were not audited.",
+    "Verified": "They passed their last audit, which tested a sample of their training.",
+    "Other": "They were not audited, failed their last audit, or were found harmful.",
+}
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Loading:
@@ -103,7 +109,7 @@ def _amended_data(trained: TrainedModel) -> str:
         datasets = current_plan(trained.manifest, control, blobs_of(folder)).datasets
     except UserError:
         return f"{_data(trained.manifest.data)}\n\nThe organiser changed the data during the run."
-    lines = [f"- `{dataset.name.replace('`', ' ')}`: {dataset.num_tokens:,} tokens" for dataset in datasets]
+    lines = [_source_line(dataset.name, dataset.num_tokens) for dataset in datasets]
     return "\n".join(["Data that the organiser chose, of which some was added during the run.", "", *lines])
 
 
@@ -111,13 +117,13 @@ def _data(data: DataSpec) -> str:
     if data.kind == "local":
         return "Each volunteer trained on local data, which was not shared."
     what = "the source code of Python's standard library" if data.kind == "stdlib" else "data that the organiser chose"
-    # Names are shown as code, so that they cannot add links or images.
-    sources = [
-        f"- `{source.name.replace('`', ' ')}`: {source.train_tokens:,} tokens"
-        for source in data.sources
-        if source.train_tokens
-    ]
+    sources = [_source_line(source.name, source.train_tokens) for source in data.sources if source.train_tokens]
     return "\n".join([f"{data.train_tokens:,} tokens of {what}.", "", *sources]).strip()
+
+
+def _source_line(name: str, num_tokens: int) -> str:
+    """The name is shown as code, so that it cannot add links or images."""
+    return f"- `{name.replace('`', ' ')}`: {num_tokens:,} tokens"
 
 
 def _training(trained: TrainedModel) -> list[str]:
@@ -135,28 +141,14 @@ def _training(trained: TrainedModel) -> list[str]:
 
 
 def _claims_by_standing(records: list[TrainerRecord], *, verified: set[str]) -> list[str]:
-    public = [record for record in records if not record.is_trusted]
-    groups = [
-        (
-            "Trusted",
-            [record for record in records if record.is_trusted],
-            "The organiser invited them; they were not audited.",
-        ),
-        (
-            "Verified",
-            [record for record in public if record.peer in verified],
-            "They passed their last audit, which tested a sample of their training.",
-        ),
-        (
-            "Other",
-            [record for record in public if record.peer not in verified],
-            "They were not audited, failed their last audit, or were found harmful.",
-        ),
-    ]
+    groups: dict[str, list[int]] = {name: [] for name in _STANDINGS}
+    for record in records:
+        standing = "Trusted" if record.is_trusted else "Verified" if record.peer in verified else "Other"
+        groups[standing].append(record.tokens)
     return [
-        f"{name} peers: {len(group):,}, which claim {sum(record.tokens for record in group):,} tokens. {meaning}"
-        for name, group, meaning in groups
-        if group
+        f"{name} peers: {len(tokens):,}, which claim {sum(tokens):,} tokens. {_STANDINGS[name]}"
+        for name, tokens in groups.items()
+        if tokens
     ]
 
 

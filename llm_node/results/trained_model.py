@@ -10,23 +10,21 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass, replace
 from itertools import dropwhile
 from pathlib import Path
-from typing import NamedTuple
 
 from torch import Tensor
 
-from llm_node.results.assemble import assemble, newer_own_checkpoint, swarm_has_diverged, weights_in_checkpoint
+from llm_node.results.assemble import (
+    load_weights,
+)
 from model.architectures.language_model import LanguageModel
 from model.architectures.transformer import Transformer
 from model.data.tokenizer import Tokenizer
 from model.formats.pretrained_files import PretrainedFiles
 from model.generate import generate, generate_batch
-from model.training.flat_parameters import FlatParameters
-from model.training.initial_model import mapped_model, model_shapes
+from model.training.initial_model import mapped_model
 from model.training.weight_files import other_parts
-from node.rounds.divergence import LossHistory
 from node.runtime.device_choice import Inference, InferenceDevice, usable_device
 from node.runtime.home import Home, base_path_file, blobs_of, load_run
-from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
 from protocol.helpers.state_files import read_state
 from protocol.identity import BlobId
@@ -171,13 +169,6 @@ class TrainedModel:
             del self.model.model.layers[str(layer)]
 
 
-class _Loaded(NamedTuple):
-    weights: dict[str, Tensor]
-    round: int
-    own_tokens: int = 0
-    has_diverged: bool = False
-
-
 def load_trained(home: Home, run: str | None, *, round: int | None = None, device: str = "cpu") -> TrainedModel:
     """The newest model of a run, or the approved one of `round`.
 
@@ -188,20 +179,19 @@ def load_trained(home: Home, run: str | None, *, round: int | None = None, devic
     manifest, folder = load_run(home, run)
     store = blobs_of(folder)
     tokenizer_blob = manifest.tokenizer_blob  # first, because it raises the error for a custom model
-    loaded = _load(manifest, folder, store, round)
+    loaded = load_weights(manifest, folder, round=round)
     model = mapped_model(manifest, store, loaded.weights)
     tokenizer_json = store.read(tokenizer_blob)
     tokenizer = Tokenizer.of_run(tokenizer_json, manifest.tokenizer)
     state = manifest.initial_state
+    files = PretrainedFiles.unpack(store.read(BlobId(state.pretrained.blob))) if state.pretrained else None
     return TrainedModel(
         manifest=manifest,
         model=model.eval(),
         tokenizer=tokenizer,
         tokenizer_json=tokenizer_json,
         round=loaded.round,
-        pretrained_files=PretrainedFiles.unpack(store.read(BlobId(state.pretrained.blob)))
-        if state.pretrained
-        else None,
+        pretrained_files=files,
         read_other_parts=functools.partial(other_parts, manifest, store),
         known_base=_noted_base(base_path_file(home.root / "organiser", state)),
         run_folder=folder,
@@ -216,14 +206,3 @@ def _noted_base(file: Path) -> str:
         return os.fsdecode(read_state(file))
     except OSError:
         return ""
-
-
-def _load(manifest: Manifest, folder: Path, store: BlobStore, round: int | None) -> _Loaded:
-    """The approved model of `round`. Without a round, this home's own checkpoint is taken if it is newer."""
-    if round is not None or (loaded := newer_own_checkpoint(manifest, folder)) is None:
-        weights, approved = assemble(manifest, folder, store, round=round)
-        return _Loaded(weights, approved.round, has_diverged=swarm_has_diverged(manifest, folder))
-    weights = weights_in_checkpoint(manifest, loaded, FlatParameters(model_shapes(manifest, None)))
-    meta = loaded.meta
-    has_diverged = LossHistory.of_checkpoint(meta).has_diverged
-    return _Loaded(weights, int(meta["round"]), own_tokens=int(meta["tokens"]), has_diverged=has_diverged)

@@ -138,9 +138,8 @@ def shallow_copy(model: M) -> M:
 def gpu_bytes(model: ModelPart, num_streamed: int) -> int:
     """The memory that `place` takes on a GPU."""
     resident = {*model.parameters(), *model.buffers()} - streamed_tensors(model, num_streamed)
-    return sum(tensor.nbytes for tensor in resident) + sum(
-        group[0].nbytes for group in buffer_groups(model, num_streamed)
-    )
+    buffers = (group[0] for group in buffer_groups(model, num_streamed))
+    return sum(tensor.nbytes for tensor in (*resident, *buffers))
 
 
 def _own_tensors(module: nn.Module) -> list[tuple[str, Tensor]]:

@@ -6,7 +6,7 @@ does not stop. Such an end token is replaced by a trained one. Training its row 
 the stages and the exports.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
 from itertools import takewhile
@@ -23,6 +23,18 @@ _NEAR = 0.1
 """Rows are nearly equal if their distance is below this fraction of a typical row's distance from the mean row."""
 _MIN_NEAR_ROWS = 3
 _CHUNK_ROWS = 1024
+_HEAD_NAMES = (
+    "lm_head.weight", "embed_out.weight", "embed_tokens.weight", "wte.weight", "word_embeddings.weight", "embeddings.weight"
+)  # fmt: skip
+"""How the name of the tensor ends. The first match counts, so the embedding is used only by models without another head."""
+
+
+def find_head(tensors: Mapping[str, Tensor]) -> Tensor | None:
+    """The matrix [V, W] that gives the logits, in its stored dtype; None if no tensor has a known name."""
+    for ending in _HEAD_NAMES:
+        if names := [name for name in tensors if name.endswith(ending)]:
+            return tensors[min(names, key=len)]
+    return None
 
 
 def with_end_of_turn(tokenizer: Tokenizer, chat_template: str) -> Tokenizer:

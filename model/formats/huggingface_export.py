@@ -33,14 +33,19 @@ def export_huggingface(
     files: Mapping[str, bytes],
     dtype: Dtype = "float32",
     on_progress: OnProgress | None = None,
+    file_name: str = "model.safetensors",
 ) -> None:
-    """Write model.safetensors and `files` into a new or empty folder.
+    """Write the weights and `files` into a new or empty folder.
 
     Raises:
         DataError: a weight is too large for float16.
         OSError: the folder cannot be written.
     """
-    _write(folder / "model.safetensors", weights, files, dtype, on_progress)
+    folder.mkdir(parents=True, exist_ok=True)
+    tensors = {name: weights[name].convert(name, dtype) for name in sorted(weights)}
+    write_safetensors(folder / file_name, tensors, on_progress=on_progress)
+    for name, data in files.items():
+        (folder / name).write_bytes(data)
 
 
 def kept_files(source: PretrainedFiles, *, dtype: Dtype) -> dict[str, bytes]:
@@ -144,7 +149,7 @@ def export_adapters(
         "target_modules": [*adapters],  # whole names, since a vision part may have layers of the same last name
     }
     files = {**files, "adapter_config.json": json_file(settings)}
-    _write(folder / "adapter_model.safetensors", weights, files, dtype)
+    export_huggingface(folder, weights=weights, files=files, dtype=dtype, file_name="adapter_model.safetensors")
 
 
 def load_adapters(folder: Path, adapters: Mapping[str, AdaptedLinear]) -> None:
@@ -159,22 +164,6 @@ def _adapter_matrices(adapters: Mapping[str, AdaptedLinear]) -> Iterator[tuple[s
     for name, layer in adapters.items():
         for matrix in ("lora_A", "lora_B"):
             yield f"base_model.model.{name}.{matrix}.weight", layer, matrix
-
-
-def _write(
-    path: Path,
-    weights: Mapping[str, MergedWeight],
-    files: Mapping[str, bytes],
-    dtype: Dtype,
-    on_progress: OnProgress | None = None,
-) -> None:
-    """Write the weights to `path`, and the other files beside it."""
-    path.parent.mkdir(parents=True, exist_ok=True)
-    write_safetensors(
-        path, {name: weights[name].convert(name, dtype) for name in sorted(weights)}, on_progress=on_progress
-    )
-    for name, data in files.items():
-        (path.parent / name).write_bytes(data)
 
 
 def _padding_id(tokenizer: dict[str, Any], *, begin_id: int, end_id: int, chat_template: str) -> int:

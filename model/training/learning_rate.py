@@ -75,7 +75,7 @@ def step_settings(
     loss_factor = max(loss, 0.0) / LEARNT_LOSS if loss < LEARNT_LOSS else 1.0
     # The larger updates of a swarm would otherwise shrink the weights faster.
     decay_factor = 1.0 / (factors.swarm_size * (1.0 + 2.0 * factors.momentum_step))
-    # With a smaller batch than wanted, the moment estimates still cover as many tokens.
+    # With a smaller batch than preferred, the moment estimates still cover as many tokens.
     smoothing = min(max(batch_size.preferred_sequences / batch_size.sequences, 1.0), MAX_SMOOTHING)
     return StepSettings(
         learning_rate=inner.lr * factors.schedule * batch_factor * factors.swarm_size * loss_factor,

@@ -54,7 +54,7 @@ def doctor(
     Your peer may keep running, and nothing in its home is changed. The speed test transfers up to 4 MB in each direction.
     The exit code is 1 if there is a failure, and otherwise 0.
     """
-    from llm_node.doctor.supervisor import findings
+    from llm_node.doctor.supervisor import CheckRequest, findings
     from node.runtime.home import Home
 
     decoded, addresses = link_and_addresses([link] if link else [])
@@ -66,15 +66,16 @@ def doctor(
     place = Home.named(home)
     if not report:
         place.check_format()
-    for finding in findings(
-        place,
+    request = CheckRequest(
+        home=str(place.root),
         link=link,
         addresses=addresses,
         port=port,
         port_mapping=port_mapping,
         public_relays=public_relays,
         is_report=report,
-    ):
+    )
+    for finding in findings(request):
         found.append(finding)
         if not as_json:
             console.print(_render(finding, width=console.width))

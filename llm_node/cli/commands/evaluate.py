@@ -43,7 +43,6 @@ def evaluate(
         typer.Option(
             "--tasks",
             metavar="NAME,NAME",
-            show_default=False,
             help="Also run these tasks of lm-evaluation-harness, such as hellaswag,arc_easy, or YAML files that define tasks.",
         ),
     ] = "",

@@ -70,7 +70,7 @@ def export(
     from llm_node.results.export_options import ExportOptions
     from llm_node.results.trained_model import load_trained
     from model.formats.hub_download import plain_name
-    from node.runtime.home import Home, blobs_of, load_run
+    from node.runtime.home import Home, load_run
 
     pinned = re.fullmatch("(.+)@([0-9a-f]{40})", base)
     base, revision = pinned.groups() if pinned else (base, "")
@@ -88,8 +88,7 @@ def export(
     if manifest.kind == "custom":
         if push_to_hub is not None:
             raise UserError(f"{manifest.name} is exported as a state dict; leave out --push-to-hub")
-        store = blobs_of(run_folder)
-        round, has_diverged = export_custom(manifest, run_folder, store, folder=folder, options=options, round=round)
+        round, has_diverged = export_custom(manifest, run_folder, folder=folder, options=options, round=round)
         say(f"Wrote {folder / WEIGHTS_FILE}: the state dict of run {manifest.name} after round {round}.")
         if has_diverged:
             _warn_of_divergence(divergence_remedy(manifest))

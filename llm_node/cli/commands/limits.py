@@ -27,7 +27,6 @@ def _option(name: str, metavar: str | None = None) -> Any:
         f"--{flag}" if metavar else f"--{flag}/--no-{flag}",
         metavar=metavar,
         help=description if metavar else f"{description} --no-{flag} turns that off.",
-        show_default=False,
         rich_help_panel="Your limits (kept in limits.toml)",
     )
 
@@ -72,9 +71,7 @@ def limits(
 
 
 def pause(
-    duration: Annotated[
-        str, typer.Argument(show_default=False, help="Such as 30m, 2h or 3d [default: until `llm-node resume`]")
-    ] = "",
+    duration: Annotated[str, typer.Argument(help="Such as 30m, 2h or 3d [default: until `llm-node resume`]")] = "",
     home: HomeOption = None,
 ) -> None:
     """Pause training, and free its memory. The pause also lasts over a restart."""

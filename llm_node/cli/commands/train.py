@@ -76,9 +76,7 @@ def train(
             "--output", parser=folder_option, metavar="FOLDER", help="Where to export the model [default: NAME-model]"
         ),
     ] = None,
-    name: Annotated[
-        str, typer.Option("--name", show_default=False, help="Name of the run [default: that of the data]")
-    ] = "",
+    name: Annotated[str, typer.Option("--name", help="Name of the run [default: that of the data]")] = "",
     memorize: MemorizeOption = False,
     epochs: EpochsOption = None,
     tokens: TokensOption = None,

@@ -81,15 +81,12 @@ def generate(
 def chat(
     message: Annotated[
         str,
-        typer.Argument(
-            show_default=False, help="Answer only this message [default: all piped text, or else a conversation]"
-        ),
+        typer.Argument(help="Answer only this message [default: all piped text, or else a conversation]"),
     ] = "",
     system: Annotated[
         str,
         typer.Option(
             "--system",
-            show_default=False,
             help="System prompt [default: the one that all training conversations have, or else the model's own]",
         ),
     ] = "",

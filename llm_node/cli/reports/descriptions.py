@@ -12,7 +12,7 @@ from node.data.disk_estimate import first_download_bytes, max_disk_bytes
 from node.data.traffic_estimate import daily_traffic
 from node.limits.settings import Limits
 from node.pipeline.advice import pipeline_lines
-from node.units import count, duration, epochs_text, format_ranges, length_text, size, time_use_text
+from node.units import count, duration, epochs_text, format_ranges, length_text, size
 from protocol.deadlines import DAY_S
 from protocol.run.control import Control
 from protocol.run.manifest import Manifest, SyncSpec
@@ -165,11 +165,6 @@ def _max_run_s(manifest: Manifest, control: Control) -> float:
 def limits_line(limits: Limits) -> str:
     """The owner's limits, and how to change them."""
     return f"Your limits: {'; '.join(limits.lines()) or 'none'} (see `llm-node limits --help` and `llm-node pause`)"
-
-
-def time_line(summary: Summary) -> str:
-    """Where this peer's time went."""
-    return f"Time: {time_use_text(summary.time_s)}"
 
 
 def summary_lines(summary: Summary) -> list[str]:

@@ -99,14 +99,14 @@ def _optimization_rows(manifest: Manifest, budget: Budget, needs: PeerNeeds) -> 
     if cost.slowdown > 1:
         text += f"; a step takes {cost.slowdown:.1f} times as long (calculated, and {'' if memory_bytes else 'not '}counted below)"
     if not cost.read_bytes:
-        return [("MemoryOptimizations", text)]
+        return [("Trade-off", text)]
     streaming = (
         f"{cost.optimizations.num_streamed_layers} of {manifest.model.num_layers} layers; a micro-batch of "
         f"{cost.micro_batch_size * manifest.inner.sequence_tokens:,} tokens computes for {_two_digits(cost.computing_s)} s "
         f"and meanwhile reads {size(cost.read_bytes)}, in {_two_digits(cost.reading_s)} s from an NVMe disk with "
         f"{size(DISK_BYTES_PER_S)}/s; reading limits the speed below {size(cost.read_bytes / cost.computing_s)}/s"
     )
-    return [("MemoryOptimizations", text), ("Streaming", streaming)]
+    return [("Trade-off", text), ("Streaming", streaming)]
 
 
 def _need_rows(needs: PeerNeeds) -> list[tuple[str, str]]:

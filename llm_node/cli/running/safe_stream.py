@@ -5,10 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import signal
-from typing import TYPE_CHECKING, Any, TextIO, cast
-
-if TYPE_CHECKING:
-    pass
+from typing import Any, TextIO, cast
 
 
 def safe_stream(stream: TextIO) -> TextIO:

@@ -14,10 +14,12 @@ import logging
 import os
 import signal
 import sys
-from collections.abc import Callable, Coroutine, Iterator
-from dataclasses import replace
+import threading
+import time
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from dataclasses import asdict, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 import uvloop
 from rich.console import Console
@@ -28,13 +30,12 @@ from bootstrap.controls import Controls
 from bootstrap.serve import RunSource, ServeOptions, serve_run
 from llm_node.cli.options import IS_RESTART
 from llm_node.cli.pasting import has_command, pasteable
-from llm_node.cli.printing import RoundFilter, print_for_script, print_json
+from llm_node.cli.printing import RoundFilter, print_for_script, print_json, print_message
 from llm_node.cli.reports.descriptions import (
     host_lines,
     limits_line,
     run_lines,
     summary_lines,
-    time_line,
     traffic_lines,
 )
 from llm_node.cli.running.live import LiveView
@@ -49,20 +50,12 @@ from node.peer.options import PeerOptions
 from node.peer.peer import Participant
 from node.peer.summary import Summary
 from node.runtime.home import Home, kept_manifest
+from node.units import time_use_text
 from protocol.errors import LlmNodeError, first_leaf
 from protocol.identity import Identity
+from protocol.libp2p.addresses import on_this_machine
 from protocol.libp2p.process import DaemonConfig
 from protocol.run.invitation_link import InvitationLink
-
-if TYPE_CHECKING:
-    pass
-import threading
-import time
-from collections.abc import Sequence
-from dataclasses import asdict
-
-from llm_node.cli.printing import print_message
-from protocol.libp2p.addresses import on_this_machine
 
 T = TypeVar("T")
 _POLL_S = 1.0
@@ -150,7 +143,7 @@ def run_peer(
         summary = _run(main(events))
         events.detail("summary", **asdict(summary))
     if has_lines:
-        _print_lines(console, [time_line(summary)])
+        _print_lines(console, [f"Time: {time_use_text(summary.time_s)}"])
     return summary
 
 

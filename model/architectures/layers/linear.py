@@ -33,7 +33,7 @@ class Linear(nn.Linear):
         return int8.quantize(input.detach().flatten(0, -2)) if self.uses_int8 else None
 
     def forward(self, input: Tensor, rounded: Int8Matrix | None = None) -> Tensor:
-        """Transform `input` [..., in_features]. `quantize` is the result of `round_input`, if that is known."""
+        """Transform `input` [..., in_features]. `rounded` is the result of `round_input`, if that is known."""
         if self.uses_int8:
             product = self._int8_matmul(input, rounded)
         elif self.weight.requires_grad or self.weight.dtype == input.dtype:

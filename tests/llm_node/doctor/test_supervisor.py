@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from llm_node.doctor import supervisor
-from node.runtime.home import Home
 from tests.llm_node.cli.runner import refused
 from tests.strict.plugin import STARTUP
 
@@ -47,7 +46,7 @@ def test_a_check_that_hangs_is_ended(tmp_path: Path, monkeypatch: pytest.MonkeyP
     (tmp_path / "torch.py").write_text("import time; time.sleep(10_000)")
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setattr(supervisor, "CHECK_TIMEOUT_S", 0.1)
-    [finding] = supervisor.findings(Home(tmp_path / "home"), link="", addresses=[], port=0)
+    [finding] = supervisor.findings(supervisor.CheckRequest(home=str(tmp_path), link="", addresses=[], port=0))
     assert (finding.level, finding.text) == ("failure", "the checks got stuck while loading torch")
 
 
