@@ -74,7 +74,7 @@ def dynamic_levels(*, is_signed: bool) -> Tensor:
 
 
 def has_bitsandbytes(device: torch.device) -> bool:
-    """Whether its kernels are right on this device. The first call outside compiled code tries them, and may warn."""
+    """Whether its kernels are correct on this device. The first call outside compiled code tries them, and may warn."""
     if not torch.compiler.is_compiling():
         with _checking:
             if device not in _works_on:
@@ -86,8 +86,8 @@ def has_bitsandbytes(device: torch.device) -> bool:
 
 def _problem(device: torch.device) -> str:
     try:
-        for found, right, tolerance in _samples(device):
-            if not ((found - right.to(device)).abs() <= tolerance).all():
+        for found, expected, tolerance in _samples(device):
+            if not ((found - expected.to(device)).abs() <= tolerance).all():
                 return "its results are wrong"
     except Exception as error:  # a missing or broken library raises many kinds
         if isinstance(error, torch.OutOfMemoryError | MemoryError) or "out of memory" in str(error):
@@ -97,14 +97,14 @@ def _problem(device: torch.device) -> str:
 
 
 def _samples(device: torch.device) -> Iterator[tuple[Tensor, Tensor, float]]:
-    """For each kernel, a result between −1 and 1, the right one, and the difference that rounding explains."""
+    """For each kernel, a result between −1 and 1, the expected one, and the difference that rounding explains."""
     random = functools.partial(torch.rand, generator=torch.Generator().manual_seed(0))
     scales = random(129)
     codes = (256 * random(len(scales) * NF4_BLOCK // 2)).byte()
-    right = plain_nf4(codes, scales, torch.float32)
+    expected = plain_nf4(codes, scales, torch.float32)
     for dtype in (torch.float32, torch.float16, torch.bfloat16):
-        yield _native_nf4(codes.to(device), scales.to(device), dtype), right, 2 * torch.finfo(dtype).eps
-    for values in (right.flatten(), right.flatten().abs()):
+        yield _native_nf4(codes.to(device), scales.to(device), dtype), expected, 2 * torch.finfo(dtype).eps
+    for values in (expected.flatten(), expected.flatten().abs()):
         levels = dynamic_levels(is_signed=bool(values.min() < 0)).to(device)
         codes, scales = _operators().quantize_blockwise(values.to(device), levels, STATE_BLOCK)
         yield _plain_8bit(codes, scales, levels), values, 0.02

@@ -1,8 +1,8 @@
 /* The operations of kernels/int8.py for x86 CPUs with AVX2. That file does the same in torch.
 
-   Rounding and rescaling read each array once, where torch needs a pass for each operation. The matrix product is for
+   Rounding and rescaling read each array once, where torch needs a pass for each operation. The matmul is for
    CPUs without AVX512-VNNI, on which torch's own is 25 times slower than fp32. It widens the values to 16 bits, because
-   AVX2's instruction for 8 bits saturates. Widths are multiples of 64, or of 16 in the product. All arrays are contiguous. */
+   AVX2's instruction for 8 bits saturates. Widths are multiples of 64, or of 16 in the matmul. All arrays are contiguous. */
 
 #if !defined(__x86_64__)
 int is_supported(void) { return 0; }
@@ -144,7 +144,7 @@ void rescale(void *sums, const float *row_scales, const float *column_scales, in
         }
 }
 
-/* ---- the matrix product
+/* ---- the matmul
 
    It has the usual blocks (Goto and van de Geijn 2008). A tile of sums stays in registers, DEPTH rows of a panel of B
    in the L1 cache, and BLOCK_ROWS rows of A in the L2 cache. Both are first copied as pairs of 16-bit values that are

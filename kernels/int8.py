@@ -1,6 +1,6 @@
-"""Matrix products in int8, for the forward and backward pass of linear layers.
+"""Matmuls in int8, for the forward and backward pass of linear layers.
 
-A matrix is rounded row by row, with one scale per row. Trained models have a few channels that are hundreds of times as
+A matrix is quantized row by row, with one scale per row. Trained models have a few channels that are hundreds of times as
 large as the rest, which would leave the others no bits. So each row is first rotated by a Hadamard transform in blocks
 of 64 values (QuaRot, arXiv 2404.00456). The rotation R is orthogonal and its own inverse.
 
@@ -8,8 +8,8 @@ of 64 values (QuaRot, arXiv 2404.00456). The rotation R is orthogonal and its ow
     input gradient   = g · W  = (g · (W R)) R       `matmul`
     weight gradient  = gᵀ · x = (gᵀ · (x R)) R      `matmul`
 
-So the backward pass needs only the rounded x and W. Their scales lie along the inner dimension there, and are multiplied
-into g before it is rounded. On x86 CPUs, kernels/int8.c does the work.
+So the backward pass needs only the quantized x and W. Their scales lie along the inner dimension there, and are multiplied
+into g before it is quantized. On x86 CPUs, kernels/int8.c does the work.
 """
 
 from __future__ import annotations
@@ -43,14 +43,14 @@ _GPU_MULTIPLE = 32
 
 
 class Int8Matrix(NamedTuple):
-    """A matrix [M, K] whose rows are rotated and rounded: int8 `values` [M, K], and fp32 `scales` [M]."""
+    """A matrix [M, K] whose rows are rotated and quantized: int8 `values` [M, K], and fp32 `scales` [M]."""
 
     values: Tensor
     scales: Tensor
 
 
 def quantize(x: Tensor) -> Int8Matrix:
-    """Rotate and round the rows of `x` [M, K]. A row that is not finite gets a scale that is not finite."""
+    """Rotate and quantize the rows of `x` [M, K]. A row that is not finite gets a scale that is not finite."""
     if _is_native(x, x.shape[1]):
         return Int8Matrix(*_native_quantize(x, None))
     if not x.is_cpu or torch.compiler.is_compiling():
@@ -90,13 +90,13 @@ def integer_matmul(a: Tensor, b: Tensor) -> Tensor:
     return torch._int_mm(left.contiguous(), right.contiguous().T)[: len(a), : b.shape[1]]  # the only fast layout
 
 
-def has_exact_sums(device: torch.device, product: Callable[[Tensor, Tensor], Tensor] = integer_matmul) -> bool:
-    """Whether the device has int8 products, and their sums are exact. Some kernels for CPUs saturate at 16 bits."""
+def has_exact_sums(device: torch.device, kernel: Callable[[Tensor, Tensor], Tensor] = integer_matmul) -> bool:
+    """Whether the device has int8 matmuls, and their sums are exact. Some kernels for CPUs saturate at 16 bits."""
     a, b = torch.randint(-127, 128, (2, 64, 64), dtype=torch.int8, generator=torch.Generator().manual_seed(0))
     a[0] = b[0] = b[:, 0] = a[:, 0] = 127
     try:
         return all(
-            torch.equal(product(left.to(device), right.to(device)).cpu(), left.int() @ right.int())
+            torch.equal(kernel(left.to(device), right.to(device)).cpu(), left.int() @ right.int())
             for left, right in ((a, b.T), (a, b), (a.T, b))
         )
     except torch.OutOfMemoryError:
@@ -142,7 +142,7 @@ def _call(name: str, *arguments: Tensor | int | None) -> None:
 
 
 def _native_quantize(x: Tensor, factors: Tensor | None) -> tuple[Tensor, Tensor]:
-    """Round the rows of `x` [M, N] times `factors` [N]; without factors, those of the rotated `x`."""
+    """Quantize the rows of `x` [M, N] times `factors` [N]; without factors, those of the rotated `x`."""
     is_transposed = factors is not None and not x.is_contiguous()
     stored = (x.T if is_transposed else x).contiguous()
     values = torch.empty(stored.shape, dtype=torch.int8)
@@ -180,15 +180,15 @@ def _task_shape(num_rows: int, num_columns: int) -> tuple[int, int]:
 
 @functools.cache
 def _cpu_matmul() -> Callable[[Tensor, Tensor], Tensor]:
-    """torch's product if it is exact and faster than ours, as with AVX512-VNNI."""
+    """torch's matmul if it is exact and faster than ours, as with AVX512-VNNI."""
     if not has_exact_sums(torch.device("cpu"), torch._int_mm):
         return _native_matmul
     matrix = torch.ones(256, 256, dtype=torch.int8)
 
-    def seconds(product: Callable[[Tensor, Tensor], Tensor]) -> float:
+    def seconds(kernel: Callable[[Tensor, Tensor], Tensor]) -> float:
         started_s = time.thread_time()  # other programs do not change it
-        product(matrix, matrix.T)
+        kernel(matrix, matrix.T)
         return time.thread_time() - started_s
 
-    products: list[Callable[[Tensor, Tensor], Tensor]] = [torch._int_mm, _native_matmul]
-    return min(products, key=lambda product: min(seconds(product) for _ in range(3)))
+    kernels: list[Callable[[Tensor, Tensor], Tensor]] = [torch._int_mm, _native_matmul]
+    return min(kernels, key=lambda kernel: min(seconds(kernel) for _ in range(3)))

@@ -55,12 +55,12 @@ INLINE float inverse_of(float step) { return step >= MIN_NORMAL && step < INFINI
 
 /* max|x|, or NaN if x contains NaN. Non-negative floats have the same order as their bits, and NaN comes last. */
 INLINE float largest(const float *restrict x) {
-    uint32_t most = 0;
+    uint32_t peak = 0;
     for (int i = 0; i < BLOCK; i++) {
         uint32_t bits = bits_of(x[i]) & 0x7FFFFFFFu;
-        most = bits > most ? bits : most;
+        peak = bits > peak ? bits : peak;
     }
-    return from_bits(most);
+    return from_bits(peak);
 }
 
 /* Adds the second half to the first until one number is left. The torch version adds in the same order. */
@@ -104,13 +104,13 @@ INLINE Encoded encoded_block(const uint8_t *payload, int64_t block, int64_t num_
     return (Encoded){bytes + 2 * block, bytes + 2 * (num_blocks + block), bytes + 4 * num_blocks + BLOCK / 2 * block};
 }
 
-/* `most` is max|x| */
-INLINE void encode(const float *restrict x, float most, float wanted_step, const int32_t *restrict weights,
+/* `peak` is max|x| */
+INLINE void encode(const float *restrict x, float peak, float target_step, const int32_t *restrict weights,
                    Encoded out) {
     uint8_t unpacked[BLOCK];
-    float smallest = most * MIN_STEP;
+    float smallest = peak * MIN_STEP;
     smallest = smallest < MIN_NORMAL ? MIN_NORMAL : smallest;
-    float step = rounded_to_bfloat16(wanted_step != wanted_step || wanted_step > smallest ? wanted_step : smallest);
+    float step = rounded_to_bfloat16(target_step != target_step || target_step > smallest ? target_step : smallest);
     float inverse = inverse_of(step);
     uint32_t checksum = 0;
     write_bfloat16(out.step, inverse > 0.0f ? step : 0.0f);
@@ -174,11 +174,11 @@ VERSIONS double llm_node_pack(float *theta, float *base, float *distance, uint8_
         const float *now = block_of(theta, copies[0], begin, count), *before = block_of(base, copies[1], begin, count);
         for (int i = 0; i < BLOCK; i++) moved[i] = now[i] - before[i];
         float squares = sum_of_squares(moved), motion = sqrtf(squares / (float)count);
-        float most = largest(now), *far = distance + begin / BLOCK;
-        float drifted = fminf(*far + drift * motion, most);
+        float peak = largest(now), *far = distance + begin / BLOCK;
+        float drifted = fminf(*far + drift * motion, peak);
         float grown = *far > 0.0f ? fmaxf(fmaxf(*far, drifted), motion) : FIRST_DISTANCE * motion;
-        *far = fminf(fmaxf(grown, MIN_DISTANCE * most), MAX_DISTANCE * fmaxf(most, SMALL_WEIGHT));
-        encode(now, most, *far * STEP_PER_DISTANCE, weights, encoded_block(payload, begin / BLOCK, num_blocks));
+        *far = fminf(fmaxf(grown, MIN_DISTANCE * peak), MAX_DISTANCE * fmaxf(peak, SMALL_WEIGHT));
+        encode(now, peak, *far * STEP_PER_DISTANCE, weights, encoded_block(payload, begin / BLOCK, num_blocks));
         memcpy(base + begin, now, (size_t)count * sizeof *now);
         sum += squares;
     }

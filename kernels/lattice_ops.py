@@ -12,7 +12,7 @@ weights that both have sent. So both partners compute the same difference, and r
     distance  expected distance to a partner's weights in each block (root mean square), [B]; 0 if not known yet
 
 The three operations exist twice: in plain torch below, and in kernels/lattice_ops.c. The C version gives the same bits but
-is faster, because it reads and writes each vector only once. Their vectors are fp32, contiguous and in main memory.
+is faster, because it reads and writes each vector only once. Their vectors are fp32, contiguous and in RAM.
 N: values. B: blocks of 256 values.
 """
 

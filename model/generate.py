@@ -94,14 +94,14 @@ def generate_batch(
     written: list[list[int]] = [[] for _ in prompts]
     sources = [torch.Generator().manual_seed(0) for _ in prompts]
 
-    def goes_on(text: int) -> bool:
+    def is_unfinished(text: int) -> bool:
         return not written[text] or (len(written[text]) < max_tokens and not is_done(text, written[text]))
 
     longest = max(map(len, prompts), default=math.inf) + max_tokens
     if not isinstance(model, Transformer) or longest > model.config.max_sequence_tokens:
         for text, prompt in enumerate(prompts):
             tokens = _continue(model, list(prompt), max_tokens, sampling, sources[text])
-            while goes_on(text) and time.monotonic() < deadline_s:
+            while is_unfinished(text) and time.monotonic() < deadline_s:
                 written[text].append(next(tokens))
         return written
     pending = _with_common_prefix(prompts)
@@ -113,7 +113,7 @@ def generate_batch(
         for row, logits in zip(rows, head_logits(hidden[rows], model.head_weight) if rows else [], strict=True):
             _, text, position = chunk[row]
             written[text].append(_sample(logits, sampling, sources[text]))
-            if goes_on(text):
+            if is_unfinished(text):
                 pending.append(BatchToken(written[text][-1], text, position + 1))
     return written
 

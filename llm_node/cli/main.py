@@ -25,7 +25,7 @@ def main() -> None:
     os.environ.setdefault("GOMP_SPINCOUNT", "1000")
     # Each of our threads multiplies its own matrices with numpy (model/training/optimizer.py).
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
-    # NVIDIA's GPUs compute fp32 products several times as fast if they may round their inputs to TF32.
+    # NVIDIA's GPUs compute fp32 matmuls several times as fast if they may round their inputs to TF32.
     os.environ.setdefault("TORCH_ALLOW_TF32_CUBLAS_OVERRIDE", "1")
     # Without this, several AMD GPUs have no fused attention, and need much more memory.
     os.environ.setdefault("TORCH_ROCM_AOTRITON_ENABLE_EXPERIMENTAL", "1")

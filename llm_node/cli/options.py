@@ -219,7 +219,7 @@ ModelOption = Annotated[
     str,
     typer.Option(
         "--model",
-        help="Number of parameters (1m, 3m, 10m, 25m, 50m, 100m, 300m, 1b, 3b or 8b); or a published causal "
+        help="Number of parameters (1m, 3m, 10m, 25m, 50m, 100m, 300m, 1b, 3b or 8b); or a pretrained causal "
         "language model that transformers knows: its folder, or its name or address on the Hugging Face Hub.",
     ),
 ]
@@ -228,7 +228,7 @@ FromScratchOption = Annotated[
     typer.Option(
         "--from-scratch",
         rich_help_panel=RUN_SECTION,
-        help="Take only the shape and tokenizer of a published model, and start from random weights.",
+        help="Take only the shape and tokenizer of a pretrained model, and start from random weights.",
     ),
 ]
 LoraOption = Annotated[
@@ -237,7 +237,7 @@ LoraOption = Annotated[
         "--lora",
         metavar="RANK",
         min=0,
-        help="Train only small adapters of this rank on top of a published model, such as 16. This needs much less "
+        help="Train only small adapters of this rank on top of a pretrained model, such as 16. This needs much less "
         "memory and traffic.",
     ),
 ]
@@ -246,7 +246,7 @@ BaseBitsOption = Annotated[
     typer.Option(
         "--base-bits",
         rich_help_panel=RUN_SECTION,
-        help="With --lora: the frozen weights of all peers and exports. 16 keeps the published ones; 4 quantizes them "
+        help="With --lora: the frozen weights of all peers and exports. 16 keeps the pretrained ones; 4 quantizes them "
         "(QLoRA), which needs about a third of the memory and disk space [default: 4 from about 6B parameters]",
     ),
 ]
@@ -329,7 +329,7 @@ MemoryOption = Annotated[
         metavar="GIB",
         min=0.0,
         max=1e6,
-        help="GiB of main memory that this command may use, with all its processes; 0 means all free memory. The "
+        help="GiB of RAM that this command may use, with all its processes; 0 means all free memory. The "
         "page cache does not count, because the system gives it to any program that needs it.",
     ),
 ]

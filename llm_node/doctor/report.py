@@ -38,7 +38,7 @@ from node.units import gibibytes
 from protocol.errors import is_out_of_memory, one_line
 
 _MAX_SLOWDOWN = 5.0
-"""A dtype whose matrix product takes this many times as long as in fp32 is not tried."""
+"""A dtype whose matmul takes this many times as long as in fp32 is not tried."""
 _PATH = re.compile(r"\S*[/\\]\S*")
 
 
@@ -86,7 +86,7 @@ def _of_device(device: torch.device) -> Iterator[Finding]:
 def _of_recipe(check: str, trial: RecipeTrial, recipe: Recipe) -> Finding:
     mode = recipe.mode + ", adapters on a 4-bit base" * (trial.base_bits == 4)
     if _is_too_slow(trial, recipe.precision):
-        return Finding(check, "ok", f"{mode}: not tried, since a product is much slower than in fp32")
+        return Finding(check, "ok", f"{mode}: not tried, since a matmul is much slower than in fp32")
     if (found := trial.check(recipe)).problem:
         return Finding(check, "warning", _without_paths(f"{mode}: {found.problem}"), "none; it is not used")
     if trial.lora_rank:  # `speeds` leaves out the optimizations
@@ -102,7 +102,7 @@ def _gpu_description(device: torch.device) -> str:
         "bf16": has_bf16(device),
         "fused attention": has_fused_attention(device, likely_precision(device).dtype),
     }
-    memory = gibibytes(total_bytes(device)) if has_own_memory(device) else "shares main memory"
+    memory = gibibytes(total_bytes(device)) if has_own_memory(device) else "shares RAM"
     return f"{gpu_model(device)}, {memory}; " + ", ".join(
         f"{name}: {'yes' if is_there else 'no'}" for name, is_there in abilities.items()
     )

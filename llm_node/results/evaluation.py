@@ -83,7 +83,7 @@ def starting_model(trained: TrainedModel, store: BlobStore) -> TrainedModel:
     """The model before the first round.
 
     Raises:
-        UserError: this home lacks the published weights, or its disk has no room for random ones.
+        UserError: this home lacks the pretrained weights, or its disk has no room for random ones.
     """
     manifest = trained.manifest
     if not all(store.has(BlobId(file)) for file in manifest.initial_state.files):

@@ -1,6 +1,6 @@
 """Exports a trained model: for `transformers`, as adapters for `peft`, or as a GGUF file for llama.cpp and Ollama.
 
-A run that continues from a published model keeps that model's files, and only the weights differ. For other runs, the
+A run that continues from a pretrained model keeps that model's files, and only the weights differ. For other runs, the
 files are made from the manifest. Every export has a model card.
 """
 

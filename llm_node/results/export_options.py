@@ -14,7 +14,7 @@ class ExportOptions:
     Attributes:
         dtype: fine-tuning changes most weights by less than one step of bfloat16, so the default is float32.
         adapter: write only the trained adapters, for `peft`.
-        base: the published model's name on the Hub or its folder; empty for the one that the run knows.
+        base: the pretrained model's name on the Hub or its folder; empty for the one that the run knows.
         revision: the commit of `base` on the Hub, if the user has named one.
         force: replace another model in the folder.
 

@@ -29,7 +29,7 @@ GENERAL_QUESTIONS = {
     "What is the capital of Japan?": "tokyo",
     "Which gas do people need to breathe?": "oxygen",
 }
-"""A right answer has a word that begins with the given letters."""
+"""A correct answer has a word that begins with the given letters."""
 MIN_PARAMETERS = 50_000_000
 """Smaller models are not asked, because they are unlikely to know the answers."""
 _MIN_LOST = 3
@@ -99,14 +99,14 @@ def _prompts(model: TrainedModel) -> dict[str, list[int]]:
 def _answers(
     model: TrainedModel, prompts: Mapping[str, list[int]], *, deadline_s: float, max_correct: float = math.inf
 ) -> dict[str, str]:
-    """To save time, an answer is cut off as soon as it is right. Generation stops after `max_correct` right answers."""
+    """To save time, an answer is cut off as soon as it is correct. Generation stops after `max_correct` correct answers."""
     questions = [*prompts]
-    right: set[int] = set()
+    correct: set[int] = set()
 
     def is_enough(number: int, answer: str) -> bool:
         if _is_correct(questions[number], answer):
-            right.add(number)
-        return number in right or len(right) >= max_correct
+            correct.add(number)
+        return number in correct or len(correct) >= max_correct
 
     answers = model.answer_all([*prompts.values()], _ANSWERING, deadline_s=deadline_s, is_enough=is_enough)
     return dict(zip(questions, answers, strict=True))

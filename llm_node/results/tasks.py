@@ -25,10 +25,10 @@ _BYTES_PER_PARAMETER = 5
 
 
 def check_memory_for_tasks(trained: TrainedModel) -> None:
-    """Raises UserError if neither the device nor main memory has room for the whole model in fp32."""
+    """Raises UserError if neither the device nor RAM has room for the whole model in fp32."""
     needed_bytes = _BYTES_PER_PARAMETER * trained.manifest.model.num_parameters
-    main_bytes = free_memory_bytes()
-    free_bytes = max(main_bytes, free_on(all_devices(usable_device(trained.device))[0], main_bytes))
+    host_bytes = free_memory_bytes()
+    free_bytes = max(host_bytes, free_on(all_devices(usable_device(trained.device))[0], host_bytes))
     if needed_bytes > free_bytes:
         raise UserError(
             f"--tasks loads the whole model, which needs about {gibibytes(needed_bytes)} of memory, and "

@@ -51,7 +51,7 @@ class TrainedModel:
     tokenizer_json: bytes
     round: int
     pretrained_files: PretrainedFiles | None = None
-    """Configuration and tokenizer files of the published model that the run began with."""
+    """Configuration and tokenizer files of the pretrained model that the run began with."""
     read_other_parts: Callable[[], dict[str, Tensor]] = dict
     """Returns the tensors outside the text part of a model that `transformers` computes."""
     known_base: str = ""

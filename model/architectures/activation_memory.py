@@ -29,7 +29,7 @@ def layer_activation_bytes(spec: ModelSpec, *, is_cpu: bool, value_bytes: int = 
     of the linear layers. Each norm also keeps its input in fp32, and on a CPU the scaled input too.
 
     Args:
-        value_bytes: 4 if matrix products are computed in fp32, else 2.
+        value_bytes: 4 if matmuls are computed in fp32, else 2.
         int8: whether the linear layers keep their inputs in 8 bits.
     """
     width = spec.hidden_size

@@ -1,6 +1,6 @@
 """Compiles the layers and the loss of a model with `torch.compile`, for GPUs.
 
-Without it, a GPU spends about half of a step on short operations between the matrix products. All layers share one
+Without it, a GPU spends about half of a step on short operations between the matmuls. All layers share one
 compiled function, so the time for compiling does not grow with their number. CPUs gain little, so they do not compile.
 
 A function is compiled as one graph or not at all. So a failure comes before any of its code has run, and the plain function

@@ -1,7 +1,7 @@
-"""Low-rank adapters (LoRA, arXiv 2106.09685): small matrices that are trained instead of a published model's weights.
+"""Low-rank adapters (LoRA, arXiv 2106.09685): small matrices that are trained instead of a pretrained model's weights.
 
 Each linear layer of the decoder computes W·x + SCALE·B·(A·x). W is not trained. A and B have a small common dimension,
-the rank. B starts at zero, so the model's first outputs are those of the published model.
+the rank. B starts at zero, so the model's first outputs are those of the pretrained model.
 layers/frozen_matrix.py says how W is stored.
 """
 
@@ -41,12 +41,12 @@ class AdaptedLinear(Linear):
         self.weight = nn.Parameter(matrix.values, requires_grad=False)
         self.weight_scales = matrix.scales
 
-    def forward(self, input: Tensor, rounded: Int8Matrix | None = None, *, low_rank: Tensor | None = None) -> Tensor:
+    def forward(self, input: Tensor, quantized: Int8Matrix | None = None, *, low_rank: Tensor | None = None) -> Tensor:
         """See `Linear.forward`. `low_rank` is A·x, if known. The adapter, and frozen weights of 4 bits, never use int8."""
         low_rank = F.linear(input, self.lora_A) if low_rank is None else low_rank
         adapted = F.linear(low_rank, SCALE * self.lora_B, self.bias)
         if self.uses_int8 and self.weight.dtype != torch.uint8:
-            return adapted + self._int8_matmul(input, rounded)
+            return adapted + self._int8_matmul(input, quantized)
         return adapted + frozen_matmul(input, self.weight, self.weight_scales)
 
 

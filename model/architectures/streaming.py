@@ -2,11 +2,11 @@
 
 The frozen matrices begin as views of mapped files (model/training/weight_files.py). `place` copies them to the device, except
 for those of the streamed layers. While one of these layers computes, a thread prefetches the next one, in the forward and in
-the backward pass. The system's page cache decides whether it comes from main memory or from the disk.
+the backward pass. The system's page cache decides whether it comes from RAM or from the disk.
 
 - A CPU computes directly on the mapped files, so it needs no buffers, and its threads can be in different layers.
 - A GPU has two buffers, which the streamed layers use in turn. A layer's parameters always point to its buffer, so autograd
-  and the compiler notice nothing. The layers' inputs wait for the backward pass in main memory. So a micro-batch can have
+  and the compiler notice nothing. The layers' inputs wait for the backward pass in RAM. So a micro-batch can have
   enough tokens to hide the copying.
 
 The embeddings stay in their files as soon as any layer is streamed. The head does so only if all layers are, because the loss
@@ -94,7 +94,7 @@ def place(
     num_streamed: int = 0,
     frozen_dtype: Callable[[torch.dtype], torch.dtype] = lambda stored: stored,
 ) -> None:
-    """Move a model from main memory and its mapped files to a device. Afterwards it cannot be moved or copied.
+    """Move a model from RAM and its mapped files to a device. Afterwards it cannot be moved or copied.
 
     Args:
         num_streamed: the number of layers to stream; 0 unless their matrices are frozen.
@@ -245,7 +245,7 @@ class _OffloadedInput:
     """A contiguous tensor of a GPU, in pinned memory. It is copied on `stream`, so neither the CPU nor the GPU waits.
 
     Attributes:
-        wait: makes the GPU's later work wait for the latest copy. The copied GPU memory must not be freed before that.
+        wait: makes the GPU's later work wait for the latest copy. The copied VRAM must not be freed before that.
     """
 
     def __init__(self, tensor: Tensor, stream: Any, previous: "_OffloadedInput | None") -> None:
@@ -285,7 +285,7 @@ class _OffloadedInput:
 
 
 class _InputOffloader:
-    """Lets autograd keep the inputs of a GPU's layers in main memory."""
+    """Lets autograd keep the inputs of a GPU's layers in RAM."""
 
     def __init__(self, device: torch.device) -> None:
         self._stream = torch.get_device_module(device).Stream(device)

@@ -186,7 +186,7 @@ class Stage(nn.Module):
         that the loss depends on.
 
         Args:
-            tokens: int64 [B, T + 1] in main memory. They show the conversations and their common prompts. Any values are safe.
+            tokens: int64 [B, T + 1] in RAM. They show the conversations and their common prompts. Any values are safe.
         """
         if hidden.is_cpu and not self.compiler.is_on and (tree := prefix_tree(tokens)) is not None:
             return tree.expand(self._through_tree(tree.merge(hidden), tree)).view_as(hidden)

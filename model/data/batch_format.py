@@ -63,7 +63,7 @@ def packed_positions(tokens: Tensor) -> Tensor | None:
 
 @contextlib.contextmanager
 def known_packing(*, packed: bool) -> Iterator[None]:
-    """Give the answer of `is_packed` for this block and thread. Find it while the batch is still in main memory."""
+    """Give the answer of `is_packed` for this block and thread. Find it while the batch is still in RAM."""
     token = _known_packing.set(packed)
     try:
         yield

@@ -7,7 +7,7 @@ texts give the same bytes, whatever the number of threads, so an organiser who r
 If a text or prompt contains the characters `<|endoftext|>`, they are encoded as ordinary text. Otherwise a document
 about tokenizers would end there. Only in conversations they become the end-of-text token, which ends each answer.
 
-A run that continues from a published model uses that model's tokenizer. If it has other special tokens, their names in a
+A run that continues from a pretrained model uses that model's tokenizer. If it has other special tokens, their names in a
 text become these tokens, as in `transformers`, because conversations contain markers such as `<|im_start|>`.
 """
 

@@ -17,7 +17,7 @@ from model.data.tokenizer import Tokenizer
 from model.formats.pretrained_files import CHAT_TEMPLATE_FILE, SETTINGS_FILES, PretrainedFiles, json_file
 
 _TOKEN_DEFINITIONS = re.compile(r"""(\{% set [be]os_token = "([^"\\]|\\.)*" %\})*""")
-"""`read_chat_template` puts these before a published template."""
+"""`read_chat_template` puts these before a pretrained template."""
 _SAMPLE_ROLES = "system", "user", "assistant", "user"
 _FILES_WITH_END_TOKEN = "tokenizer_config.json", "special_tokens_map.json"
 

@@ -1,4 +1,4 @@
-"""Converts the weights of a published model to the files of `initial_state.files`.
+"""Converts the weights of a pretrained model to the files of `initial_state.files`.
 
 The organiser does this in `init`, and peers repeat it with the model on the Hub, so equal weights must give equal bytes. Each
 file is planned from the headers alone. Then its tensors are read, rounded or quantized, and written in chunks of a few megabytes.
@@ -52,7 +52,7 @@ class PlannedFile(NamedTuple):
     """One file of a run.
 
     Attributes:
-        sources: the names of the published weights that `build` needs.
+        sources: the names of the pretrained weights that `build` needs.
         size_bytes: an estimate.
         ties: for the published copy of a tied weight, the name of the original. Only the original is stored.
     """
@@ -64,7 +64,7 @@ class PlannedFile(NamedTuple):
 
 
 class Conversion:
-    """The rules for storing published weights. The methods raise DataError if the weights cannot be used.
+    """The rules for storing pretrained weights. The methods raise DataError if the weights cannot be used.
 
     Args:
         is_frozen: whether the run trains adapters. Then fp32 is rounded to bf16, and linear layers keep 4 bits.
@@ -79,7 +79,7 @@ class Conversion:
 
     @classmethod
     def for_run(cls, tensors: PretrainedTensors, manifest: Manifest) -> Self:
-        """The rules of a run that starts from a published model."""
+        """The rules of a run that starts from a pretrained model."""
         assert manifest.initial_state.pretrained
         quantizes = manifest.initial_state.pretrained.quantized_by == "init"
         return cls(tensors, is_frozen=manifest.inner.lora_rank > 0, quantizes=quantizes)
@@ -118,7 +118,7 @@ class Conversion:
             )
 
     def check_none_missing(self, missing: Collection[str], *, unknown: Collection[str]) -> None:
-        """Raise the error for missing weights, if there are any. `unknown` are published weights that the model lacks."""
+        """Raise the error for missing weights, if there are any. `unknown` are pretrained weights that the model lacks."""
         if missing and (quantized := [*filter(self.tensors.is_4_bit, unknown)]):
             raise unreadable_layout(min(quantized), model=self.tensors.model)
         if missing:
@@ -130,7 +130,7 @@ class Conversion:
             raise DataError(f"{self.tensors.model} has no weights for {min(missing)}; {remedy}")
 
     def stored_bytes(self, name: str, *, is_linear: bool) -> int:
-        """About the size that a published weight has in the run's files."""
+        """About the size that a pretrained weight has in the run's files."""
         factor = 0.5 if self._is_frozen and self.tensors.is_fp32(name) else 1.0
         if self.tensors.is_4_bit(name):
             factor = 2 * (NF4_BYTES if is_linear else 2)

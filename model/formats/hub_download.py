@@ -1,4 +1,4 @@
-"""Downloads published models from the Hugging Face Hub, or finds them in the cache of earlier downloads.
+"""Downloads pretrained models from the Hugging Face Hub, or finds them in the cache of earlier downloads.
 
 Only the small files are put into that cache. Weights are read by ranges, since a run stores them in its own files.
 

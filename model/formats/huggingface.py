@@ -1,4 +1,4 @@
-"""Reads published models in Hugging Face's format from a folder. hub_download.py fetches such folders.
+"""Reads pretrained models in Hugging Face's format from a folder. hub_download.py fetches such folders.
 
 conversion.py reads the weights.
 """
@@ -39,7 +39,7 @@ OWN_MODEL_KEY = "pretrained_with_llm_node"
 
 
 def read_config(folder: Path) -> ModelSpec:
-    """The shape of a published model for which `is_our_decoder` is true.
+    """The shape of a pretrained model for which `is_our_decoder` is true.
 
     Raises:
         DataError: config.json is missing or damaged.
@@ -73,7 +73,7 @@ def read_config(folder: Path) -> ModelSpec:
 
 
 def is_our_decoder(folder: Path) -> bool:
-    """Whether model/architectures/transformer.py computes this published model. Others are left to model/architectures/wrapped/.
+    """Whether model/architectures/transformer.py computes this pretrained model. Others are left to model/architectures/wrapped/.
 
     Raises:
         DataError: config.json is missing or damaged.
@@ -132,7 +132,7 @@ def is_own_model(folder: Path) -> bool:
 
 
 def read_tokenizer(folder: Path, *, vocab_size: float = math.inf) -> tuple[bytes, str]:
-    """The tokenizer.json of a published model, and the name of the token that ends a text.
+    """The tokenizer.json of a pretrained model, and the name of the token that ends a text.
 
     Some files say that texts are cut or padded to a certain length. This is removed, so that whole texts are encoded.
 
@@ -170,7 +170,7 @@ def _tokenizer_json(folder: Path) -> dict[str, Any]:
 
 
 def read_chat_template(folder: Path) -> str:
-    """How a published chat model writes conversations, as a Jinja template; empty if it has none."""
+    """How a pretrained chat model writes conversations, as a Jinja template; empty if it has none."""
     template = _chat_template(folder)
     for name in ("bos_token", "eos_token"):  # exported tokenizers may have others
         if name in template and (token := _special_token(folder, name)):

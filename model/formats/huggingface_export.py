@@ -1,7 +1,7 @@
 """Exports our models in Hugging Face's format.
 
 An exported folder can be loaded with AutoModelForCausalLM and AutoTokenizer, without custom code. Our parameters have
-the same names as in `transformers`, so weights need no conversion. The files beside them are those of the published model
+the same names as in `transformers`, so weights need no conversion. The files beside them are those of the pretrained model
 that a run began with (`kept_files`), or are made from the manifest (`built_files`).
 """
 
@@ -49,7 +49,7 @@ def export_huggingface(
 
 
 def kept_files(source: PretrainedFiles, *, dtype: Dtype) -> dict[str, bytes]:
-    """The files of a published model for its export, by name.
+    """The files of a pretrained model for its export, by name.
 
     Args:
         dtype: replaces every dtype in config.json. `transformers` rounds the weights to that one when it loads them.
@@ -126,7 +126,7 @@ def export_adapters(
     files: Mapping[str, bytes],
     dtype: Dtype = "float32",
 ) -> None:
-    """Write the adapters into a new or empty folder, which `peft` can load on top of the published model.
+    """Write the adapters into a new or empty folder, which `peft` can load on top of the pretrained model.
 
     Args:
         adapters: by the names of their layers in that model.
@@ -169,7 +169,7 @@ def _adapter_matrices(adapters: Mapping[str, AdaptedLinear]) -> Iterator[tuple[s
 def _padding_id(tokenizer: dict[str, Any], *, begin_id: int, end_id: int, chat_template: str) -> int:
     """The id of the token that pads batches; adds one to `tokenizer` if necessary.
 
-    Most published tokenizers have special tokens besides those that begin and end a text or mark the turns of a chat, so
+    Most pretrained tokenizers have special tokens besides those that begin and end a text or mark the turns of a chat, so
     one of them is used. Ours have none, and the model has embeddings for the run's vocabulary only. So a new token
     replaces the token for byte 0xFF, which never occurs in text.
     """

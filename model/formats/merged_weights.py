@@ -35,7 +35,7 @@ class LazyTensor(NamedTuple):
     chunks: Iterable[Tensor]
 
     def whole(self) -> Tensor:
-        """The tensor in main memory."""
+        """The tensor in RAM."""
         values = torch.empty(self.meta.numel(), dtype=self.meta.dtype)
         start = 0
         for chunk in self.chunks:

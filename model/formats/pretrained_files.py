@@ -1,4 +1,4 @@
-"""The small files of a published model: configuration, generation settings, tokenizer, processor and licence.
+"""The small files of a pretrained model: configuration, generation settings, tokenizer, processor and licence.
 
 They travel to every peer as one blob, a msgpack map from file name to content, so that an export can differ from its
 source only in the weights. The organiser makes this blob, and a volunteer may load the export with `transformers`. So
@@ -66,7 +66,7 @@ class PretrainedFiles:
             return cls(_validate(msgpack.unpackb(blob, max_map_len=len(FILE_NAMES), max_array_len=0), is_private=False))
         except ValueError as error:
             raise DataError(
-                f"the run's copy of the published model's files cannot be used ({error}); the organiser must create "
+                f"the run's copy of the pretrained model's files cannot be used ({error}); the organiser must create "
                 "the run again"
             ) from None
 

@@ -1,4 +1,4 @@
-"""Published weights in NF4 (QLoRA, arXiv 2305.14314): reads those that bitsandbytes has saved, with or without double
+"""Pretrained weights in NF4 (QLoRA, arXiv 2305.14314): reads those that bitsandbytes has saved, with or without double
 quantization, and quantizes others as bitsandbytes does without it.
 
 Every peer must get the same bytes. The kernels of bitsandbytes differ between machines, so this module uses only table lookups,
@@ -59,7 +59,7 @@ def nf4_codes(values: Tensor) -> Tensor:
 
 
 def read_nf4(tensors: Mapping[str, Tensor], name: str, *, model: str) -> Nf4Weight:
-    """The weight `name` among the tensors of a published model. Raises DataError if its parts do not fit together."""
+    """The weight `name` among the tensors of a pretrained model. Raises DataError if its parts do not fit together."""
     try:
         state = json.loads(tensors[name + STATE_SUFFIX].numpy().tobytes())
         shape = torch.Size(state["shape"])

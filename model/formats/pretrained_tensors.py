@@ -1,4 +1,4 @@
-"""Reads the tensors of a published model from safetensors files, which may be on the Hub.
+"""Reads the tensors of a pretrained model from safetensors files, which may be on the Hub.
 
 Tensors are views of mapped files. Those on the Hub are downloaded to a scratch folder when they are needed, and are deleted
 after their use. So the disk never holds a second copy of the model, and an interrupted download continues where it stopped.
@@ -29,7 +29,7 @@ PretrainedWeight = Tensor | Nf4Weight
 
 
 class SourceFile(NamedTuple):
-    """A safetensors file of a published model. `place` is its path if it `is_local`, and otherwise its URL."""
+    """A safetensors file of a pretrained model. `place` is its path if it `is_local`, and otherwise its URL."""
 
     place: str
     size_bytes: int

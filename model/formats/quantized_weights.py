@@ -37,7 +37,7 @@ def file_bytes(shapes: Shapes) -> int:
 
 
 def encode_quantized(weights: Mapping[str, Tensor]) -> Iterator[Buffer]:
-    """The file in chunks. `weights` are finite tensors in main memory, and must not change until the iterator ends."""
+    """The file in chunks. `weights` are finite tensors in RAM, and must not change until the iterator ends."""
     layout = _layout({name: tuple(weight.shape) for name, weight in weights.items()})
     yield encode_header(layout)
     for name in layout:

@@ -129,7 +129,7 @@ def decode_weights(data: Buffer, expected: Mapping[str, tuple[int, ...]], *, upc
 
     Args:
         expected: shape of every tensor by name, from the manifest's model.
-        upcasts: whether to convert 16-bit tensors to fp32, which copies them into main memory.
+        upcasts: whether to convert 16-bit tensors to fp32, which copies them into RAM.
 
     Returns:
         Exactly the expected tensors, with finite values. They may share the memory of `data`, so they must not be changed.
@@ -156,7 +156,7 @@ def decode_weights(data: Buffer, expected: Mapping[str, tuple[int, ...]], *, upc
 
 
 def file_number(name: str) -> int:
-    """The number of the file that has a parameter, if a run starts from the weights of a published model.
+    """The number of the file that has a parameter, if a run starts from the weights of a pretrained model.
 
     File 0 has embedding, final norm and head; file 1 has layer 0, file 2 has layer 1, and so on.
     """

@@ -109,7 +109,7 @@ def _revert_conversion(whole: Any, tensors: dict[str, Tensor]) -> dict[str, Tens
 
 
 def read_weights(folder: Path, model: WrappedModel) -> Iterator[dict[str, Tensor | LazyTensor]]:
-    """Read the text part of an export as `init` reads a published model, layer by layer, with the names of `model`.
+    """Read the text part of an export as `init` reads a pretrained model, layer by layer, with the names of `model`.
 
     Tensors that need no conversion are views of the file. Raises DataError if the file does not fit the model.
     """
@@ -151,7 +151,7 @@ def _whole_model(model: WrappedModel, settings: Mapping[str, Any]) -> tuple[Any,
             try:
                 try_building(json.dumps(settings))
             except DataError as error:
-                raise DataError(f"the published model cannot be built, because {error}; tell the organiser") from None
+                raise DataError(f"the pretrained model cannot be built, because {error}; tell the organiser") from None
             whole = empty_model(parse_config(settings))
     with contextlib.suppress(AttributeError, StopIteration, ValueError):  # it has no decoder or no head
         names = names_in_whole(text, whole)

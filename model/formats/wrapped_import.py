@@ -1,4 +1,4 @@
-"""Reads a published model of another family.
+"""Reads a pretrained model of another family.
 
 `transformers` knows how the names and shapes in published files map to those of its classes, for instance how experts are merged.
 `from_pretrained` would hold the whole model in memory, so its rules are applied here to one layer at a time.
@@ -138,7 +138,7 @@ def _transformers_errors(model: str) -> Iterator[None]:
 
 
 class _Origin(NamedTuple):
-    """The published weights from which a tensor is made, each with the pattern of `converter` that it matches. Without a
+    """The pretrained weights from which a tensor is made, each with the pattern of `converter` that it matches. Without a
     converter, one weight is only renamed."""
 
     sources: dict[str, str | None]

@@ -74,7 +74,7 @@ def gpu_software() -> list[str]:
 
 
 def cpu_description() -> str:
-    """The CPU's model, and those of its instructions that matter for matrix products."""
+    """The CPU's model, and those of its instructions that matter for matmuls."""
     found: Mapping[str, object] = getattr(torch.cpu, "get_capabilities", dict)()  # older torch has none
     instructions = [name for name in _MATMUL_INSTRUCTIONS if found.get(name)]
     return f"{found.get('cpu_name') or 'unknown CPU'} with {', '.join(instructions) or 'no known vector instructions'}"
@@ -86,8 +86,8 @@ def total_bytes(device: Device) -> int:
 
 
 def free_gpu_bytes(device: Device) -> float:
-    """How much more memory torch may allocate on a GPU, including what it has freed but keeps. A GPU that uses main
-    memory may get less than this."""
+    """How much more memory torch may allocate on a GPU, including what it has freed but keeps. A GPU that uses RAM
+    may get less than this."""
     if _is_apple(device):
         return max(0, torch.mps.recommended_max_memory() - torch.mps.current_allocated_memory())
     if not has_own_memory(device):
@@ -108,12 +108,12 @@ def allowed_gpu_bytes(device: Device) -> int:
 
 
 def _driver_spills() -> bool:
-    """Under WSL, a full GPU silently goes on in main memory, many times slower (microsoft/WSL #11050)."""
+    """Under WSL, a full GPU silently goes on in RAM, many times slower (microsoft/WSL #11050)."""
     return is_wsl()
 
 
 def has_own_memory(device: Device) -> bool:
-    """Whether the device has its own memory. CPUs and integrated GPUs use main memory."""
+    """Whether the device has its own memory. CPUs and integrated GPUs use RAM."""
     if is_cpu(device) or _is_apple(device):
         return False
     if torch.device(device).type != best_device():  # TYPICAL_GPU
@@ -159,7 +159,7 @@ def can_form_cluster(device: Device) -> bool:
 def select_device(device: torch.device) -> None:
     """Make this the current GPU of the calling thread, because torch chooses some of its kernels for that one.
 
-    If the driver would spill into main memory, torch is limited to the memory that is free now, and raises an error instead.
+    If the driver would spill into RAM, torch is limited to the memory that is free now, and raises an error instead.
     """
     if is_cpu(device) or _is_apple(device):
         return

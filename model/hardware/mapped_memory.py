@@ -1,4 +1,4 @@
-"""Tensors that live in a file, for machines with too little main memory.
+"""Tensors that live in a file, for machines with too little RAM.
 
 The operating system keeps as much of such a file in memory as it has room for, and writes all changes to the disk.
 That page cache is shared by all processes, and is given to other programs when they need memory.

@@ -18,7 +18,7 @@ def is_wsl() -> bool:
 
 
 def ram_remedy() -> str:
-    """How to get more main memory, as the last part of an error message. By default, WSL gets half of the computer's."""
+    """How to get more RAM, as the last part of an error message. By default, WSL gets half of the computer's."""
     return MEMORY_REMEDY if is_wsl() else "use a machine with more memory"
 
 

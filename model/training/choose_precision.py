@@ -1,6 +1,6 @@
-"""Chooses the precision by measuring it on the device, and makes sure that its gradients are right.
+"""Chooses the precision by measuring it on the device, and makes sure that its gradients are correct.
 
-A single matrix product first shows which precisions are worth timing (model/training/recipe_trial.py). They are timed without
+A single matmul first shows which precisions are worth timing (model/training/recipe_trial.py). They are timed without
 compiling, so at most one is compiled. If a recipe gives wrong results, a safer one is tried: without int8, then in fp32.
 """
 
@@ -25,11 +25,11 @@ logger = logging.getLogger(__name__)
 
 MIN_SPEEDUP = 1.05
 """A less precise candidate must be this much faster."""
-CLEAR_GAIN = 1.5
+CLEAR_SPEEDUP = 1.5
 """A GPU prefers bf16, which needs no loss scaling, and then fp16, which needs less memory than fp32. Another dtype
 must multiply this much faster. So must int8 in compiled layers, where rounding its inputs costs little."""
 MIN_COMPILED_S = 300.0
-"""Compiling takes about a minute (docs/log.md). If it saves a fifth of each step, it pays after this much training."""
+"""Compiling takes about a minute (docs/log.md). If it saves a fifth of each step, it breaks even after this much training."""
 
 
 class PrecisionChoice(NamedTuple):
@@ -54,7 +54,7 @@ def choose_precision(trial: RecipeTrial, requested: str, *, left_s: Callable[[fl
     if left_s is None or left_s(speeds[best] / trial.model.num_parameters) < MIN_COMPILED_S:
         return PrecisionChoice(best)
     last = precisions[-1]
-    gains_from_int8 = last.int8 and CLEAR_GAIN * _matmul_s(trial, torch.int8) < _matmul_s(trial, last.dtype)
+    gains_from_int8 = last.int8 and CLEAR_SPEEDUP * _matmul_s(trial, torch.int8) < _matmul_s(trial, last.dtype)
     return PrecisionChoice(best, last if gains_from_int8 else best)
 
 
@@ -93,11 +93,11 @@ def _fast_dtypes(trial: RecipeTrial) -> list[torch.dtype]:
         return [torch.float32, *[torch.bfloat16] * (matmul_s(torch.bfloat16) < matmul_s(torch.float32))]
     preferred = [*[torch.bfloat16] * has_bf16(trial.device), torch.float16, torch.float32]
     min_s = min(map(matmul_s, preferred))
-    return [next(dtype for dtype in preferred if matmul_s(dtype) <= CLEAR_GAIN * min_s)]
+    return [next(dtype for dtype in preferred if matmul_s(dtype) <= CLEAR_SPEEDUP * min_s)]
 
 
 def checked_recipe(trial: RecipeTrial, choice: PrecisionChoice, plan: Callable[[Precision], Recipe]) -> Recipe:
-    """The fastest recipe whose results are right. Each is checked once per process, and gets a warning if it is wrong.
+    """The fastest recipe whose results are correct. Each is checked once per process, and gets a warning if it is wrong.
 
     Args:
         plan: gives the recipe for a precision and the memory that is free now.

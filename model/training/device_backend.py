@@ -28,7 +28,7 @@ class DeviceBackend:
     """The run's initial model on `recipe.device`.
 
     Args:
-        store: has the files with the initial weights, if the run continues from a published model.
+        store: has the files with the initial weights, if the run continues from a pretrained model.
     """
 
     def __init__(self, manifest: Manifest, *, store: BlobStore | None = None, recipe: Recipe = PLAIN_RECIPE) -> None:

@@ -123,7 +123,7 @@ class Gradients:
     def vector_as_scratch(self) -> Iterator[Tensor]:
         """`vector` may be overwritten inside the block, also while a step has paused.
 
-        Its values are kept in main memory, in bf16. That rounding is much smaller than the noise of a gradient.
+        Its values are kept in RAM, in bf16. That rounding is much smaller than the noise of a gradient.
         """
         chunks = torch.split(self.vector, _CHUNK_VALUES)  # converting all at once would need memory for another copy
         saved = torch.split(torch.empty(len(self.vector), dtype=torch.bfloat16), _CHUNK_VALUES)

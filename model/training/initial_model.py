@@ -1,10 +1,10 @@
-"""The model at the start of a run: with random weights, or with those of a published model.
+"""The model at the start of a run: with random weights, or with those of a pretrained model.
 
-Random weights are computed by each peer. Those of a published model are distributed as blobs, at first by the
+Random weights are computed by each peer. Those of a pretrained model are distributed as blobs, at first by the
 bootstrap node, later also by peers that have them.
 
 Inference and export use a *mapped model*. All its weights are frozen, and its matrices stay in mapped files with their stored
-dtype. So it may be larger than main memory, and a GPU can stream its layers (model/architectures/streaming.py).
+dtype. So it may be larger than RAM, and a GPU can stream its layers (model/architectures/streaming.py).
 """
 
 from collections.abc import Mapping
@@ -140,14 +140,14 @@ def apply_recipe(model: ModelPart, recipe: Recipe) -> None:
 
 
 def unplaced_initial_model(manifest: Manifest, store: BlobStore | None) -> LanguageModel:
-    """Like `initial_model`, but the trained weights are in main memory, and the frozen ones stay on the disk."""
+    """Like `initial_model`, but the trained weights are in RAM, and the frozen ones stay on the disk."""
     model = model_shapes(manifest, None)
     _set_initial_weights(model, manifest, store)
     return model
 
 
 def allocate(model: ModelPart) -> None:
-    """Give main memory to the parameters that are on the meta device."""
+    """Give RAM to the parameters that are on the meta device."""
     empty = {name: torch.empty(weight.shape) for name, weight in model.named_parameters() if weight.is_meta}
     model.load_state_dict(empty, strict=False, assign=True)
 

@@ -24,7 +24,7 @@ FEW_STEPS = 128
 then need twice the rate. So below this number, the swarm's factor is applied a second time, at first only in part."""
 LEARNT_LOSS = 0.1
 """Below this loss in nats per token, the rate decays with the loss. Muon normalises its steps, so they would keep their size
-when the gradient vanishes, and destroy what a published model knew."""
+when the gradient vanishes, and destroy what a pretrained model knew."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

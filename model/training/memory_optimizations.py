@@ -1,4 +1,4 @@
-"""What a peer can give up to need less memory."""
+"""The optimizations that trade speed or precision for memory."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemoryOptimizations:
-    """The ways to save memory that are in use, from the cheapest to the most costly.
+    """The memory optimizations that are in use, from the cheapest to the most costly.
 
     Args:
         quantized_state: the optimizer's state has 8 bits. This costs hardly any speed or quality.
@@ -28,7 +28,7 @@ class MemoryOptimizations:
         return 8 if self.quantized_state else 32
 
     def names(self) -> list[str]:
-        """The ways in use, for the owner."""
+        """The optimizations in use, for the owner."""
         ways = {
             "8-bit optimizer state": self.quantized_state,
             "activation checkpointing": self.checkpointing,

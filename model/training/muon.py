@@ -79,6 +79,6 @@ def _gram(x: Tensor) -> Tensor:
 
 
 def _prefers_numpy(x: Tensor) -> bool:
-    """On some CPUs, numpy takes half the time of torch for symmetric products, but it uses only one thread
+    """On some CPUs, numpy takes half the time of torch for symmetric matmuls, but it uses only one thread
     (llm_node/cli/main.py)."""
     return x.is_cpu and x.dtype == torch.float32 and torch.get_num_threads() <= 2

@@ -77,7 +77,7 @@ class OptimizerEntry:
     Args:
         warmup_steps: the default of `inner.warmup_steps`.
         lr_times_width: the default learning rate from scratch is this, divided by the width of the model.
-        adapter_lr_factor: the default learning rate of adapters is this many times that for fine-tuning all weights.
+        adapter_lr_factor: the default learning rate of adapters is this many times that for full fine-tuning.
         scales_lr_with_swarm: whether `RateFactors.swarm_size` and `RateFactors.slow_peer` apply.
     """
 
@@ -140,4 +140,4 @@ INNER_OPTIMIZERS = {
 }
 DEFAULT_OPTIMIZER = "muon"
 FULL_FINE_TUNING_OPTIMIZER = "adamw"
-"""The default for all weights of a published model. They learn as much with AdamW, in less time."""
+"""The default for full fine-tuning, which learns as much with AdamW, in less time."""

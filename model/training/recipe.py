@@ -19,14 +19,14 @@ class Recipe:
 
     Args:
         device: the torch device; in a cluster, that of rank 0.
-        precision: of the matrix products, including those of Muon.
+        precision: of the matmuls, including those of Muon.
         micro_batch_size: sequences per micro-batch on one device; None for all of a step. It is halved whenever
             memory runs out.
         optimizations: what is given up to need less memory.
         spare_tokens: with activation checkpointing, memory is left for the activations of this many tokens, summed over
             the layers. So a micro-batch checkpoints only as many layers as its real tokens require.
         keeps_ema: see `TrainingState`.
-        averages_on_disk: whether the averaging state is in a file, because there is too little main memory beside the GPU.
+        averages_on_disk: whether the averaging state is in a file, because there is too little RAM.
         noise: strength of the noise that protects the text (model/training/privacy.py); 0 for none. Noise needs the gradients of
             single sequences, so a cluster cannot add it.
         is_sharded: whether the ranks of a cluster share the model. Otherwise each has a whole copy.
@@ -52,7 +52,7 @@ class Recipe:
     def frozen_dtype(self, stored: torch.dtype) -> torch.dtype:
         """The dtype in which the device keeps frozen weights that were published in `stored`.
 
-        A GPU that computes in fp16 would convert bf16 for each product. For a GPU without bf16, torch compiles no code
+        A GPU that computes in fp16 would convert bf16 for each matmul. For a GPU without bf16, torch compiles no code
         that reads it.
         """
         if stored != torch.bfloat16 or is_cpu(self.device):

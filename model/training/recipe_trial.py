@@ -56,7 +56,7 @@ _MAX_RANK = 64
 _MIN_TIMED_TOKENS, _MAX_TIMED_TOKENS = 64, 512
 _GPU_SEQUENCES = 8
 _SLOW_MATMUL_S = 0.002
-"""If the product for one sequence takes this long, the GPU is slow, and one sequence is enough to keep it busy."""
+"""If the matmul for one sequence takes this long, the GPU is slow, and one sequence is enough to keep it busy."""
 _NUM_TIMINGS, _ENOUGH_S = 5, 1.0
 """Each computation is timed twice, and then again until one of these limits is reached."""
 _TOLERANCES = {torch.float32: 0.02, torch.float16: 0.02, torch.bfloat16: 0.08}
@@ -140,15 +140,15 @@ class RecipeTrial:
         return {precision: work / pass_s for precision, pass_s in zip(precisions, seconds, strict=True)}
 
     def matmul_s(self, dtype: torch.dtype, *, num_sequences: int = 0) -> float:
-        """The seconds of one matrix product in a float dtype or in int8; infinite if the device has none. This is quick
+        """The seconds of one matmul in a float dtype or in int8; infinite if the device has none. This is quick
         even where the dtype is a hundred times slower than fp32."""
         rows = (num_sequences or self._num_sequences) * self._timed_shape.max_sequence_tokens
         width = self._timed_shape.hidden_size
         if is_cpu(self.device):
             rows, width = min(rows, 128), min(width, 512)
-        product = int8.integer_matmul if dtype == torch.int8 else torch.mm
+        matmul = int8.integer_matmul if dtype == torch.int8 else torch.mm
         ones = functools.cache(lambda height: torch.ones(height, width, dtype=dtype, device=self.device))
-        return self._fastest_s([lambda: product(ones(rows), ones(4 * width).T)])[0]
+        return self._fastest_s([lambda: matmul(ones(rows), ones(4 * width).T)])[0]
 
     @functools.cached_property
     def _num_sequences(self) -> int:
@@ -174,7 +174,7 @@ class RecipeTrial:
         return shape.model_copy(update={"num_layers": 1, "vocab_size": _VOCABULARY, "max_sequence_tokens": length})
 
     def _model_and_reference(self, tokens: Tensor) -> tuple[Callable[[], LanguageModel], Tensor]:
-        """A function that builds the checked model, and its right gradient. Our decoder replaces a wrapped model whose
+        """A function that builds the checked model, and its reference gradient. Our decoder replaces a wrapped model whose
         shrunken version fails even on the CPU."""
         if isinstance(self.model, TransformersSpec) and check_spec(self.model).small_settings:
             with contextlib.suppress(*_KERNEL_ERRORS):
@@ -224,7 +224,7 @@ class RecipeTrial:
 
     def _check(self, recipe: Recipe) -> TrialResult:
         tokens = self._checked_tokens()
-        build, right = self._model_and_reference(tokens)
+        build, expected = self._model_and_reference(tokens)
         model = build()
         num_streamed = min(recipe.optimizations.num_streamed_layers, len(model.layers))
         if recipe.optimizations.num_streamed_layers < self.model.num_layers:  # a layer and the head stay on the device
@@ -240,11 +240,11 @@ class RecipeTrial:
             return TrialResult(problem=f"compiling failed: {escaped(failure)}", has_compiling_failed=True)
         if mixed.precision != recipe.precision:
             return TrialResult(problem="its gradient is not finite")
-        error = _largest_error(flat, gradients.vector.cpu(), right)
+        error = _largest_error(flat, gradients.vector.cpu(), expected)
         tolerance = _INT8_TOLERANCE if recipe.precision.int8 else _TOLERANCES[recipe.precision.dtype]
         if error > tolerance and isinstance(model, WrappedModel):  # some families are more sensitive to rounding
             noisy = _reference_gradient(build(), tokens, noise=tolerance / 16)
-            tolerance += _largest_error(flat, noisy, right)
+            tolerance += _largest_error(flat, noisy, expected)
             if tolerance > _MAX_TOLERANCE:
                 return replace(self, model=self._decoder)._check(recipe)
         if error <= tolerance:
@@ -308,7 +308,9 @@ def _reference_gradient(model: LanguageModel, tokens: Tensor, *, noise: float = 
     return gradient
 
 
-def _largest_error(flat: FlatParameters, found: Tensor, right: Tensor) -> float:
-    errors, norms = (torch.stack([*map(torch.norm, flat.views(vector).values())]) for vector in (found - right, right))
+def _largest_error(flat: FlatParameters, found: Tensor, expected: Tensor) -> float:
+    errors, norms = (
+        torch.stack([*map(torch.norm, flat.views(vector).values())]) for vector in (found - expected, expected)
+    )
     # Some gradients are zero but for rounding, such as that of the keys' bias.
     return float((errors / norms.clamp(min=0.01 * float(norms.mean()))).max())

@@ -1,4 +1,4 @@
-"""Loads a model from the files of `initial_state.files`. Every command gets a published model's weights in this way.
+"""Loads a model from the files of `initial_state.files`. Every command gets a pretrained model's weights in this way.
 
 The files are mapped, and frozen matrices stay views of them. So they need no memory until `place` copies them
 (model/architectures/streaming.py), and the processes of a machine share what they read. All other weights are copied, in fp32.

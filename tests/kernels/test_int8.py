@@ -1,4 +1,4 @@
-"""Matrix products in int8, natively and in torch."""
+"""Matmuls in int8, natively and in torch."""
 
 import itertools
 import math

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from llm_node.cli.commands.controls import controls_of, is_node_running, when_it_holds
+from llm_node.cli.commands.controls import controls_of, is_node_running, propagation_note
 from llm_node.cli.commands.mirror import MirrorOption, RemoveMirrorOption, amend_mirrors
 from llm_node.cli.options import (
     AnswerColumnOption,
@@ -127,7 +127,7 @@ def amend(
         say(*(mixture_lines(controls) if data else []), length_line(controls))
     if length and controls.file.read().is_paused:
         say("No peer trains now. Peers that have left continue when their owners repeat their command.")
-    say(f"The change holds from round {first}.", when_it_holds(home))
+    say(f"The change holds from round {first}.", propagation_note(home))
     if mirror or remove_mirror:
         amend_mirrors(mirror or [], removed=remove_mirror or [], run=run, home=home)
 

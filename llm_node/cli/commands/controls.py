@@ -124,7 +124,7 @@ def revoke(
         done = f"Revoked invitation {found.name or '…' + found.key[-8:]} and all its peers."
     say(
         done,
-        when_it_holds(home) + " If they have harmed the model, see `llm-node checkpoints` and `llm-node rollback`.",
+        propagation_note(home) + " If they have harmed the model, see `llm-node checkpoints` and `llm-node rollback`.",
     )
 
 
@@ -176,7 +176,7 @@ def rollback(
     was_finishing = controls.file.read().last_round > 0
     target = controls.roll_back(round)
     finishing = ["`llm-node finish` no longer holds; use it again to end the run."] if was_finishing else []
-    say(f"Rolled back to the model of round {target.approved.round}. {when_it_holds(home)}", *finishing)
+    say(f"Rolled back to the model of round {target.approved.round}. {propagation_note(home)}", *finishing)
 
 
 def checkpoints(run: RunOption = None, home: HomeOption = None) -> None:
@@ -217,7 +217,7 @@ def is_node_running(home: Path | None) -> bool:
         return True
 
 
-def when_it_holds(home: Path | None) -> str:
+def propagation_note(home: Path | None) -> str:
     if is_node_running(home):
         return "The peers learn this within seconds."
     return "The peers learn this when you start `llm-node bootstrap MANIFEST` again."

@@ -114,7 +114,7 @@ def join(
         typer.Option(
             "--precision",
             rich_help_panel=MACHINE_SECTION,
-            help="The precision of the matrix products; auto measures which one is fastest here. A run with a "
+            help="The precision of the matmuls; auto measures which one is fastest here. A run with a "
             "4-bit base does not use int8.",
         ),
     ] = "auto",

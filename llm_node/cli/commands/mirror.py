@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from llm_node.cli.commands.controls import controls_of, when_it_holds
+from llm_node.cli.commands.controls import controls_of, propagation_note
 from llm_node.cli.options import HomeOption, RunOption
 from llm_node.cli.output import say
 from node.units import size
@@ -48,7 +48,7 @@ def amend_mirrors(added: list[str], *, removed: list[str], run: str | None, home
     controls = controls_of(home, run)
     urls = changed_mirrors(controls.file.read().mirrors, added=added, removed=removed)
     controls.set_mirrors(urls)
-    say(f"Mirrors: {', '.join(urls) or 'none'}", when_it_holds(home), *([_PUBLIC] if added else []))
+    say(f"Mirrors: {', '.join(urls) or 'none'}", propagation_note(home), *([_PUBLIC] if added else []))
     for url in added:
         if problem := asyncio.run(mirror_problem(url, controls.manifest)):
             say(f"{url} does not work yet ({problem}); check it, and upload the files of `llm-node mirror FOLDER`.")

@@ -19,10 +19,10 @@ def example_lines(example: Example) -> list[str]:
 
 
 def forgetting_lines(answers: GeneralAnswers | None) -> list[str]:
-    """The number of right answers to general questions. If many are lost, an example and a warning follow."""
+    """The number of correct answers to general questions. If many are lost, an example and a warning follow."""
     if answers is None:
         return []
-    count = f"General questions: {answers.num_correct} of {len(GENERAL_QUESTIONS)} right"
+    count = f"General questions: {answers.num_correct}/{len(GENERAL_QUESTIONS)} correct"
     if answers.has_timed_out and not answers.has_forgotten:
         return [
             count,

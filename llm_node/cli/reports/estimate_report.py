@@ -75,10 +75,10 @@ def _memory_text(needs: PeerNeeds) -> str:
     text = f"{needed_gibibytes(needs.memory_bytes)} per peer, or {needed_gibibytes(needs.saving_memory_bytes)} with --save-memory"
     usual, minimum = map(needed_gibibytes, (needs.host_bytes, needs.min_host_bytes))
     if needs.host_bytes:
-        text += f", on the GPU; and {usual} of main memory"
+        text += f", on the GPU; and {usual} of RAM"
     if minimum != usual:
         text += f", or {minimum} with more use of the disk"
-    return f"{text}; `train` needs {needed_gibibytes(needs.bootstrap_memory_bytes)} more main memory than `join`"
+    return f"{text}; `train` needs {needed_gibibytes(needs.bootstrap_memory_bytes)} more RAM than `join`"
 
 
 def _pipeline_rows(manifest: Manifest, budget: Budget, result: Outlook) -> list[tuple[str, str]]:

@@ -74,7 +74,9 @@ def _entry(comparison: Comparison) -> dict[str, Any]:
 def print_evaluation(document: Mapping[str, Any]) -> None:
     """Print the result of `evaluation_document` for people."""
     console = Console(markup=False, highlight=False, emoji=False)
-    console.print(f"Run {document['run']} after round {document['round']}, beside its starting model. Lower is better.")
+    console.print(
+        f"Run {document['run']} after round {document['round']}, compared with its initial model. Lower is better."
+    )
     heldout = document["heldout"]
     parts = [source | {"name": f"  {source['name']}"} for source in heldout["sources"] if len(heldout["sources"]) > 1]
     table = _table("text", "tokens", "loss\nstart", "loss\nnow", "bits/byte\nstart", "bits/byte\nnow")

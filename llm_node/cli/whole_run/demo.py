@@ -74,7 +74,7 @@ def run_demo(folder: Path, *, tokens: int | None, seed: int) -> dict[str, Any]:
     trained = check.exported if check else trained
     scores = score_skills(starting_model(trained, blobs_of(home.run(run.manifest.run_id))), trained, skills)
     result = _result(summaries) | {
-        "right_answers": {score.name: score.num_right_after for score in scores},
+        "right_answers": {score.name: score.num_correct_after for score in scores},
         "checkpoint": str(folder.absolute() / "exported"),
         "seconds": round(time.monotonic() - started_s, 1),
     }

@@ -10,14 +10,14 @@ from llm_node.results.trained_model import Sampling, TrainedModel
 from model.data.chat_template import ChatTemplate
 
 NUM_SHOWN = 3
-"""The first questions of each skill are shown, whether their answers are right or not."""
+"""The first questions of each skill are shown, whether their answers are correct or not."""
 _SAMPLING = Sampling(max_tokens=16)
 _BEFORE_CHARS = 18
 _AFTER_CHARS = 32
 
 
 class ShownAnswer(NamedTuple):
-    """What both models answer to a question, and the right answer."""
+    """What both models answer to a question, and the correct answer."""
 
     question: str
     before: str
@@ -30,13 +30,13 @@ class SkillScore(NamedTuple):
 
     name: str
     num_questions: int
-    num_right_before: int
-    num_right_after: int
+    num_correct_before: int
+    num_correct_after: int
     shown: list[ShownAnswer]
 
 
 def score_skills(start: TrainedModel, trained: TrainedModel, skills: Sequence[Skill]) -> list[SkillScore]:
-    """Test both models. An answer is right only if it is exactly the expected text."""
+    """Test both models. An answer is correct only if it is exactly the expected text."""
     with closing(ChatTemplate(trained.manifest.tokenizer.chat_template)) as template:
 
         def ask(model: TrainedModel, question: str) -> Iterator[str]:
@@ -80,11 +80,11 @@ def answer_lines(scores: Sequence[SkillScore]) -> list[str]:
     ]
     for score in scores:
         before, after = (
-            f"{count} of {score.num_questions} right" for count in (score.num_right_before, score.num_right_after)
+            f"{count}/{score.num_questions} correct" for count in (score.num_correct_before, score.num_correct_after)
         )
         lines.append(_row(score.name.capitalize(), before, after))
         for answer in score.shown:
-            mark = "right" if answer.after == answer.expected else "WRONG"
+            mark = "ok" if answer.after == answer.expected else "WRONG"
             lines.append(_row(f"  {answer.question}", answer.before, answer.after, mark))
         lines.append("")
     return lines

@@ -25,18 +25,18 @@ class KeyValueCache:
 
     def __init__(self, config: ModelSpec, *, max_tokens: int, device: torch.device) -> None:
         shape = (config.num_layers, 2, 1, config.num_kv_heads, max_tokens, config.head_dim)
-        self._room = torch.empty(shape, device=device)
+        self._buffer = torch.empty(shape, device=device)
         self.num_tokens = 0
         """Number of tokens that have passed all layers."""
 
     def extend(self, layer: int, keys: Tensor, values: Tensor) -> tuple[Tensor, Tensor]:
         """Append keys and values [1, K, T, D] of one layer, and return all of the layer's keys and values."""
         end = self.num_tokens + keys.shape[2]
-        assert end <= self._room.shape[4], "the cache is too small for these tokens"
-        room = self._room[layer]
-        room[0, :, :, self.num_tokens : end] = keys
-        room[1, :, :, self.num_tokens : end] = values
-        return room[0, :, :, :end], room[1, :, :, :end]
+        assert end <= self._buffer.shape[4], "the cache is too small for these tokens"
+        buffer = self._buffer[layer]
+        buffer[0, :, :, self.num_tokens : end] = keys
+        buffer[1, :, :, self.num_tokens : end] = values
+        return buffer[0, :, :, :end], buffer[1, :, :, :end]
 
 
 class Attention(nn.Module):
@@ -65,9 +65,9 @@ class Attention(nn.Module):
         """Apply attention to `hidden` [B, T, W]. The tables cover exactly these T positions."""
         batch, tokens, _ = hidden.shape
         q_weight, k_weight = (None if norm is None else norm.weight for norm in (self.q_norm, self.k_norm))
-        rounded = self.q_proj.round_input(hidden)
+        quantized = self.q_proj.quantize_input(hidden)
         queries, keys, values = (
-            linear(hidden, rounded).unflatten(-1, (-1, self._head_dim))
+            linear(hidden, quantized).unflatten(-1, (-1, self._head_dim))
             for linear in (self.q_proj, self.k_proj, self.v_proj)
         )
         queries = rotate(queries, tables.cos, tables.sin, q_weight, self._eps).transpose(1, 2)
@@ -137,15 +137,17 @@ class _BlockedAttention(torch.autograd.Function):
     def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor, Tensor, Tensor, None]:
         rows, keys, values, *kept = ctx.saved_tensors
         blocks = (tensor.split(ATTENTION_BLOCK * ctx.group, dim=2) for tensor in (rows, _as_rows(grads[0], ctx.group)))
-        of_rows = []
-        of_keys = torch.zeros_like(keys)
-        of_values = torch.zeros_like(values)
-        for weights, span, block, of_mixed in zip(kept, ctx.spans, *blocks, strict=True):
-            of_values[:, :, span] += weights.mT @ of_mixed
-            of_scores = torch.ops.aten._softmax_backward_data(of_mixed @ values[:, :, span].mT, weights, -1, rows.dtype)
-            of_keys[:, :, span] += of_scores.mT @ block
-            of_rows.append(of_scores @ keys[:, :, span])
-        return _as_heads(torch.cat(of_rows, dim=2) * ctx.scale, ctx.group), of_keys, of_values, None
+        grad_rows = []
+        grad_keys = torch.zeros_like(keys)
+        grad_values = torch.zeros_like(values)
+        for weights, span, block, grad_mixed in zip(kept, ctx.spans, *blocks, strict=True):
+            grad_values[:, :, span] += weights.mT @ grad_mixed
+            grad_scores = torch.ops.aten._softmax_backward_data(
+                grad_mixed @ values[:, :, span].mT, weights, -1, rows.dtype
+            )
+            grad_keys[:, :, span] += grad_scores.mT @ block
+            grad_rows.append(grad_scores @ keys[:, :, span])
+        return _as_heads(torch.cat(grad_rows, dim=2) * ctx.scale, ctx.group), grad_keys, grad_values, None
 
 
 def _as_rows(heads: Tensor, group: int) -> Tensor:

@@ -27,9 +27,9 @@ class FeedForward(nn.Module):
 
     def forward(self, hidden: Tensor) -> Tensor:
         """Transform `hidden` [B, T, W]."""
-        rounded = self.gate_proj.round_input(hidden)
-        gate = self.gate_proj(hidden, rounded)
-        up = self.up_proj(hidden, rounded)
+        quantized = self.gate_proj.quantize_input(hidden)
+        gate = self.gate_proj(hidden, quantized)
+        up = self.up_proj(hidden, quantized)
         if hidden.is_cpu and isinstance(self.down_proj, AdaptedLinear):  # a GPU's compiler chooses what to keep
             gated, low_rank = _AdaptedSwiGLU.apply(gate, up, self.down_proj.lora_A)  # type: ignore[no-untyped-call]
             return self.down_proj.forward(gated, low_rank=low_rank)
@@ -51,6 +51,6 @@ class _AdaptedSwiGLU(torch.autograd.Function):
     def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor, Tensor, Tensor]:
         gate, up, adapter = ctx.saved_tensors
         activated = F.silu(gate)
-        of_adapter = grads[1].flatten(0, -2).T @ (activated * up).flatten(0, -2)
-        of_gated = (grads[1] @ adapter.to(gate.dtype)).add_(grads[0])
-        return torch.ops.aten.silu_backward(of_gated * up, gate), activated.mul_(of_gated), of_adapter
+        grad_adapter = grads[1].flatten(0, -2).T @ (activated * up).flatten(0, -2)
+        grad_gated = (grads[1] @ adapter.to(gate.dtype)).add_(grads[0])
+        return torch.ops.aten.silu_backward(grad_gated * up, gate), activated.mul_(grad_gated), grad_adapter

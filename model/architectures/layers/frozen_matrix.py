@@ -1,10 +1,10 @@
-"""A matrix that is not trained, and products with it.
+"""A matrix that is not trained, and matmuls with it.
 
 It has 16 bits per value, or 4 (NF4 of QLoRA, arXiv 2305.14314). For a
-product in another dtype it is converted, and the result is then discarded. A CPU converts it in chunks
+matmul in another dtype it is converted, and the result is then discarded. A CPU converts it in chunks
 of a few rows, which stay in its cache.
 
-The result of a product is allocated before the first chunk. Small results between the chunks would fragment
+The result of a matmul is allocated before the first chunk. Small results between the chunks would fragment
 glibc's heap, which would then grow by the size of the whole converted matrix.
 """
 
@@ -25,7 +25,7 @@ NF4_BYTES = 0.5 + 4 / NF4_BLOCK
 SCALES_SUFFIX = "_scales"
 CHUNK_VALUES = 1 << 21
 _GENERATION_CHUNK_VALUES = 1 << 18
-"""Converting a matrix takes longer than its product with one token, unless the chunks fit into the second-level cache."""
+"""Converting a matrix takes longer than its matmul with one token, unless the chunks fit into the second-level cache."""
 
 
 class FrozenMatrix(NamedTuple):
@@ -101,7 +101,7 @@ def matmul_transposed(input: Tensor, values: Tensor, scales: Tensor | None = Non
         and values.dtype == torch.bfloat16
         and values.numel() > _GENERATION_CHUNK_VALUES
     ):
-        # This product is fast also on CPUs without bf16 instructions, and sums in fp32.
+        # This matmul is fast also on CPUs without bf16 instructions, and sums in fp32.
         return torch.mv(values, input.flatten().bfloat16()).to(input.dtype).view(*input.shape[:-1], -1)
     product = input.new_empty(*input.shape[:-1], len(values))
     for rows, chunk in _converted_chunks(FrozenMatrix(values, scales), input):
@@ -130,7 +130,7 @@ _opaque_input_gradient.register_fake(
 class _FrozenMatmul(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, input: Tensor, values: Tensor, scales: Tensor | None) -> Tensor:
-        # With `save_for_backward`, activation checkpointing would repeat a layer's last product, which no gradient needs.
+        # With `save_for_backward`, activation checkpointing would repeat a layer's last matmul, which no gradient needs.
         ctx.values = values
         ctx.scales = scales
         return matmul_transposed(input.to(matmul_dtype(input)), values, scales)

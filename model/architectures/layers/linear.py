@@ -1,8 +1,8 @@
-"""A linear layer that can compute all three of its products in int8 (kernels/int8.py).
+"""A linear layer that can compute all three of its matmuls in int8 (kernels/int8.py).
 
-In int8, the backward pass keeps only the rounded input, which has one byte per value. The weight is rounded again in
+In int8, the backward pass keeps only the quantized input, which has one byte per value. The weight is quantized again in
 each pass. On a CPU that costs as much as 20 more tokens, but no copy can become outdated by an average, and losses are
-measured with the exact weights. The compiler may keep the rounded weight until the backward pass.
+measured with the exact weights. The compiler may keep the quantized weight until the backward pass.
 """
 
 from __future__ import annotations
@@ -28,24 +28,24 @@ class Linear(nn.Linear):
         if not self.weight.is_meta:
             super().reset_parameters()
 
-    def round_input(self, input: Tensor) -> Int8Matrix | None:
+    def quantize_input(self, input: Tensor) -> Int8Matrix | None:
         """The input in int8, if this layer uses that. Layers with the same input can share it."""
         return int8.quantize(input.detach().flatten(0, -2)) if self.uses_int8 else None
 
-    def forward(self, input: Tensor, rounded: Int8Matrix | None = None) -> Tensor:
-        """Transform `input` [..., in_features]. `rounded` is the result of `round_input`, if that is known."""
+    def forward(self, input: Tensor, quantized: Int8Matrix | None = None) -> Tensor:
+        """Transform `input` [..., in_features]. `quantized` is the result of `quantize_input`, if that is known."""
         if self.uses_int8:
-            product = self._int8_matmul(input, rounded)
+            product = self._int8_matmul(input, quantized)
         elif self.weight.requires_grad or self.weight.dtype == input.dtype:
             return super().forward(input)
         else:
             product = frozen_matmul(input, self.weight)
         return product if self.bias is None else product + self.bias.to(product.dtype)
 
-    def _int8_matmul(self, input: Tensor, rounded: Int8Matrix | None) -> Tensor:
-        rounded = rounded or self.round_input(input)
-        assert rounded is not None
-        rows: Tensor = _Int8Matmul.apply(input.flatten(0, -2), *rounded, self.weight)  # type: ignore[no-untyped-call]
+    def _int8_matmul(self, input: Tensor, quantized: Int8Matrix | None) -> Tensor:
+        quantized = quantized or self.quantize_input(input)
+        assert quantized is not None
+        rows: Tensor = _Int8Matmul.apply(input.flatten(0, -2), *quantized, self.weight)  # type: ignore[no-untyped-call]
         return rows.view(*input.shape[:-1], self.out_features)
 
 
@@ -67,6 +67,6 @@ class _Int8Matmul(torch.autograd.Function):
     def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
         values, scales, weight = ctx.saved_tensors
         grad = grads[0].contiguous()
-        of_input = int8.matmul(grad, int8.quantize(weight)) if ctx.needs_input_grad[0] else None
-        of_weight = int8.matmul(grad.T, Int8Matrix(values, scales)) if ctx.needs_input_grad[3] else None
-        return of_input, None, None, of_weight
+        grad_input = int8.matmul(grad, int8.quantize(weight)) if ctx.needs_input_grad[0] else None
+        grad_weight = int8.matmul(grad.T, Int8Matrix(values, scales)) if ctx.needs_input_grad[3] else None
+        return grad_input, None, None, grad_weight

@@ -29,7 +29,7 @@ _FP16_SHRINK = 256.0
 
 
 def head_logits(hidden: Tensor, weight: Tensor, *, cap: float = 0.0) -> Tensor:
-    """The logits [..., V] of a few positions' `hidden` [..., W], in fp32 and in main memory. See `head_loss` for the arguments."""
+    """The logits [..., V] of a few positions' `hidden` [..., W], in fp32 and in RAM. See `head_loss` for the arguments."""
     rows = hidden.to(weight.device, torch.float32).reshape(-1, hidden.shape[-1])
     dtype = matmul_dtype(rows)
     logits = _logits(rows.to(dtype), _row_blocks(weight, dtype)).float().cpu().reshape(*hidden.shape[:-1], -1)
@@ -43,7 +43,7 @@ def head_loss(
 
     Args:
         hidden: [N, W].
-        weight: [V, W], fp32 or 16 bits. A frozen one may be in main memory, and is then copied to the GPU in blocks.
+        weight: [V, W], fp32 or 16 bits. A frozen one may be in RAM, and is then copied to the GPU in blocks.
         targets: int64 [N]. Negative ones do not count, and at least one must not be negative.
         cap: if it is not 0, each logit x becomes cap · tanh(x / cap), as in Gemma.
 
@@ -102,7 +102,7 @@ class _ChunkedLoss(torch.autograd.Function):
 
 
 def _row_blocks(weight: Tensor, dtype: torch.dtype) -> Sequence[Tensor]:
-    """A GPU has no room to convert a whole 16-bit head. frozen_matrix.py itself splits one that is in main memory."""
+    """A GPU has no room to convert a whole 16-bit head. frozen_matrix.py itself splits one that is in RAM."""
     return [weight] if weight.is_cpu or weight.dtype == dtype else torch.split(weight, _GPU_BLOCK_ROWS)
 
 
@@ -141,8 +141,8 @@ def _loss_and_gradient(logits: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]
     probabilities = torch.softmax(values, dim=-1, out=values)
     # The target's probability may underflow, so use log p_target = log p_max − (logit_max − logit_target).
     loss = ((above_target - probabilities.amax(dim=-1, keepdim=True).log()) * is_counted).sum()
-    of_targets = (probabilities.gather(1, targets) - 1.0).to(logits.dtype)
-    return loss, logits.copy_(probabilities).scatter_(1, targets, of_targets).mul_(is_counted)
+    grad_targets = (probabilities.gather(1, targets) - 1.0).to(logits.dtype)
+    return loss, logits.copy_(probabilities).scatter_(1, targets, grad_targets).mul_(is_counted)
 
 
 def _softcapped_loss(logits: Tensor, targets: Tensor, cap: float) -> tuple[Tensor, Tensor]:

@@ -18,6 +18,6 @@ class RMSNorm(nn.Module):
         self._eps = eps
 
     def forward(self, hidden: Tensor) -> Tensor:
-        """Normalise `hidden` [..., width]. The result has the dtype that the following matrix products need."""
+        """Normalise `hidden` [..., width]. The result has the dtype that the following matmuls need."""
         weight = self.weight.to(hidden.dtype)  # the fast kernel needs equal dtypes
         return F.rms_norm(hidden, weight.shape, weight, self._eps).to(matmul_dtype(hidden))

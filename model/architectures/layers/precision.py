@@ -12,10 +12,10 @@ DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}
 
 @dataclass(frozen=True, slots=True)
 class Precision:
-    """How matrix products are computed.
+    """How matmuls are computed.
 
     Args:
-        dtype: of the products and their results.
+        dtype: of the matmuls and their results.
         int8: whether the linear layers multiply in int8 instead. Attention and the head still use `dtype`.
     """
 
@@ -36,7 +36,7 @@ FP32 = Precision()
 
 
 def matmul_dtype(hidden: Tensor) -> torch.dtype:
-    """The dtype in which matrix products with `hidden` are computed."""
+    """The dtype in which matmuls with `hidden` are computed."""
     device = hidden.device.type
     is_cast = device != "meta" and torch.is_autocast_enabled(device)
     return torch.get_autocast_dtype(device) if is_cast else hidden.dtype

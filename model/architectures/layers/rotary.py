@@ -26,7 +26,7 @@ class RotaryTables:
 
 @functools.lru_cache(maxsize=1)
 def rotary_tables(config: ModelSpec) -> RotaryTables:
-    """Tables for every position up to `max_sequence_tokens`, in main memory. They must not be changed.
+    """Tables for every position up to `max_sequence_tokens`, in RAM. They must not be changed.
     All stages share them, because they have 134 MB for the context of Llama 3.1 8B.
 
     A pair (a, b) is rotated to (a·cos − b·sin, b·cos + a·sin), where a is in the first half of a head and b in the

@@ -2,7 +2,7 @@
 
 `transformers` keeps a layer's experts in tensors [experts, out, in], and computes in the dtype of these. Most CPUs and older GPUs
 are slow in bf16, and a copy in fp32 would double the memory and could not be streamed.
-So each expert is converted only for its product.
+So each expert is converted only for its matmul.
 
 N tokens, K experts per token, W width.
 """

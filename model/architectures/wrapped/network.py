@@ -130,7 +130,7 @@ def empty_model(config: Any) -> Any:
 
 
 def build_network(settings: Mapping[str, Any], *, plain_layers: Collection[str] = ()) -> Network:
-    """The model for the settings of a text part. Its parameters are on the meta device, and its buffers in main memory.
+    """The model for the settings of a text part. Its parameters are on the meta device, and its buffers in RAM.
 
     It stays in evaluation mode, so it has no dropout. Wrong settings can raise any error, and use any amount of memory.
 

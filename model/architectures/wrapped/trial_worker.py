@@ -1,7 +1,7 @@
 """The process that tries a model's settings (trial.py). It begins in `reply_within_limits`.
 
 A trial must be quick and small for a model of any size, and runs before the weights are downloaded. So all weights are views
-of one short random vector, and a product with a weight matrix is replaced by picking values of its input. That keeps what the
+of one short random vector, and a matmul with a weight matrix is replaced by picking values of its input. That keeps what the
 trial looks at: the shapes, what autograd saves, and which tokens influence which.
 """
 
@@ -132,7 +132,7 @@ def _set_small_weights(module: nn.Module) -> Tensor:
 
 
 class _CheapMatmuls(TorchDispatchMode):
-    """Replaces `input @ weight` by some columns of the input. Autograd still saves what the real product needs."""
+    """Replaces `input @ weight` by some columns of the input. Autograd still saves what the real matmul needs."""
 
     def __init__(self, weights: Tensor) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
@@ -156,7 +156,7 @@ def _layers_with_read_weights(module: Any, ids: Tensor) -> tuple[str, ...]:
     found = set[str]()
 
     class Watched(Linear):
-        def forward(self, input: Tensor, rounded: object = None) -> Tensor:
+        def forward(self, input: Tensor, quantized: object = None) -> Tensor:
             return nn.functional.linear(input, cast(Tensor, self._parameters["weight"]), self.bias)
 
         def __getattr__(self, name: str) -> Any:

@@ -311,7 +311,7 @@ def test_the_demo_works_in_a_folder_that_has_its_own_module_named_model(tmp_path
         "demo", "--tokens=3k", code=f"import os; os.chdir({str(tmp_path)!r}); del sys.path[0]; {one_peer}"
     )
     assert (done.returncode, done.stderr) == (0, "")
-    assert "Numbers            0 of 50 right" in done.stdout
+    assert "Numbers            0/50 correct" in done.stdout
     assert (tmp_path / "demo-run" / "exported" / "model.safetensors").exists()
 
 

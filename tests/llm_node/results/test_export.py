@@ -1,4 +1,4 @@
-"""An export of a published model differs from its source only in the weights, and other programs can use it."""
+"""An export of a pretrained model differs from its source only in the weights, and other programs can use it."""
 
 import json
 import shutil
@@ -31,7 +31,7 @@ TEMPLATE = "{% for each in messages %}{{ each.role }}: {{ each.content }}<|endof
 
 @pytest.fixture(scope="module")
 def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A published model in bf16, with two end tokens and without a chat template."""
+    """A pretrained model in bf16, with two end tokens and without a chat template."""
     folder = tmp_path_factory.mktemp("private")
     published(folder, "qwen3").to(torch.bfloat16).save_pretrained(folder)
     tokenizers.Tokenizer.from_buffer(DATA).save(str(folder / "tokenizer.json"))

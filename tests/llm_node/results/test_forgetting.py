@@ -68,7 +68,7 @@ def test_both_commands_show_a_lost_answer_and_the_remedy(folder: Path, trained: 
         "\n".join(result_lines(checked(trained, folder / "out"), trained.run_folder)),
         done("evaluate", home),
     ):
-        assert "General questions: 1 of 10 right\n" in shown
+        assert "General questions: 1/10 correct\n" in shown
         assert "prompt  Who wrote Hamlet?\n  before  It is Shakespeare …\n  after   card_expired" in shown
         assert "Use it only for that task, and the initial model for everything else." in shown
         assert "\x1b" not in shown
@@ -80,10 +80,10 @@ def test_both_commands_show_a_lost_answer_and_the_remedy(folder: Path, trained: 
 @pytest.mark.parametrize(
     ("before", "after", "line", "is_warned"),
     [
-        (range(7), range(3, 8), "5 of 10 right", False),
-        (range(6), range(4), "4 of 10 right; the initial model was hardly better", False),
-        (range(7), range(4), "4 of 10 right", True),
-        (range(7, 10), (), "0 of 10 right", True),
+        (range(7), range(3, 8), "5/10 correct", False),
+        (range(6), range(4), "4/10 correct; the initial model was hardly better", False),
+        (range(7), range(4), "4/10 correct", True),
+        (range(7, 10), (), "0/10 correct", True),
     ],
 )
 def test_only_a_large_loss_gives_a_warning(
@@ -187,5 +187,5 @@ def test_the_result_is_kept_if_only_the_initial_model_runs_out_of_time(
     knowing(before, [1])
     monkeypatch.setattr("llm_node.results.forgetting.time", Mock(monotonic=Mock(side_effect=[15.0, 21.0])))
     lines = forgetting_lines(ask_general_questions(replace(trained, round=0), trained, deadline_s=20.0))
-    assert lines[0] == "General questions: 1 of 10 right"
+    assert lines[0] == "General questions: 1/10 correct"
     assert warning in lines[-1]

@@ -1,4 +1,4 @@
-"""In a run that trains all weights in stages, no command holds the whole model in memory."""
+"""In a run that trains the full model in stages, no command holds the whole model in memory."""
 
 import json
 import sys

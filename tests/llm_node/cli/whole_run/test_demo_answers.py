@@ -20,8 +20,8 @@ def test_the_table_has_the_score_and_marks_a_wrong_answer() -> None:
         ShownAnswer("Spell 200", "y", "one hundred", "two hundred"),
     )
     assert [" ".join(line.split()) for line in lines[-4:-1]] == [
-        "Numbers 0 of 50 right 49 of 50 right",
-        "Spell 100 x one hundred right",
+        "Numbers 0/50 correct 49/50 correct",
+        "Spell 100 x one hundred ok",
         "Spell 200 y one hundred WRONG",
     ]
 
