@@ -146,7 +146,7 @@ class Averager:
         measured_s = self._main.capacity.payload_s if any(map(main.is_trusted, main.gaps)) else 0.0
         measured_s = min(measured_s, update.payload.nbytes / max(self._sustained_bytes_per_s(), 1e-9))
         self.payload_s = measured_s and max(measured_s, update.payload.nbytes / max(limits.bytes_per_s, 1e-9))
-        return [each for each in results if each.partner is not None] or results[:1]
+        return [result for result in results if result.partner is not None] or results[:1]
 
     def _sustained_bytes_per_s(self) -> float:
         """The uplink is at least this fast. Otherwise a peer that serves snapshots would seem slow, and lengthen all rounds."""

@@ -165,11 +165,11 @@ class PartnerPool:
         if not work.num_partners:
             return []
         self._measure(work, transfers, has_search_timed_out=outcome == "timeout")
-        results = [each.result() for each in transfers]
+        results = [task.result() for task in transfers]
         missed = [
             ExchangeResult(outcome="timeout", partner=peer, remote=None, seconds=seconds, is_silent=True)
             for peer, seconds in patience.exhausted().items()
-            if peer not in work.late and all(peer != each.partner for each in results)
+            if peer not in work.late and all(peer != result.partner for result in results)
         ]
         search = ExchangeResult(outcome=outcome, partner=None, remote=None, seconds=loop.time() - started_s)
         return [*missed, *results] or [search]
@@ -178,12 +178,12 @@ class PartnerPool:
         """A withheld Ack and the silence of public candidates say nothing about our uplink. Neither does a search that
         times out while no old payload can be in its way: the peers have only missed each other."""
         if transfers:
-            has_timeouts = any(each.outcome == "timeout" and not each.has_payload for each in transfers)
+            has_timeouts = any(transfer.outcome == "timeout" and not transfer.has_payload for transfer in transfers)
             self._was_congested = has_timeouts
         else:
             has_timeouts = has_search_timed_out and self._was_congested and all(map(work.is_trusted, work.gaps))
         self.capacity.measure(
-            [each.ended_s - transfers[0].started_s for each in transfers if each.outcome == "averaged"],
+            [transfer.ended_s - transfers[0].started_s for transfer in transfers if transfer.outcome == "averaged"],
             has_timeouts=has_timeouts,
         )
 

@@ -172,21 +172,21 @@ class Controls:
     def seen_invitations(self) -> list[Invitation]:
         """The invitations of the seen peers, and the open one."""
         proofs = [self.file.read().open_ticket, *(seen.record.certificate for seen in self.seen_peers())]
-        return [each.invitation for each in proofs if each is not None]
+        return [proof.invitation for proof in proofs if proof is not None]
 
-    def revoke(self, wanted: str) -> Invitation | str:
+    def revoke(self, query: str) -> Invitation | str:
         """Revoke an invitation or exclude a peer; returns the invitation or the peer's id.
 
         Args:
-            wanted: an invitation's name or key, or a peer's id. The last characters of a key or id are enough.
+            query: an invitation's name or key, or a peer's id. The last characters of a key or id are enough.
         """
         with self.book() as book, self.file.locked() as control:
             self.check_may_sign(control)
             book.add_unknown(self.seen_invitations())
-            found = self._find(wanted, book)
+            found = self._find(query, book)
             key = found if isinstance(found, str) else found.key
             if key == self._identity.peer_id:
-                raise UserError(f"{wanted} is this node itself; name an invitation or another peer")
+                raise UserError(f"{query} is this node itself; name an invitation or another peer")
             book.revoked = list(dict.fromkeys([*book.revoked, key]))
             self.file.sign(control.model_copy(update={"revoked": self._revoked(book, control)}), self._identity)
             return found
@@ -257,8 +257,8 @@ class Controls:
             if has_ended(control) or (total and round >= total - 1):
                 raise UserError(f"{self.manifest.name} has reached its end; `llm-node export FOLDER` writes the model")
             target_s = DEFAULT_DECAY_FRACTION * times.elapsed_s(round) if in_s is None else in_s
-            wanted = times.after(round + 1, target_s) - (round + 1) - 1e-6  # a rounding error must not add a round
-            last_round = min(round + 1 + max(math.ceil(wanted), MIN_DECAY_ROUNDS), MAX_ROUND)
+            num_rounds = times.after(round + 1, target_s) - (round + 1) - 1e-6  # a rounding error must not add a round
+            last_round = min(round + 1 + max(math.ceil(num_rounds), MIN_DECAY_ROUNDS), MAX_ROUND)
             if 0 < planned <= last_round:
                 raise UserError(f"the run ends after {planned} rounds anyway; choose a shorter --in")
             decay_from_round = control.decay_from_round if control.last_round else round + 1
@@ -271,7 +271,7 @@ class Controls:
         with self.file.locked() as control:
             self.check_may_sign(control)
             kept = read_approved(self.folder)
-            earlier = [each for each in kept if each is not current(kept)]
+            earlier = [checkpoint for checkpoint in kept if checkpoint is not current(kept)]
             target = current(earlier) if round is None else of_round(kept, round)
             if target is None:
                 raise UserError("there is no older checkpoint; `llm-node checkpoints` lists them")
@@ -280,8 +280,8 @@ class Controls:
             control = rewind_to(control, target, manifest=self.manifest, due_round=due_round)
             place = kept.index(target)
             kept = [
-                each.model_copy(update=discarded) if n > place and not each.is_discarded else each
-                for n, each in enumerate(kept)
+                checkpoint.model_copy(update=discarded) if n > place and not checkpoint.is_discarded else checkpoint
+                for n, checkpoint in enumerate(kept)
             ]
             approved = target.approved.with_ledger(is_final=False, last_round=0)
             kept[place] = target.model_copy(update={"approved": approved, "is_discarded": False, "pace_changes": None})
@@ -316,26 +316,26 @@ class Controls:
     def _revoked(self, book: InvitationBook, control: Control) -> list[str]:
         """The keys for the control record. If there is no room for all, the oldest excluded peers are left out."""
         keys = list(dict.fromkeys([*control.revoked, *book.revoked]))
-        invitations = {each.key for each in book.invitations()}
+        invitations = {invitation.key for invitation in book.invitations()}
         kept = set(sorted(keys, key=lambda key: key in invitations)[-MAX_REVOKED:])
         return [key for key in keys if key in kept]
 
-    def _find(self, wanted: str, book: InvitationBook) -> Invitation | str:
-        suffix = wanted.lstrip("….")
+    def _find(self, query: str, book: InvitationBook) -> Invitation | str:
+        suffix = query.lstrip("….")
         invitations = book.invitations(self.manifest.run_id)
 
         def fits(key: str) -> bool:
             return len(suffix) >= _MIN_SUFFIX_CHARS and key.endswith(suffix)
 
-        named = [each for each in invitations if (wanted and each.name == wanted) or fits(each.key)]
-        found: list[Invitation | str] = [*([each for each in named if each.key not in book.revoked] or named[-1:])]
+        named = [entry for entry in invitations if (query and entry.name == query) or fits(entry.key)]
+        found: list[Invitation | str] = [*([entry for entry in named if entry.key not in book.revoked] or named[-1:])]
         if not found:  # the id of a stage peer stands for its machine
             records = [seen.record for seen in self.seen_peers()]
-            found.extend(sorted({each.machine for each in records if fits(each.peer) or fits(each.machine)}))
-        if not found and is_peer_id(wanted):
-            return wanted
+            found.extend(sorted({record.machine for record in records if fits(record.peer) or fits(record.machine)}))
+        if not found and is_peer_id(query):
+            return query
         if not found:
-            raise UserError(f"no invitation or peer fits {wanted[:60]!a}; `llm-node invite --list` shows them")
+            raise UserError(f"no invitation or peer fits {query[:60]!a}; `llm-node invite --list` shows them")
         if len(found) > 1:
-            raise UserError(f"several invitations or peers fit {wanted!a}; use a key from `llm-node invite --list`")
+            raise UserError(f"several invitations or peers fit {query!a}; use a key from `llm-node invite --list`")
         return found[0]

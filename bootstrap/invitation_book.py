@@ -39,12 +39,14 @@ class InvitationBook(BaseModel):
     def invitations(self, run: str | None = None) -> list[Invitation]:
         """All known invitations; with `run`, those that apply to it."""
         known = [*self.without_secret, *(ticket.invitation for ticket in self.tickets)]
-        return [each for each in known if run is None or each.run in (None, run)]
+        return [invitation for invitation in known if run is None or invitation.run in (None, run)]
 
     def add_unknown(self, invitations: Iterable[Invitation]) -> None:
         """Note invitations whose tickets are not here, so that they can be listed and revoked."""
-        known = {each.key for each in self.invitations()}
-        self.without_secret += {each.key: each for each in invitations if each.key not in known}.values()
+        known = {invitation.key for invitation in self.invitations()}
+        self.without_secret += {
+            invitation.key: invitation for invitation in invitations if invitation.key not in known
+        }.values()
 
     def for_run(self, run: str) -> list[Ticket]:
         """The tickets that were issued for this run or for all runs, oldest first."""

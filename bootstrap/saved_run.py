@@ -148,7 +148,7 @@ def _inputs(home: Home, request: RunRequest) -> _Inputs:
     contents = next(known, "") or _request_hash(request, lambda file, name: (name, _content_hash(_stamp(file))))
     locations = filter(None, map(_local_part, [*request.data, request.heldout or ""]))
     return _Inputs(
-        contents=contents, stamp=stamp, paths=[os.path.abspath(os.path.expanduser(each)) for each in locations]
+        contents=contents, stamp=stamp, paths=[os.path.abspath(os.path.expanduser(location)) for location in locations]
     )
 
 

@@ -139,9 +139,9 @@ class Admission:
         """
         own = max(own, 1)
         believed = {peer: max(1, tokens if peer in proven else min(tokens, own)) for peer, tokens in claims.items()}
-        least = max([own, *believed.values()]) / self._config.max_token_ratio
-        ours = max(own, least)
-        counted = {peer: max(tokens, least) for peer, tokens in believed.items()}
+        min_tokens = max([own, *believed.values()]) / self._config.max_token_ratio
+        ours = max(own, min_tokens)
+        counted = {peer: max(tokens, min_tokens) for peer, tokens in believed.items()}
         total = ours + sum(counted.values())
         return {peer: tokens / total for peer, tokens in counted.items()}
 

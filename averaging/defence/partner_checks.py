@@ -81,19 +81,21 @@ class PartnerChecks:
             The verdicts, and for each partner whose limits the loss check has lifted, how far it may move our weights.
         """
         limit = self.admission.limit(self.motion)
-        proven = self._proven([each for each in partners if each.is_readable and not each.is_unaudited])
+        proven = self._proven([update for update in partners if update.is_readable and not update.is_unaudited])
         verdicts = {
-            each.peer: REFUSED
-            if each.is_unaudited and not self._passes_unaudited(each)
-            else self.admission.judge(each.peer, each.distance, own=self.motion, proven=proven.get(each.peer, 0.0))
-            for each in partners
+            update.peer: REFUSED
+            if update.is_unaudited and not self._passes_unaudited(update)
+            else self.admission.judge(
+                update.peer, update.distance, own=self.motion, proven=proven.get(update.peer, 0.0)
+            )
+            for update in partners
         }
-        for each in partners:
-            is_outlier = each.distance > limit or each.peer in self.last_outliers
-            if each.is_after_training and is_outlier:
-                fraction = self.fractions([each], proven)[each.peer] * verdicts[each.peer].weight
-                if fraction and self._own_loss is not None and not self._passes([(each, fraction)], is_strict=True):
-                    verdicts[each.peer] = _NO_WEIGHT
+        for update in partners:
+            is_outlier = update.distance > limit or update.peer in self.last_outliers
+            if update.is_after_training and is_outlier:
+                fraction = self.fractions([update], proven)[update.peer] * verdicts[update.peer].weight
+                if fraction and self._own_loss is not None and not self._passes([(update, fraction)], is_strict=True):
+                    verdicts[update.peer] = _NO_WEIGHT
         return verdicts, proven
 
     @functools.cached_property
@@ -104,9 +106,9 @@ class PartnerChecks:
         """The loss check of these partners together, each with its fraction of the mean."""
         if (before := self._own_loss) is None:
             return False
-        is_lenient = not is_strict and all(each.is_trusted for each, _ in parts)
+        is_lenient = not is_strict and all(update.is_trusted for update, _ in parts)
         rise = self.config.max_trusted_loss_rise * self.lr_factor if is_lenient else self.config.max_public_loss_rise
-        after = self.loss_with([(each.payloads, fraction) for each, fraction in parts])
+        after = self.loss_with([(update.payloads, fraction) for update, fraction in parts])
         return after is not None and after < before + self.noise_scale * rise * abs(before)
 
     def _passes_unaudited(self, partner: MeasuredUpdate) -> bool:
@@ -119,20 +121,22 @@ class PartnerChecks:
         """Partners are checked together first, which is quicker and less noisy. If that fails, each is checked alone."""
         limit = self.admission.limit(self.motion)
         many = self.config.unequal_token_ratio * max(self.tokens, 1)
-        checked = [each for each in partners if each.distance > limit or each.tokens > many]
+        checked = [update for update in partners if update.distance > limit or update.tokens > many]
         norm = float(torch.linalg.vector_norm(self.base)) if checked else 0.0
-        checked = [each for each in checked if 0.0 < each.distance <= self.config.max_relative_distance * norm]
+        checked = [update for update in checked if 0.0 < update.distance <= self.config.max_relative_distance * norm]
         if not checked:
             return {}
         # A pipeline stage has no loss. If it has never trained, it accepts any distance.
         if self._own_loss is None:
-            return {} if limit else {each.peer: each.distance for each in checked if each.is_trusted}
-        most = min(self.admission.plausible_distance(), norm)  # because a short text does not show all damage
+            return {} if limit else {update.peer: update.distance for update in checked if update.is_trusted}
+        max_distance = min(self.admission.plausible_distance(), norm)  # because a short text does not show all damage
 
         def pass_together(group: Sequence[MeasuredUpdate]) -> bool:
-            fractions = self.fractions(group, {each.peer for each in group})
-            return self._passes([(each, fractions[each.peer] * min(1.0, most / each.distance)) for each in group])
+            fractions = self.fractions(group, {update.peer for update in group})
+            return self._passes(
+                [(update, fractions[update.peer] * min(1.0, max_distance / update.distance)) for update in group]
+            )
 
         if not pass_together(checked):
-            checked = [each for each in checked if len(checked) > 1 and pass_together([each])]
-        return {each.peer: min(each.distance, most) for each in checked}
+            checked = [update for update in checked if len(checked) > 1 and pass_together([update])]
+        return {update.peer: min(update.distance, max_distance) for update in checked}

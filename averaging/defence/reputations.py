@@ -121,7 +121,7 @@ class Reputations:
     def verified_in(data: bytes, *, revoked: set[str]) -> set[str]:
         """The peers for which `was_verified` holds in the result of `to_json`. Raises ValueError if it is damaged."""
         shared = filter(None, (entry.shared for entry in _TABLE.validate_json(data).values()))
-        valid = (each.verdict for each in shared if revoked.isdisjoint({each.signer, each.invitation}))
+        valid = (entry.verdict for entry in shared if revoked.isdisjoint({entry.signer, entry.invitation}))
         return {verdict.peer for verdict in valid if verdict.kind == "verified"}
 
     def is_verified(self, peer: str) -> bool:
@@ -232,10 +232,10 @@ class Reputations:
 
     def next_to_publish(self) -> list[AuditVerdict]:
         """Some of our own valid verdicts, for the next record."""
-        valid = [each.own for each in self._table.values() if each.own is not None and self._if_valid(each.own)]
+        valid = [entry.own for entry in self._table.values() if entry.own is not None and self._if_valid(entry.own)]
         valid.sort(key=lambda verdict: -verdict.made_at_s)
         # A new verdict is in every record at first. Each record also has some of the older ones.
-        news = [each for each in valid[: MAX_VERDICTS - 1] if self._unix_time() < each.made_at_s + NOTICE_S]
+        news = [verdict for verdict in valid[: MAX_VERDICTS - 1] if self._unix_time() < verdict.made_at_s + NOTICE_S]
         older = valid[len(news) :]
         first = self._num_published % max(len(older), 1)
         chosen = [*older[first:], *older[:first]][: MAX_VERDICTS - len(news)]
@@ -284,7 +284,7 @@ class Reputations:
         """A valid `harmful`, or else the newest verdict; the first of equal ones."""
         return max(
             filter(None, verdicts),
-            key=lambda each: (each.kind == "harmful" and self._if_valid(each) is not None, each.made_at_s),
+            key=lambda verdict: (verdict.kind == "harmful" and self._if_valid(verdict) is not None, verdict.made_at_s),
             default=None,
         )
 
@@ -312,7 +312,7 @@ class Reputations:
         """In this peer's invitation."""
         invitation = self._invitation_of(peer)
         verdicts = (self._verdict(other) for other, entry in self._table.items() if entry.invitation == invitation)
-        return sum(each.kind == "harmful" for each in filter(None, map(self._if_valid, verdicts)))
+        return sum(verdict.kind == "harmful" for verdict in filter(None, map(self._if_valid, verdicts)))
 
     def _chance(self, peer: str) -> float:
         return self._of(peer).chance or self._config.first_chance

@@ -314,7 +314,7 @@ class Matcher:
         later = max(self.attempt, candidate.attempt)
         prefers_similar = later % 2 == (0 if self._is_swapped else 1)
         similarity = -candidate.speed_gap if prefers_similar else 0
-        ours, theirs = (self._invitations.get(each, "") for each in (self.me, peer))
+        ours, theirs = (self._invitations.get(side, "") for side in (self.me, peer))
         drawn = priority(self._seed, later, ours, theirs), priority(self._seed, later, self.me, peer)
         is_same_round = self._terms.round_of(candidate.attempt) == self._terms.round_of(self.attempt)
         return not candidate.is_last_resort, is_same_round, similarity, drawn

@@ -207,7 +207,7 @@ class Proposals:
             return True
         if proposal.peer not in self._candidates:
             return False
-        replaced = next((each for each in self._waiting() if each.peer not in self._candidates), None)
+        replaced = next((waiting for waiting in self._waiting() if waiting.peer not in self._candidates), None)
         if replaced is not None:
             self._forget(replaced)
             replaced.reject("busy", replaced.attempt)

@@ -82,8 +82,8 @@ class UplinkCapacity:
         if num_payloads >= 1.0:
             return 1
         longest = self._config.max_interval_factor * max(self._pace, 1.0)
-        least = math.ceil(1.0 / max(self._config.max_busy_fraction * num_payloads, 1.0 / longest))
-        return next(interval for interval in itertools.count(least) if math.gcd(interval, self._num_slices) == 1)
+        min_interval = math.ceil(1.0 / max(self._config.max_busy_fraction * num_payloads, 1.0 / longest))
+        return next(interval for interval in itertools.count(min_interval) if math.gcd(interval, self._num_slices) == 1)
 
     def _possible(self, num_payloads: float) -> float:
         useful = max(self.max_partners - self._num_optional, OPTIONAL_PARTNERS_FRACTION * num_payloads)

@@ -161,26 +161,30 @@ class LatticeCodec(WeightCodec):
         """Public partners count only if they were accepted."""
         config = self._config
         # An unreadable partner cannot read our weights either, where our steps are no larger than its own.
-        for each in partners:
-            if each.is_trusted and not each.is_readable:
-                self._expected.mul_(torch.where(self._expected_by(each) >= self._expected, config.max_rise_factor, 1.0))
-        for each in accepted:
-            found = config.headroom * (each.squares / lattice.block_sizes(self._num_values)).sqrt()
-            if_unreadable = config.max_rise_factor * self._expected_by(each)
-            if not each.is_trusted:  # it could otherwise double our steps in every exchange
-                most = max(limit, proven.get(each.peer, 0.0))
-                found *= most / max(each.distance, most, 1e-30)
-                if_unreadable.clamp_(max=config.max_rise_factor * config.headroom * most / math.sqrt(self._num_values))
-            is_proven = proven.get(each.peer, 0.0) >= each.distance > 0.0
-            self._follow(torch.where(each.squares < 0.0, if_unreadable, found), (each.squares >= 0.0) & is_proven)
+        for update in partners:
+            if update.is_trusted and not update.is_readable:
+                self._expected.mul_(
+                    torch.where(self._expected_by(update) >= self._expected, config.max_rise_factor, 1.0)
+                )
+        for update in accepted:
+            found = config.headroom * (update.squares / lattice.block_sizes(self._num_values)).sqrt()
+            if_unreadable = config.max_rise_factor * self._expected_by(update)
+            if not update.is_trusted:  # it could otherwise double our steps in every exchange
+                max_distance = max(limit, proven.get(update.peer, 0.0))
+                found *= max_distance / max(update.distance, max_distance, 1e-30)
+                if_unreadable.clamp_(
+                    max=config.max_rise_factor * config.headroom * max_distance / math.sqrt(self._num_values)
+                )
+            is_proven = proven.get(update.peer, 0.0) >= update.distance > 0.0
+            self._follow(torch.where(update.squares < 0.0, if_unreadable, found), (update.squares >= 0.0) & is_proven)
         self._drift.fill_(float(not accepted))
 
     def _follow(self, found: Tensor, is_certain: Tensor) -> None:
         """A rise is not limited if the partner has passed the loss check and its update is not scaled down. Otherwise fast
         peers could not read the payloads of a slow peer until it has averaged with several of them."""
-        most = torch.where(is_certain, math.inf, self._config.max_rise_factor * self._expected)
-        least = self._config.min_fall_factor * self._expected
-        self._expected.copy_(torch.minimum(torch.maximum(found, least), most))
+        upper = torch.where(is_certain, math.inf, self._config.max_rise_factor * self._expected)
+        lower = self._config.min_fall_factor * self._expected
+        self._expected.copy_(torch.minimum(torch.maximum(found, lower), upper))
 
     def _expected_by(self, partner: MeasuredUpdate) -> Tensor:
         return lattice.steps_of(partner.payloads.theirs, self._num_values).nan_to_num(0.0) / lattice.STEP_PER_DISTANCE

@@ -115,8 +115,8 @@ class Replica:
 
     def copy_to_base(self) -> None:
         """Set `base` to θ. Slice by slice, because a copy from a GPU to another dtype needs temporary memory."""
-        for each in self.slices:
-            each.base.copy_(each.theta)
+        for part in self.slices:
+            part.base.copy_(part.theta)
 
     def slice_of(self, round: int) -> Slice:
         """The slice that is exchanged after `round`."""
@@ -128,7 +128,7 @@ class Replica:
 
     def count_tokens(self, num_tokens: int) -> None:
         """Count the tokens of an inner step."""
-        self._tokens = [each + num_tokens for each in self._tokens]
+        self._tokens = [tokens + num_tokens for tokens in self._tokens]
 
     def end_round(self, round: int) -> Update:
         """Begin the outer step of this round's slice.
@@ -150,14 +150,14 @@ class Replica:
 
     def undo_training(self) -> None:
         """Set each slice back to its last exchange. Call this if θ is no longer finite."""
-        for each in self.slices:
-            each.undo_training()
+        for part in self.slices:
+            part.undo_training()
         self._tokens = [0] * len(self.slices)
 
     def start_from(self, weights: Tensor) -> None:
         """Replace our weights by those of another peer, fp32 [N]. Exchanges in progress are discarded."""
-        for span, each in zip(self._spans, self.slices, strict=True):
-            each.start_from(weights[span])
+        for span, part in zip(self._spans, self.slices, strict=True):
+            part.start_from(weights[span])
         self._tokens = [0] * len(self.slices)
 
     def fall_behind(self, missed_s: float, *, planned_period_s: float) -> None:
@@ -166,36 +166,36 @@ class Replica:
         If that is long, each slice reports no tokens until it has averaged once. So it takes over its partners'
         values if they pass the loss check, instead of pulling them back.
         """
-        for each in self.slices:
-            each.is_behind = missed_s > self._rule.max_missed_factor * planned_period_s
+        for part in self.slices:
+            part.is_behind = missed_s > self._rule.max_missed_factor * planned_period_s
 
     @property
     def has_diverged(self) -> bool:
         """Whether some slice is so far from all recent partners that this peer should fetch other weights."""
-        return any(each.admission.has_diverged for each in self.slices)
+        return any(part.admission.has_diverged for part in self.slices)
 
     @property
     def usual_distance(self) -> float:
         """The distance (L2 norm over all weights) up to which the update of a partner is not scaled down."""
-        return math.hypot(*(each.admission.limit(0.0) for each in self.slices))
+        return math.hypot(*(part.admission.limit(0.0) for part in self.slices))
 
     def take_harmful(self, partners: Iterable[PeerId]) -> list[PeerId]:
         """Those of these partners that have exceeded the bound on steady harm. Their histories begin again."""
-        most = self._max_excess * math.sqrt(len(self.slices))
-        harmful = [peer for peer in partners if sum(each.harm.excess(peer) for each in self.slices) > most]
-        for each in self.slices:
-            each.harm.forget(harmful)
+        limit = self._max_excess * math.sqrt(len(self.slices))
+        harmful = [peer for peer in partners if sum(part.harm.excess(peer) for part in self.slices) > limit]
+        for part in self.slices:
+            part.harm.forget(harmful)
         return harmful
 
     def reset_divergence_evidence(self) -> None:
         """See `Admission.reset_divergence_evidence`."""
-        for each in self.slices:
-            each.admission.reset_divergence_evidence()
+        for part in self.slices:
+            part.admission.reset_divergence_evidence()
 
     def forget_meetings(self) -> None:
         """See `Admission.forget_meetings`."""
-        for each in self.slices:
-            each.admission.forget_meetings()
+        for part in self.slices:
+            part.admission.forget_meetings()
 
     def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         """The state without θ: the tensors themselves, not copies, and the histories in types that JSON can represent."""
@@ -204,7 +204,7 @@ class Replica:
             tensors |= {f"{number}.{name}": tensor for name, tensor in each.state_dict().items()}
         histories = {
             "tokens": self._tokens,
-            "admission": [each.admission.state_dict() for each in self.slices],
+            "admission": [part.admission.state_dict() for part in self.slices],
             "outer_steps": [part.outer.num_steps for part in self.slices],
             "swarm_size": self.swarm_size.state_dict(),
         }

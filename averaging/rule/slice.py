@@ -115,7 +115,7 @@ class _PendingExchanges:
 
     @property
     def accepted(self) -> list[MeasuredUpdate]:
-        return [each for each in self.measured if self.verdicts[each.peer].kind != "refused"]
+        return [update for update in self.measured if self.verdicts[update.peer].kind != "refused"]
 
 
 class Slice:
@@ -235,12 +235,12 @@ class Slice:
             partners: the updates of all committed exchanges, including those that `add` has got.
         """
         if (pending := self._pending) is None or pending.own is not own:
-            return _outcome({each.peer: REFUSED for each in partners}, [])
+            return _outcome({update.peer: REFUSED for update in partners}, [])
         self._judge(pending, partners)
         accepted = pending.accepted
         self._measure_harm(pending)
         fractions = self._final_fractions(pending)
-        parts = [(each.payloads, fractions[each.peer]) for each in accepted]
+        parts = [(update.payloads, fractions[update.peer]) for update in accepted]
         if pending.added:
             self._move_theta(pending, fractions)
             self._codec.average(self.base, self.base, parts)
@@ -263,7 +263,7 @@ class Slice:
         pending = self._pending
         if type(self.outer).after_exchange is not OuterOptimizer.after_exchange:
             return False
-        if pending is None or any(each.peer not in pending.verdicts for each in partners):
+        if pending is None or any(update.peer not in pending.verdicts for update in partners):
             return not partners
         return len(pending.added) == len(pending.accepted)
 
@@ -324,8 +324,10 @@ class Slice:
 
     def _judge(self, pending: _PendingExchanges, partners: Sequence[RemoteUpdate]) -> None:
         """Measure and judge those partners that have no verdict yet."""
-        new = sorted((each for each in partners if each.peer not in pending.verdicts), key=lambda each: each.peer)
-        measured = [self._measure(pending.own, each) for each in new]
+        new = sorted(
+            (update for update in partners if update.peer not in pending.verdicts), key=lambda update: update.peer
+        )
+        measured = [self._measure(pending.own, update) for update in new]
         verdicts, proven = PartnerChecks(
             config=self._defence.loss_check,
             admission=self.admission,
@@ -344,13 +346,13 @@ class Slice:
 
     def _measure_harm(self, pending: _PendingExchanges) -> None:
         """A peer that has not trained cannot judge, because honest partners then keep pulling it the same way."""
-        for each in pending.accepted if pending.own.tokens else ():
-            if not each.is_trusted and self.harm.is_due(each.peer, base=self.base, pace=self._pace):
-                difference = self._mean_with([(each.payloads, 1.0)]).sub_(self.base)
-                token_ratio = max(each.tokens, 1) / pending.own.tokens
-                if each.peer not in pending.proven:
+        for update in pending.accepted if pending.own.tokens else ():
+            if not update.is_trusted and self.harm.is_due(update.peer, base=self.base, pace=self._pace):
+                difference = self._mean_with([(update.payloads, 1.0)]).sub_(self.base)
+                token_ratio = max(update.tokens, 1) / pending.own.tokens
+                if update.peer not in pending.proven:
                     token_ratio = min(token_ratio, 1.0)  # as in `Admission.token_fractions`
-                self.harm.count(each.peer, difference, base=self.base, token_ratio=token_ratio)
+                self.harm.count(update.peer, difference, base=self.base, token_ratio=token_ratio)
 
     def _final_fractions(self, pending: _PendingExchanges) -> dict[PeerId, float]:
         """The accepted partners' fractions of the mean, after clipping."""
@@ -361,7 +363,9 @@ class Slice:
         self, own: Update, partners: Sequence[MeasuredUpdate], proven: Collection[PeerId]
     ) -> dict[PeerId, float]:
         """Each partner's fraction of the mean: in proportion to its tokens."""
-        return self.admission.token_fractions(own.tokens, {each.peer: each.tokens for each in partners}, proven=proven)
+        return self.admission.token_fractions(
+            own.tokens, {update.peer: update.tokens for update in partners}, proven=proven
+        )
 
     def _move_to_mean(self, partners: Sequence[tuple[PayloadPair, float]]) -> None:
         """Average with the partners' payloads, each with its fraction of the mean."""
@@ -380,7 +384,8 @@ class Slice:
         """Give θ what it still lacks of these fractions."""
         if fractions != pending.added:
             lacking = [
-                (each.payloads, fractions[each.peer] - pending.added.get(each.peer, 0.0)) for each in pending.accepted
+                (update.payloads, fractions[update.peer] - pending.added.get(update.peer, 0.0))
+                for update in pending.accepted
             ]
             self._shift_theta(self._mean_with(lacking))
             pending.added = fractions
@@ -394,7 +399,7 @@ class Slice:
 
 def _outcome(verdicts: Mapping[PeerId, AdmissionDecision], measured: Sequence[MeasuredUpdate]) -> Outcome:
     kinds = {verdict.kind for verdict in verdicts.values()}
-    num_unreadable = sum(int((each.squares < 0.0).sum()) for each in measured)
+    num_unreadable = sum(int((update.squares < 0.0).sum()) for update in measured)
     return Outcome(
         kind="averaged"
         if "averaged" in kinds
@@ -404,5 +409,5 @@ def _outcome(verdicts: Mapping[PeerId, AdmissionDecision], measured: Sequence[Me
         if kinds
         else "alone",
         verdicts=verdicts,
-        unreadable_fraction=num_unreadable / max(sum(each.squares.numel() for each in measured), 1),
+        unreadable_fraction=num_unreadable / max(sum(update.squares.numel() for update in measured), 1),
     )

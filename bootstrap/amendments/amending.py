@@ -119,7 +119,7 @@ def _with_pace(control: Control, round_s: float | Literal["auto"], *, manifest: 
     if control.last_round or control.data_end_round:
         raise UserError(f"{manifest.name} is in its last rounds, whose length is fixed; make it longer too")
     if round_s == "auto":
-        earlier = [each for each in control.pace_changes if each.from_round <= from_round]
+        earlier = [change for change in control.pace_changes if change.from_round <= from_round]
         return control.model_copy(update={"pace_changes": earlier, "pace_adapts": True})
     change = PaceChange(from_round=from_round, round_s=round_s)
     return control.model_copy(update={"pace_changes": with_change(control.pace_changes, change), "pace_adapts": False})
@@ -137,7 +137,7 @@ def rewind_to(control: Control, target: KeptCheckpoint, *, manifest: Manifest, d
     if target.pace_changes is not None:  # the rounds before a discarded checkpoint get their true lengths back
         round_s = RoundTimes(manifest.sync, control.pace_changes).length_s(max(due_round, round))
         present = [PaceChange(from_round=round, round_s=round_s)] if paces else []
-        paces = [*target.pace_changes, *present, *(each for each in paces if each.from_round > round)]
+        paces = [*target.pace_changes, *present, *(change for change in paces if change.from_round > round)]
     changes = {
         "rate_changes": reduce(with_rate_change, rates, list[RateChange]()),
         "pace_changes": reduce(with_change, paces, list[PaceChange]()),
@@ -149,6 +149,6 @@ def rewind_to(control: Control, target: KeptCheckpoint, *, manifest: Manifest, d
 
 def _rewind(changes: list[_Change], *, round: int, due_round: int) -> list[_Change]:
     return [
-        each.model_copy(update={"from_round": round}) if round < each.from_round <= due_round else each
-        for each in changes
+        change.model_copy(update={"from_round": round}) if round < change.from_round <= due_round else change
+        for change in changes
     ]

@@ -38,7 +38,7 @@ def with_data(control: Control, new: NewData, *, manifest: Manifest, reached: Re
         UserError: the weights cannot be used, the data is in the run already, or the plan is too large.
     """
     plan = current_plan(manifest, control, store)
-    check_mixture(plan, [each.name for each in new.datasets], new.weights)
+    check_mixture(plan, [dataset.name for dataset in new.datasets], new.weights)
     for dataset in new.datasets:
         if any(dataset.name == old.name or dataset.parts == old.parts for old in plan.datasets):
             raise UserError(f"{dataset.name} is in the run already; name other data")
@@ -47,11 +47,11 @@ def with_data(control: Control, new: NewData, *, manifest: Manifest, reached: Re
     if new.weights:
         weights = _unit_weights(datasets, _fill_in_weights(new.weights, token_fractions(plan, units)), units)
     else:
-        dropped = {each.name for each, weight in zip(plan.datasets, plan.weights, strict=True) if not weight}
-        weights = [0 if each.name in dropped else each.num_units(units) for each in datasets]
+        dropped = {dataset.name for dataset, weight in zip(plan.datasets, plan.weights, strict=True) if not weight}
+        weights = [0 if dataset.name in dropped else dataset.num_units(units) for dataset in datasets]
     mixture = Mixture(since=reached.ledger, weights=weights, completes_epoch=not new.weights)
     changed = DataPlan(datasets=datasets, mixtures=[*plan.mixtures, mixture])
-    note = DataNote(from_round=reached.round, added_tokens=sum(each.num_tokens for each in new.datasets))
+    note = DataNote(from_round=reached.round, added_tokens=sum(dataset.num_tokens for dataset in new.datasets))
     control = control.model_copy(update={"data_notes": [*control.data_notes, note][-MAX_DATA_NOTES:]})
     return with_plan(control, changed, manifest=manifest, store=store)
 
@@ -60,9 +60,9 @@ def check_mixture(plan: DataPlan, added: Sequence[str], weights: Mapping[str, fl
     """The checks of `with_data` that need only the names of the new datasets."""
     if len(plan.datasets) + len(added) > MAX_SOURCES or len(plan.mixtures) >= MAX_MIXTURES:
         raise UserError(_TOO_MANY)
-    active = [each.name for each, weight in zip(plan.datasets, plan.weights, strict=True) if weight]
+    active = [dataset.name for dataset, weight in zip(plan.datasets, plan.weights, strict=True) if weight]
     has_weights = len(active) > 1 and not plan.mixtures[-1].completes_epoch
-    if (weights or has_weights) and (name := next((each for each in added if each not in weights), "")):
+    if (weights or has_weights) and (name := next((name for name in added if name not in weights), "")):
         raise UserError(f"{name} has no weight, but other data has one; append its fraction of the tokens, like :0.3")
     unnamed = [name for name in active if name not in weights]
     if unnamed and sum(weights.values()) >= 1.0:
@@ -91,15 +91,15 @@ def rewind_data(control: Control, *, manifest: Manifest, reached: Reached) -> Co
     if control.data is None:
         return control
     since = used_by_both(control.data.since, reached.ledger)
-    notes = [each.model_copy(update={"from_round": min(each.from_round, reached.round)}) for each in control.data_notes]
+    notes = [note.model_copy(update={"from_round": min(note.from_round, reached.round)}) for note in control.data_notes]
     return control.model_copy(update={"data": control.data.model_copy(update={"since": since}), "data_notes": notes})
 
 
 def token_fractions(plan: DataPlan, units: WorkUnits) -> dict[str, float]:
     """Each dataset's fraction of the tokens in the newest mixture, by its name."""
     tokens = {
-        each.name: weight * each.num_tokens / each.num_units(units)
-        for each, weight in zip(plan.datasets, plan.weights, strict=True)
+        dataset.name: weight * dataset.num_tokens / dataset.num_units(units)
+        for dataset, weight in zip(plan.datasets, plan.weights, strict=True)
     }
     return {name: amount / sum(tokens.values()) for name, amount in tokens.items()}
 
@@ -112,7 +112,7 @@ def _fill_in_weights(weights: Mapping[str, float], before: Mapping[str, float]) 
 
 
 def _unit_weights(datasets: Sequence[Dataset], weights: Mapping[str, float], units: WorkUnits) -> list[int]:
-    rates = [weights.get(each.name, 0.0) * each.num_units(units) / each.num_tokens for each in datasets]
+    rates = [weights.get(dataset.name, 0.0) * dataset.num_units(units) / dataset.num_tokens for dataset in datasets]
     if sum(weights.values()) / sum(rates) < MIN_UNIT_FILL * units.mean_tokens:
         name = datasets[rates.index(max(rates))].name
         raise UserError(f"{name} is too small for its weight, and would be repeated very often; lower the weight")

@@ -105,7 +105,7 @@ def with_length(control: Control, length: Length, *, manifest: Manifest, reached
 def rewind_length(control: Control, *, manifest: Manifest, reached: Reached) -> Control:
     """The record for a rollback. The newest length holds from the checkpoint on."""
     changes = control.length_changes
-    earlier = [each for each in changes if each.from_round <= reached.round]
+    earlier = [change for change in changes if change.from_round <= reached.round]
     control = control.model_copy(
         update={
             "length_changes": earlier,

@@ -53,7 +53,7 @@ class _AuditWeightSource:
         if (checked := self._approval.newest_checked) is None:
             raise CheckpointError("the checkpoint was rolled back")
         model = full_model(self._manifest, self._node.store, checked.parts)
-        shapes = {name: each.shape for name, each in trained_parameters(model_shapes(self._manifest, None)).items()}
+        shapes = {name: weight.shape for name, weight in trained_parameters(model_shapes(self._manifest, None)).items()}
         for name in shapes:  # the span counts only trained parameters
             model.get_parameter(name).requires_grad_()
         span = audited_span(

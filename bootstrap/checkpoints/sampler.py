@@ -78,8 +78,8 @@ class Sampler:
         approved = self._node.facts.control.approved
         if approved is None or (checkpoint := _checkpoint_id(approved)) == self._tried:
             return
-        if any(each.round >= approved.round for each in self._sets):
-            self._keep([each for each in self._sets if each.round < approved.round])
+        if any(samples.round >= approved.round for samples in self._sets):
+            self._keep([samples for samples in self._sets if samples.round < approved.round])
         if not all(self._node.store.has(BlobId(part.root)) for part in approved.parts):
             return  # a restored bootstrap node downloads them first
         self._tried = checkpoint
@@ -120,7 +120,7 @@ def thin_out_samples(sets: list[SampleSet]) -> list[SampleSet]:
     round, because a model changes fastest at the start."""
     kept = list(sets)
     while len(kept) > MAX_SAMPLE_SETS:
-        places = [math.log(1 + each.round) for each in kept]
+        places = [math.log(1 + samples.round) for samples in kept]
         del kept[min(range(1, len(kept) - 1), key=lambda i: places[i + 1] - places[i - 1])]
     return kept
 
@@ -171,8 +171,8 @@ def _prompts(manifest: Manifest, store: BlobStore, tokenizer: Tokenizer) -> dict
     """The tokens of each prompt, by the text that the page shows."""
     if source := without_default_prompt(manifest.tokenizer.chat_template):  # the model could repeat that prompt
         with contextlib.closing(ChatTemplate(source)) as template:
-            texts = {each: template.prompt([{"role": "user", "content": each}]) for each in QUESTIONS}
-        return {each: tokenizer.encode_conversations([text])[0][0] for each, text in texts.items() if text}
+            texts = {question: template.prompt([{"role": "user", "content": question}]) for question in QUESTIONS}
+        return {question: tokenizer.encode_conversations([text])[0][0] for question, text in texts.items() if text}
     prompts = CODE_PROMPTS if manifest.data.kind == "stdlib" else _common_first_words(manifest, store, tokenizer)
     return {prompt: tokenizer.encode(prompt) or [tokenizer.eot_id] for prompt in prompts}
 

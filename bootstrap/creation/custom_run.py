@@ -32,7 +32,7 @@ def make_custom_run(request: RunRequest, weights: Path, store: BlobStore, *, uni
     tensors, metadata = _read_float_tensors(weights)
     data = encode_weights(tensors, metadata={key: text for key, text in metadata.items() if key == FROZEN_KEY})
     try:
-        custom = CustomSpec(num_values=sum(each.numel() for each in tensors.values()), unit=unit, has_loss=has_loss)
+        custom = CustomSpec(num_values=sum(tensor.numel() for tensor in tensors.values()), unit=unit, has_loss=has_loss)
         draft = CustomManifest(
             kind="custom",
             name=request.name,

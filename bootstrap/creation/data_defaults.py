@@ -79,16 +79,18 @@ def choose_sequence_tokens(
         earlier_tokens: the length of the run that this one continues. It stays if the conversations fit.
         conversation_tokens: for each source, the lengths of its conversations, or of a fair sample of them.
     """
-    most = min(context_tokens, MAX_CHOSEN_SEQUENCE_TOKENS)
-    least = MIN_CONTEXT_TOKENS if is_from_scratch else MIN_SEQUENCE_TOKENS
+    max_length = min(context_tokens, MAX_CHOSEN_SEQUENCE_TOKENS)
+    min_length = MIN_CONTEXT_TOKENS if is_from_scratch else MIN_SEQUENCE_TOKENS
     num_sequences = NUM_SEQUENCES_FROM_SCRATCH if is_from_scratch else NUM_SEQUENCES
-    intended = 1 << round(math.log2(min(max(num_tokens / num_sequences, least), USUAL_SEQUENCE_TOKENS)))
+    intended = 1 << round(math.log2(min(max(num_tokens / num_sequences, min_length), USUAL_SEQUENCE_TOKENS)))
     # A sequence holds one token more than its length, because the last token is only predicted.
-    lengths = [each for source in conversation_tokens for each in _without_outliers(source) if each <= most + 1]
+    lengths = [
+        length for source in conversation_tokens for length in _without_outliers(source) if length <= max_length + 1
+    ]
     if earlier_tokens and max(lengths, default=0) <= earlier_tokens + 1:
         return earlier_tokens
-    least = max(least, _MULTIPLE * math.ceil((max(lengths, default=0) - 1) / _MULTIPLE))
-    intended = min(max(intended, least), most)
+    min_length = max(min_length, _MULTIPLE * math.ceil((max(lengths, default=0) - 1) / _MULTIPLE))
+    intended = min(max(intended, min_length), max_length)
     if padding_fraction(lengths, intended) <= _HARMLESS_PADDING:
         return intended
 
@@ -96,7 +98,9 @@ def choose_sequence_tokens(
         distance = abs(math.log2(length / intended))
         return max(padding_fraction(lengths, length), _HARMLESS_PADDING) + _PADDING_PER_DOUBLING * distance
 
-    nearby = [each for each in range(least, most + 1, _MULTIPLE) if intended / 2 <= each <= 2 * intended]
+    nearby = [
+        length for length in range(min_length, max_length + 1, _MULTIPLE) if intended / 2 <= length <= 2 * intended
+    ]
     return min([intended, *nearby], key=cost)
 
 
@@ -118,4 +122,4 @@ def padding_fraction(lengths: Sequence[int], sequence_tokens: int) -> float:
 def _without_outliers(lengths: Sequence[int]) -> list[int]:
     """An outlier is among the longest hundredth, and much longer than all the rest."""
     ordered = sorted(lengths, reverse=True)
-    return [each for each in ordered if each <= _OUTLIER_FACTOR * ordered[len(ordered) // 100]]
+    return [length for length in ordered if length <= _OUTLIER_FACTOR * ordered[len(ordered) // 100]]

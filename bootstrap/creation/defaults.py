@@ -125,11 +125,11 @@ def fit_to_length(manifest: Manifest, *, fixed: Collection[str]) -> Manifest:
     run_tokens = manifest.sync.total_tokens or MAX_EPOCHS * manifest.train_tokens
     inner = manifest.inner
     run_sequences = run_tokens / inner.sequence_tokens
-    wanted = 1 << round(math.log2(max(BATCH_PER_ROOT * math.sqrt(run_tokens) / inner.sequence_tokens, 1)))
+    batch_size = 1 << round(math.log2(max(BATCH_PER_ROOT * math.sqrt(run_tokens) / inner.sequence_tokens, 1)))
     if manifest.has_local_data:  # peers with --noise need large batches, so these shrink only for enough steps
-        wanted = inner.step_sequences
-    wanted = batch_for_enough_steps(wanted, run_sequences=run_sequences)
-    manifest = _with_settings(manifest, {"inner.step_sequences": min(wanted, inner.step_sequences)}, fixed=fixed)
+        batch_size = inner.step_sequences
+    batch_size = batch_for_enough_steps(batch_size, run_sequences=run_sequences)
+    manifest = _with_settings(manifest, {"inner.step_sequences": min(batch_size, inner.step_sequences)}, fixed=fixed)
     manifest = with_microbatches(manifest, fixed=fixed, run_tokens=run_tokens)
     batch = batch_sequences(manifest)
     schedule = {}

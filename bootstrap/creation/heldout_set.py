@@ -102,15 +102,15 @@ class HeldoutChooser:
         if source.is_trained and not self.asked_tokens:
             return self._limited_part(source, target_tokens)
         total = self.asked_tokens or HELDOUT_TOKENS
-        most = _max_tokens(source)
-        least = min(self._window_tokens, total) if source.counts.is_chat else self._window_tokens
-        public = min(max(target_tokens, least), most)
+        max_tokens = _max_tokens(source)
+        min_tokens = min(self._window_tokens, total) if source.counts.is_chat else self._window_tokens
+        public = min(max(target_tokens, min_tokens), max_tokens)
         spare = source.counts.num_tokens - public * (2 if source.is_trained else 1)
         private = min(public, spare // 2) if self.asked_tokens else public * (spare >= public)
         public = min(public, self._affordable(source, target_tokens))
         private = min(private, self._affordable(source, target_tokens, min_tokens=MIN_PRIVATE_TOKENS))
-        wanted = public + private * self.has_private
-        chunks = hold_out(self.file, source.number, wanted, max_tokens=min(wanted + total, most))
+        requested = public + private * self.has_private
+        chunks = hold_out(self.file, source.number, requested, max_tokens=min(requested + total, max_tokens))
         return self._split(chunks, public)
 
     def _limited_part(self, source: HeldoutSource, target_tokens: int) -> HeldoutPart:
@@ -118,16 +118,16 @@ class HeldoutChooser:
         counts = source.counts
         if counts.is_chat and counts.num_conversations < MIN_EXAMPLES_TO_HOLD_OUT:
             return HeldoutPart([])
-        chosen = choose_heldout_size(sum(each.counts.num_tokens for each in self.sources))
-        most = heldout_limit(counts.num_tokens)
+        chosen = choose_heldout_size(sum(source.counts.num_tokens for source in self.sources))
+        max_tokens = heldout_limit(counts.num_tokens)
         public = min(max(target_tokens, self._window_tokens), int(HELDOUT_FRACTION * counts.num_tokens))
         public = public if counts.is_chat else max(public, self._window_tokens)
         private = public if self.has_private and chosen.private_tokens else 0
         public = min(public, self._affordable(source, target_tokens))
         private = min(private, self._affordable(source, target_tokens, min_tokens=MIN_PRIVATE_TOKENS))
-        wanted = min(public + private, most)
+        requested = min(public + private, max_tokens)
         max_documents = heldout_limit(counts.num_conversations) if counts.is_chat else math.inf
-        chunks = hold_out(self.file, source.number, wanted, max_tokens=most, max_documents=max_documents)
+        chunks = hold_out(self.file, source.number, requested, max_tokens=max_tokens, max_documents=max_documents)
         return self._split(chunks, public)
 
     def _affordable(self, source: HeldoutSource, target_tokens: int, *, min_tokens: int = 0) -> int:
@@ -144,13 +144,13 @@ class HeldoutChooser:
 
     def _smallest_part(self, source: HeldoutSource) -> HeldoutPart:
         """Hold out one conversation or one sequence, even if that is more than a tenth of the source."""
-        wanted = 1 if source.counts.is_chat else self._window_tokens
-        return self._split(hold_out(self.file, source.number, wanted, max_tokens=_max_tokens(source)), wanted)
+        needed = 1 if source.counts.is_chat else self._window_tokens
+        return self._split(hold_out(self.file, source.number, needed, max_tokens=_max_tokens(source)), needed)
 
     def _split(self, chunks: list[TokenChunk], public_tokens: int) -> HeldoutPart:
         """An empty part if no loss can be measured on the public tokens."""
-        most = max(public_tokens, HELDOUT_TOKENS)
-        measured = [self.file.first_samples(chunk, most) if chunk.is_conversation else chunk for chunk in chunks]
+        max_tokens = max(public_tokens, HELDOUT_TOKENS)
+        measured = [self.file.first_samples(chunk, max_tokens) if chunk.is_conversation else chunk for chunk in chunks]
         data = b"".join(map(self.file.read, measured))
         end = split_position(measured, public_tokens) * token_dtype(self.draft.model.vocab_size).itemsize
         return HeldoutPart(chunks, data[:end], data[end:]) if has_sequence(data[:end], self.draft) else HeldoutPart([])

@@ -27,9 +27,9 @@ _MIN_SAMPLE_TOKENS = 2048
 def is_too_small_to_hold_out(counts: Sequence[TokenCounts]) -> bool:
     """Whether these sources are so few short conversations that they are memorized by default."""
     return (
-        all(each.is_chat for each in counts)
-        and sum(each.num_conversations for each in counts) < MIN_EXAMPLES_TO_HOLD_OUT
-        and sum(each.num_tokens for each in counts) <= MAX_DEFAULT_TOKENS
+        all(source.is_chat for source in counts)
+        and sum(source.num_conversations for source in counts) < MIN_EXAMPLES_TO_HOLD_OUT
+        and sum(source.num_tokens for source in counts) <= MAX_DEFAULT_TOKENS
     )
 
 

@@ -121,9 +121,9 @@ class RunData:
         """The sequence length that suits the data. It is at most that of the encoder."""
         own = [self.own] if self.own else []
         if not (self._trained or own):
-            lengths = [each for reader in self._readers for each in reader.survey(encoder).conversation_tokens]
-            wanted = earlier_tokens or local_sequence_tokens(self._run_tokens, conversation_tokens=lengths)
-            return min(wanted, int(encoder.sequence_tokens))
+            lengths = [length for reader in self._readers for length in reader.survey(encoder).conversation_tokens]
+            preferred = earlier_tokens or local_sequence_tokens(self._run_tokens, conversation_tokens=lengths)
+            return min(preferred, int(encoder.sequence_tokens))
         return choose_sequence_tokens(
             min(sum(reader.survey(encoder).num_tokens for reader in self._trained + own), self._run_tokens),
             context_tokens=int(encoder.sequence_tokens),
@@ -176,14 +176,14 @@ class RunData:
             self.notes += self._memorizing_lines(draft, train_tokens)
             self.notes += self._overlap_lines(encoder, file, held) if self._trained and not data.memorizes else []
         training += [0] * (len(held) - len(training))
-        sizes = [len(each.public) // width for each in held]
+        sizes = [len(part.public) // width for part in held]
         sources = [
             SourceSpec(name=result.name, train_tokens=num_training, heldout_tokens=num_heldout)
             for result, num_training, num_heldout in zip(self.results, training, sizes, strict=True)
         ]
         found = {
             "heldout": _store_heldout(draft, measured, store, private),
-            "heldout_tokens": sum(len(each.public) for each in measured) // width,
+            "heldout_tokens": sum(len(part.public) for part in measured) // width,
             "train_tokens": train_tokens,
         }
         if job is not None and not self.has_reached_end:
@@ -240,8 +240,8 @@ class RunData:
         is_remote = any(reader.source.is_remote for reader in self._trained)
         if not self._trained or (is_remote and (len(self._trained) > 1 or self._run_tokens == math.inf)):
             return None
-        wanted = zip(self._trained, self._sample_sizes(encoder), strict=True)
-        extents, sizes = zip(*(reader.extent(encoder, tokens) for reader, tokens in wanted), strict=True)
+        targets = zip(self._trained, self._sample_sizes(encoder), strict=True)
+        extents, sizes = zip(*(reader.extent(encoder, tokens) for reader, tokens in targets), strict=True)
         if (fraction := first_fraction(sizes)) == 1.0:
             return None
         self.select_part(extents, 0.0, fraction)
@@ -274,10 +274,10 @@ class RunData:
 
     def _tokenise(self, encoder: Encoder, file: TokenFile) -> None:
         for number in range(len(self._trained), len(self._readers)):
-            wanted = choose_sample_tokens(0, heldout_tokens=self._heldout_tokens)
-            self._readers[number].tokenise(encoder, file=file, number=number, target_tokens=wanted)
-        for number, wanted in enumerate(self._sample_sizes(encoder)):
-            self._readers[number].tokenise(encoder, file=file, number=number, target_tokens=wanted)
+            target_tokens = choose_sample_tokens(0, heldout_tokens=self._heldout_tokens)
+            self._readers[number].tokenise(encoder, file=file, number=number, target_tokens=target_tokens)
+        for number, target_tokens in enumerate(self._sample_sizes(encoder)):
+            self._readers[number].tokenise(encoder, file=file, number=number, target_tokens=target_tokens)
 
     def _sample_sizes(self, encoder: Encoder) -> list[float]:
         """The tokens that the run needs of each trained source."""
@@ -338,7 +338,7 @@ class RunData:
         try:
             parts = iter(chooser.choose())
         except UserError as error:
-            reasons = [each.read.skipped_lines()[0] for each in self.results if each.read.num_skipped]
+            reasons = [result.read.skipped_lines()[0] for result in self.results if result.read.num_skipped]
             raise UserError(" | ".join([str(error), *reasons])) from None
         return [next(parts) if result.use.is_tested else HeldoutPart([]) for result in self.results]
 
@@ -366,7 +366,10 @@ class RunData:
 
     def _totals_line(self, draft: Manifest, train_tokens: int, held: Sequence[HeldoutPart]) -> str:
         counts = [result.counts for result in self.results]
-        if all(each.is_chat or each.num_tokens <= each.num_documents * draft.inner.sequence_tokens for each in counts):
+        if all(
+            source.is_chat or source.num_tokens <= source.num_documents * draft.inner.sequence_tokens
+            for source in counts
+        ):
             unit = "Examples"
             trained = self.num_trained_examples
             heldout = self.num_heldout_examples
@@ -380,8 +383,8 @@ class RunData:
     def _mix(self, draft: Manifest, file: TokenFile, held: Sequence[HeldoutPart]) -> list[int]:
         """Choose the training chunks of all sources, and return the number of tokens of each."""
         available = [
-            sum(document.num_tokens for document in training_documents(file, number, each.chunks))
-            for number, each in enumerate(held)
+            sum(document.num_tokens for document in training_documents(file, number, part.chunks))
+            for number, part in enumerate(held)
         ]
         results = [reader.result for reader in self._trained]
         sampled = [number for number, result in enumerate(results) if result.sampling]
@@ -401,17 +404,17 @@ class RunData:
         if sum(sizes) <= draft.inner.sequence_tokens and not draft.memorizes:
             raise UserError(_TOO_LITTLE)
         chunk_tokens = _chunk_tokens(draft)
-        for number, each in enumerate(held):
+        for number, part in enumerate(held):
             self.num_trained_examples += add_training_chunks(
-                file, number, heldout=each.chunks, num_tokens=sizes[number], chunk_tokens=chunk_tokens
+                file, number, heldout=part.chunks, num_tokens=sizes[number], chunk_tokens=chunk_tokens
             )
         return sizes
 
 
 def _store_heldout(draft: Manifest, held: Sequence[HeldoutPart], store: BlobStore, private: Path | None) -> str:
     """Store the public tokens as a blob, whose id is returned, and the others in the folder `private`."""
-    blob = store.put(b"".join(each.public for each in held))
-    secret = b"".join(each.private for each in held)
+    blob = store.put(b"".join(part.public for part in held))
+    secret = b"".join(part.private for part in held)
     if private is not None and has_sequence(secret, draft):
         try:
             write_state(private_text_file(private, blob), secret)

@@ -42,12 +42,14 @@ def run_sources(data: Sequence[str], heldout: str | None, *, memorize: bool = Fa
     splits = {} if memorize else _heldout_splits(trained, heldout)
     if heldout is None or splits:
         sources = [
-            RunSource(each, is_trained=True, is_tested=index not in splits and not memorize)
-            for index, each in enumerate(trained)
+            RunSource(source, is_trained=True, is_tested=index not in splits and not memorize)
+            for index, source in enumerate(trained)
         ]
-        sources += [RunSource(each, is_trained=False, is_tested=True, split_of=index) for index, each in splits.items()]
+        sources += [
+            RunSource(source, is_trained=False, is_tested=True, split_of=index) for index, source in splits.items()
+        ]
     else:
-        sources = [RunSource(each, is_trained=True, is_tested=False) for each in trained]
+        sources = [RunSource(source, is_trained=True, is_tested=False) for source in trained]
         sources.append(RunSource(_heldout_source(heldout), is_trained=False, is_tested=True))
     if len(sources) > MAX_SOURCES:
         raise UserError(f"a run can have at most {MAX_SOURCES} sources; put files of one kind into a folder")
@@ -63,7 +65,7 @@ def _heldout_splits(trained: Sequence[Source], heldout: str | None) -> dict[int,
     for index, source in enumerate(trained):
         if (heldout and source.is_on_hub) or SPLIT_NAMES.get(name) in source.folder_splits():
             split = source.with_split(name)
-            is_used = any(each.with_split(name) == each for each in trained if each.location == source.location)
+            is_used = any(other.with_split(name) == other for other in trained if other.location == source.location)
             if not is_used and split not in splits.values():
                 splits[index] = split
     return splits

@@ -142,7 +142,7 @@ class SourceReader:
 
     def _in_span(self, documents: Iterable[Document], begin: float, end: float) -> Iterator[Document]:
         if not self.source.is_remote:
-            yield from (each for each in documents if begin <= _hash_fraction(each) < end)
+            yield from (document for document in documents if begin <= _hash_fraction(document) < end)
             return
         num_chars = 0
         for document in documents:

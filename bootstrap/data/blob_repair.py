@@ -98,7 +98,7 @@ class BlobRepair:
 
     async def replace_checkpoints(self) -> None:
         """Mark the checkpoints with a damaged part, and let the control record name the newest intact one."""
-        parts = [part for each in read_approved(self._folder) if not each.is_damaged for part in each.approved.parts]
+        parts = [part for entry in read_approved(self._folder) if not entry.is_damaged for part in entry.approved.parts]
         if not all(self._store.has(BlobId(part.root)) for part in parts):
             with contextlib.suppress(UserError):  # the disk is full; the next heartbeat tries again
                 self._mark_damaged()
@@ -109,7 +109,7 @@ class BlobRepair:
         with self._control_file.locked() as control:
             before = read_approved(self._folder)
             kept = [
-                each if each.is_in(self._store) else each.model_copy(update={"is_damaged": True}) for each in before
+                entry if entry.is_in(self._store) else entry.model_copy(update={"is_damaged": True}) for entry in before
             ]
             if control.approved in [k.approved for k in kept if k.is_damaged]:
                 newest = current(kept)

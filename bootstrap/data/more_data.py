@@ -38,15 +38,15 @@ def prepare_more(
     """
     manifest = controls.manifest
     plan = _changeable_plan(controls, private)
-    known = [each.name for each in plan.datasets]
+    known = [dataset.name for dataset in plan.datasets]
     weights, others = _split_arguments(arguments, known)
-    sources = [each for each in run_sources(others, None) if each.is_trained]
-    names = [each.source.name for each in sources]
+    sources = [use for use in run_sources(others, None) if use.is_trained]
+    names = [use.source.name for use in sources]
     if name := next((name for name in names if [*known, *names].count(name) > 1), ""):
         raise UserError(
             f"the name {name} is taken; write --data {name}:WEIGHT to change its weight, or rename the new data"
         )
-    weights |= {each.source.name: each.source.weight for each in sources if each.source.weight is not None}
+    weights |= {use.source.name: use.source.weight for use in sources if use.source.weight is not None}
     if _replaces_initial(manifest, weights):
         weights.setdefault(known[0], 0.0)
     check_mixture(plan, names, weights)
@@ -98,5 +98,5 @@ def _split_arguments(arguments: Sequence[str], known: Sequence[str]) -> tuple[di
 
 def _replaces_initial(manifest: Manifest, weights: dict[str, float]) -> bool:
     """`init` shuffles its sources into the same shards. To get other weights, all of them are prepared again."""
-    names = {each.name for each in manifest.data.sources if each.train_tokens}
+    names = {source.name for source in manifest.data.sources if source.train_tokens}
     return len(names) > 1 and names <= set(weights)

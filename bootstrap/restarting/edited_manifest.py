@@ -60,7 +60,7 @@ def check_unedited(home: Home, path: Path, manifest: Manifest) -> None:
     ]
     if not related:
         return
-    old = min(related, key=lambda each: len(_differences(each, manifest)))
+    old = min(related, key=lambda other: len(_differences(other, manifest)))
     run = old.run_id[:12]
     options = _amend_options(old, manifest)
     command = f"llm-node amend {options} --run {run}"
@@ -109,7 +109,7 @@ def _differences(old: Manifest, new: Manifest) -> dict[str, tuple[Any, Any]]:
 def _fields(manifest: Manifest) -> dict[str, Any]:
     fields: dict[str, Any] = {}
     for name, value in manifest.model_dump(mode="json").items():
-        fields |= {f"{name}.{key}": each for key, each in value.items()} if isinstance(value, dict) else {name: value}
+        fields |= {f"{name}.{key}": item for key, item in value.items()} if isinstance(value, dict) else {name: value}
     return fields
 
 

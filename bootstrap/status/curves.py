@@ -59,5 +59,5 @@ class CurveReader:
             for name, round, value in found
             if value is not None and round is not None and round > self._last_rounds.get(name, -1)
         ]
-        self._last_rounds |= {each.name: each.round for each in values}
+        self._last_rounds |= {value.name: value.round for value in values}
         return CurveNews(values, restart_round)

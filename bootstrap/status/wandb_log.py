@@ -185,7 +185,7 @@ def _serve(arguments: dict[str, Any]) -> object:
         run.define_metric("*", step_metric="round")
         reply(run.url or f"offline, in {Path(run.dir).parent}")
         while (values := receive()[0]) is not None:
-            for round, row in itertools.groupby(values, key=lambda each: each[1]):
+            for round, row in itertools.groupby(values, key=lambda item: item[1]):
                 run.log({"round": round} | {name: value for name, _, value in row})
             reply(None)
         run.finish()

@@ -48,7 +48,7 @@ class WebReply:
     def header(self, name: str) -> str:
         """The first value of a header in the redirects or the answer; empty if there is none."""
         responses = [*self._response.history, self._response]
-        return next((each.headers[name] for each in responses if name in each.headers), "")
+        return next((response.headers[name] for response in responses if name in response.headers), "")
 
     async def read(self, num_bytes: int) -> bytes:
         """Read exactly `num_bytes`, which the caller has checked against a limit. Raises TransportError."""
@@ -102,8 +102,8 @@ class WebClient:
             async with asyncio.timeout(CONNECT_S):
                 response = await self._session.request(method, url, headers=headers, max_redirects=_MAX_REDIRECTS)
         async with response:
-            for each in (*response.history, response):
-                self._traffic.received_bytes += sum(len(name) + len(value) for name, value in each.raw_headers)
+            for hop in (*response.history, response):
+                self._traffic.received_bytes += sum(len(name) + len(value) for name, value in hop.raw_headers)
             if response.status not in (200, 206):
                 kind = NotServedError if response.status in _ABSENT_STATUSES else TransportError
                 raise kind(f"HTTP status {response.status}")

@@ -436,13 +436,13 @@ class Directory(DirectoryView):
         self._sees_others = any(num_others.values())
         fullest = max(num_others, key=lambda level: (num_others[level], -level))
         num_records = num_others[fullest] + 1
-        wanted = max(0, min(_MAX_LEVEL, fullest + math.ceil(math.log2(num_records / BUCKET_RECORDS))))
+        target = max(0, min(_MAX_LEVEL, fullest + math.ceil(math.log2(num_records / BUCKET_RECORDS))))
         level = self.level
         can_compare = bool(self._visited) or any(record.role == "bootstrap" for record in self._own.values())
         if fullest not in (level, level + 1):
-            level = max(wanted, fullest)
-        elif wanted > level:
-            level = wanted
+            level = max(target, fullest)
+        elif target > level:
+            level = target
         elif fullest == level and can_compare and max([num_records, *self._visited]) < BUCKET_RECORDS / 4:
             level = max(0, level - 1)
         if level != self.level:

@@ -241,8 +241,8 @@ class Daemon(RestartableP2P):
 
     async def remote_addresses(self, peer: PeerId) -> list[bytes]:
         """The binary multiaddress of each connection to a peer."""
-        wanted = binary_id(peer)
-        return [each.addrs[0] for each in await self._connections() if each.id == wanted]
+        target = binary_id(peer)
+        return [info.addrs[0] for info in await self._connections() if info.id == target]
 
     async def is_connected(self, peer: PeerId) -> bool:
         """Whether there is a direct or relayed connection to a peer."""
@@ -254,8 +254,8 @@ class Daemon(RestartableP2P):
     async def connected_peers(self) -> dict[PeerId, bool]:
         """The connected peers, each with whether one of its connections is direct."""
         connections = await self._connections()
-        direct = {each.id for each in connections if not each.addrs[0].endswith(_CIRCUIT)}
-        return {PeerId(PeerID(each.id).to_base58()): each.id in direct for each in connections}
+        direct = {info.id for info in connections if not info.addrs[0].endswith(_CIRCUIT)}
+        return {PeerId(PeerID(info.id).to_base58()): info.id in direct for info in connections}
 
     async def relayed_peers(self) -> list[PeerId]:
         """The connected peers to which there is no direct connection."""

@@ -143,10 +143,10 @@ class Libp2pDht(Dht):
 
     def likely_neighbours(self, peer: PeerId) -> list[PeerId]:
         """Nodes that probably know `peer`: those that have named it, and then the nearest ones in the routing table."""
-        wanted = PeerID.from_base58(peer)
-        place = node_id(wanted)
+        target = PeerID.from_base58(peer)
+        place = node_id(target)
         nearest = self._node.protocol.routing_table.get_nearest_neighbors(place, _NUM_SOURCES, exclude=place)
-        return [PeerId(each.to_base58()) for each in [*self._named_by.get(wanted, []), *dict(nearest).values()]]
+        return [PeerId(node.to_base58()) for node in [*self._named_by.get(target, []), *dict(nearest).values()]]
 
     def _note_source(self, source: PeerID, named: Iterable[PeerID]) -> None:
         for peer in named:
@@ -228,7 +228,7 @@ class Libp2pDht(Dht):
         trusted = [node for node in ordered if self._is_trusted(answered[node])]
         nearest = {node: answered[node] for node in choose_holders(ordered, trusted)}
         now_s = asyncio.get_running_loop().time()
-        self._holders = {each: known for each, known in self._holders.items() if known.expires_at_s > now_s}
+        self._holders = {key: known for key, known in self._holders.items() if known.expires_at_s > now_s}
         self._holders[key, trusted_only] = _Holders(nearest, now_s + _HOLDERS_LIFE_S, self.num_neighbours)
         return nearest
 

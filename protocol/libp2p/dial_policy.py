@@ -66,7 +66,7 @@ class DialPolicy:
         self._cached = frozenset(config.cached_peers)
         self._own_scope = Scope.PUBLIC
         own = filter(has_valid_host, config.announce or config.listen)  # a malformed one is reported when p2pd starts
-        self.set_own([each for address in own for each in _on_interfaces(address)])
+        self.set_own([expanded for address in own for expanded in _on_interfaces(address)])
         for address in config.initial_peers:
             self.add_given(address)
 

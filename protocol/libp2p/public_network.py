@@ -197,7 +197,7 @@ class PublicNetwork:
                 recent = {node for node in running.values() if loop.time() < asked_at_s[node] + _SLOW_S}
                 unasked = candidates.untried - live - recent
                 room = max(0, min(_MAX_PARALLEL_QUERIES - len(recent), _MAX_QUERIES - len(candidates.tried)))
-                for node in [each for each in nearest_of(live | recent | unasked) if each in unasked][:room]:
+                for node in [node for node in nearest_of(live | recent | unasked) if node in unasked][:room]:
                     ask(node)
                 if not running or live.issuperset(nearest_of(live | unasked | set(running.values()))):
                     break

@@ -79,7 +79,7 @@ class Relay:
     async def _reserve(self, stream: Stream) -> None:
         now_s = unix_time()
         peer = binary_id(stream.peer)
-        expired = takewhile(lambda each: self._reservations[each] <= now_s, self._reservations)
+        expired = takewhile(lambda peer: self._reservations[peer] <= now_s, self._reservations)
         for ended in {*expired, peer} & self._reservations.keys():
             del self._reservations[ended]
             self._slots.release(*self._members.pop(ended))

@@ -158,7 +158,9 @@ class Rendezvous:
         self._needed_since_s = math.inf
         self._calls: dict[PeerId, asyncio.Task[None]] = {}
         self._failures: dict[PeerId, NoWayError] = {}
-        self._given = {split_address(each)[1] for each in config.initial_peers if each not in config.cached_peers}
+        self._given = {
+            split_address(address)[1] for address in config.initial_peers if address not in config.cached_peers
+        }
         self._retries_of_given = Retries(first_s=RETRY_S, last_s=600.0)
         self._retries_of_others = Retries(first_s=RETRY_S, last_s=7200.0)
         """Peers that have left stay known, and each call needs a lookup. A peer that comes back calls us."""
@@ -383,15 +385,15 @@ class Rendezvous:
 
     async def _own_endpoint(self, outside: OutsideView) -> Endpoint:
         own = self._daemon.own_id
-        addresses = [each for each in await self._addresses() if is_public(each) or not is_relayed(each)]
+        addresses = [address for address in await self._addresses() if is_public(address) or not is_relayed(address)]
         if seen := ip_and_port(outside.path):  # the owner may have forwarded the port, or this is a cloud server
-            ports = [port for each in self._daemon.listen for _, port in filter(None, [ip_and_port(each)])]
+            ports = [port for address in self._daemon.listen for _, port in filter(None, [ip_and_port(address)])]
             addresses = [f"/ip4/{seen[0]}/tcp/{port}/p2p/{own}" for port in ports[:1]] + addresses
-        paths = [split_address(each)[0] for each in addresses if not is_relayed(each)]
+        paths = [split_address(address)[0] for address in addresses if not is_relayed(address)]
         ipv6 = [path for path in paths if path.startswith("/ip6/") and is_public(path)]
         return Endpoint(
             peer=own,
-            addresses=sorted(dict.fromkeys(addresses), key=lambda each: not is_relayed(each))[:MAX_ADDRESSES],
+            addresses=sorted(dict.fromkeys(addresses), key=lambda address: not is_relayed(address))[:MAX_ADDRESSES],
             sources=[path for path in (outside.path, *ipv6[:1]) if path],
             has_random_ports=outside.has_random_ports,
         )
@@ -402,7 +404,7 @@ class Rendezvous:
         for address in other.addresses:
             with contextlib.suppress(UserError):
                 if split_address(address)[0] != PUBLIC_RELAYS:
-                    paths += [split_address(each)[0] for each in self._policy.permitted(address)]
+                    paths += [split_address(allowed)[0] for allowed in self._policy.permitted(address)]
         open_paths = await answering([path for path in paths if not is_relayed(path)])
         for group in filter(None, (open_paths, [path for path in paths if is_relayed(path)])):
             with contextlib.suppress(PeerUnreachableError):

@@ -90,8 +90,8 @@ class Reservations:
             self._retries.postpone(relay)
         elif relay in self._better_candidates():
             await self._reserve(relay, paths)
-            best = [each for each in dict.fromkeys([*self._candidates(), *self._held]) if each in self._held]
-            self._held = {each: self._held[each] for each in best[:NUM_RELAYS]}
+            best = [relay for relay in dict.fromkeys([*self._candidates(), *self._held]) if relay in self._held]
+            self._held = {relay: self._held[relay] for relay in best[:NUM_RELAYS]}
 
     def _candidates(self) -> Iterator[PeerId]:
         return relay_order(PeerId(self._daemon.peer_id.to_base58()), self.groups)

@@ -165,8 +165,8 @@ class Libp2pTransport(Transport):
         for address in server:
             with contextlib.suppress(UserError):
                 _, relay = split_address(address)
-                for each in self._dial_policy.permitted(address):
-                    self._relay_server.setdefault(relay, []).append(each.removesuffix(f"/p2p/{relay}"))
+                for allowed in self._dial_policy.permitted(address):
+                    self._relay_server.setdefault(relay, []).append(allowed.removesuffix(f"/p2p/{relay}"))
         self._reservations.groups = [list(self._relay_server), *groups]
 
     async def use_public_relays(self, is_needed: bool) -> None:
@@ -257,7 +257,9 @@ class Libp2pTransport(Transport):
             except UserError:
                 continue
             if named == peer != self.peer_id:
-                paths |= {each: each.removesuffix(f"/p2p/{peer}") for each in self._dial_policy.permitted(address)}
+                paths |= {
+                    allowed: allowed.removesuffix(f"/p2p/{peer}") for allowed in self._dial_policy.permitted(address)
+                }
         return paths
 
     async def learn(self, peer: PeerId, addresses: list[str]) -> list[str]:

@@ -53,8 +53,8 @@ async def connect_to_any(paths: Sequence[str], *, listen: Sequence[str]) -> sock
                     attempts.pop(route).close()
         return None
     finally:
-        for each in attempts.values():
-            each.close()
+        for pending in attempts.values():
+            pending.close()
 
 
 def _begin_connection(source: tuple[str, int], target: tuple[str, int]) -> socket.socket:
@@ -82,7 +82,7 @@ async def pass_to_daemon(remote: socket.socket, *, listen: Sequence[str], origin
     """Connect `remote` to the p2pd that listens at these addresses. Returns when either side has closed."""
     with remote, contextlib.suppress(OSError):
         own_ip = remote.getsockname()[0]
-        places = sorted(filter(None, map(ip_and_port, listen)), key=lambda each: (":" in each[0]) != (":" in own_ip))
+        places = sorted(filter(None, map(ip_and_port, listen)), key=lambda place: (":" in place[0]) != (":" in own_ip))
         for host, port in places[:1]:
             host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)
             await _join(remote, await asyncio.open_connection(host, port), origins)

@@ -61,10 +61,10 @@ class DataNote(Message):
 
 def rate_factor(manifest: Manifest, changes: Sequence[RateChange], *, round: int) -> float:
     """The peak learning rate in a round, divided by that of the manifest."""
-    rates = [each.lr for each in changes if each.from_round <= round]
+    rates = [change.lr for change in changes if change.from_round <= round]
     return rates[-1] / manifest.inner.lr if rates and manifest.kind != "custom" else 1.0
 
 
 def with_rate_change(changes: Sequence[RateChange], new: RateChange) -> list[RateChange]:
     """The newest changes before `new`, and `new`."""
-    return [*(each for each in changes if each.from_round < new.from_round), new][-MAX_RATE_CHANGES:]
+    return [*(change for change in changes if change.from_round < new.from_round), new][-MAX_RATE_CHANGES:]

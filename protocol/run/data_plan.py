@@ -68,7 +68,7 @@ class DataPlan(Message):
 
     @model_validator(mode="after")
     def _mixtures_fit(self) -> Self:
-        if any(not any(each.weights) or len(each.weights) > len(self.datasets) for each in self.mixtures):
+        if any(not any(mixture.weights) or len(mixture.weights) > len(self.datasets) for mixture in self.mixtures):
             raise ValueError("a mixture does not fit the datasets")
         return self
 
@@ -77,7 +77,7 @@ class DataPlan(Message):
         """The data of the manifest, which must have shards."""
         data = manifest.data
         assert data.index is not None
-        name = "+".join(each.name for each in data.sources if each.train_tokens)[:128] or data.kind
+        name = "+".join(source.name for source in data.sources if source.train_tokens)[:128] or data.kind
         num_tokens = min(data.train_tokens, MAX_TOTAL_TOKENS)
         part = DataPart(index=data.index, num_shards=data.num_shards, num_tokens=num_tokens)
         return cls(datasets=[Dataset(name=name, parts=[part])], prepared_fraction=0.0 if data.expected_tokens else 1.0)
@@ -97,10 +97,14 @@ class DataPlan(Message):
 
     def epoch_units(self, units: WorkUnits) -> int:
         """The work units of all datasets that are read now; an estimate while parts are missing."""
-        known = sum(each.num_units(units) for each, weight in zip(self.datasets, self.weights, strict=False) if weight)
+        known = sum(
+            dataset.num_units(units) for dataset, weight in zip(self.datasets, self.weights, strict=False) if weight
+        )
         return known if self.prepared_fraction == 1.0 else max(known, units.num_per_epoch)
 
     def rewind_to(self, ledger: LedgerState) -> Self:
         """A copy in which no mixture begins after this ledger. So the newest one holds from there."""
-        mixtures = [each.model_copy(update={"since": used_by_both(each.since, ledger)}) for each in self.mixtures]
+        mixtures = [
+            mixture.model_copy(update={"since": used_by_both(mixture.since, ledger)}) for mixture in self.mixtures
+        ]
         return self.model_copy(update={"mixtures": mixtures})

@@ -114,7 +114,7 @@ class InvitationLink:
 
 
 def _places(addresses: Sequence[str]) -> list[Value]:
-    return [[path, base58.b58decode(peer)] for path, _, peer in (each.rpartition("/p2p/") for each in addresses)]
+    return [[path, base58.b58decode(peer)] for path, _, peer in (address.rpartition("/p2p/") for address in addresses)]
 
 
 def _address(place: object) -> str:

@@ -172,7 +172,7 @@ class Ledger:
         """Note that one slice was averaged with a partner. Its marks count once they have reached all slices."""
         self._received.setdefault(slice_number, Ledger(self.units)).merge(partner)
         if len(self._received) == num_slices:
-            states = [each.state for each in self._received.values()]
+            states = [ledger.state for ledger in self._received.values()]
             self.merge(functools.reduce(used_by_both, states, states[0]))
 
     def _add_marks(self, start: int, marks: int) -> None:

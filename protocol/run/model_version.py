@@ -121,7 +121,9 @@ class Versions:
     def of(self, ledger: LedgerState, *, round: int) -> ModelVersion:
         """The version of weights from a trusted source, from after the newest rollback."""
         control = self._control
-        has_warmed_up = any(each.lr_scale < 1.0 for each in control.length_changes) and not is_final(ledger, control)
+        has_warmed_up = any(change.lr_scale < 1.0 for change in control.length_changes) and not is_final(
+            ledger, control
+        )
         return ModelVersion(
             num_rollbacks=control.num_rollbacks,
             num_units=num_used(ledger, self._units),
@@ -192,8 +194,8 @@ def total_rounds(manifest: Manifest, control: Control, ledger_end: int | None = 
 def has_final_model(versions: Iterable[ModelVersion]) -> bool:
     """Whether one of these versions is final, and no other one has clearly more training."""
     versions = list(versions)
-    most = max((each.num_units for each in versions), default=0)
-    return any(each.is_final and each.num_units >= COMPLETE_FRACTION * most for each in versions)
+    max_units = max((version.num_units for version in versions), default=0)
+    return any(version.is_final and version.num_units >= COMPLETE_FRACTION * max_units for version in versions)
 
 
 def has_ended(control: Control) -> bool:

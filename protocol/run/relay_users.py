@@ -64,7 +64,10 @@ class RelayUsers(AdmittedPeers):
             return ""
         if certificate is None or certificate.delegation is not None:
             return "this relay needs an invitation"
-        signer = next((each for each in self._organisers if is_genuine(certificate, peer=peer, organiser=each)), None)
+        signer = next(
+            (organiser for organiser in self._organisers if is_genuine(certificate, peer=peer, organiser=organiser)),
+            None,
+        )
         if signer is None:
             return "this relay does not serve the organiser of the invitation"
         if certificate.invitation.kind == "public" and not self._admits_public:

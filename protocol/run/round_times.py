@@ -40,7 +40,7 @@ class RoundTimes:
 
     def __init__(self, sync: SyncSpec, changes: Sequence[PaceChange] = ()) -> None:
         self.planned_s = sync.planned_round_s
-        lengths_s = {0: sync.starting_round_s} | {each.from_round: each.round_s for each in changes}
+        lengths_s = {0: sync.starting_round_s} | {change.from_round: change.round_s for change in changes}
         self._first_rounds = sorted(lengths_s)
         self._lengths_s = [max(lengths_s[round], sync.shortest_round_s) for round in self._first_rounds]
         spans = zip(itertools.pairwise(self._first_rounds), self._lengths_s, strict=False)
@@ -97,7 +97,7 @@ class RoundTimes:
 def with_change(changes: Sequence[PaceChange], new: PaceChange) -> list[PaceChange]:
     """The changes before `new`, and `new`. If they are too many, the oldest two become one with their mean length, so that
     all later rounds keep their times."""
-    kept = [*(each for each in changes if each.from_round < new.from_round), new]
+    kept = [*(change for change in changes if change.from_round < new.from_round), new]
     if len(kept) <= MAX_PACE_CHANGES:
         return kept
     first, second, third = kept[:3]

@@ -64,7 +64,7 @@ def offers_of(records: Iterable[PeerRecord], stages: range) -> dict[str, Machine
 def has_moving_stage(records: Collection[PeerRecord], stages: range) -> bool:
     """Whether some stage has no peer yet on the machines to which the newest placement gives it."""
     known = (offer.placement for offer in offers_of(records, stages).values())
-    placed = max(known, key=lambda each: each.number, default=Placement()).stages
+    placed = max(known, key=lambda placement: placement.number, default=Placement()).stages
     arrived = (r for r in records if isinstance(r, StageRecord) and r.stage in placed.get(tail_of(r.machine), ()))
     return bool(missing_stages(arrived, stages))
 
@@ -79,7 +79,7 @@ def _pack(memories: Sequence[StageMemory], stages: range) -> list[frozenset[int]
     left = set(stages)
     for index, memory in sorted(enumerate(memories), key=lambda item: item[1].room_bytes):
         room_bytes = memory.room_bytes
-        for size, stage in sorted(((memory.stage_bytes[each], each) for each in left), reverse=True):
+        for size, stage in sorted(((memory.stage_bytes[stage], stage) for stage in left), reverse=True):
             if size <= room_bytes:
                 room_bytes -= size
                 held[index] |= {stage}
