@@ -15,7 +15,6 @@ from protocol.run.relay_users import send_revocations
 from protocol.wire.transport import Way
 
 REMEDIES = "Remedies, easiest first:"
-_POLL_S = 0.2
 _WORKS: dict[Way, str] = {
     "local": "No other machine can join, because --listen has only loopback addresses.",
     "direct": "Friends can reach this machine directly, at {host} port {port}. If a firewall blocks that port, "
@@ -97,11 +96,9 @@ class RelayContact:
         """If the run has a relay server, wait for the reservation there, so that the first invitation link can name it."""
         if not self._node.facts.control.relay:
             return
+        _, server = split_address(self._node.facts.control.relay[0])
         await self._node.beat()
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(CONNECT_S):
-                while not await self._has_reservation():  # noqa: ASYNC110
-                    await asyncio.sleep(_POLL_S)
+        await self._node.transport.wait_for_relay(server, timeout_s=CONNECT_S)
         await self._poll()
         self._node.on_heartbeat(self._poll)
 

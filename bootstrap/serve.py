@@ -286,7 +286,7 @@ async def serve(
                     node.facts.control.check_understood()
                     _announce_approved(announcement, node)
                     announcement.rejected = approval.rejected
-                    await asyncio.sleep(1.0)
+                    await facts.changes.wait()
         finally:
             announcement.state = "leaving"
 

@@ -39,6 +39,10 @@ NEXT_RECORD_S = HEARTBEAT_S + 0.5
 """Every node that is online normally publishes a record within this time."""
 MACHINE_SILENCE_S = 2 * HEARTBEAT_S
 """A pipeline cannot wait for GONE_AFTER_S. Its machines count as gone after this time, unless they answer a request."""
+URGENT_BEAT_S = HEARTBEAT_S / 3
+"""The time between heartbeats while other nodes wait for this one's record."""
+URGENT_POLL_S = HEARTBEAT_S / 6
+"""The time between two polls while training waits for their result."""
 SPREAD_S = 2 * NEXT_RECORD_S
 """A change is published with one heartbeat, and read with the next."""
 REFRESH_S = 3 * HEARTBEAT_S + 1.0

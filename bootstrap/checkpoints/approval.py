@@ -436,6 +436,7 @@ class Approval:
         for offer in offers:
             self._refused.add(offer.ref)
             self.rejected = [*self.rejected, offer.ref.root][-MAX_REJECTED:]
+        self._facts.changes.notify()
 
     def _report_approval(self, round: int, loss: float | None) -> None:
         text = f"Approved the model of round {round}"

@@ -166,8 +166,7 @@ class ShardRescue:
         loop = asyncio.get_running_loop()
         started_s = loop.time()
         if missing := await self._missing(shards):
-            while not self._node.directory.peers and loop.time() < started_s + PATIENCE_S:  # noqa: ASYNC110
-                await asyncio.sleep(1.0)
+            await self._node.facts.changes.until(lambda: self._node.directory.peers, timeout_s=PATIENCE_S)
             queue = iter(missing)
             async with asyncio.TaskGroup() as tasks:
                 downloads = [tasks.create_task(self._download(queue)) for _ in range(NUM_DOWNLOADS)]

@@ -61,8 +61,7 @@ async def restore_from_peers(node: StatusNode, controls: Controls) -> None:
             "leave out --peer, and use the home of `llm-node init` with its folder `prepared`",
             addresses=addresses,
         )
-    while not facts.signed_control:  # noqa: ASYNC110  # the heartbeats fetch it
-        await asyncio.sleep(1.0)
+    await facts.changes.until(lambda: facts.signed_control)  # the heartbeats fetch it
     if not await _is_confirmed(node):
         logger.warning(
             "no trusted peer has confirmed that the run's state is the newest; check `llm-node amend` and "
@@ -83,13 +82,15 @@ async def restore_from_peers(node: StatusNode, controls: Controls) -> None:
 
 async def _is_confirmed(node: StatusNode) -> bool:
     """Wait until the trusted peers have no newer record than ours. A revoked peer may have sent an old one."""
-    confirmed_s = 0.0
+
+    def is_newest() -> bool:
+        records = node.directory.all_records.values()
+        numbers = [r.control_number for r in records if r.is_trusted and r.peer != node.transport.peer_id]
+        return bool(numbers) and max(numbers) <= node.facts.control.number
+
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(LONG_PATIENCE_S):
-            while confirmed_s < SPREAD_S:
-                await asyncio.sleep(1.0)
-                records = node.directory.all_records.values()
-                numbers = [r.control_number for r in records if r.is_trusted and r.peer != node.transport.peer_id]
-                is_newest = bool(numbers) and max(numbers) <= node.facts.control.number
-                confirmed_s = confirmed_s + 1.0 if is_newest else 0.0
-    return confirmed_s >= SPREAD_S
+            while await node.facts.changes.until(lambda: not is_newest(), timeout_s=SPREAD_S):
+                await node.facts.changes.until(is_newest)
+            return True
+    return False

@@ -24,7 +24,7 @@ from node.swarm.announcement import Announcement
 from node.units import count
 from protocol.blobs.store import BlobDamagedError
 from protocol.blobs.transfer import BlobUnavailableError
-from protocol.deadlines import MIN_JOINING_S
+from protocol.deadlines import MIN_JOINING_S, URGENT_POLL_S
 from protocol.errors import LlmNodeError, TransportError, UserError
 from protocol.run.control import Control
 from protocol.run.model_version import ModelVersion
@@ -34,7 +34,6 @@ from protocol.run.sizes import exchange_plan
 EARLY_FRACTION = 0.2
 """Once the swarm has used this fraction of a run's tokens, no peer joins it with the initial weights. A short run reaches it in
 its first round."""
-POLL_INTERVAL_S = 0.5
 NUM_POLLS = 3
 """A new peer reads the directory this many times before it concludes that no other peer trains."""
 
@@ -173,7 +172,7 @@ class Joining:
         """The round of the live trainers; None if several polls of the directory find none."""
         for poll in range(NUM_POLLS):
             if poll:
-                await asyncio.sleep(POLL_INTERVAL_S)
+                await asyncio.sleep(URGENT_POLL_S)
             await self._offers.view.refresh()
             if (swarm_round := self._offers.swarm_round) is not None:
                 return swarm_round
@@ -215,7 +214,7 @@ class Joining:
                     self._announcement.wants_state = True
                     text = "Waiting until the weights of the run can be downloaded"
                     self._events.warn("waiting_for_snapshot", text, until=["snapshot_adopted", "resumed", "training"])
-                await asyncio.sleep(POLL_INTERVAL_S)
+                await asyncio.sleep(URGENT_POLL_S)
             await self._adopt(found)
             return True
         finally:

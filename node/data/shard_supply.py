@@ -9,6 +9,7 @@ import asyncio
 import itertools
 from collections.abc import Awaitable, Callable, Container, Iterable
 from contextlib import suppress
+from functools import partial
 
 from model.data.shards import ShardIndex, token_dtype
 from node.events import EventLog
@@ -17,6 +18,7 @@ from node.swarm.progress import DataShortage
 from protocol.blobs.store import BlobDamagedError, BlobStore
 from protocol.deadlines import RETRY_LATER_S, RETRY_SOON_S
 from protocol.errors import LlmNodeError, UserError
+from protocol.helpers.changes import Changes
 from protocol.identity import BlobId, PeerId
 from protocol.run.manifest import Manifest
 
@@ -69,6 +71,7 @@ class ShardSupply:
         self._events = events
         self._downloading = asyncio.Semaphore(MAX_DOWNLOADS)
         self._downloads: dict[BlobId, asyncio.Task[None]] = {}
+        self._arrivals = Changes()
         self._due_s: dict[BlobId, float] = {}
         """For each requested shard that has not arrived, the loop time until which training waits for it."""
         self._failures: dict[BlobId, str] = {}
@@ -186,7 +189,7 @@ class ShardSupply:
                     self._events.warn("shard_unavailable", text, shard=wanted[:12], reason=reason)
                 others = (each for each in self._shards if each not in self._failures and each not in self._dropped)
                 self._request(next(others, wanted))  # it may be lost
-            await asyncio.sleep(RETRY_SOON_S)
+            await self._arrivals.until(partial(self._store.has, wanted), timeout_s=RETRY_SOON_S)
             wanted = self.blob_of(number)  # it may have been replaced
             self._request(wanted)
         self._repeated_tokens = 0
@@ -222,6 +225,7 @@ class ShardSupply:
         else:
             self._due_s.pop(blob, None)
             self._failures.pop(blob, None)
+            self._arrivals.notify()
         self._downloads.pop(blob, None)
 
     def _remove_oldest(self) -> None:

@@ -48,6 +48,7 @@ class WorkUnitChoice:
             self._order = DataOrder(self.units, plan, seed=self.seed)
         else:
             self.public = PublicOrder(self.run.manifest, peer=self._peer, plan=plan, plan_blob=blob)
+        self.run.facts.changes.notify()
 
     def take(self) -> WorkUnit | None:
         """Mark the next free work unit and return it; None if all work units of the run are used, or the others have no

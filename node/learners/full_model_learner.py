@@ -114,15 +114,15 @@ class FullModelLearner(Learner):
         yield stats
 
     async def _next_sequences(self, num_sequences: int) -> Tensor:
-        while self._run.must_rest:  # noqa: ASYNC110
-            await asyncio.sleep(1.0)
+        while self._run.must_rest:
+            await self._run.facts.changes.wait()
         while self.recipe.noise and self.privacy.is_spent(self.manifest):  # the peer leaves, unless the run ends now
             if self._run.facts.ledger.is_used_up:
                 await self._source.next(num_sequences)  # proposes the end
-            await asyncio.sleep(1.0)
+            await self._run.facts.changes.wait()
         # Without data, wait until the run gets more or becomes longer. The round loop cancels this step when it ends.
-        while not len(sequences := await self._source.next(num_sequences)):  # noqa: ASYNC110
-            await asyncio.sleep(1.0)
+        while not len(sequences := await self._source.next(num_sequences)):
+            await self._run.facts.changes.wait()
         text = self.text = self._source.windows
         assert text is not None
         return await asyncio.to_thread(text.draw_secretly, num_sequences) if self.recipe.noise else sequences

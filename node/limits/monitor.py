@@ -25,6 +25,7 @@ from node.limits.settings import BYTES_PER_MBIT, read_limits, repair_limits
 from node.runtime.home import Home
 from node.units import duration, size
 from protocol.errors import UserError
+from protocol.helpers.changes import Changes
 from protocol.helpers.state_files import load_state, write_state
 from protocol.run.records import PauseReason
 from protocol.wire.transport import Traffic
@@ -82,6 +83,7 @@ class LimitsMonitor:
         self.needs = RunNeeds()
         self.pause: Pause | None = None
         """Why the peer must pause, as of the last `poll`."""
+        self.polls = Changes()
         self._events = events
         self._sensors = sensors or Sensors()
         self._monthly = MonthlyTraffic(home.traffic)
@@ -150,6 +152,7 @@ class LimitsMonitor:
             self._load = OtherLoad()
         self.pause = self._lasting_pause() or self._passing_pause()
         self._listener()
+        self.polls.notify()
 
     async def _keep_polling(self) -> None:
         while True:

@@ -18,14 +18,13 @@ from node.rounds.loop import RoundLoop
 from node.rounds.partners import report_exchange
 from node.swarm.session import Session
 from node.units import duration, loss_text, peers_text
-from protocol.deadlines import RETRY_S
+from protocol.deadlines import RETRY_S, URGENT_BEAT_S
 from protocol.helpers.time_account import spending
 from protocol.run.invitations import is_organisers_peer
 from protocol.run.sizes import deadlines_of, exchange_plan
 
 SLEEP_S = 0.1
 REMINDER_INTERVAL_S = 600.0
-POLL_INTERVAL_S = 1.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -186,7 +185,7 @@ class Ending:
                 if facts.now_s >= self._reported_at_s + REMINDER_INTERVAL_S:
                     self._report_hand_over(facts)
                 await session.node.beat()
-                await asyncio.sleep(POLL_INTERVAL_S)
+                await asyncio.sleep(URGENT_BEAT_S)
             case EndingAction.PUBLISH:
                 await self._publish()
             case EndingAction.COMPARE:

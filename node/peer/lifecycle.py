@@ -157,6 +157,7 @@ class Lifecycle:
         self.state = TRANSITIONS[self.state, trigger]
         self.has_done_work |= trigger is Trigger.WORK_DONE
         self._announcement.state = _ANNOUNCED[self.state]
+        self._announcement.facts.changes.notify()
         if self._work is not None and self.state not in _WORKING:
             self._work.cancel()
             self._work = None

@@ -5,12 +5,10 @@ model. A peer that is still joining just stops. After the pause it gets weights 
 A peer for which too little memory is free waits in the same way.
 """
 
-import asyncio
-
 from averaging.config import DEFAULT_CONFIG
 from node.data.disk_estimate import max_disk_bytes
 from node.events import EventLog
-from node.limits.monitor import POLL_S, LimitsMonitor, Pause, RunNeeds
+from node.limits.monitor import LimitsMonitor, Pause, RunNeeds
 from node.peer.lifecycle import Lifecycle, PeerState, Trigger
 from node.peer.workload import Workload
 from node.swarm.session import Session
@@ -82,7 +80,7 @@ class Pausing:
             if pause != shown:
                 events.info("paused", f"Paused: {pause.sentence}", reason=pause.reason)
                 shown = pause
-            await asyncio.sleep(POLL_S)
+            await self._session.run.facts.changes.wait()  # free memory is measured again after a heartbeat
         if lifecycle.advance(Trigger.PAUSE_ENDED):
             self._session.announcement.pause_reason = None
             if shown is not None:
@@ -110,7 +108,9 @@ class Pausing:
         self._session.announcement.is_throttled = bool(limits.upload_mbit or limits.download_mbit)
         self._session.announcement.is_relay = monitor.allows_relaying
         self._session.node.transport.offer_relay(monitor.allows_relaying)
-        if monitor.pause is not None and self._lifecycle.state is PeerState.JOINING:
+        if self._lifecycle.state is PeerState.PAUSED:
+            self._session.run.facts.changes.notify()
+        elif monitor.pause is not None and self._lifecycle.state is PeerState.JOINING:
             self._lifecycle.advance(Trigger.LIMIT_REACHED)
 
 
@@ -120,6 +120,5 @@ async def wait_for_quota(monitor: LimitsMonitor, events: EventLog) -> None:
     pause = monitor.pause
     if pause is not None and pause.reason == "quota":
         events.info("paused", f"Paused: {pause.sentence}", reason=pause.reason)
-        while monitor.is_out_of_quota:  # noqa: ASYNC110  # the monitor polls, too
-            await asyncio.sleep(POLL_S)
+        await monitor.polls.until(lambda: not monitor.is_out_of_quota)
         events.info("pause_ended", "The pause is over")

@@ -49,14 +49,22 @@ from node.pipeline.stage_peer import StageJob, StagePeer
 from node.runtime.compute import Compute, release_freed_memory
 from node.swarm.missing_stages import held_stages_text, missing_stages_text
 from node.swarm.swarm_node import LocalResources
-from protocol.deadlines import FORGET_FAILURE_S, LONG_PATIENCE_S, MARGIN_S, OVERDUE_S, REFRESH_S, RETRY_S
+from protocol.deadlines import (
+    FORGET_FAILURE_S,
+    LONG_PATIENCE_S,
+    MARGIN_S,
+    OVERDUE_S,
+    REFRESH_S,
+    RETRY_S,
+    URGENT_BEAT_S,
+    URGENT_POLL_S,
+)
 from protocol.errors import CheckpointError, LlmNodeError, TransportError, first_leaf
 from protocol.run.multiplexing import Multiplexer
 from protocol.run.records import MAX_SECONDS, MIN_EFFICIENCY, MachineNote, MachineRecord, StageRecord, of_role, tail_of
 from protocol.run.signed_manifest import SignedManifest
 from protocol.run.stages import have_room, missing_stages, offers_of
 
-POLL_INTERVAL_S = 1.0
 UNDO_S = 2 * RETRY_S
 """A stage that cannot be saved keeps running for this long, so that the leader can undo its move."""
 LATEST_SPEED_WEIGHT = 0.01
@@ -240,8 +248,8 @@ class StageMachine(Participant):
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._links.run())
             # These are not heartbeat tasks, because a silent machine also delays the heartbeats.
-            tasks.create_task(_repeat(self._views.drop_silent_machines, POLL_INTERVAL_S))
-            tasks.create_task(_repeat(self._hurry, POLL_INTERVAL_S))
+            tasks.create_task(_repeat(self._views.drop_silent_machines, URGENT_BEAT_S))
+            tasks.create_task(_repeat(self._hurry, URGENT_BEAT_S))
             tasks.create_task(_repeat(self._save_state, REFRESH_S))
             planning: asyncio.Task[PlanResult | None] | None = None
             while self.node.facts.control.num_rollbacks == self.session.announcement.num_rollbacks:
@@ -267,7 +275,7 @@ class StageMachine(Participant):
                     self._hurry_until_s = facts.now_s + OVERDUE_S
                 self._update_offer()
                 self._report()
-                await asyncio.sleep(POLL_INTERVAL_S / 2)
+                await asyncio.sleep(URGENT_POLL_S)  # no event, because the controller counts its waits in ticks
 
     # ---- facts
 

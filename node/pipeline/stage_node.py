@@ -29,7 +29,7 @@ class StageNode(SwarmNode):
         serve_blobs(self.transport, self.store)
 
     async def _wait_for_heartbeat(self) -> None:
-        await self._machine.next_beat.wait()  # so that one read of the directory serves all stage peers
+        await self._machine.beats.wait()  # so that one read of the directory serves all stage peers
 
     async def _beat(self) -> None:
         await self.directory.publish(self._record([]))

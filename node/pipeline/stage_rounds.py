@@ -14,9 +14,8 @@ import asyncio
 from node.checkpoints.snapshots import Snapshots
 from node.peer.lifecycle import Lifecycle, Trigger
 from node.pipeline.stage_learner import StageLearner
-from node.pipeline.steps import POLL_INTERVAL_S
 from node.rounds.loop import RoundLoop
-from protocol.deadlines import SPREAD_S
+from protocol.deadlines import SPREAD_S, URGENT_POLL_S
 from protocol.run.ledger import Ledger, num_used
 from protocol.run.model_version import planned_rounds
 from protocol.run.records import LedgerState, StageRecord, of_role
@@ -47,7 +46,7 @@ class StageRounds:
             async with asyncio.TaskGroup() as tasks:
                 training = tasks.create_task(self._train(rounds))
                 while not training.done():
-                    await asyncio.wait((training,), timeout=POLL_INTERVAL_S)
+                    await asyncio.wait((training,), timeout=URGENT_POLL_S)
                     self._follow_ledger()
                     self._limit_clock()
                     if must_wait := self._must_wait():
@@ -64,7 +63,7 @@ class StageRounds:
         await self._session.node.beat()
         # The last work units are in the ledgers of stage 0 only once its records show the last round.
         while any(record.round < round for record in self._holders(0)) and loop.time() < deadline_s:
-            await asyncio.sleep(POLL_INTERVAL_S)
+            await asyncio.sleep(URGENT_POLL_S)
             await self._session.node.beat()
 
     def _follow_ledger(self) -> None:
@@ -107,7 +106,9 @@ class StageRounds:
             if self._lifecycle.advance(Trigger.MODEL_INCOMPLETE) or self._has_all_stages:  # the wait may end soon
                 run.clock.stop()
                 await session.node.beat()
-            await asyncio.sleep(POLL_INTERVAL_S)
+                await asyncio.sleep(URGENT_POLL_S)
+            else:
+                await run.facts.changes.wait()
         if not run.has_final_model:
             rounds.timetable.skip_to(max((r.round for r in self._holders() if r.state == "waiting"), default=0))
         self._lifecycle.advance(Trigger.MODEL_COMPLETE)

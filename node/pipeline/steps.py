@@ -41,7 +41,7 @@ from node.pipeline.passes.worker import StageWorker
 from node.pipeline.planning.live_paths import LivePaths
 from node.pipeline.planning.simulate import BACKWARD, FORWARD, LOSS
 from node.swarm.session import Session
-from protocol.deadlines import GONE_AFTER_S, SPREAD_S
+from protocol.deadlines import GONE_AFTER_S, SPREAD_S, URGENT_POLL_S
 from protocol.errors import LlmNodeError
 from protocol.helpers.time_account import spending
 from protocol.identity import PeerId
@@ -51,7 +51,6 @@ from protocol.run.sizes import deadlines_of
 from protocol.run.stages import holds_stage
 from protocol.wire.messages import read_bulk, read_message, write_bulk, write_message
 
-POLL_INTERVAL_S = 0.5
 NUM_HELDOUT = 4
 """Micro-batches that measure the held-out loss."""
 PATIENCE = 2
@@ -162,7 +161,7 @@ class PipelineSteps:
         self._stages.update(holders)
         self._stages.records = self._directory.all_records
         self._server.microbatches.lose_stranded({peer: record.iteration for peer, record in records.items()})
-        self._server.microbatches.wake_waiting()
+        self._server.microbatches.changes.notify()
 
     async def _fit_to_speeds(self) -> None:
         """Set the time limits. They also suit `sync.uplink_mbit`, because a link may slow down at any time."""
@@ -210,7 +209,7 @@ class PipelineSteps:
         total = self._session.run.facts.total_rounds
         left_s = self._session.run.clock.left_s(total - 1) if total else math.inf
         if left_s <= 0.0:
-            await asyncio.sleep(POLL_INTERVAL_S)  # if the run was shortened, the round loop asks again at once
+            await asyncio.sleep(URGENT_POLL_S)  # if the run was shortened, the round loop asks again at once
             return StepStats(loss=math.nan, tokens=0), 0.0
         peers = self._stages.peers
         started_s = asyncio.get_running_loop().time()
@@ -319,12 +318,10 @@ class PipelineSteps:
     async def _wait_for_path(self) -> None:
         """After a failed iteration, also wait for the time of one, or until the peers change. A dead peer stays in the
         directory for a while, and useless forward passes would delay the machine that loads its stages."""
-        loop = asyncio.get_running_loop()
         self.poll()
-        retry_at_s = loop.time() + self._paths.iteration_s
-        while not self._has_path or (self._stages.peers == self._failed_with and loop.time() < retry_at_s):
-            await asyncio.sleep(POLL_INTERVAL_S)
-            self.poll()
+        changes = self._server.microbatches.changes
+        await changes.until(lambda: self._stages.peers != self._failed_with, timeout_s=self._paths.iteration_s)
+        await changes.until(lambda: self._has_path)
 
     def _update_progress(self) -> None:
         progress = self._progress

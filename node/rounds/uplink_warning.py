@@ -35,6 +35,7 @@ class UplinkWarning:
             self._num_late_rounds = 0
             if run.has_failing_exchanges:
                 run.has_failing_exchanges = False
+                run.facts.changes.notify()
                 self._events.info("connection_recovered", "This peer's training reaches the others again")
             return
         config = DEFAULT_CONFIG.matchmaking.uplink

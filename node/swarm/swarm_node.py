@@ -40,6 +40,7 @@ from protocol.deadlines import CLOSE_S, HEARTBEAT_S
 from protocol.discovery.directory import Directory
 from protocol.discovery.speed_groups import SpeedGroups
 from protocol.errors import LlmNodeError
+from protocol.helpers.changes import Changes
 from protocol.helpers.state_files import load_state, write_state
 from protocol.helpers.steady_clock import PROCESS_CLOCK, SteadyClock
 from protocol.identity import Identity, PeerId
@@ -157,8 +158,8 @@ class SwarmNode:
         self._contact = Contact(self.events, has_met=has_met)
         self._amendments = AmendmentWatch(facts, self.events)
         self._beating = asyncio.Lock()
-        self.next_beat = asyncio.Event()
-        """Is set after the next `beat`."""
+        self.beats = Changes()
+        """Notified after each `beat`."""
         self._has_warned = False
 
     def services(self) -> list[HeartbeatCallback]:
@@ -244,8 +245,7 @@ class SwarmNode:
         """Publish the record and read the directory once. Simultaneous calls run one after another."""
         async with self._beating:
             await self._beat()
-        self.next_beat.set()
-        self.next_beat = asyncio.Event()
+        self.beats.notify()
 
     async def _beat(self) -> None:
         self.control_gossip.read_file()

@@ -13,7 +13,7 @@ import asyncio
 import logging
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import closing, suppress
+from contextlib import closing
 from typing import Annotated, Literal
 
 from pydantic import Field
@@ -21,6 +21,7 @@ from pydantic import Field
 from protocol.blobs.store import HASH_BYTES, LEAF_BYTES, MAX_BLOB_BYTES, BlobStore, LeafList, PartialBlob, num_leaves
 from protocol.deadlines import PATIENCE_S, REPLY_S, RETRY_S, SLOW_REPLY_S
 from protocol.errors import ProtocolError, StreamClosedError, TransportError, UserError
+from protocol.helpers.changes import Changes
 from protocol.identity import BlobId, PeerId
 from protocol.wire.messages import (
     MIN_BYTES_PER_S,
@@ -250,7 +251,7 @@ class _Fetch:
         self._retry_at_s: dict[PeerId, float] = {}
         self._local_error: UserError | None = None
         self._last_problem = "no peer was asked"
-        self._changed = asyncio.Event()
+        self._changes = Changes()
         self._has_progress = False
         self._progress_at_s = self._now_s()
 
@@ -258,7 +259,7 @@ class _Fetch:
         async with asyncio.TaskGroup() as group:
             while not self._is_complete() and self._local_error is None and not self._has_failed():
                 self._start_donors(group)
-                await self._wait_for_change(POLL_S)
+                await self._changes.wait(POLL_S)
             for task in self._tasks.values():
                 task.cancel()
         if self._local_error is not None:
@@ -298,15 +299,6 @@ class _Fetch:
             if donor not in self._tasks and not is_given_up and self._retry_at_s.get(donor, 0.0) <= self._now_s():
                 self._tasks[donor] = group.create_task(self._use(donor), name=f"fetch from {donor}")
 
-    async def _wait_for_change(self, timeout_s: float | None) -> None:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                await self._changed.wait()
-
-    def _wake(self) -> None:
-        self._changed.set()
-        self._changed = asyncio.Event()
-
     async def _use(self, donor: PeerId) -> None:
         """Fetch leaves from one donor until nothing is missing or something goes wrong."""
         try:
@@ -329,7 +321,7 @@ class _Fetch:
             self._local_error = error
         finally:
             del self._tasks[donor]
-            self._wake()
+            self._changes.notify()
 
     async def _begin(self, leaves: LeafList) -> None:
         async with self._opening:
@@ -374,7 +366,7 @@ class _Fetch:
                     await self._receive_leaf(stream, requested[0])
                     requested.popleft()
                 else:
-                    await self._wait_for_change(None)
+                    await self._changes.wait(None)
         finally:
             self._queue.give_back(stream.peer, requested)
 
@@ -389,4 +381,4 @@ class _Fetch:
         if self._queue.done(index):
             self._has_progress = True
             self._progress_at_s = self._now_s()
-            self._wake()
+            self._changes.notify()

@@ -314,6 +314,8 @@ class Directory(DirectoryView):
                 # A peer that has changed its level leaves an older record in its previous bucket.
                 if seen is not None and seen.record.sequence == sequence:
                     seen.near_at_s = now_s
+        if self.membership is not None:
+            self.membership.facts.changes.notify()
         return self.peers
 
     async def survey(self) -> list[PeerRecord]:
@@ -482,4 +484,5 @@ class StageDirectory(Directory):
         self._alive = {peer: r for peer, r in machine.all_records.items() if peer != own and self._is_still_valid(r)}
         for peer, record in self._alive.items():
             self.membership.admit(peer, record.certificate)
+        self.membership.facts.changes.notify()
         return self.peers

@@ -19,6 +19,7 @@ from itertools import islice
 
 from protocol.deadlines import RECONNECT_S, REPLY_S
 from protocol.errors import LlmNodeError
+from protocol.helpers.changes import Changes
 from protocol.identity import PeerId
 from protocol.libp2p.addresses import is_relayed, one_per_ip_version
 from protocol.libp2p.daemon import Daemon
@@ -54,6 +55,8 @@ class Reservations:
     def __init__(self, daemon: Daemon, paths_of: Callable[[PeerId], list[str]]) -> None:
         self.groups: Sequence[Sequence[PeerId]] = ()
         """See `Transport.use_relays`. Some of these nodes may be behind routers themselves."""
+        self.changes = Changes()
+        """Notified after each successful reservation."""
         self._daemon = daemon
         self._paths_of = paths_of
         self._held: dict[PeerId, _Reservation] = {}
@@ -131,6 +134,7 @@ class Reservations:
         else:
             self._held[relay] = _Reservation(paths, asyncio.get_running_loop().time())
             self._retries.forget(relay)
+            self.changes.notify()
 
 
 def relay_order(peer: PeerId, groups: Sequence[Sequence[PeerId]]) -> Iterator[PeerId]:

@@ -169,6 +169,9 @@ class Libp2pTransport(Transport):
                     self._relay_server.setdefault(relay, []).append(allowed.removesuffix(f"/p2p/{relay}"))
         self._reservations.groups = [list(self._relay_server), *groups]
 
+    async def wait_for_relay(self, relay: PeerId, *, timeout_s: float) -> None:
+        await self._reservations.changes.until(lambda: relay in self._reservations.relays, timeout_s=timeout_s)
+
     async def use_public_relays(self, is_needed: bool) -> None:
         await self.rendezvous.set_needed(is_needed)
 

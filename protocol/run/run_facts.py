@@ -5,6 +5,7 @@ They are one object, because a new control record can reset the ledgers or chang
 
 from collections.abc import Iterable
 
+from protocol.helpers.changes import Changes
 from protocol.identity import PeerId
 from protocol.run.control import Control, SignedRevocations, unpack_control
 from protocol.run.cut_off import CutOff
@@ -35,6 +36,9 @@ class RunFacts:
         """Each control record replaces these two objects."""
         self.revoked: frozenset[str] = frozenset()
         """`control.revoked` as a set, and the keys from `add_revocations`. A revocation is never taken back."""
+        self.changes = Changes()
+        """Notified after each read of the directory, so at least once per heartbeat, and after a new control record or
+        proposed end. A task that changes other state of this node, for which some task waits, notifies it too."""
 
     @property
     def planned_rounds(self) -> int:
@@ -74,6 +78,7 @@ class RunFacts:
         self.times = RoundTimes(self.manifest.sync, control.pace_changes)
         self.signed_control = signed_control
         self.revoked |= frozenset(control.revoked)
+        self.changes.notify()
         return True
 
     def add_revocations(self, revocations: SignedRevocations | None) -> None:
@@ -110,6 +115,7 @@ class RunFacts:
     def propose_end(self, last_round: int) -> None:
         """Propose the number of rounds of a run whose data is used up. The smallest proposal counts."""
         self.ledger.last_round = self.trained.last_round = earliest_end(self.ledger.last_round, last_round)
+        self.changes.notify()
 
 
 def ledger_under(manifest: Manifest, control: Control) -> Ledger:

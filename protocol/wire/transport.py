@@ -234,6 +234,9 @@ class Transport(ABC):
             server: the unchecked addresses of a relay server, which is preferred to all nodes.
         """
 
+    async def wait_for_relay(self, relay: PeerId, *, timeout_s: float) -> None:  # noqa: B027
+        """Return when this node has a reservation at `relay`, or after the timeout."""
+
     async def use_public_relays(self, is_needed: bool) -> None:  # noqa: B027
         """Say whether other members lack a way to this node. If it has no open port either, it then listens at public
         relays, and `addresses` include that."""

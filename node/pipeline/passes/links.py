@@ -11,6 +11,7 @@ Real payloads are not timed, because a placement also needs the links that carry
 
 import asyncio
 import contextlib
+import itertools
 from collections import defaultdict, deque
 from collections.abc import Collection, Iterable, Mapping
 from typing import Annotated, NamedTuple
@@ -41,7 +42,6 @@ MAX_PROBES = 6
 """Results per link that are kept."""
 PAUSE_S = 30.0
 """Between two probes, once all links are known."""
-POLL_INTERVAL_S = 1.0
 NUM_RECEIVERS = 3
 MAX_BYTES_PER_S = 1e10
 
@@ -84,6 +84,7 @@ class NetworkLinks:
 
     def __init__(self, node: SwarmNode, *, progress: Progress, uplink: Uplink) -> None:
         self._directory = node.directory
+        self._changes = node.facts.changes
         self._progress = progress
         self._transport = node.transport
         self._own = self._transport.peer_id
@@ -97,8 +98,15 @@ class NetworkLinks:
     async def run(self) -> None:
         """Measure new links at once, and then all links in turn. This never returns."""
         loop = asyncio.get_running_loop()
-        turn = int(loop.time() / PAUSE_S)
-        while True:
+        due_s = loop.time() + PAUSE_S
+        others: list[PeerId] = []
+
+        def have_receivers_changed() -> bool:
+            return self._receivers() != others
+
+        for turn in itertools.count():
+            if is_due := not await self._changes.until(have_receivers_changed, timeout_s=due_s - loop.time()):
+                due_s = loop.time() + PAUSE_S
             others = self._receivers()
             targets = [*others, self._own] if len(others) > 1 else others
             for peer in self._results.keys() - targets:
@@ -108,11 +116,9 @@ class NetworkLinks:
                 for _ in range(NUM_FIRST_PROBES):
                     if loop.time() < until_s:
                         await self._measure([*new, *targets[len(others) :]], others)
-            elif targets and turn != int(loop.time() / PAUSE_S):
-                turn = int(loop.time() / PAUSE_S)
+            elif targets and is_due:
                 await self._measure([targets[turn % len(targets)]], others)
             self._progress.links = [link_note(peer, results) for peer, results in self._results.items()]
-            await asyncio.sleep(POLL_INTERVAL_S)
 
     def _receivers(self) -> list[PeerId]:
         """The machines whose ids follow ours, so that not all machines probe the same one at the same time."""

@@ -22,6 +22,7 @@ from node.pipeline.passes.terms import StageTerms
 from node.pipeline.passes.worker import Visit
 from protocol.deadlines import SPREAD_S
 from protocol.errors import LlmNodeError
+from protocol.helpers.changes import Changes
 from protocol.identity import PeerId
 
 MAX_WAITING = 4
@@ -76,7 +77,8 @@ class Microbatches:
         """The last iteration that each origin has ended."""
         self._announced: dict[PeerId, int] = {}
         """The same, but only from messages, not from records, which arrive later."""
-        self._changed = asyncio.Event()
+        self.changes = Changes()
+        """Of the micro-batches, the iterations and the stage map."""
         self._is_open = True
         self._has_left = False
 
@@ -104,7 +106,7 @@ class Microbatches:
         held = self._held.pop(key)
         self.free_slot(held)
         held.visit = None  # frees its activations, although a task may still refer to `held`
-        self.wake_waiting()
+        self.changes.notify()
 
     def free_slot(self, held: Held) -> None:
         """Free the slot of a micro-batch, if it has one."""
@@ -139,7 +141,7 @@ class Microbatches:
             self._ended[origin] = max(iteration, self._ended.get(origin, -1))
             if not by_record:
                 self._announced[origin] = max(iteration, self._announced.get(origin, -1))
-            self.wake_waiting()
+            self.changes.notify()
 
     def has_ended(self, origin: PeerId) -> bool:
         """Whether the origin has ended the current iteration."""
@@ -148,11 +150,6 @@ class Microbatches:
     def has_announced_end(self, origin: PeerId) -> bool:
         """Whether this peer knows from a message of the origin that the origin has ended the current iteration."""
         return self._announced.get(origin, -1) >= self.iteration
-
-    def wake_waiting(self) -> None:
-        """Wake all tasks that wait for a change."""
-        self._changed.set()
-        self._changed = asyncio.Event()
 
     async def wait_for_end(
         self, origins: Callable[[], Iterable[PeerId]], *, enough: Callable[[Iterable[bool]], bool] = all
@@ -170,7 +167,7 @@ class Microbatches:
         while not enough(self.has_ended(peer) for peer in wanted.intersection(origins())):
             if self._swarm_iteration() > self.iteration + 1:
                 return False
-            await self._changed.wait()
+            await self.changes.wait()
         return True
 
     def close(self, *, for_good: bool = False) -> None:
@@ -184,14 +181,14 @@ class Microbatches:
         for key, held in list(self._held.items()):
             held.lose("the iteration is over")
             self.remove(key)
-        self.wake_waiting()
+        self.changes.notify()
 
     def begin(self, iteration: int | None = None) -> None:
         """Begin an iteration; by default the next one, or the swarm's iteration if that is later."""
         self.close()
         self.iteration = max(self.iteration + 1, self._swarm_iteration()) if iteration is None else iteration
         self._is_open = True
-        self.wake_waiting()
+        self.changes.notify()
 
     def _swarm_iteration(self) -> int:
         """The median iteration of the origins and this peer.
@@ -215,10 +212,8 @@ class Microbatches:
             return "wrong-run"
         if task.kind == "forward" and sender == task.path[0] and self._stages.stage_of(sender) == 0:
             self.note_end(sender, task.iteration - 1)  # in case the notice of that end was lost
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(min(SPREAD_S, self._terms.hop_timeout_s / 2)):  # an unknown peer may be dead
-                while not (self._has_left or self._stages.is_path(task.path)):
-                    await self._changed.wait()
+        settling_s = min(SPREAD_S, self._terms.hop_timeout_s / 2)  # an unknown peer may be dead
+        await self.changes.until(lambda: self._has_left or self._stages.is_path(task.path), timeout_s=settling_s)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self._terms.hop_timeout_s):
                 while not self._has_left and (
@@ -226,7 +221,7 @@ class Microbatches:
                     or self._waits_for_room(task)
                     or None in (self._stages.stage_of(sender), self._stages.stage_of(task.path[0]))
                 ):
-                    await self._changed.wait()
+                    await self.changes.wait()
         if task.iteration > self.iteration and not self._has_left:
             return "early"
         if task.iteration < self.iteration or not self._is_open:

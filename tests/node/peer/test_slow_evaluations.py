@@ -32,7 +32,7 @@ def slow_down(monkeypatch: pytest.MonkeyPatch, slow: object, seconds: float, *, 
 
     monkeypatch.setattr(VirtualCompute, "run", run)
     monkeypatch.setattr("protocol.deadlines.MAX_PATIENCE_S_PER_PARAMETER", 1.0)
-    monkeypatch.setattr("node.peer.ending.POLL_INTERVAL_S", 10.0)
+    monkeypatch.setattr("node.peer.ending.URGENT_BEAT_S", 10.0)
 
 
 @virtual

@@ -16,6 +16,7 @@ import time
 from typing import Self
 
 from protocol.errors import PeerUnreachableError, UserError
+from protocol.helpers.changes import Changes
 from protocol.helpers.steady_clock import SteadyClock
 from protocol.identity import PeerId
 from protocol.wire.transport import (
@@ -54,8 +55,8 @@ class MemoryNetwork:
         self.transports: dict[PeerId, MemoryTransport] = {}
         self.default_link = link or LinkSpec()
         self._link: LinkTable = links or (lambda source, target: self.default_link)
-        self.repartitioned = asyncio.Event()
-        """Set, and replaced by a new event, whenever a partition begins or ends."""
+        self.repartitioned = Changes()
+        """Notified whenever a partition begins or ends."""
         self._wires: dict[tuple[PeerId, PeerId], Wire] = {}
         self._chance = Chance(seed)
         self._groups: dict[PeerId, int] = {}
@@ -188,8 +189,7 @@ class MemoryNetwork:
         return self._wires[ends]
 
     def _repartition(self) -> None:
-        self.repartitioned.set()
-        self.repartitioned = asyncio.Event()
+        self.repartitioned.notify()
         for transport in self.transports.values():
             for stream in transport.streams:
                 stream.pump()

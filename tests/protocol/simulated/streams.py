@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Callable
 from typing import NamedTuple, Protocol
 
 from protocol.errors import StreamClosedError
+from protocol.helpers.changes import Changes
 from protocol.identity import PeerId
 from protocol.wire.transport import Stream, Traffic
 from tests.protocol.simulated.links import Wire
@@ -47,21 +48,17 @@ class Pipe:
         self._arrived: deque[memoryview] = deque()
         self._held_bytes = 0
         self._timer: asyncio.TimerHandle | None = None
-        self._changed = asyncio.Event()
+        self._changes = Changes()
         self._is_finished = False  # the writer has closed its side
         self.ended = False
         """Whether the end has arrived, the reader has closed its side, or the stream was reset."""
-
-    def _wake(self) -> None:
-        self._changed.set()
-        self._changed = asyncio.Event()
 
     async def put(self, data: memoryview) -> None:
         """Write `data`, waiting while the pipe is full."""
         for start in range(0, len(data), _CHUNK_BYTES):
             chunk = bytes(data[start : start + _CHUNK_BYTES])
             while self._held_bytes + len(chunk) > WINDOW_BYTES and not self.ended:
-                await self._changed.wait()
+                await self._changes.wait()
             if self.ended or self._is_finished:
                 raise StreamClosedError("the stream is closed")
             self._held_bytes += len(chunk)
@@ -80,7 +77,7 @@ class Pipe:
         self._in_flight.clear()
         self._arrived.clear()
         self._cancel_timer()
-        self._wake()
+        self._changes.notify()
 
     def reschedule(self, now_s: float) -> None:
         """Give the chunks that are not sent yet the times of the wire's new bandwidth."""
@@ -122,7 +119,7 @@ class Pipe:
             self.ended = True
         else:
             self._arrived.append(memoryview(chunk))
-        self._wake()
+        self._changes.notify()
 
     async def chunks(self, num_bytes: int) -> AsyncIterator[memoryview]:
         """The next `num_bytes`, in chunks as they arrive."""
@@ -131,14 +128,14 @@ class Pipe:
             while not self._arrived:
                 if self.ended:
                     raise StreamClosedError(f"the stream ended {missing} of {num_bytes} bytes early")
-                await self._changed.wait()
+                await self._changes.wait()
             head = self._arrived.popleft()
             if len(head) > missing:
                 self._arrived.appendleft(head[missing:])
                 head = head[:missing]
             missing -= len(head)
             self._held_bytes -= len(head)
-            self._wake()
+            self._changes.notify()
             yield head
 
 

@@ -20,6 +20,7 @@ from node.pipeline.passes.links import (
     link_note,
 )
 from protocol.errors import LlmNodeError
+from protocol.helpers.changes import Changes
 from protocol.run.records import MAX_LINKS, MachineRecord, tail_of
 from protocol.wire.messages import read_bulk, read_message, write_message
 from protocol.wire.transport import Stream
@@ -41,6 +42,7 @@ async def measuring(network: MemoryNetwork, num_machines: int) -> AsyncIterator[
         for number in reversed(range(num_machines)):
             session = Mock()
             session.node.facts.manifest = RUN
+            session.node.facts.changes = Changes()
             session.node.transport = await stack.enter_async_context(MemoryTransport(network, peer_id(number)))
             links = NetworkLinks(session.node, progress=session.progress, uplink=Uplink())
         others = range(1, num_machines)
@@ -81,9 +83,11 @@ async def test_probes_show_whether_the_uplink_or_the_receivers_are_the_limit(is_
 async def test_a_machine_that_cannot_be_reached_is_listed_without_a_speed_until_it_has_left() -> None:
     async with measuring(MemoryNetwork(link=FAST), 2) as session:
         session.node.directory.machines[peer_id(9)] = as_role(MachineRecord, record(9, None))
+        session.node.facts.changes.notify()
         await asyncio.sleep(20.0)
         assert speeds(session, 9) == [0.0]
         del session.node.directory.machines[peer_id(9)]
+        session.node.facts.changes.notify()
         await asyncio.sleep(PAUSE_S)
         assert [note.peer for note in session.progress.links] == [tail_of(peer_id(1))]
 
@@ -135,6 +139,7 @@ async def test_delayed_pings_do_not_make_a_link_seem_fast() -> None:
     async with measuring(network, 1) as session, MemoryTransport(network, peer_id(1)) as receiver:
         receiver.handle(PROBE_PROTOCOL, answer_pings_late)
         session.node.directory.machines[peer_id(1)] = as_role(MachineRecord, record(1, None))
+        session.node.facts.changes.notify()
         delay_s = 0.0
         await asyncio.sleep(5.0)
         delay_s = 1.0

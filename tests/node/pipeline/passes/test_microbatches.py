@@ -32,7 +32,7 @@ async def test_tasks_with_a_new_peer_on_their_path_wait_until_its_record_is_read
         await asyncio.sleep(3.0)
         pipeline.stages.update(known)
         for each in pipeline.peers:
-            each.server.microbatches.wake_waiting()
+            each.server.microbatches.changes.notify()
         await training
         assert pipeline.counted() == [1, 1, 1]
 
@@ -104,7 +104,7 @@ async def test_an_iteration_ends_when_every_origin_has_ended_it_or_has_left() ->
         assert not waiting.done()
         awaited.add(pipeline.at(1, 1).peer)  # an origin that joined later, which must not be waited for
         awaited.remove(origins[2].peer)
-        pipeline.at(1).server.microbatches.wake_waiting()
+        pipeline.at(1).server.microbatches.changes.notify()
         assert await asyncio.wait_for(waiting, 1.0) is True
 
 
