@@ -4,7 +4,6 @@ import statistics
 from collections.abc import Mapping
 
 from node.swarm.run_state import RunState
-from protocol.discovery.directory import DirectoryView
 from protocol.identity import PeerId
 from protocol.run.ledger import num_used
 from protocol.run.loss_scale import guessing_loss, has_known_loss_scale
@@ -24,15 +23,10 @@ def max_lag(run: RunState) -> int:
 
 class AvailableSnapshots:
     """The snapshots of one part of the model that may be adopted: those that the control record approves, and those that a
-    trusted peer lists. Any peer can deliver them, because the blob's hash is checked.
+    trusted peer lists. Any peer can deliver them, because the blob's hash is checked."""
 
-    Args:
-        view: the peers that train this part.
-    """
-
-    def __init__(self, run: RunState, view: DirectoryView) -> None:
+    def __init__(self, run: RunState) -> None:
         self.run = run
-        self.view = view
 
     @property
     def approved(self) -> SnapshotRef | None:
@@ -46,7 +40,7 @@ class AvailableSnapshots:
 
         An old approved one is left out while trusted peers train, because they soon publish a better one.
         """
-        trusted, swarm_round = self.view.trusted_trainers, self.swarm_round or 0
+        trusted, swarm_round = self.run.trusted_replicas, self.swarm_round or 0
         found = set(vouched_snapshots(trusted))
         approved = self.approved
         if approved is not None and self.holders(approved):
@@ -59,12 +53,12 @@ class AvailableSnapshots:
     def is_reached(self, ledger: LedgerState) -> bool:
         """Whether a trusted trainer's weights have at least as many used work units as this ledger."""
         units = self.run.facts.ledger.units
-        others = [record.ledger or LedgerState() for record in self.view.trusted_trainers.values()]
+        others = [record.ledger or LedgerState() for record in self.run.trusted_replicas.values()]
         return any(num_used(each, units) >= num_used(ledger, units) for each in others)
 
     def holders(self, ref: SnapshotRef) -> list[PeerId]:
         """The nodes that offer this snapshot, trusted ones first."""
-        is_trusted = {peer: record.is_trusted for peer, record in self.view.trainers.items() if lists(record, ref)}
+        is_trusted = {peer: record.is_trusted for peer, record in self.run.replicas.items() if lists(record, ref)}
         bootstrap = self.run.bootstrap_record
         if self.approved is not None and ref.root == self.approved.root and bootstrap and not bootstrap.wants_state:
             is_trusted[PeerId(bootstrap.peer)] = bootstrap.is_trusted
@@ -73,12 +67,19 @@ class AvailableSnapshots:
     def finishers(self, round: int) -> dict[PeerId, TrainerRecord]:
         """The trainers of this part, and those that have left it with a result or after this many rounds."""
         alike = self.run.with_own_part(self.run.directory.departed)
-        return {peer: r for peer, r in alike.items() if r.result is not None or r.round >= round} | self.view.trainers
+        return {peer: r for peer, r in alike.items() if r.result is not None or r.round >= round} | self.run.replicas
+
+    @property
+    def is_requested(self) -> bool:
+        """Whether a node asks for a new snapshot: a peer of this part, or for a full model also the bootstrap node."""
+        askers = self.run.with_own_part(self.run.directory.peers).values()
+        bootstrap = self.run.bootstrap_record if self.run.stage is None else None
+        return any(record is not None and record.wants_state for record in [*askers, bootstrap])
 
     @property
     def swarm_round(self) -> int | None:
         """See `RunState.round_of`."""
-        return self.run.round_of(self.view.trainers.values())
+        return self.run.round_of(self.run.replicas.values())
 
     @property
     def reported_loss(self) -> float:
@@ -87,7 +88,7 @@ class AvailableSnapshots:
         The scripts of a custom model may measure it on different data, so their reports set no limit.
         """
         manifest = self.run.manifest
-        records = self.view.trusted_trainers.values()
+        records = self.run.trusted_replicas.values()
         losses = [(record.invitation, record.heldout_loss) for record in records if record.heldout_loss is not None]
         return median_per_invitation(losses) if losses and has_known_loss_scale(manifest) else guessing_loss(manifest)
 

@@ -155,10 +155,10 @@ class Joining:
         offers = self._offers
         is_old = not is_recent and offers.is_reached(self._run.facts.trained.state)
         # Trusted trainers publish a new snapshot on request. Other peers cannot, so waiting for them is useless.
-        if offers.view.trusted_trainers and (is_old or self._run.is_far_behind(self._run.facts.ledger.state)):
+        if self._run.trusted_replicas and (is_old or self._run.is_far_behind(self._run.facts.ledger.state)):
             return await self._wait_for_snapshot(against=own)
         async with asyncio.timeout(
-            exchange_plan(self._run.manifest).planned_period_s if offers.view.trusted_trainers else None
+            exchange_plan(self._run.manifest).planned_period_s if self._run.trusted_replicas else None
         ):
             found = await self._snapshots.download_best(against=own)
         if found is not None:
@@ -173,7 +173,7 @@ class Joining:
         for poll in range(NUM_POLLS):
             if poll:
                 await asyncio.sleep(URGENT_POLL_S)
-            await self._offers.view.refresh()
+            await self._run.directory.refresh()
             if (swarm_round := self._offers.swarm_round) is not None:
                 return swarm_round
         return None
@@ -193,7 +193,7 @@ class Joining:
         is_first_trusted = self._run.member.is_trusted and offers.approved is None
         try:
             while not (found := await snapshots.download_best(against=against, on_failure=self._note_failed_download)):
-                if against is not None and (snapshots.beaten or not offers.view.trusted_trainers):
+                if against is not None and (snapshots.beaten or not self._run.trusted_replicas):
                     return False
                 num_polls += 1
                 if offers.swarm_round is not None:  # a single poll may miss the peers
@@ -203,7 +203,7 @@ class Joining:
                     self._run.facts.times.elapsed_s(swarm_round)
                     < 2 * exchange_plan(self._run.manifest).planned_period_s
                 )
-                is_first_trusted &= not offers.view.trusted_trainers
+                is_first_trusted &= not self._run.trusted_replicas
                 is_early = self._run.facts.ledger.used_fraction < EARLY_FRACTION
                 may_begin = is_first_trusted or (has_just_begun and is_early)
                 if may_begin and not is_approved and num_polls >= NUM_POLLS:
@@ -221,7 +221,7 @@ class Joining:
             self._announcement.wants_state = False
 
     def _why_no_snapshot(self) -> str:
-        if self._offers.approved is None and not self._offers.view.trusted_trainers and not self._snapshots.refused:
+        if self._offers.approved is None and not self._run.trusted_replicas and not self._snapshots.refused:
             return (
                 "this run has no approved checkpoint yet, because no trusted or verified peer has trained; try again later, "
                 "or ask the organiser to start a trusted peer"

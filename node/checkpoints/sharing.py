@@ -18,7 +18,7 @@ from node.swarm.progress import Progress
 from protocol.identity import PeerId, RunId
 from protocol.run.invitations import is_organisers_peer
 from protocol.run.loss_scale import loss_margin
-from protocol.run.records import SnapshotRef, TrainerRecord, WeightsRecord, of_role
+from protocol.run.records import SnapshotRef, TrainerRecord
 from protocol.run.sizes import may_quantize_snapshots
 
 NUM_KEEPERS = 4
@@ -101,10 +101,8 @@ class Sharing:
             return False
         times = self._run.facts.times
         interval_s = self._run.manifest.sync.snapshot_interval_s
-        publishers = self._offers.view.trusted_trainers or (
-            {} if self._run.member.is_trusted else self._offers.view.trainers
-        )
-        is_wanted = any(record.wants_state for record in of_role(WeightsRecord, self._offers.view.peers).values())
+        publishers = self._run.trusted_replicas or ({} if self._run.member.is_trusted else self._run.replicas)
+        is_wanted = self._offers.is_requested
         known = {*self._snapshots.held, *(ref for record in publishers.values() for ref in record.snapshots)}
         newest = max((ref.round for ref in known if ref.round < round), default=-math.inf)
         has_waited = round - newest >= times.num_rounds_in(max(times.planned_s, interval_s / 4))
@@ -119,8 +117,6 @@ class Sharing:
             is_preferred = self._is_early(round) and is_organisers_peer(about.certificate)
             return not is_preferred, self._run.reputations.rank(peer, is_trusted=is_trusted), about.is_throttled
 
-        ranks = {
-            peer: rank(peer, each, is_trusted=each.is_trusted) for peer, each in self._offers.view.trainers.items()
-        }
+        ranks = {peer: rank(peer, each, is_trusted=each.is_trusted) for peer, each in self._run.replicas.items()}
         ranks[self._peer] = rank(self._peer, self._announcement, is_trusted=self._run.member.is_trusted)
         return sorted(drawn_order(self._run.manifest.run_id, round, ranks), key=ranks.__getitem__)

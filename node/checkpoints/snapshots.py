@@ -126,7 +126,7 @@ class Snapshots:
     def _is_intact(self, ref: SnapshotRef) -> bool:
         """Whether a high loss on public text is known to come from training on local data."""
         manifest = self.offers.run.manifest
-        records = of_role(FullModelRecord, self.offers.view.trainers).values()
+        records = of_role(FullModelRecord, self.offers.run.replicas).values()
         return manifest.has_local_data and (
             ref == self.offers.approved or works_on_local_data(ref.root, records, guessing_loss=guessing_loss(manifest))
         )
@@ -220,7 +220,7 @@ class Snapshots:
         """
         run, tried = self.offers.run, self.refused | self.beaten
         while True:
-            await self.offers.view.refresh()
+            await self.offers.run.directory.refresh()
             untried = [ref for ref in self.offers.snapshots if ref.root not in tried]
             if not untried or (against is not None and not wins(run.version_of(untried[0]), against)):
                 return None
@@ -230,7 +230,7 @@ class Snapshots:
                 untried[0],
                 self.offers.holders(untried[0]),
                 max_loss=lambda: self.offers.reported_loss + ADOPTION_MARGIN,
-                may_quantize=bool(self.offers.view.trainers),
+                may_quantize=bool(self.offers.run.replicas),
                 on_failure=on_failure,
             )
             if found is None:

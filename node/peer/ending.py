@@ -101,7 +101,7 @@ class Ending:
         snapshots = self._snapshots
         offers = snapshots.offers
         progress = self._session.progress
-        trainers = offers.view.trainers
+        trainers = self._run.replicas
         finishers = offers.finishers(self._round)
         offered = {ref.root for record in trainers.values() for ref in record.snapshots}
         if offers.approved is not None and offers.holders(offers.approved):

@@ -82,7 +82,7 @@ class TrainingPhase:
         learner = await self._workload.new_learner()
         learner.state.num_rollbacks = num_rollbacks
         learner.state.tokens = session.progress.tokens  # counted over all training phases
-        offers = AvailableSnapshots(session.run, self._workload.view)
+        offers = AvailableSnapshots(session.run)
         snapshots = Snapshots(learner, offers=offers, node=session.node, announcement=session.announcement)
         start = await self._workload.load_weights(snapshots, self._checkpoints)
         self.learner = learner
@@ -109,7 +109,7 @@ class TrainingPhase:
                 await self._checkpoints.save(learner.state)
 
         self._rounds = rounds = RoundLoop(
-            session, learner=learner, view=self._workload.view, after_round=after_round, max_rounds=self._max_rounds
+            session, learner=learner, after_round=after_round, max_rounds=self._max_rounds
         )
         async with session.node.on_heartbeats(self._heartbeat_tasks(learner, sharing)):
             self._lifecycle.advance(Trigger.WEIGHTS_LOADED)

@@ -13,7 +13,6 @@ from node.rounds.learner import Learner
 from node.rounds.loop import RoundLoop
 from node.swarm.session import Session
 from node.swarm.swarm_node import HeartbeatCallback
-from protocol.discovery.directory import DirectoryView
 from protocol.errors import OutOfMemoryError
 
 
@@ -22,11 +21,6 @@ class Workload:
 
     def __init__(self, session: Session) -> None:
         self._session = session
-
-    @property
-    def view(self) -> DirectoryView:
-        """The peers that train the same weights."""
-        return self._session.node.directory
 
     async def pause(self) -> Pause | None:
         """Why no learner can be made now; None if one can. Called only while there is none."""

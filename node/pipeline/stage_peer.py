@@ -26,7 +26,6 @@ from node.pipeline.passes.stage_trainer import StageTrainer
 from node.pipeline.stage_backup import StageBackup
 from node.pipeline.stage_learner import StageLearner
 from node.pipeline.stage_node import StageNode
-from node.pipeline.stage_records import StageView
 from node.pipeline.stage_rounds import StageRounds
 from node.rounds.learner import Learner
 from node.rounds.loop import RoundLoop
@@ -88,7 +87,7 @@ class StageJoining(Joining):
         run = self._run
         stage = self._job.stage
         start = Start()
-        await self._offers.view.refresh()
+        await self._run.directory.refresh()
         is_result = saved is not None and is_final(ledger_in(saved), run.facts.control)
         if saved and (is_result or ledger_in(saved).num_steps >= self._job.backup.version(stage)):
             await self._checkpoints.restore(self._state, saved)
@@ -97,7 +96,7 @@ class StageJoining(Joining):
             start = Start(resumed_round=self._state.round)
         elif copy := self._job.backup.kept.get(stage):
             await self._load_copy(copy)
-        elif not self._offers.view.trainers and any(record.tokens for record in run.directory.stage_peers.values()):
+        elif not self._run.replicas and any(record.tokens for record in run.directory.stage_peers.values()):
             text = f"No machine has the weights of stage {stage}; this stage starts again from its initial weights"
             self._events.warn("stage_lost", text, stage=stage)
         self._note_missed_rounds(self._state.round, self._offers.swarm_round or 0)
@@ -130,10 +129,6 @@ class StageWorkload(Workload):
         self.checkpoints: Checkpoints | None = None
         self._options = options
         self._job = job
-
-    @property
-    def view(self) -> StageView:
-        return StageView(self._session.node.directory, self._job.stage)
 
     async def prepare(self) -> None:
         await self._job.fetch_initial_files(self._job.stage)

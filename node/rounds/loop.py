@@ -28,7 +28,7 @@ from node.rounds.schedule import Schedule
 from node.rounds.timetable import Timetable
 from node.rounds.uplink_warning import UplinkWarning
 from node.swarm.session import Session
-from protocol.discovery.directory import DirectoryView, bucket_to_visit
+from protocol.discovery.directory import bucket_to_visit
 from protocol.run.invitations import machine_of
 from protocol.run.records import ExchangeNote, LedgerState
 from protocol.run.sizes import exchange_plan
@@ -42,7 +42,6 @@ class RoundLoop:
 
     Args:
         session: the objects that all parts of the peer use.
-        view: the peers that train the same model or stage.
         after_round: called after each exchange, to save checkpoints and publish snapshots. It gets the rounds since its
             last call, which are several if this peer has skipped some.
         max_rounds: end after this many rounds; 0 for no limit.
@@ -53,7 +52,6 @@ class RoundLoop:
         session: Session,
         *,
         learner: Learner,
-        view: DirectoryView,
         after_round: Callable[[range], Awaitable[None]],
         max_rounds: int = 0,
     ) -> None:
@@ -62,7 +60,6 @@ class RoundLoop:
         self._learner = learner
         self._state = learner.state
         self._schedule = Schedule(session.run)
-        self._view = view
         self._after_round = after_round
         self.max_rounds = max_rounds
         self.timetable = Timetable(session.run, learner.state)
@@ -276,8 +273,8 @@ class RoundLoop:
         times = self._run.facts.times
         if times.is_due(round, every_s=times.planned_s):  # in between, heartbeats keep the directory up to date
             visit = times.num_intervals(round, every_s=times.planned_s)
-            await self._view.refresh(extra=bucket_to_visit(run, visit, own))
-        candidates = self._run.with_own_part(self._session.node.speed_groups.trainers) | self._view.trainers
+            await self._run.directory.refresh(extra=bucket_to_visit(run, visit, own))
+        candidates = self._run.with_own_part(self._session.node.speed_groups.trainers) | self._run.replicas
         return await self.partners.exchange(update, candidates, round=round, ledger=ledger, limits=limits)
 
     async def _decline_missed_rounds(self) -> None:

@@ -79,6 +79,16 @@ class RunState:
         return {peer: record for peer, record in of_role(TrainerRecord, records).items() if record.stage == self.stage}
 
     @property
+    def replicas(self) -> dict[PeerId, TrainerRecord]:
+        """The other peers that train this part now. So averaging, snapshots and joining need no code for stages."""
+        return self.with_own_part(self.directory.trainers)
+
+    @property
+    def trusted_replicas(self) -> dict[PeerId, TrainerRecord]:
+        """Those of `replicas` that may vouch for weights."""
+        return self.with_own_part(self.directory.trusted_trainers)
+
+    @property
     def tokens_per_s(self) -> float:
         """This peer's speed; 0 until it is measured."""
         return self._progress.tokens_per_s
@@ -139,7 +149,7 @@ class RunState:
     @property
     def far_ahead(self) -> LedgerState | None:
         """The ledger of the trusted trainer with the most training, if this peer `is_far_behind` it; otherwise None."""
-        records = self.with_own_part(self.directory.trusted_trainers).values()
+        records = self.trusted_replicas.values()
         ledgers = [record.ledger for record in records if record.ledger is not None]
         best = max(ledgers, key=lambda each: num_used(each, self.facts.ledger.units), default=None)
         return best if best is not None and self.is_far_behind(best) else None
@@ -164,7 +174,7 @@ class RunState:
         ).is_final
 
     def _other_versions(self) -> list[ModelVersion]:
-        records = self.with_own_part(self.directory.trusted_trainers).values()
+        records = self.trusted_replicas.values()
         return [self.facts.versions.of(r.ledger, round=r.round) for r in records if r.ledger is not None]
 
     def is_over(self, round: int) -> bool:

@@ -25,7 +25,6 @@ import hashlib
 import logging
 import math
 import re
-from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -130,33 +129,6 @@ def _digest(peer: str) -> bytes:
     return hashlib.sha256(peer.encode(errors="surrogatepass")).digest()
 
 
-class DirectoryView(ABC):
-    """The part of the directory that most other modules need."""
-
-    @property
-    @abstractmethod
-    def peers(self) -> Mapping[PeerId, PeerRecord]:
-        """The newest record of every other peer that is alive and not leaving."""
-
-    @property
-    def trainers(self) -> dict[PeerId, TrainerRecord]:
-        """Those of `peers` that are training now."""
-        return {peer: r for peer, r in of_role(TrainerRecord, self.peers).items() if r.state == "training"}
-
-    @property
-    def trusted_trainers(self) -> dict[PeerId, TrainerRecord]:
-        """Those of `trainers` that may vouch for snapshots, the time and the final model."""
-        return {peer: record for peer, record in self.trainers.items() if record.is_trusted}
-
-    @abstractmethod
-    async def refresh(self, *, extra: bytes | None = None) -> Mapping[PeerId, PeerRecord]:
-        """Read the directory again and return the new `peers`.
-
-        Args:
-            extra: a hash from `bucket_to_visit`, for one more bucket to read.
-        """
-
-
 @dataclass(slots=True)
 class _Sighting:
     """What we know about another peer."""
@@ -168,7 +140,7 @@ class _Sighting:
     """Loop time at which the record was last found in our own bucket."""
 
 
-class Directory(DirectoryView):
+class Directory:
     """One peer's view of the swarm, or of one `group` of its peers.
 
     Args:
@@ -212,7 +184,18 @@ class Directory(DirectoryView):
 
     @property
     def peers(self) -> Mapping[PeerId, PeerRecord]:
+        """The newest record of every other peer that is alive and not leaving."""
         return {peer: r for peer, r in self._alive.items() if r.state != "leaving" and self._is_current(r)}
+
+    @property
+    def trainers(self) -> dict[PeerId, TrainerRecord]:
+        """Those of `peers` that are training now."""
+        return {peer: r for peer, r in of_role(TrainerRecord, self.peers).items() if r.state == "training"}
+
+    @property
+    def trusted_trainers(self) -> dict[PeerId, TrainerRecord]:
+        """Those of `trainers` that may vouch for snapshots, the time and the final model."""
+        return {peer: record for peer, record in self.trainers.items() if record.is_trusted}
 
     @property
     def neighbours(self) -> Mapping[PeerId, PeerRecord]:
@@ -278,8 +261,10 @@ class Directory(DirectoryView):
         return any(store.result() for store in stores)
 
     async def refresh(self, *, extra: bytes | None = None) -> Mapping[PeerId, PeerRecord]:
-        """See `DirectoryView.refresh`. Network failures are counted in `num_failed_reads` and not raised. If this is
-        cancelled, `peers` stays as it was."""
+        """Read the directory again, and return the new `peers`. `extra` is one more bucket, from `bucket_to_visit`.
+
+        Network failures are counted in `num_failed_reads` and not raised. If this is cancelled, `peers` stays as it was.
+        """
         reads_all_levels = not self._sees_others or self._num_refreshes % _FULL_READ_EVERY == 0
         levels = range(_MAX_LEVEL + 1) if reads_all_levels else range(self.level, self.level + 2)
         own = {level: self._key(level, self._own_digest) for level in levels}

@@ -169,7 +169,7 @@ class ToySwarm:
         async def after_round(rounds: range) -> None:
             self._replicas[rounds[-1]].append(learner.state.replica.base.clone())
 
-        loop = RoundLoop(session, learner=learner, view=session.node.directory, after_round=after_round)
+        loop = RoundLoop(session, learner=learner, after_round=after_round)
         async with learner.running(None), loop.partners.averager:
             await loop.run()
 

@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import itertools
 from collections import defaultdict
+from collections.abc import Mapping
 from typing import Annotated
 
 from pydantic import Field
@@ -19,13 +20,12 @@ from node.pipeline.planning.annealing import improve
 from node.pipeline.planning.problem import Costs
 from node.pipeline.planning.simulate import Simulator, num_simulations
 from node.pipeline.planning.swarm_costs import Routing, choose_routing, measured_flops, swarm_costs
-from node.pipeline.stage_records import Records
 from node.units import format_ranges
 from protocol.deadlines import REPLY_S
 from protocol.errors import LlmNodeError
 from protocol.identity import PeerId
 from protocol.run.manifest import Manifest
-from protocol.run.records import MAX_STAGES, IdTail, MachineRecord, StageRecord, of_role, tail_of
+from protocol.run.records import MAX_STAGES, IdTail, MachineRecord, PeerRecord, StageRecord, of_role, tail_of
 from protocol.wire.messages import Message, read_message, write_message
 from protocol.wire.transport import Stream, Transport
 
@@ -112,7 +112,7 @@ class LivePaths:
             self._paths = await asyncio.to_thread(self._search, self._stages.records, members, number)
             self._events.detail("plan", f"Planned the paths of {len(self._paths)} micro-batches", number=number)
 
-    def _route(self, records: Records, members: list[PeerId]) -> tuple[Costs, Routing, list[str]]:
+    def _route(self, records: Mapping[PeerId, PeerRecord], members: list[PeerId]) -> tuple[Costs, Routing, list[str]]:
         """The costs with the latest speeds, first plans, and the id of each of their peers."""
         manifest = self._manifest
         machines = defaultdict[str, dict[int, StageRecord]](dict)
@@ -125,7 +125,7 @@ class LivePaths:
         plan = routing.plans[0]
         return costs, routing, [held[plan.hosts[peer]][stage].peer for peer, stage in plan.stage_of.items()]
 
-    def _search(self, records: Records, members: list[PeerId], number: int) -> list[list[str]]:
+    def _search(self, records: Mapping[PeerId, PeerRecord], members: list[PeerId], number: int) -> list[list[str]]:
         costs, routing, peers = self._route(records, members)
         plan = routing.plans[number % len(routing.plans)]
         visited = set[int]().union(*plan.paths)

@@ -32,7 +32,7 @@ class SyncScene:
         session = self.session = session_of(run[0], nodes[0], self.events, folder=folder)
         self.progress = self.session.progress
         learner.compute = session.compute
-        offers = AvailableSnapshots(session.run, session.node.directory)
+        offers = AvailableSnapshots(session.run)
         self.snapshots = Snapshots(learner, offers=offers, node=session.node, announcement=session.announcement)
         self.sharing = Sharing(
             self.snapshots, progress=session.progress, announcement=session.announcement, events=session.events

@@ -36,7 +36,7 @@ async def test_public_peers_deliver_snapshots_but_cannot_vouch_for_them(
     async with among(run, learner, tmp_path, 6) as scene:
         offers = scene.snapshots.offers
         await scene.publish({number: [OLD, NEW] for number in range(1, 5)} | {5: [OLD]}, public=range(1, 5))
-        await offers.view.refresh()
+        await offers.run.directory.refresh()
         assert offers.snapshots == [OLD]
         assert offers.holders(OLD)[0] == scene.nodes[5].peer
         assert len(offers.holders(OLD)) == 5
@@ -51,7 +51,7 @@ async def test_an_approved_snapshot_may_be_adopted_from_a_public_peer(
         scene.approve(OLD)
         assert offers.snapshots == [], "no node offers it yet"
         await scene.publish({1: [OLD, NEW]}, public=[1])
-        await offers.view.refresh()
+        await offers.run.directory.refresh()
         assert offers.snapshots == [OLD]
 
 
@@ -63,5 +63,17 @@ async def test_an_old_approved_snapshot_is_left_out_while_trusted_peers_train(
     async with among(run, learner, tmp_path, 3) as scene:
         scene.approve(OLD)
         await scene.publish({1: [OLD], 2: []}, round=OLD.round + lag, public=[1])
-        await scene.snapshots.offers.view.refresh()
+        await scene.snapshots.offers.run.directory.refresh()
         assert scene.snapshots.offers.snapshots == expected
+
+
+@virtual
+async def test_only_the_peers_of_the_same_stage_count(run: Run, learner: FullModelLearner, tmp_path: Path) -> None:
+    async with among(run, learner, tmp_path, 3) as scene:
+        offers = scene.snapshots.offers
+        scene.session.announcement.stage = 1
+        await scene.publish({1: [OLD]}, stage=1)
+        await scene.publish({2: [NEW]}, stage=0, wants_state=True)
+        await offers.run.directory.refresh()
+        assert (list(offers.run.replicas), offers.snapshots) == ([scene.nodes[1].peer], [OLD])
+        assert not offers.is_requested

@@ -266,9 +266,9 @@ async def test_a_public_peer_that_stops_early_waits_for_no_approval_if_there_is_
         await swarm.until("a", "step")
         session, learner = swarm.peers["a"].session, swarm.peers["a"].learner
         assert learner is not None
-        offers = AvailableSnapshots(session.run, session.run.directory)
+        offers = AvailableSnapshots(session.run)
         snapshots = Snapshots(learner, offers=offers, node=session.node, announcement=session.announcement)
-        rounds = RoundLoop(session, learner=learner, view=offers.view, after_round=stall)
+        rounds = RoundLoop(session, learner=learner, after_round=stall)
         async with asyncio.timeout(5.0):
             await Ending(session, snapshots=snapshots, rounds=rounds, start=EndingStep.READY).run()
         swarm.stop()

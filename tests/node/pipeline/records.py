@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from protocol.discovery.directory import Directory, DirectoryView
+from protocol.discovery.directory import Directory
 from protocol.identity import Identity, PeerId, RunId
 from protocol.run.invitations import Certificate, Delegation, Ticket
 from protocol.run.records import PeerRecord, TrainerRecord
@@ -35,7 +35,7 @@ def on_machine(number: int) -> Certificate:
     return Certificate(invitation=invitation, signature=bytes(64), delegation=delegation)
 
 
-class FixedView(DirectoryView):
+class FixedView:
     """A directory with these records of live peers and of peers that have left."""
 
     def __init__(self, *records: PeerRecord, departed: Iterable[PeerRecord] = ()) -> None:
@@ -46,11 +46,9 @@ class FixedView(DirectoryView):
     def peers(self) -> Mapping[PeerId, PeerRecord]:
         return self.records
 
+    trainers = Directory.trainers
     machines = Directory.machines
     stage_peers = Directory.stage_peers
-
-    async def refresh(self, *, extra: bytes | None = None) -> Mapping[PeerId, PeerRecord]:
-        return self.records
 
 
 Records = dict[PeerId, PeerRecord]

@@ -15,12 +15,12 @@ from averaging.rule.slice import Update
 from averaging.transfer import ExchangeResult
 from model.training.flat_parameters import FlatWeights
 from node.events import EventLog
-from node.pipeline.stage_records import StageView
 from node.rounds.partners import Partners
 from node.rounds.training_state import TrainingState
 from node.swarm.session import Session
 from node.swarm.swarm_node import LocalResources
 from protocol.blobs.store import BlobStore
+from protocol.discovery.directory import StageDirectory
 from protocol.run.cut_off import MAX_PERIODS_WITHOUT_AVERAGE
 from protocol.run.invitations import Kind
 from protocol.run.ledger import Ledger
@@ -113,7 +113,7 @@ async def test_what_a_partner_trains_after_packing_does_not_count(
 ) -> None:
     swarm = swarm_of(run, tmp_path, sync__round_s=20.0, sync__total_tokens=10_000)
     end_round = TrainingState.end_round
-    refresh = StageView.refresh
+    refresh = StageDirectory.refresh
     packed: list[LedgerState] = []
 
     def trained(name: str) -> Ledger:
@@ -130,10 +130,11 @@ async def test_what_a_partner_trains_after_packing_does_not_count(
             packed.append(trained("b").state)
         return end_round(state, next_round)
 
-    async def refresh_slowly(view: StageView, **options: Any) -> Any:
+    async def refresh_slowly(directory: StageDirectory, **options: Any) -> Any:
         """This delays the exchange, and new records arrive meanwhile."""
-        await asyncio.sleep(8.0)
-        return await refresh(view, **options)
+        if "extra" in options:  # not a heartbeat
+            await asyncio.sleep(8.0)
+        return await refresh(directory, **options)
 
     async with story() as tasks:
         swarm.start(tasks, "a", step_s=100.0)  # it reads the data of only one step
@@ -142,7 +143,7 @@ async def test_what_a_partner_trains_after_packing_does_not_count(
         await asyncio.sleep(5.0)
         own = trained("a").state
         monkeypatch.setattr(TrainingState, "end_round", note_ledger)
-        monkeypatch.setattr(StageView, "refresh", refresh_slowly)
+        monkeypatch.setattr(StageDirectory, "refresh", refresh_slowly)
         await swarm.until("a", "exchange", outcome="averaged")
         assert marks(trained("a").state) == marks(own, packed[-1]) < marks(own, trained("b").state)
         swarm.stop()
