@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from model.hardware.devices import all_devices, all_gpus, best_device, can_form_cluster, gpu_model, is_cpu
+from model.training.memory_messages import shortage
 from node.learners.cluster.commands import Cluster
 from node.learners.cluster.local import LocalCluster
 from node.learners.cluster.memory import ClusterEstimate
@@ -115,7 +116,7 @@ def memory_problem(manifest: Manifest, *, options: PeerOptions) -> UserError | N
         estimates.append(ClusterEstimate.like(alone, num_ranks=num_gpus, num_local_ranks=num_gpus))
     if options.device == "auto":
         estimates.append(replace(options, device="cpu").estimate_memory(manifest, estimate_type(manifest)))
-    return None if any(map(fits_when_idle, estimates)) else alone.problem()
+    return None if any(map(fits_when_idle, estimates)) else shortage(alone)
 
 
 def _name_unused_gpus(options: PeerOptions) -> None:

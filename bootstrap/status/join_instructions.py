@@ -6,7 +6,8 @@ The link has the open invitation, which every node gives to strangers anyway. No
 import contextlib
 
 from bootstrap.controls import Controls
-from model.training.memory_estimate import MEMORY_MARGIN, PROGRAM_BYTES, min_bytes_on_any_cpu
+from model.training.memory_estimate import MEMORY_MARGIN, PROGRAM_BYTES
+from model.training.memory_messages import min_bytes_on_any_cpu
 from node.data.disk_estimate import first_download_bytes, max_disk_bytes
 from node.data.traffic_estimate import daily_traffic
 from node.status.document import JoinInstructions

@@ -17,6 +17,8 @@ from model.hardware.devices import all_devices, all_gpus, gpu_model, gpu_softwar
 from model.hardware.memory import free_on, memory_for_training
 from model.hardware.wsl import MEMORY_REMEDY, is_on_windows_drive, is_wsl
 from model.training.memory_estimate import MemoryEstimate
+from model.training.memory_messages import announced_bytes, shortage
+from model.training.memory_policy import cheapest_optimizations
 from model.training.speed_trial import measure_speed
 from node.data.disk_estimate import max_disk_bytes, min_disk_bytes
 from node.events import EventLog
@@ -67,8 +69,8 @@ def _name(device: str) -> str:
 
 
 def _largest_presets(device: str) -> str:
-    usual = _largest_preset(device, lambda estimate: estimate.shortage() is None and estimate.fits())
-    saving = _largest_preset(device, lambda estimate: estimate.shortage() is None)
+    usual = _largest_preset(device, lambda estimate: shortage(estimate) is None and estimate.fits())
+    saving = _largest_preset(device, lambda estimate: shortage(estimate) is None)
     if saving == usual:
         return f"largest preset: {usual}"
     return f"largest preset: {usual}, or {saving} with --save-memory"
@@ -95,19 +97,19 @@ def check_memory(manifest: Manifest, *, devices: list[str], is_peer_running: boo
         num_gpus = len(all_devices(torch.device(estimates[0].device).type))
         if num_gpus > 1:
             estimates.insert(0, ClusterEstimate.like(estimates[0], num_ranks=num_gpus, num_local_ranks=num_gpus))
-    estimate = next((estimate for estimate in estimates if estimate.problem() is None), estimates[-1])
-    needed_bytes = estimate.announced_bytes(estimate.needed_bytes())
+    estimate = next((estimate for estimate in estimates if shortage(estimate) is None), estimates[-1])
+    needed_bytes = announced_bytes(estimate, estimate.needed_bytes())
     # As in `join`, the memory of the program counts as free, because this process has already taken it.
     free_bytes = free_on(estimate.device, estimate.program_bytes + memory_for_training())
     free = f"{gibibytes(free_bytes)} free on {estimate.device}"
     text = f"{free}; {manifest.name} needs about {needed_gibibytes(needed_bytes)}"
-    if estimate.problem() is None and estimate.fits():
+    if shortage(estimate) is None and estimate.fits():
         return Finding("memory", "ok", text)
     if is_peer_running:
         return Finding("memory", "warning", text, "your running peer uses memory too; stop it for an exact answer")
-    if (problem := estimate.problem()) is not None:
+    if (problem := shortage(estimate)) is not None:
         return Finding.of_problem("memory", "failure", problem)
-    optimizations = estimate.cheapest_optimizations()
+    optimizations = cheapest_optimizations(estimate)
     names = ", ".join(optimizations.names())
     return Finding(
         "memory", "warning", f"{text}, so the peer saves memory and is slower, with {names}", "close other programs"

@@ -16,8 +16,10 @@ from llm_node.estimate.peer_kinds import PEER_KINDS, PeerKind
 from model.architectures.layers.precision import DTYPES, Precision
 from model.hardware.devices import has_own_memory
 from model.training.batch_size import batch_sequences
-from model.training.memory_estimate import MEMORY_MARGIN, MemoryEstimate, min_bytes_on_any_cpu
+from model.training.memory_estimate import MEMORY_MARGIN, MemoryEstimate
+from model.training.memory_messages import announced_bytes, min_bytes_on_any_cpu
 from model.training.memory_optimizations import NO_OPTIMIZATIONS, MemoryOptimizations
+from model.training.memory_policy import all_optimizations, best_micro_batch_size, cheapest_optimizations
 from model.training.speed_trial import FLOPS_PER_WEIGHT
 from node.data.disk_estimate import first_download_bytes, max_disk_bytes
 from node.data.traffic_estimate import daily_traffic
@@ -155,14 +157,14 @@ def peer_needs(manifest: Manifest, budget: Budget) -> PeerNeeds:
         is_known = kind.memory_bytes is not None
         assumed = replace(memory, free_bytes=kind.host_bytes)
         cost = _optimization_cost(
-            memory, memory.cheapest_optimizations() if is_known else assumed.all_optimizations(), flops=kind.flops
+            memory, cheapest_optimizations(memory) if is_known else all_optimizations(assumed), flops=kind.flops
         )
         speed = outlook(manifest, budget).tokens_per_s
         traffic = daily_traffic(manifest, tokens_per_s=speed, round_s=expected_round_s(manifest, budget)).total_bytes
-        usual = memory.announced_bytes(memory.needed_bytes())
-        least = memory.announced_bytes(memory.min_bytes()) if is_known else min_bytes_on_any_cpu(manifest)
+        usual = announced_bytes(memory, memory.needed_bytes())
+        least = announced_bytes(memory, memory.min_bytes()) if is_known else min_bytes_on_any_cpu(manifest)
         main, min_host = _host_bytes(memory, cost)
-    available = math.inf if kind.memory_bytes is None else kind.memory_bytes + memory.announced_bytes(0)
+    available = math.inf if kind.memory_bytes is None else kind.memory_bytes + announced_bytes(memory, 0)
     return PeerNeeds(
         memory_bytes=max(usual, least),
         saving_memory_bytes=least,
@@ -213,26 +215,26 @@ def _host_bytes(memory: MemoryEstimate, cost: OptimizationCost) -> tuple[float, 
     """See `PeerNeeds`. Both figures leave room for streaming all layers, since other programs may use part of the GPU."""
     if not has_own_memory(memory.device):
         return 0.0, 0.0
-    offloaded = max(map(memory.offloaded_bytes, memory.possible_optimizations()))
+    offloaded = max(memory.formulas(choice).offloaded_bytes() for choice in memory.possible_optimizations())
     least = memory.min_host_bytes() + offloaded
-    offloaded = max(offloaded, memory.offloaded_bytes(cost.optimizations, micro_batch_size=cost.micro_batch_size))
+    offloaded = max(offloaded, cost.micro_batch_size * memory.formulas(cost.optimizations).offloaded_bytes())
     usual = memory.host_bytes() + offloaded
     return memory.program_bytes + MEMORY_MARGIN * usual, memory.program_bytes + MEMORY_MARGIN * least
 
 
 def expected_speed(memory: MemoryEstimate, *, flops: float) -> float:
     """The tokens per second of a peer with the full model and this memory."""
-    slowdown = _optimization_cost(memory, memory.cheapest_optimizations(), flops=flops).slowdown
+    slowdown = _optimization_cost(memory, cheapest_optimizations(memory), flops=flops).slowdown
     return flops / _flops_per_token(memory.manifest) / slowdown
 
 
 def _optimization_cost(memory: MemoryEstimate, optimizations: MemoryOptimizations, *, flops: float) -> OptimizationCost:
     manifest = memory.manifest
-    size = min(memory.micro_batch_size(optimizations), batch_sequences(manifest))
+    size = min(best_micro_batch_size(memory, optimizations), batch_sequences(manifest))
     repeated = _FORWARD_FLOPS_PER_WEIGHT * manifest.model.num_parameters * optimizations.checkpointing
     usual_s = size * manifest.inner.sequence_tokens * _flops_per_token(manifest) / flops
     computing_s = usual_s * (1 + repeated / _flops_per_token(manifest))
-    read_bytes = 2 * memory.streamed_bytes(optimizations)
+    read_bytes = 2 * memory.formulas(optimizations).streamed_bytes()
     reading_s = read_bytes / DISK_BYTES_PER_S
     return OptimizationCost(
         optimizations=optimizations,

@@ -32,7 +32,7 @@ def report_training(events: EventLog, inner: InnerSpec, *, recipe: Recipe, devic
 def report_streaming(events: EventLog, estimate: MemoryEstimate, recipe: Recipe) -> None:
     """Say what layer streaming costs."""
     num_streamed = recipe.optimizations.num_streamed_layers
-    streamed_bytes = round(estimate.streamed_bytes(recipe.optimizations))
+    streamed_bytes = round(estimate.formulas(recipe.optimizations).streamed_bytes())
     num_tokens = (recipe.micro_batch_size or 1) * estimate.manifest.inner.sequence_tokens
     events.info(
         "streaming",

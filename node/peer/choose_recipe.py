@@ -12,6 +12,7 @@ from model.training.batch_size import largest_batch_size
 from model.training.choose_precision import PrecisionChoice, checked_recipe, choose_precision
 from model.training.memory_estimate import MemoryEstimate
 from model.training.memory_optimizations import NO_OPTIMIZATIONS, MemoryOptimizations
+from model.training.memory_policy import all_optimizations, best_micro_batch_size, cheapest_optimizations, spare_tokens
 from model.training.recipe import Recipe
 from model.training.recipe_trial import RecipeTrial
 from node.learners.cluster.memory import ClusterEstimate
@@ -42,7 +43,7 @@ def choose_recipe(options: PeerOptions, estimate: MemoryEstimate, work_left: Wor
 def _plan(options: PeerOptions, estimate: MemoryEstimate) -> Recipe:
     if isinstance(estimate, ClusterEstimate):
         estimate = replace(estimate, is_sharded=options.saves_memory or not _fits_on_each_rank(estimate))
-    optimizations = estimate.all_optimizations() if options.saves_memory else estimate.cheapest_optimizations()
+    optimizations = all_optimizations(estimate) if options.saves_memory else cheapest_optimizations(estimate)
     micro_batch_size = _micro_batch_size(options, estimate, optimizations=optimizations)
     return Recipe(
         device=torch.device(estimate.device),
@@ -51,7 +52,7 @@ def _plan(options: PeerOptions, estimate: MemoryEstimate) -> Recipe:
         optimizations=optimizations,
         spare_tokens=0
         if options.saves_memory
-        else estimate.spare_tokens(optimizations, micro_batch_size=micro_batch_size),
+        else spare_tokens(estimate, optimizations, micro_batch_size=micro_batch_size),
         keeps_ema=estimate.ema_bytes() > 0,
         averages_on_disk=estimate.missing_host_bytes() > 0,
         noise=options.noise,
@@ -92,8 +93,7 @@ def _fits_on_each_rank(estimate: ClusterEstimate) -> bool:
     """Whether each rank has room for a whole copy, without being slowed by activation checkpointing."""
     copies = replace(estimate, is_sharded=False)
     return any(
-        copies.fits(optimizations=optimizations)
-        for optimizations in (NO_OPTIMIZATIONS, MemoryOptimizations(quantized_state=True))
+        copies.fits(optimizations) for optimizations in (NO_OPTIMIZATIONS, MemoryOptimizations(quantized_state=True))
     )
 
 
@@ -101,9 +101,9 @@ def _micro_batch_size(options: PeerOptions, estimate: MemoryEstimate, *, optimiz
     if options.noise:
         return 1  # the gradient of each sequence is clipped separately
     if not options.micro_batch_size:
-        return estimate.micro_batch_size(optimizations)
+        return best_micro_batch_size(estimate, optimizations)
     size = min(options.micro_batch_size, largest_batch_size(estimate.manifest))
-    needed_bytes = estimate.needed_bytes(micro_batch_size=size, optimizations=optimizations)
+    needed_bytes = estimate.needed_bytes(optimizations, micro_batch_size=size)
     if needed_bytes > (free_bytes := estimate.bytes_for_steps()):
         raise UserError(
             f"--micro-batch-size {size} needs about {needed_bytes / 2**30:.2f} GiB of memory and "

@@ -15,6 +15,8 @@ import psutil
 from model.hardware.devices import allowed_gpu_bytes, has_own_memory, is_cpu, total_bytes
 from model.hardware.wsl import ram_remedy
 from model.training.memory_estimate import MemoryEstimate
+from model.training.memory_messages import shortage
+from model.training.memory_policy import all_optimizations, cheapest_optimizations
 from node.limits.monitor import Pause
 from node.peer.options import PeerOptions
 from node.runtime.compute import Compute, release_freed_memory
@@ -33,7 +35,7 @@ _MAX_FREE_FRACTION = 0.9
 
 def fits_when_idle(estimate: MemoryEstimate) -> bool:
     """Whether the model or one of its stages fits, at least when no other program uses the GPU's own memory."""
-    return estimate.problem() is None or when_idle(estimate).problem() is None
+    return shortage(estimate) is None or shortage(when_idle(estimate)) is None
 
 
 def when_idle(estimate: MemoryEstimate) -> MemoryEstimate:
@@ -62,7 +64,7 @@ class MemoryBudget:
         self._compute = compute
         self.estimate = options.estimate_memory(manifest, estimate_type)
         """The latest measurement, for the next training phase."""
-        if not fits_when_idle(self.estimate) and (problem := self.estimate.problem()):
+        if not fits_when_idle(self.estimate) and (problem := shortage(self.estimate)):
             raise problem
         self._first_free_bytes = self.estimate.free_bytes
         self._first_resident_bytes: int = psutil.Process().memory_info().rss
@@ -100,7 +102,7 @@ class MemoryBudget:
             found, free_bytes=free_bytes, usable_fraction=FRACTION_AFTER_FAILURE**self._num_failures
         )
         self._planned_gpu_bytes = self._gpu_bytes()
-        return self.estimate.problem() is None
+        return shortage(self.estimate) is None
 
     async def has_grown(self) -> bool:
         """Whether other programs have freed much of the GPU's memory since the last training was planned."""
@@ -145,6 +147,6 @@ class MemoryBudget:
         if not size or not (has_trained or self._num_failures):
             return options
         estimate = self.estimate
-        optimizations = estimate.all_optimizations() if options.saves_memory else estimate.cheapest_optimizations()
-        fits = estimate.fits(micro_batch_size=size, optimizations=optimizations)
+        optimizations = all_optimizations(estimate) if options.saves_memory else cheapest_optimizations(estimate)
+        fits = estimate.fits(optimizations, micro_batch_size=size)
         return options if fits else replace(options, micro_batch_size=0)

@@ -13,10 +13,12 @@ import torch
 
 from model.architectures.language_model import ModelPart
 from model.architectures.layers.precision import Precision
-from model.hardware.devices import has_own_memory, is_cpu, num_cores
+from model.hardware.devices import is_cpu, num_cores
 from model.training.choose_precision import PrecisionChoice, checked_recipe
 from model.training.initial_model import model_shapes
-from model.training.memory_estimate import CPU_PEAK, MEMORY_MARGIN, MemoryEstimate, count_trained
+from model.training.memory_estimate import MEMORY_MARGIN, MemoryEstimate
+from model.training.memory_formulas import CPU_PEAK, MemoryFormulas, count_trained, payload_bytes_per_weight
+from model.training.memory_messages import announced_bytes
 from model.training.memory_optimizations import NO_OPTIMIZATIONS, MemoryOptimizations
 from model.training.recipe import Recipe
 from model.training.speed_trial import measure_speed
@@ -29,8 +31,6 @@ from protocol.run.sizes import exchange_plan
 
 _STAGE_PEER_BYTES = 4 << 20
 """A guess for the records, tasks and streams of one stage peer."""
-_SLOT_HOST_BYTES = 4
-"""Bytes of main memory per value of a waiting micro-batch's input."""
 _SLICE_COPY_BYTES = 8
 """Beside a GPU, averaging makes two fp32 copies of a slice."""
 
@@ -45,7 +45,7 @@ class StageEstimate(MemoryEstimate):
     """The memory for stages. The inherited methods are about the smallest stage, which is all that a machine must hold."""
 
     def needed_bytes(
-        self, *, micro_batch_size: int = 1, optimizations: MemoryOptimizations = NO_OPTIMIZATIONS
+        self, optimizations: MemoryOptimizations = NO_OPTIMIZATIONS, *, micro_batch_size: int = 1
     ) -> float:
         """This ignores `micro_batch_size`, because the manifest sets it."""
         shared, own = self._costs(optimizations)
@@ -55,11 +55,12 @@ class StageEstimate(MemoryEstimate):
         return min(map(self._host_bytes, set(self._parts)))
 
     def possible_optimizations(self) -> list[MemoryOptimizations]:
-        possible = (replace(each, num_streamed_layers=0) for each in super().possible_optimizations())
+        possible = (replace(choice, num_streamed_layers=0) for choice in super().possible_optimizations())
         return [*dict.fromkeys(possible)]
 
-    def micro_batch_size(self, optimizations: MemoryOptimizations = NO_OPTIMIZATIONS) -> int:
-        return self.manifest.pipeline.microbatch_sequences
+    def possible_micro_batch_sizes(self) -> range:
+        size = self.manifest.pipeline.microbatch_sequences
+        return range(size, size + 1)
 
     def ema_bytes(self) -> int:
         return 0
@@ -86,13 +87,13 @@ class StageEstimate(MemoryEstimate):
     def stage_memory(self, optimizations: MemoryOptimizations) -> StageMemory:
         """Which stages this machine can hold together. A saving may reduce `room_bytes`, because its library needs memory."""
         shared, own = self._costs(optimizations)
-        sizes = [MEMORY_MARGIN * each for each in own]
+        sizes = [MEMORY_MARGIN * size for size in own]
         room = self.bytes_for_steps() - MEMORY_MARGIN * shared
         distinct_stages = {self._parts.index(part) for part in self._parts}
         if self.usable_fraction < 1 and optimizations in map(self._all_optimizations_for, distinct_stages):
             # Memory has run out before, and nothing more can be saved. The machine may still try again with one stage.
-            room = max(room, min(max(sizes), self._free_on_device(self.free_bytes) - MEMORY_MARGIN * shared))
-        if has_own_memory(self.device):
+            room = max(room, min(max(sizes), self.free_on_device() - MEMORY_MARGIN * shared))
+        if self.has_vram:
             # Main memory must fit too. A stage that needs a tenth of it counts as at least a tenth of the GPU's room.
             fractions = [MEMORY_MARGIN * self._host_bytes(part) / max(self.free_bytes, 1) for part in self._parts]
             room = min(room, max(size / fraction for size, fraction in zip(sizes, fractions, strict=True)))
@@ -100,29 +101,25 @@ class StageEstimate(MemoryEstimate):
         return StageMemory(
             stage_bytes=[*map(int, sizes)],
             room_bytes=max(0, int(room)),
-            overhead_bytes=int(replace(self, has_bootstrap_node=False).announced_bytes(shared)) + 1,
-            is_vram=has_own_memory(self.device),
+            overhead_bytes=int(announced_bytes(replace(self, has_bootstrap_node=False), shared)) + 1,
+            is_vram=self.has_vram,
         )
 
     def ram_bytes(self, vram_bytes: float) -> float:
         """The main memory with which `join` can fill this much of a GPU with stages; 0 without a GPU."""
-        if not has_own_memory(self.device):
+        if not self.has_vram:
             return 0.0
         sizes = zip(self._parts, self.offer.stage_bytes, strict=True)
         ratio = max(MEMORY_MARGIN * self._host_bytes(part) / size for part, size in sizes)
         return self._node_bytes + ratio * (vram_bytes - self.offer.overhead_bytes)
 
-    @property
-    def _subject(self) -> str:
-        return f"a stage of {self.manifest.name}"
-
     def _indispensable_bytes(self) -> float:
         """The memory for all stages if they fit, and otherwise for stage 0, because friends must then hold some anyway."""
         whole, first = (
-            min(self._bytes_for(stages, each) for each in self.possible_optimizations())
+            min(self._bytes_for(stages, choice) for choice in self.possible_optimizations())
             for stages in (self.manifest.stages, [0])
         )
-        return whole if MEMORY_MARGIN * whole <= self._free_on_device(0) else first
+        return whole if MEMORY_MARGIN * whole <= self.free_on_device() else first
 
     def _all_optimizations_for(self, stage: int) -> MemoryOptimizations:
         return min(self.possible_optimizations(), key=functools.partial(self._bytes_for, [stage]))
@@ -140,49 +137,52 @@ class StageEstimate(MemoryEstimate):
 
     def _costs(self, optimizations: MemoryOptimizations) -> tuple[float, list[float]]:
         """The memory on the device that a machine needs once, and that each stage adds. Only stage 0 pays for the head."""
-        passes = {part: self._pass_bytes(part, optimizations) for part in set(self._parts)}
+        formulas = {part: self.formulas(optimizations, part) for part in set(self._parts)}
+        passes = {part: _pass_bytes(formulas[part], has_head=part is self._parts[0]) for part in formulas}
         shared = max(passes[part] for part in self._parts[1:])
-        own = {part: self._held_bytes(part, optimizations) + max(0.0, passes[part] - shared) for part in passes}
-        return shared + self._library_bytes(optimizations), [own[part] for part in self._parts]
-
-    def _pass_bytes(self, part: ModelPart, optimizations: MemoryOptimizations) -> float:
-        """The most that the layers, the loss or the optimizer need for a short time."""
-        size = self.micro_batch_size()
-        layers = self._activation_bytes(part, size, optimizations) - self._waiting_bytes(part, optimizations)
-        layers += self._num_parts(optimizations) * self._copy_bytes(part, optimizations)
-        if self.precision.dtype == torch.float16:  # see `StageWorker._accumulate`
-            layers += 4 * sum(map(count_trained, part.layers))
-        head = self._head_bytes(size * self.manifest.sequence_tokens, optimizations) if part is self._parts[0] else 0.0
-        return max(layers, head, self._optimizer_bytes(part, optimizations))
-
-    def _held_bytes(self, part: ModelPart, optimizations: MemoryOptimizations) -> float:
-        """What a stage may keep while another stage computes."""
-        slot = self._waiting_bytes(part, optimizations) + 4 * self._num_hidden_values  # with its output
-        if not optimizations.checkpointing:
-            slot += self._num_parts(optimizations) * self._kept_weight_bytes(part, optimizations)
-        total = self._model_bytes(part, optimizations) + self.manifest.pipeline.slots * slot
-        return total + (0 if has_own_memory(self.device) else self._host_bytes(part))
+        held = {part: _held_bytes(formulas[part]) + (0 if self.has_vram else self._host_bytes(part)) for part in passes}
+        own = [held[part] + max(0.0, passes[part] - shared) for part in self._parts]
+        return shared + self._library_bytes(optimizations), own
 
     def _host_bytes(self, part: ModelPart) -> float:
-        """What a stage keeps in main memory on any device. Snapshots need none, because they are mapped files."""
+        """What a stage keeps in host memory on any device: its averaging, and the inputs of waiting micro-batches.
+        Snapshots need none, because they are mapped files."""
         manifest = self.manifest
-        copies = _SLICE_COPY_BYTES / exchange_plan(manifest).num_slices * has_own_memory(self.device)
-        averaging = count_trained(part) * (manifest.sync.state_bytes + self._payload_bytes + copies)
-        return averaging + manifest.pipeline.slots * _SLOT_HOST_BYTES * self._num_hidden_values + _STAGE_PEER_BYTES
+        copies = _SLICE_COPY_BYTES / exchange_plan(manifest).num_slices * self.has_vram
+        averaging = count_trained(part) * (manifest.sync.state_bytes + payload_bytes_per_weight(manifest) + copies)
+        num_sequences = manifest.pipeline.slots * manifest.pipeline.microbatch_sequences
+        return averaging + num_sequences * self.formulas(NO_OPTIMIZATIONS, part).hidden_bytes() + _STAGE_PEER_BYTES
 
-    def _waiting_bytes(self, part: ModelPart, optimizations: MemoryOptimizations) -> float:
-        """What the layers keep of a micro-batch until its gradient arrives."""
-        inputs = 4 * len(part.layers) * self._num_hidden_values
-        kept = inputs if optimizations.checkpointing else self.micro_batch_size() * self._saved_bytes(part)[1]
-        return kept * (CPU_PEAK if is_cpu(self.device) else 1.0)
 
-    @property
-    def _num_hidden_values(self) -> int:
-        return self.micro_batch_size() * self.manifest.sequence_tokens * self.manifest.model.hidden_size
+def _pass_bytes(stage: MemoryFormulas, *, has_head: bool) -> float:
+    """The most that the layers, the loss or the optimizer need for a short time."""
+    size = stage.manifest.pipeline.microbatch_sequences
+    layers = stage.activation_bytes(size) - _waiting_bytes(stage) + _num_parts(stage) * stage.copy_bytes()
+    if stage.precision.dtype == torch.float16:  # see `StageWorker._accumulate`
+        layers += 4 * sum(map(count_trained, stage.part.layers))
+    return max(layers, stage.head_bytes(size * stage.length) if has_head else 0.0, stage.optimizer_bytes())
 
-    def _num_parts(self, optimizations: MemoryOptimizations) -> int:
-        """The number of parts of a micro-batch that threads compute in parallel (`StageWorker._parts`)."""
-        return 1 if optimizations.checkpointing else min(self.micro_batch_size(), self._num_threads)
+
+def _held_bytes(stage: MemoryFormulas) -> float:
+    """What a stage may keep on the device while another stage computes."""
+    pipeline = stage.manifest.pipeline
+    slot = _waiting_bytes(stage) + pipeline.microbatch_sequences * stage.hidden_bytes()  # with its output
+    if not stage.optimizations.checkpointing:
+        slot += _num_parts(stage) * stage.kept_weight_bytes()
+    return stage.model_bytes() + pipeline.slots * slot
+
+
+def _waiting_bytes(stage: MemoryFormulas) -> float:
+    """What the layers keep of a micro-batch until its gradient arrives."""
+    inputs = len(stage.part.layers) * stage.hidden_bytes()
+    kept = inputs if stage.optimizations.checkpointing else stage.saved_bytes()[1]
+    return stage.manifest.pipeline.microbatch_sequences * kept * (CPU_PEAK if is_cpu(stage.device) else 1.0)
+
+
+def _num_parts(stage: MemoryFormulas) -> int:
+    """The number of parts of a micro-batch that threads compute in parallel (`StageWorker._parts`)."""
+    size = stage.manifest.pipeline.microbatch_sequences
+    return 1 if stage.optimizations.checkpointing else min(size, stage.num_threads)
 
 
 class StageRecipes:
@@ -192,7 +192,8 @@ class StageRecipes:
         self._options = options
         self._estimate = StageEstimate.like(estimate)
         self._trial, self._choice = measure_precision(options, estimate, work_left)
-        self._recipe = Recipe(device=self._trial.device, micro_batch_size=self._estimate.micro_batch_size())
+        size = estimate.manifest.pipeline.microbatch_sequences
+        self._recipe = Recipe(device=self._trial.device, micro_batch_size=size)
         self._set_precision(self._choice.compiled or self._choice.eager)
 
     def _set_precision(self, precision: Precision) -> None:

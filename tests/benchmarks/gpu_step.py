@@ -40,6 +40,7 @@ from model.training.gradients import Gradients
 from model.training.initial_model import initial_model
 from model.training.memory_estimate import MemoryEstimate
 from model.training.memory_optimizations import MemoryOptimizations
+from model.training.memory_policy import best_micro_batch_size, cheapest_optimizations
 from model.training.mixed_precision import MixedPrecision
 from model.training.optimizer import CLIP_NORM, build_optimizer
 from model.training.recipe import Recipe
@@ -177,8 +178,8 @@ def count(row: StepSetting, recorder: Recorder) -> dict[str, Any]:
     recorder.meter.foreign_bytes = ALL_BYTES - int(row.gpu.free_gib * 2**30)
     is_fused = has_fused_attention(device, row.precision.dtype)
     estimate = MemoryEstimate(manifest, ALL_BYTES, device, precision=row.precision, has_fused_attention=is_fused)
-    optimizations = estimate.cheapest_optimizations()
-    size = min(estimate.micro_batch_size(optimizations), inner.step_sequences)
+    optimizations = cheapest_optimizations(estimate)
+    size = min(best_micro_batch_size(estimate, optimizations), inner.step_sequences)
     model = _empty_model(manifest, optimizations, device)
     mixed = MixedPrecision(model, row.precision)
     gradients = Gradients(model, FlatParameters(model), mixed=mixed, micro_batch_size=size)

@@ -42,6 +42,7 @@ from model.data.batches import Windows
 from model.data.shards import ShardIndex, decode_tokens
 from model.hardware.devices import cpu_description
 from model.hardware.memory import LOADED_LATER_BYTES
+from model.training.memory_policy import best_micro_batch_size
 from model.training.recipe_trial import RecipeTrial
 from node.peer.choose_recipe import choose_recipe
 from node.peer.options import PeerOptions
@@ -278,7 +279,7 @@ def measure(preset: str, folder: Path, seconds: float) -> Json:
             )
     means = {name: statistics.mean(interval[name] for interval in times) for name in times[0]}
     estimate = replace(PeerOptions().estimate_memory(manifest), precision=precision_named(joined.precision))
-    needed = estimate.needed_bytes(micro_batch_size=estimate.micro_batch_size()) + estimate.ema_bytes()
+    needed = estimate.needed_bytes(micro_batch_size=best_micro_batch_size(estimate)) + estimate.ema_bytes()
     return {
         "join_tokens_per_s": round(step_tokens / means["join"], 1),
         "bare_tokens_per_s": round(step_tokens / means["bare"], 1),

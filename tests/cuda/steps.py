@@ -32,6 +32,8 @@ from model.training import initial_model
 from model.training.device_backend import DeviceBackend
 from model.training.learning_rate import RateFactors
 from model.training.memory_estimate import MemoryEstimate
+from model.training.memory_messages import shortage
+from model.training.memory_policy import best_micro_batch_size, cheapest_optimizations
 from model.training.recipe import Recipe
 from model.training.trainer import FullModelTrainer
 from model.training.weight_files import WeightFiles
@@ -153,11 +155,11 @@ def take_steps(case: Case, folder: Path, *, compiles: bool) -> Report:
         ],
         num_compiled_passes=sum(are_compiled),
         num_passes=len(are_compiled),
-        estimate_bytes=estimate.needed_bytes(micro_batch_size=size, optimizations=recipe.optimizations),
+        estimate_bytes=estimate.needed_bytes(recipe.optimizations, micro_batch_size=size),
         peak_bytes=statistics["allocated_bytes.all.peak"],
         host_bytes=meter.peak_bytes + manifest.sync.state_bytes * manifest.num_trained,
         pinned_bytes=torch.cuda.host_memory_stats().get("allocated_bytes.current", 0),
-        offloaded_bytes=estimate.offloaded_bytes(recipe.optimizations, micro_batch_size=size),
+        offloaded_bytes=size * estimate.formulas(recipe.optimizations).offloaded_bytes(),
         num_out_of_memory=statistics["num_ooms"],
     )
 
@@ -227,13 +229,13 @@ def _estimate(case: Case, manifest: Manifest) -> MemoryEstimate:
 
 def _recipe(case: Case, estimate: MemoryEstimate, *, compiles: bool) -> Recipe:
     """What `choose_recipe` makes of the estimate."""
-    optimizations = estimate.cheapest_optimizations()
-    assert estimate.fits(optimizations=optimizations), "the case is too large for the card"
-    assert estimate.problem() is None
+    optimizations = cheapest_optimizations(estimate)
+    assert estimate.fits(optimizations), "the case is too large for the card"
+    assert shortage(estimate) is None
     return Recipe(
         device=torch.device(estimate.device),
         precision=estimate.precision,
-        micro_batch_size=estimate.micro_batch_size(optimizations),
+        micro_batch_size=best_micro_batch_size(estimate, optimizations),
         optimizations=optimizations,
         compiles_layers=compiles,
     )

@@ -11,6 +11,7 @@ from model.architectures import streaming
 from model.architectures.layers.precision import Precision
 from model.architectures.presets import PRESETS
 from model.training.memory_estimate import MemoryEstimate
+from model.training.memory_policy import cheapest_optimizations
 from model.training.recipe import Recipe
 from model.training.recipe_trial import RecipeTrial
 from node.peer.choose_recipe import choose_recipe
@@ -111,7 +112,7 @@ def test_a_peer_gives_up_the_cheapest_thing_first(gpu: Gpu) -> None:
     def optimizations(gibibytes: float, dtype: torch.dtype = torch.bfloat16) -> list[str]:
         gpu.meter.foreign_bytes = ALL_BYTES - int(gibibytes * 2**30)
         estimate = MemoryEstimate(planned_run("1b"), ALL_BYTES, gpu.device, precision=Precision(dtype))
-        return estimate.cheapest_optimizations().names()
+        return cheapest_optimizations(estimate).names()
 
     assert optimizations(40) == []
     assert optimizations(22.5) == optimizations(17) == ["8-bit optimizer state"]

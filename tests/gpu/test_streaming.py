@@ -11,6 +11,8 @@ from model.architectures.layers.precision import Precision
 from model.training.device_backend import DeviceBackend
 from model.training.initial_model import mapped_initial_model
 from model.training.memory_estimate import MemoryEstimate
+from model.training.memory_messages import shortage
+from model.training.memory_policy import best_micro_batch_size, cheapest_optimizations
 from model.training.recipe import Recipe
 from node.runtime.device_choice import Inference, InferenceDevice
 from tests.cuda.steps import FREE_HOST_BYTES, large_run, without_weights
@@ -146,11 +148,11 @@ def test_32b_fits_8_gib_and_70b_fits_12(gpu: Gpu, tmp_path: Path) -> None:
     gpu.meter.foreign_bytes = 1 << 30
     precision = Precision(torch.bfloat16)
     estimate = MemoryEstimate(manifest, 1 << 40, gpu.device, precision=precision).within(FREE_HOST_BYTES)
-    assert estimate.problem() is None
-    optimizations = estimate.cheapest_optimizations()
-    size = estimate.micro_batch_size(optimizations)
+    assert shortage(estimate) is None
+    optimizations = cheapest_optimizations(estimate)
+    size = best_micro_batch_size(estimate, optimizations)
     recipe = Recipe(device=gpu.device, precision=precision, optimizations=optimizations, micro_batch_size=size)
     with without_weights(manifest):
         backend = DeviceBackend(manifest, store=mock.Mock(), recipe=recipe)
     backend.gradients.compute(torch.zeros(size, manifest.inner.sequence_tokens + 1).long())
-    assert gpu.meter.peak_bytes < estimate.needed_bytes(micro_batch_size=size, optimizations=optimizations)
+    assert gpu.meter.peak_bytes < estimate.needed_bytes(optimizations, micro_batch_size=size)

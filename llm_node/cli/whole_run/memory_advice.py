@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from bootstrap.creation.new_run import Drafts
 from llm_node.estimate.forecast import ADAPTERS_REMEDY, expected_speed
+from model.training.memory_messages import shortage
 from node.choose_devices import memory_problem
 from node.peer.memory_budget import when_idle
 from node.peer.options import PeerOptions
@@ -41,9 +42,9 @@ def _offers(drafts: Drafts, options: PeerOptions) -> Iterator[str]:
         adapters = drafts({"inner.lora_rank": LORA_RANK})
         if memory_problem(adapters, options=options) is None:
             yield f"To train only adapters, run `llm-node ... --lora {LORA_RANK}`"
-            if (memory := when_idle(estimate(adapters))).problem() is None:  # otherwise other devices would train
+            if shortage(memory := when_idle(estimate(adapters))) is None:  # otherwise other devices would train
                 yield f"  Expected speed: {speed_text(expected_speed(memory, flops=flops()))} tokens/s on this machine alone"
     with contextlib.suppress(ValueError):  # this run cannot have stages
-        if (split := suitable_split(drafts, machine)).problem() is None:
+        if shortage(split := suitable_split(drafts, machine)) is None:
             yield offered_command(split)
             yield f"  Expected speed: {offered_speed(split, flops=flops())}"

@@ -5,6 +5,7 @@ from itertools import combinations_with_replacement, permutations
 
 from bootstrap.creation.new_run import planned_run
 from model.training.batch_size import batch_sequences
+from model.training.memory_messages import shortage
 from node.peer.options import PeerOptions
 from node.pipeline.memory import StageEstimate
 from protocol.run.manifest import Manifest
@@ -88,4 +89,4 @@ def _peer_options(limit_bytes: int = 0, *, is_organiser: bool) -> PeerOptions:
 
 
 def _can_train(manifest: Manifest, options: PeerOptions) -> bool:
-    return options.estimate_memory(manifest).problem() is None
+    return shortage(options.estimate_memory(manifest)) is None

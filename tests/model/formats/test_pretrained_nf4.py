@@ -45,7 +45,7 @@ def test_the_run_and_its_export_have_the_logits_of_bitsandbytes(
     expected = publish_in_4_bits(tmp_path, family, skipped=skipped)(TOKENS).logits[0, -1]
     trained = started(tmp_path, model=str(tmp_path / "model"), rank=2)
     assert trained.manifest.initial_state.stored_bits == 4
-    estimate = MemoryEstimate(trained.manifest).streamed_bytes(MemoryOptimizations(num_streamed_layers=2))
+    estimate = MemoryEstimate(trained.manifest).formulas(MemoryOptimizations(num_streamed_layers=2)).streamed_bytes()
     assert estimate == sum(each.nbytes for each in streamed_tensors(trained.model, 2))
     for name, layer in adapters_of(trained.model).items():
         assert layer.weight.dtype == (torch.bfloat16 if name.startswith(tuple(skipped)) else torch.uint8)

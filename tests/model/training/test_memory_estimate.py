@@ -11,7 +11,12 @@ from bootstrap.creation.new_run import planned_run
 from model.architectures.layers.precision import DTYPES, Precision
 from model.architectures.presets import PRESETS
 from model.training.memory_estimate import MEMORY_MARGIN, MemoryEstimate
+from model.training.memory_formulas import (
+    payload_bytes_per_weight,
+)
+from model.training.memory_messages import shortage
 from model.training.memory_optimizations import MemoryOptimizations
+from model.training.memory_policy import all_optimizations, best_micro_batch_size, cheapest_optimizations, spare_tokens
 from node.learners.cluster.memory import ClusterEstimate
 from node.pipeline.memory import estimate_type
 from protocol.run.manifest import Manifest, ModelSpec, SyncSpec
@@ -36,8 +41,8 @@ def test_a_model_that_needs_more_memory_than_is_free_is_refused(num_stages: int,
     kind = estimate_type(manifest)
     needed = kind(manifest).min_bytes()
     assert num_stages == 1 or needed < 0.8 * MemoryEstimate(manifest).min_bytes()
-    assert kind(manifest, 1 << 32).problem() is None
-    line = str(kind(manifest, int(needed)).problem())
+    assert shortage(kind(manifest, 1 << 32)) is None
+    line = str(shortage(kind(manifest, int(needed))))
     assert re.match(f"training {part} needs about [0-9.]+ GiB of memory and [0-9.]+ GiB are free", line)
 
 
@@ -69,9 +74,7 @@ def test_the_expected_memory_is_close_to_measurements(
     chosen = Precision(int8=True) if precision == "int8" else Precision(DTYPES[precision])
     estimate = MemoryEstimate(manifest, precision=chosen, num_threads=threads)
     optimizations = MemoryOptimizations(quantized_state=saves_memory, checkpointing=saves_memory)
-    assert estimate.needed_bytes(micro_batch_size=threads, optimizations=optimizations) / 2**20 == pytest.approx(
-        measured, rel=0.1
-    )
+    assert estimate.needed_bytes(optimizations, micro_batch_size=threads) / 2**20 == pytest.approx(measured, rel=0.1)
 
 
 @pytest.mark.slow
@@ -80,11 +83,11 @@ def test_the_micro_batch_size_fits_into_memory(name: str) -> None:
     manifest = manifest_of(PRESETS[name], optimizer="adamw", sequence_tokens=128, step_sequences=16)
     numbers = set()
     for optimizations in (MemoryOptimizations(), MemoryOptimizations(checkpointing=True)):
-        least = MemoryEstimate(manifest).needed_bytes(optimizations=optimizations) * MEMORY_MARGIN
+        least = MemoryEstimate(manifest).needed_bytes(optimizations) * MEMORY_MARGIN
         for factor in (0.5, 1.0, 1.1, 1.5, 9.0):
             estimate = MemoryEstimate(manifest, int(factor * least) + 1)
-            numbers.add(number := estimate.micro_batch_size(optimizations))
-            assert estimate.fits(micro_batch_size=number, optimizations=optimizations) == (factor >= 1.0)
+            numbers.add(number := best_micro_batch_size(estimate, optimizations))
+            assert estimate.fits(optimizations, micro_batch_size=number) == (factor >= 1.0)
     assert (min(numbers), max(numbers)) == (1, 8), "a micro-batch has at most 1,024 tokens per thread"
 
 
@@ -95,7 +98,7 @@ def test_the_outer_momentum_and_all_payloads_are_expected(run: Run) -> None:
         sum(tensor.nbytes for tensor in (replica.base, *replica.state_dict().values()))
         + (1 + 4) * replica.payload_bytes
     )
-    expected = manifest.sync.state_bytes + MemoryEstimate(manifest)._payload_bytes
+    expected = manifest.sync.state_bytes + payload_bytes_per_weight(manifest)
     assert expected * manifest.num_trained == pytest.approx(needed, rel=0.02)
 
 
@@ -105,7 +108,7 @@ def test_further_sequences_use_at_most_half_of_the_main_memory_that_is_left(run:
         MemoryEstimate(manifest).needed_bytes(micro_batch_size=number) * MEMORY_MARGIN for number in (1, 3)
     )
     enough = int(2 * for_three - for_one) + 2
-    assert [MemoryEstimate(manifest, free).micro_batch_size() for free in (0, enough - 4, enough, 1 << 40)] == [
+    assert [best_micro_batch_size(MemoryEstimate(manifest, free)) for free in (0, enough - 4, enough, 1 << 40)] == [
         1,
         2,
         3,
@@ -125,40 +128,39 @@ def test_a_gpu_and_main_memory_are_checked_separately(monkeypatch: pytest.Monkey
     manifest, on_gpu = staged_manifest(1), 1 << 30
     monkeypatch.setattr("model.training.memory_estimate.free_on", lambda device, main: on_gpu)
     too_little_without_gpu = int(MemoryEstimate(manifest).min_bytes())
-    assert MemoryEstimate(manifest, too_little_without_gpu, "cuda").problem() is None
-    assert "of memory and" in str(MemoryEstimate(manifest, too_little_without_gpu).problem())
-    assert "of main memory and" in str(MemoryEstimate(manifest, 1000, "cuda").problem())
+    assert shortage(MemoryEstimate(manifest, too_little_without_gpu, "cuda")) is None
+    assert "of memory and" in str(shortage(MemoryEstimate(manifest, too_little_without_gpu)))
+    assert "of main memory and" in str(shortage(MemoryEstimate(manifest, 1000, "cuda")))
     on_gpu = 1000
-    assert "of memory on the GPU and" in str(MemoryEstimate(manifest, 1 << 30, "cuda").problem())
+    assert "of memory on the GPU and" in str(shortage(MemoryEstimate(manifest, 1 << 30, "cuda")))
 
 
 def test_a_cpu_streams_all_layers_or_none() -> None:
     estimate = MemoryEstimate(manifest_of(PRESETS["1b"], lora_rank=16), 1 << 40)
-    assert estimate.cheapest_optimizations() == MemoryOptimizations()
-    assert estimate.within(2 << 30).cheapest_optimizations().num_streamed_layers == 22
+    assert cheapest_optimizations(estimate) == MemoryOptimizations()
+    assert cheapest_optimizations(estimate.within(2 << 30)).num_streamed_layers == 22
 
 
 def test_a_cpu_that_streams_checkpoints_only_what_does_not_fit() -> None:
     estimate = MemoryEstimate(manifest_of(PRESETS["1b"], lora_rank=16, sequence_tokens=256), 1 << 40)
     streaming = MemoryOptimizations(num_streamed_layers=22)
-    enough = MEMORY_MARGIN * estimate.needed_bytes(optimizations=streaming)
-    assert replace(estimate, free_bytes=int(1.01 * enough)).cheapest_optimizations() == streaming
+    enough = MEMORY_MARGIN * estimate.needed_bytes(streaming)
+    assert cheapest_optimizations(replace(estimate, free_bytes=int(1.01 * enough))) == streaming
     short = replace(estimate, free_bytes=int(0.99 * enough))
-    optimizations = short.cheapest_optimizations()
+    optimizations = cheapest_optimizations(short)
     assert optimizations == replace(streaming, checkpointing=True)
-    assert 16 <= short.spare_tokens(optimizations, micro_batch_size=1) // 256 < 22
+    assert 16 <= spare_tokens(short, optimizations, micro_batch_size=1) // 256 < 22
 
 
 def test_a_gpu_keeps_as_many_layers_as_fit_beside_a_busy_micro_batch(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("model.training.memory_estimate.free_on", lambda device, main: 6 << 30)
     manifest = manifest_of(PRESETS["8b"], lora_rank=16, sequence_tokens=1024, step_sequences=8)
     estimate = MemoryEstimate(manifest, 1 << 34, "cuda", precision=Precision(torch.bfloat16))
-    optimizations = estimate.cheapest_optimizations()
+    optimizations = cheapest_optimizations(estimate)
     assert 2 < optimizations.num_streamed_layers < 32
-    assert estimate.micro_batch_size(optimizations) == 4
+    assert best_micro_batch_size(estimate, optimizations) == 4
     assert not estimate.fits(
-        micro_batch_size=4,
-        optimizations=replace(optimizations, num_streamed_layers=optimizations.num_streamed_layers - 1),
+        replace(optimizations, num_streamed_layers=optimizations.num_streamed_layers - 1), micro_batch_size=4
     )
 
 
@@ -166,25 +168,23 @@ def test_a_gpu_gives_up_half_of_its_micro_batch_before_its_head() -> None:
     manifest = manifest_of(PRESETS["8b"], lora_rank=16, sequence_tokens=1024, step_sequences=8)
     estimate = MemoryEstimate(manifest, 1 << 34, "cuda", precision=Precision(torch.bfloat16))
     with_head = MemoryOptimizations(checkpointing=True, num_streamed_layers=31)
-    needed = MEMORY_MARGIN * estimate.needed_bytes(micro_batch_size=2, optimizations=with_head)
+    needed = MEMORY_MARGIN * estimate.needed_bytes(with_head, micro_batch_size=2)
     chosen = [
-        replace(estimate, assumed_gpu_bytes=int(factor * needed)).cheapest_optimizations() for factor in (1.01, 0.99)
+        cheapest_optimizations(replace(estimate, assumed_gpu_bytes=int(factor * needed))) for factor in (1.01, 0.99)
     ]
     assert [optimizations.num_streamed_layers for optimizations in chosen] == [31, 32]
 
 
 def test_the_owners_limit_includes_the_program_and_the_bootstrap_node() -> None:
     alone = MemoryEstimate(staged_manifest(1), 1 << 40)
-    assert "and 0.25 GiB are free" in str(alone.within(1 << 28).problem())
-    assert alone.within(1 << 29).problem() is None
-    assert replace(alone, has_bootstrap_node=True).within(1 << 29).problem() is not None
+    assert "and 0.25 GiB are free" in str(shortage(alone.within(1 << 28)))
+    assert shortage(alone.within(1 << 29)) is None
+    assert shortage(replace(alone, has_bootstrap_node=True).within(1 << 29)) is not None
 
 
 def test_a_cluster_shards_the_model_rather_than_take_the_memory_for_loss_checks() -> None:
     copies = ClusterEstimate(planned_run("1b"), 1 << 40, "cuda", num_ranks=8, is_sharded=False)
-    optimizations = copies.all_optimizations()
-    copies = replace(
-        copies, assumed_gpu_bytes=int(MEMORY_MARGIN * copies.needed_bytes(optimizations=optimizations)) + 1
-    )
-    assert copies.fits(optimizations=optimizations)
-    assert not replace(copies, has_bootstrap_node=True).fits(optimizations=optimizations)
+    optimizations = all_optimizations(copies)
+    copies = replace(copies, assumed_gpu_bytes=int(MEMORY_MARGIN * copies.needed_bytes(optimizations)) + 1)
+    assert copies.fits(optimizations)
+    assert not replace(copies, has_bootstrap_node=True).fits(optimizations)

@@ -21,6 +21,7 @@ from model.data.shards import decode_tokens
 from model.formats.checkpoint import save_checkpoint
 from model.formats.huggingface import read_chat_template
 from model.training.memory_estimate import MEMORY_MARGIN, MemoryEstimate
+from model.training.memory_messages import shortage
 from node.runtime.device_choice import InferenceDevice
 from node.runtime.home import Home, keep_manifest
 from protocol.blobs.store import BlobStore
@@ -162,7 +163,7 @@ def test_a_peer_with_little_memory_saves_some(tmp_path: Path) -> None:
     needed = int(MemoryEstimate(signed.manifest).needed_bytes() * MEMORY_MARGIN)
     assert MemoryEstimate(signed.manifest, needed + 1).fits()
     assert not MemoryEstimate(signed.manifest, needed - 1).fits()
-    assert MemoryEstimate(signed.manifest, needed - 1).problem() is None
+    assert shortage(MemoryEstimate(signed.manifest, needed - 1)) is None
 
 
 def test_saving_memory_helps_on_gpus_too(tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ import pytest
 from bootstrap.creation.new_run import planned_run
 from model.training.batch_size import batch_sequences
 from model.training.initial_model import model_shapes
-from model.training.memory_estimate import count_trained
+from model.training.memory_formulas import count_trained
 from node.limits.monitor import WIRE_OVERHEAD
 from node.pipeline.advice import pipeline_lines
 from protocol.run.stages import trained_per_stage

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from bootstrap.creation.new_run import planned_run
+from model.training.memory_messages import shortage
 from model.training.memory_optimizations import NO_OPTIMIZATIONS
 from node.pipeline.memory import StageEstimate
 from node.swarm.missing_stages import machines_text
@@ -28,7 +29,7 @@ def test_a_machine_is_refused_only_if_it_has_room_for_no_stage(device: str, shor
         estimate = replace(ample, **limit)
         offers = estimate.memories.values()
         fitting = tuple(any(each.fits([stage]) for each in offers) for stage in range(3))
-        assert any(fitting) == (estimate.problem() is None)
+        assert any(fitting) == (shortage(estimate) is None)
         seen.add(fitting)
     assert seen >= {(False, False, False), (False, True, True), (True, True, True)}
 

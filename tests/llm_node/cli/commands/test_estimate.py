@@ -14,6 +14,7 @@ from llm_node.estimate import peer_kinds
 from model.architectures.presets import PRESETS
 from model.hardware.devices import num_cores
 from model.training import speed_trial
+from model.training.memory_messages import shortage
 from model.training.recipe_trial import RecipeTrial
 from node.data.traffic_estimate import DIRECTORY_BYTES_PER_DAY, daily_traffic
 from node.peer.options import PeerOptions
@@ -216,7 +217,7 @@ def test_the_announced_memory_is_accepted_as_a_limit(
     manifest = planned_run(model, overrides={"inner.lora_rank": rank})
 
     def is_accepted(limit: float, **options: Any) -> bool:
-        return PeerOptions(memory_bytes=int(limit * 2**30), **options).estimate_memory(manifest).problem() is None
+        return shortage(PeerOptions(memory_bytes=int(limit * 2**30), **options).estimate_memory(manifest)) is None
 
     assert is_accepted(least, precision="fp32", threads=32)
     assert is_accepted(least, precision="bf16")

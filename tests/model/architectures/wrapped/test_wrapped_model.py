@@ -167,9 +167,4 @@ def test_the_estimate_covers_eager_attention_on_a_long_sequence(tmp_path: Path, 
     # A training process needs up to three times the peak, because its heap is fragmented.
     assert 1.5 <= peer.needed_bytes() / peak_bytes(model, tokens, trains=True) < 4
     enable_activation_checkpointing(model)
-    assert (
-        3
-        <= peer.needed_bytes(optimizations=MemoryOptimizations(checkpointing=True))
-        / peak_bytes(model, tokens, trains=True)
-        < 4
-    )
+    assert 3 <= peer.needed_bytes(MemoryOptimizations(checkpointing=True)) / peak_bytes(model, tokens, trains=True) < 4
