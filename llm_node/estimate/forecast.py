@@ -155,9 +155,8 @@ def peer_needs(manifest: Manifest, budget: Budget) -> PeerNeeds:
         main = min_host = staged.ram_bytes(least)
     else:
         is_known = kind.memory_bytes is not None
-        assumed = replace(memory, free_bytes=kind.host_bytes)
         cost = _optimization_cost(
-            memory, cheapest_optimizations(memory) if is_known else all_optimizations(assumed), flops=kind.flops
+            memory, cheapest_optimizations(memory) if is_known else all_optimizations(memory), flops=kind.flops
         )
         speed = outlook(manifest, budget).tokens_per_s
         traffic = daily_traffic(manifest, tokens_per_s=speed, round_s=expected_round_s(manifest, budget)).total_bytes
