@@ -285,7 +285,7 @@ async def serve(
                 while True:
                     node.facts.control.check_understood()
                     _announce_approved(announcement, node)
-                    announcement.rejected = approval.rejected
+                    announcement.rejected = approval.downloads.rejected
                     await facts.changes.wait()
         finally:
             announcement.state = "leaving"

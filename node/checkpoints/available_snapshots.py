@@ -47,7 +47,7 @@ class AvailableSnapshots:
             is_old = swarm_round - approved.round > max_lag(self.run) and self.is_reached(approved.ledger)
             found = found if is_old else {approved, *found}
         return sorted(
-            found, key=lambda ref: (self.run.version_of(ref).training, ref == approved, ref.root), reverse=True
+            found, key=lambda ref: (self.run.facts.version_of(ref).training, ref == approved, ref.root), reverse=True
         )
 
     def is_reached(self, ledger: LedgerState) -> bool:

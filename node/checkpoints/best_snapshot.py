@@ -62,7 +62,7 @@ async def restore_best(snapshots: Snapshots, *, node: SwarmNode, last_loss: floa
         return None
     tokens = decode_tokens(node.store.read(BlobId(run.manifest.data.heldout)), run.manifest.model.vocab_size)
     last = run.own_version(state.round).with_loss(last_loss, noise=loss_noise(int((tokens >= 0).sum())))
-    if not wins(run.version_of(found.ref).with_loss(found.loss), last):
+    if not wins(run.facts.version_of(found.ref).with_loss(found.loss), last):
         return None
     await snapshots.learner.compute.run(state.adopt, found.weights, state.round)
     run.facts.trained.num_steps = found.ref.ledger.num_steps  # the data stays used, because it has not helped

@@ -73,7 +73,9 @@ class Sharing:
             keepers = self._order(ref.round)[: None if self._run.manifest.has_local_data else NUM_KEEPERS]
             is_approved = ref == self._offers.approved
             is_new = (
-                newest_held < ref.round and not self._run.version_of(ref).is_final and ref.root not in snapshots.refused
+                newest_held < ref.round
+                and not self._run.facts.version_of(ref).is_final
+                and ref.root not in snapshots.refused
             )
             if not is_new or self._peer not in keepers or not (is_approved or self._is_due(ref.round)):
                 continue

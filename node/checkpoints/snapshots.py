@@ -222,7 +222,7 @@ class Snapshots:
         while True:
             await self.offers.run.directory.refresh()
             untried = [ref for ref in self.offers.snapshots if ref.root not in tried]
-            if not untried or (against is not None and not wins(run.version_of(untried[0]), against)):
+            if not untried or (against is not None and not wins(run.facts.version_of(untried[0]), against)):
                 return None
             self.delete_replaced()
             tried.add(untried[0].root)
@@ -242,7 +242,7 @@ class Snapshots:
     async def _wins(self, found: Downloaded, own: ModelVersion) -> bool:
         """A peer's own weights usually fit its local data better than the swarm's do. So that loss decides only if
         they may have diverged, when their ledger means nothing."""
-        new = self.offers.run.version_of(found.ref)
+        new = self.offers.run.facts.version_of(found.ref)
         if own.num_units < 0 and (own_loss := await self.learner.measure_local_loss()) is not None:
             loss = await self.learner.measure_local_loss(found.weights)
             return wins(replace(new, loss=loss, public_limit=None), own.with_loss(own_loss))

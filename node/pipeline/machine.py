@@ -26,7 +26,6 @@ from node.peer.lifecycle import PeerState, Trigger
 from node.peer.options import PeerOptions
 from node.peer.peer import Participant, Peer
 from node.peer.summary import Summary
-from node.pipeline.advice import upload_text
 from node.pipeline.controller import (
     ControllerState,
     HeldStages,
@@ -37,7 +36,7 @@ from node.pipeline.controller import (
     reconcile,
     remember,
 )
-from node.pipeline.forecast import PipelineForecast
+from node.pipeline.machine_reports import MachineReports
 from node.pipeline.machine_views import MachineViews
 from node.pipeline.memory import StageEstimate, StageRecipes
 from node.pipeline.passes.forwarder import Uplink
@@ -63,7 +62,7 @@ from protocol.errors import CheckpointError, LlmNodeError, TransportError, first
 from protocol.run.multiplexing import Multiplexer
 from protocol.run.records import MAX_SECONDS, MIN_EFFICIENCY, MachineNote, MachineRecord, StageRecord, of_role, tail_of
 from protocol.run.signed_manifest import SignedManifest
-from protocol.run.stages import have_room, missing_stages, offers_of
+from protocol.run.stages import have_room, offers_of
 
 UNDO_S = 2 * RETRY_S
 """A stage that cannot be saved keeps running for this long, so that the leader can undo its move."""
@@ -137,7 +136,7 @@ class StageMachine(Participant):
         self._has_initial_files: set[int] = set()
         self._earlier: list[tuple[int, Summary]] = []
         """The summaries of the stage peers that have been stopped."""
-        self._reported: dict[str, str] = {}
+        self._reports = MachineReports(self.node, name=self._name)
 
     def _new_workload(self) -> LanguageModelWorkload:
         return LanguageModelWorkload(self.session, self._options, lifecycle=self.lifecycle, estimate_type=StageEstimate)
@@ -180,27 +179,7 @@ class StageMachine(Participant):
         if not present:  # a spare
             is_over = self.lifecycle.has_done_work and self._is_run_over()
             present = [replace(own, finished=is_over, agreed=is_over or None, is_handed_over=self.node.facts.has_ended)]
-        parts = [each for _, each in by_stage]
-        is_finished = all(each.finished for each in present)
-        # The stages of a machine train on the same tokens, so only the one with the most counts.
-        groups = ([each for number, each in by_stage if number == stage] for stage in self.manifest.stages)
-        longest = max(groups, key=lambda some: sum(each.tokens for each in some))
-        return replace(
-            present[0],
-            stages=self.stages,
-            initial_loss=None,  # stages measure only a few micro-batches, with rounded activations
-            rounds=sum(each.rounds for each in longest),
-            tokens=sum(each.tokens for each in longest),
-            exchanges_ok=sum(each.exchanges_ok for each in parts),
-            exchanges_failed=sum(each.exchanges_failed for each in parts),
-            finished=is_finished,
-            agreed=present[0].agreed and all(each.agreed for each in present),
-            is_handed_over=all(each.is_handed_over for each in present),
-            is_stopped=own.is_stopped,
-            is_replaced=own.is_replaced,
-            is_out_of_quota=own.is_out_of_quota,
-            has_missed_end=own.has_missed_end and not is_finished,
-        )
+        return replace(self._reports.summary(own, present=present, by_stage=by_stage), stages=self.stages)
 
     # ---- one training phase
 
@@ -274,7 +253,10 @@ class StageMachine(Participant):
                     # After a change, records travel faster than with heartbeats alone, because the pipeline may be waiting.
                     self._hurry_until_s = facts.now_s + OVERDUE_S
                 self._update_offer()
-                self._report()
+                if not (facts.wish or facts.is_run_over):
+                    self._reports.report_changes(
+                        self.state, held=self.stages, placed=self._placed, flops=self._trial_flops
+                    )
                 await asyncio.sleep(URGENT_POLL_S)  # no event, because the controller counts its waits in ticks
 
     # ---- facts
@@ -517,47 +499,6 @@ class StageMachine(Participant):
         if measured and StagePhase.WAITING not in self._phases().values():
             flops = measured_flops(measured, self.manifest) / self.session.compute.duty
             self._efficiency *= math.pow(flops / (self._trial_flops * self._efficiency), LATEST_SPEED_WEIGHT)
-
-    def _report(self) -> None:
-        stages = self.manifest.stages
-        records = self.node.directory.neighbourhood.values()
-        if (
-            self._owner_request()
-            or self._is_run_over()
-            or any(isinstance(r, StageRecord) and r.result for r in records)
-        ):
-            return
-        missing = missing_stages(records, stages)
-        if self._is_news(text := missing_stages_text(records, stages), about="missing"):
-            self.session.events.info("stages_missing", text, stages=missing)
-        if held := self.stages:
-            text = f"This machine holds {self.holds}"
-        elif not missing and self._name in self.state.placement.stages and not self._placed:
-            text = "This machine holds no stage for now. It keeps backups, and takes over if another machine leaves"
-        else:
-            return
-        if self._is_news(text, about="own"):
-            self.session.events.info("stages", text, stages=held)
-        if held and set(held) == self._placed:
-            self._report_upload(held)
-
-    def _report_upload(self, held: list[int]) -> None:
-        manifest = self.manifest
-        num_machines = len(self.state.placement.stages)
-        num_replicas = len(self.state.holders(held[0]))
-        if num_machines > 1 and self._is_news(f"{held} {num_replicas}", about="upload"):
-            forecast = PipelineForecast(manifest, num_machines, self._trial_flops, manifest.sync.uplink_bytes_per_s)
-            upload = forecast.upload(held, num_replicas=num_replicas)
-            text = f"This machine will send about {upload_text(manifest, upload)}"
-            text += "; replicas take turns with backups, so that figure is a mean" * (num_replicas > 1)
-            self.session.events.info(
-                "upload_forecast", text, backup_interval_s=manifest.sync.snapshot_interval_s, **upload._asdict()
-            )
-
-    def _is_news(self, text: str, *, about: str) -> bool:
-        is_new = text not in ("", self._reported.get(about))
-        self._reported[about] = text
-        return is_new
 
 
 async def _repeat(function: Callable[[], Awaitable[None]], interval_s: float) -> None:

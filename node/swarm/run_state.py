@@ -107,10 +107,6 @@ class RunState:
         """The version of this peer's weights, which are of this round."""
         return self.facts.versions.of(self.facts.trained.state, round=round)
 
-    def version_of(self, ref: SnapshotRef) -> ModelVersion:
-        """The version of a snapshot that is approved, or that a trusted peer lists."""
-        return self.facts.versions.of(ref.ledger, round=ref.round)
-
     def replace_ledger(self, state: LedgerState) -> None:
         """Call this when this peer has loaded other weights."""
         self.facts.trained.replace(state)

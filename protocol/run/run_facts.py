@@ -11,8 +11,8 @@ from protocol.run.control import Control, SignedRevocations, unpack_control
 from protocol.run.cut_off import CutOff
 from protocol.run.ledger import Ledger, earliest_end
 from protocol.run.manifest import Manifest
-from protocol.run.model_version import Versions, has_ended, planned_rounds, total_rounds
-from protocol.run.records import LedgerState, PeerRecord, TrainerRecord, WeightsRecord
+from protocol.run.model_version import ModelVersion, Versions, has_ended, is_final, planned_rounds, total_rounds
+from protocol.run.records import LedgerState, PeerRecord, SnapshotRef, TrainerRecord, WeightsRecord
 from protocol.run.round_times import RoundTimes
 from protocol.run.work_units import WorkUnits
 
@@ -49,6 +49,13 @@ class RunFacts:
     def total_rounds(self) -> int:
         """The number of rounds after which training stops; 0 if the run has no end, or that is not known yet."""
         return total_rounds(self.manifest, self.control, self.ledger.last_round)
+
+    def version_of(self, ref: SnapshotRef) -> ModelVersion:
+        return self.versions.of(ref.ledger, round=ref.round)
+
+    def is_final(self, ref: SnapshotRef) -> bool:
+        """Whether these are final weights of the run with its present length."""
+        return is_final(ref.ledger, self.control)
 
     @property
     def has_ended(self) -> bool:

@@ -47,7 +47,7 @@ async def test_the_loss_may_rise_further_after_new_data_or_a_new_warmup(
     swarm = swarm_of(run, tmp_path, sync__snapshot_rounds=1)
     risen = BEST_LOSS + fraction_of_margin * MAX_AMENDED_RISE * (guessing_loss(swarm.signed.manifest) - BEST_LOSS)
     losses = iter([BEST_LOSS])
-    monkeypatch.setattr("bootstrap.checkpoints.approval.full_model_loss", lambda *_: next(losses, risen))
+    monkeypatch.setattr("bootstrap.checkpoints.judge.full_model_loss", lambda *_: next(losses, risen))
     async with swarm.organiser(), story() as tasks:
         swarm.start(tasks, "a", step_s=STEP_S)
         await swarm.until("organiser", "approved")
@@ -67,8 +67,8 @@ async def test_first_adapters_may_be_worse_than_guessing_only_if_the_base_model_
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, loss: float, event: str
 ) -> None:
     swarm = swarm_of(run_from(tmp_path, inner__lora_rank=2), tmp_path, sync__snapshot_rounds=1)
-    monkeypatch.setattr("bootstrap.checkpoints.approval.full_model_loss", lambda *_: loss)
-    monkeypatch.setattr("bootstrap.checkpoints.approval.initial_loss", lambda *_: 12.0)
+    monkeypatch.setattr("bootstrap.checkpoints.judge.full_model_loss", lambda *_: loss)
+    monkeypatch.setattr("bootstrap.checkpoints.judge.initial_loss", lambda *_: 12.0)
     async with swarm.organiser(), story() as tasks:
         swarm.start(tasks, "a", step_s=STEP_S)
         await eventually(lambda: swarm.events("organiser", "approved") + swarm.events("organiser", "not_approved"))

@@ -20,7 +20,7 @@ from tests.protocol.samples import virtual
 
 @pytest.fixture
 def evaluations(monkeypatch: pytest.MonkeyPatch) -> Mock:
-    monkeypatch.setattr("bootstrap.checkpoints.approval.full_model_loss", counted := Mock(wraps=full_model_loss))
+    monkeypatch.setattr("bootstrap.checkpoints.judge.full_model_loss", counted := Mock(wraps=full_model_loss))
     return counted
 
 

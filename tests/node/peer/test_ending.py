@@ -131,7 +131,7 @@ async def test_peers_follow_the_organisers_choice_even_if_their_heldout_text_dis
 ) -> None:
     """The loss rises only on the organiser's text, as it may after an amendment of the data."""
     monkeypatch.setattr(
-        "bootstrap.checkpoints.approval.full_model_loss", lambda manifest, store, parts, *_: 1.0 + parts[0].round
+        "bootstrap.checkpoints.judge.full_model_loss", lambda manifest, store, parts, *_: 1.0 + parts[0].round
     )
     if has_refused_copy:  # the peers find all weights equally good at the end, but not while they train
         monkeypatch.setattr(FullModelLearner, "evaluate", lambda *_: 20.0)

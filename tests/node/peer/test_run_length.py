@@ -214,7 +214,7 @@ async def test_on_a_tiny_held_out_set_only_a_clearly_better_checkpoint_replaces_
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, last_loss: float, num_replaced: int
 ) -> None:
     losses = iter([0.5])
-    monkeypatch.setattr("bootstrap.checkpoints.approval.full_model_loss", lambda *_: next(losses, last_loss))
+    monkeypatch.setattr("bootstrap.checkpoints.judge.full_model_loss", lambda *_: next(losses, last_loss))
     swarm = swarm_for(run, tmp_path, num_steps=24)
     async with swarm.organiser():
         await swarm.live("a")

@@ -48,7 +48,7 @@ async def test_the_best_model_wins_against_worse_backups_with_more_steps(
     swarm: VirtualSwarm, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        "bootstrap.checkpoints.approval.full_model_loss", lambda manifest, store, parts, *_: 1.0 + parts[0].round
+        "bootstrap.checkpoints.judge.full_model_loss", lambda manifest, store, parts, *_: 1.0 + parts[0].round
     )
     swarm.rooms = dict.fromkeys("ab", Room(1))
     async with swarm.organiser(), story() as tasks:
@@ -61,7 +61,7 @@ async def test_the_best_model_wins_against_worse_backups_with_more_steps(
 async def test_a_machine_that_missed_an_extension_does_not_prefer_its_old_final_weights(
     swarm: VirtualSwarm, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("bootstrap.checkpoints.approval.full_model_loss", lambda *_: 1.0)
+    monkeypatch.setattr("bootstrap.checkpoints.judge.full_model_loss", lambda *_: 1.0)
     async with swarm.organiser():
         await swarm.live("a", step_s=0.3)
     swarm.controls().amend(AmendOptions(length=RunLength(days=72 / 86_400)))

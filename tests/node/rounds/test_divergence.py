@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from bootstrap.checkpoints.approval import Approval
+from bootstrap.checkpoints.judge import CheckpointJudge
 from llm_node.cli.reports.descriptions import summary_lines
 from node.rounds.divergence import LossHistory
 from node.rounds.schedule import Schedule
@@ -107,7 +107,7 @@ def test_a_peer_that_seldom_measures_notices_soon_and_leaves_when_no_model_can_b
     monkeypatch.setattr("node.rounds.evaluation.EVALUATION_FRACTION", 0.0)
     monkeypatch.setattr("node.rounds.evaluation.MAX_EVALUATION_FRACTION", 0.0)
     monkeypatch.setattr(Schedule, "begin_step", lambda self: 400.0 if self._run._progress.tokens else 1.0)
-    monkeypatch.setattr(Approval, "_objection", lambda *_, **__: "its loss is too high")
+    monkeypatch.setattr(CheckpointJudge, "objection", lambda *_, **__: "its loss is too high")
     swarm = trained(run, tmp_path, has_organiser=True)
     names = swarm.recorded["a"].names()
     assert "step" in names[names.index("run_diverged") :]

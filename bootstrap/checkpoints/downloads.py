@@ -1,0 +1,254 @@
+"""The bootstrap node chooses which snapshots to check, and downloads them.
+
+Snapshots of public peers are used only while no trusted peer trains, and approved only if the peer is verified.
+Until one is, the others give this node the weights that it needs for its audits (auditing.py).
+In a run without audits, the first checkpoint must be a trusted peer's.
+A public peer can list old weights under a new round. So a checkpoint from a public peer is also replaced by a
+snapshot of about the same round that has a lower loss.
+"""
+
+import asyncio
+import math
+import secrets
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, replace
+from itertools import chain
+from pathlib import Path
+
+from averaging.defence.reputations import why_no_audits
+from bootstrap.checkpoints.machine_use import MachineUse
+from node.checkpoints.approved import current, read_approved
+from node.checkpoints.available_snapshots import lists, vouched_snapshots
+from node.swarm.swarm_node import SwarmNode
+from protocol.deadlines import HEARTBEAT_S
+from protocol.errors import LlmNodeError, UserError
+from protocol.identity import BlobId, PeerId
+from protocol.run.control import Approved
+from protocol.run.model_version import has_final_model, wins
+from protocol.run.records import MAX_REJECTED, MAX_ROUND, LedgerState, SnapshotRef, StageRecord, TrainerRecord, of_role
+from protocol.run.sizes import MAX_EXCHANGE_ROUNDS, deadlines_of, max_snapshot_bytes
+from protocol.run.stages import holds_stage
+
+_LAG_FACTOR = 2 + MAX_EXCHANGE_ROUNDS
+"""A new snapshot of an honest peer is up to this far behind the newest round that a peer may claim.
+In multiples of `sync.planned_round_s`."""
+_MAX_REFUSED = 4096
+
+
+@dataclass(frozen=True, slots=True)
+class OfferedSnapshot:
+    """A snapshot, the nodes to download it from, and the record of one of them."""
+
+    ref: SnapshotRef
+    holders: list[PeerId]
+    source: TrainerRecord | None
+
+
+class SnapshotDownloads:
+    """The snapshots that wait for their check, and those that were not approved. `folder` is the run's folder."""
+
+    def __init__(self, node: SwarmNode, *, folder: Path, machine: MachineUse) -> None:
+        self._node = node
+        self._facts = node.facts
+        self._manifest = node.facts.manifest
+        self._folder = folder
+        self._machine = machine
+        self.unapproved: Approved | None = None
+        """The newest good snapshot of an unverified peer."""
+        self.pending: dict[int, OfferedSnapshot] = {}
+        """By stage, the snapshots that are downloaded but not checked yet."""
+        self.downloaded_at_s = 0.0
+        self.refused: set[SnapshotRef] = set()
+        self.rejected: list[str] = []
+        """See `BootstrapRecord.rejected`."""
+        self._next_try_s: dict[str, float] = {}
+        """For each public invitation, the loop time before which none of its snapshots is downloaded."""
+
+    def reset(self) -> None:
+        """Forget all snapshots, after a rollback."""
+        self.pending.clear()
+        self.unapproved = None
+        self.refused.clear()
+        self.rejected.clear()
+
+    def counted_ledger(self, round: int) -> LedgerState:
+        """For a public peer's weights of this round, the training that this node has counted instead of the claimed one."""
+        counted = self._facts.ledger.state.model_copy(update={"is_final": False})  # that mark is the approved model's
+        return self._facts.versions.with_finality(counted, round=round)
+
+    async def download_newer(self, held: dict[int, SnapshotRef]) -> None:
+        """Download at most one snapshot of each stage, also if it is offered only during the other downloads.
+
+        All machines send at the same time, each one stage after the other. The data goes straight to the disk.
+        """
+        untried = set(range(len(self._manifest.parts)))
+        sending: dict[str, asyncio.Task[None]] = {}
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                for stage in sorted(untried):
+                    holders = [r for r in self._node.directory.peers.values() if holds_stage(r) and r.stage == stage]
+                    machine = holders[0].machine if holders else ""
+                    if machine in sending or self._keeps_final(stage, holders):
+                        continue
+                    newest = self.pending[stage].ref if stage in self.pending else held.get(stage)
+                    if first := next(offers := self._offers(stage, held=newest), None):
+                        untried.remove(stage)
+                        sending[machine] = tasks.create_task(self._download_first(stage, chain([first], offers)))
+                if not sending:
+                    return
+                await asyncio.wait(sending.values(), timeout=HEARTBEAT_S, return_when=asyncio.FIRST_COMPLETED)
+                sending = {machine: task for machine, task in sending.items() if not task.done()}
+
+    def _keeps_final(self, stage: int, holders: list[StageRecord]) -> bool:
+        """A final stage waits here for the others. It is forgotten if its peers go back to training, or reduce its ledger."""
+        if stage not in self.pending or not self._facts.is_final(ref := self.pending[stage].ref):
+            return False
+        if holders and not any(r.result == ref and r.result.ledger == ref.ledger for r in holders):
+            del self.pending[stage]
+        return stage in self.pending
+
+    async def _download_first(self, stage: int, offers: Iterable[OfferedSnapshot]) -> None:
+        for offer in offers:
+            if await self._download(offer):
+                self.pending[stage] = offer
+                self.downloaded_at_s = asyncio.get_running_loop().time()
+                return
+
+    def _offers(self, stage: int, *, held: SnapshotRef | None) -> Iterator[OfferedSnapshot]:
+        """The snapshots of a stage to try, in order: those of trusted peers, the one in the control record, and, if no trusted
+        peer has trained lately, those of public peers."""
+        directory, control = self._node.directory, self._facts.control
+        trainers = {peer: record for peer, record in directory.trainers.items() if (record.stage or 0) == stage}
+        last_round = min(self._node.run_time().round + 1, self._facts.total_rounds or math.inf)
+        if self._facts.ledger.last_round:  # the data is used up, so the last rounds may end early
+            last_round = self._facts.total_rounds
+
+        def is_wanted(ref: SnapshotRef) -> bool:
+            if ref in self.refused or (ref == held and not self._facts.is_final(ref)):
+                return False
+            if self._facts.is_final(ref):
+                if held is not None and self._facts.is_final(held):  # its peer waits until the two are compared
+                    return held.root != ref.root
+                others = [versions.of(r.ledger, round=r.round) for r in trusted.values() if r.ledger is not None]
+                return has_final_model([self._facts.version_of(ref), *(replace(v, is_final=False) for v in others)])
+            if not ref.ledger.num_steps and self._machine.is_shared():  # the own peer has measured the initial weights
+                return False
+            is_newer = held is None or (
+                not self._facts.is_final(held) and wins(self._facts.version_of(ref), self._facts.version_of(held))
+            )
+            return is_newer and ref.round <= last_round
+
+        versions = self._facts.versions
+        trusted = {peer: record for peer, record in trainers.items() if record.is_trusted}
+        signed = None if control.approved is None else control.approved.parts[stage]
+        if held is None and signed is not None and signed not in self.refused:
+            # This home has lost it. It comes first, so that newer ones are compared with it.
+            yield _offer_of(signed, trainers, source=None)
+        for ref, holders in sorted(
+            vouched_snapshots(trusted).items(), key=lambda item: self._facts.version_of(item[0]).training
+        )[::-1]:
+            if is_wanted(ref):
+                yield OfferedSnapshot(ref, holders, trusted[holders[0]])
+        if signed is not None and is_wanted(signed):
+            yield _offer_of(signed, trainers, source=None)  # this home is older than the control record
+        if self._manifest.kind == "custom":  # this node could not check those of public peers
+            return
+        departed = of_role(TrainerRecord, directory.departed).values()
+        if trusted or control.is_paused or any(r.is_trusted and r.tokens for r in departed):
+            return
+        yield from self._public_offers(trainers, held=held, last_round=last_round)
+
+    def _public_offers(
+        self, trainers: dict[PeerId, TrainerRecord], *, held: SnapshotRef | None, last_round: float
+    ) -> Iterator[OfferedSnapshot]:
+        """A random snapshot from each public invitation. If there are verified peers, only theirs count."""
+        if verified := {peer: record for peer, record in trainers.items() if self.may_approve(record)}:
+            trainers = verified
+        elif why_no_audits(self._manifest):
+            return
+        after_round = -1 if held is None else held.round
+        if not verified and self.unapproved is not None:
+            after_round = max(after_round, self.unapproved.round)
+        if self._facts.has_ended:
+            after_round = MAX_ROUND
+        rivals = self._rivals(verified.values())
+        offered = [
+            (record, ref.model_copy(update={"ledger": self.counted_ledger(ref.round)}))
+            for record in trainers.values()
+            for ref in record.snapshots
+            if (after_round < ref.round <= last_round and ref not in self.refused) or ref in rivals
+        ]
+        if self.pending:  # it must be checked first, or an attacker could always replace it
+            offered = [(record, ref) for record, ref in offered if self._facts.is_final(ref)]
+        secrets.SystemRandom().shuffle(offered)
+        # The invitations are served round-robin, and only one snapshot of each is tried.
+        offered.sort(
+            key=lambda pair: (self._next_try_s.get(pair[0].invitation, -math.inf), not self._facts.is_final(pair[1]))
+        )
+        for record, ref in offered:
+            if (now_s := asyncio.get_running_loop().time()) >= self._next_try_s.get(record.invitation, -math.inf):
+                self._next_try_s[record.invitation] = now_s + self._manifest.sync.planned_round_s / 4
+                yield _offer_of(ref, trainers, source=record)
+
+    def may_approve(self, source: TrainerRecord | None) -> bool:
+        standing = "trusted" if source is None else self._node.reputations.standing(source)
+        if standing == "pending" and source is not None and self._is_time_over():  # it can no longer renew its pass
+            return self._node.reputations.was_verified(source.peer)
+        has_first = self._facts.control.approved is not None
+        return standing in ("trusted", "verified") or (standing == "unaudited" and has_first)
+
+    def _is_time_over(self) -> bool:
+        return 0 < self._facts.total_rounds <= self._node.run_time().round + 1
+
+    def _rivals(self, trainers: Iterable[TrainerRecord]) -> set[SnapshotRef]:
+        """Unchecked snapshots that are no newer than the current checkpoint, but may replace it, because it is from a public
+        peer. Only a final model can replace a final model."""
+        kept = read_approved(self._folder)
+        if (newest := current(kept)) is None or newest.is_from_trusted:
+            return set()
+        last = newest.approved.round
+        max_age_s = self._manifest.sync.snapshot_interval_s + _LAG_FACTOR * self._manifest.sync.planned_round_s
+        first = (
+            last
+            if self._facts.is_final(newest.approved.parts[0])
+            else last - self._facts.times.num_rounds_in(max_age_s)
+        )
+        checked = self.refused | {old.approved.parts[0] for old in kept}
+        return {ref for record in trainers for ref in record.snapshots[-1:] if first <= ref.round <= last} - checked
+
+    async def _download(self, offer: OfferedSnapshot) -> bool:
+        node, blob, limit = self._node, offer.ref.root, max_snapshot_bytes(self._manifest)
+        is_public = offer.source is not None and not offer.source.is_trusted
+        try:
+            async with asyncio.timeout(deadlines_of(self._manifest).public_download_s(limit) if is_public else None):
+                await node.pins.fetch("approved", blob, donors=offer.holders, max_bytes=limit)
+        except (LlmNodeError, TimeoutError) as error:
+            if isinstance(error, UserError):
+                node.events.note_disk(node.store.root, "there is no room for another checkpoint")
+            if is_public and not node.store.has(BlobId(blob)):  # a complete one may be a kept checkpoint
+                node.pins.release("approved", [blob])
+            return False
+        node.events.note_disk(node.store.root, None)
+        return True
+
+    def refuse(self, offers: Iterable[OfferedSnapshot]) -> None:
+        if len(self.refused) > _MAX_REFUSED:
+            self.refused.clear()
+        for offer in offers:
+            self.refused.add(offer.ref)
+            self.rejected = [*self.rejected, offer.ref.root][-MAX_REJECTED:]
+        self._facts.changes.notify()
+
+    def keep_for_audits(self, checked: Approved) -> None:
+        """Only a lower loss replaces the last one, so that an attacker cannot spoil the audits."""
+        last = self.unapproved
+        if last is None or (checked.loss or 0.0) < (last.loss or 0.0):
+            self.unapproved = checked
+        else:
+            self.refused |= set(checked.parts)
+
+
+def _offer_of(
+    ref: SnapshotRef, trainers: dict[PeerId, TrainerRecord], *, source: TrainerRecord | None
+) -> OfferedSnapshot:
+    return OfferedSnapshot(ref, [peer for peer, record in trainers.items() if lists(record, ref)], source)
