@@ -193,6 +193,8 @@ class ControllerState:
     """On the leader, the earlier placement, while stages move to a faster one."""
     due_since_s: Mapping[int, float] = field(default_factory=dict)
     """Since when each of this machine's stages should have started."""
+    joined_at: Mapping[tuple[str, int], int] = field(default_factory=dict)
+    """By machine and stage, the newest version when a new replica was first seen to follow its placement."""
     unattended: frozenset[int] = frozenset()
     """Stages that were finishing without the bootstrap node. If that node returns, they offer their final weights again."""
     incomplete_since_s: float = math.inf
@@ -222,6 +224,7 @@ def reconcile(state: ControllerState, facts: MachineFacts) -> tuple[ControllerSt
     state, plan = _lead(remember(state, facts), facts)
     due = [s for s in facts.stages if _is_due(state, facts, s) and not _is_awaited(state, facts, s)]
     state = replace(state, due_since_s={stage: state.due_since_s.get(stage, facts.now_s) for stage in due})
+    state = replace(state, joined_at=_joined_at(state, facts))
     if state.placement != before:  # the facts about recipes and backups are for the old one
         return state, Actions(plan=plan)
     free = [stage for stage in facts.stages if stage not in facts.busy]
@@ -292,16 +295,25 @@ def _disk_action(state: ControllerState, facts: MachineFacts, stage: int) -> Sta
 def _needed(state: ControllerState, facts: MachineFacts, stage: int) -> dict[str, int]:
     """For each holder of a stage, the oldest version that it may train.
 
-    If a replica trains the newest version, the others get it by averaging. A new replica still needs a recent one, because
-    old weights would spoil the gradients of the other stages.
+    If a replica trains the newest version, the others get it by averaging. A new replica needs the version at which it
+    joined, because averaging with older weights would undo training. Its download could never catch up with later versions.
     """
     holders = state.holders(stage).intersection(facts.ready)
     running = holders & facts.runners(stage)
     newest = facts.newest(stage)
     if len(holders) == 1 or not running or not facts.is_in_training(stage, newest):
         return dict.fromkeys(holders, newest)
-    recent = newest - int(min(newest / 2, facts.backup_interval_s / facts.step_s))
-    return {name: 0 if name in running else recent for name in holders}
+    return {name: min(state.joined_at.get((name, stage), 0), newest) for name in holders}
+
+
+def _joined_at(state: ControllerState, facts: MachineFacts) -> dict[tuple[str, int], int]:
+    """The exporter waits for the new replica's record, so its version is at least the one that the replica has noted."""
+    return {
+        (name, stage): state.joined_at.get((name, stage), facts.newest(stage))
+        for name, view in facts.ready.items()
+        for stage in (state if name == facts.name else view).placement.stages.get(name, ())
+        if stage not in view.running and facts.is_in_training(stage, facts.newest(stage))
+    }
 
 
 def _is_due(state: ControllerState, facts: MachineFacts, stage: int) -> bool:

@@ -222,12 +222,25 @@ def test_replicas_give_way_to_better_weights_on_a_machine_without_room() -> None
     assert all(swarm.machines[name].running[0] > 500 for name in "ad")
 
 
+@pytest.mark.parametrize("delay", [1, MAX_DELAY])
+@pytest.mark.parametrize("transfer_s", [2.0, SLOW_S])
+def test_a_new_replica_lacks_only_the_steps_during_its_download(transfer_s: float, delay: int) -> None:
+    swarm = trained(room=1, transfer_s=transfer_s)
+    swarm.has_replicas = True
+    replica = swarm.machines["d"] = ControlledMachine("d", 1, copies={0: 120}, delay=delay)
+    before = swarm.num_steps
+    while not replica.running:
+        assert trains(swarm, after_s=0)
+    assert before <= replica.copies[0] <= swarm.num_steps <= before + transfer_s + 15
+
+
 def test_ctrl_c_hands_over_to_a_replica_that_has_not_averaged_yet() -> None:
     swarm = trained(room=1, transfer_s=2.0)
     swarm.has_replicas = True
-    replica = swarm.machines["d"] = ControlledMachine("d", 1, copies={0: 120})
+    replica = swarm.machines["d"] = ControlledMachine("d", 1)
     while not replica.running:
         swarm.run(1)
+    replica.running[0] = replica.copies[0] = 120
     stop(swarm, "a")
     assert trains(swarm, after_s=5)
     assert swarm.lost_steps < 10
