@@ -385,10 +385,12 @@ def _lead(state: ControllerState, facts: MachineFacts) -> tuple[ControllerState,
     if min(facts.ready, default=None) != facts.name:
         return replace(state, incomplete_since_s=math.inf, slow_since_s=math.inf, before_move=None), None
     held = _held(state, facts)
-    if state.before_move is None or state.before_move.keys() != held.keys() or _is_settled(facts, held):
+    before = {name: (state.before_move or held).get(name, frozenset()) for name in held}
+    if _is_settled(facts, held):
         state = replace(state, before_move=None)
-    elif _is_blocked(facts, before=state.before_move, after=held):
-        held = dict(state.before_move)
+    elif _is_blocked(facts, before=before, after=held):
+        state = replace(state, before_move=None)
+        held = before
     missing = set(facts.stages).difference(*held.values())
     state = replace(
         state,
@@ -401,7 +403,7 @@ def _lead(state: ControllerState, facts: MachineFacts) -> tuple[ControllerState,
             is_slow = facts.planned.speedup >= MIN_SPEEDUP
             state = replace(state, slow_since_s=min(state.slow_since_s, facts.now_s) if is_slow else math.inf)
             if missing or _is_worth_moving(facts.planned, facts, slow_s=max(facts.now_s - state.slow_since_s, 0.0)):
-                state = replace(state, before_move=None if missing else held)
+                state = replace(state, before_move=state.before_move if missing else held)
                 held = dict(facts.planned.stages)
         elif facts.now_s >= state.planned_at_s + (RETRY_SOON_S if missing else RETRY_LATER_S):
             state = replace(state, planned_at_s=facts.now_s)

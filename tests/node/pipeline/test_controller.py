@@ -195,6 +195,21 @@ def test_a_swap_that_fails_is_undone(name: str, failing: StageAction) -> None:
     assert swarm.lost_steps == 0
 
 
+@pytest.mark.parametrize("joins", [False, True])
+def test_a_swap_that_fails_is_undone_even_if_a_machine_has_joined_or_left(joins: bool) -> None:
+    swarm = trained(room=1, transfer_s=2.0)
+    for machine in swarm.machines.values():
+        machine.failing = StageAction.EXPORT
+    spare = swarm.machines["d"] = ControlledMachine("d", 0, mode="off" if joins else "on")
+    swarm.shuffling = random.Random(0)
+    while swarm.machines["a"].state.before_move is None:
+        swarm.run(1)
+    swarm.shuffling = None
+    spare.switch("on" if joins else "off")
+    assert trains(swarm, after_s=15)
+    assert swarm.lost_steps == 0
+
+
 @pytest.mark.parametrize("is_interrupted", [False, True])
 def test_a_slow_move_does_not_fall_back_to_an_older_backup(is_interrupted: bool) -> None:
     swarm = trained(room=1, transfer_s=600.0)
