@@ -110,7 +110,8 @@ class TrueHistory:
         self._steps: dict[TrainingState, Steps] = {}
         """Those in the present weights of each learner."""
         self._stored: list[tuple[list[str], Tensor, Steps]] = []
-        self._sent: dict[tuple[PeerId, int], Steps] = {}
+        self._sent: list[tuple[PeerId, int, Steps]] = []
+        """All updates in the order of packing. One that found no partner may be exchanged in a later round."""
 
     def steps_in(self, weights: Weights) -> list[Steps]:
         """For each stage that these weights have, the steps that went into it."""
@@ -179,7 +180,7 @@ class TrueHistory:
         update = original(packed, *args, **kwargs)
         for peer in self._life.trainers:
             if peer.learner is not None and packed in peer.learner.state.replica.slices:
-                self._sent[peer.session.run.peer, update.round] = self._steps[peer.learner.state]
+                self._sent.append((peer.session.run.peer, update.round, self._steps[peer.learner.state]))
         return update
 
     def _apply(
@@ -189,7 +190,8 @@ class TrueHistory:
         for partner in partners:
             decision = outcome.verdicts.get(partner.peer)
             if decision is not None and decision.kind != "refused" and (partner.tokens or not own.tokens):
-                self._steps[state] |= self._sent[partner.peer, partner.round]
+                sent = [steps for peer, round, steps in self._sent if peer == partner.peer and round <= partner.round]
+                self._steps[state] |= sent[-1]
         return outcome
 
     def _adopt(self, original: Callable[..., None], state: TrainingState, weights: Weights, round: int) -> None:
