@@ -18,6 +18,7 @@ from typing import Any
 
 from model.formats.checkpoint import save_checkpoint
 from model.formats.weights import decode_tensors
+from node.peer.lifecycle import PeerState
 from node.rounds.training_state import TrainingState
 from protocol.errors import CheckpointError
 from protocol.run.model_version import has_ended
@@ -119,7 +120,14 @@ class StageReferee:
         return has_home and saved.num_rollbacks == control.num_rollbacks and not has_ended(control)
 
     def _loaded(self, stage: int | None) -> Iterator[Steps]:
-        """The weights of the replicas that have taken a step within the last round."""
+        """The weights of the replicas that have taken a step within the last round, or are in this iteration.
+
+        Replicas take the step of an iteration in any order, and the one before it may be more than a round ago.
+        """
+        for name, _ in self._in_contact():
+            for peer in self._world.running[name].trainers:
+                if peer.learner and peer.session.run.stage == stage and peer.lifecycle.state is PeerState.TRAINING:
+                    yield self._history.steps_of(peer.learner.state)
         for state, step in self._history.last_steps.items():
             if step.stage == stage and step.at_s > self._world.loop.true_s - ROUND_S:
                 yield self._history.steps_of(state)
