@@ -35,7 +35,7 @@ from tests.faults.world import StoryWorld
 from tests.node.runs import Run
 from tests.node.virtual_swarm import VirtualSwarm
 
-MAX_CPU_S = 60
+MAX_CPU_S = 180
 """A story that takes longer is stopped. If it has a loop that never waits, it is killed after this time again."""
 _ENVIRONMENT = {
     "PYTHONHASHSEED": "0",

@@ -61,6 +61,7 @@ def run_of(wanted: StoryRun, bases: Mapping[RunKind, Run]) -> Run:
         sync__total_s=wanted.length if wanted.unit == "seconds" else 0,
         sync__total_tokens=wanted.length * STEP_TOKENS if wanted.unit == "steps" else 0,
         sync__outer_optimizer=wanted.outer_optimizer,
+        sync__outer=wanted.outer,
         sync__codec=wanted.codec,
         sync__pace_adapts=wanted.pace_adapts,
     )

@@ -52,6 +52,8 @@ class StoryRun(_Plain):
     snapshot_rounds: int = 2
     pace_adapts: bool = False
     outer_optimizer: str = "local-momentum"
+    outer: dict[str, float] = {}
+    """Empty for the values of the paper. `init` sets gentler ones in a short run."""
     codec: str = "4bit"
 
     def __str__(self) -> str:
