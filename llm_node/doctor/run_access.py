@@ -6,8 +6,7 @@ import time
 from dataclasses import dataclass, field
 
 from llm_node.doctor.finding import Finding
-from node.peer.certificates import choose_certificate
-from node.peer.find_run import JoinRequest
+from node.peer.find_run import JoinRequest, choose_certificate
 from node.runtime.home import ADDRESSES_FILE, read_list
 from node.swarm.control_file import ControlFile
 from node.swarm.control_gossip import exchange_control

@@ -11,6 +11,7 @@ from typing import Any
 from blake3 import blake3
 from torch import Tensor
 
+from averaging.config import DEFAULT_CONFIG
 from averaging.rule.replica import Allocator, zeros_in_memory
 from model.data.batches import Windows
 from model.data.shards import Tokens
@@ -177,7 +178,7 @@ class FullModelLearner(Learner):
     def audit_model(self) -> AuditModel:
         """This peer's model, for audits of public peers."""
         span = audited_span(
-            self.flat.shapes, num_slices=exchange_plan(self.manifest).num_slices, config=self.state.config.defence.audit
+            self.flat.shapes, num_slices=exchange_plan(self.manifest).num_slices, config=DEFAULT_CONFIG.defence.audit
         )
         return AuditModel(
             weights=self.state.replica.base[span].clone(),

@@ -7,13 +7,13 @@ same run, whatever the nodes send, unless the owner allows this peer to follow t
 
 import asyncio
 import contextlib
+import logging
 import time
+from collections.abc import Iterable
 from pathlib import Path
 
 from node.events import EventLog
-from node.peer.certificates import choose_certificate
 from node.peer.options import PeerOptions
-from node.peer.peer import newer_run, report_run_not_invited, report_run_not_joined, warn_of_unreadable_run
 from node.runtime.home import Home, keep_certificate, kept_manifest, read_certificate, read_list
 from node.swarm.control_file import ControlFile
 from node.swarm.control_gossip import exchange_control
@@ -24,12 +24,15 @@ from protocol.libp2p.addresses import PUBLIC_RELAYS, is_loopback, is_public, rel
 from protocol.libp2p.proxy import proxy_problem
 from protocol.run.invitation_link import InvitationLink
 from protocol.run.invitations import Certificate
+from protocol.run.manifest import Manifest
 from protocol.run.manifest_transfer import fetch_manifest
 from protocol.run.membership import OTHER_ORGANISER, OTHER_RUN, Membership
 from protocol.run.private_streams import NotInvitedError
 from protocol.run.run_facts import RunFacts
 from protocol.run.signed_manifest import SignedManifest, UnreadableRunError
 from protocol.wire.transport import Transport
+
+logger = logging.getLogger(__name__)
 
 _REPLACED = "the organiser has replaced the run of this invitation link by a new one; ask for a new link"
 
@@ -111,11 +114,10 @@ async def enter_run(
         UserError: no node of the run answers, this peer is not invited, or the run needs another version.
     """
     signed, source = await find_manifest(transport, request, events=events)
-    if (newer := await _ask_organiser(transport, signed, events=events)) is not None:
-        if request.options.may_follow(newer.manifest):
-            signed, source = newer, PeerId(newer.manifest.organiser)
-        else:
-            report_run_not_joined(events, newer.manifest.name)
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(PING_S):
+            if newer := await NewRuns(transport, options=request.options, events=events).find(signed.manifest):
+                signed, source = newer, PeerId(newer.manifest.organiser)
     membership = Membership(RunFacts(signed.manifest), unix_time=time.time)
     file = ControlFile(request.home.root / "runs" / signed.manifest.run_id, signed.manifest)
     with contextlib.suppress(ProtocolError):
@@ -132,18 +134,72 @@ async def enter_run(
     return signed, certificate
 
 
-async def _ask_organiser(transport: Transport, signed: SignedManifest, *, events: EventLog) -> SignedManifest | None:
-    """The organiser's new run, if there is one that this version can join."""
-    try:
-        async with asyncio.timeout(PING_S):
-            return await newer_run(transport, signed.manifest)
-    except UnreadableRunError as error:
-        warn_of_unreadable_run(error)
-    except NotInvitedError:
-        report_run_not_invited(events)
-    except TimeoutError:
-        pass
-    return None
+def choose_certificate(membership: Membership, peer: PeerId, own: Iterable[Certificate | None]) -> Certificate | None:
+    """The first of this peer's `own` certificates that is valid, or else one from the invitation of an open run.
+
+    Returns:
+        None if this is the organiser's key, which needs no certificate.
+
+    Raises:
+        UserError: no certificate is valid, or the run needs a newer version.
+    """
+    membership.facts.control.check_understood()
+    if not membership.problem(peer, None):
+        return None
+    candidates = [certificate for certificate in own if certificate is not None]
+    if (ticket := membership.facts.control.open_ticket) is not None:
+        candidates.append(ticket.certify(peer))
+    for certificate in candidates:
+        if not membership.problem(peer, certificate):
+            return certificate
+    raise NotInvitedError(membership.problem(peer, candidates[0] if candidates else None))
+
+
+class NewRuns:
+    """Finds out whether the organiser has replaced a run, to change its settings, data or model. Only the bootstrap node is
+    asked, because any other could send an older run of the same organiser."""
+
+    def __init__(self, transport: Transport, *, options: PeerOptions, events: EventLog) -> None:
+        self._transport = transport
+        self._options = options
+        self._events = events
+        self._reported_run = ""
+
+    async def find(self, current: Manifest) -> SignedManifest | None:
+        """The new run, if this peer may follow to it. The owner is warned once of a new run that it cannot join."""
+        try:
+            found = await fetch_manifest(self._transport, PeerId(current.organiser))
+        except UnreadableRunError as error:
+            if error.organiser == current.organiser and self._is_news(error.run):
+                logger.warning("the organiser has started a new run; %s", error)
+        except NotInvitedError as error:
+            if error.problem == OTHER_RUN and self._is_news(OTHER_RUN):  # the run's id is not known
+                self._events.warn(
+                    "new_run_not_joined",
+                    "The organiser has started a new run, for which your public invitation is not valid. This peer "
+                    "stays in the old one. To change, ask the organiser for a new invitation link",
+                    name="",
+                )
+        except LlmNodeError:
+            pass  # the bootstrap node may be offline
+        else:
+            new = found.manifest
+            if new.organiser != current.organiser or new.run_id == current.run_id:
+                return None
+            if self._options.may_follow(new):
+                return found
+            if self._is_news(new.run_id):
+                self._events.warn(
+                    "new_run_not_joined",
+                    f"The organiser has started a new run: {new.name}. This peer stays in the old one. To change, "
+                    "join with the new run's invitation link, or with --follow if you do not use --data",
+                    name=new.name,
+                )
+        return None
+
+    def _is_news(self, run: str) -> bool:
+        previous, self._reported_run = self._reported_run, run
+        return run != previous
 
 
 async def find_manifest(

@@ -4,6 +4,7 @@ import functools
 import math
 from collections.abc import Iterator
 
+from averaging.config import DEFAULT_CONFIG
 from averaging.defence.reputations import why_no_audits
 from averaging.rule.replica import Allocator, zeros_in_memory
 from model.data.shards import Tokens
@@ -122,7 +123,7 @@ class FullModelWorkload(LanguageModelWorkload):
         weights = AuditWeights(
             loss=lambda: progress.train_loss or progress.heldout_loss,
             model=learner.audit_model,
-            time_fraction=lambda: learner.state.config.defence.audit.time_fraction,
+            time_fraction=lambda: DEFAULT_CONFIG.defence.audit.time_fraction,
         )
         return Auditor(self._session.node, weights, compute=self._session.compute)
 

@@ -146,13 +146,9 @@ class Lifecycle:
         self._work: asyncio.Task[None] | None = None
         self._joining: asyncio.Timeout | None = None
 
-    def allows(self, trigger: Trigger) -> bool:
-        """Whether the table has a transition for `trigger` in the current state."""
-        return (self.state, trigger) in TRANSITIONS
-
     def advance(self, trigger: Trigger) -> bool:
         """Follow the table; returns False if it has no transition for `trigger` in the current state."""
-        if not self.allows(trigger):
+        if (self.state, trigger) not in TRANSITIONS:
             return False
         self.state = TRANSITIONS[self.state, trigger]
         self.has_done_work |= trigger is Trigger.WORK_DONE

@@ -19,8 +19,8 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from node.data.disk_estimate import check_free_disk
-from node.events import EventLog
 from node.limits.monitor import LimitsMonitor
+from node.peer.find_run import NewRuns
 from node.peer.full_model_workload import FullModelWorkload
 from node.peer.lifecycle import Lifecycle, PeerState, Trigger
 from node.peer.options import PeerOptions
@@ -36,16 +36,11 @@ from node.status.status_node import StatusNode
 from node.swarm.session import Session
 from node.swarm.swarm_node import HeartbeatCallback, LocalResources, SwarmNode
 from protocol.deadlines import RETRY_RARELY_S
-from protocol.errors import LlmNodeError, UserError, is_out_of_memory
-from protocol.identity import PeerId
+from protocol.errors import UserError, is_out_of_memory
 from protocol.run.invitations import machine_of
 from protocol.run.loss_scale import divergence_remedy
-from protocol.run.manifest import Manifest
-from protocol.run.manifest_transfer import fetch_manifest
-from protocol.run.membership import OTHER_RUN
 from protocol.run.private_streams import NotInvitedError
-from protocol.run.signed_manifest import SignedManifest, UnreadableRunError
-from protocol.wire.transport import Transport
+from protocol.run.signed_manifest import SignedManifest
 
 logger = logging.getLogger(__name__)
 
@@ -87,8 +82,8 @@ class Participant(ABC):
             check_free_disk(signed.manifest, resources.store, resources.folder)
         self._pausing = Pausing(self.session, self.lifecycle, monitor, self._workload)
         self._last_round = self._data_end_round = 0
-        self._offered_run = ""
-        """The last rounds and the new run of which the owner has been told."""
+        """The last rounds of which the owner has been told."""
+        self._new_runs = NewRuns(resources.transport, options=options, events=resources.events)
         self._exclusion: UserError | None = None
         self._is_stopped = False
         for task in self._duties():
@@ -231,27 +226,9 @@ class Participant(ABC):
     async def _poll_for_new_run(self) -> None:
         """Leave if there is a new run that this peer may follow. The same command then joins it."""
         await asyncio.sleep(RETRY_RARELY_S)
-        try:
-            found = await newer_run(self.node.transport, self.manifest)
-        except UnreadableRunError as error:
-            if error.run != self._offered_run:
-                self._offered_run = error.run
-                warn_of_unreadable_run(error)
-            return
-        except NotInvitedError:
-            if self._offered_run != OTHER_RUN:  # the run's id is not known
-                self._offered_run = OTHER_RUN
-                report_run_not_invited(self.session.events)
-            return
-        if found is None:
-            return
-        if self._options.may_follow(found.manifest):
-            if self.lifecycle.advance(Trigger.NEW_RUN_FOUND):
-                text = f"The organiser has started a new run: {found.manifest.name}. Saving, then joining it"
-                self.session.events.info("new_run", text, name=found.manifest.name)
-        elif found.manifest.run_id != self._offered_run:
-            self._offered_run = found.manifest.run_id
-            report_run_not_joined(self.session.events, found.manifest.name)
+        if (found := await self._new_runs.find(self.manifest)) and self.lifecycle.advance(Trigger.NEW_RUN_FOUND):
+            text = f"The organiser has started a new run: {found.manifest.name}. Saving, then joining it"
+            self.session.events.info("new_run", text, name=found.manifest.name)
 
     async def _obey_control(self) -> None:
         """Act on the organiser's changes to the control record."""
@@ -341,54 +318,3 @@ class Peer(Participant):
             little_change=self._workload.little_change() if outcome.has_final_model else "",
             has_missed_end=summary.has_missed_end and not outcome.has_final_model,
         )
-
-
-async def newer_run(transport: Transport, manifest: Manifest) -> SignedManifest | None:
-    """The organiser's new run, if the organiser has replaced this one to change its settings, text or model.
-
-    None if there is none, or if the bootstrap node is offline. Only that node is asked, because any other could send an
-    older run of the same organiser.
-
-    Raises:
-        UnreadableRunError: there is a new run, but this version cannot join it.
-        NotInvitedError: there is a new run, but this peer's public invitation is only for the old one.
-    """
-    try:
-        found = await fetch_manifest(transport, PeerId(manifest.organiser))
-    except UnreadableRunError as error:
-        if error.organiser == manifest.organiser:
-            raise
-        return None
-    except NotInvitedError as error:
-        if error.problem == OTHER_RUN:
-            raise
-        return None
-    except LlmNodeError:
-        return None
-    is_new = found.manifest.organiser == manifest.organiser and found.manifest.run_id != manifest.run_id
-    return found if is_new else None
-
-
-def warn_of_unreadable_run(error: UnreadableRunError) -> None:
-    """Tell the owner about the error of `newer_run`. This peer stays in its run."""
-    logger.warning("the organiser has started a new run; %s", error)
-
-
-def report_run_not_invited(events: EventLog) -> None:
-    """Warn the owner that the organiser has replaced this run by one whose name this peer may not see."""
-    events.warn(
-        "new_run_not_joined",
-        "The organiser has started a new run, for which your public invitation is not valid. This peer stays in the old "
-        "one. To change, ask the organiser for a new invitation link",
-        name="",
-    )
-
-
-def report_run_not_joined(events: EventLog, name: str) -> None:
-    """Warn the owner that the organiser has replaced this run by the one called `name`, but the peer may not follow."""
-    events.warn(
-        "new_run_not_joined",
-        f"The organiser has started a new run: {name}. This peer stays in the old one. To change, join with "
-        "the new run's invitation link, or with --follow if you do not use --data",
-        name=name,
-    )

@@ -159,7 +159,7 @@ class TrainingPhase:
         async with rounds.partners.averager:
             if not await self._workload.run_rounds(rounds, snapshots):
                 return
-            if not self._is_over(state) and rounds.has_done_max_rounds:
+            if not self._session.run.is_over(state.round) and rounds.has_done_max_rounds:
                 return
             self._lifecycle.advance(Trigger.LAST_ROUND_DONE)
             if self._goes_on(state):
@@ -182,13 +182,10 @@ class TrainingPhase:
         loss = progress.heldout_loss if progress.local_set else ending.loss
         report_end(self._session.events, self.outcome, loss=loss, sees_all=self._session.run.directory.level == 0)
 
-    def _is_over(self, state: TrainingState) -> bool:
-        return self._session.run.is_over(state.round)
-
     def _goes_on(self, state: TrainingState) -> bool:
         """Begin a new training phase if the run is no longer over; returns whether it does. The organiser may have made it
         longer, or the weights may lack the training of a peer that is gone."""
-        goes_on = not self._is_over(state) and self._lifecycle.advance(Trigger.RUN_GOES_ON)
+        goes_on = not self._session.run.is_over(state.round) and self._lifecycle.advance(Trigger.RUN_GOES_ON)
         if goes_on:
             self.outcome = None
         return goes_on

@@ -88,17 +88,7 @@ class HeldoutEvaluation:
             text = f"Round {round}: {self._run.manifest.evaluation_set} loss {loss_text(loss.mean)}" + (
                 f" ({sources})" if sources else ""
             )
-            self._events.detail("heldout_loss", text, round=round, loss=round_to(loss.mean), sources=loss.sources)
+            self._events.detail("heldout_loss", text, round=round, loss=float(f"{loss.mean:.4f}"), sources=loss.sources)
             own = loss.mean if loss.local is None else loss.local
             self._state.losses.count_loss(own, train_loss=progress.train_loss, manifest=manifest)
-            report_divergence(
-                self._state.losses,
-                manifest=self._run.manifest,
-                progress=self._progress,
-                events=self._events,
-            )
-
-
-def round_to(value: float, digits: int = 4) -> float:
-    """Round `value` to this many decimal places. In this module, variables named `round` hide the built-in function."""
-    return float(f"{value:.{digits}f}")
+            report_divergence(self._state.losses, manifest=manifest, progress=progress, events=self._events)

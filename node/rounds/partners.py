@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
 from averaging.averager import Averager, OneWay
+from averaging.config import DEFAULT_CONFIG
 from averaging.partner_pool import ExchangeLimits
 from averaging.rule.slice import Outcome, RemoteUpdate, Update
 from averaging.transfer import ExchangeResult
@@ -37,7 +38,6 @@ class Partners:
     ) -> None:
         self._run = run
         self._transport = transport
-        self._identity = identity
         self._compute = compute
         self._state = state
         self._reputations = run.reputations
@@ -45,14 +45,14 @@ class Partners:
         num_partners = max(exchange_plan(self._run.manifest).num_partners, 1)
         self.averager = Averager(
             transport=self._transport,
-            identity=self._identity,
+            identity=identity,
             run=self._run.manifest.run_id,
             partners=num_partners,
             num_optional=num_partners - MIN_AUTO_PARTNERS
             if self._run.manifest.sync.requested_partners == "auto"
             else 0,
             num_slices=len(state.replica.slices),
-            config=state.config.matchmaking,
+            config=DEFAULT_CONFIG.matchmaking,
         )
 
     def limits(self, round: int) -> ExchangeLimits:

@@ -4,12 +4,12 @@ import contextlib
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
-from node.peer.find_run import JoinRequest
+from node.peer.find_run import JoinRequest, NewRuns
 from node.peer.options import PeerOptions
-from node.peer.peer import newer_run
 from node.runtime.home import Home
 from protocol.errors import NoWayError, PeerUnreachableError, UserError
 from protocol.identity import Identity, PeerId
@@ -284,11 +284,12 @@ async def test_only_the_bootstrap_node_can_announce_a_new_run(tmp_path: Path, ru
     async with joining(tmp_path) as scene:
         scene.present(ticket().certify(scene.own.peer))
         scene.serve(scene.volunteer, new)
+        new_runs = NewRuns(scene.own.transport, options=Mock(may_follow=lambda _: True), events=Mock(spec=[]))
         for signed, expected in ((old, None), (new, new), (variant(run, identity(7)), None)):
             scene.serve(scene.organiser, signed)
-            assert await newer_run(scene.own.transport, old.manifest) == expected
+            assert await new_runs.find(old.manifest) == expected
         scene.crash(scene.organiser)
-        assert await newer_run(scene.own.transport, old.manifest) is None
+        assert await new_runs.find(old.manifest) is None
         with pytest.raises(UserError, match="it is in another run"):
             await scene.join(link=link_to(old, scene.at_volunteer), follows=True)
 
