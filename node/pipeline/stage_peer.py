@@ -27,6 +27,7 @@ from node.pipeline.stage_backup import StageBackup
 from node.pipeline.stage_learner import StageLearner
 from node.pipeline.stage_node import StageNode
 from node.pipeline.stage_rounds import StageRounds
+from node.pipeline.stage_timetable import StageTimetable
 from node.rounds.learner import Learner
 from node.rounds.loop import RoundLoop
 from node.runtime.home import blobs_of
@@ -171,8 +172,7 @@ class StageWorkload(Workload):
         yield learner.steps.update_plan
 
     async def run_rounds(self, rounds: RoundLoop, snapshots: Snapshots) -> bool:
-        assert isinstance(snapshots.learner, StageLearner)
-        await StageRounds(snapshots.learner, self._lifecycle).run(rounds, snapshots)
+        await StageRounds(rounds, snapshots=snapshots, lifecycle=self._lifecycle).run()
         return True
 
 
@@ -226,7 +226,7 @@ class StagePeer(Peer):
         if not isinstance(learner := self.learner, StageLearner):
             return False
         if self.lifecycle.state is PeerState.FINISHING:
-            return StageRounds(learner, self.lifecycle).has_lagging_stage
+            return StageTimetable(self.session.run, self.job.stage).has_lagging_stage
         return self.lifecycle.state is PeerState.TRAINING and learner.steps.is_left_behind
 
     def rejoin(self) -> None:

@@ -1,12 +1,7 @@
 """Runs the rounds of a stage peer only while the pipeline is complete (protocol/run/stages.py).
 
 Otherwise the peer is announced as "waiting". It then takes no data and runs no rounds, so the run's time does not count.
-
-Only stage 0 reads data. So a stage peer copies the swarm's ledger, but only while micro-batches reach it and its weights have
-the earlier training. A stage that has missed much training, or was rebuilt from an old copy, therefore has a smaller ledger.
-Then all peers wait, and reduce their ledgers and rounds to those of that stage. They keep their weights, and repeat the rest.
-
-Records are a few seconds old. So the ledger of another stage counts as too small only if that stage is not training.
+stage_timetable.py makes the decisions.
 """
 
 import asyncio
@@ -14,188 +9,66 @@ import asyncio
 from node.checkpoints.snapshots import Snapshots
 from node.peer.lifecycle import Lifecycle, Trigger
 from node.pipeline.stage_learner import StageLearner
+from node.pipeline.stage_timetable import StageTimetable
 from node.rounds.loop import RoundLoop
 from protocol.deadlines import SPREAD_S, URGENT_POLL_S
-from protocol.run.ledger import Ledger, num_used
-from protocol.run.model_version import planned_rounds
-from protocol.run.records import LedgerState, StageRecord, of_role
-from protocol.run.stages import has_moving_stage, holds_stage, lacks_training, used_by_all
-
-MAX_SKIPPED = 8
-"""A stage that got no micro-batch in this many iterations is not being trained."""
 
 
 class StageRounds:
     """The rounds of one stage peer, and the waits between them."""
 
-    def __init__(self, learner: StageLearner, lifecycle: Lifecycle) -> None:
+    def __init__(self, rounds: RoundLoop, *, snapshots: Snapshots, lifecycle: Lifecycle) -> None:
+        assert isinstance(snapshots.learner, StageLearner)
+        self._rounds = rounds
+        self._snapshots = snapshots
         self._lifecycle = lifecycle
-        self._learner = learner
-        self._session = learner.session
-        self._run = learner.session.run
-        self._num_stages = learner.manifest.pipeline.stages
-        self._previous = LedgerState()
-        """The swarm's ledger at the last poll."""
-        self._last_step: tuple[int, float] | None = None
-        """The steps of all stage peers together, and the clock's position when that number last changed."""
+        self._steps = snapshots.learner.steps
+        self._session = snapshots.learner.session
+        self._stages = StageTimetable(self._session.run, snapshots.learner.stage)
 
-    async def run(self, rounds: RoundLoop, snapshots: Snapshots) -> None:
+    async def run(self) -> None:
         """Like `RoundLoop.run`, with a wait whenever the pipeline is not complete."""
         while True:
-            await self._wait(rounds, snapshots)
+            await self._wait_for_pipeline()
             async with asyncio.TaskGroup() as tasks:
-                training = tasks.create_task(self._train(rounds))
+                training = tasks.create_task(self._train())
                 while not training.done():
                     await asyncio.wait((training,), timeout=URGENT_POLL_S)
-                    self._follow_ledger()
-                    self._limit_clock()
-                    if must_wait := self._must_wait():
+                    self._stages.follow_ledger(self._steps.trained_iteration)
+                    self._stages.limit_clock(self._steps.iteration_timeout_s)
+                    if must_wait := self._stages.must_wait(self._rounds.timetable.round):
                         training.cancel()
                         break
             if not must_wait:
                 return
 
-    async def _train(self, rounds: RoundLoop) -> None:
-        await rounds.run()
-        round = self._learner.state.round
+    async def _train(self) -> None:
+        await self._rounds.run()
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + SPREAD_S
         await self._session.node.beat()
-        # The last work units are in the ledgers of stage 0 only once its records show the last round.
-        while any(record.round < round for record in self._holders(0)) and loop.time() < deadline_s:
+        while not self._stages.has_work_units_of(self._rounds.timetable.round) and loop.time() < deadline_s:
             await asyncio.sleep(URGENT_POLL_S)
             await self._session.node.beat()
 
-    def _follow_ledger(self) -> None:
-        run = self._run
-        iteration = max((record.iteration for record in self._holders(0)), default=0)
-        is_reached = iteration <= self._learner.steps.trained_iteration + MAX_SKIPPED
-        swarm = self._union([record.ledger for record in self._trainers()])
-        if is_reached and not run.facts.trained.is_final and not self._lacks(run.facts.trained.state, self._previous):
-            run.facts.trained.merge(swarm.with_steps(0))
-        self._previous = swarm
-
-    def _limit_clock(self) -> None:
-        """A run whose length is a time must not use it up while no step succeeds, as with a full disk or a blocked link."""
-        run = self._run
-        if run.clock.started_at_s is None:
-            return
-        num_steps = run.facts.trained.num_steps + sum(r.ledger.num_steps for r in self._holders() if r.ledger)
-        if self._last_step is None or self._last_step[0] != num_steps:
-            self._last_step = num_steps, run.clock.position
-        num_rounds = self._learner.steps.iteration_timeout_s / run.round_s
-        limit = int(self._last_step[1] + num_rounds) + 0.5  # near the end of a round, the round loop would poll rapidly
-        has_time_for_step = limit + num_rounds / 4 < planned_rounds(run.manifest, run.facts.control)
-        run.clock.run_until(limit if has_time_for_step and not run.facts.control.last_round else None)
-
-    def _must_wait(self) -> bool:
-        """At the end of the run, the peers of other stages may leave first."""
-        run = self._run
-        is_last_round_over = run.clock.started_at_s is not None and 0 < run.facts.total_rounds <= run.clock.position
-        is_ending = is_last_round_over or run.is_over(self._learner.state.round)
-        return self.has_lagging_stage or not (self._has_all_stages or is_ending)
-
-    async def _wait(self, rounds: RoundLoop, snapshots: Snapshots) -> None:
-        """Return once the pipeline is complete, or the run has a final model."""
-        session, run, state = self._session, self._run, self._learner.state
+    async def _wait_for_pipeline(self) -> None:
+        session = self._session
+        timetable = self._rounds.timetable
         while True:
-            self._go_back(rounds, snapshots)
-            if not self.has_lagging_stage and (self._may_start or self._may_finish):
+            if self._stages.go_back(timetable):
+                self._snapshots.withdraw(lambda ref: True)  # their ledgers are larger
+                text = f"One stage lacks some of the training, so the run repeats it from round {timetable.round}"
+                session.events.info("training_repeated", text, round=timetable.round)
+            if self._stages.may_resume:
                 break
-            session.progress.round = state.round
-            if self._lifecycle.advance(Trigger.MODEL_INCOMPLETE) or self._has_all_stages:  # the wait may end soon
-                run.clock.stop()
-                await session.node.beat()
+            session.progress.round = timetable.round
+            if self._lifecycle.advance(Trigger.MODEL_INCOMPLETE) or self._stages.has_all_stages:
+                session.run.clock.stop()
+                await session.node.beat()  # the wait may end soon
                 await asyncio.sleep(URGENT_POLL_S)
             else:
-                await run.facts.changes.wait()
-        if not run.has_final_model:
-            rounds.timetable.skip_to(max((r.round for r in self._holders() if r.state == "waiting"), default=0))
+                await session.run.facts.changes.wait()
+        self._stages.resume(timetable)
         self._lifecycle.advance(Trigger.MODEL_COMPLETE)
-        run.facts.cut_off.reset()
-        self._previous = self._union([run.facts.trained.state, *(record.ledger for record in self._holders())])
-        self._learner.steps.enter()
-        self._last_step = None
-        self._follow_ledger()
-
-    def _go_back(self, rounds: RoundLoop, snapshots: Snapshots) -> None:
-        """If a stage lacks training, reduce this peer's ledger and round to what all stages have."""
-        run, state = self._run, self._learner.state
-        if run.facts.has_ended or not self._has_all_stages:
-            return
-        if has_moving_stage(run.directory.all_records.values(), run.manifest.stages):
-            return  # its next machine may have a checkpoint with the missing training
-        own = run.facts.trained.state
-        common = used_by_all(self._ledgers().values())
-        # The other stages copy the ledger with a delay. A peer is not ahead if its stage is being trained with as much.
-        replicas = self._union([r.ledger for r in self._trainers(self._learner.stage)])
-        if not (self.has_lagging_stage or (self._lacks(common, own) and self._lacks(replicas, own))):
-            return
-        units = run.facts.ledger.units
-        others = [(num_used(record.ledger or LedgerState(), units), record.round) for record in self._holders()]
-        most_units, most_round = max([(run.facts.trained.num_used, state.round), *others])
-        rounds.timetable.go_back_to(most_round * num_used(common, units) // max(most_units, 1))
-        run.replace_ledger(used_by_all([own, common]).with_steps(own.num_steps))
-        if own.is_final or run.facts.trained.num_used < num_used(own, units):
-            snapshots.withdraw(lambda ref: True)  # their ledgers are larger
-            text = f"One stage lacks some of the training, so the run repeats it from round {state.round}"
-            self._session.events.info("training_repeated", text, round=state.round)
-
-    @property
-    def has_lagging_stage(self) -> bool:
-        """Whether a stage with peers lacks the training of another, and is not catching up."""
-        run = self._run
-        if run.facts.has_ended:
-            return False
-        ledgers = self._ledgers()
-        for stage, ledger in ledgers.items():
-            training = [r.ledger for r in self._trainers(stage) if r.ledger is not None]
-            min_units = run.facts.trained.num_used + 1 if stage == self._learner.stage else 0
-            is_training = any(
-                not each.is_final and num_used(each, run.facts.ledger.units) >= min_units for each in training
-            )
-            if not is_training and self._lacks(ledger, *ledgers.values()):
-                return True
-        return False
-
-    @property
-    def _may_start(self) -> bool:
-        """Stage 0 starts the clock, and the others take it over. Clocks that start separately could stay rounds apart."""
-        has_clock = any(record.run_started_at_s is not None for record in self._trainers(0))
-        return self._has_all_stages and (self._learner.stage == 0 or has_clock)
-
-    @property
-    def _may_finish(self) -> bool:
-        """A stage that is being loaded may turn out to lack training, so final weights wait for it."""
-        records = of_role(StageRecord, self._run.directory.neighbours).values()
-        loading = {record.stage for record in records if record.state == "joining"}
-        is_settled = self._run.facts.has_ended or loading.issubset(self._ledgers())
-        return self._run.has_final_model and is_settled
-
-    @property
-    def _has_all_stages(self) -> bool:
-        return {self._learner.stage, *(record.stage for record in self._holders())}.issuperset(range(self._num_stages))
-
-    def _holders(self, stage: int | None = None) -> list[StageRecord]:
-        """The other peers of this stage, or of all stages."""
-        records = self._run.directory.neighbours.values()
-        return [record for record in records if holds_stage(record) and stage in (None, record.stage)]
-
-    def _trainers(self, stage: int | None = None) -> list[StageRecord]:
-        """The `_holders` that do not wait."""
-        return [record for record in self._holders(stage) if record.state == "training"]
-
-    def _ledgers(self) -> dict[int, LedgerState]:
-        """For each stage that has peers, the union of their ledgers."""
-        found = {stage: [record.ledger for record in self._holders(stage)] for stage in range(self._num_stages)}
-        found[self._learner.stage].append(self._run.facts.trained.state)
-        return {stage: self._union(states) for stage, states in found.items() if states}
-
-    def _union(self, states: list[LedgerState | None]) -> LedgerState:
-        ledger = Ledger(self._run.facts.ledger.units)
-        for state in filter(None, states):
-            ledger.merge(state)
-        return ledger.state
-
-    def _lacks(self, ledger: LedgerState, *others: LedgerState) -> bool:
-        return lacks_training(ledger, others, self._run.facts.ledger.units)
+        self._steps.enter()
+        self._stages.follow_ledger(self._steps.trained_iteration)

@@ -115,7 +115,7 @@ class RunFacts:
         ledger.last_round = trained.last_round = end if ledger.is_complete else 0
         if isinstance(own, TrainerRecord) and own.state == "training" and own.num_rollbacks == control.num_rollbacks:
             trained.public_tokens = ledger.public_tokens
-            # A public peer cannot count its training itself. For stages, see node/pipeline/stage_rounds.py.
+            # A public peer cannot count its training itself. For stages, see node/pipeline/stage_timetable.py.
             if own.stage is None and not (is_trusted_trainer and self.manifest.sync.partners):
                 trained.merge(ledger.state)
 

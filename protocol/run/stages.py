@@ -1,7 +1,7 @@
 """What a model in stages needs to advance: every stage has a peer, and no stage lacks the training of another.
 
 Each stage has its own ledger (ledger.py). The model has only the training that all of them contain.
-Peers follow this rule in node/pipeline/stage_rounds.py, and the bootstrap node when it approves a checkpoint.
+Peers follow this rule in node/pipeline/stage_timetable.py, and the bootstrap node when it approves a checkpoint.
 """
 
 import functools
