@@ -28,13 +28,11 @@ from node.rounds.schedule import Schedule
 from node.rounds.timetable import Timetable
 from node.rounds.uplink_warning import UplinkWarning
 from node.swarm.session import Session
+from protocol.deadlines import URGENT_POLL_S
 from protocol.discovery.directory import bucket_to_visit
 from protocol.run.invitations import machine_of
 from protocol.run.records import ExchangeNote, LedgerState
 from protocol.run.sizes import exchange_plan
-
-END_POLL_S = 0.25
-"""How often a peer checks `RunState.is_end_agreed` once the data is used up."""
 
 
 class RoundLoop:
@@ -143,6 +141,7 @@ class RoundLoop:
             if self._step is not None:
                 self._step.cancel()
         self._exchanges = False
+        self._run.facts.changes.notify()
         for applied in list(self._unapplied):
             await applied.wait()
         await self._learner.finish_step()
@@ -161,7 +160,8 @@ class RoundLoop:
     async def _take_inner_steps(self, tasks: asyncio.TaskGroup) -> None:
         """Take steps until it is time to pack. A step that is not finished by then continues in the next round."""
         while True:
-            self.timetable.follow_swarm()
+            if self.timetable.follow_swarm():
+                self._run.facts.changes.notify()  # an update may be waiting for the end of its round
             blocking = [task for task in self._blocking(self.timetable.round).values() if not task.done()]
             if not (left_s := self.timetable.until_packing_s(is_blocked=bool(blocking))):
                 return
@@ -170,8 +170,9 @@ class RoundLoop:
                 continue
             if self._step is None or self._step.cancelled():
                 self._step = tasks.create_task(self._learner.step(self._schedule.begin_step()))
-            timeout_s = min(left_s, END_POLL_S if self._run.facts.ledger.is_used_up else self._session.node.heartbeat_s)
-            await asyncio.wait((self._step, *blocking), timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+            news = tasks.create_task(self._run.facts.changes.wait(left_s))
+            await asyncio.wait((self._step, news, *blocking), return_when=asyncio.FIRST_COMPLETED)
+            news.cancel()
             if self._step.done() and not self._step.cancelled():
                 await self._finish_step(*self._step.result())
 
@@ -253,7 +254,7 @@ class RoundLoop:
             if any(result.partner for result in results) or not self.timetable.accepts_old_update(round):
                 break
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(max(self._run.clock.left_s(round), END_POLL_S)):
+                async with asyncio.timeout(max(self._run.clock.left_s(round), URGENT_POLL_S / 2)):
                     await self._session.compute.wait_for_thread()
                     break
         return results
@@ -263,7 +264,7 @@ class RoundLoop:
         while self._exchanges and (left_s := self.timetable.until_exchange_s(round)) is not None:
             if not left_s:
                 return True
-            await asyncio.sleep(min(left_s, END_POLL_S))
+            await self._run.facts.changes.wait(left_s)
         return False
 
     async def _meet_partners(self, update: Update, ledger: LedgerState | None, *, round: int) -> list[ExchangeResult]:

@@ -55,10 +55,14 @@ class Timetable:
         self._clock.start(self.round, directory.trainers, is_online=bool(directory.peers))
         self.skip_to(min(int(self._clock.position), self._total_rounds))
 
-    def follow_swarm(self) -> None:
-        """Adjust the clock. If the swarm is rounds behind, because other peers have started the run again, go back."""
+    def follow_swarm(self) -> bool:
+        """Adjust the clock. If the swarm is rounds behind, because other peers have started the run again, go back.
+        Returns whether the round or the clock has moved noticeably."""
+        round = self.round
+        position = self._clock.position
         self._clock.follow(self._run.directory.trainers)  # of all stages
         self.go_back_to(int(self._clock.position) + 1)
+        return self.round != round or abs(self._clock.position - position) > GRACE_FRACTION / 10
 
     def skip_to(self, round: int) -> None:
         """Leave out any rounds before this one."""

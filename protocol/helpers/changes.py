@@ -7,7 +7,7 @@ Unlike asyncio.Condition, this has no lock, so plain functions can notify.
 
 import asyncio
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 
 
 class Changes:
@@ -21,9 +21,9 @@ class Changes:
         self._next.set()
         self._next = asyncio.Event()
 
-    async def wait(self, timeout_s: float | None = None) -> None:
-        """Return after the next change, or after the timeout."""
-        await self.until(self._next.is_set, timeout_s=timeout_s)
+    def wait(self, timeout_s: float | None = None) -> Coroutine[None, None, bool]:
+        """Wait for the first change after this call, even if the result runs later as a task; or for the timeout."""
+        return self.until(self._next.is_set, timeout_s=timeout_s)
 
     async def until(self, condition: Callable[[], object], *, timeout_s: float | None = None) -> bool:
         """Check the condition now and after each change, until it holds. Returns False if the timeout comes first."""

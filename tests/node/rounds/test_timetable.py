@@ -63,7 +63,7 @@ def test_an_update_waits_for_the_end_of_its_round_unless_the_swarm_goes_back() -
     run.clock.position = 8.1
     assert timetable.until_exchange_s(7) == 0.0
     run.clock.position = 2.0
-    timetable.follow_swarm()
+    assert timetable.follow_swarm()
     assert timetable.until_exchange_s(7) is None
 
 
@@ -91,3 +91,10 @@ def test_skipped_rounds_are_made_up_for_once() -> None:
     timetable, _ = started(7.0)
     assert [list(timetable.finish(round)) for round in (7, 10, 3, 4)] == [[7], [8, 9, 10], [3], [4]]
     assert len(timetable.finish(49)) == MAX_REPORTED_ROUNDS
+
+
+def test_only_a_move_of_the_clock_is_news() -> None:
+    timetable, run = started(7.0)
+    assert not timetable.follow_swarm()
+    run.clock.follow = lambda trainers: setattr(run.clock, "position", 7.5)
+    assert timetable.follow_swarm()

@@ -25,3 +25,11 @@ async def test_other_changes_neither_end_nor_extend_a_wait(holds_at_s: float, ex
     for at_s in (1.0, 2.0, 3.0):
         asyncio.get_running_loop().call_later(at_s, changes.notify)
     assert (await changes.until(lambda: now_s() >= holds_at_s, timeout_s=5.0), now_s()) == expected
+
+
+@virtual
+async def test_a_change_before_the_waiting_task_starts_is_not_lost() -> None:
+    changes = Changes()
+    waiting = asyncio.create_task(changes.wait(10.0))
+    changes.notify()
+    assert await waiting
