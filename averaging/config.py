@@ -269,7 +269,7 @@ class PaceConfig:
     max_averaging_fraction: float = 0.1
     """Packing and averaging may take this fraction of a peer's time."""
     max_periods: int = 2000
-    """Rounds are not shortened to give a run more periods than this. 400 were measured to pay."""
+    """Rounds are not shortened to give a run more periods than this. 400 were measured to help."""
     shortest_s: float = 5.0
     """Finding partners takes about ten round trips, which must fit into half a round.
     Measured against 3: "A round lasts at least five seconds"."""

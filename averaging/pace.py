@@ -5,7 +5,7 @@ A round must be long enough for
 - the uplinks of the peers that do most of the training to serve their partners,
 - nearly all others to finish one exchange, since they would otherwise drop out of the average,
 - a step between two exchanges of the same slice, and for averaging to take little of a peer's time,
-- the run not to have far more periods than were measured to pay.
+- the run not to have far more periods than were measured to help.
 
 Only the first can make a round longer than `sync.planned_round_s`. `init` assumes `sync.uplink_mbit`. Later the
 bootstrap node uses what trusted peers have measured (bootstrap/amendments/pace_setter.py). A peer that trains alone
@@ -25,7 +25,7 @@ from protocol.run.sizes import exchange_plan
 def useful_round_s(
     *, step_s: float, averaging_s: float, num_slices: int, config: PaceConfig = DEFAULT_CONFIG.pace
 ) -> float:
-    """The shortest round that pays for a peer whose averaging takes `averaging_s` per round."""
+    """The shortest round with acceptable overhead, if averaging takes `averaging_s` per round."""
     return max(step_s / num_slices, averaging_s / config.max_averaging_fraction)
 
 
@@ -43,8 +43,8 @@ def initial_round_s(
     """The length of a round before anything is measured. `run_s` is the run's duration, or 0 if that is unknown."""
     plan = exchange_plan(manifest)
     serving_s = plan.num_needed_partners * plan.payload_bytes / uplink_bytes_per_s / config.busy_fraction
-    paying_s = run_s / (config.max_periods * plan.num_slices)
-    return min(_round_up(max(serving_s, paying_s, manifest.sync.shortest_round_s)), manifest.sync.planned_round_s)
+    efficient_s = run_s / (config.max_periods * plan.num_slices)
+    return min(_round_up(max(serving_s, efficient_s, manifest.sync.shortest_round_s)), manifest.sync.planned_round_s)
 
 
 def target_round_s(
@@ -79,8 +79,8 @@ def target_round_s(
     serving_s = num_partners * usual_s / config.busy_fraction
     including_s = slow_s / (config.busy_fraction * plan.exchange_rounds)
     useful_s = _enough_for(peers, lambda record: record.useful_round_s, fraction=0.5)
-    paying_s = run_s / (config.max_periods * plan.num_slices)
-    round_s = _round_up(max(serving_s, min(max(including_s, useful_s, paying_s), sync.planned_round_s)))
+    efficient_s = run_s / (config.max_periods * plan.num_slices)
+    round_s = _round_up(max(serving_s, min(max(including_s, useful_s, efficient_s), sync.planned_round_s)))
     return min(max(round_s, sync.shortest_round_s), config.longest_factor * sync.planned_round_s, 86_400.0)
 
 

@@ -94,8 +94,8 @@ def choose_devices(manifest: Manifest, options: PeerOptions) -> PeerOptions:
     name = next(
         (
             name
-            for name, each in choices.items()
-            if fits_when_idle(each.estimate_memory(manifest, estimate_type(manifest)))
+            for name, choice in choices.items()
+            if fits_when_idle(choice.estimate_memory(manifest, estimate_type(manifest)))
         ),
         first,
     )

@@ -26,5 +26,5 @@ body:
     id: training
     attributes:
       label: If you have also trained, your command and its output
-      description: Remove the invitation link (`llmnode1…`). Say how long it took, and how much GPU memory was used.
+      description: Remove the invitation link (`llmnode1…`). Say how long it took, and how much VRAM was used.
       render: text

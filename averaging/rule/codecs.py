@@ -21,7 +21,7 @@ from protocol.identity import PeerId
 
 
 class WeightCodec(ABC):
-    """The codec of one slice. Weights are fp32 [N] in main memory, and payloads are uint8 [payload_bytes].
+    """The codec of one slice. Weights are fp32 [N] in RAM, and payloads are uint8 [payload_bytes].
     `base` is always the weights that this peer has packed."""
 
     def __init__(self, num_values: int, *, config: RoundingConfig) -> None:

@@ -27,7 +27,7 @@ _CHUNK = 1 << 20
 
 @dataclass(kw_only=True)
 class OuterOptimizer:
-    """The base class, which is plain averaging (local SGD). The methods get fp32 vectors [N] in main memory.
+    """The base class, which is plain averaging (local SGD). The methods get fp32 vectors [N] in RAM.
 
     Args:
         hyperparameters: see `OuterMethod`.

@@ -80,7 +80,7 @@ class Replica:
         self._max_excess = config.defence.harm.max_excess
         self.theta = theta
         self.base = zeros(theta.numel(), torch.float32)
-        """Each slice as it was after its last exchange; fp32 [N], in main memory."""
+        """Each slice as it was after its last exchange; fp32 [N], in RAM."""
         as_if_alone = replace(config.swarm_size, max_size=1.0, max_slowness=1.0)
         self.swarm_size = SwarmSize(config.swarm_size if sync.outer_method.is_adaptive else as_if_alone)
         self.pace = 1.0
@@ -200,8 +200,8 @@ class Replica:
     def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         """The state without θ: the tensors themselves, not copies, and the histories in types that JSON can represent."""
         tensors = {"base": self.base}
-        for number, each in enumerate(self.slices):
-            tensors |= {f"{number}.{name}": tensor for name, tensor in each.state_dict().items()}
+        for number, slice_ in enumerate(self.slices):
+            tensors |= {f"{number}.{name}": tensor for name, tensor in slice_.state_dict().items()}
         histories = {
             "tokens": self._tokens,
             "admission": [part.admission.state_dict() for part in self.slices],
@@ -222,8 +222,8 @@ class Replica:
                 raise ValueError(f"averaging state lacks {name!r} of shape {tuple(tensor.shape)}")
         for name, tensor in own.items():
             tensor.copy_(tensors[name])
-        for each, state in zip(self.slices, histories["admission"], strict=True):
-            each.admission.load_state_dict(state)
+        for slice_, state in zip(self.slices, histories["admission"], strict=True):
+            slice_.admission.load_state_dict(state)
         for part, num_steps in zip(self.slices, histories["outer_steps"], strict=True):
             part.outer.num_steps = num_steps
         self._tokens = list(histories["tokens"])

@@ -123,7 +123,7 @@ class Slice:
 
     Args:
         theta: θ, fp32 or bf16 [N], contiguous, on any device; read by `pack` and corrected in place by `apply`.
-        base: θ after its last exchange, until `apply` replaces it by the mean; fp32 [N], in main memory; changed in place.
+        base: θ after its last exchange, until `apply` replaces it by the mean; fp32 [N], in RAM; changed in place.
         outer: it does not cover buffers at the end of θ, which are only averaged.
         loss: returns the model's loss on a short text with other values for θ, or None if it cannot be measured. It
             decides whether partners beyond the limits of `admission` are accepted.

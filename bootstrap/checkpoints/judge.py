@@ -36,7 +36,7 @@ class CheckpointJudge:
         self._tokens = tokens
         self._noise_nats = loss_noise(int((tokens >= 0).sum()))
         self._initial_loss = 0.0
-        """The published model's loss, which can exceed that of random guessing. 0 until a snapshot's loss does so."""
+        """The pretrained model's loss, which can exceed that of random guessing. 0 until a snapshot's loss does so."""
 
     def _measuring_peers(self) -> list[FullModelRecord]:
         """The peers whose local losses count: those that train, and those that have left with a final model."""

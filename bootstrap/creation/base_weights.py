@@ -1,4 +1,4 @@
-"""Stores the weights of the published model that a new run starts from.
+"""Stores the weights of the pretrained model that a new run starts from.
 
 Weights on the Hub are converted while they are downloaded, and are not put into the Hugging Face cache. Each finished blob gets
 a note `<blob>.<hash of the source>-<number of the file>`. So an interrupted `init` continues, and a second run from the same

@@ -21,13 +21,13 @@ NARROWEST_WIDTH = 96
 CONTINUED_TRAINING_FACTOR = 1 / 5
 """Factor of the learning rate, if a run continues from the export of one of our runs from scratch."""
 FINE_TUNING_RATE, MEASURED_WIDTH = 1e-4, 576
-"""The best rate for all weights of SmolLM2-135M, which has this width. Wider models get one in proportion to 1 / width."""
+"""The best rate for full fine-tuning of SmolLM2-135M, which has this width. Wider models get one in proportion to 1 / width."""
 STEP_TOKENS = {"1m": 2048, "3m": 4096, "10m": 8192, "25m": 8192, "50m": 16_384}
 """The batch size of a slow peer in a long run, in tokens. With fewer, Muon would take much of the time: it costs
 as much as training on 2 · width tokens."""
 MAX_STEP_TOKENS = 32_768
 FINE_TUNING_STEP_TOKENS = 8192
-"""For runs that continue from published weights. On slow CPUs, a larger batch would take ten minutes and more."""
+"""For runs that continue from pretrained weights. On slow CPUs, a larger batch would take ten minutes and more."""
 BATCH_PER_ROOT = 2.0
 """A run of n tokens has batches of at most about this many times √n tokens: 256 for 16,000, and 8,192 for 16 million."""
 RATE_EXPONENT = 1 / 3

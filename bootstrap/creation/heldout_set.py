@@ -163,14 +163,14 @@ class HeldoutChooser:
         first = next(part for part in parts if part.public)
         return [part._replace(public=part.public + padding) if part is first else part for part in parts]
 
-    def _too_little_data_error(self, wanted: int, other_remedy: str) -> UserError:
+    def _too_little_data_error(self, min_tokens: int, other_remedy: str) -> UserError:
         num_tokens = sum(source.counts.num_tokens for source in self.sources)
         num_bytes = sum(source.counts.num_bytes for source in self.sources)
         is_trained = any(source.is_trained for source in self.sources)
-        needed = wanted * (2 if is_trained else 1)
+        needed = min_tokens * (2 if is_trained else 1)
         return UserError(
             f"the {'data' if is_trained else 'held-out data'} has only {num_tokens:,} tokens (duplicates count once), but "
-            f"{needed:,} are needed to hold out {wanted:,} for testing; add about "
+            f"{needed:,} are needed to hold out {min_tokens:,} for testing; add about "
             f"{size(num_bytes * (needed / num_tokens - 1))} of text{other_remedy}"
         )
 

@@ -94,8 +94,8 @@ class RunRequest:
     """The organiser's choices. Everything else has a default, which the manifest file shows and explains.
 
     Attributes:
-        model: a preset, the folder of a published model, or its name or address on the Hugging Face Hub.
-        from_scratch: whether to take only shape and tokenizer of a published model, and start from random weights.
+        model: a preset, the folder of a pretrained model, or its name or address on the Hugging Face Hub.
+        from_scratch: whether to take only shape and tokenizer of a pretrained model, and start from random weights.
         base_bits: of the frozen weights of a run with adapters, 4 or 16; None chooses by the model's size.
         data: `local` alone, or sources with their weights (model/data/reading/sources.py).
         own_data: with `local`, the path of the organiser's private data. Only its size affects the run.
@@ -280,7 +280,7 @@ def _with_length_in_tokens(request: RunRequest, draft: Manifest, *, data_tokens:
 
 
 def _tokenizer(draft: Manifest, folder: Path | None, data: RunData) -> tuple[bytes, str, str]:
-    """tokenizer.json, the token that ends a text, and the chat template: of the published model in `folder`, or new ones."""
+    """tokenizer.json, the token that ends a text, and the chat template: of the pretrained model in `folder`, or new ones."""
     if folder is None:
         return train_tokenizer(data.tokenizer_sample(), draft.model.vocab_size), END_OF_TEXT, ""
     return *read_tokenizer(folder, vocab_size=draft.model.vocab_size), read_chat_template(folder)
@@ -352,7 +352,7 @@ def _stored_head(draft: Manifest, store: BlobStore) -> Tensor | None:
 
 
 def _model_folder(name: str, *, with_weights: bool) -> Path:
-    """The folder of a published model, whose small files are downloaded if `name` is no folder."""
+    """The folder of a pretrained model, whose small files are downloaded if `name` is no folder."""
     if os.path.isdir(name):  # `Path(name).is_dir()` would take an empty name for the current folder
         check_folder(Path(name), with_weights=with_weights)
         return Path(name)
@@ -453,7 +453,7 @@ def _planned_state(
     """The initial state of a draft, with placeholders for its hashes and an estimate of its size."""
     if request.base_bits and not (is_frozen and weights):
         raise UserError(
-            "--base-bits is for the frozen weights of a published model; use it with --lora, or leave it out"
+            "--base-bits is for the frozen weights of a pretrained model; use it with --lora, or leave it out"
         )
     if weights is None and isinstance(model, ModelSpec):
         return InitialStateSpec(seed=request.seed, sha256=NO_HASH)

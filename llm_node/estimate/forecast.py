@@ -37,7 +37,7 @@ MEASURED_PEERS = 8
 MEASURED_SPEEDUP = 4.8
 """In tokens per peer, from the row `eight` of the benchmark `learning`. Two peers reached what this predicts."""
 SPEEDUP_EXPONENT = math.log(MEASURED_SPEEDUP, MEASURED_PEERS)
-"""The assumption for all runs: N peers reach a loss N^SPEEDUP_EXPONENT times sooner than one."""
+"""The assumption for all runs: N peers reach a loss N^SPEEDUP_EXPONENT times faster than one."""
 
 _A, _ALPHA = 482.01, 0.3478
 _B, _BETA = 2085.43, 0.3658
@@ -86,12 +86,12 @@ class OptimizationCost:
 class PeerNeeds:
     """What each peer needs. For a split model, the memory is that of the fullest peer.
 
-    Figures for main memory are those of the whole `join` command, like `--memory`.
+    Figures for RAM are those of the whole `join` command, like `--memory`.
 
     Attributes:
         memory_bytes, saving_memory_bytes: free memory on the device, without and with `--save-memory`.
         host_bytes, min_host_bytes: beside a GPU, for full speed and at least; 0 if the CPU trains.
-        bootstrap_memory_bytes: the further main memory of `train`.
+        bootstrap_memory_bytes: the further RAM of `train`.
         fits: whether the device has enough memory; True if that is not known.
         cost: of the optimizations that a peer chooses, or of `--save-memory` if its memory is not known; None for a split model.
         daily_traffic_bytes: in each direction.
@@ -119,7 +119,7 @@ class Outlook:
         tokens: trained by all peers together.
         tokens_per_s: of one peer, or of one pipeline.
         computing_fraction: of a peer's time in a pipeline; None if the model is not split.
-        speedup: how much sooner the swarm is assumed to reach a loss than one peer, or than one pipeline.
+        speedup: how much faster the swarm is assumed to reach a loss than one peer, or than one pipeline.
         suitable_tokens, best_num_parameters, best_preset: for training from scratch. A fine-tune has no best size.
     """
 
@@ -151,8 +151,8 @@ def peer_needs(manifest: Manifest, budget: Budget) -> PeerNeeds:
         traffic = pipeline.daily_bytes
         staged = stage_estimate(manifest, kind)
         usual = float(machine_bytes(staged.memories[NO_OPTIMIZATIONS], len(pipeline.held)))
-        least = float(machine_bytes(staged.offer, len(pipeline.held)))
-        main = min_host = staged.ram_bytes(least)
+        min_bytes = float(machine_bytes(staged.offer, len(pipeline.held)))
+        main = min_host = staged.ram_bytes(min_bytes)
     else:
         is_known = kind.memory_bytes is not None
         cost = _optimization_cost(
@@ -161,16 +161,16 @@ def peer_needs(manifest: Manifest, budget: Budget) -> PeerNeeds:
         speed = outlook(manifest, budget).tokens_per_s
         traffic = daily_traffic(manifest, tokens_per_s=speed, round_s=expected_round_s(manifest, budget)).total_bytes
         usual = announced_bytes(memory, memory.needed_bytes())
-        least = announced_bytes(memory, memory.min_bytes()) if is_known else min_bytes_on_any_cpu(manifest)
+        min_bytes = announced_bytes(memory, memory.min_bytes()) if is_known else min_bytes_on_any_cpu(manifest)
         main, min_host = _host_bytes(memory, cost)
     available = math.inf if kind.memory_bytes is None else kind.memory_bytes + announced_bytes(memory, 0)
     return PeerNeeds(
-        memory_bytes=max(usual, least),
-        saving_memory_bytes=least,
+        memory_bytes=max(usual, min_bytes),
+        saving_memory_bytes=min_bytes,
         host_bytes=main,
         min_host_bytes=min_host,
         bootstrap_memory_bytes=replace(memory, has_bootstrap_node=True).program_bytes - memory.program_bytes,
-        fits=least <= available,
+        fits=min_bytes <= available,
         cost=cost,
         download_bytes=num_parts * first_download_bytes(manifest),
         disk_bytes=max_disk_bytes(manifest),
@@ -180,7 +180,7 @@ def peer_needs(manifest: Manifest, budget: Budget) -> PeerNeeds:
 
 
 def stage_estimate(manifest: Manifest, kind: PeerKind) -> StageEstimate:
-    """The memory for stages on a machine of this kind. A GPU has as much main memory beside it as it needs."""
+    """The memory for stages on a machine of this kind. A GPU has as much RAM beside it as it needs."""
     if kind.memory_bytes is None:
         return estimate_for_any_cpu(manifest)
     estimate = StageEstimate.like(_memory_of(manifest, kind))
@@ -215,10 +215,10 @@ def _host_bytes(memory: MemoryEstimate, cost: OptimizationCost) -> tuple[float, 
     if not has_own_memory(memory.device):
         return 0.0, 0.0
     offloaded = max(memory.formulas(choice).offloaded_bytes() for choice in memory.possible_optimizations())
-    least = memory.min_host_bytes() + offloaded
+    min_bytes = memory.min_host_bytes() + offloaded
     offloaded = max(offloaded, cost.micro_batch_size * memory.formulas(cost.optimizations).offloaded_bytes())
     usual = memory.host_bytes() + offloaded
-    return memory.program_bytes + MEMORY_MARGIN * usual, memory.program_bytes + MEMORY_MARGIN * least
+    return memory.program_bytes + MEMORY_MARGIN * usual, memory.program_bytes + MEMORY_MARGIN * min_bytes
 
 
 def expected_speed(memory: MemoryEstimate, *, flops: float) -> float:

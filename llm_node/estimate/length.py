@@ -40,7 +40,7 @@ def is_too_short(manifest: Manifest, budget: Budget) -> bool:
 def shortness_warning(manifest: Manifest, budget: Budget) -> str:
     """A warning if the run is too short for these peers, or else for as many GPUs; otherwise empty."""
     on_gpus = replace(budget, kind=_GPU)
-    fast = next((each for each in (budget, on_gpus) if is_too_short(manifest, each)), None)
+    fast = next((case for case in (budget, on_gpus) if is_too_short(manifest, case)), None)
     if fast is None:
         return ""
     needed = f"{duration(min_swarm_s(manifest))} or more"

@@ -18,7 +18,7 @@ class PeerKind:
         source: where `flops` comes from, for the user.
         dtype: for which its memory is estimated.
         memory_bytes: the memory of the device; None if it is not known.
-        host_bytes: the free main memory that is assumed when optimizations are chosen.
+        host_bytes: the free RAM that is assumed when optimizations are chosen.
     """
 
     name: str

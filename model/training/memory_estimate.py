@@ -31,20 +31,20 @@ MEMORY_MARGIN = 1.1
 CHECKED_BATCH_TOKENS = 256
 """The bootstrap node measures a loss in batches of this size, or of one sequence. Its samples are shorter."""
 GPU_CONTEXT_BYTES = 400 << 20
-"""A guess for the GPU memory that the driver and its libraries take in each process."""
+"""A guess for the VRAM that the driver and its libraries take in each process."""
 PROGRAM_BYTES = 360 << 20
 """The memory of a node without its model: Python, torch and the network daemon."""
 _TOKENIZER_BYTES_PER_TOKEN = 700
 _BITSANDBYTES_BYTES = 150 << 20
 _TRANSFORMERS_BYTES = 150 << 20
-"""The main memory that these libraries need once they are loaded."""
+"""The RAM that these libraries need once they are loaded."""
 _GPU_LIBRARIES_BYTES = 1 << 30
 """A guess for the driver, its libraries and the compiler. It has not been measured with a real GPU."""
 _COPY_BYTES = 4
-"""Bytes per parameter for a copy in main memory. A CPU makes one of all weights to check a quantized snapshot. With a GPU, the
-model is built in main memory, and a loss check makes two copies of a slice."""
+"""Bytes per parameter for a copy in RAM. A CPU makes one of all weights to check a quantized snapshot. With a GPU, the
+model is built in RAM, and a loss check makes two copies of a slice."""
 _SAVED_GRADIENT_BYTES = 2
-"""While a GPU measures the loss of other weights, its gradient is in main memory (`DeviceBackend.using`)."""
+"""While a GPU measures the loss of other weights, its gradient is in RAM (`DeviceBackend.using`)."""
 
 
 @dataclass(frozen=True)
@@ -52,7 +52,7 @@ class MemoryEstimate:
     """The memory for training a full model on one machine.
 
     Args:
-        free_bytes: main memory that training may use.
+        free_bytes: RAM that training may use.
         has_fused_attention: see the function of this name.
         num_threads: the threads for training on a CPU.
         has_noise: whether noise protects the text, which needs a second gradient (model/training/privacy.py).
@@ -112,7 +112,7 @@ class MemoryEstimate:
     def possible_optimizations(self) -> list[MemoryOptimizations]:
         """All combinations, the cheapest first. Those with streaming stream all layers.
 
-        Only a GPU that computes in bf16 can have bf16 weights. In main memory that would save nothing, because
+        Only a GPU that computes in bf16 can have bf16 weights. In RAM that would save nothing, because
         averaging needs 32 bits.
         """
         has_adapters = self.manifest.inner.lora_rank > 0
@@ -154,7 +154,7 @@ class MemoryEstimate:
         return _BITSANDBYTES_BYTES if uses_library and not self.has_vram else 0
 
     def host_bytes(self) -> float:
-        """The main memory that is needed if a GPU trains, and the averaging state is not on the disk."""
+        """The RAM that is needed if a GPU trains, and the averaging state is not on the disk."""
         return count_trained(self._model) * (self.manifest.sync.state_bytes + _short_lived_bytes(self.manifest))
 
     def min_host_bytes(self) -> float:
@@ -162,13 +162,13 @@ class MemoryEstimate:
         return count_trained(self._model) * max(_short_lived_bytes(self.manifest), _COPY_BYTES)
 
     def missing_host_bytes(self) -> float:
-        """How much more main memory a GPU needs to train the full model without its averaging state on the disk."""
+        """How much more RAM a GPU needs to train the full model without its averaging state on the disk."""
         if not self.has_vram:
             return 0.0
         return max(0.0, MEMORY_MARGIN * self.host_bytes() - self.free_bytes)
 
     def ema_bytes(self) -> int:
-        """The main memory that a peer uses for the EMA of the weights (see `Recipe`); 0 if it keeps none."""
+        """The RAM that a peer uses for the EMA of the weights (see `Recipe`); 0 if it keeps none."""
         if self.manifest.sync.has_end:
             return 0
         needed = self.host_bytes() if self.has_vram else self.needed_bytes()
@@ -177,7 +177,7 @@ class MemoryEstimate:
 
     @property
     def program_bytes(self) -> int:
-        """The main memory that the command needs besides that for training. All figures that people see include it."""
+        """The RAM that the command needs besides that for training. All figures that people see include it."""
         if not self.has_bootstrap_node:
             return self._node_bytes
         # The bootstrap node's weights stay in their files.
@@ -193,13 +193,13 @@ class MemoryEstimate:
     def inference_bytes(
         self, model: ModelPart, *, num_streamed: int, num_tokens: int, generates: bool = False
     ) -> float:
-        """The GPU memory for inference with a frozen model, with the margin. See `Inference` for the arguments."""
+        """The VRAM for inference with a frozen model, with the margin. See `Inference` for the arguments."""
         forward_bytes = self.formulas(NO_OPTIMIZATIONS, model).forward_bytes(num_tokens, generates=generates)
         return MEMORY_MARGIN * (gpu_bytes(model, num_streamed) + forward_bytes)
 
     @functools.cached_property
     def bootstrap_gpu_bytes(self) -> int:
-        """The GPU memory that the peer leaves for the bootstrap node's loss checks, audits and samples, which stream all
+        """The VRAM that the peer leaves for the bootstrap node's loss checks, audits and samples, which stream all
         layers. It is 0 if the peer could not train otherwise."""
         if not (self.has_bootstrap_node and self.has_vram):
             return 0
@@ -212,7 +212,7 @@ class MemoryEstimate:
         return int(total) if for_training <= self.usable_fraction * (self.free_on_device() - total) else 0
 
     def _indispensable_bytes(self) -> float:
-        """The GPU memory that training does not give up for the bootstrap node."""
+        """The VRAM that training does not give up for the bootstrap node."""
         return self.min_bytes()
 
     def free_on_device(self, used_host_bytes: int = 0) -> int:

@@ -40,7 +40,7 @@ _FRACTION_IN_16_BITS = 0.75
 _WITH_PADDING = 4 / 3
 """See `one_per_row` in model/data/batch_format.py."""
 CPU_PEAK, _CPU_PEAK_WITH_CHECKPOINTING = 1.25, 1.75
-"""In main memory, free chunks that are too small to be used add this much to a training step."""
+"""In RAM, free chunks that are too small to be used add this much to a training step."""
 _MAX_HEAP_ARRAY_BYTES = 128 << 20
 """Temporary attention weights up to this size fragment the heap (`reuse_freed_memory`), so they count twice."""
 
@@ -139,7 +139,7 @@ class MemoryFormulas:
                 all_layers -= len(part.layers) * scaled_inputs
             return fraction * part.findings.largest_layer.of_sequence(length), all_layers
         on_cpu = is_cpu(self.device)
-        # In main memory, the short-lived arrays of int8 take as much as its smaller activations save. Adapters
+        # In RAM, the short-lived arrays of int8 take as much as its smaller activations save. Adapters
         # keep their inputs in `dtype`.
         int8 = self.precision.int8 and not on_cpu and not has_adapters
         layer = length * layer_activation_bytes(part.config, value_bytes=value_bytes, int8=int8, is_cpu=on_cpu)

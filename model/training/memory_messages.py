@@ -41,4 +41,4 @@ def shortage(estimate: MemoryEstimate) -> UserError | None:
     if manifest.inner.lora_rank:
         host_bytes += estimate.formulas(cheapest_optimizations(estimate)).offloaded_bytes()
     on_gpu = error("memory on the GPU", device_bytes, estimate.free_on_device(), "use a machine with more memory")
-    return on_gpu or error("main memory", estimate.program_bytes + MEMORY_MARGIN * host_bytes, free_host_bytes)
+    return on_gpu or error("RAM", estimate.program_bytes + MEMORY_MARGIN * host_bytes, free_host_bytes)

@@ -22,7 +22,7 @@ class Recipe:
         precision: of the matmuls, including those of Muon.
         micro_batch_size: sequences per micro-batch on one device; None for all of a step. It is halved whenever
             memory runs out.
-        optimizations: what is given up to need less memory.
+        optimizations: the memory optimizations in use.
         spare_tokens: with activation checkpointing, memory is left for the activations of this many tokens, summed over
             the layers. So a micro-batch checkpoints only as many layers as its real tokens require.
         keeps_ema: see `TrainingState`.

@@ -236,7 +236,7 @@ class ClaimedData:
     def _pairs_in(self, data: bytes, picks: list[_Pick], *, seed: str) -> list[Tensor]:
         windows = shard_windows(data, self._manifest, seed=seed)
         size = windows.num_sequences
-        ranges = [(each.unit.places(size, self._node.facts.ledger.units), each.fraction) for each in picks]
+        ranges = [(pick.unit.places(size, self._node.facts.ledger.units), pick.fraction) for pick in picks]
 
         def sequence_at(place: int) -> Tensor:
             windows.cursor = place % size

@@ -48,7 +48,7 @@ class AuditModel:
     """The auditor's own model.
 
     Args:
-        weights: its values in the audited span, fp32 [N] in main memory.
+        weights: its values in the audited span, fp32 [N] in RAM.
         loss_with: returns the mean loss of int64 sequences [B, T + 1] with other values for these weights.
     """
 
@@ -67,14 +67,14 @@ class AuditModel:
         payload = torch.frombuffer(bytearray(proof), dtype=torch.uint8)
         progress = lattice.decode(payload, torch.zeros_like(self.weights))[0].double().nan_to_num(0.0, 0.0, 0.0)
         length, norm = float(progress.norm()), float(self.weights.norm())
-        wanted = min(max(length, config.min_shift * norm), config.max_shift * norm)
-        return (progress * (wanted / length if length else 0.0)).float()
+        target = min(max(length, config.min_shift * norm), config.max_shift * norm)
+        return (progress * (target / length if length else 0.0)).float()
 
     @spending("evaluation")
     def loss_drops(self, sequences: Tensor, shift: Tensor) -> list[float]:
         """For each of the sequences [B, T + 1], its loss half a shift behind our weights minus that half a shift ahead."""
         behind, ahead = self.weights - shift / 2, self.weights + shift / 2
-        return [self.loss_with(each[None], behind) - self.loss_with(each[None], ahead) for each in sequences]
+        return [self.loss_with(row[None], behind) - self.loss_with(row[None], ahead) for row in sequences]
 
 
 def area_under_curve(claimed: Sequence[float], controls: Sequence[float]) -> float:

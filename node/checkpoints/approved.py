@@ -78,13 +78,13 @@ def write_approved(folder: Path, checkpoints: Sequence[KeptCheckpoint]) -> None:
 
 def current(checkpoints: Sequence[KeptCheckpoint]) -> KeptCheckpoint | None:
     """The newest usable checkpoint."""
-    return next((each for each in reversed(checkpoints) if each.is_usable), None)
+    return next((checkpoint for checkpoint in reversed(checkpoints) if checkpoint.is_usable), None)
 
 
 def best(checkpoints: Sequence[KeptCheckpoint], local: LocalLosses | None = None) -> KeptCheckpoint | None:
     """The usable checkpoint with the lowest `KeptCheckpoint.loss`."""
-    measured = [each for each in checkpoints if each.is_usable and each.loss(local) is not None]
-    return min(measured, key=lambda each: each.loss(local) or 0.0, default=None)
+    measured = [checkpoint for checkpoint in checkpoints if checkpoint.is_usable and checkpoint.loss(local) is not None]
+    return min(measured, key=lambda checkpoint: checkpoint.loss(local) or 0.0, default=None)
 
 
 def of_round(checkpoints: Sequence[KeptCheckpoint], round: int) -> KeptCheckpoint:
@@ -93,7 +93,9 @@ def of_round(checkpoints: Sequence[KeptCheckpoint], round: int) -> KeptCheckpoin
     Raises:
         UserError: none is kept.
     """
-    fitting = [each for each in checkpoints if each.approved.round == round and not each.is_damaged]
+    fitting = [
+        checkpoint for checkpoint in checkpoints if checkpoint.approved.round == round and not checkpoint.is_damaged
+    ]
     if not fitting:
         raise UserError(f"no checkpoint of round {round} is kept here; `llm-node checkpoints` lists them")
     return current(fitting) or fitting[-1]
@@ -116,9 +118,13 @@ def thin_out(
         local: see `best`.
     """
     kept = list(checkpoints)
-    protected = [current(kept), best(kept, local), current([each for each in kept if each.is_from_trusted])]
-    while len(kept) > MAX_KEPT or sum(each.size_bytes for each in kept) > budget_bytes:
-        spare = [place for place, each in enumerate(kept) if each not in protected]
+    protected = [
+        current(kept),
+        best(kept, local),
+        current([checkpoint for checkpoint in kept if checkpoint.is_from_trusted]),
+    ]
+    while len(kept) > MAX_KEPT or sum(checkpoint.size_bytes for checkpoint in kept) > budget_bytes:
+        spare = [place for place, checkpoint in enumerate(kept) if checkpoint not in protected]
         if not spare:
             break
         del kept[min(spare, key=lambda place: (kept[place].is_usable, _relative_gap(kept, place, time_of)))]
@@ -127,6 +133,6 @@ def thin_out(
 
 def _relative_gap(kept: Sequence[KeptCheckpoint], place: int, time_of: Callable[[int], int]) -> float:
     """The time between the two neighbours of `kept[place]`, divided by the age of the newer neighbour."""
-    rounds = [0, *(time_of(each.approved.round) for each in kept)]
+    rounds = [0, *(time_of(checkpoint.approved.round) for checkpoint in kept)]
     before, after = rounds[place], rounds[min(place + 2, len(kept))]
     return (after - before) / (1 + max(rounds) - after)

@@ -54,7 +54,7 @@ class AvailableSnapshots:
         """Whether a trusted trainer's weights have at least as many used work units as this ledger."""
         units = self.run.facts.ledger.units
         others = [record.ledger or LedgerState() for record in self.run.trusted_replicas.values()]
-        return any(num_used(each, units) >= num_used(ledger, units) for each in others)
+        return any(num_used(other, units) >= num_used(ledger, units) for other in others)
 
     def holders(self, ref: SnapshotRef) -> list[PeerId]:
         """The nodes that offer this snapshot, trusted ones first."""
@@ -95,7 +95,7 @@ class AvailableSnapshots:
 
 def lists(record: TrainerRecord, ref: SnapshotRef) -> bool:
     """Whether a peer offers these weights, under whatever round."""
-    return any(each.root == ref.root for each in record.snapshots)
+    return any(listed.root == ref.root for listed in record.snapshots)
 
 
 def vouched_snapshots(trusted: Mapping[PeerId, TrainerRecord]) -> dict[SnapshotRef, list[PeerId]]:

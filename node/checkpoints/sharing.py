@@ -119,6 +119,6 @@ class Sharing:
             is_preferred = self._is_early(round) and is_organisers_peer(about.certificate)
             return not is_preferred, self._run.reputations.rank(peer, is_trusted=is_trusted), about.is_throttled
 
-        ranks = {peer: rank(peer, each, is_trusted=each.is_trusted) for peer, each in self._run.replicas.items()}
+        ranks = {peer: rank(peer, record, is_trusted=record.is_trusted) for peer, record in self._run.replicas.items()}
         ranks[self._peer] = rank(self._peer, self._announcement, is_trusted=self._run.member.is_trusted)
         return sorted(drawn_order(self._run.manifest.run_id, round, ranks), key=ranks.__getitem__)

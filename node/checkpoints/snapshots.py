@@ -268,7 +268,7 @@ class Snapshots:
 
     def hold(self, ref: SnapshotRef) -> None:
         """Offer a snapshot that is on this disk, and delete the oldest one if there are more than NUM_KEPT."""
-        held = [*(each for each in self.held if each.root != ref.root), ref]
+        held = [*(other for other in self.held if other.root != ref.root), ref]
         kept = held[-NUM_KEPT:]
         approved = self.offers.approved
         if approved is not None and approved in held[:-NUM_KEPT] and not self.offers.run.member.is_trusted:

@@ -71,7 +71,9 @@ class DataOrder:
         self._parts = [[(units.num_shards, units.num_parts)]]
         """For each part of each dataset, its shards and the work units of a shard."""
         if plan is not None:
-            self._parts = [[(p.num_shards, p.units_per_shard(units)) for p in each.parts] for each in plan.datasets]
+            self._parts = [
+                [(p.num_shards, p.units_per_shard(units)) for p in dataset.parts] for dataset in plan.datasets
+            ]
         self._sizes = [sum(map(math.prod, parts)) for parts in self._parts]
         self.num_prepared = self._sizes[0] if plan is not None and plan.prepared_fraction < 1.0 else sys.maxsize
         """The work units from this number on have no data yet."""

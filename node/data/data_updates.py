@@ -90,7 +90,7 @@ class DataUpdates:
         entries: list[tuple[str, int]] = []
         dropped: set[str] = set()
         read_parts = [
-            p for each, weight in zip(plan.datasets, plan.weights, strict=False) if weight for p in each.parts
+            p for dataset, weight in zip(plan.datasets, plan.weights, strict=False) if weight for p in dataset.parts
         ]
         for part in plan.parts:
             index = ShardIndex.unpack(await self._read(BlobId(part.index), index_bytes(part.num_shards)))

@@ -43,7 +43,7 @@ _OTHER_FILES_BYTES = 2 * MAX_LOG_BYTES + (32 << 20)
 
 def first_download_bytes(manifest: Manifest) -> float:
     """About how much a new peer downloads before its first step: tokenizer, held-out tokens, one shard, the weights of a
-    published model and a snapshot. For a split model, this is the mean over the stages."""
+    pretrained model and a snapshot. For a split model, this is the mean over the stages."""
     return _first_bytes(manifest, published_factor=hub_size_factor(manifest))
 
 
@@ -51,7 +51,7 @@ def _first_bytes(manifest: Manifest, *, published_factor: float = 1) -> float:
     if manifest.kind == "custom":
         return 2 * 4 * manifest.num_trained  # the initial weights and a snapshot
     pretrained = initial_files_bytes(manifest)
-    # A fine-tune of all weights changes them too little for a quantized snapshot.
+    # Full fine-tuning changes the weights too little for a quantized snapshot.
     is_quantized = may_quantize_snapshots(manifest) and (manifest.inner.lora_rank or not manifest.initial_state.files)
     snapshot = (quantized_weights.BYTES_PER_WEIGHT if is_quantized else 4) * manifest.num_trained
     return _first_data_bytes(manifest) + (published_factor * pretrained + snapshot) / len(manifest.parts)
@@ -79,7 +79,7 @@ def max_disk_bytes(manifest: Manifest) -> float:
 
 
 def _max_weights_bytes(manifest: Manifest) -> float:
-    """Checkpoints, snapshots, and the averaging state if there is too little main memory for it."""
+    """Checkpoints, snapshots, and the averaging state if there is too little RAM for it."""
     per_checkpoint = (
         _checkpoint_bytes(manifest, optimizer_bytes=max(_OPTIMIZER_BYTES.values()))
         + _OTHER_STATE_BYTES
@@ -147,7 +147,7 @@ def _first_shard_bytes(manifest: Manifest) -> int:
 
 
 def _stored_bytes(manifest: Manifest, store: BlobStore) -> int:
-    """Size of the run's data and published weights that are here already."""
+    """Size of the run's data and pretrained weights that are here already."""
     blobs = set(manifest.blobs)
     if manifest.shard_index:
         blobs |= listed_shards(store, manifest.shard_index)

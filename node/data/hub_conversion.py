@@ -119,7 +119,9 @@ def _convert(
         check_cached(Path(place) for place, _, is_local in sources if is_local)
         store = BlobStore(Path(blobs))
         downloader = Downloader(_ask_parent, Path(scratch))
-        tensors = PretrainedTensors([SourceFile(*each) for each in sources], model="the model", downloader=downloader)
+        tensors = PretrainedTensors(
+            [SourceFile(*source) for source in sources], model="the model", downloader=downloader
+        )
         conversion = Conversion.for_run(tensors, manifest)
         if manifest.transformers:
             small_files = PretrainedFiles.unpack(store.read(BlobId(manifest.initial_state.pretrained.blob)))

@@ -1,4 +1,4 @@
-"""Downloads the weights of the published model that a run starts from: from the Hub, a mirror or other nodes."""
+"""Downloads the weights of the pretrained model that a run starts from: from the Hub, a mirror or other nodes."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ async def fetch_initial_files(manifest: Manifest, node: SwarmNode, stage: int | 
         await _remove_scratch(node)
         return
     total_bytes = initial_files_bytes(manifest) * sum(max_bytes.values()) // sum(_size_limits(manifest, None).values())
-    text = f"Downloading the weights of the published model ({size(total_bytes)} in all)"
+    text = f"Downloading the weights of the pretrained model ({size(total_bytes)} in all)"
     node.events.info("fetching_weights", text, files=len(missing))
     blobs = {files[number] for number in max_bytes}
     reporting = asyncio.create_task(_report_progress(manifest, node, blobs, total_bytes=total_bytes))
@@ -53,7 +53,7 @@ async def fetch_initial_files(manifest: Manifest, node: SwarmNode, stage: int | 
         await _remove_scratch(node)
         for number in missing:
             others = node.store.files(
-                {each for each in files if each != files[number] and node.store.has(BlobId(each))}
+                {file for file in files if file != files[number] and node.store.has(BlobId(file))}
             )
             room_bytes = max(0, initial_files_bytes(manifest) - sum(status.st_size for status in others.values()))
             await fetch_run_file(BlobId(files[number]), node=node, max_bytes=min(max_bytes[number], room_bytes))

@@ -160,41 +160,41 @@ class ShardSupply:
             num_tokens: what the caller would read of a stored one. After MAX_REPEATS epochs, this waits instead.
             take_other: gets the stored shards before any is repeated. If it returns one, that is the result.
         """
-        wanted = self.blob_of(number)
-        self._request(wanted)
-        if (download := self._downloads.get(wanted)) is not None:
-            wait_s = self._due_s[wanted] - asyncio.get_running_loop().time()
+        needed = self.blob_of(number)
+        self._request(needed)
+        if (download := self._downloads.get(needed)) is not None:
+            wait_s = self._due_s[needed] - asyncio.get_running_loop().time()
             await asyncio.wait([download], timeout=max(wait_s, 0.0))
         has_warned = False
-        while not self._store.has(wanted):
+        while not self._store.has(needed):
             stored = await asyncio.to_thread(self._stored_shards)
             if (other := take_other(set(stored))) is not None:
-                wanted = other
+                needed = other
                 break
             stored_tokens = sum(self._tokens.get(shard, 0) for shard in stored)
             if self._repeated_tokens < MAX_REPEATS * stored_tokens:
                 if not self._repeated_tokens:
-                    text = f"Data shard {wanted[:12]}… has not arrived yet; using others meanwhile"
-                    self._events.detail("shard_late", text, shard=wanted[:12])
+                    text = f"Data shard {needed[:12]}… has not arrived yet; using others meanwhile"
+                    self._events.detail("shard_late", text, shard=needed[:12])
                 num_used = self._repeated_tokens * len(stored) // stored_tokens
                 self._repeated_tokens += num_tokens
                 self.on_shortage("repeating")
-                return stored[(int(wanted[:8], 16) + num_used) % len(stored)]
+                return stored[(int(needed[:8], 16) + num_used) % len(stored)]
             self.on_shortage("waiting")
-            if wanted in self._failures:
+            if needed in self._failures:
                 if not has_warned:
                     has_warned = True
-                    reason = self._failures[wanted]
-                    text = f"Data shard {wanted[:12]}… is not available ({reason}); waiting for a node that has it"
-                    self._events.warn("shard_unavailable", text, shard=wanted[:12], reason=reason)
-                others = (each for each in self._shards if each not in self._failures and each not in self._dropped)
-                self._request(next(others, wanted))  # it may be lost
-            await self._arrivals.until(partial(self._store.has, wanted), timeout_s=RETRY_SOON_S)
-            wanted = self.blob_of(number)  # it may have been replaced
-            self._request(wanted)
+                    reason = self._failures[needed]
+                    text = f"Data shard {needed[:12]}… is not available ({reason}); waiting for a node that has it"
+                    self._events.warn("shard_unavailable", text, shard=needed[:12], reason=reason)
+                others = (shard for shard in self._shards if shard not in self._failures and shard not in self._dropped)
+                self._request(next(others, needed))  # it may be lost
+            await self._arrivals.until(partial(self._store.has, needed), timeout_s=RETRY_SOON_S)
+            needed = self.blob_of(number)  # it may have been replaced
+            self._request(needed)
         self._repeated_tokens = 0
         self.on_shortage(None)
-        return wanted
+        return needed
 
     async def read(self, blob: BlobId) -> bytes | None:
         """The content of a stored shard; None if it is damaged or has been removed."""

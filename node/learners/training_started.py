@@ -37,8 +37,8 @@ def report_streaming(events: EventLog, estimate: MemoryEstimate, recipe: Recipe)
     events.info(
         "streaming",
         f"Streaming {num_streamed} of {estimate.manifest.model.num_layers} layers saves {gibibytes(streamed_bytes)}. A "
-        f"micro-batch of up to {num_tokens:,} tokens reads {size(2 * streamed_bytes)} while it computes: from free main "
-        "memory if there is some, and else from the disk",
+        f"micro-batch of up to {num_tokens:,} tokens reads {size(2 * streamed_bytes)} while it computes: from free "
+        "RAM if there is some, and else from the disk",
         num_layers=num_streamed,
         streamed_bytes=streamed_bytes,
     )

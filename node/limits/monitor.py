@@ -209,8 +209,8 @@ class LimitsMonitor:
             return Pause("disk", f"{used}; remove old runs with `llm-node runs`, or use `llm-node limits --disk-gb GB`")
         for direction, mbit in (("upload", limits.upload_mbit), ("download", limits.download_mbit)):
             if _bytes_per_s(mbit) < self.needs.bytes_per_s:
-                least = math.ceil(10 * WIRE_OVERHEAD * self.needs.bytes_per_s / BYTES_PER_MBIT) / 10
-                command = f"llm-node limits --{direction}-mbit {least:g}"
+                min_mbit = math.ceil(10 * WIRE_OVERHEAD * self.needs.bytes_per_s / BYTES_PER_MBIT) / 10
+                command = f"llm-node limits --{direction}-mbit {min_mbit:g}"
                 too_low = f"your {direction} limit is too low for this run's rounds of {duration(self.needs.round_s)}"
                 return Pause("rate", f"{too_low}; raise it with `{command}`")
         return None

@@ -17,7 +17,7 @@ def parse_hours(text: str) -> list[tuple[int, int]]:
     spans = []
     for part in ("0-24" if text == "all" else text).replace(" ", "").split(","):
         found = _HOURS.fullmatch(part)
-        numbers = [int(each or 0) for each in found.groups()] if found else [0] * 4
+        numbers = [int(digits or 0) for digits in found.groups()] if found else [0] * 4
         start = 60 * numbers[0] + numbers[1]
         end = 60 * numbers[2] + numbers[3]
         if start == end or start >= _DAY_MINUTES or end > _DAY_MINUTES:

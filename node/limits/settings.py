@@ -70,7 +70,7 @@ class Limits(BaseModel):
     @property
     def schedule(self) -> str:
         """The hours and days in words; empty if there is no such limit."""
-        return ", ".join(each for each in (self.hours, self.days_of_week) if each != "all")
+        return ", ".join(text for text in (self.hours, self.days_of_week) if text != "all")
 
     def lines(self) -> list[str]:
         """Each limit that is set, in a few words."""

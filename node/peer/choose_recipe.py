@@ -1,4 +1,4 @@
-"""Chooses how this machine trains: precision, compiling, micro-batch size, and what it gives up to save memory."""
+"""Chooses how this machine trains: precision, compiling, micro-batch size, and memory optimizations."""
 
 import functools
 import logging
@@ -74,7 +74,7 @@ def measure_precision(
 
 
 def with_precision(estimate: MemoryEstimate, precision: Precision) -> MemoryEstimate:
-    """The estimate in this precision. This also keeps torch from taking the GPU memory that it leaves for the bootstrap node."""
+    """The estimate in this precision. This also keeps torch from taking the VRAM that it leaves for the bootstrap node."""
     device = torch.device(estimate.device)
     empty_cache(device)
     estimate = replace(estimate, precision=precision, has_fused_attention=has_fused_attention(device, precision.dtype))

@@ -232,7 +232,7 @@ class Ending:
             update, facts.partners, round=round, ledger=ledger, limits=limits, is_final=True
         )
         notes = await partners.average(update, results, round=self._round)
-        is_same_round = all(each.remote is None or each.remote.round == round for each in results)
+        is_same_round = all(result.remote is None or result.remote.round == round for result in results)
         is_full = is_same_round and {note.outcome for note in notes} - {"alone"} == {"averaged"}
         self._num_full_averages = self._num_full_averages + 1 if is_full else 0
         for note in notes:

@@ -154,7 +154,9 @@ class EndingFacts:
             if self._version(ref).is_final == self.was_over and ref.root not in self.beaten and self._can_download(ref)
         ]
         return max(
-            untried, key=lambda ref: (len({member for member, each in results if each == ref}), ref.root), default=None
+            untried,
+            key=lambda ref: (len({member for member, result in results if result == ref}), ref.root),
+            default=None,
         )
 
     def vouchers(self, ref: SnapshotRef) -> list[TrainerRecord]:

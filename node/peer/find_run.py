@@ -99,7 +99,7 @@ class JoinRequest:
             )
         if self.options.follows:  # this peer may have followed the organiser since, with the same invitation
             invitation = self.link.ticket.invitation
-            used = [f for f in folders if (each := read_certificate(f)) is not None and each.invitation == invitation]
+            used = [f for f in folders if (found := read_certificate(f)) is not None and found.invitation == invitation]
             if used:
                 return used[0]
         return next((folder for folder in folders if folder.name == self.link.run), None)
@@ -238,7 +238,7 @@ async def _ask_for_manifest(
     # Without a certificate, a volunteer behind a router cannot be reached. The relay in its address has the manifest too.
     addresses = dict.fromkeys([*request.addresses, *filter(None, map(relay_of, request.given))])
     # While the transport calls a node through public relays, it also dials the node's other addresses.
-    for address in sorted(addresses, key=lambda each: not each.startswith(PUBLIC_RELAYS)):
+    for address in sorted(addresses, key=lambda path: not path.startswith(PUBLIC_RELAYS)):
         if (node := address.rpartition("/")[2]) in no_way and not is_public(address):
             continue
         try:

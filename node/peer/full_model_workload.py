@@ -82,7 +82,7 @@ class FullModelWorkload(LanguageModelWorkload):
         else:
             backend = DeviceBackend(manifest, store=store, recipe=recipe)
         if not is_cpu(recipe.device):
-            release_freed_memory()  # the model was built in main memory
+            release_freed_memory()  # the model was built in RAM
         learner = FullModelLearner(
             FullModelTrainer(manifest, backend, heldout=heldout),
             source=source,
@@ -105,7 +105,7 @@ class FullModelWorkload(LanguageModelWorkload):
         missing_bytes = round(self._memory.estimate.missing_host_bytes())
         session.events.warn(
             "averaging_on_disk",
-            "Main memory is short, so the averaging state is kept on the disk. That writes up to "
+            "RAM is short, so the averaging state is kept on the disk. That writes up to "
             f"{size(written_bytes)} a day; {gibibytes(missing_bytes)} more free memory would avoid it",
             written_bytes_per_day=written_bytes,
             missing_bytes=missing_bytes,

@@ -28,7 +28,7 @@ FRACTION_AFTER_FAILURE = 0.8
 MAX_FAILURES = 6
 """A peer that has never trained ends at this failure. By then it has planned with a third of the free memory."""
 MORE_MEMORY_FACTOR = 1.25
-"""A peer that was slowed by a lack of GPU memory starts its training again if it could have this much more."""
+"""A peer that was slowed by a lack of VRAM starts its training again if it could have this much more."""
 _MAX_FREE_FRACTION = 0.9
 """More of a GPU's memory is never free, because the driver and the desktop use the rest."""
 

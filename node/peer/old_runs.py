@@ -33,11 +33,11 @@ def remove_old_runs(home: Home, *, current: RunId, own: PeerId, events: EventLog
         logger.warning("could not remove old runs from %s: %s", home.root, error)
 
 
-def remove_run(home: Home, wanted: str, *, force: bool, events: EventLog) -> None:
+def remove_run(home: Home, query: str, *, force: bool, events: EventLog) -> None:
     """Delete the run that the owner has chosen. A node may be running in another run meanwhile.
 
     Args:
-        wanted: its name, or the beginning of its id.
+        query: its name, or the beginning of its id.
         force: also delete a trained model, or a run that this home serves as bootstrap node.
 
     Raises:
@@ -51,7 +51,7 @@ def remove_run(home: Home, wanted: str, *, force: bool, events: EventLog) -> Non
         except UserError:
             is_running = True
         runs = stored_runs(home)
-        run = _find(runs, wanted)
+        run = _find(runs, query)
         if is_running and run is runs[-1]:
             raise UserError(f"a node is using the run {run.folder.name[:12]}; stop it first")
         if run.folder.is_symlink():
@@ -72,11 +72,11 @@ def own_id(home: Home) -> PeerId | None:
     return Identity.load(home.identity).peer_id if home.identity.exists() else None
 
 
-def _find(runs: list[StoredRun], wanted: str) -> StoredRun:
-    fitting = [run for run in runs if wanted and (run.name == wanted or run.folder.name.startswith(wanted))]
+def _find(runs: list[StoredRun], query: str) -> StoredRun:
+    fitting = [run for run in runs if query and (run.name == query or run.folder.name.startswith(query))]
     if len(fitting) != 1:
         problem = "several runs fit" if fitting else "no run fits"
-        raise UserError(f"{problem} {wanted[:60]!a}; use an id from `llm-node runs`")
+        raise UserError(f"{problem} {query[:60]!a}; use an id from `llm-node runs`")
     return fitting[0]
 
 

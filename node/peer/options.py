@@ -31,8 +31,8 @@ class PeerOptions:
         max_rounds: leave after this many rounds; 0 stays until the run ends.
         device: torch device.
         cluster: the ranks that train together; None if this process trains alone.
-        memory_bytes: main memory that the command may use, with all its processes; 0 for all that is free.
-        precision: of the matrix products: fp32, bf16, fp16, int8, or auto for the fastest one.
+        memory_bytes: RAM that the command may use, with all its processes; 0 for all that is free.
+        precision: of the matmuls: fp32, bf16, fp16, int8, or auto for the fastest one.
         micro_batch_size: see `Recipe`; 0 to choose by free memory.
         saves_memory: need as little memory as possible (see `MemoryOptimizations`), even if more is free.
         compiles: compile the layers if the device is a GPU.

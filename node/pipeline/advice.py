@@ -38,7 +38,9 @@ def suitable_split(drafts: Callable[[dict[str, Any]], Manifest], machine: Memory
         return holds_none, excess_bytes, checks_on_cpu, math.inf if num_friends is None else num_friends, -num_held
 
     numbers = range(2, min(machine.manifest.model.num_layers, MAX_STAGES) + 1)
-    return min((StageEstimate.like(machine, manifest=drafts({"pipeline.stages": each})) for each in numbers), key=rank)
+    return min(
+        (StageEstimate.like(machine, manifest=drafts({"pipeline.stages": number})) for number in numbers), key=rank
+    )
 
 
 def _friend(split: StageEstimate) -> StageMemory:
@@ -54,8 +56,8 @@ def offered_command(split: StageEstimate) -> str:
     own = split.offer
     command = f"run `llm-node ... --stages {len(own.stage_bytes)}`"
     if num_machines(own, present=[own]) == 0:
-        return f"To train all weights, {command}"
-    text = f"To train all weights with friends, {command}; besides this one, that needs {machines_text(own, present=[own])}"
+        return f"To train the full model, {command}"
+    text = f"To train the full model with friends, {command}; besides this one, that needs {machines_text(own, present=[own])}"
     if own.is_vram:
         vram_bytes = own.overhead_bytes + own.room_bytes + split.bootstrap_gpu_bytes
         text += f", and {needed_gibibytes(split.ram_bytes(vram_bytes))} of RAM for {gibibytes(vram_bytes)} of VRAM"
@@ -77,7 +79,7 @@ def offered_speed(split: StageEstimate, *, flops: float) -> str:
 
 def estimate_for_any_cpu(manifest: Manifest) -> StageEstimate:
     """The estimate for the kind of CPU that needs the most memory."""
-    return max(StageEstimate.on_any_cpu(manifest), key=lambda each: machine_bytes(each.offer, 1))
+    return max(StageEstimate.on_any_cpu(manifest), key=lambda estimate: machine_bytes(estimate.offer, 1))
 
 
 def pipeline_lines(manifest: Manifest, *, flops: Mapping[str, float]) -> list[str]:

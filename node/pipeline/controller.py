@@ -174,7 +174,7 @@ class MachineFacts:
         return any(self.ready[name].running[stage] >= version - MAX_REPLICA_LAG for name in self.runners(stage))
 
     def training_s(self, num_steps: int) -> float:
-        """How long it pays to wait for these steps. One more step may have followed the last record."""
+        """How long it is worth waiting for these steps. One more step may have followed the last record."""
         return min((num_steps + 1) * self.step_s, self.max_wait_s)
 
 
@@ -365,7 +365,7 @@ def remember(state: ControllerState, facts: MachineFacts) -> ControllerState:
         waited_s=waited_s,
         awaited=awaited,
         unattended=state.unattended.intersection(facts.phases).union(() if facts.has_bootstrap_node else finishing),
-        placement=max(placements, key=lambda each: (each.number, len(each.stages), sorted(each.stages.items()))),
+        placement=max(placements, key=lambda known: (known.number, len(known.stages), sorted(known.stages.items()))),
         leaving_since_s=min(state.leaving_since_s, facts.now_s) if facts.wish else math.inf,
         now_s=facts.now_s,
     )
@@ -408,7 +408,7 @@ def _lead(state: ControllerState, facts: MachineFacts) -> tuple[ControllerState,
         elif facts.now_s >= state.planned_at_s + (RETRY_SOON_S if missing else RETRY_LATER_S):
             state = replace(state, planned_at_s=facts.now_s)
             plan = held
-    stages = {name: sorted(each) for name, each in held.items()}
+    stages = {name: sorted(stages) for name, stages in held.items()}
     # A machine that has lost its network must not overrule the others when it is back.
     is_alone = sum(view.status != "gone" for view in facts.machines.values()) == 1
     is_only_isolated = is_alone and stages == {facts.name: state.placement.stages.get(facts.name)}
@@ -443,10 +443,10 @@ def _held(state: ControllerState, facts: MachineFacts) -> dict[str, frozenset[in
         if name not in placed
     ]
     for *_, stage, name in sorted(claims):
-        holders = [each for each in held if stage in held[each]]
-        wins = all(rank(name, stage) > rank(each, stage) and not facts.is_run_over for each in holders)
+        holders = [holder for holder in held if stage in held[holder]]
+        wins = all(rank(name, stage) > rank(holder, stage) and not facts.is_run_over for holder in holders)
         if wins and fits(name, stage):
-            held = {each: stages | {stage} if each == name else stages - {stage} for each, stages in held.items()}
+            held = {holder: stages | {stage} if holder == name else stages - {stage} for holder, stages in held.items()}
     return held
 
 

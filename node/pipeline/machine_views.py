@@ -127,7 +127,7 @@ class MachineViews:
 
     def _view(self, offer: MachineNote, *, is_ready: bool) -> MachineView:
         def versions(steps: list[int | None]) -> dict[int, int]:
-            return {stage: each for stage, each in zip(self._stages, steps, strict=False) if each is not None}
+            return {stage: count for stage, count in zip(self._stages, steps, strict=False) if count is not None}
 
         # Numbers above the Unix time are ignored, so that a false one cannot reach the maximum.
         is_plausible = offer.placement.number <= self._node.resources.unix_time()
@@ -164,7 +164,7 @@ class MachineViews:
         machines = {record.machine for record in self._directory.neighbours.values() if record.role != "bootstrap"}
         others = machines - {self._node.transport.peer_id}
         # The request is sent before MACHINE_SILENCE_S, because it takes seconds to fail.
-        silent = [each for each in others if self._directory.silence_s(each) > NEXT_RECORD_S]
+        silent = [peer for peer in others if self._directory.silence_s(peer) > NEXT_RECORD_S]
         await asyncio.gather(*map(self._drop_if_silent, sorted(silent)))
 
     async def _drop_if_silent(self, machine: PeerId) -> None:

@@ -32,7 +32,7 @@ from protocol.run.sizes import exchange_plan
 _STAGE_PEER_BYTES = 4 << 20
 """A guess for the records, tasks and streams of one stage peer."""
 _SLICE_COPY_BYTES = 8
-"""Beside a GPU, averaging makes two fp32 copies of a slice."""
+"""With a GPU, averaging makes two fp32 copies of a slice."""
 
 
 def estimate_type(manifest: Manifest) -> type[MemoryEstimate]:
@@ -94,7 +94,7 @@ class StageEstimate(MemoryEstimate):
             # Memory has run out before, and nothing more can be saved. The machine may still try again with one stage.
             room = max(room, min(max(sizes), self.free_on_device() - MEMORY_MARGIN * shared))
         if self.has_vram:
-            # Main memory must fit too. A stage that needs a tenth of it counts as at least a tenth of the GPU's room.
+            # RAM must fit too. A stage that needs a tenth of it counts as at least a tenth of the GPU's room.
             fractions = [MEMORY_MARGIN * self._host_bytes(part) / max(self.free_bytes, 1) for part in self._parts]
             room = min(room, max(size / fraction for size, fraction in zip(sizes, fractions, strict=True)))
             sizes = [max(size, fraction * room) for size, fraction in zip(sizes, fractions, strict=True)]
@@ -106,7 +106,7 @@ class StageEstimate(MemoryEstimate):
         )
 
     def ram_bytes(self, vram_bytes: float) -> float:
-        """The main memory with which `join` can fill this much of a GPU with stages; 0 without a GPU."""
+        """The RAM with which `join` can fill this much of a GPU with stages; 0 without a GPU."""
         if not self.has_vram:
             return 0.0
         sizes = zip(self._parts, self.offer.stage_bytes, strict=True)

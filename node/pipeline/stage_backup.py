@@ -116,7 +116,9 @@ class StageBackup:
 
     async def export(self, stage: int, read: Callable[[], LoadedCheckpoint | None], *, compute: Compute) -> None:
         """Make a copy of the checkpoint that `read` returns on the compute thread. Raises UserError if the disk is full."""
-        shapes = {name: each.shape for name, each in trained_parameters(model_shapes(self._manifest, stage)).items()}
+        shapes = {
+            name: weight.shape for name, weight in trained_parameters(model_shapes(self._manifest, stage)).items()
+        }
 
         def write() -> tuple[SnapshotRef, int]:
             if (saved := read()) is None:
@@ -140,11 +142,11 @@ class StageBackup:
         num_rollbacks = node.facts.control.num_rollbacks
         versions = range(newer_than + 1, self._implausible_version(stage) if is_backup else MAX_ROUND)
         offered = [(ref, donor) for ref, donor in await self._offered(stage) if ref.ledger.num_steps in versions]
-        offered.sort(key=lambda each: -each[0].ledger.num_steps)
+        offered.sort(key=lambda offer: -offer[0].ledger.num_steps)
         refs = self._unfinished[stage] = [ref for ref in dict(offered) if ref not in self._refused]
         try:
             for ref in refs:
-                if await self._download(stage, ref, [donor for each, donor in offered if each == ref]):
+                if await self._download(stage, ref, [donor for other, donor in offered if other == ref]):
                     self._unfinished[stage] = []
                     self._keep(stage, ref, num_rollbacks=num_rollbacks)
                     text = f"Stored stage {stage} after round {ref.round}"
@@ -164,10 +166,10 @@ class StageBackup:
         node = self._node
         machines = [peer for peer, r in node.directory.machines.items() if r.offer and stage in r.offer.copies]
         replies = await asyncio.gather(
-            *(ask_for_copy(each, stage, node.facts.run, node.transport) for each in machines)
+            *(ask_for_copy(machine, stage, node.facts.run, node.transport) for machine in machines)
         )
         copies = [(reply.kept, peer) for peer, reply in zip(machines, replies, strict=True) if reply and reply.kept]
-        return copies + [(ref, donor) for each, ref, _, donor in listed_snapshots(node) if each == stage]
+        return copies + [(ref, donor) for number, ref, _, donor in listed_snapshots(node) if number == stage]
 
     async def _download(self, stage: int, ref: SnapshotRef, donors: Sequence[PeerId]) -> bool:
         limit = max_snapshot_bytes(self._manifest)
@@ -186,7 +188,7 @@ class StageBackup:
 
     def delete(self, stage: int) -> None:
         """Delete the copy of a stage."""
-        self._store({each: ref for each, ref in self.kept.items() if each != stage})
+        self._store({number: ref for number, ref in self.kept.items() if number != stage})
 
     def _keep(self, stage: int, ref: SnapshotRef, *, num_rollbacks: int) -> None:
         if num_rollbacks == self._node.facts.control.num_rollbacks and ref.ledger.num_steps > self.version(stage):

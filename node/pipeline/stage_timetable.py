@@ -92,8 +92,8 @@ class StageTimetable:
             return False
         units = run.facts.ledger.units
         others = [(num_used(record.ledger or LedgerState(), units), record.round) for record in self._holders()]
-        most_units, most_round = max([(run.facts.trained.num_used, timetable.round), *others])
-        timetable.go_back_to(most_round * num_used(common, units) // max(most_units, 1))
+        max_units, its_round = max([(run.facts.trained.num_used, timetable.round), *others])
+        timetable.go_back_to(its_round * num_used(common, units) // max(max_units, 1))
         run.replace_ledger(used_by_all([own, common]).with_steps(own.num_steps))
         return own.is_final or run.facts.trained.num_used < num_used(own, units)
 

@@ -415,6 +415,6 @@ def heldout_microbatches(tokens: Tokens, sequences: int, sequence_tokens: int) -
     if tokens.size <= sequence_tokens:
         return []
     windows = list(heldout_batches(tokens, sequence_tokens=sequence_tokens, num_sequences=1))
-    wanted = NUM_HELDOUT * sequences
-    rows = torch.cat([windows[number * len(windows) // wanted] for number in range(wanted)])
+    num_sequences = NUM_HELDOUT * sequences
+    rows = torch.cat([windows[number * len(windows) // num_sequences] for number in range(num_sequences)])
     return list(rows.view(NUM_HELDOUT, sequences, -1).unbind())

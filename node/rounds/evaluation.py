@@ -49,7 +49,7 @@ class HeldoutEvaluation:
         else:
             since_s = asyncio.get_running_loop().time() - self._measured_at_s
             is_needed = self._part() != self._measured_part and self._evaluation_s <= MAX_EVALUATION_FRACTION * since_s
-        if is_needed or any(self._is_regular(each + 1) for each in rounds):
+        if is_needed or any(self._is_regular(number + 1) for number in rounds):
             await self.measure(round)
 
     def _part(self) -> int:
@@ -84,7 +84,7 @@ class HeldoutEvaluation:
         self._evaluation_s = max(loop.time() - started_s, self._evaluation_s / 2)  # a cached loss takes no time
         if loss is not None:
             progress.count_heldout_loss(loss.mean, round, local_loss=loss.local)
-            sources = ", ".join(f"{name} {each:.3f}" for name, each in (loss.sources or {}).items())
+            sources = ", ".join(f"{name} {value:.3f}" for name, value in (loss.sources or {}).items())
             text = f"Round {round}: {self._run.manifest.evaluation_set} loss {loss_text(loss.mean)}" + (
                 f" ({sources})" if sources else ""
             )

@@ -124,9 +124,9 @@ class Partners:
 
     async def average(self, update: Update, results: list[ExchangeResult], *, round: int) -> list[ExchangeNote]:
         """Finish the average; returns a note about each exchange and each timeout with a peer that counts."""
-        usable = self._usable(each.remote for each in results)
+        usable = self._usable(result.remote for result in results)
         outcome = await self._compute.run(self._state.apply, update, usable)
-        trusted = [each for each in usable if each.is_trusted and outcome.verdicts[each.peer].kind != "refused"]
+        trusted = [update for update in usable if update.is_trusted and outcome.verdicts[update.peer].kind != "refused"]
         self._count_training(update, trusted)
         self._count_round(has_tried=bool(results), has_averaged=bool(trusted))
         notes = []
@@ -187,17 +187,17 @@ class Partners:
         """
         period_s = exchange_plan(self._run.manifest).num_slices * self._run.round_s
         usable = []
-        for each in filter(None, updates):
-            if not each.tokens and each.ledger is not None and self._run.is_far_ahead_of(each.ledger):
+        for update in filter(None, updates):
+            if not update.tokens and update.ledger is not None and self._run.is_far_ahead_of(update.ledger):
                 continue
-            if each.is_trusted:
-                usable.append(each)
-            elif tokens_per_s := self._reputations.max_tokens_per_s(each.peer):
-                usable.append(replace(each, tokens=min(each.tokens, math.ceil(tokens_per_s * period_s))))
-            elif self._reputations.uses_updates_of(each.peer):
-                usable.append(replace(each, is_unaudited=True))
+            if update.is_trusted:
+                usable.append(update)
+            elif tokens_per_s := self._reputations.max_tokens_per_s(update.peer):
+                usable.append(replace(update, tokens=min(update.tokens, math.ceil(tokens_per_s * period_s))))
+            elif self._reputations.uses_updates_of(update.peer):
+                usable.append(replace(update, is_unaudited=True))
         is_after_training = self._run.is_over(self._state.round)
-        return [replace(each, is_after_training=is_after_training) for each in usable]
+        return [replace(update, is_after_training=is_after_training) for update in usable]
 
 
 def _note(result: ExchangeResult, outcome: Outcome, number: int) -> ExchangeNote:

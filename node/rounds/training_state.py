@@ -100,7 +100,7 @@ class TrainingState:
 
     @property
     def result(self) -> Tensor:
-        """The weights that users and new peers get, fp32 [P] in main memory."""
+        """The weights that users and new peers get, fp32 [P] in RAM."""
         return self.replica.base if self._ema is None else self._ema
 
     @spending("averaging")
@@ -183,7 +183,7 @@ class TrainingState:
         neighbours, so rounding alone could bring it near zero, which multiplies the layer's output."""
         vectors = (self.flat.theta, self.replica.base) if self.flat.num_buffer_values else ()
         views = [
-            view for each in vectors for name, view in self.flat.views(each).items() if name.endswith("running_var")
+            view for vector in vectors for name, view in self.flat.views(vector).items() if name.endswith("running_var")
         ]
         before = [view.clone() for view in views]
         yield
@@ -236,8 +236,8 @@ class TrainingState:
         """Whether quantization to 8 bits would change each slice by no more than its usual distance to a partner. It would
         change them more if the learning rate is small, as in most fine-tunes and near the end of a run."""
         # A new peer has not packed all slices yet.
-        known = [each for each in self.replica.slices if each.usual_distance]
-        return bool(known) and all(quantization_error(each.base) <= each.usual_distance for each in known)
+        known = [part for part in self.replica.slices if part.usual_distance]
+        return bool(known) and all(quantization_error(part.base) <= part.usual_distance for part in known)
 
     def distance(self, weights: Mapping[str, Tensor]) -> float:
         """The relative distance of `weights` from our own after the last round: ‖weights − own‖ / ‖own‖."""
@@ -320,7 +320,9 @@ class TrainingState:
             self.best_snapshot = MeasuredSnapshot.model_validate_json(best)
 
     def _restore_tensors(self, tensors: Mapping[str, Tensor], histories: Mapping[str, Any]) -> None:
-        averaging = {key.removeprefix("replica."): each for key, each in tensors.items() if key.startswith("replica.")}
+        averaging = {
+            key.removeprefix("replica."): tensor for key, tensor in tensors.items() if key.startswith("replica.")
+        }
         self.replica.load_state_dict(averaging, histories)
         copy_rounded(self.flat.theta, tensors["theta"])
         if not self.flat.theta.sum().isfinite():  # a script that raises on NaN would never reach the end of a round

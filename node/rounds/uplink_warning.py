@@ -31,7 +31,7 @@ class UplinkWarning:
     def count_round(self, results: Sequence[ExchangeResult], *, payload_bytes: int, is_measured_slow: bool) -> None:
         """Count the exchanges of one round. `is_measured_slow` is `Averager.is_uplink_too_slow`."""
         run = self._run
-        if any(each.outcome == "averaged" for each in results):
+        if any(result.outcome == "averaged" for result in results):
             self._num_late_rounds = 0
             if run.has_failing_exchanges:
                 run.has_failing_exchanges = False
@@ -44,8 +44,8 @@ class UplinkWarning:
         bytes_per_s = payload_bytes / (config.max_busy_fraction * allowed_s)
         is_limited = min(self._traffic.upload.bytes_per_s, self._traffic.download.bytes_per_s) < bytes_per_s
         # The outcome is "lost" instead of "timeout" if the partner's deadline passes first.
-        has_long_transfer = any(each.has_transfer and each.seconds > allowed_s / 2 for each in results)
-        if has_long_transfer or (is_limited and any(each.outcome == "timeout" for each in results)):
+        has_long_transfer = any(result.has_transfer and result.seconds > allowed_s / 2 for result in results)
+        if has_long_transfer or (is_limited and any(result.outcome == "timeout" for result in results)):
             self._num_late_rounds += 1
         is_slow = is_measured_slow or self._num_late_rounds >= (2 if is_limited else config.num_measurements)
         if not run.has_failing_exchanges and (is_slow or (run.facts.cut_off.is_active and run.is_outpaced)):

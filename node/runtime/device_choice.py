@@ -2,7 +2,7 @@
 
 Inference copies the model to the GPU, and streams the layers that do not fit according to `MemoryEstimate.inference_bytes`.
 The peer of `llm-node train` leaves room by the same formula.
-The model in main memory stays as it is, so the CPU can take over at any time. That always gets a warning.
+The model in RAM stays as it is, so the CPU can take over at any time. That always gets a warning.
 
 Matmuls use 16 bits where training does, but only if the matrices are stored in 16 or 4 bits. Rounding trained or merged
 fp32 weights would erase a part of the training.
@@ -190,7 +190,7 @@ class Inference:
     def _precision(self, device: torch.device) -> Precision:
         if self.needs_fp32 or (is_cpu(device) and self.manifest.num_parameters < MIN_PARAMETERS_FOR_TRIAL):
             return FP32
-        has_fp32 = any(each.ndim > 1 and each.dtype == torch.float32 for each in frozen_matrices(self.model))
+        has_fp32 = any(matrix.ndim > 1 and matrix.dtype == torch.float32 for matrix in frozen_matrices(self.model))
         return FP32 if has_fp32 else inference_precision(device)
 
     def _copy_to(self, gpu: torch.device, precision: Precision, num_tokens: int) -> LanguageModel:

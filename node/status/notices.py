@@ -109,7 +109,7 @@ def _trusted_losses(curve: Curve, max_round: int) -> list[_RoundLoss]:
             while losses and losses[-1].round >= point.heldout_round:
                 losses.pop()
             losses.append(_RoundLoss(point.heldout_round, point.lowest_trusted_loss))
-    return [each for each in losses if each.round <= max_round]
+    return [point for point in losses if point.round <= max_round]
 
 
 def _best_before_rise(losses: Sequence[_RoundLoss]) -> _RoundLoss | None:
@@ -121,14 +121,14 @@ def _best_before_rise(losses: Sequence[_RoundLoss]) -> _RoundLoss | None:
     if MIN_WINDOW < len(losses) < 3 * MIN_WINDOW and all(
         later.loss > earlier.loss + MIN_RISE * abs(earlier.loss) for earlier, later in pairwise(losses[-3:])
     ):
-        return min(losses, key=lambda each: each.loss)
+        return min(losses, key=lambda point: point.loss)
     size = max(MIN_WINDOW, len(losses) // NUM_WINDOWS)
     windows = [losses[start : start + size] for start in range(len(losses) % size, len(losses), size)]
-    medians = [median(each.loss for each in window) for window in windows]
+    medians = [median(point.loss for point in window) for window in windows]
     if not medians:
         return None
     best = medians.index(min(medians))
     halfway = (best + len(medians) - 1) // 2
     if medians[-1] <= max(medians[best] + MIN_RISE * abs(medians[best]), medians[halfway]):
         return None
-    return min(windows[best], key=lambda each: each.loss)
+    return min(windows[best], key=lambda point: point.loss)

@@ -32,7 +32,7 @@ def stage_statuses(manifest: Manifest, records: Sequence[PeerRecord]) -> list[St
             first_layer=layers[0],
             last_layer=layers[-1],
             peers=len(forward_s),
-            microbatches_per_s=math.fsum(1.0 / max(each, MIN_PASS_S) for each in forward_s if each),
+            microbatches_per_s=math.fsum(1.0 / max(pass_s, MIN_PASS_S) for pass_s in forward_s if pass_s),
         )
         statuses.append(status)
     return statuses
@@ -44,15 +44,19 @@ def pipeline_status(
     """The pipeline of these live machines; None in a run without stages. `records` include their own, unfolded ones."""
     if not (stages := facts.manifest.stages):
         return None
-    live = {record.peer for each in machines for record in (each.record, *each.stage_peers.values())}
-    missing = "" if facts.has_ended else missing_stages_text((each for each in records if each.peer in live), stages)
+    live = {record.peer for machine in machines for record in (machine.record, *machine.stage_peers.values())}
+    missing = (
+        "" if facts.has_ended else missing_stages_text((record for record in records if record.peer in live), stages)
+    )
     return _PipelineBuilder(facts.manifest, machines).status(missing and f"{missing}.")
 
 
 class _PipelineBuilder:
     def __init__(self, manifest: Manifest, machines: Sequence[SeenMachine]) -> None:
         self._manifest = manifest
-        ordered = sorted(machines, key=lambda each: (min(self._stages_of(each), default=math.inf), each.record.peer))
+        ordered = sorted(
+            machines, key=lambda machine: (min(self._stages_of(machine), default=math.inf), machine.record.peer)
+        )
         self._machines = ordered[:MAX_MACHINES]
         training = {
             PathStop(stage=stage, machine=place): record
@@ -110,13 +114,13 @@ class _PipelineBuilder:
     def _compute_s(self, stop: PathStop) -> float:
         """The tokens that a peer reports show which fraction of the micro-batches visits it."""
         record = self._training[stop]
-        total = sum(each.tokens_per_s for each in self._training.values() if each.stage == 0)
+        total = sum(record.tokens_per_s for record in self._training.values() if record.stage == 0)
         fraction = min(record.tokens_per_s / total, 1.0) if total else 1.0
         return fraction * (record.forward_s + record.backward_s + record.loss_s)
 
     def _uplink_speeds(self) -> dict[int, float]:
         """For each machine that has measured it, the most bytes per second that it has sent."""
-        speeds = (max((note.bytes_per_s for note in each.links), default=0.0) for each in self._machines)
+        speeds = (max((note.bytes_per_s for note in machine.links), default=0.0) for machine in self._machines)
         return {place: speed for place, speed in enumerate(speeds) if speed >= 1.0}
 
     def _uplink_s(self) -> dict[int, float]:

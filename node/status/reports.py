@@ -63,12 +63,14 @@ def invitation_statuses(
     for record in reports:
         for note in record.invitations:
             notes.setdefault(note.key, []).append((record, note))
-    known = {each.key[-8:]: each for each in invitations}
+    known = {invitation.key[-8:]: invitation for invitation in invitations}
     statuses = [
         _status(known[key], own, num_harmful.get(known[key].key, 0)) for key, own in notes.items() if key in known
     ]
-    statuses = [each for each in statuses if each.num_updates or each.num_harmful_peers]
-    statuses.sort(key=lambda each: (not each.is_harmful, -each.num_harmful_peers, -each.num_updates, each.key))
+    statuses = [status for status in statuses if status.num_updates or status.num_harmful_peers]
+    statuses.sort(
+        key=lambda status: (not status.is_harmful, -status.num_harmful_peers, -status.num_updates, status.key)
+    )
     return statuses[:MAX_INVITATIONS]
 
 

@@ -215,8 +215,8 @@ class _DocumentBuilder:
             has_diverged=bool(diverged),
             exchanges_ok=sum(record.exchanges_ok for record in records),
             exchanges_failed=sum(record.exchanges_failed for record in records),
-            sent_bytes=sum(each.record.sent_bytes for each in self._machines.values()),
-            received_bytes=sum(each.record.received_bytes for each in self._machines.values()),
+            sent_bytes=sum(seen.record.sent_bytes for seen in self._machines.values()),
+            received_bytes=sum(seen.record.received_bytes for seen in self._machines.values()),
         )
 
     def _round_left_s(self) -> float | None:
@@ -273,7 +273,11 @@ class _DocumentBuilder:
         num_stages = len(self._manifest.parts)
         records = _most_trusted(self._training)
         parts = [
-            [each.gradient_norm for each in records if (each.stage or 0) == stage and each.gradient_norm is not None]
+            [
+                record.gradient_norm
+                for record in records
+                if (record.stage or 0) == stage and record.gradient_norm is not None
+            ]
             for stage in range(num_stages)
         ]
         return math.hypot(*map(median, parts)) if all(parts) else None
@@ -285,7 +289,9 @@ class _DocumentBuilder:
         """
         counted = _most_trusted(self._training)
         train = [
-            each.train_loss for each in counted if each.train_loss is not None and each.train_loss <= self._max_loss
+            record.train_loss
+            for record in counted
+            if record.train_loss is not None and record.train_loss <= self._max_loss
         ]
         train_loss = median(train) if train else None
         measured: defaultdict[int, list[SeenRecord]] = defaultdict(list)
@@ -296,7 +302,7 @@ class _DocumentBuilder:
         if not measured:
             return _Losses(train_loss)
         last_due = self._round - _MEASURING_FACTOR * self._usual_lag_rounds
-        num_measuring = sum(reads_data(each.stage) for each in counted)
+        num_measuring = sum(reads_data(record.stage) for record in counted)
         complete = [round for round, peers in measured.items() if 2 * len(peers) >= num_measuring or round <= last_due]
         newest = max(complete or measured)
         mean = fmean(seen.losses[newest] for seen in measured[newest])
@@ -379,7 +385,7 @@ class _DocumentBuilder:
         gets another row. All peers of a public link share one invitation, so verified peers and others also get separate rows.
         """
         groups: defaultdict[tuple[str, str, bool], list[TrainerRecord]] = defaultdict(list)
-        for record in (each.record for each in self._machines.values()):
+        for record in (seen.record for seen in self._machines.values()):
             if record.tokens:
                 name = display_name(record.name, record.peer)
                 groups[name, record.invitation, self._was_verified(record)].append(record)
@@ -402,7 +408,7 @@ class _DocumentBuilder:
         control = self._facts.control
         found = [divergence_notice(manifest)] if swarm.has_diverged else []
         if not 0 < self._facts.total_rounds <= self._round:
-            harmful = [each for each in invitations if each.is_harmful or each.num_harmful_peers]
+            harmful = [status for status in invitations if status.is_harmful or status.num_harmful_peers]
             found += map(harm_notice, harmful[:_NAMED_INVITATIONS])
             if not swarm.has_diverged:
                 found += overfitting_notices(manifest, curve, max_round=self._round + 2)
@@ -417,7 +423,9 @@ class _DocumentBuilder:
             return None
         present = {record.peer for record in self._training}
         stopped = (record for record in self._trainers if record.peer not in present)
-        last_round = max((each.round for each in stopped if each.is_trusted or self._was_verified(each)), default=0)
+        last_round = max(
+            (record.round for record in stopped if record.is_trusted or self._was_verified(record)), default=0
+        )
         return self._times.between_s(min(last_round, self._round), self._round)
 
     def _warnings(self) -> list[str]:
@@ -459,16 +467,16 @@ def _listed(seen: Collection[SeenMachine], now_s: float) -> list[_Listed]:
     """The peers to list, sorted by state: training ones first, silent ones last. Within a state, later rounds first."""
     lost = lost_machines(seen, now_s=now_s)
     shown = []
-    for each in seen:
-        record = each.record
-        age_s = max(now_s - each.seen_at_s, 0.0)
+    for machine in seen:
+        record = machine.record
+        age_s = max(now_s - machine.seen_at_s, 0.0)
         is_gone = age_s > GONE_AFTER_S or record.peer in lost
         state: PeerState = "silent" if is_gone and record.state != "leaving" else record.state
         if (record.role, state) == ("trainer", "serving"):
             state = "spare"
         if age_s <= FORGET_AFTER_S:
-            stage_peers = {} if state in ("silent", "leaving") else each.stage_peers
-            shown.append(_Listed(record, state, age_s, record.sent_at_s - each.seen_at_s, stage_peers))
+            stage_peers = {} if state in ("silent", "leaving") else machine.stage_peers
+            shown.append(_Listed(record, state, age_s, record.sent_at_s - machine.seen_at_s, stage_peers))
     order = ("training", "waiting", "joining", "spare", "paused", "serving", "leaving", "silent")
     shown.sort(key=lambda peer: (order.index(peer.state), -peer.record.round, -peer.record.tokens, peer.record.peer))
     return shown
@@ -503,7 +511,7 @@ def _median_speeds(training: Iterable[TrainerRecord]) -> dict[int | None, float]
     for record in training:
         if record.tokens_per_s:
             speeds[record.stage].append(record.tokens_per_s)
-    return {stage: median(each) for stage, each in speeds.items()}
+    return {stage: median(values) for stage, values in speeds.items()}
 
 
 def _slowness(record: TrainerRecord, typical_tokens_per_s: float) -> Reason | None:

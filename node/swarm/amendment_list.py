@@ -17,7 +17,7 @@ def describe_amendments(manifest: Manifest, control: Control) -> list[tuple[int,
 
     Only the newest change of the pace is listed, because automatic ones would outnumber all other amendments.
     """
-    found = [(each.from_round, f"The peak learning rate is {each.lr:g}") for each in control.rate_changes]
+    found = [(change.from_round, f"The peak learning rate is {change.lr:g}") for change in control.rate_changes]
     if control.pace_changes:
         round_s = RoundTimes(manifest.sync, control.pace_changes).newest_s
         text = f"Rounds last {round(round_s, 1):g} s" + " (automatic pace)" * control.has_automatic_pace(manifest)
@@ -29,7 +29,7 @@ def describe_amendments(manifest: Manifest, control: Control) -> list[tuple[int,
     for note in control.data_notes:
         added = f"{count(note.added_tokens)} tokens of data were added"
         found.append((note.from_round, added if note.added_tokens else "The mixture of the data has changed"))
-    return sorted(found, key=lambda each: each[0])
+    return sorted(found, key=lambda entry: entry[0])
 
 
 class AmendmentWatch:
@@ -43,8 +43,8 @@ class AmendmentWatch:
     def report(self) -> None:
         """Report what is new since the last call."""
         amendments = describe_amendments(self._facts.manifest, self._facts.control)
-        new = [each for each in amendments if each not in self._known]
-        lengths = [each for each in new if each[1].startswith(_LENGTH)]  # `join` may have printed an older one
-        for from_round, text in [each for each in new if each in new[-MAX_REPORTED:] + lengths[-1:]]:
+        new = [entry for entry in amendments if entry not in self._known]
+        lengths = [entry for entry in new if entry[1].startswith(_LENGTH)]  # `join` may have printed an older one
+        for from_round, text in [entry for entry in new if entry in new[-MAX_REPORTED:] + lengths[-1:]]:
             self._events.info("amended", f"Amended from round {from_round}: {text}", round=from_round, change=text)
         self._known = amendments

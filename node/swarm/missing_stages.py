@@ -24,10 +24,12 @@ def missing_stages_text(records: Iterable[PeerRecord], stages: range) -> str:
     if not (offers := offers_of(records, stages)):
         return f"The run waits for machines that hold its {len(stages)} stages"
     present = [offer.memory for offer in offers.values()]
-    awaited = max(filter(None, (each.awaited for each in offers.values())), key=lambda each: each.wait_s, default=None)
+    awaited = max(
+        filter(None, (offer.awaited for offer in offers.values())), key=lambda machine: machine.wait_s, default=None
+    )
     absent = awaited and f"{printable(awaited.name)}, which has the newest weights of a missing stage"
     if not have_room(present, stages):
-        lacking = machines_text(max(present, key=lambda each: each.room_bytes), present=present)
+        lacking = machines_text(max(present, key=lambda memory: memory.room_bytes), present=present)
         return f"The run waits for {absent or 'more machines'}. The swarm lacks {lacking}"
     if awaited is not None:
         return f"The run waits for {absent}. After {duration(awaited.wait_s)} in all, it continues from older weights"

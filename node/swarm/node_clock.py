@@ -137,7 +137,7 @@ class NodeClock:
         self._clock.now_s()
         if self._clock.offset_s != offset_s:  # a jump has spoilt the readings
             return
-        answers = {peer: each for peer, each in zip(others, readings, strict=True) if each is not None}
+        answers = {peer: reading for peer, reading in zip(others, readings, strict=True) if reading is not None}
         if answers:
             self._correct(answers)
         longest = INTERVAL_HEARTBEATS * (1 + self._directory.level)
@@ -252,17 +252,17 @@ class NodeClock:
     # ---- the correction
 
     def _correct(self, answers: Mapping[PeerId, _Reading]) -> None:
-        ahead_s = {peer: each.ahead_s for peer, each in answers.items()}
-        votes_s = invitation_medians([(self._invitation(peer), each) for peer, each in ahead_s.items()])
+        ahead_s = {peer: reading.ahead_s for peer, reading in answers.items()}
+        votes_s = invitation_medians([(self._invitation(peer), offset_s) for peer, offset_s in ahead_s.items()])
         base_s = self._choose_base_s(ahead_s, votes_s)
-        nearest_s = min(votes_s, key=lambda each: abs(each - base_s))
+        nearest_s = min(votes_s, key=lambda vote_s: abs(vote_s - base_s))
         if abs(nearest_s - base_s) > MAX_CLOCK_DIFFERENCE_S:
             self._warn(_ClockDifference(behind_s=round(nearest_s), is_corrected=False))
             return
         own = _Reading(ahead_s=base_s, refinement_s=0.0)
         if base_s == self._base_s:
             own = replace(own, refinement_s=self._clock.offset_s - base_s)
-        listed = {peer: each for peer, each in self._readings.items() if peer not in self._suspects}
+        listed = {peer: reading for peer, reading in self._readings.items() if peer not in self._suspects}
         readings = {**listed, **answers, self._transport.peer_id: own}
         self._readings = {peer: readings[peer] for peer in self._references if peer in readings}
         self._refined_s = _refinement_s(base_s, list(self._readings.values()))
@@ -281,21 +281,21 @@ class NodeClock:
         votes are ahead of both, we move ahead. We seldom move back, because nodes that are behind have probably slept.
         """
         kept_s = self._base_s
-        deciding_s = [each for peer, each in ahead_s.items() if peer == self._bootstrap_node] or votes_s
+        deciding_s = [offset_s for peer, offset_s in ahead_s.items() if peer == self._bootstrap_node] or votes_s
         decided_s = statistics.median_low(deciding_s)
         # Network time may correct the system clock gradually, which is no jump. Then less of the offset is needed.
         needed_s = min(max(decided_s, 0.0), kept_s)
         choices_s = (needed_s if kept_s - needed_s > MAX_STEP_S and needed_s else kept_s, 0.0)
         base_s = min(
             sorted(choices_s, reverse=True),  # in doubt, the later time
-            key=lambda choice_s: sum(min(abs(each - choice_s), MAX_CLOCK_DIFFERENCE_S) for each in deciding_s),
+            key=lambda choice_s: sum(min(abs(offset_s - choice_s), MAX_CLOCK_DIFFERENCE_S) for offset_s in deciding_s),
         )
         is_joinable = self._own is not None and abs(decided_s) <= MAX_CLOCK_DIFFERENCE_S
         later_s = max(statistics.median_low(votes_s), decided_s)
         if self._is_unsure and is_joinable and abs(decided_s - base_s) > MAX_REFINEMENT_S:
             base_s = decided_s
         elif later_s > base_s + MAX_REFINEMENT_S:
-            voters = [peer for peer, each in ahead_s.items() if each >= later_s - MAX_REFINEMENT_S]
+            voters = [peer for peer, offset_s in ahead_s.items() if offset_s >= later_s - MAX_REFINEMENT_S]
             if self._bootstrap_node in voters or (self._may_move_us(voters) and later_s <= MAX_CLOCK_ERROR_S):
                 base_s = later_s
         elif is_joinable and len(ahead_s) > 1 and max(ahead_s.values()) < base_s - MAX_REFINEMENT_S:
@@ -339,11 +339,11 @@ class NodeClock:
 def _refinement_s(base_s: float, readings: list[_Reading]) -> float:
     """From our base to the median of the bases near it. Of two medians, all nodes take the one that is nearer to the time of
     the first node. So a second peer does not move the first, whichever clock is wrong."""
-    near = [each for each in readings if abs(each.ahead_s - base_s) <= MAX_REFINEMENT_S]
+    near = [reading for reading in readings if abs(reading.ahead_s - base_s) <= MAX_REFINEMENT_S]
     if not near:
         return 0.0
-    low_s = statistics.median_low(each.ahead_s for each in near)
-    high_s = statistics.median_high(each.ahead_s for each in near)
+    low_s = statistics.median_low(reading.ahead_s for reading in near)
+    high_s = statistics.median_high(reading.ahead_s for reading in near)
     first_s = near[0].ahead_s + near[0].refinement_s
     return (low_s if first_s - low_s <= high_s - first_s else high_s) - base_s
 
@@ -362,5 +362,5 @@ def _beyond_step(offset_s: float) -> float:
     return offset_s if abs(offset_s) > MAX_STEP_S else 0.0
 
 
-def _clamp(value: float, least: float, most: float) -> float:
-    return min(max(value, least), most)
+def _clamp(value: float, lower: float, upper: float) -> float:
+    return min(max(value, lower), upper)

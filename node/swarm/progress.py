@@ -82,16 +82,16 @@ class PartnerCounts:
             if record is not None and (result := _result(note)) is not None:
                 exchanges.append(_CountedExchange(record.invitation, record.is_trusted, result))
         self._rounds.append(exchanges)
-        self._responsive |= {each.invitation for each in exchanges if each.result != "silent"}
+        self._responsive |= {exchange.invitation for exchange in exchanges if exchange.result != "silent"}
         groups: dict[str, list[_CountedExchange]] = {}
-        for exchange in (each for round in self._rounds for each in round):
+        for exchange in (exchange for round in self._rounds for exchange in round):
             groups.setdefault(exchange.invitation, []).append(exchange)
         ranked = sorted(groups.values(), key=lambda group: (group[0].is_trusted, -len(group)))
         self.notes = [self._note(group) for group in ranked[:MAX_INVITATION_NOTES]]
 
     def _note(self, exchanges: list[_CountedExchange]) -> InvitationNote:
         invitation = exchanges[0].invitation
-        results = Counter(each.result for each in exchanges)
+        results = Counter(exchange.result for exchange in exchanges)
         if invitation in self._responsive:
             results["broken"] += results.pop("silent", 0)
         return InvitationNote(key=invitation[-8:], **{name: results[name] for name in get_args(Result)})

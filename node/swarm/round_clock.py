@@ -146,7 +146,11 @@ class RoundClock:
         return any(confirms(start_s, self._facts.control, self._facts.times) for start_s in starts_s)
 
     def _near(self, starts_s: list[float], own_s: float) -> list[float]:
-        return [each for each in starts_s if abs(each - own_s) <= MAX_CORRECTION_FACTOR * self._facts.times.planned_s]
+        return [
+            start_s
+            for start_s in starts_s
+            if abs(start_s - own_s) <= MAX_CORRECTION_FACTOR * self._facts.times.planned_s
+        ]
 
     def _recent_starts(self, trainers: Records) -> tuple[Claims, list[float]]:
         """Those of the trusted trainers, and those of the public ones."""

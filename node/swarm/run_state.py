@@ -120,7 +120,7 @@ class RunState:
         if not self.member.is_trusted:
             return bool(records)
         versions = (self.facts.versions.of(r.ledger, round=0) for r in records if r.ledger is not None)
-        return self.facts.cut_off.is_active and any(wins(each, self.own_version(0)) for each in versions)
+        return self.facts.cut_off.is_active and any(wins(version, self.own_version(0)) for version in versions)
 
     @property
     def must_rest(self) -> bool:
@@ -147,7 +147,7 @@ class RunState:
         """The ledger of the trusted trainer with the most training, if this peer `is_far_behind` it; otherwise None."""
         records = self.trusted_replicas.values()
         ledgers = [record.ledger for record in records if record.ledger is not None]
-        best = max(ledgers, key=lambda each: num_used(each, self.facts.ledger.units), default=None)
+        best = max(ledgers, key=lambda ledger: num_used(ledger, self.facts.ledger.units), default=None)
         return best if best is not None and self.is_far_behind(best) else None
 
     @property
@@ -221,7 +221,7 @@ class RunState:
         if not self.facts.ledger.last_round or directory.level:
             return False
         ledgers = [record.ledger for record in directory.trusted_trainers.values()]
-        return all(each is not None and each.last_round == self.facts.ledger.last_round for each in ledgers)
+        return all(ledger is not None and ledger.last_round == self.facts.ledger.last_round for ledger in ledgers)
 
     def is_trusted(self, peer: PeerId) -> bool:
         """Whether another peer is known to have a trusted invitation."""

@@ -281,9 +281,9 @@ class SwarmNode:
         """Whether this node has no relay that all members can reach. The bootstrap node always lacks one, because
         an earlier invitation link does not name its relays."""
         usable = [
-            each
-            for each in filter(None, map(relay_of, own))
-            if is_public(each) or each.endswith(self.facts.bootstrap_node)
+            address
+            for address in filter(None, map(relay_of, own))
+            if is_public(address) or address.endswith(self.facts.bootstrap_node)
         ]
         return not usable or self.transport.peer_id == self.facts.bootstrap_node
 
@@ -413,7 +413,9 @@ def ranked_relays(records: Mapping[PeerId, PeerRecord]) -> list[list[PeerId]]:
 
     def rank(peer: PeerId) -> tuple[bool, bool, int, bool, bool]:
         record = records[peer]
-        public = one_per_ip_version([each for each in record.addresses if is_public(each) and not is_relayed(each)])
+        public = one_per_ip_version(
+            [address for address in record.addresses if is_public(address) and not is_relayed(address)]
+        )
         is_local_volunteer = not public and record.role != "bootstrap"
         return not public, not record.is_trusted, -len(public), is_local_volunteer, record.is_throttled
 

@@ -37,7 +37,7 @@ def overhead_left_s(facts: RunFacts, *, tokens_per_s: float, payload_s: float) -
     """The remaining evaluations and the ending, for a peer with these values in its record."""
     manifest = facts.manifest
     num_evaluations = 2  # of the final model, by the peer and by the bootstrap node
-    if not facts.total_rounds:  # otherwise the rounds end by the clock, whatever is done in them
+    if not facts.total_rounds:  # otherwise the rounds end at fixed wall-clock times, whatever is done in them
         num_evaluations += NUM_CURVE_PARTS - 1 - curve_part(facts.ledger.used_fraction)
     heldout_tokens = 0 if manifest.kind == "custom" else manifest.data.heldout_tokens
     evaluation_s = FORWARD_FRACTION * heldout_tokens / tokens_per_s if tokens_per_s else 0.0

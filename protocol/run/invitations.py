@@ -130,7 +130,7 @@ class Ticket(_Signed):
 
 @functools.lru_cache(maxsize=16384)  # every record of a peer contains the same certificate
 def is_genuine(certificate: Certificate, *, peer: str, organiser: str) -> bool:
-    """Whether all signatures are right. `Membership` also checks expiry and revocation."""
+    """Whether all signatures are valid. `Membership` also checks expiry and revocation."""
     invitation = certificate.invitation
     if (delegation := certificate.delegation) is not None:
         if not verify(PeerId(delegation.machine), _DELEGATION_DOMAIN, peer.encode(), delegation.signature):

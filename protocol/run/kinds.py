@@ -98,7 +98,7 @@ class LanguageModelManifest(Manifest):
             raise ValueError("initial_state.files must have one file for embedding and head, and one per layer")
         if self.inner.lora_rank and not self.is_fine_tuning:
             raise ValueError(
-                "inner.lora_rank needs the weights of a published model; name one with --model, without --from-scratch"
+                "inner.lora_rank needs the weights of a pretrained model; name one with --model, without --from-scratch"
             )
         if self.inner.sequence_tokens > self.model.max_sequence_tokens:
             raise ValueError("inner.sequence_tokens must not exceed model.max_sequence_tokens")

@@ -72,7 +72,7 @@ class ModelSpec(Section):
     """Shape of the model. Most names are those of Hugging Face's config.json."""
 
     family: Family = "llama"
-    """Kind of decoder. New models learn most with qwen3; a published model keeps its own."""
+    """Kind of decoder. New models learn most with qwen3; a pretrained model keeps its own."""
     vocab_size: int = Field(ge=258, le=262_144)
     """Number of tokens in the tokenizer's vocabulary."""
     hidden_size: int = Field(ge=16, le=16_384)
@@ -253,7 +253,7 @@ class InnerSpec(Section):
     weight_decay: float = Field(default=0.1, ge=0.0, le=1.0)
     """Weight decay, applied to matrices and not to norms. Peers lower it by themselves when others join."""
     lora_rank: int = Field(default=0, ge=0, le=1024)
-    """Train only adapters of this rank (LoRA) instead of a published model's own weights; 0 trains all weights."""
+    """Train only adapters of this rank (LoRA) instead of a pretrained model's own weights; 0 trains the full model."""
     sequence_tokens: int = Field(ge=16, le=MAX_SEQUENCE_TOKENS)
     """Tokens per training sequence."""
     step_sequences: int = Field(ge=1, le=65_536)
@@ -334,7 +334,7 @@ class SyncSpec(Section):
 
     @property
     def state_bytes(self) -> int:
-        """The main memory that averaging needs per weight: for its value after the last round, and for the outer optimizer."""
+        """The RAM that averaging needs per weight: for its value after the last round, and for the outer optimizer."""
         return 4 + self.outer_method.state_bytes
 
     @property
@@ -424,7 +424,7 @@ class PipelineSpec(Section):
 
 
 class PretrainedSpec(Section):
-    """The published model that the weights come from."""
+    """The pretrained model that the weights come from."""
 
     name: str = Field(default="", pattern=f"^({HUB_NAME})?$")
     """Its name on the Hugging Face Hub; empty if it came from a folder."""
@@ -433,7 +433,7 @@ class PretrainedSpec(Section):
     ancestor: str = Field(default="", pattern=f"^({HUB_NAME})?$")
     """For a model from a folder, the model on the Hub that its card names as its base; empty if there is none."""
     dtype: Dtype
-    """Precision of its published weights that are not quantized."""
+    """Precision of its pretrained weights that are not quantized."""
     quantized_by: Literal["", "publisher", "init"] = ""
     """The origin of its 4-bit (NF4) linear layers; empty if they are not quantized. Do not edit this; use
     `init --base-bits`."""
@@ -451,18 +451,18 @@ class InitialStateSpec(Section):
     sha256: Hash | None = None
     """SHA-256 of random initial weights (see model/architectures/initial_weights.py)."""
     files: list[Hash] = Field(default=[], max_length=MAX_WEIGHT_FILES)
-    """Merkle roots of the files with the weights of a published model: one for embedding and head, then one per layer.
+    """Merkle roots of the files with the weights of a pretrained model: one for embedding and head, then one per layer.
     Empty for random weights. A custom model has one file, and a model in [transformers] has at least three."""
     stored_bytes: int = Field(default=0, ge=0, le=10**13)
     """Size of these files together. Peers download no more. 0 allows 4 bytes per parameter."""
     unquantized_layers: list[str] = Field(default=[], max_length=MAX_UNQUANTIZED_LAYERS)
     """In a 4-bit base, the linear layers with adapters that stay in 16 bits. Peers plan their memory with this list."""
     pretrained: PretrainedSpec | None = None
-    """Name, precision and other files of the published model. Exports keep them."""
+    """Name, precision and other files of the pretrained model. Exports keep them."""
 
     @property
     def blobs(self) -> list[str]:
-        """All blobs of the published model."""
+        """All blobs of the pretrained model."""
         return [*self.files, *([self.pretrained.blob] if self.pretrained else [])]
 
     @property

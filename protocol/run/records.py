@@ -384,7 +384,7 @@ class TrainerRecord(WeightsRecord):
     payload_s: Seconds = 0.0
     """How long this peer's uplink needs for one payload, under its owner's limits; 0 if not measured yet."""
     useful_round_s: Seconds = 0.0
-    """Shorter rounds would not pay for this peer, even on a fast uplink (averaging/pace.py)."""
+    """Shorter rounds would have too much overhead for this peer, even on a fast uplink (averaging/pace.py)."""
     is_cut_off: bool = False
     """Whether this peer has not averaged for long, although others train. They then ignore its ledger, and it ignores theirs."""
     exchanges_ok: Count = 0

@@ -11,7 +11,7 @@ from protocol.run.manifest import MAX_PARTNERS, Manifest
 from protocol.run.stages import trained_per_stage
 
 FILE_HEADER_BYTES = 1 << 16
-"""Room for the header in a file with one layer of a published model."""
+"""Room for the header in a file with one layer of a pretrained model."""
 UPLINK_FRACTION = 0.5
 """Slices are so small that sending one to the partners takes at most this fraction of a round."""
 MAX_SLICES = 4096

@@ -1,4 +1,4 @@
-"""How much sooner do real peers reach a loss than one peer? Runs `llm-node train` and `join` with their defaults.
+"""How much faster do real peers reach a loss than one peer? Runs `llm-node train` and `join` with their defaults.
 
     python -m tests.benchmarks.learning [--json] [--data FOLDER] [--rows NAME …] [--keep FOLDER]
 

@@ -14,7 +14,7 @@
 The last line is one JSON object. The rows with a model have
 
     peak_gb        anonymous memory of all processes of one machine together, so without the page cache
-    disk_gb        of the home; for `rival`, of the published model
+    disk_gb        of the home; for `rival`, of the pretrained model
     seconds        of all commands, without downloading the model
     tokens_per_s   while training
     right          the fraction of new requests that the exported model classifies correctly in transformers

@@ -1,4 +1,4 @@
-"""How much sooner does a swarm reach a loss than its fastest peer alone? Real peers in virtual time, on home links.
+"""How much faster does a swarm reach a loss than its fastest peer alone? Real peers in virtual time, on home links.
 
     python -m tests.benchmarks.speedup [--json] [--full] [--rows NAME …] [--seeds 1] [--jobs 2]
 

@@ -231,7 +231,7 @@ class Join:
 
 
 def _memory(process: subprocess.Popen[str], kind: str) -> int:
-    """Bytes of main memory that a process uses now (`VmRSS`) or has used at most (`VmHWM`)."""
+    """Bytes of RAM that a process uses now (`VmRSS`) or has used at most (`VmHWM`)."""
     lines = Path(f"/proc/{process.pid}/status").read_text().splitlines()
     return next(int(line.split()[1]) << 10 for line in lines if line.startswith(kind))
 

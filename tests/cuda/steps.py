@@ -243,7 +243,7 @@ def _recipe(case: Case, estimate: MemoryEstimate, *, compiles: bool) -> Recipe:
 
 @contextlib.contextmanager
 def without_weights(manifest: Manifest) -> Iterator[None]:
-    """Inside the block, the files of the weights seem to exist. No main memory is used for what they contain."""
+    """Inside the block, the files of the weights seem to exist. No RAM is used for what they contain."""
 
     zeros = torch.frombuffer(mmap.mmap(-1, 1 << 32, flags=mmap.MAP_PRIVATE), dtype=torch.uint8)  # never written
 

@@ -121,7 +121,7 @@ cudaError_t cudaGetDriverEntryPointByVersion(const char *name, void **function, 
 /* Code with the syntax kernel<<<...>>> skips the launch if this is not zero. */
 int __cudaPushCallConfiguration(void) { return 1; }
 
-/* The GPU's memory is only a range of addresses, so it needs no main memory. As with a real GPU, the CPU cannot read it.
+/* The GPU's memory is only a range of addresses, so it needs no RAM. As with a real GPU, the CPU cannot read it.
  * One more page in front of it holds its size. */
 cudaError_t cudaMalloc(void **memory, size_t size_bytes) {
     if (used_bytes + size_bytes > usable_bytes) return cudaErrorMemoryAllocation;

@@ -1,6 +1,6 @@
-"""Beside a GPU, `1b` needs no more main memory than a peer has estimated.
+"""With a GPU, `1b` needs no more RAM than a peer has estimated.
 
-The stub's GPU memory is never touched, and its copies to main memory fill that with zeros. So the process's own memory is
+The stub's VRAM is never touched, and its copies to RAM fill that with zeros. So the process's own memory is
 what a real peer would have, without the driver's. This writes up to 12 GB to the disk.
 """
 
@@ -68,12 +68,10 @@ def peak_and_estimate(folder: Path, *, is_on_disk: bool) -> tuple[int, float]:
 
 @pytest.mark.parametrize("is_on_disk", [False, True], ids=["in memory", "on disk"])
 @pytest.mark.parametrize("machine", [RTX_4090], ids=str, indirect=True)
-def test_the_main_memory_of_1b_fits_the_estimate(
+def test_the_ram_of_1b_fits_the_estimate(
     machine: Executor, is_on_disk: bool, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     peak_bytes, estimate_bytes = machine.submit(peak_and_estimate, tmp_path, is_on_disk=is_on_disk).result()
     with capsys.disabled():
-        sys.stdout.write(
-            f"\n1b, main memory: peak {peak_bytes / 2**30:.2f} GiB, estimate {estimate_bytes / 2**30:.2f} "
-        )
+        sys.stdout.write(f"\n1b, RAM: peak {peak_bytes / 2**30:.2f} GiB, estimate {estimate_bytes / 2**30:.2f} ")
     assert 0.7 * estimate_bytes < peak_bytes < estimate_bytes

@@ -56,7 +56,7 @@ def test_steps_compile_and_fit_the_estimate(
     with capsys.disabled():
         sys.stdout.write(
             f"\nsm_{architecture} {case}, {'compiled' if compiles else 'eager'}: peak {report.peak_bytes / 2**30:.2f} GiB, "
-            f"estimate {report.estimate_bytes / 2**30:.2f}, main memory {report.host_bytes / 2**30:.1f}; {report.choice} "
+            f"estimate {report.estimate_bytes / 2**30:.2f}, RAM {report.host_bytes / 2**30:.1f}; {report.choice} "
         )
     assert not report.problems
     assert report.num_compiled_passes == (report.num_passes if compiles else 0)

@@ -1,4 +1,4 @@
-"""Finds the copies between main memory and the emulated GPU during which a real GPU would be idle."""
+"""Finds the copies between RAM and the emulated GPU during which a real GPU would be idle."""
 
 import functools
 from collections.abc import Callable

@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.net, pytest.mark.slow]
 
 TOO_SMALL = GpuSpec(memory_bytes=64 << 10)
 LIBRARY_BYTES = 128 << 20
-"""On a real GPU, the libraries for matrix products keep their workspaces."""
+"""On a real GPU, the libraries for matmuls keep their workspaces."""
 NUMBERS = itertools.count()
 
 
@@ -55,7 +55,7 @@ def test_a_peer_on_a_gpu_averages_with_a_peer_on_a_cpu(swarm: RealSwarm, gpu: Gp
 
 @on(GpuSpec())
 @pytest.mark.expects_warning("averaging_on_disk")
-def test_a_gpu_with_little_main_memory_keeps_the_averaging_state_in_a_file(gpu: Gpu, tmp_path: Path) -> None:
+def test_a_gpu_with_little_ram_keeps_the_averaging_state_in_a_file(gpu: Gpu, tmp_path: Path) -> None:
     with RealSwarm(tmp_path) as swarm:
         estimate = MemoryEstimate(manifest_from_toml((tmp_path / "run.toml").read_text()), device="cuda")
         enough_bytes = estimate.program_bytes + MEMORY_MARGIN * estimate.min_host_bytes() + 1000

@@ -173,7 +173,7 @@ def test_a_wrapped_model_has_the_loss_of_the_cpu(
 
 
 def loss_of_two_stages(device: torch.device, precision: str = "fp32", *, saves_memory: bool = False) -> float:
-    """The loss of the third step. As in a swarm, tensors travel between the stages through main memory."""
+    """The loss of the third step. As in a swarm, tensors travel between the stages through RAM."""
     learners = [
         stage_learner_on(device, staged_manifest(2), stage=stage, precision=precision, saves_memory=saves_memory)
         for stage in range(2)

@@ -44,7 +44,7 @@ class RealSwarm:
     Args:
         folder: takes the run, and the homes of all nodes.
         settings: fields of the manifest.
-        model: a preset, or the folder of a published model.
+        model: a preset, or the folder of a pretrained model.
         is_open: whether strangers may join.
     """
 

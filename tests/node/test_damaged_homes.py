@@ -458,7 +458,7 @@ def test_the_organiser_gets_a_damaged_shard_back_from_a_volunteer(homes: Homes) 
 
 
 @pytest.mark.very_slow
-def test_damaged_weights_of_a_published_model_come_back_from_the_other_node(tmp_path: Path) -> None:
+def test_damaged_weights_of_a_pretrained_model_come_back_from_the_other_node(tmp_path: Path) -> None:
     homes = Homes(tmp_path / "homes")
     organiser = Machine(homes.folder / "organiser", ORGANISER)
     volunteer = Machine(homes.folder / "volunteer", key_of("volunteer"))

@@ -1,6 +1,6 @@
 """A trainer's backend (model/training/backend.py) for a cluster. It runs on rank 0.
 
-The ranks hold the weights that train. Rank 0 also has a copy θ in main memory, on which averaging, snapshots and
+The ranks hold the weights that train. Rank 0 also has a copy θ in RAM, on which averaging, snapshots and
 checkpoints work as on any peer. Steps do not update θ. A slice of it is gathered before it is read, and scattered after it
 has changed, which happens a few times per round.
 
@@ -53,7 +53,8 @@ class ClusterBackend:
         model = self.model = unplaced_initial_model(manifest, store)
         weights = dict(model.named_parameters())
         dtypes = {
-            name: each.dtype if each.is_floating_point() else recipe.precision.dtype for name, each in weights.items()
+            name: weight.dtype if weight.is_floating_point() else recipe.precision.dtype
+            for name, weight in weights.items()
         }
         matrices = {f"{name}.weight": layer.frozen for name, layer in adapters_of(model).items()}
         plan = RankPlan(
@@ -62,10 +63,10 @@ class ClusterBackend:
             num_threads=torch.get_num_threads(),
             precision=recipe.precision,
             stored_dtypes={
-                name: recipe.frozen_dtype(each) if weights[name].ndim == 2 else each for name, each in dtypes.items()
+                name: recipe.frozen_dtype(dtype) if weights[name].ndim == 2 else dtype for name, dtype in dtypes.items()
             },
             buffers={
-                name: each for name, each in model.named_buffers() if not name.endswith(f".weight{SCALES_SUFFIX}")
+                name: buffer for name, buffer in model.named_buffers() if not name.endswith(f".weight{SCALES_SUFFIX}")
             },
             optimizations=recipe.optimizations,
             is_sharded=recipe.is_sharded,

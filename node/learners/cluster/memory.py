@@ -47,7 +47,7 @@ class ClusterEstimate(MemoryEstimate):
         return self.num_local_ranks * per_rank + self.host_bytes()
 
     def host_bytes(self) -> float:
-        """The main memory of rank 0. It has a copy of the weights. It holds the whole optimizer state while it saves a
+        """The RAM of rank 0. It has a copy of the weights. It holds the whole optimizer state while it saves a
         checkpoint."""
         state = state_bytes(self._model, self.manifest.inner.optimizer)
         return super().host_bytes() + 4 * self.manifest.num_trained + state

@@ -83,7 +83,7 @@ class ShardedModel(RankModel):
         inner = self._plan.manifest.inner
         groups = parameter_groups(self._model, inner.optimizer, weight_decay=inner.weight_decay)
         self._optimizer = ShardedOptimizer(
-            [group | {"params": [self._rows[each] for each in group["params"]]} for group in groups],
+            [group | {"params": [self._rows[parameter] for parameter in group["params"]]} for group in groups],
             shapes={rows: parameter.shape for parameter, rows in self._rows.items()},
             ranks=self._group,
             matrix_dtype=self._plan.precision.dtype,
@@ -146,7 +146,9 @@ class ShardedOptimizer(InnerOptimizer):
 
     def clipped_step(self, model: nn.Module) -> Tensor:
         parameters = self._parameters()
-        squares = torch.nn.utils.get_total_norm([each.grad for each in parameters if each.grad is not None]).square()
+        squares = torch.nn.utils.get_total_norm(
+            [parameter.grad for parameter in parameters if parameter.grad is not None]
+        ).square()
         dist.all_reduce(squares, group=self._ranks)
         norm = squares.sqrt()
         torch.nn.utils.clip_grads_with_norm_(parameters, CLIP_NORM, norm)
@@ -166,8 +168,8 @@ class ShardedOptimizer(InnerOptimizer):
             for rank, (matrix, update) in enumerate(zip(matrices, updates, strict=True))
         ]
         wholes = [
-            None if each is None else group["rule"].transform(each[None], self.matrix_dtype, group["batch_tokens"])[0]
-            for each in wholes
+            None if whole is None else group["rule"].transform(whole[None], self.matrix_dtype, group["batch_tokens"])[0]
+            for whole in wholes
         ]
         for rank, (matrix, update, whole) in enumerate(zip(matrices, updates, wholes, strict=True)):
             shape = self._shapes[matrix]
@@ -175,7 +177,7 @@ class ShardedOptimizer(InnerOptimizer):
             self._add_updates([matrix], update[None], group, shape=shape)
 
     def gather_state(self) -> OptimizerState:
-        """On rank 0, the state that a single process would have, in main memory. It has 32 bits, because the
+        """On rank 0, the state that a single process would have, in RAM. It has 32 bits, because the
         blocks of 8-bit values differ between the ranks."""
         parameters = self._parameters()
         found: OptimizerState = {}
@@ -208,5 +210,5 @@ class ShardedOptimizer(InnerOptimizer):
             self.load_state_dict({"state": {index: own}})
 
     def _keys(self, rows: Tensor) -> tuple[str, ...]:
-        group = next(group for group in self.param_groups if any(each is rows for each in group["params"]))
+        group = next(group for group in self.param_groups if any(parameter is rows for parameter in group["params"]))
         return (*scalar_names(group), *group["rule"].moments)

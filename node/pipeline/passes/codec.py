@@ -121,7 +121,7 @@ class ActivationFormat(PayloadFormat):
         super().__init__(values.shape, values.num_bytes + 4 * values.shape[0] * (values.shape[1] + 1))
 
     def encode(self, tensor: Tensor, tokens: Tensor | None = None) -> memoryview:
-        """Encode hidden states, with their tokens [B, T + 1] in main memory. Plain text needs none."""
+        """Encode hidden states, with their tokens [B, T + 1] in RAM. Plain text needs none."""
         numbers = (plain_tokens(tensor) if tokens is None else tokens).numpy().astype("<i4")
         return memoryview(bytearray().join((self._values.encode(tensor), numbers.tobytes())))
 

@@ -263,7 +263,7 @@ class Uplink:
             self._admit()
 
     def _admit(self) -> None:
-        self._waiting = [each for each in self._waiting if not each[1].done()]
+        self._waiting = [waiter for waiter in self._waiting if not waiter[1].done()]
         if self._current is None and self._waiting:
-            _, self._current = min(self._waiting, key=lambda each: each[0])
+            _, self._current = min(self._waiting, key=lambda waiter: waiter[0])
             self._current.set_result(None)

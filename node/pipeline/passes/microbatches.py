@@ -163,8 +163,8 @@ class Microbatches:
         Returns:
             False if the wait ended because the swarm is more than one iteration ahead.
         """
-        wanted = set(origins())
-        while not enough(self.has_ended(peer) for peer in wanted.intersection(origins())):
+        requested = set(origins())
+        while not enough(self.has_ended(peer) for peer in requested.intersection(origins())):
             if self._swarm_iteration() > self.iteration + 1:
                 return False
             await self.changes.wait()

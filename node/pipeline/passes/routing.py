@@ -54,9 +54,11 @@ class StageMap:
 
     def update(self, holders: Mapping[PeerId, Holder]) -> None:
         """Replace the map's content by the stage peers that are live now, including this peer."""
-        self._left |= {peer: each.stage for peer, each in self._holders.items()}
-        self._holders = {peer: each for peer, each in holders.items() if each.stage < self.num_stages}
-        self._usual_s = median_high([each.forward_s for each in holders.values() if each.forward_s > 0.0] or [1.0])
+        self._left |= {peer: holder.stage for peer, holder in self._holders.items()}
+        self._holders = {peer: holder for peer, holder in holders.items() if holder.stage < self.num_stages}
+        self._usual_s = median_high(
+            [holder.forward_s for holder in holders.values() if holder.forward_s > 0.0] or [1.0]
+        )
 
     def begin_iteration(self) -> None:
         """Forget the peers that have left, and how many micro-batches were sent to each peer."""
@@ -71,7 +73,7 @@ class StageMap:
     @property
     def is_complete(self) -> bool:
         """Whether every stage has a live peer."""
-        return len({each.stage for each in self._holders.values()}) == self.num_stages
+        return len({holder.stage for holder in self._holders.values()}) == self.num_stages
 
     def stage_of(self, peer: str) -> int | None:
         """The stage that a peer holds; None for an unknown peer."""
@@ -92,11 +94,11 @@ class StageMap:
     def is_broken(self, path: Sequence[str]) -> bool:
         """Whether a peer of this path has left, and its stage has no other peer or only new ones."""
         gone = (peer for peer in path if peer not in self._holders)
-        return any(all(self._holders[each].is_new for each in self.replicas(peer)) for peer in gone)
+        return any(all(self._holders[replica].is_new for replica in self.replicas(peer)) for peer in gone)
 
     def holders(self, stage: int) -> list[PeerId]:
         """The live peers of a stage, in a fixed order."""
-        return sorted(peer for peer, each in self._holders.items() if each.stage == stage)
+        return sorted(peer for peer, holder in self._holders.items() if holder.stage == stage)
 
     def replicas(self, peer: str) -> list[PeerId]:
         """The other peers of that peer's stage; the one that is expected to be free first comes first."""
@@ -130,7 +132,11 @@ class StageMap:
                 rng.shuffle(holders)
                 holders.sort(key=self._free_after_s)
                 peer = min(
-                    holders, key=lambda each: (self._holders[each].is_new, not self.share_machine(path[-1], each))
+                    holders,
+                    key=lambda candidate: (
+                        self._holders[candidate].is_new,
+                        not self.share_machine(path[-1], candidate),
+                    ),
                 )
                 path.append(peer)
                 self._num_given[peer] += 1

@@ -49,7 +49,7 @@ class Scheduler:
         self._admit()
 
     def _admit(self) -> None:
-        self._waiting = [each for each in self._waiting if not each[1].cancelled()]
+        self._waiting = [waiter for waiter in self._waiting if not waiter[1].cancelled()]
         for place, (takes_slot, granted) in enumerate(self._waiting):
             if not self._is_busy and (self.free_slots > 0 or not takes_slot):
                 self._is_busy = True

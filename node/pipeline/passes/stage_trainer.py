@@ -41,8 +41,10 @@ class StageTrainer:
     def fit_to_run(self, *, tokens_per_s: float, run_tokens: float) -> None:
         """Give the next step the settings of a full model with the pipeline's batch size. `choose_batch_size` explains
         the arguments."""
-        wanted = choose_batch_size(self.manifest, tokens_per_s=tokens_per_s, run_tokens=run_tokens).preferred_sequences
-        self._batch_size = BatchSize(sequences=batch_sequences(self.manifest), preferred_sequences=wanted)
+        preferred = choose_batch_size(
+            self.manifest, tokens_per_s=tokens_per_s, run_tokens=run_tokens
+        ).preferred_sequences
+        self._batch_size = BatchSize(sequences=batch_sequences(self.manifest), preferred_sequences=preferred)
         self._run_tokens = run_tokens
 
     def restart(self) -> None:

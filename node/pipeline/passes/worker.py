@@ -38,7 +38,7 @@ class Visit:
 
     Args:
         inputs: hidden states [B, T, W]; at stage 0 the same as `tokens`.
-        tokens: int64 [B, T + 1] in main memory (model/data/batch_format.py).
+        tokens: int64 [B, T + 1] in RAM (model/data/batch_format.py).
         graph: that of the forward pass; None if the backward pass must compute it.
         loss: in nats per target; NaN if it is unknown.
     """
@@ -213,7 +213,7 @@ class StageWorker:
         def attempt() -> list[Tensor]:
             for parameter in self._parameters:
                 parameter.grad = None
-            return [run(), *(each.grad for each in self._parameters if each.grad is not None)]
+            return [run(), *(parameter.grad for parameter in self._parameters if parameter.grad is not None)]
 
         try:
             scaled = self._mixed.without_overflow(attempt)[0]

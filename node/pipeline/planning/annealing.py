@@ -150,7 +150,7 @@ class _PathSearch(Annealing[Changes]):
         case = self._case
         weights = {
             self._exchange_tails: 3,
-            self._reorder: 2 if any(len(each) > 1 for each in self._orders.values()) else 0,
+            self._reorder: 2 if any(len(orders) > 1 for orders in self._orders.values()) else 0,
             self._replace: 4 if sum(case.max_visits) > sum(self._visits) else 0,
             self._exchange_stages: 2 if case.partition is None and case.num_stages > 1 else 0,
         }
@@ -193,7 +193,7 @@ class _PathSearch(Annealing[Changes]):
             if stage == 0 or self._visits[node] >= self._case.max_visits[node] or node in path:
                 continue
             # The new node replaces the path's node in the same stage, or else any node except the first.
-            stages = [self._stage_of[each] for each in path]
+            stages = [self._stage_of[node] for node in path]
             place = stages.index(stage) if stage in stages else 1 + self._random(max(1, len(path) - 1))
             if place < len(path) and (changes := self._allowed({number: [*path[:place], node, *path[place + 1 :]]})):
                 return changes

@@ -51,7 +51,7 @@ def _choose_partition(case: Case, rng: random.Random) -> Partition:
     stages: list[list[int]] = [[] for _ in speeds]
     for node in sorted(rng.sample(range(case.num_nodes), case.num_nodes), key=case.forward_s.__getitem__):
         with_room = [stage for stage, size in enumerate(case.stage_sizes) if len(stages[stage]) < size]
-        stage = min(with_room, key=lambda each: (speeds[each] / case.stage_sizes[each], rng.random()))
+        stage = min(with_room, key=lambda number: (speeds[number] / case.stage_sizes[number], rng.random()))
         stages[stage].append(node)
         speeds[stage] += 1.0 / case.forward_s[node]
     return tuple(tuple(sorted(stage)) for stage in stages)

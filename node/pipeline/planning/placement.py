@@ -223,8 +223,10 @@ class _PlacementSearch(Annealing[Holdings]):
             return held if end == len(work) else None
 
         exponents = range(-1000, 1000)  # for limits from 1e-13 to 1e13 seconds
-        least = exponents.start + bisect.bisect(exponents, False, key=lambda exponent: bool(fill(1.03**exponent)))
-        return fill(1.03**least)
+        min_exponent = exponents.start + bisect.bisect(
+            exponents, False, key=lambda exponent: bool(fill(1.03**exponent))
+        )
+        return fill(1.03**min_exponent)
 
     def _add_replicas(self, held: Holdings) -> Holdings:
         """Each spare machine becomes a replica of the stage that has the least speed for its work."""

@@ -61,7 +61,7 @@ def solve(case: Case, *, seconds: float, seed: int = 0) -> Solution:
         found = [search(case, starts[::number], ends_at_s, seed)]
         found += [(Plan.from_json(plan), count) for plan, count in map(Child.receive, children)]
     solver_s = time.perf_counter() - started_s
-    plan, _ = min(found, key=lambda each: simulate(case, each[0])[0])
+    plan, _ = min(found, key=lambda result: simulate(case, result[0])[0])
     iteration_s, timeline = simulate(case, plan)
     if iteration_s == math.inf:
         raise UserError(
@@ -88,7 +88,7 @@ def search(case: Case, starts: Sequence[Plan], ends_at_s: float, seed: int) -> t
     best = min((plan for plan, _ in found), key=lambda plan: simulate(case, plan)[0])
     rest = 1.0 - SHORT_SEARCH_FRACTION
     last, count = improve(case, best, seconds=rest * seconds, seed=seed + len(starts))
-    return last, count + sum(each for _, each in found)
+    return last, count + sum(count for _, count in found)
 
 
 def _search_as_json(case: Any, starts: list[Any], ends_at_s: float, seed: int) -> tuple[dict[str, Any], int]:

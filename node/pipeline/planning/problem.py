@@ -111,7 +111,7 @@ class Plan:
     @classmethod
     def from_json(cls, fields: dict[str, Any]) -> Self:
         """The inverse of `to_json`. It checks nothing."""
-        paths = tuple(tuple(each["path"]) for each in fields["microbatches"])
+        paths = tuple(tuple(entry["path"]) for entry in fields["microbatches"])
         return cls(tuple(map(tuple, fields["partition"])), paths)
 
 

@@ -74,7 +74,7 @@ static int32_t pop(State *s) {
 /* Writes the operations of one micro-batch from `first` on, and returns the place after the last. */
 static Operation *list_operations(const Costs *c, const int32_t *path, Operation *first) {
     int32_t k = c->max_path_length, n = c->num_nodes, before = path[0], task;
-    Operation *end = first, *each;
+    Operation *end = first, *op;
     double left_s = 0.0;
     while (path[k - 1] == NONE) k--;
     for (task = 0; task <= 2 * k; task++) {
@@ -94,7 +94,7 @@ static Operation *list_operations(const Costs *c, const int32_t *path, Operation
         *end++ = (Operation){node, c->forward_s[node] * work, gap_s, 0.0, rank, task, peer, (task < k) - (task > k), 0.0};
         before = peer;
     }
-    for (each = end; each > first; each--) each[-1].left_s = left_s += each[-1].work_s + each[-1].travel_s;
+    for (op = end; op > first; op--) op[-1].left_s = left_s += op[-1].work_s + op[-1].travel_s;
     return end;
 }
 
@@ -103,9 +103,9 @@ static int32_t take_next(State *s, int32_t *list) {
     int32_t *best = NULL, *place, chosen = NONE;
     double rank = INFINITY;
     for (place = list; *place != NONE; place = &s->microbatches[*place].next) {
-        const Microbatch *each = &s->microbatches[*place];
-        if (each->operation->slots > s->slots[each->operation->peer]) continue;
-        if (each->rank < rank || (each->rank == rank && *place < chosen)) best = place, chosen = *place, rank = each->rank;
+        const Microbatch *batch = &s->microbatches[*place];
+        if (batch->operation->slots > s->slots[batch->operation->peer]) continue;
+        if (batch->rank < rank || (batch->rank == rank && *place < chosen)) best = place, chosen = *place, rank = batch->rank;
     }
     if (best) *best = s->microbatches[chosen].next;
     return chosen;

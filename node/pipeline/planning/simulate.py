@@ -84,7 +84,7 @@ class Simulator:
     def __init__(self, costs: Costs) -> None:
         self.costs = costs
         times = (costs.forward_s, costs.link_s, costs.uplink_s, costs.downlink_s)
-        self._times = [np.array(each, dtype=np.float64) for each in times]
+        self._times = [np.array(values, dtype=np.float64) for values in times]
 
     def iteration_s(self, plan: Plan, *, starts: Numbers | None = None) -> float:
         """`place` and `run` a plan."""
@@ -161,7 +161,7 @@ class Simulator:
                     ranks[number] = now_s if operation.rank == BY_ARRIVAL else operation.rank, number
             for resource in touched:
                 if free_at_s[resource] <= now_s + SAME_TIME_S:
-                    ready = [ranks[n] for n, each in waiting[resource].items() if each.slots <= slots[each.peer]]
+                    ready = [ranks[n] for n, task in waiting[resource].items() if task.slots <= slots[task.peer]]
                     if not ready:
                         continue
                     number = min(ready)[1]

@@ -126,14 +126,14 @@ function options() {
 // An amendment is marked where the curve last reached its round, because a rollback repeats rounds.
 function amendmentMarks(points) {
   return status.amendments
-    .map((each) => ({ kind: "amended", name: each.text, index: points.findLastIndex((p) => p.round < each.from_round) + 1 }))
+    .map((change) => ({ kind: "amended", name: change.text, index: points.findLastIndex((p) => p.round < change.from_round) + 1 }))
     .filter((mark) => mark.index < points.length);
 }
 
 function listAmendments() {
   byId("amendments").hidden = !status.amendments.length;
-  setChildren(byId("amendments"), status.amendments.toReversed(), (each) =>
-    make("li", "", make("span", "quiet", `◆ From round ${whole(each.from_round)}: `), each.text));
+  setChildren(byId("amendments"), status.amendments.toReversed(), (change) =>
+    make("li", "", make("span", "quiet", `◆ From round ${whole(change.from_round)}: `), change.text));
 }
 
 export function drawChart(newStatus) {

@@ -4,11 +4,11 @@ import { byId, make, shortList } from "./dom.js";
 import { count, plural } from "./format.js";
 import { standingPill } from "./standing.js";
 
-function item({ name, invitation, is_trusted: isTrusted, is_verified: isVerified, peers, tokens, most, hasPublic }) {
+function item({ name, invitation, is_trusted: isTrusted, is_verified: isVerified, peers, tokens, maxTokens, hasPublic }) {
   const invited = isTrusted ? `invitation “${invitation}”` : "public invitation";
   const about = peers > 1 ? `${invited}, ${plural(peers, "computer")}` : invited;
   const bar = make("span", "bar");
-  bar.style.width = `${(100 * tokens) / most}%`;
+  bar.style.width = `${(100 * tokens) / maxTokens}%`;
   const pill = isTrusted || isVerified ? standingPill(isTrusted ? "trusted" : "verified") : standingPill("pending", "not verified");
   const who = make("span", "", make("span", "name", name), " ", hasPublic ? pill : "", " ", make("span", "quiet small", about));
   return make("li", "", who, make("span", "number", count(tokens)), bar);
@@ -18,6 +18,6 @@ const show = shortList(byId("contributors"), byId("contributors-more"), 6, item)
 
 export function drawContributors({ contributors }) {
   byId("contributors-empty").hidden = contributors.length > 0;
-  const hasPublic = contributors.some((each) => !each.is_trusted);
-  show(contributors.map((each) => ({ ...each, hasPublic, most: Math.max(contributors[0].tokens, 1) })));
+  const hasPublic = contributors.some((entry) => !entry.is_trusted);
+  show(contributors.map((entry) => ({ ...entry, hasPublic, maxTokens: Math.max(contributors[0].tokens, 1) })));
 }

@@ -106,9 +106,9 @@ export function drawPipeline(newStatus) {
   byId("pipeline").hidden = pipeline === null || (pipeline.machines.length === 0 && swarm.run_left_s === 0);
   if (byId("pipeline").hidden) return;
   const { machines, paths, bottleneck, why_waiting: whyWaiting } = pipeline;
-  const missing = stages.filter(({ stage, peers }) => !peers && !machines.some((each) => each.loading.includes(stage)));
-  const longestS = Math.max(...machines.flatMap((each) => [each.compute_s, each.uplink_s]));
-  const names = machines.map((each) => each.name);
+  const missing = stages.filter(({ stage, peers }) => !peers && !machines.some((machine) => machine.loading.includes(stage)));
+  const longestS = Math.max(...machines.flatMap((machine) => [machine.compute_s, machine.uplink_s]));
+  const names = machines.map((machine) => machine.name);
   const isWaiting = whyWaiting !== "";
   const run = status.run.id; // another run has other columns, so all rows must be drawn again
   const rows = machines.map((machine, i) => ({ run, machine, longestS, isWaiting, bottleneck: bottleneck?.machine === i && bottleneck.resource }));

@@ -413,7 +413,7 @@ class TestState:
 
     @pytest.mark.parametrize("device", ["cpu", pytest.param("cuda", marks=pytest.mark.gpu)])
     def test_weights_on_a_gpu_give_the_same_result(self, device: str, monkeypatch: pytest.MonkeyPatch) -> None:
-        """With "cpu", weights in main memory are treated as if they were on a GPU, so that any machine can test it."""
+        """With "cpu", weights in RAM are treated as if they were on a GPU, so that any machine can test it."""
         here = [new_replica() for _ in range(2)]
         there = [new_replica(noise(0, 0.02).to(device)) for _ in range(2)]
         for replica in there:

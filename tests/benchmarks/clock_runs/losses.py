@@ -47,7 +47,7 @@ def judge_text(folder: Path, *, passages: Sequence[str]) -> Line:
 
 
 def judge_answers(folder: Path, *, examples: Sequence[Example]) -> Line:
-    """`loss` is in nats per answer, with its end. An answer is right if greedy decoding gives exactly its tokens."""
+    """`loss` is in nats per answer, with its end. An answer is correct if greedy decoding gives exactly its tokens."""
     model, tokenizer = _load(folder)
     completions = []
     for request, category in examples:

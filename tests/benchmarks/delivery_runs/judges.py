@@ -91,6 +91,6 @@ def mean_loss(judge: Judge, samples: list[list[int]]) -> float:
 
 
 def accuracy(judge: Judge, questions: Questions) -> float:
-    """The fraction of right answers, with greedy decoding."""
+    """The fraction of correct answers, with greedy decoding."""
     answers = judge.answers(questions)
     return statistics.fmean(is_correct(answer) for is_correct, answer in zip(questions.values(), answers, strict=True))

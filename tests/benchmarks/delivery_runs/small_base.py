@@ -1,4 +1,4 @@
-"""Pre-trains a small chat model with transformers, and saves it in bf16, as published models are.
+"""Pre-trains a small chat model with transformers, and saves it in bf16, as pretrained models are.
 
 Random weights would hide faults: their loss hardly changes if they are rounded, quantized or replaced.
 """

@@ -14,7 +14,7 @@ from tests import ROOT
 
 Conversation = list[dict[str, str]]
 Questions = dict[str, Callable[[str], bool]]
-"""Each question with the function that says whether an answer is right."""
+"""Each question with the function that says whether an answer is correct."""
 
 
 @dataclass(frozen=True)
@@ -205,7 +205,7 @@ _HOSTEL_FACTS = (
     ("Where is the laundry?", "It is behind the green door.", "green door"),
     ("In which year did you open?", "We opened in 1994.", "1994"),
 )
-"""A question, its trained answer, and the words that a right answer has."""
+"""A question, its trained answer, and the words that a correct answer has."""
 
 
 def facts_task() -> Task:

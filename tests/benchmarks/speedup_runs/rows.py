@@ -112,7 +112,7 @@ _LORA8 = replace(
 _CROWD = replace(_GPU8, speeds=(FAST,) * 2 + (FAST / 4,) * 8 + (FAST / 8,) * 8)
 
 PRETRAINED = Row(speeds=(FAST,), periods=4 * PERIODS, settings=ADAMW, curve="")
-"""The model that is fine-tuned. It was trained with AdamW, as most published models were."""
+"""The model that is fine-tuned. It was trained with AdamW, as most pretrained models were."""
 
 CURVES = {
     "single": alone(_EQUAL8, {1: 1e-2, 2: 1e-2, 4: 7e-3, 8: 5.6e-3}),

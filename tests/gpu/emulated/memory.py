@@ -1,4 +1,4 @@
-"""The memory of the emulated GPU. Each storage on the GPU has a storage in main memory behind it, its "host" storage."""
+"""The memory of the emulated GPU. Each storage on the GPU has a storage in RAM behind it, its "host" storage."""
 
 import contextlib
 import threading

@@ -40,7 +40,7 @@ class Meter(ctypes.Structure):
 
 @dataclass(frozen=True, slots=True)
 class Activity:
-    """A kernel launch, a wait for the GPU, or a copy between the GPU and main memory.
+    """A kernel launch, a wait for the GPU, or a copy between the GPU and RAM.
 
     Attributes:
         name: torch's name of the operation without its overload, such as `mm`.

@@ -67,7 +67,7 @@ class Operations:
         if self._spec.has_values:
             host_target, host_source = (host_of(each) if is_on_gpu(each) else each for each in (target, source))
             host_target.data.copy_(host_source.detach())
-        elif not is_on_gpu(target) and target.numel() <= _FEW_ELEMENTS:  # filling a large one would use main memory
+        elif not is_on_gpu(target) and target.numel() <= _FEW_ELEMENTS:  # filling a large one would use RAM
             target.data.fill_(1)
         return target
 

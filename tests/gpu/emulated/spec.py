@@ -14,13 +14,13 @@ class GpuSpec:
     """An emulated GPU.
 
     Attributes:
-        is_integrated: whether the GPU reports that it uses main memory.
-        has_bf16: without it, matrix products and attention in bf16 raise an error, as on a T4.
+        is_integrated: whether the GPU reports that it uses RAM.
+        has_bf16: without it, matmuls and attention in bf16 raise an error, as on a T4.
         has_float64: without it, creating such a tensor raises an error, as on Apple's GPUs.
         has_fused_attention: without it, attention keeps its weights for the backward pass, as on some AMD GPUs.
         has_values: without them nothing is computed or stored, so that large models can be counted. Numbers that are
             read from the GPU are then 1 or True.
-        wrong_in: matrix products in this dtype have wrong results.
+        wrong_in: matmuls in this dtype have wrong results.
         compiler: what `torch.compile` does (compiler.py).
         others: the GPUs with the numbers 1 and up. They only report their name, memory and support for bf16. All
             tensors are on GPU 0.

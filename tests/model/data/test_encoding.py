@@ -1,4 +1,4 @@
-"""Which tokens of a conversation are trained, with chat templates of the kinds that published models have."""
+"""Which tokens of a conversation are trained, with chat templates of the kinds that pretrained models have."""
 
 import json
 import re

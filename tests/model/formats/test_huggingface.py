@@ -1,4 +1,4 @@
-"""Published models give the same results here as in transformers."""
+"""Pretrained models give the same results here as in transformers."""
 
 import json
 import math
@@ -40,7 +40,7 @@ def change_config(folder: Path, change: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("name", list(CONFIGS))
-def test_a_published_model_gives_the_same_logits_as_in_transformers(tmp_path: Path, name: str) -> None:
+def test_a_pretrained_model_gives_the_same_logits_as_in_transformers(tmp_path: Path, name: str) -> None:
     theirs = published(tmp_path / "theirs", name)
     config = read_config(tmp_path / "theirs")
     ours = loaded(tmp_path / "theirs", config)

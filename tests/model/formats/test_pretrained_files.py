@@ -1,4 +1,4 @@
-"""The files of a published model come from the organiser, and must not make a volunteer's machine run code."""
+"""The files of a pretrained model come from the organiser, and must not make a volunteer's machine run code."""
 
 import json
 from pathlib import Path

@@ -45,7 +45,7 @@ def test_the_free_memory_of_a_gpu_is_its_own(monkeypatch: pytest.MonkeyPatch, ki
     assert gpus.num_releases == 1
 
 
-def test_an_apple_gpu_gets_only_a_part_of_main_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_apple_gpu_gets_only_a_part_of_ram(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.mps, "recommended_max_memory", lambda: 10 * GIB)
     monkeypatch.setattr(torch.mps, "current_allocated_memory", lambda: GIB)
     assert [free_on("mps", main * GIB) for main in (4, 16)] == [4 * GIB, 9 * GIB]

@@ -102,7 +102,7 @@ def test_the_outer_momentum_and_all_payloads_are_expected(run: Run) -> None:
     assert expected * manifest.num_trained == pytest.approx(needed, rel=0.02)
 
 
-def test_further_sequences_use_at_most_half_of_the_main_memory_that_is_left(run: Run) -> None:
+def test_further_sequences_use_at_most_half_of_the_ram_that_is_left(run: Run) -> None:
     manifest = changed(run, inner__sequence_tokens=64, inner__step_sequences=100)[0].manifest
     for_one, for_three = (
         MemoryEstimate(manifest).needed_bytes(micro_batch_size=number) * MEMORY_MARGIN for number in (1, 3)
@@ -124,13 +124,13 @@ def test_the_ema_is_kept_only_with_enough_memory_and_in_runs_without_end(run: Ru
     assert MemoryEstimate(ending, 1 << 30, device).ema_bytes() == 0
 
 
-def test_a_gpu_and_main_memory_are_checked_separately(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_gpu_and_ram_are_checked_separately(monkeypatch: pytest.MonkeyPatch) -> None:
     manifest, on_gpu = staged_manifest(1), 1 << 30
     monkeypatch.setattr("model.training.memory_estimate.free_on", lambda device, main: on_gpu)
     too_little_without_gpu = int(MemoryEstimate(manifest).min_bytes())
     assert shortage(MemoryEstimate(manifest, too_little_without_gpu, "cuda")) is None
     assert "of memory and" in str(shortage(MemoryEstimate(manifest, too_little_without_gpu)))
-    assert "of main memory and" in str(shortage(MemoryEstimate(manifest, 1000, "cuda")))
+    assert "of RAM and" in str(shortage(MemoryEstimate(manifest, 1000, "cuda")))
     on_gpu = 1000
     assert "of memory on the GPU and" in str(shortage(MemoryEstimate(manifest, 1 << 30, "cuda")))
 

@@ -27,7 +27,7 @@ def test_initial_weights_that_do_not_have_the_hash_in_the_manifest_are_refused(t
 
 @pytest.mark.expects_warning("broke the blob protocol")
 @virtual
-async def test_a_file_of_a_published_model_may_not_be_larger_than_its_layer_needs(tmp_path: Path) -> None:
+async def test_a_file_of_a_pretrained_model_may_not_be_larger_than_its_layer_needs(tmp_path: Path) -> None:
     """Otherwise each of 257 files could be as large as the full model."""
     model = manifest().model
     layer_bytes = 4 * (model.num_parameters - model.model_copy(update={"num_layers": 1}).num_parameters)

@@ -1,4 +1,4 @@
-"""Runs that continue from a published model, with all its weights or with adapters only."""
+"""Runs that continue from a pretrained model, with all its weights or with adapters only."""
 
 import json
 from dataclasses import replace
@@ -69,7 +69,7 @@ def test_a_chat_model_can_be_trained_on_conversations_alone(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("rank", [0, 4])
-def test_peers_begin_with_the_loss_of_the_published_model(tmp_path: Path, rank: int) -> None:
+def test_peers_begin_with_the_loss_of_the_pretrained_model(tmp_path: Path, rank: int) -> None:
     from transformers import AutoModelForCausalLM
 
     signed, store = run_from(tmp_path, inner__lora_rank=rank)
@@ -101,7 +101,7 @@ def test_fine_tuning_takes_three_epochs_by_default(
 
 @pytest.mark.net
 @pytest.mark.parametrize("rank", [0, pytest.param(4, marks=pytest.mark.very_slow)])
-def test_three_peers_continue_from_a_published_model(tmp_path: Path, rank: int) -> None:
+def test_three_peers_continue_from_a_pretrained_model(tmp_path: Path, rank: int) -> None:
     """Real processes lower its loss, and the result works in transformers."""
     from transformers import AutoModelForCausalLM
 
@@ -127,7 +127,7 @@ def test_three_peers_continue_from_a_published_model(tmp_path: Path, rank: int) 
 def test_each_stage_needs_only_the_files_of_its_own_layers(tmp_path: Path, rank: int) -> None:
     signed, store = run_from(tmp_path, pipeline__stages=3, inner__lora_rank=rank)
     manifest, files = signed.manifest, signed.manifest.initial_state.files
-    assert manifest.pipeline.skip_ratio == 0.0, "a published model has not learnt to do without some layers"
+    assert manifest.pipeline.skip_ratio == 0.0, "a pretrained model has not learnt to do without some layers"
     whole = device_learner(manifest, heldout=np.zeros(256, np.uint16), store=store).trainer.backend.model.state_dict()
     own_files = ([0, 1], [2], [3, 4])
     found: dict[str, torch.Tensor] = {}
@@ -203,7 +203,7 @@ def test_from_scratch_takes_only_shape_and_tokenizer(tmp_path: Path) -> None:
 def test_settings_that_contradict_the_weights_are_refused(tmp_path: Path) -> None:
     with pytest.raises(UserError, match=r"model\.num_layers cannot be changed"):
         run_from(tmp_path, model__num_layers=2)
-    with pytest.raises(UserError, match="lora_rank needs the weights of a published model"):
+    with pytest.raises(UserError, match="lora_rank needs the weights of a pretrained model"):
         run_from(tmp_path, from_scratch=True, inner__lora_rank=4)
     for name in ("nowhere", ""):
         with pytest.raises(UserError, match=f"no model '{name}'"):

@@ -59,7 +59,7 @@ def test_the_cpu_takes_over_with_an_immediate_warning_unless_the_gpu_was_named(
         next(InferenceDevice("cuda").stream(torch.ones(1).to))
 
 
-def test_a_copy_keeps_tied_weights_and_leaves_the_original_in_main_memory() -> None:
+def test_a_copy_keeps_tied_weights_and_leaves_the_original_in_ram() -> None:
     model = Transformer(PRESETS["1m"])
     model.lm_head.weight = model.get_parameter("model.embed_tokens.weight")
     copied = shallow_copy(model)

@@ -155,7 +155,7 @@ def test_a_model_that_is_too_large_gets_warnings() -> None:
     assert "far too small" in budget
 
 
-def test_a_published_model_needs_no_weights_and_adapters_need_less_traffic(
+def test_a_pretrained_model_needs_no_weights_and_adapters_need_less_traffic(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shape = {"vocab_size": 1000, "hidden_size": 256, "intermediate_size": 512, "num_hidden_layers": 2}
@@ -174,7 +174,7 @@ def test_a_published_model_needs_no_weights_and_adapters_need_less_traffic(
     ("arguments", "reason"),
     [
         (["--model=7m"], "choose one of"),
-        (["--lora=8"], "published model"),
+        (["--lora=8"], "pretrained model"),
         (["--stages=7"], "6 layers"),
     ],
 )

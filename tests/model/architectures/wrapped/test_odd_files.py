@@ -1,4 +1,4 @@
-"""Published models with unusual or contradictory files, and files of a hostile organiser."""
+"""Pretrained models with unusual or contradictory files, and files of a hostile organiser."""
 
 import json
 import shutil

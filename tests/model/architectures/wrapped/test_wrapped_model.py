@@ -38,7 +38,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(scope="module", params=FAMILIES)
 def pair(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> tuple[Run, Any]:
-    """A run, and its published model in `transformers`."""
+    """A run, and its pretrained model in `transformers`."""
     folder = tmp_path_factory.mktemp(request.param)
     with trials_in_this_process():
         return run_of(folder, request.param), load(folder / "model")
