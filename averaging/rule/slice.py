@@ -141,7 +141,6 @@ class Slice:
         num_slices: int,
         config: AveragingConfig,
     ) -> None:
-        self._rule = config.rule
         self._defence = defence = config.defence
         self.outer = outer
         self._learnt = slice(outer.span.stop - outer.span.start)

@@ -144,7 +144,7 @@ def rewind_to(control: Control, target: KeptCheckpoint, *, manifest: Manifest, d
     }
     reached = Reached(round, target.approved.ledger)
     control = rewind_length(control.model_copy(update=changes), manifest=manifest, reached=reached)
-    return rewind_data(control, manifest=manifest, reached=reached)
+    return rewind_data(control, reached=reached)
 
 
 def _rewind(changes: list[_Change], *, round: int, due_round: int) -> list[_Change]:

@@ -86,7 +86,7 @@ def with_plan(control: Control, plan: DataPlan, *, manifest: Manifest, store: Bl
     return control.model_copy(update={"data": change})
 
 
-def rewind_data(control: Control, *, manifest: Manifest, reached: Reached) -> Control:
+def rewind_data(control: Control, *, reached: Reached) -> Control:
     """The record for a rollback. The newest mixture holds from the checkpoint on."""
     if control.data is None:
         return control

@@ -8,24 +8,19 @@ _DECAY_FRACTION = 0.4
 _FINAL_FRACTION = 0.1
 
 
-def lr_scale(done: float, *, num_steps: int, warmup_steps: int) -> float:
-    """The `lr_scale` for the next step.
+def warmup_fraction(done: float, *, num_steps: int, warmup_steps: int) -> float:
+    """The warmup's factor for the next step.
 
     Args:
         done: the fraction of the run that is done; 0 in a run without end.
         num_steps: steps taken so far.
         warmup_steps: steps of the warmup. It ends earlier if a tenth of the run is done.
     """
-    return warmup_fraction(done, num_steps=num_steps, warmup_steps=warmup_steps) * planned_decay_fraction(done)
-
-
-def warmup_fraction(done: float, *, num_steps: int, warmup_steps: int) -> float:
-    """The first factor of `lr_scale`."""
     return min(max((num_steps + 1) / max(warmup_steps, 1), done / MAX_WARMUP_FRACTION), 1.0)
 
 
 def planned_decay_fraction(done: float) -> float:
-    """The second factor of `lr_scale`."""
+    """The decay's factor when this fraction of the run is done."""
     return decay_fraction((1.0 - done) / _DECAY_FRACTION)
 
 
@@ -45,5 +40,5 @@ def continued_decay_fraction(
 
 
 def decay_fraction(left: float) -> float:
-    """The `lr_scale` while `left` of the decay is still to come. More than 1 means that the decay has not begun."""
+    """The factor while `left` of the decay is still to come. More than 1 means that the decay has not begun."""
     return _FINAL_FRACTION + (1.0 - _FINAL_FRACTION) * min(max(left, 0.0), 1.0)

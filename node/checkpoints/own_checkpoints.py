@@ -38,14 +38,12 @@ class Checkpoints:
     A full disk only causes a warning. A checkpoint of another run is refused.
 
     Args:
-        folder: where they are stored; None in simulations, which save none.
+        folder: where they are stored.
         ledger: that of the weights. It is saved and restored together with them.
         num_parts: the number of stages, or 1. One machine may hold all stages, so they share the budgets.
     """
 
-    def __init__(
-        self, folder: Path | None, *, ledger: Ledger, compute: Compute, events: EventLog, num_parts: int = 1
-    ) -> None:
+    def __init__(self, folder: Path, *, ledger: Ledger, compute: Compute, events: EventLog, num_parts: int = 1) -> None:
         self._ledger = ledger
         self._num_parts = num_parts
         self._folder, self._compute, self._events = folder, compute, events
@@ -67,8 +65,6 @@ class Checkpoints:
         Raises:
             UserError: the checkpoints cannot be read.
         """
-        if self._folder is None:
-            return None
         loaded = await self._compute.run(load_newest, self._folder)
         if loaded is not None:
             self._generation = loaded.generation
@@ -106,19 +102,19 @@ class Checkpoints:
         Returns:
             False if saving failed.
         """
-        loop, folder = asyncio.get_running_loop(), self._folder
-        if folder is None or (loop.time() < self._next_at_s and not final):
+        loop = asyncio.get_running_loop()
+        if loop.time() < self._next_at_s and not final:
             return True
         is_small = len(state.flat.theta) <= MAX_FULL_CHECKPOINT_WEIGHTS
         if not final:
-            return await self._write(state, folder, is_full=is_small and loop.time() >= self._weights_only_until_s)
+            return await self._write(state, is_full=is_small and loop.time() >= self._weights_only_until_s)
         with contextlib.suppress(OutOfMemoryError):  # the weights alone need less
-            if is_small and await self._write(state, folder, is_full=True):
+            if is_small and await self._write(state, is_full=True):
                 return True
         # The same weights alone must not replace a checkpoint that may have the optimizer's state too.
-        return self._num_saved_changes == state.num_changes or await self._write(state, folder, is_full=False)
+        return self._num_saved_changes == state.num_changes or await self._write(state, is_full=False)
 
-    async def _write(self, state: TrainingState, folder: Path, *, is_full: bool) -> bool:
+    async def _write(self, state: TrainingState, *, is_full: bool) -> bool:
         """Write one checkpoint, and set the time of the next. Returns False if writing failed."""
         loop = asyncio.get_running_loop()
         generation = self._generation = self._generation + 1
@@ -127,7 +123,8 @@ class Checkpoints:
         def write() -> tuple[float, int]:
             with spending("checkpoints") as block:
                 tensors, meta = state.checkpoint() if is_full else state.weights_only_checkpoint()
-                save_checkpoint(folder, tensors, meta | {"ledger": ledger.model_dump_json()}, generation=generation)
+                meta = meta | {"ledger": ledger.model_dump_json()}
+                save_checkpoint(self._folder, tensors, meta, generation=generation)
             self._num_saved_changes = state.num_changes
             self.num_saved_steps = ledger.num_steps
             return block.seconds, sum(tensor.nbytes for tensor in tensors.values())

@@ -336,9 +336,8 @@ async def _hold_out(
         if not is_held_out:
             text = "Your data is small or must be memorized, so all of it is trained, and the loss is measured on it"
     node.events.info("local_data_split", text)
-    if node.resources.folder is not None:
-        with contextlib.suppress(OSError):  # an export then says that its loss is on public text
-            write_local_heldout(node.resources.folder, heldout)
+    with contextlib.suppress(OSError):  # an export then says that its loss is on public text
+        write_local_heldout(node.resources.folder, heldout)
     return tokens, heldout
 
 

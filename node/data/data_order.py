@@ -66,7 +66,6 @@ class DataOrder:
     """
 
     def __init__(self, units: WorkUnits, plan: DataPlan | None = None, *, seed: str) -> None:
-        self._units = units.without_end()
         self._seed = seed
         self._parts = [[(units.num_shards, units.num_parts)]]
         """For each part of each dataset, its shards and the work units of a shard."""

@@ -47,9 +47,8 @@ class DataUpdates:
         self.lost_shards = LostShards(node, supply, read)
         self._followed: DataChange | None = None
         self._was_waiting = False
-        folder = node.resources.folder
-        self._file = folder and folder / "data-plans.json"
-        self._stored = read_list(self._file) if self._file else []
+        self._file = node.resources.folder / "data-plans.json"
+        self._stored = read_list(self._file)
         """The plans whose blobs may be here: the one in use, and one that is being downloaded."""
         self._listed = defaultdict[str, set[str]](set)
         """Their blobs. The store may have lost a plan's lists: those that are also listed as shards get evicted."""
@@ -114,11 +113,10 @@ class DataUpdates:
             unused.update(blobs_of_plan(self._manifest, plan, store), self._listed.pop(plan, ()))
         unused.difference_update(*(blobs_of_plan(self._manifest, plan, store) for plan in plans))
         self._node.pins.discard(store.files(unused))
-        if self._file is not None:
-            try:
-                write_state(self._file, json.dumps(plans).encode())
-            except OSError as error:
-                raise UserError(f"cannot write {self._file}: {error.strerror}; free some space there") from None
+        try:
+            write_state(self._file, json.dumps(plans).encode())
+        except OSError as error:
+            raise UserError(f"cannot write {self._file}: {error.strerror}; free some space there") from None
         self._stored = plans
 
 

@@ -117,18 +117,18 @@ def checkpoints_bytes(manifest: Manifest) -> float:
     return _NUM_CHECKPOINTS * per_weight * manifest.num_trained / len(manifest.parts)
 
 
-def check_free_disk(manifest: Manifest, store: BlobStore, folder: Path | None) -> None:
+def check_free_disk(manifest: Manifest, store: BlobStore, folder: Path) -> None:
     """Check that the downloads that are still missing and two checkpoints fit on the disk.
 
     A peer that has a checkpoint always passes. It has all that it needs, and training goes on when the disk is full.
 
     Args:
-        folder: the run's folder; None in simulations, which always pass.
+        folder: the run's folder.
 
     Raises:
         UserError: they do not fit.
     """
-    if folder is None or checkpoint_files(folder):
+    if checkpoint_files(folder):
         return
     try:
         disk = shutil.disk_usage(store.root)

@@ -74,8 +74,8 @@ def _size_limits(manifest: Manifest, stage: int | None) -> dict[int, int]:
 
 async def _remove_scratch(node: SwarmNode) -> None:
     """It stays after Ctrl-C or a pause, so that the download continues."""
-    if (folder := node.resources.folder) and (folder / HUB_SCRATCH).exists():
-        await asyncio.to_thread(shutil.rmtree, folder / HUB_SCRATCH, ignore_errors=True)
+    if (scratch := node.resources.folder / HUB_SCRATCH).exists():
+        await asyncio.to_thread(shutil.rmtree, scratch, ignore_errors=True)
 
 
 async def _report_progress(manifest: Manifest, node: SwarmNode, blobs: set[str], *, total_bytes: int) -> None:
@@ -87,9 +87,8 @@ async def _report_progress(manifest: Manifest, node: SwarmNode, blobs: set[str],
                 status.st_size if node.store.has(blob) else 512 * status.st_blocks  # a partial blob is a sparse file
                 for blob, status in node.store.files(blobs).items()
             )
-            if folder := node.resources.folder:
-                downloads = (folder / HUB_SCRATCH).glob("*.download")
-                done_bytes += int(sum(path.stat().st_size for path in downloads) / hub_size_factor(manifest))
+            downloads = (node.resources.folder / HUB_SCRATCH).glob("*.download")
+            done_bytes += int(sum(path.stat().st_size for path in downloads) / hub_size_factor(manifest))
             if (fraction := min(round(done_bytes / max(total_bytes, 1), 3), 0.999)) > reported:
                 reported = fraction
                 node.events.weights_progress(_DOWNLOADING, fraction)
@@ -101,7 +100,7 @@ async def _try_hub(manifest: Manifest, node: SwarmNode, numbers: list[int], *, m
     pretrained = manifest.initial_state.pretrained
     folder = node.resources.folder
     permits = node.transport.permits_web
-    if not (pretrained and pretrained.name and folder and permits) or (folder / HUB_DIFFERS).exists():
+    if not (pretrained and pretrained.name and permits) or (folder / HUB_DIFFERS).exists():
         return
     try:
         async with WebClient(node.transport.traffic, permits=permits) as client:

@@ -48,9 +48,8 @@ class TrainingPhase:
         self._lifecycle = lifecycle
         self._pausing = pausing
         self._max_rounds = max_rounds
-        folder = None if session.folder is None else session.folder / "checkpoints"
         self._checkpoints = Checkpoints(
-            folder,
+            session.folder / "checkpoints",
             ledger=session.run.facts.trained,
             compute=session.compute,
             events=session.events,

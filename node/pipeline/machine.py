@@ -107,7 +107,6 @@ class StageMachine(Participant):
         monitor: LimitsMonitor | None = None,
     ) -> None:
         super().__init__(signed, resources, compute=compute, options=options, monitor=monitor)
-        assert resources.folder is not None
         self.session.announcement.role = "machine"
         self.stage_peers: dict[int, StagePeer] = {}
         """By stage, the peers that are running or have done their work."""

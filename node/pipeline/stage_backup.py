@@ -82,7 +82,6 @@ class StageBackup:
     """Keeps at most one copy of each stage, and offers it to other machines."""
 
     def __init__(self, node: SwarmNode) -> None:
-        assert node.resources.folder is not None
         self._node = node
         self._manifest = node.facts.manifest
         self._file = node.resources.folder / COPIES_FILE

@@ -63,7 +63,7 @@ class StatusNode(SwarmNode):
         self._history = self._open_history()
         self.owner_view: OwnNode | None = None
         """What the page shows to the owner. A peer sets it before `running`."""
-        self._timeline = Timeline(None if self._folder is None else self._folder / "timeline.json")
+        self._timeline = Timeline(self._folder / "timeline.json")
         self._bootstrap_curve = Curve()
         self._bootstrap_curve_until_s = -math.inf
         self._is_page_open = False
@@ -155,8 +155,7 @@ class StatusNode(SwarmNode):
             )
         self._num_rollbacks = control.num_rollbacks
         self._history.observe(self.directory.all_records.values(), now_s=self.resources.unix_time())
-        if self._folder is not None:
-            self.events.note_disk(self._folder / STATUS_FILE, self._history.problem)
+        self.events.note_disk(self._folder / STATUS_FILE, self._history.problem)
 
     async def _survey(self) -> None:
         """Add the peers in other parts of the directory to the history."""
@@ -194,8 +193,6 @@ class StatusNode(SwarmNode):
 
     def _open_history(self) -> StatusStore:
         """The history on disk, or in memory if the disk is full."""
-        if self._folder is None:
-            return StatusStore(":memory:")
         set_aside_if_damaged(self._folder / STATUS_FILE)
         try:
             return StatusStore(self._folder / STATUS_FILE)

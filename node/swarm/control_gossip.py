@@ -49,26 +49,16 @@ async def exchange_control(transport: Transport, peer: PeerId, facts: RunFacts, 
 
 
 class ControlGossip:
-    """Keeps the control record in `facts` and on the disk up to date.
-
-    Args:
-        folder: the run's folder; None stores nothing.
-    """
+    """Keeps the control record in `facts` and in the run's `folder` up to date."""
 
     def __init__(
-        self,
-        facts: RunFacts,
-        *,
-        transport: Transport,
-        directory: Directory,
-        events: EventLog,
-        folder: Path | None,
+        self, facts: RunFacts, *, transport: Transport, directory: Directory, events: EventLog, folder: Path
     ) -> None:
         self._facts = facts
         self._transport = transport
         self._directory = directory
         self._events = events
-        self._file = None if folder is None else ControlFile(folder, facts.manifest)
+        self._file = ControlFile(folder, facts.manifest)
         self._stored = b""
         self._asked_alone_at_s = -math.inf
         self._vanished: set[PeerId] = set()
@@ -80,7 +70,7 @@ class ControlGossip:
 
     def read_file(self) -> None:
         """Use the record on the disk if it has changed, as it does after a command of the organiser."""
-        if self._file is not None and (signed := self._file.read_signed()) != self._stored:
+        if (signed := self._file.read_signed()) != self._stored:
             self._stored = signed
             with contextlib.suppress(ProtocolError):
                 self._facts.update(signed)
@@ -95,7 +85,7 @@ class ControlGossip:
         await asyncio.gather(*(exchange_control(self._transport, peer, facts, offer=offer) for peer in peers))
         self._transport.incoming.close_former_members()
         self.read_file()
-        if self._file is not None and facts.signed_control not in (b"", self._stored):
+        if facts.signed_control not in (b"", self._stored):
             try:
                 await asyncio.to_thread(self._file.keep, facts.signed_control)
             except UserError:

@@ -99,6 +99,6 @@ class Session:
         return self.node.resources.events
 
     @property
-    def folder(self) -> Path | None:
-        """The folder of the run; None in simulations, which write nothing to disk."""
+    def folder(self) -> Path:
+        """The folder of the run."""
         return self.node.resources.folder

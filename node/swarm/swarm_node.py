@@ -75,8 +75,7 @@ class LocalResources:
         transport: the connection to other nodes.
         store: the node's blobs.
         events: the node's event log.
-        folder: the run's folder for checkpoints, caches and the status history; None in simulations, which write no
-            files.
+        folder: the run's folder for checkpoints, caches and the status history.
         clock: the node's time, which `SwarmNode.clock` corrects.
     """
 
@@ -85,7 +84,7 @@ class LocalResources:
     transport: Transport
     store: BlobStore
     events: EventLog
-    folder: Path | None = None
+    folder: Path
     clock: SteadyClock = PROCESS_CLOCK
     pins: Pins = field(init=False)
     """Says which blobs of `store` are needed, and deletes the others."""
@@ -130,10 +129,9 @@ class SwarmNode:
             unix_time=resources.unix_time,
         )
         self._num_saved_verdicts = 0
-        if self._folder is not None:
-            with contextlib.suppress(OSError):
-                consequence = "public peers are audited again"
-                load_state(self._folder / REPUTATIONS_FILE, self.reputations.load_json, consequence=consequence)
+        with contextlib.suppress(OSError):
+            consequence = "public peers are audited again"
+            load_state(self._folder / REPUTATIONS_FILE, self.reputations.load_json, consequence=consequence)
         self.control_gossip = ControlGossip(
             facts, transport=self.transport, directory=self.directory, events=self.events, folder=self._folder
         )
@@ -154,7 +152,7 @@ class SwarmNode:
         )
         self._callbacks: dict[HeartbeatCallback, asyncio.Task[None] | None] = dict.fromkeys(self.services())
         self._cached: list[str] = []
-        has_met = self._folder is not None and (self._folder / "peers.json").exists()  # in an earlier session
+        has_met = (self._folder / "peers.json").exists()  # in an earlier session
         self._contact = Contact(self.events, has_met=has_met)
         self._amendments = AmendmentWatch(facts, self.events)
         self._beating = asyncio.Lock()
@@ -234,7 +232,7 @@ class SwarmNode:
         Gate(self.transport, self.membership).present(self.resources.identity, self.resources.certificate)
         publish_manifest(self.transport, self._signed)
         serve_blobs(self.transport, self.store)
-        if self._folder is not None and (local := self.transport.local_addresses()):
+        if local := self.transport.local_addresses():
             keep_local_addresses(self._folder, local)
         await self.transport.join_dht()
         await self._read_directory()  # first, because the place of our record depends on the size of the swarm
@@ -294,7 +292,7 @@ class SwarmNode:
         self.reputations.read(of_role(WeightsRecord, self.directory.all_records).values())
 
     async def _save_reputations(self) -> None:
-        if self._folder is not None and self.reputations.num_changes != self._num_saved_verdicts:
+        if self.reputations.num_changes != self._num_saved_verdicts:
             self._num_saved_verdicts = self.reputations.num_changes
             with contextlib.suppress(OSError):  # the next session then audits the public peers again
                 await asyncio.to_thread(
@@ -333,7 +331,7 @@ class SwarmNode:
     def _cache(self, addresses: list[str]) -> None:
         """Store the addresses of other peers, so that this node can join again without the first address."""
         addresses = list(dict.fromkeys(addresses))[:NUM_CACHED_ADDRESSES]
-        if self._folder is None or not addresses or addresses == self._cached:
+        if not addresses or addresses == self._cached:
             return
         path = self._folder / "peers.json"
         try:

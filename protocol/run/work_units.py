@@ -58,9 +58,6 @@ class WorkUnits:
         """The same work units and blocks, in a run of another length."""
         return replace(self, total=math.ceil(total_tokens / self.mean_tokens * (1 - 1e-12)))
 
-    def without_end(self) -> Self:
-        return replace(self, total=0)
-
     @property
     def num_per_epoch(self) -> int:
         """The number of work units in an epoch."""

@@ -38,7 +38,7 @@ from torch import Tensor
 from model.architectures.transformer import Stage
 from model.data.batches import Windows, heldout_batches
 from model.data.shards import Tokens
-from model.training.lr_schedule import lr_scale
+from model.training.lr_schedule import planned_decay_fraction, warmup_fraction
 from node.pipeline.planning.problem import orders
 from node.pipeline.stage_learner import StageLearner
 from protocol.run.manifest import Manifest, ModelSpec, PipelineSpec
@@ -144,7 +144,8 @@ def train(cell: PartialCell, tokens: Tokens) -> tuple[list[Stage], dict[str, flo
         for path, count in Counter(paths).items():  # together, because that is faster
             _visit([learners[stage] for stage in path], source.next(count * MICROBATCH_SEQUENCES))
         for learner in learners:
-            learner.lr_scale = lr_scale(done, num_steps=step, warmup_steps=manifest.inner.warmup_steps)
+            warmup = warmup_fraction(done, num_steps=step, warmup_steps=manifest.inner.warmup_steps)
+            learner.lr_scale = warmup * planned_decay_fraction(done)
             learner.end_iteration()
         times = {swarm: times.get(swarm, 0.0) + added for swarm, added in step_times(paths, manifest.decoder).items()}
         trained.update(*paths)

@@ -118,7 +118,12 @@ async def test_a_member_uses_the_relay_server_and_the_bootstrap_node_reserves_at
             is_relay=True,
         )
         resources = LocalResources(
-            identity=own, certificate=certificate, transport=transport, store=blobs_of(tmp_path), events=recording()[0]
+            identity=own,
+            certificate=certificate,
+            transport=transport,
+            store=blobs_of(tmp_path),
+            folder=tmp_path,
+            events=recording()[0],
         )
         node = SwarmNode(signed, resources, announcement=announcement)
 

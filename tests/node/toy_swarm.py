@@ -118,7 +118,7 @@ class ToySwarm:
         gc.set_threshold(100_000, 50, 100)  # collecting garbage takes long with the objects of thousands of peers
         try:
             with tempfile.TemporaryDirectory() as folder:
-                run_virtual(self._run_peers(BlobStore(Path(folder))))
+                run_virtual(self._run_peers(Path(folder)))
         finally:
             gc.set_threshold(*thresholds)
 
@@ -130,12 +130,14 @@ class ToySwarm:
         """The root mean square distance of the replicas from their mean."""
         return math.sqrt(self.replicas(round).var(dim=0, correction=0).mean())
 
-    async def _run_peers(self, store: BlobStore) -> None:
+    async def _run_peers(self, folder: Path) -> None:
+        store = BlobStore(folder / "blobs")
         async with asyncio.TaskGroup() as tasks:
             for number in range(len(self._steps_s)):
-                tasks.create_task(self._run_peer(number, store))
+                (run_folder := folder / str(number)).mkdir()
+                tasks.create_task(self._run_peer(number, store, run_folder))
 
-    async def _run_peer(self, number: int, store: BlobStore) -> None:
+    async def _run_peer(self, number: int, store: BlobStore, folder: Path) -> None:
         identity = _identity(number)
         events = EventLog()
         events.listen(self._note)
@@ -145,6 +147,7 @@ class ToySwarm:
             certificate=self._ticket.certify(identity.peer_id),
             transport=transport,
             store=store,
+            folder=folder,
             events=events,
             clock=self._network.new_clock(),
         )

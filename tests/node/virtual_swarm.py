@@ -297,6 +297,7 @@ class Node:
     identity: Identity
     transport: MemoryTransport
     store: BlobStore
+    folder: Path
 
     @property
     def peer(self) -> PeerId:
@@ -319,11 +320,12 @@ async def neighbourhood(folder: Path, num_nodes: int, *, with_organiser: bool = 
             await stack.enter_async_context(transport)
             store = BlobStore(folder / f"blobs-{number}")
             serve_blobs(transport, store)
-            nodes.append(Node(identity=own, transport=transport, store=store))
+            (run_folder := folder / f"run-{number}").mkdir(parents=True, exist_ok=True)
+            nodes.append(Node(identity=own, transport=transport, store=store, folder=run_folder))
         yield nodes
 
 
-def session_of(signed: SignedManifest, node: Node, events: EventLog, *, folder: Path | None) -> Session:
+def session_of(signed: SignedManifest, node: Node, events: EventLog, *, folder: Path | None = None) -> Session:
     """A session on this node, for testing single parts of a peer. Its heartbeat is not started."""
     resources = LocalResources(
         identity=node.identity,
@@ -331,7 +333,7 @@ def session_of(signed: SignedManifest, node: Node, events: EventLog, *, folder: 
         transport=node.transport,
         store=node.store,
         events=events,
-        folder=folder,
+        folder=folder or node.folder,
         clock=node.transport.network.new_clock(),
     )
     session = Session.create(signed, resources, compute=VirtualCompute(seconds_per_call=0.1))

@@ -13,6 +13,7 @@ from torch import Tensor
 
 from bootstrap.serve import ServeOptions, serve
 from model.training.trainer import StepStats
+from node.checkpoints.own_checkpoints import Checkpoints
 from node.events import EventLog, NodeEvent
 from node.learners.full_model_learner import FullModelLearner
 from node.peer.options import PeerOptions
@@ -57,7 +58,10 @@ def train_swarm(swarm: "RowSwarm") -> Result:
     # In virtual time, peers would measure the held-out loss after every round. That takes longer than the training.
     # The slowest transfer that peers tolerate is scaled like the links.
     slowest = MIN_BYTES_PER_S * swarm.assumed_bytes_per_s / UPLINK_BYTES_PER_S
+    # Only peers that go offline need checkpoints.
+    save = Checkpoints.save if swarm._row.offline_fraction else _save_nothing
     with (
+        mock.patch.object(Checkpoints, "save", save),
         mock.patch.multiple("node.rounds.evaluation", EVALUATION_FRACTION=0.0, MAX_EVALUATION_FRACTION=0.0),
         mock.patch.object(SwarmNode, "heartbeat_s", 2 * HEARTBEAT_S),  # saves time; still two in ROUND_S
         mock.patch("bootstrap.amendments.amending.NOTICE_S", 2 * NOTICE_S),
@@ -68,6 +72,10 @@ def train_swarm(swarm: "RowSwarm") -> Result:
         mock.patch("protocol.deadlines.PUBLIC_BYTES_PER_S", PUBLIC_BYTES_PER_S * slowest / MIN_BYTES_PER_S),
     ):
         return run_virtual(swarm.train())
+
+
+async def _save_nothing(*_: object, **__: object) -> bool:
+    return True
 
 
 def identity_of(number: int) -> Identity:
@@ -207,10 +215,8 @@ class RowSwarm:
     async def _take_part(self, number: int) -> None:
         identity, events = identity_of(number), EventLog()
         events.listen(functools.partial(self._count, number))
-        folder = None
-        if self._row.offline_fraction:  # only these peers need checkpoints
-            folder = self._setup.folder / f"peer-{number}"
-            folder.mkdir(exist_ok=True)
+        folder = self._setup.folder / f"peer-{number}"
+        folder.mkdir(exist_ok=True)
         async with MemoryTransport(self._network, identity.peer_id, validator=validate_entry) as transport:
             resources = LocalResources(
                 identity=identity,

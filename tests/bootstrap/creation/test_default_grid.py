@@ -14,7 +14,7 @@ from bootstrap.creation.run_length import RunLength, default_epochs
 from llm_node.cli.reports.estimate_report import data_warnings, steps_lines
 from model.architectures.presets import PRESETS
 from model.training.batch_size import batch_sequences, choose_batch_size
-from model.training.lr_schedule import lr_scale
+from model.training.lr_schedule import warmup_fraction
 from protocol.run.manifest import InitialStateSpec, Manifest
 from protocol.run.work_units import num_epochs
 
@@ -75,7 +75,7 @@ def check_peer(run: Manifest, *, tokens_per_s: float, num_peers: int) -> None:
         assert num_steps >= (300 if own_tokens > 1e6 else 40), case
         assert 3 <= inner.warmup_steps <= num_steps / 4, case
         assert size.sequences >= inner.step_sequences, case
-    assert lr_scale(0.1, num_steps=num_steps // 10, warmup_steps=inner.warmup_steps) == 1.0, case
+    assert warmup_fraction(0.1, num_steps=num_steps // 10, warmup_steps=inner.warmup_steps) == 1.0, case
 
 
 def test_a_long_run_keeps_the_settings_of_its_model() -> None:

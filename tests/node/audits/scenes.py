@@ -45,7 +45,7 @@ class AuditScene:
             transport=node.transport,
             store=node.store,
             events=self.events,
-            folder=None,
+            folder=node.folder,
             clock=node.transport.network.new_clock(),
         )
         session = Session.create(self.signed, resources, compute=VirtualCompute(seconds_per_call=0.0))

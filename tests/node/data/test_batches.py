@@ -42,7 +42,7 @@ async def sessions_of(shelf: Shelf, folder: Path, *, num: int = 1, **sync: Any) 
         shelf.manifest.model_copy(update={"sync": shelf.manifest.sync.model_copy(update=sync)}), b""
     )
     async with neighbourhood(folder, num) as nodes:
-        sessions = [session_of(signed, node, shelf.events, folder=None) for node in nodes]
+        sessions = [session_of(signed, node, shelf.events) for node in nodes]
         for session in sessions:
             session.run.clock.start(0, {}, is_online=True)
         yield sessions
@@ -214,7 +214,7 @@ def first_batch(run: Run, folder: Path, *, local_data: Path | None = None, with_
             if with_blobs:
                 for blob in store.blobs():
                     nodes[1].store.put(store.read(blob))
-            session = session_of(signed, nodes[0], recording()[0], folder=None)
+            session = session_of(signed, nodes[0], recording()[0])
             session.node.donors = lambda: [nodes[1].peer]  # type: ignore[method-assign]
             source, heldout = await open_source(
                 session.node, run=session.run, progress=session.progress, local_data=local_data

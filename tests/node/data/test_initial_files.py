@@ -35,7 +35,7 @@ async def test_a_file_of_a_pretrained_model_may_not_be_larger_than_its_layer_nee
     async with neighbourhood(tmp_path, 2) as (peer, organiser):
         files = [organiser.store.put(bytes(size)) for size in sizes]
         published = manifest(organiser.identity, initial_state={"files": files})
-        session = session_of(SignedManifest.sign(published, organiser.identity), peer, EventLog(), folder=None)
+        session = session_of(SignedManifest.sign(published, organiser.identity), peer, EventLog())
         with pytest.raises(TransportError, match="claims a size"):
             await fetch_initial_files(published, session.node, None)
         assert peer.store.blobs() == sorted(files[:2])
@@ -47,7 +47,7 @@ async def test_the_files_together_may_not_be_larger_than_announced(tmp_path: Pat
     async with neighbourhood(tmp_path, 2) as (peer, organiser):
         files = [organiser.store.put(bytes(size)) for size in (10, 20, 30)]
         published = manifest(organiser.identity, initial_state={"files": files, "stored_bytes": 59})
-        session = session_of(SignedManifest.sign(published, organiser.identity), peer, EventLog(), folder=None)
+        session = session_of(SignedManifest.sign(published, organiser.identity), peer, EventLog())
         with pytest.raises(TransportError, match="claims a size"):
             await fetch_initial_files(published, session.node, None)
         assert peer.store.blobs() == sorted(files[:2])

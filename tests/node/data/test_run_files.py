@@ -33,7 +33,7 @@ class MirroredRun:
         write_for_mirror(self.blob, store=organiser.store, folder=folder)
         events, self.recorded = recording()
         signed = SignedManifest.sign(manifest(organiser.identity), organiser.identity)
-        self.node = session_of(signed, peer, events, folder=None).node
+        self.node = session_of(signed, peer, events).node
         peer.transport.permits_web = lambda ip: ip == "127.0.0.1"
         self.requests: list[web.BaseRequest] = []
         self.answer: Callable[[web.BaseRequest], Awaitable[web.StreamResponse]] = self.send_file

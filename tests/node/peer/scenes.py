@@ -45,7 +45,9 @@ class JoinScene:
         Gate(transport, membership)
         publish_manifest(transport, signed)
         directory = Directory(dht=transport.dht, identity=node.identity, run=membership.facts.run)
-        ControlGossip(membership.facts, transport=transport, directory=directory, events=self.events, folder=None)
+        ControlGossip(
+            membership.facts, transport=transport, directory=directory, events=self.events, folder=node.folder
+        )
 
     def present(self, certificate: Certificate | None) -> None:
         Gate(self.own.transport).present(self.own.identity, certificate)

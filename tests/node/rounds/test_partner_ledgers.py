@@ -86,11 +86,13 @@ async def before_last_average(
         peers = []
         for number, invited in enumerate([ticket(), ticket("other", kind=kind, run=SIGNED.manifest.run_id)]):
             own = identity(number)
+            (run_folder := folder / f"run-{number}").mkdir(exist_ok=True)
             resources = LocalResources(
                 identity=own,
                 certificate=invited.certify(own.peer_id),
                 transport=await stack.enter_async_context(MemoryTransport(network, own.peer_id)),
-                store=BlobStore(folder),
+                store=BlobStore(folder / "blobs"),
+                folder=run_folder,
                 events=EventLog(),
                 clock=network.new_clock(),
             )

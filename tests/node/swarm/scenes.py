@@ -17,7 +17,7 @@ from tests.protocol.samples import record
 
 
 class SwarmScene:
-    """A `StatusNode` on each node. Events are recorded, and files written, only by the first."""
+    """A `StatusNode` on each node. Only the first records its events and uses `folder`."""
 
     def __init__(self, run: Run, nodes: list[Node], folder: Path | None) -> None:
         self.run, self.nodes = run[0].manifest.run_id, nodes
@@ -33,7 +33,11 @@ class SwarmScene:
 
         events = self.events if node is self.nodes[0] else recording()[0]
         resources = LocalResources(
-            identity=node.identity, transport=node.transport, store=node.store, events=events, folder=folder
+            identity=node.identity,
+            transport=node.transport,
+            store=node.store,
+            events=events,
+            folder=folder or node.folder,
         )
         return StatusNode(signed, resources, announcement=Mock(facts=RunFacts(signed.manifest), record=own_record))
 

@@ -35,6 +35,7 @@ def peer(run: Run, tmp_path: Path) -> Iterator[Peer]:
         transport=MemoryTransport(MemoryNetwork(), identity(0).peer_id, validator=validate_entry),
         store=BlobStore(tmp_path / "blobs"),
         events=EventLog(),
+        folder=tmp_path,
     )
     made = Peer(
         changed(run, sync__total_rounds=20_000)[0],
