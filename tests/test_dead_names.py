@@ -16,6 +16,7 @@ FOLDERS = (*PACKAGES, "docs", ".ci", ".github")
 LOG = "docs/log.md"
 """It is not checked, because its entries describe the code of their day."""
 OUTSIDE_THE_REPOSITORY = {
+    "coverage.py",  # the name of a package
     "llm_node/_program",  # a folder of the wheel
     "llm_node.frozen",  # a key in the metadata of a file of weights
     "files/",  # the user's folder in docs/mirrors.md

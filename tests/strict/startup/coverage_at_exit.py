@@ -18,7 +18,7 @@ from typing import Any
 
 import coverage
 
-SAVE_TIMEOUT_S = 10.0
+SAVE_TIMEOUT_S = 30.0
 """Python runs no signal handler during a long native call. The measurements of such a process are lost."""
 
 _kill = os.kill

@@ -31,6 +31,7 @@ def modules_outside_the_requirements() -> list[str]:
         return {re.sub(r"[_.]", "-", name.lower()) for name in names}
 
     listed = normalised(["llm-node", *(ROOT / "relay-requirements.txt").read_text().splitlines()])
+    listed.add("coverage")  # `make coverage` runs it inside the relay
     modules = importlib.metadata.packages_distributions()
     return [name for name, packages in modules.items() if not normalised(packages) & listed]
 
