@@ -122,6 +122,8 @@ class SnapshotDownloads:
         last_round = min(self._node.run_time().round + 1, self._facts.total_rounds or math.inf)
         if self._facts.ledger.last_round:  # the data is used up, so the last rounds may end early
             last_round = self._facts.total_rounds
+        versions = self._facts.versions
+        trusted = {peer: record for peer, record in trainers.items() if record.is_trusted}
 
         def is_wanted(ref: SnapshotRef) -> bool:
             if ref in self.refused or (ref == held and not self._facts.is_final(ref)):
@@ -138,8 +140,6 @@ class SnapshotDownloads:
             )
             return is_newer and ref.round <= last_round
 
-        versions = self._facts.versions
-        trusted = {peer: record for peer, record in trainers.items() if record.is_trusted}
         signed = None if control.approved is None else control.approved.parts[stage]
         if held is None and signed is not None and signed not in self.refused:
             # This home has lost it. It comes first, so that newer ones are compared with it.

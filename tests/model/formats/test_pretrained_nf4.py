@@ -78,7 +78,7 @@ def test_the_settings_alone_tell_whether_a_quantized_model_can_be_used(tmp_path:
     (publish(tmp_path, "qwen2") / "model.safetensors").unlink()
     lora = {"inner.lora_rank": 2}
     change_config(tmp_path, quantization_config=NF4)
-    assert planned_run(str(tmp_path), overrides=lora).initial_state.initial_state.stored_bits == 4
+    assert planned_run(str(tmp_path), overrides=lora).initial_state.stored_bits == 4
     with pytest.raises(UserError, match="leave out --base-bits"):
         planned_run(str(tmp_path), base_bits=16, overrides=lora)
     with pytest.raises(UserError, match="add --lora"):
@@ -129,7 +129,7 @@ def test_a_large_base_has_4_bits_unless_the_organiser_chooses(
     manifest = planned_run(str(tmp_path), base_bits=chosen, overrides={"inner.lora_rank": 2})
     assert manifest.initial_state.stored_bits == bits
     assert f"{bits} bits (--base-bits {bits})" in " ".join(run_lines(manifest))
-    assert planned_run(str(tmp_path)).initial_state.initial_state.stored_bits == 16
+    assert planned_run(str(tmp_path)).initial_state.stored_bits == 16
     with pytest.raises(UserError, match="use it with --lora"):
         planned_run(str(tmp_path), base_bits=bits)
 
