@@ -108,7 +108,7 @@ class StageTimetable:
             training = [r.ledger for r in self._trainers(stage) if r.ledger is not None]
             min_units = run.facts.trained.num_used + 1 if stage == self._stage else 0
             is_training = any(
-                not each.is_final and num_used(each, run.facts.ledger.units) >= min_units for each in training
+                not state.is_final and num_used(state, run.facts.ledger.units) >= min_units for state in training
             )
             if not is_training and self._lacks(ledger, *ledgers.values()):
                 return True
