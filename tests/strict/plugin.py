@@ -55,6 +55,10 @@ def pytest_configure(config: pytest.Config) -> None:
     if not hasattr(sys.modules.get("sitecustomize"), "watch_logging"):  # a worker has loaded it at its start
         sitecustomize.watch_logging()
         sitecustomize.watch_events(EventLog)
+        if "coverage" in sys.modules:
+            from tests.strict.startup import coverage_at_exit
+
+            coverage_at_exit.install()
 
 
 @pytest.hookimpl(wrapper=True)

@@ -128,6 +128,5 @@ if __name__ == "sitecustomize":
     if not os.environ.get(REAL_GPU):
         after_import("torch", hide_gpus)
     _watch_interpreter()
-    # coverage.py has started with this process, or it is the main program.
-    if "coverage" in sys.modules or sys.orig_argv[1:4] == ["-m", "coverage", "run"]:
+    if "coverage" in sys.modules:  # it has started with this process
         import_module("coverage_at_exit").install()
