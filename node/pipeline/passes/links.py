@@ -22,7 +22,7 @@ from node.pipeline.passes.codec import ActivationCodec
 from node.pipeline.passes.forwarder import Uplink
 from node.swarm.progress import Progress
 from node.swarm.swarm_node import SwarmNode
-from protocol.deadlines import REPLY_S
+from protocol.deadlines import PATIENCE_S, REPLY_S, SPREAD_S
 from protocol.errors import LlmNodeError
 from protocol.identity import PeerId
 from protocol.run.records import MAX_LINKS, LinkNote, MachineRecord, tail_of
@@ -118,7 +118,10 @@ class NetworkLinks:
                         await self._measure([*new, *targets[len(others) :]], others)
             elif targets and is_due:
                 await self._measure([targets[turn % len(targets)]], others)
-            self._progress.links = [link_note(peer, results) for peer, results in self._results.items()]
+            self._publish()
+
+    def _publish(self) -> None:
+        self._progress.links = [link_note(peer, results) for peer, results in self._results.items()]
 
     def _receivers(self) -> list[PeerId]:
         """The machines whose ids follow ours, so that not all machines probe the same one at the same time."""
@@ -126,7 +129,12 @@ class NetworkLinks:
         return sorted(machines, key=lambda peer: (peer < self._own, peer))[: MAX_LINKS - 1]
 
     async def _measure(self, targets: Iterable[PeerId], others: list[PeerId]) -> None:
+        """A placement waits only for PATIENCE_S. If many or dead machines take longer, it gets the results so far."""
+        loop = asyncio.get_running_loop()
+        publish_at_s = loop.time() + PATIENCE_S - SPREAD_S - REPLY_S
         for target in targets:
+            if loop.time() >= publish_at_s:
+                self._publish()
             fastest = sorted(filter(self._speed, others), key=self._speed)[-NUM_RECEIVERS:]
             peers = (fastest or others[:1]) if target == self._own else [target]
             seconds = min(PROBE_S / len(peers), self._probe_bytes / max(1.0, *map(self._speed, peers)))
@@ -139,7 +147,7 @@ class NetworkLinks:
                     results.popleft()
 
     def _speed(self, peer: PeerId) -> float:
-        return link_note(peer, self._results[peer]).bytes_per_s
+        return link_note(peer, self._results.get(peer, ())).bytes_per_s
 
     async def _probe(self, sizes: Mapping[PeerId, int]) -> ProbeResult:
         """Send this many bytes to each machine at the same time."""

@@ -19,6 +19,7 @@ from node.pipeline.passes.links import (
     are_links_known,
     link_note,
 )
+from protocol.deadlines import PATIENCE_S, REPLY_S, SPREAD_S
 from protocol.errors import LlmNodeError
 from protocol.helpers.changes import Changes
 from protocol.run.records import MAX_LINKS, MachineRecord, tail_of
@@ -90,6 +91,28 @@ async def test_a_machine_that_cannot_be_reached_is_listed_without_a_speed_until_
         session.node.facts.changes.notify()
         await asyncio.sleep(PAUSE_S)
         assert [note.peer for note in session.progress.links] == [tail_of(peer_id(1))]
+
+
+@virtual
+async def test_a_placement_gets_the_first_links_in_time_if_measuring_all_takes_too_long() -> None:
+    async with measuring(MemoryNetwork(link=LinkSpec(latency_s=0.05, bytes_per_s=2e4)), MAX_LINKS) as session:
+        session.progress.links = []
+        await asyncio.sleep(PATIENCE_S - SPREAD_S - asyncio.get_running_loop().time())
+        assert MAX_LINKS // 3 <= len(session.progress.links) < MAX_LINKS
+        assert all(note.bytes_per_s for note in session.progress.links)
+
+
+@virtual
+async def test_a_machine_that_dies_during_its_probe_blocks_the_receiver_only_for_a_while() -> None:
+    async with (
+        measuring(MemoryNetwork(link=FAST), 2) as session,
+        await session.node.transport.open(peer_id(1), PROBE_PROTOCOL) as abandoned,
+    ):
+        await write_message(abandoned, Probe())
+        await asyncio.sleep(1.0)
+        async with asyncio.timeout(REPLY_S), await session.node.transport.open(peer_id(1), PROBE_PROTOCOL) as stream:
+            await write_message(stream, Probe())
+            assert await read_message(stream, Probe) == Probe()
 
 
 def test_links_are_known_when_all_machines_have_tried_each_other() -> None:
