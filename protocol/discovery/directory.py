@@ -341,6 +341,11 @@ class Directory:
             self.membership.admit(PeerId(record.peer), record.certificate)
             if record.role == "bootstrap" and record.peer != self.membership.facts.bootstrap_node:
                 raise ProtocolError("only the organiser has a bootstrap node")
+            stages = self.membership.facts.manifest.stages
+            if isinstance(record, MachineRecord) and not stages:
+                raise ProtocolError("only a run with stages has machines")
+            if isinstance(record, StageRecord) and record.stage not in stages:
+                raise ProtocolError("the run has no such stage")
         return record
 
     def _needed_trusted_keys(self) -> list[str]:

@@ -8,7 +8,7 @@ from node.checkpoints.available_snapshots import RESUME_LAG_FACTOR, vouched_snap
 from node.learners.full_model_learner import FullModelLearner
 from protocol.run.records import SnapshotRef
 from tests.node.checkpoints.scenes import among
-from tests.node.runs import Run
+from tests.node.runs import Run, changed
 from tests.node.virtual_swarm import learners
 from tests.protocol.samples import identity, virtual
 
@@ -69,7 +69,7 @@ async def test_an_old_approved_snapshot_is_left_out_while_trusted_peers_train(
 
 @virtual
 async def test_only_the_peers_of_the_same_stage_count(run: Run, learner: FullModelLearner, tmp_path: Path) -> None:
-    async with among(run, learner, tmp_path, 3) as scene:
+    async with among(changed(run, model__num_layers=2, pipeline__stages=2), learner, tmp_path, 3) as scene:
         offers = scene.snapshots.offers
         scene.session.announcement.stage = 1
         await scene.publish({1: [OLD]}, stage=1)

@@ -138,17 +138,17 @@ def test_the_peers_of_one_invitation_displace_only_each_other(monkeypatch: pytes
     assert [peer for peer in [PEER, *sybils] if membership.member(peer)] == [PEER, *sybils[-3:]]
 
 
-@pytest.mark.parametrize("role", ["trainer", "bootstrap"])
+@pytest.mark.parametrize("role", RECORD_TYPES)
 @virtual
-async def test_a_trusted_peer_cannot_claim_to_be_the_bootstrap_node(role: str) -> None:
+async def test_in_a_run_without_stages_an_invited_peer_can_only_be_a_trainer(role: str) -> None:
     network = MemoryNetwork()
     peer = identity(1)
     async with MemoryTransport(network, ORGANISER.peer_id, validator=validate_entry) as transport:
         claim = record(peer, run=MANIFEST.run_id, certificate=ticket().certify(peer.peer_id), sent_at_s=network.now_s())
         key = bucket_key(MANIFEST.run_id, 0, bytes(8))
-        assert await transport.dht.store(
-            key, peer.peer_id, pack_record(as_role(RECORD_TYPES[role], claim), peer), ttl_s=60.0
-        )
+        changes = {"stage": 0} if role == "stage" else {}
+        value = pack_record(as_role(RECORD_TYPES[role], claim, **changes), peer)
+        assert await transport.dht.store(key, peer.peer_id, value, ttl_s=60.0)
         membership = Membership(RunFacts(MANIFEST), unix_time=network.now_s)
         directory = Directory(dht=transport.dht, identity=ORGANISER, run=MANIFEST.run_id, membership=membership)
         assert (peer.peer_id in await directory.refresh()) == (role == "trainer")
