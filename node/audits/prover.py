@@ -18,7 +18,7 @@ from protocol.run.records import Commitment
 from protocol.run.sizes import exchange_plan
 
 NUM_KEPT = 4
-"""An auditor may begin its download just before the next commitment, and `auditor.DOWNLOAD_FACTOR` limits its time."""
+"""An auditor may begin its download just before the next commitment, and `Deadlines.proof_s` limits its time."""
 
 
 class Prover:

@@ -46,9 +46,8 @@ class ScriptWorkload(Workload):
         """Warn once if a trusted peer has begun with the same batches."""
         session = self._session
         own = session.announcement.batches_hash = int(self._channel.counters.batches_hash)
-        trainers = of_role(
-            FullModelRecord, session.node.directory.trusted_trainers
-        )  # a public peer could copy our hash
+        # A public peer could copy our hash.
+        trainers = of_role(FullModelRecord, session.node.directory.trusted_trainers)
         same = [peer for peer, record in trainers.items() if own and record.batches_hash == own]
         if same and not self._has_warned:
             self._has_warned = True

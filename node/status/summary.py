@@ -245,12 +245,12 @@ class _DocumentBuilder:
 
         Public peers are left out, because they could inflate it.
         """
-        each_s = [
+        overheads_s = [
             overhead_left_s(self._facts, tokens_per_s=record.tokens_per_s, payload_s=record.payload_s)
             for record in self._training
             if record.is_trusted
         ]
-        return median_low(each_s) if each_s and not self._facts.has_ended else 0.0
+        return median_low(overheads_s) if overheads_s and not self._facts.has_ended else 0.0
 
     def _counted_tokens_per_s(self, record: TrainerRecord) -> float:
         """The part of the peer's speed that counts towards the run's length."""

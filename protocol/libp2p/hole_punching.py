@@ -187,7 +187,7 @@ class HolePunching:
 
     async def _change_over(self, peer: PeerId, path: str) -> None:
         """Replace the relayed connection, if its streams end soon."""
-        async with asyncio.timeout(QUICK_REPLY_S - 1.0):
+        async with asyncio.timeout(QUICK_REPLY_S - 1.0):  # must end before the time limit in tunnel.py
             while self._daemon.has_streams(peer):  # noqa: ASYNC110
                 await asyncio.sleep(0.1)
         await self._daemon.disconnect(peer)

@@ -61,9 +61,9 @@ def run_time(
     trusted = [r for r in trainers if r.is_trusted]
     claims = recent_starts(trainers, now_s=now_s)
     start_s = None
-    if starts_s := [(r.invitation, each_s) for r, each_s in claims if r.is_trusted]:
+    if starts_s := [(r.invitation, claimed_s) for r, claimed_s in claims if r.is_trusted]:
         start_s = max(median_per_invitation(starts_s), control.started_at_s or 0.0)
-    elif any(confirms(each_s, control, times) for _, each_s in claims) or (
+    elif any(confirms(claimed_s, control, times) for _, claimed_s in claims) or (
         is_organiser and not trusted and not control.is_paused
     ):
         start_s = control.started_at_s

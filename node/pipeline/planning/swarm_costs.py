@@ -84,7 +84,7 @@ def _costs(
     payload_bytes = ActivationCodec.of_run(manifest).mean_bytes
     return Costs(
         num_nodes=len(flops),
-        stage_work=tuple(forward_s / unit for forward_s in forward),
+        stage_work=tuple(stage_flops / unit for stage_flops in forward),
         slots_per_node=(spec.slots,) * len(flops),
         microbatches_per_node=spec.microbatches,
         forward_s=(unit / flops).tolist(),
@@ -158,7 +158,7 @@ def route(costs: Costs, held: Sequence[Collection[int]], *, pattern: PathPattern
             chosen, *others = partition[stage]
             if others:
                 link_s = costs.link_s[hosts[path[-1]]]
-                _, chosen = min([(done_s[node] + 2 * link_s[hosts[node]], node) for node in partition[stage]])
+                _, chosen = min([(done_s[other] + 2 * link_s[hosts[other]], other) for other in partition[stage]])
                 done_s[chosen] += busy_s[chosen]
             path.append(chosen)
         paths.append(tuple(path))
