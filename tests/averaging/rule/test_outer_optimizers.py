@@ -57,8 +57,9 @@ def finish(group: Sequence[Replica], updates: Sequence[Update], *, adds_early: b
         replica.slice_of(own.round).apply(own, others)
 
 
-def outer_step(group: Sequence[Replica]) -> None:
-    for round in range(len(group[0].slices)):
+def outer_step(group: Sequence[Replica], *, period: int = 0) -> None:
+    num_slices = len(group[0].slices)
+    for round in range(period * num_slices, (period + 1) * num_slices):
         finish(group, [each.end_round(round) for each in group])
 
 
@@ -151,7 +152,7 @@ class TestEveryMethod:
         for round in range(30):
             train(replicas, round)
             for group in [replicas[:2], replicas[2:]] if round < 10 else [replicas]:
-                outer_step(group)
+                outer_step(group, period=round)
             distances.append(torch.dist(replicas[0].theta, replicas[2].theta))
         assert distances[-1] < 0.3 * distances[9]
 
@@ -159,9 +160,9 @@ class TestEveryMethod:
     def test_training_during_the_exchange_is_kept(self, name: str, adds_early: bool) -> None:
         still, moving = peers(name, 3), peers(name, 3)
         train(still, 0)
-        outer_step(still)
+        outer_step(still, period=5)
         train(moving, 0)
-        updates = [each.end_round(0) for each in moving]
+        updates = [each.end_round(5) for each in moving]
         moving[0].theta += 0.01
         finish(moving, updates, adds_early=adds_early)
         torch.testing.assert_close(moving[0].base, still[0].base, **EXACTLY)
@@ -181,7 +182,7 @@ class TestEveryMethod:
         for round in range(3):
             train(replicas, round)
             mean = (replicas[0].theta + replicas[1].theta) / 2
-            outer_step(replicas)
+            outer_step(replicas, period=round)
         torch.testing.assert_close(replicas[0].theta[NUMEL // 2 :], mean[NUMEL // 2 :], **EXACTLY)
         assert not torch.allclose(replicas[0].theta, mean, **EXACTLY)
 
@@ -192,8 +193,9 @@ class TestEveryMethod:
             outer_step(replicas)
         tensors, histories = replicas[0].state_dict()
         restored.load_state_dict(decode_tensors(encode_weights(tensors)), histories)
+        assert restored.slices[0].outer.num_steps == 3
         restored.theta.copy_(replicas[0].theta)
         for each in (replicas[0], restored):
             train([each], 3)
-            outer_step([each])
+            outer_step([each], period=3)
         assert torch.equal(restored.theta, replicas[0].theta)
