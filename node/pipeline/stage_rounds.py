@@ -24,7 +24,7 @@ class StageRounds:
         self._lifecycle = lifecycle
         self._steps = snapshots.learner.steps
         self._session = snapshots.learner.session
-        self._stages = StageTimetable(self._session.run, snapshots.learner.stage)
+        self._pipeline = StageTimetable(self._session.run, snapshots.learner.stage)
 
     async def run(self) -> None:
         """Like `RoundLoop.run`, with a wait whenever the pipeline is not complete."""
@@ -34,9 +34,9 @@ class StageRounds:
                 training = tasks.create_task(self._train())
                 while not training.done():
                     await asyncio.wait((training,), timeout=URGENT_POLL_S)
-                    self._stages.follow_ledger(self._steps.trained_iteration)
-                    self._stages.limit_clock(self._steps.iteration_timeout_s)
-                    if must_wait := self._stages.must_wait(self._rounds.timetable.round):
+                    self._pipeline.follow_ledger(self._steps.trained_iteration)
+                    self._pipeline.limit_clock(self._steps.iteration_timeout_s)
+                    if must_wait := self._pipeline.must_wait(self._rounds.timetable.round):
                         training.cancel()
                         break
             if not must_wait:
@@ -47,7 +47,7 @@ class StageRounds:
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + SPREAD_S
         await self._session.node.beat()
-        while not self._stages.has_work_units_of(self._rounds.timetable.round) and loop.time() < deadline_s:
+        while not self._pipeline.has_work_units_before(self._rounds.timetable.round) and loop.time() < deadline_s:
             await asyncio.sleep(URGENT_POLL_S)
             await self._session.node.beat()
 
@@ -55,20 +55,20 @@ class StageRounds:
         session = self._session
         timetable = self._rounds.timetable
         while True:
-            if self._stages.go_back(timetable):
+            if self._pipeline.go_back(timetable):
                 self._snapshots.withdraw(lambda ref: True)  # their ledgers are larger
                 text = f"One stage lacks some of the training, so the run repeats it from round {timetable.round}"
                 session.events.info("training_repeated", text, round=timetable.round)
-            if self._stages.may_resume:
+            if self._pipeline.may_resume:
                 break
             session.progress.round = timetable.round
-            if self._lifecycle.advance(Trigger.MODEL_INCOMPLETE) or self._stages.has_all_stages:
+            if self._lifecycle.advance(Trigger.MODEL_INCOMPLETE) or self._pipeline.has_all_stages:
                 session.run.clock.stop()
                 await session.node.beat()  # the wait may end soon
                 await asyncio.sleep(URGENT_POLL_S)
             else:
                 await session.run.facts.changes.wait()
-        self._stages.resume(timetable)
+        self._pipeline.resume(timetable)
         self._lifecycle.advance(Trigger.MODEL_COMPLETE)
         self._steps.enter()
-        self._stages.follow_ledger(self._steps.trained_iteration)
+        self._pipeline.follow_ledger(self._steps.trained_iteration)

@@ -41,7 +41,10 @@ class StageTimetable:
         self._previous = swarm
 
     def limit_clock(self, iteration_timeout_s: float) -> None:
-        """A run whose length is a time must not use it up while no step succeeds, as with a full disk or a blocked link."""
+        """Let the clock stand still about one timeout after the last step of any stage.
+
+        A run whose length is a time must not use it up while no step succeeds, as with a full disk or a blocked link.
+        """
         run = self._run
         if run.clock.started_at_s is None:
             return
@@ -54,7 +57,7 @@ class StageTimetable:
         run.clock.run_until(limit if has_time_for_step and not run.facts.control.last_round else None)
 
     def must_wait(self, round: int) -> bool:
-        """At the end of the run, the peers of other stages may leave first."""
+        """Whether a stage lags or is missing. At the end of the run, the peers of other stages may leave first."""
         run = self._run
         is_last_round_over = run.clock.started_at_s is not None and 0 < run.facts.total_rounds <= run.clock.position
         is_ending = is_last_round_over or run.is_over(round)
@@ -73,8 +76,8 @@ class StageTimetable:
         self._previous = self._union([self._run.facts.trained.state, *(record.ledger for record in self._holders())])
         self._last_step = None
 
-    def has_work_units_of(self, round: int) -> bool:
-        """The last work units are in the ledgers of stage 0 only once its records show the last round."""
+    def has_work_units_before(self, round: int) -> bool:
+        """Whether the records of stage 0 show this round, so that their ledgers have all work units before it."""
         return all(record.round >= round for record in self._holders(0))
 
     def go_back(self, timetable: Timetable) -> bool:
@@ -93,6 +96,7 @@ class StageTimetable:
         units = run.facts.ledger.units
         others = [(num_used(record.ledger or LedgerState(), units), record.round) for record in self._holders()]
         max_units, its_round = max([(run.facts.trained.num_used, timetable.round), *others])
+        # The round shrinks in the same proportion as the largest ledger.
         timetable.go_back_to(its_round * num_used(common, units) // max(max_units, 1))
         run.replace_ledger(used_by_all([own, common]).with_steps(own.num_steps))
         return own.is_final or run.facts.trained.num_used < num_used(own, units)
@@ -106,6 +110,7 @@ class StageTimetable:
         ledgers = self._ledgers()
         for stage, ledger in ledgers.items():
             training = [r.ledger for r in self._trainers(stage) if r.ledger is not None]
+            # A replica stands in for this peer only if it has more training.
             min_units = run.facts.trained.num_used + 1 if stage == self._stage else 0
             is_training = any(
                 not state.is_final and num_used(state, run.facts.ledger.units) >= min_units for state in training

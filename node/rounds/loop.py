@@ -72,7 +72,7 @@ class RoundLoop:
         """The step in progress."""
         self._evaluation = HeldoutEvaluation(learner, run=session.run, progress=session.progress, events=session.events)
         self._takes_steps = True
-        self._exchanges = True
+        self._begins_exchanges = True
         self._synchronizing: dict[int, asyncio.Task[None]] = {}
         """By round, the tasks of `_synchronize`."""
         self._unapplied: set[asyncio.Event] = set()
@@ -98,7 +98,7 @@ class RoundLoop:
                     self._synchronizing[update.round] = tasks.create_task(self._synchronize(update, ledger, earlier))
 
     async def _synchronize(self, update: Update, ledger: LedgerState | None, earlier: list[asyncio.Task[None]]) -> None:
-        """The rest of a round. It runs during the inner steps of the next one."""
+        """The rest of a round. It runs during the inner steps of the next one, and ends after the `earlier` rounds."""
         with self._delaying_wind_down():
             results = await self._exchange(update, ledger)
             notes = await self.partners.average(update, results, round=update.round)  # the outer step
@@ -140,7 +140,7 @@ class RoundLoop:
             self._takes_steps = False
             if self._step is not None:
                 self._step.cancel()
-        self._exchanges = False
+        self._begins_exchanges = False
         self._run.facts.changes.notify()
         for applied in list(self._unapplied):
             await applied.wait()
@@ -170,9 +170,9 @@ class RoundLoop:
                 continue
             if self._step is None or self._step.cancelled():
                 self._step = tasks.create_task(self._learner.step(self._schedule.begin_step()))
-            news = tasks.create_task(self._run.facts.changes.wait(left_s))
-            await asyncio.wait((self._step, news, *blocking), return_when=asyncio.FIRST_COMPLETED)
-            news.cancel()
+            change = tasks.create_task(self._run.facts.changes.wait(left_s))
+            await asyncio.wait((self._step, change, *blocking), return_when=asyncio.FIRST_COMPLETED)
+            change.cancel()
             if self._step.done() and not self._step.cancelled():
                 await self._finish_step(*self._step.result())
 
@@ -227,6 +227,7 @@ class RoundLoop:
         return update
 
     def _blocking(self, packing: int) -> dict[int, asyncio.Task[None]]:
+        """By round, the exchanges that must be done before this peer packs for the round `packing`."""
         tasks = self._synchronizing.items()
         return {round: task for round, task in tasks if self.timetable.blocks(round, packing=packing)}
 
@@ -253,6 +254,7 @@ class RoundLoop:
             round += 1
             if any(result.partner for result in results) or not self.timetable.accepts_old_update(round):
                 break
+            # A newer update can be packed once the compute thread is free. If the round ends first, offer this one again.
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(max(self._run.clock.left_s(round), URGENT_POLL_S / 2)):
                     await self._session.compute.wait_for_thread()
@@ -261,7 +263,7 @@ class RoundLoop:
 
     async def _wait_for_end_of(self, round: int) -> bool:
         """Returns whether the round's exchanges take place."""
-        while self._exchanges and (left_s := self.timetable.until_exchange_s(round)) is not None:
+        while self._begins_exchanges and (left_s := self.timetable.until_exchange_s(round)) is not None:
             if not left_s:
                 return True
             await self._run.facts.changes.wait(left_s)
@@ -279,6 +281,7 @@ class RoundLoop:
         return await self.partners.exchange(update, candidates, round=round, ledger=ledger, limits=limits)
 
     async def _decline_missed_rounds(self) -> None:
+        """Reject the proposals for each round that this peer misses, so that no partner waits for it."""
         while True:
             round, left_s = self.timetable.next_deadline()
             await asyncio.sleep(max(left_s, 0.01))

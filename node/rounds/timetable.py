@@ -19,6 +19,8 @@ from protocol.run.sizes import exchange_plan
 
 GRACE_FRACTION = 0.15
 """Exchanges may begin this fraction of a round after its end. Partners wait longer than that for an answer."""
+MIN_MOVE_FRACTION = GRACE_FRACTION / 10
+"""If the clock is adjusted by less than this fraction of a round, an exchange that is already scheduled is still on time."""
 MAX_REPORTED_ROUNDS = 32
 """Snapshots and evaluations are made up for at most this many skipped rounds."""
 
@@ -30,7 +32,7 @@ class HasRound(Protocol):
 
 
 class Timetable:
-    """The rounds of one learner. Once its weights are loaded, this object chooses `weights.round`."""
+    """The rounds of one learner. This object chooses `weights.round`, except when weights are loaded or become final."""
 
     def __init__(self, run: RunState, weights: HasRound) -> None:
         self._run = run
@@ -41,6 +43,7 @@ class Timetable:
         self._offered: deque[int] = deque(maxlen=2)
         """The last rounds for whose end this peer had an update."""
         self._first_unreported = sys.maxsize
+        """The first round that `finish` has not returned."""
 
     # ---- which round it is
 
@@ -57,12 +60,12 @@ class Timetable:
 
     def follow_swarm(self) -> bool:
         """Adjust the clock. If the swarm is rounds behind, because other peers have started the run again, go back.
-        Returns whether the round or the clock has moved noticeably."""
+        Returns whether the round or the clock has moved, so that `until_exchange_s` must be asked again."""
         round = self.round
         position = self._clock.position
         self._clock.follow(self._run.directory.trainers)  # of all stages
         self.go_back_to(int(self._clock.position) + 1)
-        return self.round != round or abs(self._clock.position - position) > GRACE_FRACTION / 10
+        return self.round != round or abs(self._clock.position - position) > MIN_MOVE_FRACTION
 
     def skip_to(self, round: int) -> None:
         """Leave out any rounds before this one."""
@@ -133,8 +136,10 @@ class Timetable:
         return self._plan.num_slices == 1 and not self._run.is_over(round + 1)
 
     def until_exchange_s(self, round: int) -> float | None:
-        """The time until the exchanges of an offered round; 0 if they are due. None if they do not take place: if the run
-        ends early or this peer has gone back, only those of the last round do."""
+        """The time until the exchanges of an offered round; 0 if they are due, and None if they are dropped.
+
+        They are dropped if the run ends early or this peer has gone back. Those of the last round are then due at once.
+        """
         left_s = max(self._clock.left_s(round), 0.0)
         if left_s and (self._ends_early or self.round <= round):
             return 0.0 if round + 1 == self._total_rounds else None
