@@ -5,6 +5,6 @@ rotated.py is the format of activations and gradients in pipelines. int8.py has 
 blockwise.py has the formats of bitsandbytes.
 """
 
-from kernels.name_clash import hide_hugging_face_kernels
+from kernels.name_clash import get_kernel, hide_hugging_face_kernels  # noqa: F401  # bitsandbytes imports it
 
 hide_hugging_face_kernels()

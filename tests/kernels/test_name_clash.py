@@ -12,14 +12,15 @@ THEIR_FILES = {
 SCRIPT = """
 import importlib.metadata, sys, kernels, pytest
 sys.path.insert(1, sys.argv[1])
+assert kernels.get_kernel("kernels-community/bitsandbytes-mps", version=1) == ("0.19", 1)
 with pytest.raises(ImportError):
-    from kernels import get_kernel
+    kernels.get_kernel("stranger/code", version=1)
 assert importlib.metadata.version("kernels") == "0"
 import kernels.native
 """
 
 
-def test_libraries_cannot_download_code_through_their_package(tmp_path: Path) -> None:
+def test_bitsandbytes_gets_its_metal_kernels_and_no_other_code_is_downloaded(tmp_path: Path) -> None:
     for name, text in THEIR_FILES.items():
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(text)
