@@ -21,7 +21,7 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.protocol.simulated.virtual_time import VirtualTimeLoop
+from protocol.simulated.virtual_time import VirtualTimeLoop
 
 TICK_S = 2.0**-10
 """A power of two, so that differences have no rounding errors."""

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 import torch
 
+from protocol.simulated.virtual_time import run_virtual
 from tests.bootstrap.stories import ROUND_S, STEP_S, story, swarm_of
 from tests.node.runs import Run
 from tests.protocol.samples import now_s, virtual
-from tests.protocol.simulated.virtual_time import run_virtual
 from tests.repeatable import TICK_S, pytest_runtest_setup
 
 

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 from typing import TypeVar
 
-from tests.protocol.simulated.virtual_time import VirtualTimeLoop
+from protocol.simulated.virtual_time import VirtualTimeLoop
 
 T = TypeVar("T")
 

@@ -1,6 +1,6 @@
 """The interface to the network: streams between peers, and a distributed table (DHT) of small records.
 
-There are two implementations: `protocol.libp2p` (the real network) and `tests.protocol.simulated` (one in virtual
+There are two implementations: `protocol.libp2p` (the real network) and `protocol.simulated` (a simulated one in virtual
 time). Both pass the tests in tests/protocol/wire/test_transport.py. Both use `Incoming` and `is_admissible` below, so the
 same limits apply.
 

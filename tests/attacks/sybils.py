@@ -17,11 +17,11 @@ from protocol.identity import Identity
 from protocol.run.gate import CERTIFICATE_PROTOCOL, CertificateReply
 from protocol.run.invitations import Ticket
 from protocol.run.records import SnapshotRef
+from protocol.simulated.network import MemoryTransport
 from protocol.wire.messages import write_message
 from protocol.wire.transport import Stream
 from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import ORGANISER, identity, record
-from tests.protocol.simulated.network import MemoryTransport
 
 Way = Literal["uninvited", "public", "revoked"]
 WAYS = ("uninvited", "public", "revoked")

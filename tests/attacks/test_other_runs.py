@@ -14,10 +14,10 @@ from protocol.blobs.store import BlobDamagedError, BlobStore
 from protocol.identity import BlobId, RunId
 from protocol.libp2p.process import DaemonConfig
 from protocol.run.signed_manifest import SignedManifest
+from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from tests.bootstrap.homes import home_and_manifest, served_store
 from tests.node.runs import Run
 from tests.protocol.samples import ORGANISER, flip_bit, virtual
-from tests.protocol.simulated.network import MemoryNetwork, MemoryTransport
 
 
 def keep_secrets(home: Home) -> list[BlobId]:

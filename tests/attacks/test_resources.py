@@ -20,6 +20,9 @@ from protocol.run.invitations import Ticket
 from protocol.run.membership import Membership
 from protocol.run.records import pack_record
 from protocol.run.run_facts import RunFacts
+from protocol.simulated.dht import position_of
+from protocol.simulated.links import LinkSpec
+from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.wire.messages import write_frame
 from protocol.wire.slots import DAILY_QUOTA_FRACTION, Member
 from protocol.wire.transport import MAX_STREAMS, Stream, Transport
@@ -27,9 +30,6 @@ from tests.attacks.sybils import NUM_SYBILS, WAYS, Way, forged_ticket
 from tests.averaging.swarm import RUN, limits, make_update, open_swarm
 from tests.protocol.nodes import transport_in
 from tests.protocol.samples import ORGANISER, identity, manifest, record, ticket, virtual
-from tests.protocol.simulated.dht import position_of
-from tests.protocol.simulated.links import LinkSpec
-from tests.protocol.simulated.network import MemoryNetwork, MemoryTransport
 from tests.protocol.simulated.peers import echo
 
 MANIFEST = manifest(ORGANISER)

@@ -14,11 +14,11 @@ from protocol.run.gate import CERTIFICATE_PROTOCOL, Gate, sign_credentials
 from protocol.run.invitations import Ticket
 from protocol.run.manifest_transfer import MANIFEST_PROTOCOL
 from protocol.run.private_streams import CredentialsAnswer
+from protocol.simulated.network import MemoryTransport
 from protocol.wire.messages import decode_message, write_frame
 from tests.bootstrap.stories import STEP_S, approved_round, key_of, public_ticket, story, swarm_of
 from tests.node.runs import Run
 from tests.protocol.samples import ORGANISER, ticket, virtual
-from tests.protocol.simulated.network import MemoryTransport
 from tests.waiting import eventually
 
 STRANGER = key_of("stranger")

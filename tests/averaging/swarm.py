@@ -15,11 +15,11 @@ from averaging.rule.slice import Update
 from averaging.transfer import ExchangeResult
 from protocol.errors import StreamClosedError, TransportError
 from protocol.identity import Identity, PeerId, RunId
+from protocol.simulated.links import LinkSpec
+from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.wire.messages import read_bulk, read_message, write_bulk, write_message
 from protocol.wire.slots import Member
 from protocol.wire.transport import Stream
-from tests.protocol.simulated.links import LinkSpec
-from tests.protocol.simulated.network import MemoryNetwork, MemoryTransport
 
 RUN = RunId("5a" * 32)
 PAYLOAD_BYTES = 4000

@@ -17,6 +17,9 @@ from averaging.transfer import ExchangeResult
 from protocol.errors import StreamClosedError
 from protocol.identity import Identity, PeerId
 from protocol.libp2p.transport import Libp2pTransport
+from protocol.simulated.links import LinkSpec
+from protocol.simulated.network import MemoryNetwork
+from protocol.simulated.streams import MemoryStream
 from protocol.wire.messages import read_message, write_message
 from protocol.wire.transport import Stream
 from tests.averaging.matchmaking.matchings import greedy_matching
@@ -24,9 +27,6 @@ from tests.averaging.replicas import mean_weights, new_replica, train
 from tests.averaging.swarm import RUN, Actor, identities, limits, make_update, open_swarm
 from tests.protocol.nodes import transport_in
 from tests.protocol.samples import Log, offenders, stall, virtual
-from tests.protocol.simulated.links import LinkSpec
-from tests.protocol.simulated.network import MemoryNetwork
-from tests.protocol.simulated.streams import MemoryStream
 from tests.protocol.uplinks import SharedUplinks
 
 NUM_BYTES = 8 << 20

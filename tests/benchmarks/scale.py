@@ -23,9 +23,9 @@ from typing import Any
 import numpy as np
 
 from protocol.run.manifest import SyncSpec
+from protocol.simulated.links import LinkSpec
 from tests.benchmarks.harness import arguments_for, finish
 from tests.node.toy_swarm import ToySwarm
-from tests.protocol.simulated.links import LinkSpec
 
 LATENCY_S = 0.05
 RATIOS = {"constant": 0.0, "varying": 2.0}

@@ -14,9 +14,9 @@ from protocol.blobs.store import BlobStore
 from protocol.identity import Identity
 from protocol.libp2p.process import DaemonConfig
 from protocol.run.manifest_file import manifest_to_toml
+from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from tests.node.runs import Run
 from tests.protocol.samples import ORGANISER
-from tests.protocol.simulated.network import MemoryNetwork, MemoryTransport
 
 
 def home_and_manifest(folder: Path, run: Run) -> tuple[Home, Path]:

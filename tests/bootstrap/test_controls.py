@@ -15,6 +15,7 @@ from protocol.run.gate import Gate
 from protocol.run.invitation_link import PREFIX
 from protocol.run.private_streams import open_private
 from protocol.run.signed_manifest import SignedManifest
+from protocol.simulated.network import MemoryTransport
 from protocol.wire.messages import read_frame
 from tests.bootstrap.stories import (
     ROUND_S,
@@ -34,7 +35,6 @@ from tests.node.peer.outcomes import assert_one_model
 from tests.node.runs import Run, tiny_run
 from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import ORGANISER, ticket, virtual
-from tests.protocol.simulated.network import MemoryTransport
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.slow

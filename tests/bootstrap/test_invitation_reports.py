@@ -9,13 +9,13 @@ import pytest
 from averaging.defence.admission import REFUSED
 from averaging.defence.partner_checks import PartnerChecks
 from protocol.identity import Identity
+from protocol.simulated.links import LinkSpec
+from protocol.simulated.virtual_time import run_virtual
 from tests.bootstrap.stories import ROUND_S, STEP_S, key_of, story, swarm_of
 from tests.llm_node.cli.runner import done
 from tests.node.runs import Run
 from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import ORGANISER
-from tests.protocol.simulated.links import LinkSpec
-from tests.protocol.simulated.virtual_time import run_virtual
 
 NUM_ROUNDS = 16
 pytestmark = pytest.mark.usefixtures("all_verified")

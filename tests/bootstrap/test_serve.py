@@ -11,12 +11,12 @@ import pytest
 from bootstrap.serve import ServeOptions, read_manifest, serve_run
 from protocol.libp2p.process import DaemonConfig
 from protocol.run.invitation_link import InvitationLink
+from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from tests.bootstrap.homes import home_and_manifest
 from tests.events import recording
 from tests.node.runs import Run
 from tests.protocol.nodes import transport_in
 from tests.protocol.samples import ORGANISER, virtual
-from tests.protocol.simulated.network import MemoryNetwork, MemoryTransport
 from tests.waiting import eventually
 
 CASES = [

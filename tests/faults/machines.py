@@ -24,8 +24,8 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from protocol.helpers.steady_clock import PROCESS_CLOCK, SteadyClock
-from tests.protocol.simulated.streams import Pipe
-from tests.protocol.simulated.virtual_time import VirtualTimeLoop
+from protocol.simulated.streams import Pipe
+from protocol.simulated.virtual_time import VirtualTimeLoop
 
 T = TypeVar("T")
 EPOCH_S = 1.7e9

@@ -34,6 +34,8 @@ from protocol.identity import Identity, PeerId
 from protocol.run.control import Control
 from protocol.run.invitations import Ticket
 from protocol.run.model_version import has_ended
+from protocol.simulated.links import LinkSpec
+from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from tests.faults.facts import HeldLoss, Life, TrueHistory, Weights
 from tests.faults.machines import MachineLoop, SimulatedMachine, SimulatedProcess, patch
 from tests.faults.runs import STEP_TOKENS
@@ -42,8 +44,6 @@ from tests.faults.story import ORGANISER_NAME, Action, Story, sentence
 from tests.node.runs import Run
 from tests.node.virtual_swarm import Room, StepCompute, VirtualCompute
 from tests.protocol.samples import ORGANISER, ticket
-from tests.protocol.simulated.links import LinkSpec
-from tests.protocol.simulated.network import MemoryNetwork, MemoryTransport
 
 LATENCY_S = 0.01
 BYTES_PER_S = 1e7

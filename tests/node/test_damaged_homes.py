@@ -41,6 +41,9 @@ from protocol.libp2p.process import DaemonConfig
 from protocol.run.invitation_link import InvitationLink
 from protocol.run.manifest import Manifest
 from protocol.run.manifest_file import manifest_to_toml
+from protocol.simulated.links import LinkSpec
+from protocol.simulated.network import MemoryNetwork, MemoryTransport
+from protocol.simulated.virtual_time import run_virtual
 from tests.bootstrap.stories import LIMIT_S, ROUND_S, STEP_S, key_of
 from tests.events import recording
 from tests.node.limits.fakes import FakeSensors
@@ -48,9 +51,6 @@ from tests.node.pretrained import SETTINGS, published
 from tests.node.runs import TINY, with_settings
 from tests.node.virtual_swarm import Room, StepCompute
 from tests.protocol.samples import ORGANISER
-from tests.protocol.simulated.links import LinkSpec
-from tests.protocol.simulated.network import MemoryNetwork, MemoryTransport
-from tests.protocol.simulated.virtual_time import run_virtual
 from tests.waiting import eventually
 
 pytestmark = [pytest.mark.expects_warning("was damaged; "), pytest.mark.slow]

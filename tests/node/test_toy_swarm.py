@@ -11,8 +11,8 @@ from averaging.rule.slice import Update
 from averaging.transfer import ExchangeResult
 from protocol.discovery.directory import Directory
 from protocol.run.manifest import SyncSpec
+from protocol.simulated.links import LinkSpec
 from tests.node.toy_swarm import STEP_TOKENS, ToySwarm, toy_loss
-from tests.protocol.simulated.links import LinkSpec
 
 LINK = LinkSpec(latency_s=0.02, bytes_per_s=2e6)
 

@@ -38,10 +38,10 @@ from protocol.run.invitations import Ticket
 from protocol.run.kinds import FullModelManifest
 from protocol.run.manifest import DataSpec, InitialStateSpec, InnerSpec, Manifest, SyncSpec, TokenizerSpec
 from protocol.run.signed_manifest import SignedManifest
+from protocol.simulated.links import LinkSpec
+from protocol.simulated.network import MemoryNetwork, MemoryTransport
+from protocol.simulated.virtual_time import run_virtual
 from tests.node.virtual_swarm import VirtualCompute
-from tests.protocol.simulated.links import LinkSpec
-from tests.protocol.simulated.network import MemoryNetwork, MemoryTransport
-from tests.protocol.simulated.virtual_time import run_virtual
 
 STEP_TOKENS = 1000
 _NUM_PARAMETERS = 64

@@ -37,13 +37,13 @@ from protocol.identity import Identity, PeerId
 from protocol.run.invitations import Ticket
 from protocol.run.records import SnapshotRef, StageMemory, TrainerRecord
 from protocol.run.signed_manifest import SignedManifest
+from protocol.simulated.links import LinkSpec
+from protocol.simulated.network import MemoryNetwork, MemoryTransport
+from protocol.simulated.virtual_time import run_virtual
 from tests.events import Recorded, recording
 from tests.node.limits.fakes import FakeSensors
 from tests.node.runs import Run
 from tests.protocol.samples import ORGANISER, certificate, identity, record, ticket
-from tests.protocol.simulated.links import LinkSpec
-from tests.protocol.simulated.network import MemoryNetwork, MemoryTransport
-from tests.protocol.simulated.virtual_time import run_virtual
 from tests.waiting import eventually
 
 P = ParamSpec("P")

@@ -34,10 +34,10 @@ from protocol.run.records import (
     StageRecord,
     TrainerRecord,
 )
+from protocol.simulated.links import LinkSpec
+from protocol.simulated.network import MemoryNetwork
+from protocol.simulated.virtual_time import run_virtual
 from protocol.wire.transport import Stream
-from tests.protocol.simulated.links import LinkSpec
-from tests.protocol.simulated.network import MemoryNetwork
-from tests.protocol.simulated.virtual_time import run_virtual
 
 Log = pytest.LogCaptureFixture
 P = ParamSpec("P")

@@ -4,8 +4,8 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 
 from protocol.identity import Identity
+from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.wire.transport import Transport, Validator
-from tests.protocol.simulated.network import MemoryNetwork, MemoryTransport
 
 
 class Transports:

@@ -5,9 +5,9 @@ from collections import defaultdict
 from collections.abc import Callable
 
 from protocol.identity import PeerId
-from tests.protocol.simulated.links import LinkSpec
-from tests.protocol.simulated.network import MemoryNetwork, MemoryTransport
-from tests.protocol.simulated.streams import MemoryStream
+from protocol.simulated.links import LinkSpec
+from protocol.simulated.network import MemoryNetwork, MemoryTransport
+from protocol.simulated.streams import MemoryStream
 
 
 class SharedUplinks(MemoryNetwork):

@@ -9,10 +9,10 @@ from averaging.exchange import PROTOCOL, Answer, Propose, Terms
 from averaging.matchmaking.proposals import MAX_HELD, Proposal, Proposals
 from protocol.errors import StreamClosedError
 from protocol.identity import PeerId, RunId
+from protocol.simulated.network import MemoryTransport
 from protocol.wire.messages import read_message, write_message
 from tests.averaging.swarm import RUN, Actor, Averagers, against, identities, limits, make_update, open_swarm
 from tests.protocol.samples import Log, offenders, stall, virtual
-from tests.protocol.simulated.network import MemoryTransport
 
 
 async def ask_from(transport: MemoryTransport, to: PeerId, *, run: RunId = RUN, attempt: int = 5) -> Answer:

@@ -27,12 +27,12 @@ from protocol.identity import Identity, PeerId
 from protocol.run.invitations import Ticket
 from protocol.run.manifest import UPLINK_BYTES_PER_S
 from protocol.run.sizes import exchange_plan
+from protocol.simulated.network import MemoryTransport
+from protocol.simulated.virtual_time import run_virtual
 from protocol.wire.messages import MIN_BYTES_PER_S
 from tests.benchmarks.speedup_runs.setup import ROUND_S, Result, Setup
 from tests.node.virtual_swarm import StepCompute, VirtualCompute, is_audit, timed_audit, unbound
 from tests.protocol.samples import ORGANISER, ticket
-from tests.protocol.simulated.network import MemoryTransport
-from tests.protocol.simulated.virtual_time import run_virtual
 from tests.protocol.uplinks import SharedUplinks
 
 P = ParamSpec("P")

@@ -20,13 +20,13 @@ from protocol.run.gate import Gate
 from protocol.run.invitation_link import InvitationLink
 from protocol.run.records import SnapshotRef
 from protocol.run.signed_manifest import SignedManifest
+from protocol.simulated.network import MemoryTransport
 from tests.bootstrap.stories import STEP_S, approved_round, kept, key_of, story, swarm_of
 from tests.node.pretrained import run_from
 from tests.node.runs import Run, changed, tiny_run
 from tests.node.status.samples import sample_set
 from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import ORGANISER, certificate, virtual
-from tests.protocol.simulated.network import MemoryTransport
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.slow

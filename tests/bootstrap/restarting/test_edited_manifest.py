@@ -8,11 +8,11 @@ import pytest
 from bootstrap.restarting.edited_manifest import check_unedited, note_draft
 from bootstrap.serve import read_manifest
 from node.runtime.home import Home
+from protocol.simulated.virtual_time import run_virtual
 from tests.bootstrap.homes import home_and_manifest, served_store
 from tests.llm_node.cli.runner import done, refused
 from tests.net.swarm import LISTEN
 from tests.node.runs import Run
-from tests.protocol.simulated.virtual_time import run_virtual
 
 
 @pytest.fixture(autouse=True)

@@ -14,11 +14,11 @@ from protocol.blobs.store import LEAF_BYTES, LeafList
 from protocol.errors import TransportError, UserError
 from protocol.identity import BlobId
 from protocol.run.records import BootstrapRecord, LedgerState
+from protocol.simulated.links import LinkSpec
 from tests.node.checkpoints.scenes import SyncScene, among
 from tests.node.runs import Run
 from tests.node.virtual_swarm import neighbourhood, reference
 from tests.protocol.samples import set_link, virtual
-from tests.protocol.simulated.links import LinkSpec
 
 
 def save_own_checkpoint(learner: FullModelLearner, folder: Path, *, num_units: int = 0) -> None:

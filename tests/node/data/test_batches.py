@@ -21,12 +21,12 @@ from protocol.errors import DataError, TransportError, UserError
 from protocol.identity import BlobId
 from protocol.run.records import MAX_MARKS, LedgerState
 from protocol.run.signed_manifest import SignedManifest
+from protocol.simulated.virtual_time import run_virtual
 from tests.events import recording
 from tests.node.data.shelves import NUM_SHARDS, SHARD_SEQUENCES, Shelf
 from tests.node.runs import Run, write_corpus
 from tests.node.virtual_swarm import neighbourhood, session_of
 from tests.protocol.samples import of_trainer, virtual
-from tests.protocol.simulated.virtual_time import run_virtual
 
 EPOCH = NUM_SHARDS * SHARD_SEQUENCES
 

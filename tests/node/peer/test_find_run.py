@@ -18,13 +18,13 @@ from protocol.run.manifest_transfer import MANIFEST_PROTOCOL
 from protocol.run.membership import REVOKED_INVITATION
 from protocol.run.private_streams import serve_private
 from protocol.run.signed_manifest import SignedManifest
+from protocol.simulated.network import MemoryTransport
 from protocol.wire.messages import write_frame
 from protocol.wire.transport import Stream
 from tests.node.homes import remember
 from tests.node.peer.scenes import joining, link_to
 from tests.node.runs import Run
 from tests.protocol.samples import ORGANISER, identity, ticket, use_proxy, virtual
-from tests.protocol.simulated.network import MemoryTransport
 
 FIRST, CACHED, ANOTHER = (f"/ip4/192.0.2.{number}/tcp/4001/p2p/{ORGANISER.peer_id}" for number in (1, 2, 3))
 

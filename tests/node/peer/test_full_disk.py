@@ -15,11 +15,11 @@ import pytest
 from model.formats.checkpoint import load_newest
 from node.peer.summary import Summary
 from protocol.errors import TransportError, first_leaf
+from protocol.simulated.virtual_time import run_virtual
 from tests.node.runs import Run
 from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.full_disk import largest_file
 from tests.protocol.samples import flip_bit
-from tests.protocol.simulated.virtual_time import run_virtual
 
 FULL = re.compile("No space left on device|disk is full")
 

@@ -12,12 +12,12 @@ from node.limits.settings import change_limits
 from node.runtime.home import Home
 from protocol.errors import UserError, first_leaf
 from protocol.run.sizes import exchange_plan
+from protocol.simulated.links import LinkSpec
+from protocol.simulated.network import MemoryNetwork
 from tests.bootstrap.stories import key_of, public_ticket, story
 from tests.node.runs import Run, changed, in_slices, tiny_run
 from tests.node.virtual_swarm import Room, VirtualSwarm
 from tests.protocol.samples import of_trainer, virtual
-from tests.protocol.simulated.links import LinkSpec
-from tests.protocol.simulated.network import MemoryNetwork
 from tests.waiting import eventually
 
 

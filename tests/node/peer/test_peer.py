@@ -9,12 +9,12 @@ from model.training.memory_estimate import MemoryEstimate
 from protocol.errors import UserError
 from protocol.run.manifest_transfer import publish_manifest
 from protocol.run.signed_manifest import SignedManifest
+from protocol.simulated.network import MemoryTransport
+from protocol.simulated.virtual_time import run_virtual
 from tests.node.peer.outcomes import NAMES, assert_one_model
 from tests.node.runs import Run, changed, tiny_run
 from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import ORGANISER, virtual
-from tests.protocol.simulated.network import MemoryTransport
-from tests.protocol.simulated.virtual_time import run_virtual
 
 pytestmark = pytest.mark.slow
 
@@ -93,7 +93,7 @@ def test_a_run_whose_peers_all_slept_continues_where_it_stopped(
         async with asyncio.TaskGroup() as tasks:
             swarm.start(tasks, *NAMES[:2])
             await swarm.until(NAMES[0], "step", round=5)
-            monkeypatch.setattr("tests.protocol.simulated.network._EPOCH_S", 1.7e9 + 8 * 3600)
+            monkeypatch.setattr("protocol.simulated.network._EPOCH_S", 1.7e9 + 8 * 3600)
 
     run_virtual(story())
     assert all(swarm.summaries[name].rounds >= 18 for name in NAMES[:2])

@@ -16,12 +16,12 @@ from protocol.errors import TransportError
 from protocol.identity import BlobId
 from protocol.run.control import Approved, Control
 from protocol.run.records import LedgerState, SnapshotRef, TrainerRecord
+from protocol.simulated.network import MemoryNetwork, MemoryTransport
+from protocol.simulated.virtual_time import run_virtual
 from tests.events import recording
 from tests.node.learners.learners import snapshot_of, stage_learner
 from tests.node.pipeline.records import FixedView, identity, peer_id, record
 from tests.node.pipeline.stages import staged_manifest
-from tests.protocol.simulated.network import MemoryNetwork, MemoryTransport
-from tests.protocol.simulated.virtual_time import run_virtual
 
 MANIFEST = staged_manifest(3)
 CONTROL = Control.initial(MANIFEST)

@@ -23,12 +23,12 @@ from node.pipeline.passes.worker import StageWorker
 from protocol.identity import PeerId
 from protocol.run.kinds import manifest_from_fields
 from protocol.run.manifest import Manifest
+from protocol.simulated.links import LinkSpec
+from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.wire.transport import Transport
 from tests.model.shapes import SIX_LAYERS
 from tests.node.pipeline.records import RUN, peer_id
 from tests.node.virtual_swarm import VirtualCompute, unbound
-from tests.protocol.simulated.links import LinkSpec
-from tests.protocol.simulated.network import MemoryNetwork, MemoryTransport
 
 P = ParamSpec("P")
 T = TypeVar("T")

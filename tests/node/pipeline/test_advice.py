@@ -14,9 +14,9 @@ from model.training.memory_formulas import count_trained
 from node.limits.monitor import WIRE_OVERHEAD
 from node.pipeline.advice import pipeline_lines
 from protocol.run.stages import trained_per_stage
+from protocol.simulated.virtual_time import run_virtual
 from tests.node.runs import tiny_run
 from tests.node.virtual_swarm import Room, VirtualSwarm
-from tests.protocol.simulated.virtual_time import run_virtual
 
 RUN_S = 120
 SETTINGS = {

@@ -19,14 +19,14 @@ from node.pipeline.passes.stage_trainer import StageTrainer
 from node.pipeline.planning.live_paths import LivePaths
 from node.pipeline.steps import STUCK_S, heldout_microbatches
 from protocol.identity import BlobId
+from protocol.simulated.links import LinkSpec
+from protocol.simulated.virtual_time import run_virtual
 from tests.bootstrap.stories import key_of
 from tests.node.learners.learners import stage_learner
 from tests.node.pipeline.planning.cases import without_simulator
 from tests.node.runs import Run, changed, tiny_run, write_conversations
 from tests.node.virtual_swarm import Room, VirtualSwarm
 from tests.protocol.samples import set_link, virtual
-from tests.protocol.simulated.links import LinkSpec
-from tests.protocol.simulated.virtual_time import run_virtual
 from tests.waiting import eventually
 
 NAMES = ("a", "b", "c", "d", "e", "f")

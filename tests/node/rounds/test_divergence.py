@@ -15,12 +15,12 @@ from node.rounds.schedule import Schedule
 from node.runtime.home import Home, keep_manifest
 from node.status.store import StatusStore
 from protocol.run.manifest import Manifest
+from protocol.simulated.virtual_time import run_virtual
 from tests.bootstrap.stories import STEP_S, story, swarm_of
 from tests.llm_node.cli.runner import done, refused
 from tests.node.runs import Run, changed
 from tests.node.status.samples import custom_manifest, manifest, status_of
 from tests.node.virtual_swarm import VirtualSwarm
-from tests.protocol.simulated.virtual_time import run_virtual
 
 FALLING = [6.9, 5.0, 4.0, 3.0, 2.5]
 

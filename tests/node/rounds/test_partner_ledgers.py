@@ -27,11 +27,11 @@ from protocol.run.ledger import Ledger
 from protocol.run.manifest import SyncSpec
 from protocol.run.records import LedgerState
 from protocol.run.signed_manifest import SignedManifest
+from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from tests.bootstrap.stories import story, swarm_of
 from tests.node.runs import Run
 from tests.node.virtual_swarm import VirtualCompute
 from tests.protocol.samples import ORGANISER, identity, manifest, now_s, of_trainer, ticket, virtual
-from tests.protocol.simulated.network import MemoryNetwork, MemoryTransport
 
 SIGNED = SignedManifest.sign(manifest(ORGANISER), ORGANISER)
 NUM_SLICES = 2

@@ -10,11 +10,11 @@ from averaging.rule.slice import RemoteUpdate, Slice, Update
 from averaging.transfer import PayloadTransfer
 from node.rounds.partners import report_exchange
 from protocol.run.records import ExchangeNote, ExchangeOutcome
+from protocol.simulated.virtual_time import run_virtual
 from tests.events import recording
 from tests.node.runs import Run
 from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import identity, record, ticket
-from tests.protocol.simulated.virtual_time import run_virtual
 
 
 @pytest.mark.slow

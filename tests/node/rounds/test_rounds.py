@@ -8,12 +8,12 @@ import pytest
 from node.data.batches import ShardSource
 from node.rounds.loop import RoundLoop
 from protocol.run.sizes import exchange_plan
+from protocol.simulated.links import LinkSpec
 from tests.bootstrap.stories import ROUND_S, key_of, public_ticket, story, swarm_of
 from tests.node.peer.outcomes import steps_of, swarm_for
 from tests.node.runs import Run, changed
 from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import virtual
-from tests.protocol.simulated.links import LinkSpec
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.slow

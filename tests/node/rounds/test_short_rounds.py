@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
+from protocol.simulated.links import LinkSpec
 from tests.node.runs import Run, changed, in_slices
 from tests.node.virtual_swarm import Room, StepCompute, VirtualSwarm
 from tests.protocol.samples import ticket, virtual
-from tests.protocol.simulated.links import LinkSpec
 
 pytestmark = pytest.mark.slow
 

@@ -13,9 +13,9 @@ from protocol.blobs.store import BlobStore
 from protocol.blobs.transfer import BlobUnavailableError, serve_blobs
 from protocol.errors import UserError
 from protocol.identity import BlobId
+from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from tests.node.runtime.offline_pins import pins_of
 from tests.protocol.samples import identity, virtual
-from tests.protocol.simulated.network import MemoryNetwork, MemoryTransport
 
 DONOR = identity(2).peer_id
 

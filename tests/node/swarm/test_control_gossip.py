@@ -7,10 +7,10 @@ import pytest
 
 from protocol.deadlines import GONE_AFTER_S
 from protocol.identity import PeerId
+from protocol.simulated.dht import MemoryDht
 from tests.bootstrap.stories import error_of, key_of, seen_by, story, swarm_of
 from tests.node.runs import Run
 from tests.protocol.samples import virtual
-from tests.protocol.simulated.dht import MemoryDht
 from tests.waiting import eventually
 
 

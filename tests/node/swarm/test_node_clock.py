@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 
 from node.swarm.node_clock import TIME_PROTOCOL, TimeReply, TimeRequest
+from protocol.simulated.virtual_time import VirtualTimeLoop
 from protocol.wire.messages import read_message, write_message
 from protocol.wire.transport import Stream
 from tests.node.runs import Run, changed
 from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import ticket, virtual
-from tests.protocol.simulated.virtual_time import VirtualTimeLoop
 
 pytestmark = pytest.mark.slow
 ROUND_S = 20.0

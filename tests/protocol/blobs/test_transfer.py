@@ -25,12 +25,12 @@ from protocol.blobs.transfer import (
 from protocol.deadlines import PATIENCE_S
 from protocol.errors import StreamClosedError, TransportError, UserError
 from protocol.identity import PeerId
+from protocol.simulated.links import LinkSpec
+from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.wire.messages import Value, chunk_time_s, pack, read_message, write_bulk, write_frame, write_message
 from protocol.wire.transport import Handler, Stream
 from tests.protocol.full_disk import largest_file
 from tests.protocol.samples import Log, bomb, leaves_of, now_s, offenders, set_link, stall, virtual
-from tests.protocol.simulated.links import LinkSpec
-from tests.protocol.simulated.network import MemoryNetwork, MemoryTransport
 from tests.waiting import eventually
 
 NUM_LEAVES = 6

@@ -25,11 +25,11 @@ from protocol.run.invitations import Certificate
 from protocol.run.membership import Membership
 from protocol.run.private_streams import NotInvitedError, open_private
 from protocol.run.run_facts import RunFacts
+from protocol.simulated.links import LinkSpec
+from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.wire.messages import write_message
 from protocol.wire.transport import Stream
 from tests.protocol.samples import ORGANISER, Log, certificate, identity, manifest, offenders, ticket, virtual
-from tests.protocol.simulated.links import LinkSpec
-from tests.protocol.simulated.network import MemoryNetwork, MemoryTransport
 
 MEMBER = identity(1)
 CALLER = identity(2).peer_id

@@ -23,6 +23,7 @@ from protocol.discovery.directory import (
 from protocol.errors import StreamClosedError
 from protocol.identity import PeerId, RunId
 from protocol.run.records import BootstrapRecord, MachineRecord, PeerRecord, pack_record
+from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.wire.transport import Dht, DhtEntry, is_admissible
 from tests.protocol.samples import (
     RUN,
@@ -36,7 +37,6 @@ from tests.protocol.samples import (
     record,
     virtual,
 )
-from tests.protocol.simulated.network import MemoryNetwork, MemoryTransport
 
 RUN_ID = RunId(RUN)
 A, B = identity(1), identity(2)

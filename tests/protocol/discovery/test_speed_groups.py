@@ -11,8 +11,8 @@ from protocol.discovery.directory import Directory, validate_entry
 from protocol.discovery.speed_groups import SpeedGroups
 from protocol.identity import RunId
 from protocol.run.records import pack_record
+from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from tests.protocol.samples import RUN, SENT_AT_S, identity, record, virtual
-from tests.protocol.simulated.network import MemoryNetwork, MemoryTransport
 
 SLOW = 100.0
 

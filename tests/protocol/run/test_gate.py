@@ -12,10 +12,10 @@ from protocol.run.invitations import Ticket
 from protocol.run.membership import Membership
 from protocol.run.private_streams import MAX_CREDENTIALS_BYTES, CredentialsAnswer
 from protocol.run.run_facts import RunFacts
+from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.wire.messages import decode_message, pack
 from protocol.wire.slots import Member
 from tests.protocol.samples import ORGANISER, RUN, identity, manifest, ticket
-from tests.protocol.simulated.network import MemoryNetwork, MemoryTransport
 
 MANIFEST = manifest(ORGANISER)
 MEMBER = identity(1)

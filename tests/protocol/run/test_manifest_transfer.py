@@ -14,12 +14,12 @@ from protocol.errors import (
 from protocol.run.manifest_transfer import MANIFEST_PROTOCOL, fetch_manifest, publish_manifest
 from protocol.run.private_streams import serve_private
 from protocol.run.signed_manifest import SignedManifest
+from protocol.simulated.network import MemoryNetwork, MemoryTransport
+from protocol.simulated.virtual_time import run_virtual
 from protocol.wire.messages import write_frame
 from protocol.wire.transport import Handler, Stream
 from tests.protocol.manifests import NEWCOMER, PEER, SIGNED
 from tests.protocol.samples import stall
-from tests.protocol.simulated.network import MemoryNetwork, MemoryTransport
-from tests.protocol.simulated.virtual_time import run_virtual
 
 
 def fetch_from(prepare: Callable[[MemoryTransport], None]) -> SignedManifest:

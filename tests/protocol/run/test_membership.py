@@ -16,6 +16,7 @@ from protocol.run.invitations import Certificate, Ticket
 from protocol.run.membership import Membership
 from protocol.run.records import RECORD_TYPES, pack_record
 from protocol.run.run_facts import RunFacts
+from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.wire.messages import decode_message, encode_message
 from tests.protocol.samples import (
     ORGANISER,
@@ -31,7 +32,6 @@ from tests.protocol.samples import (
     ticket,
     virtual,
 )
-from tests.protocol.simulated.network import MemoryNetwork, MemoryTransport
 
 MANIFEST = manifest(ORGANISER)
 PEER = identity(1).peer_id

@@ -11,10 +11,10 @@ from protocol.identity import PeerId
 from protocol.run.membership import Membership
 from protocol.run.multiplexing import MULTIPLEX_PROTOCOL, Envelope, Multiplexer, StageTransport
 from protocol.run.run_facts import RunFacts
+from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.wire.messages import write_message
 from protocol.wire.transport import Stream, Transport
 from tests.protocol.samples import ORGANISER, Log, certificate, identity, in_stages, manifest, offenders, virtual
-from tests.protocol.simulated.network import MemoryNetwork, MemoryTransport
 
 ECHO = "/test/echo/1"
 MANIFEST = in_stages(manifest(ORGANISER), 4)

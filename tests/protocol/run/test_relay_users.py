@@ -5,8 +5,8 @@ from pathlib import Path
 from protocol.identity import Identity
 from protocol.run.invitations import Ticket
 from protocol.run.relay_users import REVOCATIONS_PROTOCOL, RelayUsers, send_revocations
+from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from tests.protocol.samples import ORGANISER, RUN, identity, ticket, virtual
-from tests.protocol.simulated.network import MemoryNetwork, MemoryTransport
 
 PEER = identity(1).peer_id
 SECOND = identity(2)

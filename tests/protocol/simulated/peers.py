@@ -5,9 +5,9 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 
 from protocol.identity import PeerId
+from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.wire.transport import Stream
 from tests.protocol.samples import identity, now_s
-from tests.protocol.simulated.network import MemoryNetwork, MemoryTransport
 
 A, B, C = (identity(number).peer_id for number in range(3))
 ECHO, SINK = "/llm-node/echo/1", "/llm-node/sink/1"

@@ -9,11 +9,11 @@ from hypothesis import strategies as st
 from protocol.errors import UserError
 from protocol.helpers.steady_clock import SteadyClock
 from protocol.identity import PeerId
+from protocol.simulated.dht import position_of
+from protocol.simulated.links import LinkSpec
+from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.wire.transport import NUM_HOLDERS
 from tests.protocol.samples import fuzz, now_s, virtual
-from tests.protocol.simulated.dht import position_of
-from tests.protocol.simulated.links import LinkSpec
-from tests.protocol.simulated.network import MemoryNetwork, MemoryTransport
 from tests.protocol.simulated.peers import A, B, three_peers
 
 

@@ -8,12 +8,12 @@ from contextlib import suppress
 import pytest
 
 from protocol.errors import DeadlineError, StreamClosedError
+from protocol.simulated.links import Chance, LinkSpec
+from protocol.simulated.network import MemoryNetwork, MemoryTransport
+from protocol.simulated.virtual_time import run_virtual
 from protocol.wire.transport import Stream
 from tests.protocol.samples import now_s, set_link, virtual
-from tests.protocol.simulated.links import Chance, LinkSpec
-from tests.protocol.simulated.network import MemoryNetwork, MemoryTransport
 from tests.protocol.simulated.peers import ECHO, SINK, A, B, C, ask, three_peers
-from tests.protocol.simulated.virtual_time import run_virtual
 
 
 async def send_megabyte(transport: MemoryTransport) -> None:

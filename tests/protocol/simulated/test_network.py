@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from protocol.errors import DeadlineError, PeerUnreachableError, StreamClosedError, UserError
+from protocol.simulated.network import KEEPALIVE_S, MemoryNetwork, MemoryTransport
 from tests.protocol.samples import now_s, stall, virtual
-from tests.protocol.simulated.network import KEEPALIVE_S, MemoryNetwork, MemoryTransport
 from tests.protocol.simulated.peers import ECHO, A, B, C, ask, echo, three_peers
 
 

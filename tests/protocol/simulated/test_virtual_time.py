@@ -6,8 +6,8 @@ import time
 
 import pytest
 
+from protocol.simulated.virtual_time import DeadlockError, run_virtual
 from tests.protocol.samples import now_s
-from tests.protocol.simulated.virtual_time import DeadlockError, run_virtual
 
 
 def test_virtual_time_jumps_to_the_next_timer() -> None:

@@ -16,14 +16,14 @@ from pydantic import Field
 
 from protocol.deadlines import REPLY_S
 from protocol.errors import DeadlineError, ProtocolError, StreamClosedError
+from protocol.simulated.links import LinkSpec
+from protocol.simulated.network import MemoryNetwork, MemoryTransport
+from protocol.simulated.virtual_time import run_virtual
 from protocol.wire import messages as wire
 from protocol.wire.messages import Message, Value, pack, unpack
 from protocol.wire.transport import Stream
 from tests import ROOT
 from tests.protocol.samples import ByteStream, damaged, fuzz, identity, stall
-from tests.protocol.simulated.links import LinkSpec
-from tests.protocol.simulated.network import MemoryNetwork, MemoryTransport
-from tests.protocol.simulated.virtual_time import run_virtual
 
 T = TypeVar("T")
 A, B = identity(1).peer_id, identity(2).peer_id

@@ -13,11 +13,11 @@ from node.swarm.control_file import ControlFile
 from protocol.identity import BlobId, Identity, hold_identity
 from protocol.run.control import Control
 from protocol.run.invitation_link import InvitationLink
+from protocol.simulated.virtual_time import run_virtual
 from tests.bootstrap.stories import STEP_S, kept, key_of, story, swarm_of
 from tests.llm_node.cli.runner import done, refused
 from tests.node.runs import Run
 from tests.protocol.samples import ORGANISER, identity
-from tests.protocol.simulated.virtual_time import run_virtual
 from tests.waiting import eventually
 
 

@@ -17,11 +17,11 @@ from protocol.discovery.directory import validate_entry
 from protocol.helpers.steady_clock import SteadyClock
 from protocol.run.records import AuditVerdict, ExchangeNote, PeerRecord, VerdictKind
 from protocol.run.sizes import exchange_plan
+from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from tests.llm_node.cli.consoles import terminal, written
 from tests.node.runs import Run, changed
 from tests.node.virtual_swarm import VirtualCompute
 from tests.protocol.samples import identity, record, ticket
-from tests.protocol.simulated.network import MemoryNetwork, MemoryTransport
 
 WIDTHS = (60, 80, 120, 200)
 PARTNER = identity(5)

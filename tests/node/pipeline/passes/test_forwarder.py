@@ -7,12 +7,12 @@ import pytest
 from node.pipeline.passes.forwarder import HOLD_FRACTION, MAX_SPEEDS, MIN_SPEEDS, Uplink
 from node.pipeline.passes.messages import NOTICE_PROTOCOL, Notice
 from node.pipeline.passes.microbatches import MicrobatchLostError
+from protocol.simulated.links import LinkSpec
 from protocol.wire.messages import read_message
 from protocol.wire.transport import Stream
 from tests.model.shapes import run_path
 from tests.node.pipeline.stages import BACKWARD, CONFIG, FORWARD, SEQUENCES, TOKENS, Pipeline, microbatches
 from tests.protocol.samples import set_link, virtual
-from tests.protocol.simulated.links import LinkSpec
 
 SIZE = 1000
 

@@ -23,13 +23,13 @@ from protocol.deadlines import PATIENCE_S, REPLY_S, SPREAD_S
 from protocol.errors import LlmNodeError
 from protocol.helpers.changes import Changes
 from protocol.run.records import MAX_LINKS, MachineRecord, tail_of
+from protocol.simulated.links import LinkSpec
+from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.wire.messages import read_bulk, read_message, write_message
 from protocol.wire.transport import Stream
 from tests.node.pipeline.planning.swarms import Offered, records_of, run_of
 from tests.node.pipeline.records import peer_id, record
 from tests.protocol.samples import Log, as_role, offenders, set_link, virtual
-from tests.protocol.simulated.links import LinkSpec
-from tests.protocol.simulated.network import MemoryNetwork, MemoryTransport
 from tests.protocol.uplinks import SharedUplinks
 
 SLOW, FAST = LinkSpec(latency_s=0.05, bytes_per_s=1e6), LinkSpec(latency_s=0.002, bytes_per_s=2e7)

@@ -10,6 +10,7 @@ from node.pipeline.passes.forwarder import Uplink
 from node.pipeline.passes.messages import NOTICE_PROTOCOL, TASK_PROTOCOL, Notice, Reply, Task
 from node.pipeline.passes.microbatches import MicrobatchLostError
 from protocol.errors import StreamClosedError
+from protocol.simulated.virtual_time import run_virtual
 from protocol.wire.messages import read_message, write_message
 from tests.model.data.packed import as_batch, conversations, loss_of_each_alone
 from tests.model.shapes import run_path
@@ -27,7 +28,6 @@ from tests.node.pipeline.stages import (
     whole_gradients,
 )
 from tests.protocol.samples import Log, offenders, virtual
-from tests.protocol.simulated.virtual_time import run_virtual
 
 GRADIENT_BYTES = 4 * SEQUENCES * TOKENS * CONFIG.hidden_size
 PAYLOAD_BYTES = GRADIENT_BYTES + 4 * SEQUENCES * (TOKENS + 1)

@@ -7,9 +7,9 @@ from node.pipeline.planning.placement import ProposedPlacement, plan_placement
 from protocol.run.kinds import manifest_from_fields
 from protocol.run.manifest import Manifest
 from protocol.run.records import LinkNote, MachineNote, MachineRecord, StageMemory
+from protocol.simulated.virtual_time import run_virtual
 from tests.node.pipeline.records import record
 from tests.protocol.samples import as_role, manifest
-from tests.protocol.simulated.virtual_time import run_virtual
 
 
 @dataclass(frozen=True)

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from protocol.simulated.virtual_time import run_virtual
 from tests.bootstrap.stories import key_of, story, swarm_of
 from tests.node.runs import Run, changed, tiny_run
 from tests.node.virtual_swarm import Room, VirtualSwarm
 from tests.protocol.samples import virtual
-from tests.protocol.simulated.virtual_time import run_virtual
 from tests.protocol.uplinks import SharedUplinks
 from tests.waiting import eventually
 

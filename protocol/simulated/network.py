@@ -19,6 +19,10 @@ from protocol.errors import PeerUnreachableError, UserError
 from protocol.helpers.changes import Changes
 from protocol.helpers.steady_clock import SteadyClock
 from protocol.identity import PeerId
+from protocol.simulated.dht import Keyspace, MemoryDht
+from protocol.simulated.links import Chance, Counts, LinkSpec, LinkTable, Wire
+from protocol.simulated.streams import MemoryStream, Pipe
+from protocol.simulated.virtual_time import VirtualTimeLoop
 from protocol.wire.transport import (
     Incoming,
     Reach,
@@ -30,10 +34,6 @@ from protocol.wire.transport import (
     choose_holders,
     time_limit,
 )
-from tests.protocol.simulated.dht import Keyspace, MemoryDht
-from tests.protocol.simulated.links import Chance, Counts, LinkSpec, LinkTable, Wire
-from tests.protocol.simulated.streams import MemoryStream, Pipe
-from tests.protocol.simulated.virtual_time import VirtualTimeLoop
 
 KEEPALIVE_S = 30.0
 _MAX_WIRES = 1 << 16

@@ -18,8 +18,8 @@ from typing import Protocol
 
 from protocol.deadlines import MAX_TTL_S
 from protocol.identity import PeerId
+from protocol.simulated.links import Counts, LinkSpec
 from protocol.wire.transport import NUM_HOLDERS, Dht, DhtEntry, Validator, is_admissible
-from tests.protocol.simulated.links import Counts, LinkSpec
 
 _BUCKET_SIZE = 20
 """Contacts per distance in a Kademlia node's routing table. Each hop of a look-up reduces the distance by this

@@ -10,8 +10,8 @@ from typing import NamedTuple, Protocol
 from protocol.errors import StreamClosedError
 from protocol.helpers.changes import Changes
 from protocol.identity import PeerId
+from protocol.simulated.links import Wire
 from protocol.wire.transport import Stream, Traffic
-from tests.protocol.simulated.links import Wire
 
 WINDOW_BYTES = 4 << 20
 _CHUNK_BYTES = 1 << 18
