@@ -33,7 +33,7 @@ def spoil(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     [
         "layers.frozen_matrix.dequantize_nf4",
         "layers.prefix_tree.PrefixTree.expand",
-        "transformer.checkpointed",
+        "transformer.run_checkpointed",
         "streaming._streamed_forward",
     ],
 )
@@ -49,7 +49,7 @@ def test_a_large_wrapped_model_is_checked_with_its_own_layers(monkeypatch: pytes
     trial = replace(QLORA, model=default_spec(family))
     recipe = replace(STREAMING, precision=Precision(torch.bfloat16))
     assert not trial.check(recipe).problem
-    spoil(monkeypatch, "model.architectures.wrapped.wrapped_model.checkpointed")
+    spoil(monkeypatch, "model.architectures.wrapped.wrapped_model.run_checkpointed")
     assert "its gradient differs" in trial.check(recipe).problem
 
 
