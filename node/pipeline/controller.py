@@ -129,6 +129,7 @@ class MachineFacts:
     is_run_over: bool = False
     has_bootstrap_node: bool = True
     are_links_known: bool = True
+    """Also true if measuring them takes too long."""
     planned: PlanResult | None = None
     backups: frozenset[int] = frozenset()
     """The stages of which this machine should keep a copy."""
@@ -455,8 +456,10 @@ def _may_complete(state: ControllerState, facts: MachineFacts, held: HeldStages)
     if any(held.values()):
         is_finishing = not facts.time_left_s and StagePhase.WAITING not in facts.phases.values()
         delay_s = PATIENCE_S if facts.starting or is_finishing else 0.0
+    elif not facts.are_links_known:
+        return False
     else:
-        delay_s = PATIENCE_S if facts.starting or not facts.are_links_known else GATHER_S
+        delay_s = PATIENCE_S if facts.starting else GATHER_S
     is_awaited = any(_is_awaited(state, facts, stage) for stage in facts.stages)
     return facts.has_room and facts.now_s >= state.incomplete_since_s + delay_s and not is_awaited
 

@@ -22,7 +22,7 @@ from node.pipeline.passes.codec import ActivationCodec
 from node.pipeline.passes.forwarder import Uplink
 from node.swarm.progress import Progress
 from node.swarm.swarm_node import SwarmNode
-from protocol.deadlines import PATIENCE_S, REPLY_S, SPREAD_S
+from protocol.deadlines import REPLY_S
 from protocol.errors import LlmNodeError
 from protocol.identity import PeerId
 from protocol.run.records import MAX_LINKS, LinkNote, MachineRecord, tail_of
@@ -35,9 +35,10 @@ MIN_PROBE_BYTES, MAX_PROBE_BYTES = 32 << 10, 4 << 20
 PROBE_S = 0.5
 """A probe is as large as a payload, but not larger than what the link carries in this time. Much smaller probes would
 be misleading, because TCP starts slowly."""
-NUM_FIRST_PROBES = 3
-FIRST_PROBES_S = 8.0
-"""New links are probed several times. No repetition begins after this time, because a placement waits for the result."""
+NUM_FIRST_PROBES = 4
+"""A link is published only after this many probes. While a run's files are downloaded, one probe can be wrong by 10×."""
+MIN_LINKS = MAX_LINKS // 3
+"""In a large swarm, a placement waits for this many links of each machine, so these are measured first."""
 MAX_PROBES = 6
 """Results per link that are kept."""
 PAUSE_S = 30.0
@@ -56,11 +57,11 @@ def are_links_known(records: Collection[MachineRecord], stages: range) -> bool:
     """Whether each machine has tried its links to the others, or in a large swarm to some of them."""
     machines = offers_of(records, stages).keys()
     tried = ({tail_of(r.peer), *(note.peer for note in r.links)} for r in records if tail_of(r.peer) in machines)
-    return all(len(machines & own) >= min(len(machines), MAX_LINKS // 3) for own in tried)
+    return all(len(machines & own) >= min(len(machines), MIN_LINKS) for own in tried)
 
 
 class ProbeResult(NamedTuple):
-    """`transfer_s` lasts until the bytes are confirmed."""
+    """`transfer_s` lasts until the bytes are confirmed. A failed probe has no bytes."""
 
     num_bytes: int
     transfer_s: float
@@ -99,29 +100,24 @@ class NetworkLinks:
         """Measure new links at once, and then all links in turn. This never returns."""
         loop = asyncio.get_running_loop()
         due_s = loop.time() + PAUSE_S
+        turns = itertools.count()
         others: list[PeerId] = []
 
         def have_receivers_changed() -> bool:
             return self._receivers() != others
 
-        for turn in itertools.count():
-            if is_due := not await self._changes.until(have_receivers_changed, timeout_s=due_s - loop.time()):
-                due_s = loop.time() + PAUSE_S
+        while True:
             others = self._receivers()
             targets = [*others, self._own] if len(others) > 1 else others
             for peer in self._results.keys() - targets:
                 del self._results[peer]
-            if new := [peer for peer in others if peer not in self._results]:
-                until_s = loop.time() + FIRST_PROBES_S
-                for _ in range(NUM_FIRST_PROBES):
-                    if loop.time() < until_s:
-                        await self._measure([*new, *targets[len(others) :]], others)
-            elif targets and is_due:
-                await self._measure([targets[turn % len(targets)]], others)
-            self._publish()
-
-    def _publish(self) -> None:
-        self._progress.links = [link_note(peer, results) for peer, results in self._results.items()]
+            known = [peer for peer in targets if len(self._results[peer]) >= NUM_FIRST_PROBES]
+            self._progress.links = [link_note(peer, self._results[peer]) for peer in known]
+            if new := [peer for peer in others if peer not in known]:
+                await self._measure([*new[:MIN_LINKS], *targets[len(others) :]], others)
+            elif not await self._changes.until(have_receivers_changed, timeout_s=due_s - loop.time()):
+                due_s = loop.time() + PAUSE_S
+                await self._measure([targets[next(turns) % len(targets)]] if targets else [], others)
 
     def _receivers(self) -> list[PeerId]:
         """The machines whose ids follow ours, so that not all machines probe the same one at the same time."""
@@ -129,12 +125,7 @@ class NetworkLinks:
         return sorted(machines, key=lambda peer: (peer < self._own, peer))[: MAX_LINKS - 1]
 
     async def _measure(self, targets: Iterable[PeerId], others: list[PeerId]) -> None:
-        """A placement waits only for PATIENCE_S. If many or dead machines take longer, it gets the results so far."""
-        loop = asyncio.get_running_loop()
-        publish_at_s = loop.time() + PATIENCE_S - SPREAD_S - REPLY_S
         for target in targets:
-            if loop.time() >= publish_at_s:
-                self._publish()
             fastest = sorted(filter(self._speed, others), key=self._speed)[-NUM_RECEIVERS:]
             peers = (fastest or others[:1]) if target == self._own else [target]
             seconds = min(PROBE_S / len(peers), self._probe_bytes / max(1.0, *map(self._speed, peers)))
@@ -143,8 +134,7 @@ class NetworkLinks:
             try:
                 results.append(await self._probe(sizes))
             except (LlmNodeError, TimeoutError):
-                if results:  # otherwise a link that has become too slow for its probes would keep its old speed
-                    results.popleft()
+                results.append(ProbeResult(0, REPLY_S, REPLY_S))
 
     def _speed(self, peer: PeerId) -> float:
         return link_note(peer, self._results.get(peer, ())).bytes_per_s

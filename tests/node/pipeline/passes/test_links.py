@@ -19,7 +19,7 @@ from node.pipeline.passes.links import (
     are_links_known,
     link_note,
 )
-from protocol.deadlines import PATIENCE_S, REPLY_S, SPREAD_S
+from protocol.deadlines import LONG_PATIENCE_S, REPLY_S, SPREAD_S
 from protocol.errors import LlmNodeError
 from protocol.helpers.changes import Changes
 from protocol.run.records import MAX_LINKS, MachineRecord, tail_of
@@ -95,9 +95,9 @@ async def test_a_machine_that_cannot_be_reached_is_listed_without_a_speed_until_
 
 @virtual
 async def test_a_placement_gets_the_first_links_in_time_if_measuring_all_takes_too_long() -> None:
-    async with measuring(MemoryNetwork(link=LinkSpec(latency_s=0.05, bytes_per_s=2e4)), MAX_LINKS) as session:
+    async with measuring(MemoryNetwork(link=LinkSpec(latency_s=0.05, bytes_per_s=5e4)), MAX_LINKS) as session:
         session.progress.links = []
-        await asyncio.sleep(PATIENCE_S - SPREAD_S - asyncio.get_running_loop().time())
+        await asyncio.sleep(LONG_PATIENCE_S - SPREAD_S - asyncio.get_running_loop().time())
         assert MAX_LINKS // 3 <= len(session.progress.links) < MAX_LINKS
         assert all(note.bytes_per_s for note in session.progress.links)
 
@@ -113,6 +113,16 @@ async def test_a_machine_that_dies_during_its_probe_blocks_the_receiver_only_for
         async with asyncio.timeout(REPLY_S), await session.node.transport.open(peer_id(1), PROBE_PROTOCOL) as stream:
             await write_message(stream, Probe())
             assert await read_message(stream, Probe) == Probe()
+
+
+@virtual
+async def test_a_link_that_was_congested_during_its_first_probe_is_never_published_as_slow() -> None:
+    network = MemoryNetwork(link=LinkSpec(latency_s=0.05, bytes_per_s=3.8e3))
+    async with measuring(network, 2) as session:
+        set_link(network, peer_id(0), peer_id(1), SLOW)
+        while not session.progress.links:  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
+        assert speeds(session, 1) == pytest.approx([1e6], rel=0.05)
 
 
 def test_links_are_known_when_all_machines_have_tried_each_other() -> None:
