@@ -18,7 +18,6 @@ from pathlib import Path
 
 import numpy as np
 
-from averaging.defence.reputations import why_no_audits
 from bootstrap.amendments.pace_setter import PaceSetter
 from bootstrap.checkpoints.approval import DEFAULT_BUDGET_BYTES, Approval
 from bootstrap.checkpoints.auditing import checkpoint_weights
@@ -77,6 +76,7 @@ from protocol.run.gate import Gate
 from protocol.run.invitation_link import MAX_ADDRESSES, InvitationLink, join_template
 from protocol.run.manifest import Manifest
 from protocol.run.manifest_file import manifest_from_toml
+from protocol.run.membership import why_no_audits
 from protocol.run.multiplexing import Multiplexer
 from protocol.run.run_facts import RunFacts
 from protocol.run.signed_manifest import SignedManifest

@@ -22,8 +22,7 @@ from pydantic import TypeAdapter
 from averaging.config import DEFAULT_CONFIG, ReputationConfig
 from protocol.deadlines import NOTICE_S
 from protocol.identity import Identity, PeerId
-from protocol.run.manifest import Manifest
-from protocol.run.membership import Membership
+from protocol.run.membership import Membership, why_no_audits
 from protocol.run.records import (
     MAX_SECONDS,
     MAX_VERDICTS,
@@ -36,8 +35,6 @@ from protocol.run.records import (
 from protocol.run.sizes import exchange_plan
 
 MAX_REMEMBERED = 4096
-MIN_AUDITED_SEQUENCES = 500
-"""On a GPU, a volunteer would read smaller data so often between two commitments that no control sequence is left."""
 _LATE_RENEWAL_FACTOR = 2.0
 """A peer is still shown as verified this long after its verdict has expired."""
 
@@ -336,12 +333,3 @@ class Reputations:
     def _is_worth_keeping(self, peer: str) -> bool:
         verdict = self._if_valid(self._verdict(peer))
         return verdict is not None and verdict.kind in ("verified", "harmful")
-
-
-def why_no_audits(manifest: Manifest) -> str:
-    """Why the public peers of this run cannot prove their training; empty if they can."""
-    if manifest.kind == "custom":
-        return "each script has its own data, which no other peer can read"
-    if manifest.train_tokens < MIN_AUDITED_SEQUENCES * manifest.sequence_tokens:
-        return f"its data has fewer than {MIN_AUDITED_SEQUENCES} sequences"
-    return manifest.why_only_trusted

@@ -15,7 +15,6 @@ from dataclasses import dataclass, replace
 from itertools import chain
 from pathlib import Path
 
-from averaging.defence.reputations import why_no_audits
 from bootstrap.checkpoints.machine_use import MachineUse
 from node.checkpoints.approved import current, read_approved
 from node.checkpoints.available_snapshots import lists, vouched_snapshots
@@ -24,6 +23,7 @@ from protocol.deadlines import HEARTBEAT_S
 from protocol.errors import LlmNodeError, UserError
 from protocol.identity import BlobId, PeerId
 from protocol.run.control import Approved
+from protocol.run.membership import why_no_audits
 from protocol.run.model_version import has_final_model, wins
 from protocol.run.records import MAX_REJECTED, MAX_ROUND, LedgerState, SnapshotRef, StageRecord, TrainerRecord, of_role
 from protocol.run.sizes import MAX_EXCHANGE_ROUNDS, deadlines_of, max_snapshot_bytes

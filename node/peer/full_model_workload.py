@@ -5,7 +5,6 @@ import math
 from collections.abc import Iterator
 
 from averaging.config import DEFAULT_CONFIG
-from averaging.defence.reputations import why_no_audits
 from averaging.rule.replica import Allocator, zeros_in_memory
 from model.data.shards import Tokens
 from model.hardware.devices import is_cpu
@@ -33,6 +32,7 @@ from node.runtime.compute import release_freed_memory
 from node.swarm.session import Session
 from node.swarm.swarm_node import HeartbeatCallback
 from node.units import gibibytes, size
+from protocol.run.membership import why_no_audits
 from protocol.run.sizes import exchange_plan
 
 WRITTEN_BYTES = 2 * 4 + 2

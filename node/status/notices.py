@@ -5,10 +5,10 @@ from itertools import pairwise
 from statistics import median
 from typing import NamedTuple
 
-from averaging.defence.reputations import why_no_audits
 from node.status.document import Curve, InvitationStatus
 from protocol.run.loss_scale import divergence_remedy
 from protocol.run.manifest import Manifest
+from protocol.run.membership import why_no_audits
 from protocol.run.records import PeerRecord
 from protocol.run.sizes import exchange_plan
 from protocol.version import checked_version, is_older

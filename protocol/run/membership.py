@@ -7,8 +7,12 @@ from collections.abc import Callable, Collection
 from protocol.errors import ProtocolError
 from protocol.identity import PeerId
 from protocol.run.invitations import Certificate, Invitation, is_genuine, machine_of, member_of
+from protocol.run.manifest import Manifest
 from protocol.run.run_facts import RunFacts
 from protocol.wire.slots import Member
+
+MIN_AUDITED_SEQUENCES = 500
+"""On a GPU, a volunteer would read smaller data so often between two commitments that no control sequence is left."""
 
 MAX_REMEMBERED = 2048
 """Certificates that are remembered per invitation. A forgotten one is asked for again."""
@@ -125,3 +129,12 @@ class Membership(AdmittedPeers):
 
     def _revoked(self, invitation: Invitation) -> Collection[str]:
         return self.facts.revoked
+
+
+def why_no_audits(manifest: Manifest) -> str:
+    """Why the public peers of this run cannot prove their training; empty if they can."""
+    if manifest.kind == "custom":
+        return "each script has its own data, which no other peer can read"
+    if manifest.train_tokens < MIN_AUDITED_SEQUENCES * manifest.sequence_tokens:
+        return f"its data has fewer than {MIN_AUDITED_SEQUENCES} sequences"
+    return manifest.why_only_trusted

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from rich.console import Console
 
-from averaging.defence.reputations import why_no_audits
 from llm_node.cli.options import HomeOption, RunOption, link_and_addresses, seconds_in
 from llm_node.cli.output import say
 from llm_node.cli.reports.audit_limits import audit_limit_lines
@@ -17,6 +16,7 @@ from node.units import duration
 from protocol.errors import UserError
 from protocol.run.invitation_link import join_template
 from protocol.run.invitations import MAX_NAME_CHARS
+from protocol.run.membership import why_no_audits
 
 if TYPE_CHECKING:
     from bootstrap.controls import Controls

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from averaging.defence.reputations import why_no_audits
+from protocol.run.membership import why_no_audits
 
 if TYPE_CHECKING:
     from protocol.run.manifest import Manifest

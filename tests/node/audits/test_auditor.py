@@ -11,13 +11,13 @@ import torch
 from torch import Tensor
 
 from averaging.config import DEFAULT_CONFIG
-from averaging.defence.reputations import why_no_audits
 from node.audits.auditor import Auditor, AuditWeights, ClaimedData
 from node.audits.claims import Claim
 from node.audits.proof import AuditModel, encode_proof
 from node.data.batches import BatchSource, open_source
 from protocol.errors import UserError
 from protocol.identity import BlobId, PeerId
+from protocol.run.membership import why_no_audits
 from protocol.run.records import Commitment
 from tests.bootstrap.stories import amend, swarm_of, write_texts
 from tests.node.audits.scenes import AuditScene, audit_scene
