@@ -303,3 +303,20 @@ def test_a_finished_stage_starts_again_only_if_the_bootstrap_node_has_missed_its
     state, _ = reconcile(ControllerState(), replace(facts, has_bootstrap_node=was_online))
     _, actions = reconcile(state, replace(facts, phases={0: StagePhase.DONE, 1: StagePhase.FINISHING}))
     assert actions.stages == (() if was_online else ((StageAction.FREE, 0),))
+
+
+def test_the_first_placement_waits_for_the_links_of_a_machine_that_joins_an_hour_late() -> None:
+    view = MachineView(status="ready", memory=StageMemory(stage_bytes=[1, 1], room_bytes=1, overhead_bytes=0))
+    alone = MachineFacts(
+        now_s=0.0,
+        name="aaaaaaaa",
+        machines={"aaaaaaaa": view},
+        has_room=False,
+        transfer_s={0: 1.0, 1: 1.0},
+        step_s=1.0,
+        backup_interval_s=100.0,
+    )
+    state, _ = reconcile(ControllerState(), alone)
+    both = replace(alone, now_s=3600.0, machines={"aaaaaaaa": view, "bbbbbbbb": view}, has_room=True)
+    assert reconcile(state, replace(both, are_links_known=False))[1].plan is None
+    assert reconcile(state, both)[1].plan is not None
