@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from node.limits import own_pause
 from node.limits.monitor import LimitsMonitor
@@ -14,14 +14,24 @@ from node.units import time_use_text
 from protocol.helpers.safe_text import printable
 from protocol.run.records import Standing
 
-if TYPE_CHECKING:
-    from node.peer.peer import Participant
+
+class ShownPeer(Protocol):
+    """The part of `Participant` that the owner's view reads."""
+
+    session: Session
+    standing: OwnStanding
+
+    @property
+    def shown(self) -> ShownPeer: ...
+
+    @property
+    def shown_state(self) -> str: ...
 
 
 class OwnerView:
     """The `OwnNode` of a training peer. Its buttons have the same effect as `llm-node pause` and `resume`."""
 
-    def __init__(self, peer: Participant, monitor: LimitsMonitor) -> None:
+    def __init__(self, peer: ShownPeer, monitor: LimitsMonitor) -> None:
         self._peer = peer
         self._monitor = monitor
 
@@ -29,7 +39,7 @@ class OwnerView:
         monitor = self._monitor
         own = self._peer.session.announcement
         state = self._peer.shown_state
-        progress = self._peer.shown.progress
+        progress = self._peer.shown.session.progress
         standing = self._peer.standing.current
         return OwnNodeStatus(
             peer=own.peer,

@@ -13,13 +13,13 @@ import statistics
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import torch
 from pydantic import BaseModel
 from torch import Tensor
 
-from averaging.config import DEFAULT_CONFIG
+from averaging.config import DEFAULT_CONFIG, AveragingConfig
 from averaging.defence.steady_harm import secret_of
 from averaging.rule.replica import Allocator, Replica, zeros_in_memory
 from averaging.rule.slice import Outcome, RemoteUpdate, Update
@@ -32,11 +32,23 @@ from protocol.helpers.time_account import spending
 from protocol.run.manifest import SyncSpec
 from protocol.run.records import SnapshotRef
 
-if TYPE_CHECKING:
-    from node.rounds.learner import Learner
-
 ALL_WEIGHTS = slice(None)
 MAX_VARIANCE_FACTOR = 2.0
+
+
+class LearnerCalls(Protocol):
+    """The methods that a `TrainingState` calls on its learner. `Learner` (node/rounds/learner.py) explains them."""
+
+    def read_weights(self, span: slice) -> None: ...
+    def changing(self, span: slice) -> contextlib.AbstractContextManager[None]: ...
+    def restart(self) -> None: ...
+    def evaluate(self, weights: Mapping[str, Tensor] | None = None) -> float | None: ...
+    def ranking_loss(self, weights: Mapping[str, Tensor]) -> float | None: ...
+    def sample_loss(self, span: slice, values: Tensor) -> float | None: ...
+    def state_dict(self) -> dict[str, Tensor]: ...
+    def saved_values(self) -> dict[str, Any]: ...
+    def load_state_dict(self, tensors: Mapping[str, Tensor]) -> None: ...
+    def continue_from(self, meta: Mapping[str, Any]) -> None: ...
 
 
 class MeasuredSnapshot(BaseModel):
@@ -59,14 +71,16 @@ class TrainingState:
 
     def __init__(
         self,
-        learner: Learner,
+        learner: LearnerCalls,
         flat: FlatWeights,
         *,
         sync: SyncSpec,
         num_slices: int,
         keeps_ema: bool,
         zeros: Allocator = zeros_in_memory,
+        config: AveragingConfig = DEFAULT_CONFIG,
     ) -> None:
+        self.config = config
         self._learner = learner
         self.flat = flat
         self.replica = Replica(
@@ -77,6 +91,7 @@ class TrainingState:
             num_buffer_values=flat.num_buffer_values,
             loss=self._checked_loss,
             zeros=zeros,
+            config=config,
         )
         self.num_rollbacks = 0
         """`Control.num_rollbacks` when the weights were loaded."""
@@ -221,7 +236,7 @@ class TrainingState:
         self.num_changes += 1
         self.is_shared = self.is_shared or outcome.kind in ("averaged", "clipped")
         if self._ema is not None and own.round < self.round:  # later rounds are those of the final averaging
-            ema = DEFAULT_CONFIG.ema
+            ema = self.config.ema
             num_periods = min(
                 max(ema.fraction_of_run * self.round / len(replica.slices), 1.0), ema.max_span_factor * replica.pace
             )
