@@ -50,7 +50,6 @@ from node.swarm.missing_stages import held_stages_text, missing_stages_text
 from node.swarm.swarm_node import LocalResources
 from protocol.deadlines import (
     FORGET_FAILURE_S,
-    LONG_PATIENCE_S,
     MARGIN_S,
     OVERDUE_S,
     REFRESH_S,
@@ -288,7 +287,7 @@ class StageMachine(Participant):
             time_left_s=self._time_left_s(),
             is_run_over=self._is_run_over(),
             has_bootstrap_node=bool(self.session.run.bootstrap_record),
-            are_links_known=has_links or now_s >= self._links_known_at_s + LONG_PATIENCE_S,
+            are_links_known=has_links or now_s >= self._links_known_at_s + MARGIN_S,
             planned=planned,
             backups=backup_stages(offers, held).get(self._name, frozenset()),
             phases=self._phases(),

@@ -79,6 +79,7 @@ async def test_full_machines_swap_their_stages_when_their_links_change(
     skipping: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("node.pipeline.passes.links.MAX_PROBES", 1)
+    monkeypatch.setattr("node.pipeline.passes.links.NUM_FIRST_PROBES", 1)
     monkeypatch.setattr("node.pipeline.controller.MIN_LOST_S", 10.0)
     rates = dict.fromkeys("abcd", 50e3)
     swarm = swarm_with(changed(skipping, pipeline__stages=4), tmp_path, rates)
