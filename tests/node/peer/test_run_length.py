@@ -193,7 +193,11 @@ async def test_a_friend_who_joins_late_in_a_short_run_gets_the_trained_weights(r
         swarm.start(tasks, "a")
         await until_used(swarm, "a", 0.7)
         swarm.start(tasks, "b")
-    assert swarm.summaries["b"].heldout_loss_start == pytest.approx(swarm.summaries["a"].heldout_loss_end)
+    # The first download is the final model, or the quantized snapshot that is published just before it.
+    assert swarm.events("b", "snapshot_adopted")
+    assert (steps_of(swarm, "a"), steps_of(swarm, "b")) == (30, 0)
+    assert swarm.summaries["b"].heldout_loss_end == pytest.approx(swarm.summaries["a"].heldout_loss_end)
+    assert swarm.summaries["b"].heldout_loss_start == pytest.approx(swarm.summaries["a"].heldout_loss_end, abs=1e-3)
 
 
 @virtual
