@@ -103,12 +103,13 @@ class LivePaths:
         origins = self._stages.holders(0)
         members = self._stages.peers
         number = iteration // PLAN_ITERATIONS
+        num_links = sum(len(record.links) for record in of_role(MachineRecord, self._stages.records).values())
         if self._peer not in origins or not self._stages.is_complete or len(members) == self._stages.num_stages:
             self._paths = []
         elif self._peer != origins[0]:
             self._paths = await self._fetch(origins[0])
-        elif self._planned_for != (number, members):
-            self._planned_for = number, members
+        elif self._planned_for != (number, members, num_links):
+            self._planned_for = number, members, num_links
             self._paths = await asyncio.to_thread(self._search, self._stages.records, members, number)
             self._events.detail("plan", f"Planned the paths of {len(self._paths)} micro-batches", number=number)
 
