@@ -31,6 +31,7 @@ from tests.node.pipeline.planning.swarms import Offered, records_of, run_of
 from tests.node.pipeline.records import peer_id, record
 from tests.protocol.samples import Log, as_role, offenders, set_link, virtual
 from tests.protocol.uplinks import SharedUplinks
+from tests.waiting import eventually
 
 SLOW, FAST = LinkSpec(latency_s=0.05, bytes_per_s=1e6), LinkSpec(latency_s=0.002, bytes_per_s=2e7)
 RUN = run_of(2)
@@ -120,8 +121,7 @@ async def test_a_link_that_was_congested_during_its_first_probe_is_never_publish
     network = MemoryNetwork(link=LinkSpec(latency_s=0.05, bytes_per_s=3.8e3))
     async with measuring(network, 2) as session:
         set_link(network, peer_id(0), peer_id(1), SLOW)
-        while not session.progress.links:  # noqa: ASYNC110
-            await asyncio.sleep(0.1)
+        await eventually(lambda: session.progress.links)
         assert speeds(session, 1) == pytest.approx([1e6], rel=0.05)
 
 
