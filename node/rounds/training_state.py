@@ -19,7 +19,7 @@ import torch
 from pydantic import BaseModel
 from torch import Tensor
 
-from averaging.config import DEFAULT_CONFIG, AveragingConfig
+from averaging.config import DEFAULT_CONFIG
 from averaging.defence.steady_harm import secret_of
 from averaging.rule.replica import Allocator, Replica, zeros_in_memory
 from averaging.rule.slice import Outcome, RemoteUpdate, Update
@@ -78,9 +78,7 @@ class TrainingState:
         num_slices: int,
         keeps_ema: bool,
         zeros: Allocator = zeros_in_memory,
-        config: AveragingConfig = DEFAULT_CONFIG,
     ) -> None:
-        self.config = config
         self._learner = learner
         self.flat = flat
         self.replica = Replica(
@@ -91,7 +89,6 @@ class TrainingState:
             num_buffer_values=flat.num_buffer_values,
             loss=self._checked_loss,
             zeros=zeros,
-            config=config,
         )
         self.num_rollbacks = 0
         """`Control.num_rollbacks` when the weights were loaded."""
@@ -236,7 +233,7 @@ class TrainingState:
         self.num_changes += 1
         self.is_shared = self.is_shared or outcome.kind in ("averaged", "clipped")
         if self._ema is not None and own.round < self.round:  # later rounds are those of the final averaging
-            ema = self.config.ema
+            ema = DEFAULT_CONFIG.ema
             num_periods = min(
                 max(ema.fraction_of_run * self.round / len(replica.slices), 1.0), ema.max_span_factor * replica.pace
             )
