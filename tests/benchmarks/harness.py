@@ -33,6 +33,7 @@ def arguments_for(description: str | None, *, results: Path | None = None) -> ar
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # as in llm-node; processes that a benchmark starts inherit it
     parser = argparse.ArgumentParser(description=(description or "").split("\n\n")[0])
     parser.add_argument("--json", action="store_true", help="end with one line of JSON")
+    parser.add_argument("--resume", action="store_true", help="skip the rows that are stored and not outdated")
     if results is not None:
         parser.add_argument("--seeds", type=int, default=3)
         parser.add_argument("--jobs", type=int, default=2, help="runs at a time, one core each")
