@@ -65,7 +65,7 @@ def _run_ids_that_stay_the_same(request: pytest.FixtureRequest) -> Iterator[None
         return RunId(hashlib.sha256(to_json(settings)).hexdigest())
 
     with pytest.MonkeyPatch.context() as patch:
-        if any(request.path.is_relative_to(Path(__file__).parent / each) for each in _FOLDERS_WITH_STABLE_IDS):
+        if any(request.path.is_relative_to(Path(__file__).parent / folder) for folder in _FOLDERS_WITH_STABLE_IDS):
             patch.setattr(Manifest, "run_id", property(run_id))
         yield
 

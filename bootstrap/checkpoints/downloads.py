@@ -125,7 +125,7 @@ class SnapshotDownloads:
         versions = self._facts.versions
         trusted = {peer: record for peer, record in trainers.items() if record.is_trusted}
 
-        def is_wanted(ref: SnapshotRef) -> bool:
+        def is_candidate(ref: SnapshotRef) -> bool:
             if ref in self.refused or (ref == held and not self._facts.is_final(ref)):
                 return False
             if self._facts.is_final(ref):
@@ -147,9 +147,9 @@ class SnapshotDownloads:
         for ref, holders in sorted(
             vouched_snapshots(trusted).items(), key=lambda item: self._facts.version_of(item[0]).training
         )[::-1]:
-            if is_wanted(ref):
+            if is_candidate(ref):
                 yield OfferedSnapshot(ref, holders, trusted[holders[0]])
-        if signed is not None and is_wanted(signed):
+        if signed is not None and is_candidate(signed):
             yield _offer_of(signed, trainers, source=None)  # this home is older than the control record
         if self._manifest.kind == "custom":  # this node could not check those of public peers
             return

@@ -64,11 +64,11 @@ def write_mirror(controls: Controls, folder: Path) -> MirrorSummary:
 
 def changed_mirrors(mirrors: Sequence[str], *, added: Sequence[str], removed: Sequence[str]) -> list[str]:
     """The new list for the control record. Raises UserError for a wrong URL, or too many."""
-    unwanted = {url.rstrip("/") for url in removed}
-    if unwanted - set(mirrors):
+    removed_urls = {url.rstrip("/") for url in removed}
+    if removed_urls - set(mirrors):
         remedy = f"choose from {', '.join(mirrors)}" if mirrors else "leave it out"
         raise UserError(f"--remove-mirror names no mirror of this run; {remedy}")
-    urls = list(dict.fromkeys([*(url for url in mirrors if url not in unwanted), *map(_validate_url, added)]))
+    urls = list(dict.fromkeys([*(url for url in mirrors if url not in removed_urls), *map(_validate_url, added)]))
     if len(urls) > MAX_MIRRORS:
         raise UserError(f"a run can have {MAX_MIRRORS} mirrors; name fewer, or use --remove-mirror URL")
     return urls

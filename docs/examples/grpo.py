@@ -18,7 +18,7 @@ TASKS = [{"prompt": f"{a} + {b} =", "answer": str(a + b)} for a in range(5) for 
 
 
 def is_correct(completions, answer, **unused):
-    return [float(text.split()[:1] == [wanted]) for text, wanted in zip(completions, answer)]
+    return [float(text.split()[:1] == [expected]) for text, expected in zip(completions, answer)]
 
 
 def new_trainer(model, output, *, steps, lr, callbacks, **settings):

@@ -104,11 +104,10 @@ class Sharing:
         times = self._run.facts.times
         interval_s = self._run.manifest.sync.snapshot_interval_s
         publishers = self._run.trusted_replicas or ({} if self._run.member.is_trusted else self._run.replicas)
-        is_wanted = self._offers.is_requested
         known = {*self._snapshots.held, *(ref for record in publishers.values() for ref in record.snapshots)}
         newest = max((ref.round for ref in known if ref.round < round), default=-math.inf)
         has_waited = round - newest >= times.num_rounds_in(max(times.planned_s, interval_s / 4))
-        return times.is_due(round, every_s=interval_s) or (is_wanted and has_waited)
+        return times.is_due(round, every_s=interval_s) or (self._offers.is_requested and has_waited)
 
     def _order(self, round: int) -> list[PeerId]:
         """`drawn_order` of all trainers: first the trusted ones, then the verified ones. Among each, peers with a limited

@@ -276,9 +276,9 @@ class Snapshots:
         self._pins.release("snapshots", _blobs(held) - _blobs(kept))
         self._offer(kept)
 
-    def withdraw(self, is_unwanted: Callable[[SnapshotRef], bool]) -> None:
+    def withdraw(self, is_obsolete: Callable[[SnapshotRef], bool]) -> None:
         """Stop offering some snapshots. They stay on the disk until `delete_replaced` is called."""
-        self._offer([ref for ref in self.held if not is_unwanted(ref)])
+        self._offer([ref for ref in self.held if not is_obsolete(ref)])
 
     def delete_replaced(self) -> None:
         """Delete snapshots, also partly downloaded ones, that neither this peer nor another one offers."""

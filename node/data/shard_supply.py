@@ -119,8 +119,8 @@ class ShardSupply:
         num_bytes = sum(self._tokens.values()) * token_dtype(self._manifest.model.vocab_size).itemsize
         if num_bytes <= self._room_bytes and len(self._shards) <= MAX_SHARDS:
             for shard in self._shards:
-                is_wanted = shard in self._listed and shard not in self._lost and shard not in self._dropped
-                if is_wanted and shard not in self._downloads and not self._store.has(shard):
+                is_needed = shard in self._listed and shard not in self._lost and shard not in self._dropped
+                if is_needed and shard not in self._downloads and not self._store.has(shard):
                     began_s = loop.time()
                     with suppress(LlmNodeError):  # it is reported once training needs this shard
                         await self._fetch(shard)

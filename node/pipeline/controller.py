@@ -319,8 +319,8 @@ def _joined_at(state: ControllerState, facts: MachineFacts) -> dict[tuple[str, i
 
 def _is_due(state: ControllerState, facts: MachineFacts, stage: int) -> bool:
     """After the end of the run, a stage starts only to replace its checkpoint by the final weights."""
-    is_wanted = not facts.is_run_over or stage in facts.own.saved
-    return is_wanted and facts.name in state.holders(stage) and stage not in facts.phases
+    may_start = not facts.is_run_over or stage in facts.own.saved
+    return may_start and facts.name in state.holders(stage) and stage not in facts.phases
 
 
 def _may_start(state: ControllerState, facts: MachineFacts, stage: int, *, needed: int) -> bool:
@@ -485,9 +485,9 @@ def _is_worth_moving(planned: PlanResult, facts: MachineFacts, *, slow_s: float)
     wait_s = max(sum(facts.transfer_s[s] for s in stages - staying if facts.newest(s)) for stages in held.values())
     employs_spare = sum(map(bool, planned.stages.values())) > sum(map(bool, held.values()))
     saved_fraction = max(1.0 - 1.0 / planned.speedup, 0.0)
-    is_wanted = employs_spare or saved_fraction * slow_s >= MIN_LOST_S
+    has_benefit = employs_spare or saved_fraction * slow_s >= MIN_LOST_S
     # The gain must make up for the wait within a day.
-    return is_wanted and saved_fraction * min(facts.time_left_s, DAY_S) >= wait_s
+    return has_benefit and saved_fraction * min(facts.time_left_s, DAY_S) >= wait_s
 
 
 # ---- leaving

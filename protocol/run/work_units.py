@@ -47,9 +47,9 @@ class WorkUnits:
             shard_tokens = max(manifest.data.train_tokens // num_shards, 1)
             num_shards = max(epoch_tokens // shard_tokens, 1)
             epoch_tokens = num_shards * shard_tokens
-        num_wanted = BLOCK_UNITS * epoch_tokens // (num_shards * min(epoch_tokens, total_tokens or epoch_tokens))
+        target_parts = BLOCK_UNITS * epoch_tokens // (num_shards * min(epoch_tokens, total_tokens or epoch_tokens))
         num_sequences = epoch_tokens // (num_shards * manifest.sequence_tokens) - 1
-        num_parts = max(1, min(num_wanted, num_sequences))
+        num_parts = max(1, min(target_parts, num_sequences))
         num_per_epoch = num_shards * num_parts
         total = -(-total_tokens * num_per_epoch // epoch_tokens)  # rounded up
         return cls(num_shards=num_shards, num_parts=num_parts, mean_tokens=epoch_tokens / num_per_epoch, total=total)

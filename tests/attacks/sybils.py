@@ -62,7 +62,7 @@ class Sybils:
         """Store a snapshot. By default all its weights are NaN."""
         if weights is None:
             own = trained_parameters(initial_model(self._swarm.signed.manifest, None, self.store))
-            weights = {name: torch.full_like(each, torch.nan) for name, each in own.items()}
+            weights = {name: torch.full_like(tensor, torch.nan) for name, tensor in own.items()}
         return SnapshotRef(round=round, root=self.store.put(encode_weights(weights)))
 
     @contextlib.asynccontextmanager

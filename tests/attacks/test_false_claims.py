@@ -64,7 +64,7 @@ async def test_attackers_cannot_choose_the_final_model(run: Run, tmp_path: Path,
     assert_one_model(swarm, "a", "b")
     assert approved_round(swarm) == TOTAL
     assert has_weights(swarm, "a", exported(swarm))
-    assert not {each.approved.parts[0].root for each in kept(swarm)} & {ref.root for ref in offered}
+    assert not {checkpoint.approved.parts[0].root for checkpoint in kept(swarm)} & {ref.root for ref in offered}
 
 
 @pytest.mark.usefixtures("all_verified")
@@ -83,7 +83,7 @@ async def test_attackers_cannot_pass_off_an_old_checkpoint_as_final_if_all_peers
         return {
             "round": round,
             "heldout_loss": 9.0,
-            "snapshots": [sybils.snapshot(each, old) for each in (round, TOTAL)],
+            "snapshots": [sybils.snapshot(claimed_round, old) for claimed_round in (round, TOTAL)],
         }
 
     async with swarm.organiser(), story() as tasks:

@@ -79,7 +79,9 @@ async def test_every_protocol_of_every_node_tells_a_stranger_at_most_why_it_is_r
             protocols = [protocol for protocol in node.incoming.handlers if protocol != CERTIFICATE_PROTOCOL]
             assert {MANIFEST_PROTOCOL, CONTROL_PROTOCOL, STATUS_PROTOCOL} < set(protocols)
             for credentials in attempts:
-                answers = await asyncio.gather(*(answer(caller, called, each, credentials) for each in protocols))
+                answers = await asyncio.gather(
+                    *(answer(caller, called, protocol_id, credentials) for protocol_id in protocols)
+                )
                 for protocol, received in zip(protocols, answers, strict=True):
                     if received:  # then it is one frame, which has only the refusal
                         admission = decode_message(received[4:], CredentialsAnswer)

@@ -114,7 +114,7 @@ def update_of(weights: Tensor, *, tokens: int = 100, distance: float = 3e-3, is_
 def exchange(replicas: Sequence[OneSlice], *, tokens: Sequence[int] | None = None) -> list[Outcome]:
     """One round in which all replicas are partners."""
     counts = tokens or [100] * len(replicas)
-    updates = [packed(each, number, tokens=counts[number]) for number, each in enumerate(replicas)]
+    updates = [packed(replica, number, tokens=counts[number]) for number, replica in enumerate(replicas)]
     return [replica.average(updates[:own] + updates[own + 1 :]) for own, replica in enumerate(replicas)]
 
 

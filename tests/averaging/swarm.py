@@ -91,7 +91,7 @@ class Averagers:
     async def exchange(self, number: int, **options: Any) -> ExchangeResult:
         """Like `meet`, if there is one partner per round."""
         *missed, result = await self.meet(number, **options)
-        assert all(each.outcome == "timeout" for each in missed)
+        assert all(exchange.outcome == "timeout" for exchange in missed)
         return result
 
     async def all_meet(self, **options: Any) -> list[list[ExchangeResult]]:
@@ -108,10 +108,10 @@ class Averagers:
             rounds: the rounds of peers that are not in ROUND.
         """
         met = {
-            (number, self.ids.index(each.remote.peer))
+            (number, self.ids.index(exchange.remote.peer))
             for number, of in enumerate(results)
-            for each in of
-            if each.remote
+            for exchange in of
+            if exchange.remote
         }
         for number, of in enumerate(results):
             for result in of:

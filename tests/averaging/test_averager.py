@@ -33,7 +33,7 @@ NUM_BYTES = 8 << 20
 
 
 def outcomes(results: list[list[ExchangeResult]]) -> Counter[str]:
-    return Counter(each.outcome for of in results for each in of)
+    return Counter(result.outcome for of in results for result in of)
 
 
 async def both(*exchanges: Coroutine[Any, Any, ExchangeResult]) -> list[list[ExchangeResult]]:
@@ -232,9 +232,9 @@ class TestSlowUplinks:
                 results = await swarm.all_meet(round=round)
                 assert outcomes(results).keys() == {"averaged"}
                 most = max(most, len(results[0]))
-                others = [each for of in results[1:] for each in of if each.partner != swarm.ids[0]]
+                others = [result for of in results[1:] for result in of if result.partner != swarm.ids[0]]
                 assert len(others) >= 8 * 4 - expected - 4
-                assert max(each.seconds for each in others) < 3.0
+                assert max(result.seconds for result in others) < 3.0
             assert most == expected
 
     @pytest.mark.slow
@@ -290,7 +290,7 @@ class TestSlices:
             meetings = (swarm.all_meet(round=round, at_s=60.0 * round, num_rounds=4) for round in range(num_rounds))
             rounds = await asyncio.gather(*meetings)
         own = {round: outcomes(results[:1]) for round, results in enumerate(rounds) if results[0] and round >= 8}
-        assert all(each == {"averaged": 1} for each in own.values())
+        assert all(counts == {"averaged": 1} for counts in own.values())
         assert {round % num_slices for round in own} == set(range(num_slices))
         assert len(own) <= num_rounds / 2
         assert all(of for results in rounds[8:] for of in results[1:]), "no other peer sits out a round"
@@ -301,7 +301,7 @@ async def test_a_slow_peer_encodes_its_weights_so_that_a_fast_one_can_read_them_
     fast, slow = new_replica(), new_replica()
     train(fast, 1, scale=1e-2)
     train(slow, 2, scale=1e-4)
-    updates = [each.pack(round=0, tokens=100) for each in (fast, slow)]
+    updates = [slice_.pack(round=0, tokens=100) for slice_ in (fast, slow)]
     async with open_swarm(2) as swarm:
         pairs = zip(swarm.averagers, updates, strict=True)
         results = await asyncio.gather(

@@ -29,7 +29,7 @@ def invite(swarm: Averagers, *, num_trusted: int) -> None:
 
 
 def averaged(results: Iterable[ExchangeResult], among: list[PeerId]) -> dict[PeerId | None, float]:
-    return {each.partner: each.seconds for each in results if each.remote and each.partner in among}
+    return {result.partner: result.seconds for result in results if result.remote and result.partner in among}
 
 
 @pytest.fixture(autouse=True)
@@ -62,7 +62,7 @@ async def test_trusted_peers_average_with_each_other_as_if_there_were_no_public_
 ) -> None:
     alone, _ = await play(num_trusted=num_trusted, num_public=0, are_silent=False)
     found, num_mixed = await play(num_trusted=num_trusted, num_public=6, are_silent=are_silent)
-    assert found == [pytest.approx(each, abs=1.0) for each in alone]
+    assert found == [pytest.approx(seconds, abs=1.0) for seconds in alone]
     assert are_silent or num_mixed >= 6 * num_trusted
 
 
@@ -73,7 +73,7 @@ async def test_each_candidate_that_never_answers_is_named() -> None:
         for transport in swarm.transports[1:]:
             transport.handle(MIXED_PROTOCOL, stall)
         results = await swarm.meet(0)
-    assert {(each.partner, each.outcome) for each in results} == {(peer, "timeout") for peer in swarm.ids[1:]}
+    assert {(result.partner, result.outcome) for result in results} == {(peer, "timeout") for peer in swarm.ids[1:]}
 
 
 @virtual
@@ -100,7 +100,7 @@ async def test_a_public_peer_waits_while_its_payload_is_paused_for_the_next_trus
         first, _ = await asyncio.gather(
             *(swarm.all_meet(round=round, at_s=round * round_s, deadline_s=round_s, num_rounds=4) for round in (0, 1))
         )
-    assert {each.outcome for each in first[2]} == {"averaged"}
+    assert {result.outcome for result in first[2]} == {"averaged"}
 
 
 @pytest.mark.parametrize("is_busy", [False, True])

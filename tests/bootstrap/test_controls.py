@@ -119,7 +119,7 @@ async def test_finish_lowers_the_learning_rate_and_ends_with_one_approved_model(
     assert has_weights(swarm, "a", exported(swarm))
     # A peer may end before the others have adopted the approved model, but the last one sees that all have it.
     sentences = [swarm.recorded[name].texts("finished")[0] for name in "abc"]
-    assert any("all peers hold the same model" in each for each in sentences)
+    assert any("all peers hold the same model" in sentence for sentence in sentences)
     with pytest.raises(UserError, match="has reached its end"):
         swarm.controls().finish(in_s=None)
 

@@ -59,7 +59,7 @@ def test_an_invitation_whose_updates_are_refused_is_named_once_and_can_be_revoke
     swarm: VirtualSwarm, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse_all(self: PartnerChecks, partners: Any) -> Any:
-        return {each.peer: REFUSED for each in partners}, {}
+        return {partner.peer: REFUSED for partner in partners}, {}
 
     monkeypatch.setattr(PartnerChecks, "judge", refuse_all)
     listed = listed_after_training(swarm)

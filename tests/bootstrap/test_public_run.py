@@ -108,9 +108,9 @@ async def test_an_unverified_peer_receives_weights_but_changes_no_other_peers(
         swarm.start(tasks, "idle", step_s=STEP_S, invited=public_ticket(swarm))
         await asyncio.sleep(10 * ROUND_S)
         swarm.stop()
-    used = [each for each in swarm.events("idle", "exchange") if each["outcome"] in ("averaged", "clipped")]
+    used = [event for event in swarm.events("idle", "exchange") if event["outcome"] in ("averaged", "clipped")]
     assert len(used) >= 5
-    assert {each["partner"] for each in used} == {key_of("a").peer_id}
+    assert {event["partner"] for event in used} == {key_of("a").peer_id}
     assert not swarm.summaries["a"].exchanges_ok
     learner = swarm.peers["a"].learner
     assert learner is not None

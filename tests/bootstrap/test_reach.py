@@ -129,7 +129,7 @@ async def test_a_member_uses_the_relay_server_and_the_bootstrap_node_reserves_at
 
         def relays_of(peer: PeerId) -> set[str]:
             record = node.directory.all_records.get(peer)
-            return {each.split("/")[6] for each in record.addresses if is_relayed(each)} if record else set()
+            return {address.split("/")[6] for address in record.addresses if is_relayed(address)} if record else set()
 
         async with node.running():
             await eventually(lambda: relays_of(own.peer_id) == {server.peer_id})

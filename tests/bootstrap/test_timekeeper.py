@@ -54,8 +54,8 @@ def test_a_woken_peer_does_not_move_back_a_peer_that_may_have_gone_on() -> None:
     file = Mock(locked=lambda: contextlib.nullcontext(control))
 
     def show(*starts_s: float, now_s: float) -> None:
-        records = [record(identity(n), run_started_at_s=each, sent_at_s=now_s) for n, each in enumerate(starts_s)]
-        peers = {each.peer: each for each in records}
+        records = [record(identity(n), run_started_at_s=start_s, sent_at_s=now_s) for n, start_s in enumerate(starts_s)]
+        peers = {peer_record.peer: peer_record for peer_record in records}
         node.directory = Mock(trainers=peers, trusted_trainers=peers, peers=peers, all_records=peers)
         node.resources.unix_time = lambda: now_s
 

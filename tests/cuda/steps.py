@@ -252,7 +252,7 @@ def without_weights(manifest: Manifest) -> Iterator[None]:
 
     def tensors(files: WeightFiles, file: str) -> dict[str, Tensor]:
         del files._files[1:]  # the first one has all tensors
-        found = {name: constant(each.shape, torch.bfloat16) for name, each in files._parameters.items()}
+        found = {name: constant(parameter.shape, torch.bfloat16) for name, parameter in files._parameters.items()}
         for name in files._adapted if manifest.initial_state.stored_bits == 4 else ():
             rows, width = found[name].shape
             found[name] = constant((rows, width // 2), torch.uint8)

@@ -76,4 +76,4 @@ def compiled_architectures() -> set[int]:
     """The architectures for which Triton has made machine code in this process's cache."""
     binaries = Path(os.environ["TRITON_CACHE_DIR"]).rglob("*.cubin")
     sources = (binary.with_suffix(".ptx") for binary in binaries)
-    return {int(each) for source in sources if source.exists() for each in _TARGET.findall(source.read_text())}
+    return {int(target) for source in sources if source.exists() for target in _TARGET.findall(source.read_text())}

@@ -118,7 +118,9 @@ class TrueHistory:
         found = []
         for names in {tuple(names): names for names, _, _ in self._stored if set(names) <= weights.keys()}.values():
             vector = _vector(weights, names)
-            known = [(float(torch.dist(vector, each)), steps) for other, each, steps in self._stored if other == names]
+            known = [
+                (float(torch.dist(vector, stored)), steps) for other, stored, steps in self._stored if other == names
+            ]
             nearest = min(distance for distance, _ in known)
             is_copy = nearest <= _QUANTIZATION_ERROR * float(vector.norm())
             found.append(Steps().union(*(steps for distance, steps in known if is_copy and distance == nearest)))
@@ -156,7 +158,7 @@ class TrueHistory:
 
     def _remember(self, state: TrainingState, *vectors: Tensor) -> None:
         names = sorted(state.flat.shapes)
-        self._stored += [(names, _vector(state.flat.views(each), names), self._steps[state]) for each in vectors]
+        self._stored += [(names, _vector(state.flat.views(vector), names), self._steps[state]) for vector in vectors]
 
     def _begin(self, original: Callable[..., None], state: TrainingState, *args: Any, **kwargs: Any) -> None:
         original(state, *args, **kwargs)
@@ -224,7 +226,7 @@ def stage_of(state: TrainingState) -> int | None:
 
 def are_same(part: Weights, whole: Weights) -> bool:
     """Whether a model or a stage has exactly the values of another model."""
-    return all(name in whole and torch.equal(each, whole[name]) for name, each in part.items())
+    return all(name in whole and torch.equal(tensor, whole[name]) for name, tensor in part.items())
 
 
 def _vector(weights: Weights, names: list[str]) -> Tensor:

@@ -43,7 +43,7 @@ class _Author:
                 self._actions.append(("start", name))
         if self._run.snapshot_rounds > 2:
             self._add_late_return()
-        faults = dice.sample([each for each in FAULTS if self._is_possible(each)], dice.randint(1, 4))
+        faults = dice.sample([fault for fault in FAULTS if self._is_possible(fault)], dice.randint(1, 4))
         for _ in range(dice.randint(2, 5)):
             self._pass_time()
             if self._repairs and dice.random() < 0.45:

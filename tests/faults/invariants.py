@@ -55,13 +55,13 @@ class Referee(logging.Handler):
 
     def report_crash(self, name: str, error: BaseException) -> None:
         error = _leaves(error)[0]
-        frames = [each for each in traceback.extract_tb(error.__traceback__) if "/lib/python" not in each.filename]
-        places = " < ".join(f"{Path(each.filename).name}:{each.lineno}" for each in frames[::-1][:4])
+        frames = [frame for frame in traceback.extract_tb(error.__traceback__) if "/lib/python" not in frame.filename]
+        places = " < ".join(f"{Path(frame.filename).name}:{frame.lineno}" for frame in frames[::-1][:4])
         self._report("ends/crash", f"{name}: {type(error).__name__}: {error} at {places}")
 
     def judge_node(self, life: Life) -> None:
         """Call this when a node has ended."""
-        for error in (leaf for each in life.errors for leaf in _leaves(each)):
+        for error in (leaf for raised in life.errors for leaf in _leaves(raised)):
             self._world.note(f"    {life.name} fails: {error}")
             self._judge_error(life, error)
         if life.summary is None or life.peer is None:
@@ -109,8 +109,8 @@ class Referee(logging.Handler):
 
     def _judge_loss(self, model: Weights) -> None:
         num_rollbacks, loss = self._world.control.num_rollbacks, true_loss(self._world.run, model)
-        held = [each for each in self._history.saved_losses if each.num_rollbacks == num_rollbacks]
-        best = min(held, key=lambda each: each.loss, default=None)
+        held = [saved for saved in self._history.saved_losses if saved.num_rollbacks == num_rollbacks]
+        best = min(held, key=lambda checkpoint: checkpoint.loss, default=None)
         if best is not None and not loss <= best.loss + LOSS_NOISE:
             text = f"the final model has a loss of {loss:.3f}, but {best.name} had {best.loss:.3f} at {best.at_s:.0f} s"
             self._report("keeps/loss", text)
@@ -158,7 +158,10 @@ class Referee(logging.Handler):
             loss = true_loss(self._world.run, weights)
             if said is not None and said["loss"] is not None and not abs(said["loss"] - loss) < 0.02:
                 self._report("tells/loss", f"{life.name} reports a loss of {said['loss']:.3f}, but has {loss:.3f}")
-        trainers = [*self._history.stage_peers, *(peer for each in self._history.lives for peer in each.trainers)]
+        trainers = [
+            *self._history.stage_peers,
+            *(peer for other_life in self._history.lives for peer in other_life.trainers),
+        ]
         models = {peer.session.run.peer for peer in trainers if (own := _weights_of(peer)) and are_same(own, weights)}
         if said is not None and said["holders"] > len(models):
             self._report(
@@ -168,12 +171,12 @@ class Referee(logging.Handler):
 
 def _weights_of(*trainers: Participant) -> Weights:
     learners = (peer.learner for peer in trainers if peer.learner is not None)
-    return {name: each for learner in learners for name, each in learner.flat.views(learner.state.result).items()}
+    return {name: tensor for learner in learners for name, tensor in learner.flat.views(learner.state.result).items()}
 
 
 def _leaves(error: BaseException) -> list[BaseException]:
     return (
-        [leaf for each in error.exceptions for leaf in _leaves(each)]
+        [leaf for inner in error.exceptions for leaf in _leaves(inner)]
         if isinstance(error, BaseExceptionGroup)
         else [error]
     )

@@ -51,23 +51,23 @@ def base_runs(folder: Path) -> dict[RunKind, Run]:
     }
 
 
-def run_of(wanted: StoryRun, bases: Mapping[RunKind, Run]) -> Run:
+def run_of(requested: StoryRun, bases: Mapping[RunKind, Run]) -> Run:
     """The run of a story."""
     run = changed(
-        bases[wanted.kind],
+        bases[requested.kind],
         sync__planned_round_s=ROUND_S,
-        sync__snapshot_interval_s=wanted.snapshot_rounds * ROUND_S,
+        sync__snapshot_interval_s=requested.snapshot_rounds * ROUND_S,
         sync__min_round_s=ROUND_S / 2,
-        sync__total_s=wanted.length if wanted.unit == "seconds" else 0,
-        sync__total_tokens=wanted.length * STEP_TOKENS if wanted.unit == "steps" else 0,
-        sync__outer_optimizer=wanted.outer_optimizer,
-        sync__outer=wanted.outer,
-        sync__codec=wanted.codec,
-        sync__pace_adapts=wanted.pace_adapts,
+        sync__total_s=requested.length if requested.unit == "seconds" else 0,
+        sync__total_tokens=requested.length * STEP_TOKENS if requested.unit == "steps" else 0,
+        sync__outer_optimizer=requested.outer_optimizer,
+        sync__outer=requested.outer,
+        sync__codec=requested.codec,
+        sync__pace_adapts=requested.pace_adapts,
     )
-    if wanted.kind == "stages":
-        run = changed(run, model__num_layers=wanted.num_stages, pipeline__stages=wanted.num_stages)
-    return in_slices(run, wanted.num_slices) if wanted.num_slices > 1 else run
+    if requested.kind == "stages":
+        run = changed(run, model__num_layers=requested.num_stages, pipeline__stages=requested.num_stages)
+    return in_slices(run, requested.num_slices) if requested.num_slices > 1 else run
 
 
 @torch.no_grad()

@@ -27,7 +27,9 @@ def _simplifications(story: Story) -> Iterator[Story]:
         peers = {other: peer for other, peer in story.peers.items() if other != name}
         if sum(peer.room for peer in peers.values()) < run.num_stages:
             continue
-        kept = [each for each in actions if name not in each and not (each[0] == "partition" and name in each[1])]
+        kept = [
+            action for action in actions if name not in action and not (action[0] == "partition" and name in action[1])
+        ]
         yield story.model_copy(update={"peers": peers, "actions": kept})
     for size in (8, 3, 1):
         for end in range(len(actions), size - 1, -size):

@@ -98,10 +98,12 @@ class Story(_Plain):
             for name, peer in self.peers.items()
         ]
         lines = [f"Run: {self.run}.", f"Peers: {', '.join(peers)}."]
-        return "\n".join(lines + [f"{number:3}. {sentence(each)}" for number, each in enumerate(self.actions, start=1)])
+        return "\n".join(
+            lines + [f"{number:3}. {sentence(action)}" for number, action in enumerate(self.actions, start=1)]
+        )
 
 
 def sentence(action: Action) -> str:
     """An action in words."""
     kind, *values = action
-    return SENTENCES[kind].format(*(" and ".join(each) if isinstance(each, list) else each for each in values))
+    return SENTENCES[kind].format(*(" and ".join(value) if isinstance(value, list) else value for value in values))

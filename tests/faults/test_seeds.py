@@ -26,7 +26,7 @@ def test_a_story_repeats_exactly_in_another_process(pool: Players) -> None:
 def test_shrinking_keeps_only_what_the_failure_needs() -> None:
     story = story_of(1)
     story = story.model_copy(update={"actions": [("kill", "a"), *story.actions, ("heal",)]})
-    shortest = shrink(story, fails=lambda each: ("kill", "a") in each.actions and ("heal",) in each.actions)
+    shortest = shrink(story, fails=lambda shorter: ("kill", "a") in shorter.actions and ("heal",) in shorter.actions)
     assert shortest.actions == [("kill", "a"), ("heal",)]
     assert list(shortest.peers) == ["a"]
     assert Story.model_validate_json(shortest.model_dump_json()) == shortest

@@ -20,7 +20,7 @@ def play(pool: Players, path: Path) -> Played:
 
 
 def farewells(played: Played, name: str) -> list[Farewell]:
-    return [each for each in played.farewells if each.name == name]
+    return [farewell for farewell in played.farewells if farewell.name == name]
 
 
 def assert_handed_over(played: Played, farewell: Farewell) -> None:

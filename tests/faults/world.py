@@ -262,7 +262,7 @@ class StoryWorld:
         self.kill(name)
         shutil.rmtree(self.machines[name].home, ignore_errors=True)
         self.num_lost_homes[name] += 1
-        self.history.saved_losses = [each for each in self.history.saved_losses if each.name != name]
+        self.history.saved_losses = [saved for saved in self.history.saved_losses if saved.name != name]
         self._make_home(name)
 
     def amend_lr(self, lr: float) -> None:
@@ -272,8 +272,10 @@ class StoryWorld:
         self._amend(AmendOptions(round_s=round_s))
 
     def amend_length(self, length: int, unit: str) -> None:
-        wanted = RunLength(tokens=length * STEP_TOKENS) if unit == "steps" else RunLength(days=(length - 0.1) / DAY_S)
-        self._amend(AmendOptions(length=wanted))
+        new_length = (
+            RunLength(tokens=length * STEP_TOKENS) if unit == "steps" else RunLength(days=(length - 0.1) / DAY_S)
+        )
+        self._amend(AmendOptions(length=new_length))
 
     def amend_data(self) -> None:
         """The new text is Python code like the old one, so that losses from before and after can be compared."""
@@ -287,7 +289,9 @@ class StoryWorld:
         self._amend(self._command(prepare))
 
     def rollback(self, num_checkpoints: int) -> None:
-        kept = [each for each in read_approved(self.run_folder(ORGANISER_NAME)) if not each.is_discarded]
+        kept = [
+            checkpoint for checkpoint in read_approved(self.run_folder(ORGANISER_NAME)) if not checkpoint.is_discarded
+        ]
         round = kept[-1 - num_checkpoints :][0].approved.round if kept else None
         self._command(lambda controls: controls.roll_back(round))
 
@@ -425,7 +429,7 @@ class StoryWorld:
         if event.name == "step":
             self._stepped_s = self.loop.true_s
         elif event.name == "approved" and (model := self.organisers_model()) is not None:
-            self.history.approved.append({name: each.clone() for name, each in model.items()})
+            self.history.approved.append({name: tensor.clone() for name, tensor in model.items()})
         elif event.name in ("heldout_loss", "finished") and life.is_trusted and life.peer is not None:
             if (loss := event.fields["loss"]) is not None:
                 num_rollbacks = life.peer.session.announcement.num_rollbacks

@@ -45,7 +45,7 @@ def test_doctor_finds_that_the_gpu_works(gpu: Gpu, tmp_path: Path) -> None:
 @on(GpuSpec(name="Unusual GPU", has_bf16=False, wrong_in="int8", compiler="fails"))
 def test_the_report_has_each_precision_and_no_personal_data(gpu: Gpu, tmp_path: Path) -> None:
     output = output_of(gpu, "doctor", "--report", "--json", f"--home={tmp_path}")
-    heading, *lines = (each["text"] for each in json.loads(output)["findings"] if each["check"] == "gpu")
+    heading, *lines = (finding["text"] for finding in json.loads(output)["findings"] if finding["check"] == "gpu")
     results = dict(line.split(": ", 1) for line in lines)
     assert heading.startswith("Unusual GPU, 8.0 GiB; bf16: no")
     assert re.fullmatch(r"[\d,]+ tokens/s, error 0\.\d\d %", results["fp16"])

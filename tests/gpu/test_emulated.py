@@ -46,11 +46,11 @@ def test_norm_and_attention_have_the_gradients_of_the_cpu(gpu: Gpu) -> None:
             .square()
             .sum()
         )
-        return [each.cpu() for each in torch.autograd.grad(loss, [x, weight])]
+        return [gradient.cpu() for gradient in torch.autograd.grad(loss, [x, weight])]
 
     torch.manual_seed(0)
     inputs = [torch.randn(shape, requires_grad=True) for shape in ((2, 2, 4, 8), (8,))]
-    found = gradients(*(each.to(gpu.device) for each in inputs))
+    found = gradients(*(tensor.to(gpu.device) for tensor in inputs))
     torch.testing.assert_close(found, gradients(*inputs), rtol=1e-3, atol=1e-3)
     assert devices.has_fused_attention(gpu.device, torch.float16) or gpu.is_real
 
@@ -74,8 +74,8 @@ def test_int8_products_are_exact_and_need_the_shapes_of_cuda(gpu: Gpu) -> None:
 )
 @in_own_process
 def test_a_gpu_reports_and_refuses_what_it_lacks(gpu: Gpu) -> None:
-    assert [devices.gpu_model(each) for each in devices.all_gpus()] == ["Emulated", "Other"]
-    assert [devices.has_bf16(each) for each in devices.all_gpus()] == [False, True]
+    assert [devices.gpu_model(device) for device in devices.all_gpus()] == ["Emulated", "Other"]
+    assert [devices.has_bf16(device) for device in devices.all_gpus()] == [False, True]
     assert not devices.has_fused_attention(gpu.device, torch.float16)
     x = torch.randn(1, 2, 8, 8)
     heads = x.to(gpu.device)
@@ -115,7 +115,7 @@ def test_fused_operations_are_single_launches(gpu: Gpu) -> None:
 
     x = torch.randn(64, 64, device=gpu.device)
     weights = [x.clone(), x.clone()]
-    states = [[torch.ones_like(each) for each in weights] for _ in range(3)]
+    states = [[torch.ones_like(parameter) for parameter in weights] for _ in range(3)]
     steps = [torch.ones((), device=gpu.device) for _ in weights]
     seen: list[Activity] = []
     gpu.recorder.observers.append(seen.append)
@@ -124,7 +124,11 @@ def test_fused_operations_are_single_launches(gpu: Gpu) -> None:
     torch.ops.aten._fused_adamw_(weights, *states, [], steps, **settings, amsgrad=False, maximize=False)
     restored = [bnb.dequantize_blockwise(*bnb.quantize_blockwise(x)), bnb.dequantize_4bit(*bnb.quantize_4bit(x))]
     for_the_table_of_values = ("copy_", "abs", "max", "div_")
-    assert [each.name for each in seen if each.kind == "launch" and each.name not in for_the_table_of_values] == [
+    assert [
+        operation.name
+        for operation in seen
+        if operation.kind == "launch" and operation.name not in for_the_table_of_values
+    ] == [
         "_foreach_mul_",
         "_fused_adamw_",
         "quantize_blockwise",
@@ -133,6 +137,6 @@ def test_fused_operations_are_single_launches(gpu: Gpu) -> None:
         "dequantize_4bit",
     ]
     num_syncs = gpu.meter.num_syncs
-    errors = [float((each - x).abs().mean()) for each in restored]
+    errors = [float((tensor - x).abs().mean()) for tensor in restored]
     assert gpu.meter.num_syncs == num_syncs + 2
     assert max(errors) < 0.2 if gpu.spec.has_values else errors == [1, 1]

@@ -29,9 +29,9 @@ pytestmark = [pytest.mark.net, pytest.mark.slow]
 ALL_BYTES = 1 << 50
 
 
-def choice_and_warnings(gpu: Gpu, wanted: str, *, compiles: bool = False) -> tuple[str, list[str]]:
+def choice_and_warnings(gpu: Gpu, requested: str, *, compiles: bool = False) -> tuple[str, list[str]]:
     logging.getLogger().addHandler(handler := logging.handlers.BufferingHandler(100))
-    options = PeerOptions(device=str(gpu.device), threads=1, precision=wanted, compiles=compiles)
+    options = PeerOptions(device=str(gpu.device), threads=1, precision=requested, compiles=compiles)
     manifest = planned_run("1m", overrides={"inner.sequence_tokens": 64})
     return choose_recipe(options, options.estimate_memory(manifest)).mode, [
         record.getMessage() for record in handler.buffer
@@ -41,9 +41,9 @@ def choice_and_warnings(gpu: Gpu, wanted: str, *, compiles: bool = False) -> tup
 @on(GpuSpec())
 @in_own_process
 def test_a_sound_gpu_passes_in_every_precision(gpu: Gpu) -> None:
-    for wanted in ("fp32", "bf16", "fp16", "int8"):
-        choice, warnings = choice_and_warnings(gpu, wanted)
-        assert (choice[:4], warnings) == (wanted, [])
+    for requested in ("fp32", "bf16", "fp16", "int8"):
+        choice, warnings = choice_and_warnings(gpu, requested)
+        assert (choice[:4], warnings) == (requested, [])
 
 
 @on(GpuSpec(has_bf16=False))

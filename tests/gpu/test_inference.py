@@ -74,7 +74,7 @@ def test_an_overflow_in_fp16_is_computed_again_in_fp32(gpu: Gpu, tmp_path: Path,
     assert dtype_and_loss(inference, gpu) == (torch.float16, pytest.approx(float(model.loss(TOKENS)), rel=0.01))
     logits = inference.run(lambda copy: [*map(copy.reader(3), ([5, 6], [7]))], num_tokens=3)
     torch.testing.assert_close(logits[-1], model.reader(3)([5, 6, 7]), atol=0.05, rtol=0.05)
-    next(each for name, each in model.named_parameters() if name.endswith("lora_B"))[0].fill_(1e5)
+    next(parameter for name, parameter in model.named_parameters() if name.endswith("lora_B"))[0].fill_(1e5)
     assert dtype_and_loss(inference, gpu) == (torch.float32, pytest.approx(float(model.loss(TOKENS)), rel=0.01))
 
 

@@ -47,8 +47,8 @@ def test_a_peer_on_a_gpu_averages_with_a_peer_on_a_cpu(swarm: RealSwarm, gpu: Gp
     with joined(swarm, gpu) as peer:
         assert_trains_on(gpu, peer)
         other = swarm.join(f"cpu-{next(NUMBERS)}", *swarm.through(peer), "--device=cpu")
-        for each in (peer, other):
-            each.wait_for_averaging()
+        for process in (peer, other):
+            process.wait_for_averaging()
         other.interrupt()
     assert (peer.process.returncode, peer.errors) == (0, "")
 
@@ -67,8 +67,8 @@ def test_a_gpu_with_little_ram_keeps_the_averaging_state_in_a_file(gpu: Gpu, tmp
                 sum(str(peer.home) in line and line.endswith("(deleted)") and " rw-s " in line for line in mapped) == 2
             )
             other = swarm.join("cpu", *swarm.through(peer), "--device=cpu")
-            for each in (peer, other):
-                each.wait_for_averaging()
+            for process in (peer, other):
+                process.wait_for_averaging()
     assert (peer.process.returncode, peer.errors) == (0, "")
 
 
@@ -156,9 +156,9 @@ def test_two_stages_train_on_gpus(gpu: Gpu, tmp_path: Path) -> None:
     settings = with_settings(RUN_SETTINGS, model__num_layers=2, pipeline__stages=2, sync__round_s=8.0)
     gpus = [gpu, dataclasses.replace(gpu, folder=tmp_path / "second-gpu")]
     with RealSwarm(tmp_path, settings) as swarm, contextlib.ExitStack() as stack:
-        peers = [stack.enter_context(joined(swarm, each)) for each in gpus]
-        for peer, each in zip(peers, gpus, strict=True):
+        peers = [stack.enter_context(joined(swarm, own_gpu)) for own_gpu in gpus]
+        for peer, own_gpu in zip(peers, gpus, strict=True):
             assert peer.wait_for("training")["device"].startswith(gpu.kind)
             peer.wait_for("iteration", lambda event: event["tokens"] > 0, count=2)
-            assert each.meter.num_launches > 100
+            assert own_gpu.meter.num_launches > 100
     assert [(peer.process.returncode, peer.errors) for peer in peers] == [(0, "")] * 2

@@ -74,12 +74,12 @@ def test_llama_8b_fits_on_four_gpus_with_the_advised_stages(gpu: Gpu) -> None:
     manifest = organiser.manifest
     machines = {"organiser": organiser} | dict.fromkeys("abc", replace(organiser, has_bootstrap_node=False))
     held = pack_stages(
-        {name: MachineNote(memory=each.offer, flops=1.0) for name, each in machines.items()}, manifest.stages
+        {name: MachineNote(memory=other.offer, flops=1.0) for name, other in machines.items()}, manifest.stages
     )
     assert sum(map(len, held.values())) == len(manifest.stages)
     for name in filter(held.get, machines):
         estimate = machines[name]
-        optimizations, memory = next(each for each in estimate.memories.items() if each[1].fits(held[name]))
+        optimizations, memory = next(entry for entry in estimate.memories.items() if entry[1].fits(held[name]))
         release_freed_memory()
         gpu.meter.peak_bytes = 0
         gpu.meter.foreign_bytes = estimate.bootstrap_gpu_bytes

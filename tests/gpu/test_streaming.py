@@ -42,7 +42,9 @@ def test_streaming_does_not_change_the_gradient(gpu: Gpu, four_layers: Run, tmp_
     in_4_bits = run_from(tmp_path, inner__lora_rank=4, base_bits=4)
     for precision, run in {"fp16": four_layers, "bf16": in_4_bits, "int8": four_layers}.items():
         recipe = recipe_for(gpu.device, precision, saves_memory=precision == "bf16", has_adapters=True)
-        resident, *others = (gradient_of(backend_of(run, recipe, num_streamed=each)) for each in (0, 3, 4))
+        resident, *others = (
+            gradient_of(backend_of(run, recipe, num_streamed=num_streamed)) for num_streamed in (0, 3, 4)
+        )
         for streamed in others:
             torch.testing.assert_close(streamed, resident, rtol=0, atol=1e-3 * gpu.is_real)
 
@@ -55,7 +57,9 @@ def test_streaming_does_not_change_the_gradient_of_wrapped_models(gpu: Gpu, tmp_
     for family, num_layers in {"gemma4": 4, "qwen3_moe": 2, "qwen3_5": 2, "gpt2": 2, "phi": 2}.items():
         with trials_in_this_process():
             run = run_of(tmp_path / family, family, inner__lora_rank=4, base_bits=4)
-        resident, streamed = (gradient_of(backend_of(run, recipe, num_streamed=each)) for each in (0, num_layers))
+        resident, streamed = (
+            gradient_of(backend_of(run, recipe, num_streamed=num_streamed)) for num_streamed in (0, num_layers)
+        )
         torch.testing.assert_close(streamed, resident, rtol=0, atol=1e-3 * gpu.is_real)
 
 
@@ -111,7 +115,7 @@ def test_the_gpu_waits_only_for_the_embeddings_and_the_last_input(gpu: Gpu, four
 @in_own_process
 def test_a_failed_copy_is_repeated_in_the_next_pass(gpu: Gpu, four_layers: Run) -> None:
     recipe = recipe_for(gpu.device, "bf16", saves_memory=False)
-    resident, streamed = (backend_of(four_layers, recipe, num_streamed=each).model for each in (0, 1))
+    resident, streamed = (backend_of(four_layers, recipe, num_streamed=num_streamed).model for num_streamed in (0, 1))
     tokens = TOKENS.to(gpu.device)
     with mock.patch("model.architectures.streaming.release_pages", side_effect=MemoryError), pytest.raises(MemoryError):
         streamed.loss(tokens)
@@ -141,7 +145,7 @@ def test_inference_streams_the_layers_that_do_not_fit(gpu: Gpu, four_layers: Run
 
 
 @pytest.mark.very_slow
-@on(*(GpuSpec(memory_bytes=each << 30, has_values=False) for each in (8, 12)))
+@on(*(GpuSpec(memory_bytes=size_gib << 30, has_values=False) for size_gib in (8, 12)))
 @in_own_process
 def test_32b_fits_8_gib_and_70b_fits_12(gpu: Gpu, tmp_path: Path) -> None:
     manifest = large_run("32b" if gpu.spec.memory_bytes == 8 << 30 else "70b", tmp_path)

@@ -56,7 +56,10 @@ def train_a_round_together(learners: list[FullModelLearner], run: Run, *, round:
 
 def live_beside_a_cpu(device: torch.device, run: Run, folder: Path, *, precision: str, saves_memory: bool) -> None:
     """Train and average, continue from checkpoints of both devices, adopt a snapshot, and recover from NaN."""
-    on_cpu, on_gpu = (learner_on(each, run, precision=precision, saves_memory=saves_memory) for each in (CPU, device))
+    on_cpu, on_gpu = (
+        learner_on(target_device, run, precision=precision, saves_memory=saves_memory)
+        for target_device in (CPU, device)
+    )
     untrained = loss_of(on_gpu)
     assert untrained == pytest.approx(loss_of(on_cpu), rel=0.01)
     for round in (1, 2):
@@ -139,7 +142,7 @@ def test_adapters_have_the_loss_of_the_cpu(gpu: Gpu, tmp_path: Path, precision: 
     lora_run = run_from(tmp_path, inner__lora_rank=4, base_bits=4 if saves_memory else 16)
     torch.manual_seed(0)
     on_cpu, on_gpu = (
-        learner_on(each, lora_run, precision=precision, saves_memory=saves_memory) for each in (CPU, gpu.device)
+        learner_on(device, lora_run, precision=precision, saves_memory=saves_memory) for device in (CPU, gpu.device)
     )
     untrained = loss_of(on_gpu)
     train_a_round_together([on_cpu, on_gpu], lora_run, round=1)
@@ -159,7 +162,7 @@ def test_a_wrapped_model_has_the_loss_of_the_cpu(
     with trials_in_this_process():
         run = run_of(tmp_path, family, inner__lora_rank=rank)
     on_cpu, on_gpu = (
-        learner_on(each, run, precision=precision, saves_memory=saves_memory) for each in (CPU, gpu.device)
+        learner_on(device, run, precision=precision, saves_memory=saves_memory) for device in (CPU, gpu.device)
     )
     untrained = loss_of(on_gpu)
     train_a_round_together([on_cpu, on_gpu], run, round=1)

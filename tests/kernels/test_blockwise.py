@@ -35,11 +35,11 @@ def test_a_faulty_kernel_changes_no_result_and_gets_one_warning(
     else:
         kernel = getattr(torch.ops.bitsandbytes, fault)
         monkeypatch.setattr(
-            torch.ops.bitsandbytes, fault, lambda *given: tree_map(lambda each: each.roll(1), kernel(*given))
+            torch.ops.bitsandbytes, fault, lambda *given: tree_map(lambda tensor: tensor.roll(1), kernel(*given))
         )
     found_weights, found_state = results()
     assert torch.equal(found_weights, weights)
-    assert all((found_state[name] - each).norm() < 0.002 * each.norm() for name, each in state.items())
+    assert all((found_state[name] - tensor).norm() < 0.002 * tensor.norm() for name, tensor in state.items())
     assert len(caplog.messages) == 1
 
 

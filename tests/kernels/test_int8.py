@@ -100,9 +100,9 @@ def test_values_that_are_not_finite_stay_so_and_zeros_stay_zero(value: float) ->
     """Otherwise a diverged peer, or an overflow in fp16, would go unnoticed."""
     x, weight, grad = torch.zeros(3, 8, 64).unbind()
     weight = random(64, 64)
-    assert not any(each.any() for each in three_matmuls(x, weight, grad))
+    assert not any(output.any() for output in three_matmuls(x, weight, grad))
     x[2, 5] = grad[2, 5] = value
-    assert not any(each.isfinite().all() for each in three_matmuls(x, weight, grad))
+    assert not any(output.isfinite().all() for output in three_matmuls(x, weight, grad))
 
 
 def saturating(a: Tensor, b: Tensor) -> Tensor:

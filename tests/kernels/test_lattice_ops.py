@@ -51,15 +51,19 @@ def whole_round(numel: int, change: Callable[[Tensor], object]) -> list[Tensor]:
     results = []
     for drift in (0.0, 1.0):
         change(partners[0].theta)
-        ours, *theirs = (packed(each, drift=drift) for each in (weights, *partners))
+        ours, *theirs = (packed(values, drift=drift) for values in (weights, *partners))
         change(theirs[1])
         coarser = lattice.encode(weights.base, 3 * weights.distance)
-        results += [ours, *theirs, *(lattice_ops.measure(weights.base, PayloadPair(ours, each)) for each in theirs)]
+        results += [
+            ours,
+            *theirs,
+            *(lattice_ops.measure(weights.base, PayloadPair(ours, payload)) for payload in theirs),
+        ]
         weights.theta.add_(normal(numel, 1e-5, 7))
         lattice_ops.average(
             weights.theta, weights.base, [(PayloadPair(ours, theirs[0]), 0.25), (PayloadPair(coarser, theirs[1]), 0.4)]
         )
-        results += [each.clone() for each in weights]
+        results += [tensor.clone() for tensor in weights]
     return results
 
 

@@ -66,7 +66,7 @@ def test_a_batch_writes_the_same_as_single_prompts(monkeypatch: pytest.MonkeyPat
                 std=0.5, generator=torch.Generator().manual_seed(parameter.numel())
             )  # the context must matter
     prompts = [[5, 9, 7, 1, 2, 3, 4, 6, 6, 2], [5, 9, 7], [5, 9, 7, 8]]
-    expected = [[*generate(model, each, max_tokens=9, temperature=1.0, top_p=1.0)] for each in prompts]
+    expected = [[*generate(model, prompt, max_tokens=9, temperature=1.0, top_p=1.0)] for prompt in prompts]
     found = generate_batch(model, prompts, max_tokens=9, sampling=(1.0, 1.0), is_done=lambda text, _: text == 2)
     assert found == [*expected[:2], expected[2][:1]]
     late = generate_batch(model, prompts, max_tokens=9, sampling=(1.0, 1.0), is_done=lambda *_: False, deadline_s=0.0)

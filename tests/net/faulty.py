@@ -51,7 +51,7 @@ def faulty_main(orders: Path, stage: int) -> None:
     """`llm-node` with an order file, for `program` of `NodeProcess`. It has room only for this stage."""
 
     def stage_memory(self: StageEstimate, optimizations: MemoryOptimizations) -> StageMemory:
-        sizes = [1 if each == stage else 2 for each in self.manifest.stages]
+        sizes = [1 if number == stage else 2 for number in self.manifest.stages]
         return StageMemory(stage_bytes=sizes, room_bytes=1, overhead_bytes=0)
 
     mock.patch.object(StageEstimate, "stage_memory", stage_memory).start()

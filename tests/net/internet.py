@@ -124,7 +124,7 @@ class Internet:
     def add_latency(self, one_way_s: float) -> None:
         """Delay the IPv4 packets between all present hosts."""
         addresses = [self.public_ipv4(index) for index in range(len(self._last_bytes))]
-        start_delay(self._core, {each: dict.fromkeys(addresses, one_way_s) for each in addresses}, self._cleanup)
+        start_delay(self._core, {address: dict.fromkeys(addresses, one_way_s) for address in addresses}, self._cleanup)
         for index in range(len(addresses)):
             run("ip", "-n", self._core, "rule", "add", "iif", f"port{index}", "table", "100")
 

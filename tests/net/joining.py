@@ -182,7 +182,7 @@ def next_average(peer: NodeProcess, *, since: int, partner: str | None = None) -
 
     def find() -> Event | None:
         exchanges = (event for event in peer.events[since:] if event["event"] == "exchange")
-        return next((each for each in exchanges if has_averaged(each) and partner in (None, each["partner"])), None)
+        return next((event for event in exchanges if has_averaged(event) and partner in (None, event["partner"])), None)
 
     with contextlib.suppress(AssertionError):
         eventually_blocking(lambda: find() or not peer.is_alive, poll_s=0.2)

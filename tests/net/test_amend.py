@@ -30,7 +30,7 @@ def test_a_killed_peer_catches_up_with_every_kind_of_amendment(tmp_path: Path) -
         command("amend", f"--data={write_texts(tmp_path / 'new.jsonl')}:0.3", "--tokens=100B")
         command("amend", "--data=new.jsonl:0.9")
         amendments = status_until(bootstrap, lambda status: len(status["amendments"]) == 5)["amendments"]
-        from_round = max(each["from_round"] for each in amendments)
+        from_round = max(amendment["from_round"] for amendment in amendments)
 
         returned = swarm.join(killed.name, *swarm.through(staying))
         for peer in (staying, returned):

@@ -107,7 +107,7 @@ def test_the_commands_of_the_tutorial_train_a_model_that_fits_on_none_of_the_mac
         organiser = start(*train, *offline, "--http=127.0.0.1:0")
         link = read_until("llm-node join --peer").split("--peer ")[1].split()[0]
         read_until("The swarm lacks")
-        friends = [start(*(each.replace("LINK", link) for each in join), *offline) for join in joins]
+        friends = [start(*(word.replace("LINK", link) for word in join), *offline) for join in joins]
         before, after = map(float, re.findall(r"\d+\.\d+", read_until(" before, ")))
         for process in (organiser, *friends):
             output, _ = process.communicate()

@@ -64,7 +64,9 @@ def test_peers_train_and_average(swarm: RealSwarm) -> None:
         assert node.errors == ""
 
     def pairs() -> list[Event]:
-        return [each for node in trainers for each in node.events if each["event"] == "exchange" and has_averaged(each)]
+        return [
+            event for node in trainers for event in node.events if event["event"] == "exchange" and has_averaged(event)
+        ]
 
     eventually_blocking(lambda: len(pairs()) >= 2)
     assert {event["partner"] for event in pairs()} <= {node.peer_id for node in swarm.live_trainers}

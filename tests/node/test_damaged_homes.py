@@ -225,10 +225,10 @@ def damaged(machine: Machine, file: Path, damage: str) -> Iterator[None]:
         raise
     finally:
         logging.getLogger().removeHandler(handler)
-    texts = [each.fields.get("message", each.text) for each in machine.events]  # `text` shortens the ids in a path
+    texts = [event.fields.get("message", event.text) for event in machine.events]  # `text` shortens the ids in a path
     reports = [text for text in texts if "damaged" in text.replace(str(path), "")]
     assert [report.partition(" was damaged; ")[0] for report in reports] == [str(path)], file
-    assert not [each for each in machine.events.named("log") if "background task" in each.fields["message"]], file
+    assert not [event for event in machine.events.named("log") if "background task" in event.fields["message"]], file
 
 
 def files_and_damages(machine: Machine, variant: int) -> list[tuple[Path, str]]:
@@ -246,7 +246,7 @@ def files_and_damages(machine: Machine, variant: int) -> list[tuple[Path, str]]:
 def test_a_damaged_file_of_the_organiser_costs_no_more_than_itself(intact: Homes, tmp_path: Path, variant: int) -> None:
     """No other peer is online, so a newcomer depends on the organiser's home alone."""
     before = intact.machine("organiser")
-    checkpoints = [each.approved for each in read_approved(before.controls().folder)]
+    checkpoints = [checkpoint.approved for checkpoint in read_approved(before.controls().folder)]
     with before.controls().book() as book:
         assert book.revoked
     approved = before.controls().file.read().approved
@@ -257,13 +257,15 @@ def test_a_damaged_file_of_the_organiser_costs_no_more_than_itself(intact: Homes
 
     async def story(homes: Homes, file: Path, damage: str) -> None:
         organiser, newcomer = homes.machine("organiser"), homes.newcomer()
-        usable = [each for each in checkpoints if each.parts[0].root != file.name]
+        usable = [checkpoint for checkpoint in checkpoints if checkpoint.parts[0].root != file.name]
         with damaged(organiser, file, damage):
             async with later(), organiser.bootstrap() as link:
                 await asyncio.sleep(10.0)
                 assert needed - {file} <= organiser.files()
                 controls = organiser.controls()
-                assert [each.approved for each in read_approved(controls.folder) if each.is_usable] == usable
+                assert [
+                    checkpoint.approved for checkpoint in read_approved(controls.folder) if checkpoint.is_usable
+                ] == usable
                 assert controls.file.read().revoked == book.revoked
                 with controls.book() as after:
                     assert after == book
@@ -316,7 +318,9 @@ async def train_stages(homes: Homes, machines: list[Machine], *, is_first: bool)
             await eventually(lambda: len(organiser.events.named("approved")) >= (3 if is_first else 1))
 
     async with organiser.bootstrap() as link:
-        await asyncio.gather(*(train(each, link if is_first else None, 5.0 * n) for n, each in enumerate(machines)))
+        await asyncio.gather(
+            *(train(machine, link if is_first else None, 5.0 * n) for n, machine in enumerate(machines))
+        )
 
 
 @pytest.mark.very_slow
@@ -405,7 +409,7 @@ def test_revocations_reach_the_next_run_even_if_the_invitation_book_is_lost(home
 @pytest.mark.expects_warning("the newest model is damaged")
 def test_export_uses_the_newest_intact_checkpoint(homes: Homes, caplog: pytest.LogCaptureFixture) -> None:
     organiser = homes.machine("organiser")
-    *_, older, newest = (each.approved for each in read_approved(organiser.controls().folder))
+    *_, older, newest = (checkpoint.approved for checkpoint in read_approved(organiser.controls().folder))
     next(organiser.home.root.rglob(newest.parts[0].root)).write_bytes(b"")
     for _ in range(2):
         caplog.clear()

@@ -87,7 +87,7 @@ def test_rare_fast_peers_average_with_each_other_in_a_swarm_with_several_buckets
     async def observed(averager: Averager, update: Update, **options: Any) -> list[ExchangeResult]:
         results = await exchange(averager, update, **options)
         if update.round >= 1 and update.tokens > 10 * STEP_TOKENS:
-            met_a_fast_peer.append(any(each.remote and each.remote.tokens > 10 * STEP_TOKENS for each in results))
+            met_a_fast_peer.append(any(result.remote and result.remote.tokens > 10 * STEP_TOKENS for result in results))
         return results
 
     monkeypatch.setattr(Averager, "exchange", observed)

@@ -274,7 +274,9 @@ class VirtualSwarm:
 
     async def until(self, name: str, event: str, **fields: Any) -> None:
         """Wait until a peer has emitted an event with these values among its fields."""
-        await eventually(lambda: any(fields.items() <= each.items() for each in self.events(name, event)), poll_s=0.1)
+        await eventually(
+            lambda: any(fields.items() <= reported.items() for reported in self.events(name, event)), poll_s=0.1
+        )
 
     def events(self, name: str, event: str) -> list[dict[str, Any]]:
         """The fields of all events of one kind that a peer emitted."""

@@ -99,7 +99,7 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
 
 def _unexpected(item: pytest.Item) -> str:
     """The new warnings that the test does not expect, each once."""
-    patterns = [*_ALWAYS_ALLOWED, *(each for mark in item.iter_markers("expects_warning") for each in mark.args)]
+    patterns = [*_ALWAYS_ALLOWED, *(pattern for mark in item.iter_markers("expects_warning") for pattern in mark.args)]
     records = item.config.stash[_RECORDS]
     lines = records.readlines()
     if lines and not lines[-1].endswith(b"\n"):  # a process is still writing it

@@ -34,12 +34,12 @@ def without_code(document: dict[str, Any], *, is_private: bool = False) -> dict[
         if not isinstance(value, dict):
             return value
         items = ((key, clean(item, depth + 1)) for key, item in value.items())
-        return {key: item for key, item in items if not _is_unwanted(str(key), item, is_private=is_private)}
+        return {key: item for key, item in items if not _is_unsafe(str(key), item, is_private=is_private)}
 
     return dict(clean(document, 0))
 
 
-def _is_unwanted(key: str, value: object, *, is_private: bool) -> bool:
+def _is_unsafe(key: str, value: object, *, is_private: bool) -> bool:
     if "implementation" in key:
         return value not in _TORCH_IMPLEMENTATIONS
     may_be_path = is_private if key in _ORIGIN_KEYS else bool(_PATH_KEY.search(key))

@@ -18,9 +18,9 @@ EXPORT_RECORD = ".llm-node-export.json"
 
 
 def iter_paths(
-    folder: Path, report: ReadReport, is_wanted: Callable[[Path], bool] = lambda path: True
+    folder: Path, report: ReadReport, is_included: Callable[[Path], bool] = lambda path: True
 ) -> Iterator[Path]:
-    """Regular files below a folder in the order of their paths, each once. `is_wanted` is also asked for folders."""
+    """Regular files below a folder in the order of their paths, each once. `is_included` is also asked for folders."""
     seen = {_file_id(folder.stat())}
 
     def filter_names(parent: str, names: list[str]) -> Iterator[str]:
@@ -30,7 +30,7 @@ def iter_paths(
                 report.skip(reason, SourcePlace(str(path.relative_to(folder))))
             elif (file_id := _file_id(path.stat())) in seen:
                 report.skip("read already under another name", SourcePlace(str(path.relative_to(folder))))
-            elif is_wanted(path):
+            elif is_included(path):
                 seen.add(file_id)
                 yield name
 

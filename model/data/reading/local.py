@@ -113,7 +113,7 @@ def data_paths(folder: Path, report: ReadReport, *, measures_ignored: bool = Fal
     """
     exclusions = Exclusions(folder)
 
-    def is_wanted(path: Path) -> bool:
+    def is_included(path: Path) -> bool:
         reason = exclusions.reason(path)
         is_data_file = format_suffix(path.name) in _DATA_SUFFIXES
         if not reason and path.is_file() and exclusions.is_ignored_by_repository(path):
@@ -130,7 +130,7 @@ def data_paths(folder: Path, report: ReadReport, *, measures_ignored: bool = Fal
                 report.losses.file_bytes.add(lost_bytes, lost_because=cause)
         return not reason
 
-    return iter_paths(folder, report, is_wanted)
+    return iter_paths(folder, report, is_included)
 
 
 def _data_bytes(path: Path) -> int:

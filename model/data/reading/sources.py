@@ -296,7 +296,7 @@ def iter_stdlib(report: ReadReport | None = None) -> Iterator[str]:
     report = report or ReadReport()
     root = Path(sysconfig.get_path("stdlib"))
     paths = iter_paths(root, ReadReport(), lambda path: path.name not in _SKIPPED_FOLDERS) if root.is_dir() else ()
-    sizes = {path: path.stat().st_size for path in paths if _is_wanted(path)}
+    sizes = {path: path.stat().st_size for path in paths if _is_included(path)}
     if not sizes:
         raise DataError(f"no Python sources below {root}; give --data a folder of your own")
     report.total_bytes = report.done_bytes + sum(sizes.values())
@@ -311,7 +311,7 @@ def iter_stdlib(report: ReadReport | None = None) -> Iterator[str]:
         yield topic
 
 
-def _is_wanted(path: Path) -> bool:
+def _is_included(path: Path) -> bool:
     # Symbolic links lead to files that a distribution or an administrator has added. They differ between machines.
     return path.suffix == ".py" and not path.name.startswith(_SKIPPED_FILES) and not path.is_symlink()
 

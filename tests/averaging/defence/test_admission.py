@@ -299,7 +299,7 @@ class AttackedReplicas:
         claims = [100 if number < self.num_honest else 2**62 for number in pair]
         updates = [packed(self.replicas[number], number, tokens=claims[place]) for place, number in enumerate(pair)]
         for number, update in zip(pair, updates, strict=True):
-            outcome = self.replicas[number].average([each for each in updates if each is not update])
+            outcome = self.replicas[number].average([sent for sent in updates if sent is not update])
             if max(pair) < self.num_honest:
                 self.kinds[-1][outcome.kind] += 1
 

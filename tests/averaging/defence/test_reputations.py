@@ -248,7 +248,9 @@ def test_records_take_turns_with_the_verdicts_and_a_new_one_is_in_each(tables: T
     tables.now_s += 60.0
     audit(auditor, newest)
     records = [tables.record_of(auditor) for _ in range(3)]
-    assert all(len(each.verdicts) == MAX_VERDICTS and each.verdicts[0].peer == newest for each in records)
+    assert all(
+        len(peer_record.verdicts) == MAX_VERDICTS and peer_record.verdicts[0].peer == newest for peer_record in records
+    )
     reader.read(records)
     assert all(map(reader.uses_updates_of, older))
 
@@ -276,7 +278,7 @@ def test_many_new_keys_push_out_neither_verified_nor_harmful_peers(
     for _ in range(30):
         audit(table, tables.peer(), -CONFIG.evidence_to_fail)
     assert [table.standing(tables.records[peer]) for peer in (good, bad)] == ["verified", "harmful"]
-    assert sum(table.standing(each) == "untrained" for each in tables.records.values()) == 6
+    assert sum(table.standing(peer_record) == "untrained" for peer_record in tables.records.values()) == 6
 
 
 def test_each_harmful_peer_doubles_the_evidence_for_newcomers_of_its_invitation(tables: Tables) -> None:

@@ -21,7 +21,7 @@ def test_a_payload_has_the_announced_size(name: str) -> None:
 def test_the_fast_operations_in_4_bits_equal_those_that_follow_from_decoding() -> None:
     codec = CODECS["4bit"](NUMEL, config=RoundingConfig())
     base = noise(0, 0.02)
-    payloads = PayloadPair(*(codec.encode(each, distance=2e-3) for each in (base, base + noise(1, 1e-3))))
+    payloads = PayloadPair(*(codec.encode(weights, distance=2e-3) for weights in (base, base + noise(1, 1e-3))))
     payloads.theirs[:2] = 0  # the first block is unreadable
     torch.testing.assert_close(codec.measure(base, payloads), WeightCodec.measure(codec, base, payloads))
     fast, plain = base.clone(), base.clone()

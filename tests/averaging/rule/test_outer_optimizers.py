@@ -29,8 +29,8 @@ def peers(
 ) -> list[Replica]:
     sync = SyncSpec(outer_optimizer=name, outer=outer or {}, codec=codec)
     replicas = [Replica(START.clone(), sync=sync, **options) for _ in range(num_peers)]
-    for each in (each for replica in replicas for each in replica.slices):
-        each.admission = TrustingAdmission()
+    for slice_ in (own for replica in replicas for own in replica.slices):
+        slice_.admission = TrustingAdmission()
     return replicas
 
 
@@ -47,8 +47,8 @@ def train(replicas: Sequence[Replica], round: int) -> None:
 
 def finish(group: Sequence[Replica], updates: Sequence[Update], *, adds_early: bool = False) -> None:
     sent = [
-        RemoteUpdate(peer=PeerId(f"peer{number}"), round=each.round, tokens=each.tokens, payload=each.payload)
-        for number, each in enumerate(updates)
+        RemoteUpdate(peer=PeerId(f"peer{number}"), round=update.round, tokens=update.tokens, payload=update.payload)
+        for number, update in enumerate(updates)
     ]
     for number, (replica, own) in enumerate(zip(group, updates, strict=True)):
         others = sent[:number] + sent[number + 1 :]
@@ -60,7 +60,7 @@ def finish(group: Sequence[Replica], updates: Sequence[Update], *, adds_early: b
 def outer_step(group: Sequence[Replica], *, period: int = 0) -> None:
     num_slices = len(group[0].slices)
     for round in range(period * num_slices, (period + 1) * num_slices):
-        finish(group, [each.end_round(round) for each in group])
+        finish(group, [replica.end_round(round) for replica in group])
 
 
 @pytest.mark.parametrize(("num_peers", "num_slices"), [(1, 1), (4, 1), (4, 3)])
@@ -97,7 +97,7 @@ def test_noloco_equals_its_equation(given: dict[str, float], alpha: float, beta:
             delta[pair] = alpha * delta[pair] + beta * change[pair].mean(0) + gamma * (phi[pair].mean(0) - phi[pair])
             phi[pair] += delta[pair]
             outer_step([replicas[peer] for peer in pair])
-        torch.testing.assert_close(torch.stack([each.theta for each in replicas]), phi, **EXACTLY)
+        torch.testing.assert_close(torch.stack([replica.theta for replica in replicas]), phi, **EXACTLY)
 
 
 @pytest.mark.parametrize(("name", "factor"), [("local-momentum", 2.0), ("noloco", 1.0), ("diloco", 1.0)])
@@ -143,7 +143,7 @@ class TestEveryMethod:
             yield request.param
 
     def test_its_state_has_the_announced_size(self, name: str) -> None:
-        assert sum(each.itemsize for each in OUTER_OPTIMIZERS[name].STATE.values()) == OUTER_METHODS[name].state_bytes
+        assert sum(dtype.itemsize for dtype in OUTER_OPTIMIZERS[name].STATE.values()) == OUTER_METHODS[name].state_bytes
 
     @pytest.mark.parametrize("codec", CODEC_FORMATS)
     def test_a_peer_that_has_missed_exchanges_comes_back(self, name: str, codec: str) -> None:
@@ -162,7 +162,7 @@ class TestEveryMethod:
         train(still, 0)
         outer_step(still, period=5)
         train(moving, 0)
-        updates = [each.end_round(5) for each in moving]
+        updates = [replica.end_round(5) for replica in moving]
         moving[0].theta += 0.01
         finish(moving, updates, adds_early=adds_early)
         torch.testing.assert_close(moving[0].base, still[0].base, **EXACTLY)
@@ -174,7 +174,7 @@ class TestEveryMethod:
         outer_step(replicas)
         train(replicas, 1)
         mean = (replicas[0].theta + replicas[1].theta) / 2
-        finish(replicas, [each.slices[0].pack(round=1, tokens=1) for each in replicas])
+        finish(replicas, [replica.slices[0].pack(round=1, tokens=1) for replica in replicas])
         torch.testing.assert_close(replicas[0].theta, mean, **EXACTLY)
 
     def test_buffers_are_only_averaged(self, name: str) -> None:
@@ -195,7 +195,7 @@ class TestEveryMethod:
         restored.load_state_dict(decode_tensors(encode_weights(tensors)), histories)
         assert restored.slices[0].outer.num_steps == 3
         restored.theta.copy_(replicas[0].theta)
-        for each in (replicas[0], restored):
-            train([each], 3)
-            outer_step([each], period=3)
+        for replica in (replicas[0], restored):
+            train([replica], 3)
+            outer_step([replica], period=3)
         assert torch.equal(restored.theta, replicas[0].theta)

@@ -42,9 +42,11 @@ def average(replicas: list[Replica], updates: list[Update]) -> None:
         assert replica.slice_of(own.round).apply(own, [received(other)]).kind in ("averaged", "clipped")
 
 
-@pytest.mark.parametrize(("num_weights", "wanted", "expected"), [(NUMEL, 1, 1), (NUMEL, 5, 5), (300, 9, 2)])
-def test_slices_cover_all_weights_and_differ_by_at_most_one_block(num_weights: int, wanted: int, expected: int) -> None:
-    spans = slice_spans(num_weights, wanted)
+@pytest.mark.parametrize(("num_weights", "requested", "expected"), [(NUMEL, 1, 1), (NUMEL, 5, 5), (300, 9, 2)])
+def test_slices_cover_all_weights_and_differ_by_at_most_one_block(
+    num_weights: int, requested: int, expected: int
+) -> None:
+    spans = slice_spans(num_weights, requested)
     assert (len(spans), spans[0].start, spans[-1].stop) == (expected, 0, num_weights)
     assert all(first.stop == second.start for first, second in itertools.pairwise(spans))
     sizes = [lattice.num_blocks(span.stop - span.start) for span in spans]
@@ -167,5 +169,5 @@ def test_another_config_gives_other_weights(config: AveragingConfig) -> None:
     for replicas, round in itertools.product((usual, varied), range(3 * NUM_SLICES)):
         for number, replica in enumerate(replicas):
             train(replica, 2 * round + number)
-        average(replicas, [each.end_round(round) for each in replicas])
+        average(replicas, [member.end_round(round) for member in replicas])
     assert not torch.equal(usual[0].theta, varied[0].theta)

@@ -156,7 +156,9 @@ class TestFarPartners:
             replica.state_dict()["distance"].fill_(0.025)
         train(slow, 1, scale=1e-4)
         slow.pack(round=0, tokens=100)
-        *good, last = slow.average([packed(each, number) for number, each in enumerate(partners)]).verdicts.values()
+        *good, last = slow.average(
+            [packed(partner, number) for number, partner in enumerate(partners)]
+        ).verdicts.values()
         assert [verdict.kind for verdict in good] == ["averaged"] * 2
         assert (last.kind == "averaged") == (last_scale < 0.02)
         assert loss.call_count == num_checks

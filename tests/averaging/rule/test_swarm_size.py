@@ -89,7 +89,7 @@ def test_any_number_of_false_identities_counts_only_up_to_the_limit() -> None:
 def test_the_size_survives_a_restart() -> None:
     size, restored = settled([2.0, 0.5]), SwarmSize()
     restored.load_state_dict(json.loads(json.dumps(size.state_dict())))
-    for each in (size, restored):
-        each.count_round({})
+    for estimate in (size, restored):
+        estimate.count_round({})
     assert restored.value == size.value > 2.0
     assert restored.slow_peer_factor == size.slow_peer_factor > 1.0

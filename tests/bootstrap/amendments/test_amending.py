@@ -67,8 +67,8 @@ async def test_a_rollback_does_not_bring_a_planned_change_forward(run: Run, tmp_
     controls.amend(AmendOptions(lr=0.001, round_s=8.0, from_round=500))
     controls.roll_back(10)
     control = controls.file.read()
-    assert [(each.from_round, each.lr) for each in control.rate_changes] == [(10, 0.002), (500, 0.001)]
-    assert [(each.from_round, each.round_s) for each in control.pace_changes] == [(10, 7.0), (500, 8.0)]
+    assert [(change.from_round, change.lr) for change in control.rate_changes] == [(10, 0.002), (500, 0.001)]
+    assert [(change.from_round, change.round_s) for change in control.pace_changes] == [(10, 7.0), (500, 8.0)]
 
 
 @virtual

@@ -111,7 +111,7 @@ def test_held_out_conversations_are_not_added(tmp_path: Path) -> None:
     swarm = swarm_of(run, tmp_path)
     amend(swarm, write_conversations(tmp_path / "more.jsonl", num=70))
     heldout, added = (
-        {each.tobytes() for each in between_boundaries(decode_tokens(swarm.store("organiser").read(blob), 300))}
+        {document.tobytes() for document in between_boundaries(decode_tokens(swarm.store("organiser").read(blob), 300))}
         for blob in (BlobId(run[0].manifest.data.heldout), *shards_of(swarm, 1))
     )
     assert not heldout & added
@@ -124,7 +124,7 @@ def test_held_out_passages_are_cut_out_of_added_text(run: Run, tmp_path: Path) -
     swarm = swarm_of(run, tmp_path)
     (write_corpus(tmp_path / "copy") / "new.txt").write_text("One more text.")
     amend(swarm, tmp_path / "copy")
-    first, added = (b"".join(map(swarm.store("organiser").read, shards_of(swarm, each))) for each in (0, 1))
+    first, added = (b"".join(map(swarm.store("organiser").read, shards_of(swarm, number))) for number in (0, 1))
     for start in range(0, len(heldout), 80):
         passage = heldout[start : start + 80]
         assert added.count(passage) <= first.count(passage)  # the corpus itself repeats some passages

@@ -26,7 +26,9 @@ async def test_the_bootstrap_node_shortens_the_rounds_and_the_run_lasts_as_long(
     state = swarm.peers["a"].session.run.facts
     assert state.times.newest_s == 3.3
     assert state.times.elapsed_s(state.total_rounds) == pytest.approx(96.0, abs=3.3)
-    averaged = {each["round"] for each in swarm.events("a", "exchange") if each["outcome"] in ("averaged", "clipped")}
+    averaged = {
+        event["round"] for event in swarm.events("a", "exchange") if event["outcome"] in ("averaged", "clipped")
+    }
     assert averaged >= set(range(state.total_rounds))
     assert approved_round(swarm) == state.total_rounds > 16
     assert all(summary.agreed for summary in swarm.summaries.values())

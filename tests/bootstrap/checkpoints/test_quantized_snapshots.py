@@ -51,7 +51,7 @@ async def test_a_newcomer_downloads_only_quantized_weights_and_all_end_with_the_
         assert (await first_snapshot(swarm))[1] == [False, True]
     assert {event["outcome"] for event in swarm.events("new", "exchange")} & {"averaged", "clipped"}
     assert all(has_weights(swarm, name, exported(swarm)) for name in ("old", "new"))
-    parts, store = [each.approved.parts[0] for each in kept(swarm)], organisers_store(swarm)
+    parts, store = [checkpoint.approved.parts[0] for checkpoint in kept(swarm)], organisers_store(swarm)
     assert all(store.path(BlobId(part.root)).stat().st_size > 4 * run[0].manifest.num_trained for part in parts)
     assert approved_part(swarm).quantized is None
     assert not store.has(BlobId(earlier.quantized))

@@ -58,10 +58,10 @@ async def test_each_approved_checkpoint_has_samples_until_it_is_rolled_back(run:
     async with swarm.organiser():
         await train_until_approved(swarm, 6)
         before = await organisers_status(swarm)
-    rounds = [each.approved.round for each in kept(swarm)]
-    assert [each.round for each in before.samples] == rounds
-    first, *_, last = (each.samples for each in before.samples)
-    assert [each.prompt for each in first] == [each.prompt for each in last]
+    rounds = [checkpoint.approved.round for checkpoint in kept(swarm)]
+    assert [entry.round for entry in before.samples] == rounds
+    first, *_, last = (entry.samples for entry in before.samples)
+    assert [sample.prompt for sample in first] == [sample.prompt for sample in last]
     assert first != last
     async with swarm.organiser():
         assert (await organisers_status(swarm)).samples == before.samples
@@ -98,7 +98,7 @@ def test_a_long_run_keeps_the_first_and_the_last_samples_and_some_of_every_age()
     sets: list[SampleSet] = []
     for round in range(0, 4000, 4):
         sets = thin_out_samples([*sets, SampleSet.model_validate(sample_set(round, "text"))])
-    rounds = [each.round for each in sets]
+    rounds = [entry.round for entry in sets]
     assert (len(rounds), rounds[0], rounds[-1]) == (MAX_SAMPLE_SETS, 0, 3996)
     assert all(any(low <= round < 10 * low for round in rounds[1:-1]) for low in (1, 10, 100, 1000))
 
@@ -125,14 +125,14 @@ def test_the_prompts_are_common_first_words_in_the_language_of_the_data(tmp_path
             f"Der Bär {number}. Der Hund {number**2}. Über {number**3}.\n" * 9
         )
     samples = samples_of(tiny_run(tmp_path, data=tmp_path / "text", model__vocab_size=270), tmp_path)
-    assert [each.prompt for each in samples] == ["Der", "Über", ""]
+    assert [sample.prompt for sample in samples] == ["Der", "Über", ""]
 
 
 def test_a_split_model_writes_the_same_as_the_whole_one(tmp_path: Path) -> None:
     run = changed(tiny_run(tmp_path, model__num_layers=2), data__kind="stdlib")
     whole = samples_of(run, tmp_path)
-    assert tuple(each.prompt for each in whole) == CODE_PROMPTS
-    assert any(each.text for each in whole)
+    assert tuple(sample.prompt for sample in whole) == CODE_PROMPTS
+    assert any(sample.text for sample in whole)
     assert samples_of(changed(run, pipeline__stages=2), tmp_path) == whole
 
 
@@ -140,15 +140,15 @@ def test_new_adapters_write_the_same_as_the_model_under_them(tmp_path: Path) -> 
     run = run_from(tmp_path)
     with_adapters = samples_of(changed(run, inner__lora_rank=2), tmp_path)
     # The frozen weights are rounded to 16 bits, which may change later tokens.
-    assert [each.text[:3] for each in with_adapters] == [each.text[:3] for each in samples_of(run, tmp_path)]
-    assert any(each.text for each in with_adapters)
+    assert [sample.text[:3] for sample in with_adapters] == [sample.text[:3] for sample in samples_of(run, tmp_path)]
+    assert any(sample.text for sample in with_adapters)
 
 
 def test_a_chat_model_is_asked_through_its_template(run: Run, tmp_path: Path) -> None:
     template = simple_template(begin_of_text="", end_of_text=END_OF_TEXT)
     samples = samples_of(changed(run, tokenizer__chat_template=template), tmp_path)
-    assert tuple(each.prompt for each in samples) == QUESTIONS
-    assert not any("Assistant" in each.text for each in samples)
+    assert tuple(sample.prompt for sample in samples) == QUESTIONS
+    assert not any("Assistant" in sample.text for sample in samples)
     assert samples_of(changed(run, tokenizer__chat_template="{{ raise_exception('no') }}"), tmp_path) == []
 
 

@@ -60,7 +60,7 @@ def prepare(folder: Path, *sources: Path | str, **changes: Any) -> Prepared:
 
 def pairs(num: int, word: str = "Answer") -> list[dict[str, Any]]:
     """Each answer has `word` once, and each question has it in lower case."""
-    return [{"prompt": f"What is {word.lower()} {each}?", "completion": f"{word} {each}."} for each in range(num)]
+    return [{"prompt": f"What is {word.lower()} {number}?", "completion": f"{word} {number}."} for number in range(num)]
 
 
 def write_records(path: Path, records: list[dict[str, Any]]) -> Path:

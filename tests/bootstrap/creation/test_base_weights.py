@@ -30,7 +30,7 @@ WEIGHTS = "model.safetensors"
 
 def random_weights(dtype: torch.dtype) -> bytes:
     generator = torch.Generator().manual_seed(0)
-    shapes = {name: each.shape for name, each in Transformer(manifest().decoder).named_parameters()}
+    shapes = {name: parameter.shape for name, parameter in Transformer(manifest().decoder).named_parameters()}
     return encode_weights({name: torch.randn(shape, generator=generator).to(dtype) for name, shape in shapes.items()})
 
 

@@ -37,7 +37,7 @@ def test_one_conversation_cannot_be_both_trained_and_held_out(tmp_path: Path) ->
 
 @pytest.mark.slow
 def test_large_text_has_both_held_out_sets_and_long_sequences_unless_the_run_is_short(tmp_path: Path) -> None:
-    (book := tmp_path / "book.txt").write_text("".join(f"this is line {each}\n" for each in range(160_000)))
+    (book := tmp_path / "book.txt").write_text("".join(f"this is line {number}\n" for number in range(160_000)))
     made = prepare(tmp_path, book)
     assert (made.manifest.data.heldout_tokens, made.manifest.inner.sequence_tokens) == (8192, 1024)
     assert f"Tokens: {made.manifest.data.train_tokens:,} trained, 16,384 held out" in made.report
@@ -55,7 +55,7 @@ def test_sequences_of_plain_text_grow_with_the_data(num_tokens: int, expected: i
 @pytest.mark.parametrize("length", [20, 45, 66, 80, 100, 130, 300, 600, 3000])
 @pytest.mark.parametrize("num_tokens", [10**4, 10**9])
 def test_conversations_of_nearly_equal_length_fit_with_little_padding(length: int, num_tokens: int) -> None:
-    lengths = [length - each % 3 for each in range(200)]
+    lengths = [length - number % 3 for number in range(200)]
     chosen = choose_sequence_tokens(num_tokens, context_tokens=8192, conversation_tokens=[lengths])
     assert chosen % 16 == 0
     assert chosen + 1 >= length
@@ -105,7 +105,7 @@ def test_the_organiser_can_set_both_sizes(tmp_path: Path) -> None:
 def test_each_source_has_at_least_one_held_out_sequence_if_it_is_large_enough(tmp_path: Path) -> None:
     sources = []
     for name, num, weight in (("a", 3000, 0.98), ("b", 3000, 0.01), ("c", 12, 0.01)):
-        (tmp_path / name).write_text("".join(f"{name} at {each}" for each in range(num)))
+        (tmp_path / name).write_text("".join(f"{name} at {number}" for number in range(num)))
         sources.append(f"{tmp_path / name}:{weight}")
     settings = SHAPE | {"inner.sequence_tokens": 64, "model.vocab_size": 258}
     made = prepare(tmp_path, *sources, heldout_tokens=1000, overrides=settings)

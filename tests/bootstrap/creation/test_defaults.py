@@ -35,7 +35,7 @@ def test_a_round_lasts_a_minute_and_a_home_link_sends_the_largest_slices_in_half
 ) -> None:
     run = planned_run(model, overrides={"sync.partners": partners, "pipeline.stages": stages})
     parts = [model_shapes(run, stage) for stage in run.parts]
-    largest = max(sum(each.numel() for each in part.parameters()) for part in parts)
+    largest = max(sum(parameter.numel() for parameter in part.parameters()) for part in parts)
     assert (run.sync.planned_round_s, num_trained_per_peer(run)) == (60.0, largest)
     all_s = exchange_plan(run).num_partners * payload_bytes(largest) / UPLINK_BYTES_PER_S
     assert 30.0 * (exchange_plan(run).num_slices - 1) < all_s <= 30.0 * exchange_plan(run).num_slices

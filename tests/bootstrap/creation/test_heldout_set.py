@@ -78,11 +78,11 @@ def test_a_split_on_the_hub_keeps_the_config(heldout: str) -> None:
 def test_a_large_held_out_file_is_sampled_evenly_and_none_of_it_is_trained(tmp_path: Path) -> None:
     write_records(tmp_path / "set" / "a.jsonl", pairs(100))
     large = write_records(
-        tmp_path / "set" / "b.jsonl", [{"text": f"Check {each} {prose(each)}"} for each in range(4000)]
+        tmp_path / "set" / "b.jsonl", [{"text": f"Check {number} {prose(number)}"} for number in range(4000)]
     )
     made = prepare(tmp_path, tmp_path / "set", heldout=str(large))
     assert made.manifest.data.heldout_tokens == 8192
-    assert {int(each) // 1000 for each in re.findall(r"Check (\d+)", made.heldout)} == {0, 1, 2, 3}
+    assert {int(number) // 1000 for number in re.findall(r"Check (\d+)", made.heldout)} == {0, 1, 2, 3}
     assert "Check" in made.private
     assert "Check" not in made.trained
     assert "Prepared a sample" in made.report
@@ -90,11 +90,11 @@ def test_a_large_held_out_file_is_sampled_evenly_and_none_of_it_is_trained(tmp_p
 
 @pytest.mark.parametrize("train_on", ["answers", "all"])
 def test_each_kind_of_overlap_is_counted(tmp_path: Path, train_on: str) -> None:
-    train = [chat(prose(1000), f"Question {each}?", prose(each)) for each in range(40)]
+    train = [chat(prose(1000), f"Question {number}?", prose(number)) for number in range(40)]
     tested = [
         train[0],
-        *(chat(prose(1000), f"question  {each}", "Other") for each in (1, 2)),
-        *(chat(prose(1000), f"New {each}", f"Well, {prose(each)}") for each in (3, 4, 5)),
+        *(chat(prose(1000), f"question  {number}", "Other") for number in (1, 2)),
+        *(chat(prose(1000), f"New {number}", f"Well, {prose(number)}") for number in (3, 4, 5)),
         chat(prose(1000), "Question 99?", prose(99)),
     ]
     heldout = str(write_records(tmp_path / "b.jsonl", tested))
@@ -105,14 +105,17 @@ def test_each_kind_of_overlap_is_counted(tmp_path: Path, train_on: str) -> None:
 
 
 def test_overlap_is_found_in_an_automatic_held_out_set(tmp_path: Path) -> None:
-    texts = [{"text": f"{each} {prose(each // 4)}"} for each in range(200)]
+    texts = [{"text": f"{number} {prose(number // 4)}"} for number in range(200)]
     assert "share a passage" in prepare(tmp_path, write_records(tmp_path / "a.jsonl", texts)).report
-    chats = [{"prompt": f"Question {each // 4}", "completion": str(each)} for each in range(200)]
+    chats = [{"prompt": f"Question {number // 4}", "completion": str(number)} for number in range(200)]
     assert "share their question" in prepare(tmp_path, write_records(tmp_path / "b.jsonl", chats)).report
 
 
 def test_system_prompts_and_templates_are_no_overlap(tmp_path: Path) -> None:
-    chats = [chat(prose(each // 3), f"{prose(500)} {each} {prose(501)}", f"{prose(502)} {each}") for each in range(90)]
+    chats = [
+        chat(prose(number // 3), f"{prose(500)} {number} {prose(501)}", f"{prose(502)} {number}")
+        for number in range(90)
+    ]
     assert "Overlap: none found" in prepare(tmp_path, write_records(tmp_path / "a.jsonl", chats)).report
 
 
@@ -126,6 +129,6 @@ def test_a_short_run_has_small_sets(tmp_path: Path, length: RunLength) -> None:
 
 
 def test_a_short_run_holds_out_about_eight_long_conversations(tmp_path: Path) -> None:
-    chats = [chat("Check", prose(each), prose(each + 500)) for each in range(200)]
+    chats = [chat("Check", prose(number), prose(number + 500)) for number in range(200)]
     made = prepare(tmp_path, write_records(tmp_path / "a.jsonl", chats), length=RunLength(tokens=20_000))
     assert 7 <= made.heldout.count("Check") <= 9

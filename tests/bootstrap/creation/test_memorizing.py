@@ -29,7 +29,7 @@ def test_every_conversation_is_trained_often_enough_and_without_a_warning(
 ) -> None:
     made = prepare(tmp_path, write_records(tmp_path / "facts.jsonl", pairs(num)), memorize=memorize, must_end=True)
     run = made.manifest
-    assert all(made.trained.count(f"Answer {each}.") == 1 for each in range(num))
+    assert all(made.trained.count(f"Answer {number}.") == 1 for number in range(num))
     assert min(num, 20) <= made.heldout.count("Answer") <= min(num, 50)
     assert run.sync.total_tokens >= max(25 * run.train_tokens, 100 * run.inner.sequence_tokens)
     assert f"Examples: {num} trained, none held out" in made.report
@@ -41,7 +41,7 @@ def test_every_conversation_is_trained_often_enough_and_without_a_warning(
 
 @pytest.mark.parametrize("num_lines", [1, 12, 100])
 def test_each_epoch_trains_all_of_a_plain_text(tmp_path: Path, num_lines: int) -> None:
-    lines = [f"Door {each} is blue." for each in range(num_lines)]
+    lines = [f"Door {number} is blue." for number in range(num_lines)]
     (path := tmp_path / "facts.txt").write_text("\n".join(lines))
     run = prepare(tmp_path, path, memorize=True).manifest
     store = BlobStore(tmp_path / "blobs")
@@ -57,7 +57,7 @@ def test_each_epoch_trains_all_of_a_plain_text(tmp_path: Path, num_lines: int) -
 
 @pytest.mark.slow
 def test_a_few_conversations_are_held_out_if_they_are_long_or_the_organiser_asks(tmp_path: Path) -> None:
-    long = [each | {"completion": each["completion"] + " and so on" * 200} for each in pairs(12)]
+    long = [record | {"completion": record["completion"] + " and so on" * 200} for record in pairs(12)]
     short = write_records(tmp_path / "short.jsonl", pairs(12))
     other = str(write_records(tmp_path / "other.jsonl", pairs(3, "Check")))
     assert not prepare(tmp_path, write_records(tmp_path / "long.jsonl", long)).manifest.memorizes

@@ -21,7 +21,7 @@ def quick_tokenizer(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def book(path: Path, num_lines: int) -> Path:
-    path.write_text("".join(f"this is line {each:06} of the book {path.stem}\n" for each in range(num_lines)))
+    path.write_text("".join(f"this is line {number:06} of the book {path.stem}\n" for number in range(num_lines)))
     return path
 
 
@@ -40,8 +40,8 @@ def test_a_sample_suffices_and_is_even_and_repeatable(tmp_path: Path, monkeypatc
     assert sum(sizes) < path.stat().st_size / 10
     assert 100_000 < made.manifest.data.train_tokens < 300_000
     assert made.manifest.data.heldout_tokens == 100_000 // 64
-    fifths = Counter(int(each) // 110_000 for each in re.findall(r"line (\d{6}) ", made.trained))
-    assert all(0.14 < fifths[each] / fifths.total() < 0.26 for each in range(5))
+    fifths = Counter(int(number) // 110_000 for number in re.findall(r"line (\d{6}) ", made.trained))
+    assert all(0.14 < fifths[fifth] / fifths.total() < 0.26 for fifth in range(5))
     assert "spread over the whole source, which suffices for --tokens" in made.report
     assert prepare(tmp_path, path, length=SHORT).manifest == made.manifest
 

@@ -29,7 +29,7 @@ def turns(conversation: int, num: int, *, branch: str = "") -> list[dict[str, An
 
 
 def prefixes(start: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    return [{"messages": start + turns(each, num)} for each in range(40) for num in (1, 2, 3)]
+    return [{"messages": start + turns(number, num)} for number in range(40) for num in (1, 2, 3)]
 
 
 def answers(text: str) -> Counter[str]:
@@ -53,15 +53,15 @@ def test_each_answer_is_either_trained_once_or_held_out(tmp_path: Path, start: l
 @pytest.mark.parametrize("start", [[], GREETING, GREETING * 2], ids=["plain", "greeting", "long greeting"])
 @pytest.mark.parametrize("kind", ["completions", "branches", "reasoning"])
 def test_records_that_all_stay_are_held_out_together(tmp_path: Path, kind: str, start: list[Any]) -> None:
-    def record(each: int, num: int) -> dict[str, Any]:
-        *history, answer = start + turns(each, num)
+    def record(number: int, num: int) -> dict[str, Any]:
+        *history, answer = start + turns(number, num)
         return {
             "completions": {"prompt": history, "completion": [answer]},
-            "branches": {"messages": start + turns(each, 2, branch="x" * num)},
+            "branches": {"messages": start + turns(number, 2, branch="x" * num)},
             "reasoning": {"messages": [*history, answer | {"content": f"<think>Hm</think>{answer['content']}"}]},
         }[kind]
 
-    records = [record(each, num) for each in range(40) for num in (1, 2, 3)]
+    records = [record(number, num) for number in range(40) for num in (1, 2, 3)]
     made = prepare(tmp_path, write_records(tmp_path / "a.jsonl", records))
     assert made.data.num_trained_examples + made.data.num_heldout_examples == 120
     assert len(conversations(made.heldout)) == 3
@@ -69,8 +69,8 @@ def test_records_that_all_stay_are_held_out_together(tmp_path: Path, kind: str, 
 
 
 def test_a_long_conversation_is_no_greeting(tmp_path: Path) -> None:
-    histories = [turns(each, num) for each in range(12) for num in range(1, 13)]
-    records = [{"prompt": each[:-1], "completion": each[-1:]} for each in histories]
+    histories = [turns(number, num) for number in range(12) for num in range(1, 13)]
+    records = [{"prompt": history[:-1], "completion": history[-1:]} for history in histories]
     made = prepare(tmp_path, write_records(tmp_path / "a.jsonl", records))
     assert conversations(made.heldout).isdisjoint(conversations(made.trained))
 

@@ -44,7 +44,7 @@ def test_the_error_offers_the_old_run_an_amendment_and_a_new_run(
     manifest = read_manifest(path)
     path.write_text(path.read_text().replace(f"\n{old}", f"\n{new}"))
     error = refused("bootstrap", path, LISTEN, "--home", home.root)
-    assert all(each in error for each in [*words, "--new-run", f"bootstrap --run {manifest.run_id[:12]}"]), error
+    assert all(phrase in error for phrase in [*words, "--new-run", f"bootstrap --run {manifest.run_id[:12]}"]), error
     monkeypatch.setattr("llm_node.cli.running.terminal.run_bootstrap", started := Mock())
     done("bootstrap", "--run", manifest.run_id[:12], LISTEN, "--home", home.root)
     assert started.call_args.args[1].manifest == manifest

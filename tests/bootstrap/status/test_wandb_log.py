@@ -82,13 +82,13 @@ async def test_it_gets_the_same_values_as_tensorboard_and_nothing_about_the_mach
     assert wandb_curves(tmp_path) == curves(tmp_path / "tensorboard")
     assert wandb_curves(tmp_path)["loss/training"] == [(1, 7.0), (2, 6.0), (5, 3.0)]
     records = wandb_records(tmp_path)
-    run = next(each.run for each in records if each.HasField("run"))
+    run = next(record.run for record in records if record.HasField("run"))
     assert (run.entity, run.project, run.display_name) == ("team", "project", manifest().name)
     assert manifest().run_id.startswith(run.run_id), "so that a restart continues the curves"
-    assert [each.metric.step_metric for each in records if each.metric.glob_name == "*"] == ["round"]
+    assert [record.metric.step_metric for record in records if record.metric.glob_name == "*"] == ["round"]
     assert {item.key for item in run.config.update} - {"_wandb"} == {"model", "inner", "sync"}
     assert run.host == "llm-node"
-    assert not {each.WhichOneof("record_type") for each in records} & {"stats", "output", "output_raw"}
+    assert not {record.WhichOneof("record_type") for record in records} & {"stats", "output", "output_raw"}
     assert sys.executable not in "".join(map(str, records))
     assert f"offline, in {tmp_path}/wandb/offline-run-" in recorded.texts("wandb_started")[0]
 

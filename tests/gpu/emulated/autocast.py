@@ -26,14 +26,14 @@ def autocast_policies() -> Iterator[tuple[str, str]]:
 def run_with_autocast(operation: Any, policy: str, /, *args: Any, **kwargs: Any) -> Any:
     """Convert the arguments, and run the operation. Unlike torch, this keeps no cache of converted weights."""
     dtype = torch.get_autocast_dtype(KIND)
-    has_fp32 = any(_is_convertible(each) and each.dtype == torch.float32 for each in args)
+    has_fp32 = any(_is_convertible(arg) and arg.dtype == torch.float32 for arg in args)
     if policy.startswith("FP32") or (policy == "PROMOTE" and has_fp32):
         dtype = torch.float32
-    names_dtype = any(isinstance(each, torch.dtype) for each in (*args, *kwargs.values()))
+    names_dtype = any(isinstance(arg, torch.dtype) for arg in (*args, *kwargs.values()))
     with TORCH_C._ExcludeDispatchKeyGuard(_AUTOCAST_KEY):
         if policy == "FP32_SET_OPT_DTYPE" and names_dtype:
             return operation(*args, **kwargs)
-        return operation(*[each.to(dtype) if _is_convertible(each) else each for each in args], **kwargs)
+        return operation(*[arg.to(dtype) if _is_convertible(arg) else arg for arg in args], **kwargs)
 
 
 def _is_convertible(value: Any) -> bool:

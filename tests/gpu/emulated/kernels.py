@@ -72,14 +72,16 @@ def _int8_matmul(spec: GpuSpec, left: Tensor, right: Tensor, *, out: Tensor | No
 
 def _product(spec: GpuSpec, operation: Any, *args: Any, out: Tensor | None = None, **kwargs: Any) -> Tensor:
     """Products in 16 bits are computed in fp32 and then rounded, because many CPUs are very slow in 16 bits."""
-    tensors = [each for each in args if isinstance(each, Tensor)]
+    tensors = [arg for arg in args if isinstance(arg, Tensor)]
     dtype = tensors[-1].dtype
     result_dtype = args[-1] if isinstance(args[-1], torch.dtype) else dtype  # the argument `out_dtype`
     require_dtype(spec, dtype)
     if not dtype.is_floating_point:
         raise NotImplementedError(f"{operation._opname} is not implemented for {dtype} on GPUs")
     if tensors[-2].dtype != dtype or tensors[0].dtype not in (dtype, result_dtype):
-        raise RuntimeError(f"expected all matrices to have the same dtype, but got {[each.dtype for each in tensors]}")
+        raise RuntimeError(
+            f"expected all matrices to have the same dtype, but got {[tensor.dtype for tensor in tensors]}"
+        )
     result = getattr(torch, operation._opname.removesuffix("_"))(*map(_widened, tensors), **kwargs).to(result_dtype)
     if spec.wrong_in is not None and spec.wrong_in == _DTYPE_NAMES.get(dtype):
         result = spoiled(result)

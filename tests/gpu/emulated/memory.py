@@ -63,7 +63,7 @@ class Allocator:
         """
         if host.dtype == torch.float64 and not self._spec.has_float64:
             raise TypeError(f"Cannot convert a {KIND} Tensor to float64 dtype, as the device doesn't support float64.")
-        base = next((each for each in inputs if _has_host_storage(each, host.untyped_storage())), None)
+        base = next((operand for operand in inputs if _has_host_storage(operand, host.untyped_storage())), None)
         storage = self._new_storage(host.untyped_storage()) if base is None else base.untyped_storage()
         tensor = _empty_tensor(host.dtype, base=base) if into is None else into
         layout = host.storage_offset(), host.shape, host.stride()

@@ -65,7 +65,7 @@ class Operations:
             if not non_blocking:
                 self._recorder.record(Activity("sync", f"copy to {target.device.type}"))
         if self._spec.has_values:
-            host_target, host_source = (host_of(each) if is_on_gpu(each) else each for each in (target, source))
+            host_target, host_source = (host_of(tensor) if is_on_gpu(tensor) else tensor for tensor in (target, source))
             host_target.data.copy_(host_source.detach())
         elif not is_on_gpu(target) and target.numel() <= _FEW_ELEMENTS:  # filling a large one would use RAM
             target.data.fill_(1)
@@ -133,5 +133,5 @@ def _parameters(operation: Any) -> dict[str, Any]:
 
 def _map(function: Callable[[Any], Any], value: Any) -> Any:
     if isinstance(value, list | tuple):
-        return type(value)([_map(function, each) for each in value])
+        return type(value)([_map(function, item) for item in value])
     return function(value)

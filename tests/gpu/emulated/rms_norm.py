@@ -16,13 +16,13 @@ def rms_norm(x: Tensor, shape: Sequence[int], weight: Tensor | None, eps: float 
 
 
 def rms_norm_backward(
-    gradient: Tensor, x: Tensor, shape: Sequence[int], scale: Tensor, weight: Tensor | None, wanted: Sequence[bool]
+    gradient: Tensor, x: Tensor, shape: Sequence[int], scale: Tensor, weight: Tensor | None, output_mask: Sequence[bool]
 ) -> tuple[Tensor | None, Tensor | None]:
     """The gradients of `x` and `weight`."""
     normed = x * scale
     of_normed = gradient.float() if weight is None else gradient.float() * weight
     of_x = scale * (of_normed - normed * (of_normed * normed).mean([*range(-len(shape), 0)], keepdim=True))
     of_weight = None
-    if weight is not None and wanted[1]:
+    if weight is not None and output_mask[1]:
         of_weight = (gradient * normed).reshape(-1, *shape).sum(0).to(weight.dtype)
-    return of_x.to(x.dtype).contiguous() if wanted[0] else None, of_weight
+    return of_x.to(x.dtype).contiguous() if output_mask[0] else None, of_weight

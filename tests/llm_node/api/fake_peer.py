@@ -84,7 +84,7 @@ def fake_peer(initial: nn.Module, story: Story, *, has_loss: bool = False, lets_
             kind="custom",
             name="fake",
             organiser=ORGANISER.peer_id,
-            custom=CustomSpec(num_values=sum(each.numel() for each in tensors.values()), has_loss=has_loss),
+            custom=CustomSpec(num_values=sum(tensor.numel() for tensor in tensors.values()), has_loss=has_loss),
             initial_state=InitialStateSpec(files=[str(store.put(encode_weights(tensors)))]),
         )
         flat = initial_weights(manifest, store)
@@ -107,5 +107,5 @@ def fake_peer(initial: nn.Module, story: Story, *, has_loss: bool = False, lets_
 def wait_for_steps(learner: ScriptLearner, num_samples: int) -> None:
     """Return when the script has trained on this many more samples, or has stopped."""
     counters = learner._counters
-    wanted = counters.num_samples + num_samples
-    eventually_blocking(lambda: counters.num_samples >= wanted or counters.is_done, poll_s=0.001)
+    target = counters.num_samples + num_samples
+    eventually_blocking(lambda: counters.num_samples >= target or counters.is_done, poll_s=0.001)

@@ -71,5 +71,5 @@ def test_the_trainer_of_transformers_shares_only_its_adapters_and_stops_with_the
     run.command("export", run.folder / "exported")
     exported = load_file(run.folder / "exported" / "model.safetensors")
     saved = load_file(run.folder / "adapter" / "adapter_model.safetensors")
-    torch.testing.assert_close({name.replace(".default", ""): each for name, each in exported.items()}, saved)
-    assert all(each.any() for each in saved.values())  # half of them start as zeros
+    torch.testing.assert_close({name.replace(".default", ""): tensor for name, tensor in exported.items()}, saved)
+    assert all(tensor.any() for tensor in saved.values())  # half of them start as zeros

@@ -64,5 +64,9 @@ def test_an_unsupported_system_installs_no_package_that_fails_there(
 ) -> None:
     lines = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
     environment = {"sys_platform": system, "platform_machine": machine}
-    left_out = {each.name for each in map(Requirement, lines) if each.marker and not each.marker.evaluate(environment)}
+    left_out = {
+        requirement.name
+        for requirement in map(Requirement, lines)
+        if requirement.marker and not requirement.marker.evaluate(environment)
+    }
     assert not left_out if is_supported else left_out >= {"torch", "hivemind", "uvloop", "bitsandbytes"}

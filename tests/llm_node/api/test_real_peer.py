@@ -79,7 +79,7 @@ class Script:
 
 def peer_processes(script: int | None = None) -> list[psutil.Process]:
     """The peer of a script, and its p2pd."""
-    (peer,) = [each for each in psutil.Process(script).children() if any("--script=" in a for a in each.cmdline())]
+    (peer,) = [child for child in psutil.Process(script).children() if any("--script=" in a for a in child.cmdline())]
     assert peer.children()
     return [peer, *peer.children(recursive=True)]
 
@@ -169,7 +169,7 @@ def test_a_signal_to_the_script_leaves_no_process_behind(run: RealRun, tmp_path:
     assert script.stdout is not None
     assert "joined\n" in script.stdout
     processes = peer_processes(script.pid)
-    own = [each for each in psutil.Process(script.pid).children(recursive=True) if each not in processes]
+    own = [child for child in psutil.Process(script.pid).children(recursive=True) if child not in processes]
     script.send_signal(number)
     wait_until_gone(processes)
     for process in own:

@@ -15,8 +15,8 @@ from tests.llm_node.cli.runner import done, invoke
 
 def commands_below(command: Any, words: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
     yield words, command
-    for name, each in getattr(command, "commands", {}).items():
-        yield from commands_below(each, (*words, name))
+    for name, subcommand in getattr(command, "commands", {}).items():
+        yield from commands_below(subcommand, (*words, name))
 
 
 COMMANDS = dict(commands_below(typer.main.get_command(app)))

@@ -71,7 +71,9 @@ def test_the_driver_is_not_blamed_if_the_user_hides_the_gpus(
 def test_a_gpu_that_is_listed_but_cannot_compute_is_a_warning(monkeypatch: Patch) -> None:
     monkeypatch.setattr(machine, "all_gpus", lambda: [torch.device("xpu", 0)])
     monkeypatch.setattr(
-        machine, "measure_speed", lambda each: (1e11, FP32) if each.type == "cpu" else speed_trial.measure_speed(each)
+        machine,
+        "measure_speed",
+        lambda device: (1e11, FP32) if device.type == "cpu" else speed_trial.measure_speed(device),
     )
     monkeypatch.setattr(memory, "free_memory_bytes", lambda: 3 << 30)
     usable: list[str] = []

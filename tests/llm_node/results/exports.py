@@ -27,8 +27,8 @@ def started(folder: Path, *, model: str, rank: int = 0, noise: float = 0.0, **ch
     home = Home.at(folder / "home")
     store = BlobStore(home.prepared)
     overrides = {"inner.sequence_tokens": 32, "inner.lora_rank": rank} | changes.pop("settings", {})
-    wanted = request(write_corpus(folder / "corpus"), model=model, overrides=overrides, **changes)
-    manifest = make_run(wanted, store, private=home.organiser_folder())
+    run_request = request(write_corpus(folder / "corpus"), model=model, overrides=overrides, **changes)
+    manifest = make_run(run_request, store, private=home.organiser_folder())
     shutil.copytree(store.root, home.run(manifest.run_id) / "blobs", dirs_exist_ok=True)
     keep_manifest(home.run(manifest.run_id), SignedManifest.sign(manifest, ORGANISER))
     weights = FlatParameters(initial_model(manifest, None, store)).theta

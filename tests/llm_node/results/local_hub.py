@@ -27,11 +27,11 @@ class LocalHub(HTTPServer):
         if path == "/api/repos/create":
             return self._create(json.loads(body))
         if "/preupload/" in path:
-            modes = {each["path"]: "lfs" if each["size"] > 30_000 else "regular" for each in json.loads(body)["files"]}
+            modes = {file["path"]: "lfs" if file["size"] > 30_000 else "regular" for file in json.loads(body)["files"]}
             return 200, {"files": [{"path": name, "uploadMode": modes[name], "shouldIgnore": False} for name in modes]}
         if path.endswith("/objects/batch"):
             actions = {"actions": {"upload": {"href": f"{self.address}/large"}}}
-            return 200, {"objects": [each | actions for each in json.loads(body)["objects"]]}
+            return 200, {"objects": [upload | actions for upload in json.loads(body)["objects"]]}
         if path == "/large":
             self._large[hashlib.sha256(body).hexdigest()] = body
         elif "/tree/" in path:
@@ -42,13 +42,13 @@ class LocalHub(HTTPServer):
             return 200, {"commitUrl": f"{self.address}/me/model/commit/{'0' * 40}", "commitOid": "0" * 40}
         return 200, {}
 
-    def _create(self, wanted: dict[str, Any]) -> tuple[int, object]:
-        if wanted["organization"] not in ("me", None):
+    def _create(self, request: dict[str, Any]) -> tuple[int, object]:
+        if request["organization"] not in ("me", None):
             return 403, {"error": "no rights"}
         address = {"url": f"{self.address}/me/model"}
         if self.is_private is not None:
             return 409, address
-        self.is_private = bool(wanted.get("private")) or wanted.get("visibility") == "private"
+        self.is_private = bool(request.get("private")) or request.get("visibility") == "private"
         return 200, address
 
     def _commit(self, kind: str, value: dict[str, str]) -> None:

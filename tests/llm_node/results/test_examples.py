@@ -23,8 +23,8 @@ def test_the_model_answers_held_out_questions(chat_home: Home, train_on: str) ->
     if train_on == "all":
         tokens = np.where(tokens == boundary(tokens.dtype), tokens, np.maximum(tokens, ~tokens))
     examples = write_examples(trained, trained, tokens)
-    assert [each.after for each in examples] == ["Fine."] * 3
-    assert all(each.prompt.startswith(("Zebra ", "Again")) and "#" not in each.prompt for each in examples)
+    assert [example.after for example in examples] == ["Fine."] * 3
+    assert all(example.prompt.startswith(("Zebra ", "Again")) and "#" not in example.prompt for example in examples)
     assert not write_examples(trained, trained, tokens, limit_s=0.0)
 
 

@@ -205,8 +205,8 @@ def with_files(trained: TrainedModel, changes: dict[str, Any]) -> TrainedModel:
     source = trained.pretrained_files
     assert source is not None
     texts = {
-        name: each if isinstance(each, str) else json.dumps(source.settings(name) | each)
-        for name, each in changes.items()
+        name: content if isinstance(content, str) else json.dumps(source.settings(name) | content)
+        for name, content in changes.items()
     }
     return replace(
         trained, pretrained_files=PretrainedFiles({**source.files, **{k: v.encode() for k, v in texts.items()}})

@@ -155,7 +155,7 @@ def test_the_weights_come_from_the_disk(tmp_path: Path, adapter: bool) -> None:
     (path,) = (tmp_path / "out").glob("*.safetensors")
     path.write_bytes(path.read_bytes()[:-128] + bytes(128))
     damaged = read_export(trained, tmp_path / "out", options)
-    intact_logits, damaged_logits = (each.model.reader(len(PROMPT))(PROMPT) for each in (trained, damaged))
+    intact_logits, damaged_logits = (loaded.model.reader(len(PROMPT))(PROMPT) for loaded in (trained, damaged))
     assert not torch.allclose(intact_logits, damaged_logits, atol=1e-4)
 
 

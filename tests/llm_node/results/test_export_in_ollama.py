@@ -123,7 +123,7 @@ def test_a_trained_answer_arrives_as_reasoning_text_and_tool_calls(
     assert (reply["prompt_eval_count"], reply["done_reason"]) == (len(prompt), "stop")
     assert (reply["message"]["thinking"], reply["message"]["content"]) == ("Hm.", "Wait.")
     functions = [call["function"] for call in reply["message"]["tool_calls"]]
-    assert [(each["name"], each["arguments"]) for each in functions] == [("now", {}), ("rain", {"x": 1})]
+    assert [(function["name"], function["arguments"]) for function in functions] == [("now", {}), ("rain", {"x": 1})]
 
 
 @pytest.mark.parametrize("text", [HINDI, "We ❤️ naïve words"], ids=["marks", "no marks"])

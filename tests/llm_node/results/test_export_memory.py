@@ -31,7 +31,7 @@ class NewMemory(TorchDispatchMode):
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = func(*args, **(kwargs or {}))
         if isinstance(result, torch.Tensor) and result.is_cpu and not func._schema.returns[0].alias_info:
-            self._alive = [each for each in self._alive if not each[0].expired()]
+            self._alive = [entry for entry in self._alive if not entry[0].expired()]
             self._alive.append((StorageWeakRef(result.untyped_storage()), result.nbytes))  # type: ignore[no-untyped-call]
             self.peak_bytes = max(self.peak_bytes, sum(size for _, size in self._alive))
         return result
@@ -72,9 +72,9 @@ def test_small_chunks_give_the_same_file_with_little_memory(
         export_model(
             tuned, tmp_path / "chunks", options, on_progress=lambda part, total: fractions.append(part / total)
         )
-    (name,) = (each for each in names if each.startswith("model."))
+    (name,) = (other for other in names if other.startswith("model."))
     assert (tmp_path / "chunks" / name).read_bytes() == (tmp_path / "whole" / name).read_bytes()
-    layer_bytes = 4 * sum(each.numel() for each in tuned.model.layers[0].parameters())
+    layer_bytes = 4 * sum(parameter.numel() for parameter in tuned.model.layers[0].parameters())
     assert 0 < memory.peak_bytes < 2 * layer_bytes < 4 * 8192 * tuned.manifest.model.hidden_size
     assert fractions == sorted(fractions)
     assert fractions[-1] == 1.0

@@ -46,13 +46,15 @@ def knowing(monkeypatch: pytest.MonkeyPatch) -> Knowing:
     def set_answers(before: Collection[int], after: Collection[int]) -> None:
         def answer(model: TrainedModel, prompt: str) -> str:
             known = [
-                each for number, each in enumerate(GENERAL_QUESTIONS) if number in (after if model.round else before)
+                question
+                for number, question in enumerate(GENERAL_QUESTIONS)
+                if number in (after if model.round else before)
             ]
-            right = (f"It is {GENERAL_QUESTIONS[each].title()} …" for each in known if each in prompt)
+            right = (f"It is {GENERAL_QUESTIONS[question].title()} …" for question in known if question in prompt)
             return next(right, "card_expired\x1b")
 
         def answer_all(model: TrainedModel, prompts: Sequence[list[int]], *_: object, **__: object) -> list[str]:
-            return [answer(model, model.tokenizer.decode(each)) for each in prompts]
+            return [answer(model, model.tokenizer.decode(prompt)) for prompt in prompts]
 
         monkeypatch.setattr(TrainedModel, "answer_all", answer_all)
         monkeypatch.setattr("llm_node.results.forgetting.MIN_PARAMETERS", 0)

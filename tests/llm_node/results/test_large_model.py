@@ -57,8 +57,8 @@ def use_run(folder: Path, *, model: str) -> None:
     """Create a run, approve its initial weights, and use them. The export is `folder`/export."""
     home = Home.at(folder / "home")
     settings = {"pipeline.stages": 6, "inner.sequence_tokens": 16}
-    wanted = request(write_corpus(folder / "corpus"), model=model, heldout_tokens=17, overrides=settings)
-    manifest = in_little_memory(lambda: make_run(wanted, BlobStore(home.prepared)))
+    run_request = request(write_corpus(folder / "corpus"), model=model, heldout_tokens=17, overrides=settings)
+    manifest = in_little_memory(lambda: make_run(run_request, BlobStore(home.prepared)))
     assert 2 * manifest.num_parameters > MAX_BYTES
     run_folder = home.run(manifest.run_id)
     keep_manifest(run_folder, SignedManifest.sign(manifest, ORGANISER))

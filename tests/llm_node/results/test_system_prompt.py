@@ -31,7 +31,7 @@ def write_chats(path: Path, *prompts: str | None) -> Path:
     """The first conversations have these system prompts, and all others have the last of them."""
     systems = [*prompts, *[prompts[-1]] * (60 - len(prompts))]
     records = pairs(60, path.stem)
-    return write_records(path, [each | {"system": system} for each, system in zip(records, systems, strict=True)])
+    return write_records(path, [record | {"system": system} for record, system in zip(records, systems, strict=True)])
 
 
 @pytest.fixture(scope="module")

@@ -71,7 +71,7 @@ def test_after_ctrl_c_the_last_step_of_the_peer_inside_train_is_used_if_it_is_be
     tensors, meta = learner.state.checkpoint()
     meta["ledger"] = LedgerState(num_steps=5).model_dump_json()
     save_checkpoint(peer_home(folder).run(run[0].manifest.run_id) / "checkpoints", tensors, meta, generation=1)
-    loaded = torch.cat([each.detach().flatten() for each in load_trained(home, None).model.parameters()])
+    loaded = torch.cat([parameter.detach().flatten() for parameter in load_trained(home, None).model.parameters()])
     assert torch.equal(loaded, learner.flat.theta if is_own_best else learner.state.replica.base)
 
 

@@ -44,6 +44,8 @@ def test_a_home_gives_its_key_and_asks_its_own_node_first_while_that_runs(tmp_pa
 
 def test_the_own_node_is_never_called_through_public_relays(tmp_path: Path) -> None:
     home = Home.at(tmp_path)
-    own, other = (f"/p2p-circuit/p2p/{each.peer_id}" for each in (Identity.load_or_create(home.identity), ORGANISER))
+    own, other = (
+        f"/p2p-circuit/p2p/{identity.peer_id}" for identity in (Identity.load_or_create(home.identity), ORGANISER)
+    )
     remember(home, SIGNED, (own, other))
     assert inquiry_of(None, [], home=home, run=None).addresses == [other]

@@ -15,7 +15,7 @@ from tests.model.shapes import small_config, small_model
 def test_the_estimated_memory_for_activations_is_close_to_what_autograd_keeps(config: ModelSpec, int8: bool) -> None:
     model = small_model(config)
     set_int8(model, enabled=int8)
-    owned = {each.untyped_storage().data_ptr() for each in (*model.parameters(), *model.buffers())}
+    owned = {tensor.untyped_storage().data_ptr() for tensor in (*model.parameters(), *model.buffers())}
     saved: dict[int, int] = {}
 
     def keep(tensor: torch.Tensor) -> torch.Tensor:

@@ -47,7 +47,7 @@ def gradient(model: LanguageModel, num_sequences: int = 2) -> Tensor:
     tokens = random_tokens(num_sequences, 17)
     tokens[0, 5:9] = ~tokens[0, 5:9]
     found = torch.autograd.grad(model.loss(tokens), [*trained_parameters(model).values()])
-    return torch.cat([each.flatten() for each in found])
+    return torch.cat([tensor.flatten() for tensor in found])
 
 
 def use_backend(monkeypatch: pytest.MonkeyPatch, backend: Callable[..., Any] | str) -> None:

@@ -64,10 +64,10 @@ def test_frozen_weights_with_few_bits_are_used_as_if_they_had_32(tmp_path: Path,
     reference.load_state_dict(found)
     add_adapters(reference, rank=4)
     gradients = []
-    for each in (model, reference):
-        initialise(each, seed=1)
-        each.loss(TOKENS).backward()  # type: ignore[no-untyped-call]
-        gradients.append(torch.cat([p.grad.flatten() for p in each.parameters() if p.grad is not None]))
+    for network in (model, reference):
+        initialise(network, seed=1)
+        network.loss(TOKENS).backward()  # type: ignore[no-untyped-call]
+        gradients.append(torch.cat([p.grad.flatten() for p in network.parameters() if p.grad is not None]))
     assert torch.equal(*gradients)
     set_int8(model, enabled=True)
     model.zero_grad()
@@ -77,4 +77,4 @@ def test_frozen_weights_with_few_bits_are_used_as_if_they_had_32(tmp_path: Path,
 
 
 def merged_state(model: Transformer) -> dict[str, torch.Tensor]:
-    return {name: each.convert(name, "float32").whole() for name, each in merged_weights(model).items()}
+    return {name: tensor.convert(name, "float32").whole() for name, tensor in merged_weights(model).items()}

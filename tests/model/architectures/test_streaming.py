@@ -22,8 +22,12 @@ pytestmark = pytest.mark.slow
 
 
 def are_in_files(tensors: set[Tensor], folder: Path) -> set[bool]:
-    maps = [each.addr.split("-") for each in psutil.Process().memory_maps(grouped=False) if str(folder) in each.path]
-    return {any(int(start, 16) <= each.data_ptr() < int(end, 16) for start, end in maps) for each in tensors}
+    maps = [
+        mapping.addr.split("-")
+        for mapping in psutil.Process().memory_maps(grouped=False)
+        if str(folder) in mapping.path
+    ]
+    return {any(int(start, 16) <= tensor.data_ptr() < int(end, 16) for start, end in maps) for tensor in tensors}
 
 
 @pytest.mark.parametrize(("bits", "int8"), [(16, False), (16, True), (4, False)])
@@ -43,11 +47,11 @@ def test_a_streamed_wrapped_model_has_the_same_gradient_and_the_loss_of_transfor
     with trials_in_this_process():
         run = run_of(tmp_path, family, inner__lora_rank=4)
     resident, streamed = (
-        backend_of(run, Recipe(), num_streamed=each, recomputes=not each)
-        for each in (0, run[0].manifest.model.num_layers)
+        backend_of(run, Recipe(), num_streamed=num_streamed, recomputes=not num_streamed)
+        for num_streamed in (0, run[0].manifest.model.num_layers)
     )
     assert torch.equal(gradient_of(streamed), gradient_of(resident))
-    experts = {each for name, each in streamed.model.named_parameters() if name.endswith("experts.down_proj")}
+    experts = {parameter for name, parameter in streamed.model.named_parameters() if name.endswith("experts.down_proj")}
     assert are_in_files(frozen_matrices(streamed.model) | experts, tmp_path) == {True}
     streamed.flat.theta.zero_()
     logits = load(tmp_path / "model")(input_ids=TOKENS[:, :-1]).logits

@@ -15,13 +15,13 @@ def conversations(*lengths: int, vocab_size: int = 300) -> list[Tokens]:
     """The first half of each is its question, which is not trained."""
     source = np.random.default_rng(0)
     found = [source.integers(0, vocab_size, length).astype("<i2") for length in lengths]
-    return [np.concatenate([~each[: len(each) // 2], each[len(each) // 2 :]]) for each in found]
+    return [np.concatenate([~document[: len(document) // 2], document[len(document) // 2 :]]) for document in found]
 
 
 def with_common_prompts() -> list[Tokens]:
     """Conversations with two system prompts. Some also share a question, a part of an answer, or everything."""
     long, short, *others = conversations(280, 40, 50, 47, 40, 33, 9)
-    chats = [np.concatenate([prompt, each]) for prompt in (long[:140], short[:20]) for each in others]
+    chats = [np.concatenate([prompt, answer]) for prompt in (long[:140], short[:20]) for answer in others]
     untrained = ~np.maximum(chats[0], ~chats[0])
     return [*chats, chats[0], chats[0][:-5], np.concatenate([untrained, others[1]]), others[0]]
 

@@ -75,7 +75,11 @@ def test_a_system_prompt_and_markers_fit_into_short_and_long_conversations() -> 
 
 def test_a_refused_conversation_does_not_affect_the_next_one() -> None:
     with closing(ChatTemplate("{{ messages[0].content or raise_exception('empty') }}")) as template:
-        assert [template.render(each.messages) for each in (chat(""), chat(), chat("good"))] == [None, None, "good"]
+        assert [template.render(example.messages) for example in (chat(""), chat(), chat("good"))] == [
+            None,
+            None,
+            "good",
+        ]
     with closing(ChatTemplate("{% broken")) as template:
         assert template.render(chat("good").messages) is None
 

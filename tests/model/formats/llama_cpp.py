@@ -89,7 +89,7 @@ def perplexities(
     command = "llama-perplexity", "-m", str(file), "-p", text, *options
     # It prints from a thread of its own, and on a busy machine it can exit before that has printed the result.
     outputs = (subprocess.check_output(command, stderr=subprocess.STDOUT) for _ in range(10))
-    theirs = next(float(found[1]) for each in outputs if (found := re.search(rb"estimate: PPL = ([\d.]+) ", each)))
+    theirs = next(float(found[1]) for output in outputs if (found := re.search(rb"estimate: PPL = ([\d.]+) ", output)))
     chunks = [tokens[start : start + context] for start in range(0, len(tokens) - context + 1, context)]
     half = context // 2 + 1
     scores = [score for chunk in chunks for score in our_choices(model, chunk[:half], chunk[half:])[1]]

@@ -46,7 +46,7 @@ def test_the_run_and_its_export_have_the_logits_of_bitsandbytes(
     trained = started(tmp_path, model=str(tmp_path / "model"), rank=2)
     assert trained.manifest.initial_state.stored_bits == 4
     estimate = MemoryEstimate(trained.manifest).formulas(MemoryOptimizations(num_streamed_layers=2)).streamed_bytes()
-    assert estimate == sum(each.nbytes for each in streamed_tensors(trained.model, 2))
+    assert estimate == sum(tensor.nbytes for tensor in streamed_tensors(trained.model, 2))
     for name, layer in adapters_of(trained.model).items():
         assert layer.weight.dtype == (torch.bfloat16 if name.startswith(tuple(skipped)) else torch.uint8)
     torch.testing.assert_close(trained.model.reader(32)(TOKENS[0].tolist()), expected, atol=1e-5, rtol=0)
@@ -66,7 +66,7 @@ def test_values_are_those_of_bitsandbytes(
     packed, state = quantize_4bit(
         matrix, blocksize=block, compress_statistics=is_nested, quant_type="nf4", quant_storage=storage
     )
-    tensors = {"w": packed} | {f"w.{name}": each for name, each in state.as_dict(packed=True).items()}
+    tensors = {"w": packed} | {f"w.{name}": weight for name, weight in state.as_dict(packed=True).items()}
     found = torch.cat([*read_nf4(tensors, "w", model="m").chunks()])
     assert torch.equal(found, dequantize_4bit(packed, state).flatten())
     for name, tensor in tensors.items():

@@ -27,7 +27,7 @@ def test_the_cpu_limit_of_a_container_counts(tmp_path: Path) -> None:
 
 def test_a_kind_of_gpu_stands_for_the_largest_gpu_and_those_like_it(monkeypatch: pytest.MonkeyPatch) -> None:
     plug_in(monkeypatch, FakeGpu("small", 8 * GIB), FakeGpu(), FakeGpu())
-    assert [str(each) for each in all_devices("cuda")] == ["cuda:1", "cuda:2"]
+    assert [str(device) for device in all_devices("cuda")] == ["cuda:1", "cuda:2"]
     assert all_devices("cuda:0") == [torch.device("cuda:0")]
     assert all_devices("cpu") == [torch.device("cpu")]
 

@@ -26,14 +26,15 @@ def made_up_trial(device: str, speeds: Sequence[float], wrong: Sequence[str] = (
         problem="it is wrong" * any(word in recipe.mode for word in wrong)
     )
     trial.speeds = lambda precisions: {
-        each: trial.model.num_parameters * of_dtype[torch.int8 if each.int8 else each.dtype] for each in precisions
+        precision: trial.model.num_parameters * of_dtype[torch.int8 if precision.int8 else precision.dtype]
+        for precision in precisions
     }
     return trial
 
 
-def chosen(trial: RecipeTrial, wanted: str = "auto", left: WorkLeft = ENDLESS) -> str:
+def chosen(trial: RecipeTrial, requested: str = "auto", left: WorkLeft = ENDLESS) -> str:
     choice = choose_precision.choose_precision(
-        trial, wanted, left_s=None if trial.device.type == "cpu" else left.training_s
+        trial, requested, left_s=None if trial.device.type == "cpu" else left.training_s
     )
     return checked_recipe(trial, choice, lambda precision: Recipe(precision=precision)).mode
 
@@ -60,7 +61,7 @@ def test_only_the_chosen_mode_is_compiled_and_only_for_a_long_run(
 def test_int8_is_compiled_if_only_its_unfused_rounding_is_slow(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(choose_precision, "has_bf16", lambda _: True)
     trial = made_up_trial("cuda", (2, 4, 4, 12))
-    trial.speeds = lambda precisions: {each: 1 if each.int8 else 2 for each in precisions}
+    trial.speeds = lambda precisions: {precision: 1 if precision.int8 else 2 for precision in precisions}
     assert (chosen(trial), chosen(trial, left=WorkLeft(limit_s=100))) == ("int8 and bf16, compiled", "bf16")
 
 

@@ -36,8 +36,8 @@ def test_gradients_that_are_too_small_for_fp16_are_kept(run: Run) -> None:
         our_decoder(learner.trainer.backend.model).model.norm.weight.data.fill_(1e-5)
     assert gradient_error(run, exact, rough) < 0.01
     expected, found = (
-        our_decoder(each.trainer.backend.model).model.layers["0"].get_parameter("mlp.up_proj.weight").grad
-        for each in (exact, rough)
+        our_decoder(trained.trainer.backend.model).model.layers["0"].get_parameter("mlp.up_proj.weight").grad
+        for trained in (exact, rough)
     )
     assert expected is not None
     assert found is not None

@@ -14,7 +14,7 @@ def test_a_state_can_be_converted_to_8_bits_and_back_in_chunks(monkeypatch: pyte
     mean = torch.randn(77, 91, generator=torch.Generator().manual_seed(0)) * torch.logspace(-6, -3, 77)[:, None]
     state = {"step": torch.tensor(3.0), MEAN: mean, MEAN_SQUARE: mean.square()}
     small = Moments(CPU, bits=8).convert(state)
-    assert sum(each.nbytes for each in small.values()) < 0.26 * sum(each.nbytes for each in state.values())
+    assert sum(tensor.nbytes for tensor in small.values()) < 0.26 * sum(tensor.nbytes for tensor in state.values())
     found = Moments(CPU, bits=32).convert(small)
     assert found.keys() == state.keys()
     assert found["step"] == 3

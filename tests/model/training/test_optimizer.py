@@ -144,7 +144,7 @@ def test_muon_on_batches_takes_the_steps_of_torch_up_to_rounding(
 def test_each_matrix_of_a_batch_is_orthogonalised_by_itself_and_tiny_ones_too() -> None:
     batch = torch.randn(3, 24, 40, generator=torch.Generator().manual_seed(3))
     found = orthogonalize(batch * torch.tensor([1e-8, 1.0, 1e4])[:, None, None], dtype=torch.float16)
-    expected = torch.cat([orthogonalize(each[None], dtype=torch.float32) for each in batch])
+    expected = torch.cat([orthogonalize(matrix[None], dtype=torch.float32) for matrix in batch])
     torch.testing.assert_close(found.float(), expected, rtol=0.0, atol=0.005)
 
 
@@ -188,10 +188,10 @@ def test_adamw_takes_the_same_steps_as_torch_also_from_a_saved_state() -> None:
             saved, optimizer = optimizer.state_dict(), optimizer_of(mine)
             optimizer.load_state_dict(saved)
         tokens = torch.randint(0, 300, (2, 17), generator=torch.Generator().manual_seed(seed))
-        for model, each in ((mine, optimizer), (theirs, reference)):
+        for model, its_optimizer in ((mine, optimizer), (theirs, reference)):
             model.zero_grad()
             torch.autograd.backward([model.loss(tokens)])
-            each.step()
+            its_optimizer.step()
     for one, other in zip(mine.parameters(), theirs.parameters(), strict=True):
         assert torch.equal(one, other)
 

@@ -63,8 +63,8 @@ def test_a_new_optimizer_trains_and_keeps_its_state_through_a_checkpoint(tmp_pat
         step(first, batches)
     assert first.evaluate() < untrained - 0.3
     state = first.state_dict().values()
-    assert any(each.dtype == torch.uint8 for each in state) == (bits == 8)
-    assert sum(each.nbytes for each in state if each.ndim) == state_bytes(
+    assert any(tensor.dtype == torch.uint8 for tensor in state) == (bits == 8)
+    assert sum(tensor.nbytes for tensor in state if tensor.ndim) == state_bytes(
         first.trainer.backend.model, "lion", bits=bits
     )
 

@@ -35,7 +35,7 @@ class Trained:
 
     def evidence(self, proof: bytes) -> float:
         shift = self.auditor.read_shift(proof, CONFIG)
-        auc = area_under_curve(*(self.auditor.loss_drops(each, shift) for each in (self.claimed, self.controls)))
+        auc = area_under_curve(*(self.auditor.loss_drops(batches, shift) for batches in (self.claimed, self.controls)))
         return evidence_of(auc, num_sequences=len(self.claimed), config=CONFIG)
 
 
@@ -62,7 +62,7 @@ def claims(audited_run: Run) -> list[Trained]:
 
 @pytest.mark.parametrize("scale", [1.0, 1e-6, 1e6])
 def test_a_peer_that_has_trained_passes_whatever_the_size_of_its_steps(claims: list[Trained], scale: float) -> None:
-    evidence = [each.evidence(encode_proof(scale * each.progress)) for each in claims]
+    evidence = [claim.evidence(encode_proof(scale * claim.progress)) for claim in claims]
     assert min(evidence) > 0.0
     assert sum(evidence) > 2 * REPUTATION.evidence_to_pass
 
@@ -84,7 +84,7 @@ def test_a_forged_proof_fails(claims: list[Trained], forgery: str) -> None:
             "nan": b"\xff" * num_bytes,
         }[forgery]
 
-    evidence = [each.evidence(forged(number)) for number, each in enumerate(claims)]
+    evidence = [claim.evidence(forged(number)) for number, claim in enumerate(claims)]
     assert max(evidence) < REPUTATION.evidence_to_pass
     assert sum(evidence) < -REPUTATION.evidence_to_fail
 

@@ -53,8 +53,8 @@ async def test_a_proof_has_the_peers_own_steps_and_nothing_of_averaging(
     span = audited_span(learner.flat.shapes, num_slices=num_slices, config=DEFAULT_CONFIG.defence.audit)
     state, theta = learner.state, learner.flat.theta[span]
     state.replica.swarm_size.value = 8.0  # so that the outer momentum moves the weights too
-    for each in state.replica.slices:
-        each.admission = TrustingAdmission()
+    for slice_ in state.replica.slices:
+        slice_.admission = TrustingAdmission()
     first, trained = theta.clone(), torch.zeros_like(theta)
     async with audit_scene(run, tmp_path) as scene:
         prover = prover_of(scene, learner)
@@ -112,4 +112,4 @@ async def test_only_the_last_proofs_stay_on_the_disk(run: Run, tmp_path: Path, l
             learner.flat.theta.add_(number)
             stored.append(await commitment_at(scene, prover, 100.0 * number))
         has = scene.volunteer.node.store.has
-        assert [has(BlobId(each.proof)) for each in stored if each] == [False] * 2 + [True] * NUM_KEPT
+        assert [has(BlobId(claim.proof)) for claim in stored if claim] == [False] * 2 + [True] * NUM_KEPT

@@ -21,7 +21,7 @@ def checkpoint(
 
 
 def rounds(kept: list[KeptCheckpoint]) -> list[int]:
-    return [each.approved.round for each in kept]
+    return [entry.approved.round for entry in kept]
 
 
 def test_older_checkpoints_are_kept_ever_more_sparsely() -> None:

@@ -26,7 +26,7 @@ async def test_the_best_snapshot_survives_a_restart_and_replaces_only_worse_weig
     summary = await swarm.live("a")
     assert summary.heldout_loss_end is not None
     assert summary.heldout_loss_end == pytest.approx(best.loss) if is_spoilt else summary.heldout_loss_end < best.loss
-    assert [each["round"] for each in swarm.events("a", "earlier_model")] == [best.ref.round] * is_spoilt
+    assert [event["round"] for event in swarm.events("a", "earlier_model")] == [best.ref.round] * is_spoilt
     assert not swarm.peers["a"].session.node.pins.pinned_by("best_snapshot")
     async with swarm.organiser():
         handed_over = await swarm.live("a")

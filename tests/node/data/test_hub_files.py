@@ -60,7 +60,8 @@ class HubRun:
             data=[str(write_corpus(folder / "corpus"))],
             max_chars=20_000,
             heldout_tokens=160,
-            overrides={"inner.sequence_tokens": 16} | {key.replace("__", "."): each for key, each in settings.items()},
+            overrides={"inner.sequence_tokens": 16}
+            | {key.replace("__", "."): value for key, value in settings.items()},
         )
         self.manifest = make_run(request, BlobStore(folder / "blobs-1"))
         self._hub = hub
@@ -167,8 +168,8 @@ async def test_other_weights_are_noticed_early_and_not_tried_again(hub: FakeHub,
     whole = hub.files.pop(WEIGHTS)
     tensors = decode_tensors(whole)
     hub.files |= {
-        "values": {WEIGHTS: encode_weights({name: each + 1 for name, each in tensors.items()})},
-        "sizes": {WEIGHTS: encode_weights({name: each.flatten().repeat(2) for name, each in tensors.items()})},
+        "values": {WEIGHTS: encode_weights({name: tensor + 1 for name, tensor in tensors.items()})},
+        "sizes": {WEIGHTS: encode_weights({name: tensor.flatten().repeat(2) for name, tensor in tensors.items()})},
         "header": {WEIGHTS: b"\xff" * len(whole)},
         "index": {WEIGHT_INDEX: b'{"weight_map": {"a": "../../../other/model/resolve/main/model.safetensors"}}'},
     }[change]
@@ -194,7 +195,7 @@ async def test_a_model_in_4_bits_comes_from_the_hub(hub: FakeHub, tmp_path: Path
     hub.files = files_in(tmp_path / "model")
     run = HubRun(hub, tmp_path, inner__lora_rank=4)
     assert await run.fetch() == (len(hub.files[WEIGHTS]), 0)
-    first, *_, last = (each["fraction"] for each in run.recorded.fields("weights_progress"))
+    first, *_, last = (event["fraction"] for event in run.recorded.fields("weights_progress"))
     assert (first, last) == (0, 1)
 
 

@@ -79,7 +79,7 @@ async def test_no_proxy_password_or_cookie_is_used(run: MirroredRun, monkeypatch
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
     assert await run.fetch() == 0
-    assert {name for each in run.requests for name in each.headers} == {
+    assert {name for request in run.requests for name in request.headers} == {
         "Host",
         "User-Agent",
         "Accept",

@@ -58,9 +58,9 @@ class JoinScene:
     async def join(self, *addresses: str, link: InvitationLink | None = None, **options: Any) -> SignedManifest:
         """The run that `llm-node join` enters. `options` are those of PeerOptions."""
         given = (*addresses, *(() if link is None else link.addresses))
-        wanted = JoinRequest(self.home, given, link, PeerOptions(**options))
-        self.present(next(iter(wanted.certificates(self.own.peer)), None))
-        signed, self.certificate = await enter_run(self.own.transport, wanted, events=self.events)
+        request = JoinRequest(self.home, given, link, PeerOptions(**options))
+        self.present(next(iter(request.certificates(self.own.peer)), None))
+        signed, self.certificate = await enter_run(self.own.transport, request, events=self.events)
         _remember_run(self.home, signed, given)
         return signed
 

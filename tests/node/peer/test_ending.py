@@ -94,7 +94,7 @@ async def test_if_the_last_weights_are_worse_the_peers_and_the_organiser_end_wit
         swarm.start(tasks, "a", "b")
     assert_one_model(swarm, "a", "b")
     (chosen,) = swarm.events("organiser", "earlier_model")
-    assert chosen["loss"] == min(each.approved.loss or 0.0 for each in kept(swarm)) < chosen["last_loss"]
+    assert chosen["loss"] == min(checkpoint.approved.loss or 0.0 for checkpoint in kept(swarm)) < chosen["last_loss"]
     assert swarm.recorded["organiser"].texts("earlier_model")[0].endswith("train again with --memorize")
     assert approved_round(swarm) == 6
     assert has_weights(swarm, "a", exported(swarm))
@@ -117,7 +117,7 @@ async def test_after_a_sudden_finish_the_peers_and_the_organiser_have_the_same_a
         swarm.controls().finish(in_s=1.0)
     assert_one_model(swarm, "a", "b")
     assert has_weights(swarm, "a", exported(swarm))
-    assert kept(swarm)[-1].approved.loss == min(each.approved.loss or 0.0 for each in kept(swarm))
+    assert kept(swarm)[-1].approved.loss == min(checkpoint.approved.loss or 0.0 for checkpoint in kept(swarm))
     assert approved_round(swarm) == swarm.peers["a"].session.run.facts.total_rounds
 
 
@@ -157,7 +157,7 @@ async def test_a_partner_with_old_weights_does_not_spoil_the_final_model(run: Ru
         assert learner is not None
         learner.state.replica.start_from(old)
     assert_one_model(swarm, "a", "stale")
-    (before,) = (each for each in swarm.events("a", "heldout_loss") if each["round"] == 7)
+    (before,) = (event for event in swarm.events("a", "heldout_loss") if event["round"] == 7)
     assert swarm.events("a", "finished")[0]["loss"] <= before["loss"]
 
 
@@ -165,7 +165,7 @@ def test_two_peers_exchange_each_slice_once_after_the_last_round(run: Run, tmp_p
     swarm = VirtualSwarm(in_slices(changed(run, sync__total_rounds=6), 2), tmp_path)
     swarm.train("a", "b")
     assert_one_model(swarm, "a", "b")
-    assert [each["outcome"] for each in swarm.events("a", "exchange") if each["round"] == 6] == ["averaged"] * 2
+    assert [event["outcome"] for event in swarm.events("a", "exchange") if event["round"] == 6] == ["averaged"] * 2
 
 
 def test_peers_agree_on_a_model_even_if_measuring_its_loss_takes_longer_than_a_round(run: Run, tmp_path: Path) -> None:
@@ -225,7 +225,9 @@ async def test_the_organiser_gets_the_final_model_which_later_peers_cannot_repla
     trained = load_trained(home, None)
     assert trained.round == 6
     assert torch.equal(torch.cat([p.detach().flatten() for p in trained.model.parameters()]), swarm.weights("a"))
-    approved = {each.approved.parts[0].root for each in read_approved(home.run(swarm.signed.manifest.run_id))}
+    approved = {
+        checkpoint.approved.parts[0].root for checkpoint in read_approved(home.run(swarm.signed.manifest.run_id))
+    }
     assert set(swarm.store("organiser").blobs()) == {*run[1].blobs(), *approved}, "other snapshots must be deleted"
 
 

@@ -111,7 +111,7 @@ async def test_if_no_node_answers_only_a_known_run_can_continue(tmp_path: Path, 
         given = (scene.at_organiser, scene.at_organiser.replace("/memory/", "/memory/9"))
         with pytest.raises(UserError, match="no peer answers") as caught:
             await scene.join(*given)
-        assert all(f"{each} ({scene.organiser.peer} is not reachable)" in str(caught.value) for each in given)
+        assert all(f"{address} ({scene.organiser.peer} is not reachable)" in str(caught.value) for address in given)
         with pytest.raises(UserError, match="--peer LINK"):
             await scene.join()
         link = link_to(run[0], scene.at_organiser)

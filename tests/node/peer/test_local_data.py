@@ -87,8 +87,8 @@ async def test_final_weights_that_are_worse_only_on_local_data_lose(
 def test_losses_survive_a_restart_only_with_the_same_data(run: Run, tmp_path: Path, letters: str) -> None:
     swarm = local_swarm(run, tmp_path, rounds=30)
     reports = []
-    for each in ("QZ", letters):
-        swarm.train("a", local_data=diary(tmp_path, each), max_rounds=4)
+    for alphabet in ("QZ", letters):
+        swarm.train("a", local_data=diary(tmp_path, alphabet), max_rounds=4)
         report = swarm.peers["a"].session.announcement.local_losses
         assert report is not None
         reports.append(report.losses.items())

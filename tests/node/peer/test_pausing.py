@@ -42,9 +42,9 @@ async def test_a_pause_at_any_moment_costs_no_partner_an_exchange(run: Run, tmp_
         await swarm.until("a", "paused", reason="owner")
         await swarm.until("b", "exchange", round=3)
         swarm.stop()
-    exchanges = [each for name in "bc" for each in swarm.events(name, "exchange") if each["round"] <= 3]
-    assert {each["outcome"] for each in exchanges} - {"clipped"} == {"averaged"}  # a clipped update has arrived too
-    assert {each["round"] for each in exchanges} == {0, 1, 2, 3}
+    exchanges = [event for name in "bc" for event in swarm.events(name, "exchange") if event["round"] <= 3]
+    assert {event["outcome"] for event in exchanges} - {"clipped"} == {"averaged"}  # a clipped update has arrived too
+    assert {event["round"] for event in exchanges} == {0, 1, 2, 3}
 
 
 @virtual
@@ -133,7 +133,7 @@ async def test_a_peer_with_a_quota_takes_part_less_often_and_averages_every_slic
     change_limits(Home.at(swarm.folder("a")).limits, {"monthly_gb": quota_gb})
     async with asyncio.timeout(600), asyncio.TaskGroup() as tasks:
         swarm.start(tasks, "a", "b", step_s=3.0, max_rounds=20)
-    rounds = [each["round"] for each in swarm.events("a", "exchange") if each["outcome"] in ("averaged", "clipped")]
+    rounds = [event["round"] for event in swarm.events("a", "exchange") if event["outcome"] in ("averaged", "clipped")]
     assert not swarm.summaries["a"].is_out_of_quota
     assert len(rounds) <= 7
     assert {round % 4 for round in rounds} == {0, 1, 2, 3}
@@ -151,7 +151,7 @@ async def test_the_number_of_partners_follows_the_upload_limit(tmp_path: Path) -
         change_limits(home.limits, {"upload_mbit": 5.0})
         await swarm.until("a", "exchange", round=4)
         swarm.stop()
-    rounds = [each["round"] for each in swarm.events("a", "exchange") if each["partner"]]
+    rounds = [event["round"] for event in swarm.events("a", "exchange") if event["partner"]]
     assert [rounds.count(round) for round in (1, 2, 4)] == [1, 1, 2]
 
 

@@ -93,11 +93,11 @@ class ControlledSwarm:
     @property
     def lost_steps(self) -> int:
         """The most steps that a stage lacks; all if it does not run."""
-        versions = (max(each.running.get(stage, 0) for each in self.machines.values()) for stage in STAGES)
+        versions = (max(machine.running.get(stage, 0) for machine in self.machines.values()) for stage in STAGES)
         return self.num_steps - min(versions)
 
     def newest(self, stage: int) -> int:
-        return max(each.view().version(stage) for each in self.machines.values())
+        return max(machine.view().version(stage) for machine in self.machines.values())
 
     def run(self, seconds: int) -> None:
         for _ in range(seconds):
@@ -106,7 +106,7 @@ class ControlledSwarm:
                 if machine.mode == "on":
                     self._control(machine)
             for side in (0, 1):
-                self._train([each for each in self.machines.values() if each.side == side])
+                self._train([other for other in self.machines.values() if other.side == side])
             for machine in self.machines.values():
                 machine.records.append(None if machine.mode == "off" else machine.view())
 
@@ -119,18 +119,18 @@ class ControlledSwarm:
                     machine.saved |= machine.running
             if self.num_steps % AVERAGING_STEPS == 0:
                 for machine in machines:
-                    machine.running = {s: max(each.running.get(s, 0) for each in machines) for s in machine.running}
+                    machine.running = {s: max(other.running.get(s, 0) for other in machines) for s in machine.running}
 
     def _facts(self, machine: ControlledMachine) -> MachineFacts:
-        near = [each for each in self.machines.values() if each.side == machine.side]
-        views = {each.name: record for each in near if (record := each.records[-machine.delay])}
+        near = [other for other in self.machines.values() if other.side == machine.side]
+        views = {other.name: record for other in near if (record := other.records[-machine.delay])}
         views |= self.false_records | {machine.name: machine.view()}
         rooms = [view.memory.room_bytes for view in views.values() if view.memory and view.status == "ready"]
         return MachineFacts(
             now_s=self.now_s,
             name=machine.name,
             machines=views,
-            starting=frozenset(each.name for each in near if each.mode == "on") - views.keys(),
+            starting=frozenset(other.name for other in near if other.mode == "on") - views.keys(),
             has_room=sum(rooms) >= len(STAGES),
             transfer_s=dict.fromkeys(STAGES, self._transfer_s),
             step_s=1.0,
@@ -144,8 +144,8 @@ class ControlledSwarm:
         )
 
     def _newest_copy(self, machine: ControlledMachine, stage: int) -> int:
-        donors = [each for each in self.machines.values() if each.side == machine.side and each.mode != "off"]
-        return max(each.copies.get(stage, 0) for each in donors)
+        donors = [other for other in self.machines.values() if other.side == machine.side and other.mode != "off"]
+        return max(donor.copies.get(stage, 0) for donor in donors)
 
     def _control(self, machine: ControlledMachine) -> None:
         for stage in [stage for stage, (end_s, _) in machine.fetches.items() if end_s <= self.now_s]:
@@ -174,7 +174,7 @@ class ControlledSwarm:
             case machine.failing:
                 machine.cannot_move = True
             case StageAction.START:
-                known = max(each for key, each in machine.knows.items() if key[1] == stage)
+                known = max(view for key, view in machine.knows.items() if key[1] == stage)
                 is_replica = len(machine.state.holders(stage)) > 1 and not machine.idle_s[stage]
                 assert known - version <= (known / 2 if is_replica else machine.idle_s[stage]) or self.false_records, (
                     "it has not waited long enough"
@@ -192,11 +192,11 @@ class ControlledSwarm:
                 machine.fetches[stage] = self.now_s + self._transfer_s, self._newest_copy(machine, stage)
             case StageAction.DELETE_CHECKPOINT | StageAction.DELETE_COPY:
                 deleted = (machine.copies if action is StageAction.DELETE_COPY else machine.saved).pop(stage)
-                disks = [replace(each.view(), running={}) for each in self.machines.values() if each is not machine]
+                disks = [replace(other.view(), running={}) for other in self.machines.values() if other is not machine]
                 assert any(disk.version(stage) >= deleted for disk in disks) or version > deleted
 
     def _plan(self, held: HeldStages) -> PlanResult | None:
-        stages = {name: frozenset() if self.shuffling else each for name, each in sorted(held.items())}
+        stages = {name: frozenset() if self.shuffling else its_stages for name, its_stages in sorted(held.items())}
         for stage in sorted(set(STAGES).difference(*stages.values())):
             free = [m.name for m in self.machines.values() if m.name in stages and len(stages[m.name]) < m.room]
             if not free:

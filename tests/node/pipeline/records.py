@@ -39,8 +39,8 @@ class FixedView:
     """A directory with these records of live peers and of peers that have left."""
 
     def __init__(self, *records: PeerRecord, departed: Iterable[PeerRecord] = ()) -> None:
-        self.records = {PeerId(each.peer): each for each in records}
-        self.departed = {PeerId(each.peer): each for each in departed}
+        self.records = {PeerId(peer_record.peer): peer_record for peer_record in records}
+        self.departed = {PeerId(peer_record.peer): peer_record for peer_record in departed}
 
     @property
     def peers(self) -> Mapping[PeerId, PeerRecord]:

@@ -75,7 +75,7 @@ def back_up(
             serve_blobs(other, donor)
             resources = LocalResources(identity=identity(9), transport=own, store=store, events=events, folder=folder)
             made = _backup(resources, view, CONTROL)
-            for newest in [each for each in records if each.stage == stage]:
+            for newest in [peer_record for peer_record in records if peer_record.stage == stage]:
                 view.records[other.peer_id] = newest
                 with contextlib.suppress(TransportError):
                     await made.fetch(stage, newer_than=made.version(stage), is_backup=True)
@@ -111,4 +111,4 @@ def approve(folder: Path, parts: Sequence[SnapshotRef]) -> None:
 
 def kept(store: BlobStore, *records: TrainerRecord) -> list[bool]:
     """Whether the store still has these snapshots."""
-    return [store.has(BlobId(each.snapshots[0].root)) for each in records]
+    return [store.has(BlobId(peer_record.snapshots[0].root)) for peer_record in records]

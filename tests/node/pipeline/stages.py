@@ -133,8 +133,8 @@ class Pipeline:
         self._terms = StageTerms(run=RUN, codec=formats, **options)
         own = (MemoryTransport(self.network, peer_id(number)) for number in range(num_stages * replicas))
         places = [stage for stage in range(num_stages) for _ in range(replicas)]
-        self.peers = [self._peer(stage, each) for stage, each in zip(places, transports or own, strict=True)]
-        self.stages.update({each.peer: Holder(stage=each.stage) for each in self.peers})
+        self.peers = [self._peer(stage, transport) for stage, transport in zip(places, transports or own, strict=True)]
+        self.stages.update({peer.peer: Holder(stage=peer.stage) for peer in self.peers})
         self._exit = AsyncExitStack()
 
     def _peer(self, stage: int, transport: Transport) -> StagePeer:
@@ -163,11 +163,11 @@ class Pipeline:
 
     def at(self, stage: int, replica: int = 0) -> StagePeer:
         """A peer of this stage."""
-        return [each for each in self.peers if each.stage == stage][replica]
+        return [peer for peer in self.peers if peer.stage == stage][replica]
 
     def put_on_one_machine(self, *peers: StagePeer) -> None:
         """Each other peer has a machine of its own."""
-        machines = {each.peer: peer_id(99) for each in peers}
+        machines = {peer.peer: peer_id(99) for peer in peers}
         self.stages.update({p.peer: Holder(stage=p.stage, machine=machines.get(p.peer, p.peer)) for p in self.peers})
 
     def path(self, *stages: int) -> list[PeerId]:
@@ -177,11 +177,11 @@ class Pipeline:
     def counted(self) -> list[int]:
         """For each stage, how many micro-batches its peers have counted in their gradients, all together."""
         tokens = [sum(p.worker.num_tokens for p in self.peers if p.stage == stage) for stage in range(self.num_stages)]
-        return [each // PER_MICROBATCH for each in tokens]
+        return [num_tokens // PER_MICROBATCH for num_tokens in tokens]
 
     async def train(self, *paths: list[PeerId]) -> list[Any]:
         """Send a micro-batch along each path, all at the same time. Returns the loss of each, or its error."""
-        servers = {each.peer: each.server for each in self.peers}
+        servers = {peer.peer: peer.server for peer in self.peers}
         sent = zip(microbatches(len(paths)), paths, strict=True)
         return await asyncio.gather(
             *(servers[path[0]].train(batch, path=path) for batch, path in sent), return_exceptions=True
@@ -194,9 +194,9 @@ class Pipeline:
         return {name: p.grad for part in parts for name, p in part.named_parameters() if p.grad is not None}
 
     async def __aenter__(self) -> Self:
-        for each in self.peers:
-            await self._exit.enter_async_context(each.transport)
-            self._exit.push_async_callback(each.server.close)
+        for peer in self.peers:
+            await self._exit.enter_async_context(peer.transport)
+            self._exit.push_async_callback(peer.server.close)
         return self
 
     async def __aexit__(

@@ -21,7 +21,7 @@ BF16 = Recipe(
 def exact_and_rounded() -> tuple[StageLearner, StageLearner]:
     """Stage 0 in fp32 and in bf16. Both start with weights that bf16 can store, like those of a pretrained model."""
     torch.manual_seed(0)
-    exact, rounded = (stage_learner(staged_manifest(6), stage=0, recipe=each) for each in (Recipe(), BF16))
+    exact, rounded = (stage_learner(staged_manifest(6), stage=0, recipe=recipe) for recipe in (Recipe(), BF16))
     exact.state.restore(*rounded.state.checkpoint())
     assert torch.equal(exact.flat.theta, rounded.flat.theta.float())
     return exact, rounded
@@ -32,15 +32,17 @@ def accumulate(learner: StageLearner, count: int) -> Tensor:
     for tokens in microbatches(count):
         visit = worker.admit(tokens)
         worker.backward(visit, worker.loss(visit, worker.forward(visit))[1])
-    return torch.cat([each.grad.flatten().float() for each in worker.stage.parameters() if each.grad is not None])
+    return torch.cat(
+        [parameter.grad.flatten().float() for parameter in worker.stage.parameters() if parameter.grad is not None]
+    )
 
 
 def test_the_sum_of_many_micro_batches_and_the_heldout_loss_are_accurate() -> None:
     learners = exact_and_rounded()
-    exact, rounded = (accumulate(each, 64) for each in learners)
+    exact, rounded = (accumulate(learner, 64) for learner in learners)
     assert (rounded - exact).norm() < 0.03 * exact.norm()
     (tokens,) = microbatches(1)
-    losses = [each.trainer.worker.evaluate(each.trainer.worker.infer(tokens), tokens) for each in learners]
+    losses = [learner.trainer.worker.evaluate(learner.trainer.worker.infer(tokens), tokens) for learner in learners]
     assert losses[1] == pytest.approx(losses[0], rel=0.001)
 
 
@@ -62,6 +64,6 @@ def test_a_copy_in_bf16_is_loaded_exactly_and_without_a_second_copy_in_memory() 
     exact, rounded = exact_and_rounded()
     rounded.flat.theta.mul_(1.5)
     weights = decode_stage(exact.manifest, 0, encode_weights(rounded.flat.views(rounded.flat.theta)))
-    assert {each.dtype for each in weights.values()} == {torch.bfloat16}
+    assert {tensor.dtype for tensor in weights.values()} == {torch.bfloat16}
     exact.state.adopt(weights, 1)
     assert torch.equal(exact.flat.theta, rounded.flat.theta.float())

@@ -77,8 +77,8 @@ def test_after_random_faults_each_stage_trains_with_its_newest_weights(
             case "kill":
                 machine.switch("off")
             case "night":
-                for each in swarm.machines.values():
-                    each.wish = "stop"
+                for member in swarm.machines.values():
+                    member.wish = "stop"
             case "newcomer":
                 name = draw.choice("ae")
                 swarm.machines.setdefault(name, ControlledMachine(name, draw.randint(1, 3)))
@@ -92,7 +92,7 @@ def test_after_random_faults_each_stage_trains_with_its_newest_weights(
             machine.switch("on")
     assert trains(swarm, after_s=90)
     for stage in STAGES:
-        versions = [each.running[stage] for each in swarm.machines.values() if stage in each.running]
+        versions = [holder.running[stage] for holder in swarm.machines.values() if stage in holder.running]
         assert max(versions) == swarm.newest(stage)
         assert has_replicas or len(versions) == 1
 
@@ -106,7 +106,7 @@ def test_after_a_night_the_run_waits_for_a_late_machine_even_if_a_newcomer_leads
         swarm.machines[name].switch("on")
     swarm.machines["A"] = ControlledMachine("A", 3)
     assert not trains(swarm, after_s=180)
-    assert {name for each in swarm.machines.values() for _, name in each.state.awaited.values()} == {8 * late}
+    assert {name for machine in swarm.machines.values() for _, name in machine.state.awaited.values()} == {8 * late}
     swarm.machines[late].switch("on")
     assert trains(swarm, after_s=10)
     assert swarm.lost_steps == 0

@@ -39,7 +39,9 @@ async def continues_from_final_model(swarm: VirtualSwarm, monkeypatch: pytest.Mo
         swarm.start(tasks, "a")
         await eventually(lambda: len(learners) == 2)
         swarm.stop()
-        return all(own.equal(final[key]) for each in learners for key, own in each.flat.views(each.flat.theta).items())
+        return all(
+            own.equal(final[key]) for learner in learners for key, own in learner.flat.views(learner.flat.theta).items()
+        )
 
 
 @pytest.mark.expects_warning("not_approved")

@@ -43,14 +43,16 @@ def without_snapshots(six_stages: Run, tmp_path: Path) -> VirtualSwarm:
 
 
 def num_steps(swarm: VirtualSwarm) -> int:
-    return sum(each["returned"] > 0 for name in swarm.peers for each in swarm.events(name, "iteration"))
+    return sum(event["returned"] > 0 for name in swarm.peers for event in swarm.events(name, "iteration"))
 
 
 def lost_steps(swarm: VirtualSwarm, names: str) -> int:
     """The most steps that a stage on one of these machines lacks."""
     taken = Counter(step["stage"] for name in swarm.peers for step in swarm.events(name, "step") if step["tokens"])
     machines = [cast(StageMachine, swarm.peers[name]) for name in names]
-    return max(taken[stage] - (peer.version or 0) for each in machines for stage, peer in each.stage_peers.items())
+    return max(
+        taken[stage] - (peer.version or 0) for machine in machines for stage, peer in machine.stage_peers.items()
+    )
 
 
 def counts(swarm: VirtualSwarm) -> dict[str, int]:
@@ -72,7 +74,7 @@ async def test_three_unequal_machines_train_six_stages_and_two_say_what_is_lacki
             assert "lacks 1 machine with 2.0 GiB of memory" in last
         swarm.start(tasks, "c", step_s=PASS_S)
     assert counts(swarm) == {"a": 1, "b": 3, "c": 2}
-    assert all(each.finished and each.is_handed_over and each.tokens for each in swarm.summaries.values())
+    assert all(summary.finished and summary.is_handed_over and summary.tokens for summary in swarm.summaries.values())
 
 
 @pytest.mark.parametrize("killed", "abc")
@@ -92,12 +94,12 @@ async def test_the_others_take_over_from_their_backups_when_a_machine_is_killed(
         lives[killed].cancel()
         await asyncio.sleep(5.0)
         before = num_steps(swarm)
-        step_s = max(each["seconds"] for each in swarm.events(killed, "iteration"))
+        step_s = max(event["seconds"] for event in swarm.events(killed, "iteration"))
         await asyncio.sleep(20.0 + 2 * step_s)  # the backups lack two steps, for which the run waits
         assert num_steps(swarm) > before
     rebuilt = [event for name in swarm.summaries for event in swarm.events(name, "stage_rebuilt")]
-    assert sorted(each["stage"] for each in rebuilt) == lost
-    assert [each.finished for each in swarm.summaries.values()] == [True, True]
+    assert sorted(event["stage"] for event in rebuilt) == lost
+    assert [summary.finished for summary in swarm.summaries.values()] == [True, True]
 
 
 @virtual
@@ -111,7 +113,7 @@ async def test_a_newcomer_relieves_a_machine_without_a_loss_of_training(six_stag
     assert counts(swarm) == {"a": 4, "b": 2}
     assert len([*(swarm.folder("a") / "stages").iterdir()]) == 4
     assert not any(swarm.events(name, event) for name in "ab" for event in ("stage_lost", "training_repeated"))
-    assert all(each.finished and each.is_handed_over for each in swarm.summaries.values())
+    assert all(summary.finished and summary.is_handed_over for summary in swarm.summaries.values())
 
 
 @virtual
@@ -125,7 +127,7 @@ async def test_a_newcomer_that_gets_stage_0_during_an_iteration_does_not_stall_t
         await swarm.until("c", "stages")
         await asyncio.sleep(45.0)
         swarm.stop()
-    assert sum(each["returned"] > 0 for each in swarm.events("c", "iteration")) >= 2
+    assert sum(event["returned"] > 0 for event in swarm.events("c", "iteration")) >= 2
 
 
 @virtual
@@ -165,7 +167,7 @@ async def test_a_machine_that_returns_with_less_memory_offers_the_stage_that_no_
         swarm.start(tasks, "a", "b", step_s=PASS_S)
         await eventually(lambda: num_steps(swarm) > before)
         swarm.stop()
-    assert [each["stage"] for each in swarm.events("b", "stage_rebuilt")] == [1]
+    assert [event["stage"] for event in swarm.events("b", "stage_rebuilt")] == [1]
 
 
 @virtual
@@ -204,7 +206,7 @@ async def test_a_failed_attempt_to_load_a_stage_leaves_no_weights_for_the_next_o
         async with story() as tasks:
             swarm.start(tasks, "a", step_s=PASS_S)
             await eventually(lambda: len(swarm.events("a", "stage_failed")) == 4)
-            assert [each() for each in states[:2]] == [None, None]
+            assert [reference() for reference in states[:2]] == [None, None]
             swarm.stop()
     finally:
         gc.enable()
@@ -320,7 +322,9 @@ async def test_a_lone_newcomer_waits_for_the_earlier_machines_and_their_checkpoi
                 assert is_late or not counts(swarm)["c"]
                 swarm.start(tasks, name, step_s=1.0)
                 await asyncio.sleep(30.0)
-            running = [peer for each in swarm.peers.values() for peer in cast(StageMachine, each).stage_peers.values()]
+            running = [
+                peer for machine in swarm.peers.values() for peer in cast(StageMachine, machine).stage_peers.values()
+            ]
             assert {peer.job.stage for peer in running if (peer.version or 0) >= before} == {0, 1}
             swarm.stop()
 

@@ -28,7 +28,7 @@ def test_a_machine_is_refused_only_if_it_has_room_for_no_stage(device: str, shor
         limit: dict[str, Any] = {short: 1 << power}
         estimate = replace(ample, **limit)
         offers = estimate.memories.values()
-        fitting = tuple(any(each.fits([stage]) for each in offers) for stage in range(3))
+        fitting = tuple(any(offer.fits([stage]) for offer in offers) for stage in range(3))
         assert any(fitting) == (shortage(estimate) is None)
         seen.add(fitting)
     assert seen >= {(False, False, False), (False, True, True), (True, True, True)}

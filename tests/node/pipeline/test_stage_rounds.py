@@ -44,7 +44,7 @@ def machines_of(run: Run, folder: Path, **settings: Any) -> VirtualSwarm:
 
 
 def num_steps(swarm: VirtualSwarm, name: str) -> int:
-    return sum(each["tokens"] > 0 for each in swarm.events(name, "iteration"))
+    return sum(event["tokens"] > 0 for event in swarm.events(name, "iteration"))
 
 
 def check_end(swarm: VirtualSwarm) -> None:

@@ -93,8 +93,8 @@ def test_peers_train_in_stages_follow_plans_and_end_with_the_same_model(staged: 
         assert not own or sum(own[-4:]) < sum(own[:4]) - 4 * 0.3
     assert {held[name] for name in NAMES if swarm.events(name, "plan")} == {0}
     iterations = [fields for name in NAMES for fields in swarm.events(name, "iteration")]
-    last = max(each["number"] for each in iterations)
-    disturbed = {each["number"] for each in iterations if each["lost"] or not each["complete"]}
+    last = max(iteration["number"] for iteration in iterations)
+    disturbed = {iteration["number"] for iteration in iterations if iteration["lost"] or not iteration["complete"]}
     assert disturbed <= {last}, "no micro-batch is lost until the end of the run cuts an iteration short"
 
 
@@ -238,8 +238,8 @@ def test_microbatches_return_although_a_whole_stage_or_one_of_two_origins_is_slo
     assert stages(swarm) == {name: int(name == "a") for name in step_s}
     iterations = [fields for name in step_s for fields in swarm.events(name, "iteration")]
     # The last iteration is cut short at the end of the run. In the one before, the peer of stage 1 may leave first.
-    assert sum(each["lost"] for each in iterations if each["complete"]) <= 4
-    assert sum(each["returned"] for each in iterations) >= 6
+    assert sum(iteration["lost"] for iteration in iterations if iteration["complete"]) <= 4
+    assert sum(iteration["returned"] for iteration in iterations) >= 6
 
 
 @pytest.mark.slow

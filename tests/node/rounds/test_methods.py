@@ -22,7 +22,7 @@ def check_run(run: Run, folder: Path, *, optimizer: str, codec: str, num_partner
     with mock.patch.object(kind, "after_exchange", autospec=True, side_effect=kind.after_exchange) as outer_step:
         swarm.train("a", "b", "c")
     assert outer_step.call_count == 3 * 4
-    rounds = [each["round"] for each in swarm.events("a", "exchange") if each["outcome"] == "averaged"]
+    rounds = [event["round"] for event in swarm.events("a", "exchange") if event["outcome"] == "averaged"]
     assert max(map(rounds.count, range(4))) == num_partners
     first, *_, last = swarm.events("a", "heldout_loss")
     assert last["loss"] < first["loss"] - 0.1

@@ -38,7 +38,7 @@ def test_a_finished_update_does_not_wait_for_a_partner_that_stalls(
 
     def note_time(self: Slice, pending: Any, partners: list[RemoteUpdate]) -> None:
         own: Update = pending.own
-        if any(each.peer == peer_id("b") for each in partners):
+        if any(partner.peer == peer_id("b") for partner in partners):
             positions.setdefault(own.round, swarm.peers["a"].session.run.clock.position)
         judge(self, pending, partners)
 

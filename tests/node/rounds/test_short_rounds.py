@@ -23,7 +23,7 @@ def short_rounds(run: Run, folder: Path, *, num_slices: int = 1) -> VirtualSwarm
 
 
 def rounds_with_partner(swarm: VirtualSwarm, name: str) -> set[int]:
-    return {each["round"] for each in swarm.events(name, "exchange") if each["outcome"] in ("averaged", "clipped")}
+    return {event["round"] for event in swarm.events(name, "exchange") if event["outcome"] in ("averaged", "clipped")}
 
 
 def spread_s(swarm: VirtualSwarm) -> float:
@@ -129,7 +129,10 @@ async def test_a_peer_whose_micro_batches_outlast_a_round_still_averages(
     assert not swarm.events("laptop", "connection_slow")
     assert swarm.peers["laptop"].progress.useful_round_s > micro_batch_s / 2
     with_laptop = [
-        each["outcome"] for name in "abc" for each in swarm.events(name, "exchange") if each["partner_name"] == "laptop"
+        event["outcome"]
+        for name in "abc"
+        for event in swarm.events(name, "exchange")
+        if event["partner_name"] == "laptop"
     ]
     assert with_laptop.count("timeout") < len(with_laptop) / 4
 
@@ -163,7 +166,7 @@ async def test_a_peer_that_skips_rounds_still_publishes_its_snapshots(
         swarm.start(tasks, "a", step_s=13.0, call_s=0.01)
         await asyncio.sleep(2 * interval_s + 40.0)
         swarm.stop()
-    assert [3.0 * (each["round"] + 1) / interval_s for each in swarm.events("a", "snapshot_published")] == [1, 2]
+    assert [3.0 * (event["round"] + 1) / interval_s for event in swarm.events("a", "snapshot_published")] == [1, 2]
 
 
 @virtual

@@ -81,8 +81,8 @@ def test_outer_momentum_and_swarm_size_survive_a_restart(tmp_path: Path) -> None
     saved, before = load_newest(tmp_path / "saved"), learner.flat.theta.clone()
     assert saved is not None
     restarted.state.restore(saved.tensors, saved.meta)
-    for each in (learner, restarted):
-        each.state.end_round(2)
+    for trained in (learner, restarted):
+        trained.state.end_round(2)
     assert torch.equal(restarted.flat.theta, learner.flat.theta)
     assert not torch.equal(learner.flat.theta, before)
 

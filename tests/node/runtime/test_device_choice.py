@@ -65,8 +65,8 @@ def test_a_copy_keeps_tied_weights_and_leaves_the_original_in_ram() -> None:
     copied = shallow_copy(model)
     place(copied, torch.device("meta"))
     assert copied.lm_head.weight is copied.model.embed_tokens.weight
-    assert all(each.is_meta for each in copied.state_dict().values())
-    assert all(each.is_cpu for each in model.state_dict().values())
+    assert all(tensor.is_meta for tensor in copied.state_dict().values())
+    assert all(tensor.is_cpu for tensor in model.state_dict().values())
 
 
 @pytest.mark.expects_warning("CUBLAS_STATUS_NOT_SUPPORTED")

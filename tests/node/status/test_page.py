@@ -169,7 +169,7 @@ async def test_a_pipeline_is_shown_with_its_machines_paths_and_bottleneck(browse
 async def test_a_pipeline_of_32_stages_fits_on_the_page(browser: BrowserContext) -> None:
     routes = paths(*("111122223333444455556" + end for end in ("6---7----8-", "--67------8", "-----77-8--")))
     machines = [machine(n + 1, range(4 * n, 4 * n + 4), name="W" * 4 * n, paths=routes) for n in range(8)]
-    document = staged_document(*(each for records in machines for each in records), num_stages=32)
+    document = staged_document(*(peer_record for records in machines for peer_record in records), num_stages=32)
     async with opened(browser, lambda: document) as page:
         await page.emulate_media(color_scheme="dark")
         await expect(page.locator("#paths li")).to_have_count(3)
@@ -392,7 +392,7 @@ async def test_a_loss_that_is_reported_late_is_drawn_at_its_round(
 
 
 async def test_amendments_are_listed_below_the_chart(browser: BrowserContext, full: StatusDocument) -> None:
-    points = [replaced(each, round=round) for round, each in enumerate(full.curve.points)]
+    points = [replaced(original, round=round) for round, original in enumerate(full.curve.points)]
     texts = {120: "The peak learning rate is 0.001", 250: "Rounds last 3 s (automatic pace)", 9000: "<b>later</b>"}
     amendments = [AmendmentStatus(from_round=round, text=text) for round, text in texts.items()]
     document = replaced(full, curve=replaced(full.curve, points=points), amendments=amendments)

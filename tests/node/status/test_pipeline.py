@@ -32,17 +32,21 @@ def pipeline_of(document: StatusDocument) -> PipelineStatus:
 def test_each_machine_counts_once() -> None:
     document = staged_document()
     swarm = document.swarm
-    assert {each.peer: each.stages for each in document.peers} == {peer_id(n + 1): [2 * n, 2 * n + 1] for n in range(3)}
+    assert {peer.peer: peer.stages for peer in document.peers} == {peer_id(n + 1): [2 * n, 2 * n + 1] for n in range(3)}
     assert (swarm.peers, swarm.training, swarm.sent_bytes) == (3, 3, 3 * 2_000_000)
     assert swarm.tokens_per_s == 500.0, "a token counts once, although four peers compute it"
-    assert [(each.peers, each.tokens) for each in document.contributors] == [(1, 50_000), (1, 33_333), (1, 16_667)]
+    assert [(contributor.peers, contributor.tokens) for contributor in document.contributors] == [
+        (1, 50_000),
+        (1, 33_333),
+        (1, 16_667),
+    ]
     assert [stage.microbatches_per_s for stage in document.stages] == [10.0] * 4 + [5.0] * 2
-    assert peer_name(stage_peer_id(2, 3), {PeerId(each.peer): each for each in three_machines()}) == "attic"
+    assert peer_name(stage_peer_id(2, 3), {PeerId(record.peer): record for record in three_machines()}) == "attic"
 
 
 def test_the_bottleneck_is_the_longest_time_for_an_average_microbatch() -> None:
     pipeline = pipeline_of(staged_document())
-    assert [each.compute_s for each in pipeline.machines] == pytest.approx([0.6, 0.4, 0.4])
+    assert [row.compute_s for row in pipeline.machines] == pytest.approx([0.6, 0.4, 0.4])
     assert [(stop.stage, stop.machine) for stop in pipeline.paths[1]] == [(0, 0), (1, 0), (2, 1), (4, 2)]
     assert pipeline.bottleneck is not None
     assert pipeline.bottleneck.text == "The bottleneck is the speed of tower: it computes for 0.60 s per micro-batch."
@@ -50,7 +54,7 @@ def test_the_bottleneck_is_the_longest_time_for_an_average_microbatch() -> None:
 
 def test_only_transfers_between_machines_count_for_an_uplink() -> None:
     pipeline = pipeline_of(staged_document(*three_machines(attic_bytes_per_s=12_500.0)))
-    tower, attic, laptop = (each.uplink_s for each in pipeline.machines)
+    tower, attic, laptop = (row.uplink_s for row in pipeline.machines)
     assert (attic / tower, laptop / tower) == pytest.approx((100, 2 / 3))
     assert pipeline.bottleneck is not None
     assert "the uplink of attic: at 0.10 Mbit/s" in pipeline.bottleneck.text
@@ -58,15 +62,15 @@ def test_only_transfers_between_machines_count_for_an_uplink() -> None:
 
 def test_replicas_divide_their_work_and_exchange_as_machines() -> None:
     document = replicated_document()
-    compute_s = {each.peer: each.compute_s for each in pipeline_of(document).machines}
+    compute_s = {row.peer: row.compute_s for row in pipeline_of(document).machines}
     assert [compute_s[peer_id(number)] for number in (2, 3, 5)] == pytest.approx([0.75 * 0.3, 0.25 * 2.0, 0.0])
-    assert [(each.peer, each.partner) for each in document.exchanges] == [(peer_id(2), peer_id(3))]
-    assert [each.state for each in document.peers] == ["training"] * 4 + ["spare"]
+    assert [(exchange.peer, exchange.partner) for exchange in document.exchanges] == [(peer_id(2), peer_id(3))]
+    assert [peer.state for peer in document.peers] == ["training"] * 4 + ["spare"]
 
 
 def test_a_waiting_pipeline_names_the_missing_stages() -> None:
     pipeline = pipeline_of(waiting_document())
-    assert [(each.stages, each.loading) for each in pipeline.machines] == [([0, 1, 2], []), ([], [3])]
+    assert [(row.stages, row.loading) for row in pipeline.machines] == [([0, 1, 2], []), ([], [3])]
     assert "lacks 1 machine with 5.0 GiB" in pipeline.why_waiting
     assert pipeline.bottleneck is None
     assert pipeline_of(staged_document(*machine(1, range(0, 64, 2)), num_stages=64)).why_waiting
@@ -80,7 +84,10 @@ def test_a_stage_peer_that_is_gone_leaves_only_its_tokens(has_left: bool) -> Non
         store.observe(three_machines(), now_s=NOW_S)
         document = status_of(store, staged_manifest())
     assert (document.pipeline, document.warnings) == (staged_document().pipeline, [])
-    assert (len(document.peers), [each.tokens for each in document.contributors]) == (3, [40_000, 33_333, 26_667])
+    assert (len(document.peers), [contributor.tokens for contributor in document.contributors]) == (
+        3,
+        [40_000, 33_333, 26_667],
+    )
 
 
 @pytest.mark.parametrize("how", ["silent", "leaving", "revoked"])
@@ -101,7 +108,7 @@ def test_a_machine_is_gone_sooner_if_the_others_have_taken_over() -> None:
         store.observe([*machine(1, [0]), *machine(2, [1])], now_s=NOW_S - 15.0)
         store.observe(machine(3, [1]), now_s=NOW_S)  # its placement still has machine 1
         pipeline = pipeline_of(status_of(store, staged_manifest()))
-    assert [each.peer for each in pipeline.machines] == [peer_id(1), peer_id(3)]
+    assert [row.peer for row in pipeline.machines] == [peer_id(1), peer_id(3)]
 
 
 def test_false_records_do_not_break_the_document() -> None:

@@ -29,7 +29,7 @@ def counted(outcomes: Callable[[int], Sequence[tuple[int, str]]], num_rounds: in
             note(round, partner).model_copy(update=SILENT if outcome == "silent" else {"outcome": outcome})
             for partner, outcome in outcomes(round)
         ]
-        counts.count_round(notes, {PeerId(each.peer): each for each in PUBLIC.values()})
+        counts.count_round(notes, {PeerId(peer.peer): peer for peer in PUBLIC.values()})
     return counts.notes
 
 
@@ -74,7 +74,7 @@ def test_only_recent_rounds_count() -> None:
 def test_public_peers_can_neither_accuse_nor_defend_an_invitation() -> None:
     friends = InvitationNote(key=ticket().invitation.key[-8:], used=0, refused=999, **NO_WAITS)
     praise = InvitationNote(key=KEY, used=999, refused=0, **NO_WAITS)
-    liars = [each.model_copy(update={"invitations": [friends, praise]}) for each in PUBLIC.values()]
+    liars = [peer.model_copy(update={"invitations": [friends, praise]}) for peer in PUBLIC.values()]
     (forum,) = document_of(record(1, invitations=counted(lambda _: [(10, "refused")], 20)), *liars).invitations
     assert (forum.used, forum.is_harmful) == (0, True)
 
@@ -83,14 +83,14 @@ def test_a_peer_accuses_neither_its_own_invitation_nor_any_after_it_has_diverged
     own = InvitationNote(key=ticket().invitation.key[-8:], used=0, refused=99, **NO_WAITS)
     diverged = record(2, has_diverged=True, invitations=counted(lambda _: [(10, "refused")], 20))
     document = document_of(record(1, invitations=[own]), diverged, PUBLIC[10])
-    assert [each.is_harmful for each in document.invitations] == [False, False]
+    assert [invitation.is_harmful for invitation in document.invitations] == [False, False]
 
 
 def test_a_report_is_limited_and_prefers_public_invitations() -> None:
     partners = [record(n, certificate=ticket(f"friend {n}").certify(peer_id(n))) for n in range(20, 60)]
     counts = PartnerCounts()
     notes = [note(0, number) for number in [*range(20, 60), *range(20, 60), 10]]
-    counts.count_round(notes, {PeerId(each.peer): each for each in [*partners, PUBLIC[10]]})
+    counts.count_round(notes, {PeerId(partner.peer): partner for partner in [*partners, PUBLIC[10]]})
     assert (len(counts.notes), counts.notes[0].key) == (MAX_INVITATION_NOTES, KEY)
 
 

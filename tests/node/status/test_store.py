@@ -32,10 +32,14 @@ def test_each_exchange_is_kept_once_and_only_the_last_ones() -> None:
     with StatusStore(":memory:") as store:
         store.observe([record(1, recent=[note(1, 2), note(2, None, "alone")])], now_s=NOW_S)
         store.observe([record(1, sequence=2, recent=[note(2, None, "alone"), note(3, 2, "timeout")])], now_s=NOW_S)
-        assert [each for _, each in store.exchanges] == [note(1, 2), note(2, None, "alone"), note(3, 2, "timeout")]
+        assert [exchange for _, exchange in store.exchanges] == [
+            note(1, 2),
+            note(2, None, "alone"),
+            note(3, 2, "timeout"),
+        ]
         for i in range(4, 4 * MAX_EXCHANGES):
             store.observe([record(1, sequence=i, recent=[note(i, 2)])], now_s=NOW_S)
-        assert [each.round for _, each in store.exchanges] == list(range(2 * MAX_EXCHANGES, 4 * MAX_EXCHANGES))
+        assert [exchange.round for _, exchange in store.exchanges] == list(range(2 * MAX_EXCHANGES, 4 * MAX_EXCHANGES))
 
 
 def test_a_rollback_removes_the_losses_and_exchanges_of_later_rounds(tmp_path: Path) -> None:

@@ -347,7 +347,7 @@ def test_the_claims_of_a_revoked_peer_no_longer_count() -> None:
     with StatusStore(":memory:") as store:
         store.observe([record(1), record(2, tokens=2**60)], now_s=NOW_S)
         document = status_of(store, control=revoking(peer_id(2)))
-    assert [each.name for each in document.contributors] == ["peer-1"]
+    assert [contributor.name for contributor in document.contributors] == ["peer-1"]
     assert document.swarm.tokens == 100_000
 
 
@@ -374,7 +374,10 @@ def test_each_peer_has_its_standing() -> None:
 def test_a_verified_contributor_stays_verified_and_a_copy_of_its_name_does_not_become_so() -> None:
     records = [public(2, name="Ada", state="leaving"), public(3, name="Ada", tokens=7)]
     document = status(*records, table=judged({2: "verified", 3: "harmful"}, expired_s=LONG_AGO_S))
-    assert [(each.is_verified, each.tokens) for each in document.contributors] == [(True, 100_000), (False, 7)]
+    assert [(contributor.is_verified, contributor.tokens) for contributor in document.contributors] == [
+        (True, 100_000),
+        (False, 7),
+    ]
 
 
 def test_the_time_left_includes_verified_peers_up_to_their_audited_speed() -> None:

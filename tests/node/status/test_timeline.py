@@ -40,7 +40,7 @@ def test_a_long_curve_is_thinned_evenly_and_keeps_both_ends() -> None:
         timeline.add_point(SWARM, now_s=float(second))
         if second % (MAX_POINTS - 1) in (0, MAX_POINTS - 2):
             assert len(timeline.curve().points) <= MAX_POINTS
-    times = [each.at_s for each in timeline.curve().points]
+    times = [point.at_s for point in timeline.curve().points]
     assert len(times) >= MAX_POINTS // 2
     assert (times[0], times[-1]) == (0.0, 2499.0)
     assert len({later - earlier for earlier, later in pairwise(times[:-1])}) == 1

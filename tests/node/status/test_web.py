@@ -263,13 +263,13 @@ async def test_a_real_prometheus_answers_every_query_of_the_dashboard(tmp_path: 
             # On a busy machine, a later scrape can time out, which hides all series until the next one.
             just_after = f"{float(scrapes[0]['value'][1]) + 0.01:.3f}"
             answers = {
-                (panel["title"], each["refId"]): await query(each["expr"], time=just_after)
+                (panel["title"], panel_target["refId"]): await query(panel_target["expr"], time=just_after)
                 for panel in DASHBOARD["panels"]
-                for each in panel["targets"]
+                for panel_target in panel["targets"]
             }
     assert [key for key, answer in answers.items() if not answer] == []
     assert float(answers["Tokens per second", "A"][0]["value"][1]) == 8880.0
-    by_state = {each["metric"]["state"]: each["value"][1] for each in answers["Peers by state", "A"]}
+    by_state = {series["metric"]["state"]: series["value"][1] for series in answers["Peers by state", "A"]}
     assert by_state == {"training": "3", "serving": "1", "silent": "1"}
 
 

@@ -36,7 +36,7 @@ async def training(
 
 
 def averaged_rounds(swarm: VirtualSwarm, name: str) -> list[int]:
-    return [each["round"] for each in swarm.events(name, "exchange") if each["outcome"] in ("averaged", "clipped")]
+    return [event["round"] for event in swarm.events(name, "exchange") if event["outcome"] in ("averaged", "clipped")]
 
 
 def present_round() -> int:
@@ -74,7 +74,7 @@ async def test_a_jump_is_named_and_costs_no_round(run: Run, tmp_path: Path, name
         await asyncio.sleep(ROUND_S)
         assert_all_work_together(swarm)
         for name in names:
-            assert [each["seconds"] for each in swarm.events(name, "clock_jumped")] == [jump_s, -jump_s]
+            assert [event["seconds"] for event in swarm.events(name, "clock_jumped")] == [jump_s, -jump_s]
             assert swarm.events(name, "clock_right")
 
 
@@ -91,7 +91,7 @@ async def test_a_node_whose_clocks_stood_still_takes_the_time_of_the_others(
         await asyncio.sleep(6 * ROUND_S)
         assert_all_work_together(swarm)
         assert swarm.events(name, "clock_wrong") == [{"behind_s": slept_s, "is_corrected": True}]
-        assert max(each["round"] for each in swarm.events("a", "step")) == present_round()
+        assert max(event["round"] for event in swarm.events("a", "step")) == present_round()
 
 
 @virtual
@@ -130,7 +130,7 @@ async def test_two_minutes_in_which_all_nodes_sleep_do_not_count(
         for name in "ab":
             node = swarm.peers[name].session.node
             assert node.run_time().position == pytest.approx(before + 6, abs=0.2)
-            assert {each["round"] for each in swarm.events(name, "step")} == set(range(node.run_time().round + 1))
+            assert {event["round"] for event in swarm.events(name, "step")} == set(range(node.run_time().round + 1))
         signed_s = swarm.controls().file.read().started_at_s
         assert signed_s == pytest.approx(swarm.peers["a"].session.run.clock.started_at_s, abs=1.0)
 
@@ -220,7 +220,7 @@ async def test_a_corrected_clock_may_be_set_right_gradually(run: Run, tmp_path: 
         for error_s in range(-200, 1, 5):
             swarm.clock_errors_s["a"] = error_s
             await asyncio.sleep(ROUND_S / 2)
-        assert all(each["is_corrected"] for each in swarm.events("a", "clock_wrong"))
+        assert all(event["is_corrected"] for event in swarm.events("a", "clock_wrong"))
         assert_all_work_together(swarm)
 
 

@@ -60,7 +60,9 @@ def trainers(*started_ago_s: float, sequence: int = 1) -> dict[PeerId, TrainerRe
 
 
 def later(records: dict[PeerId, TrainerRecord], seconds: float) -> dict[PeerId, TrainerRecord]:
-    return {peer: each.model_copy(update={"sent_at_s": NOW_S + seconds}) for peer, each in records.items()}
+    return {
+        peer: peer_record.model_copy(update={"sent_at_s": NOW_S + seconds}) for peer, peer_record in records.items()
+    }
 
 
 @pytest.mark.parametrize("is_trusted", [True, False])

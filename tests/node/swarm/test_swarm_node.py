@@ -225,8 +225,8 @@ def test_relays_with_public_addresses_come_first_and_of_those_the_trusted_ones_w
         record(identity(4), is_relay=True, addresses=[f"{IPV4}/p2p/{ORGANISER.peer_id}/p2p-circuit"]),
     ]
     unwilling = record(identity(6), addresses=[IPV4, IPV6])
-    records = {PeerId(each.peer): each for each in [unwilling, *reversed(ranked)]}
-    assert ranked_relays(records) == [[each.peer] for each in ranked]
+    records = {PeerId(peer_record.peer): peer_record for peer_record in [unwilling, *reversed(ranked)]}
+    assert ranked_relays(records) == [[peer_record.peer] for peer_record in ranked]
 
 
 def test_the_peers_spread_over_all_equally_good_relays_and_few_move_when_one_leaves() -> None:
@@ -234,7 +234,7 @@ def test_the_peers_spread_over_all_equally_good_relays_and_few_move_when_one_lea
     relays.append(as_role(BootstrapRecord, record(ORGANISER), addresses=[IPV4]))
 
     def choices(relays: Sequence[PeerRecord]) -> list[set[PeerId]]:
-        groups = ranked_relays({PeerId(each.peer): each for each in relays})
+        groups = ranked_relays({PeerId(relay.peer): relay for relay in relays})
         return [set(islice(relay_order(PeerId(f"peer {n}"), groups), NUM_RELAYS)) for n in range(800)]
 
     before = choices(relays)

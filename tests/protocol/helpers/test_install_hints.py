@@ -16,7 +16,11 @@ PACKAGES = ["datasets>=4.0", "pyarrow>=18"]
 
 @pytest.fixture(autouse=True)
 def requirements(monkeypatch: pytest.MonkeyPatch) -> None:
-    lines = ["torch<3,>=2.11", 'opacus>=1.5; extra == "privacy"', *(f'{each}; extra == "data"' for each in PACKAGES)]
+    lines = [
+        "torch<3,>=2.11",
+        'opacus>=1.5; extra == "privacy"',
+        *(f'{package}; extra == "data"' for package in PACKAGES),
+    ]
     monkeypatch.setattr("importlib.metadata.requires", lambda _: lines)
 
 

@@ -16,7 +16,7 @@ def path(tmp_path: Path) -> Path:
 
 
 def test_a_file_and_its_copy_are_private(path: Path) -> None:
-    assert {stat.S_IMODE(each.stat().st_mode) for each in (path, copy_of(path))} == {0o600}
+    assert {stat.S_IMODE(file.stat().st_mode) for file in (path, copy_of(path))} == {0o600}
 
 
 @pytest.mark.expects_warning("count was damaged")
@@ -63,7 +63,7 @@ def test_a_disk_with_room_for_only_one_of_the_two_changes_neither(path: Path) ->
 
 @pytest.mark.expects_warning("count was damaged")
 def test_the_loss_of_both_is_reported_once(path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    for each in (path, copy_of(path)):
-        each.write_bytes(b"")
+    for file in (path, copy_of(path)):
+        file.write_bytes(b"")
     assert [load_state(path, int, consequence="the count is lost") for _ in range(2)] == [None, None]
     assert caplog.messages == [f"{path} was damaged; it has no intact copy, so the count is lost"]

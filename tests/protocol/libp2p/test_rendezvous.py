@@ -248,7 +248,7 @@ async def test_an_answer_that_names_only_silent_nodes_does_not_end_a_lookup(monk
         await asyncio.sleep(3600.0 if node in silent else 2.5)
 
     network, connect = network_that_answers(
-        monkeypatch, lambda node: naming({each: ["/ip4/11.0.0.2/tcp/1"] for each in answers[node]})
+        monkeypatch, lambda node: naming({peer: ["/ip4/11.0.0.2/tcp/1"] for peer in answers[node]})
     )
     connect.side_effect = connect_slowly
     assert honest in await network.nearest(ORGANISER.peer_id)
@@ -256,20 +256,20 @@ async def test_an_answer_that_names_only_silent_nodes_does_not_end_a_lookup(monk
 
 @virtual
 async def test_an_early_answer_with_false_addresses_hides_no_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    liar, honest, *wanted = (identity(number).peer_id for number in range(100, 112))
+    liar, honest, *nearest = (identity(number).peer_id for number in range(100, 112))
     true = ["/ip4/11.0.0.2/tcp/1"]
     named = {
         identity(0).peer_id: {liar: true, honest: true},
-        liar: {node: ["/ip4/11.6.6.6/tcp/1"] for node in wanted},
-        honest: dict.fromkeys(wanted, true),
+        liar: {node: ["/ip4/11.6.6.6/tcp/1"] for node in nearest},
+        honest: dict.fromkeys(nearest, true),
     }
 
     async def connect_slowly(node: PeerId, paths: list[str], **_: object) -> None:
-        await asyncio.sleep(3600.0 if node in wanted and paths != true else 1.0 if node == honest else 0.1)
+        await asyncio.sleep(3600.0 if node in nearest and paths != true else 1.0 if node == honest else 0.1)
 
     network, connect = network_that_answers(monkeypatch, lambda node: naming(named.get(node, {})))
     connect.side_effect = connect_slowly
-    assert set(await network.nearest(ORGANISER.peer_id)) >= set(wanted)
+    assert set(await network.nearest(ORGANISER.peer_id)) >= set(nearest)
 
 
 @pytest.mark.parametrize(
@@ -315,7 +315,7 @@ async def test_one_relay_cannot_make_a_listener_look_for_relays_all_the_time(
 ) -> None:
     node = without_daemon(tmp_path, monkeypatch, relay_service=True, public_relays=True)
     await node.use_public_relays(True)
-    lifetimes_s = {identity(number).peer_id: each for number, each in enumerate([0.0, 3600.0, 3600.0])}
+    lifetimes_s = {identity(number).peer_id: offset_s for number, offset_s in enumerate([0.0, 3600.0, 3600.0])}
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(node.rendezvous._hold(AsyncMock(), lifetimes_s), 1800.0)
 

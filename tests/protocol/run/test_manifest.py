@@ -97,8 +97,8 @@ def test_the_reference_describes_every_field() -> None:
                 assert f"`{name}`" in text
                 assert field.description, f"{model.__name__}.{name}"
 
-    for each in KINDS.values():
-        check(each)
+    for kind in KINDS.values():
+        check(kind)
 
 
 @pytest.mark.parametrize(

@@ -55,8 +55,8 @@ async def two_machines() -> AsyncIterator[list[Machine]]:
             for key in (identity(10 * number), identity(10 * number + 1)):
                 peer = StageTransport(multiplexer, key.peer_id, certificate(own.peer_id).delegate(own, to=key))
                 machine.stage_peers.append(await stack.enter_async_context(peer))
-            for each in (transport, *machine.stage_peers):
-                each.handle(ECHO, echo)
+            for endpoint in (transport, *machine.stage_peers):
+                endpoint.handle(ECHO, echo)
             machines.insert(0, machine)
             for peer in (peer for known in machines for peer in known.stage_peers):
                 machine.membership.admit(peer.peer_id, peer.certificate)

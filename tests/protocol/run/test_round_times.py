@@ -32,13 +32,13 @@ def test_the_length_of_a_run_and_its_snapshots_follow_time(round_s: float) -> No
 
 
 def test_any_number_of_changes_fits_into_the_record_and_keeps_the_present_time() -> None:
-    wanted = [PaceChange(from_round=number**2, round_s=5.0 + number % 7) for number in range(200)]
+    requested = [PaceChange(from_round=number**2, round_s=5.0 + number % 7) for number in range(200)]
     kept: list[PaceChange] = []
-    for change in wanted:
+    for change in requested:
         kept = with_change(kept, change)
     assert len(kept) == MAX_PACE_CHANGES
     assert RoundTimes(SYNC, kept).elapsed_s(50_000) == pytest.approx(
-        RoundTimes(SYNC, wanted).elapsed_s(50_000), abs=1e-6
+        RoundTimes(SYNC, requested).elapsed_s(50_000), abs=1e-6
     )
 
 

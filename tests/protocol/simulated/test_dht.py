@@ -89,6 +89,6 @@ async def test_each_peer_dates_and_judges_records_by_its_own_clock() -> None:
     behind = SteadyClock(system=lambda: network.now_s() - 600.0, monotonic=network.now_s)
     async with MemoryTransport(network, A) as a, MemoryTransport(network, B, clock=behind) as b:
         await b.dht.store("k", "b", b"1", ttl_s=60)
-        assert [len(await each.dht.get("k")) for each in (a, b)] == [0, 1]
+        assert [len(await node.dht.get("k")) for node in (a, b)] == [0, 1]
         with pytest.raises(UserError, match="differ by 10 minutes"):
             await b.connect((await a.addresses())[0])

@@ -129,7 +129,7 @@ def test_machines_without_replicas_get_no_warnings_about_averaging() -> None:
 
 def test_fewer_peers_than_stages_need_more_memory_each() -> None:
     one, three, six = (estimated("--model=100m", "--stages=6", f"--peers={number}") for number in (1, 3, 6))
-    least = [each["peer"]["saving_memory_bytes"] for each in (one, three, six)]
+    least = [answer["peer"]["saving_memory_bytes"] for answer in (one, three, six)]
     assert least[0] > least[1] > least[2]
     shown = " ".join(done("estimate", "--model=100m", "--stages=6").split())
     assert f"1 machine with {needed_gibibytes(least[0])} of memory" in shown

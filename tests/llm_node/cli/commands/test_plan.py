@@ -40,12 +40,14 @@ def test_the_command_prints_a_table_and_writes_the_plan_and_a_chart(tmp_path: Pa
     assert result.exit_code == 0, result.output
     assert "iterations simulated" in result.output
     written = json.loads(out.read_text())
-    paths = tuple(tuple(each["path"]) for each in written["microbatches"])
+    paths = tuple(tuple(microbatch["path"]) for microbatch in written["microbatches"])
     assert violations(drawn_case(1), Plan(tuple(map(tuple, written["partition"])), paths)) == []
     assert picture.read_text().startswith("<?xml")
     answer = json.loads(run_plan(tmp_path, case_fields(1), "--json", "--full").output)
     assert answer["iteration_s"] > 0
-    assert all(len(each["path"]) == len(answer["plan"]["partition"]) for each in answer["plan"]["microbatches"])
+    assert all(
+        len(microbatch["path"]) == len(answer["plan"]["partition"]) for microbatch in answer["plan"]["microbatches"]
+    )
 
 
 @pytest.mark.parametrize(

@@ -91,7 +91,7 @@ def test_a_folder_that_was_moved_away_is_never_removed(history: History, tmp_pat
     assert blobs_of(history.folders["old"]).blobs()
 
 
-@pytest.mark.parametrize("wanted", ["", "unknown", ".."])
-def test_a_name_that_fits_no_run_removes_nothing(history: History, wanted: str) -> None:
-    assert "no run fits" in refused("runs", "--remove", wanted, "--force")
+@pytest.mark.parametrize("name", ["", "unknown", ".."])
+def test_a_name_that_fits_no_run_removes_nothing(history: History, name: str) -> None:
+    assert "no run fits" in refused("runs", "--remove", name, "--force")
     assert len(history.home.runs()) == 2

@@ -144,22 +144,24 @@ async def test_a_machine_with_several_stages_is_shown_once(run: Run, tmp_path: P
             tasks.create_task(swarm.live(name, call_s=0.2))
         await eventually(lambda: len(swarm.peers) == 2)
         machines = swarm.peers.values()
-        await eventually(lambda: all(each.summary().stages and each.shown.progress.iteration > 3 for each in machines))
-        await eventually(lambda: sum(len(each.summary().stages or ()) for each in machines) == 4)
-        later = max(machines, key=lambda each: each.summary().stages or [])
+        await eventually(
+            lambda: all(machine.summary().stages and machine.shown.progress.iteration > 3 for machine in machines)
+        )
+        await eventually(lambda: sum(len(machine.summary().stages or ()) for machine in machines) == 4)
+        later = max(machines, key=lambda machine: machine.summary().stages or [])
         async with log.showing(later):
             await asyncio.sleep(PROGRESS_INTERVAL_S + 1.0)
         console.print(LiveView(console).draw(later))
         assert isinstance(later.node, StatusNode)
         status = later.node.status()
-        for each in machines:
-            each.stop()
+        for machine in machines:
+            machine.stop()
     line, panel = written(console).split("\n", 1)
     for text in (line, panel):
         assert re.search(r"stages? \S+ of 4 \(layers? \S+\)", text)
         assert re.search(r"loss +[\d.]+ training", text), "the loss comes from stage 0"
         assert "1 other peer " in text
-    assert {each.peer for each in status.peers} == {key_of(name).peer_id for name in swarm.peers}
+    assert {peer.peer for peer in status.peers} == {key_of(name).peer_id for name in swarm.peers}
     assert status.pipeline is not None
     assert [len(path) for path in status.pipeline.paths] == [4, 4]
     assert status.pipeline.bottleneck is not None

@@ -55,7 +55,7 @@ def test_fp32_attention_on_gpus_repeats_shared_keys(monkeypatch: pytest.MonkeyPa
     seen: set[tuple[int, ...]] = set()
 
     def attend(*heads: torch.Tensor, **options: Any) -> torch.Tensor:
-        seen.add(tuple(each.shape[1] for each in heads))
+        seen.add(tuple(tensor.shape[1] for tensor in heads))
         return heads[0]
 
     monkeypatch.setattr("torch.nn.functional.scaled_dot_product_attention", attend)

@@ -68,7 +68,9 @@ def test_a_cpu_keeps_less_for_short_conversations_than_for_plain_text() -> None:
 
     def kept_bytes(batch: torch.Tensor) -> int:
         sizes = []
-        with torch.autograd.graph.saved_tensors_hooks(lambda each: sizes.append(each.nbytes), lambda _: torch.empty(0)):
+        with torch.autograd.graph.saved_tensors_hooks(
+            lambda tensor: sizes.append(tensor.nbytes), lambda _: torch.empty(0)
+        ):
             model.loss(batch)
         return sum(sizes)
 

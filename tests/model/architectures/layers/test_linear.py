@@ -21,7 +21,7 @@ def test_the_backward_pass_keeps_only_the_input_in_8_bits() -> None:
 
     with torch.autograd.graph.saved_tensors_hooks(keep, lambda tensor: tensor):
         layer(torch.ones(2, 50, 64, requires_grad=True))
-    assert [(each.dtype, each.shape) for each in saved if each is not layer.weight] == [
+    assert [(tensor.dtype, tensor.shape) for tensor in saved if tensor is not layer.weight] == [
         (torch.int8, (100, 64)),
         (torch.float32, (100,)),
     ]

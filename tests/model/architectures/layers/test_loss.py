@@ -31,7 +31,7 @@ def test_a_frozen_weight_in_16_bits_gives_the_same_loss_and_gradient(vocab_size:
     hidden = torch.randn(300, 16, generator=source).requires_grad_()
     weight = torch.randn(vocab_size, 16, generator=source).bfloat16()
     targets = torch.randint(0, vocab_size, (300,), generator=source)
-    losses = [head_loss(hidden, each, targets) for each in (weight, weight.float())]
+    losses = [head_loss(hidden, head, targets) for head in (weight, weight.float())]
     got, expected = ((loss.detach(), *torch.autograd.grad(loss, hidden)) for loss in losses)
     torch.testing.assert_close(got, expected)
 

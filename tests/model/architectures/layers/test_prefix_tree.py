@@ -41,7 +41,7 @@ def test_the_loss_and_gradient_are_those_of_the_whole_batch(kind: str, tolerance
     assert prefix_tree(batch) is not None
     with torch.autocast("cpu", enabled=kind == "bf16", cache_enabled=False):
         losses = model.loss(batch), unshared_loss(model, batch)
-    found, expected = (torch.cat([part.flatten() for part in torch.autograd.grad(each, parameters)]) for each in losses)
+    found, expected = (torch.cat([part.flatten() for part in torch.autograd.grad(loss, parameters)]) for loss in losses)
     assert losses[0].item() == pytest.approx(losses[1].item(), abs=tolerance)
     assert (found - expected).norm() < tolerance * expected.norm()
 

@@ -37,6 +37,6 @@ def test_each_layer_gets_a_file_with_its_experts_in_order(tmp_path: Path) -> Non
 @pytest.mark.parametrize("lost", ["model.norm.weight", "model.layers.1.mlp.experts.3.down_proj.weight"])
 def test_a_missing_weight_is_refused(tmp_path: Path, lost: str) -> None:
     path = publish(tmp_path / "model", "qwen3_moe") / "model.safetensors"
-    save_file({name: each.clone() for name, each in load_file(path).items() if name != lost}, path)
+    save_file({name: tensor.clone() for name, tensor in load_file(path).items() if name != lost}, path)
     with pytest.raises(UserError, match="download the model again"):
         run_of(tmp_path, "qwen3_moe")

@@ -99,7 +99,7 @@ def test_rwkv_keeps_its_weights_in_a_forward_pass(tmp_path: Path) -> None:
     model = model_of(run_of(tmp_path, "rwkv"))
     model.loss(TOKENS)
     published = load_file(tmp_path / "model" / "model.safetensors")
-    assert all(torch.equal(each, published[name]) for name, each in model.network.named_parameters())
+    assert all(torch.equal(parameter, published[name]) for name, parameter in model.network.named_parameters())
 
 
 def test_settings_that_fail_only_on_a_long_text_give_one_line() -> None:
@@ -108,7 +108,7 @@ def test_settings_that_fail_only_on_a_long_text_give_one_line() -> None:
     settings = json.dumps({"model_type": "roberta", "is_decoder": True, "max_position_embeddings": 300} | sizes)
     model = WrappedModel(spec_of(settings, **run_trial(settings).shape))
     model.load_state_dict(
-        {name: torch.zeros(each.shape) for name, each in model.named_parameters()}, strict=False, assign=True
+        {name: torch.zeros(parameter.shape) for name, parameter in model.named_parameters()}, strict=False, assign=True
     )
     with pytest.raises(DataError, match=r"cannot compute the run's roberta model on 300 tokens .*tell the organiser"):
         model.loss(torch.full((1, 301), 5))
@@ -121,7 +121,7 @@ def test_files_that_are_too_large_are_not_read_into_memory(tmp_path: Path, monke
     monkeypatch.setattr(store, "read", lambda blob: pytest.fail("it was read") if blob == large else read(blob))
     state = signed.manifest.initial_state
     for number in range(len(state.files)):
-        files = [str(large) if each == number else file for each, file in enumerate(state.files)]
+        files = [str(large) if index == number else file for index, file in enumerate(state.files)]
         manifest = signed.manifest.model_copy(update={"initial_state": state.model_copy(update={"files": files})})
         if number == len(state.files) - 1:
             assert [*other_parts(manifest, store)] == ["filler"]

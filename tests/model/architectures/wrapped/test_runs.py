@@ -59,7 +59,9 @@ async def test_two_peers_lower_the_loss_and_the_export_has_their_logits(tmp_path
         assert_same_logits(ours, load(tmp_path / "exported"))
     assert "".join(trained.sample("def", Sampling(max_tokens=20, temperature=1.0)))
     before, after = (load_file(tmp_path / name / "model.safetensors") for name in ("model", "exported"))
-    assert {name: each.shape for name, each in after.items()} == {name: each.shape for name, each in before.items()}
+    assert {name: tensor.shape for name, tensor in after.items()} == {
+        name: tensor.shape for name, tensor in before.items()
+    }
     other_parts = [name for name in before if "vis" in name or "projector" in name]
     assert bool(other_parts) == ("vision_config" in FAMILIES[family])
     assert all(torch.equal(before[name], after[name]) for name in other_parts)
@@ -129,7 +131,9 @@ def test_real_processes_fine_tune_distilgpt2(tmp_path: Path, monkeypatch: pytest
         summaries = [peer.wait_for("summary") for peer in peers]
         done = swarm.command("export", str(tmp_path / "exported"), f"--home={peers[0].home}")
         assert done.returncode == 0, done.stderr
-    assert all(each["agreed"] and each["heldout_loss_end"] < each["heldout_loss_start"] - 0.1 for each in summaries)
+    assert all(
+        summary["agreed"] and summary["heldout_loss_end"] < summary["heldout_loss_start"] - 0.1 for summary in summaries
+    )
     assert_same_logits(load_trained(Home.at(peers[0].home), None), load(tmp_path / "exported"))
 
 
@@ -154,7 +158,9 @@ def test_doctor_prints_the_command_that_upgrades_transformers(tmp_path: Path, mo
 def test_missing_weights_are_not_replaced_by_random_ones(tmp_path: Path) -> None:
     path = publish(tmp_path / "model", "phi3") / "model.safetensors"
     save_file(
-        {name: each for name, each in load_file(path).items() if "1.mlp" not in name}, path, metadata={"format": "pt"}
+        {name: tensor for name, tensor in load_file(path).items() if "1.mlp" not in name},
+        path,
+        metadata={"format": "pt"},
     )
     with pytest.raises(UserError, match=r"has no weights for model\.layers\.1\.mlp"):
         run_of(tmp_path, "phi3")

@@ -45,7 +45,7 @@ def pair(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
 
 
 def gradient(model: WrappedModel) -> Tensor:
-    return torch.cat([each.flatten() for each in torch.autograd.grad(model.loss(TOKENS), [*model.parameters()])])
+    return torch.cat([grad.flatten() for grad in torch.autograd.grad(model.loss(TOKENS), [*model.parameters()])])
 
 
 def test_loss_and_gradient_are_those_of_transformers(pair: tuple[Run, Any]) -> None:
@@ -64,12 +64,16 @@ def test_loss_and_gradient_are_those_of_transformers(pair: tuple[Run, Any]) -> N
 def test_packed_conversations_have_the_loss_of_each_alone(pair: tuple[Run, Any]) -> None:
     conversations = [TOKENS[0, :length] + number for number, length in enumerate([20, 11, 10, 9, 5, 3])]
     edge = boundary(np.dtype("<i4"))
-    stored = np.array([each for tokens in conversations for each in (edge, *tokens.tolist(), edge)], "<i4")
+    stored = np.array([token for tokens in conversations for token in (edge, *tokens.tolist(), edge)], "<i4")
     batch = torch.from_numpy(pack(stored, 33).astype(np.int64))
     assert len(batch) == 2
-    total = sum(float(their_loss(pair[1], each[None])) * (len(each) - 1) for each in conversations)
+    total = sum(
+        float(their_loss(pair[1], conversation[None])) * (len(conversation) - 1) for conversation in conversations
+    )
     ours = model_of(pair[0])
-    assert float(ours.loss(batch)) == pytest.approx(total / sum(len(each) - 1 for each in conversations), abs=1e-5)
+    assert float(ours.loss(batch)) == pytest.approx(
+        total / sum(len(conversation) - 1 for conversation in conversations), abs=1e-5
+    )
     assert ours.findings.keeps_apart == (ours.config.family != "qwen3_5_text"), "only this family needs padding"
 
 
@@ -86,7 +90,7 @@ def test_generation_gives_the_tokens_of_transformers(pair: tuple[Run, Any]) -> N
 def test_activation_checkpointing_keeps_less_and_gives_the_same_gradient(pair: tuple[Run, Any]) -> None:
     def saved_bytes() -> int:
         sizes: list[int] = []
-        with torch.autograd.graph.saved_tensors_hooks(lambda each: sizes.append(each.nbytes), lambda _: TOKENS):
+        with torch.autograd.graph.saved_tensors_hooks(lambda tensor: sizes.append(tensor.nbytes), lambda _: TOKENS):
             model.loss(TOKENS)
         return sum(sizes)
 
@@ -107,37 +111,44 @@ def test_int8_gives_a_slightly_different_gradient(pair: tuple[Run, Any]) -> None
 def test_adapters_train_on_a_4_bit_base(tmp_path: Path) -> None:
     plain = model_of(run_of(tmp_path, "gpt2", inner__lora_rank=4))
     small = model_of(run := run_of(tmp_path, "gpt2", inner__lora_rank=4, base_bits=4))
-    assert sum(each.nbytes for each in small.parameters()) < 0.8 * sum(each.nbytes for each in plain.parameters())
+    assert sum(parameter.nbytes for parameter in small.parameters()) < 0.8 * sum(
+        parameter.nbytes for parameter in plain.parameters()
+    )
     assert small.loss(TOKENS).item() == pytest.approx(plain.loss(TOKENS).item(), rel=0.02)
-    assert sum(each.numel() for each in small.parameters() if each.requires_grad) == run[0].manifest.num_trained
+    assert (
+        sum(parameter.numel() for parameter in small.parameters() if parameter.requires_grad)
+        == run[0].manifest.num_trained
+    )
 
 
 def test_routers_stay_exact_and_experts_are_left_to_adamw(tmp_path: Path) -> None:
     model = model_of(run_of(tmp_path, "qwen3_moe"))
     names: dict[Tensor, str] = {parameter: name.split(".")[-2] for name, parameter in model.named_parameters()}
     attention = {"q_proj", "k_proj", "v_proj", "o_proj"}
-    assert {names[each.weight] for each in model.modules() if isinstance(each, Linear)} == attention
-    assert {names[each] for each in parameter_groups(model, "muon", weight_decay=0.1)[0]["params"]} == attention
+    assert {names[module.weight] for module in model.modules() if isinstance(module, Linear)} == attention
+    assert {
+        names[parameter] for parameter in parameter_groups(model, "muon", weight_decay=0.1)[0]["params"]
+    } == attention
 
 
 def test_the_routers_get_the_gradient_of_the_auxiliary_loss(tmp_path: Path) -> None:
     ours, theirs = model_of(run_of(tmp_path, "qwen3_moe")), load(tmp_path / "model")
     balance = theirs(TOKENS[:, :-1], output_router_logits=True).aux_loss
     losses = ours.loss(TOKENS), their_loss(theirs, TOKENS) + theirs.config.router_aux_loss_coef * balance
-    routers = [each.model.layers[0].mlp.gate.weight for each in (ours.network, theirs)]
+    routers = [network.model.layers[0].mlp.gate.weight for network in (ours.network, theirs)]
     found, expected = (torch.autograd.grad(loss, router)[0] for loss, router in zip(losses, routers, strict=True))
     torch.testing.assert_close(found, expected, atol=1e-6, rtol=1e-4)
 
 
 def test_the_trial_measures_what_a_real_pass_keeps(pair: tuple[Run, Any]) -> None:
     model = model_of(pair[0])
-    weights = {each.untyped_storage().data_ptr() for each in model.parameters()}
+    weights = {parameter.untyped_storage().data_ptr() for parameter in model.parameters()}
     kept: dict[int, Tensor] = {}
     with torch.autograd.graph.saved_tensors_hooks(
-        lambda each: kept.update({each.untyped_storage().data_ptr(): each}), lambda _: TOKENS
+        lambda tensor: kept.update({tensor.untyped_storage().data_ptr(): tensor}), lambda _: TOKENS
     ):
         model.loss(TOKENS.repeat(8, 3)[:, :49])
-    real_bytes = sum(each.untyped_storage().nbytes() for address, each in kept.items() if address not in weights)
+    real_bytes = sum(tensor.untyped_storage().nbytes() for address, tensor in kept.items() if address not in weights)
     assert 0.7 < 16 * model.findings.all_layers.of_sequence(48) / real_bytes < 1.6
     estimate = MemoryEstimate(pair[0][0].manifest)
     sizes = [estimate.needed_bytes(micro_batch_size=size) for size in (100, 200)]

@@ -54,5 +54,5 @@ def pdf(*pages: str, trailer: str = "") -> bytes:
 
 
 def pdf_of(objects: list[str], trailer: str = "") -> bytes:
-    body = "".join(f"{number} 0 obj\n{each}\nendobj\n" for number, each in enumerate(objects, 1))
+    body = "".join(f"{number} 0 obj\n{content}\nendobj\n" for number, content in enumerate(objects, 1))
     return f"%PDF-1.3\n{body}trailer<</Root 1 0 R{trailer}>>\n%%EOF".encode("cp1252")

@@ -94,7 +94,7 @@ def test_only_the_named_columns_and_the_system_prompt_are_trained(tmp_path: Path
 def test_a_label_that_is_the_answer_excludes_nothing_but_can_be_filtered(tmp_path: Path) -> None:
     path = written(tmp_path / "a.jsonl", jsonl({"text": "a", "label": False}, {"text": "b", "label": True}))
     conversations, summary = read(path, "label", prompts=["text"])
-    assert [turns(each)[1] for each in conversations] == ["*assistant: false", "*assistant: true"]
+    assert [turns(conversation)[1] for conversation in conversations] == ["*assistant: false", "*assistant: true"]
     assert "--where" not in summary
     assert len(read(path, "label", prompts=["text"], where=["label=false"])[0]) == 1
 
@@ -103,7 +103,7 @@ def test_a_table_with_named_columns_can_be_mixed_with_conversations(tmp_path: Pa
     written(tmp_path / "a.csv", "customer,agent\nHi,Hello")
     written(tmp_path / "b.jsonl", jsonl({"messages": CHAT}))
     conversations, summary = read(tmp_path, "agent", prompts=["customer"])
-    assert [each.messages for each in conversations] == [CHAT, CHAT]
+    assert [conversation.messages for conversation in conversations] == [CHAT, CHAT]
     assert "(b.jsonl): there is no column 'agent'" in summary
 
 

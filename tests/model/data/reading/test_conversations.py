@@ -59,7 +59,7 @@ def test_each_format_gives_the_same_messages(tmp_path: Path, record: dict[str, A
         csv.writer(file).writerows([list(record), fields])
     conversations, _ = read(tmp_path)
     assert list(map(turns, conversations)) == [expected] * 3
-    assert [each.place for each in conversations] == [
+    assert [conversation.place for conversation in conversations] == [
         SourcePlace("a.json", 1),
         SourcePlace("b.jsonl", 1),
         SourcePlace("c.csv", 2),

@@ -129,11 +129,12 @@ def test_the_class_of_a_plain_text_does_not_exclude_it(tmp_path: Path) -> None:
 )
 def test_a_label_that_names_a_class_excludes_no_answer(tmp_path: Path, key: str, labels: dict[str, Any]) -> None:
     written(
-        tmp_path / "a.jsonl", jsonl(*({"prompt": "Hi", "completion": text, key: each} for text, each in labels.items()))
+        tmp_path / "a.jsonl",
+        jsonl(*({"prompt": "Hi", "completion": text, key: label} for text, label in labels.items())),
     )
     written(
         tmp_path / "b.jsonl",
-        jsonl(*({"messages": [USER, GOOD | {"content": text}], key: each} for text, each in labels.items())),
+        jsonl(*({"messages": [USER, GOOD | {"content": text}], key: label} for text, label in labels.items())),
     )
     conversations, report = read(tmp_path)
     assert len(conversations) == 2 * len(labels)

@@ -83,8 +83,8 @@ def test_a_snapshot_in_the_cache_of_hugging_face_is_read(tmp_path: Path) -> None
     repository = tmp_path / "datasets--a--b"
     folder = repository / "snapshots" / "main" / "train"
     shared = tmp_path / "blobs" / "ab" / ("ab" * 32)
-    for each in (folder, repository / "blobs", shared.parent):
-        each.mkdir(parents=True)
+    for path in (folder, repository / "blobs", shared.parent):
+        path.mkdir(parents=True)
     shared.write_text("shared")
     (repository / "blobs" / "1").write_text("own")
     (repository / "blobs" / "2").symlink_to(shared)

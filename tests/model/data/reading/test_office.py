@@ -189,7 +189,7 @@ def formatted_answers(path: Path, cells: list[tuple[Any, str, str]], *where: str
         book.active.cell(line, 2).number_format = code
     book.save(path)
     conversations: Any = read_source(Source(str(path)), reading=ReadOptions.parse(where=where))
-    return [turns(each)[1].removeprefix("*assistant: ") for each in conversations]
+    return [turns(conversation)[1].removeprefix("*assistant: ") for conversation in conversations]
 
 
 def test_cells_are_read_as_excel_shows_them(tmp_path: Path) -> None:

@@ -118,7 +118,7 @@ def test_the_arguments_of_tools_are_redacted(tmp_path: Path) -> None:
 def test_no_part_of_a_run_has_the_secret(tmp_path: Path) -> None:
     system = {"system": f"password='{'zq7' * 20}'"}
     data, heldout = (
-        write_records(tmp_path / f"{word}.jsonl", [each | system for each in pairs(40, word)]) for word in "AB"
+        write_records(tmp_path / f"{word}.jsonl", [record | system for record in pairs(40, word)]) for word in "AB"
     )
     run = prepare(tmp_path, data, heldout=str(heldout))
     for part in (run.trained, run.heldout, run.manifest.tokenizer.chat_template, "".join(run.data.tokenizer_sample())):

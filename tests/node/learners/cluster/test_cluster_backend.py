@@ -51,7 +51,9 @@ def assert_trains_like_one(cluster: Cluster, run: Run, **recipe: object) -> None
     assert together.evaluate() == pytest.approx(alone.evaluate(), abs=1e-5)
     assert_same_state(together, alone)
     assert (together.flat.theta - start).abs().max() > LR / 2
-    found, expected = (step(each, batches_of(run[0].manifest, run[1])).gradient_norm for each in (together, alone))
+    found, expected = (
+        step(learner, batches_of(run[0].manifest, run[1])).gradient_norm for learner in (together, alone)
+    )
     assert found == pytest.approx(expected, rel=1e-3)
 
 
@@ -165,12 +167,12 @@ def compiler_failure(model: RankModel) -> str:
 
 def held_bytes(model: ShardedModel) -> list[int]:
     """The memory of the parameters, the gradient and the optimizer state on each rank."""
-    tensors = [each for parameter in model._model.parameters() for each in (parameter, parameter.grad)]
-    own = [each.to_local() for each in tensors]  # type: ignore[union-attr]
-    own += [each for state in model._optimizer.state.values() for each in state.values()]
+    tensors = [tensor for parameter in model._model.parameters() for tensor in (parameter, parameter.grad)]
+    own = [tensor.to_local() for tensor in tensors]  # type: ignore[union-attr]
+    own += [tensor for state in model._optimizer.state.values() for tensor in state.values()]
     found = [0, 0]
     dist.all_gather_object(
-        found, sum({each.untyped_storage().data_ptr(): each.untyped_storage().nbytes() for each in own}.values())
+        found, sum({tensor.untyped_storage().data_ptr(): tensor.untyped_storage().nbytes() for tensor in own}.values())
     )
     return found
 

@@ -69,4 +69,6 @@ def test_any_tokens_give_finite_gradients(numbers: list[int]) -> None:
     visit = worker.admit(torch.ones(2, 8, SHAPE[2]), torch.tensor(numbers).view(2, 9))
     worker.backward(visit, worker.forward(visit))
     worker.end_iteration()
-    assert all(each.grad is not None and each.grad.isfinite().all() for each in worker.stage.parameters())
+    assert all(
+        parameter.grad is not None and parameter.grad.isfinite().all() for parameter in worker.stage.parameters()
+    )

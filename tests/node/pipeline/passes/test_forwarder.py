@@ -114,9 +114,9 @@ async def test_a_peer_that_waits_for_a_late_peer_is_not_replaced_itself() -> Non
     """Stage 1 waits as long for stage 2 as stage 0 waits for stage 1. Meanwhile it tells stage 0 that it is still
     trying."""
     async with Pipeline(3, replicas=2) as pipeline:
-        for each in pipeline.peers:
-            if each is not pipeline.at(2):  # this peer stays an iteration behind
-                each.server.microbatches.begin()
+        for peer in pipeline.peers:
+            if peer is not pipeline.at(2):  # this peer stays an iteration behind
+                peer.server.microbatches.begin()
         (loss,) = await pipeline.train(pipeline.path(0, 1, 2))
         assert isinstance(loss, float)
         visited = [pipeline.at(stage, number).worker.num_tokens > 0 for stage in (1, 2) for number in (0, 1)]
@@ -157,15 +157,15 @@ async def test_payloads_queue_and_a_silent_peer_delays_the_others_by_one_payload
         payload_s = 4.0
         payload_bytes = 4 * SEQUENCES * (TOKENS * CONFIG.hidden_size + TOKENS + 1)  # values and tokens
         link = LinkSpec(latency_s=0.01, bytes_per_s=payload_bytes / payload_s)
-        for each in (silent, *others):
-            set_link(pipeline.network, origin, each.peer, link)
+        for stage_peer in (silent, *others):
+            set_link(pipeline.network, origin, stage_peer.peer, link)
         for _ in range(2):  # measures the uplink
             await pipeline.train([origin, silent.peer])
         set_link(pipeline.network, origin, silent.peer, LinkSpec(latency_s=1e6))
         started_s = loop.time()
-        training = asyncio.create_task(pipeline.train(*([origin, each.peer] for each in (silent, *others))))
-        for position, each in enumerate(others, start=2):
-            await each.compute.begins(FORWARD)
+        training = asyncio.create_task(pipeline.train(*([origin, peer.peer] for peer in (silent, *others))))
+        for position, peer in enumerate(others, start=2):
+            await peer.compute.begins(FORWARD)
             assert loop.time() - started_s == pytest.approx(position * payload_s, abs=1.0)
         assert all(isinstance(loss, float) for loss in await training)
 
@@ -209,7 +209,10 @@ async def measured() -> Uplink:
 async def waits(uplink: Uplink, *seconds: float) -> list[float]:
     """How long payloads wait that are ready at the same time, and take this long."""
     now_s = asyncio.get_running_loop().time()
-    return [began_s - now_s for began_s in await asyncio.gather(*(send(uplink, seconds=each) for each in seconds))]
+    return [
+        began_s - now_s
+        for began_s in await asyncio.gather(*(send(uplink, seconds=duration_s) for duration_s in seconds))
+    ]
 
 
 @virtual

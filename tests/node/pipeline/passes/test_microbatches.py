@@ -25,14 +25,14 @@ async def test_a_busy_peer_is_not_skipped() -> None:
 @virtual
 async def test_tasks_with_a_new_peer_on_their_path_wait_until_its_record_is_read(new: int) -> None:
     async with Pipeline(3, hop_timeout_s=30.0) as pipeline:
-        known = {each.peer: Holder(stage=each.stage) for each in pipeline.peers}
+        known = {peer.peer: Holder(stage=peer.stage) for peer in pipeline.peers}
         pipeline.stages.update({peer: holder for peer, holder in known.items() if holder.stage != new})
         pipeline.stages.begin_iteration()
         training = asyncio.create_task(pipeline.train(pipeline.path(0, 1, 2)))
         await asyncio.sleep(3.0)
         pipeline.stages.update(known)
-        for each in pipeline.peers:
-            each.server.microbatches.changes.notify()
+        for peer in pipeline.peers:
+            peer.server.microbatches.changes.notify()
         await training
         assert pipeline.counted() == [1, 1, 1]
 
@@ -52,15 +52,15 @@ async def test_if_an_iteration_ends_during_a_pass_its_microbatches_are_dropped(s
         pipeline.at(stage).compute.stalls[what] = 4.0
         training = asyncio.create_task(pipeline.train(*[pipeline.path(0, 1, 2)] * 4))
         await pipeline.at(stage).compute.begins(what)
-        for each in pipeline.peers:
-            each.server.microbatches.begin()
-            each.worker.clear()
+        for peer in pipeline.peers:
+            peer.server.microbatches.begin()
+            peer.worker.clear()
         assert any(isinstance(loss, MicrobatchLostError) for loss in await training)
         await asyncio.sleep(100.0)
         assert pipeline.counted() == [0, 0, 0]
-        assert [each.transport.incoming.num_bugs for each in pipeline.peers] == [0, 0, 0]
+        assert [peer.transport.incoming.num_bugs for peer in pipeline.peers] == [0, 0, 0]
         assert all(isinstance(loss, float) for loss in await pipeline.train(*[pipeline.path(0, 1, 2)] * 4))
-        assert not any(each.server.microbatches._held for each in pipeline.peers)
+        assert not any(peer.server.microbatches._held for peer in pipeline.peers)
 
 
 @pytest.mark.parametrize(("stage", "what"), [(1, BACKWARD), (2, FORWARD)])
@@ -95,8 +95,8 @@ async def test_tasks_of_the_next_iteration_wait_and_those_of_the_last_one_are_re
 @virtual
 async def test_an_iteration_ends_when_every_origin_has_ended_it_or_has_left() -> None:
     async with Pipeline(2, replicas=3) as pipeline:
-        origins, all_peers = [pipeline.at(0, number) for number in range(3)], [each.peer for each in pipeline.peers]
-        awaited = {each.peer for each in origins}
+        origins, all_peers = [pipeline.at(0, number) for number in range(3)], [peer.peer for peer in pipeline.peers]
+        awaited = {origin.peer for origin in origins}
         waiting = asyncio.create_task(pipeline.at(1).server.microbatches.wait_for_end(lambda: sorted(awaited)))
         await origins[0].server.announce_end(all_peers)
         await origins[1].server.announce_end(all_peers)
@@ -168,7 +168,7 @@ async def test_an_origin_stops_waiting_when_a_peer_without_a_replica_has_left(re
         gone.compute.stalls[FORWARD] = 60.0
         training = asyncio.create_task(pipeline.train(pipeline.path(0, 1)))
         await gone.compute.begins(FORWARD)
-        pipeline.stages.update({each.peer: Holder(stage=each.stage) for each in pipeline.peers if each is not gone})
+        pipeline.stages.update({peer.peer: Holder(stage=peer.stage) for peer in pipeline.peers if peer is not gone})
         pipeline.at(0).server.microbatches.lose_stranded({})
         await asyncio.sleep(0.1)
         assert training.done() == (replicas == 1)

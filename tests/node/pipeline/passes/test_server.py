@@ -42,7 +42,7 @@ def task(
         iteration=0,
         microbatch=1,
         kind=kind,  # type: ignore[arg-type]
-        path=[each.peer for each in path],
+        path=[peer.peer for peer in path],
         position=position,
         payload_bytes=payload_bytes,
     )
@@ -68,7 +68,7 @@ async def test_with_activations_in_fewer_bits_the_gradients_differ_only_a_little
         _, expected = whole_gradients(3)
         found = pipeline.gradients()
         error, size = (
-            torch.stack([each.square().sum() for each in values]).sum().sqrt()
+            torch.stack([tensor.square().sum() for tensor in values]).sum().sqrt()
             for values in ([found[name] - expected[name] for name in expected], expected.values())
         )
         assert 0.0 < float(error / size) < tolerance
@@ -132,7 +132,7 @@ async def test_activations_with_impossible_values_are_refused_and_count_as_viola
         assert isinstance(loss, float | MicrobatchLostError)
         assert pipeline.at(1).peer in offenders(caplog)
         honest = [p.grad for stage in (0, 2) for p in pipeline.at(stage).worker.stage.parameters()]
-        assert all(bool(torch.isfinite(each).all()) for each in honest if each is not None)
+        assert all(bool(torch.isfinite(tensor).all()) for tensor in honest if tensor is not None)
 
 
 @pytest.mark.parametrize("num_bytes", [1, 1 << 30])
@@ -177,8 +177,10 @@ async def test_stages_compute_a_common_prompt_once_and_weigh_all_targets_equally
         for chats in groups:
             await pipeline.at(0).server.train(as_batch(chats, TOKENS), path=pipeline.path(0, 1, 2))
         assert shapes[0][:2] == (1, 8)
-        torch.testing.assert_close(pipeline.gradients(), {name: each.grad for name, each in whole.named_parameters()})
-        assert [each.worker.mean_loss for each in pipeline.peers] == pytest.approx([expected.item()] * 3)
+        torch.testing.assert_close(
+            pipeline.gradients(), {name: parameter.grad for name, parameter in whole.named_parameters()}
+        )
+        assert [peer.worker.mean_loss for peer in pipeline.peers] == pytest.approx([expected.item()] * 3)
 
 
 def test_latency_does_not_add_up_over_the_microbatches() -> None:

@@ -67,7 +67,9 @@ def test_a_pass_that_overflows_in_fp16_is_repeated_in_fp32_and_leaves_no_trace()
     first, second = two_workers()
     rough = StageWorker(second.stage, Recipe(precision=Precision(torch.float16)))
     before = all_gradients(first, rough)
-    norm = next(each.data for name, each in second.stage.named_parameters() if "post_attention_layernorm" in name)
+    norm = next(
+        parameter.data for name, parameter in second.stage.named_parameters() if "post_attention_layernorm" in name
+    )
     norm.fill_(1e4)
     exact = two_workers()[1]
     exact.stage.load_state_dict(second.stage.state_dict())

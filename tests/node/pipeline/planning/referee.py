@@ -18,8 +18,8 @@ def replay(case: Json, plan: Json) -> float | None:
     """
     forward_s, link_s = case["forward_s"], case["link_s"]
     tasks: list[list[tuple[int, str, float]]] = []
-    for each in plan["microbatches"]:
-        path = each["path"]
+    for planned in plan["microbatches"]:
+        path = planned["path"]
         tasks.append(
             [(node, "F", forward_s[node]) for node in path]
             + [(path[0], "L", case["loss_multiplier"] * forward_s[path[0]])]
@@ -43,7 +43,7 @@ def replay(case: Json, plan: Json) -> float | None:
             touched.add(node)
         for node in touched:
             # Only a forward pass needs a free slot.
-            ready = [each for each in waiting[node] if slots[node] > 0 or tasks[each[1]][each[2]][1] != "F"]
+            ready = [task for task in waiting[node] if slots[node] > 0 or tasks[task[1]][task[2]][1] != "F"]
             if free_at[node] > now + 1e-12 or not ready:
                 continue
             chosen = min(ready)
@@ -77,10 +77,10 @@ def violations(case: Json, plan: Json) -> list[str]:
     stage_of = {node: stage for stage, nodes in enumerate(plan["partition"]) for node in nodes}
     slots = case["slots_per_node"]
     slots = slots if isinstance(slots, list) else [slots] * case["num_nodes"]
-    due = [case.get("microbatches_per_node") or each * case["rounds"] for each in slots]
+    due = [case.get("microbatches_per_node") or num_slots * case["rounds"] for num_slots in slots]
     starts, visits = dict.fromkeys(plan["partition"][0], 0), [0] * case["num_nodes"]
-    for number, each in enumerate(plan["microbatches"]):
-        path = each["path"]
+    for number, microbatch in enumerate(plan["microbatches"]):
+        path = microbatch["path"]
         stages = [stage_of.get(node, -1) for node in path]
         is_wrong = len(path) != case["path_length"] or -1 in stages or len(set(stages)) != len(stages)
         is_wrong |= len(stages) == len(sizes) and stages != sorted(stages)

@@ -22,7 +22,7 @@ def best_of_all(case: Case, partition: tuple[tuple[int, ...], ...]) -> float:
         for rest in itertools.product(*(partition[stage] for stage in order[1:]))
     ]
     chosen = itertools.combinations_with_replacement(paths, case.starts(origin))
-    plans = (Plan(partition, each) for each in chosen)
+    plans = (Plan(partition, its_paths) for its_paths in chosen)
     return min(simulate(case, plan)[0] for plan in plans if not violations(case, plan))
 
 

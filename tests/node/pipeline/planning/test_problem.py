@@ -34,7 +34,7 @@ def test_only_some_orders_of_stages_are_allowed(stages: tuple[int, ...], is_allo
 )
 def test_all_allowed_orders_are_found(num_stages: int, path_length: int, fixed_stages: int) -> None:
     permutations = itertools.permutations(range(num_stages), path_length)
-    allowed = [each for each in permutations if is_order(each, num_stages, fixed_stages)]
+    allowed = [permutation for permutation in permutations if is_order(permutation, num_stages, fixed_stages)]
     assert sorted(orders(num_stages, path_length, fixed_stages)) == allowed
 
 

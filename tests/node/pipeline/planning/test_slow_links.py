@@ -44,7 +44,7 @@ def swarm_with(run: Run, folder: Path, rates: dict[str, float]) -> VirtualSwarm:
 
 
 def iterations_s(swarm: VirtualSwarm) -> list[float]:
-    return [each["seconds"] for name in swarm.peers for each in swarm.events(name, "iteration") if each["returned"]]
+    return [event["seconds"] for name in swarm.peers for event in swarm.events(name, "iteration") if event["returned"]]
 
 
 async def join_and_time(run: Run, folder: Path, rates: tuple[float, ...]) -> float:
@@ -89,5 +89,7 @@ async def test_full_machines_swap_their_stages_when_their_links_change(
         await eventually(lambda: iterations_s(swarm))
         (slow,) = (name for name in rates if swarm.peers[name].summary().stages == [1])
         rates[slow] = 10e3
-        await eventually(lambda: any(each["tokens"] and each["stage"] > 1 for each in swarm.events(slow, "iteration")))
+        await eventually(
+            lambda: any(event["tokens"] and event["stage"] > 1 for event in swarm.events(slow, "iteration"))
+        )
         swarm.stop()
