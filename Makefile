@@ -6,7 +6,7 @@ ARGS ?=
 # Keep compiled Python files even if the user's environment says otherwise. Without them, each test process starts slowly.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: demo test test-slow test-all test-gpu test-cuda coverage check bench clean
+.PHONY: demo test test-slow test-all test-gpu test-cuda coverage check figures bench clean
 
 # pip would compile all Python files, one after the other, which takes as long as the rest of the installation.
 # Python compiles the files that it needs.
@@ -80,11 +80,15 @@ CUDA_TORCH := torch==2.14.1
 test-cuda: .venv-cuda/installed  ## compiling and memory with torch's CUDA build, without a GPU; only on Linux
 	@.venv-cuda/bin/python -m pytest tests/cuda $(ARGS)
 
-check: .venv/extra-check         ## code style, types, and imports between packages
+check: .venv/extra-check         ## code style, types, imports between packages, and the published figures
 	@$(BIN)/ruff check .
 	@$(BIN)/ruff format --check .
 	@$(BIN)/mypy
 	@$(BIN)/lint-imports
+	@$(BIN)/python -m tests.figures --check
+
+figures: .venv/extra-check       ## write README.md, docs/benchmarks.md and the plots from docs/templates and docs/results
+	@$(BIN)/python -m tests.figures
 
 .venv/docs: $(SOURCES) | .venv/running
 	$(call install,.[docs])
@@ -97,8 +101,8 @@ check: .venv/extra-check         ## code style, types, and imports between packa
 docs: .venv/docs                 ## the documentation site, in build/site; a broken link is an error
 	@$(BIN)/python -m mkdocs build --strict --config-file .ci/mkdocs.yml $(ARGS)
 
-NAMES ?= attack audits churn clock delivery faults finetune gpu_step joining learning library methods partial pipeline scale schedule size soak speedup sync training
-bench: .venv/extra-bench         ## the benchmarks, or some: make bench NAMES="sync scale"
+NAMES ?= attack churn clock delivery faults joining library methods pipeline size skipping sync training
+bench: .venv/extra-bench         ## the benchmarks, or some: make bench NAMES="sync library"
 	@for name in $(NAMES); do $(BIN)/python -m tests.benchmarks.$$name --json $(ARGS) || exit 1; done
 
 clean:

@@ -3,7 +3,9 @@ site_name: llm-node
 site_description: Volunteers train one language model together over the internet.
 docs_dir: ../docs
 site_dir: ../build/site
-exclude_docs: log.md
+exclude_docs: |
+  log.md
+  templates/
 hooks: [mkdocs_hooks.py]
 watch: [../README.md, ../SECURITY.md, ../CHANGELOG.md, ../CONTRIBUTING.md, ../llm_node/api]
 

@@ -19,6 +19,7 @@ The last line is one JSON object with the numbers of `cases` and `failures`, the
 import os
 import shutil
 from concurrent.futures import ProcessPoolExecutor
+from functools import partial
 from multiprocessing import get_context
 
 from model.hardware.devices import cpu_description
@@ -26,7 +27,8 @@ from tests import ROOT
 from tests.benchmarks.delivery_runs.cases import REAL_MODEL, ROWS, DeliveryCase, pairwise_cases
 from tests.benchmarks.delivery_runs.checks import MAX_LOSS_GAP, check_case
 from tests.benchmarks.delivery_runs.small_base import small_base
-from tests.benchmarks.harness import Line, arguments_for, finish
+from tests.benchmarks.harness import arguments_for, finish
+from tests.benchmarks.results import Figures, Results
 from tests.model.formats.real_models import download
 
 FOLDER = ROOT / "build" / "delivery"
@@ -42,16 +44,14 @@ def prepare_model(kind: str) -> str:
     return str(small_base(kind, FOLDER / "bases"))
 
 
-def measure(name: str, case: DeliveryCase, model: str) -> Line:
+def measure(name: str, case: DeliveryCase, model: str) -> Figures:
     folder = FOLDER / name.replace(",", "_")
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(parents=True)
     result = check_case(case, model=model, folder=folder)
-    verdict = f"FAILED, see {folder}" if result["problems"] else "passed"
-    lines = [f"{name}: {verdict}; {result['seconds']} s; trained loss {result.get('trained_loss')}"]
-    lines += [f"{format}: {figures}" for format, figures in result["exports"].items()]
-    print("\n  ".join(lines + result["problems"]), flush=True)
-    if not result["problems"]:
+    if result["problems"]:
+        print(f"{name} FAILED, see {folder}", *result["problems"], sep="\n  ", flush=True)
+    else:
         shutil.rmtree(folder)
     return result
 
@@ -61,9 +61,9 @@ def select_cases(names: list[str], *, seed: int) -> dict[str, DeliveryCase]:
     return cases | {str(case): case for case in pairwise_cases(seed) if "pairs" in names}
 
 
-def summarize(results: dict[str, Line]) -> Line:
+def summarize(results: dict[str, Figures]) -> Figures:
     """It also counts as a failure if int8 gives a clearly worse model."""
-    summary: Line = {"cases": len(results), "failures": sum(bool(result["problems"]) for result in results.values())}
+    summary: Figures = {"cases": len(results), "failures": sum(bool(result["problems"]) for result in results.values())}
     if all("exported_loss" in results.get(row, {}) for row in ("int8", "fp32")):
         summary["int8_cost"] = round(results["int8"]["exported_loss"] - results["fp32"]["exported_loss"], 4)
         summary["failures"] += summary["int8_cost"] > MAX_LOSS_GAP
@@ -88,8 +88,10 @@ def main() -> None:
     with ProcessPoolExecutor(arguments.jobs, mp_context=get_context("spawn")) as pool:
         kinds = sorted({case.model for case in cases.values()})
         models = dict(zip(kinds, pool.map(prepare_model, kinds), strict=True))
-        measured = pool.map(measure, cases, cases.values(), [models[case.model] for case in cases.values()])
-        results = dict(zip(cases, measured, strict=True))
+    stored = Results("delivery", parser, arguments)
+    runs = {name: partial(measure, name, case, models[case.model]) for name, case in cases.items()}
+    stored.measure_in_processes(runs, jobs=arguments.jobs)
+    results = {name: stored[name] for name in cases}
     summary = summarize(results)
     print(summary)
     rows = {name: results.pop(name) for name in ROWS if name in results}

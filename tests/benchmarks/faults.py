@@ -1,6 +1,6 @@
 """Random fault schedules: how many seeds break an invariant of a whole run (tests/faults).
 
-python -m tests.benchmarks.faults                    seeds from 0, for 20 minutes
+python -m tests.benchmarks.faults                    300 seeds from 0, in about 10 minutes
 python -m tests.benchmarks.faults --kind stages      only runs of one kind; also needed to replay their seeds
 python -m tests.benchmarks.faults --replay 17        one seed or JSON file, with its trace
 python -m tests.benchmarks.faults --shrink 17        the shortest story that fails in the same way
@@ -9,28 +9,33 @@ python -m tests.benchmarks.faults --plant            after how many seeds each p
 
 import argparse
 import itertools
+import math
 import os
 import time
 from collections import deque
 from collections.abc import Iterator
 from concurrent.futures import Future
+from functools import partial
 from pathlib import Path
-from typing import Any
 
 from tests.benchmarks.harness import arguments_for, finish
+from tests.benchmarks.results import Figures, Results
 from tests.faults.generator import RUN_KINDS, story_of
 from tests.faults.planted import PLANTED
 from tests.faults.playing import Played, Players, players
 from tests.faults.shrinking import shrink
 from tests.faults.story import Story
 
+PUBLISHED_SEED = 985_000
+"""The first of the seeds whose results are published. Choose new ones after these have led to fixes."""
+
 
 def main() -> None:
     parser = arguments_for(__doc__)
     parser.add_argument("--first-seed", type=int, default=0)
     parser.add_argument("--kind", choices=list(RUN_KINDS), help="by default, each seed chooses its kind of run")
-    parser.add_argument("--seeds", type=int, help="stop after this many seeds")
-    parser.add_argument("--minutes", type=float, default=20.0, help="begin no seed after this time")
+    parser.add_argument("--seeds", type=int, default=300, help="stop after this many seeds")
+    parser.add_argument("--minutes", type=float, default=math.inf, help="begin no seed after this time")
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="processes, one core each")
     parser.add_argument("--replay", nargs="+", metavar="STORY", help="print the trace of a seed or a JSON file")
     parser.add_argument("--shrink", nargs="+", metavar="STORY", help="print a shorter story with the same violation")
@@ -45,10 +50,11 @@ def main() -> None:
                 else:
                     story = Story.model_validate_json(Path(name).read_text())
                 replay(pool, shrunk(pool, story, planted=planted) if arguments.shrink else story, planted=planted)
-        elif arguments.plant is not None:
-            finish(find_planted(pool, arguments), arguments)
-        else:
-            finish(search(pool, arguments), arguments)
+            return
+        row, measure = (arguments.kind or "mixed", search) if arguments.plant is None else ("planted", find_planted)
+        results = Results("faults", parser, arguments, published=[f"--first-seed={PUBLISHED_SEED}"])
+        results.measure({row: partial(measure, pool, arguments)})
+        finish(results[row], arguments)
 
 
 def played_seeds(
@@ -67,8 +73,8 @@ def played_seeds(
     yield from ((seed, result.result()) for seed, result in pending)
 
 
-def search(pool: Players, arguments: argparse.Namespace) -> dict[str, Any]:
-    """Play seeds until the time is over, and print each one that fails."""
+def search(pool: Players, arguments: argparse.Namespace) -> Figures:
+    """Play the seeds, and print each one that fails."""
     failed: list[int] = []
     num_seeds, virtual_s, cpu_s = 0, 0.0, 0.0
     for seed, played in played_seeds(pool, arguments, minutes=arguments.minutes):
@@ -90,7 +96,7 @@ def search(pool: Players, arguments: argparse.Namespace) -> dict[str, Any]:
     }
 
 
-def find_planted(pool: Players, arguments: argparse.Namespace) -> dict[str, Any]:
+def find_planted(pool: Players, arguments: argparse.Namespace) -> Figures:
     """A seed finds a planted fault only if it passes without it."""
     names = arguments.plant or list(PLANTED)
     found: dict[str, int | None] = dict.fromkeys(names)

@@ -53,7 +53,7 @@ def cost_of_loss(loss: float, curve: Sequence[tuple[float, float]]) -> float:
     Args:
         curve: at least two pairs of cost and loss, ordered by cost. The cost may be tokens or time.
     """
-    first = min(sum(each > loss for _, each in curve[1:]), len(curve) - 2)
+    first = min(sum(reached > loss for _, reached in curve[1:]), len(curve) - 2)
     (cost, before), (next_cost, after) = curve[first : first + 2]
     return cost * math.pow(next_cost / cost, (before - loss) / (before - after))
 

@@ -13,15 +13,16 @@ are the public network. tests/net/joining.py describes the rows. It needs root, 
 import sys
 import tempfile
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
-from typing import Any
 
 from tests.benchmarks.harness import arguments_for, finish
+from tests.benchmarks.results import Figures, Results
 from tests.net.joining import CASES, Joining, Machines, machines_in
 from tests.net.public_network import obstacle
 
 
-def measure(case: Callable[[Machines], Joining]) -> dict[str, Any]:
+def measure(case: Callable[[Machines], Joining]) -> Figures:
     with tempfile.TemporaryDirectory() as folder, machines_in(Path(folder)) as machines:
         joining = case(machines)
     return {
@@ -39,11 +40,9 @@ def main() -> None:
     arguments = parser.parse_args()
     if reason := obstacle():
         sys.exit(f"This benchmark cannot run: {reason}")
-    rows = {}
-    for name in arguments.rows:
-        rows[name] = measure(cases[name])
-        print(f"{name}: {', '.join(f'{key} {value}' for key, value in rows[name].items())}", flush=True)
-    finish({"rows": rows}, arguments)
+    results = Results("joining", parser, arguments)
+    results.measure({name: partial(measure, cases[name]) for name in arguments.rows})
+    finish({"rows": {name: results[name] for name in arguments.rows}}, arguments)
 
 
 if __name__ == "__main__":

@@ -19,6 +19,7 @@ from functools import partial
 from tests.benchmarks.harness import arguments_for, finish
 from tests.benchmarks.library_runs.peers import HivemindSettings
 from tests.benchmarks.library_runs.swarms import Row, alone, with_hivemind, with_llm_node
+from tests.benchmarks.results import Results
 
 HIVEMIND = {
     "hivemind_local_5s": HivemindSettings(use_local_updates=True, target_batch_size=3200),
@@ -41,11 +42,10 @@ def main() -> None:
         "llm_node": partial(with_llm_node, optimizer),
         **{name: partial(with_hivemind, optimizer, settings=settings) for name, settings in HIVEMIND.items()},
     }
-    rows: dict[str, Row] = {}
-    for name, run in runs.items():
-        if name.startswith(tuple(arguments.rows or [""])):
-            rows[name] = run(arguments.seconds)
-            print(f"{name:22}", ", ".join(f"{field} {value:.4g}" for field, value in rows[name].items()), flush=True)
+    names = [name for name in runs if name.startswith(tuple(arguments.rows or [""]))]
+    results = Results("library", parser, arguments)
+    results.measure({name: partial(runs[name], arguments.seconds) for name in names})
+    rows = {name: results[name] for name in names}
     best = min(rows.keys() & HIVEMIND.keys(), key=lambda name: rows[name]["loss"], default=None)
     if best is not None:
         rows["hivemind"] = rows[best]

@@ -19,12 +19,14 @@ from typing import Any
 from tests import ROOT
 
 Figures = dict[str, Any]
+Rows = dict[str, Figures]
 
-PUBLISHED = ROOT / "docs" / "results"
-FINGERPRINT = PUBLISHED / "fingerprint.json"
-TRIALS = ROOT / "build" / "results"
+PUBLISHED = Path("docs/results")
+FINGERPRINT = PUBLISHED / "fingerprint.txt"
+TRIALS = Path("build/results")
 
-_NO_EFFECT_ON_FIGURES = {"json", "rows", "resume", "jobs", "keep"}
+_NO_EFFECT_ON_FIGURES = {"json", "resume", "jobs", "keep", "rows", "cases", "kind", "plant"}
+"""The last four options select rows."""
 
 
 class Results(Mapping[str, Figures]):
@@ -46,14 +48,14 @@ class Results(Mapping[str, Figures]):
     ) -> None:
         options = workload_options(parser, arguments)
         folder = PUBLISHED if options == sorted(published) else TRIALS
-        self._path = folder / f"{benchmark}.json"
+        self._path = ROOT / folder / f"{benchmark}.json"
         self._resumes: bool = arguments.resume
         self._source = {
             "command": " ".join([f"python -m tests.benchmarks.{benchmark}", *options]),
             "commit": _commit(),
             "machine": _machine(),
             "date": datetime.now(UTC).date().isoformat(),
-            "fingerprint": json.loads(FINGERPRINT.read_text())["id"],
+            "fingerprint": float((ROOT / FINGERPRINT).read_text()),
         }
 
     def __getitem__(self, row: str) -> Figures:
@@ -95,14 +97,14 @@ class Results(Mapping[str, Figures]):
         for future in running:
             future.result()
 
-    def _comparable_rows(self) -> dict[str, Figures]:
+    def _comparable_rows(self) -> Rows:
         return {
             row: figures
             for row, figures in self._read().items()
             if all(figures["source"][name] == self._source[name] for name in ("command", "fingerprint"))
         }
 
-    def _read(self) -> dict[str, Figures]:
+    def _read(self) -> Rows:
         return json.loads(self._path.read_text()) if self._path.exists() else {}
 
     def _write(self, row: str, figures: Figures) -> None:

@@ -15,7 +15,7 @@ import torch
 from torch.nn.functional import cross_entropy
 
 from tests.benchmarks.clock_runs.packages import Example
-from tests.benchmarks.harness import Line
+from tests.benchmarks.results import Figures
 
 NUM_PASSAGES = 200
 PASSAGE_CHARS = 400
@@ -38,15 +38,15 @@ def read_passages(folder: Path) -> list[str]:
     return passages[:NUM_PASSAGES]
 
 
-def judge_text(folder: Path, *, passages: Sequence[str]) -> Line:
+def judge_text(folder: Path, *, passages: Sequence[str]) -> Figures:
     """`loss` is in bits per byte. Each passage follows a line break."""
     model, tokenizer = _load(folder)
     start, *encoded = tokenizer(["\n", *passages], add_special_tokens=False)["input_ids"]
-    nats = sum(_score(model, [_Completion(start, each)])[0] for each in encoded)
+    nats = sum(_score(model, [_Completion(start, tokens)])[0] for tokens in encoded)
     return {"loss": round(nats / math.log(2) / len("".join(passages).encode()), 4)}
 
 
-def judge_answers(folder: Path, *, examples: Sequence[Example]) -> Line:
+def judge_answers(folder: Path, *, examples: Sequence[Example]) -> Figures:
     """`loss` is in nats per answer, with its end. An answer is correct if greedy decoding gives exactly its tokens."""
     model, tokenizer = _load(folder)
     completions = []
@@ -76,7 +76,7 @@ def _score(model: Any, completions: Sequence[_Completion]) -> tuple[float, int]:
     They are packed into one sequence, which has the common prefix of their prompts only once.
     """
     tokens: list[int] = []
-    for column in zip(*(each.prompt[:-1] for each in completions), strict=False):
+    for column in zip(*(completion.prompt[:-1] for completion in completions), strict=False):
         if len(set(column)) > 1:
             break
         tokens.append(column[0])
@@ -99,6 +99,6 @@ def _score(model: Any, completions: Sequence[_Completion]) -> tuple[float, int]:
             logits_to_keep=torch.tensor(scored),
             use_cache=False,
         ).logits[0]
-    targets = torch.tensor([token for each in completions for token in each.answer])
+    targets = torch.tensor([token for completion in completions for token in completion.answer])
     wrong = set(owner[scored][logits.argmax(-1) != targets].tolist())
     return float(cross_entropy(logits, targets, reduction="sum")), len(completions) - len(wrong)

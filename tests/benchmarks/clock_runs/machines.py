@@ -14,8 +14,8 @@ from socketserver import TCPServer
 
 from huggingface_hub import try_to_load_from_cache
 
-from tests.benchmarks.harness import Line
 from tests.benchmarks.learning_runs.commands import Command, run_figures, wait_for_end, watch
+from tests.benchmarks.results import Figures
 from tests.net.namespaces import Namespaces
 
 RATE_BITS_PER_S = 20_000_000
@@ -23,7 +23,7 @@ ROUND_TRIP_S = 0.04
 _LATENCY_S = ((0.0, ROUND_TRIP_S / 2), (ROUND_TRIP_S / 2, 0.0))
 
 
-def time_run(options: Sequence[str], *, cores: Sequence[int], checkout: Path, logs: Path) -> Line:
+def time_run(options: Sequence[str], *, cores: Sequence[int], checkout: Path, logs: Path) -> Figures:
     """Run `train` with these options and the code in `checkout`. With two cores, a friend joins when the link is printed.
 
     The output and the events of all nodes are copied to the folder `logs`, also if the run fails.
@@ -59,7 +59,7 @@ def time_run(options: Sequence[str], *, cores: Sequence[int], checkout: Path, lo
         return _figures(peers, ended_s=ended_s)
 
 
-def _figures(peers: Sequence[Command], *, ended_s: float) -> Line:
+def _figures(peers: Sequence[Command], *, ended_s: float) -> Figures:
     """The figures that the docstring of tests/benchmarks/clock.py describes."""
     organiser = peers[0]
     started_s = organiser.started_s
@@ -67,7 +67,7 @@ def _figures(peers: Sequence[Command], *, ended_s: float) -> Line:
     exported_s = organiser.time_of("The model is in ")
     steps = {peer.home.name: [step["t"] for step in peer.events("step")] for peer in peers}
     time_s = {peer.home.name: summary.get("time_s") for peer in peers for summary in peer.events("summary")}
-    figures: Line = {
+    figures: Figures = {
         "seconds": round(exported_s - started_s, 1),
         "command_s": round(command_s, 1),
         "first_step_s": {name: round(times[0] - started_s, 1) for name, times in steps.items() if times},

@@ -26,7 +26,7 @@ Example = tuple[str, str]
 
 def examples() -> tuple[list[Example], list[Example]]:
     """The examples for training, and unseen ones. Both lists have all packages equally often."""
-    found = {package: {each.lower(): each for each in _sentences(package)} for package in PACKAGES}
+    found = {package: {text.lower(): text for text in _sentences(package)} for package in PACKAGES}
     counts = Counter(key for sentences in found.values() for key in sentences)
     generator = random.Random(0)
     trained: list[Example] = []

@@ -15,7 +15,7 @@ from tests.benchmarks.delivery_runs import tasks
 from tests.benchmarks.delivery_runs.cases import FACTORS, DeliveryCase
 from tests.benchmarks.delivery_runs.commands import CaseRun
 from tests.benchmarks.delivery_runs.judges import accuracy, judge_of, mean_loss
-from tests.benchmarks.harness import Line
+from tests.benchmarks.results import Figures
 from tests.gpu.emulated.spec import KIND
 from tests.net.process import has_averaged
 
@@ -26,11 +26,11 @@ _SMALL_TASKS = {"shared": tasks.item_task, "local": tasks.item_task, "memorized"
 _REAL_TASKS = {"shared": tasks.note_task, "local": tasks.name_task, "memorized": tasks.facts_task}
 
 
-def check_case(case: DeliveryCase, *, model: str, folder: Path) -> Line:
+def check_case(case: DeliveryCase, *, model: str, folder: Path) -> Figures:
     """The figures and `problems` of a case; see the benchmark's docstring. `folder` must be empty."""
     task = (_REAL_TASKS if case.model == "real" else _SMALL_TASKS)[case.data]()
     started_s = time.monotonic()
-    result: Line = {"exports": {}, "problems": []}
+    result: Figures = {"exports": {}, "problems": []}
     try:
         with CaseRun(case, task, model=model, folder=folder) as run:
             run.train()
@@ -41,7 +41,7 @@ def check_case(case: DeliveryCase, *, model: str, folder: Path) -> Line:
     return {**result["exports"].get("merged", {}), **result, "seconds": round(time.monotonic() - started_s)}
 
 
-def _check_run(run: CaseRun, task: tasks.Task, result: Line) -> None:
+def _check_run(run: CaseRun, task: tasks.Task, result: Figures) -> None:
     manifest, run_folder = load_run(Home.at(run.exporting_home), None)
     happened = _levels_in_manifest(manifest) | _levels_in_events(run)
     result["problems"] += [f"`{level}` has not happened" for level in run.case.levels if not happened[level]]
