@@ -12,6 +12,7 @@ watch: [../README.md, ../SECURITY.md, ../CHANGELOG.md, ../CONTRIBUTING.md, ../ll
 nav:
   - Home: README.md
   - How it works: docs/overview.md
+  - docs/limits.md
   - All pages: docs/index.md
   - Volunteer:
       - Install: docs/install.md
