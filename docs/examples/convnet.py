@@ -62,6 +62,6 @@ if __name__ == "__main__":
     logging.basicConfig(level=logging.INFO, format="%(message)s")
 
     model = new_model()
-    host = llm_node.Host("digits", unit="images", settings={"sync.planned_round_s": 5, "sync.total_s": 24})
+    host = llm_node.Host("digits", unit="images", settings={"sync.planned_round_s": 5, "sync.total_s": 120})
     train(model, args.link or host, args.home)
     torch.save(model.state_dict(), args.save)
