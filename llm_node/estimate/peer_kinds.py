@@ -32,7 +32,7 @@ class PeerKind:
 
 
 def _gpu(name: str, *, peak_tflops: float, mfu: float, gibibytes: int) -> PeerKind:
-    """`peak_tflops` is for bfloat16 with sums in fp32, without sparsity. `mfu` is what the benchmark `gpu_step` finds
+    """`peak_tflops` is for bfloat16 with sums in fp32, without sparsity. `mfu` is what the benchmark `training` finds
     for the `100m` preset. Larger models, compiling and int8 should reach more, and smaller models less."""
     source = (
         f"{100 * mfu:.0f} % MFU at NVIDIA's {peak_tflops:g} TFLOPS, calculated from the operations of a step in bf16 without "

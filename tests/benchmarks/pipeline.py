@@ -1,7 +1,5 @@
 """Do stages work on the machines that friends have? Runs the real `train --stages` and `join`.
 
-    python -m tests.benchmarks.pipeline [--json] [--rows NAME …] [--data FOLDER] [--keep FOLDER]
-
 This needs root and two idle cores. Each machine is a network namespace with a link of 4 to 50 Mbit/s, without added latency.
 The organiser's machine also runs the bootstrap node. Losses are those of exported models, in bits per byte of held-out text.
 
@@ -11,24 +9,21 @@ The organiser's machine also runs the bootstrap node. Losses are those of export
     restart      all stop with Ctrl-C before the first backup, and one returns late: `lost_steps` of the worst stage
     two_stages   a core each on the loopback interface, against one peer on one core: `speedup`
     real         full fine-tuning of SmolLM2-135M on three machines, with the memory that `train` asks for: `accuracy`
-    week         only with --rows, and without root: Llama 8B with nightly stops, in virtual time (pipeline_runs/week.py):
+    week         needs no root: Llama 8B with nightly stops, in virtual time (pipeline_runs/week.py):
                  `ends`, `lost_fraction` of its steps, and its speed as a fraction `of_uplink_limit`
 
-The function of each row explains it. A row that fails has only the field `error`, and the other rows still run.
+The function of each row explains it. The nodes' output and events stay in build/pipeline.
 """
 
-import argparse
 import contextlib
-import json
 import os
 import shutil
-import signal
 import statistics
 import tempfile
 import time
-import traceback
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 
@@ -36,22 +31,24 @@ import psutil
 import torch
 
 from model.formats.checkpoint import load_newest
-from model.hardware.devices import cpu_description
 from model.training.flat_parameters import FlatParameters
 from model.training.initial_model import initial_model
 from node.runtime.home import kept_manifest
+from tests import ROOT
 from tests.benchmarks.clock_runs.losses import judge_text, read_passages
-from tests.benchmarks.harness import Line, arguments_for, finish
+from tests.benchmarks.harness import arguments_for, finish
 from tests.benchmarks.learning_runs.commands import Command
 from tests.benchmarks.learning_runs.texts import write_text
 from tests.benchmarks.pipeline_runs.machines import STARTING_S, MachineGroup, held_stages, machine_group
 from tests.benchmarks.pipeline_runs.real_model import fine_tune_as_advised
 from tests.benchmarks.pipeline_runs.settings import StagedRunSettings, fixed_batch
-from tests.benchmarks.pipeline_runs.week import WeekSettings, play_week
-from tests.benchmarks.size_runs.meter import MachineMeter, process_trees
+from tests.benchmarks.pipeline_runs.week import play_week
+from tests.benchmarks.results import Figures, Results
+from tests.benchmarks.size_runs.meter import MachineMeter, process_trees, tokens_per_s
 from tests.benchmarks.speedup_runs.setup import short_documents
 from tests.net.namespaces import obstacle
 
+LOGS = ROOT / "build" / "pipeline"
 RATES_MBIT = (50, 25, 10)
 ROOM_BY_MBIT = {20: 4, 10: 4, 6: 2, 4: 2}
 """The machines of `skipping`: the rate of each link, and the number of stages that fit."""
@@ -123,7 +120,7 @@ def wait_for_placement(group: MachineGroup, num_stages: int) -> dict[str, list[i
     return group.wait_for("stages on all machines", settled, limit_s=HANDOVER_S)
 
 
-def final_model(group: MachineGroup, data: Path) -> Line:
+def final_model(group: MachineGroup, data: Path) -> Figures:
     """Wait for the export, and measure its loss."""
     group.wait_for("the model", lambda: "The model is in " in group.commands[0].output(), limit_s=TRAINING_S)
     steps = group.steps()
@@ -135,7 +132,7 @@ def optimizations(group: MachineGroup) -> list[str]:
     return sorted({name for event in group.events("training") for name in event["optimizations"]})
 
 
-def unequal(folders: RowFolders) -> Line:
+def unequal(folders: RowFolders) -> Figures:
     """The model is the smallest preset that each machine's command refuses to train without stages.
 
     The large machine is the organiser's. `peak_mib` is the anonymous memory of all processes of a machine, until `train` exits.
@@ -175,7 +172,7 @@ def _run_with_spare_room() -> tuple[StagedRunSettings, list[int]]:
     return run, run.limits_bytes([sum(run.stage_bytes) - min(run.stage_bytes) // 2] * len(RATES_MBIT))
 
 
-def takeover(folders: RowFolders) -> Line:
+def takeover(folders: RowFolders) -> Figures:
     """No stage may be skipped, so a step needs the stages that were taken over.
 
     A friend is killed as soon as its first regular snapshots have backups. After a later kill, the others would wait for as long
@@ -192,12 +189,12 @@ def takeover(folders: RowFolders) -> Line:
         killed_s = time.time()
         group.kill(victim)
 
-        def later_iterations() -> list[Line]:
+        def later_iterations() -> list[Figures]:
             """The interrupted iteration does not count, because its micro-batches may have returned before the kill."""
             return [
-                each
-                for each in group.events("iteration")
-                if each["returned"] and each["t"] - each["seconds"] > killed_s
+                event
+                for event in group.events("iteration")
+                if event["returned"] and event["t"] - event["seconds"] > killed_s
             ]
 
         first = group.wait_for("the next step", later_iterations, limit_s=HANDOVER_S)[0]
@@ -220,23 +217,23 @@ def takeover(folders: RowFolders) -> Line:
 def _backed_up_friend(group: MachineGroup) -> Command | None:
     """A friend whose stages are backed up by the other machines, but not held by them."""
     for friend in group.commands[1:]:
-        others = [each for each in group.commands if each is not friend]
+        others = [other for other in group.commands if other is not friend]
         published = {event["root"] for event in friend.events("snapshot_published")}
-        backups = [event for each in others for event in each.events("stage_backed_up")]
+        backups = [event for other in others for event in other.events("stage_backed_up")]
         copies = {event["stage"] for event in backups if event["root"] in published}
         if (stages := set(held_stages(friend))) and stages <= copies.difference(*map(held_stages, others)):
             return friend
     return None
 
 
-def _num_lost(steps: Sequence[Line], loaded: Line) -> int:
+def _num_lost(steps: Sequence[Figures], loaded: Figures) -> int:
     """How many steps of a stage are not in the weights that the event `loaded` reports."""
     if loaded.get("event") == "resumed":
         return int(sum(step["round"] >= loaded["round"] for step in steps) - loaded["step"])
     return max(len(steps) - int(loaded.get("num_steps", 0)), 0)
 
 
-def restart(folders: RowFolders) -> Line:
+def restart(folders: RowFolders) -> Figures:
     """The two machines that return first would have room for the stages of the third.
 
     Lost steps are counted in two ways, and the higher number counts: from the events, and from the checkpoints alone.
@@ -261,7 +258,7 @@ def restart(folders: RowFolders) -> Line:
         start_run(group, options, data=folders.data, limits_bytes=limits)
         returned_s = time.time()
 
-        def later_steps() -> list[Line]:
+        def later_steps() -> list[Figures]:
             return [step for step in group.steps() if step["t"] > returned_s]
 
         group.wait_for("two steps", lambda: later_steps()[1:], limit_s=STARTING_S)
@@ -300,27 +297,29 @@ def _weight_changes(group: MachineGroup, placement: dict[str, list[int]]) -> dic
     return changes
 
 
-def skipping(folders: RowFolders) -> Line:
+def skipping(folders: RowFolders) -> Figures:
     """All four machines are needed, and each keeps its link. The planner places the stages, with and without skipping.
 
     The organiser has the fastest link, or the slowest. `time_saved` compares the slowest run with skipping and the fastest
     without. `always` skips as in SkipPipe. If `busy_cores` is near 2, the links were not the limit.
     """
     orders = {"fast_first": sorted(ROOM_BY_MBIT, reverse=True), "slow_first": sorted(ROOM_BY_MBIT)}
-    runs: Line = {}
+    runs: Figures = {}
     for kind, changes in {"skipped": {}, "full": {"pipeline.skip_ratio": 0}}.items():
         run = StagedRunSettings("1m", num_stages=12, changes={**LINK_BOUND, **changes})
         runs[kind] = {
             name: _time_iterations(run, rates_mbit=rates, data=folders.data, logs=folders.logs / f"{kind}-{name}")
             for name, rates in orders.items()
         }
-    skipped_s, full_s = ([each["iteration_s"] for each in by_order.values()] for by_order in runs.values())
+    skipped_s, full_s = ([timed["iteration_s"] for timed in by_order.values()] for by_order in runs.values())
     run = StagedRunSettings("1m", num_stages=12, changes={**LINK_BOUND, "pipeline.skipping": "always"})
     always = _time_iterations(run, rates_mbit=orders["slow_first"], data=folders.data, logs=folders.logs / "always")
-    return {"time_saved": round(1 - max(skipped_s) / min(full_s), 3), **runs, "always": always}
+    always["time_saved"] = round(1 - always["iteration_s"] / min(full_s), 3)
+    compared = {"skipped_s": max(skipped_s), "full_s": min(full_s)}
+    return {"time_saved": round(1 - max(skipped_s) / min(full_s), 3), **compared, **runs, "always": always}
 
 
-def _time_iterations(run: StagedRunSettings, *, rates_mbit: Sequence[int], data: Path, logs: Path) -> Line:
+def _time_iterations(run: StagedRunSettings, *, rates_mbit: Sequence[int], data: Path, logs: Path) -> Figures:
     """The machine with the fastest link has extra room, because stage 0 is larger than the others."""
     first_bytes, stage_bytes, *_ = run.stage_bytes
     rooms = {rate: int((ROOM_BY_MBIT[rate] + 0.5) * stage_bytes) for rate in rates_mbit}
@@ -343,10 +342,11 @@ def _time_iterations(run: StagedRunSettings, *, rates_mbit: Sequence[int], data:
 
 
 def _cpu_s(group: MachineGroup) -> float:
-    return sum(sum(each.cpu_times()[:2]) for each in process_trees(each.process.pid for each in group.commands))
+    processes = process_trees(command.process.pid for command in group.commands)
+    return sum(sum(process.cpu_times()[:2]) for process in processes)
 
 
-def two_stages(folders: RowFolders) -> Line:
+def two_stages(folders: RowFolders) -> Figures:
     """No machine has a memory limit, so the organiser begins with both stages. The measurement begins after the handover.
 
     `cpu_over_single` compares the CPU time per token, of all processes. `stolen_fraction` is the part of both cores that the
@@ -374,85 +374,53 @@ def two_stages(folders: RowFolders) -> Line:
     }
 
 
-def _speed(group: MachineGroup) -> Line:
+def _speed(group: MachineGroup) -> Figures:
     """The next two steps are a warm-up."""
     num_earlier = len(group.steps()) + 1
 
-    def measured() -> list[Line]:
+    def measured() -> list[Figures]:
         steps = group.steps()[num_earlier:]
         return steps if steps and steps[-1]["t"] - steps[0]["t"] >= MEASURED_S else []
 
     group.wait_for("the warm-up", lambda: group.steps()[num_earlier:], limit_s=STARTING_S)
     psutil.cpu_times_percent()
     before_s = _cpu_s(group)
-    first, *later = group.wait_for("the timed steps", measured, limit_s=STARTING_S + MEASURED_S)
+    steps = group.wait_for("the timed steps", measured, limit_s=STARTING_S + MEASURED_S)
     if used := optimizations(group):
         raise RuntimeError(f"a machine has used {' and '.join(used)}; free some memory")
-    num_tokens = sum(step["tokens"] for step in later)
+    num_tokens = sum(step["tokens"] for step in steps[1:])
     return {
-        "tokens_per_s": round(num_tokens / (later[-1]["t"] - first["t"])),
+        "tokens_per_s": round(tokens_per_s(steps)),
         "tokens_per_cpu_s": round(num_tokens / (_cpu_s(group) - before_s)),
         "stolen_fraction": round(psutil.cpu_times_percent().steal / 100, 2),
     }
 
 
-def real(folders: RowFolders) -> Line:
-    """See real_model.py."""
-    return fine_tune_as_advised(folders.logs)
-
-
-ROWS = {
+ROWS: dict[str, Callable[[RowFolders], Figures]] = {
     "unequal": unequal,
     "takeover": takeover,
     "restart": restart,
     "skipping": skipping,
     "two_stages": two_stages,
-    "real": real,
+    "real": lambda folders: fine_tune_as_advised(folders.logs),
+    "week": lambda folders: play_week(folders.logs),
 }
 
 
-def _parse_arguments() -> argparse.Namespace:
+def main() -> None:
     parser = arguments_for(__doc__)
-    parser.add_argument("--rows", nargs="+", choices=[*ROWS, "week"], default=list(ROWS))
-    parser.add_argument("--days", type=float, default=WeekSettings.days, help="the length of the row week")
-    parser.add_argument("--compression", type=float, default=WeekSettings.compression, help="of that row's calendar")
-    parser.add_argument("--set", type=json.loads, default={}, help='its settings, such as {"pipeline.slots": 4}')
-    parser.add_argument(
-        "--data", type=Path, help="a folder with train/ and heldout/ (default: Python's standard library)"
-    )
-    parser.add_argument("--keep", type=Path, help="copy the output and the events of all nodes here")
+    parser.add_argument("--rows", nargs="+", choices=ROWS, default=list(ROWS))
     arguments = parser.parse_args()
+    results = Results("pipeline", parser, arguments)
     if not shutil.which("taskset") or len(os.sched_getaffinity(0)) < 2:
         parser.error("this benchmark needs Linux, its command taskset, and two cores")
     if set(arguments.rows) - {"two_stages", "week"} and (reason := obstacle()):
         parser.error(reason)
-    if (data := arguments.data) and not ((data / "train").is_dir() and read_passages(data / "heldout")):
-        parser.error(f"{data} must contain the folders train and heldout, with text in .txt or .jsonl files")
-    return arguments
-
-
-def main() -> None:
-    """Run and print."""
-    arguments = _parse_arguments()
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the nodes are ended too
     torch.set_num_threads(1)  # models are measured while nodes still run
-    week = WeekSettings(days=arguments.days, compression=arguments.compression, changes=arguments.set)
-    rows: dict[str, Line] = {}
-    with tempfile.TemporaryDirectory(prefix="pipeline-") as place:
-        scratch = Path(place)
-        data = arguments.data.resolve() if arguments.data else write_text(scratch / "text", short_documents("python"))
-        for name in arguments.rows:
-            started_s = time.monotonic()
-            try:
-                logs = (arguments.keep or scratch) / name
-                rows[name] = play_week(week, logs=logs) if name == "week" else ROWS[name](RowFolders(data, logs=logs))
-            except Exception as error:
-                traceback.print_exc()
-                rows[name] = {"error": str(error).partition("\n")[0]}
-            print(f"{name}, in {time.monotonic() - started_s:.0f} s: {rows[name]}", flush=True)
-    finish({**rows, "cpu": cpu_description()}, arguments)
-    if any("error" in row for row in rows.values()):
-        raise SystemExit(1)
+    with tempfile.TemporaryDirectory(prefix="pipeline-") as scratch:
+        data = write_text(Path(scratch), short_documents("python"))
+        results.measure({row: partial(ROWS[row], RowFolders(data, logs=LOGS / row)) for row in arguments.rows})
+    finish(dict(results), arguments)
 
 
 if __name__ == "__main__":

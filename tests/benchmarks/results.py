@@ -8,7 +8,9 @@ import argparse
 import json
 import os
 import shlex
+import signal
 import subprocess
+import traceback
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from datetime import UTC, datetime
@@ -81,9 +83,17 @@ class Results(Mapping[str, Figures]):
         self._write(row, self._read()[row] | figures)
 
     def measure(self, rows: Mapping[str, Callable[[], Figures]]) -> None:
-        """Measure and store the missing rows, one after the other."""
+        """Measure and store the missing rows, one after the other. If a row fails, the others are still stored."""
+        signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that a row ends its nodes
+        failed = []
         for row in self.missing(rows):
-            self.store(row, rows[row]())
+            try:
+                self.store(row, rows[row]())
+            except Exception:
+                traceback.print_exc()
+                failed.append(row)
+        if failed:
+            raise SystemExit(f"These rows have failed: {' '.join(failed)}")
 
     def measure_in_processes(self, rows: Mapping[str, Callable[[], Figures]], *, jobs: int) -> None:
         """Like `measure`, with a new process for each row. If a row fails, the others are still stored."""

@@ -1,17 +1,17 @@
 """Can people fine-tune a model that is larger than their memory?
 
-    python -m tests.benchmarks.size [--json] [--rows real unlimited streaming rival matmul llama_8b]
-
     real        `train` with SmolLM2-1.7B and `--memory 2` for one epoch of the `table` data, and then `chat`
     unlimited   the same without `--memory`
-    rival       the same epoch with transformers, peft and bitsandbytes; `real_over_rival` compares their speeds
+    rival       the same epoch with transformers, peft and bitsandbytes; measure it together with `real`, for `real_over_rival`
     matmul      GOPS of our int8 kernel for 84 tokens and that model's largest matrix, with one thread and with all
     streaming   gradients of that model, whose layers leave the page cache after each use; `ratio` is the speed over that
                 with all weights in memory. Both use activation checkpointing, but only the first gives freed memory back.
     llama_8b    random 4-bit weights: `init`, two short steps of a friend with `--memory 3.7`, and that friend's two
                 exports in bf16
+    cuda_32b    streaming on the stub of CUDA, as is `cuda_70b`; both need `make .venv-cuda/installed` (size_runs/cuda_stub.py)
+    calculated  what `llm-node estimate` says for four sizes of model (size_runs/calculated.py)
 
-The last line is one JSON object. The rows with a model have
+The rows that train on the CPU have
 
     peak_gb        anonymous memory of all processes of one machine together, so without the page cache
     disk_gb        of the home; for `rival`, of the pretrained model
@@ -20,7 +20,9 @@ The last line is one JSON object. The rows with a model have
     right          the fraction of new requests that the exported model classifies correctly in transformers
 """
 
+import json
 import os
+import re
 import shutil
 import statistics
 import subprocess
@@ -38,7 +40,7 @@ import torch
 
 from kernels import int8
 from model.architectures.streaming import _CpuLayerStream
-from model.hardware.devices import cpu_description
+from model.formats.hub_download import download_small_files
 from model.training.device_backend import DeviceBackend
 from model.training.memory_optimizations import MemoryOptimizations
 from model.training.recipe import Recipe
@@ -48,12 +50,13 @@ from protocol.run.manifest_file import manifest_from_toml
 from tests import ROOT
 from tests.benchmarks.delivery_runs.judges import TransformersJudge, accuracy
 from tests.benchmarks.delivery_runs.tasks import TABLE_QUESTIONS
-from tests.benchmarks.harness import Line, arguments_for, finish
+from tests.benchmarks.harness import arguments_for, finish
 from tests.benchmarks.learning_runs.commands import NETWORK, Command
-from tests.benchmarks.size_runs.meter import MachineMeter
+from tests.benchmarks.results import Figures, Results
+from tests.benchmarks.size_runs.meter import MachineMeter, tokens_per_s
 from tests.model.formats.real_models import download
 
-LARGE, MEDIUM = "HuggingFaceTB/SmolLM2-1.7B-Instruct", "HuggingFaceTB/SmolLM2-360M-Instruct"
+LARGE = "HuggingFaceTB/SmolLM2-1.7B-Instruct"
 TABLE = Path(__file__).parent / "delivery_runs" / "requests.csv"
 _TASK = f"--data={TABLE}", "--prompt-column=request", "--answer-column=category", "--lora=16"
 _TRAIN = "train", *_TASK, "--output=model", "--http=127.0.0.1:0", *NETWORK
@@ -68,41 +71,48 @@ def run(meter: MachineMeter, home: Path, *arguments: str) -> Command:
     return command
 
 
-def training_figures(peer: Command) -> Line:
-    first, *later = peer.events("step")
+def training_figures(peer: Command) -> Figures:
     settings = peer.events("training")[-1]
-    tokens_per_s = sum(step["tokens"] for step in later) / (later[-1]["t"] - first["t"])
+    time_s = peer.events("summary")[-1]["time_s"]
     return {
-        "tokens_per_s": round(tokens_per_s, 1),
+        "tokens_per_s": round(tokens_per_s(peer.events("step")), 1),
+        "evaluation_fraction": round(time_s["evaluation"] / sum(time_s.values()), 3),
         "precision": settings["precision"],
         "optimizations": settings["optimizations"],
     }
 
 
-def right_answers(folder: Path) -> Line:
-    return {"right": round(accuracy(TransformersJudge(folder / "model"), TABLE_QUESTIONS), 3)}
+def model_figures(peer: Command) -> Figures:
+    before, after = re.findall(r"loss: (\S+) before, (\S+) after", peer.output())[0]
+    right = accuracy(TransformersJudge(peer.home.parent / "model"), TABLE_QUESTIONS)
+    return {
+        "start_loss": float(before),
+        "loss": float(after),
+        "right": round(right, 3),
+        "questions": len(TABLE_QUESTIONS),
+    }
 
 
-def alone(folder: Path, *, memory_gib: float) -> Line:
+def alone(folder: Path, *, memory_gib: float) -> Figures:
     download(LARGE)
     home = folder / "organiser"
     with MachineMeter() as meter:
         peer = run(meter, home, *_TRAIN, f"--model={LARGE}", "--epochs=1", f"--memory={memory_gib}")
         run(meter, home, "chat", next(iter(TABLE_QUESTIONS)))
-    return meter.figures(home) | training_figures(peer) | right_answers(folder)
+    return meter.figures(home) | training_figures(peer) | model_figures(peer)
 
 
-def rival(folder: Path) -> Line:
+def rival(folder: Path) -> Figures:
     model = download(LARGE)
     command = [sys.executable, "-m", "tests.benchmarks.size_runs.rival", str(model), str(TABLE), str(folder / "model")]
     variables = os.environ | {"HF_HUB_DISABLE_TELEMETRY": "1"}
     with MachineMeter() as meter, subprocess.Popen(command, cwd=ROOT, env=variables, stdout=subprocess.PIPE) as process:
         meter.pids.append(process.pid)
-        tokens_per_s = float(process.communicate()[0].split()[-1])
-    return meter.figures(model) | {"tokens_per_s": round(tokens_per_s, 1)}
+        speed = float(process.communicate()[0].split()[-1])
+    return meter.figures(model) | {"tokens_per_s": round(speed, 1)}
 
 
-def matmul(_: Path) -> Line:
+def matmul(_: Path) -> Figures:
     inputs, weight = (torch.randint(-127, 128, (rows, 2048), dtype=torch.int8) for rows in (84, 8192))
     num_threads = torch.get_num_threads()
 
@@ -121,7 +131,7 @@ def matmul(_: Path) -> Line:
     }
 
 
-def streaming(folder: Path) -> Line:
+def streaming(folder: Path) -> Figures:
     download(LARGE)
     home = run(MachineMeter(), folder / "organiser", "init", "run.toml", f"--model={LARGE}", *_TASK).home
     manifest, store = manifest_from_toml((folder / "run.toml").read_text()), BlobStore(home / "prepared")
@@ -170,10 +180,10 @@ def empty_page_cache(store: BlobStore) -> None:
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
 
-def llama_8b(folder: Path) -> Line:
+def llama_8b(folder: Path) -> Figures:
     from tests.benchmarks.size_runs.random_llama import write_random_llama  # slow
 
-    model = write_random_llama(folder / "llama", tokenizer=download(MEDIUM))
+    model = write_random_llama(folder / "llama", tokenizer=download_small_files(LARGE))
     home = folder / "friend"
     short = "--tokens=128", "--heldout-tokens=65", "--set=inner.sequence_tokens=64", "--set=inner.step_sequences=1"
     with MachineMeter() as organisers, MachineMeter() as meter:
@@ -188,33 +198,46 @@ def llama_8b(folder: Path) -> Line:
     return meter.figures(home) | training_figures(friend) | {"organiser": organisers.figures(bootstrap.home)}
 
 
-ROWS: dict[str, Callable[[Path], Line]] = {
+def on_cuda_stub(folder: Path, *, model: str) -> Figures:
+    command = [f"{ROOT}/.venv-cuda/bin/python", "-m", "tests.benchmarks.size_runs.cuda_stub", model, str(folder)]
+    return dict(json.loads(subprocess.check_output(command, cwd=ROOT).splitlines()[-1]))
+
+
+def calculated(folder: Path) -> Figures:
+    from tests.benchmarks.size_runs.calculated import SHAPES, needs  # `streaming` would count the memory of its imports
+
+    return {model: {f"bits_{bits}": needs(model, bits=bits, folder=folder) for bits in (4, 16)} for model in SHAPES}
+
+
+ROWS: dict[str, Callable[[Path], Figures]] = {
     "streaming": streaming,  # first, because it measures the memory of this process
     "real": partial(alone, memory_gib=2),
-    "unlimited": partial(alone, memory_gib=0),
     "rival": rival,
+    "unlimited": partial(alone, memory_gib=0),
     "matmul": matmul,
     "llama_8b": llama_8b,
+    "cuda_32b": partial(on_cuda_stub, model="32b"),
+    "cuda_70b": partial(on_cuda_stub, model="70b"),
+    "calculated": calculated,
 }
 
 
+def measure(row: str) -> Figures:
+    release_freed_memory()
+    with tempfile.TemporaryDirectory(prefix="size-") as folder:
+        return ROWS[row](Path(folder))
+
+
 def main() -> None:
-    """Run and print."""
     parser = arguments_for(__doc__)
-    parser.add_argument(
-        "--rows", nargs="+", choices=ROWS, default=["streaming", "real", "unlimited", "rival", "matmul"]
-    )
+    parser.add_argument("--rows", nargs="+", choices=ROWS, default=list(ROWS))
     arguments = parser.parse_args()
-    rows = {}
-    for row in arguments.rows:
-        with tempfile.TemporaryDirectory(prefix="size-") as folder:
-            rows[row] = ROWS[row](Path(folder))
-        print(f"{row}: {rows[row]}", flush=True)
-        release_freed_memory()
-    line: Line = {**rows, "cpu": cpu_description()}
-    if {"real", "rival"} <= rows.keys():
-        line["real_over_rival"] = round(rows["real"]["tokens_per_s"] / rows["rival"]["tokens_per_s"], 2)
-    finish(line, arguments)
+    results = Results("size", parser, arguments)
+    results.measure({row: partial(measure, row) for row in ROWS if row in arguments.rows})
+    if {"real", "rival"} <= results.keys():
+        ratio = results["real"]["tokens_per_s"] / results["rival"]["tokens_per_s"]
+        results.derive("rival", {"real_over_rival": round(ratio, 2)})
+    finish(dict(results), arguments)
 
 
 if __name__ == "__main__":

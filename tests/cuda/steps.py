@@ -55,7 +55,7 @@ LARGE: dict[str, dict[str, Any]] = {
     "70b": {"model_type": "llama", "vocab_size": 128256, "hidden_size": 8192, "intermediate_size": 28672, "num_hidden_layers": 80},
 }  # fmt: skip
 """The shapes of Qwen 3 32B and Llama 3 70B."""
-_OF_BOTH = {
+SHARED_BY_LARGE = {
     "num_attention_heads": 64,
     "num_key_value_heads": 8,
     "head_dim": 128,
@@ -111,6 +111,7 @@ class Report:
     """
 
     choice: str
+    num_streamed_layers: int
     problems: list[str]
     num_compiled_passes: int
     num_passes: int
@@ -148,6 +149,7 @@ def take_steps(case: Case, folder: Path, *, compiles: bool) -> Report:
     optimizations += [f"{number} streamed layers"] if (number := recipe.optimizations.num_streamed_layers) else []
     return Report(
         choice=", ".join([f"micro-batch size {size}", *optimizations]),
+        num_streamed_layers=number,
         problems=[
             *filter(None, [backend.model.compiler.failure]),
             *counters["graph_break"],
@@ -186,7 +188,7 @@ def _start_afresh() -> None:
 
 def large_run(name: str, folder: Path) -> Manifest:
     """A run with adapters for a model in LARGE."""
-    (folder / "config.json").write_text(json.dumps(LARGE[name] | _OF_BOTH))
+    (folder / "config.json").write_text(json.dumps(LARGE[name] | SHARED_BY_LARGE))
     return planned_run(str(folder), overrides={"inner.lora_rank": 16, "inner.sequence_tokens": 2048})
 
 

@@ -20,7 +20,7 @@ BACKWARD_MULTIPLIER = 2.0
 PASSES = 1.0 + BACKWARD_MULTIPLIER
 MIN_SKIPPING_SPEEDUP = 1.5
 """Skipping around slow machines must shorten an iteration by this factor. The run then needs about 1.4 times the steps for the
-same loss (tests/benchmarks/partial.py)."""
+same loss (tests/benchmarks/skipping.py)."""
 MIN_MICROBATCHES = 24
 """Iterations are simulated until their paths repeat, or until they have this many micro-batches together."""
 

@@ -1,1 +1,1 @@
-"""The machines of the benchmarks pipeline.py and soak.py, and their memory limits."""
+"""The parts of tests/benchmarks/pipeline.py. The benchmark `churn` uses machines.py too."""

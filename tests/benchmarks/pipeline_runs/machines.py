@@ -12,8 +12,8 @@ from typing import TypeVar
 
 import psutil
 
-from tests.benchmarks.harness import Line
 from tests.benchmarks.learning_runs.commands import Command
+from tests.benchmarks.results import Figures
 from tests.benchmarks.size_runs.meter import process_trees
 from tests.net.namespaces import Namespaces
 
@@ -80,11 +80,11 @@ class MachineGroup:
         self.wait_for("the link", lambda: "join --peer" in self.commands[0].output(), limit_s=STARTING_S)
         return self.commands[0].wait_for_link()
 
-    def events(self, name: str) -> list[Line]:
+    def events(self, name: str) -> list[Figures]:
         """Of all commands, the oldest first."""
-        return sorted((event for each in self.commands for event in each.events(name)), key=lambda event: event["t"])
+        return sorted((event for node in self.commands for event in node.events(name)), key=lambda event: event["t"])
 
-    def steps(self) -> list[Line]:
+    def steps(self) -> list[Figures]:
         """The steps that have trained a whole model or stage 0."""
         return [step for step in self.events("step") if step["tokens"] and not step.get("stage")]
 

@@ -3,6 +3,7 @@
 The task, its length and its judge are those of the row `full` of the benchmark `delivery`. `announced_mib` is what the
 organiser has and what `train` asks of each friend. `run_agrees` says whether the waiting run asks for the same.
 `announced_over_sent` compares each friend's announced upload, for the real tokens and time, with the bytes on its link.
+`alone_gib` and `expected_tokens_per_s` are quoted from the advice.
 """
 
 import contextlib
@@ -14,10 +15,10 @@ from pathlib import Path
 from tests.benchmarks.delivery_runs.cases import REAL_MODEL
 from tests.benchmarks.delivery_runs.judges import TransformersJudge, accuracy
 from tests.benchmarks.delivery_runs.tasks import note_task, write_conversations
-from tests.benchmarks.harness import Line
 from tests.benchmarks.learning_runs.commands import Command
 from tests.benchmarks.pipeline_runs.machines import STARTING_S, MachineGroup, held_stages, machine_group
-from tests.benchmarks.size_runs.meter import MachineMeter
+from tests.benchmarks.results import Figures
+from tests.benchmarks.size_runs.meter import MachineMeter, tokens_per_s
 from tests.model.formats.real_models import download
 
 ORGANISER_GIB = "2.0"
@@ -27,7 +28,7 @@ TRAINING_S = 900.0
 _MACHINE = "--device=cpu", "--threads=1"
 
 
-def fine_tune_as_advised(logs: Path) -> Line:
+def fine_tune_as_advised(logs: Path) -> Figures:
     task = note_task()
     model = download(REAL_MODEL)  # the namespaces cannot reach the Hub
     with contextlib.ExitStack() as stack:
@@ -38,6 +39,8 @@ def fine_tune_as_advised(logs: Path) -> Line:
         advice = _refusal(group, train)
         num_stages = _find(r"--stages (\d+)", advice)
         friend_gib = _find(r"\b2 with ([0-9.]+) GiB", advice)
+        alone_gib = _find(r"needs about ([0-9.]+) GiB", advice)
+        expected_speed = _find(r"Expected speed: (.+) tokens/s on \d+ machines", advice)
         organiser = group.start("organiser", *train, f"--stages={num_stages}")
         meters = [stack.enter_context(MachineMeter(organiser.process.pid))]
         join = "join", f"--peer={group.link()}", f"--memory={friend_gib}", *_MACHINE
@@ -56,9 +59,12 @@ def fine_tune_as_advised(logs: Path) -> Line:
         return {
             "accuracy": accuracy(TransformersJudge(group.folder / "model"), task.questions),
             "steps": len(group.steps()),
+            "alone_gib": float(alone_gib),
+            "expected_tokens_per_s": expected_speed,
+            "tokens_per_s": round(tokens_per_s(group.steps())),
             "placement": placement,
             "run_agrees": f"2 with {friend_gib} GiB" in lacks[0],
-            "announced_mib": [round(1024 * float(each)) for each in (ORGANISER_GIB, friend_gib, friend_gib)],
+            "announced_mib": [round(1024 * float(gib)) for gib in (ORGANISER_GIB, friend_gib, friend_gib)],
             "peak_mib": [meter.peak_bytes >> 20 for meter in meters],
             "announced_over_sent": [round(announced[host] / sent[host], 2) for host in announced],
             "sent_mb": [num_bytes // 10**6 for num_bytes in sent],

@@ -67,13 +67,9 @@ SCALED_BYTES = (
 
 
 class ScaleModel:
-    """The real run, and the tiny one that stands for it.
+    """The real run, and the tiny one that stands for it."""
 
-    Args:
-        changes: values for `--set` in the real run.
-    """
-
-    def __init__(self, folder: Path, *, compression: float, changes: dict[str, Any]) -> None:
+    def __init__(self, folder: Path, *, compression: float) -> None:
         self._folder = folder
         self.compression = compression
         llama = PRESETS["8b"].model_copy(update={"family": "llama"})
@@ -81,7 +77,7 @@ class ScaleModel:
         (folder / "llama" / "config.json").write_text(json.dumps(model_settings(llama, "bfloat16")))
 
         def draft(settings: dict[str, Any]) -> Manifest:
-            return planned_run(str(folder / "llama"), overrides=settings and settings | changes)
+            return planned_run(str(folder / "llama"), overrides=settings)
 
         machine = MemoryEstimate(
             draft({}),
@@ -93,7 +89,7 @@ class ScaleModel:
         self._estimate = suitable_split(draft, machine)
         planned = self._estimate.manifest
         sync = planned.sync.model_copy(update={"total_tokens": WEEK_TOKENS})
-        self.real = fit_to_length(planned.model_copy(update={"sync": sync}), fixed=changes)
+        self.real = fit_to_length(planned.model_copy(update={"sync": sync}), fixed={})
         self._codec = ActivationCodec.of_run(self.real)
         self._byte_ratio = compression / NARROWING**2
         self._microbatch_tokens = self.real.pipeline.microbatch_sequences * self.real.sequence_tokens
@@ -174,7 +170,7 @@ class _PaddedFormat(FloatFormat):
         self._used_bytes = self.num_bytes
         self.num_bytes = num_bytes
         if num_bytes < self._used_bytes:
-            raise ValueError("the tiny model's payloads are too large; choose a higher --compression")
+            raise ValueError("the tiny model's payloads are too large; choose a higher compression")
 
     def _encode(self, rows: Tensor) -> Tensor:
         return torch.nn.functional.pad(super()._encode(rows), (0, self.num_bytes - self._used_bytes))

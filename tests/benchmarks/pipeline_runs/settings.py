@@ -38,7 +38,7 @@ class StagedRunSettings:
         self.manifest = planned_run(model, overrides={**self._changes, "pipeline.stages": num_stages})
         self._unsplit = {name: value for name, value in self._changes.items() if not name.startswith("pipeline.")}
         self.batch_tokens = batch_sequences(self.manifest) * SEQUENCE_TOKENS
-        friend, organiser = (_peer_options(is_organiser=each).estimate_memory(self.manifest) for each in (False, True))
+        friend, organiser = (_peer_options(is_organiser=flag).estimate_memory(self.manifest) for flag in (False, True))
         choices = StageEstimate.like(friend).memories.values()
         self._friend = min(choices, key=lambda memory: memory.overhead_bytes + sum(memory.stage_bytes))
         self._organiser_bytes = self._friend.overhead_bytes + organiser.program_bytes - friend.program_bytes
@@ -53,7 +53,7 @@ class StagedRunSettings:
     def limits_bytes(self, rooms_bytes: Sequence[int]) -> list[int]:
         """The limits with which the machines have this much room for stages. The first is the organiser's."""
         first, *others = rooms_bytes
-        return [self._organiser_bytes + first, *(self._friend.overhead_bytes + each for each in others)]
+        return [self._organiser_bytes + first, *(self._friend.overhead_bytes + room for room in others)]
 
     def unequal_limits_bytes(self) -> list[int] | None:
         """The highest limits of 2 : 1 : 1 with which all three machines are needed; None if there are none.
@@ -68,7 +68,7 @@ class StagedRunSettings:
             if self._fit([large, small]) or self._fit([small, small]) or not self._fit([large, small, small]):
                 continue
             machines = _peer_options(2 * limit, is_organiser=True), _peer_options(limit, is_organiser=False)
-            if not any(_can_train(unsplit, each) for each in machines):
+            if not any(_can_train(unsplit, machine) for machine in machines):
                 return [2 * limit, limit, limit]
         return None
 

@@ -3,7 +3,7 @@
 Each machine starts between 7 and 9 o'clock, and is stopped with Ctrl-C between 22 and 24 o'clock. The first one also runs the
 bootstrap node, on the same uplink. The run has the tokens for its days at PLANNED_FRACTION of the uplink's limit.
 
-A real week has millions of passes, so the calendar is compressed. Steps are not, so a day has `compression` times fewer of them.
+A real week has millions of passes, so the calendar is compressed. Steps are not, so a day has COMPRESSION times fewer of them.
 Whatever a stop or a start costs in steps or seconds therefore weighs that many times more than in the real run.
 """
 
@@ -18,7 +18,6 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
-from dataclasses import dataclass, field
 from multiprocessing import get_context
 from pathlib import Path
 from typing import Any, TextIO
@@ -29,14 +28,16 @@ from node.runtime.compute import Compute
 from protocol.run.model_version import has_ended
 from protocol.wire.messages import write_bulk
 from protocol.wire.transport import Stream
-from tests.benchmarks.harness import Line
 from tests.benchmarks.pipeline_runs.scale_model import ScaledGpu, ScaleModel, SharedUplink
+from tests.benchmarks.results import Figures
 from tests.faults import machines
 from tests.faults.invariants import Referee
 from tests.faults.shortcuts import save_cpu_time
 from tests.faults.story import ORGANISER_NAME, Story, StoryPeer, StoryRun
 from tests.faults.world import StoryWorld
 
+NUM_DAYS = 7
+COMPRESSION = 100.0
 NAMES = "abcd"
 MORNING_HOURS = (0.0, 2.0)
 EVENING_HOURS = (15.0, 17.0)
@@ -46,28 +47,19 @@ COMMON_HOURS = 13.8
 PLANNED_FRACTION = 0.75
 
 
-@dataclass(frozen=True, kw_only=True)
-class WeekSettings:
-    """`changes` are values for `--set` in the real run."""
-
-    days: float = 7.0
-    compression: float = 100.0
-    changes: dict[str, Any] = field(default_factory=dict)
-
-
-def play_week(settings: WeekSettings, *, logs: Path) -> Line:
+def play_week(logs: Path) -> Figures:
     """Play it in a process of its own, and write its trace to the folder `logs`."""
     logs.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory() as folder, ProcessPoolExecutor(1, mp_context=get_context("spawn")) as pool:
-        return pool.submit(_play, settings, Path(folder), logs).result()
+        return pool.submit(_play, Path(folder), logs).result()
 
 
-def _play(settings: WeekSettings, folder: Path, logs: Path) -> Line:
+def _play(folder: Path, logs: Path) -> Figures:
     torch.set_num_threads(1)
-    scale = ScaleModel(folder, compression=settings.compression, changes=settings.changes)
+    scale = ScaleModel(folder, compression=COMPRESSION)
     scale.install()
     save_cpu_time()
-    world = _WeekWorld(scale, days=settings.days, folder=folder)
+    world = _WeekWorld(scale, folder=folder)
     machines.install(world.loop)
     machines.replace_everywhere(write_bulk, functools.partial(world.send, write_bulk))
     world.history.watch_weights()
@@ -84,11 +76,12 @@ def _play(settings: WeekSettings, folder: Path, logs: Path) -> Line:
 class _WeekWorld(StoryWorld):
     log: TextIO
 
-    def __init__(self, scale: ScaleModel, *, days: float, folder: Path) -> None:
+    def __init__(self, scale: ScaleModel, *, folder: Path) -> None:
         self._scale = scale
-        self._days = days
         self._hour_s = 3600 / scale.compression
-        run = scale.run(real_tokens=PLANNED_FRACTION * scale.limit_tokens_per_s * days * COMMON_HOURS * self._hour_s)
+        run = scale.run(
+            real_tokens=PLANNED_FRACTION * scale.limit_tokens_per_s * NUM_DAYS * COMMON_HOURS * self._hour_s
+        )
         story = Story(run=StoryRun(kind="stages"), peers=dict.fromkeys(NAMES, StoryPeer(step_s=0.0)), actions=[])
         super().__init__(story, run, folder=folder, loop=machines.MachineLoop())
         self._uplinks = {name: SharedUplink(scale.uplink_bytes_per_s) for name in NAMES}
@@ -97,7 +90,7 @@ class _WeekWorld(StoryWorld):
     async def play(self) -> None:
         """A run that has not ended after twice its days is given up."""
         self._owners = [asyncio.create_task(self._keep_hours(name)) for name in NAMES]
-        while self.loop.true_s < (2 * self._days + 1) * 24 * self._hour_s:
+        while self.loop.true_s < (2 * NUM_DAYS + 1) * 24 * self._hour_s:
             await asyncio.sleep(5.0)
             if has_ended(self.control) and not self.peers_running:
                 return
@@ -127,7 +120,7 @@ class _WeekWorld(StoryWorld):
             await uplink.send(memoryview(data).nbytes)
         await original(stream, data, **options)
 
-    def figures(self) -> Line:
+    def figures(self) -> Figures:
         """The speed counts from each day's first step to its last. A step is lost if the exported model lacks it."""
         scale = self._scale
         steps = self.history.steps

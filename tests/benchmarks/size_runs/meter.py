@@ -1,4 +1,4 @@
-"""Measures the memory and the disk space of the commands of one machine."""
+"""Measures the memory, the disk space and the speed of the commands of one machine."""
 
 import contextlib
 import subprocess
@@ -10,7 +10,7 @@ from typing import Self
 
 import psutil
 
-from tests.benchmarks.harness import Line
+from tests.benchmarks.results import Figures
 
 _POLL_S = 0.05
 _POLLS_PER_SCAN = 20
@@ -34,7 +34,7 @@ class MachineMeter:
         self._stop.set()
         self._thread.join()
 
-    def figures(self, folder: Path) -> Line:
+    def figures(self, folder: Path) -> Figures:
         """Call this after the block. `disk_gb` is that of the folder, in which hard links count once."""
         disk_bytes = 1024 * int(subprocess.check_output(["du", "-skL", folder]).split()[0])
         return {
@@ -53,6 +53,12 @@ class MachineMeter:
         self._seconds = time.monotonic() - started_s
 
 
+def tokens_per_s(steps: Iterable[Figures]) -> float:
+    """The speed between the first and the last of these `step` events."""
+    first, *later = steps
+    return float(sum(step["tokens"] for step in later) / (later[-1]["t"] - first["t"]))
+
+
 def process_trees(pids: Iterable[int]) -> list[psutil.Process]:
     """These processes and all their children."""
     found = []
@@ -60,6 +66,11 @@ def process_trees(pids: Iterable[int]) -> list[psutil.Process]:
         with contextlib.suppress(psutil.Error):  # it has ended
             found += [root := psutil.Process(pid), *root.children(recursive=True)]
     return found
+
+
+def tree_bytes(pid: int) -> int:
+    """The anonymous memory of a process and of all its children."""
+    return sum(map(anonymous_bytes, process_trees([pid])))
 
 
 def anonymous_bytes(process: psutil.Process) -> int:

@@ -19,13 +19,13 @@ def write_random_llama(folder: Path, *, tokenizer: Path) -> Path:
     """To save time, all layers have the same values, except in their norms. `tokenizer` is the folder of another model."""
     spec = PRESETS["8b"].model_copy(update={"family": "llama"})
     with torch.device("meta"):
-        shapes = {name: each.shape for name, each in Transformer(spec).named_parameters()}
+        shapes = {name: tensor.shape for name, tensor in Transformer(spec).named_parameters()}
     torch.manual_seed(0)
     quantized = {shape: _quantized(shape) for shape in sorted({shapes[name] for name in shapes if "_proj" in name})}
     tensors: dict[str, Tensor] = {}
     for name, shape in shapes.items():
         if "_proj" in name:
-            tensors |= {name + suffix: each for suffix, each in quantized[shape].items()}
+            tensors |= {name + suffix: tensor for suffix, tensor in quantized[shape].items()}
         else:
             tensors[name] = torch.empty(shape).normal_(float(len(shape) == 1), 0.005).bfloat16()
     folder.mkdir()
@@ -43,4 +43,4 @@ def write_random_llama(folder: Path, *, tokenizer: Path) -> Path:
 def _quantized(shape: torch.Size) -> dict[str, Tensor]:
     weight = (0.005 * torch.randn(shape)).bfloat16()
     packed, state = quantize_4bit(weight, blocksize=64, quant_type="nf4", compress_statistics=True)
-    return {"": packed} | {f".{key}": each for key, each in state.as_dict(packed=True).items()}
+    return {"": packed} | {f".{key}": tensor for key, tensor in state.as_dict(packed=True).items()}

@@ -42,7 +42,7 @@ def main(model: str, table: str, folder: str) -> None:
         train_dataset=Dataset.from_list(examples),
         peft_config=LoraConfig(r=16, lora_alpha=32, target_modules="all-linear", task_type="CAUSAL_LM"),
     )
-    for adapter in (each for each in trainer.model.parameters() if each.requires_grad):
+    for adapter in (parameter for parameter in trainer.model.parameters() if parameter.requires_grad):
         adapter.data = adapter.data.float()  # trl gives the adapters of a quantized model bf16
     seconds = trainer.train().metrics["train_runtime"]
     trainer.save_model(folder)

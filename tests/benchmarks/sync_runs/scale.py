@@ -1,35 +1,31 @@
 """How long does an exchange take with thousands of peers? Simulated peers with the real exchange and directory.
 
-    python -m tests.benchmarks.scale [--json] [--peers 16 64 …]
-
 The time is virtual, and the weights are so few that only the latency counts. It is 50 ms per message: either `constant`,
 or `varying`, which is log-normal with a standard deviation of twice the mean. The paper is NoLoCo (arXiv 2506.10911).
-It takes about 6 minutes of CPU time, and far more with `--peers 4096`. The results, by number of peers and latency:
+A row has these figures for each latency:
 
     exchange_s, exchange_p95_s   our exchange, including the search for a partner: mean and 95th percentile
     tree_s                       an all-reduce in a binary tree, until the last peer has the mean; calculated
     paper_pair_s                 two peers that send each other one message, twice: the paper's 2t·(1 + erf(σ/2))
-    averaged_fraction               of the exchanges that had a partner
+    tree_over_ours, tree_over_pair   the ratios of these times
+    averaged_fraction            of the exchanges that had a partner
     traffic                      messages, streams and DHT requests per peer and round
 """
 
 from __future__ import annotations
 
-import json
 import math
-import time
 from typing import Any
 
 import numpy as np
 
 from protocol.run.manifest import SyncSpec
 from protocol.simulated.links import LinkSpec
-from tests.benchmarks.harness import arguments_for, finish
+from tests.benchmarks.results import Figures
 from tests.node.toy_swarm import ToySwarm
 
 LATENCY_S = 0.05
 RATIOS = {"constant": 0.0, "varying": 2.0}
-SIZES = (16, 64, 256, 1024)
 NUM_ROUNDS = 2
 SYNC = SyncSpec(planned_round_s=10.0, partners=1, total_s=10 * NUM_ROUNDS)
 STEP_S = 0.2
@@ -54,34 +50,26 @@ def tree_time(num_peers: int, ratio: float) -> float:
     return float(done.max(axis=1).mean())
 
 
-def measure(num_peers: int, ratio: float) -> dict[str, Any]:
+def measure(num_peers: int) -> Figures:
+    return {name: _simulate(num_peers, ratio) for name, ratio in RATIOS.items()}
+
+
+def _simulate(num_peers: int, ratio: float) -> Figures:
     """The results for one number of peers, and one ratio of the latency's standard deviation to its mean."""
     swarm = ToySwarm([STEP_S] * num_peers, sync=SYNC, link=LinkSpec(latency_s=LATENCY_S, latency_ratio=ratio))
     swarm.run()
-    seconds = [each["seconds"] for each in swarm.exchanges if each["outcome"] in ("averaged", "clipped")]
-    num_paired = sum(each["outcome"] != "alone" for each in swarm.exchanges)
+    seconds = [event["seconds"] for event in swarm.exchanges if event["outcome"] in ("averaged", "clipped")]
+    num_paired = sum(event["outcome"] != "alone" for event in swarm.exchanges)
     sigma = math.sqrt(math.log1p(ratio * ratio))
+    tree_s = LATENCY_S * tree_time(num_peers, ratio)
+    pair_s = LATENCY_S * 2.0 * (1.0 + math.erf(sigma / 2.0))
     return {
         "exchange_s": round(float(np.mean(seconds)), 3),
         "exchange_p95_s": round(float(np.quantile(seconds, 0.95)), 3),
-        "tree_s": round(LATENCY_S * tree_time(num_peers, ratio), 3),
-        "paper_pair_s": round(LATENCY_S * 2.0 * (1.0 + math.erf(sigma / 2.0)), 3),
+        "tree_s": round(tree_s, 3),
+        "paper_pair_s": round(pair_s, 3),
+        "tree_over_ours": round(tree_s / float(np.mean(seconds)), 2),
+        "tree_over_pair": round(tree_s / pair_s, 1),
         "averaged_fraction": round(len(seconds) / num_paired, 4),
         "traffic": {name: round(total / num_peers / NUM_ROUNDS, 1) for name, total in swarm.traffic.items()},
     }
-
-
-def main() -> None:
-    """Run and print."""
-    parser = arguments_for(__doc__)
-    parser.add_argument("--peers", type=int, nargs="+", default=SIZES, help="sizes of the swarms, as powers of two")
-    arguments = parser.parse_args()
-    rows = {}
-    for num_peers in arguments.peers:
-        rows[num_peers] = {name: measure(num_peers, ratio) for name, ratio in RATIOS.items()}
-        print(num_peers, json.dumps(rows[num_peers]), flush=True)
-    finish({"rows": rows, "cpu_s": round(time.process_time())}, arguments)
-
-
-if __name__ == "__main__":
-    main()

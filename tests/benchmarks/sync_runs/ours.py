@@ -1,6 +1,6 @@
 """One llm-node peer without a model: transport, averager and replica exchange a vector of random weights.
 
-    python -m tests.benchmarks.sync_peers.ours FOLDER
+    python -m tests.benchmarks.sync_runs.ours FOLDER
 
 It executes commands from standard input (see driver.py). Each public method of `OurCommands` is a command.
 """
@@ -25,10 +25,11 @@ from protocol.libp2p.streams import Libp2pStream
 from protocol.libp2p.transport import Libp2pTransport
 from protocol.wire.transport import Stream
 from tests.averaging.replicas import OneSlice, TrustingAdmission
-from tests.benchmarks.sync_peers.driver import Json, drift, initial_weights, read_command, reply, used_cpu_s, wait_until
+from tests.benchmarks.sync_runs.driver import Json, drift, initial_weights, read_command, reply, used_cpu_s, wait_until
 from tests.protocol.nodes import transport_in
 
-RAW_PROTOCOL, RAW_BYTES = "/llm-node/benchmark-raw/1", 200_000_000
+RAW_PROTOCOL = "/llm-node/benchmark-raw/1"
+RAW_BYTES = 200_000_000
 DEADLINE_S = 120.0
 
 
@@ -91,7 +92,7 @@ class OurCommands:
             await stream.read_exactly(1)
             begun_s = time.monotonic()
             await _move(stream, dials=True)
-            return {"seconds": time.monotonic() - begun_s}
+            return {"MBps": RAW_BYTES / 1e6 / (time.monotonic() - begun_s)}
 
     async def _serve_raw(self, stream: Stream) -> None:
         await stream.read_exactly(1)

@@ -1,6 +1,6 @@
 """One peer that averages with hivemind's DecentralizedAverager, in a group of two.
 
-    python -m tests.benchmarks.sync_peers.hivemind ADDRESS_OF_FIRST_PEER      (empty for the first peer)
+    python -m tests.benchmarks.sync_runs.hivemind ADDRESS_OF_FIRST_PEER      (empty for the first peer)
 
 Matchmaking is not measured: the averager waits for a trigger, which both peers get at the same time.
 """
@@ -15,7 +15,7 @@ from typing import Any
 
 import torch
 
-from tests.benchmarks.sync_peers.driver import Json, drift, initial_weights, read_command, reply, used_cpu_s, wait_until
+from tests.benchmarks.sync_runs.driver import Json, drift, initial_weights, read_command, reply, used_cpu_s, wait_until
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")

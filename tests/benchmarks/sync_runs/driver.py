@@ -77,8 +77,8 @@ class PeerProcesses:
 
     def ask_each(self, do: str, options: list[Json]) -> list[Json]:
         """Send all peers the same command with different options, and return their answers."""
-        for process, each in zip(self._processes, options, strict=True):
-            self._write(process, {"do": do, **each})
+        for process, own in zip(self._processes, options, strict=True):
+            self._write(process, {"do": do, **own})
         return [self._read(process) for process in self._processes]
 
     def ask_together(self, do: str, **options: Any) -> list[Json]:
@@ -113,7 +113,7 @@ def running(module: str, arguments: Sequence[Sequence[str]]) -> Iterator[PeerPro
     environment = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1", "PYTHONWARNINGS": "ignore"}
     processes = [
         subprocess.Popen(
-            [sys.executable, "-m", f"tests.benchmarks.{module}", *each],
+            [sys.executable, "-m", f"tests.benchmarks.{module}", *own],
             cwd=ROOT,
             env=environment,
             stdin=subprocess.PIPE,
@@ -121,7 +121,7 @@ def running(module: str, arguments: Sequence[Sequence[str]]) -> Iterator[PeerPro
             text=True,
             start_new_session=True,  # Ctrl-C must not reach the peers, which end when their standard input is closed
         )
-        for each in arguments
+        for own in arguments
     ]
     try:
         yield PeerProcesses(processes)

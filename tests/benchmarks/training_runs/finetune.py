@@ -1,29 +1,23 @@
 """How well and how fast does one peer fine-tune? LoRA on SmolLM2-135M-Instruct, beside trl's `SFTTrainer`.
 
-    python -m tests.benchmarks.finetune [--json] [--data tutorial] [--steps 8] [--threads N] [--variant NAME]
-
-Both train one epoch on the conversations of python_chats.py or of the tutorial, with the same tokens, loss mask,
+Both train on conversations of the tutorial, with the same tokens, loss mask,
 number of steps, AdamW and constant learning rate.
 Each forms its own batches and initial adapters, and measures its own held-out loss.
 Ours is the learner of `join` with the settings that it chooses, without a network. The rival first tries several
 ways of batching, and uses the fastest. It has no activation checkpointing, and uses bf16 if that is faster on this CPU.
 Neither compiles. They alternate their steps, because the speed of a shared machine changes.
 
-The last line is one JSON object with
-
     our_loss, trl_loss, loss_ratio                 held-out losses after training; the aim is a ratio within 2 % of 1
     our_start_loss, trl_start_loss                 the same before training
     our_tokens_per_s, trl_tokens_per_s             without padding, and without the first step
-    speed_ratio                                    ours over theirs; the aim is 1.2, and 2 on the tutorial's data
-    precision, trl_variant, steps, tokens, cpu     what was compared
+    speed_ratio                                    ours over theirs; the aim is 2
+    precision, trl_variant, steps, tokens          what was compared
 """
 
 from __future__ import annotations
 
 import itertools
 import os
-import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Callable
@@ -40,7 +34,6 @@ from model.architectures.lora import SCALE
 from model.data.batch_format import token_ids
 from model.data.packing import pack
 from model.data.shards import ShardIndex, Tokens, boundary, decode_tokens
-from model.hardware.devices import cpu_description
 from model.training.optimizer import CLIP_NORM
 from model.training.optimizer_table import BETAS
 from model.training.recipe_trial import RecipeTrial
@@ -51,48 +44,24 @@ from protocol.blobs.store import BlobStore
 from protocol.identity import BlobId, Identity
 from protocol.run.manifest import Manifest
 from tests import ROOT
-from tests.benchmarks.harness import arguments_for, finish
+from tests.benchmarks.results import Figures
 from tests.model.formats.real_models import download
 from tests.node.learners.learners import device_learner
 
 Json = dict[str, Any]
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 TUTORIAL = ROOT / "docs" / "examples" / "juniper.jsonl"
-_IGNORED = -100
-
-
-@dataclass(frozen=True, kw_only=True)
-class Batching:
-    """A step has `step_conversations`. We pack them into `step_sequences` of about `sequence_tokens`. The rival tries
-    each of the `micro_batch_sizes`."""
-
-    step_conversations: int
-    step_sequences: int
-    sequence_tokens: int
-    micro_batch_sizes: tuple[int, ...]
-    heldout_tokens: int
-
-    @property
-    def variants(self) -> dict[str, Json]:
-        """The rival's ways of batching. trl's `packing` also uses padding-free batches, but then the number of steps
-        could not be chosen."""
-        largest = max(self.micro_batch_sizes)
-        grouped = {"per_device_train_batch_size": largest, "train_sampling_strategy": "group_by_length"}
-        return {
-            f"padding-free, micro-batch size {size}": {"per_device_train_batch_size": size, "padding_free": True}
-            for size in self.micro_batch_sizes
-        } | {f"grouped by length, micro-batch size {largest}": grouped}
-
-
-BATCHING = {
-    "python": Batching(
-        step_conversations=32, step_sequences=4, sequence_tokens=512, micro_batch_sizes=(8, 16), heldout_tokens=4096
-    ),
-    "tutorial": Batching(
-        step_conversations=6, step_sequences=2, sequence_tokens=144, micro_batch_sizes=(6,), heldout_tokens=384
-    ),
+NUM_STEPS = 8
+STEP_CONVERSATIONS = 6
+"""We pack them into the sequences of SETTINGS, which are those that `train` chooses for the tutorial."""
+SETTINGS = {"inner.lora_rank": 16, "inner.optimizer": "adamw", "inner.sequence_tokens": 144, "inner.step_sequences": 2}
+VARIANTS: dict[str, Json] = {
+    "padded": {},
+    "padding-free": {"padding_free": True},
+    "grouped by length": {"train_sampling_strategy": "group_by_length"},
 }
-"""By the name of the data. The tutorial's steps are those that `train` chooses."""
+"""The rival's ways of batching. trl's `packing` is also padding-free, but then the number of steps could not be chosen."""
+_IGNORED = -100
 
 
 @dataclass(frozen=True)
@@ -104,35 +73,14 @@ class Task:
     folder: Path
     conversations: list[Tokens]
     heldout: Tokens
-    batching: Batching
-
-    @property
-    def num_steps(self) -> int:
-        return len(self.conversations) // self.batching.step_conversations
 
 
-def prepare(folder: Path, *, data: str, num_steps: int) -> Task:
+def prepare(folder: Path) -> Task:
     """Make a run as `init` does, and take the first conversations of its shuffled data."""
-    batching = BATCHING[data]
-    settings = {
-        "inner.lora_rank": 16,
-        "inner.optimizer": "adamw",
-        "inner.sequence_tokens": batching.sequence_tokens,
-        "inner.step_sequences": batching.step_sequences,
-    }
-    chats = TUTORIAL
-    if data == "python":
-        chats = folder / "chats.jsonl"
-        chats.write_bytes(subprocess.check_output([sys.executable, ROOT / "tests" / "benchmarks" / "python_chats.py"]))
     store = BlobStore(folder / "blobs")
     organiser = Identity.generate(bytes(32)).peer_id
     request = RunRequest(
-        name="finetune",
-        organiser=organiser,
-        model=MODEL,
-        data=[str(chats)],
-        heldout_tokens=batching.heldout_tokens,
-        overrides=settings,
+        name="finetune", organiser=organiser, model=MODEL, data=[str(TUTORIAL)], heldout_tokens=384, overrides=SETTINGS
     )
     manifest = make_run(request, store)
     assert manifest.data.index is not None
@@ -141,11 +89,8 @@ def prepare(folder: Path, *, data: str, num_steps: int) -> Task:
         return decode_tokens(store.read(BlobId(blob)), manifest.model.vocab_size)
 
     shards = [read(blob) for blob, _ in ShardIndex.unpack(store.read(BlobId(manifest.data.index))).entries]
-    conversations = _split(np.concatenate(shards))
-    size = batching.step_conversations
-    if len(conversations) < num_steps * size:
-        raise SystemExit(f"the data is enough for {len(conversations) // size} steps; lower --steps")
-    return Task(manifest, store, folder, conversations[: num_steps * size], read(manifest.data.heldout), batching)
+    conversations = _split(np.concatenate(shards))[: NUM_STEPS * STEP_CONVERSATIONS]
+    return Task(manifest, store, folder, conversations, read(manifest.data.heldout))
 
 
 def _split(tokens: Tokens) -> list[Tokens]:
@@ -157,10 +102,10 @@ def _split(tokens: Tokens) -> list[Tokens]:
 def our_batches(task: Task) -> tuple[Tensor, ...]:
     """One batch per step. The sequences are just long enough for all conversations to fit into these steps."""
     tokens = np.concatenate(task.conversations)
-    num_sequences = task.num_steps * task.batching.step_sequences
-    packings = (pack(tokens, length + 1) for length in itertools.count(task.batching.sequence_tokens // 2, 8))
-    packed = next(each for each in packings if len(each) <= num_sequences)
-    return torch.from_numpy(np.random.default_rng(0).permutation(packed)).long().tensor_split(task.num_steps)
+    num_sequences = NUM_STEPS * task.manifest.inner.step_sequences
+    packings = (pack(tokens, length + 1) for length in itertools.count(task.manifest.inner.sequence_tokens // 2, 8))
+    packed = next(packing for packing in packings if len(packing) <= num_sequences)
+    return torch.from_numpy(np.random.default_rng(0).permutation(packed)).long().tensor_split(NUM_STEPS)
 
 
 def _example(conversation: Tokens) -> dict[str, list[int]]:
@@ -183,7 +128,7 @@ def rival(task: Task, variant: Json, *, num_steps: int) -> Any:
     settings = SFTConfig(
         output_dir=str(task.folder / "trl"),
         max_steps=num_steps,
-        gradient_accumulation_steps=task.batching.step_conversations // variant["per_device_train_batch_size"],
+        per_device_train_batch_size=STEP_CONVERSATIONS,
         max_length=None,
         learning_rate=inner.lr,
         lr_scheduler_type="constant",
@@ -206,7 +151,7 @@ def rival(task: Task, variant: Json, *, num_steps: int) -> Any:
     return SFTTrainer(
         AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32),
         args=settings,
-        train_dataset=Dataset.from_list([_example(each) for each in task.conversations]),
+        train_dataset=Dataset.from_list([_example(conversation) for conversation in task.conversations]),
         processing_class=AutoTokenizer.from_pretrained(folder),
         peft_config=LoraConfig(
             r=inner.lora_rank,
@@ -270,18 +215,18 @@ def tokens_per_s(steps: list[Step]) -> float:
 
 def fastest_variant(task: Task) -> str:
     speeds = {}
-    for name, variant in task.batching.variants.items():
+    for name, variant in VARIANTS.items():
         speeds[name] = tokens_per_s(train_rival(rival(task, variant, num_steps=2)))
         print(f"  trl, {name}: {speeds[name]:.0f} tokens/s", flush=True)
     return max(speeds, key=speeds.__getitem__)
 
 
-def measure(task: Task, *, num_threads: int, variant: str | None) -> Json:
+def compare(task: Task) -> Figures:
     """Train both alternately."""
-    options = PeerOptions(device="cpu", threads=num_threads)
+    options = PeerOptions(device="cpu", precision="auto")
     recipe = choose_recipe(options, options.estimate_memory(task.manifest))
-    variant = variant or fastest_variant(task)
-    trainer = rival(task, task.batching.variants[variant], num_steps=task.num_steps)
+    variant = fastest_variant(task)
+    trainer = rival(task, VARIANTS[variant], num_steps=NUM_STEPS)
     learner = device_learner(task.manifest, heldout=task.heldout, store=task.store, recipe=recipe)
     result = {"our_start_loss": learner.evaluate(), "trl_start_loss": rival_loss(trainer.model, task.heldout)}
     batches = our_batches(task)
@@ -309,34 +254,8 @@ def _num_real(batch: Tensor) -> int:
     return int(token_ids(batch).count_nonzero())
 
 
-def main() -> None:
-    """Run and print."""
-    parser = arguments_for(__doc__)
-    parser.add_argument("--data", choices=list(BATCHING), default="python")
-    parser.add_argument("--steps", type=int, default=8, choices=range(2, 100), metavar="N")
-    parser.add_argument(
-        "--threads", type=int, default=0, help="for both; use 1 on a busy machine, where torch's threads wait long"
-    )
-    parser.add_argument("--variant", help="the rival's batching; by default the fastest")
-    arguments = parser.parse_args()
-    if arguments.variant not in (None, *(variants := BATCHING[arguments.data].variants)):
-        parser.error(f"--variant must be one of {list(variants)}")
+def measure() -> Figures:
     os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"  # trl reports its use
     reuse_freed_memory()  # as in a peer; the rival gains from it, too
-    print(cpu_description())
-    with tempfile.TemporaryDirectory(prefix="finetune-") as place:
-        result = measure(
-            prepare(Path(place), data=arguments.data, num_steps=arguments.steps),
-            num_threads=arguments.threads,
-            variant=arguments.variant,
-        )
-    for name, key in (("ours", "our"), ("trl", "trl")):
-        print(
-            f"{name}: held-out loss {result[f'{key}_start_loss']:.3f} before and {result[f'{key}_loss']:.3f} after "
-            f"training, {result[f'{key}_tokens_per_s']:.0f} tokens/s"
-        )
-    finish(result | {"cpu": cpu_description()}, arguments)
-
-
-if __name__ == "__main__":
-    main()
+    with tempfile.TemporaryDirectory(prefix="finetune-") as folder:
+        return compare(prepare(Path(folder)))

@@ -1,24 +1,19 @@
 """What does one step cost on a GPU? It is counted on the emulated GPU (tests/gpu), which here computes no values.
 
-    python -m tests.benchmarks.gpu_step [--json] [--only 100m 1b ...]
-
 Each row takes a step with a preset's smallest batch, with the settings that a peer chooses for the GPU's memory, and without
 compiling. No real GPU is involved. The time is priced with a simple model of the GPU, which may be off by a third.
 `make test-cuda` measures the memory.
 
-The last line is one JSON object with `rows`. Each has
-
-    launches, syncs              kernel launches and waits for the GPU, per step; also those of the prefetch thread
-    micro_batch_size, optimizations    what the peer has chosen
-    mfu                             the priced operations per second, as `estimate` counts them, over the GPU's peak in 16 bits
-    blocking_gb, overlapped_gb   copies to and from the GPU per micro-batch (tests/gpu/copies.py); `mfu` leaves out their time
+    launches, syncs                   kernel launches and waits for the GPU, per step; also those of the prefetch thread
+    micro_batch_size, optimizations   what the peer has chosen
+    mfu                               the priced operations per second, as `estimate` counts them, over the GPU's peak in 16 bits
+    blocking_gb, overlapped_gb        copies to and from the GPU per micro-batch (tests/gpu/copies.py); `mfu` leaves them out
 
 `streamed_8b` trains adapters on a 4-bit base, on a card with 8 GB. Its step is one micro-batch.
 """
 
 from __future__ import annotations
 
-import gc
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -45,11 +40,11 @@ from model.training.mixed_precision import MixedPrecision
 from model.training.optimizer import CLIP_NORM, build_optimizer
 from model.training.recipe import Recipe
 from protocol.run.manifest import Manifest
-from tests.benchmarks.harness import arguments_for, finish
+from tests.benchmarks.results import Figures
 from tests.cuda.steps import as_published, without_weights
 from tests.gpu.copies import CopyCounter, without_prefetch_thread
 from tests.gpu.emulated.install import install
-from tests.gpu.emulated.meter import Activity, Recorder
+from tests.gpu.emulated.meter import Activity
 from tests.gpu.emulated.spec import KIND, GpuSpec
 
 ALL_BYTES = 1 << 50
@@ -120,14 +115,15 @@ def _tensors(value: object) -> Iterator[Tensor]:
     if isinstance(value, Tensor):
         yield value
     elif isinstance(value, list | tuple):
-        for each in value:
-            yield from _tensors(each)
+        for element in value:
+            yield from _tensors(element)
 
 
 def _moved_bytes(activity: Activity) -> float:
     sizes = [
-        each.element_size() * math.prod(size for size, stride in zip(each.shape, each.stride(), strict=True) if stride)
-        for each in _tensors([activity.arguments, activity.result])
+        tensor.element_size()
+        * math.prod(size for size, stride in zip(tensor.shape, tensor.stride(), strict=True) if stride)
+        for tensor in _tensors([activity.arguments, activity.result])
     ]
     if activity.name in ("gather", "scatter_", "index_select"):
         return 2 * min(sizes)
@@ -139,7 +135,7 @@ def _weighted_operations(activity: Activity) -> float:
     tensors = [*_tensors(activity.arguments)]
     if "attention" in activity.name:
         sequences, heads, length, width = tensors[0].shape
-        is_causal = any(each is True for each in activity.arguments)  # otherwise no keys are skipped
+        is_causal = any(argument is True for argument in activity.arguments)  # otherwise no keys are skipped
         operations = (2 if is_causal else 4) * sequences * heads * length**2 * width
         return operations * (2.5 if "backward" in activity.name else 1) / ATTENTION_FRACTION
     if activity.name.removesuffix("_") not in ("mm", "addmm", "bmm", "baddbmm", "_int_mm"):
@@ -161,10 +157,9 @@ def _empty_model(manifest: Manifest, optimizations: MemoryOptimizations, device:
     return model.to_empty(device=device)
 
 
-def count(row: StepSetting, recorder: Recorder) -> dict[str, Any]:
+def count(row: StepSetting) -> Figures:
     """Take a first step of the optimizer, so that it has its state, and count the next whole step."""
-    gc.collect()
-    torch.accelerator.empty_cache()
+    recorder = install(GpuSpec(memory_bytes=ALL_BYTES, has_values=False))
     device = torch.device(KIND, 0)
     manifest = planned_run(row.preset, overrides=row.settings)
     if row.has_4_bit_base:
@@ -210,25 +205,3 @@ def count(row: StepSetting, recorder: Recorder) -> dict[str, Any]:
         "blocking_gb": round(copies.blocking_bytes / num_micro_batches / 1e9, 2),
         "overlapped_gb": round(copies.overlapped_bytes / num_micro_batches / 1e9, 2),
     }
-
-
-def main() -> None:
-    """Count and print."""
-    parser = arguments_for(__doc__)
-    parser.add_argument("--only", nargs="+", default=list(ROWS), choices=list(ROWS))
-    arguments = parser.parse_args()
-    recorder = install(GpuSpec(memory_bytes=ALL_BYTES, has_values=False))
-    rows = {}
-    for name in arguments.only:
-        rows[name] = row = count(ROWS[name], recorder)
-        print(
-            f"{name}: {row['launches']} launches, {row['syncs']} syncs, {100 * row['mfu']:.0f} % MFU; "
-            f"{row['blocking_gb']} GB of blocking copies; "
-            f"micro-batch size {row['micro_batch_size']}; {', '.join(row['optimizations']) or 'no optimizations'}",
-            flush=True,
-        )
-    finish({"rows": rows}, arguments)
-
-
-if __name__ == "__main__":
-    main()
