@@ -122,7 +122,8 @@ class Approval:
             return False
         ledgers = [part.ledger for part in parts.values()]
         is_uneven = any(lacks_training(ledger, ledgers, self._facts.ledger.units) for ledger in ledgers)
-        return all(map(self._facts.is_final, parts.values())) and not is_uneven
+        # After the end of the run, no stage repeats its missing training, and a late machine waits for this check.
+        return all(map(self._facts.is_final, parts.values())) and (self._facts.has_ended or not is_uneven)
 
     def _awaits_local_losses(self, final: SnapshotRef) -> bool:
         """Whether a trusted peer may still measure these weights. Peers wait longer than this for the approval."""

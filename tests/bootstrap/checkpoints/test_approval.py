@@ -97,3 +97,16 @@ async def test_all_machines_send_their_final_stages_at_the_same_time_and_each_se
         swarm.start(tasks, "a", "b", step_s=0.3)
     assert [at_s < began_s[0] + 15.0 for at_s in began_s] == [True, True, False]
     assert all(summary.is_handed_over for summary in swarm.summaries.values())
+
+
+@virtual
+async def test_a_final_stage_with_more_training_is_checked_after_the_end_of_the_run(run: Run, tmp_path: Path) -> None:
+    shape = {"model__num_layers": 2, "pipeline__stages": 2, "pipeline__microbatches": 1, "pipeline__skip_ratio": 0}
+    swarm = swarm_of(run, tmp_path, total_rounds=2, sync__snapshot_rounds=100, **shape)
+    swarm.rooms = {"a": Room(2), "b": Room(2)}
+    await swarm.live("b", step_s=0.15)
+    async with swarm.organiser():
+        await swarm.live("a", step_s=0.6)
+        swarm.assign_stages(b=1)
+        async with asyncio.timeout(60.0):
+            assert (await swarm.live("b")).is_handed_over
