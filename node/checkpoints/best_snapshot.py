@@ -2,14 +2,16 @@
 
 That node usually keeps the best checkpoint. Without it, each trusted peer keeps the best snapshot that it has published.
 After the last round, the peer goes back to that snapshot if its last weights are clearly worse, as after overfitting.
+Likewise, a peer that has trained apart from the others does not give up unfinished weights for a clearly worse final model.
 
 This needs a loss that all peers share and that measures the training. So it excludes scripts, stages and local data.
 """
 
 import math
+from dataclasses import replace
 
 from model.data.shards import decode_tokens
-from node.checkpoints.snapshots import Snapshots
+from node.checkpoints.snapshots import Downloaded, Snapshots
 from node.rounds.training_state import MeasuredSnapshot
 from node.swarm.run_state import RunState
 from node.swarm.swarm_node import SwarmNode
@@ -22,12 +24,7 @@ from protocol.run.records import SnapshotRef
 def keep_if_best(snapshots: Snapshots, *, node: SwarmNode, published: SnapshotRef, loss: float | None) -> None:
     """Call this for each new snapshot. `loss` is the last held-out loss, so this costs no evaluation."""
     run = snapshots.offers.run
-    if (
-        loss is None
-        or not run.member.is_trusted
-        or not snapshots.learner.has_whole_model
-        or run.manifest.shard_index is None
-    ):
+    if loss is None or not may_choose_by_loss(snapshots):
         return
     best = _still_needed(snapshots.state.best_snapshot, run)
     # After a crash, the checkpoint may name a snapshot that a better one has replaced.
@@ -37,6 +34,18 @@ def keep_if_best(snapshots: Snapshots, *, node: SwarmNode, published: SnapshotRe
     snapshots.state.best_snapshot = best
     # The newest snapshot stays on the disk anyway, as long as this peer runs.
     node.pins.replace("best_snapshot", [best.ref.root] if best.is_missed or best.ref != published else [])
+
+
+def may_choose_by_loss(snapshots: Snapshots) -> bool:
+    """Whether this peer may propose a final model with less training, because of its held-out loss."""
+    run = snapshots.offers.run
+    return run.member.is_trusted and snapshots.learner.has_whole_model and run.manifest.shard_index is not None
+
+
+def _heldout_noise(node: SwarmNode) -> float:
+    manifest = node.facts.manifest
+    tokens = decode_tokens(node.store.read(BlobId(manifest.data.heldout)), manifest.model.vocab_size)
+    return loss_noise(int((tokens >= 0).sum()))
 
 
 def _still_needed(best: MeasuredSnapshot | None, run: RunState) -> MeasuredSnapshot | None:
@@ -60,8 +69,7 @@ async def restore_best(snapshots: Snapshots, *, node: SwarmNode, last_loss: floa
     node.pins.replace("best_snapshot", [])
     if found is None:
         return None
-    tokens = decode_tokens(node.store.read(BlobId(run.manifest.data.heldout)), run.manifest.model.vocab_size)
-    last = run.own_version(state.round).with_loss(last_loss, noise=loss_noise(int((tokens >= 0).sum())))
+    last = run.own_version(state.round).with_loss(last_loss, noise=_heldout_noise(node))
     if not wins(run.facts.version_of(found.ref).with_loss(found.loss), last):
         return None
     await snapshots.learner.compute.run(state.adopt, found.weights, state.round)
@@ -69,3 +77,18 @@ async def restore_best(snapshots: Snapshots, *, node: SwarmNode, last_loss: floa
     text = f"The last weights are clearly worse than those of round {found.ref.round}, so this peer goes back to those"
     node.events.info("earlier_model", text, round=found.ref.round, loss=found.loss)
     return found.loss
+
+
+def make_final_if_better(snapshots: Snapshots, *, node: SwarmNode, final: Downloaded, loss: float | None) -> bool:
+    """Give this peer's unfinished weights the ledger of a final model, if their `loss` is clearly lower. Returns whether it did."""
+    run = snapshots.offers.run
+    own = run.own_version(snapshots.state.round).with_loss(loss)
+    if own.is_final or not own.num_steps or not may_choose_by_loss(snapshots):
+        return False
+    other = run.facts.version_of(final.ref).with_loss(final.loss, noise=_heldout_noise(node))
+    if not wins(replace(own, num_units=-1), other):  # only the loss counts
+        return False
+    run.replace_ledger(final.ref.ledger.with_steps(own.num_steps))
+    text = "This peer's weights have less training than the final model, but a clearly lower loss, so it offers them instead"
+    node.events.info("earlier_model", text, round=own.round, loss=loss, last_loss=final.loss)
+    return True

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import assert_never
 
 from averaging.partner_pool import ExchangeLimits
-from node.checkpoints.best_snapshot import restore_best
+from node.checkpoints.best_snapshot import make_final_if_better, may_choose_by_loss, restore_best
 from node.checkpoints.snapshots import Snapshots
 from node.events import EventLog
 from node.peer.ending_facts import EndingFacts
@@ -248,6 +248,8 @@ class Ending:
             self._session.progress.round = self._round
             if (loss := await restore_best(self._snapshots, node=self._session.node, last_loss=self.loss)) is not None:
                 await self._count_loss(loss)
+        elif may_choose_by_loss(self._snapshots):
+            self._snapshots.beaten.clear()  # so that `_compare` also gets a final model that has lost while joining
 
     async def _publish(self) -> None:
         snapshots = self._snapshots
@@ -273,6 +275,8 @@ class Ending:
         found = await snapshots.download(ref, lambda: snapshots.offers.holders(ref), max_loss=lambda: max_loss)
         if found is None:
             return
+        if make_final_if_better(snapshots, node=session.node, final=found, loss=self.loss):
+            await self._finalize()
         if not (is_approved or vouchers) and not await session.compute.run(self._training.is_near, found.weights):
             snapshots.refuse(ref, "no trusted peer vouches for them, and they are far from the weights of this peer")
         elif self.facts().keeps_own(ref, loss=found.loss, is_approved=is_approved, deadline_s=deadline_s):

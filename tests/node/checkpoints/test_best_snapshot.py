@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from node.rounds.schedule import Schedule
 from node.rounds.training_state import TrainingState
 from tests.bootstrap.stories import exported, has_weights, swarm_of
 from tests.node.runs import Run
@@ -32,6 +33,25 @@ async def test_the_best_snapshot_survives_a_restart_and_replaces_only_worse_weig
         handed_over = await swarm.live("a")
     assert handed_over.heldout_loss_end == summary.heldout_loss_end
     assert has_weights(swarm, "a", exported(swarm))
+
+
+@pytest.mark.parametrize(("is_spoilt", "organiser_agrees"), [(False, True), (True, True), (True, False)])
+@virtual
+async def test_unfinished_weights_replace_the_final_model_only_if_both_nodes_find_them_clearly_better(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_spoilt: bool, organiser_agrees: bool
+) -> None:
+    swarm = swarm_of(run, tmp_path, total_rounds=6)
+    await swarm.live("b", max_rounds=3)
+    if is_spoilt:
+        monkeypatch.setattr(Schedule, "begin_step", lambda _: 0.01)
+    if not organiser_agrees:
+        monkeypatch.setattr("bootstrap.checkpoints.judge.full_model_loss", lambda *_: 5.0)
+    async with swarm.organiser():
+        await swarm.live("a")
+        assert (await swarm.live("b")).is_handed_over
+    assert bool(swarm.events("b", "earlier_model")) == is_spoilt
+    assert has_weights(swarm, "b", exported(swarm))
+    assert has_weights(swarm, "a", exported(swarm)) != (is_spoilt and organiser_agrees)
 
 
 @virtual
