@@ -344,8 +344,8 @@ class Directory:
             stages = self.membership.facts.manifest.stages
             if isinstance(record, MachineRecord) and not stages:
                 raise ProtocolError("only a run with stages has machines")
-            if isinstance(record, StageRecord) and record.stage not in stages:
-                raise ProtocolError("the run has no such stage")
+            if isinstance(record, TrainerRecord) and record.stage not in (stages or [None]):
+                raise ProtocolError("no peer of this run trains that part of the model")
         return record
 
     def _needed_trusted_keys(self) -> list[str]:

@@ -13,6 +13,7 @@ from protocol.errors import ProtocolError
 from protocol.identity import PeerId
 from protocol.run.control import Control, pack_control
 from protocol.run.invitations import Certificate, Ticket
+from protocol.run.manifest import Manifest
 from protocol.run.membership import Membership
 from protocol.run.records import RECORD_TYPES, pack_record
 from protocol.run.run_facts import RunFacts
@@ -138,20 +139,21 @@ def test_the_peers_of_one_invitation_displace_only_each_other(monkeypatch: pytes
     assert [peer for peer in [PEER, *sybils] if membership.member(peer)] == [PEER, *sybils[-3:]]
 
 
+@pytest.mark.parametrize(("run", "accepted"), [(MANIFEST, {"trainer"}), (STAGED, {"machine", "stage"})])
 @pytest.mark.parametrize("role", RECORD_TYPES)
 @virtual
-async def test_in_a_run_without_stages_an_invited_peer_can_only_be_a_trainer(role: str) -> None:
+async def test_an_invited_peer_can_have_only_the_roles_of_its_run(run: Manifest, accepted: set[str], role: str) -> None:
     network = MemoryNetwork()
     peer = identity(1)
     async with MemoryTransport(network, ORGANISER.peer_id, validator=validate_entry) as transport:
-        claim = record(peer, run=MANIFEST.run_id, certificate=ticket().certify(peer.peer_id), sent_at_s=network.now_s())
-        key = bucket_key(MANIFEST.run_id, 0, bytes(8))
+        claim = record(peer, run=run.run_id, certificate=ticket().certify(peer.peer_id), sent_at_s=network.now_s())
+        key = bucket_key(run.run_id, 0, bytes(8))
         changes = {"stage": 0} if role == "stage" else {}
         value = pack_record(as_role(RECORD_TYPES[role], claim, **changes), peer)
         assert await transport.dht.store(key, peer.peer_id, value, ttl_s=60.0)
-        membership = Membership(RunFacts(MANIFEST), unix_time=network.now_s)
-        directory = Directory(dht=transport.dht, identity=ORGANISER, run=MANIFEST.run_id, membership=membership)
-        assert (peer.peer_id in await directory.refresh()) == (role == "trainer")
+        membership = Membership(RunFacts(run), unix_time=network.now_s)
+        directory = Directory(dht=transport.dht, identity=ORGANISER, run=run.run_id, membership=membership)
+        assert (peer.peer_id in await directory.refresh()) == (role in accepted)
 
 
 @virtual
