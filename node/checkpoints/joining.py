@@ -66,6 +66,7 @@ class Joining:
         self._snapshots = snapshots
         self._checkpoints = checkpoints
         self._run = snapshots.offers.run
+        self._plan = exchange_plan(self._run.manifest)
         self._compute = snapshots.learner.compute
         self._announcement = announcement
         self._events = events
@@ -98,14 +99,12 @@ class Joining:
         start = Start()
         if saved is not None:
             # Early in a run the weights change quickly, so a checkpoint that has missed half of it is old, too.
-            is_recent &= others_round <= max(2 * saved.meta["round"], exchange_plan(self._run.manifest).num_slices)
+            is_recent &= others_round <= max(2 * saved.meta["round"], self._plan.num_slices)
             start = await self._resume(saved, is_recent=is_recent)
         elif not await self._wait_for_snapshot() and swarm_round:
             self._state.round = swarm_round
             if self._run.facts.ledger.num_steps:  # otherwise the first average would undo half of these steps
-                self._state.replica.fall_behind(
-                    math.inf, planned_period_s=exchange_plan(self._run.manifest).planned_period_s
-                )
+                self._state.replica.fall_behind(math.inf, planned_period_s=self._plan.planned_period_s)
         if start.resumed_round is not None:
             self._note_missed_rounds(start.resumed_round, others_round)
         self._snapshots.delete_unheld()  # last, so that downloads can be continued
@@ -115,9 +114,7 @@ class Joining:
         if own_round < others_round and self._offers.is_reached(self._run.facts.trained.state):
             self._state.replica.forget_meetings()  # otherwise the first partners would be refused
             missed_s = self._run.facts.times.between_s(own_round, others_round)
-            self._state.replica.fall_behind(
-                missed_s, planned_period_s=exchange_plan(self._run.manifest).planned_period_s
-            )
+            self._state.replica.fall_behind(missed_s, planned_period_s=self._plan.planned_period_s)
 
     @property
     def _approved_round(self) -> int:
@@ -157,9 +154,7 @@ class Joining:
         # Trusted trainers publish a new snapshot on request. Other peers cannot, so waiting for them is useless.
         if self._run.trusted_replicas and (is_old or self._run.is_far_behind(self._run.facts.ledger.state)):
             return await self._wait_for_snapshot(against=own)
-        async with asyncio.timeout(
-            exchange_plan(self._run.manifest).planned_period_s if self._run.trusted_replicas else None
-        ):
+        async with asyncio.timeout(self._plan.planned_period_s if self._run.trusted_replicas else None):
             found = await self._snapshots.download_best(against=own)
         if found is not None:
             await self._adopt(found)
@@ -199,10 +194,7 @@ class Joining:
                 if offers.swarm_round is not None:  # a single poll may miss the peers
                     swarm_round = offers.swarm_round
                 is_approved = offers.approved is not None and offers.approved.root not in snapshots.refused
-                has_just_begun = (
-                    self._run.facts.times.elapsed_s(swarm_round)
-                    < 2 * exchange_plan(self._run.manifest).planned_period_s
-                )
+                has_just_begun = self._run.facts.times.elapsed_s(swarm_round) < 2 * self._plan.planned_period_s
                 is_first_trusted &= not self._run.trusted_replicas
                 is_early = self._run.facts.ledger.used_fraction < EARLY_FRACTION
                 may_begin = is_first_trusted or (has_just_begun and is_early)

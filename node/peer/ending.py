@@ -23,7 +23,6 @@ from protocol.helpers.time_account import spending
 from protocol.run.invitations import is_organisers_peer
 from protocol.run.sizes import deadlines_of, exchange_plan
 
-SLEEP_S = 0.1
 REMINDER_INTERVAL_S = 600.0
 
 
@@ -165,7 +164,7 @@ class Ending:
             case EndingAction.RESTART_MIXING | EndingAction.SKIP_PUBLISHER:
                 pass  # these change only the state
             case EndingAction.SLEEP:
-                await asyncio.sleep(SLEEP_S)
+                await self._run.facts.changes.wait()
             case EndingAction.WIND_DOWN:
                 await self._rounds.wind_down()
             case EndingAction.END_TRAINING:

@@ -49,7 +49,7 @@ class EndingAction(Enum):
     """What a peer does during a transition."""
 
     RESTART_MIXING = auto()  # count the rounds of MIXING from now
-    SLEEP = auto()
+    SLEEP = auto()  # until the directory is read again, or a round is done
     WIND_DOWN = auto()  # finish the exchanges in progress
     END_TRAINING = auto()  # add the newest training to the weights that are averaged and published
     BEGIN_AVERAGING = auto()

@@ -88,11 +88,10 @@ class Participant(ABC):
         self._is_stopped = False
         for task in self._duties():
             self.node.on_heartbeat(task)
-        if monitor is not None and isinstance(self.node, StatusNode):
-            self.node.owner_view = OwnerView(self, monitor)
 
     def _node_type(self) -> Callable[..., SwarmNode]:
-        return functools.partial(StatusNode, http=self._options.http)
+        owner_view = None if self.monitor is None else OwnerView(self, self.monitor)
+        return functools.partial(StatusNode, http=self._options.http, owner_view=owner_view)
 
     @abstractmethod
     def _new_workload(self) -> Workload: ...

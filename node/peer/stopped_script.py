@@ -9,10 +9,12 @@ import functools
 
 from node.checkpoints.snapshots import Snapshots
 from node.learners.script.shared_memory import Counters
-from node.peer.ending import SLEEP_S, Ending
+from node.peer.ending import Ending
 from node.peer.ending_machine import EndingStep
 from node.rounds.loop import RoundLoop
 from node.swarm.session import Session
+
+_POLL_S = 0.1
 
 
 class StoppedScript:
@@ -30,7 +32,7 @@ class StoppedScript:
     async def wait_until_ending_is_due(self) -> None:
         """Call this while the rounds run."""
         while not self._counters.is_done:  # noqa: ASYNC110  # another process writes it
-            await asyncio.sleep(SLEEP_S)
+            await asyncio.sleep(_POLL_S)
         if not self._counters.is_waiting:
             return
         await self._announce()
@@ -41,8 +43,11 @@ class StoppedScript:
                 "This script has finished. It waits for the other peers, so that all get the same model; "
                 "Ctrl-C ends the wait",
             )
-        while self._counters.is_waiting and ending.state.step is EndingStep.MIXING:
-            await ending.advance()
+        async with asyncio.TaskGroup() as tasks:
+            mixing = tasks.create_task(ending.run(until=EndingStep.STOPPED_EARLY))
+            while self._counters.is_waiting and not mixing.done():
+                await asyncio.wait([mixing], timeout=_POLL_S)
+            mixing.cancel()
 
     async def run_ending(self) -> None:
         """Call this after the rounds have stopped. It starts a new machine, whose round and deadline are those of now."""

@@ -17,7 +17,7 @@ from protocol.errors import OutOfMemoryError
 
 
 class Workload:
-    """The decisions of a kind of run. A peer with weights needs `new_learner` and `tasks`."""
+    """The decisions of a kind of run. A peer with weights needs `new_learner`."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
@@ -45,7 +45,7 @@ class Workload:
 
     def tasks(self, learner: Learner) -> Iterator[HeartbeatCallback]:
         """What to do after each heartbeat while `learner` trains."""
-        raise NotImplementedError
+        yield from ()
 
     async def run_rounds(self, rounds: RoundLoop, snapshots: Snapshots) -> bool:
         """See `RoundLoop.run`. Returns False if the peer leaves without making the run's final model."""

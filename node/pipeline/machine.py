@@ -255,7 +255,7 @@ class StageMachine(Participant):
                     self._reports.report_changes(
                         self.state, held=self.stages, placed=self._placed, flops=self._trial_flops
                     )
-                await asyncio.sleep(URGENT_POLL_S)  # no event, because the controller counts its waits in ticks
+                await asyncio.sleep(URGENT_POLL_S)  # no event, because the controller acts on the passing of time
 
     # ---- facts
 

@@ -41,6 +41,7 @@ class StatusNode(SwarmNode):
     Args:
         signed, resources, announcement: see `SwarmNode`.
         http: address of the status page, or None for no page.
+        owner_view: what the page shows to the owner of a peer.
     """
 
     def __init__(
@@ -50,6 +51,7 @@ class StatusNode(SwarmNode):
         *,
         announcement: Announcement,
         http: PageAddress | None = None,
+        owner_view: OwnNode | None = None,
     ) -> None:
         self._http = http  # first, because `services` needs it
         super().__init__(signed, resources, announcement=announcement)
@@ -61,8 +63,7 @@ class StatusNode(SwarmNode):
         """While True, the status has no curve; `copy_curve` resets it. Otherwise a peer with an open page would take
         the short curve of a restored node, and `copy_curve` would get that one back."""
         self._history = self._open_history()
-        self.owner_view: OwnNode | None = None
-        """What the page shows to the owner. A peer sets it before `running`."""
+        self._owner_view = owner_view
         self._timeline = Timeline(self._folder / "timeline.json")
         self._bootstrap_curve = Curve()
         self._bootstrap_curve_until_s = -math.inf
@@ -132,7 +133,7 @@ class StatusNode(SwarmNode):
                 http.port,
                 self._status_for_page,
                 names=http.names,
-                node=self.owner_view,
+                node=self._owner_view,
                 is_private=is_private,
             )
         )

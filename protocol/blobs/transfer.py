@@ -259,7 +259,7 @@ class _Fetch:
         async with asyncio.TaskGroup() as group:
             while not self._is_complete() and self._local_error is None and not self._has_failed():
                 self._start_donors(group)
-                await self._changes.wait(POLL_S)
+                await self._changes.wait(POLL_S)  # retries become due, and the caller may list new donors
             for task in self._tasks.values():
                 task.cancel()
         if self._local_error is not None:
