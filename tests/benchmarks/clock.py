@@ -43,9 +43,8 @@ from tests.benchmarks.clock_runs.losses import judge_answers, judge_text, read_p
 from tests.benchmarks.clock_runs.machines import time_run
 from tests.benchmarks.clock_runs.packages import examples, write_table
 from tests.benchmarks.harness import arguments_for, cost_of_loss, finish
-from tests.benchmarks.learning_runs.texts import write_text
+from tests.benchmarks.methods_runs.texts import short_documents, write_text
 from tests.benchmarks.results import Figures, Results
-from tests.benchmarks.speedup_runs.setup import short_documents
 from tests.model.formats.real_models import download
 from tests.net.namespaces import obstacle
 

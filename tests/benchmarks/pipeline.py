@@ -35,17 +35,16 @@ from model.training.flat_parameters import FlatParameters
 from model.training.initial_model import initial_model
 from node.runtime.home import kept_manifest
 from tests import ROOT
+from tests.benchmarks.clock_runs.commands import Command
 from tests.benchmarks.clock_runs.losses import judge_text, read_passages
 from tests.benchmarks.harness import arguments_for, finish
-from tests.benchmarks.learning_runs.commands import Command
-from tests.benchmarks.learning_runs.texts import write_text
+from tests.benchmarks.methods_runs.texts import short_documents, write_text
 from tests.benchmarks.pipeline_runs.machines import STARTING_S, MachineGroup, held_stages, machine_group
 from tests.benchmarks.pipeline_runs.real_model import fine_tune_as_advised
 from tests.benchmarks.pipeline_runs.settings import StagedRunSettings, fixed_batch
 from tests.benchmarks.pipeline_runs.week import play_week
 from tests.benchmarks.results import Figures, Results
 from tests.benchmarks.size_runs.meter import MachineMeter, process_trees, tokens_per_s
-from tests.benchmarks.speedup_runs.setup import short_documents
 from tests.net.namespaces import obstacle
 
 LOGS = ROOT / "build" / "pipeline"

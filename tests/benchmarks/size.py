@@ -48,10 +48,10 @@ from node.runtime.compute import release_freed_memory, reuse_freed_memory
 from protocol.blobs.store import BlobStore
 from protocol.run.manifest_file import manifest_from_toml
 from tests import ROOT
+from tests.benchmarks.clock_runs.commands import NETWORK, Command
 from tests.benchmarks.delivery_runs.judges import TransformersJudge, accuracy
 from tests.benchmarks.delivery_runs.tasks import TABLE_QUESTIONS
 from tests.benchmarks.harness import arguments_for, finish
-from tests.benchmarks.learning_runs.commands import NETWORK, Command
 from tests.benchmarks.results import Figures, Results
 from tests.benchmarks.size_runs.meter import MachineMeter, tokens_per_s
 from tests.model.formats.real_models import download

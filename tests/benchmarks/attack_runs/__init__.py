@@ -1,1 +1,1 @@
-"""The attackers and the swarm of the benchmark `attack`."""
+"""The attackers, the swarm and the audits of the benchmark `attack`."""

@@ -25,7 +25,8 @@ from node.audits.proof import encode_proof
 from node.audits.prover import Prover
 from node.peer.peer import Peer
 from protocol.identity import PeerId
-from tests.benchmarks.speedup_runs.peers import CheckedCompute
+from tests.benchmarks.methods_runs.peers import CheckedCompute
+from tests.benchmarks.methods_runs.setup import Setup
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -142,8 +143,8 @@ class Attacker:
 class AttackerCompute(CheckedCompute):
     """Reports some or all steps without computing them."""
 
-    def __init__(self, attacker: Attacker, sequence_s: float, *, sequence_tokens: int) -> None:
-        super().__init__(sequence_s, sequence_tokens=sequence_tokens)
+    def __init__(self, attacker: Attacker, setup: Setup, number: int) -> None:
+        super().__init__(setup, number)
         self._attacker = attacker
         self._secret_rng = random.Random(0)
 

@@ -1,5 +1,6 @@
 """A swarm of trusted peers, honest public peers and public attackers. All public peers use the same link."""
 
+import asyncio
 import functools
 from collections import Counter
 from dataclasses import dataclass
@@ -13,8 +14,9 @@ from protocol.identity import PeerId
 from protocol.run.invitations import Ticket
 from protocol.run.sizes import exchange_plan
 from tests.benchmarks.attack_runs.attackers import ATTACKS, Attacker, AttackerCompute, AttackingAverager, spies_of
-from tests.benchmarks.speedup_runs.peers import CheckedCompute, RowSwarm, identity_of
-from tests.benchmarks.speedup_runs.setup import Result, Setup
+from tests.benchmarks.methods_runs.peers import CheckedCompute, RowSwarm, identity_of
+from tests.benchmarks.methods_runs.setup import Setup
+from tests.benchmarks.results import Figures
 from tests.protocol.samples import ticket
 
 ATTACKER_UPLINK = 10.0
@@ -50,20 +52,25 @@ class AttackedSwarm(RowSwarm):
             for number, peer in zip(numbers, attackers, strict=True)
         }
         self._public = {identity_of(number).peer_id for number in range(cast.num_trusted, cast.num_honest)}
-        self.of_honest: Counter[str] = Counter()
-        self.of_attackers: Counter[str] = Counter()
+        self._of_honest: Counter[str] = Counter()
+        self._of_attackers: Counter[str] = Counter()
         """The outcomes at honest peers, for the exchanges with honest public peers and with attackers."""
         self._used_late: set[str] = set()
+        self._last_attack_period: int | None = None
         super().__init__(setup)
 
-    @property
-    def num_shut_out(self) -> int:
-        """The honest public peers of which no trusted peer has used an update in the second half. Without those, any counts."""
-        return len(self._public - self._used_late)
-
-    async def train(self) -> Result:
+    async def train(self) -> Figures:
         with mock.patch("node.rounds.partners.Averager", self._averager):
-            return await super().train()
+            figures = await super().train()
+        used, attacks = (counts["averaged"] + counts["clipped"] for counts in (self._of_honest, self._of_attackers))
+        return figures | {
+            "trusted": self._cast.num_trusted,
+            "public": self._cast.num_public + self._cast.num_attackers,
+            "attacks_used": round(attacks / (figures["rounds"] * self._cast.num_honest), 3),
+            "last_attack_period": self._last_attack_period,
+            "honest_refused": round(self._of_honest["refused"] / max(used + self._of_honest["refused"], 1), 4),
+            "honest_shut_out": len(self._public - self._used_late),
+        }
 
     def _peer(self, number: int) -> Peer:
         return self._peers[number]
@@ -83,20 +90,19 @@ class AttackedSwarm(RowSwarm):
     def _compute(self, number: int) -> CheckedCompute:
         if number < self._cast.num_honest:
             return super()._compute(number)
-        sequence_tokens = self._setup.manifest.inner.sequence_tokens
-        attacker = self._attackers[identity_of(number).peer_id]
-        return AttackerCompute(attacker, self._period_s / self._row.speeds[number], sequence_tokens=sequence_tokens)
+        return AttackerCompute(self._attackers[identity_of(number).peer_id], self._setup, number)
 
-    def _count(self, number: int, event: NodeEvent) -> None:
-        if number >= self._cast.num_honest or event.name != "exchange":
+    def _count_exchange(self, number: int, event: NodeEvent) -> None:
+        if number >= self._cast.num_honest:
             return
+        super()._count_exchange(number, event)
         run = self._peers[number].session.run
-        if 0 < run.facts.total_rounds <= event.fields["round"]:  # the final averaging
-            return
         if event.fields["partner"] in self._attackers:
-            self.of_attackers[event.fields["outcome"]] += 1
+            self._of_attackers[event.fields["outcome"]] += 1
+            if event.fields["outcome"] in ("averaged", "clipped"):
+                self._last_attack_period = round(asyncio.get_running_loop().time() / self._period_s)
         elif event.fields["partner"] in self._public:
-            self.of_honest[event.fields["outcome"]] += 1
+            self._of_honest[event.fields["outcome"]] += 1
             is_judge = number < self._cast.num_trusted or not self._cast.num_trusted
             if is_judge and run.planned_fraction_done >= 0.5 and event.fields["outcome"] in ("averaged", "clipped"):
                 self._used_late.add(event.fields["partner"])

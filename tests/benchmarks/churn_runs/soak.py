@@ -29,7 +29,7 @@ from node.checkpoints.approved import read_approved
 from node.runtime.home import Home, kept_manifest
 from protocol.deadlines import DAY_S
 from tests import ROOT
-from tests.benchmarks.learning_runs.commands import Command
+from tests.benchmarks.clock_runs.commands import Command
 from tests.benchmarks.pipeline_runs.machines import STARTING_S, MachineGroup, held_stages, machine_group, signal_machine
 from tests.benchmarks.results import Figures
 from tests.benchmarks.size_runs.meter import tree_bytes

@@ -14,7 +14,7 @@ from socketserver import TCPServer
 
 from huggingface_hub import try_to_load_from_cache
 
-from tests.benchmarks.learning_runs.commands import Command, run_figures, wait_for_end, watch
+from tests.benchmarks.clock_runs.commands import Command, run_figures, wait_for_end, watch
 from tests.benchmarks.results import Figures
 from tests.net.namespaces import Namespaces
 

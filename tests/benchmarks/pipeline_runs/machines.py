@@ -12,7 +12,7 @@ from typing import TypeVar
 
 import psutil
 
-from tests.benchmarks.learning_runs.commands import Command
+from tests.benchmarks.clock_runs.commands import Command
 from tests.benchmarks.results import Figures
 from tests.benchmarks.size_runs.meter import process_trees
 from tests.net.namespaces import Namespaces

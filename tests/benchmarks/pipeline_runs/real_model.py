@@ -12,10 +12,10 @@ import re
 import time
 from pathlib import Path
 
+from tests.benchmarks.clock_runs.commands import Command
 from tests.benchmarks.delivery_runs.cases import REAL_MODEL
 from tests.benchmarks.delivery_runs.judges import TransformersJudge, accuracy
 from tests.benchmarks.delivery_runs.tasks import note_task, write_conversations
-from tests.benchmarks.learning_runs.commands import Command
 from tests.benchmarks.pipeline_runs.machines import STARTING_S, MachineGroup, held_stages, machine_group
 from tests.benchmarks.results import Figures
 from tests.benchmarks.size_runs.meter import MachineMeter, tokens_per_s

@@ -46,7 +46,7 @@ from protocol.identity import BlobId
 from protocol.run.manifest import InnerSpec, Manifest, ModelSpec
 from protocol.run.manifest_file import manifest_from_toml
 from tests import ROOT
-from tests.benchmarks.learning_runs.commands import NETWORK
+from tests.benchmarks.clock_runs.commands import NETWORK
 from tests.benchmarks.results import Figures
 from tests.net.process import command_line
 from tests.node.learners.learners import batches_of, device_learner, step

@@ -6,14 +6,26 @@ import shutil
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
-from tests.benchmarks.speedup_runs.setup import short_documents
+import torch
+
+from model.data.reading.sources import iter_stdlib
 
 NUM_HELDOUT_DOCUMENTS = 100
+DOCUMENT_CHARS = 1000
+"""Whole documents are held out. With whole source files, the loss would depend on a few files."""
+KINDS = "python", "c++", "logs"
+"""Python's standard library, torch's C++ headers, and invented server logs."""
+
+
+def short_documents(kind: str) -> Iterator[str]:
+    """One of KINDS, in chunks of DOCUMENT_CHARS."""
+    documents = iter_stdlib() if kind == "python" else _headers() if kind == "c++" else _server_logs()
+    return (text[at : at + DOCUMENT_CHARS] for text in documents for at in range(0, len(text), DOCUMENT_CHARS))
 
 
 def write_text(folder: Path, documents: Iterable[str]) -> Path:
     """Write the documents into a new folder, and hold out some from all parts of the text."""
-    lines = [json.dumps({"text": each}) + "\n" for each in dict.fromkeys(documents)]
+    lines = [json.dumps({"text": text}) + "\n" for text in dict.fromkeys(documents)]
     random.Random(0).shuffle(lines)
     for split, part in (("heldout", lines[:NUM_HELDOUT_DOCUMENTS]), ("train", lines[NUM_HELDOUT_DOCUMENTS:])):
         (folder / split).mkdir(parents=True)
@@ -21,13 +33,9 @@ def write_text(folder: Path, documents: Iterable[str]) -> Path:
     return folder
 
 
-def write_kinds(folder: Path, *, data: Path) -> dict[str, Path]:
-    """The folders of three kinds of text, by name. The first one is `data`."""
-    return {
-        "data": data,
-        "c++": write_text(folder / "c++", short_documents("c++")),
-        "logs": write_text(folder / "logs", _server_logs()),
-    }
+def read_heldout(folder: Path) -> str:
+    """The text that `write_text` has held out."""
+    return "".join(json.loads(line)["text"] for line in (folder / "heldout" / "text.jsonl").read_text().splitlines())
 
 
 def write_public_text(folder: Path, kinds: Mapping[str, Path]) -> Path:
@@ -35,6 +43,11 @@ def write_public_text(folder: Path, kinds: Mapping[str, Path]) -> Path:
     for name, kind in kinds.items():
         shutil.copytree(kind / "heldout", folder / name)
     return folder
+
+
+def _headers() -> Iterator[str]:
+    paths = sorted(Path(torch.__path__[0], "include", "torch").rglob("*.h"))
+    return (path.read_text(errors="replace") for path in paths)
 
 
 def _server_logs() -> Iterator[str]:

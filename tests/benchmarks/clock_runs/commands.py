@@ -9,18 +9,14 @@ import subprocess
 import threading
 import time
 from collections import Counter
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import psutil
 
-from node.runtime.home import Home, kept_manifest
 from tests import ROOT
-from tests.benchmarks.harness import Line
-from tests.benchmarks.learning_runs.texts import write_public_text
+from tests.benchmarks.results import Figures
 from tests.net.process import command_line
 
 POLL_S = 0.25
@@ -28,27 +24,7 @@ SCAN_S = 3.0
 """How often the children of a process are listed. That takes much longer than reading their CPU times."""
 LEAVING_S = 60.0
 """The time that the other peers get to end after the first one."""
-MODEL = "--model=1m"
 NETWORK = ("--listen=/ip4/127.0.0.1/tcp/0", "--no-port-mapping")
-
-
-@dataclass(frozen=True, kw_only=True)
-class Plan:
-    """One run.
-
-    Args:
-        tokens: of all peers together.
-        settings: values of `--set`. Only synchronous runs have any.
-        kinds: in a run with local data, the kind of text of each peer.
-    """
-
-    tokens: int
-    num_peers: int = 1
-    settings: tuple[str, ...] = ()
-    kinds: tuple[str, ...] = ()
-
-    def __str__(self) -> str:
-        return " ".join([f"peers={self.num_peers} tokens={self.tokens}", *self.settings, *self.kinds])
 
 
 class CpuMeter:
@@ -176,58 +152,12 @@ class Command:
         self.peer_cpu.sample()
         self.bootstrap_cpu.sample()
 
-    def events(self, name: str) -> list[Line]:
+    def events(self, name: str) -> list[Figures]:
         """The peer's events with this name. The peer of `train` has its home inside the folder of the run."""
         paths = [*self.home.glob("runs/*/peer/runs/*/events.jsonl")] or [*self.home.glob("runs/*/events.jsonl")]
         # A running node may have written only a part of its last line.
         events = (json.loads(line) for path in paths for line in path.read_text().split("\n")[:-1])
         return [event for event in events if event["event"] == name]
-
-
-def train(plan: Plan, folder: Path, *, data: Path) -> Line:
-    """Run `llm-node train`. The other peers are started when it has printed the link."""
-    options = [MODEL, f"--tokens={plan.tokens}", *(f"--set={each}" for each in plan.settings)]
-    options += [f"--data={data / 'train'}", f"--heldout={data / 'heldout'}", "--http=127.0.0.1:0"]
-    started_s = time.monotonic()
-    with contextlib.ExitStack() as stack:
-        first = stack.enter_context(Command("organiser", ["train", *options, "--threads=1", *NETWORK], folder=folder))
-        link = first.wait_for_link()
-        peers = [first, *(stack.enter_context(_join(number, link, folder)) for number in range(1, plan.num_peers))]
-        watch(peers)
-        seconds = time.monotonic() - started_s
-        wait_for_end(peers)
-        loss = float(re.findall(r"Held-out loss: \S+ before, (\S+) after", first.output())[0])
-    return {"loss": loss, "command_s": round(seconds, 1), **_settings(first.home), **run_figures(peers)}
-
-
-def train_on_local_data(plan: Plan, folder: Path, *, kinds: Mapping[str, Path]) -> Line:
-    """Run `init --data local`, `bootstrap`, and a `join` for each peer. Then measure the loss on each kind of text."""
-    public = write_public_text(folder / "public", kinds)
-    options = [MODEL, f"--tokens={plan.tokens}", "--data=local", f"--heldout={public}"]
-    with contextlib.ExitStack() as stack:
-        stack.enter_context(Command("organiser", ["init", "run.toml", *options], folder=folder)).finish()
-        bootstrap = stack.enter_context(Command("organiser", ["bootstrap", "run.toml", *NETWORK], folder=folder))
-        link = bootstrap.wait_for_link()
-        peers = [
-            stack.enter_context(_join(number, link, folder, f"--data={kinds[kind] / 'train'}"))
-            for number, kind in enumerate(plan.kinds)
-        ]
-        watch(peers)
-        wait_for_end(peers)
-        for peer in peers:
-            peer.output()
-    texts = [f"--data={kind / 'heldout'}" for kind in kinds.values()]
-    with Command("organiser", ["evaluate", "--json", *texts], folder=folder) as evaluation:
-        printed = evaluation.finish()
-    document, _ = json.JSONDecoder().raw_decode(printed, printed.index("{"))
-    losses = {name: round(each["loss"]["trained"], 3) for name, each in zip(kinds, document["data"], strict=True)}
-    loss = round(document["heldout"]["loss"]["trained"], 3)
-    return {"loss": loss, "losses": losses, **_settings(bootstrap.home), **run_figures(peers)}
-
-
-def _join(number: int, link: str, folder: Path, *options: str) -> Command:
-    arguments = ["join", f"--peer={link}", "--events", "--threads=1", *NETWORK, *options]
-    return Command(f"peer-{number}", arguments, folder=folder)
 
 
 def watch(peers: Sequence[Command]) -> None:
@@ -245,18 +175,12 @@ def wait_for_end(peers: Sequence[Command]) -> None:
         time.sleep(POLL_S)
 
 
-def _settings(home: Path) -> Line:
-    """What the run's manifest says. Losses can be compared only if `measure` is the same."""
-    manifest = kept_manifest(Home.at(home).runs()[-1]).manifest
-    inner = manifest.inner
-    return {
-        "measure": f"{manifest.tokenizer_blob[:12]}/{manifest.data.heldout[:12]}/{inner.sequence_tokens}",
-        "inner": {"lr": inner.lr, "step_sequences": inner.step_sequences, "sequence_tokens": inner.sequence_tokens},
-    }
+def run_figures(peers: Sequence[Command]) -> Figures:
+    """What the peers have trained and sent.
 
-
-def run_figures(peers: Sequence[Command]) -> dict[str, Any]:
-    """The figures that the docstring of tests/benchmarks/learning.py describes."""
+    `cpu_s` is the CPU time of the busiest peer from its first step to its last, and `clock_s` the wall-clock time of all steps.
+    `trained_alone` is the fraction of the tokens before a second peer's first step. `steps` are those of a mean peer.
+    """
     steps = {peer: found for peer in peers if (found := peer.events("step"))}
     first, *others = steps.values()
     every = [step for found in steps.values() for step in found]

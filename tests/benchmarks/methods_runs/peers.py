@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import ParamSpec, TypeVar
 from unittest import mock
 
+import torch
 from torch import Tensor
 
 from bootstrap.serve import ServeOptions, serve
@@ -20,8 +21,8 @@ from node.peer.options import PeerOptions
 from node.peer.peer import Peer
 from node.rounds.training_state import TrainingState
 from node.runtime.home import Home
-from node.swarm.swarm_node import LocalResources, SwarmNode
-from protocol.deadlines import HEARTBEAT_S, NOTICE_S, PUBLIC_BYTES_PER_S
+from node.swarm.swarm_node import LocalResources
+from protocol.deadlines import PUBLIC_BYTES_PER_S
 from protocol.discovery.directory import validate_entry
 from protocol.identity import Identity, PeerId
 from protocol.run.invitations import Ticket
@@ -30,7 +31,8 @@ from protocol.run.sizes import exchange_plan
 from protocol.simulated.network import MemoryTransport
 from protocol.simulated.virtual_time import run_virtual
 from protocol.wire.messages import MIN_BYTES_PER_S
-from tests.benchmarks.speedup_runs.setup import ROUND_S, Result, Setup
+from tests.benchmarks.methods_runs.setup import ROUND_S, Setup
+from tests.benchmarks.results import Figures
 from tests.node.virtual_swarm import StepCompute, VirtualCompute, is_audit, timed_audit, unbound
 from tests.protocol.samples import ORGANISER, ticket
 from tests.protocol.uplinks import SharedUplinks
@@ -38,22 +40,22 @@ from tests.protocol.uplinks import SharedUplinks
 P = ParamSpec("P")
 T = TypeVar("T")
 
-LATENCY_S = 0.05 * ROUND_S / 60.0
+LATENCY_ROUNDS = 0.05 / 60.0
+"""50 ms, as a fraction of the planned round."""
+MAX_EXTRA_PERIODS = 200
+"""A run that exceeds its planned length by this much is stuck."""
 BURST_FRACTION = 1 / 16
 """A stream sends this fraction of a payload before the next stream may send."""
 LOSS_CHECK_STEPS = 1 / 48
 """Time of one loss check, as a fraction of a step with the smallest batch size, as with the 300m preset."""
+MAIN_LOSS_CHECK_STEPS = 1 / 3
+"""The same with the 1m preset."""
 GPU_AUDIT_PAIR_S = 0.055 * ROUND_S / 60.0
 CPU_AUDIT_PAIR_S = 25.0 * ROUND_S / 60.0
 """The four forward passes of one pair of an audit with the 300m preset: on an RTX 4090, and with 100 GFLOPS on a CPU."""
 
 
-def train_peers(setup: Setup) -> Result:
-    """Let the peers of a row train until the run ends."""
-    return train_swarm(RowSwarm(setup))
-
-
-def train_swarm(swarm: "RowSwarm") -> Result:
+def train_swarm(swarm: "RowSwarm") -> Figures:
     """Run a swarm in virtual time."""
     # In virtual time, peers would measure the held-out loss after every round. That takes longer than the training.
     # The slowest transfer that peers tolerate is scaled like the links.
@@ -63,8 +65,6 @@ def train_swarm(swarm: "RowSwarm") -> Result:
     with (
         mock.patch.object(Checkpoints, "save", save),
         mock.patch.multiple("node.rounds.evaluation", EVALUATION_FRACTION=0.0, MAX_EVALUATION_FRACTION=0.0),
-        mock.patch.object(SwarmNode, "heartbeat_s", 2 * HEARTBEAT_S),  # saves time; still two in ROUND_S
-        mock.patch("bootstrap.amendments.amending.NOTICE_S", 2 * NOTICE_S),
         mock.patch("bootstrap.serve.Sampler.poll", mock.AsyncMock()),  # texts for the status page
         mock.patch("protocol.wire.messages.MIN_BYTES_PER_S", slowest),
         mock.patch("protocol.blobs.transfer.MIN_BYTES_PER_S", slowest),
@@ -84,11 +84,15 @@ def identity_of(number: int) -> Identity:
 
 
 class CheckedCompute(StepCompute):
-    """A step takes `sequence_s` for each of its sequences, and the time of the loss checks since the last one."""
+    """A step takes the time of its tokens, and that of the loss checks since the last one."""
 
-    def __init__(self, sequence_s: float, *, sequence_tokens: int) -> None:
-        super().__init__(sequence_s, call_s=0.002)
-        self._sequence_tokens = sequence_tokens
+    def __init__(self, setup: Setup, number: int) -> None:
+        inner = setup.manifest.inner
+        token_s = exchange_plan(setup.manifest).planned_period_s / setup.row.speeds[number]
+        super().__init__(inner.sequence_tokens * token_s, call_s=0.002)
+        self._sequence_tokens = inner.sequence_tokens
+        check_steps = LOSS_CHECK_STEPS if setup.row.is_scale_model else MAIN_LOSS_CHECK_STEPS
+        self._check_s = check_steps * inner.step_sequences * self._step_s
         self._owed_s = 0.0
 
     async def run(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -99,7 +103,7 @@ class CheckedCompute(StepCompute):
             return await super().run(function, *args, **kwargs)
         with mock.patch.object(learner.trainer, "loss_with", wraps=learner.trainer.loss_with) as check:
             result = function(*args, **kwargs)
-        self._owed_s += check.call_count * LOSS_CHECK_STEPS * learner.manifest.inner.step_sequences * self._step_s
+        self._owed_s += check.call_count * self._check_s
         return result
 
     async def timed(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> tuple[T, float]:
@@ -108,9 +112,8 @@ class CheckedCompute(StepCompute):
         owed_s, self._owed_s = self._owed_s, 0.0
         await asyncio.sleep(owed_s)
         result = function(*args, **kwargs)
-        seconds = self._step_s  # a pass of a pipeline stage
-        if function is next:  # a part of a step; the last one has the time of all
-            seconds *= result.tokens / self._sequence_tokens if isinstance(result, StepStats) else 0.0
+        # The last part of a step has the time of all.
+        seconds = self._step_s * result.tokens / self._sequence_tokens if isinstance(result, StepStats) else 0.0
         await asyncio.sleep(seconds)
         return result, seconds
 
@@ -123,50 +126,61 @@ class BootstrapCompute(VirtualCompute):
 
 
 class RowSwarm:
-    """The peers of one row."""
+    """The peers of one row. Its loss curve gets about `num_points` points."""
 
-    def __init__(self, setup: Setup) -> None:
+    def __init__(self, setup: Setup, *, num_points: int = 1) -> None:
         self._setup = setup
         self._row = row = setup.row
         self._period_s = exchange_plan(setup.manifest).planned_period_s
         self.assumed_bytes_per_s = setup.manifest.sync.uplink_bytes_per_s
-        payload_s = exchange_plan(setup.manifest).payload_bytes / (row.uplink_factor * self.assumed_bytes_per_s)
-        self._network = SharedUplinks(self._uplink_of, latency_s=LATENCY_S, burst_s=BURST_FRACTION * payload_s)
+        payload_s = exchange_plan(setup.manifest).payload_bytes / self.assumed_bytes_per_s
+        latency_s = LATENCY_ROUNDS * setup.manifest.sync.planned_round_s
+        self._network = SharedUplinks(self._uplink_of, latency_s=latency_s, burst_s=BURST_FRACTION * payload_s)
         self._peers: dict[int, Peer] = {}
         self._exchanges: Counter[str] = Counter()
         self._sent_bytes = 0
+        self._tokens = 0
+        self._step_times_s: list[float] = []
+        self._online: set[int] = set()
+        planned_tokens = row.tokens or row.periods * sum(row.speeds) * (1.0 - row.offline_fraction)
+        self._limit_s = (planned_tokens / sum(row.speeds) + MAX_EXTRA_PERIODS) * self._period_s
+        self._due_tokens = [planned_tokens * point / num_points for point in range(1, num_points)]
+        self._curve: list[tuple[int, float]] = []
 
     def _uplink_of(self, peer: PeerId) -> float:
-        return self._row.uplink_factor * self.assumed_bytes_per_s
+        return self.assumed_bytes_per_s
 
-    async def train(self) -> Result:
-        async with asyncio.TaskGroup() as tasks:
+    async def train(self) -> Figures:
+        async with asyncio.timeout(self._limit_s), asyncio.TaskGroup() as tasks:
             bootstrap = tasks.create_task(self._serve())
             lives = [tasks.create_task(self._live(number)) for number in range(len(self._row.speeds))]
             await asyncio.wait(lives)
             bootstrap.cancel()
-        run = self._peers[0].session.run
-        paused_s = asyncio.get_running_loop().time() - run.facts.times.elapsed_s(run.clock.position)
-        if self._row.offline_fraction:
-            assert paused_s < self._period_s, "the run has paused, so it has had more time than the other rows"
-        loss = self._setup.loss(self.weights())
-        run_s = run.facts.times.elapsed_s(run.facts.total_rounds)
-        return Result(
-            loss=loss,
-            tokens=sum(peer.session.progress.tokens for peer in self._peers.values()),
-            bytes_per_peer=self._sent_bytes / len(self._row.speeds),
-            exchanges=dict(self._exchanges),
-            pace=run.facts.total_rounds * ROUND_S / run_s,
-            periods=run_s / self._period_s,
-        )
+        learner = self._peers[0].learner
+        assert learner is not None
+        weights = learner.flat.views(learner.state.result)
+        loss = self._setup.loss(weights)
+        num_peers = len(self._row.speeds)
+        seconds = self._step_times_s[-1] - self._step_times_s[0]
+        return {
+            "loss": loss,
+            "curve": [*self._curve, (self._tokens, loss)],
+            "peers": num_peers,
+            "tokens": self._tokens,
+            "parameters": self._setup.manifest.num_trained,
+            "mb_per_peer": round(self._sent_bytes / num_peers / 1e6, 1),
+            "seconds": round(seconds, 1),
+            "periods": round(seconds / self._period_s, 1),
+            "steps": round(len(self._step_times_s) / num_peers),
+            "rounds": self._peers[0].session.run.facts.total_rounds,
+            "exchanges": dict(self._exchanges),
+            "measure": self._setup.measure,
+        } | ({"losses": self._setup.losses_by_kind(weights)} if self._row.local_data else {})
 
-    def weights(self) -> dict[str, Tensor]:
-        """The first peer's weights; with stages, those of the first peer of each stage."""
-        weights: dict[str, Tensor] = {}
-        for _, peer in sorted(self._peers.items(), reverse=True):
-            if peer.learner is not None:
-                weights |= peer.learner.flat.views(peer.learner.state.result)
-        return weights
+    def _mean_weights(self) -> dict[str, Tensor]:
+        """The loss of a single peer would depend on the time since its last exchange."""
+        flats = [learner.flat for number in self._online if (learner := self._peers[number].learner)]
+        return flats[0].views(torch.stack([flat.theta for flat in flats]).mean(0))
 
     async def _serve(self) -> None:
         """Run the bootstrap node, if the row needs one."""
@@ -207,7 +221,7 @@ class RowSwarm:
         num_peers, half = len(self._row.speeds), self._row.periods / 2
         length, absences = self._row.offline_fraction * half, []
         for first in (0.0, half):
-            place = random.Random(f"{self._row.seed}/{first}").sample(range(num_peers), num_peers)[number]
+            place = random.Random(first).sample(range(num_peers), num_peers)[number]
             start = first + 1.0 + (half - length - 2.0) * place / (num_peers - 1)
             absences.append((start, start + length))
         return absences
@@ -228,26 +242,37 @@ class RowSwarm:
                 clock=self._network.new_clock(),
             )
             compute = self._compute(number)
-            options = PeerOptions(threads=1, precision="fp32")
+            local = self._setup.kinds[self._row.local_data[number]] / "train" if self._row.local_data else None
+            options = PeerOptions(threads=1, precision="fp32", local_data=local)
             self._peers[number] = Peer(self._setup.signed, resources, compute=compute, options=options)
             try:
                 await self._peers[number].run()
             finally:
+                self._online.discard(number)
                 self._sent_bytes += transport.traffic.sent_bytes
 
     def _compute(self, number: int) -> CheckedCompute:
-        sequence_tokens = self._setup.manifest.inner.sequence_tokens
-        return CheckedCompute(self._period_s / self._row.speeds[number], sequence_tokens=sequence_tokens)
+        return CheckedCompute(self._setup, number)
 
     def _ticket(self, number: int) -> Ticket:
         """The invitation of a peer. All use the trusted link that `llm-node bootstrap` prints."""
         return ticket()
 
     def _count(self, number: int, event: NodeEvent) -> None:
-        if (
-            event.name == "exchange" and event.fields["round"] < self._peers[number].session.run.facts.total_rounds
-        ):  # not the final averaging
-            self._exchanges[event.fields["outcome"]] += 1
+        if event.name == "step":
+            self._online.add(number)
+            self._tokens += event.fields["tokens"]
+            self._step_times_s.append(asyncio.get_running_loop().time())
+            if self._due_tokens and self._tokens >= self._due_tokens[0]:
+                del self._due_tokens[0]
+                self._curve.append((self._tokens, self._setup.loss(self._mean_weights())))
+        elif event.name == "exchange":
+            is_final = 0 < self._peers[number].session.run.facts.total_rounds <= event.fields["round"]
+            if not is_final:
+                self._count_exchange(number, event)
+
+    def _count_exchange(self, number: int, event: NodeEvent) -> None:
+        self._exchanges[event.fields["outcome"]] += 1
 
     async def _sleep_until(self, period: float) -> None:
         await asyncio.sleep(period * self._period_s - asyncio.get_running_loop().time())

@@ -1,21 +1,16 @@
 """Can an audit tell a volunteer that has trained from one that has not? One trainer makes the proofs, without a network.
 
-    python -m tests.benchmarks.audits [--json] [--rows NAME …]
-
-The auditor has the weights from before each claim. `lora` fine-tunes SmolLM2-135M on conversations, and is audited in its
-second epoch. The other rows use the tiny model of `speedup`, with this many sequences in a claim, and with Muon
+The auditor has the weights from before each claim. `audit_lora` fine-tunes SmolLM2-135M on conversations, and is audited in its
+second epoch. The other rows use the scale model of `methods`, with this many sequences in a claim, and with Muon
 unless they say AdamW.
 
-The last line is one JSON object. `rows[name]` has `weights` (in a proof) and `sequences` (in a claim), and lists of AUC
+A row has `weights` (in a proof) and `sequences` (in a claim), and lists of AUC
 values: `trained`, and `copied` for the proof of the claim before. 0.5 is chance, and above 0.65 an audit counts for a peer.
 """
 
 import subprocess
 import sys
-import tempfile
-from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -28,16 +23,17 @@ from node.learners.full_model_learner import FullModelLearner
 from protocol.blobs.store import BlobStore
 from protocol.run.sizes import exchange_plan
 from tests.benchmarks.delivery_runs.cases import REAL_MODEL
-from tests.benchmarks.harness import arguments_for, finish
-from tests.benchmarks.speedup_runs.rows import ADAMW, FAST, Row
-from tests.benchmarks.speedup_runs.setup import Setup
+from tests.benchmarks.methods_runs.figures import on_one_core
+from tests.benchmarks.methods_runs.rows import ADAMW, EQUAL8
+from tests.benchmarks.methods_runs.setup import Setup
+from tests.benchmarks.results import Figures
 from tests.node.learners.learners import batches_of, device_learner
 from tests.protocol.samples import ORGANISER
 
 CONFIG = DEFAULT_CONFIG.defence.audit
 STEPS_PER_CLAIM = 4
 NUM_CONVERSATIONS = 260
-ROWS = "lora", "tiny_32", "tiny_1024", "adamw_32"
+AUDITS = "audit_lora", "audit_tiny_32", "audit_tiny_1024", "audit_adamw_32"
 
 
 def train_claim(learner: FullModelLearner, sequences: Tensor) -> bytes:
@@ -57,12 +53,10 @@ def audit(model: AuditModel, proof: bytes, claimed: Tensor, controls: Tensor) ->
     return round(area_under_curve(model.loss_drops(claimed[picks], shift), model.loss_drops(controls[picks], shift)), 2)
 
 
-def measure(
-    learner: FullModelLearner, *, earlier: list[Tensor], audited: list[tuple[Tensor, Tensor]]
-) -> dict[str, Any]:
+def measure(learner: FullModelLearner, *, earlier: list[Tensor], audited: list[tuple[Tensor, Tensor]]) -> Figures:
     """Train the `earlier` claims, and then audit the others, each of which is given with its control sequences."""
     *_, last_proof = (train_claim(learner, claim) for claim in earlier)
-    row: dict[str, Any] = {"sequences": len(audited[0][0]), "trained": [], "copied": []}
+    row: Figures = {"sequences": len(audited[0][0]), "trained": [], "copied": []}
     for claim, controls in audited:
         before = learner.flat.theta.clone()
         proof = train_claim(learner, claim)
@@ -76,7 +70,7 @@ def measure(
     return row | {"weights": len(model.weights)}
 
 
-def lora_row(folder: Path) -> dict[str, Any]:
+def lora_row(folder: Path) -> Figures:
     """The control sequences were trained in the first epoch too."""
     lines = subprocess.check_output([sys.executable, "-m", "tests.benchmarks.python_chats"], text=True).splitlines()
     (data := folder / "chats.jsonl").write_text("\n".join(lines[:NUM_CONVERSATIONS]))
@@ -95,12 +89,11 @@ def lora_row(folder: Path) -> dict[str, Any]:
     )
 
 
-def tiny_row(folder: Path, name: str) -> dict[str, Any]:
+def tiny_row(folder: Path, name: str) -> Figures:
     """The model has taken 160 steps before."""
-    kind, _, number = name.partition("_")
+    _, kind, number = name.split("_")
     num_sequences = int(number)
-    row = Row(speeds=(FAST,) * 8)
-    setup = Setup(replace(row, settings=ADAMW) if kind == "adamw" else row, folder)
+    setup = Setup(ADAMW if kind == "adamw" else EQUAL8, folder)
     windows = batches_of(setup.manifest, setup.store)
     controls = windows.next(num_sequences)
     earlier = [*(windows.next(32) for _ in range(40)), windows.next(num_sequences)]
@@ -108,19 +101,7 @@ def tiny_row(folder: Path, name: str) -> dict[str, Any]:
     return measure(setup.new_learner(), earlier=earlier, audited=audited)
 
 
-def main() -> None:
-    """Run and print."""
-    parser = arguments_for(__doc__)
-    parser.add_argument("--rows", nargs="+", choices=ROWS, default=ROWS)
-    arguments = parser.parse_args()
-    torch.set_num_threads(1)
-    rows = {}
-    for name in arguments.rows:
-        with tempfile.TemporaryDirectory() as folder:
-            rows[name] = lora_row(Path(folder)) if name == "lora" else tiny_row(Path(folder), name)
-        print(name, rows[name], flush=True)
-    finish({"rows": rows}, arguments)
-
-
-if __name__ == "__main__":
-    main()
+def measure_audits(name: str) -> Figures:
+    """One of AUDITS."""
+    with on_one_core() as folder:
+        return lora_row(folder) if name == "audit_lora" else tiny_row(folder, name)

@@ -1,1 +1,0 @@
-"""The runs and the texts of the benchmark `learning`."""

@@ -1,0 +1,1 @@
+"""The training runs of the benchmarks `methods` and `attack`. Start with rows.py, which lists them."""

@@ -1,0 +1,154 @@
+"""The swarms that the benchmark `methods` trains, and their settings.
+
+The main rows train the `1m` preset with the settings that `llm-node init` chooses. Each peer has the
+speed of one CPU core, an uplink of 20 Mbit/s, and a latency of 50 ms.
+
+The other rows train a *scale model* of 140,000 parameters. Their uplink is to that model what
+20 Mbit/s are to one of 300M parameters, so the product chooses that model's partners and slices.
+Speeds and lengths are given per period. Here that is always `ExchangePlan.planned_period_s`.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any, Self
+
+from protocol.run.manifest import SyncSpec
+from protocol.run.sync_methods import DEFAULT_OUTER_OPTIMIZER, OUTER_METHODS
+from tests.benchmarks.methods_runs.texts import KINDS
+
+NUM_PEERS = 8
+TOKENS = 10_800_000
+"""Of all peers of a main row: a little over ten per parameter."""
+CORE_TOKENS_PER_S = 6000
+PERIODS = 80
+FAST = 4096
+"""The speed of a fast peer with the scale model, in tokens per period."""
+TINY_MODEL = {
+    "model.vocab_size": 512,
+    "model.hidden_size": 64,
+    "model.intermediate_size": 192,
+    "model.num_layers": 2,
+    "model.num_heads": 2,
+    "model.num_kv_heads": 2,
+    "model.tie_embeddings": True,
+}
+_BATCHES = {"inner.sequence_tokens": 64, "inner.step_sequences": 8, "inner.steps_grow": True}
+"""No preset is this small, so the smallest batch size is given. A fast peer can take 8 such steps in a period."""
+_RATE = 7e-3
+"""For Muon and 8 sequences. A single peer does as well with it as with 1e-2, and worse with 5e-3."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Row:
+    """One swarm.
+
+    Args:
+        speeds: for each peer, the tokens that it can train on in a period.
+        tokens: of all peers. With 0, the run lasts for `periods` instead.
+        text: one of KINDS, or a folder with the subfolders "train" and "heldout".
+        local_data: the kind of text of each peer, instead of `text`.
+        pretraining_steps: above 0, the run fine-tunes a model that has taken these steps on Python code.
+        settings: as for `--set`. All others have their defaults.
+        lr_factor: multiplies the inner learning rate. The weight decay per step stays the same.
+        offline_fraction: the fraction of the run in which each peer is offline.
+        home_weights: the number of trained weights that a scale model stands for; 0 for those of the 300M model.
+        finds_pace: whether a bootstrap node runs, and chooses the pace.
+        num_synchronous: the number of peers that a single one stands for; see `synchronous`.
+        baseline: the key in BASELINES of the lone runs from which the speed-up is read; empty for none.
+    """
+
+    speeds: tuple[float, ...]
+    tokens: int = 0
+    periods: float = PERIODS
+    text: str | Path = "python"
+    local_data: tuple[str, ...] = ()
+    pretraining_steps: int = 0
+    settings: Mapping[str, Any] = field(default_factory=lambda: TINY_MODEL | _BATCHES | {"inner.lr": _RATE})
+    lr_factor: float = 1.0
+    offline_fraction: float = 0.0
+    is_scale_model: bool = True
+    home_weights: int = 0
+    finds_pace: bool = True
+    num_synchronous: int = 0
+    baseline: str = "single"
+
+    def with_settings(self, settings: Mapping[str, Any]) -> Self:
+        return replace(self, settings={**self.settings, **settings})
+
+    def with_length(self, factor: float) -> Self:
+        return replace(self, tokens=round(factor * self.tokens), periods=factor * self.periods)
+
+
+def alone(swarm: Row, rates: Mapping[int, float]) -> dict[str, Row]:
+    """One fast peer that trains 1, 2, 4, … times as long as `swarm`, each time with the best learning rate that was tried."""
+    lone = replace(swarm, speeds=swarm.speeds[:1], finds_pace=False).with_settings({"inner.steps_grow": False})
+    return {
+        f"{swarm.baseline}{length}": lone.with_length(length).with_settings({"inner.lr": rate})
+        for length, rate in rates.items()
+    }
+
+
+def synchronous(swarm: Row) -> Row:
+    """One peer with the speed of all, which therefore chooses the batch size of all together.
+
+    That equals averaging their gradients in every step, on links without a limit.
+    """
+    return replace(swarm, speeds=(sum(swarm.speeds),), num_synchronous=len(swarm.speeds))
+
+
+def _main_row(num_peers: int = NUM_PEERS) -> Row:
+    speeds = (CORE_TOKENS_PER_S * SyncSpec().planned_round_s,) * num_peers
+    return Row(speeds=speeds, tokens=TOKENS, settings={}, is_scale_model=False, baseline="1m")
+
+
+def _rival(name: str) -> Row:
+    """As docs/methods.md advises, the manifest names the number of other peers instead of "all"."""
+    partners = NUM_PEERS - 1 if OUTER_METHODS[name].partners == "all" else "auto"
+    return _main_row().with_settings({"sync.outer_optimizer": name, "sync.partners": partners})
+
+
+EQUAL8 = Row(speeds=(FAST,) * 8)
+ADAMW = replace(EQUAL8, settings=TINY_MODEL | _BATCHES | {"inner.optimizer": "adamw"})
+_LORA8 = Row(
+    speeds=(2 * FAST,) * 8,  # 480 steps; an RTX 4090 would take about 500
+    periods=30,  # half an hour, since these adapters have one slice
+    text="c++",
+    pretraining_steps=2560,
+    home_weights=11_000_000,
+    settings=_BATCHES | {"inner.lora_rank": 16, "inner.lr": 1e-2},
+    baseline="lora_single",
+)
+_CROWD = Row(speeds=(FAST,) * 2 + (FAST / 4,) * 8 + (FAST / 8,) * 8, periods=PERIODS / 2)
+
+BASELINES = {
+    "1m": {
+        "ours_1_eighth": _main_row(1).with_length(1 / 8),
+        "ours_1_quarter": _main_row(1).with_length(1 / 4),
+        "ours_1_half": _main_row(1).with_length(1 / 2),
+        "ours_1": _main_row(1),
+    },
+    "single": alone(EQUAL8, {1: 1e-2, 2: 1e-2, 4: 7e-3, 8: 5.6e-3}),
+    "lora_single": alone(_LORA8, {1: 1e-2, 2: 7e-3, 4: 4e-3, 8: 2.8e-3}),
+}
+"""Lone runs, the shortest first. Each has a complete learning-rate schedule."""
+TUNED = {
+    **{name: _rival(name) for name in OUTER_METHODS if name != DEFAULT_OUTER_OPTIMIZER},
+    "synchronous": synchronous(_main_row()),
+    "lora8_sync": synchronous(_LORA8).with_settings({"inner.step_sequences": 64, "inner.steps_grow": False}),
+}
+"""The rows whose hyperparameters are searched first (search.py)."""
+ROWS = {
+    "ours": _main_row(),
+    "ours_4": _main_row(4),
+    "ours_2": _main_row(2),
+    "ours_one_partner": _main_row().with_settings({"sync.partners": 1}),
+    **{name: row for rows in BASELINES.values() for name, row in rows.items()},
+    "crowd": _CROWD.with_settings({"inner.step_sequences": 1, "inner.lr": _RATE / 8**0.5}),
+    "equal8": EQUAL8,
+    "churn": replace(EQUAL8, offline_fraction=1 / 3),
+    "lora8": _LORA8,
+    "kinds": Row(speeds=(FAST,) * len(KINDS), local_data=KINDS, baseline=""),
+    **{f"kinds_{kind}": Row(speeds=(FAST,), local_data=(kind,), baseline="") for kind in KINDS},
+    **TUNED,
+}
