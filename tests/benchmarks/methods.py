@@ -4,7 +4,7 @@
 
 All rows take about nine hours of CPU time. tests/benchmarks/methods_runs/rows.py has their speeds and links.
 The main rows train the `1m` preset on equal tokens. Ours have the defaults, and the others are tuned first,
-in rows named `search/…`.
+in rows whose names begin with "search".
 
     ours, noloco, diloco, synchronous    eight peers
     ours_one_partner                     eight peers with the traffic of `noloco`
