@@ -28,12 +28,14 @@ class StageRounds:
 
     async def run(self) -> None:
         """Like `RoundLoop.run`, with a wait whenever the pipeline is not complete."""
+        changes = self._session.run.facts.changes  # new records, and this peer's steps and rounds
         while True:
             await self._wait_for_pipeline()
             async with asyncio.TaskGroup() as tasks:
                 training = tasks.create_task(self._train())
+                training.add_done_callback(lambda _: changes.notify())
                 while not training.done():
-                    await asyncio.wait((training,), timeout=URGENT_POLL_S)
+                    await changes.wait()
                     self._pipeline.follow_ledger(self._steps.trained_iteration)
                     self._pipeline.limit_clock(self._steps.iteration_timeout_s)
                     if must_wait := self._pipeline.must_wait(self._rounds.timetable.round):

@@ -60,7 +60,7 @@ class StageTimetable:
         """Whether a stage lags or is missing. At the end of the run, the peers of other stages may leave first."""
         run = self._run
         is_last_round_over = run.clock.started_at_s is not None and 0 < run.facts.total_rounds <= run.clock.position
-        is_ending = is_last_round_over or run.is_over(round)
+        is_ending = is_last_round_over or run.is_end_agreed or run.is_over(round)
         return self.has_lagging_stage or not (self.has_all_stages or is_ending)
 
     @property

@@ -41,7 +41,7 @@ from node.pipeline.passes.worker import StageWorker
 from node.pipeline.planning.live_paths import LivePaths
 from node.pipeline.planning.simulate import BACKWARD, FORWARD, LOSS
 from node.swarm.session import Session
-from protocol.deadlines import GONE_AFTER_S, SPREAD_S, URGENT_POLL_S
+from protocol.deadlines import GONE_AFTER_S, SPREAD_S
 from protocol.errors import LlmNodeError
 from protocol.helpers.time_account import spending
 from protocol.identity import PeerId
@@ -209,7 +209,7 @@ class PipelineSteps:
         total = self._session.run.facts.total_rounds
         left_s = self._session.run.clock.left_s(total - 1) if total else math.inf
         if left_s <= 0.0:
-            await asyncio.sleep(URGENT_POLL_S)  # if the run was shortened, the round loop asks again at once
+            await self._session.run.facts.changes.wait()  # if the run was shortened, the round loop asks again at once
             return StepStats(loss=math.nan, tokens=0), 0.0
         peers = self._stages.peers
         started_s = asyncio.get_running_loop().time()

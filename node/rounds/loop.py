@@ -181,6 +181,7 @@ class RoundLoop:
         self._step = None
         if stats.tokens:
             self._schedule.count_step()
+            self._run.facts.changes.notify()  # in a pipeline, only steps keep the clock running
         progress = self._session.progress
         now_s = asyncio.get_running_loop().time()
         progress.count_step(

@@ -30,7 +30,7 @@ class Scene:
         facts = RunFacts(MANIFEST)
         self.trained = facts.trained
         self.trained.replace(LedgerState(start=num_units))
-        self.run = Mock(manifest=MANIFEST, facts=facts, round_s=100.0, has_final_model=False)
+        self.run = Mock(manifest=MANIFEST, facts=facts, round_s=100.0, has_final_model=False, is_end_agreed=False)
         self.run.is_over = lambda round: round >= 50
         self.run.replace_ledger = self.trained.replace
         self.run.clock.position = 20.0
@@ -63,6 +63,13 @@ def test_a_peer_waits_for_a_missing_stage_except_at_the_end() -> None:
     assert not scene.pipeline.must_wait(50)
     scene.run.clock.position = 50.0
     assert not scene.pipeline.must_wait(49)
+
+
+def test_a_peer_does_not_wait_for_a_missing_stage_once_the_end_is_agreed() -> None:
+    scene = Scene()
+    assert scene.pipeline.must_wait(20)
+    scene.run.is_end_agreed = True
+    assert not scene.pipeline.must_wait(20)
 
 
 def test_stage_0_starts_the_clock_and_the_others_follow() -> None:
