@@ -27,7 +27,7 @@ PUBLISHED = Path("docs/results")
 FINGERPRINT = PUBLISHED / "fingerprint.txt"
 TRIALS = Path("build/results")
 
-_NO_EFFECT_ON_FIGURES = {"json", "resume", "jobs", "keep", "rows", "cases", "kind", "plant"}
+_NO_EFFECT_ON_FIGURES = {"json", "resume", "jobs", "rows", "cases", "kind", "plant"}
 """The last four options select rows."""
 
 
