@@ -17,7 +17,7 @@ from node.limits.monitor import WIRE_OVERHEAD
 from node.peer.pausing import run_needs
 from node.units import rate
 from protocol.discovery.checkup import CHECKUP_PROTOCOL, WINDOW_S, CheckupReply, begin_checkup, measure_bytes_per_s
-from protocol.errors import LlmNodeError, PeerUnreachableError
+from protocol.errors import LlmNodeError
 from protocol.run.manifest import Manifest
 from protocol.run.private_streams import NotInvitedError, open_private
 from protocol.wire.transport import Transport
@@ -41,9 +41,6 @@ async def check_connection(
                 found.append(finding)
     except NotInvitedError as error:
         found.append(Finding.of_problem("reachable", "failure", error))
-    except PeerUnreachableError:
-        text = "the bootstrap node does not offer this test"
-        found.append(Finding("reachable", "warning", text, "ask the organiser to update llm-node"))
     except (LlmNodeError, TimeoutError):
         check = ("reachable", "upload", "download")[min(len(found), 2)]
         text = "the test broke off; the connection is very slow or unreliable"

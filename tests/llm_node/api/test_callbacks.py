@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -283,3 +284,17 @@ def test_ranks_with_different_seeds_still_draw_different_noise_under_lightning(m
         llm_node.LightningCallback("link").on_fit_start(SimpleNamespace(optimizers=[]), None)
         noise.append(float(torch.rand(())))
     assert noise[0] != noise[1] == noise[2]
+
+
+@pytest.mark.slow
+def test_lightning_counts_the_samples_of_a_nested_batch_and_leaves_after_an_exception(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    callback = llm_node.LightningCallback("link")
+    monkeypatch.setattr(callback, "_step", step := Mock(return_value=False))
+    monkeypatch.setattr(callback, "close", close := Mock())
+    trainer = SimpleNamespace(global_step=1, current_epoch=0, max_epochs=9, max_steps=-1)
+    callback.on_train_batch_end(trainer, None, None, {"name": "abc", "pair": (torch.tensor(1), [ROWS])}, 0)
+    step.assert_called_once_with(len(ROWS), loss=None)
+    callback.on_exception(trainer, None, KeyError())
+    close.assert_called_once()

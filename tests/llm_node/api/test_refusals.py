@@ -9,6 +9,7 @@ import torch
 from torch import nn
 
 from llm_node import Host, Swarm, SwarmError
+from llm_node.api.frozen import check_frozen, fingerprints
 from node.learners.script.channel import ScriptChannel
 from node.learners.script.script_learner import ScriptLearner
 from node.rounds.training_state import ALL_WEIGHTS
@@ -115,3 +116,21 @@ def test_wrong_arguments_get_one_line() -> None:
         Host(epochs=2)
     with pytest.raises(SwarmError, match="cannot be the name of a run"):
         Host("../up")
+
+
+def test_a_second_block_and_an_impossible_number_of_samples_are_refused() -> None:
+    with fake_peer(net(), add_one), Swarm("link", net()) as swarm:
+        with pytest.raises(SwarmError, match="is in use"), swarm:
+            pass
+        for samples in (-1, torch.nan):
+            with pytest.raises(ValueError, match="at least 0"):
+                swarm.step(samples)  # type: ignore[arg-type]
+
+
+def test_a_frozen_layer_may_be_quantized_or_renamed() -> None:
+    model = with_frozen_layer(0)
+    expected = fingerprints(model, shared=())
+    model[0].weight.data = model[0].weight.to(torch.int8)
+    check_frozen(model, expected)
+    del model[0].weight
+    check_frozen(model, expected)

@@ -2,6 +2,7 @@
 
 import random
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -10,6 +11,8 @@ from torch import Tensor, nn
 from averaging.rule.replica import Replica
 from averaging.rule.slice import RemoteUpdate
 from llm_node import Swarm, SwarmError
+from llm_node.api.peer_driver import PeerDriver
+from llm_node.api.requests import Requests
 from node.learners.script.channel import ScriptChannel
 from node.learners.script.script_learner import ScriptLearner
 from node.rounds.training_state import ALL_WEIGHTS
@@ -278,3 +281,40 @@ def test_a_script_whose_loop_has_ended_leaves_after_wait_s(wait_s: float) -> Non
     with fake_peer(net(), story), Swarm("link", net(), wait_s=wait_s) as swarm:
         swarm.step(1)
     assert not swarm.has_ended
+
+
+@pytest.mark.expects_warning("could not be saved")
+def test_neither_ctrl_c_nor_a_failed_request_keeps_the_peer_from_leaving(caplog: pytest.LogCaptureFixture) -> None:
+    errors = [KeyboardInterrupt(), SwarmError("mismatch"), RuntimeError("the GPU is lost")]
+    peer = Mock(counters=Mock(round=1, num_peers=2, progress=0.5, can_hand_over=False))
+
+    def answer_next(**_: object) -> None:
+        peer.is_running = len(errors) > 1
+        raise errors.pop(0)
+
+    assert not PeerDriver(peer, Mock(answer_next=answer_next), net()).finish(wait_s=1000).has_ended
+    peer.ask_to_leave.assert_called_once()
+    assert caplog.messages == ["the last checkpoint could not be saved: the GPU is lost"]
+
+
+def test_a_reset_connection_means_that_the_peer_has_ended() -> None:
+    peer = Mock(connection=Mock(poll=Mock(side_effect=ConnectionResetError)))
+    with pytest.raises(EOFError):
+        Requests(peer, net(), None, discard_weights=False).answer_next(timeout_s=0)
+
+
+def test_new_weights_wait_until_the_model_may_change(monkeypatch: pytest.MonkeyPatch) -> None:
+    request = {"kind": "replace"}
+    monkeypatch.setattr("llm_node.api.requests.shared_memory", Mock(receive=Mock(side_effect=[request])))
+    monkeypatch.setattr(Requests, "_carry_out", carry_out := Mock())
+    requests = Requests(Mock(), net(), None, discard_weights=False)
+    assert not requests.answer_next(timeout_s=0, may_change=False)
+    assert requests.answer_next(timeout_s=0)
+    carry_out.assert_called_once_with(request, may_change=True)
+
+
+def test_a_further_rank_fails_with_rank_0(monkeypatch: pytest.MonkeyPatch) -> None:
+    ranks = Mock(is_first=False, share=lambda news: news._replace(error="rank 0 has failed"))
+    monkeypatch.setattr("llm_node.api.swarm._Ranks", lambda _: ranks)
+    with pytest.raises(SwarmError, match="rank 0 has failed"), Swarm("link", net()):
+        pass

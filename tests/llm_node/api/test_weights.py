@@ -94,3 +94,8 @@ def test_a_mismatch_names_the_first_tensor_that_differs(layout: list[tuple[str, 
 def test_a_model_without_values_is_refused() -> None:
     with pytest.raises(SwarmError, match="weight has no values yet"):
         named_tensors(nn.Linear(2, 3, device="meta"))
+
+
+def test_an_integer_tensor_cannot_hold_weights_of_the_run() -> None:
+    with pytest.raises(SwarmError, match=r"has the dtype torch\.int64"):
+        ModelWeights(nn.BatchNorm1d(2, affine=False), [("num_batches_tracked", [])])

@@ -251,6 +251,10 @@ def test_an_interrupted_command_ends_with_exit_code_130(monkeypatch: pytest.Monk
     with pytest.raises(SystemExit) as ended:
         program.main()
     assert ended.value.code == 130
+    monkeypatch.setattr(cli, "app", press)  # as if Ctrl-C came while typer builds the commands
+    with pytest.raises(SystemExit) as ended:
+        program.main()
+    assert ended.value.code == 130
     monkeypatch.setattr(cli, "__getattr__", press, raising=False)
     monkeypatch.delattr(cli, "app")  # as if Ctrl-C came while the modules are loaded
     with pytest.raises(SystemExit) as ended:

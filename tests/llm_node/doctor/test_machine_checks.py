@@ -2,12 +2,14 @@
 
 import os
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import torch
 
 from bootstrap.creation.new_run import planned_run
-from llm_node.doctor import installation, machine
+from llm_node.doctor import installation, machine, report, worker
+from llm_node.doctor.finding import Finding
 from llm_node.doctor.installation import check_extras, check_kernels
 from llm_node.doctor.machine import check_devices, check_disk, check_home, check_limits, check_memory
 from model.architectures.layers.precision import FP32
@@ -17,6 +19,7 @@ from model.training import speed_trial
 from node.limits.own_pause import pause
 from node.runtime.home import Home
 from protocol.identity import Identity
+from protocol.simulated.virtual_time import run_virtual
 from tests.model.hardware.fake_gpus import FakeGpu, plug_in
 from tests.protocol.full_disk import set_free_bytes
 
@@ -142,3 +145,29 @@ async def test_the_owners_pause_is_a_warning(tmp_path: Path) -> None:
     finding, _ = await check_limits(Home(tmp_path), None)
     assert finding.level == "warning"
     assert "llm-node resume" in finding.remedy
+
+
+def test_a_disk_without_a_size_is_not_called_full(tmp_path: Path, monkeypatch: Patch) -> None:
+    monkeypatch.setattr("shutil.disk_usage", lambda _: Mock(total=0, free=0))
+    assert check_disk(RUN, home=Home.at(tmp_path), folder=None).level == "warning"
+
+
+@pytest.mark.parametrize(
+    ("error", "remedy"),
+    [
+        (torch.OutOfMemoryError("out of memory"), "close the programs"),
+        (RuntimeError("lost"), "update its driver"),
+        (KeyError("bug"), "report this as a bug"),
+    ],
+)
+def test_an_error_during_the_report_becomes_a_finding(monkeypatch: Patch, error: Exception, remedy: str) -> None:
+    monkeypatch.setattr(worker, "check_packages", lambda: Finding("packages", "ok", ""))
+    monkeypatch.setattr(worker, "reply", reply := Mock())
+    monkeypatch.setattr(worker, "asyncio", Mock(run=run_virtual))
+    monkeypatch.setattr(report, "logging", Mock())  # it would turn off the warnings of later tests
+    monkeypatch.setattr(report, "has_bitsandbytes", lambda _: False)
+    monkeypatch.setattr(report, "candidates", Mock(side_effect=error))
+    worker.check({"home": "", "link": "", "addresses": [], "port": 0, "is_report": True})
+    *_, before, last = (call.args[0] for call in reply.call_args_list)
+    assert before["text"] == "bitsandbytes: missing or wrong"
+    assert last["remedy"].startswith(remedy)

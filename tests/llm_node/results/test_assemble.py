@@ -3,10 +3,12 @@
 import itertools
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
 
+from bootstrap.creation.new_run import planned_run
 from llm_node.results.assemble import assemble
 from llm_node.results.trained_model import TrainedModel
 from model.architectures.initial_weights import initialise
@@ -79,3 +81,20 @@ def test_a_missing_stage_is_reported(store: BlobStore, tmp_path: Path) -> None:
     store.remove(BlobId(parts[1].root))
     with pytest.raises(UserError, match="the model of round 4 is damaged or missing"):
         assemble(MANIFEST, tmp_path, store)
+
+
+def test_a_stage_that_cannot_be_decoded_is_reported(store: BlobStore, tmp_path: Path) -> None:
+    parts = [publish(store, stage, round=4).snapshots[0] for stage in range(3)]
+    parts[1] = parts[1].model_copy(update={"root": store.put(b"no weights")})
+    approve(tmp_path, parts)
+    with pytest.raises(UserError, match="stage 1 of this model is damaged"):
+        assemble(MANIFEST, tmp_path, store)
+
+
+def test_a_wrapped_model_has_no_stage_to_skip() -> None:
+    trained = TrainedModel(
+        manifest=planned_run("1m"), model=Mock(spec=[]), tokenizer=Mock(), tokenizer_json=b"", round=1
+    )
+    trained.omit_stages([])
+    with pytest.raises(UserError, match="not split into stages"):
+        trained.omit_stages([1])

@@ -17,8 +17,10 @@ from llm_node.results.trained_model import Sampling, load_trained
 from model.data.chat_template import ChatTemplate
 from node.learners.full_model_learner import FullModelLearner
 from node.runtime.home import Home
+from protocol.errors import UserError
 from protocol.helpers.child_process import Child
 from tests.llm_node.cli.runner import done, refused
+from tests.llm_node.results.exports import with_template
 from tests.node.homes import left_home
 from tests.node.runs import Run
 
@@ -93,3 +95,13 @@ def test_closed_input_and_output_cause_no_traceback(chat_home: Home) -> None:
     command = "sh", "-c", '"$@" <&- >&-', "sh", sys.executable, "-m", "llm_node", "chat", f"--home={chat_home.root}"
     ended = subprocess.run(command, capture_output=True)
     assert (ended.returncode, ended.stderr) == (0, b"")
+
+
+def test_a_template_that_refuses_a_system_prompt_is_reported(chat_home: Home) -> None:
+    template = "{{ raise_exception('no') if messages[0].role == 'system' else messages[0].content }}"
+    trained = with_template(load_trained(chat_home, None), template)
+    with (
+        closing(Chat(trained, Sampling(max_tokens=8), system="S")) as chat,
+        pytest.raises(UserError, match="leave out --system"),
+    ):
+        "".join(chat.ask("Hi"))

@@ -7,6 +7,7 @@ import sys
 from contextlib import closing
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -24,7 +25,7 @@ from tests.model.hardware.fake_gpus import FakeGpu, plug_in, refuse_tensors
 from tests.model.shapes import our_decoder
 from tests.node.homes import left_home
 from tests.node.learners.learners import learner_of
-from tests.node.runs import Run
+from tests.node.runs import Run, write_conversations
 from tests.protocol.full_disk import largest_file
 
 TASK = """
@@ -149,3 +150,23 @@ def test_a_cpu_that_is_fast_in_bf16_generates_in_it(chat_home: Home, monkeypatch
     assert trained.generator().run(lambda _: torch.is_autocast_enabled("cpu"), num_tokens=1)
     with closing(Chat(trained, Sampling(max_tokens=8))) as chat:
         assert "".join(chat.ask("Zebra c")) == "Fine."
+
+
+@pytest.mark.slow
+def test_too_few_tokens_to_reach_an_answer_are_refused(chat_home: Home, tmp_path: Path) -> None:
+    data = write_conversations(tmp_path / "chats.jsonl", num=3)
+    assert "raise --max-tokens" in refused("evaluate", f"--home={chat_home.root}", f"--data={data}", "--max-tokens=16")
+
+
+@pytest.mark.slow
+def test_the_scores_and_the_failures_of_the_harness_are_shown(chat_home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+    results = [{"results": {"quiz": {"acc,none": score, "acc_stderr,none": "N/A"}}} for score in (0.25, 0.75)]
+    harness = Mock(simple_evaluate=Mock(side_effect=[*results, ConnectionError("offline")]))
+    harness.TaskManager.return_value.all_tasks = ["quiz"]
+    for name in ("lm_eval", "lm_eval.tasks"):
+        monkeypatch.setitem(sys.modules, name, harness)
+    monkeypatch.setattr("llm_node.results.tasks.require_package", Mock())
+    command = "evaluate", f"--home={chat_home.root}"
+    assert "there is no task 'quit'" in refused(*command, "--tasks=quit")
+    assert done(*command, "--tasks=quiz").splitlines()[-1].split() == ["quiz", "acc", "0.250", "0.750", "–"]
+    assert "offline); check the task" in refused(*command, "--tasks=quiz")

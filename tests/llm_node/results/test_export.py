@@ -19,7 +19,7 @@ from model.formats.pretrained_files import PretrainedFiles
 from node.runtime.home import Home, load_run
 from protocol.errors import UserError
 from protocol.run.manifest_file import manifest_from_toml, manifest_to_toml
-from tests.llm_node.cli.runner import done
+from tests.llm_node.cli.runner import done, refused
 from tests.llm_node.results.exports import started, with_template
 from tests.model.formats.fake_hub import COMMIT, NAME, fake_hub
 from tests.model.formats.reference_models import DATA, difference, in_transformers, published
@@ -124,6 +124,8 @@ def test_a_volunteer_names_the_base_of_adapters_if_it_was_a_folder(tuned: Traine
     volunteers = replace(tuned, known_base="")
     with pytest.raises(UserError, match="with --base"):
         export_model(volunteers, tmp_path, ExportOptions(adapter=True))
+    with pytest.raises(UserError, match="neither a folder nor a name"):
+        export_model(volunteers, tmp_path, ExportOptions(adapter=True, base=str(tmp_path / "missing")))
     export_model(volunteers, tmp_path, ExportOptions(adapter=True, base="owner/base"))
     assert json.loads((tmp_path / "adapter_config.json").read_text())["base_model_name_or_path"] == "owner/base"
 
@@ -246,3 +248,13 @@ def test_a_template_or_a_tokenizer_that_exceeds_a_limit_is_not_exported(tuned: T
     padded = with_files(tuned, {"tokenizer.json": {"padding": {"strategy": {"Fixed": 10**7}}}})
     with pytest.raises(UserError, match="pads texts"):
         export_model(padded, tmp_path / "out", ExportOptions())
+
+
+@pytest.mark.slow
+def test_adapters_are_not_uploaded_if_their_base_is_a_folder(
+    tuned: TrainedModel, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("llm_node.results.export_check.export_and_check", lambda *_, **__: pytest.fail("not refused"))
+    assert tuned.run_folder
+    home = f"--home={tuned.run_folder.parents[1]}"
+    assert "need a base model there" in refused("export", tmp_path, "--adapter", "--push-to-hub=owner/model", home)

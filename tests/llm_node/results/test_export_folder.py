@@ -115,3 +115,9 @@ def test_a_path_that_is_a_file_is_refused(tmp_path: Path, place: str) -> None:
     with pytest.raises(UserError, match="name another folder"):
         export(tmp_path / place, force=True)
     assert content(tmp_path) == {"file": "mine"}
+
+
+def test_another_gguf_model_is_replaced_with_its_modelfile(tmp_path: Path) -> None:
+    fill(tmp_path, {"model.gguf": "old", "Modelfile": "old", "notes.txt": "mine"})
+    export(tmp_path, force=True)
+    assert content(tmp_path) == NEW | {"notes.txt": "mine"}

@@ -1,6 +1,7 @@
 """`train` and `evaluate` report the general questions that a fine-tuned model no longer answers."""
 
 import json
+import math
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -10,12 +11,14 @@ import pytest
 
 from llm_node.cli.reports.answers import forgetting_lines
 from llm_node.cli.whole_run.train import LocalRun, result_lines
-from llm_node.results.evaluation import mean_loss
+from llm_node.results import forgetting
+from llm_node.results.evaluation import mean_loss, starting_model
 from llm_node.results.export import export_model
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.forgetting import GENERAL_QUESTIONS, ask_general_questions
 from llm_node.results.trained_model import TrainedModel, load_trained
 from node.runtime.home import Home
+from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
 from tests.llm_node.cli.runner import done
 from tests.llm_node.results.exports import checked, started, with_template
@@ -191,3 +194,23 @@ def test_the_result_is_kept_if_only_the_initial_model_runs_out_of_time(
     lines = forgetting_lines(ask_general_questions(replace(trained, round=0), trained, deadline_s=20.0))
     assert lines[0] == "General questions: 1/10 correct"
     assert warning in lines[-1]
+
+
+def test_an_answer_is_cut_off_as_soon_as_it_is_correct(chat_home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(forgetting, "GENERAL_QUESTIONS", {"Zebra c": "fine", "Again": "never"})
+    model = load_trained(chat_home, None)
+    assert forgetting._answers(model, forgetting._prompts(model), deadline_s=math.inf) == {
+        "Zebra c": "Fine …",
+        "Again": "Fine.",
+    }
+
+
+def test_the_comparison_needs_the_pretrained_weights(trained: TrainedModel, store: BlobStore) -> None:
+    with pytest.raises(UserError, match="lacks the weights that the run started from"):
+        starting_model(trained, store)
+
+
+def test_train_says_that_the_model_has_diverged(trained: TrainedModel, tmp_path: Path) -> None:
+    assert trained.run_folder
+    lines = result_lines(checked(replace(trained, has_diverged=True), tmp_path), trained.run_folder)
+    assert any(line.startswith("warning: Training has diverged.") for line in lines)

@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+from llm_node.results.assemble import swarm_has_diverged
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.model_card import Loading, model_card
 from llm_node.results.trained_model import load_trained
@@ -73,3 +74,13 @@ def test_the_card_tells_verified_peers_from_others_long_after_they_have_left(
     assert "Other peers: 2, which claim 11,000 tokens" in card()
     write_state(folder / REPUTATIONS_FILE, b"damaged")
     assert "Other peers: 3" in card()
+
+
+def test_a_damaged_history_does_not_prevent_the_card(tmp_path: Path, run: Run, learner: FullModelLearner) -> None:
+    home = left_home(tmp_path, run, learner)
+    (folder,) = home.runs()
+    (folder / "status.db").write_bytes(b"damaged" * 1000)
+    assert not swarm_has_diverged(run[0].manifest, folder)
+    assert "Peers" not in model_card(
+        load_trained(home, None), ExportOptions(), base="", precision="float32", loading=Loading()
+    )

@@ -3,12 +3,15 @@
 import json
 import shutil
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from llm_node.cli.commands.controls import controls_of
+from llm_node.cli.reports.amend_report import length_line
+from node.checkpoints.approved import write_approved
 from node.data.shard_supply import listed_shards
-from node.runtime.home import ADDRESSES_FILE, Home, load_run
+from node.runtime.home import ADDRESSES_FILE, Home, blobs_of, load_run
 from node.swarm.control_file import ControlFile
 from protocol.identity import BlobId, Identity, hold_identity
 from protocol.run.control import Control
@@ -193,3 +196,23 @@ def test_mirrors_are_named_and_removed_without_excluding_older_peers(at: str, ho
     assert control_in(home).mirrors == [url]
     done("amend", f"--remove-mirror={url}", at)
     assert control_in(home).mirrors == []
+
+
+def test_one_amendment_changes_the_length_and_the_mirrors(at: str, home: Path) -> None:
+    assert "of training in all" in done("amend", "--days=2", "--mirror=http://127.0.0.1:1/run", at)
+    assert control_in(home).mirrors == ["http://127.0.0.1:1/run"]
+
+
+def test_the_end_that_finish_has_set_is_shown_instead_of_the_length(run: Run) -> None:
+    controls = Mock(manifest=run[0].manifest)
+    controls.file.read.return_value.last_round = 4
+    assert length_line(controls).startswith("The run ends after 4 rounds")
+
+
+def test_missing_checkpoints_and_files_are_reported(at: str, home: Path, tmp_path: Path) -> None:
+    manifest, folder = load_run(Home.at(home), None)
+    write_approved(folder, [])
+    assert "No checkpoint has been approved yet" in done("checkpoints", at)
+    blobs_of(folder).remove(manifest.tokenizer_blob)
+    shutil.rmtree(Home.at(home).prepared, ignore_errors=True)
+    assert "Missing or damaged in this home: 1." in done("mirror", tmp_path / "www", at)

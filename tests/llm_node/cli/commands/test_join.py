@@ -2,6 +2,7 @@
 
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import typer
@@ -29,3 +30,11 @@ def test_each_variable_is_named_like_its_option() -> None:
     program: Any = typer.main.get_command(app)
     for parameter in program.commands["join"].params:
         assert parameter.opts[0] == "--" + parameter.name.replace("_", "-")
+
+
+def test_a_further_rank_of_torchrun_follows_without_reading_the_options(monkeypatch: pytest.MonkeyPatch) -> None:
+    place = Mock(rank=1)
+    monkeypatch.setattr("llm_node.cli.commands.join.torchrun_place", lambda: place)
+    monkeypatch.setattr("node.learners.cluster.rank.follow", follow := Mock())
+    done("join", "--threads=nonsense")
+    follow.assert_called_once_with(place)

@@ -4,6 +4,7 @@ import json
 import re
 from collections import Counter
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -260,3 +261,12 @@ def test_the_outer_optimizer_and_its_hyperparameters_can_be_chosen(
 )
 def test_an_unusable_method_is_refused(custom_init: tuple[object, ...], options: str, message: str) -> None:
     assert message in refused(*custom_init, *options.split())
+
+
+def test_a_full_disk_is_reported_when_the_manifest_is_written(
+    home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    weights = tmp_path / "weights.safetensors"
+    weights.write_bytes(encode_weights({"weight": torch.ones(4, 4)}))
+    monkeypatch.setattr("llm_node.cli.commands.organiser.write_atomically", Mock(side_effect=OSError(28, "No space")))
+    assert "run.toml: No space;" in refused("init", tmp_path / "run.toml", f"--weights={weights}", f"--home={home}")

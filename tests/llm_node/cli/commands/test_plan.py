@@ -11,6 +11,7 @@ from typer.testing import CliRunner, Result
 from llm_node.cli.app import app
 from node.pipeline.planning.problem import Plan
 from protocol.errors import UserError
+from tests.llm_node.cli.runner import done, refused
 from tests.node.pipeline.planning.cases import (
     case_fields,
     drawn_case,
@@ -105,3 +106,23 @@ def test_the_plan_of_a_live_swarm_shows_the_visits_and_the_bottleneck() -> None:
     assert "│ 0 │ tower │ 3 │" in shown
     assert "│ 5 │ laptop │ 1 │" in shown
     assert "The bottleneck is" in shown
+
+
+def test_a_live_plan_needs_a_pipeline_and_can_be_json_or_a_shortened_table() -> None:
+    command = "plan", "--peer=/ip4/127.0.0.1/tcp/1"
+    with (
+        mock.patch("llm_node.status_client.inquiry.inquiry_of"),
+        mock.patch("llm_node.status_client.fetch.fetch_status", return_value=staged_document()) as fetch,
+        mock.patch("llm_node.cli.reports.plan_tables.MAX_ROWS", 1),
+    ):
+        assert json.loads(done(*command, "--json")) == fetch.return_value.pipeline.model_dump(mode="json")
+        assert done(*command).rstrip().endswith(" more")
+        fetch.return_value = mock.Mock(pipeline=None)
+        assert "has no pipeline" in refused(*command)
+
+
+@pytest.mark.slow
+def test_a_plan_that_cannot_be_written_is_reported(tmp_path: Path) -> None:
+    (tmp_path / "loop").symlink_to(tmp_path / "loop")
+    result = run_plan(tmp_path, case_fields(1), "--seconds=0.1", f"--out={tmp_path / 'loop'}")
+    assert "choose another file" in str(result.exception)

@@ -1,6 +1,7 @@
 """`llm-node runs` shows disk use, and removes a run without harming another one or losing a model by accident."""
 
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -95,3 +96,9 @@ def test_a_folder_that_was_moved_away_is_never_removed(history: History, tmp_pat
 def test_a_name_that_fits_no_run_removes_nothing(history: History, name: str) -> None:
     assert "no run fits" in refused("runs", "--remove", name, "--force")
     assert len(history.home.runs()) == 2
+
+
+def test_a_run_that_may_not_be_deleted_is_reported(history: History, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr("shutil.rmtree", Mock(side_effect=PermissionError(13, "Permission denied")))
+        assert "Permission denied; check its permissions" in refused("runs", "--remove=old", "--force")

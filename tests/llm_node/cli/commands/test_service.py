@@ -147,7 +147,12 @@ def test_refused_lingering_is_only_a_warning(machine: Machine) -> None:
 
 @pytest.mark.parametrize(
     ("state", "words", "code"),
-    [("running", ": running", 0), ("auto-restart", "failed with exit code 1", 1), ("dead", "not running", 1)],
+    [
+        ("running", ": running", 0),
+        ("auto-restart", "failed with exit code 1", 1),
+        ("dead", "not running", 1),
+        ("stop", "systemd says: stop", 1),
+    ],
 )
 def test_the_status_says_whether_the_node_runs(machine: Machine, state: str, words: str, code: int) -> None:
     machine.install()
@@ -175,3 +180,50 @@ def test_macos_gets_a_private_launch_agent(machine: Machine, monkeypatch: pytest
 def test_a_dry_run_makes_no_home(machine: Machine) -> None:
     done("service", "install", "join", "--peer", ADDRESS, "--dry-run", f"--home={machine.folder / 'new'}")
     assert not (machine.folder / "new").exists()
+
+
+@pytest.mark.parametrize(
+    ("script", "words", "code"),
+    [
+        ("echo state = running", ": running", 0),
+        ("echo state = not running", "starts again", 1),
+        ("exit 113", "not loaded", 1),
+    ],
+)
+def test_the_status_of_a_launch_agent(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch, script: str, words: str, code: int
+) -> None:
+    monkeypatch.setattr(sys, "platform", "darwin")
+    machine.install()
+    machine.answer("launchctl", script)
+    result = invoke("service", "status", machine.option)
+    assert words in result.stdout
+    assert result.exit_code == code
+
+
+def test_the_default_home_has_a_plain_name_and_an_empty_option_is_left_out(machine: Machine) -> None:
+    shown = done(
+        "service", "install", "join", "--peer", ADDRESS, "--data=", "--dry-run", f"--home={machine.folder}/.llm-node"
+    )
+    assert "enable --now llm-node.service" in shown
+    assert "--data" not in shown
+
+
+def test_a_folder_for_units_that_cannot_be_made_is_reported(machine: Machine) -> None:
+    (machine.folder / ".config").touch()
+    assert "cannot write" in refused("service", "install", "join", "--peer", ADDRESS, machine.option)
+    assert machine.files() == {}
+
+
+def test_a_missing_systemctl_is_reported(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", str(machine.folder))
+    assert "cannot run systemctl" in refused("service", "install", "join", "--peer", ADDRESS, machine.option)
+    assert machine.files() == {}
+
+
+def test_a_file_that_cannot_be_deleted_is_reported(machine: Machine) -> None:
+    machine.install()
+    path = machine.files()[".env"]
+    path.unlink()
+    path.mkdir()
+    assert f"cannot delete {path}" in refused("service", "remove", machine.option)

@@ -260,3 +260,20 @@ async def test_a_public_peer_reports_each_change_of_its_standing_once(peer: Peer
     await peer.standing.poll()
     assert not written(console)
     assert "standing" not in "".join(text(view, peer, 300))
+
+
+def test_the_panel_says_why_the_peer_does_not_train(peer: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
+    def drawn() -> str:
+        return "\n".join(text(LiveView(terminal()), peer, 120))
+
+    train(peer)
+    peer.progress.data_shortage = "repeating"
+    assert "repeating old data" in drawn()
+    peer.progress.data_shortage = "waiting"
+    assert "not training" in drawn()
+    peer.session.announcement.state = "paused"
+    assert "paused" in drawn()
+    assert "loss" not in drawn()
+    peer.session.announcement.state = "waiting"
+    monkeypatch.setattr(Peer, "why_waiting", "stage 2 has no peer")
+    assert "stage 2 has no peer" in drawn()

@@ -1,14 +1,20 @@
-"""The output of `llm-node bootstrap`."""
+"""The output of `llm-node bootstrap`, and the end of `llm-node join`."""
 
+import os
+import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from llm_node.cli.running.terminal import BootstrapView
+from llm_node.cli.options import IS_RESTART
+from llm_node.cli.running.terminal import BootstrapView, run_join
 from node.events import EventLog
+from node.peer.options import PeerOptions
 from protocol.identity import RunId
 from protocol.run.invitation_link import InvitationLink
 from tests.llm_node.cli.consoles import plain, terminal, written
+from tests.node.peer.samples import summary
 from tests.protocol.samples import RUN, identity, ticket
 
 
@@ -52,3 +58,26 @@ def test_in_a_terminal_the_bootstrap_node_redraws_the_state_of_the_swarm_in_one_
             events.detail("swarm", f"round {round}")
     assert written(console).count("\n") == 1
     assert "round 4" in written(console)
+
+
+def test_an_open_run_does_not_claim_to_be_private() -> None:
+    console = plain()
+    events = EventLog()
+    events.listen(BootstrapView(console))
+    events.detail("serving", run=RUN, name="tiny", addresses=[], link="link", is_open=True, join_template="{link}")
+    assert "Anyone can join" in written(console)
+    assert "Only members" not in written(console)
+
+
+def test_a_peer_whose_run_is_replaced_prints_its_summary_and_repeats_its_command(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    ended = summary(is_replaced=True, privacy="Epsilon is 3.", time_s={})
+    monkeypatch.setattr("llm_node.cli.running.terminal.run_peer", Mock(return_value=ended))
+    monkeypatch.setattr(os, "execv", execv := Mock())
+    monkeypatch.setattr(sys, "orig_argv", ["python", "-m", "llm_node", "join", "--follow"])
+    monkeypatch.setenv(IS_RESTART, "")
+    run_join(Mock(), Mock(), PeerOptions(), link=None, as_json=False)
+    assert "Epsilon is 3." in capsys.readouterr().out
+    execv.assert_called_once_with(sys.executable, [sys.executable, "-m", "llm_node", "join", "--follow"])
+    assert os.environ[IS_RESTART]

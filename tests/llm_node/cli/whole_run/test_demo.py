@@ -1,6 +1,7 @@
-"""The length of the demo, and the folders that it refuses to use."""
+"""The length and the peers of the demo, and the folders that it refuses to use."""
 
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -8,7 +9,8 @@ from llm_node.cli.whole_run import demo
 from model.architectures.layers.precision import FP32
 from model.architectures.presets import PRESETS
 from model.training.speed_trial import FLOPS_PER_WEIGHT, Speed
-from tests.llm_node.cli.runner import refused
+from tests.llm_node.cli.runner import done, refused
+from tests.protocol.samples import identity
 
 
 def test_the_demo_refuses_a_folder_that_cannot_be_created(tmp_path: Path) -> None:
@@ -34,3 +36,14 @@ def test_the_demo_trains_enough_tokens_on_a_slow_machine_and_a_minute_on_a_fast_
     monkeypatch.setattr(demo, "measure_speed", lambda *_: Speed(flops, FP32))
     monkeypatch.setattr(demo, "num_cores", lambda: num_cores)
     assert demo.suitable_tokens(3) == tokens
+
+
+def test_a_further_peer_of_the_demo_joins_with_its_own_home_and_data(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(demo, "ChildNode", lambda arguments: done(*arguments))
+    monkeypatch.setattr("llm_node.cli.running.terminal.run_join", run_join := Mock())
+    (tmp_path / "Dates.jsonl").touch()
+    demo._start_peer(tmp_path, "Dates", f"/ip4/127.0.0.1/tcp/1/p2p/{identity(1).peer_id}")
+    home, _, options = run_join.call_args.args
+    assert (home.root, options.local_data) == (tmp_path / "peer-Dates", tmp_path / "Dates.jsonl")

@@ -13,8 +13,8 @@ import pytest
 from bootstrap.controls import Controls
 from bootstrap.creation.new_run import planned_run
 from llm_node.cli.commands.controls import controls_of
-from llm_node.cli.whole_run import train
-from llm_node.cli.whole_run.child_nodes import ChildNode
+from llm_node.cli.whole_run import memory_advice, train
+from llm_node.cli.whole_run.child_nodes import ChildNode, ending_all_children
 from node.events import EventLog, LogToEvents
 from node.peer.options import PeerOptions
 from node.runtime import device_choice
@@ -135,3 +135,47 @@ def test_the_bootstrap_node_gets_the_device_and_its_warnings_are_shown(
         logging.LogRecord(device_choice.logger.name, logging.WARNING, "", 0, "the CPU computes", (), None)
     )
     assert "warning: the CPU computes" in capsys.readouterr().out
+
+
+def test_a_child_that_ignores_the_request_to_end_is_killed(monkeypatch: pytest.MonkeyPatch) -> None:
+    obedient, stuck = children = [Mock(), Mock()]
+    with monkeypatch.context() as patch:
+        patch.setattr("psutil.Process.children", lambda _: children)
+        patch.setattr("psutil.wait_procs", Mock(return_value=([obedient], [stuck])))
+        with ending_all_children():
+            pass
+    assert [(child.terminate.called, child.kill.called) for child in children] == [(True, False), (True, True)]
+
+
+def test_ctrl_c_says_how_to_continue(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(train.LocalRun, "train", Mock(side_effect=KeyboardInterrupt))
+    with pytest.raises(KeyboardInterrupt):
+        train_in(tmp_path)
+    assert "The same command continues the run" in capsys.readouterr().out
+
+
+def test_adapters_that_do_not_fit_get_their_own_remedy(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(memory_advice, "memory_problem", Mock(return_value="too large"))
+    with pytest.raises(UserError, match="too large; adapters need less"):
+        memory_advice.check_memory(lambda _: Mock(inner=Mock(lora_rank=16)), options=PeerOptions())
+
+
+def test_a_bootstrap_node_that_fails_later_is_reported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(train, "ChildNode", child := Mock())
+    run = train.LocalRun(Home.at(tmp_path), request(tmp_path), hosting=train.Hosting(listen=[], http=""))
+    PUBLISH(run, device="cpu")
+    child.return_value.on_failure.call_args.args[0]("disk full")
+    assert "The bootstrap node has failed (disk full)" in capsys.readouterr().out
+
+
+def test_a_peer_prints_its_summary_when_its_quota_is_used_and_joins_again(
+    tmp_path: Path, mocked_nodes: AsyncMock, capsys: pytest.CaptureFixture[str]
+) -> None:
+    mocked_nodes.side_effect = [summary(time_s={}, tokens=77, is_out_of_quota=True), summary(time_s={})]
+    train_in(tmp_path)
+    assert "Trained on 77 tokens" in capsys.readouterr().out
+    assert mocked_nodes.call_count == 2

@@ -1,0 +1,50 @@
+"""A command that fails in the background becomes a `SwarmError` in the script."""
+
+import contextlib
+from pathlib import Path
+
+import pytest
+
+from llm_node import Host, Swarm, SwarmError, create_run
+from llm_node.api.host import HostedRun
+from tests.llm_node.api.scripts import net
+
+
+def fail_with(monkeypatch: pytest.MonkeyPatch, text: str) -> None:
+    command = ["sh", "-c", 'echo "$0" >&2; exit 3', text]
+    for module in ("command", "runs"):
+        monkeypatch.setattr(f"llm_node.api.{module}.command_line", lambda *_: command)
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [("noise\nllm-node: no room", "^no room$"), ("Traceback\nKeyError", "exit code 3\nTraceback\nKeyError$")],
+)
+def test_the_script_gets_the_error_of_the_command(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, text: str, message: str
+) -> None:
+    fail_with(monkeypatch, text)
+    with pytest.raises(SwarmError, match=message):
+        create_run(net(), tmp_path / "run.toml", name="run", home=tmp_path)
+    with pytest.raises(SwarmError, match=message), Swarm("link", net(), home=tmp_path):
+        pass
+
+
+@pytest.mark.expects_warning("without the changed arguments")
+def test_a_host_reports_changed_arguments_and_a_failed_node(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    fail_with(monkeypatch, "llm-node: the port is taken")
+    monkeypatch.setattr("llm_node.api.host.create_run", lambda model, path, days, **_: path.touch())
+    monkeypatch.setattr("llm_node.api.host._POLL_S", 0.001)
+    for days in (1, 1, 2):
+        run = HostedRun(Host(days=days), net(), has_loss=False, home=tmp_path)
+        with contextlib.closing(run), pytest.raises(SwarmError, match="the port is taken"):
+            run.wait_until_published()
+        assert ("without the changed arguments" in caplog.text) == (days == 2)
+
+
+def test_a_host_refuses_a_home_that_is_a_file(tmp_path: Path) -> None:
+    (tmp_path / "file").touch()
+    with pytest.raises(SwarmError, match="choose another home"):
+        HostedRun(Host(), net(), has_loss=False, home=tmp_path / "file")
