@@ -40,7 +40,7 @@ from model.formats.huggingface import read_json
 from model.formats.pretrained_nf4 import Nf4Weight
 from model.formats.pretrained_tensors import PretrainedWeight
 from model.formats.weights import Buffer, encode_chunks
-from protocol.errors import DataError, first_problem, one_line
+from protocol.errors import DataError, OutOfMemoryError, first_problem, is_out_of_memory, one_line
 from protocol.run.manifest import MAX_WEIGHT_FILES, TransformersSpec
 
 
@@ -132,6 +132,8 @@ def _transformers_errors(model: str) -> Iterator[None]:
     except DataError:
         raise
     except Exception as error:  # errors of transformers and torch
+        if is_out_of_memory(error):
+            raise OutOfMemoryError(f"converting {model} needs too much memory; close other programs") from None
         raise DataError(
             f"the weights in {model} cannot be read ({one_line(error)}); download the model again"
         ) from None

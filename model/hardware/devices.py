@@ -123,9 +123,7 @@ def has_own_memory(device: Device) -> bool:
 
 
 def has_bf16(device: Device) -> bool:
-    """Whether a GPU computes in bfloat16 without emulation. For a CPU this is False, and only a measurement can tell."""
-    if is_cpu(device):
-        return False
+    """Whether a GPU computes in bfloat16 without emulation."""
     if _is_apple(device):
         return bool(torch.backends.mps.is_macos_or_newer(14, 0))
     module = torch.get_device_module(device)

@@ -24,8 +24,6 @@ def ram_remedy() -> str:
 
 def is_on_windows_drive(path: Path) -> bool:
     """Whether WSL has to ask Windows for each access to `path`, which need not exist."""
-    if not is_wsl():
-        return False
     file_systems = {Path(mount.mountpoint): mount.fstype for mount in psutil.disk_partitions(all=True)}
     path = path.resolve()
     nearest = next((file_systems[folder] for folder in (path, *path.parents) if folder in file_systems), None)

@@ -1,6 +1,7 @@
 """Plain torch replaces a bitsandbytes that is missing or wrong."""
 
 import sys
+from unittest import mock
 
 import pytest
 import torch
@@ -48,3 +49,11 @@ def test_the_levels_are_those_of_bitsandbytes(is_signed: bool) -> None:
     from bitsandbytes.functional import create_dynamic_map  # takes seconds to load
 
     assert torch.equal(blockwise.dynamic_levels(is_signed=is_signed), create_dynamic_map(signed=is_signed))
+
+
+def test_a_lack_of_memory_does_not_count_as_a_faulty_kernel(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(blockwise, "_works_on", {})
+    monkeypatch.setattr(blockwise, "_samples", mock.Mock(side_effect=[torch.OutOfMemoryError, []]))
+    with pytest.raises(torch.OutOfMemoryError):
+        blockwise.has_bitsandbytes(CPU)
+    assert blockwise.has_bitsandbytes(CPU)

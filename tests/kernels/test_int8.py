@@ -3,6 +3,7 @@
 import itertools
 import math
 from collections.abc import Iterator
+from unittest import mock
 
 import pytest
 import torch
@@ -129,3 +130,9 @@ def test_autocast_does_not_make_plain_rounding_overflow() -> None:
     with torch.autocast("cpu", torch.bfloat16):
         found = int8.quantize(x)
     assert (found.values.int() - int8.quantize(x).values).abs().max() <= 2
+
+
+def test_a_missing_kernel_rules_out_int8_but_a_lack_of_memory_does_not() -> None:
+    assert not int8.has_exact_sums(CPU, mock.Mock(side_effect=NotImplementedError))
+    with pytest.raises(torch.OutOfMemoryError):
+        int8.has_exact_sums(CPU, mock.Mock(side_effect=torch.OutOfMemoryError))

@@ -80,10 +80,8 @@ def named_pair(record: dict[str, Any], *, prompts: tuple[str, ...], answer: str)
 
 
 def last_answer(record: dict[str, Any]) -> Any:
-    """The content of the answer's column, or of the last message. None if the record is no conversation."""
-    if not (columns := conversation_columns(record)):
-        return None
-    value = record[columns[-1]]
+    """The content of the answer's column, or of the last message. The record must be a conversation."""
+    value = record[conversation_columns(record)[-1]]
     last = (as_message_list(value) or [None])[-1]
     return last.get("content", last.get("value")) if isinstance(last, dict) else value
 

@@ -190,6 +190,7 @@ def _parquet_rows(file: InputFile, chunks: Iterator[bytes], report: ReadReport, 
             copy.writelines(chunks)
             copy.flush()
         except OSError as error:
+            copy.raw.close()  # otherwise closing would flush again, and that error would replace this one
             raise UnusableFileError(
                 f"no temporary copy is possible ({error.strerror}); set TMPDIR to a larger disk"
             ) from None

@@ -189,3 +189,14 @@ def test_the_real_compiler_gives_the_same_gradient_for_any_batch_size(kind: str)
     for size, expected in plain.items():
         assert (gradient(model, size) - expected).norm() < (0.02 if "int8" in kind else 1e-5) * expected.norm()
     assert not model.compiler.failure
+
+
+def test_a_lack_of_memory_does_not_turn_compiling_off(monkeypatch: pytest.MonkeyPatch) -> None:
+    compiler = compiling.LayerCompiler()
+    compiler.is_on = True
+    compiled = Mock(side_effect=[torch.OutOfMemoryError("out of memory"), "compiled"])
+    monkeypatch.setattr(compiling, "_compiled", Mock(return_value=compiled))
+    plain = Mock()
+    with pytest.raises(torch.OutOfMemoryError):
+        compiler.call(plain)
+    assert compiler.call(plain) == "compiled"

@@ -2,6 +2,7 @@
 
 from collections.abc import Generator
 from contextlib import closing
+from unittest import mock
 
 import psutil
 import pytest
@@ -90,3 +91,11 @@ def test_the_process_ends_when_reading_stops_early() -> None:
     assert len(workers()) == 1
     documents.close()
     assert not workers()
+
+
+def test_a_process_that_cannot_start_is_reported() -> None:
+    with (
+        mock.patch("subprocess.Popen", side_effect=BlockingIOError),
+        pytest.raises(DataError, match="cannot start a process"),
+    ):
+        list(encoded(CHAT_ML, "hello"))

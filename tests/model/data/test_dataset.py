@@ -5,8 +5,10 @@ import tempfile
 import numpy as np
 import pytest
 
+from model.data.dataset import add_training_chunks
 from model.data.mixing import training_sizes
 from model.data.shards import boundary, decode_tokens
+from model.data.token_file import temporary_token_file
 from protocol.errors import DataError
 from tests.model.data.chats import SIMPLE, TOKENIZER, conversation
 from tests.model.data.datasets import build_dataset
@@ -96,3 +98,8 @@ def test_no_conversation_is_divided_between_shards_or_between_training_and_the_h
 )
 def test_weights_hold_in_tokens(available: list[int], weights: list[float], expected: list[int]) -> None:
     assert training_sizes(available, weights) == expected
+
+
+def test_a_source_without_documents_is_not_repeated_forever() -> None:
+    with temporary_token_file(2) as file:
+        assert add_training_chunks(file, 0, heldout=[], num_tokens=10, chunk_tokens=10) == 0

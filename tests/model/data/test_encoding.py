@@ -197,3 +197,9 @@ def test_unusable_conversations_are_reported_and_refused_if_nothing_else_is_left
     assert reason in line
     with pytest.raises(DataError, match=f"no token of chats would be trained: .*chats.jsonl line 7.*{reason}"):
         encoder_for(template).check([chat], ReadReport(), name="chats")
+
+
+@pytest.mark.slow
+def test_a_conversation_without_a_question_is_trained() -> None:
+    chat = conversation({"role": "system", "content": "Greet."}, "Hello")
+    assert trained_parts(encoder_for(CHAT_ML), chat) == ["Hello<|im_end|>"]

@@ -2,7 +2,7 @@
 
 import pytest
 
-from model.data.end_tokens import for_frozen_head, untrained_tokens
+from model.data.end_tokens import find_head, for_frozen_head, untrained_tokens
 from model.data.reading.report import ReadReport
 from protocol.errors import DataError
 from tests.model.data.chats import CHAT_ML, conversation, encoder_for, head_without, trained_parts
@@ -61,3 +61,9 @@ def test_a_trained_end_token_stays_and_other_untrained_tokens_in_answers_are_rep
 def test_a_model_without_any_trained_end_token_is_refused() -> None:
     with pytest.raises(DataError, match="leave out --lora"):
         for_frozen_head(encoder_for(CHAT_ML), head_without("<|endoftext|>", "<|im_end|>", "<|eom_id|>"))
+
+
+def test_the_head_is_found_only_under_a_known_name() -> None:
+    head = head_without()
+    assert find_head({"model.embed_tokens.weight": -head, "lm_head.weight": head}) is head
+    assert find_head({"output.weight": head}) is None

@@ -8,6 +8,7 @@ import pytest
 from model.data.documents import Conversation
 from model.data.reading.report import ReadReport
 from model.data.shards import boundary, decode_tokens
+from model.data.token_counts import TokenCounts
 from tests.model.data.chats import CHAT_ML, TOKENIZER, chat_tokenizer, conversation, encoder_for, samples, trained_parts
 from tests.model.data.datasets import build_dataset
 
@@ -128,3 +129,15 @@ def test_the_samples_of_a_conversation_are_held_out_together_and_never_cut() -> 
         assert numbers[::2] == numbers[1::2] != []
         seen += numbers[::2]
     assert sorted(map(int, seen)) == list(range(60))
+
+
+@pytest.mark.slow
+def test_a_conversation_is_skipped_if_the_template_leaves_out_its_tools() -> None:
+    with_tools = conversation("a?", "b.", tools=[{"type": "function", "function": {"name": "add"}}])
+    report = ReadReport()
+    assert len([*encoder_for(CHAT_ML).encode([with_tools, conversation("c?", "d.")], report, name="chats")]) == 1
+    assert "leaves out tools" in " ".join(report.lines())
+
+
+def test_the_report_says_why_there_are_more_samples_than_conversations() -> None:
+    assert "2 conversations give 3 samples, because" in TokenCounts(num_conversations=2, num_samples=3).lines()[-1]

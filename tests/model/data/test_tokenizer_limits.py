@@ -1,11 +1,13 @@
 """A small tokenizer.json cannot take much memory."""
 
+import base64
 import json
 from typing import Any
 
 import pytest
 
 from model.data.tokenizer import END_OF_TEXT, Tokenizer, train_tokenizer
+from model.data.tokenizer_limits import checked_document
 from protocol.errors import DataError
 from tests.model.shapes import TEXTS
 
@@ -31,6 +33,11 @@ def with_long_tokens(count: int) -> list[dict[str, Any]]:
     return [*DOCUMENT["added_tokens"], *long]
 
 
+def replacement_table(replacement: bytes) -> dict[str, Any]:
+    table = (1024).to_bytes(4, "little") + b"\1" * 1024 + replacement + b"\0"
+    return {"type": "Precompiled", "precompiled_charsmap": base64.b64encode(table).decode()}
+
+
 def loaded(**changes: Any) -> Tokenizer:
     return Tokenizer(json.dumps(DOCUMENT | changes).encode())
 
@@ -44,6 +51,7 @@ def loaded(**changes: Any) -> Tokenizer:
         {"normalizer": {"type": "Sequence", "normalizers": [{"type": "ByteLevel"}] * 40}},
         {"normalizer": DOUBLE | {"pattern": {"Regex": ""}, "content": "q" * 1000}},
         {"normalizer": {"type": "Prepend", "prepend": "q" * 1000}},
+        {"normalizer": replacement_table(b"q" * 1000)},
         {"decoder": {"type": "Sequence", "decoders": [DOUBLE] * 40}},
         {"post_processor": template([TEXT] * 1000)},
         {"post_processor": template([END] * 30, num_ids=30)},
@@ -66,3 +74,20 @@ def test_texts_are_neither_padded_nor_cut() -> None:
     cut = {"direction": "Right", "max_length": 3, "strategy": "LongestFirst", "stride": 2}
     tokenizer = loaded(padding=padding(strategy={"Fixed": 100}), truncation=cut)
     assert tokenizer.encode("Some words") == loaded().encode("Some words")
+
+
+def test_a_large_table_of_short_replacements_is_accepted() -> None:
+    assert checked_document(json.dumps(DOCUMENT | {"normalizer": replacement_table(b"qq\0" * 1000)}).encode())
+
+
+@pytest.mark.parametrize(
+    ("changes", "problem"),
+    [
+        ({"model": DOCUMENT["model"] | {"merges": [["no", "token"]]}}, "cannot be read"),
+        ({"normalizer": {"type": "Precompiled", "precompiled_charsmap": ""}}, "cannot be read"),  # Rust panics
+        ({"model": DOCUMENT["model"] | {"vocab": DOCUMENT["model"]["vocab"] | {"qq": 999}}}, "has gaps"),
+    ],
+)
+def test_an_inconsistent_tokenizer_is_refused(changes: dict[str, Any], problem: str) -> None:
+    with pytest.raises(DataError, match=problem):
+        loaded(**changes)

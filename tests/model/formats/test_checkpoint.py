@@ -7,11 +7,12 @@ from collections.abc import Callable
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
 
-from model.formats.checkpoint import LoadedCheckpoint, load_newest, save_checkpoint
+from model.formats.checkpoint import LoadedCheckpoint, check_older, load_newest, save_checkpoint
 from protocol.errors import CheckpointError
 from tests.net.process import FORKS
 from tests.protocol.full_disk import largest_file, set_free_bytes
@@ -213,3 +214,23 @@ def test_no_checkpoint_is_lost_in_three_kills(tmp_path: Path) -> None:
 @pytest.mark.parametrize("seed", range(10))
 def test_no_checkpoint_is_lost_in_twenty_kills(tmp_path: Path, seed: int) -> None:
     check_kills(tmp_path, 20, seed=seed)
+
+
+@pytest.mark.expects_warning("could not remove old checkpoints")
+def test_an_old_checkpoint_that_cannot_be_removed_does_not_fail_a_save(tmp_path: Path) -> None:
+    save(tmp_path, 1, 2)
+    with mock.patch("model.formats.checkpoint._remove_others", side_effect=PermissionError):
+        save(tmp_path, 3)
+    assert loaded(tmp_path).generation == 3
+    save(tmp_path, 4)
+    assert generations(tmp_path) == [3, 4]
+
+
+def test_unreadable_checkpoints_count_neither_as_missing_nor_as_damaged(tmp_path: Path) -> None:
+    save(tmp_path, 1, 2)
+    files = set(tmp_path.iterdir())
+    with mock.patch.object(Path, "open", side_effect=PermissionError):
+        check_older(tmp_path)
+        with pytest.raises(CheckpointError, match=r"no checkpoint in .* can be loaded"):
+            load_newest(tmp_path)
+    assert set(tmp_path.iterdir()) == files

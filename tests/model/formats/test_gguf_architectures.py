@@ -123,6 +123,10 @@ def test_learnt_positions_and_experts_work_in_lower_precision(
         ("granite", {"attention_bias": True}),
         ("llama", {"rope_parameters": YARN}),
         ("olmo3", {"rope_parameters": {"sliding_attention": YARN, "full_attention": YARN}}),
+        (
+            "olmo3",
+            {"rope_parameters": {"sliding_attention": PLAIN, "full_attention": YARN | {"attention_factor": 2.0}}},
+        ),
         ("phi3", {"sliding_window": 8}),
         ("qwen2", {"use_sliding_window": True}),
         ("qwen3_moe", {"norm_topk_prob": False}),

@@ -219,3 +219,19 @@ def test_llama_cpp_ignores_the_sliding_window(tmp_path: Path) -> None:
     theirs = pytest.approx([choice["logprob"]], abs=1e-3)
     assert our_choices(random_model(family="mistral"), prompt, [choice["id"]])[1] == theirs
     assert our_choices(model, prompt, [choice["id"]])[1] != theirs
+
+
+@pytest.mark.parametrize(
+    ("model", "step", "problem"),
+    [
+        ({"end_of_word_suffix": "</w>"}, None, "kind"),
+        ({}, {"type": "Whitespace"}, "way of splitting text"),
+        ({"byte_fallback": True}, {"type": "Whitespace"}, "way of preparing text"),
+        ({"byte_fallback": True}, None, "way of writing spaces"),
+    ],
+)
+def test_a_tokenizer_that_llama_cpp_lacks_is_refused(model: dict[str, Any], step: Any, problem: str) -> None:
+    document = json.loads(DATA) | {"normalizer": None, "pre_tokenizer": step}
+    document["model"] |= model
+    with pytest.raises(DataError, match=f"tokenizer's {problem}"):
+        GgufTokenizer(json.dumps(document).encode(), end_of_text=END_OF_TEXT, vocab_size=700, end_ids=[])

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from huggingface_hub.utils.tqdm import are_progress_bars_disabled
@@ -177,3 +178,32 @@ def test_a_blob_may_have_its_id_in_git_and_be_shared_between_models(tmp_path: Pa
         blob.write_text("hallo\n")
         with pytest.raises(UserError, match="damaged"):
             check_cached([path])
+
+
+def test_a_server_that_ignores_ranges_is_refused(hub: FakeHub) -> None:
+    hub.refusal = 200, {}
+    with pytest.raises(DataError, match=r"^the server cannot send a part"):
+        next(download_span(f"http://127.0.0.1:{hub.server_port}/file", range(1, 2), name=NAME))
+
+
+@pytest.mark.usefixtures("hub")
+def test_an_invalid_name_is_not_blamed_on_the_connection() -> None:
+    with pytest.raises(DataError, match="neither a folder nor a model"):
+        download_small_files("owner/a--b")
+
+
+def test_a_file_whose_download_from_a_mirror_fails_does_not_count_as_absent(hub: FakeHub) -> None:
+    hub.state = "mirror"
+    with (
+        mock.patch("huggingface_hub.hf_hub_download", side_effect=["config.json", ConnectionError("reset")]),
+        pytest.raises(DataError, match=r"cannot download .*reset"),
+    ):
+        download_small_files(NAME)
+
+
+@pytest.mark.usefixtures("hub")
+@pytest.mark.parametrize("function", ["os.listdir", "hashlib.file_digest"])
+def test_an_unreadable_cache_is_not_called_damaged(function: str) -> None:
+    folder = download_small_files(NAME)
+    with mock.patch(function, side_effect=PermissionError), pytest.raises(UserError, match="check its permissions"):
+        check_folder(folder, with_weights=False)

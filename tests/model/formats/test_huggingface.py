@@ -5,6 +5,7 @@ import math
 import sys
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import tokenizers
@@ -12,8 +13,9 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from model.data.tokenizer import END_OF_TEXT, Tokenizer, train_tokenizer
-from model.formats.huggingface import is_our_decoder, read_chat_template, read_config, read_tokenizer
+from model.formats.huggingface import is_our_decoder, local_sources, read_chat_template, read_config, read_tokenizer
 from model.formats.pretrained_files import PretrainedFiles
+from model.formats.pretrained_tensors import PretrainedTensors
 from model.generate import generate
 from protocol.errors import DataError
 from tests.model.formats.reference_models import (
@@ -239,3 +241,32 @@ def test_greedy_generation_gives_the_same_text_as_transformers(tmp_path: Path) -
     settings = {"max_new_tokens": 20, "do_sample": False, "eos_token_id": None, "pad_token_id": 0}
     theirs = reference.generate(prompt, attention_mask=torch.ones_like(prompt), **settings)
     assert theirs[0, 3:].tolist() == list(generate(model, [5, 6, 7], max_tokens=20, temperature=0))
+
+
+def test_an_end_token_with_an_impossible_id_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "tokenizer.json").write_bytes(DATA)
+    (tmp_path / "config.json").write_text(json.dumps({"eos_token_id": 2**40}))
+    with pytest.raises(DataError, match="names no token that ends a text"):
+        read_tokenizer(tmp_path)
+
+
+@pytest.mark.slow
+def test_a_tokenizer_that_needs_sentencepiece_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "tokenizer.model").touch()
+    monkeypatch.setattr("transformers.AutoTokenizer.from_pretrained", mock.Mock(side_effect=ValueError))
+    monkeypatch.setitem(sys.modules, "sentencepiece", None)
+    with pytest.raises(DataError, match="install"):
+        read_tokenizer(tmp_path)
+
+
+def test_a_missing_file_of_weights_is_named(tmp_path: Path) -> None:
+    (tmp_path / "model.safetensors.index.json").write_text('{"weight_map": {"a": "model-1.safetensors"}}')
+    with pytest.raises(DataError, match=r"cannot be read .*model-1"):
+        local_sources(tmp_path)
+
+
+def test_a_tensor_with_a_negative_offset_is_refused(tmp_path: Path) -> None:
+    header = json.dumps({"a": {"dtype": "F32", "shape": [1], "data_offsets": [-4, 0]}}).encode()
+    (tmp_path / "model.safetensors").write_bytes(len(header).to_bytes(8, "little") + header)
+    with pytest.raises(DataError, match="damaged or cut off"):
+        PretrainedTensors(local_sources(tmp_path), model="m")

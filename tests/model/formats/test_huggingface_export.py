@@ -10,6 +10,7 @@ from tokenizers.processors import TemplateProcessing
 
 from model.data.tokenizer import END_OF_TEXT, Tokenizer
 from model.formats.huggingface import read_chat_template, read_tokenizer
+from model.formats.huggingface_export import _padding_id
 from protocol.errors import DataError
 from protocol.run.manifest import Family
 from tests.model.formats.reference_models import (
@@ -117,3 +118,8 @@ def test_a_padded_batch_gives_the_same_as_its_texts_alone(tmp_path: Path) -> Non
 def test_a_tokenizer_of_another_run_is_refused(tmp_path: Path) -> None:
     with pytest.raises(DataError, match="the run's own tokenizer"):
         exported(tmp_path, small_config(vocab_size=300))
+
+
+def test_a_tokenizer_without_a_spare_token_pads_with_its_end_token() -> None:
+    tokenizer = {"added_tokens": [], "model": {"vocab": {"a": 0, "<s>": 1, "</s>": 2}}}
+    assert _padding_id(tokenizer, begin_id=1, end_id=2, chat_template="") == 2

@@ -57,6 +57,8 @@ def test_the_date_of_the_export_is_not_in_the_file() -> None:
         (SIMPLE, "drops schema keywords"),
         (SIMPLE.replace("tools | tojson", "tools | string"), "tools do not work"),
         (SIMPLE.replace("function | tojson", "function"), "tools do not work"),
+        (SIMPLE.replace("function | tojson", "function | tojson | replace('\"name', '\"tool')"), "tools do not work"),
+        (SIMPLE.replace("tools | tojson", "tools | map('tojson') | join(messages[-1].content)"), "tools do not work"),
         (SIMPLE.replace("<tool_call>", ""), "no tag for tool calls"),
     ],
 )

@@ -86,3 +86,13 @@ def test_a_model_with_a_vision_part_keeps_its_processor_and_end_tokens_but_no_pr
     assert read.files.keys() >= set(names)
     assert read.end_ids == {1, 2}
     assert b"/home/me" not in read.pack()
+
+
+@pytest.mark.parametrize(("size_bytes", "problem"), [(2, "config.json is missing"), (2000, "they have more than")])
+def test_a_folder_that_peers_would_refuse_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size_bytes: int, problem: str
+) -> None:
+    monkeypatch.setattr("model.formats.pretrained_files.MAX_PRETRAINED_FILES_BYTES", 1000)
+    (tmp_path / "tokenizer.json").write_text("{}".ljust(size_bytes))
+    with pytest.raises(DataError, match=problem):
+        PretrainedFiles.read(tmp_path, is_private=False)

@@ -72,6 +72,10 @@ def test_values_are_those_of_bitsandbytes(
     for name, tensor in tensors.items():
         with pytest.raises(DataError, match="4-bit weight w is damaged"):
             read_nf4(tensors | {name: tensor[:-1]}, "w", model="m")
+    state.blocksize += 1
+    tensors |= {f"w.{name}": weight for name, weight in state.as_dict(packed=True).items()}
+    with pytest.raises(DataError, match="4-bit weight w is damaged"):
+        read_nf4(tensors, "w", model="m")
 
 
 def test_the_settings_alone_tell_whether_a_quantized_model_can_be_used(tmp_path: Path) -> None:
@@ -154,3 +158,14 @@ def test_experts_in_an_unknown_layout_are_not_called_damaged(tmp_path: Path, lay
     file.write_bytes(encode_weights(tensors))
     with pytest.raises(UserError, match=f"4-bit weights such as {name}.* cannot read; use its version in 16 bits"):
         started(tmp_path, model=str(file.parent), rank=2)
+
+
+@pytest.mark.slow
+def test_a_transposed_layer_that_stays_plain_is_dequantized(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    expected = publish_in_4_bits(tmp_path, "gpt2", skipped=[])(TOKENS).logits[0, -1]
+    change_config(tmp_path / "model", initializer_range=0.0123)  # trials are cached by their settings
+    plain = "transformer.h.0.attn.c_proj"
+    monkeypatch.setattr("model.architectures.wrapped.trial_worker._layers_with_read_weights", lambda *_: (plain,))
+    model = started(tmp_path, model=str(tmp_path / "model"), rank=2).model
+    assert not any(name.endswith(plain) for name in adapters_of(model))
+    torch.testing.assert_close(model.reader(32)(TOKENS[0].tolist()), expected, atol=2e-3, rtol=0)  # it is kept in bf16

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from model.hardware.mapped_memory import zeros_on_disk
+from model.hardware.mapped_memory import map_file, zeros_on_disk
 from protocol.errors import UserError
 from tests.protocol.full_disk import largest_file
 
@@ -20,3 +20,8 @@ def test_a_vector_on_disk_can_be_changed_and_leaves_no_file(tmp_path: Path) -> N
 def test_a_full_disk_is_noticed_at_once(tmp_path: Path) -> None:
     with largest_file(1000), pytest.raises(UserError, match="free some disk space"):
         zeros_on_disk(10_000, torch.float32, folder=tmp_path)
+
+
+def test_an_empty_file_can_be_read(tmp_path: Path) -> None:
+    (tmp_path / "empty").touch()
+    assert bytes(map_file(tmp_path / "empty")) == b""

@@ -4,10 +4,16 @@ from __future__ import annotations
 
 import functools
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
 
+from model.architectures.layers.precision import Precision
+from model.training.flat_parameters import FlatParameters
+from model.training.gradients import Gradients
+from model.training.mixed_precision import MixedPrecision
+from tests.model.shapes import random_tokens, small_model
 from tests.node.learners.learners import backend_of, batches_of, learner_of, step
 from tests.node.runs import tiny_run
 
@@ -54,3 +60,14 @@ def test_if_memory_runs_out_the_micro_batch_size_is_halved(
     backend_of(small).gradients._grows_at_s = 0.0
     step(small, batches_of(signed.manifest, store))
     assert backend_of(small).gradients.micro_batch_size == 4
+
+
+def test_spare_activations_are_given_up_before_the_micro_batch_size() -> None:
+    model = small_model()
+    mixed = MixedPrecision(model, Precision(), compiles=False)
+    gradients = Gradients(model, FlatParameters(model), mixed=mixed, micro_batch_size=2, spare_tokens=100)
+    tokens = random_tokens(1, 9)
+    loss = model.loss(tokens)
+    with mock.patch.object(model, "loss", side_effect=[torch.OutOfMemoryError("out of memory"), loss]):
+        assert gradients.compute(tokens) == pytest.approx(loss.item())
+    assert gradients.micro_batch_size == 2

@@ -2,6 +2,7 @@
 
 import re
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -21,6 +22,7 @@ from node.learners.cluster.memory import ClusterEstimate
 from node.pipeline.memory import estimate_type
 from protocol.run.manifest import Manifest, ModelSpec, SyncSpec
 from tests.averaging.replicas import new_replica
+from tests.model.architectures.wrapped.families import run_of, trials_in_this_process
 from tests.node.pipeline.stages import staged_manifest
 from tests.node.runs import Run, changed
 
@@ -188,3 +190,18 @@ def test_a_cluster_shards_the_model_rather_than_take_the_memory_for_loss_checks(
     copies = replace(copies, assumed_gpu_bytes=int(MEMORY_MARGIN * copies.needed_bytes(optimizations)) + 1)
     assert copies.fits(optimizations)
     assert not replace(copies, has_bootstrap_node=True).fits(optimizations)
+
+
+def test_adapters_on_a_gpu_also_need_enough_ram() -> None:
+    estimate = MemoryEstimate(manifest_of(LARGE_VOCABULARY, lora_rank=4), device="cuda", assumed_gpu_bytes=8 << 30)
+    assert "GiB of RAM" in str(shortage(estimate))
+    assert shortage(replace(estimate, free_bytes=8 << 30)) is None
+
+
+@pytest.mark.slow
+def test_a_wrapped_model_in_16_bits_keeps_fewer_activations_with_adapters(tmp_path: Path) -> None:
+    with trials_in_this_process():
+        manifests = [run_of(tmp_path / str(rank), "phi3", inner__lora_rank=rank)[0].manifest for rank in (0, 2)]
+        estimates = [MemoryEstimate(manifest, precision=Precision(torch.bfloat16)) for manifest in manifests]
+        full, adapters = (estimate.formulas(MemoryOptimizations()).saved_bytes()[1] for estimate in estimates)
+    assert 0.5 * full < adapters < full

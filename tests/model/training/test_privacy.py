@@ -114,3 +114,16 @@ def test_a_peer_with_noise_learns_and_does_not_publish_its_training_loss(
     swarm.train("c", local_data=corpus, max_rounds=1)
     swarm.train("c", local_data=corpus, noise=1.0, max_rounds=1)
     assert "not protected" in swarm.summaries["c"].privacy
+
+
+@pytest.mark.slow
+def test_no_privacy_is_spent_before_the_first_step() -> None:
+    assert epsilon(noise=0.0, num_steps=0, step_sequences=1, num_sequences=9)[0] == 0.0
+
+
+@pytest.mark.slow
+@pytest.mark.expects_warning("the model hardly learns")
+def test_noise_that_prevents_learning_gets_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    manifest = tiny_run(tmp_path)[0].manifest
+    check_noise(manifest.model_copy(update={"data": manifest.data.model_copy(update={"kind": "local"})}), 100.0)
+    assert "the model hardly learns" in caplog.text

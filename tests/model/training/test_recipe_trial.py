@@ -1,5 +1,6 @@
 """The check of a recipe notices a fault in each of its parts."""
 
+import math
 import pkgutil
 from dataclasses import replace
 from unittest import mock
@@ -10,12 +11,16 @@ import torch
 from model.architectures.layers.precision import Precision
 from model.architectures.presets import PRESETS
 from model.architectures.shrinking import shrink_settings
+from model.architectures.transformer import Transformer
 from model.training import recipe_trial
 from model.training.initial_model import apply_recipe
 from model.training.memory_optimizations import MemoryOptimizations
 from model.training.recipe import Recipe
 from model.training.recipe_trial import RecipeTrial
+from model.training.speed_trial import measure_speed
+from protocol.errors import OutOfMemoryError
 from tests.model.architectures.wrapped.families import FAMILIES, default_spec
+from tests.model.shapes import small_config
 
 QLORA = RecipeTrial(
     device=torch.device("cpu"), model=PRESETS["8b"], sequence_tokens=24, lora_rank=4, base_bits=4, is_packed=True
@@ -100,3 +105,46 @@ def test_a_cpu_is_timed_with_enough_tokens_for_int8_to_pay(sequence_tokens: int)
     with mock.patch.object(recipe_trial, "_pass") as timed:
         replace(QLORA, model=PRESETS["1m"], sequence_tokens=sequence_tokens).speeds([Precision()])
     assert timed.call_args.args[2][:, 1:].numel() == 512
+
+
+SMALL = RecipeTrial(device=torch.device("cpu"), model=small_config(), sequence_tokens=16)
+NO_MEMORY = torch.OutOfMemoryError("out of memory")
+
+
+def test_a_lack_of_memory_is_not_blamed_on_the_device() -> None:
+    with mock.patch.object(Transformer, "loss", side_effect=NO_MEMORY):
+        with pytest.raises(torch.OutOfMemoryError):
+            SMALL.check(Recipe())
+        with pytest.raises(OutOfMemoryError, match="no free memory for a test"):
+            measure_speed(SMALL.device)
+
+
+def test_fewer_sequences_are_timed_if_memory_runs_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(RecipeTrial, "_num_sequences", 4)
+    with (
+        mock.patch.object(recipe_trial, "_pass", side_effect=NO_MEMORY) as timed,
+        pytest.raises(torch.OutOfMemoryError),
+    ):
+        SMALL.speeds([Precision()])
+    assert [len(call.args[2]) for call in timed.call_args_list] == [4, 2, 1]
+
+
+def test_a_precision_without_a_kernel_has_no_speed() -> None:
+    with mock.patch.object(recipe_trial, "_pass", side_effect=NotImplementedError):
+        assert SMALL.speeds([Precision()]) == {Precision(): 0.0}
+
+
+def test_a_reference_without_a_gradient_approves_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    loss = Transformer.loss
+    monkeypatch.setattr(Transformer, "loss", lambda *given: 0 * loss(*given))
+    assert "the CPU's gradient is zero" in SMALL.check(Recipe()).problem
+
+
+@pytest.mark.slow
+@pytest.mark.expects_warning("fp32")
+def test_fp16_is_refused_if_only_its_fallback_gives_a_finite_gradient(monkeypatch: pytest.MonkeyPatch) -> None:
+    loss = Transformer.loss
+    monkeypatch.setattr(
+        Transformer, "loss", lambda *given: loss(*given) * (math.inf if torch.is_autocast_enabled("cpu") else 1)
+    )
+    assert SMALL.check(Recipe(precision=Precision(torch.float16))).problem == "its gradient is not finite"

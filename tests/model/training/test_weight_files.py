@@ -8,8 +8,10 @@ import pytest
 import torch
 from torch import Tensor
 
+from model.architectures.streaming import streamed_tensors
 from model.formats.weights import encode_weights
 from model.training.initial_model import initial_model
+from model.training.memory_formulas import stored_shapes
 from model.training.weight_files import stored_tensors
 from protocol.blobs.store import BlobStore
 from protocol.errors import CheckpointError, UserError
@@ -53,9 +55,10 @@ def test_a_file_that_is_damaged_after_its_first_use_is_noticed(manifest: Manifes
         {NAME: torch.zeros(64, 16, dtype=torch.uint8)},
         {f"{NAME}_scales": torch.ones(32)},
         {NAME: torch.full((64, 32), math.nan).bfloat16()},
+        {"model.layers.0.input_layernorm.weight": torch.ones(1)},
         {"": torch.ones(1)},
     ],
-    ids=["too many scales", "short scales", "no scales", "scales of floats", "NaN", "unknown name"],
+    ids=["too many scales", "short scales", "no scales", "scales of floats", "NaN", "wrong shape", "unknown name"],
 )
 def test_a_crafted_file_is_refused(manifest: Manifest, store: BlobStore, changes: dict[str, Tensor]) -> None:
     files = [*manifest.initial_state.files]
@@ -63,3 +66,21 @@ def test_a_crafted_file_is_refused(manifest: Manifest, store: BlobStore, changes
     crafted = manifest.model_copy(update={"initial_state": manifest.initial_state.model_copy(update={"files": files})})
     with pytest.raises(CheckpointError, match="organiser"):
         initial_model(crafted, None, store)
+
+
+def test_files_that_lack_a_weight_are_refused(manifest: Manifest, store: BlobStore) -> None:
+    files = [*manifest.initial_state.files]
+    tensors = stored_tensors(store, files[1])
+    del tensors[NAME]
+    files[1] = store.put(encode_weights(tensors))
+    crafted = manifest.model_copy(update={"initial_state": manifest.initial_state.model_copy(update={"files": files})})
+    with pytest.raises(CheckpointError, match="organiser"):
+        initial_model(crafted, None, store)
+
+
+def test_the_size_of_frozen_weights_is_known_without_their_files(manifest: Manifest, store: BlobStore) -> None:
+    expected, found = (
+        sum(tensor.nbytes for tensor in streamed_tensors(model, 1))
+        for model in (stored_shapes(manifest), initial_model(manifest, None, store))
+    )
+    assert found == expected > 0

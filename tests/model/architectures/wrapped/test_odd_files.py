@@ -5,6 +5,7 @@ import shutil
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import tokenizers
@@ -19,6 +20,7 @@ from model.architectures.wrapped.wrapped_model import WrappedModel
 from model.data.tokenizer import Tokenizer
 from model.formats.pretrained_files import PretrainedFiles
 from model.formats.weights import encode_weights
+from model.formats.wrapped_import import read_spec
 from model.training.initial_model import initial_model
 from model.training.weight_files import other_parts
 from protocol.errors import CheckpointError, DataError, UserError
@@ -152,3 +154,70 @@ def test_gguf_has_the_defaults_of_settings_that_the_manifest_leaves_out(tmp_path
     trained = replace(untrained(run), manifest=manifest, model=initial_model(manifest, None, store))
     export_model(trained, tmp_path / "gguf", ExportOptions(format="gguf"))
     assert (tmp_path / "gguf" / "model.gguf").exists()
+
+
+def test_a_lack_of_memory_is_not_blamed_on_the_model(tmp_path: Path) -> None:
+    trained = untrained(run_of(tmp_path, "phi3"))
+    fail = mock.Mock(side_effect=MemoryError)
+    with mock.patch("transformers.Phi3ForCausalLM.forward", fail), pytest.raises(MemoryError):
+        trained.model.loss(TOKENS)
+    with mock.patch("transformers.core_model_loading.revert_weight_conversion", fail), pytest.raises(MemoryError):
+        export_model(trained, tmp_path / "exported", ExportOptions())
+
+
+@pytest.mark.parametrize(
+    ("error", "problem"),
+    [
+        (KeyError("w"), "cannot be read .*download the model again"),
+        (MemoryError(), "needs too much memory"),
+        (DataError("our own message"), "^our own message$"),
+    ],
+)
+def test_a_failed_conversion_asks_for_a_new_download_unless_memory_ran_out(
+    tmp_path: Path, error: Exception, problem: str
+) -> None:
+    publish(tmp_path / "model", "qwen3_moe")
+    with (
+        mock.patch("transformers.core_model_loading.WeightConverter.convert", side_effect=error),
+        pytest.raises(UserError, match=problem),
+    ):
+        run_of(tmp_path, "qwen3_moe")
+
+
+@pytest.mark.parametrize("revert", [KeyError("w"), lambda whole, tensors: {"same": next(iter(tensors.values()))}])
+def test_an_export_fails_if_the_original_names_cannot_be_restored(tmp_path: Path, revert: Any) -> None:
+    trained = untrained(run_of(tmp_path, "phi3"))
+    with (
+        mock.patch("transformers.core_model_loading.revert_weight_conversion", side_effect=revert),
+        pytest.raises(UserError, match="the model cannot be saved"),
+    ):
+        export_model(trained, tmp_path / "exported", ExportOptions())
+
+
+def test_an_export_refuses_a_config_that_cannot_be_built(tmp_path: Path) -> None:
+    trained = untrained(run_of(tmp_path, "phi3"))
+    assert trained.pretrained_files
+    files = PretrainedFiles({**trained.pretrained_files.files, "config.json": b'{"model_type": "gpt2", "n_head": 7}'})
+    with pytest.raises(UserError, match="the pretrained model cannot be built"):
+        export_model(replace(trained, pretrained_files=files), tmp_path / "exported", ExportOptions())
+
+
+def test_a_config_beyond_the_limits_of_a_manifest_is_refused(tmp_path: Path) -> None:
+    change_config(publish(tmp_path, "phi3"), notes="x" * 2**20)
+    with pytest.raises(DataError, match=r"config\.json.*use another model"):
+        read_spec(tmp_path)
+
+
+def test_a_text_part_that_the_whole_model_lacks_is_refused(tmp_path: Path) -> None:
+    with (
+        mock.patch("model.formats.wrapped_import.names_in_whole", return_value={}),
+        pytest.raises(UserError, match="is not in the whole model"),
+    ):
+        run_of(tmp_path, "phi3")
+
+
+def test_an_unknown_tensor_that_transformers_would_rename_is_left_out(tmp_path: Path) -> None:
+    file = publish(tmp_path / "model", "phi3") / "model.safetensors"
+    file.write_bytes(encode_weights(load_file(file) | {"old.LayerNorm.gamma": torch.ones(1)}))
+    signed, store = run_of(tmp_path, "phi3")
+    assert not other_parts(signed.manifest, store)

@@ -3,12 +3,16 @@
 import json
 import re
 import sys
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
+import torch
 
-from model.architectures.wrapped.network import parse_config
+from model.architectures.wrapped.network import layers_of, parse_config
 from model.architectures.wrapped.trial import (
     VERSION_LIMIT,
     check_spec,
@@ -16,8 +20,10 @@ from model.architectures.wrapped.trial import (
     newer_version_remedy,
     run_trial,
 )
+from model.architectures.wrapped.trial_worker import reply_to
 from model.architectures.wrapped.wrapped_model import WrappedModel
 from protocol.errors import DataError
+from protocol.helpers.child_process import ChildEndedError
 from tests.model.architectures.wrapped.families import RWKV, settings_of, spec_of
 
 
@@ -111,3 +117,64 @@ def test_a_new_run_cannot_ask_for_a_version_that_volunteers_cannot_install() -> 
     check_supported("5.9")
     with pytest.raises(DataError, match=f"install .*'transformers<{VERSION_LIMIT}'"):
         check_supported(VERSION_LIMIT)
+
+
+@pytest.mark.net
+@pytest.mark.parametrize(
+    ("error", "problem"), [(ChildEndedError(-9), "too much memory or time"), (BlockingIOError(), "no process can be")]
+)
+def test_a_trial_whose_process_fails_names_the_cause(error: OSError, problem: str) -> None:
+    with (
+        mock.patch("model.architectures.wrapped.trial.Child", side_effect=error),
+        pytest.raises(DataError, match=problem),
+    ):
+        run_trial("{}")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("family", "problem"), [("gemma3", "not those of a text part"), ("phi4_multimodal", "cannot be separated")]
+)
+def test_settings_with_a_vision_part_are_refused(family: str, problem: str) -> None:
+    with pytest.raises(DataError, match=problem):
+        run_trial(json.dumps({"model_type": family}))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("method", "change", "problem"),
+    [
+        ("get_output_embeddings", lambda call: None, "no linear head"),
+        ("forward", lambda call, **given: call(**given, logits_to_keep=1), "do not come from one linear head"),
+        (
+            "forward",
+            lambda call, **given: replace(found := call(**given), logits=found.logits.abs()),
+            "changes its logits",
+        ),
+        ("forward", lambda call, **given: given["image"], "fails on a short text (KeyError"),
+    ],
+)
+def test_a_model_with_unusual_code_is_refused(method: str, change: Any, problem: str) -> None:
+    from transformers import Phi3ForCausalLM
+
+    usual = getattr(Phi3ForCausalLM, method)
+    with mock.patch.object(Phi3ForCausalLM, method, lambda self, **given: change(partial(usual, self), **given)):
+        assert problem in reply_to("findings", settings_of("phi3"))["problem"]
+
+
+def test_a_model_without_a_list_of_layers_is_refused() -> None:
+    with pytest.raises(DataError, match="no list of layers"):
+        layers_of(torch.nn.Linear(1, 1))
+
+
+@pytest.mark.slow
+def test_a_model_needs_no_cache_positions_or_smaller_version(monkeypatch: pytest.MonkeyPatch) -> None:
+    from transformers import Phi3ForCausalLM
+
+    forward = Phi3ForCausalLM.forward
+    monkeypatch.setattr(
+        Phi3ForCausalLM, "forward", lambda self, input_ids, use_cache: forward(self, input_ids, use_cache=use_cache)
+    )
+    monkeypatch.setattr("model.architectures.wrapped.trial_worker._MAX_SMALL_PARAMETERS", 0)
+    findings = reply_to("findings", settings_of("phi3"))
+    assert (findings["has_cache"], findings["keeps_apart"], findings["small_settings"]) == (False, False, "")

@@ -140,3 +140,14 @@ def test_the_prompt_of_two_compared_conversations_is_not_taken_for_the_text(tmp_
 
 def test_a_named_column_wins_over_a_conversation(tmp_path: Path) -> None:
     assert read(written(tmp_path / "a.jsonl", jsonl({"messages": CHAT, "text": "ready"})), "text")[0] == ["ready"]
+
+
+@pytest.mark.parametrize(
+    ("values", "is_read"), [([LONG * 3] * 2, True), ([LONG * 3], False), (["x" * 99] * 2, False), (["a b"] * 2, False)]
+)
+def test_in_a_folder_an_unknown_column_is_read_only_if_it_has_sentences(
+    tmp_path: Path, values: list[str], is_read: bool
+) -> None:
+    written(tmp_path / "a.txt", "Other text")
+    written(tmp_path / "b.jsonl", jsonl(*({"poem": value} for value in values)))
+    assert (values[0] in read(tmp_path)[0]) == is_read

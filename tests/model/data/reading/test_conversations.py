@@ -46,6 +46,7 @@ CALL = {"type": "function", "function": {"name": "add", "arguments": {"a": 1}}}
             {"instruction": "Hi", "input": "", "output": "Hello", "system": "Be kind", "history": [["a", "b"]]},
             ["system: Be kind", "user: a", "*assistant: b", *SHORT],
         ),
+        ({"instruction": "Hi", "output": "Hello", "history": [USER, ANSWER]}, SHORT * 2),
         ({"prompt": "Hi", "completion": "Hello"}, SHORT),
         ({"Question": "Hi", "Answer": "Hello"}, SHORT),
         ({"prompt": [USER, ANSWER, USER], "completion": [ANSWER]}, ["user: Hi", "assistant: Hello", *SHORT]),
@@ -126,6 +127,8 @@ def test_function_calls_of_sharegpt_become_tool_calls(tmp_path: Path) -> None:
         ([USER | {"content": None}], "a message has no content"),
         (["Hi"], "a message has no role"),
         ([], "the conversation has no messages"),
+        ([ANSWER | {"tool_calls": [{"arguments": {}}]}], "a tool call has no name"),
+        ([ANSWER | {"tool_calls": [{"name": "add", "arguments": [1]}]}], "the arguments of a tool call are not an"),
         ("[{", "invalid JSON in the messages"),
         ([ANSWER | {"tool_calls": [{"name": "add", "arguments": "{"}]}], "invalid JSON in the arguments"),
     ],
@@ -195,9 +198,20 @@ def test_tool_calls_are_read_from_the_parts_of_an_answer(tmp_path: Path, part: d
         ({"messages": [USER, ANSWER | {"content": " "}]}, "left out 1 answer .*no text"),
         ({"question": "Hi", "answer": "Hello", "steps": "I will greet"}, "columns are not read: 'steps'"),
         ({"prompt": "Hi", "response": ["Hello", "Go away"]}, "skipped 1 record .*several texts"),
+        ({"question": " ", "answer": "Hello"}, "the question is empty"),
+        ({"instruction": "Hi", "output": "Hello", "history": [["a"]]}, "the history is not a list of"),
+        ({"messages": [USER, ANSWER], "tools": [1]}, "the tools are not a list of objects"),
+        ({"messages": [USER, ANSWER], "tools": json.loads('{"a":' * 600 + "1" + "}" * 600)}, "nested too deeply"),
+        ({"prompt": "Hi", "chosen": "Hello", "rejected": "Hello"}, "the rejected answer are the same"),
+        ({"chosen": "Hello", "rejected": "Go away"}, "the chosen answer has no prompt"),
         ({"messages": [USER, ANSWER], "images": ["cat.png"]}, "skipped 1 record .*remove 'images'"),
         ({"messages": [USER | {"role": "system"}, USER, ANSWER], "system": "Be kind"}, "two system prompts"),
     ],
 )
 def test_what_is_not_read_is_reported(tmp_path: Path, record: dict[str, Any], line: str) -> None:
     assert re.search(line, read(written(tmp_path / "a.jsonl", jsonl({"messages": [USER, ANSWER]}, record)))[1])
+
+
+def test_the_parameters_of_a_tool_may_be_a_json_string(tmp_path: Path) -> None:
+    tool = FUNCTION | {"parameters": json.dumps(FUNCTION["parameters"])}
+    assert read_one(tmp_path, {"messages": [USER, ANSWER], "tools": [tool]}).tools[0]["function"] == FUNCTION

@@ -1,10 +1,14 @@
 """What is left out of a folder."""
 
+import errno
 import json
+import os
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
+from protocol.errors import DataError
 from tests.model.data.reading.files import read, written
 
 
@@ -79,3 +83,27 @@ def test_a_named_folder_is_read_although_its_repository_ignores_it(tmp_path: Pat
     fill(tmp_path, ".git/HEAD data/code/a.py")
     written(tmp_path / ".gitignore", rule)
     assert read(tmp_path / "data/code")[0] == ["data/code/a.py"]
+
+
+def test_nothing_is_read_if_an_ignore_file_is_unreadable(tmp_path: Path) -> None:
+    fill(tmp_path, ".gitignore private")
+    with (
+        mock.patch.object(Path, "read_bytes", side_effect=PermissionError),
+        pytest.raises(DataError, match=r"cannot read .*\.gitignore"),
+    ):
+        read(tmp_path)
+
+
+def test_an_unreadable_folder_is_reported(tmp_path: Path) -> None:
+    fill(tmp_path, "a locked/b")
+    scandir = os.scandir
+
+    def scan(path: str) -> object:
+        if Path(path).name == "locked":
+            raise OSError(errno.EACCES, "Permission denied", path)
+        return scandir(path)
+
+    with mock.patch("os.scandir", scan):
+        texts, summary = read(tmp_path)
+    assert texts == ["a"]
+    assert "(locked): Permission denied" in summary

@@ -156,3 +156,8 @@ def test_the_report_says_what_a_filter_has_missed(tmp_path: Path, where: str, no
     first = {"text": "one", "rating": 5, "label": 0, "tags": ["spam"], "id": 1234567890123456789}
     second = {"text": "two", "rating": "n/a", "id": 1234567890123456788}
     assert note in read(written(tmp_path / "a.jsonl", jsonl(first, second)), "text", where=[where])[1]
+
+
+def test_a_condition_needs_a_value(tmp_path: Path) -> None:
+    with pytest.raises(UserError, match="has no value"):
+        read(tmp_path, where=["label=''"])

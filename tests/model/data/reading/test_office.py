@@ -7,6 +7,7 @@ import zipfile
 from io import BytesIO
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import openpyxl
 import pytest
@@ -15,6 +16,7 @@ from model.data.reading import office, office_worker
 from model.data.reading.options import ReadOptions
 from model.data.reading.sources import Source, read_source
 from protocol.errors import DataError
+from protocol.helpers.child_process import Child
 from tests.model.data.reading.files import pdf, pdf_of, read, turns, written
 
 pytestmark = pytest.mark.slow
@@ -265,12 +267,14 @@ def test_the_cpu_time_for_a_file_is_limited(tmp_path: Path, monkeypatch: pytest.
     monkeypatch.setattr(office, "_CPU_S", (0.001, 0.0, 0.001))
     with pytest.raises(DataError, match="too much memory or time"):
         read(written(tmp_path / "a.html", "<p>slow" * 100_000))
+    with mock.patch("subprocess.Popen", side_effect=AssertionError), pytest.raises(DataError, match="too much memory"):
+        read(tmp_path / "a.html")  # it is not tried again
 
 
 def test_equations_are_kept_and_embedded_objects_are_reported(tmp_path: Path) -> None:
     a, b = (f"<r><t>{letter}</t></r>" for letter in "ab")
     power = f"<sSup><e><d><dPr><begChr val='['/></dPr><e>{a}</e></d></e><sup>{b}</sup></sSup>"
-    fraction = f"<f><num>{power}</num><den><rad><deg/><e>{b}</e></rad></den></f>"
+    fraction = f"<f><num>{power}<del>{a}</del></num><den><rad><deg/><e>{b}</e></rad></den></f>"
     math = 'xmlns="http://schemas.openxmlformats.org/officeDocument/2006/math"'
     body = f"<p><r><t>It is </t></r><oMath {math}>{fraction}</oMath><r><object><OLEObject/></object></r></p>"
     body += f"<p><oMathPara {math}><oMath><nary><sub>{a}</sub><sup/><e>{b}</e></nary></oMath></oMathPara></p>"
@@ -278,3 +282,33 @@ def test_equations_are_kept_and_embedded_objects_are_reported(tmp_path: Path) ->
     assert texts == ["It is $\\frac{[a)^{b}}{\\sqrt{b}}$\n\n$∫_{a} b$\n"]
     assert "(a.docx): equations are written" in summary
     assert "(a.docx): embedded objects, such as old equations, are left out" in summary
+
+
+def test_a_process_that_cannot_start_is_reported(tmp_path: Path) -> None:
+    with (
+        mock.patch("subprocess.Popen", side_effect=BlockingIOError),
+        pytest.raises(DataError, match="cannot start a process"),
+    ):
+        read(written(tmp_path / "a.html", "<p>No process"))
+
+
+def test_a_process_that_keeps_much_memory_is_replaced(tmp_path: Path) -> None:
+    for name in "ab":
+        written(tmp_path / f"{name}.docx", docx(paragraph(name)))
+    with (
+        mock.patch("psutil.Process.memory_info", return_value=mock.Mock(rss=1 << 40)),
+        mock.patch.object(office, "Child", wraps=Child) as started,
+    ):
+        assert read(tmp_path)[0] == ["a\n", "b\n"]
+    assert started.call_count == 2
+
+
+def test_a_broken_library_is_not_blamed_on_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    written(tmp_path / "openpyxl.py", "raise ImportError('broken')")
+    monkeypatch.syspath_prepend(tmp_path)
+    with pytest.raises(DataError, match=r"a library cannot be loaded \(broken\)"):
+        read(written(tmp_path / "a.xlsx", xlsx(sheet=[["text"], ["No library"]])))
+
+
+def test_a_web_page_is_recognised_without_a_suffix(tmp_path: Path) -> None:
+    assert read(written(tmp_path / "index", "<!DOCTYPE html><p>Tea"))[0] == ["Tea\n"]

@@ -15,6 +15,7 @@ from model.data.reading.report import ReadReport
 from model.data.reading.sources import Source, read_source
 from protocol.errors import DataError
 from tests.model.data.reading.files import read, written
+from tests.protocol.full_disk import largest_file
 
 
 def write(path: Path, records: list[dict[str, Any]], **options: Any) -> Path:
@@ -66,3 +67,18 @@ def test_missing_packages_are_named_with_the_extra(tmp_path: Path, monkeypatch: 
         monkeypatch.setitem(sys.modules, package, None)
         with pytest.raises(DataError, match=rf"needs the package {package}; .* pip install .*{package}"):
             read(location)
+
+
+@pytest.mark.slow
+def test_a_full_temporary_folder_is_not_blamed_on_the_file(tmp_path: Path) -> None:
+    path = written(tmp_path / "a.parquet.gz", gzip.compress(write(tmp_path / "a", [{"text": "a"}]).read_bytes()))
+    with largest_file(100), pytest.raises(DataError, match="set TMPDIR"):
+        read(path)
+
+
+def test_a_date_in_a_tool_call_becomes_text(tmp_path: Path) -> None:
+    call = {"name": "book", "arguments": {"day": datetime.date(2020, 1, 2)}}
+    [conversation], _ = read(
+        write(tmp_path / "a.parquet", [{"messages": [{"role": "assistant", "tool_calls": [call]}]}])
+    )
+    assert conversation.messages[0]["tool_calls"][0]["function"]["arguments"] == {"day": "2020-01-02"}

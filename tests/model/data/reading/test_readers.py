@@ -25,3 +25,10 @@ def test_the_lines_of_broken_rows_are_counted(tmp_path: Path) -> None:
     assert texts == ["a\nb", "good"]
     assert "skipped 1 record (a.csv line 4): not as many fields" in summary
     assert "skipped 2 records (first: a.csv line 6): a quote is not closed" in summary
+
+
+def test_repeated_columns_and_empty_texts_are_reported(tmp_path: Path) -> None:
+    texts, summary = read(written(tmp_path / "a.csv", "text,text\na,b\nc,\ufeff\n"))
+    assert texts == ["b"]
+    assert "only the last is read" in summary
+    assert "(a.csv line 3): the text is empty" in summary

@@ -4,6 +4,7 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -90,3 +91,30 @@ def test_the_standard_library_gives_millions_of_characters_and_the_same_each_tim
     assert any("class JSONDecoder" in text for text in texts)
     assert max(map(len, texts)) <= DOCUMENT_CHARS + 64 * 1024
     assert not any("build_time_vars = {" in text for text in texts), "Python's build differs between machines"
+
+
+def test_python_needs_its_sources_but_not_its_help_topics(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sysconfig.get_path", lambda _: tmp_path / "books")
+    monkeypatch.setitem(sys.modules, "pydoc_data.topics", None)
+    with pytest.raises(DataError, match="no Python sources"):
+        list(iter_stdlib())
+    written(tmp_path / "books/a.py", "pass\n")
+    assert list(iter_stdlib()) == ["pass\n"]
+
+
+def test_a_disk_error_in_a_folder_is_reported() -> None:
+    with (
+        mock.patch("os.walk", side_effect=OSError(5, "I/O error")),
+        pytest.raises(DataError, match="cannot read books: I/O error; check the path"),
+    ):
+        read("books")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("error", "remedy"),
+    [("'a/b' is a gated dataset", "its owner's permission"), ("Bad gateway", "Bad gateway.*try again")],
+)
+def test_an_error_of_the_hub_gets_a_remedy(error: str, remedy: str) -> None:
+    with mock.patch("datasets.load_dataset", side_effect=OSError(error)), pytest.raises(DataError, match=remedy):
+        read("hf:a/b")
