@@ -268,8 +268,8 @@ class BlobStore:
                 os.link(source.path(blob), self.path(blob))
             except OSError:  # another disk, or one without hard links
                 temporary = self.root / f"{secrets.token_hex(8)}.tmp"
-                shutil.copyfile(source.path(blob), temporary)
-                rename_durably(temporary, self.path(blob))
+                with source.path(blob).open("rb") as file:
+                    write_atomically(self.path(blob), iter(lambda: file.read(LEAF_BYTES), b""), temporary=temporary)
             self.partial_path(blob).unlink(missing_ok=True)
         with suppress(OSError, ProtocolError):  # otherwise the list is computed from the whole blob
             hashes = source._leaves_path(blob).read_bytes()

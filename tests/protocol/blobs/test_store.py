@@ -268,3 +268,35 @@ def test_a_file_is_hashed_again_if_it_has_changed_or_its_check_has_expired(
         monkeypatch.setattr("protocol.blobs.store.CHECK_VALID_S", 0.0)
     with pytest.raises(BlobDamagedError):
         BlobStore(store.root).checked_path(blob)
+
+
+def test_a_blob_from_another_disk_is_copied_durably_or_not_at_all(
+    store: BlobStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    blob = store.put(bytes(1000))
+    other = BlobStore(tmp_path / "other")
+    monkeypatch.setattr(os, "link", Mock(side_effect=OSError))
+    with pytest.raises(UserError, match="keep a blob"), largest_file(100):
+        other.take_from(store, blob)
+    assert not list(other.root.iterdir())
+    flushed: list[int] = []
+    monkeypatch.setattr(os, "fsync", lambda descriptor: flushed.append(os.fstat(descriptor).st_ino))
+    other.take_from(store, blob)
+    assert other.read(blob) == bytes(1000)
+    assert other.path(blob).stat().st_ino in flushed
+
+
+def test_a_blob_that_peers_would_refuse_for_its_size_is_not_stored(
+    store: BlobStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("protocol.blobs.store.MAX_BLOB_BYTES", 3)
+    with pytest.raises(UserError, match="at most 3 bytes"):
+        store.put(b"four")
+
+
+def test_a_cancelled_download_stops_rehashing(tmp_path: Path) -> None:
+    (tmp_path / "part").write_bytes(b"leaf")
+    partial = PartialBlob(tmp_path / "part", LeafList.of_leaves([b"leaf"]))
+    partial.close()
+    partial.rehash()
+    assert partial.missing == {0}
