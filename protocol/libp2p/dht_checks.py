@@ -103,8 +103,6 @@ def check_response(response: Any, peer: PeerID) -> None:
     Raises:
         ProtocolError: the answer breaks a rule. hivemind then treats the peer as if it had not answered.
     """
-    if not isinstance(response, dht_pb2.PingResponse | dht_pb2.StoreResponse | dht_pb2.FindResponse):
-        return
     _check_sender(response.peer, peer)
     for result in response.results if isinstance(response, dht_pb2.FindResponse) else []:
         nodes, peers = result.nearest_node_ids, result.nearest_peer_ids

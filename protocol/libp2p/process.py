@@ -186,11 +186,6 @@ class DaemonProcess:
         for_relaying_bytes = psutil.virtual_memory().total // 4 if self._config.relay_service else 0
         return max(_MAX_MEMORY_BYTES, for_relaying_bytes)
 
-    def terminate(self) -> None:
-        """Ask p2pd to end, and do not wait for it."""
-        if self._child is not None:
-            _signal(self._child, signal.SIGTERM)
-
     async def stop(self) -> None:
         """End p2pd if it is running."""
         child, self._child = self._child, None

@@ -5,7 +5,9 @@ from collections.abc import Iterable
 
 import pytest
 
+from averaging.config import UplinkConfig
 from averaging.exchange import MIXED_PROTOCOL, PROTOCOL
+from averaging.matchmaking.uplink_capacity import UplinkCapacity
 from averaging.transfer import ExchangeResult
 from protocol.identity import PeerId
 from protocol.wire.slots import Member
@@ -133,3 +135,14 @@ async def test_exchanges_with_public_peers_alone_do_not_measure_the_uplink_for_t
         invite(swarm, num_trusted=0)
         assert swarm.pairs(await swarm.all_meet())
     assert swarm.averagers[0].payload_s == 0.0
+
+
+@pytest.mark.parametrize(("round_s", "is_too_slow"), [(10.0, True), (20.0, False)])
+def test_a_slow_uplink_is_tried_again_when_rounds_get_longer(round_s: float, is_too_slow: bool) -> None:
+    config = UplinkConfig()
+    capacity = UplinkCapacity(max_partners=2, num_optional=0, num_slices=1, config=config)
+    for _ in range(config.num_measurements):
+        capacity.begin_round(round_s=10.0, pace=1.0)
+        capacity.measure([], has_timeouts=True)
+    capacity.begin_round(round_s=round_s, pace=1.0)
+    assert capacity.is_too_slow == is_too_slow

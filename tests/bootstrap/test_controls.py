@@ -7,6 +7,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from bootstrap.data.mirroring import write_mirror
 from model.formats.weights import encode_chunks
 from model.training.optimizer import set_learning_rate
 from node.status.document import STATUS_PROTOCOL
@@ -34,6 +35,7 @@ from tests.bootstrap.stories import (
 from tests.node.peer.outcomes import assert_one_model
 from tests.node.runs import Run, tiny_run
 from tests.node.virtual_swarm import VirtualSwarm
+from tests.protocol.full_disk import largest_file
 from tests.protocol.samples import ORGANISER, ticket, virtual
 from tests.waiting import eventually
 
@@ -297,3 +299,31 @@ async def test_an_open_run_is_no_longer_called_open_after_its_invitation_is_revo
             await swarm.until("organiser", "serving")
             assert swarm.events("organiser", "serving")[0]["is_open"] == is_open
             swarm.controls().revoke("open")
+
+
+@pytest.mark.expects_warning("status.db")
+def test_a_peer_can_be_revoked_although_the_history_is_damaged(run: Run, tmp_path: Path) -> None:
+    controls = swarm_of(run, tmp_path).controls()
+    (controls.folder / "status.db").write_bytes(b"rubbish" * 100)
+    controls.revoke(key_of("x").peer_id)
+    assert controls.file.read().revoked == [key_of("x").peer_id]
+
+
+def test_problems_with_invitations_are_explained(run: Run, tmp_path: Path) -> None:
+    controls = swarm_of(run, tmp_path).controls()
+    first = controls.invite(kind="trusted")
+    with pytest.raises(UserError, match="no address yet"):
+        controls.link(first)
+    controls.invite(kind="trusted", name=first.invitation.key[-12:])
+    with pytest.raises(UserError, match="several invitations"):
+        controls.revoke(first.invitation.key[-12:])
+    with pytest.raises(UserError, match="check free space"), largest_file(10):
+        controls.invite(kind="trusted")
+
+
+def test_a_mirror_is_written_although_a_file_is_lost(run: Run, tmp_path: Path) -> None:
+    swarm = swarm_of(run, tmp_path)
+    swarm.store("organiser").remove(run[0].manifest.tokenizer_blob)
+    summary = write_mirror(swarm.controls(), tmp_path / "mirror")
+    assert summary.num_missing == 1
+    assert summary.num_new > 0

@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from bootstrap.controls import Controls
-from bootstrap.reach import ReachWatch, relay_command
+from bootstrap.reach import ReachWatch, RelayContact, relay_command
 from bootstrap.serve import ServeOptions, read_manifest, serve_run
 from node.runtime.home import Home, blobs_of
 from node.swarm.announcement import Announcement
@@ -150,3 +150,21 @@ async def test_the_organiser_is_told_each_change_of_the_way_once_and_with_remedi
     assert sorted(remedies, key=random_ports.text.index) == remedies
     assert "no public relay can be found" in none.text
     assert "set LIBP2P_BOOTSTRAP_PEERS" in none.text
+
+
+@pytest.mark.expects_warning("relay_down", "relay_refuses_public")
+async def test_a_relay_that_comes_up_and_refuses_public_peers_is_reported_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("bootstrap.reach.send_revocations", AsyncMock(return_value=Mock(admits_public=False)))
+    monkeypatch.setattr("bootstrap.reach.RETRY_LATER_S", 0.0)
+    relay = f"/ip4/127.0.0.1/tcp/1/p2p/{identity(1).peer_id}"
+    events, recorded = recording()
+    node = Mock(events=events, beat=AsyncMock(), transport=AsyncMock(peer_id=ORGANISER.peer_id))
+    node.facts.control.relay = [relay]
+    node.transport.addresses.return_value = []
+    await RelayContact(node).start()
+    (poll,) = node.on_heartbeat.call_args.args
+    node.transport.addresses.return_value = [f"{relay}/p2p-circuit/p2p/{ORGANISER.peer_id}"]
+    for relays in ([relay], [relay], []):
+        node.facts.control.relay = relays
+        await poll()
+    assert [event.name for event in recorded] == ["relay_down", "relay_up", "relay_refuses_public"]

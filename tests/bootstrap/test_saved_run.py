@@ -3,6 +3,7 @@
 import os
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -17,6 +18,7 @@ from model.data.reading.options import ReadOptions
 from node.runtime.home import Home, peer_home
 from protocol.errors import UserError
 from tests.bootstrap.creation.requests import request
+from tests.protocol.full_disk import largest_file
 
 
 @pytest.mark.parametrize("change", ["file", "filter", "option"])
@@ -112,3 +114,25 @@ def test_a_run_that_was_published_and_removed_is_prepared_again(tmp_path: Path) 
     saved.save(manifest := planned_run("1m"))
     forget_draft(home, saved.manifest_file, manifest)
     assert saved.find("stop") is None
+
+
+def test_a_full_disk_is_a_user_error(tmp_path: Path) -> None:
+    asked = request(tmp_path, data=["stdlib"])
+    saved = SavedRun(Home.at(tmp_path / "home"), asked)
+    manifest = planned_run("1m")
+    job = PartsJob(sources=[], reading=asked.reading, max_chars=0, extents=[], first_fraction=0.1)
+    with pytest.raises(UserError, match="free some space"), largest_file(10):
+        saved.save(manifest)
+    with pytest.raises(UserError, match="free some space"), largest_file(10):
+        job.save(tmp_path / "job")
+
+
+def test_a_file_that_cannot_be_read_does_not_keep_a_run_from_continuing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("bootstrap.saved_run.open", Mock(side_effect=PermissionError), raising=False)
+    home = Home.at(tmp_path / "home")
+    (data := tmp_path / "books").mkdir()
+    (data / "a.txt").write_text("secret")
+    SavedRun(home, request(data)).save(manifest := planned_run("1m"))
+    assert SavedRun(home, request(data)).find("stop") == manifest

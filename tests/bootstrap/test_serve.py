@@ -4,17 +4,23 @@ import asyncio
 import itertools
 import json
 from pathlib import Path
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, create_autospec
 
 import pytest
 
 from bootstrap.serve import ServeOptions, read_manifest, serve_run
+from bootstrap.status.join_instructions import JoinInstructionsKeeper
+from bootstrap.status.wandb_log import WandbLog
+from protocol.errors import UserError
+from protocol.identity import Identity
 from protocol.libp2p.process import DaemonConfig
 from protocol.run.invitation_link import InvitationLink
+from protocol.run.signed_manifest import SignedManifest
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from tests.bootstrap.homes import home_and_manifest
 from tests.events import recording
 from tests.node.runs import Run
+from tests.protocol.manifests import CUSTOM, SIGNED
 from tests.protocol.nodes import transport_in
 from tests.protocol.samples import ORGANISER, virtual
 from tests.waiting import eventually
@@ -60,3 +66,49 @@ async def test_a_node_with_a_new_address_finds_the_peers_of_its_last_session(tmp
         assert not serving.done()
         serving.cancel()
         await asyncio.wait([serving])
+
+
+@pytest.fixture
+def offline(monkeypatch: pytest.MonkeyPatch) -> DaemonConfig:
+    """Puts the node on a simulated network. Its configuration names one peer."""
+    address = f"/ip4/8.8.8.8/tcp/1/p2p/{ORGANISER.peer_id}"
+    monkeypatch.setattr(
+        "bootstrap.serve.Libp2pTransport", lambda identity, **_: MemoryTransport(MemoryNetwork(), identity.peer_id)
+    )
+    monkeypatch.setattr("bootstrap.serve._for_links", lambda _: [address])
+    return DaemonConfig(initial_peers=[address], port_mapping=False)
+
+
+@pytest.mark.expects_warning("waiting_for_peers")
+@virtual
+async def test_a_new_home_publishes_its_file_neither_against_nor_without_the_named_peers(
+    tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch, offline: DaemonConfig
+) -> None:
+    monkeypatch.setattr("bootstrap.serve.manifest_of_peers", AsyncMock(side_effect=[SIGNED, UserError("no answer")]))
+    home, path = home_and_manifest(tmp_path, run)
+    events, recorded = recording()
+    with pytest.raises(UserError, match="differs from the peers' run"):
+        await serve_run(home, path, offline, ServeOptions(), events=events)
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(serve_run(home, path, offline, ServeOptions(), events=events), timeout=5)
+    assert recorded.named("waiting_for_peers")
+
+
+@virtual
+async def test_a_node_that_starts_from_a_signed_manifest_sends_its_curves(
+    tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch, offline: DaemonConfig
+) -> None:
+    monkeypatch.setattr("bootstrap.serve.WandbLog", wandb := create_autospec(WandbLog))
+    home, path = home_and_manifest(tmp_path, run)
+    signed = SignedManifest.sign(read_manifest(path), Identity.load(home.identity))
+    options = ServeOptions(wandb="project", is_new_run=True)
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(serve_run(home, signed, offline, options, events=Mock()), timeout=5)
+    wandb.return_value.write.assert_called()
+
+
+async def test_a_custom_run_shows_no_join_instructions_before_it_has_an_open_invitation() -> None:
+    node = Mock(join_instructions=None)
+    node.facts.control.open_ticket = None
+    await JoinInstructionsKeeper(node, Mock(manifest=CUSTOM)).poll()
+    assert node.join_instructions is None

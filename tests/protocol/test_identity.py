@@ -5,6 +5,7 @@ import stat
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
@@ -12,6 +13,7 @@ from hypothesis import strategies as st
 
 from protocol.errors import UserError
 from protocol.identity import Identity, PeerId, backup, hold_identity, is_peer_id, restore, verify
+from tests.protocol.full_disk import largest_file
 from tests.protocol.samples import damaged, fuzz, identity
 
 # https://github.com/libp2p/specs/blob/master/peer-ids/peer-ids.md, "Test vectors"
@@ -151,3 +153,24 @@ def test_only_one_process_at_a_time_can_use_an_identity(tmp_path: Path) -> None:
         process.communicate("\n")
     with hold_identity(path):
         pass
+
+
+@pytest.mark.expects_warning("restored from its copy")
+def test_a_full_disk_leaves_no_partial_key_and_does_not_lose_the_copy(tmp_path: Path) -> None:
+    path = tmp_path / "key"
+    with pytest.raises(UserError, match="cannot write"), largest_file(10):
+        Identity.load_or_create(path)
+    assert not path.exists()
+    peer = Identity.load_or_create(path).peer_id
+    path.unlink()
+    with pytest.raises(UserError, match="cannot write"), largest_file(10):
+        Identity.load_or_create(path)
+    assert Identity.load_or_create(path).peer_id == peer
+
+
+def test_a_folder_that_cannot_be_made_is_a_user_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("protocol.identity._make_private_folder", Mock(side_effect=PermissionError))
+    with pytest.raises(UserError, match="cannot lock"), hold_identity(tmp_path / "key"):
+        pass
+    with pytest.raises(UserError, match="cannot write"):
+        Identity.load_or_create(tmp_path / "key")

@@ -5,7 +5,10 @@ from collections.abc import Callable
 import pytest
 from torch import Tensor
 
+from averaging.config import DEFAULT_CONFIG
+from averaging.defence.steady_harm import SteadyHarm
 from averaging.rule.replica import Replica
+from protocol.identity import PeerId
 from tests.averaging.replicas import STRANGER, noise, update_of
 
 NUMEL = 64 * 256 + 50
@@ -84,3 +87,14 @@ def test_trusted_partners_are_not_judged() -> None:
 
 def test_a_peer_that_has_not_trained_judges_no_partner() -> None:
     assert not is_found(drifting, tokens=0)
+
+
+def test_false_identities_do_not_push_a_harmful_partner_out_of_the_history(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("averaging.defence.steady_harm.MAX_REMEMBERED", 2)
+    harm = SteadyHarm(DEFAULT_CONFIG.defence.harm)
+    base = noise(0)
+    harm.count(STRANGER, 0.1 * base, base=base, token_ratio=1.0)
+    for number in range(1, 4):
+        harm.count(PeerId(str(number)), noise(number), base=base, token_ratio=1.0)
+    assert harm.excess(STRANGER) > 0.0
+    assert len(harm._partners) == 2

@@ -199,3 +199,24 @@ class TestEveryMethod:
             train([replica], 3)
             outer_step([replica], period=3)
         assert torch.equal(restored.theta, replicas[0].theta)
+
+
+def test_an_outer_step_that_overflows_is_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
+    (replica,) = group = peers("diloco", 1)
+    monkeypatch.setattr(replica.slices[0].outer, "after_exchange", lambda mean: mean * torch.inf)
+    train(group, 0)
+    trained = replica.theta.clone()
+    finish(group, [replica.end_round(0)])
+    torch.testing.assert_close(replica.theta, trained, **EXACTLY)
+    assert replica.base.isfinite().all()
+
+
+def test_undoing_training_during_an_exchange_also_drops_its_outer_step() -> None:
+    (replica,) = group = peers("diloco", 1)
+    train(group, 0)
+    trained = replica.theta.clone()
+    update = replica.end_round(0)
+    replica.theta.fill_(torch.nan)
+    replica.undo_training()
+    finish(group, [update])
+    torch.testing.assert_close(replica.theta, trained, **EXACTLY)

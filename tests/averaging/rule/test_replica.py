@@ -171,3 +171,13 @@ def test_another_config_gives_other_weights(config: AveragingConfig) -> None:
             train(replica, 2 * round + number)
         average(replicas, [member.end_round(round) for member in replicas])
     assert not torch.equal(usual[0].theta, varied[0].theta)
+
+
+def test_the_evidence_of_divergence_is_reset_in_all_slices() -> None:
+    replica = Replica(noise(0), num_slices=2)
+    for part in replica.slices:
+        for number in range(8):
+            part.admission.judge(PeerId(str(number)), 1e6, own=1.0)
+    assert all(part.admission.has_diverged for part in replica.slices)
+    replica.reset_divergence_evidence()
+    assert not replica.has_diverged

@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from bootstrap.amendments.amending import AmendOptions
+from bootstrap.amendments.amending import AmendOptions, check_rate_and_pace
+from bootstrap.amendments.length_change import total_length
 from bootstrap.controls import Controls
 from bootstrap.creation.run_length import RunLength
 from node.checkpoints.approved import KeptCheckpoint, read_approved, write_approved
@@ -13,13 +14,14 @@ from node.events import EventLog, NodeEvent
 from node.status.store import StatusStore
 from node.swarm.amendment_list import MAX_REPORTED, AmendmentWatch
 from protocol.errors import UserError
-from protocol.run.control import Approved
+from protocol.run.control import Approved, Control
 from protocol.run.model_version import total_rounds
 from protocol.run.records import LedgerState, SnapshotRef
 from protocol.run.run_facts import RunFacts
 from tests.bootstrap.stories import ROUND_S, key_of, swarm_of
 from tests.node.runs import Run
-from tests.protocol.samples import ORGANISER, record, virtual
+from tests.protocol.manifests import CUSTOM, VALID
+from tests.protocol.samples import ORGANISER, in_stages, manifest, record, virtual
 
 
 async def train(controls: Controls, *, until_round: int, is_paused: bool = False) -> None:
@@ -109,3 +111,31 @@ async def test_a_newcomer_is_told_the_new_length_after_many_other_amendments(run
     log.listen(events.append)
     AmendmentWatch(facts, log).report()
     assert "length is now" in events[0].text
+
+
+@virtual
+async def test_impossible_amendments_are_refused(run: Run, tmp_path: Path) -> None:
+    controls = await in_round_10(run, tmp_path)
+    for options, reason in [
+        (AmendOptions(lr=0.001, from_round=5), "cannot follow before"),
+        (AmendOptions(length=RunLength(days=1.0), from_round=50), "holds at once"),
+        (AmendOptions(length=RunLength(days=1e9)), "too large"),
+        (AmendOptions(round_s=1e6), "at most a day"),
+    ]:
+        with pytest.raises(UserError, match=reason):
+            controls.amend(options)
+    with pytest.raises(UserError, match="1000 rounds anyway"):
+        controls.finish(in_s=2000 * ROUND_S)
+    controls.finish(in_s=100 * ROUND_S)
+    with pytest.raises(UserError, match="in its last rounds"):
+        controls.amend(AmendOptions(round_s=60.0))
+
+
+def test_amendments_that_do_not_fit_the_kind_of_run_are_refused() -> None:
+    with pytest.raises(UserError, match="their own learning rate"):
+        check_rate_and_pace(AmendOptions(lr=0.001), manifest=CUSTOM)
+    with pytest.raises(UserError, match="cannot be measured"):
+        check_rate_and_pace(AmendOptions(round_s="auto"), manifest=in_stages(VALID, 2))
+    local = manifest(data={"kind": "local", "heldout": "22" * 32, "heldout_tokens": 4096, "train_tokens": 0})
+    with pytest.raises(UserError, match="only the volunteers know"):
+        total_length(RunLength(epochs=2), manifest=local, control=Control.initial(local))

@@ -3,13 +3,17 @@
 import asyncio
 import json
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from typer.testing import CliRunner
 
+from bootstrap.amendments.amending import AmendOptions
 from bootstrap.amendments.data_change import token_fractions, with_plan
+from bootstrap.creation.large_data import job_file
 from bootstrap.creation.new_run import RunRequest, make_run
 from bootstrap.creation.run_length import RunLength
+from bootstrap.data.later_parts import LaterParts
 from llm_node.cli.app import app
 from model.data.reading.options import ReadOptions
 from model.data.shards import between_boundaries, decode_tokens
@@ -24,7 +28,8 @@ from protocol.errors import ProtocolError, UserError
 from protocol.identity import BlobId
 from protocol.run.amendments import DataChange
 from protocol.run.control import Control, pack_control, unpack_control
-from protocol.run.data_plan import DataPlan
+from protocol.run.data_plan import DataPlan, Mixture
+from protocol.run.records import LedgerState
 from protocol.run.signed_manifest import SignedManifest
 from protocol.run.work_units import WorkUnits
 from tests.bootstrap.stories import amend, kept, public_ticket, story, swarm_of, write_texts
@@ -157,13 +162,14 @@ def test_a_run_on_local_data_gets_no_other_data(run: Run, tmp_path: Path) -> Non
         unpack_control(pack_control(hostile, ORGANISER), swarm.signed.manifest)
 
 
-def large_swarm(folder: Path, source: str, length: RunLength) -> VirtualSwarm:
+def large_swarm(folder: Path, source: str, length: RunLength, *, heldout: str | None = None) -> VirtualSwarm:
     store = BlobStore(folder / "blobs")
     request = RunRequest(
         name="large",
         organiser=ORGANISER.peer_id,
         model="1m",
         data=[source],
+        heldout=heldout,
         reading=ReadOptions.parse(where=["rating>=4"]),
         length=length,
         overrides=TINY | {"sync.total_s": 0, "inner.step_sequences": 16},
@@ -174,9 +180,13 @@ def large_swarm(folder: Path, source: str, length: RunLength) -> VirtualSwarm:
 
 
 def num_stored_texts(swarm: VirtualSwarm) -> int:
+    return num_texts(swarm, [BlobId(swarm.signed.manifest.data.heldout), *shards_of(swarm, 0)])
+
+
+def num_texts(swarm: VirtualSwarm, blobs: list[BlobId]) -> int:
     manifest = swarm.signed.manifest
     store = swarm.store("organiser")
-    tokens = decode_tokens(b"".join(map(store.read, [BlobId(manifest.data.heldout), *shards_of(swarm, 0)])), 300)
+    tokens = decode_tokens(b"".join(map(store.read, blobs)), 300)
     return Tokenizer.of_run(store.read(manifest.tokenizer_blob), manifest.tokenizer).decode(tokens.tolist()).count("#")
 
 
@@ -270,3 +280,85 @@ def test_possible_secrets_are_added_only_with_the_organisers_consent(
         result = CliRunner().invoke(app, ["amend", f"--data={data}:0.3", f"--home={swarm.folder('organiser')}"], answer)
         assert "1 possible secret (new.jsonl line 1)" in result.output
         assert len(plan_of(swarm).datasets) == num_datasets
+
+
+def test_data_that_does_not_fit_the_mixture_is_refused(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    swarm = swarm_of(run, tmp_path)
+    amend(swarm, f"{write_texts(tmp_path / 'new.jsonl', 50)}:0.3")
+    monkeypatch.setattr("protocol.run.data_plan.MAX_PARTS", 2)
+    (tmp_path / "word.txt").write_text("Hello.")
+    for argument, reason in [
+        (tmp_path / "new.jsonl", "is taken"),
+        ("corpus:half", "cannot be used"),
+        (write_texts(tmp_path / "copy.jsonl", 50), "has no weight"),
+        (f"{tmp_path}/copy.jsonl:0.1", "in the run already"),
+        (f"{tmp_path}/word.txt:0.1", "less than one sequence"),
+        (f"{write_texts(tmp_path / 'third.jsonl', 60)}:0.1", "reached its limit"),
+    ]:
+        with pytest.raises(UserError, match=reason):
+            amend(swarm, argument)
+    for limit, value, reason in [
+        ("bootstrap.amendments.data_change.MIN_UNIT_FILL", 100, "too small for its weight"),
+        ("bootstrap.amendments.data_change.MAX_MIXTURES", 1, "reached its limit"),
+    ]:
+        monkeypatch.setattr(limit, value)
+        with pytest.raises(UserError, match=reason):
+            amend(swarm, "corpus:0.5")
+
+
+@pytest.mark.parametrize("weights", [[0], [1, 1]])
+def test_a_plan_whose_weights_do_not_fit_its_datasets_is_refused(run: Run, weights: list[int]) -> None:
+    datasets = DataPlan.initial(run[0].manifest).datasets
+    with pytest.raises(ValueError, match="does not fit"):
+        DataPlan(datasets=datasets, mixtures=[Mixture(since=LedgerState(), weights=weights)])
+
+
+@pytest.mark.slow
+@pytest.mark.expects_warning("is missing or damaged")
+@virtual
+async def test_later_parts_wait_for_a_lost_job_and_keep_an_amended_length(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("bootstrap.creation.large_data.FIRST_PART_TOKENS", 1500)
+    monkeypatch.setattr("bootstrap.data.later_parts.RETRY_RARELY_S", 5.0)
+    swarm = large_swarm(tmp_path, str(write_texts(tmp_path / "all.jsonl", 300)), RunLength(epochs=1))
+    job = job_file(Home.at(tmp_path / "organiser").organiser_folder(), swarm.signed.manifest)
+    moved = job.rename(tmp_path / "moved")
+    async with swarm.organiser(), story():
+        await eventually(lambda: "is missing or damaged" in caplog.text)
+        swarm.controls().amend(AmendOptions(length=RunLength(tokens=99_000)))
+        moved.rename(job)
+        await swarm.until("organiser", "part_prepared", percent=100)
+    assert swarm.controls().file.read().length_changes[-1].total_tokens == 99_000
+
+
+@pytest.mark.slow
+@virtual
+async def test_later_parts_leave_out_the_texts_of_a_held_out_source(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("bootstrap.creation.large_data.FIRST_PART_TOKENS", 1500)
+    data = write_texts(tmp_path / "all.jsonl", 300)
+    heldout = write_texts(tmp_path / "held.jsonl", 20)
+    swarm = large_swarm(tmp_path, str(data), RunLength(epochs=1), heldout=str(heldout))
+    async with swarm.organiser(), story():
+        await swarm.until("organiser", "part_prepared", percent=100)
+    assert num_texts(swarm, shards_of(swarm, 0)) == 280
+
+
+@pytest.mark.slow
+async def test_a_node_that_stops_also_stops_the_thread_that_prepares_a_part(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("bootstrap.creation.large_data.FIRST_PART_TOKENS", 1500)
+    swarm = large_swarm(tmp_path, str(write_texts(tmp_path / "all.jsonl", 300)), RunLength(epochs=1))
+    node = Mock(store=swarm.store("organiser"), facts=Mock(has_ended=False))
+    parts = LaterParts(node, swarm.controls(), private=Home.at(tmp_path / "organiser").organiser_folder())
+    monkeypatch.setattr(asyncio, "to_thread", to_thread := AsyncMock(side_effect=asyncio.CancelledError))
+    with pytest.raises(asyncio.CancelledError):
+        await parts.poll()
+    prepare, *arguments = to_thread.call_args.args
+    with pytest.raises(asyncio.CancelledError):
+        prepare(*arguments)

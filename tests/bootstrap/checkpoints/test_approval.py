@@ -3,18 +3,26 @@
 import asyncio
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
+import numpy as np
 import pytest
 
+from bootstrap.checkpoints.downloads import OfferedSnapshot, SnapshotDownloads
+from bootstrap.checkpoints.judge import CheckpointJudge
+from node.checkpoints.approved import KeptCheckpoint, write_approved
 from node.runtime.pins import PinName, Pins
 from protocol.run.amendments import DataNote, LengthChange
+from protocol.run.control import Approved
 from protocol.run.loss_scale import guessing_loss
 from protocol.run.model_version import MAX_AMENDED_RISE
+from protocol.run.records import LedgerState, SnapshotRef
+from protocol.run.run_facts import RunFacts
 from tests.bootstrap.stories import STEP_S, kept, story, swarm_of
 from tests.node.pretrained import run_from
 from tests.node.runs import Run
 from tests.node.virtual_swarm import Room
-from tests.protocol.samples import ORGANISER, virtual
+from tests.protocol.samples import ORGANISER, manifest, virtual
 from tests.waiting import eventually
 
 BEST_LOSS = 2.0
@@ -110,3 +118,42 @@ async def test_a_final_stage_with_more_training_is_checked_after_the_end_of_the_
         swarm.assign_stages(b=1)
         async with asyncio.timeout(60.0):
             assert (await swarm.live("b")).is_handed_over
+
+
+def test_without_a_loss_neither_public_weights_nor_less_trained_ones_are_approved(tmp_path: Path) -> None:
+    local = manifest(data={"kind": "local", "heldout": "22" * 32, "heldout_tokens": 4096, "train_tokens": 0})
+    node = Mock(facts=RunFacts(local), directory=Mock(trainers={}, departed={}))
+    judge = CheckpointJudge(node, folder=tmp_path, compute=Mock(), machine=Mock(), tokens=np.ones(9, np.uint16))
+    older, held, newer = (
+        SnapshotRef(round=round, root=str(round) * 64, ledger=LedgerState(start=round, num_steps=round))
+        for round in (1, 2, 3)
+    )
+    approved = Approved(parts=[held], loss=None)
+    write_approved(
+        tmp_path, [KeptCheckpoint(approved=approved, approved_at_s=0.0, size_bytes=1, source="", is_from_trusted=True)]
+    )
+    assert judge.objection([newer], None, source=None) == ""
+    assert "more training" in judge.objection([older], None, source=None)
+    assert "cannot measure" in judge.objection([newer], None, source=Mock(is_trusted=False))
+
+
+@pytest.mark.parametrize(("num_steps", "is_offered"), [(5, True), (0, False)])
+def test_an_outdated_home_fetches_the_signed_checkpoint_unless_it_is_untrained(
+    tmp_path: Path, num_steps: int, is_offered: bool
+) -> None:
+    signed = SnapshotRef(round=2, root="22" * 32, ledger=LedgerState(start=5, num_steps=num_steps))
+    node = Mock(facts=RunFacts(manifest()), directory=Mock(trainers={}, departed={}), run_time=lambda: Mock(round=3))
+    node.facts.control = node.facts.control.model_copy(
+        update={"approved": Approved(parts=[signed], loss=3.0), "is_paused": True}
+    )
+    downloads = SnapshotDownloads(node, folder=tmp_path, machine=Mock(is_shared=lambda: True))
+    offers = downloads._offers(0, held=SnapshotRef(round=1, root="11" * 32))
+    assert [offer.ref for offer in offers] == [signed] * is_offered
+
+
+def test_refused_snapshots_take_bounded_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("bootstrap.checkpoints.downloads._MAX_REFUSED", 1)
+    downloads = SnapshotDownloads(Mock(), folder=tmp_path, machine=Mock())
+    for round in range(3):
+        downloads.refuse([OfferedSnapshot(SnapshotRef(round=round, root="11" * 32), [], None)])
+    assert [ref.round for ref in downloads.refused] == [2]

@@ -9,6 +9,8 @@ from bootstrap.checkpoints.model_check import MAX_TOKENS, full_model, full_model
 from model.data.shards import boundary
 from node.runtime.device_choice import InferenceDevice
 from protocol.blobs.store import BlobStore
+from protocol.errors import CheckpointError
+from protocol.identity import BlobId
 from tests.model.data.packed import as_shard, conversations, loss_of_each_alone
 from tests.model.hardware.fake_gpus import FakeGpu, plug_in, refuse_tensors
 from tests.model.shapes import our_decoder
@@ -42,3 +44,10 @@ def test_packed_conversations_have_the_loss_of_each_alone(store: BlobStore) -> N
     assert full_model_loss(MANIFEST, store, parts, as_shard(chats), InferenceDevice("cpu")) == pytest.approx(
         expected, abs=1e-5
     )
+
+
+def test_weights_that_were_deleted_meanwhile_are_a_checkpoint_error(store: BlobStore) -> None:
+    parts = [publish(store, stage, round=1).snapshots[0] for stage in range(3)]
+    store.remove(BlobId(parts[0].root))
+    with pytest.raises(CheckpointError, match="cannot be read"):
+        full_model(MANIFEST, store, parts)

@@ -3,10 +3,11 @@
 import asyncio
 import shutil
 from pathlib import Path
+from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 
-from bootstrap.checkpoints.sampler import CODE_PROMPTS, QUESTIONS, thin_out_samples, write_samples
+from bootstrap.checkpoints.sampler import CODE_PROMPTS, QUESTIONS, Sampler, thin_out_samples, write_samples
 from model.architectures.transformer import trained_parameters
 from model.data.chat_template import simple_template
 from model.data.system_prompt import with_default_prompt
@@ -16,6 +17,8 @@ from model.training.initial_model import initial_model
 from node.runtime.device_choice import InferenceDevice
 from node.status.document import MAX_SAMPLE_SETS, Sample, SampleSet, StatusDocument, ask_for_status
 from protocol.blobs.store import BlobStore
+from protocol.errors import CheckpointError
+from protocol.run.control import Approved
 from protocol.run.gate import Gate
 from protocol.run.invitation_link import InvitationLink
 from protocol.run.records import SnapshotRef
@@ -163,3 +166,16 @@ def test_a_slow_model_writes_less(run: Run, tmp_path: Path) -> None:
     full = samples_of(run, tmp_path)[0].text
     (only,) = samples_of(run, tmp_path, prompt_s=0.0)
     assert len(only.text) < len(full) / 4
+
+
+@pytest.mark.expects_warning("gets no samples of round 1")
+async def test_a_checkpoint_that_gives_no_samples_is_tried_only_once(tmp_path: Path) -> None:
+    node = Mock()
+    node.facts.has_ended = False
+    node.facts.control.approved = Approved(parts=[SnapshotRef(round=1, root="aa" * 32)], loss=3.0)
+    compute = Mock(run=AsyncMock(side_effect=CheckpointError("damaged")))
+    sampler = Sampler(node, folder=tmp_path, compute=compute, machine=MagicMock())
+    await sampler.poll()
+    await sampler.poll()
+    assert node.samples == []
+    compute.run.assert_awaited_once()

@@ -151,3 +151,10 @@ def test_a_download_from_before_a_power_cut_is_not_continued(hub: FakeHub, tmp_p
         path.write_bytes(bytes(path.stat().st_size))
         os.utime(path, (0, 0))
     assert [path.name for path in stored(hub, tmp_path)] == [path.name for path in stored(hub, tmp_path / "other")]
+
+
+@pytest.mark.slow
+def test_a_disk_that_cannot_lock_is_a_user_error(hub: FakeHub, tmp_path: Path) -> None:
+    failing = mock.patch("bootstrap.creation.base_weights._lock", side_effect=OSError(errno.ENOLCK, "No locks"))
+    with failing, pytest.raises(UserError, match=r"cannot store the weights .* No locks"):
+        stored(hub, tmp_path)

@@ -6,10 +6,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 
+from bootstrap.creation.custom_run import make_custom_run
 from bootstrap.creation.new_run import Drafts, make_run
+from bootstrap.creation.run_sources import run_sources
 from model.data.shards import ShardIndex, decode_tokens
 from model.data.tokenizer import Tokenizer
+from model.formats.weights import encode_weights
 from protocol.blobs.store import BlobStore
 from protocol.errors import DataError, UserError
 from protocol.identity import BlobId
@@ -162,3 +166,27 @@ def test_a_local_run_needs_held_out_text_and_other_runs_cannot_hold_out_everythi
         make_run(request(Path("local")), store)
     with pytest.raises(UserError, match="also in the held-out data"):
         make_run(request(corpus, heldout=str(corpus)), store)
+
+
+def test_problems_with_sources_name_the_right_option(corpus: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(DataError, match="--heldout"):
+        run_sources(["stdlib"], "ftp://example.org/a")
+    monkeypatch.setattr("bootstrap.creation.run_sources.MAX_SOURCES", 1)
+    with pytest.raises(UserError, match="at most 1 sources"):
+        run_sources(["stdlib"], str(corpus))
+
+
+@pytest.mark.slow
+def test_private_text_that_cannot_be_written_is_a_user_error(corpus: Path, store: BlobStore, tmp_path: Path) -> None:
+    (tmp_path / "file").touch()
+    with pytest.raises(UserError, match="cannot write in"):
+        make_run(request(corpus), store, private=tmp_path / "file")
+
+
+def test_custom_weights_that_peers_could_not_download_are_refused(
+    store: BlobStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("bootstrap.creation.custom_run.max_snapshot_bytes", lambda _: 16)
+    (weights := tmp_path / "model.safetensors").write_bytes(encode_weights({"weight": torch.ones(4)}))
+    with pytest.raises(UserError, match="too many tensors"):
+        make_custom_run(request(tmp_path, overrides={}), weights, store, unit="samples", has_loss=True)

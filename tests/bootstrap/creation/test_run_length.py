@@ -11,6 +11,7 @@ from llm_node.cli.reports.descriptions import run_lines
 from llm_node.cli.reports.estimate_report import data_warnings, short_estimate_lines
 from model.training.batch_size import choose_batch_size
 from protocol.blobs.store import BlobStore
+from protocol.errors import UserError
 from protocol.run.manifest import Manifest
 from protocol.run.manifest_file import manifest_from_toml
 from tests.llm_node.cli.runner import done, refused
@@ -134,3 +135,8 @@ def test_local_data_can_be_memorized(tmp_path: Path) -> None:
     memorizing = make_run(replace(request, memorize=True), BlobStore(tmp_path / "blobs"))
     assert (usual.memorizes, memorizing.memorizes, memorizing.evaluation_set) == (False, True, "public-text")
     assert memorizing.sync.total_tokens > 2 * usual.sync.total_tokens
+
+
+def test_a_length_that_the_manifest_cannot_hold_is_refused() -> None:
+    with pytest.raises(UserError, match="--days is too large"):
+        RunLength(days=1e9).apply_to(planned_run("1m"))

@@ -2,16 +2,22 @@
 
 import asyncio
 from pathlib import Path
+from unittest.mock import Mock
 
+import pytest
 import torch
 
+from bootstrap.data.blob_repair import BlobRepair
 from model.formats.weights import encode_weights
 from protocol.blobs.store import BlobStore
+from protocol.errors import TransportError
 from protocol.run.kinds import CustomManifest
 from protocol.run.manifest import CustomSpec, InitialStateSpec
+from protocol.run.run_facts import RunFacts
 from protocol.run.signed_manifest import SignedManifest
 from tests.node.virtual_swarm import VirtualSwarm
-from tests.protocol.samples import ORGANISER, Log, virtual
+from tests.protocol.manifests import CUSTOM
+from tests.protocol.samples import ORGANISER, Log, flip_bit, virtual
 
 
 @virtual
@@ -26,3 +32,24 @@ async def test_a_library_run_has_no_shards_to_check(tmp_path: Path, store: BlobS
     async with VirtualSwarm((SignedManifest.sign(manifest, ORGANISER), store), tmp_path).organiser():
         await asyncio.sleep(60.0)
     assert caplog.messages == []
+
+
+@pytest.mark.expects_warning("damaged", "no peer has sent it")
+@virtual
+async def test_the_start_waits_for_a_damaged_file_and_advises_once(
+    tmp_path: Path, store: BlobStore, monkeypatch: pytest.MonkeyPatch, caplog: Log
+) -> None:
+    failures = [TransportError("no donor")] * 2
+
+    async def fetch(*_: object, **__: object) -> None:
+        if failures:
+            raise failures.pop()
+        store.put(b"weights")
+
+    monkeypatch.setattr("bootstrap.data.blob_repair.fetch_run_file", fetch)
+    blob = store.put(b"weights")
+    flip_bit(store.path(blob))
+    facts = RunFacts(CUSTOM.model_copy(update={"initial_state": InitialStateSpec(files=[blob])}))
+    await BlobRepair(Mock(store=store, facts=facts), tmp_path / "home" / "runs" / "run").start()
+    assert store.read(blob) == b"weights"
+    assert caplog.text.count("no peer has sent it") == 1

@@ -8,6 +8,7 @@ import pytest
 from bootstrap.restarting.edited_manifest import check_unedited, note_draft
 from bootstrap.serve import read_manifest
 from node.runtime.home import Home
+from protocol.errors import UserError
 from protocol.simulated.virtual_time import run_virtual
 from tests.bootstrap.homes import home_and_manifest, served_store
 from tests.llm_node.cli.runner import done, refused
@@ -61,3 +62,23 @@ def test_the_file_of_a_new_init_may_be_edited_or_moved(published: tuple[Home, Pa
 def test_the_manifest_in_a_home_can_replace_the_file(published: tuple[Home, Path]) -> None:
     home, path = published
     assert read_manifest(home.runs()[0] / "manifest.bin") == read_manifest(path)
+
+
+def test_an_edited_pace_and_number_of_tokens_are_offered_as_one_amendment(published: tuple[Home, Path]) -> None:
+    home, path = published
+    old = read_manifest(path)
+    sync = old.sync.model_copy(update={"pace_adapts": True, "total_s": 0, "total_tokens": 5000})
+    with pytest.raises(UserError, match="amend --pace auto --tokens 5000"):
+        check_unedited(home, path, old.model_copy(update={"sync": sync}))
+
+
+@pytest.mark.expects_warning("starts from new weights")
+def test_a_second_run_warns_that_followers_leave_the_old_model(
+    published: tuple[Home, Path], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    home, path = published
+    first = read_manifest(path)
+    path.write_text(path.read_text().replace('name = "tiny"', 'name = "second"'))
+    note_draft(home, path, read_manifest(path))
+    run_virtual(served_store(home, path, monkeypatch))
+    assert f"export FOLDER --run {first.run_id[:12]}" in caplog.text

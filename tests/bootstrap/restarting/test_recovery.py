@@ -3,20 +3,25 @@
 import asyncio
 import shutil
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from bootstrap.amendments.amending import AmendOptions
 from bootstrap.controls import Controls
+from bootstrap.restarting.recovery import manifest_of_peers, restore_from_peers
 from bootstrap.serve import read_manifest
 from node.data.shard_supply import listed_shards
-from node.runtime.home import blobs_of
+from node.runtime.home import Home, blobs_of
 from protocol.errors import UserError
 from protocol.identity import BlobId, Identity
+from protocol.run.private_streams import NotInvitedError
+from protocol.run.run_facts import RunFacts
 from tests.bootstrap.homes import home_and_manifest, served_store
 from tests.bootstrap.stories import STEP_S, error_of, key_of, story, swarm_of
 from tests.node.runs import Run, tiny_run
-from tests.protocol.samples import virtual
+from tests.protocol.manifests import SIGNED
+from tests.protocol.samples import record, virtual
 from tests.waiting import eventually
 
 
@@ -82,3 +87,37 @@ async def test_a_run_ends_although_most_shards_are_lost(
         await swarm.live("a")
     assert swarm.events("a", "finished")
     assert f"{len(shards) - 1} of the run's {len(shards)} data shards are lost" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("address", "answer", "reason"),
+    [
+        ("/p2p/own", None, "only the address of the lost machine"),
+        ("/p2p/other", NotInvitedError("no invitation"), "organiser of that run"),
+        ("/p2p/other", (SIGNED, None), "organiser of a-test"),
+    ],
+)
+async def test_a_restore_needs_another_peer_and_the_organisers_key(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, address: str, answer: object, reason: str
+) -> None:
+    monkeypatch.setattr("bootstrap.restarting.recovery.find_manifest", AsyncMock(side_effect=[answer]))
+    with pytest.raises(UserError, match=reason):
+        await manifest_of_peers(Home.at(tmp_path), Mock(peer_id="own"), addresses=[address], link=None, events=Mock())
+
+
+@pytest.mark.parametrize(
+    "num_newer", [0, pytest.param(1, marks=pytest.mark.expects_warning("no trusted peer has confirmed"))]
+)
+@virtual
+async def test_a_restore_warns_if_the_newest_state_does_not_arrive(
+    run: Run, tmp_path: Path, caplog: pytest.LogCaptureFixture, num_newer: int
+) -> None:
+    controls = swarm_of(run, tmp_path).controls()
+    controls.publish()
+    node = Mock(facts=RunFacts(controls.manifest), copy_curve=AsyncMock())
+    node.facts.update(controls.file.read_signed())
+    node.directory.all_records = {"a": record(key_of("a"), control_number=node.facts.control.number + num_newer)}
+    controls.file.set_awaited(True)
+    await restore_from_peers(node, controls)
+    assert caplog.text.count("no trusted peer has confirmed") == num_newer
+    controls.check_may_sign()

@@ -153,3 +153,14 @@ async def test_a_library_that_hangs_holds_up_neither_the_node_nor_its_end(
             log.write(news(round))
     await asyncio.sleep(0)
     assert set(psutil.Process().children()) <= others
+
+
+@pytest.mark.expects_warning("wandb_failed")
+@pytest.mark.slow
+async def test_the_node_ends_during_an_outage(stand_in: Path) -> None:
+    events, recorded = recording()
+    log = WandbLog("project", manifest(), folder=stand_in, events=events)
+    (stand_in / "down").touch()
+    async with log.sending():
+        log.write(news(1))
+    assert [event.name for event in recorded] == ["wandb_failed"]

@@ -10,13 +10,14 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
+from bootstrap.data.mirroring import mirror_problem
 from node.data.run_files import fetch_run_file
 from protocol.blobs.mirrors import write_for_mirror
 from protocol.blobs.store import LEAF_BYTES
 from protocol.run.signed_manifest import SignedManifest
 from tests.events import recording
 from tests.node.virtual_swarm import Node, neighbourhood, session_of
-from tests.protocol.samples import manifest
+from tests.protocol.samples import flip_bit, manifest
 
 pytestmark = pytest.mark.net
 DATA = random.Random(0).randbytes(3 * LEAF_BYTES)
@@ -161,3 +162,16 @@ async def test_a_mirror_that_sends_a_correct_file_late_is_paused(run: MirroredRu
             assert await run.fetch() == 0  # the owner's rate limit is not the mirror's fault
         run.answer = send_late
         assert [await run.fetch(), await run.fetch()] == [0, 3]
+
+
+async def test_the_organiser_is_told_what_is_wrong_with_a_mirror(run: MirroredRun) -> None:
+    async def chunked(request: web.BaseRequest) -> web.StreamResponse:
+        return web.StreamResponse()
+
+    url = f"http://127.0.0.1:{run.server.port}/run"
+    mirrored = mock.Mock(blobs=[run.blob])
+    assert await mirror_problem(url, mirrored) == ""
+    flip_bit(run.folder / f"{run.blob}.hashes")
+    assert "wrong file" in await mirror_problem(url, mirrored)
+    run.answer = chunked
+    assert "no Content-Length" in await mirror_problem(url, mirrored)

@@ -35,6 +35,7 @@ from tests.protocol.samples import (
     identity,
     of_trainer,
     record,
+    ticket,
     virtual,
 )
 
@@ -408,3 +409,18 @@ async def test_the_directory_works_over_a_transport_that_checks_every_record() -
             await asyncio.sleep(3.0)
         forged = pack_record(record(A, sequence=99, sent_at_s=network.now_s()), A)
         assert not await far.dht.store(KEY, B.peer_id, forged, ttl_s=60.0)
+
+
+@virtual
+async def test_a_full_public_invitation_gets_room_only_when_one_of_its_peers_is_gone(
+    dht: TableDht, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("protocol.discovery.directory._MAX_SIGHTINGS_PER_INVITATION", 1)
+    reader, first, second = (DirectoryPeer(number, dht) for number in range(3))
+    public = ticket(kind="public")
+    for peer in (first, second):
+        await peer.publish(certificate=public.certify(peer.id))
+        assert await reader.poll() == {first.id}
+    await asyncio.sleep(GONE_AFTER_S + 1.0)
+    await second.publish(certificate=public.certify(second.id))
+    assert await reader.poll() == {second.id}

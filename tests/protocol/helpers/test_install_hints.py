@@ -3,6 +3,7 @@
 import shlex
 import subprocess
 import sys
+from importlib.metadata import PackageNotFoundError
 from pathlib import Path
 from unittest import mock
 
@@ -62,3 +63,10 @@ def test_a_missing_package_is_reported_with_all_packages_of_its_extra(monkeypatc
     with pytest.raises(UserError, match=r"^parquet needs the package pyarrow; ") as caught:
         require_package("pyarrow", extra="data", purpose="parquet")
     assert shlex.split(str(caught.value).partition("with: ")[2])[-2:] == PACKAGES
+
+
+def test_an_unknown_kind_of_installation_gets_general_hints(prefix: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("importlib.metadata.requires", mock.Mock(side_effect=PackageNotFoundError))
+    monkeypatch.setattr("protocol.helpers.install_hints._SOURCE", prefix)
+    assert install_command("pyarrow", extra="data").endswith(" pyarrow")
+    assert repair_remedy().startswith("install llm-node again")

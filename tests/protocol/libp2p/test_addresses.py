@@ -1,11 +1,19 @@
 """Multiaddresses: which are accepted, and which are published."""
 
 import socket
+from unittest.mock import Mock
 
 import pytest
 
 from protocol.errors import UserError
-from protocol.libp2p.addresses import check_announced, check_port_is_free, dialable, split_address, with_known_port
+from protocol.libp2p.addresses import (
+    check_announced,
+    check_port_is_free,
+    dialable,
+    on_all_interfaces,
+    split_address,
+    with_known_port,
+)
 from tests.protocol.samples import identity
 
 PEER = identity(1).peer_id
@@ -75,3 +83,8 @@ def test_an_announced_address_has_a_port_and_no_peer_id(address: str) -> None:
     check_announced("/dns4/example.org/tcp/4001")
     with pytest.raises(UserError, match=r"cannot be announced|without /p2p/"):
         check_announced(address)
+
+
+def test_a_machine_without_ipv6_listens_only_on_ipv4(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(socket.socket, "bind", Mock(side_effect=OSError))
+    assert on_all_interfaces(1) == ["/ip4/0.0.0.0/tcp/1"]

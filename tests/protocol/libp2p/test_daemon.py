@@ -11,9 +11,12 @@ from unittest import mock
 import pytest
 
 from protocol.errors import PeerUnreachableError, StreamClosedError, UserError
+from protocol.identity import PeerId
 from protocol.libp2p.daemon import Daemon
 from protocol.libp2p.dht import Libp2pDht
 from protocol.libp2p.hivemind import P2PDaemonError, PeerID, dht_pb2
+from protocol.libp2p.public_network import observed_path
+from protocol.libp2p.relay import can_relay_to
 from protocol.wire.transport import Traffic
 from tests.protocol.nodes import ECHO, answers, daemon_of, free_port, transport_in
 from tests.protocol.samples import identity, virtual
@@ -106,3 +109,26 @@ async def test_p2pd_may_die_while_the_transport_starts(tmp_path: Path, monkeypat
     async with transport:
         assert await transport.addresses()
     assert errors == []
+
+
+@pytest.mark.net
+async def test_a_silent_p2pd_is_a_user_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Daemon, "_begin", mock.AsyncMock(side_effect=ConnectionResetError))
+    transport = transport_in(tmp_path)
+    with pytest.raises(UserError, match="p2pd does not answer"):
+        await transport.__aenter__()
+    assert not transport._process.control_socket.parent.exists()
+
+
+@pytest.mark.net
+@pytest.mark.slow
+async def test_an_absent_peer_and_a_stream_without_a_header_raise_no_error(tmp_path: Path) -> None:
+    async with transport_in(tmp_path) as transport:
+        assert not await transport.daemon.is_connected(PeerId("malformed!"))
+        assert not await can_relay_to(transport.daemon, PEER)
+        assert await observed_path(transport.daemon, PEER) == ""
+        assert await transport.dht.clock_difference_s(PEER) is None
+        reader, writer = await asyncio.open_unix_connection(transport._process.stream_socket)
+        with contextlib.closing(writer):
+            writer.write_eof()
+            assert await reader.read() == b""

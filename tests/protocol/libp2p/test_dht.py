@@ -177,3 +177,11 @@ async def test_a_live_node_stores_a_limited_number_of_records_per_key(
         for start in range(0, 900, 300):
             await asyncio.gather(*(burst(start + offset) for offset in range(0, 300, 60)))
         assert len(await attacker.transport.dht.get("run/flood")) <= MAX_ENTRIES_PER_KEY
+
+
+def test_invented_neighbours_take_bounded_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("protocol.libp2p.dht._MAX_NAMED_PEERS", 2)
+    dht = Libp2pDht(mock.Mock(), None, connect=mock.AsyncMock())
+    source, *named = (PeerID(bytes([number])) for number in range(5))
+    dht._note_source(source, named)
+    assert list(dht._named_by) == named[-2:]

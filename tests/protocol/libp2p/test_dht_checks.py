@@ -1,16 +1,18 @@
 """The checks of DHT calls. test_dht.py also attacks a live node."""
 
+import asyncio
 import math
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from protocol.errors import ProtocolError
-from protocol.libp2p.dht_checks import check_response, node_id
+from protocol.libp2p.dht_checks import MAX_CALLS_PER_PEER, MAX_KEYS_PER_FIND, CallGuard, check_response, node_id
 from protocol.libp2p.hivemind import (
     PeerID,
     dht_pb2,
 )
-from tests.protocol.samples import identity
+from tests.protocol.samples import identity, virtual
 
 
 def test_forged_answers_that_would_end_or_misdirect_a_search_are_refused() -> None:
@@ -24,7 +26,39 @@ def test_forged_answers_that_would_end_or_misdirect_a_search_are_refused() -> No
         dht_pb2.FindResponse(results=[endless]),
         dht_pb2.FindResponse(results=[forged]),
         dht_pb2.FindResponse(results=[long]),
+        dht_pb2.FindResponse(results=[dht_pb2.FindResult(nearest_peer_ids=[other.to_bytes()])]),
         dht_pb2.PingResponse(peer=dht_pb2.NodeInfo(node_id=node_id(other).to_bytes())),
     ):
         with pytest.raises(ProtocolError):
             check_response(bad, peer)
+
+
+KEY = bytes(20)
+CALLER = Mock(remote_id=PeerID.from_base58(identity(1).peer_id))
+
+
+@virtual
+async def test_malformed_requests_do_not_reach_hivemind() -> None:
+    large = dht_pb2.StoreRequest(
+        keys=[KEY], subkeys=[b""], values=[bytes(2 << 20)], expiration_time=[1.0], in_cache=[False]
+    )
+    handler = AsyncMock()
+    for request, reason in [
+        (dht_pb2.PingRequest(validate=True), "call back"),
+        (dht_pb2.FindRequest(keys=[KEY] * (MAX_KEYS_PER_FIND + 1)), "too many keys"),
+        (dht_pb2.FindRequest(keys=[b"short"]), "malformed keys"),
+        (dht_pb2.StoreRequest(keys=[KEY]), "differ in length"),
+        (large, "too large"),
+    ]:
+        with pytest.raises(ProtocolError, match=reason):
+            await CallGuard().wrap(handler)(request, CALLER)
+    handler.assert_not_called()
+
+
+@virtual
+async def test_the_concurrent_calls_of_a_peer_are_limited() -> None:
+    guarded = CallGuard().wrap(lambda *_: asyncio.sleep(1.0))
+    calls = [guarded(dht_pb2.FindRequest(keys=[KEY]), CALLER) for _ in range(MAX_CALLS_PER_PEER + 1)]
+    *served, refused = await asyncio.gather(*calls, return_exceptions=True)
+    assert not any(served)
+    assert "too many calls" in str(refused)

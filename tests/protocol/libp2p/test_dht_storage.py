@@ -57,3 +57,12 @@ def test_many_public_invitations_together_leave_room_for_trusted_peers() -> None
         storage.store_subkey(DHTID(2), subkey, bytes(4000), soon_s)
         storage.store_subkey(DHTID(3 + number), subkey, b"v", soon_s)
     assert all(storage.store_subkey(DHTID(key), "trusted", bytes(4000), soon_s) for key in (1, 2, 10**6))
+
+
+def test_an_author_is_forgotten_with_its_last_record(monkeypatch: pytest.MonkeyPatch) -> None:
+    storage = BoundedStorage(lambda *_: Member(invitation="forum", is_trusted=False))
+    now_s = time.time()
+    assert storage.store_subkey(DHTID(1), "s", b"v", now_s + 60)
+    monkeypatch.setattr("protocol.libp2p.dht_storage.unix_time", lambda: now_s + 120)
+    assert storage.get(DHTID(1)) is None
+    assert storage.total_bytes == len(storage._bytes_of) == len(storage._keys_of) == 0

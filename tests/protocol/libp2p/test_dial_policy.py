@@ -10,6 +10,7 @@ from unittest import mock
 
 import pytest
 
+from protocol.libp2p.dial_policy import HostNames
 from protocol.libp2p.transport import Libp2pTransport
 from tests.protocol.nodes import transport_in
 from tests.protocol.samples import identity
@@ -199,3 +200,12 @@ async def test_a_link_through_public_relays_opens_neither_loopback_nor_private_w
     transport = transport_in(tmp_path, initial_peers=[at(host, ORGANISER), f"/p2p-circuit/p2p/{ORGANISER}"])
     assert list(filter(transport.permits_web, ["8.8.8.8", "192.168.1.1", "127.0.0.1"])) == ["8.8.8.8"]
     assert await learnt(transport) == [*PUBLIC, *PRIVATE]
+
+
+async def test_invented_host_names_take_bounded_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("protocol.libp2p.dial_policy._MAX_NAMES", 1)
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: [(0, 0, 0, "", ("9.9.9.9", 0))])
+    names = HostNames()
+    await eventually(lambda: names.ips("dns4", "a.example"))
+    await eventually(lambda: names.ips("dns4", "b.example"))
+    assert len(names._found) == len(names._started_at_s) == 1

@@ -15,6 +15,7 @@ from protocol.errors import UserError
 from protocol.libp2p.addresses import split_address
 from protocol.libp2p.process import DaemonConfig, DaemonProcess
 from tests.protocol.nodes import daemon_of, transport_in
+from tests.protocol.samples import stall
 
 
 @pytest.mark.net
@@ -128,3 +129,14 @@ def test_the_owner_decides_whether_the_router_is_asked_to_forward_a_port(tmp_pat
     process = DaemonProcess(tmp_path / "key", DaemonConfig(port_mapping=port_mapping))
     process.control_socket = tmp_path / "socket"
     assert f"-natPortMap={int(port_mapping)}" in process._arguments()
+
+
+@pytest.mark.net
+async def test_a_p2pd_that_hangs_is_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("protocol.libp2p.process._STOP_TIMEOUT_S", 0.0)
+    monkeypatch.setattr("protocol.libp2p.process.CONNECT_S", 0.0)
+    monkeypatch.setattr("protocol.libp2p.process._wait_until_up", stall)
+    before = set(psutil.Process().children())
+    with pytest.raises(UserError, match="did not start within"):
+        await transport_in(tmp_path).__aenter__()
+    assert set(psutil.Process().children()) <= before

@@ -1,14 +1,16 @@
 """The relay for peers behind routers, with real p2pd processes."""
 
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from protocol.errors import StreamClosedError, TransportError
 from protocol.identity import PeerId
-from protocol.libp2p.relay import HOP
+from protocol.libp2p.relay import HOP, can_relay_to, reserve
 from protocol.wire.transport import Stream, Transport
 from tests.protocol.nodes import transport_in
+from tests.protocol.samples import ByteStream
 
 pytestmark = pytest.mark.slow
 
@@ -82,3 +84,26 @@ async def test_the_relay_refuses_bad_requests_with_the_status_of_the_specificati
             async with await a.open(relay.peer_id, HOP) as stream:
                 await stream.write(request)
                 assert await stream.read_exactly(len(answer)) == answer, request
+
+
+@pytest.mark.net
+async def test_a_full_relay_renews_reservations_but_refuses_new_ones(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("protocol.libp2p.relay._MAX_RESERVATIONS", 1)
+    async with (
+        transport_in(tmp_path / "relay", relay_service=True) as relay,
+        transport_in(tmp_path / "a") as a,
+        transport_in(tmp_path / "b") as b,
+    ):
+        (address,) = await relay.addresses()
+        assert await reserve(a.daemon, await a.dial(address)) > 0
+        with pytest.raises(TransportError, match="status 200"):
+            await reserve(b.daemon, await b.dial(address))
+        assert await reserve(a.daemon, relay.peer_id) > 0
+
+
+async def test_a_target_that_answers_nonsense_is_not_relayed_to() -> None:
+    stream = ByteStream(b"\x02\xff\xff")
+    daemon = Mock(own_id=stream.peer, open_stream=AsyncMock(return_value=stream))
+    assert not await can_relay_to(daemon, stream.peer)

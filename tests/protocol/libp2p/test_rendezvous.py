@@ -19,6 +19,7 @@ from protocol.libp2p.hivemind import Multiaddr
 from protocol.libp2p.process import DaemonConfig
 from protocol.libp2p.protobuf import IdentifyMessage, KademliaMessage, read_protobuf, write_protobuf
 from protocol.libp2p.public_network import BOOTSTRAP_VARIABLE, KnownNodes, OutsideView, PublicNetwork, bootstrap_nodes
+from protocol.libp2p.rendezvous import _cause
 from protocol.libp2p.transport import Libp2pTransport
 from protocol.run.gate import Gate
 from protocol.run.membership import Membership
@@ -363,3 +364,8 @@ async def test_calls_of_strangers_use_only_a_small_part_of_the_quota(
             with pytest.raises(NoWayError, match=reason):
                 await stranger.dial(address)
             stranger.rendezvous.note_connection(node.peer_id)  # so that it calls again at once
+
+
+def test_a_failed_punch_is_blamed_on_both_routers_or_on_a_firewall() -> None:
+    assert "routers of both machines" in _cause(is_here=True, is_there=True)
+    assert "firewall" in _cause(is_here=False, is_there=False)

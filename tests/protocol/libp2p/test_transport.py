@@ -7,11 +7,12 @@ from unittest import mock
 
 import pytest
 
-from protocol.errors import UserError
+from protocol.errors import PeerUnreachableError, UserError
 from protocol.helpers.steady_clock import PROCESS_CLOCK
 from protocol.identity import PeerId
+from protocol.libp2p.retries import Retries
 from tests.protocol.nodes import answers, free_port, transport_in
-from tests.protocol.samples import identity, virtual
+from tests.protocol.samples import identity, stall, virtual
 from tests.waiting import eventually
 
 PEER = identity(1).peer_id
@@ -68,3 +69,27 @@ async def test_the_dht_uses_the_time_of_the_node_and_not_the_system_clock(
         await a.connect((await b.addresses())[0])
         assert await a.dht.store("run/x", "me", b"me: hello", ttl_s=100.0)
         assert [entry.value for entry in await b.dht.get("run/x")] == [b"me: hello"]
+
+
+@virtual
+async def test_dialling_a_silent_address_times_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    transport = transport_in(tmp_path)
+    monkeypatch.setattr(transport, "_ready", mock.AsyncMock())
+    monkeypatch.setattr(transport, "_connect", lambda *_, **__: stall())
+    with pytest.raises(PeerUnreachableError, match="does not answer at"):
+        await transport.dial(f"/ip4/127.0.0.1/tcp/1/p2p/{PEER}")
+
+
+@virtual
+async def test_only_the_latest_addresses_and_failures_are_remembered(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("protocol.libp2p.transport._MAX_KNOWN_PEERS", 2)
+    monkeypatch.setattr("protocol.libp2p.retries._MAX_PEERS", 2)
+    transport = transport_in(tmp_path)
+    retries = Retries(first_s=1.0, last_s=2.0)
+    a, b, c = (identity(number).peer_id for number in range(3))
+    for peer in (a, b, a, c):
+        await transport.learn(peer, [f"/ip4/8.8.8.8/tcp/4001/p2p/{peer}"])
+        retries.postpone(peer)
+    assert list(transport._known) == list(filter(retries.has_failed, (a, b, c))) == [a, c]

@@ -11,11 +11,12 @@ from protocol.run.gate import Gate, sign_credentials
 from protocol.run.invitations import Ticket
 from protocol.run.membership import Membership
 from protocol.run.private_streams import MAX_CREDENTIALS_BYTES, CredentialsAnswer
+from protocol.run.records import pack_record
 from protocol.run.run_facts import RunFacts
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.wire.messages import decode_message, pack
 from protocol.wire.slots import Member
-from tests.protocol.samples import ORGANISER, RUN, identity, manifest, ticket
+from tests.protocol.samples import ORGANISER, RUN, identity, manifest, record, ticket, virtual
 
 MANIFEST = manifest(ORGANISER)
 MEMBER = identity(1)
@@ -96,3 +97,16 @@ def test_a_temporary_key_counts_towards_the_invitation_of_the_member_that_vouche
     assert gate.vouching_member(shown(PUBLIC), caller=CALLER) == Member(PUBLIC.invitation.key, is_trusted=False)
     assert gate.vouching_member(shown(PUBLIC), caller=OTHER) is None
     assert gate.member(CALLER) is None
+
+
+def test_a_node_without_a_run_stores_no_records() -> None:
+    assert Gate(MemoryTransport(MemoryNetwork(), NODE)).author_of(pack_record(record(MEMBER), MEMBER)) is None
+
+
+@virtual
+async def test_refused_strangers_take_bounded_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("protocol.run.gate._MAX_REFUSED", 1)
+    gate = Gate(MemoryTransport(MemoryNetwork(), NODE))
+    for peer in (CALLER, OTHER):
+        gate._refuse(peer)
+    assert list(gate._refused_until_s) == [OTHER]

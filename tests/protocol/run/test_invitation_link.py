@@ -14,7 +14,7 @@ from protocol.errors import ProtocolError
 from protocol.identity import RunId
 from protocol.run.invitation_link import PREFIX, InvitationLink
 from protocol.run.invitations import Kind
-from protocol.wire.messages import pack, unpack
+from protocol.wire.messages import Value, pack, unpack
 from tests.protocol.samples import ORGANISER, RUN, damaged, fuzz, ticket
 
 
@@ -75,3 +75,13 @@ def test_a_link_may_end_before_its_relays() -> None:
     content = pack(values[:-1])
     text = PREFIX + base58.b58encode(content + hashlib.sha256(content).digest()[:4]).decode()
     assert InvitationLink.decode(text) == replace(LINK, relays=())
+
+
+@pytest.mark.parametrize(("place", "value"), [(0, b"short"), (6, [["no peer"]]), (7, 5)])
+def test_a_link_with_a_malformed_run_address_or_relay_is_refused(place: int, value: Value) -> None:
+    values = unpack(CONTENT)
+    assert isinstance(values, list)
+    values[place] = value
+    content = pack(values)
+    with pytest.raises(ProtocolError):
+        InvitationLink.decode(PREFIX + base58.b58encode(content + hashlib.sha256(content).digest()[:4]).decode())

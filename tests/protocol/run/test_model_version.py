@@ -83,3 +83,18 @@ def test_weights_are_final_if_the_rounds_have_stopped_and_they_have_the_training
 def test_a_run_that_stops_at_its_approved_checkpoint_has_ended(round: int) -> None:
     approved = Approved(parts=[SnapshotRef(round=round, root="aa" * 32)], loss=None)
     assert has_ended(ended_with_approved(MANIFEST, Control(run=RUN, approved=approved, num_length_changes=2)))
+
+
+def test_on_local_data_a_final_model_with_much_more_training_wins_unless_it_is_damaged() -> None:
+    longer = replace(FINAL, public_limit=6.0)
+    shorter = replace(longer, num_units=50)
+    assert wins(longer.with_loss(3.1), shorter)
+    assert not wins(longer.with_loss(9.0), shorter)
+
+
+def test_any_loss_is_good_enough_to_replace_diverged_weights() -> None:
+    assert wins(LATER, replace(MIDDLE, loss=math.nan))
+
+
+def test_a_run_without_an_approved_checkpoint_cannot_stop_at_one() -> None:
+    assert ended_with_approved(MANIFEST, Control(run=RUN)) == Control(run=RUN)

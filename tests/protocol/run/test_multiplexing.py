@@ -109,3 +109,12 @@ async def test_a_machine_cannot_send_as_a_stage_peer_of_another_machine(proof: s
                 await stream.read_exactly(4)
         assert offenders(caplog) == [one.transport.peer_id]
         assert other.membership.machine_of(victim.peer_id) == other.transport.peer_id
+
+
+@virtual
+async def test_a_stage_peer_connects_through_its_machine() -> None:
+    async with two_machines() as (own, other):
+        addresses = await other.transport.addresses()
+        peer = await own.stage_peers[0].connect(addresses[0])
+        assert peer == other.transport.peer_id
+        assert await own.stage_peers[0].learn(peer, addresses) == await own.transport.learn(peer, addresses)

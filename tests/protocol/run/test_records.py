@@ -10,7 +10,15 @@ from pydantic import ValidationError
 
 from protocol.errors import ProtocolError
 from protocol.identity import RunId
-from protocol.run.records import MAX_MACHINES, MAX_ROUND, MAX_STAGES, MachineRecord, pack_record, unpack_record
+from protocol.run.records import (
+    MAX_MACHINES,
+    MAX_ROUND,
+    MAX_STAGES,
+    MachineRecord,
+    Placement,
+    pack_record,
+    unpack_record,
+)
 from protocol.wire.messages import encode_message, pack
 from protocol.wire.transport import MAX_VALUE_BYTES
 from tests.protocol.samples import RUN, as_role, damaged, fuzz, identity, largest_record, record
@@ -134,3 +142,8 @@ def test_the_largest_offer_of_a_machine_fits_into_a_record() -> None:
     }
     machine = as_role(MachineRecord, record(A), offer=offer, name=largest.name, addresses=largest.addresses)
     assert len(pack_record(machine, A)) <= MAX_VALUE_BYTES - 1024
+
+
+def test_a_placement_that_would_overfill_the_records_of_other_machines_is_refused() -> None:
+    with pytest.raises(ValidationError, match="too many stages"):
+        Placement(stages={letter * 8: list(range(MAX_STAGES)) for letter in "abc"})

@@ -60,3 +60,30 @@ async def test_a_short_partition_delays_and_a_long_one_breaks_streams() -> None:
             await a.open(B, ECHO, timeout_s=7)
         asyncio.get_running_loop().call_later(3, network.heal)
         assert await ask(a, B) - began_s == pytest.approx(KEEPALIVE_S + 7 + 3)
+
+
+@virtual
+async def test_a_malformed_or_outdated_address_reaches_no_peer() -> None:
+    async with three_peers(MemoryNetwork()) as (a, *_):
+        with pytest.raises(UserError, match="not an address"):
+            await a.connect("rubbish")
+        with pytest.raises(PeerUnreachableError):
+            await a.connect(f"/memory/999/p2p/{B}")
+
+
+@virtual
+async def test_a_crashed_peer_reads_nothing_from_the_dht() -> None:
+    async with three_peers(network := MemoryNetwork()) as (a, b, _):
+        assert await a.dht.store("key", A, b"value", ttl_s=60)
+        network.crash(B)
+        assert await b.dht.get("key") == []
+
+
+@virtual
+async def test_a_large_network_forgets_idle_wires(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("protocol.simulated.network._MAX_WIRES", 2)
+    async with three_peers(network := MemoryNetwork()) as (a, *_):
+        for peer in (B, C, B):
+            await ask(a, peer)
+            await asyncio.sleep(1.0)
+        assert len(network._wires) <= 2
