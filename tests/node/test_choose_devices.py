@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from model.architectures.presets import PRESETS
-from node.choose_devices import choose_devices, open_cluster
+from node.choose_devices import choose_devices, memory_problem, open_cluster
 from node.learners.cluster.commands import Cluster
 from node.learners.cluster.torchrun import RankPlace
 from node.peer.options import PeerOptions
@@ -91,3 +91,27 @@ def _torchrun(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_what_the_processes_of_torchrun_cannot_do_is_refused(run: Run, options: dict[str, Any], words: str) -> None:
     with pytest.raises(UserError, match=words):
         choice(in_stages(run[0].manifest, 2), PeerOptions(**options))
+
+
+@pytest.mark.slow
+def test_the_memory_of_several_gpus_counts_only_if_they_train_together(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pretend_gpus(monkeypatch, *[FakeGpu(total_memory=int(4 * GIB / 0.9))] * 16)
+    manifest = run[0].manifest.model_copy(update={"optional_model": PRESETS["1b"]})
+    options = replace(AUTO, device="cuda")
+    assert memory_problem(manifest, options=options) is None
+    assert memory_problem(manifest, options=replace(options, device="cuda:0")) is not None
+
+
+def test_the_ranks_of_torchrun_train_together_whatever_memory_one_has(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    place = {"TORCHELASTIC_RUN_ID": "1", "RANK": "0", "WORLD_SIZE": "6", "LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "2"}
+    for name, value in place.items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setattr(Cluster, "connect", lambda self: None)
+    monkeypatch.setattr("node.peer.options.memory_for_training", lambda: 1)
+    options = PeerOptions(device="cpu")
+    assert choice(run[0].manifest, options) == ("cpu", 6)
+    assert memory_problem(run[0].manifest, options=options) is None

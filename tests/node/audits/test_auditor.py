@@ -5,6 +5,7 @@ import random
 from collections.abc import Callable
 from pathlib import Path
 from typing import ParamSpec, TypeVar
+from unittest.mock import Mock, patch
 
 import pytest
 import torch
@@ -20,9 +21,10 @@ from protocol.identity import BlobId, PeerId
 from protocol.run.membership import why_no_audits
 from protocol.run.records import Commitment
 from tests.bootstrap.stories import amend, swarm_of, write_texts
+from tests.events import recording
 from tests.node.audits.scenes import AuditScene, audit_scene
 from tests.node.runs import FOR_CHATS, Run, tiny_run, write_conversations
-from tests.node.virtual_swarm import VirtualCompute
+from tests.node.virtual_swarm import VirtualCompute, neighbourhood, session_of
 from tests.protocol.samples import identity, now_s, virtual
 
 P = ParamSpec("P")
@@ -215,3 +217,16 @@ async def test_a_peer_does_not_go_back_in_its_order_after_a_restart(
         after, sequences = await read(restarted, 30)
         assert after.start >= before.end
         assert (await picked(scene, after))[0] == sequences
+
+
+@virtual
+async def test_missing_data_is_downloaded_and_a_file_that_is_too_large_is_not_read(run: Run, tmp_path: Path) -> None:
+    async with neighbourhood(tmp_path, 2, with_organiser=True) as (own, organiser):
+        for blob in run[1].blobs():
+            organiser.store.put(run[1].read(blob))
+        data = ClaimedData(session_of(run[0], own, recording()[0]).node)
+        claim = Mock(peer=own.peer, commitment=Commitment(start=0, end=1, proof="ff" * 32))
+        assert await data.pairs(claim, num_pairs=1, dice=random.Random(0))
+        assert data.downloaded_bytes > 0
+        with patch("node.audits.auditor.MAX_INDEX_BYTES", 1), pytest.raises(UserError, match="too large"):
+            await data.pairs(claim, num_pairs=1, dice=random.Random(0))

@@ -11,7 +11,7 @@ from node.data.public_order import tokens_between
 from node.swarm.session import Session
 from tests.node.audits.scenes import AuditScene, audit_scene
 from tests.node.runs import Run
-from tests.protocol.samples import virtual
+from tests.protocol.samples import identity, virtual
 
 MARGIN = DEFAULT_CONFIG.defence.reputation.speed_margin
 
@@ -131,3 +131,17 @@ async def test_a_pause_does_not_lower_the_speed_of_a_claim(run: Run, tmp_path: P
         await claims.poll()
         await commit(scene, 0, 10, claims, after_s=5.0)
         assert claims.newest[scene.peer].seconds == pytest.approx(5.0)
+
+
+@virtual
+async def test_a_verified_peer_stays_known_when_too_many_peers_are_seen(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("node.audits.claims.MAX_REMEMBERED", 1)
+    async with audit_scene(run, tmp_path) as scene:
+        claims = await claims_of(scene, scene.trusted)
+        scene.trainers[identity(9).peer_id] = scene.trainers[scene.peer]
+        await claims.poll()
+        assert [*claims._seen] == [scene.peer]
+        await commit(scene, 10, 20, claims)
+        assert [*claims.newest] == [scene.peer]

@@ -1,9 +1,11 @@
 """A peer that has fallen behind gets the weights of the others."""
 
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
+from averaging.rule.replica import Replica
 from node.learners.full_model_learner import FullModelLearner
 from tests.node.checkpoints.scenes import among
 from tests.node.runs import Run
@@ -27,3 +29,17 @@ async def test_a_peer_whose_machine_slept_downloads_the_weights_of_the_others_un
             adopted.append(len(scene.named("snapshot_adopted")))
             assert learner.state.round == round + 1
         assert adopted == ([0, 0, 0, 0] if own_offset else [0, 0, 1, 1])
+
+
+@virtual
+async def test_a_peer_that_is_far_from_the_others_but_clearly_better_keeps_its_weights(
+    run: Run, learner: FullModelLearner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with among(run, learner, tmp_path, 2) as scene:
+        await scene.publish({1: [reference(8, scene.weights(1.01), scene.nodes[1])]}, round=8)
+        monkeypatch.setattr(learner.state, "result_loss", Mock(return_value=learner.evaluate() - 0.5))
+        monkeypatch.setattr(Replica, "has_diverged", True)
+        monkeypatch.setattr(Replica, "reset_divergence_evidence", reset := Mock())
+        await scene.catch_up.after_round(8)
+        assert not scene.named("snapshot_adopted")
+        reset.assert_called_once()

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import random
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -289,3 +290,17 @@ async def test_a_peer_that_starts_from_a_newer_snapshot_still_counts_its_earlier
         await scene.start()
         assert scene.named("snapshot_adopted")
         assert (learner.state.tokens, learner.privacy.num_steps) == (640, 10)
+
+
+@virtual
+async def test_a_new_peer_with_a_full_disk_does_not_try_again(
+    run: Run, learner: FullModelLearner, tmp_path: Path
+) -> None:
+    async with among(run, learner, tmp_path, 2) as scene:
+        await scene.publish({1: [reference(8, scene.weights(1.01), scene.nodes[1])]})
+        with (
+            patch.object(scene.session.node.pins, "fetch", side_effect=UserError("the disk is full")) as fetch,
+            pytest.raises(UserError, match="the disk is full"),
+        ):
+            await scene.start()
+        fetch.assert_called_once()

@@ -7,7 +7,7 @@ import itertools
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 import torch
@@ -17,8 +17,9 @@ from model.architectures.layers.precision import Precision
 from model.formats.checkpoint import load_newest, save_checkpoint
 from model.training.memory_optimizations import MemoryOptimizations
 from node.checkpoints.own_checkpoints import BYTES_PER_S, Checkpoints
+from node.learners.full_model_learner import FullModelLearner
 from protocol.deadlines import MAX_LOST_TRAINING_S
-from protocol.errors import CheckpointError, OutOfMemoryError
+from protocol.errors import CheckpointError, OutOfMemoryError, UserError
 from protocol.run.ledger import Ledger
 from protocol.run.work_units import WorkUnits
 from tests.events import recording
@@ -237,3 +238,20 @@ def test_a_weights_only_checkpoint_of_the_final_model_is_not_rounded(run: Run) -
     final = state.result + 1e-5
     state.adopt(state.flat.views(final), 6)
     assert torch.equal(state.weights_only_checkpoint()[0]["theta"], final)
+
+
+@virtual
+async def test_a_checkpoint_of_another_model_is_not_confused_with_a_lack_of_memory(
+    learner: FullModelLearner, tmp_path: Path
+) -> None:
+    checkpoints = Checkpoints(
+        tmp_path, ledger=Ledger(UNITS), compute=VirtualCompute(seconds_per_call=0.0), events=recording()[0]
+    )
+    await checkpoints.save(learner.state)
+    saved = await checkpoints.load()
+    assert saved is not None
+    with patch.object(learner.state, "restore", side_effect=OutOfMemoryError("full")), pytest.raises(OutOfMemoryError):
+        await checkpoints.restore(learner.state, saved)
+    saved.tensors["theta"] = torch.zeros(3)
+    with pytest.raises(UserError, match="does not fit this run"):
+        await checkpoints.restore(learner.state, saved)

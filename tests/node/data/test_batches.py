@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock, patch
 
 import numpy as np
 import pytest
@@ -15,6 +16,8 @@ import torch
 from node.data.batches import LocalSource, ShardSource, open_source
 from node.data.shard_supply import MAX_REPEATS
 from node.data.work_unit_choice import WorkUnitChoice
+from node.peer.language_model_workload import open_data
+from node.peer.options import PeerOptions
 from node.swarm.session import Session
 from protocol.blobs.store import BlobStore
 from protocol.errors import DataError, TransportError, UserError
@@ -26,7 +29,7 @@ from tests.events import recording
 from tests.node.data.shelves import NUM_SHARDS, SHARD_SEQUENCES, Shelf
 from tests.node.runs import Run, write_corpus
 from tests.node.virtual_swarm import neighbourhood, session_of
-from tests.protocol.samples import of_trainer, virtual
+from tests.protocol.samples import flip_bit, of_trainer, virtual
 
 EPOCH = NUM_SHARDS * SHARD_SEQUENCES
 
@@ -275,3 +278,26 @@ def test_a_local_run_refuses_a_folder_without_usable_text(run: Run, tmp_path: Pa
         first_batch(local(run), tmp_path, local_data=None if kind == "none named" else folder)
     assert "\n" not in str(caught.value)
     assert ("--data" if kind == "none named" else "mine") in str(caught.value)
+
+
+@pytest.mark.expects_warning("damaged")
+@virtual
+async def test_a_damaged_shard_is_downloaded_again(tmp_path: Path) -> None:
+    shelf = Shelf(tmp_path)
+    shelf.have(*range(NUM_SHARDS))
+    for blob in shelf.blobs:
+        flip_bit(shelf.store.path(blob))
+    async with sessions_of(shelf, tmp_path) as (session,):
+        source = ShardSource(shelf.supply, choice=choice_of(session), progress=session.progress)
+        assert len(await source.next(1)) == 1
+    assert shelf.fetched
+
+
+@virtual
+async def test_a_new_peer_waits_for_the_data(tmp_path: Path) -> None:
+    shelf = Shelf(tmp_path)
+    opened = (Mock(), Mock())
+    async with sessions_of(shelf, tmp_path) as (session,):
+        with patch("node.peer.language_model_workload.open_source", side_effect=[TransportError("offline"), opened]):
+            assert await open_data(session, PeerOptions()) is opened
+    assert shelf.recorded.fields("waiting_for_data") == [{"reason": "offline"}]

@@ -1,6 +1,7 @@
 """What `join` says about downloads and disk space is true, and a run that cannot fit is refused."""
 
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -75,3 +76,9 @@ def test_more_stages_need_no_more_disk_space() -> None:
     assert max_disk_bytes(planned_run("1b", overrides={"pipeline.stages": 12})) == max_disk_bytes(
         planned_run("1b", overrides={"pipeline.stages": 2})
     )
+
+
+def test_a_disk_whose_size_cannot_be_read_is_not_refused(run: Run, tmp_path: Path) -> None:
+    with patch("shutil.disk_usage", side_effect=OSError) as disk_usage:
+        check_free_disk(run[0].manifest, run[1], tmp_path)
+    disk_usage.assert_called_once()

@@ -27,7 +27,8 @@ from node.data.hub_files import HubFile, hub_size_factor
 from node.data.initial_files import HUB_SCRATCH, fetch_initial_files
 from protocol.blobs.store import BlobStore
 from protocol.blobs.web import WebClient
-from protocol.errors import TransportError
+from protocol.errors import DataError, TransportError
+from protocol.helpers.child_process import Child, ChildEndedError
 from protocol.identity import BlobId
 from protocol.run.signed_manifest import SignedManifest
 from protocol.run.sizes import initial_files_bytes
@@ -237,3 +238,32 @@ async def test_a_broken_download_is_resumed_while_it_makes_progress(monkeypatch:
         monkeypatch.setattr("node.data.hub_files._PROGRESS_BYTES", 20)
         with pytest.raises(TransportError, match="cut off"):
             await file.read(range(100))
+
+
+async def test_a_server_that_ignores_the_range_is_not_used(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def send_all(request: web.BaseRequest) -> web.Response:
+        return web.Response(body=bytes(100))
+
+    monkeypatch.setattr("node.data.hub_files.RETRY_S", 0)
+    async with RawTestServer(send_all) as server, WebClient(Traffic(), permits=lambda ip: True) as client:
+        file = HubFile(client=client, url=str(server.make_url("/")), size_bytes=100, cached=None)
+        with pytest.raises(TransportError, match="cannot send a part"):
+            await file.read(range(50, 100))
+
+
+async def test_other_nodes_send_the_model_if_the_hub_is_turned_off_or_the_conversion_crashes(
+    hub: FakeHub, tmp_path: Path
+) -> None:
+    run = HubRun(hub, tmp_path)
+    with mock.patch("huggingface_hub.constants.HF_HUB_OFFLINE", True):
+        assert (await run.fetch())[0] == 0
+    with mock.patch.object(Child, "receive", side_effect=ChildEndedError(1)):
+        assert (await run.fetch())[0] == 0
+    assert "converting it fails" in run.recorded.fields("hub_failed")[-1]["reason"]
+
+
+def test_a_conversion_stops_before_it_writes_more_than_the_manifest_allows() -> None:
+    chunks = hub_conversion._limit_size([b"abc", b"d"], 3)
+    assert next(chunks) == b"abc"
+    with pytest.raises(DataError):
+        next(chunks)

@@ -9,9 +9,11 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 import torch
 
+from node.learners.full_model_learner import FullModelLearner
+from node.rounds.learner import Learner
 from protocol.errors import OutOfMemoryError
 from tests.node.learners.learners import batches_of, learner_of
-from tests.node.runs import tiny_run
+from tests.node.runs import Run, tiny_run
 from tests.node.virtual_swarm import StepCompute
 from tests.protocol.samples import virtual
 
@@ -58,3 +60,16 @@ async def test_the_same_weights_are_evaluated_once(tmp_path: Path, monkeypatch: 
     assert measure.call_count == 1
     downloaded[-1] += 1.0
     assert learner.evaluate(learner.flat.views(downloaded)) != loss
+
+
+@virtual
+async def test_without_enough_memory_the_heldout_loss_is_not_measured(learner: FullModelLearner) -> None:
+    learner.compute = Mock(run=AsyncMock(side_effect=OutOfMemoryError("full")))
+    assert await learner.heldout_loss() is None
+    assert await Learner.heldout_loss(learner) is None
+
+
+def test_a_bug_in_a_loss_check_is_not_taken_for_a_lack_of_memory(run: Run, learner: FullModelLearner) -> None:
+    learner.text = batches_of(run[0].manifest, run[1])
+    with pytest.raises(RuntimeError):
+        learner.sample_loss(slice(0, 5), torch.zeros(3))

@@ -1,10 +1,13 @@
 """limits.toml after a crash, and after an edit by its owner."""
 
+import errno
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 from node.limits.settings import Limits, change_limits, read_limits, repair_limits
+from protocol.errors import UserError
 
 
 def test_no_cut_of_the_file_changes_a_limit(tmp_path: Path) -> None:
@@ -45,3 +48,11 @@ def test_the_owner_is_told_once_about_an_empty_file_without_a_copy(
     for _ in range(2):
         repair_limits(tmp_path / "limits.toml")
     assert caplog.text.count("your limits are lost") == 1
+
+
+def test_a_change_on_a_full_disk_is_reported(tmp_path: Path) -> None:
+    with (
+        patch("node.limits.settings.write_atomically", side_effect=OSError(errno.ENOSPC, "full")),
+        pytest.raises(UserError, match="full; free some space"),
+    ):
+        change_limits(tmp_path / "limits.toml", {"duty": 50})

@@ -1,5 +1,6 @@
 """The state machine of the ending, without a swarm."""
 
+import math
 import random
 from dataclasses import replace
 from typing import Any
@@ -226,3 +227,17 @@ def test_a_peer_adopts_the_approved_result_unless_its_own_wins(
 def test_the_first_turn_begins_after_a_long_evaluation() -> None:
     state, _ = advance(state_in("READY"), replace(FACTS, now_s=3600.0))
     assert state.deadline_s == 3600.0 + TURN_S
+
+
+def test_only_a_trusted_script_limits_the_loss_of_the_approved_model() -> None:
+    facts = replace(FACTS, **ENDED_WITH_OTHER)
+    script = replace(facts, has_own_heldout_data=True)
+    assert 3.0 < script.max_loss(OTHER, TURN_S) < 4.0
+    assert facts.max_loss(OTHER, TURN_S) == replace(script, **PUBLIC).max_loss(OTHER, TURN_S) == math.inf
+
+
+def test_a_script_that_stops_early_considers_an_approved_checkpoint_with_more_training() -> None:
+    approved = OTHER.model_copy(update={"ledger": LedgerState(start=1000)})
+    facts = replace(FACTS, is_over=False, was_over=False, approved=approved, **NOT_FINAL)
+    assert facts.next_result(TURN_S) == approved
+    assert replace(facts, ledger=LedgerState(start=2000)).next_result(TURN_S) is None

@@ -4,7 +4,7 @@ import contextlib
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -313,3 +313,46 @@ async def test_an_organiser_that_is_looking_for_new_relays_is_called_again(
         with contextlib.nullcontext() if may_pass else pytest.raises(UserError, match="organiser: not there; wait"):
             await scene.join(*link.addresses, link=link)
     assert len(failures) == (0 if may_pass else 2)
+
+
+def test_the_organiser_is_known_from_the_stored_manifest_unless_it_is_lost(tmp_path: Path, run: Run) -> None:
+    home = Home.at(tmp_path)
+    folder = remember(home, run[0], (FIRST,))
+    request = JoinRequest(home, (), None, PeerOptions())
+    assert request.has_organiser(ORGANISER.peer_id)
+    assert not request.has_organiser(identity(1).peer_id)
+    for path in folder.glob("manifest.bin*"):
+        path.unlink()
+    assert not request.has_organiser(ORGANISER.peer_id)
+
+
+@virtual
+async def test_a_wrong_clock_is_reported_only_if_no_other_node_answers(tmp_path: Path, run: Run) -> None:
+    async with joining(tmp_path) as scene:
+        scene.serve(scene.volunteer, run[0])
+        error = UserError("wrong clock")
+        with patch("node.peer.find_run.fetch_manifest", side_effect=[error, error, run[0], run[0]]):
+            with pytest.raises(UserError, match="wrong clock"):
+                await scene.join(link=link_to(run[0], scene.at_organiser))
+            assert await scene.join(link=link_to(run[0], scene.at_organiser, scene.at_volunteer)) == run[0]
+
+
+@virtual
+async def test_a_public_address_that_does_not_answer_may_be_behind_a_firewall(tmp_path: Path, run: Run) -> None:
+    async with joining(tmp_path) as scene:
+        with (
+            patch.object(scene.own.transport, "connect", side_effect=PeerUnreachableError("no answer")),
+            patch("node.peer.find_run.proxy_problem", return_value=""),
+            pytest.raises(UserError, match="a firewall on either side"),
+        ):
+            await scene.join(link=link_to(run[0], FIRST.replace("192.0.2.1", "8.8.8.8")))
+
+
+@virtual
+async def test_a_known_run_continues_alone_if_there_is_no_way_to_its_nodes(tmp_path: Path, run: Run) -> None:
+    async with joining(tmp_path) as scene:
+        scene.serve(scene.organiser, run[0])
+        await scene.join(link=link_to(run[0], scene.at_organiser))
+        with patch.object(scene.own.transport, "connect", side_effect=NoWayError("no relay", may_pass=False)):
+            assert await scene.join(scene.at_organiser) == run[0]
+        assert scene.recorded.named("no_way")

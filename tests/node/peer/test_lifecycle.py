@@ -1,6 +1,7 @@
 """The states of a peer, and what a change of state does to its training."""
 
 import asyncio
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -65,3 +66,16 @@ async def test_a_peer_that_has_just_done_its_rounds_leaves_instead_of_moving() -
 
     await lifecycle.work(train)
     assert lifecycle.state is PeerState.LEAVING
+
+
+@virtual
+async def test_a_timeout_while_joining_is_passed_on() -> None:
+    with pytest.raises(TimeoutError):
+        async with Lifecycle(announcement()).joining():
+            raise TimeoutError
+
+
+@virtual
+async def test_a_stopped_peer_does_not_begin_to_train() -> None:
+    await after(Trigger.OWNER_STOPPED).work(train := AsyncMock())
+    train.assert_not_called()

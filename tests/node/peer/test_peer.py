@@ -2,6 +2,7 @@
 
 import asyncio
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -205,3 +206,9 @@ async def test_a_peer_whose_weights_have_diverged_downloads_those_of_the_others(
         swarm.stop()
     assert swarm.events("diverged", "diverged_from_swarm")
     assert not any(swarm.events(name, "diverged_from_swarm") for name in NAMES)
+
+
+@virtual
+async def test_a_script_cannot_join_the_run_of_a_language_model(run: Run, tmp_path: Path) -> None:
+    with pytest.raises(UserError, match="trains a language model"):
+        await VirtualSwarm(run, tmp_path).live("a", script=Mock())

@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +13,8 @@ from model.training.batch_size import batch_sequences
 from model.training.initial_model import model_shapes
 from model.training.memory_formulas import count_trained
 from node.limits.monitor import WIRE_OVERHEAD
-from node.pipeline.advice import pipeline_lines
+from node.pipeline.advice import offered_command, pipeline_lines
+from node.pipeline.memory import StageEstimate
 from protocol.run.stages import trained_per_stage
 from protocol.simulated.virtual_time import run_virtual
 from tests.node.runs import tiny_run
@@ -101,3 +103,11 @@ def test_the_size_of_a_stage_counts_only_its_trained_parameters(lora_rank: int) 
 
 def test_a_very_large_batch_gets_larger_microbatches() -> None:
     assert batch_sequences(planned_run("100m", overrides={"pipeline.stages": 4, "inner.step_sequences": 4096})) == 4096
+
+
+def test_friends_and_their_ram_are_named_only_if_one_gpu_cannot_hold_all_stages() -> None:
+    ample = StageEstimate(
+        planned_run("1b", overrides={"pipeline.stages": 8}), 1 << 40, "cuda", assumed_gpu_bytes=1 << 40
+    )
+    assert offered_command(ample) == "To train the full model, run `llm-node ... --stages 8`"
+    assert re.search("with friends.* of RAM for .* of VRAM", offered_command(replace(ample, assumed_gpu_bytes=4 << 30)))

@@ -9,6 +9,7 @@ import pytest
 from bootstrap.creation.new_run import planned_run
 from model.training.memory_messages import shortage
 from model.training.memory_optimizations import NO_OPTIMIZATIONS
+from model.training.memory_policy import best_micro_batch_size
 from node.pipeline.memory import StageEstimate
 from node.swarm.missing_stages import machines_text
 from protocol.run.stages import have_room
@@ -56,3 +57,8 @@ def test_the_machines_that_are_asked_for_are_enough_and_smaller_ones_are_not(num
         for factor in (1.0, 0.85):
             friends = [friend.within(int(factor * float(gib) * 2**30)).offer] * int(number)
             assert have_room([own, *friends], manifest.stages) == (factor == 1.0)
+
+
+def test_the_manifest_sets_the_micro_batch_size_whatever_memory_is_free() -> None:
+    manifest = planned_run("10m", overrides={"pipeline.stages": 3, "pipeline.microbatch_sequences": 2})
+    assert [best_micro_batch_size(StageEstimate(manifest, free)) for free in (1, 1 << 40)] == [2, 2]

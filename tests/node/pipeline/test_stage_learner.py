@@ -4,7 +4,7 @@ import asyncio
 import itertools
 import time
 from dataclasses import replace
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, patch
 
 import numpy as np
 import pytest
@@ -93,3 +93,15 @@ async def test_an_origin_rests_between_iterations_while_the_next_peer_is_dead() 
         seconds = [(await steps.step())[1] for _ in range(3)]
         assert asyncio.get_running_loop().time() - sum(seconds) == pytest.approx(2 * 3 * (1.0 + 10.0), rel=0.1)
         await steps.close()
+
+
+@pytest.mark.parametrize("stage", [0, 1])
+def test_the_passes_for_compiling_leave_no_gradient(stage: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    trainer = stage_learner(staged_manifest(6), stage=stage).trainer
+    trainer.recipe = replace(trainer.recipe, compiles_layers=True)  # the worker still does not compile
+    monkeypatch.setattr(type(trainer.manifest), "may_have_conversations", True)
+    with patch.object(trainer.worker, "backward", wraps=trainer.worker.backward) as backward:
+        trainer.measure_forward()
+    assert backward.call_count == 2
+    assert trainer.worker.num_tokens == 0
+    assert not any(weight.grad is None or weight.grad.any() for weight in trainer.worker.stage.parameters())

@@ -67,8 +67,10 @@ async def test_the_run_waits_for_a_missing_stage_and_all_nodes_say_so(
         status = swarm.peers["s2"].node.status()  # type: ignore[attr-defined]
         assert (status.swarm.training, status.swarm.round, status.swarm.done_fraction) == (0, 0, 0.0)
         assert status.pipeline.why_waiting.startswith("The run waits for more machines. The swarm lacks")
+        assert "lacks 1 machine" in swarm.peers["s2"].why_waiting
         swarm.start(tasks, NAMES[late], step_s=STEP_S)
     check_end(swarm)
+    assert swarm.peers["s2"].shown_state == "leaving"
     assert all(swarm.peers[name].shown.progress.gradient_norm for name in NAMES)
     assert not any(swarm.events(name, "training_repeated") for name in NAMES)
 

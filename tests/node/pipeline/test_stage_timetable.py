@@ -143,3 +143,10 @@ def test_the_clock_stands_still_without_steps_unless_the_run_is_nearly_over() ->
 def test_the_last_work_units_come_with_the_record_of_stage_0() -> None:
     assert not Scene(peer_of(0, round=49)).pipeline.has_work_units_before(50)
     assert Scene(peer_of(0, round=50), peer_of(1, round=49)).pipeline.has_work_units_before(50)
+
+
+def test_a_clock_that_has_not_started_is_not_limited() -> None:
+    scene = Scene(peer_of(0))
+    scene.run.clock.started_at_s = None
+    scene.pipeline.limit_clock(iteration_timeout_s=200.0)
+    scene.run.clock.run_until.assert_not_called()

@@ -5,13 +5,16 @@ import random
 import re
 from collections.abc import Sequence
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
+import torch
 
 from bootstrap.checkpoints.judge import CheckpointJudge
 from llm_node.cli.reports.descriptions import summary_lines
 from node.rounds.divergence import LossHistory
 from node.rounds.schedule import Schedule
+from node.rounds.training_state import TrainingState
 from node.runtime.home import Home, keep_manifest
 from node.status.store import StatusStore
 from protocol.run.manifest import Manifest
@@ -169,3 +172,24 @@ def test_peer_organiser_and_export_say_whether_a_run_has_diverged(
         line = r"\d+ of \d+ peers training( · diverged)? · \d+ % done · .*\S+ held-out in round \d+ · \S+ tokens/s · round \d+"
         assert any(re.fullmatch(line, text) for text in swarm.recorded["organiser"].texts("swarm"))
     assert ["diverged" in text and "lower learning rate" in text for text in texts] == [diverges] * len(texts)
+
+
+@pytest.mark.slow
+def test_a_round_that_ends_with_nan_weights_is_reported_and_training_goes_on(run: Run, tmp_path: Path) -> None:
+    end_round = TrainingState.end_round
+
+    def spoil(state: TrainingState, next_round: int) -> object:
+        if not state.num_divergences:
+            state.flat.theta.fill_(torch.nan)
+        return end_round(state, next_round)
+
+    swarm = VirtualSwarm(run, tmp_path)
+    with patch.object(TrainingState, "end_round", spoil):
+        swarm.train("a")
+    assert len(swarm.events("a", "diverged")) == 1
+    assert swarm.summaries["a"].finished
+    assert swarm.weights("a").isfinite().all()
+
+
+def test_a_run_whose_first_finite_loss_is_good_has_recovered() -> None:
+    assert verdicts([*[math.nan] * 3, 3.0], manifest())[-2:] == [True, False]

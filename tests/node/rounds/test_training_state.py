@@ -161,3 +161,11 @@ def test_the_seed_of_the_loss_check_changes_even_if_the_first_weights_never_do(l
         seeds.add(learner.state.secret_seed(slice(None)))
         learner.state.replica.base[2048:] += 1e-6
     assert len(seeds) == 3
+
+
+def test_weights_that_diverge_after_the_last_exchange_are_discarded(learner: FullModelLearner) -> None:
+    before = learner.flat.theta.clone()
+    learner.flat.theta[0] = torch.nan
+    learner.state.end_training()
+    assert torch.equal(learner.flat.theta, before)
+    assert torch.equal(learner.state.result, before)

@@ -166,3 +166,9 @@ async def test_a_duty_cycle_rests_after_each_computation(monkeypatch: pytest.Mon
     assert await compute.timed(int) == (0, 8.0)
     compute.close()
     assert rests == [6.0]
+
+
+async def test_other_errors_of_torch_are_not_taken_for_a_lack_of_memory(compute: ThreadCompute) -> None:
+    with pytest.raises(RuntimeError) as caught:
+        await compute.run(torch.dot, torch.zeros(2), torch.zeros(3))
+    assert caught.type is RuntimeError

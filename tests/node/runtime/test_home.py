@@ -4,13 +4,20 @@ import os
 import pwd
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
-from node.runtime.home import Home, keep_manifest, kept_manifest
+from node.checkpoints.approved import read_approved
+from node.checkpoints.disk_check import repair_small_files
+from node.limits.own_pause import pause, resume
+from node.limits.settings import read_limits
+from node.runtime.home import Home, keep_certificate, keep_manifest, kept_manifest, read_certificate, read_list
+from node.runtime.local_heldout import read_local_heldout
 from protocol.errors import UserError
 from protocol.identity import RunId
 from tests.node.runs import Run
+from tests.protocol.samples import certificate, identity
 
 
 def test_the_home_is_created_where_the_environment_says_and_is_private(
@@ -103,3 +110,48 @@ def test_an_unreadable_manifest_is_an_error_with_a_remedy(tmp_path: Path) -> Non
     (tmp_path / "manifest.bin").mkdir()
     with pytest.raises(UserError, match=r"cannot read .*--peer"):
         kept_manifest(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("name", "use", "words"),
+    [
+        ("approved.json", lambda path: read_approved(path.parent), "cannot read"),
+        ("limits.toml", read_limits, "cannot read"),
+        ("pause", pause, "cannot write"),
+        ("pause", resume, "cannot delete"),
+        ("certificate.bin", lambda path: keep_certificate(path.parent, certificate(identity(1).peer_id)), "cannot"),
+    ],
+)
+def test_a_folder_in_place_of_a_needed_file_is_reported(
+    tmp_path: Path, name: str, use: Callable[[Path], object], words: str
+) -> None:
+    (tmp_path / name).mkdir()
+    with pytest.raises(UserError, match=words):
+        use(tmp_path / name)
+
+
+def test_optional_files_that_cannot_be_read_count_as_missing(run: Run, tmp_path: Path) -> None:
+    for name in ("certificate.bin", "peers.json", "local_heldout.bin"):
+        (tmp_path / name).mkdir()
+    assert read_certificate(tmp_path) is None
+    assert read_list(tmp_path / "peers.json") == []
+    assert read_local_heldout(tmp_path, run[0].manifest) is None
+
+
+def test_a_home_that_cannot_be_written_is_reported(tmp_path: Path) -> None:
+    with patch("os.access", return_value=False), pytest.raises(UserError, match="not writable"):
+        Home.at(tmp_path)
+    home = Home.at(tmp_path)
+    (tmp_path / "organiser").touch()
+    with pytest.raises(UserError, match="organiser"):
+        home.organiser_folder()
+
+
+@pytest.mark.expects_warning("could not repair")
+def test_a_failed_repair_does_not_prevent_the_next(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    home = Home.at(tmp_path)
+    for name in ("a.copy", "b.copy"):
+        (tmp_path / name).touch()
+    with patch("node.checkpoints.disk_check.repair_state", side_effect=PermissionError):
+        repair_small_files(home)
+    assert f"could not repair {tmp_path / 'b'}" in caplog.text

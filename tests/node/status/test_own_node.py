@@ -3,6 +3,7 @@
 import math
 from collections.abc import AsyncIterator
 from typing import Any
+from unittest.mock import patch
 
 import aiohttp
 import pytest
@@ -11,6 +12,7 @@ from aiohttp.test_utils import make_mocked_request
 
 from node.status.own_node import is_from_private_network, is_from_this_machine
 from node.status.web import serve_web
+from protocol.errors import UserError
 from tests.node.status.samples import FakeNode, document_of
 
 pytestmark = pytest.mark.net
@@ -90,3 +92,14 @@ def test_another_machine_cannot_claim_to_be_localhost(address: str, is_local: bo
 @pytest.mark.parametrize(("address", "is_private"), [("10.0.2.100", True), ("100.64.0.9", True), ("8.8.8.8", False)])
 def test_containers_and_vpns_count_as_private_networks(address: str, is_private: bool) -> None:
     assert is_from_private_network(make_mocked_request("GET", "/").clone(remote=address)) is is_private
+
+
+def test_a_request_without_an_address_counts_as_public() -> None:
+    request = make_mocked_request("GET", "/", headers={"Host": "localhost"}).clone(remote="")
+    assert not is_from_this_machine(request)
+    assert not is_from_private_network(request)
+
+
+async def test_the_owner_is_told_why_a_pause_has_failed(site: Site) -> None:
+    with patch.object(site.node, "pause", side_effect=UserError("the disk is full")):
+        assert await site.ask("POST", "/pause", {"Origin": site.origin}) == (500, "the disk is full")

@@ -1,10 +1,14 @@
 """The status document of a running node."""
 
 import asyncio
+import contextlib
 from pathlib import Path
 from unittest.mock import patch
 
+import pytest
+
 from node.status.document import Curve, StatusDocument
+from node.status.page_address import PageAddress
 from protocol.deadlines import HEARTBEAT_S
 from protocol.discovery.directory import Directory
 from tests.node.runs import Run
@@ -58,3 +62,12 @@ async def test_a_peer_with_an_open_page_keeps_its_curve_for_a_restored_node(run:
             await peer._ask_bootstrap_node()
             assert await organiser.copy_curve()
             assert organiser.status().curve.points[0].at_s == 1.0
+
+
+@pytest.mark.parametrize(("is_organiser", "words"), [(False, "private networks only"), (True, "everybody")])
+@virtual
+async def test_the_owner_is_told_who_can_see_the_page(run: Run, tmp_path: Path, is_organiser: bool, words: str) -> None:
+    async with scene(run, tmp_path, 1, with_organiser=is_organiser) as here, contextlib.AsyncExitStack() as stack:
+        with patch("node.status.status_node.serve_web", return_value=contextlib.nullcontext("url")):
+            await here.swarm_nodes[0]._start_page(stack, PageAddress("192.0.2.1", 80))
+        assert words in here.recorded.texts("web_page")[0]

@@ -88,3 +88,9 @@ def test_many_joins_do_not_push_out_a_rollback() -> None:
         timeline.note_peers(seen(second % 2, second), now_s=second)
     assert len(marks(timeline)) <= MAX_MARKS
     assert marks(timeline)[0] == "round 4 rollback"
+
+
+def test_an_empty_curve_of_another_node_changes_nothing() -> None:
+    timeline = Timeline(None)
+    timeline.prepend(Curve(), interval_s=3.0, now_s=NOW_S)
+    assert timeline.curve() == Curve()

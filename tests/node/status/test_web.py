@@ -1,6 +1,7 @@
 """The web server of the status page, over real sockets: its answers, and requests that it refuses."""
 
 import asyncio
+import errno
 import json
 import re
 import shutil
@@ -10,6 +11,7 @@ from contextlib import asynccontextmanager, suppress
 from importlib.resources import files
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import aiohttp
 import pytest
@@ -304,3 +306,12 @@ async def test_a_peer_of_a_private_run_refuses_a_proxy_and_shows_samples_only_to
             assert (status, "a diagnosis" in text) == (200, has_samples)
         for path in ("api/v1/status", "api/v1/curve.csv", "metrics"):
             assert (await _get(url + path, {"X-Forwarded-For": "8.8.8.8"}))[0] == 403
+
+
+async def test_a_privileged_port_is_explained() -> None:
+    with (
+        patch("socket.socket.bind", side_effect=OSError(errno.EACCES, "denied")),
+        pytest.raises(UserError, match="above 1023"),
+    ):
+        async with serve_web("127.0.0.1", 80, document_of):
+            pass

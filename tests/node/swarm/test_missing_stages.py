@@ -1,7 +1,8 @@
 """What people are told while a run with stages waits."""
 
-from node.swarm.missing_stages import missing_stages_text
+from node.swarm.missing_stages import held_stages_text, missing_stages_text
 from tests.node.status.samples import machine
+from tests.protocol.samples import in_stages, manifest
 
 STAGES = range(6)
 
@@ -19,3 +20,7 @@ def test_the_text_changes_as_machines_join_and_load_their_stages() -> None:
     first = machine(1, [0, 1, 2])
     assert "have enough memory" in missing_stages_text([*first, *machine(2, [])], STAGES)
     assert missing_stages_text([*first, *machine(2, [3, 4, 5], state="waiting")], STAGES) == ""
+
+
+def test_a_spare_machine_holds_no_stages() -> None:
+    assert held_stages_text(in_stages(manifest(), 2), []) == "no stages"

@@ -246,3 +246,13 @@ async def test_a_revoked_peer_cannot_move_the_clock_of_the_bootstrap_node(
         await asyncio.sleep(10 * ROUND_S)
         swarm.stop()
     assert not swarm.events("organiser", "clock_wrong")
+
+
+@virtual
+async def test_a_peer_that_is_ahead_of_all_other_nodes_moves_back(run: Run, tmp_path: Path) -> None:
+    async with training(run, tmp_path) as swarm:
+        swarm.stood_still_s["a"] = -40.0
+        await asyncio.sleep(6 * ROUND_S)
+        assert_all_work_together(swarm)
+        offsets_s = [swarm.peers[name].node.resources.clock.offset_s for name in "ab"]
+        assert offsets_s == pytest.approx([-40.0, 0.0], abs=1.0)

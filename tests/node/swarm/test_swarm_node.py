@@ -242,3 +242,20 @@ def test_the_peers_spread_over_all_equally_good_relays_and_few_move_when_one_lea
     assert len(load) == 8
     assert all(150 < num_peers < 250 for num_peers in load.values()), "200 would be even"
     assert all(old - {relays[0].peer} <= new for old, new in zip(before, choices(relays[1:]), strict=True))
+
+
+@virtual
+async def test_a_copied_key_is_reported_once(run: Run, tmp_path: Path) -> None:
+    async with scene(run, tmp_path, 1) as here:
+        here.swarm_nodes[0].directory.is_shared_identity = True
+        await asyncio.sleep(3 * HEARTBEAT_S)
+        assert here.named("identity_shared") == ["identity_shared"]
+
+
+@virtual
+async def test_a_node_that_cannot_publish_its_record_reports_the_reason(run: Run, tmp_path: Path) -> None:
+    async with scene(run, tmp_path, 2) as here:
+        await asyncio.sleep(2 * HEARTBEAT_S)
+        with patch.object(here.swarm_nodes[0].directory, "publish", side_effect=TransportError("no route")):
+            await asyncio.sleep(REPORT_AFTER_S + 3 * HEARTBEAT_S)
+        assert any("no route" in event.text for event in here.recorded)

@@ -9,12 +9,15 @@ import pytest
 import torch
 from torch import distributed as dist
 
+from model.training.recipe import PLAIN_RECIPE
+from model.training.recipe_trial import RecipeTrial
 from node.learners.cluster.rank import Rank
 from node.learners.cluster.torchrun import RankPlace
 from node.learners.full_model_learner import FullModelLearner
 from protocol.errors import OutOfMemoryError, UserError
+from protocol.helpers.child_process import ChildEndedError
 from tests.node.learners.cluster.clusters import assert_same_state, cluster_of, learner_on, other_ranks, train
-from tests.node.runs import tiny_run
+from tests.node.runs import Run, tiny_run
 from tests.protocol.nodes import free_port
 
 pytestmark = pytest.mark.net
@@ -94,3 +97,31 @@ def test_ranks_with_different_versions_do_not_start() -> None:
         pytest.raises(UserError, match=r"and 999\.0\.0; install one version on all machines"),
     ):
         Rank(RankPlace(1, 2, 0, 1, "tcp://127.0.0.1:1"))
+
+
+@pytest.mark.parametrize(("gpu", "words"), [(1, "rank 1 has no GPU"), (0, "rank 1 cannot train in .*wrong loss")])
+def test_a_rank_needs_a_gpu_that_computes_correctly(run: Run, gpu: int, words: str) -> None:
+    plan = mock.Mock(
+        device_type="cuda",
+        manifest=run[0].manifest,
+        precision=PLAIN_RECIPE.precision,
+        optimizations=PLAIN_RECIPE.optimizations,
+        compiles_layers=False,
+    )
+    with (
+        mock.patch.multiple(
+            "node.learners.cluster.rank", dist=mock.Mock(), select_device=mock.Mock(), all_gpus=lambda: [0]
+        ),
+        mock.patch.object(
+            RecipeTrial, "check", return_value=mock.Mock(problem="wrong loss", has_compiling_failed=False)
+        ),
+        pytest.raises(UserError, match=words),
+    ):
+        Rank(RankPlace(1, 2, gpu, 2, "env://")).load(plan)
+
+
+def test_a_rank_that_ends_at_its_start_is_reported() -> None:
+    with mock.patch("node.learners.cluster.local.Child") as child, cluster_of(2) as cluster:
+        child.return_value.receive.side_effect = ChildEndedError(1)
+        with pytest.raises(UserError, match="ended at its start"):
+            cluster.connect()

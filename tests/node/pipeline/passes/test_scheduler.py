@@ -29,3 +29,19 @@ async def test_tasks_are_computed_in_order_of_arrival_but_forward_passes_wait_fo
     assert served[3:] == ["forward 2"], "a forward pass that was cancelled after its start must keep its slot"
     assert scheduler.free_slots == 0
     tasks["forward 3"].cancel()
+
+
+@virtual
+async def test_a_task_that_is_cancelled_just_as_its_turn_comes_passes_the_cpu_and_the_slot_on() -> None:
+    scheduler = Scheduler(1)
+
+    async def forward() -> None:
+        async with scheduler.acquire(takes_slot=True):
+            pass
+
+    async with scheduler.acquire():
+        first, second = (asyncio.create_task(forward()) for _ in range(2))
+        await asyncio.sleep(1.0)
+    first.cancel()
+    await asyncio.wait_for(second, 1.0)
+    assert scheduler.free_slots == 0

@@ -228,3 +228,31 @@ async def test_another_machine_may_not_send_the_larger_local_format() -> None:
         async with await liar.transport.open(other.peer, TASK_PROTOCOL) as stream:
             await write_message(stream, task(pipeline, "forward", liar, other).model_copy(update={"is_local": True}))
             assert (await read_message(stream, Reply)).reason == "not-for-me"
+
+
+@virtual
+async def test_tasks_for_another_run_or_another_peer_are_refused() -> None:
+    async with Pipeline(2) as pipeline:
+        origin, other = pipeline.peers
+        valid = task(pipeline, "forward", origin, other)
+        refusal = other.server.microbatches.refusal
+        assert await refusal(valid, origin.peer) is None
+        assert await refusal(valid.model_copy(update={"run": "ee" * 32}), origin.peer) == "wrong-run"
+        assert await refusal(valid.model_copy(update={"position": 2}), origin.peer) is not None
+
+
+@virtual
+async def test_a_notice_of_another_run_is_ignored() -> None:
+    async with Pipeline(2) as pipeline:
+        origin, other = pipeline.peers
+        async with await origin.transport.open(other.peer, NOTICE_PROTOCOL) as stream:
+            await write_message(stream, Notice(run="ee" * 32, iteration=1, kind="end"))
+        await asyncio.sleep(1.0)
+        other.server.microbatches.begin()
+        assert other.server.microbatches.iteration == 1
+
+
+@virtual
+async def test_a_microbatch_is_lost_if_no_other_stage_is_left() -> None:
+    async with Pipeline(2) as pipeline:
+        assert isinstance((await pipeline.train(pipeline.path(0)))[0], MicrobatchLostError)

@@ -43,3 +43,9 @@ def test_fast_nodes_get_more_visits() -> None:
         for is_fast in (True, False)
     )
     assert fast > slow
+
+
+def test_nodes_with_different_slots_start_their_own_number_of_microbatches() -> None:
+    case = drawn_case(0, slots_per_node=[2, 3] * 6, rounds=1, max_visits=9)
+    plan, _ = improve(case, construct(case), seed=0, max_moves=300)
+    assert all(sum(path[0] == node for path in plan.paths) == case.starts(node) for node in plan.partition[0])

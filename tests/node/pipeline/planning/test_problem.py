@@ -1,11 +1,14 @@
 """The rules for the orders of stages."""
 
 import itertools
+from pathlib import Path
+from typing import Any
 
 import pytest
 
-from node.pipeline.planning.problem import is_order, orders
+from node.pipeline.planning.problem import MAX_FILE_BYTES, is_order, load_case, orders
 from protocol.errors import UserError
+from tests.node.pipeline.planning.cases import drawn_case
 
 
 @pytest.mark.parametrize(
@@ -41,3 +44,23 @@ def test_all_allowed_orders_are_found(num_stages: int, path_length: int, fixed_s
 def test_a_pipeline_with_too_many_possible_orders_is_refused() -> None:
     with pytest.raises(UserError, match="more than 50,000 orders are possible for paths through 24 of 32 stages"):
         orders(32, 24)
+
+
+@pytest.mark.parametrize(
+    ("fields", "words"),
+    [
+        ({"fixed_stages": 9}, "must not exceed path_length"),
+        ({"uplink_s": [1.0]}, "both uplink_s and downlink_s"),
+        ({"partition": [range(12)]}, "must agree with stage_sizes"),
+    ],
+)
+def test_a_case_whose_fields_disagree_is_refused(fields: dict[str, Any], words: str) -> None:
+    with pytest.raises(ValueError, match=words):
+        drawn_case(0, **fields)
+
+
+def test_a_huge_case_file_is_not_read(tmp_path: Path) -> None:
+    with (tmp_path / "case.json").open("wb") as file:
+        file.truncate(MAX_FILE_BYTES + 1)
+    with pytest.raises(UserError, match="is larger than"):
+        load_case(tmp_path / "case.json")
