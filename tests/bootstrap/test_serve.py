@@ -8,10 +8,14 @@ from unittest.mock import AsyncMock, Mock, create_autospec
 
 import pytest
 
-from bootstrap.serve import ServeOptions, read_manifest, serve_run
+from bootstrap.creation.run_data import private_text_file
+from bootstrap.serve import ServeOptions, _private_tokens, _SwarmWatch, read_manifest, serve_run
 from bootstrap.status.join_instructions import JoinInstructionsKeeper
 from bootstrap.status.wandb_log import WandbLog
+from node.runtime.home import Home
+from node.status.notices import NO_AUDITS
 from protocol.errors import UserError
+from protocol.helpers.state_files import write_state
 from protocol.identity import Identity
 from protocol.libp2p.process import DaemonConfig
 from protocol.run.invitation_link import InvitationLink
@@ -20,6 +24,7 @@ from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from tests.bootstrap.homes import home_and_manifest
 from tests.events import recording
 from tests.node.runs import Run
+from tests.node.status.samples import document_of
 from tests.protocol.manifests import CUSTOM, SIGNED
 from tests.protocol.nodes import transport_in
 from tests.protocol.samples import ORGANISER, virtual
@@ -112,3 +117,21 @@ async def test_a_custom_run_shows_no_join_instructions_before_it_has_an_open_inv
     node.facts.control.open_ticket = None
     await JoinInstructionsKeeper(node, Mock(manifest=CUSTOM)).poll()
     assert node.join_instructions is None
+
+
+@pytest.mark.expects_warning("checked on public text")
+def test_empty_private_text_is_replaced_by_the_public_text(tmp_path: Path, run: Run) -> None:
+    home = Home.at(tmp_path)
+    manifest = run[0].manifest
+    write_state(private_text_file(home.organiser_folder(), manifest.data.heldout), b"")
+    assert len(_private_tokens(home, manifest, run[1])) == manifest.data.heldout_tokens
+
+
+@virtual
+async def test_the_organiser_is_warned_once_that_no_node_audits() -> None:
+    events, recorded = recording()
+    status = document_of().model_copy(update={"notices": [NO_AUDITS]})
+    watch = _SwarmWatch(Mock(events=events, status=lambda: status, heartbeat_s=1.0))
+    await watch.poll()
+    await watch.poll()
+    assert recorded.texts("notice") == [NO_AUDITS]

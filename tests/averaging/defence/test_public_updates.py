@@ -94,3 +94,14 @@ def test_a_public_partner_that_asks_for_the_coarsest_rounding_does_not_seem_near
     assert own.encode_for is not None
     zeros = replace(update_of(torch.zeros(NUMEL), distance=1.0), own_payload=own.encode_for(1e30), is_unaudited=True)
     assert victim.apply(own, [zeros]).kind in ("clipped", "refused")
+
+
+def test_an_unreadable_unaudited_update_is_refused() -> None:
+    victim = trained_victim()
+    update = update_of(victim.base)
+    assert (
+        offer(
+            victim, replace(update, payload=memoryview(bytearray(b"\xff") * update.payload.nbytes), is_unaudited=True)
+        )
+        == "refused"
+    )

@@ -1,9 +1,11 @@
 """What `--model` may name: addresses, folders that hold no usable model, and the export of an earlier run."""
 
+import errno
 import json
 import shutil
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -17,6 +19,7 @@ from protocol.identity import BlobId
 from tests.bootstrap.creation.prepared import pairs, prepare, write_records
 from tests.bootstrap.creation.requests import request
 from tests.llm_node.results.exports import started
+from tests.model.architectures.wrapped.families import publish, trials_in_this_process
 from tests.model.formats.fake_hub import NAME, fake_hub
 
 POINTER = b"version https://git-lfs.github.com/spec/v1\noid sha256:0\nsize 1\n"
@@ -150,3 +153,27 @@ def test_a_snapshot_in_the_cache_of_hugging_face_can_be_named_as_a_folder(
     for path in export.iterdir():
         (folder / path.name).symlink_to(f"../../blobs/{path.name}")
     assert make_run(request(corpus, model=str(folder), overrides={}), store).is_fine_tuning
+
+
+def test_a_full_disk_is_named_when_the_path_of_the_model_is_saved(
+    export: Path, corpus: Path, store: BlobStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("bootstrap.creation.new_run.write_state", Mock(side_effect=OSError(errno.ENOSPC, "full")))
+    with pytest.raises(UserError, match="full; free some space"):
+        make_run(request(corpus, model=str(export), overrides={}), store, private=tmp_path)
+
+
+def test_a_tokenizer_with_more_tokens_than_the_model_is_refused(
+    export: Path, corpus: Path, store: BlobStore, tmp_path: Path
+) -> None:
+    config = shutil.copytree(export, tmp_path / "model") / "config.json"
+    config.write_text(json.dumps(json.loads(config.read_text()) | {"vocab_size": 264}))
+    with pytest.raises(UserError, match="but the model only 264"):
+        make_run(request(corpus, model=str(config.parent), overrides={}), store)
+
+
+@pytest.mark.slow
+def test_the_shape_of_a_wrapped_model_cannot_be_set(tmp_path: Path) -> None:
+    model = str(publish(tmp_path / "model", "gpt2"))
+    with trials_in_this_process(), pytest.raises(UserError, match="num_layers cannot be set for a gpt2 model"):
+        planned_run(model, from_scratch=True, overrides={"model.num_layers": 1})

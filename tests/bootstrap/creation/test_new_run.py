@@ -190,3 +190,9 @@ def test_custom_weights_that_peers_could_not_download_are_refused(
     (weights := tmp_path / "model.safetensors").write_bytes(encode_weights({"weight": torch.ones(4)}))
     with pytest.raises(UserError, match="too many tensors"):
         make_custom_run(request(tmp_path, overrides={}), weights, store, unit="samples", has_loss=True)
+
+
+def test_training_text_shorter_than_a_sequence_is_refused(corpus: Path, store: BlobStore, tmp_path: Path) -> None:
+    (short := tmp_path / "short.txt").write_text("Too short.")
+    with pytest.raises(UserError, match="too little text for training"):
+        make_run(request(short, heldout=str(corpus)), store)

@@ -3,13 +3,18 @@
 import re
 from collections import Counter
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
+from bootstrap.creation.new_run import run_data
 from bootstrap.creation.run_length import RunLength
 from model.data.sampling import fair_sample
+from model.data.token_file import temporary_token_file
 from model.data.tokenizer import Tokenizer
+from protocol.errors import UserError
 from tests.bootstrap.creation.prepared import prepare
+from tests.bootstrap.creation.requests import request
 from tests.model.data.reading.server import Page, serving
 
 SHORT = RunLength(tokens=100_000)
@@ -70,3 +75,20 @@ def test_alternating_records_are_sampled_fairly_and_a_sample_is_never_empty() ->
     assert len(sample) == 1000
     assert 450 < sample.count("a") < 550
     assert list(fair_sample(["a"], fraction=0.001, chunk_chars=100)) == ["a"]
+
+
+@pytest.mark.slow
+def test_a_weight_that_leaves_no_sequence_of_a_sample_is_refused(tmp_path: Path) -> None:
+    rare = f"{book(tmp_path / 'a.txt', 2000)}:0.00001"
+    large = f"{book(tmp_path / 'b.txt', 30_000)}:0.99999"
+    with pytest.raises(UserError, match="raise its weight or --tokens"):
+        prepare(tmp_path, rare, large, length=SHORT)
+
+
+def test_a_later_part_may_have_no_document_of_a_small_source(tmp_path: Path) -> None:
+    (reader,) = run_data(request(book(tmp_path / "a.txt", 1)))._trained
+    reader.span = 0.999, 1.0
+    encoder = Mock()
+    with temporary_token_file(2) as file:
+        reader.tokenise_more(encoder, file=file, number=0, heldout=Mock())
+    encoder.encode.assert_not_called()  # it refuses a source without documents

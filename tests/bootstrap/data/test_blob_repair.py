@@ -2,14 +2,15 @@
 
 import asyncio
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 import torch
 
-from bootstrap.data.blob_repair import BlobRepair
+from bootstrap.data.blob_repair import BlobRepair, ShardRescue
 from model.formats.weights import encode_weights
 from protocol.blobs.store import BlobStore
+from protocol.deadlines import RETRY_RARELY_S
 from protocol.errors import TransportError
 from protocol.run.kinds import CustomManifest
 from protocol.run.manifest import CustomSpec, InitialStateSpec
@@ -17,7 +18,7 @@ from protocol.run.run_facts import RunFacts
 from protocol.run.signed_manifest import SignedManifest
 from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.manifests import CUSTOM
-from tests.protocol.samples import ORGANISER, Log, flip_bit, virtual
+from tests.protocol.samples import ORGANISER, Log, flip_bit, stall, virtual
 
 
 @virtual
@@ -53,3 +54,15 @@ async def test_the_start_waits_for_a_damaged_file_and_advises_once(
     await BlobRepair(Mock(store=store, facts=facts), tmp_path / "home" / "runs" / "run").start()
     assert store.read(blob) == b"weights"
     assert caplog.text.count("no peer has sent it") == 1
+
+
+@pytest.mark.expects_warning("data shards are lost")
+@virtual
+async def test_a_stalled_search_does_not_delay_the_list_of_lost_shards(store: BlobStore) -> None:
+    node = MagicMock(store=store)
+    node.facts.changes.until = AsyncMock()
+    node.mirrors.try_to_fetch = lambda *_, **__: stall()
+    file = MagicMock()
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(ShardRescue(node, file).search({"ab" * 32}), 1.5 * RETRY_RARELY_S)
+    file.sign.assert_called_once()

@@ -183,3 +183,12 @@ def test_an_export_that_was_not_measured_is_kept_and_claims_no_loss(
     assert "q4_0 may have erased" in lines[-1]
     assert len([*(tmp_path / "out").iterdir()]) == len(names) + 1, "only the export's record is hidden"
     assert "loss" not in (tmp_path / "out" / "README.md").read_text()
+
+
+def test_a_worse_export_in_float32_is_not_blamed_on_rounding(
+    fragile: TrainedModel, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ExportCheck, "is_worse", True)
+    lines: list[str] = []
+    export_and_check(fragile, tmp_path / "out", ExportOptions(), say=lines.append)
+    assert "check the disk" in lines[-1]

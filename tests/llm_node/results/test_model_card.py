@@ -1,6 +1,9 @@
 """The model card has the figures that the home knows, and no others."""
 
 from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
 
 from llm_node.results.assemble import swarm_has_diverged
 from llm_node.results.export_options import ExportOptions
@@ -10,9 +13,10 @@ from node.checkpoints.approved import KeptCheckpoint, write_approved
 from node.learners.full_model_learner import FullModelLearner
 from node.runtime.home import blobs_of
 from node.status.store import StatusStore
+from node.swarm.control_file import ControlFile
 from node.swarm.swarm_node import REPUTATIONS_FILE
 from protocol.helpers.state_files import write_state
-from protocol.run.control import Approved
+from protocol.run.control import Approved, Control
 from protocol.run.records import SnapshotRef
 from tests.node.homes import left_home
 from tests.node.learners.learners import snapshot_of
@@ -84,3 +88,13 @@ def test_a_damaged_history_does_not_prevent_the_card(tmp_path: Path, run: Run, l
     assert "Peers" not in model_card(
         load_trained(home, None), ExportOptions(), base="", precision="float32", loading=Loading()
     )
+
+
+def test_the_card_mentions_new_data_even_if_its_list_is_missing(
+    tmp_path: Path, run: Run, learner: FullModelLearner, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    trained = load_trained(left_home(tmp_path, run, learner), None)
+    control = Control.initial(trained.manifest).model_copy(update={"data": Mock(plan="ab" * 32)})
+    monkeypatch.setattr(ControlFile, "read", lambda _: control)
+    card = model_card(trained, ExportOptions(), base="", precision="float32", loading=Loading())
+    assert "The organiser changed the data during the run" in card

@@ -86,9 +86,9 @@ class HubRun:
             return self._hub.sent_bytes, organiser.transport.traffic.sent_bytes
 
 
-@pytest.fixture(autouse=True)
-def _quick_conversions(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A child process takes seconds to import torch, so only slow tests start one. The others use a thread."""
+@pytest.fixture
+def _quick_conversions(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Convert in a thread, because a child process takes seconds to import torch."""
 
     @contextlib.contextmanager
     def in_thread(function: str, **options: object) -> Iterator[SimpleNamespace]:
@@ -102,9 +102,8 @@ def _quick_conversions(request: pytest.FixtureRequest, monkeypatch: pytest.Monke
                 send=lambda *values: to_child.put(values), receive=to_parent.get, process=psutil.Process()
             )
 
-    if not request.node.get_closest_marker("slow"):
-        monkeypatch.setattr(hub_conversion, "Child", in_thread)
-        monkeypatch.setattr(hub_conversion, "_anonymous_bytes", lambda pid: 0)
+    monkeypatch.setattr(hub_conversion, "Child", in_thread)
+    monkeypatch.setattr(hub_conversion, "_anonymous_bytes", lambda pid: 0)
 
 
 def files_in(folder: Path) -> dict[str, bytes]:
@@ -127,6 +126,7 @@ def hub(decoder: Path, tmp_path: Path) -> Iterator[FakeHub]:
 
 
 @pytest.mark.parametrize(("rank", "bits"), [(0, None), (4, 16), (4, 4)])
+@pytest.mark.usefixtures("_quick_conversions")
 async def test_the_hub_sends_the_runs_revision_instead_of_the_organiser(
     hub: FakeHub, tmp_path: Path, rank: int, bits: int | None
 ) -> None:
@@ -138,6 +138,7 @@ async def test_the_hub_sends_the_runs_revision_instead_of_the_organiser(
     assert announced_bytes == pytest.approx(hub.sent_bytes, rel=0.01)
 
 
+@pytest.mark.usefixtures("_quick_conversions")
 async def test_a_stage_downloads_only_its_layers_from_several_files(hub: FakeHub, tmp_path: Path) -> None:
     whole = hub.files.pop(WEIGHTS)
     tensors = decode_tensors(whole)
@@ -149,6 +150,7 @@ async def test_a_stage_downloads_only_its_layers_from_several_files(hub: FakeHub
     assert from_organiser == 0 < from_hub < 0.6 * len(whole)
 
 
+@pytest.mark.usefixtures("_quick_conversions")
 async def test_the_cache_is_read_only_for_a_public_model(
     hub: FakeHub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -164,6 +166,7 @@ async def test_the_cache_is_read_only_for_a_public_model(
 
 
 @pytest.mark.parametrize("change", ["values", "sizes", "header", "index"])
+@pytest.mark.usefixtures("_quick_conversions")
 async def test_other_weights_are_noticed_early_and_not_tried_again(hub: FakeHub, tmp_path: Path, change: str) -> None:
     run = HubRun(hub, tmp_path)
     whole = hub.files.pop(WEIGHTS)
@@ -267,3 +270,23 @@ def test_a_conversion_stops_before_it_writes_more_than_the_manifest_allows() -> 
     assert next(chunks) == b"abc"
     with pytest.raises(DataError):
         next(chunks)
+
+
+@pytest.mark.parametrize(
+    ("results", "reason"),
+    [
+        ({"plan_decoder": []}, "weights differ"),
+        ({"hub_size_factor": 0.1}, "files are larger"),
+        ({"hub_size_factor": 1e9, "initial_files_bytes": 1, "max_scratch_bytes": 0}, "files are larger"),
+    ],
+    ids=["other files", "too much traffic", "too much disk space"],
+)
+@pytest.mark.usefixtures("_quick_conversions")
+async def test_a_model_that_does_not_fit_the_manifest_is_refused_before_its_download(
+    hub: FakeHub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, results: dict[str, object], reason: str
+) -> None:
+    run = HubRun(hub, tmp_path)
+    for name, result in results.items():
+        monkeypatch.setattr(hub_conversion, name, mock.Mock(return_value=result))
+    assert (await run.fetch())[0] < len(hub.files[WEIGHTS]) / 100
+    assert reason in run.recorded.fields("hub_failed")[-1]["reason"]

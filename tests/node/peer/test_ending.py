@@ -3,10 +3,12 @@
 import asyncio
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
 
+from bootstrap.checkpoints.downloads import SnapshotDownloads
 from llm_node.results.trained_model import load_trained
 from model.formats.checkpoint import load_newest, save_checkpoint
 from node.checkpoints.approved import read_approved
@@ -17,7 +19,7 @@ from node.peer.ending import Ending, RunOutcome, report_end
 from node.peer.ending_machine import EndingStep
 from node.rounds.loop import RoundLoop
 from node.rounds.training_state import TrainingState
-from protocol.errors import CheckpointError, first_leaf
+from protocol.errors import CheckpointError, UserError, first_leaf
 from protocol.run.model_version import has_ended
 from tests.bootstrap.stories import approved_round, exported, has_weights, kept, public_ticket, story, swarm_of
 from tests.events import recording
@@ -294,3 +296,43 @@ def test_the_message_at_the_end_of_a_run_says_whose_model_this_peer_holds(
     )
     assert words in recorded[0].text
     assert "3.250" in recorded[0].text
+
+
+@pytest.mark.slow
+@pytest.mark.expects_warning("snapshot_failed")
+@virtual
+async def test_the_final_weights_are_handed_over_once_the_disk_has_room_again(run: Run, tmp_path: Path) -> None:
+    swarm = swarm_of(run, tmp_path, total_rounds=1)
+    async with swarm.organiser(), story() as tasks:
+        with mock.patch.object(Snapshots, "_write", side_effect=UserError("the disk is full")):
+            swarm.start(tasks, "a")
+            await swarm.until("a", "snapshot_failed", round=1)
+    assert swarm.summaries["a"].is_handed_over
+
+
+@pytest.mark.slow
+@virtual
+async def test_a_distant_result_is_refused_if_no_trusted_peer_vouches_for_it(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(TrainingState, "is_near", lambda *_: False)
+    swarm = swarm_of(run, tmp_path, total_rounds=2)
+    async with story() as tasks:
+        swarm.start(tasks, "a", "b", invited=public_ticket(swarm))
+    assert "no trusted peer vouches" in str([swarm.events(name, "snapshot_refused") for name in "ab"])
+    assert not torch.equal(swarm.weights("a"), swarm.weights("b"))
+
+
+@pytest.mark.slow
+@virtual
+async def test_the_run_ends_with_its_best_checkpoint_if_verified_peers_offer_only_bad_final_weights(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(TrainingState, "end_training", spoil)
+    monkeypatch.setattr(SnapshotDownloads, "may_approve", lambda *_: True)
+    swarm = swarm_of(run, tmp_path, total_rounds=6)
+    async with asyncio.timeout(1000.0), swarm.organiser(), story() as tasks:
+        swarm.start(tasks, "a", invited=public_ticket(swarm))
+        await swarm.until("organiser", "earlier_model")
+    assert has_ended(swarm.controls().file.read())
+    assert swarm.events("organiser", "not_approved")[-1]["round"] == 6

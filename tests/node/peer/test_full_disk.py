@@ -9,12 +9,14 @@ import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from model.formats.checkpoint import load_newest
+from node.checkpoints.own_checkpoints import Checkpoints
 from node.peer.summary import Summary
-from protocol.errors import TransportError, first_leaf
+from protocol.errors import OutOfMemoryError, TransportError, first_leaf
 from protocol.simulated.virtual_time import run_virtual
 from tests.node.runs import Run
 from tests.node.virtual_swarm import VirtualSwarm
@@ -192,3 +194,10 @@ def test_training_goes_on_if_the_status_history_cannot_be_opened(life: PeerSessi
     assert life.session(1).rounds == 1
     (reason,) = life.reasons("history_unusable")
     assert "status.db is not usable" in reason
+
+
+@pytest.mark.expects_warning("checkpoint_failed", "continues from its checkpoint with less memory")
+def test_a_peer_leaves_normally_if_memory_runs_out_while_it_saves(life: PeerSessions) -> None:
+    with mock.patch.object(Checkpoints, "save", side_effect=OutOfMemoryError("memory ran out")):
+        assert life.session(1).rounds == 1
+    assert "memory" in life.reasons("checkpoint_failed")[-1]

@@ -14,9 +14,11 @@ from node.limits.own_pause import pause, resume
 from node.limits.settings import read_limits
 from node.runtime.home import Home, keep_certificate, keep_manifest, kept_manifest, read_certificate, read_list
 from node.runtime.local_heldout import read_local_heldout
-from protocol.errors import UserError
+from protocol.errors import UserError, VersionError
+from protocol.helpers.state_files import write_state
 from protocol.identity import RunId
 from tests.node.runs import Run
+from tests.protocol.other_versions import signed_with
 from tests.protocol.samples import certificate, identity
 
 
@@ -155,3 +157,9 @@ def test_a_failed_repair_does_not_prevent_the_next(tmp_path: Path, caplog: pytes
     with patch("node.checkpoints.disk_check.repair_state", side_effect=PermissionError):
         repair_small_files(home)
     assert f"could not repair {tmp_path / 'b'}" in caplog.text
+
+
+def test_a_manifest_of_a_later_version_is_not_called_damaged(tmp_path: Path) -> None:
+    write_state(tmp_path / "manifest.bin", signed_with(kind="experts"))
+    with pytest.raises(VersionError):
+        kept_manifest(tmp_path)

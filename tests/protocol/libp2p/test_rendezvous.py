@@ -308,6 +308,8 @@ async def test_a_node_that_starts_offline_keeps_looking_for_relays_after_any_err
     with pytest.raises(asyncio.CancelledError):
         await node.rendezvous.run()
     assert await node.way() == "none"
+    monkeypatch.setattr(type(node._reservations), "paths", [f"/ip4/8.8.8.8/tcp/1/p2p/{node.peer_id}/p2p-circuit"])
+    assert await node.way() == "relay", "a member of the run relays for it"
 
 
 @virtual

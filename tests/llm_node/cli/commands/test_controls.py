@@ -7,8 +7,9 @@ from unittest.mock import Mock
 
 import pytest
 
+from bootstrap.creation.new_run import run_data
 from llm_node.cli.commands.controls import controls_of
-from llm_node.cli.reports.amend_report import length_line
+from llm_node.cli.reports.amend_report import length_line, new_data_lines
 from node.checkpoints.approved import write_approved
 from node.data.shard_supply import listed_shards
 from node.runtime.home import ADDRESSES_FILE, Home, blobs_of, load_run
@@ -17,6 +18,7 @@ from protocol.identity import BlobId, Identity, hold_identity
 from protocol.run.control import Control
 from protocol.run.invitation_link import InvitationLink
 from protocol.simulated.virtual_time import run_virtual
+from tests.bootstrap.creation.requests import request
 from tests.bootstrap.stories import STEP_S, kept, key_of, story, swarm_of
 from tests.llm_node.cli.runner import done, refused
 from tests.node.runs import Run
@@ -216,3 +218,19 @@ def test_missing_checkpoints_and_files_are_reported(at: str, home: Path, tmp_pat
     blobs_of(folder).remove(manifest.tokenizer_blob)
     shutil.rmtree(Home.at(home).prepared, ignore_errors=True)
     assert "Missing or damaged in this home: 1." in done("mirror", tmp_path / "www", at)
+
+
+def test_a_new_length_of_a_paused_run_says_that_no_peer_trains(at: str, home: Path) -> None:
+    file = controls_of(home, None).file
+    with file.locked() as control:
+        file.sign(control.model_copy(update={"is_paused": True}), ORGANISER)
+    assert "No peer trains now" in done("amend", "--days=2", at)
+
+
+@pytest.mark.usefixtures("at")
+def test_new_data_that_is_all_held_out_is_reported_without_a_sample(home: Path, corpus: Path) -> None:
+    (result,) = run_data(request(corpus)).results
+    result.num_heldout_copies = 3
+    shown = "\n".join(new_data_lines(controls_of(home, None), [result]))
+    assert "held-out text was removed: 3" in shown
+    assert "A sample" not in shown

@@ -11,6 +11,7 @@ import torch
 from bootstrap.creation.new_run import planned_run
 from llm_node.cli.reports.estimate_report import short_estimate_lines
 from llm_node.estimate import peer_kinds
+from llm_node.estimate.forecast import ADAPTERS_REMEDY
 from model.architectures.presets import PRESETS
 from model.hardware.devices import num_cores
 from model.training import speed_trial
@@ -223,3 +224,10 @@ def test_the_announced_memory_is_accepted_as_a_limit(
     assert is_accepted(least, precision="bf16")
     assert is_accepted(least + more, is_organisers_own=True)
     assert not is_accepted(0.8 * least, precision="fp32")
+
+
+@pytest.mark.slow
+def test_adapters_that_do_not_fit_get_their_own_remedy(tmp_path: Path) -> None:
+    config = Path(large_model(tmp_path)) / "config.json"
+    config.write_text(json.dumps(json.loads(config.read_text()) | {"intermediate_size": 65536}))
+    assert ADAPTERS_REMEDY in estimated(f"--model={tmp_path}", "--lora=256", "--kind=rtx3060")["warnings"][0]

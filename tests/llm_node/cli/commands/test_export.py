@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -16,6 +17,7 @@ from tests.llm_node.results.exports import with_template
 from tests.llm_node.results.local_hub import TOKEN, LocalHub, local_hub
 from tests.node.homes import left_home
 from tests.node.runs import Run
+from tests.protocol.manifests import CUSTOM
 
 pytestmark = pytest.mark.filterwarnings("ignore:Use 'content=:DeprecationWarning")  # from within huggingface_hub
 
@@ -127,3 +129,9 @@ def test_a_failed_upload_is_one_line_and_keeps_the_export(
     assert problem in str(error)
     assert "\n" not in str(error)
     assert "model.safetensors" in files(Path(str(command[1])))
+
+
+def test_the_export_of_a_diverged_custom_model_has_a_warning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("node.runtime.home.load_run", Mock(return_value=(CUSTOM, tmp_path)))
+    monkeypatch.setattr("llm_node.results.custom_export.export_custom", Mock(return_value=(3, True)))
+    assert "diverged" in done("export", tmp_path / "model", f"--home={tmp_path}").partition("after round 3")[2]

@@ -277,3 +277,10 @@ def test_the_panel_says_why_the_peer_does_not_train(peer: Peer, monkeypatch: pyt
     peer.session.announcement.state = "waiting"
     monkeypatch.setattr(Peer, "why_waiting", "stage 2 has no peer")
     assert "stage 2 has no peer" in drawn()
+
+
+def test_a_run_on_local_data_has_no_epochs(peer: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
+    train(peer)
+    assert "epoch" in "".join(text(LiveView(terminal()), peer, 120))
+    monkeypatch.setattr(type(peer.manifest), "train_tokens", 0)
+    assert "epoch" not in "".join(text(LiveView(terminal()), peer, 120))

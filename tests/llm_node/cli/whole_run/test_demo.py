@@ -1,5 +1,6 @@
 """The length and the peers of the demo, and the folders that it refuses to use."""
 
+import json
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -47,3 +48,9 @@ def test_a_further_peer_of_the_demo_joins_with_its_own_home_and_data(
     demo._start_peer(tmp_path, "Dates", f"/ip4/127.0.0.1/tcp/1/p2p/{identity(1).peer_id}")
     home, _, options = run_join.call_args.args
     assert (home.root, options.local_data) == (tmp_path / "peer-Dates", tmp_path / "Dates.jsonl")
+
+
+def test_the_results_are_printed_as_json_only_on_request(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(demo, "run_demo", lambda folder, tokens, seed: {"tokens": tokens})
+    assert json.loads(done("demo", "--tokens=3k", "--json")) == {"tokens": 3000}
+    assert not done("demo")
