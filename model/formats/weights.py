@@ -124,11 +124,12 @@ def decode_metadata(data: Buffer) -> dict[str, str]:
     return {key: text for key, text in found.items() if isinstance(text, str)} if isinstance(found, dict) else {}
 
 
-def decode_weights(data: Buffer, expected: Mapping[str, tuple[int, ...]]) -> dict[str, Tensor]:
+def decode_weights(data: Buffer, expected: Mapping[str, tuple[int, ...]], *, upcasts: bool = True) -> dict[str, Tensor]:
     """Read model weights from an untrusted source.
 
     Args:
         expected: shape of every tensor by name, from the manifest's model.
+        upcasts: whether to convert 16-bit tensors to fp32, which copies them into RAM.
 
     Returns:
         Exactly the expected tensors, with finite values. They may share the memory of `data`, so they must not be changed.
@@ -143,6 +144,8 @@ def decode_weights(data: Buffer, expected: Mapping[str, tuple[int, ...]]) -> dic
     if tensors.keys() != expected.keys():
         raise CheckpointError("weights: the tensors have other names than in this model; use weights of the same run")
     for name, tensor in tensors.items():
+        if upcasts and tensor.dtype in _HALF:
+            tensors[name] = tensor = tensor.float()
         if tensor.dtype not in (torch.float32, *_HALF) or tuple(tensor.shape) != tuple(expected[name]):
             raise CheckpointError(
                 f"weights: {name} has another shape or type than the model; use weights of the same run"

@@ -52,7 +52,7 @@ def decode_stage(manifest: Manifest, stage: int, data: Buffer) -> dict[str, Tens
         CheckpointError: names, shapes or types are wrong, or values are not finite.
     """
     shapes = {name: tuple(p.shape) for name, p in trained_parameters(model_shapes(manifest, stage)).items()}
-    return decode_weights(data, shapes)
+    return decode_weights(data, shapes, upcasts=False)
 
 
 def on_meta_device(manifest: Manifest, stage: int | None) -> ModelPart:

@@ -46,5 +46,4 @@ def frozen_fingerprints(manifest: Manifest, store: BlobStore) -> str:
 
 def decode_snapshot(manifest: Manifest, store: BlobStore, data: Buffer) -> dict[str, Tensor]:
     """The weights in a snapshot. Raises CheckpointError if names or shapes are wrong, or values are not finite."""
-    tensors = decode_weights(data, initial_weights(manifest, store).shapes)
-    return {name: tensor.float() for name, tensor in tensors.items()}
+    return decode_weights(data, initial_weights(manifest, store).shapes)

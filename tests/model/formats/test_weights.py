@@ -127,3 +127,10 @@ def test_damaged_weights_are_read_with_the_right_shapes_or_raise_a_checkpoint_er
         except CheckpointError:
             continue
         assert {name: tuple(t.shape) for name, t in decoded.items()} == SHAPES
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
+def test_a_snapshot_with_mixed_dtypes_is_read_as_fp32(dtype: torch.dtype) -> None:
+    """A peer can publish such a snapshot, and a matmul of different dtypes would crash the peers that check it."""
+    mixed = encode_weights(WEIGHTS | {"x": WEIGHTS["x"].to(dtype)})
+    torch.testing.assert_close(decode_weights(mixed, SHAPES), WEIGHTS)
