@@ -122,8 +122,10 @@ class Approval:
             return False
         ledgers = [part.ledger for part in parts.values()]
         is_uneven = any(lacks_training(ledger, ledgers, self._facts.ledger.units) for ledger in ledgers)
-        # After the end of the run, no stage repeats its missing training, and a late machine waits for this check.
-        return all(map(self._facts.is_final, parts.values())) and (self._facts.has_ended or not is_uneven)
+        # After the end, no stage repeats its missing training. So a late stage waits only for other late ones.
+        waited_s = asyncio.get_running_loop().time() - self.downloads.downloaded_at_s
+        may_get_more = not self._facts.has_ended or waited_s < self._deadlines.turn_s
+        return all(map(self._facts.is_final, parts.values())) and not (is_uneven and may_get_more)
 
     def _awaits_local_losses(self, final: SnapshotRef) -> bool:
         """Whether a trusted peer may still measure these weights. Peers wait longer than this for the approval."""

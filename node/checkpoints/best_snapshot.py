@@ -86,7 +86,7 @@ def make_final_if_better(snapshots: Snapshots, *, node: SwarmNode, final: Downlo
     if own.is_final or not own.num_steps or not may_choose_by_loss(snapshots):
         return False
     other = run.facts.version_of(final.ref).with_loss(final.loss, noise=_heldout_noise(node))
-    if not wins(replace(own, num_units=-1), other):  # only the loss counts
+    if not other.is_final or not wins(replace(own, num_units=-1), other):  # only the loss counts
         return False
     run.replace_ledger(final.ref.ledger.with_steps(own.num_steps))
     text = "This peer's weights have less training than the final model, but a clearly lower loss, so it offers them instead"

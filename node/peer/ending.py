@@ -248,7 +248,8 @@ class Ending:
             if (loss := await restore_best(self._snapshots, node=self._session.node, last_loss=self.loss)) is not None:
                 await self._count_loss(loss)
         elif may_choose_by_loss(self._snapshots):
-            self._snapshots.beaten.clear()  # so that `_compare` also gets a final model that has lost while joining
+            # When this peer joined, it may have preferred its checkpoint to a final model. `_compare` needs that model.
+            self._snapshots.beaten.clear()
 
     async def _publish(self) -> None:
         snapshots = self._snapshots

@@ -209,7 +209,7 @@ class PipelineSteps:
         total = self._session.run.facts.total_rounds
         left_s = self._session.run.clock.left_s(total - 1) if total else math.inf
         if left_s <= 0.0:
-            await self._session.run.facts.changes.wait()  # if the run was shortened, the round loop asks again at once
+            await self._session.run.facts.changes.wait()  # otherwise the round loop of a shortened run would spin
             return StepStats(loss=math.nan, tokens=0), 0.0
         peers = self._stages.peers
         started_s = asyncio.get_running_loop().time()

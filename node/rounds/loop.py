@@ -99,7 +99,8 @@ class RoundLoop:
 
     async def _synchronize(self, update: Update, ledger: LedgerState | None, earlier: list[asyncio.Task[None]]) -> None:
         """The rest of a round. It runs during the inner steps of the next one, and ends after the `earlier` rounds."""
-        self._run.facts.changes.notify()  # a round is done; not in `_pack`, or `wind_down` could precede this exchange
+        # Wake the tasks that count rounds. If they woke any earlier, they could stop the loop before this exchange.
+        self._run.facts.changes.notify()
         with self._delaying_wind_down():
             results = await self._exchange(update, ledger)
             notes = await self.partners.average(update, results, round=update.round)  # the outer step
