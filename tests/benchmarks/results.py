@@ -27,8 +27,8 @@ PUBLISHED = Path("docs/results")
 FINGERPRINT = PUBLISHED / "fingerprint.txt"
 TRIALS = Path("build/results")
 
-_NO_EFFECT_ON_FIGURES = {"json", "resume", "jobs", "rows", "cases", "kind", "plant"}
-"""The last four options select rows."""
+_ROW_SELECTORS = {"rows", "cases", "kind", "plant"}
+_NO_EFFECT_ON_FIGURES = {"json", "resume", "jobs", *_ROW_SELECTORS}
 
 
 class Results(Mapping[str, Figures]):

@@ -99,6 +99,7 @@ def script() -> None:
             swarm.step(1)
 
 
+@pytest.mark.expects_warning("the script has ended without leaving")  # the test kills it, possibly during a checkpoint
 def test_a_script_behind_a_router_hosts_a_run_that_another_script_joins(machines: Machines) -> None:
     machines.add(organiser="home", friend="home")
     link = machines.run("organiser", program=script).link

@@ -125,7 +125,7 @@ def test_fewer_sequences_are_timed_if_memory_runs_out(monkeypatch: pytest.Monkey
         mock.patch.object(recipe_trial, "_pass", side_effect=NO_MEMORY) as timed,
         pytest.raises(torch.OutOfMemoryError),
     ):
-        SMALL.speeds([Precision()])
+        replace(SMALL).speeds([Precision()])  # a copy has no cached number of sequences
     assert [len(call.args[2]) for call in timed.call_args_list] == [4, 2, 1]
 
 
