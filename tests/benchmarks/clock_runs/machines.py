@@ -119,8 +119,9 @@ def _hub_for_cache(network: Namespaces, *, index: int) -> Iterator[str]:
 
 class _CacheHeaders(BaseHTTPRequestHandler):
     def do_HEAD(self) -> None:
-        model, _, name = self.path.removeprefix("/").partition("/resolve/main/")
-        if not isinstance(path := try_to_load_from_cache(model, name), str):
+        model, _, file = self.path.removeprefix("/").partition("/resolve/")
+        revision, _, name = file.partition("/")
+        if not isinstance(path := try_to_load_from_cache(model, name, revision=revision), str):
             self.send_error(404)
             return
         self.send_response(200)
