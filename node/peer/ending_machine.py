@@ -27,6 +27,7 @@ from protocol.identity import PeerId
 from protocol.run.invitations import is_organisers_peer
 from protocol.run.manifest import Manifest
 from protocol.run.model_version import loss_tolerance
+from protocol.run.records import TrainerRecord
 from protocol.run.sizes import deadlines_of
 
 
@@ -292,10 +293,7 @@ def _after(action: EndingAction, state: EndingState, facts: EndingFacts) -> Endi
 def publisher(state: EndingState, facts: EndingFacts) -> PeerId | None:
     """The peer whose turn it is: trusted ones first, then verified ones, and among each the one with the lowest loss."""
     reported = {
-        peer: (
-            record.is_trusted,
-            _ranked_loss(record.heldout_loss, facts.manifest, is_preferred=is_organisers_peer(record.certificate)),
-        )
+        peer: (record.is_trusted, _ranked_record(record, facts))
         for peer, record in facts.trainers.items()
         if peer not in state.skipped and (record.is_trusted or peer in facts.verified or not state.skips_unverified)
     }
@@ -309,6 +307,14 @@ def publisher(state: EndingState, facts: EndingFacts) -> PeerId | None:
         for peer, (is_trusted, loss) in reported.items()
     }
     return min(drawn_order(facts.manifest.run_id, facts.round, ranks), key=ranks.__getitem__, default=None)
+
+
+def _ranked_record(record: TrainerRecord, facts: EndingFacts) -> float:
+    """A loss from before the last round does not show that the organiser's peer is worse, so it keeps the first turn."""
+    is_preferred = is_organisers_peer(record.certificate)
+    if is_preferred and facts.was_over and record.heldout_round is not None and record.heldout_round < facts.round:
+        return -math.inf
+    return _ranked_loss(record.heldout_loss, facts.manifest, is_preferred=is_preferred)
 
 
 def _ranked_loss(loss: float | None, manifest: Manifest, *, is_preferred: bool) -> float:

@@ -119,6 +119,8 @@ CASES: list[tuple[str, Changes, str, str]] = [
     ("CHOOSING", others(1) | {"is_organisers_peer": True}, "", "WAITING"),
     ("CHOOSING", others(1) | {"is_organisers_peer": True, "reported_loss": 0.105}, "PUBLISH", "WAITING"),
     ("CHOOSING", others(1, invited_as=OWN_NAME) | {"reported_loss": 0.095}, "", "WAITING"),
+    ("CHOOSING", others(1, invited_as=OWN_NAME, heldout_round=9) | {"reported_loss": 0.05}, "PUBLISH", "WAITING"),
+    ("CHOOSING", others(1, invited_as=OWN_NAME, heldout_round=7) | {"reported_loss": 0.05}, "", "WAITING"),
     ("CHOOSING", others(1, result=OTHER), "COMPARE", "WAITING"),
     ("CHOOSING", others(1, is_public=True, result=OTHER), "PUBLISH", "WAITING"),
     ("CHOOSING", NOT_FINAL, "", "LEAVING"),
