@@ -92,8 +92,8 @@ class Proposals:
     """Reads and checks incoming proposals, and holds them until they are answered.
 
     Each incoming stream carries one `Proposal`. While this peer searches for a partner, the search decides about the
-    proposals. Between two searches, this class holds the proposals for our next attempt, so that faster peers wait for
-    slower ones, and rejects all others. A proposal for the slice of our next round is held until we are in that round.
+    proposals. Between two searches, this class holds the proposals for our next attempt. Those for a later round are
+    always held. So faster peers wait for slower ones, also at the end of a run, when no clock paces the rounds.
 
     Any peer may open a stream, but it can only make us read one small message and keep the stream open. If MAX_HELD
     proposals are held, further ones are held only if they come from candidates of the last search. Each of these
@@ -214,18 +214,15 @@ class Proposals:
         return True
 
     def _pass_on(self, proposal: Proposal) -> None:
-        """Let the search decide about a proposal. Between two searches, reject it unless it is for our next attempt."""
+        """Hold a proposal that is early. The search decides about any other; between two searches, it is rejected."""
         if (attempt := self._attempt) is None:
             return
-        can_pair = self._terms.can_pair(proposal.attempt, attempt)
-        if not can_pair and self._terms.round_of(proposal.attempt) == self._terms.round_of(attempt) + 1:
+        if proposal.attempt > attempt and not self._terms.can_pair(proposal.attempt, attempt):
             return
         if self._search is not None:
             self._search.arrived(proposal)
         elif proposal.attempt < attempt:
             proposal.reject("passed", attempt)
-        elif not can_pair:
-            proposal.reject("too-far", attempt)
         elif proposal.expected_attempt != attempt:
             proposal.reject("other-attempt", attempt)
 

@@ -228,7 +228,7 @@ class Ending:
         deadline_s = min(facts.now_s + deadlines_of(manifest).final_exchange_s, self.state.deadline_s)
         limits = ExchangeLimits(search_deadline_s=deadline_s, transfer_deadline_s=deadline_s, round_s=round_s)
         results = await partners.exchange(
-            update, facts.partners, round=round, ledger=ledger, limits=limits, is_final=True
+            update, facts.candidates(round), round=round, ledger=ledger, limits=limits, is_final=True
         )
         notes = await partners.average(update, results, round=self._round)
         is_same_round = all(result.remote is None or result.remote.round == round for result in results)

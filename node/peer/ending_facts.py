@@ -87,6 +87,11 @@ class EndingFacts:
         is_trusted = self.member.is_trusted
         return {peer: r for peer, r in self.trainers.items() if r.is_trusted == is_trusted and not claims_final(r)}
 
+    def candidates(self, round: int) -> dict[PeerId, TrainerRecord]:
+        """The partners for one exchange of that averaging. Only the first waits for stragglers, unless all are late."""
+        ready = {peer: record for peer, record in self.partners.items() if record.round >= self.round}
+        return ready if ready and round > self.round else self.partners
+
     @property
     def may_publish(self) -> bool:
         return self.ledger.is_final if self.was_over else self.member.is_trusted

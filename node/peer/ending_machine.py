@@ -310,9 +310,10 @@ def publisher(state: EndingState, facts: EndingFacts) -> PeerId | None:
 
 
 def _ranked_record(record: TrainerRecord, facts: EndingFacts) -> float:
-    """A loss from before the last round does not show that the organiser's peer is worse, so it keeps the first turn."""
+    """The organiser's peer keeps the first turn until it reports its final loss, because earlier losses are higher."""
     is_preferred = is_organisers_peer(record.certificate)
-    if is_preferred and facts.was_over and record.heldout_round is not None and record.heldout_round < facts.round:
+    is_loss_old = record.heldout_round is not None and record.heldout_round < facts.round
+    if is_preferred and is_loss_old and facts.was_over and not claims_final(record):
         return -math.inf
     return _ranked_loss(record.heldout_loss, facts.manifest, is_preferred=is_preferred)
 

@@ -71,10 +71,10 @@ class TestPairs:
             rounds = {ahead: 5 + lag, 1 - ahead: 5}
             results = await both(*(swarm.exchange(number, round=rounds[number]) for number in (0, 1)))
             assert len(swarm.pairs(results, rounds=rounds)) == is_paired
-            assert outcomes(results) == {"averaged" if is_paired else "alone": 2}
+            assert outcomes(results) == ({"averaged": 2} if is_paired else {"alone": 1, "timeout": 1})
 
     @virtual
-    async def test_a_peer_that_has_finished_its_round_holds_only_proposals_for_its_next_round(self) -> None:
+    async def test_a_peer_that_has_finished_its_round_rejects_proposals_for_it(self) -> None:
         async with open_swarm(3) as swarm:
             async with asyncio.TaskGroup() as group:
                 for number in (0, 1):

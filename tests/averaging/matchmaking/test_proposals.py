@@ -39,10 +39,20 @@ class TestProposals:
                 group.create_task(swarm.averagers[0].exchange(update, candidates=swarm.ids[:2], limits=limits(5.0)))
                 await asyncio.sleep(0.5)
                 assert (await ask(swarm, 2)).reason == "unknown"
+                assert (await ask(swarm, 1, attempt=1)).reason == "too-far"
             assert (await ask(swarm, 1)).reason == "passed"
-            assert (await ask(swarm, 1, attempt=9)).reason == "too-far"
             assert (await ask(swarm, 1, attempt=7)).reason == "other-attempt"
             assert not offenders(caplog)
+
+    @virtual
+    async def test_a_proposal_for_a_later_round_is_held_until_that_round(self) -> None:
+        async with open_swarm(2, num_silent=1) as swarm:
+            swarm.averagers[0].decline(5)
+            async with asyncio.TaskGroup() as group:
+                held = group.create_task(ask(swarm, 1, attempt=9))
+                await asyncio.sleep(1.0)
+                swarm.averagers[0].decline(9)
+            assert held.result().reason == "passed"
 
     @virtual
     async def test_a_peer_that_leaves_rejects_all_proposals(self) -> None:

@@ -65,6 +65,13 @@ def test_peers_that_exchange_slices_learn_and_end_with_one_model(run: Run, tmp_p
         assert summary.heldout_loss_end < summary.heldout_loss_start - 0.3  # type: ignore[operator]
 
 
+@virtual
+async def test_peers_average_at_the_end_although_one_skips_to_the_last_round_first(run: Run, tmp_path: Path) -> None:
+    swarm = swarm_for(run, tmp_path, num_steps=20)
+    await asyncio.gather(swarm.live("a"), swarm.live("b", step_s=2.3))
+    assert [swarm.events(name, "exchange")[-1]["outcome"] for name in "ab"] == ["averaged", "averaged"]
+
+
 def spoil(learner: TrainingState) -> None:
     learner.flat.theta.mul_(0.3)
     learner.replica.base.copy_(learner.flat.theta)

@@ -121,6 +121,12 @@ CASES: list[tuple[str, Changes, str, str]] = [
     ("CHOOSING", others(1, invited_as=OWN_NAME) | {"reported_loss": 0.095}, "", "WAITING"),
     ("CHOOSING", others(1, invited_as=OWN_NAME, heldout_round=9) | {"reported_loss": 0.05}, "PUBLISH", "WAITING"),
     ("CHOOSING", others(1, invited_as=OWN_NAME, heldout_round=7) | {"reported_loss": 0.05}, "", "WAITING"),
+    (
+        "CHOOSING",
+        others(1, invited_as=OWN_NAME, heldout_round=7, ledger=FINAL) | {"reported_loss": 0.05},
+        "PUBLISH",
+        "WAITING",
+    ),
     ("CHOOSING", others(1, result=OTHER), "COMPARE", "WAITING"),
     ("CHOOSING", others(1, is_public=True, result=OTHER), "PUBLISH", "WAITING"),
     ("CHOOSING", NOT_FINAL, "", "LEAVING"),
@@ -179,9 +185,10 @@ def test_the_end_comes_in_bounded_time_even_if_no_action_has_an_effect(step: End
     dice = random.Random(0)
     cases = [replace(FACTS, **changes) for _, changes, _, _ in CASES]
     cases = [facts for facts in cases if facts.are_others_done or step is not EndingStep.MIXING]
-    # One turn for the averaging, and one for each of the two peers.
-    limit_s = 3 * TURN_S + deadlines_of(MANIFEST).hand_over_s + 2 * pause_s
     for choices in [[facts] for facts in cases] + [[facts, dice.choice(cases)] for facts in cases]:
+        # One turn for the averaging, and one for each peer.
+        num_turns = 1 + len({peer for facts in choices for peer in (facts.peer, *facts.trainers)})
+        limit_s = num_turns * TURN_S + deadlines_of(MANIFEST).hand_over_s + 2 * pause_s
         state = state_in(step.name)
         num_pauses = 0
         for _ in range(100):
@@ -243,3 +250,11 @@ def test_a_script_that_stops_early_considers_an_approved_checkpoint_with_more_tr
     facts = replace(FACTS, is_over=False, was_over=False, approved=approved, **NOT_FINAL)
     assert facts.next_result(TURN_S) == approved
     assert replace(facts, ledger=LedgerState(start=2000)).next_result(TURN_S) is None
+
+
+def test_a_straggler_delays_only_the_first_final_exchange_of_the_others() -> None:
+    ready, late = others(1, round=9)["trainers"], others(2, round=7)["trainers"]
+    facts = replace(FACTS, trainers=ready | late)
+    assert facts.candidates(9) == ready | late
+    assert facts.candidates(10) == ready
+    assert replace(FACTS, trainers=late).candidates(10) == late
