@@ -40,7 +40,7 @@ def draw(root: Path, benchmark: str, rows: Rows) -> None:
     for axes in figure.axes:
         axes.spines[["top", "right"]].set_visible(False)
         axes.grid(alpha=0.3)
-        axes.legend(frameon=False)
+        axes.legend(loc="lower left")
     figure.savefig(_path(root, benchmark), dpi=130, metadata={"Comment": _hash(rows)})
 
 
