@@ -93,7 +93,7 @@ class Proposals:
 
     Each incoming stream carries one `Proposal`. While this peer searches for a partner, the search decides about the
     proposals. Between two searches, this class holds the proposals for our next attempt. Those for a later round are
-    always held. So faster peers wait for slower ones, also at the end of a run, when no clock paces the rounds.
+    held until we can pair with them. So faster peers wait for slower ones, also when no clock paces the final rounds.
 
     Any peer may open a stream, but it can only make us read one small message and keep the stream open. If MAX_HELD
     proposals are held, further ones are held only if they come from candidates of the last search. Each of these
