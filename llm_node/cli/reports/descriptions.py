@@ -76,7 +76,7 @@ def _rounds(manifest: Manifest, control: Control) -> str:
     """How long the rounds are, and how short they can become."""
     round_s = RoundTimes(manifest.sync, control.pace_changes).newest_s
     shortest_s = manifest.sync.shortest_round_s
-    when = " at first" * (shortest_s < round_s)
+    when = (" at first" if control.has_automatic_pace(manifest) else " unless amended") * (shortest_s < round_s)
     if control.pace_changes:
         when = f" from round {control.pace_changes[-1].from_round:,}"
     return f"rounds of {duration(round_s)}{when}" + f", never below {duration(shortest_s)}" * (shortest_s < round_s)

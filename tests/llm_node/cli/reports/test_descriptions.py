@@ -78,6 +78,12 @@ def test_the_traffic_includes_the_text_up_to_the_whole_dataset(run: Run) -> None
     assert run_lines(signed.manifest)[5].startswith("This includes 2.00 GB of text")
 
 
+@pytest.mark.parametrize(("adapts", "words"), [(True, "at first"), (False, "unless amended")])
+def test_a_fixed_pace_is_not_described_as_only_the_first(run: Run, adapts: bool, words: str) -> None:
+    manifest = changed(run, sync__round_s=60.0, sync__min_round_s=3.0, sync__pace_adapts=adapts)[0].manifest
+    assert run_lines(manifest)[3].startswith(f"Rounds of 60 s {words}, never below 3 s;")
+
+
 def test_an_amended_run_is_described_as_it_is_now(run: Run) -> None:
     manifest = changed(run, sync__round_s=60.0, sync__min_round_s=3.0)[0].manifest
     units = WorkUnits.of_run(manifest)
