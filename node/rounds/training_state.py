@@ -95,6 +95,7 @@ class TrainingState:
         self.round = 0
         """It is loaded with the weights. During the rounds, `Timetable` chooses it."""
         self.steps_in_round = 0
+        self._steps_of_last_rounds = deque([0], maxlen=num_slices)
         self.tokens = 0
         self.num_changes = 0
         """Grows whenever the weights change."""
@@ -146,9 +147,11 @@ class TrainingState:
     def rate_factors(self, lr_scale: float) -> RateFactors:
         """The swarm's factors for the learning rate of the next step. `lr_scale` is that of the schedule."""
         size = self.replica.swarm_size
+        period_steps = statistics.fmean(self._steps_of_last_rounds) * len(self.replica.slices)
+        drift_limit = DEFAULT_CONFIG.swarm_size.max_drift_steps / max(period_steps, 1.0)
         return RateFactors(
             schedule=lr_scale,
-            swarm_size=size.gains.learning_rate,
+            swarm_size=max(1.0, min(size.gains.learning_rate, drift_limit)),
             slow_peer=size.slow_peer_factor,
             momentum_step=size.gains.momentum_step,
         )
@@ -176,6 +179,7 @@ class TrainingState:
             update = self._pack(round)
         self.num_changes += 1
         self.round = next_round
+        self._steps_of_last_rounds.append(self.steps_in_round)
         self.steps_in_round = 0
         return update
 

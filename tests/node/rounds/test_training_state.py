@@ -54,6 +54,20 @@ def test_users_and_new_peers_get_the_ema_of_the_weights(tmp_path: Path) -> None:
     assert torch.equal(other.state.replica.base, learner.state.result)
 
 
+@pytest.mark.parametrize(("num_steps", "factor"), [(0, 2.0), (3, 2.0), (4, 1.5), (20, 1.0)])
+def test_many_steps_between_two_averages_lower_the_swarms_factor_for_the_learning_rate(
+    tmp_path: Path, num_steps: int, factor: float
+) -> None:
+    signed, store = in_slices(tiny_run(tmp_path), 2)
+    state = learner_of(signed.manifest, store).state
+    for next_round in (1, 2):
+        for _ in range(num_steps):
+            state.count_step(64)
+        state.apply(state.end_round(next_round), [])
+    state.replica.swarm_size.value = 8.0
+    assert state.rate_factors(1.0).swarm_size == factor
+
+
 @pytest.mark.parametrize(("optimizer", "factor"), [("muon", 2.0), ("adamw", 1.0)])
 def test_a_peer_in_a_swarm_uses_a_higher_learning_rate_with_less_weight_decay(
     tmp_path: Path, optimizer: str, factor: float
