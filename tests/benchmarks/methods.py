@@ -3,10 +3,11 @@
     python -m tests.benchmarks.methods [--json] [--data FOLDER] [--rows NAME …] [--resume] [--jobs 2]
 
 All rows take about nine hours of CPU time. tests/benchmarks/methods_runs/rows.py has their speeds and links.
-The main rows train the `1m` preset on equal tokens. Ours have the defaults, and the others are tuned first,
-in rows whose names begin with "search".
+The main rows train the `1m` preset on equal tokens, with the defaults.
 
-    ours, noloco, diloco, synchronous    eight peers
+    ours, noloco, diloco                 eight peers
+    noloco_…, diloco_…                   the same with other hyperparameters
+    synchronous                          eight peers that average their gradients in every step; calculated from `ours_1`
     ours_one_partner                     eight peers with the traffic of `noloco`
     ours_4, ours_2, ours_1               fewer peers; `ours_1_…` are shorter
 
@@ -26,55 +27,28 @@ The last line is one JSON object. Each row has
     speedup              the `seconds` that the fastest peer alone needs for this loss, divided by those of the row
     speedup_in_tokens    the same for the tokens of a mean peer
     is_extrapolated      whether the loss is outside those of the lone runs
-    mb_per_peer          all that a mean peer has sent; if synchronous, calculated for a ring all-reduce in bf16
-    settings             in tuned rows, what the search has found
+    mb_per_peer          all that a mean peer has sent; in `synchronous`, calculated for a ring all-reduce in bf16
     peers, tokens, parameters (trained), steps (of a mean peer), rounds, exchanges (by outcome), cpu_s
 """
 
-from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 from tests.benchmarks.harness import arguments_for, finish
-from tests.benchmarks.methods_runs.figures import measure_row, speedups
-from tests.benchmarks.methods_runs.rows import ROWS, TUNED, Row
-from tests.benchmarks.methods_runs.search import Tuning, as_trial, next_tuning, trial_name, tuned
+from tests.benchmarks.methods_runs.figures import as_synchronous, measure_row, speedups
+from tests.benchmarks.methods_runs.rows import ROWS
 from tests.benchmarks.methods_runs.texts import KINDS
 from tests.benchmarks.results import Results
 
 NUM_CURVE_POINTS = 12
 
 
-def search(rows: Mapping[str, Row], results: Results, *, jobs: int) -> dict[str, Tuning]:
-    """The best hyperparameters of each row. Every trial is stored, so a search can be resumed."""
-    losses: dict[str, float] = {}
-    while True:
-        tunings = {name: next_tuning(name, row, losses) for name, row in rows.items()}
-        trials = {
-            trial: partial(measure_row, as_trial(tuned(rows[name], tuning)), settings=tuning)
-            for name, tuning in tunings.items()
-            if (trial := trial_name(name, tuning)) not in losses
-        }
-        if not trials:
-            return tunings
-        results.measure_in_processes(trials, jobs=jobs)
-        losses |= {trial: results[trial]["loss"] for trial in trials}
-
-
-def measure(rows: Mapping[str, Row], results: Results, *, jobs: int) -> None:
-    """Measure the rows with the defaults, and then tune and measure the others."""
-    with_curve = partial(measure_row, num_points=NUM_CURVE_POINTS)
-    runs = {name: partial(with_curve, row) for name, row in rows.items() if name not in TUNED}
-    results.measure_in_processes(runs, jobs=jobs)
-    tunings = search({name: row for name, row in rows.items() if name in TUNED}, results, jobs=jobs)
-    runs = {name: partial(with_curve, tuned(rows[name], tuning), settings=tuning) for name, tuning in tunings.items()}
-    results.measure_in_processes(runs, jobs=jobs)
-
-
 def compare(results: Results) -> None:
     """Add the figures that compare the stored rows with their lone runs."""
-    for name, row in ROWS.items():
+    if "ours_1" in results:
+        results.store("synchronous", as_synchronous(results["ours_1"]))
+    for name, row in (ROWS | {"synchronous": ROWS["ours_1"]}).items():
         if name in results and row.baseline:
             results.derive(name, speedups(results[name], results, baseline=row.baseline))
     if all(name in results for name, row in ROWS.items() if row.local_data):
@@ -101,7 +75,8 @@ def main() -> None:
         text = arguments.data.resolve() if arguments.data and not row.is_scale_model else row.text
         rows[name] = replace(row, text=text, pretraining_steps=round(arguments.scale * row.pretraining_steps))
     results = Results("methods", parser, arguments, published=["--data=novels"])
-    measure(rows, results, jobs=arguments.jobs)
+    runs = {name: partial(measure_row, row, num_points=NUM_CURVE_POINTS) for name, row in rows.items()}
+    results.measure_in_processes(runs, jobs=arguments.jobs)
     compare(results)
     print(f"\n{'row':18}{'loss':>8}{'speed-up':>10}{'MB per peer':>13}")
     for name in rows:

@@ -12,7 +12,7 @@ import torch
 from node.runtime.compute import reuse_freed_memory
 from tests.benchmarks.harness import cost_of_loss
 from tests.benchmarks.methods_runs.peers import RowSwarm, train_swarm
-from tests.benchmarks.methods_runs.rows import BASELINES, Row
+from tests.benchmarks.methods_runs.rows import BASELINES, NUM_PEERS, Row
 from tests.benchmarks.methods_runs.setup import Setup
 from tests.benchmarks.results import Figures
 
@@ -26,14 +26,24 @@ def on_one_core() -> Iterator[Path]:
         yield Path(folder)
 
 
-def measure_row(row: Row, *, num_points: int = 1, **labels: object) -> Figures:
-    """Train a row, with this many points in its `curve`. The `labels` become further fields."""
+def measure_row(row: Row, *, num_points: int = 1) -> Figures:
+    """Train a row, with this many points in its `curve`."""
     with on_one_core() as folder:
         figures = train_swarm(RowSwarm(Setup(row, folder), num_points=num_points))
-    if num_peers := row.num_synchronous:
-        step_bytes = 2 * (1 - 1 / num_peers) * torch.bfloat16.itemsize * figures["parameters"]
-        figures |= {"peers": num_peers, "mb_per_peer": round(figures["steps"] * step_bytes / 1e6, 1)}
-    return figures | labels | {"cpu_s": round(time.process_time())}
+    return figures | {"cpu_s": round(time.process_time())}
+
+
+def as_synchronous(lone: Figures) -> Figures:
+    """The figures of NUM_PEERS peers that share each batch of a lone run, on links without a limit.
+
+    If they average their gradients in every step, they compute the same model as the lone peer.
+    """
+    step_bytes = 2 * (1 - 1 / NUM_PEERS) * torch.bfloat16.itemsize * lone["parameters"]
+    return {name: lone[name] for name in ("loss", "curve", "tokens", "parameters", "steps", "measure")} | {
+        "peers": NUM_PEERS,
+        "seconds": round(lone["seconds"] / NUM_PEERS, 1),
+        "mb_per_peer": round(lone["steps"] * step_bytes / 1e6, 1),
+    }
 
 
 def speedups(run: Figures, results: Mapping[str, Figures], *, baseline: str) -> Figures:

@@ -54,7 +54,6 @@ class Row:
         offline_fraction: the fraction of the run in which each peer is offline.
         home_weights: the number of trained weights that a scale model stands for; 0 for those of the 300M model.
         finds_pace: whether a bootstrap node runs, and chooses the pace.
-        num_synchronous: the number of peers that a single one stands for; see `synchronous`.
         baseline: the key in BASELINES of the lone runs from which the speed-up is read; empty for none.
     """
 
@@ -70,7 +69,6 @@ class Row:
     is_scale_model: bool = True
     home_weights: int = 0
     finds_pace: bool = True
-    num_synchronous: int = 0
     baseline: str = "single"
 
     def with_settings(self, settings: Mapping[str, Any]) -> Self:
@@ -89,23 +87,17 @@ def alone(swarm: Row, rates: Mapping[int, float]) -> dict[str, Row]:
     }
 
 
-def synchronous(swarm: Row) -> Row:
-    """One peer with the speed of all, which therefore chooses the batch size of all together.
-
-    That equals averaging their gradients in every step, on links without a limit.
-    """
-    return replace(swarm, speeds=(sum(swarm.speeds),), num_synchronous=len(swarm.speeds))
-
-
 def _main_row(num_peers: int = NUM_PEERS) -> Row:
     speeds = (CORE_TOKENS_PER_S * SyncSpec().planned_round_s,) * num_peers
     return Row(speeds=speeds, tokens=TOKENS, settings={}, is_scale_model=False, baseline="1m")
 
 
-def _rival(name: str) -> Row:
-    """As docs/methods.md advises, the manifest names the number of other peers instead of "all"."""
-    partners = NUM_PEERS - 1 if OUTER_METHODS[name].partners == "all" else "auto"
-    return _main_row().with_settings({"sync.outer_optimizer": name, "sync.partners": partners})
+def _rival_rows(name: str) -> dict[str, Row]:
+    """With the defaults, and with larger updates. Shorter runs cannot tune these, since they take fewer steps per round."""
+    method = OUTER_METHODS[name]
+    partners = NUM_PEERS - 1 if method.partners == "all" else "auto"  # as docs/methods.md advises
+    row = _main_row().with_settings({"sync.outer_optimizer": name, "sync.partners": partners})
+    return {name: row, f"{name}_double_rate": replace(row, lr_factor=2.0)}
 
 
 EQUAL8 = Row(speeds=(FAST,) * 8)
@@ -119,6 +111,10 @@ _LORA8 = Row(
     settings=_BATCHES | {"inner.lora_rank": 16, "inner.lr": 1e-2},
     baseline="lora_single",
 )
+_LORA8_SYNC = replace(_LORA8, speeds=(sum(_LORA8.speeds),)).with_settings(
+    {"inner.step_sequences": 64, "inner.steps_grow": False}
+)
+"""One peer with the speed and the batch of all eight. That equals averaging their gradients in every step."""
 _CROWD = Row(speeds=(FAST,) * 2 + (FAST / 4,) * 8 + (FAST / 8,) * 8, periods=PERIODS / 2)
 
 BASELINES = {
@@ -132,14 +128,14 @@ BASELINES = {
     "lora_single": alone(_LORA8, {1: 1e-2, 2: 7e-3, 4: 4e-3, 8: 2.8e-3}),
 }
 """Lone runs, the shortest first. Each has a complete learning-rate schedule."""
-TUNED = {
-    **{name: _rival(name) for name in OUTER_METHODS if name != DEFAULT_OUTER_OPTIMIZER},
-    "synchronous": synchronous(_main_row()),
-    "lora8_sync": synchronous(_LORA8).with_settings({"inner.step_sequences": 64, "inner.steps_grow": False}),
-}
-"""The rows whose hyperparameters are searched first (search.py)."""
 ROWS = {
     "ours": _main_row(),
+    **{
+        name: row
+        for method in OUTER_METHODS
+        if method != DEFAULT_OUTER_OPTIMIZER
+        for name, row in _rival_rows(method).items()
+    },
     "ours_4": _main_row(4),
     "ours_2": _main_row(2),
     "ours_one_partner": _main_row().with_settings({"sync.partners": 1}),
@@ -148,7 +144,8 @@ ROWS = {
     "equal8": EQUAL8,
     "churn": replace(EQUAL8, offline_fraction=1 / 3),
     "lora8": _LORA8,
+    "lora8_sync": _LORA8_SYNC,
+    "lora8_sync_half_rate": replace(_LORA8_SYNC, lr_factor=0.5),
     "kinds": Row(speeds=(FAST,) * len(KINDS), local_data=KINDS, baseline=""),
     **{f"kinds_{kind}": Row(speeds=(FAST,), local_data=(kind,), baseline="") for kind in KINDS},
-    **TUNED,
 }
