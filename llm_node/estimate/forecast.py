@@ -34,8 +34,8 @@ from protocol.run.manifest import UPLINK_BYTES_PER_S, Manifest
 from protocol.run.sizes import exchange_plan
 
 MEASURED_PEERS = 8
-MEASURED_SPEEDUP = 4.8
-"""In tokens per peer, with `1m` and 3M tokens (docs/log.md, 49268274). Two peers reached what this predicts."""
+MEASURED_SPEEDUP = 3.4
+"""In tokens per peer, from the row `ours` of the benchmark `methods`."""
 SPEEDUP_EXPONENT = math.log(MEASURED_SPEEDUP, MEASURED_PEERS)
 """The assumption for all runs: N peers reach a loss N^SPEEDUP_EXPONENT times faster than one."""
 

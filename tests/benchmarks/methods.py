@@ -6,7 +6,8 @@ All rows take about nine hours of CPU time. tests/benchmarks/methods_runs/rows.p
 The main rows train the `1m` preset on equal tokens, with the defaults.
 
     ours, noloco, diloco                 eight peers
-    noloco_…, diloco_…                   the same with other hyperparameters
+    …_double_rate                        the rivals with twice the inner learning rate
+    diloco_low_latency                   with 1 ms, so that a round is long enough to find all seven partners
     synchronous                          eight peers that average their gradients in every step; calculated from `ours_1`
     ours_one_partner                     eight peers with the traffic of `noloco`
     ours_4, ours_2, ours_1               fewer peers; `ours_1_…` are shorter

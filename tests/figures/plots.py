@@ -29,7 +29,23 @@ def _clock(figure: Figure, rows: Rows) -> None:
         axes.set(title=title, xlabel="minutes to the exported model", ylabel=f"loss ({unit})", xlim=(0, None))
 
 
-PLOTS = {"clock": _clock}
+def _methods(figure: Figure, rows: Rows) -> None:
+    """Loss curves of each method with eight peers, and of ours with fewer."""
+    by_method, by_peers = figure.subplots(ncols=2, sharey=True)
+    for name, title in {"ours": "ours", "noloco": "NoLoCo", "diloco": "DiLoCo", "synchronous": "synchronous"}.items():
+        tokens, losses = zip(*rows[name]["curve"], strict=True)
+        label = f"{title}: {rows[name]['mb_per_peer']:,.0f} MB per peer"
+        by_method.plot([count / 1e6 for count in tokens], losses, ".-", label=label)
+    by_method.set(title="Eight peers", xlabel="million tokens of all peers", ylabel="held-out loss (nats per token)")
+    for name, color in {"ours": "C0", "ours_4": "C9", "ours_2": "C4", "ours_1": "grey"}.items():
+        if row := rows.get(name):
+            tokens, losses = zip(*row["curve"], strict=True)
+            minutes = [count / row["tokens"] * row["seconds"] / 60 for count in tokens]
+            by_peers.plot(minutes, losses, ".-", color=color, label=f"{row['peers']} peer{'s' * (row['peers'] > 1)}")
+    by_peers.set(title="Our method", xlabel="minutes of training (simulated)")
+
+
+PLOTS = {"clock": _clock, "methods": _methods}
 
 
 def draw(root: Path, benchmark: str, rows: Rows) -> None:
@@ -40,7 +56,7 @@ def draw(root: Path, benchmark: str, rows: Rows) -> None:
     for axes in figure.axes:
         axes.spines[["top", "right"]].set_visible(False)
         axes.grid(alpha=0.3)
-        axes.legend(loc="lower left")
+        axes.legend()
     figure.savefig(_path(root, benchmark), dpi=130, metadata={"Comment": _hash(rows)})
 
 

@@ -131,7 +131,7 @@ def _outlook_rows(manifest: Manifest, result: Outlook) -> list[tuple[str, str]]:
     if result.speedup > 1:
         speedup = (
             f"{result.speedup:.1f} times as fast as one {unit} (assumed: {unit}s^{SPEEDUP_EXPONENT:.2f}, because "
-            f"{MEASURED_PEERS} real peers reached {MEASURED_SPEEDUP} in one short run of the 1m preset, not counting the time "
+            f"{MEASURED_PEERS} simulated peers reached {MEASURED_SPEEDUP} in one short run of the 1m preset, not counting the time "
             "for averaging; other runs may differ a lot)"
         )
     rows = [("Tokens", tokens), ("Speed-up", speedup)]

@@ -40,8 +40,6 @@ from tests.protocol.uplinks import SharedUplinks
 P = ParamSpec("P")
 T = TypeVar("T")
 
-LATENCY_ROUNDS = 0.05 / 60.0
-"""50 ms, as a fraction of the planned round."""
 MAX_EXTRA_PERIODS = 200
 """A run that exceeds its planned length by this much is stuck."""
 BURST_FRACTION = 1 / 16
@@ -134,7 +132,7 @@ class RowSwarm:
         self._period_s = exchange_plan(setup.manifest).planned_period_s
         self.assumed_bytes_per_s = setup.manifest.sync.uplink_bytes_per_s
         payload_s = exchange_plan(setup.manifest).payload_bytes / self.assumed_bytes_per_s
-        latency_s = LATENCY_ROUNDS * setup.manifest.sync.planned_round_s
+        latency_s = row.latency_s / 60.0 * setup.manifest.sync.planned_round_s
         self._network = SharedUplinks(self._uplink_of, latency_s=latency_s, burst_s=BURST_FRACTION * payload_s)
         self._peers: dict[int, Peer] = {}
         self._exchanges: Counter[str] = Counter()

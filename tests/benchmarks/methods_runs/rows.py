@@ -51,6 +51,7 @@ class Row:
         pretraining_steps: above 0, the run fine-tunes a model that has taken these steps on Python code.
         settings: as for `--set`. All others have their defaults.
         lr_factor: multiplies the inner learning rate. The weight decay per step stays the same.
+        latency_s: of each link. With a scale model, it shrinks like the planned round.
         offline_fraction: the fraction of the run in which each peer is offline.
         home_weights: the number of trained weights that a scale model stands for; 0 for those of the 300M model.
         finds_pace: whether a bootstrap node runs, and chooses the pace.
@@ -65,6 +66,7 @@ class Row:
     pretraining_steps: int = 0
     settings: Mapping[str, Any] = field(default_factory=lambda: TINY_MODEL | _BATCHES | {"inner.lr": _RATE})
     lr_factor: float = 1.0
+    latency_s: float = 0.05
     offline_fraction: float = 0.0
     is_scale_model: bool = True
     home_weights: int = 0
@@ -93,7 +95,7 @@ def _main_row(num_peers: int = NUM_PEERS) -> Row:
 
 
 def _rival_rows(name: str) -> dict[str, Row]:
-    """With the defaults, and with larger updates. Shorter runs cannot tune these, since they take fewer steps per round."""
+    """With the defaults, and with twice the inner rate. Shorter runs cannot tune it, since they take fewer steps per round."""
     method = OUTER_METHODS[name]
     partners = NUM_PEERS - 1 if method.partners == "all" else "auto"  # as docs/methods.md advises
     row = _main_row().with_settings({"sync.outer_optimizer": name, "sync.partners": partners})
@@ -136,6 +138,7 @@ ROWS = {
         if method != DEFAULT_OUTER_OPTIMIZER
         for name, row in _rival_rows(method).items()
     },
+    "diloco_low_latency": replace(_rival_rows("diloco")["diloco"], latency_s=0.001),
     "ours_4": _main_row(4),
     "ours_2": _main_row(2),
     "ours_one_partner": _main_row().with_settings({"sync.partners": 1}),

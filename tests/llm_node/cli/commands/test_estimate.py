@@ -60,7 +60,7 @@ def test_tokens_follow_from_the_given_speed() -> None:
 
 
 def test_the_speed_up_is_the_measured_one_for_eight_peers_and_needs_partners() -> None:
-    assert estimated("--peers=8")["swarm"]["speedup"] == pytest.approx(4.8)
+    assert estimated("--peers=8")["swarm"]["speedup"] == pytest.approx(3.4)
     assert estimated("--peers=1")["swarm"]["speedup"] == 1.0
     assert estimated("--set=sync.partners=0")["swarm"]["speedup"] == 1.0
 
@@ -68,7 +68,7 @@ def test_the_speed_up_is_the_measured_one_for_eight_peers_and_needs_partners() -
 def test_assumptions_are_marked_and_fit_a_terminal() -> None:
     shown = done("estimate", "--kind=rtx4090", "--peers=50", "--model=1b")
     assert "no GPU was measured" in " ".join(shown.split())
-    assert "(assumed: peers^0.75, because 8 real peers reached 4.8" in " ".join(shown.split())
+    assert "(assumed: peers^0.59, because 8 simulated peers reached 3.4" in " ".join(shown.split())
     assert max(map(len, shown.splitlines())) <= 80
     assert len(shown.splitlines()) < 24
 
