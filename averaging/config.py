@@ -44,7 +44,7 @@ class SwarmSizeConfig:
     """The learning rate grows with the square root of the size, up to this factor.
     Measured against 2.8: "Outer momentum, and steps that grow with the swarm"."""
     max_drift_steps: float = 12.0
-    """That factor is also at most this number, divided by a peer's steps in a period, but never below 1.
+    """The factor for the learning rate is limited to max(1, max_drift_steps / a peer's steps per period).
     Otherwise, replicas drift too far apart between two averages. Measured: "Eight peers were slower than four"."""
     momentum_step_per_doubling: float = 0.06
     """The outer momentum step b is this times log₂ of the size.

@@ -56,7 +56,7 @@ def draw(root: Path, benchmark: str, rows: Rows) -> None:
     for axes in figure.axes:
         axes.spines[["top", "right"]].set_visible(False)
         axes.grid(alpha=0.3)
-        axes.legend()
+        axes.legend(fontsize="small")
     figure.savefig(_path(root, benchmark), dpi=130, metadata={"Comment": _hash(rows)})
 
 

@@ -95,7 +95,7 @@ def _main_row(num_peers: int = NUM_PEERS) -> Row:
 
 
 def _rival_rows(name: str) -> dict[str, Row]:
-    """With the defaults, and with twice the inner rate. Shorter runs cannot tune it, since they take fewer steps per round."""
+    """With the defaults, and with twice the inner rate."""
     method = OUTER_METHODS[name]
     partners = NUM_PEERS - 1 if method.partners == "all" else "auto"  # as docs/methods.md advises
     row = _main_row().with_settings({"sync.outer_optimizer": name, "sync.partners": partners})
