@@ -16,7 +16,8 @@ The other rows train a scale model on slow links. Their lone runs are `single…
 
     equal8, churn        eight peers; in `churn`, each is offline for a third of the time
     crowd                18 unequal peers, which together are five times as fast as the fastest
-    lora8, lora8_sync    eight peers train adapters, with gossip or synchronously
+    lora8                eight peers train adapters
+    lora8_sync…          one peer with their speed and batch; its `loss` and `speedup` are those of synchronous training
     kinds                three peers with different kinds of local data; `losses` has the loss on each kind,
                          `with_it` that of the lone peer with this kind, and `without_it` the best of the others
 

@@ -94,14 +94,13 @@ def _main_row(num_peers: int = NUM_PEERS) -> Row:
     return Row(speeds=speeds, tokens=TOKENS, settings={}, is_scale_model=False, baseline="1m")
 
 
-def _rival_rows(name: str) -> dict[str, Row]:
-    """With the defaults, and with twice the inner rate."""
-    method = OUTER_METHODS[name]
-    partners = NUM_PEERS - 1 if method.partners == "all" else "auto"  # as docs/methods.md advises
-    row = _main_row().with_settings({"sync.outer_optimizer": name, "sync.partners": partners})
-    return {name: row, f"{name}_double_rate": replace(row, lr_factor=2.0)}
+def _rival(name: str) -> Row:
+    """As docs/methods.md advises, the manifest names the number of other peers instead of "all"."""
+    partners = NUM_PEERS - 1 if OUTER_METHODS[name].partners == "all" else "auto"
+    return _main_row().with_settings({"sync.outer_optimizer": name, "sync.partners": partners})
 
 
+_RIVALS = {name: _rival(name) for name in OUTER_METHODS if name != DEFAULT_OUTER_OPTIMIZER}
 EQUAL8 = Row(speeds=(FAST,) * 8)
 ADAMW = replace(EQUAL8, settings=TINY_MODEL | _BATCHES | {"inner.optimizer": "adamw"})
 _LORA8 = Row(
@@ -132,13 +131,9 @@ BASELINES = {
 """Lone runs, the shortest first. Each has a complete learning-rate schedule."""
 ROWS = {
     "ours": _main_row(),
-    **{
-        name: row
-        for method in OUTER_METHODS
-        if method != DEFAULT_OUTER_OPTIMIZER
-        for name, row in _rival_rows(method).items()
-    },
-    "diloco_low_latency": replace(_rival_rows("diloco")["diloco"], latency_s=0.001),
+    **_RIVALS,
+    **{f"{name}_double_rate": replace(row, lr_factor=2.0) for name, row in _RIVALS.items()},
+    "diloco_low_latency": replace(_RIVALS["diloco"], latency_s=0.001),
     "ours_4": _main_row(4),
     "ours_2": _main_row(2),
     "ours_one_partner": _main_row().with_settings({"sync.partners": 1}),
