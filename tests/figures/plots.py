@@ -38,10 +38,10 @@ def _methods(figure: Figure, rows: Rows) -> None:
         by_method.plot([count / 1e6 for count in tokens], losses, ".-", label=label)
     by_method.set(title="Eight peers", xlabel="million tokens of all peers", ylabel="held-out loss (nats per token)")
     for name, color in {"ours": "C0", "ours_4": "C9", "ours_2": "C4", "ours_1": "grey"}.items():
-        if row := rows.get(name):
-            tokens, losses = zip(*row["curve"], strict=True)
-            minutes = [count / row["tokens"] * row["seconds"] / 60 for count in tokens]
-            by_peers.plot(minutes, losses, ".-", color=color, label=f"{row['peers']} peer{'s' * (row['peers'] > 1)}")
+        row = rows[name]
+        tokens, losses = zip(*row["curve"], strict=True)
+        minutes = [count / row["tokens"] * row["seconds"] / 60 for count in tokens]
+        by_peers.plot(minutes, losses, ".-", color=color, label=f"{row['peers']} peer{'s' * (row['peers'] > 1)}")
     by_peers.set(title="Our method", xlabel="minutes of training (simulated)")
 
 
