@@ -8,8 +8,11 @@ A row has `weights` (in a proof) and `sequences` (in a claim), and lists of AUC
 values: `trained`, and `copied` for the proof of the claim before. 0.5 is chance, and above 0.65 an audit counts for a peer.
 """
 
-import subprocess
-import sys
+import ast
+import itertools
+import json
+import sysconfig
+from collections.abc import Iterator
 from pathlib import Path
 
 import torch
@@ -70,10 +73,21 @@ def measure(learner: FullModelLearner, *, earlier: list[Tensor], audited: list[t
     return row | {"weights": len(model.weights)}
 
 
+def python_chats() -> Iterator[str]:
+    """Conversations about Python's standard library, as JSON lines."""
+    for path in sorted(Path(sysconfig.get_path("stdlib")).glob("[a-z]*.py")):
+        for node in ast.parse(path.read_bytes()).body:
+            if isinstance(node, ast.FunctionDef | ast.ClassDef) and not node.name.startswith("_"):
+                summary = " ".join((ast.get_docstring(node) or "").split("\n\n")[0].split())
+                if 20 < len(summary) < 200:
+                    question = {"role": "user", "content": f"What does {path.stem}.{node.name} do?"}
+                    answer = {"role": "assistant", "content": f"From the manual of {path.stem}: {summary}"}
+                    yield json.dumps({"messages": [question, answer]})
+
+
 def lora_row(folder: Path) -> Figures:
     """The control sequences were trained in the first epoch too."""
-    lines = subprocess.check_output([sys.executable, "-m", "tests.benchmarks.python_chats"], text=True).splitlines()
-    (data := folder / "chats.jsonl").write_text("\n".join(lines[:NUM_CONVERSATIONS]))
+    (data := folder / "chats.jsonl").write_text("\n".join(itertools.islice(python_chats(), NUM_CONVERSATIONS)))
     store = BlobStore(folder / "blobs")
     overrides = {"inner.lora_rank": 16, "inner.sequence_tokens": 96}
     request = RunRequest(
