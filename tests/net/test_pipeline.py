@@ -53,7 +53,7 @@ SETTINGS: dict[str, Any] = TINY | {
 AT_NORMAL_PRIORITY = (
     "from node.runtime import compute; compute.NICENESS = 0; from llm_node.__main__ import main; main()"
 )
-"""At its usual low priority, a node gets only a tenth as much CPU time as each of the other test processes."""
+"""At its usual low priority, a trainer gets only a tenth as much CPU time as each of the other test processes."""
 
 
 @pytest.mark.slow
