@@ -76,7 +76,7 @@ def check_mixture(plan: DataPlan, added: Sequence[str], weights: Mapping[str, fl
 
 def with_plan(control: Control, plan: DataPlan, *, manifest: Manifest, store: BlobStore) -> Control:
     """Store a plan, and return the record that names it. Raises UserError if it is too large."""
-    if plan.is_too_large:
+    if plan.is_too_large_for(manifest):
         raise UserError(_TOO_MANY)
     change = DataChange(
         plan=store.put(encode_message(plan)),

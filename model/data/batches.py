@@ -50,6 +50,7 @@ class Windows:
             self._separate_stride = sequence_tokens + 1
             # One window fewer than would fit. The space left allows each epoch to begin at another offset.
             self.num_sequences = max(1, (tokens.size - 1) // sequence_tokens - 1)
+        self.size_bytes = self._windows.nbytes if self._windows.flags.owndata else tokens.nbytes
         self.cursor = 0
         self._epoch = -1
         self._starts = np.empty(0, dtype=np.int64)

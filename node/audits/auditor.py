@@ -21,7 +21,7 @@ from torch import Tensor
 
 from averaging.config import DEFAULT_CONFIG, AuditConfig
 from kernels import lattice
-from model.data.shards import ShardIndex
+from model.data.shards import ShardIndex, index_bytes
 from node.audits.claims import Claim, Claims
 from node.audits.proof import AuditModel, area_under_curve, evidence_of
 from node.data.batches import MAX_SHARD_BYTES, shard_windows
@@ -29,7 +29,7 @@ from node.data.data_blobs import current_plan
 from node.data.data_order import WorkUnit
 from node.data.public_order import PublicOrder, control_place
 from node.data.run_files import fetch_run_file
-from node.data.shard_supply import MAX_INDEX_BYTES, usable_shards
+from node.data.shard_supply import usable_shards
 from node.runtime.compute import Compute
 from node.swarm.swarm_node import HeartbeatCallback, SwarmNode
 from protocol.blobs.store import BlobStore
@@ -163,7 +163,7 @@ class Auditor:
         limit_s = deadlines_of(self._manifest).proof_s
         folder = self._node.store.root.with_name(f"{self._node.store.root.name}-audited")
         try:
-            store = BlobStore(folder)
+            store = BlobStore(folder, budget=self._node.store.budget)
             async with asyncio.timeout(limit_s + max_bytes / max(transport.traffic.download.bytes_per_s, 1.0)):
                 await fetch_blob(blob, transport=transport, store=store, donors=[claim.peer], max_bytes=max_bytes)
             proof = await asyncio.to_thread(store.read, blob)
@@ -220,7 +220,8 @@ class ClaimedData:
         order = PublicOrder(self._manifest, peer=claim.peer, plan=plan, plan_blob=commitment.plan)
         shards: list[BlobId] = []
         for part in plan.parts:
-            index = await asyncio.to_thread(ShardIndex.unpack, await self._read(BlobId(part.index), MAX_INDEX_BYTES))
+            packed = await self._read(BlobId(part.index), index_bytes(part.num_shards))
+            index = await asyncio.to_thread(ShardIndex.unpack, packed)
             shards += usable_shards(index.entries, self._manifest)
         picks: dict[tuple[BlobId, int], list[_Pick]] = defaultdict(list)
         for number in range(num_pairs):

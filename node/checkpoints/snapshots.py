@@ -281,9 +281,10 @@ class Snapshots:
         self._offer([ref for ref in self.held if not is_obsolete(ref)])
 
     def delete_replaced(self) -> None:
-        """Delete snapshots, also partly downloaded ones, that neither this peer nor another one offers."""
+        """Delete snapshots, also partly downloaded ones, that this peer neither offers nor may still adopt."""
         if not self._is_writing:
-            self._pins.replace("snapshots", _blobs([*self.held, *self.offers.snapshots]))
+            candidates = [ref for ref in self.offers.snapshots if ref.root not in self.beaten]
+            self._pins.replace("snapshots", _blobs([*self.held, *candidates]))
 
     def delete_unheld(self) -> None:
         """Delete all snapshots that this peer does not offer, such as those of an earlier session."""

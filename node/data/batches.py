@@ -18,32 +18,36 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from model.data.batches import Windows
+from model.data.batches import Windows, has_sequence, heldout_by_source
 from model.data.encoding import Encoded
 from model.data.local_data import read_local_data, split_local_data
 from model.data.reading.options import DEFAULT_READING, ReadOptions
-from model.data.shards import ShardIndex, Tokens, decode_tokens
+from model.data.shards import ShardIndex, Tokens, decode_tokens, index_bytes
 from model.data.tokenizer import MAX_TOKENIZER_BYTES
 from model.formats.pretrained_files import MAX_PRETRAINED_FILES_BYTES
 from node.data.data_order import WorkUnit
 from node.data.data_updates import DataUpdates
 from node.data.public_order import PublicOrder, first_position
 from node.data.run_files import fetch_run_file
-from node.data.shard_supply import MAX_INDEX_BYTES, PREFETCH_S, ShardSupply
+from node.data.shard_supply import PREFETCH_S, ShardSupply
 from node.data.work_unit_choice import WorkUnitChoice
 from node.runtime.local_heldout import LocalHeldout, write_local_heldout
 from node.swarm.progress import DataShortage, Progress
 from node.swarm.run_state import RunState
 from node.swarm.swarm_node import SwarmNode
-from protocol.blobs.store import BlobDamagedError
+from protocol.blobs.store import LEAF_BYTES, BlobDamagedError
+from protocol.deadlines import RETRY_SOON_S
 from protocol.errors import UserError
 from protocol.identity import BlobId
-from protocol.run.data_plan import DataPlan
+from protocol.run.data_plan import DataPlan, max_shards
 from protocol.run.manifest import Manifest
 
 MAX_SHARD_BYTES = 16 << 20
-NUM_OPEN_SHARDS = 16
-"""Shards that stay in memory. In a small dataset, a peer often changes between them."""
+OPEN_SHARDS_BYTES = 32 << 20
+"""The shards that stay in memory. In a small dataset, a peer often changes between them."""
+MAX_EMPTY_UNITS = 1024
+"""A step pauses after this many work units without a sequence. A run that overstates the size of its data has hardly any
+others, and skipping them would block the event loop."""
 
 
 class BatchSource(ABC):
@@ -84,6 +88,7 @@ class BatchSource(ABC):
         """
         parts = [torch.empty(0, self._sequence_tokens + 1, dtype=torch.int64)]
         num_missing = num_sequences
+        num_empty = 0
         if self._public_order is not self._choice.public:  # a public peer has started, or has a new plan
             self._public_order = self._choice.public
             self._choice.public_position = max(self._choice.public_position, first_position(self._run.unix_time()))
@@ -100,7 +105,13 @@ class BatchSource(ABC):
                 break
             self.windows, places = await self._open(unit)
             self._unit_sequences = len(places)
-            places = places[self._num_read :]
+            if not (places := places[self._num_read :]):
+                self._unit = None
+                num_empty += 1
+                if num_empty % MAX_EMPTY_UNITS == 0:
+                    self._note_shortage("waiting")
+                    await asyncio.sleep(RETRY_SOON_S)
+                continue
             parts.append(self._read(self.windows, places[:num_missing]))
             self._num_read += len(parts[-1])
             if len(places) <= num_missing:
@@ -219,7 +230,7 @@ class ShardSource(BatchSource):
         while (windows := self._opened.pop((blob, unit.epoch), None) or await self._load(blob, unit.epoch)) is None:
             blob = await self._supply.choose(unit.shard)
         self._opened[blob, unit.epoch] = windows
-        if len(self._opened) > NUM_OPEN_SHARDS:
+        while sum(max(opened.size_bytes, LEAF_BYTES) for opened in self._opened.values()) > OPEN_SHARDS_BYTES:
             del self._opened[next(iter(self._opened))]
         return windows
 
@@ -293,6 +304,9 @@ async def open_source(
     if (pretrained := manifest.initial_state.pretrained) is not None:  # so that this peer can export the model
         await read(BlobId(pretrained.blob), MAX_PRETRAINED_FILES_BYTES)
     heldout = decode_tokens(await read(BlobId(manifest.data.heldout), MAX_SHARD_BYTES), manifest.model.vocab_size)
+    for part in heldout_by_source(heldout, manifest.data).values():
+        if not await asyncio.to_thread(has_sequence, part.tobytes(), manifest):
+            raise UserError("a part of this run's held-out set is shorter than one sequence; tell its organiser")
     if local_data is not None and manifest.data.index is not None:
         raise UserError(f"{manifest.name} trains on public text; join without --data")
     if manifest.data.index is None:
@@ -307,7 +321,7 @@ async def open_source(
         source: BatchSource = await asyncio.to_thread(LocalSource, tokens, choice=choice, progress=progress)
         source.local_heldout = local_heldout
     else:
-        index = ShardIndex.unpack(await read(BlobId(manifest.data.index), MAX_INDEX_BYTES))
+        index = ShardIndex.unpack(await read(BlobId(manifest.data.index), index_bytes(max_shards(manifest))))
         supply = ShardSupply(index, manifest=manifest, peer=run.peer, pins=node.pins, fetch=fetch, events=events)
         if manifest.data.expected_tokens:
             choice.follow(DataPlan.initial(manifest))

@@ -35,7 +35,7 @@ def list_blobs(manifest: Manifest, plan: str | None, store: BlobStore) -> list[B
     if plan is not None:
         blobs.append(plan)
         with contextlib.suppress(UserError):
-            blobs += [part.index for part in _read_plan(store, plan).parts] if store.has(BlobId(plan)) else []
+            blobs += [part.index for part in _read_plan(manifest, store, plan).parts] if store.has(BlobId(plan)) else []
     return [*map(BlobId, dict.fromkeys(blobs))]
 
 
@@ -47,12 +47,12 @@ def current_plan(manifest: Manifest, control: Control, store: BlobStore) -> Data
     """
     if control.data is None:
         return DataPlan.initial(manifest)
-    return _read_plan(store, control.data.plan).rewind_to(control.data.since)
+    return _read_plan(manifest, store, control.data.plan).rewind_to(control.data.since)
 
 
-def _read_plan(store: BlobStore, blob: str) -> DataPlan:
+def _read_plan(manifest: Manifest, store: BlobStore, blob: str) -> DataPlan:
     if not store.is_larger(BlobId(blob), MAX_MESSAGE_BYTES):
         with contextlib.suppress(ProtocolError):
-            if not (plan := decode_message(store.read(BlobId(blob)), DataPlan)).is_too_large:
+            if not (plan := decode_message(store.read(BlobId(blob)), DataPlan)).is_too_large_for(manifest):
                 return plan
     raise UserError("the list of this run's data is invalid or too large; tell its organiser")

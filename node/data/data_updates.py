@@ -1,24 +1,17 @@
-"""A peer follows the data plan that the control record names (protocol/run/data_plan.py).
-
-It deletes the blobs that only earlier plans list. Otherwise an organiser could fill its disk with one plan after the other.
-"""
+"""A peer follows the data plan that the control record names (protocol/run/data_plan.py)."""
 
 import asyncio
-import json
-from collections import defaultdict
 from collections.abc import Awaitable, Callable
 
 from model.data.shards import ShardIndex, index_bytes
-from node.data.data_blobs import blobs_of_plan, current_plan
+from node.data.data_blobs import current_plan
 from node.data.lost_shards import LostShards
 from node.data.shard_supply import ShardSupply
 from node.data.work_unit_choice import WorkUnitChoice
 from node.events import EventLog
-from node.runtime.home import read_list
 from node.swarm.swarm_node import SwarmNode
 from protocol.deadlines import RETRY_S
 from protocol.errors import LlmNodeError, UserError
-from protocol.helpers.state_files import write_state
 from protocol.identity import BlobId
 from protocol.run.amendments import DataChange
 from protocol.wire.messages import MAX_MESSAGE_BYTES
@@ -47,11 +40,6 @@ class DataUpdates:
         self.lost_shards = LostShards(node, supply, read)
         self._followed: DataChange | None = None
         self._was_waiting = False
-        self._file = node.resources.folder / "data-plans.json"
-        self._stored = read_list(self._file)
-        """The plans whose blobs may be here: the one in use, and one that is being downloaded."""
-        self._listed = defaultdict[str, set[str]](set)
-        """Their blobs. The store may have lost a plan's lists: those that are also listed as shards get evicted."""
 
     async def poll(self) -> None:
         """Like `follow`. While the new plan is not available, training goes on with the old one."""
@@ -80,12 +68,10 @@ class DataUpdates:
         control = self._node.facts.control
         if (change := control.data) is None or change == self._followed:
             return
-        await asyncio.to_thread(self._keep_only, [*self._stored[:1], change.plan])
         await self._read(BlobId(change.plan), MAX_MESSAGE_BYTES)
         plan = current_plan(self._manifest, control, self._node.store)
         if plan.parts[0].index != self._manifest.data.index:
             raise UserError("the list of this run's data does not begin with that of its manifest; tell its organiser")
-        self._listed[change.plan].update(part.index for part in plan.parts)
         entries: list[tuple[str, int]] = []
         dropped: set[str] = set()
         read_parts = [
@@ -98,26 +84,10 @@ class DataUpdates:
             entries += index.entries
             if part not in read_parts:
                 dropped.update(blob for blob, _ in index.entries)
-        self._listed[change.plan].update(blob for blob, _ in entries)
         self._supply.replace_index(ShardIndex(tuple(entries)), dropped=dropped)
         self._choice.follow(plan, blob=change.plan)
-        await asyncio.to_thread(self._keep_only, [change.plan])
+        self._node.pins.replace("data_plan", [change.plan, *(part.index for part in plan.parts)])
         self._followed = change
-
-    def _keep_only(self, plans: list[str]) -> None:
-        store = self._node.store
-        if set(plans) == set(self._stored):
-            return
-        unused: set[str] = set()
-        for plan in {*self._stored} - {*plans}:
-            unused.update(blobs_of_plan(self._manifest, plan, store), self._listed.pop(plan, ()))
-        unused.difference_update(*(blobs_of_plan(self._manifest, plan, store) for plan in plans))
-        self._node.pins.discard(store.files(unused))
-        try:
-            write_state(self._file, json.dumps(plans).encode())
-        except OSError as error:
-            raise UserError(f"cannot write {self._file}: {error.strerror}; free some space there") from None
-        self._stored = plans
 
 
 def report_waiting_for_data(events: EventLog, reason: str) -> None:

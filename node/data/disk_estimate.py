@@ -1,7 +1,7 @@
 """What a peer downloads at the start of a run, and how much disk space it needs.
 
 Everything follows from the manifest, so it is known before anything is downloaded. The upper bound also holds for a hostile
-organiser, because the code that downloads the data and that stores the weights enforces the same limits.
+organiser. Checkpoints and logs have known sizes, and all the rest of it is the budget of the blob store (protocol/blobs/budget.py).
 """
 
 import shutil
@@ -15,9 +15,10 @@ from model.training.optimizer_table import INNER_OPTIMIZERS
 from node.data.batches import MAX_SHARD_BYTES
 from node.data.hub_conversion import max_scratch_bytes
 from node.data.hub_files import hub_size_factor
-from node.data.shard_supply import MAX_DOWNLOADS, MAX_INDEX_BYTES, listed_shards, stored_shards_bytes
+from node.data.shard_supply import MAX_INDEX_BYTES, SPARE_DATA_BYTES, listed_shards, stored_shards_bytes
 from node.events import MAX_LOG_BYTES
 from node.runtime.home import checkpoint_files
+from node.status.store import MAX_STATUS_FILE_BYTES
 from node.units import size
 from protocol.blobs.store import LEAF_BYTES, BlobStore
 from protocol.errors import UserError
@@ -35,10 +36,12 @@ _OTHER_STATE_BYTES = 0.1
 _OPTIMIZER_BYTES = {name: 4 * len(entry.rule.moments) for name, entry in INNER_OPTIMIZERS.items()}
 """The state of each inner optimizer, per trained parameter."""
 _NUM_CHECKPOINTS = 2
-_MAX_SNAPSHOTS = 3
-"""Two that the peer offers, and one that it downloads or publishes. There may also be a stage's backup, or the best snapshot."""
-_OTHER_FILES_BYTES = 2 * MAX_LOG_BYTES + (32 << 20)
-"""The event log and the previous one, and the history of the status page."""
+_NUM_OWN_SNAPSHOTS = 3
+"""Two that the peer offers, and one that it publishes. Each may have a quantized copy."""
+_NUM_OTHER_SNAPSHOTS = 2
+"""One that the peer downloads, and a stage's backup or the best snapshot."""
+_OTHER_FILES_BYTES = 2 * MAX_LOG_BYTES + MAX_STATUS_FILE_BYTES + (16 << 20)
+"""The event log and the previous one, the history of the status page, and small files."""
 
 
 def first_download_bytes(manifest: Manifest) -> float:
@@ -69,30 +72,32 @@ def _first_data_bytes(manifest: Manifest) -> float:
 
 def max_disk_bytes(manifest: Manifest) -> float:
     """The most disk space that a peer uses for a run. With stages, one machine may hold them all."""
+    return blob_budget_bytes(manifest) + _max_state_bytes(manifest) + max_scratch_bytes(manifest) + _OTHER_FILES_BYTES
+
+
+def blob_budget_bytes(manifest: Manifest) -> float:
+    """The part of `max_disk_bytes` that is for blobs. An honest run needs at most this much."""
     data = MAX_TOKENIZER_BYTES + MAX_SHARD_BYTES  # the held-out tokens have the limit of a shard
     if manifest.shard_index:
-        data += MAX_INDEX_BYTES + stored_shards_bytes(manifest) + MAX_DOWNLOADS * MAX_SHARD_BYTES
+        data += MAX_INDEX_BYTES + stored_shards_bytes(manifest) + SPARE_DATA_BYTES
     if manifest.initial_state.pretrained:
         data += MAX_PRETRAINED_FILES_BYTES
-    pretrained = initial_files_bytes(manifest) + max_scratch_bytes(manifest)
-    return data + pretrained + _max_weights_bytes(manifest) + _OTHER_FILES_BYTES
+    copy_fraction = may_quantize_snapshots(manifest) * quantized_weights.BYTES_PER_WEIGHT / 4
+    if manifest.kind == "custom":  # it may have only tensors that are not quantized
+        copy_fraction = 1.0
+    num_snapshots = _NUM_OWN_SNAPSHOTS * (1 + copy_fraction) + _NUM_OTHER_SNAPSHOTS
+    return data + initial_files_bytes(manifest) + num_snapshots * max_snapshot_bytes(manifest)
 
 
-def _max_weights_bytes(manifest: Manifest) -> float:
-    """Checkpoints, snapshots, and the averaging state if there is too little RAM for it."""
+def _max_state_bytes(manifest: Manifest) -> float:
+    """The checkpoints, and the averaging state if there is too little RAM for it."""
     per_checkpoint = (
         _checkpoint_bytes(manifest, optimizer_bytes=max(_OPTIMIZER_BYTES.values()))
         + _OTHER_STATE_BYTES
         + (0 if manifest.sync.has_end else _EMA_BYTES)
     )
-    checkpoints = _NUM_CHECKPOINTS * per_checkpoint * manifest.num_trained
-    if manifest.kind == "custom":  # it may have only tensors that are not quantized
-        return checkpoints + _MAX_SNAPSHOTS * 2 * max_snapshot_bytes(manifest)
-    snapshot = max_snapshot_bytes(manifest) * (
-        1 + may_quantize_snapshots(manifest) * quantized_weights.BYTES_PER_WEIGHT / 4
-    )
-    snapshots = _MAX_SNAPSHOTS * snapshot + max_snapshot_bytes(manifest)
-    return checkpoints + snapshots + manifest.sync.state_bytes * manifest.num_trained
+    averaging = 0 if manifest.kind == "custom" else manifest.sync.state_bytes
+    return (_NUM_CHECKPOINTS * per_checkpoint + averaging) * manifest.num_trained
 
 
 def _checkpoint_bytes(manifest: Manifest, *, optimizer_bytes: int) -> float:

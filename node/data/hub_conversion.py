@@ -50,6 +50,12 @@ def max_scratch_bytes(manifest: Manifest) -> int:
     return int(hub_size_factor(manifest) * max(stored_bytes // 16, min(stored_bytes, _LARGE_FILE_BYTES)))
 
 
+def missing_initial_bytes(manifest: Manifest, store: BlobStore) -> int:
+    """The size that the manifest leaves for the initial files that are not complete yet."""
+    here = store.files({blob for blob in manifest.initial_state.files if store.has(BlobId(blob))})
+    return max(0, initial_files_bytes(manifest) - sum(status.st_size for status in here.values()))
+
+
 async def convert_from_hub(
     files: Sequence[HubFile],
     *,
@@ -74,7 +80,10 @@ async def convert_from_hub(
     max_bytes = min(_LIBRARIES_BYTES + 3 * initial_files_bytes(manifest), memory_for_training())
     if memory_bytes:
         max_bytes = min(max_bytes, memory_bytes - _anonymous_bytes(None))
-    with Child(f"{__name__}:_convert", variables={"OMP_NUM_THREADS": "1"}, is_silent=True) as child:
+    with (
+        store.budget.reserving(lambda: missing_initial_bytes(manifest, store)),
+        Child(f"{__name__}:_convert", variables={"OMP_NUM_THREADS": "1"}, is_silent=True) as child,
+    ):
         child.send(manifest.canonical().decode(), sources, numbers, plain_layers, str(store.root), str(scratch))
         while message := await _next_message(child, max_bytes=max_bytes):
             if "problem" in message:
@@ -153,8 +162,7 @@ def _store_files(
         raise DataError(_TOO_LARGE)
     unchecked.remove_leftovers()
     for number, file in files.items():
-        here = store.files({*filter(store.has, blobs)})
-        room_bytes = initial_files_bytes(manifest) - sum(status.st_size for status in here.values())
+        room_bytes = missing_initial_bytes(manifest, store)
         if (room_bytes := min(room_bytes, room_bytes + scratch_bytes - sizes[number])) < 0:
             raise DataError(_TOO_LARGE)
         if unchecked.put_chunks(_limit_size(conversion.chunks(file), room_bytes)) != blobs[number]:

@@ -9,7 +9,7 @@ from collections import defaultdict
 
 from model.formats.weights import file_number
 from model.training.initial_model import on_meta_device
-from node.data.hub_conversion import convert_from_hub
+from node.data.hub_conversion import convert_from_hub, missing_initial_bytes
 from node.data.hub_files import hub_size_factor, public_weight_files
 from node.data.run_files import fetch_run_file
 from node.swarm.swarm_node import SwarmNode
@@ -52,10 +52,7 @@ async def fetch_initial_files(manifest: Manifest, node: SwarmNode, stage: int | 
         await _try_hub(manifest, node, missing, memory_bytes=memory_bytes)
         await _remove_scratch(node)
         for number in missing:
-            others = node.store.files(
-                {file for file in files if file != files[number] and node.store.has(BlobId(file))}
-            )
-            room_bytes = max(0, initial_files_bytes(manifest) - sum(status.st_size for status in others.values()))
+            room_bytes = missing_initial_bytes(manifest, node.store)
             await fetch_run_file(BlobId(files[number]), node=node, max_bytes=min(max_bytes[number], room_bytes))
     finally:
         reporting.cancel()

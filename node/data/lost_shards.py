@@ -3,10 +3,11 @@
 import contextlib
 from collections.abc import Awaitable, Callable, Iterable
 
-from node.data.shard_supply import MAX_INDEX_BYTES, ShardSupply
+from node.data.shard_supply import ShardSupply
 from node.swarm.swarm_node import SwarmNode
 from protocol.errors import LlmNodeError
 from protocol.identity import BlobId
+from protocol.run.data_plan import max_shards
 
 _ID_BYTES = 32
 
@@ -28,8 +29,6 @@ class LostShards:
         self._supply = supply
         self._read = read
         self._applied: str | None = None
-        self._requested: str | None = None
-        """The list that was downloaded here. No other blob is deleted, because the record can name any blob."""
 
     async def poll(self) -> None:
         """Apply the list if it has changed."""
@@ -37,10 +36,7 @@ class LostShards:
         if blob == self._applied:
             return
         with contextlib.suppress(LlmNodeError):  # the next heartbeat tries again
-            if self._requested != blob:
-                if self._requested:  # or ever new lists could fill the disk
-                    self._node.pins.discard([self._requested])
-                self._requested = None if blob is None or self._node.store.has(BlobId(blob)) else blob
-            data = b"" if blob is None else await self._read(BlobId(blob), MAX_INDEX_BYTES)
+            max_bytes = _ID_BYTES * max_shards(self._node.facts.manifest)
+            data = b"" if blob is None else await self._read(BlobId(blob), max_bytes)
             self._supply.replace_lost({data[at : at + _ID_BYTES].hex() for at in range(0, len(data), _ID_BYTES)})
             self._applied = blob

@@ -1,4 +1,4 @@
-"""Downloads the shards that a peer needs, and limits how many it stores.
+"""Downloads the shards that a peer needs, and deletes old ones.
 
 Peers download shards from each other, some seconds before they need them. If a shard does not arrive in time, the peer
 trains the free work units of its stored shards. Then it repeats these shards a few times, and then it waits. A trusted peer also
@@ -23,14 +23,12 @@ from protocol.identity import BlobId, PeerId
 from protocol.run.manifest import Manifest
 
 MAX_INDEX_BYTES = 64 << 20
-MAX_SHARDS = 2000
 MAX_STORED_BYTES = 2 * 10**9
-"""Number and total size of the shards that a peer stores. In a long run, all shards would fill the volunteer's disk."""
-ADDED_DATA_BYTES = 20 << 20
-"""More room after an amendment, since the first data may have been smaller than a shard. The lists of two data plans leave
-this much of MAX_INDEX_BYTES unused, so the disk space that `join` has stated still suffices."""
+"""A peer keeps this much of a large dataset. More shards would rarely be read again."""
+SPARE_DATA_BYTES = 128 << 20
+"""What the disk budget has for shards beyond the manifest's: for downloads in progress, and for data that is added later."""
 MAX_DOWNLOADS = 8
-"""Shards that are downloaded at the same time. They are stored in addition to MAX_STORED_BYTES."""
+"""Shards that are downloaded at the same time."""
 MAX_QUEUED = 64
 """Downloads that run or are queued."""
 PREFETCH_S = 10.0
@@ -64,7 +62,6 @@ class ShardSupply:
         self._dropped: Container[str] = ()
         self._lost: Container[str] = ()
         self._use(index)
-        self._room_bytes = stored_shards_bytes(manifest)
         self._pins = pins
         self._store = pins.store
         self._fetch = fetch
@@ -92,7 +89,6 @@ class ShardSupply:
         self._use(index)
         if not before <= self._listed:
             self.stop_downloads()
-        self._room_bytes = stored_shards_bytes(self._manifest) + ADDED_DATA_BYTES
 
     def _use(self, index: ShardIndex) -> None:
         shards = usable_shards(index.entries, self._manifest)
@@ -117,7 +113,7 @@ class ShardSupply:
         """Download the missing shards one after another, if all of them fit. Call this again when it has returned."""
         loop = asyncio.get_running_loop()
         num_bytes = sum(self._tokens.values()) * token_dtype(self._manifest.model.vocab_size).itemsize
-        if num_bytes <= self._room_bytes and len(self._shards) <= MAX_SHARDS:
+        if num_bytes <= min(MAX_STORED_BYTES, stored_shards_bytes(self._manifest) + SPARE_DATA_BYTES):
             for shard in self._shards:
                 is_needed = shard in self._listed and shard not in self._lost and shard not in self._dropped
                 if is_needed and shard not in self._downloads and not self._store.has(shard):
@@ -229,15 +225,15 @@ class ShardSupply:
         self._downloads.pop(blob, None)
 
     def _remove_oldest(self) -> None:
-        """Delete the shards that exceed the limits. Partial ones count too, because a donor can break off each download."""
+        """Delete the shards beyond MAX_STORED_BYTES, so that they do not fill the room that the budget has for weights."""
         if self._peer == self._manifest.organiser:  # other peers may not have these shards
             return
-        room_bytes = self._room_bytes
+        room_bytes = MAX_STORED_BYTES
         with suppress(UserError):  # the disk cannot be written
-            files = self._store.files(self._pins.unpinned(self._listed))
-            for number, shard in enumerate(sorted(files, key=lambda shard: -files[shard].st_mtime)):
+            files = self._store.files(self._listed)
+            for shard in sorted(files, key=lambda shard: -files[shard].st_mtime):
                 room_bytes -= files[shard].st_size
-                if room_bytes < 0 or number >= MAX_SHARDS:
+                if room_bytes < 0:
                     self._pins.discard([shard])
 
     def _stored_shards(self) -> list[BlobId]:
@@ -251,7 +247,7 @@ def usable_shards(entries: Iterable[tuple[str, int]], manifest: Manifest) -> lis
 
 
 def stored_shards_bytes(manifest: Manifest) -> int:
-    """The total size of the shards that a peer keeps. It is never more than the manifest says that the data has."""
+    """How much of the manifest's data a peer keeps."""
     return min(MAX_STORED_BYTES, manifest.train_tokens * token_dtype(manifest.model.vocab_size).itemsize)
 
 

@@ -20,7 +20,7 @@ from node.peer.memory_budget import MemoryBudget
 from node.peer.options import PeerOptions
 from node.peer.workload import Workload
 from node.swarm.session import Session
-from node.swarm.swarm_node import HeartbeatCallback
+from node.swarm.swarm_node import HeartbeatCallback, SwarmNode
 from node.swarm.time_left import WorkLeft
 from protocol.deadlines import FORGET_FAILURE_S
 from protocol.errors import TransportError
@@ -69,7 +69,7 @@ class LanguageModelWorkload(Workload):
         return await self._memory.pause()
 
     async def prepare(self) -> None:
-        self._data = await open_data(self._session, self._options)
+        self._data = await open_data(self._session, self._options, node=self._session.node)
 
     async def choose(self, chooser: Callable[[PeerOptions, MemoryEstimate, WorkLeft], T]) -> T:
         """Begin a training phase, and call `chooser` (choose_recipe.py) with the memory that is free now."""
@@ -113,13 +113,13 @@ class LanguageModelWorkload(Workload):
         )
 
 
-async def open_data(session: Session, options: PeerOptions) -> tuple[BatchSource, Tokens]:
-    """Like `open_source`, but this tries for DATA_TIMEOUT_S."""
+async def open_data(session: Session, options: PeerOptions, *, node: SwarmNode) -> tuple[BatchSource, Tokens]:
+    """Like `open_source`, but this tries for DATA_TIMEOUT_S. `node` downloads and stores the data."""
     deadline_s = asyncio.get_running_loop().time() + DATA_TIMEOUT_S
     while True:
         try:
             return await open_source(
-                session.node,
+                node,
                 run=session.run,
                 progress=session.progress,
                 local_data=options.local_data,

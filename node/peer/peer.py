@@ -18,7 +18,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import replace
 
-from node.data.disk_estimate import check_free_disk
+from node.data.disk_estimate import blob_budget_bytes, check_free_disk
 from node.limits.monitor import LimitsMonitor
 from node.peer.find_run import NewRuns
 from node.peer.full_model_workload import FullModelWorkload
@@ -80,6 +80,8 @@ class Participant(ABC):
         self._workload = self._new_workload()
         if machine_of(self.session.run.peer, resources.certificate) == self.session.run.peer:  # once per machine
             check_free_disk(signed.manifest, resources.store, resources.folder)
+            if self.session.run.peer != self.manifest.organiser:  # the organiser's store has the only copy of the data
+                resources.store.budget.limit_to(blob_budget_bytes(self.manifest))
         self._pausing = Pausing(self.session, self.lifecycle, monitor, self._workload)
         self._last_round = self._data_end_round = 0
         """The last rounds of which the owner has been told."""

@@ -48,6 +48,7 @@ from node.pipeline.stage_peer import StageJob, StagePeer
 from node.runtime.compute import Compute, release_freed_memory
 from node.swarm.missing_stages import held_stages_text, missing_stages_text
 from node.swarm.swarm_node import LocalResources
+from protocol.blobs.store import BlobStore
 from protocol.deadlines import (
     FORGET_FAILURE_S,
     MARGIN_S,
@@ -114,6 +115,8 @@ class StageMachine(Participant):
         self._views = MachineViews(self.node, resources.folder)
         self._signed = signed
         self._folder = resources.folder / "stages"
+        for earlier in self._folder.glob("*/blobs"):  # they count even if their stages do not start again
+            resources.store.budget.add(BlobStore(earlier))
         self._multiplexer = Multiplexer(self.node.transport, self.node.membership)
         self._backup = StageBackup(self.node)
         self._uplink = Uplink()

@@ -4,7 +4,6 @@ from node.swarm.announcement import Announcement
 from node.swarm.swarm_node import HeartbeatCallback, LocalResources, SwarmNode
 from protocol.blobs.transfer import serve_blobs
 from protocol.discovery.directory import StageDirectory
-from protocol.identity import PeerId
 from protocol.run.signed_manifest import SignedManifest
 
 
@@ -21,9 +20,6 @@ class StageNode(SwarmNode):
 
     def services(self) -> list[HeartbeatCallback]:
         return []
-
-    def donors(self) -> list[PeerId]:
-        return [self._machine.transport.peer_id, *self._machine.donors()]
 
     async def _enter_swarm(self) -> None:
         serve_blobs(self.transport, self.store)

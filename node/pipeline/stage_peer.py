@@ -1,7 +1,6 @@
 """A peer that trains one stage of a language model. Its machine starts and stops it (machine.py)."""
 
 import asyncio
-import contextlib
 import functools
 import hashlib
 from collections.abc import Awaitable, Callable, Iterator
@@ -33,7 +32,6 @@ from node.rounds.loop import RoundLoop
 from node.runtime.home import blobs_of
 from node.swarm.session import Session
 from node.swarm.swarm_node import HeartbeatCallback, LocalResources, SwarmNode
-from protocol.blobs.store import BlobDamagedError
 from protocol.errors import TransportError, UserError
 from protocol.identity import BlobId, Identity
 from protocol.run.invitations import Ticket
@@ -70,7 +68,7 @@ class StageJob:
             identity=identity,
             certificate=certificate,
             transport=StageTransport(self.multiplexer, identity.peer_id, certificate),
-            store=blobs_of(self.folder),
+            store=blobs_of(self.folder, budget=own.store.budget),
             events=own.events.with_fields(stage=self.stage),
             folder=self.folder,
             clock=own.clock,
@@ -118,7 +116,7 @@ class StageJoining(Joining):
 
 
 class StageWorkload(Workload):
-    """One stage of our decoder."""
+    """One stage of our decoder. The data and the initial weights are in the machine's store, which all stages share."""
 
     _source: BatchSource
     _heldout: Tokens
@@ -133,15 +131,8 @@ class StageWorkload(Workload):
 
     async def prepare(self) -> None:
         await self._job.fetch_initial_files(self._job.stage)
-        await asyncio.to_thread(self._link_blobs)
-        self._source, self._heldout = await open_data(self._session, self._options)
-
-    def _link_blobs(self) -> None:
-        store = self._session.node.store
-        store.remove_leftovers()
-        for blob in self._session.manifest.blobs:
-            with contextlib.suppress(BlobDamagedError):  # it is reported when it is read
-                store.take_from(self._job.machine.node.store, BlobId(blob))
+        await asyncio.to_thread(self._session.node.store.remove_leftovers)
+        self._source, self._heldout = await open_data(self._session, self._options, node=self._job.machine.node)
 
     async def new_learner(self) -> Learner:
         learner = await self._session.compute.run(self._build)
@@ -156,7 +147,7 @@ class StageWorkload(Workload):
     def _build(self) -> StageLearner:
         session = self._session
         job = self._job
-        model = initial_model(session.manifest, job.stage, session.node.store, recipe=job.recipe)
+        model = initial_model(session.manifest, job.stage, job.machine.node.store, recipe=job.recipe)
         trainer = StageTrainer(session.manifest, model, recipe=job.recipe)
         return StageLearner(
             trainer, session=session, source=self._source, heldout=self._heldout, uplink=self._job.uplink

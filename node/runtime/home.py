@@ -25,6 +25,7 @@ from pathlib import Path
 
 from pydantic import TypeAdapter
 
+from protocol.blobs.budget import BlobBudget
 from protocol.blobs.store import BlobStore
 from protocol.errors import UserError, VersionError
 from protocol.helpers.state_files import load_state, read_state, write_state
@@ -181,13 +182,13 @@ class Home:
         return sorted(found, key=lambda path: (path / "manifest.bin").stat().st_mtime)
 
 
-def blobs_of(folder: Path) -> BlobStore:
+def blobs_of(folder: Path, *, budget: BlobBudget | None = None) -> BlobStore:
     """The blobs of the run in this folder.
 
     Runs never share a store. A member can ask for any blob, and an organiser can name any blob in a manifest, so either
     could get the files of another run.
     """
-    return BlobStore(folder / "blobs")
+    return BlobStore(folder / "blobs", budget=budget)
 
 
 def checkpoint_files(folder: Path) -> list[Path]:

@@ -6,6 +6,8 @@ as a shard. So no part of a node deletes a blob itself. A blob is deleted here, 
 1. No name pins it.
 2. It is *deletable*: it came here through `fetch` or `put`, or it is data that was given to `discard`.
 
+A full disk budget (protocol/blobs/budget.py) also evicts other blobs without a pin, and partial downloads.
+
 The file `pins.json` in the run's folder has the pins and the deletable blobs. So the next session continues partial downloads,
 and deletes what it no longer needs. If the file is lost, no stored blob is deletable. Only the running node uses the file.
 """
@@ -28,7 +30,7 @@ from protocol.wire.messages import Hash
 from protocol.wire.transport import Transport
 
 PINS_FILE = "pins.json"
-PinName = Literal["snapshots", "best_snapshot", "stage_backup", "approved", "proofs"]
+PinName = Literal["snapshots", "best_snapshot", "stage_backup", "approved", "proofs", "data_plan"]
 
 
 class _PinsFile(BaseModel):
@@ -58,6 +60,7 @@ class Pins:
         self._deletable = set(self._saved.deletable)
         self._permanent: set[str] = set()
         self._lock = threading.Lock()
+        self._protect_from_eviction()
 
     async def fetch(self, name: PinName, blob: str, *, donors: Donors, max_bytes: int) -> memoryview:
         """Pin a blob, download what is missing or damaged, and return its content, checked against its id.
@@ -108,16 +111,15 @@ class Pins:
         with self._lock:
             return set(self._pins.get(name, ()))
 
-    def unpinned(self, blobs: set[str]) -> set[str]:
-        """Those of these blobs that `discard` would delete at once."""
-        with self._lock:
-            return blobs.difference(self._permanent, *self._pins.values())
+    def _protect_from_eviction(self) -> None:
+        self.store.pinned = self._permanent.union(*self._pins.values())
 
     @contextlib.contextmanager
     def _changing(self) -> Iterator[None]:
         """After the block, delete and then save. If the disk refuses either, the next change tries again."""
         with self._lock:
             yield
+            self._protect_from_eviction()
             self._deletable = self._deletable - self._permanent
             for blob in self._deletable.difference(*self._pins.values()):
                 with contextlib.suppress(UserError):

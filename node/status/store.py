@@ -28,8 +28,10 @@ from protocol.identity import PeerId
 from protocol.run.records import ExchangeNote, Loss, PeerRecord, Round, TrainerRecord, record_from_json
 
 STATUS_FILE = "status.db"
-NUM_PEERS = 10_000
-"""How many peers are kept. Those that have been silent longest are dropped first."""
+MAX_RECORDS_BYTES = 12 << 20
+"""The size of all kept records, which suffices for about 5,000 peers. Those that have been silent longest are dropped first."""
+MAX_STATUS_FILE_BYTES = 4 * MAX_RECORDS_BYTES
+"""SQLite's pages may be half empty, and its write-ahead log may repeat all of them."""
 NUM_LOSSES = 16
 """How many held-out losses of a peer are kept. They are needed until slower peers have measured the same round."""
 
@@ -71,7 +73,8 @@ class StatusStore:
 
     def __init__(self, path: Path | str) -> None:
         self.latest: dict[PeerId, SeenRecord] = {}
-        """The newest record of each peer, for at most NUM_PEERS peers."""
+        """The newest record of each peer."""
+        self._record_bytes: dict[PeerId, int] = {}
         self.exchanges: deque[tuple[PeerId, ExchangeNote]] = deque(maxlen=2 * MAX_EXCHANGES)
         """The last exchanges and the peers that reported them, newest last. Both partners report each exchange."""
         self.problem: str | None = None
@@ -144,14 +147,19 @@ class StatusStore:
             reported = known.exchanges if known else []
             self.exchanges.extend((peer, note) for note in record.recent if note not in reported)
         self.latest[peer] = SeenRecord(record=record, seen_at_s=now_s, losses=losses)
+        self._record_bytes[peer] = len(record.model_dump_json().encode())
 
     def _drop_oldest_peers(self) -> list[PeerId]:
         """Returns the peers that were dropped."""
-        excess = len(self.latest) - NUM_PEERS
-        oldest = sorted(self.latest, key=lambda peer: self.latest[peer].seen_at_s)[:excess] if excess > 0 else []
-        for peer in oldest:
+        excess_bytes = sum(self._record_bytes.values()) - MAX_RECORDS_BYTES
+        dropped = []
+        for peer in sorted(self.latest, key=lambda peer: self.latest[peer].seen_at_s):
+            if excess_bytes <= 0:
+                break
+            excess_bytes -= self._record_bytes.pop(peer)
             del self.latest[peer]
-        return oldest
+            dropped.append(peer)
+        return dropped
 
     def _load(self) -> None:
         self._db.executescript(_SCHEMA)
@@ -160,6 +168,7 @@ class StatusStore:
                 record = record_from_json(text)
                 seen = SeenRecord(record=record, seen_at_s=seen_at_s, losses=_LOSSES.validate_json(losses))
                 self.latest[PeerId(record.peer)] = seen
+                self._record_bytes[PeerId(record.peer)] = len(text.encode())
         notes = ((peer, note) for peer, seen in self.latest.items() for note in seen.exchanges)
         self.exchanges.extend(sorted(notes, key=lambda item: item[1].round))
 

@@ -101,8 +101,8 @@ class Mirrors:
                     self._note_failure(url, error, started_s=started_s)
 
     async def _download(self, blob: BlobId, leaves: LeafList, *, client: WebClient, url: str) -> None:
-        with closing(PartialBlob(self._store.partial_path(blob), leaves)) as partial:
-            await asyncio.to_thread(partial.rehash)
+        with closing(PartialBlob(self._store, leaves)) as partial:
+            await asyncio.to_thread(partial.open)
             if partial.missing:
                 first = min(partial.missing)
                 span = range(first * LEAF_BYTES, leaves.size_bytes) if first else None

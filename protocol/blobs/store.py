@@ -12,6 +12,7 @@ alone, whichever peer sends it.
 A `BlobStore` is one folder with the files `<id>` (a complete blob), `<id>.leaves` (its leaf hashes) and `<id>.partial`
 (a blob that is being fetched). It checks the hash of all data that it reads, so damaged data is never sent to other
 peers. All methods wait for the disk, so asynchronous callers run them in threads.
+Each write must fit into the run's budget (budget.py).
 
 Hashing a base model takes minutes, and several processes use the same files. So `<id>.checked` notes that a large file
 was found intact. `check` believes this for CHECK_VALID_S, unless the file has changed.
@@ -35,6 +36,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO, Self
 
+from protocol.blobs.budget import BlobBudget
 from protocol.errors import ProtocolError, UserError
 from protocol.helpers.atomic_files import rename_durably, write_atomically
 from protocol.helpers.state_files import report_damage
@@ -147,19 +149,30 @@ class BlobStore:
 
     Args:
         root: the folder; created with mode 0700 if missing.
+        budget: that of the run's other stores; by default a new one, without a limit.
 
     Raises:
         UserError: the folder cannot be created or written.
     """
 
-    def __init__(self, root: Path) -> None:
+    def __init__(self, root: Path, *, budget: BlobBudget | None = None) -> None:
         self.root = root
+        self.budget = budget or BlobBudget()
+        self.pinned: Container[str] = ()
+        """The blobs that the budget does not evict once they are complete."""
         self.fetch_locks: dict[BlobId, asyncio.Lock] = defaultdict(asyncio.Lock)
         """To be held while a blob is fetched, so that two tasks never write the same partial file."""
         self._intact: dict[BlobId, object] = {}
         """The `_file_stamp` that each blob had when it was last found intact."""
         with _disk_errors("keep blobs", root):
             root.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self.budget.add(self)
+
+    def can_spare(self, name: str) -> bool:
+        """Whether the budget may evict this file: a blob without a pin, or a partial blob that is not being fetched."""
+        blob = BlobId(name.removesuffix(".partial"))
+        is_fetched = blob in self.fetch_locks and self.fetch_locks[blob].locked()
+        return bool(_BLOB_ID.fullmatch(blob)) and not is_fetched and not (blob in self.pinned and self.has(blob))
 
     def remove_leftovers(self) -> None:
         """Remove the temporary files of `put` calls that a crash interrupted. Only the node that writes may call this.
@@ -219,14 +232,14 @@ class BlobStore:
         """Store `data` unless an intact copy is here; returns its id.
 
         Raises:
-            UserError: the disk is full or not writable, or `data` exceeds MAX_BLOB_BYTES. The store is then unchanged.
+            UserError: the disk or the budget is full, the disk is not writable, or `data` exceeds MAX_BLOB_BYTES.
         """
         if len(data) > MAX_BLOB_BYTES:
             raise UserError(f"a blob has at most {MAX_BLOB_BYTES} bytes; split the data")
         leaves = LeafList.of_leaves(_slices(data))
         if not self._is_intact(leaves.blob):
             temporary = self.root / f"{secrets.token_hex(8)}.tmp"  # another thread may store the same blob
-            with _disk_errors("keep a blob", self.root):
+            with _disk_errors("keep a blob", self.root), self.budget.room_for(len(data), is_new_file=True):
                 write_atomically(self.path(leaves.blob), [data], temporary=temporary)
             self._cache(leaves)
         return leaves.blob
@@ -236,9 +249,10 @@ class BlobStore:
         temporary = self.root / f"{secrets.token_hex(8)}.tmp"
         with _disk_errors("keep a blob", self.root):
             try:
+                with self.budget.room_for(0, is_new_file=True):
+                    temporary.touch()
                 with temporary.open("wb") as file:
-                    leaves = LeafList.of_leaves(_written_leaves(chunks, file))
-                    file.flush()
+                    leaves = LeafList.of_leaves(_written_leaves(chunks, file, self.budget))
                     os.fsync(file.fileno())
                 if not self._is_intact(leaves.blob):  # replacing it would separate it from its hard links
                     rename_durably(temporary, self.path(leaves.blob))
@@ -263,7 +277,10 @@ class BlobStore:
             return
         if self.partial_path(blob).exists():  # it was found damaged here, and both names may be of one file
             source.mapped(blob)
-        with _disk_errors("keep a blob", self.root):
+        with (
+            _disk_errors("keep a blob", self.root),
+            self.budget.room_for(source.path(blob).stat().st_size, is_new_file=True),
+        ):
             try:
                 os.link(source.path(blob), self.path(blob))
             except OSError:  # another disk, or one without hard links
@@ -406,39 +423,41 @@ class BlobStore:
 class PartialBlob:
     """An unfinished blob: a sparse file of the full size, into which checked leaves are written in any order.
 
-    The disk holds no list of the leaves that are complete. After a restart `rehash` finds them by their hashes, so a
+    The disk holds no list of the leaves that are complete. After a restart `open` finds them by their hashes, so a
     leaf that a crash has damaged is fetched again.
 
-    `rehash` and `write` may run in threads. Such a thread continues when its task is cancelled and the file is closed.
+    `open` and `write` may run in threads. Such a thread continues when its task is cancelled and the file is closed.
     So a lock makes `close` wait for the leaf that is being read or written. After `close`, both methods do nothing.
-
-    Raises:
-        UserError: the disk is full or not writable.
     """
 
-    def __init__(self, path: Path, leaves: LeafList) -> None:
-        self.path = path
+    def __init__(self, store: BlobStore, leaves: LeafList) -> None:
+        self.path = store.partial_path(leaves.blob)
         self.leaves = leaves
         self.missing = set(range(leaves.num_leaves))
-        """Indices of the missing leaves. Until `rehash` has run, leaves from an earlier attempt count as missing,
-        too."""
+        """Indices of the missing leaves."""
+        self._budget = store.budget
         self._lock = threading.Lock()
-        with _disk_errors("keep a blob", path.parent):
-            self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
-            try:
-                self._is_new = os.fstat(self._descriptor).st_size == 0
-                os.ftruncate(self._descriptor, leaves.size_bytes)
-            except BaseException:
-                os.close(self._descriptor)
-                raise
+        self._descriptor = -1
+        self._is_closed = False
 
-    def rehash(self) -> None:
-        """Find the leaves that an earlier attempt has written.
+    def open(self) -> None:
+        """Create the file, or find the leaves that an earlier attempt has written. Hold the blob's fetch lock.
 
         Raises:
-            UserError: the disk cannot be read.
+            UserError: the disk or the budget is full, or the disk cannot be used.
         """
-        for index in sorted(self.missing) if not self._is_new else []:
+        with self._lock, _disk_errors("keep a blob", self.path.parent):
+            if self._is_closed:
+                return
+            old_bytes = self.path.stat().st_size if self.path.exists() else 0
+            with self._budget.room_for(max(0, self.leaves.size_bytes - old_bytes), is_new_file=not old_bytes):
+                self._descriptor = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+                os.ftruncate(self._descriptor, self.leaves.size_bytes)
+        if old_bytes:
+            self._find_written_leaves()
+
+    def _find_written_leaves(self) -> None:
+        for index in sorted(self.missing):
             with self._lock, _disk_errors("read a blob", self.path.parent):
                 if self._descriptor < 0:
                     return
@@ -466,6 +485,7 @@ class PartialBlob:
     def close(self) -> None:
         """Close the file and keep it for the next attempt. A second call does nothing."""
         with self._lock:
+            self._is_closed = True
             if self._descriptor >= 0:
                 os.close(self._descriptor)
                 self._descriptor = -1
@@ -489,11 +509,15 @@ def _disk_errors(action: str, where: Path) -> Iterator[None]:
         raise UserError(f"cannot {action} in {where}: {reason}; free space there or choose another folder") from error
 
 
-def _written_leaves(chunks: Iterable[bytes | bytearray | memoryview], file: BinaryIO) -> Iterator[bytes]:
+def _written_leaves(
+    chunks: Iterable[bytes | bytearray | memoryview], file: BinaryIO, budget: BlobBudget
+) -> Iterator[bytes]:
     """Write the chunks to `file`, and yield the same bytes as leaves."""
     waiting = bytearray()
     for chunk in chunks:
-        file.write(chunk)
+        with budget.room_for(memoryview(chunk).nbytes):
+            file.write(chunk)
+            file.flush()
         waiting += chunk
         while len(waiting) >= LEAF_BYTES:
             yield bytes(waiting[:LEAF_BYTES])

@@ -161,7 +161,7 @@ async def fetch_blob(blob: BlobId, *, transport: Transport, store: BlobStore, do
 
     Raises:
         BlobUnavailableError: no donor is left that can send the blob.
-        UserError: the disk is full or not writable.
+        UserError: the disk or the run's budget is full, or the disk is not writable.
     """
     async with store.fetch_locks[blob]:
         if not store.has(blob):
@@ -326,8 +326,9 @@ class _Fetch:
     async def _begin(self, leaves: LeafList) -> None:
         async with self._opening:
             if self._queue is None:
-                self._partial = partial = PartialBlob(self._store.partial_path(self._blob), leaves)
-                await asyncio.to_thread(partial.rehash)
+                self.close()  # the task of another donor may have failed to open it
+                self._partial = partial = PartialBlob(self._store, leaves)
+                await asyncio.to_thread(partial.open)
                 self._queue = LeafQueue(partial.missing)
 
     async def _ask(self, stream: Stream, leaf: int | None) -> None:

@@ -16,8 +16,19 @@ from protocol.wire.messages import Hash, Message
 
 MAX_PARTS = 64
 MAX_MIXTURES = 64
-MAX_PLAN_SHARDS = 1 << 19
-"""The lists of this many shards take a third of the disk space that volunteers expect for lists."""
+MAX_PLAN_SHARDS = 1 << 20
+MAX_ADDED_SHARDS = 1 << 16
+"""Amendments can add this many shards to any run, which is 34 billion tokens."""
+
+
+def announced_shards(manifest: Manifest) -> int:
+    """The shards for which a peer plans its memory. It is twice the expected number, because that may be an estimate."""
+    return min(2 * max(WorkUnits.of_run(manifest).num_shards, manifest.data.num_shards), MAX_PLAN_SHARDS)
+
+
+def max_shards(manifest: Manifest) -> int:
+    """The most shards that a run may list, with all amendments."""
+    return min(announced_shards(manifest) + MAX_ADDED_SHARDS, MAX_PLAN_SHARDS)
 
 
 class DataPart(Message):
@@ -86,9 +97,8 @@ class DataPlan(Message):
     def parts(self) -> list[DataPart]:
         return [part for dataset in self.datasets for part in dataset.parts]
 
-    @property
-    def is_too_large(self) -> bool:
-        return len(self.parts) > MAX_PARTS or sum(part.num_shards for part in self.parts) > MAX_PLAN_SHARDS
+    def is_too_large_for(self, manifest: Manifest) -> bool:
+        return len(self.parts) > MAX_PARTS or sum(part.num_shards for part in self.parts) > max_shards(manifest)
 
     @property
     def weights(self) -> list[int]:

@@ -33,6 +33,18 @@ def forged_ticket(run: str) -> Ticket:
     return Ticket.issue(identity(666), run=run, kind="trusted", secret=bytes([6]) * 32)
 
 
+def member_transport(swarm: VirtualSwarm, key: Identity, *, invited: Ticket, store: BlobStore) -> MemoryTransport:
+    """It presents a certificate, and serves these blobs."""
+
+    async def present(stream: Stream) -> None:
+        await write_message(stream, CertificateReply(certificate=invited.certify(key.peer_id)))
+
+    transport = MemoryTransport(swarm.network, key.peer_id, validator=validate_entry)
+    transport.handle(CERTIFICATE_PROTOCOL, present)
+    serve_blobs(transport, store)
+    return transport
+
+
 class Sybils:
     """The identities of one attacker. With `revoked`, they have a trusted invitation, and the test calls `revoke`."""
 
@@ -69,7 +81,8 @@ class Sybils:
     async def claiming(self, fields: Callable[[], dict[str, Any]]) -> AsyncIterator[None]:
         """Inside the block, all identities publish records with these fields."""
         async with contextlib.AsyncExitStack() as stack:
-            transports = [await stack.enter_async_context(self._transport(key)) for key in self.keys]
+            offline = (member_transport(self._swarm, key, invited=self.ticket, store=self.store) for key in self.keys)
+            transports = [await stack.enter_async_context(transport) for transport in offline]
             publishing = asyncio.create_task(self._publish(transports, fields))
             try:
                 yield
@@ -77,15 +90,6 @@ class Sybils:
             finally:
                 publishing.cancel()
                 await asyncio.wait([publishing])
-
-    def _transport(self, key: Identity) -> MemoryTransport:
-        async def present(stream: Stream) -> None:
-            await write_message(stream, CertificateReply(certificate=self.ticket.certify(key.peer_id)))
-
-        transport = MemoryTransport(self._swarm.network, key.peer_id, validator=validate_entry)
-        transport.handle(CERTIFICATE_PROTOCOL, present)
-        serve_blobs(transport, self.store)
-        return transport
 
     async def _publish(self, transports: list[MemoryTransport], fields: Callable[[], dict[str, Any]]) -> None:
         while True:

@@ -8,6 +8,8 @@ import pytest
 
 from bootstrap.amendments.data_change import with_plan
 from model.data.shards import ShardIndex
+from node.data.disk_estimate import blob_budget_bytes
+from protocol.blobs.budget import EVICTION_STEP_BYTES
 from protocol.blobs.store import BlobStore
 from protocol.identity import BlobId
 from protocol.run.amendments import DataChange
@@ -39,8 +41,17 @@ async def sign_plan(swarm: VirtualSwarm, plan: DataPlan) -> None:
     )
 
 
+def evict_all(swarm: VirtualSwarm, name: str) -> None:
+    """Fill a peer's budget with a partial download, and then ask for nearly all of it."""
+    store = swarm.peers[name].node.store
+    needed_bytes = int(blob_budget_bytes(swarm.signed.manifest)) - EVICTION_STEP_BYTES
+    for size_bytes in (needed_bytes, 0):
+        with store.budget.room_for(needed_bytes), store.partial_path(BlobId("0" * 64)).open("wb") as file:
+            file.truncate(size_bytes)
+
+
 @virtual
-async def test_only_downloaded_lists_of_lost_shards_are_deleted(run: Run, tmp_path: Path) -> None:
+async def test_only_downloaded_lists_of_lost_shards_are_evicted(run: Run, tmp_path: Path) -> None:
     swarm = swarm_of(run, tmp_path)
     async with swarm.organiser(), story() as tasks:
         swarm.start(tasks, "a", step_s=5.0)
@@ -51,6 +62,7 @@ async def test_only_downloaded_lists_of_lost_shards_are_deleted(run: Run, tmp_pa
         assert store.has(lost)
         await sign(swarm, lost_shards=run[0].manifest.tokenizer_blob)
         await sign(swarm, lost_shards=None)
+        evict_all(swarm, "a")
         assert store.has(run[0].manifest.tokenizer_blob)
         assert not store.has(lost)
         swarm.stop()
@@ -64,7 +76,7 @@ async def test_a_large_stored_blob_is_not_read_as_a_list(run: Run, tmp_path: Pat
         await swarm.until("a", "training")
         large = swarm.store("a").put(bytes(100_000))
         with (
-            mock.patch("node.data.lost_shards.MAX_INDEX_BYTES", 1000),
+            mock.patch("node.data.lost_shards.max_shards", return_value=30),
             mock.patch.object(BlobStore, "read", autospec=True, side_effect=BlobStore.read) as read,
         ):
             await sign(swarm, lost_shards=large, data=DataChange(plan=large, epoch_units=100))
@@ -74,7 +86,7 @@ async def test_a_large_stored_blob_is_not_read_as_a_list(run: Run, tmp_path: Pat
 
 
 @virtual
-async def test_replaced_shards_are_deleted_although_their_list_was_evicted(run: Run, tmp_path: Path) -> None:
+async def test_a_list_of_shards_is_evicted_only_after_its_plan_was_replaced(run: Run, tmp_path: Path) -> None:
     swarm = swarm_of(run, tmp_path)
     first = DataPlan.initial(swarm.signed.manifest)
     async with swarm.organiser(), story() as tasks:
@@ -85,9 +97,12 @@ async def test_replaced_shards_are_deleted_although_their_list_was_evicted(run: 
         index = swarm.store("organiser").put(ShardIndex(((shard, 1000),)).pack())
         added = Dataset(name="more", parts=[DataPart(index=index, num_shards=1, num_tokens=1000)])
         await sign_plan(swarm, DataPlan(datasets=[*first.datasets, added]))
-        store.path(index).unlink()
-        await sign_plan(swarm, first)
+        evict_all(swarm, "a")
+        assert store.has(index)
         assert not store.has(shard)
+        await sign_plan(swarm, first)
+        evict_all(swarm, "a")
+        assert not store.has(index)
         swarm.stop()
 
 
@@ -107,13 +122,14 @@ async def test_snapshots_that_are_named_as_shards_are_neither_evicted_nor_delete
         index = ShardIndex(((shard, 1000), *((blob, 1) for blob in named)))
         part = DataPart(index=swarm.store("organiser").put(index.pack()), num_shards=4, num_tokens=1000)
         mixture = Mixture(since=LedgerState(), weights=[0, 1])
-        monkeypatch.setattr("node.data.shard_supply.MAX_SHARDS", 1)
+        monkeypatch.setattr("node.data.shard_supply.MAX_STORED_BYTES", 1)
         await sign_plan(
             swarm, DataPlan(datasets=[*first.datasets, Dataset(name="more", parts=[part])], mixtures=[mixture])
         )
         await eventually(lambda: store.has(shard))
         assert all(store.has(BlobId(blob)) for blob in named)
         await sign_plan(swarm, first)
+        evict_all(swarm, "a")
         assert all(store.has(BlobId(blob)) for blob in named)
         assert not store.has(shard)
         swarm.stop()

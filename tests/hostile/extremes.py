@@ -28,7 +28,7 @@ M = TypeVar("M", bound=BaseModel)
 
 TEXTS = [
     *("", " ", "a", "z" * 8, "0.0", "\0", "\u202e\n", "\U0001f600" * 60, "{0}%s", "[/bold]", "\x1b]0;title\x07"),
-    *("../x", "/ip4/127.0.0.1/tcp/99999", "/p2p-circuit/", "0" * 64, "12D3KooW" + "z" * 44),
+    *("../x", "/ip4/127.0.0.1/tcp/99999", "/p2p-circuit/", "http://localhost:0", "0" * 64, "12D3KooW" + "z" * 44),
 ]
 _MAX_ITEMS = 4
 _MAX_ATTEMPTS = 100

@@ -228,5 +228,5 @@ async def test_missing_data_is_downloaded_and_a_file_that_is_too_large_is_not_re
         claim = Mock(peer=own.peer, commitment=Commitment(start=0, end=1, proof="ff" * 32))
         assert await data.pairs(claim, num_pairs=1, dice=random.Random(0))
         assert data.downloaded_bytes > 0
-        with patch("node.audits.auditor.MAX_INDEX_BYTES", 1), pytest.raises(UserError, match="too large"):
+        with patch("node.audits.auditor.index_bytes", return_value=1), pytest.raises(UserError, match="too large"):
             await data.pairs(claim, num_pairs=1, dice=random.Random(0))

@@ -73,6 +73,20 @@ async def test_a_partial_download_is_deleted_when_no_peer_lists_the_snapshot_any
             assert part.exists() == bool(listed)
 
 
+@virtual
+async def test_snapshots_that_have_lost_against_the_own_weights_do_not_fill_the_budget(
+    run: Run, learner: FullModelLearner, tmp_path: Path
+) -> None:
+    async with among(run, learner, tmp_path, 2) as scene:
+        await scene.offer({1: [ref := reference(7, scene.weights(1.01), scene.nodes[1])]}, round=9)
+        scene.snapshots.withdraw(lambda _: True)
+        scene.snapshots.delete_replaced()
+        assert scene.nodes[0].store.blobs() == [ref.root]
+        scene.snapshots.beaten.add(ref.root)
+        scene.snapshots.delete_replaced()
+        assert scene.nodes[0].store.blobs() == []
+
+
 @pytest.mark.expects_warning("snapshot_failed")
 @virtual
 async def test_a_snapshot_that_cannot_be_written_is_reported_and_not_listed(

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import json
+import weakref
 from collections import Counter
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -13,7 +14,8 @@ import numpy as np
 import pytest
 import torch
 
-from node.data.batches import LocalSource, ShardSource, open_source
+from model.data.shards import ShardIndex
+from node.data.batches import MAX_SHARD_BYTES, LocalSource, ShardSource, open_source
 from node.data.shard_supply import MAX_REPEATS
 from node.data.work_unit_choice import WorkUnitChoice
 from node.peer.language_model_workload import open_data
@@ -27,7 +29,7 @@ from protocol.run.signed_manifest import SignedManifest
 from protocol.simulated.virtual_time import run_virtual
 from tests.events import recording
 from tests.node.data.shelves import NUM_SHARDS, SHARD_SEQUENCES, Shelf
-from tests.node.runs import Run, write_corpus
+from tests.node.runs import Run, changed, write_corpus
 from tests.node.virtual_swarm import neighbourhood, session_of
 from tests.protocol.samples import flip_bit, of_trainer, virtual
 
@@ -299,5 +301,48 @@ async def test_a_new_peer_waits_for_the_data(tmp_path: Path) -> None:
     opened = (Mock(), Mock())
     async with sessions_of(shelf, tmp_path) as (session,):
         with patch("node.peer.language_model_workload.open_source", side_effect=[TransportError("offline"), opened]):
-            assert await open_data(session, PeerOptions()) is opened
+            assert await open_data(session, PeerOptions(), node=session.node) is opened
     assert shelf.recorded.fields("waiting_for_data") == [{"reason": "offline"}]
+
+
+def test_a_held_out_source_without_a_sequence_is_refused(run: Run, tmp_path: Path) -> None:
+    sources = [{"name": name, "train_tokens": 0, "heldout_tokens": 1} for name in "ab"]
+    with pytest.raises(UserError, match="held-out set is shorter than one sequence"):
+        first_batch(changed(run, data__sources=sources), tmp_path)
+
+
+@pytest.mark.expects_warning("claims a size of")
+def test_a_list_of_far_more_shards_than_announced_is_not_downloaded(run: Run, store: BlobStore, tmp_path: Path) -> None:
+    manifest = run[0].manifest
+    for blob in run[1].blobs():
+        store.take_from(run[1], blob)
+    index = store.put(ShardIndex(((manifest.data.heldout, 100),) * 70_000).pack())
+    with pytest.raises(TransportError, match="claims a size of"):
+        first_batch(changed((run[0], store), data__index=index), tmp_path)
+
+
+@virtual
+async def test_data_that_is_far_smaller_than_stated_does_not_block_the_event_loop(tmp_path: Path) -> None:
+    shelf = Shelf(tmp_path)
+    data = shelf.manifest.data.model_copy(update={"train_tokens": 10**15})
+    shelf.manifest = shelf.manifest.model_copy(update={"data": data})
+    async with sessions_of(shelf, tmp_path, total_tokens=10**6) as (session,):
+        session.run.facts.ledger.change_length(10**7, number=1)
+        source = ShardSource(shelf.supply, choice=choice_of(session), progress=session.progress)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(source.next(1), timeout=0.1)
+        assert session.progress.data_shortage == "waiting"
+
+
+@virtual
+async def test_open_shards_are_limited_by_their_size(tmp_path: Path) -> None:
+    shelf = Shelf(tmp_path)
+    large = [(shelf.store.put(bytes(MAX_SHARD_BYTES - 2 * number)), 1000) for number in range(4)]
+    async with sessions_of(shelf, tmp_path) as (session,):
+        source = ShardSource(shelf.supply_of(*large), choice=choice_of(session), progress=session.progress)
+        opened = weakref.WeakSet[Any]()
+        for number in range(len(large)):
+            source.resume({"work_unit": (0, number, 0), "num_read": 0})
+            await source.next(1)
+            opened.add(source.windows)
+        assert len(opened) == 2

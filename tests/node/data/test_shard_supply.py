@@ -55,14 +55,13 @@ async def test_training_waits_only_once_and_briefly_for_a_slow_download(shelf: S
 
 
 @pytest.mark.parametrize("is_organiser", [False, True])
-@pytest.mark.parametrize(("limit", "value"), [("MAX_SHARDS", 2), ("MAX_STORED_BYTES", 2.5 * SHARD_BYTES)])
 @pytest.mark.expects_warning("prefetch_failed")
 @virtual
 async def test_only_the_newest_shards_stay_on_disk(
-    shelf: Shelf, monkeypatch: pytest.MonkeyPatch, is_organiser: bool, limit: str, value: int
+    shelf: Shelf, monkeypatch: pytest.MonkeyPatch, is_organiser: bool
 ) -> None:
     """But the organiser's shards may be the only ones."""
-    monkeypatch.setattr(f"node.data.shard_supply.{limit}", value)
+    monkeypatch.setattr("node.data.shard_supply.MAX_STORED_BYTES", 2.5 * SHARD_BYTES)
     shelf.have(3, 0, 4, 1)
     for age, number in enumerate([1, 4, 0, 3]):
         os.utime(shelf.store.path(shelf.blobs[number]), (0, 100 - age))
@@ -72,15 +71,6 @@ async def test_only_the_newest_shards_stay_on_disk(
     kept = {number for number in range(NUM_SHARDS) if shelf.store.has(shelf.blobs[number])}
     assert kept == ({0, 1, 4} if is_organiser else {1, 4})
     assert unfinished.exists() == is_organiser
-
-
-@virtual
-async def test_a_peer_stores_no_more_data_than_the_manifest_announces(shelf: Shelf) -> None:
-    shelf.manifest = manifest(data=manifest().data.model_dump() | {"train_tokens": 2 * SHARD_TOKENS})
-    supply = shelf.supply_of()
-    for number in range(NUM_SHARDS):
-        await supply.choose(number)
-    assert len(shelf.store.blobs()) == 3, "two shards, and the last download"
 
 
 @virtual

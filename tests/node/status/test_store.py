@@ -52,13 +52,23 @@ def test_a_rollback_removes_the_losses_and_exchanges_of_later_rounds(tmp_path: P
 
 
 def test_only_the_newest_peers_are_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "NUM_PEERS", 5)
+    monkeypatch.setattr(module, "MAX_RECORDS_BYTES", 5.5 * len(record(1).model_dump_json()))
     kept = {peer_id(number) for number in (1, 16, 17, 18, 19)}
     with StatusStore(tmp_path / "status.db") as store:
         for i in range(2, 20):
             store.observe([record(number, sequence=i) for number in (1, i)], now_s=NOW_S + i)
         assert set(store.latest) == kept
     assert {seen.record.peer for seen in stored_records(tmp_path)} == kept
+
+
+def test_large_records_of_many_keys_do_not_fill_the_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """JSON needs six bytes for each of these characters."""
+    monkeypatch.setattr(module, "MAX_RECORDS_BYTES", 100_000)
+    for session in range(10):
+        with StatusStore(tmp_path / "status.db") as store:
+            for number in range(1 + 6 * session, 7 + 6 * session):
+                store.observe([record(number, addresses=["\1" * 256] * 8)], now_s=NOW_S + number)
+    assert (tmp_path / "status.db").stat().st_size < 200_000
 
 
 def test_a_full_disk_is_reported_and_the_newest_records_stay_visible(tmp_path: Path) -> None:

@@ -104,8 +104,8 @@ def test_a_damaged_blob_is_detected_and_repaired_by_replacing_one_leaf(store: Bl
     with pytest.raises(BlobDamagedError, match="damaged on disk"):
         store.read(blob) if damage != "flip" else store.read_leaf(blob, leaves, 1)
     assert not store.has(blob)
-    with closing(PartialBlob(store.partial_path(blob), leaves)) as partial:
-        partial.rehash()
+    with closing(PartialBlob(store, leaves)) as partial:
+        partial.open()
         assert partial.missing == {"flip": {1}, "truncate": {2}, "extend": set()}[damage]
         for index in list(partial.missing):
             assert partial.write(index, data[index * LEAF_BYTES : (index + 1) * LEAF_BYTES])
@@ -174,16 +174,15 @@ def test_a_blob_can_be_written_and_read_while_other_processes_use_the_store(
 def test_a_partial_blob_keeps_only_correct_leaves_and_finds_them_again(store: BlobStore) -> None:
     data = some_bytes(3 * LEAF_BYTES) + bytes(LEAF_BYTES) + b"end"
     leaves = leaves_of(data)
-    path = store.partial_path(leaves.blob)
-    with closing(PartialBlob(path, leaves)) as partial:
-        partial.rehash()
+    with closing(PartialBlob(store, leaves)) as partial:
+        partial.open()
         assert partial.missing == {0, 1, 2, 3, 4}
         assert not partial.write(1, data[:LEAF_BYTES])
         assert not partial.write(4, b"end\0")
         assert partial.write(4, b"end")
         assert partial.write(2, data[2 * LEAF_BYTES : 3 * LEAF_BYTES])
-    with closing(PartialBlob(path, leaves)) as partial:
-        partial.rehash()
+    with closing(PartialBlob(store, leaves)) as partial:
+        partial.open()
         assert partial.missing == {0, 1}, "leaf 3 is all zeros, as are parts of the file that were never written"
     assert not store.has(leaves.blob)
 
@@ -191,10 +190,11 @@ def test_a_partial_blob_keeps_only_correct_leaves_and_finds_them_again(store: Bl
 def test_a_leaf_that_could_not_be_written_completely_counts_as_missing(store: BlobStore) -> None:
     data = some_bytes(2 * LEAF_BYTES)
     leaves = leaves_of(data)
-    path = store.partial_path(leaves.blob)
-    with largest_file(LEAF_BYTES), pytest.raises(UserError, match=r"^cannot keep a blob"):
-        PartialBlob(path, leaves)
-    with closing(PartialBlob(path, leaves)) as partial:
+    failing = PartialBlob(store, leaves)
+    with closing(failing), largest_file(LEAF_BYTES), pytest.raises(UserError, match=r"^cannot keep a blob"):
+        failing.open()
+    with closing(PartialBlob(store, leaves)) as partial:
+        partial.open()
         with largest_file(LEAF_BYTES + 4096), pytest.raises(UserError, match=r"^cannot keep a blob"):
             partial.write(1, data[LEAF_BYTES:])
         assert partial.missing == {0, 1}
@@ -203,11 +203,12 @@ def test_a_leaf_that_could_not_be_written_completely_counts_as_missing(store: Bl
 
 def test_a_write_after_closing_does_not_reach_another_file(store: BlobStore, tmp_path: Path) -> None:
     leaves = leaves_of(b"data")
-    partial = PartialBlob(store.partial_path(leaves.blob), leaves)
+    partial = PartialBlob(store, leaves)
+    partial.open()
     partial.close()
     with (tmp_path / "other").open("w+b") as other:  # gets the same file descriptor
         partial.write(0, b"data")
-        partial.rehash()
+        partial.open()
         partial.close()
         assert other.read() == b""
     assert partial.missing == {0}
@@ -218,7 +219,7 @@ def test_a_symbolic_link_in_place_of_a_partial_blob_is_not_followed(store: BlobS
     (tmp_path / "target").write_bytes(b"precious")
     store.partial_path(leaves.blob).symlink_to(tmp_path / "target")
     with pytest.raises(UserError):
-        PartialBlob(store.partial_path(leaves.blob), leaves)
+        PartialBlob(store, leaves).open()
     assert (tmp_path / "target").read_bytes() == b"precious"
 
 
@@ -294,9 +295,9 @@ def test_a_blob_that_peers_would_refuse_for_its_size_is_not_stored(
         store.put(b"four")
 
 
-def test_a_cancelled_download_stops_rehashing(tmp_path: Path) -> None:
-    (tmp_path / "part").write_bytes(b"leaf")
-    partial = PartialBlob(tmp_path / "part", LeafList.of_leaves([b"leaf"]))
+def test_a_cancelled_download_stops_rehashing(store: BlobStore) -> None:
+    partial = PartialBlob(store, LeafList.of_leaves([b"leaf"]))
+    partial.path.write_bytes(b"leaf")
     partial.close()
-    partial.rehash()
+    partial.open()
     assert partial.missing == {0}
