@@ -13,14 +13,24 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 
 from model.data.batch_format import START
-from model.data.shards import Tokens, between_boundaries
+from model.data.shards import Tokens, between_boundaries, boundary
+from protocol.errors import DataError
 
 _PADDING = ~0
+MAX_CHUNKS = 1 << 18
+"""Packing this many needs about 100 MB. A shard that `init` makes has fewer."""
 
 
 def has_conversations(tokens: Tokens) -> bool:
     """Whether stored tokens contain a conversation or a part of one."""
     return bool(tokens.min(initial=0) < 0)
+
+
+def check_packing_cost(tokens: Tokens, sequence_tokens: int) -> None:
+    """Raise DataError if these tokens from another node would need too much memory in `pack`."""
+    num_chunks = np.count_nonzero(tokens == boundary(tokens.dtype)) + len(tokens) // sequence_tokens
+    if has_conversations(tokens) and num_chunks > MAX_CHUNKS:
+        raise DataError("a shard or the held-out set of this run has too many conversations; tell its organiser")
 
 
 def best_fit(sizes: Sequence[int], length: int) -> list[list[int]]:

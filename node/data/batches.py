@@ -21,6 +21,7 @@ from torch import Tensor
 from model.data.batches import Windows, has_sequence, heldout_by_source
 from model.data.encoding import Encoded
 from model.data.local_data import read_local_data, split_local_data
+from model.data.packing import check_packing_cost
 from model.data.reading.options import DEFAULT_READING, ReadOptions
 from model.data.shards import ShardIndex, Tokens, decode_tokens, index_bytes
 from model.data.tokenizer import MAX_TOKENIZER_BYTES
@@ -304,6 +305,7 @@ async def open_source(
     if (pretrained := manifest.initial_state.pretrained) is not None:  # so that this peer can export the model
         await read(BlobId(pretrained.blob), MAX_PRETRAINED_FILES_BYTES)
     heldout = decode_tokens(await read(BlobId(manifest.data.heldout), MAX_SHARD_BYTES), manifest.model.vocab_size)
+    check_packing_cost(heldout, manifest.sequence_tokens)
     for part in heldout_by_source(heldout, manifest.data).values():
         if not await asyncio.to_thread(has_sequence, part.tobytes(), manifest):
             raise UserError("a part of this run's held-out set is shorter than one sequence; tell its organiser")
@@ -358,6 +360,7 @@ async def _hold_out(
 def shard_windows(data: bytes, manifest: Manifest, *, seed: str) -> Windows:
     """The sequences of a shard. `seed` is that of the order, the epoch and the blob, joined by slashes."""
     tokens = decode_tokens(data, manifest.model.vocab_size)
+    check_packing_cost(tokens, manifest.sequence_tokens)
     return Windows(tokens, seed=_seed(seed), sequence_tokens=manifest.inner.sequence_tokens)
 
 

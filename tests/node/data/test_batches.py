@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import json
+import struct
 import weakref
 from collections import Counter
 from collections.abc import AsyncIterator
@@ -15,7 +16,7 @@ import pytest
 import torch
 
 from model.data.shards import ShardIndex
-from node.data.batches import MAX_SHARD_BYTES, LocalSource, ShardSource, open_source
+from node.data.batches import MAX_SHARD_BYTES, LocalSource, ShardSource, open_source, shard_windows
 from node.data.shard_supply import MAX_REPEATS
 from node.data.work_unit_choice import WorkUnitChoice
 from node.peer.language_model_workload import open_data
@@ -346,3 +347,10 @@ async def test_open_shards_are_limited_by_their_size(tmp_path: Path) -> None:
             await source.next(1)
             opened.add(source.windows)
         assert len(opened) == 2
+
+
+def test_a_shard_with_millions_of_conversations_is_refused_before_it_is_packed(run: Run) -> None:
+    conversation = struct.pack("<3h", -(1 << 15), 1, 2)
+    assert shard_windows(conversation * 100, run[0].manifest, seed="").num_sequences
+    with pytest.raises(UserError, match="too many conversations"):
+        shard_windows(conversation * (MAX_SHARD_BYTES // 6), run[0].manifest, seed="")
