@@ -20,6 +20,7 @@ from torch import nn
 
 from llm_node.api.command import BackgroundCommand, logger
 from llm_node.api.errors import SwarmError
+from llm_node.api.peer_interface import private_folders
 from llm_node.api.runs import create_run
 
 _POLL_S = 0.1
@@ -106,8 +107,8 @@ def _find_or_create(host: Host, model: nn.Module, *, has_loss: bool, root: Path,
     note = folder / "arguments.json"
     arguments = json.dumps(host.run, sort_keys=True, default=sorted)
     try:
+        private_folders.make_private(root)
         if not manifest.exists():
-            root.mkdir(mode=0o700, parents=True, exist_ok=True)
             folder.mkdir(parents=True, exist_ok=True)
             note.write_text(arguments)
             create_run(model, manifest, name=host.name, home=root, **{"has_loss": has_loss} | host.run)
@@ -118,5 +119,5 @@ def _find_or_create(host: Host, model: nn.Module, *, has_loss: bool, root: Path,
                 host.name,
             )
     except OSError as error:
-        raise SwarmError(f"cannot use {folder}: {error.strerror}; choose another home") from None
+        raise SwarmError(f"cannot use {error.filename or root}: {error.strerror}; choose another home") from None
     return manifest

@@ -62,7 +62,7 @@ HomeOption = Annotated[
         parser=folder_option,
         callback=_repeat_home,
         metavar="PATH",
-        help="Folder for this node's key, data and checkpoints [default: ~/.llm-node]",
+        help="Private folder for this node's key, data and checkpoints [default: ~/.llm-node]",
     ),
 ]
 ListenOption = Annotated[

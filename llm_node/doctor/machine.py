@@ -28,9 +28,10 @@ from node.limits.sensors import Sensors
 from node.peer.options import PeerOptions
 from node.peer.pausing import run_needs
 from node.pipeline.memory import estimate_type
-from node.runtime.home import Home
+from node.runtime.home import OTHER_HOME, Home
 from node.units import gibibytes, needed_gibibytes, size
 from protocol.errors import OutOfMemoryError, UserError
+from protocol.helpers.private_folders import why_never_private
 from protocol.identity import Identity, is_identity_held
 from protocol.run.manifest import Manifest
 
@@ -156,6 +157,8 @@ def check_home(home: Home) -> tuple[Finding, Identity | None]:
     folder = _existing_folder(home.root)
     if not (folder.is_dir() and os.access(folder, os.W_OK | os.X_OK)):
         return Finding("home", "failure", f"{folder} is not a writable folder", "choose another with --home"), None
+    if folder == home.root and (problem := why_never_private(folder)):
+        return Finding("home", "failure", f"cannot use {folder}: {problem}", OTHER_HOME), None
     if not home.identity.exists():
         return Finding("home", "ok", f"{home.root} is new"), None
     try:

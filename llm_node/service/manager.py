@@ -46,7 +46,7 @@ class WriteFile:
 
     def apply(self) -> None:
         try:
-            self.path.parent.mkdir(parents=True, exist_ok=True)
+            self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             self.path.unlink(missing_ok=True)  # an existing file would keep its mode
             descriptor = os.open(self.path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if self.is_private else 0o644)
             with open(descriptor, "w", encoding="utf-8") as file:

@@ -22,6 +22,7 @@ from typing import Any, TypeVar, TypeVarTuple, cast
 import torch
 
 from protocol.errors import is_out_of_memory, one_line
+from protocol.helpers.private_folders import use_private_compile_cache
 
 logger = logging.getLogger(__name__)
 
@@ -74,6 +75,7 @@ def _remedy() -> str:
 
 @functools.cache
 def _compiled(function: Callable[..., Any]) -> Callable[..., Any]:
+    use_private_compile_cache()  # again, because the folder may have been deleted since the command started
     os.environ.setdefault("TORCHINDUCTOR_COMPILE_THREADS", "1")  # otherwise torch starts a process for each core
     from torch._dynamo import config as tracing  # takes seconds to load
     from torch._functorch import config as autograd

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import logging
 import os
 import shlex
 from dataclasses import dataclass
@@ -28,6 +29,7 @@ from pydantic import TypeAdapter
 from protocol.blobs.budget import BlobBudget
 from protocol.blobs.store import BlobStore
 from protocol.errors import UserError, VersionError
+from protocol.helpers.private_folders import make_private
 from protocol.helpers.state_files import load_state, read_state, write_state
 from protocol.identity import RunId
 from protocol.run.invitations import Certificate
@@ -36,12 +38,15 @@ from protocol.run.signed_manifest import SignedManifest, format_of
 from protocol.version import FORMAT, upgrade_here
 from protocol.wire.messages import decode_message, encode_message
 
+logger = logging.getLogger(__name__)
+
 ADDRESSES_FILE = "addresses.json"
 """In the organiser's folder of a run: the addresses for new invitation links."""
 RELAYS_FILE = "relays.json"
 """Beside it: the public relays for new invitation links."""
 LOCAL_FILE = "local.json"
 """In the folder of a run: where programs on this machine reach the home's node."""
+OTHER_HOME = "choose a new folder of your own with --home"
 _STRINGS = TypeAdapter(list[str])
 
 
@@ -68,26 +73,31 @@ class Home:
 
     @classmethod
     def at(cls, root: Path | None, *, any_format: bool = False) -> Home:
-        """Like `named`, but the folder is created with mode 0700 if it is missing.
+        """Like `named`, but the folder is created if it is missing, and closed to other users.
 
         Args:
             any_format: skip `check_format`. This is for commands that read no file of the home but the key.
 
         Raises:
-            UserError: the folder cannot be created or written, or it has another format.
+            UserError: the folder cannot be created, closed or written, or it has another format.
         """
         home = cls.named(root)
         path = home.root
         try:
-            path.mkdir(mode=0o700, parents=True, exist_ok=True)
+            if make_private(path) and home._had_another_use():
+                logger.warning("only you can open %s from now on, because a home contains secrets", path)
             (path / "runs").mkdir(exist_ok=True)
         except OSError as error:
-            raise UserError(f"cannot use {path} as home: {error.strerror}; choose another with --home") from None
+            raise UserError(f"cannot use {path} as home: {error.strerror}; {OTHER_HOME}") from None
         if not os.access(path, os.W_OK):
             raise UserError(f"home {path} is not writable; choose another with --home")
         if not any_format:
             home.check_format()
         return home
+
+    def _had_another_use(self) -> bool:
+        names = {path.name for path in self.root.iterdir()}
+        return bool(names) and names.isdisjoint({"runs", self.identity.name, self.limits.name, self.prepared.name})
 
     def check_format(self) -> None:
         """Raise VersionError if a run in this home has another format. Its other files could be mistaken for damaged ones.

@@ -102,7 +102,7 @@ def _write_data(folder: Path, skills: list[Skill]) -> None:
         if folder.exists() and not (folder / MARKER).exists() and any(folder.iterdir()):
             raise UserError(f"{folder} contains files that are not from a demo; name another folder with --dir")
         shutil.rmtree(folder, ignore_errors=True)
-        folder.mkdir(parents=True)
+        folder.mkdir(mode=0o700, parents=True)  # fails if another user has made it
         (folder / MARKER).touch()
         write_conversations(_data_file(folder, "heldout"), [skill.test for skill in skills])
         for skill in skills:
