@@ -30,6 +30,7 @@ class ChildNode:
 
     Args:
         arguments: the command and its options, without `--events`.
+        link: the value of `--peer`. It is a password, and other users can read command lines.
         listener: is called with each event, on another thread.
     """
 
@@ -37,6 +38,7 @@ class ChildNode:
         self,
         arguments: Sequence[str],
         *,
+        link: str = "",
         listener: Callable[[NodeEvent], None] = lambda event: None,
     ) -> None:
         self._command = arguments[0]
@@ -45,13 +47,14 @@ class ChildNode:
         self._error = "no error message"
         self._has_ended = False
         self._changed = threading.Condition()
+        inherited = {name: value for name, value in os.environ.items() if not name.startswith("LLM_NODE_")}
         self._process = subprocess.Popen(
             [sys.executable, "-I", "-S", launch.__file__, str(os.getpid()), *command_line(*arguments, "--events")],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             errors="replace",
-            env={name: value for name, value in os.environ.items() if not name.startswith("LLM_NODE_")},
+            env=inherited | {"LLM_NODE_PEER": link},
             process_group=0,  # not a session: Linux shares the CPU by sessions, so our own peer could fall behind
         )
         threading.Thread(target=self._read, daemon=True).start()

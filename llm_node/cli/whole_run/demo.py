@@ -130,7 +130,7 @@ def _train(run: LocalRun, folder: Path, skills: list[Skill]) -> list[Summary]:
 def _start_peer(folder: Path, name: str, link: str) -> ChildNode:
     own = f"--name={name}", f"--data={_data_file(folder, name)}", f"--home={folder.absolute() / f'peer-{name}'}"
     common = "--device=cpu", "--threads=1", "--no-pause-on-battery", f"--listen={LISTEN}"
-    return ChildNode(["join", f"--peer={link}", *own, *common])
+    return ChildNode(["join", *own, *common], link=link)
 
 
 def _result(summaries: list[Summary]) -> dict[str, Any]:

@@ -7,6 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from llm_node.cli.whole_run import demo
+from llm_node.cli.whole_run.demo_skills import make_skills
 from model.architectures.layers.precision import FP32
 from model.architectures.presets import PRESETS
 from model.training.speed_trial import FLOPS_PER_WEIGHT, Speed
@@ -42,7 +43,7 @@ def test_the_demo_trains_enough_tokens_on_a_slow_machine_and_a_minute_on_a_fast_
 def test_a_further_peer_of_the_demo_joins_with_its_own_home_and_data(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(demo, "ChildNode", lambda arguments: done(*arguments))
+    monkeypatch.setattr(demo, "ChildNode", lambda arguments, link: done(*arguments, f"--peer={link}"))
     monkeypatch.setattr("llm_node.cli.running.terminal.run_join", run_join := Mock())
     (tmp_path / "Dates.jsonl").touch()
     demo._start_peer(tmp_path, "Dates", f"/ip4/127.0.0.1/tcp/1/p2p/{identity(1).peer_id}")
@@ -54,3 +55,15 @@ def test_the_results_are_printed_as_json_only_on_request(monkeypatch: pytest.Mon
     monkeypatch.setattr(demo, "run_demo", lambda folder, tokens, seed: {"tokens": tokens})
     assert json.loads(done("demo", "--tokens=3k", "--json")) == {"tokens": 3000}
     assert not done("demo")
+
+
+def test_other_users_see_neither_the_link_nor_the_folder_of_the_demo(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    demo._write_data(tmp_path / "demo", make_skills()[:1])
+    assert (tmp_path / "demo").stat().st_mode & 0o077 == 0
+    monkeypatch.setattr("subprocess.Popen", start := Mock(side_effect=InterruptedError))
+    with pytest.raises(InterruptedError):
+        demo._start_peer(tmp_path, "Dates", "SECRET")
+    assert "SECRET" not in str(start.call_args.args)
+    assert start.call_args.kwargs["env"]["LLM_NODE_PEER"] == "SECRET"
