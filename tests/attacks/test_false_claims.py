@@ -3,17 +3,20 @@
 import asyncio
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import torch
 
 from model.training.initial_model import decode_stage
 from node.data.shard_supply import listed_shards
+from node.swarm.node_clock import NodeClock
 from protocol.blobs.store import BlobStore
 from protocol.errors import TransportError, first_leaf
 from protocol.identity import BlobId
 from protocol.run.records import MAX_ROUND, LedgerState, SnapshotRef
 from protocol.run.sizes import deadlines_of
+from protocol.simulated.network import MemoryNetwork
 from tests.attacks.sybils import WAYS, Sybils, Way
 from tests.bootstrap.stories import (
     ROUND_S,
@@ -29,7 +32,7 @@ from tests.bootstrap.stories import (
 from tests.node.peer.outcomes import assert_one_model
 from tests.node.runs import Run
 from tests.node.virtual_swarm import VirtualSwarm
-from tests.protocol.samples import flip_bit, ticket, virtual
+from tests.protocol.samples import flip_bit, identity, record, ticket, virtual
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.slow
@@ -330,3 +333,18 @@ async def test_a_peer_does_not_take_the_ledger_of_a_public_result(run: Run, tmp_
             await peer
     assert swarm.events("a", "snapshot_adopted")
     assert swarm.peers["a"].session.run.facts.trained.num_used == 0
+
+
+@virtual
+async def test_only_trusted_nodes_are_asked_for_the_time() -> None:
+    trusted, public = identity(1), identity(2)
+    records = {
+        trusted.peer_id: record(trusted),
+        public.peer_id: record(public, certificate=ticket("forum", kind="public").certify(public.peer_id)),
+    }
+    transport = AsyncMock(open=AsyncMock(side_effect=TimeoutError))
+    directory = Mock(all_records=records, membership=None, level=0)
+    await NodeClock(
+        MemoryNetwork().new_clock(), transport=transport, directory=directory, events=Mock(), own=None
+    ).poll()
+    assert [call.args[0] for call in transport.open.call_args_list] == [trusted.peer_id]

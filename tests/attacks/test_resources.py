@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import time
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -13,7 +14,7 @@ from protocol.errors import StreamClosedError, TransportError
 from protocol.identity import Identity, PeerId
 from protocol.libp2p.dht_storage import MAX_ENTRIES_PER_KEY, MAX_KEYS, BoundedStorage
 from protocol.libp2p.hivemind import DHTID
-from protocol.libp2p.relay import HOP
+from protocol.libp2p.relay import HOP, Relay
 from protocol.run.control import Control, pack_control
 from protocol.run.gate import CERTIFICATE_PROTOCOL, Gate
 from protocol.run.invitations import Ticket
@@ -271,3 +272,12 @@ async def test_many_public_invitations_leave_room_for_a_trusted_peer_in_the_dire
             await writer.publish(record(own, run=MANIFEST.run_id, certificate=invited.certify(own.peer_id)))
             await reader.refresh()
     assert own.peer_id in reader.peers
+
+
+async def test_one_public_invitation_gets_a_quarter_of_a_relays_reservations(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("protocol.libp2p.relay._MAX_RESERVATIONS", 8)
+    monkeypatch.setattr("protocol.libp2p.relay._answer", answer := AsyncMock())
+    relay = Relay(Mock(), Mock(member=lambda peer: Member("forum", is_trusted=False)), max_connections=8)
+    for number in range(3):
+        await relay._reserve(Mock(peer=identity(number).peer_id))
+    assert [call.args[1].name for call in answer.call_args_list] == ["OK", "OK", "RESERVATION_REFUSED"]

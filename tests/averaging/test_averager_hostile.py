@@ -22,7 +22,7 @@ class TestPartners:
             expected = {"before": "alone", "paired": "alone", "acked": "averaged"}.get(stage, "lost")
             assert result.outcome == expected
             assert (result.remote is not None) == (expected == "averaged")
-            assert ended_s < 2.0
+            assert ended_s < 1.0
             assert not offenders(caplog)
 
     @pytest.mark.parametrize("stage", STAGES)

@@ -105,3 +105,10 @@ def test_an_unreadable_unaudited_update_is_refused() -> None:
         )
         == "refused"
     )
+
+
+@pytest.mark.parametrize(("is_trusted", "kind"), [(True, "averaged"), (False, "clipped")])
+def test_the_loss_check_is_stricter_for_a_verified_partner(is_trusted: bool, kind: str) -> None:
+    losses = iter([1.0, 1.02])
+    victim = trained_victim(lambda weights: next(losses))
+    assert offer(victim, update_of(victim.base + noise(50, 8e-3), distance=1e-2, is_trusted=is_trusted)) == kind

@@ -13,16 +13,16 @@ from bootstrap.checkpoints.judge import CheckpointJudge
 from node.checkpoints.approved import KeptCheckpoint, write_approved
 from node.runtime.pins import PinName, Pins
 from protocol.run.amendments import DataNote, LengthChange
-from protocol.run.control import Approved
+from protocol.run.control import Approved, pack_control
 from protocol.run.loss_scale import guessing_loss
 from protocol.run.model_version import MAX_AMENDED_RISE
 from protocol.run.records import LedgerState, SnapshotRef
 from protocol.run.run_facts import RunFacts
 from tests.bootstrap.stories import STEP_S, kept, story, swarm_of
 from tests.node.pretrained import run_from
-from tests.node.runs import Run
+from tests.node.runs import Run, changed
 from tests.node.virtual_swarm import Room
-from tests.protocol.samples import ORGANISER, manifest, virtual
+from tests.protocol.samples import ORGANISER, identity, manifest, record, virtual
 from tests.waiting import eventually
 
 BEST_LOSS = 2.0
@@ -157,3 +157,51 @@ def test_refused_snapshots_take_bounded_memory(tmp_path: Path, monkeypatch: pyte
     for round in range(3):
         downloads.refuse([OfferedSnapshot(SnapshotRef(round=round, root="11" * 32), [], None)])
     assert [ref.round for ref in downloads.refused] == [2]
+
+
+@pytest.mark.parametrize(
+    ("num_tokens", "amendment", "trusted_limit"), [(1000, "", 2.04), (100, "", 2.14), (1000, "more data", None)]
+)
+def test_only_a_trusted_peer_may_be_more_than_two_percent_worse(
+    tmp_path: Path, num_tokens: int, amendment: str, trusted_limit: float | None
+) -> None:
+    facts = RunFacts(manifest(ORGANISER))
+    facts.update(
+        pack_control(facts.control.model_copy(update=AMENDMENTS.get(amendment, {}) | {"number": 1}), ORGANISER)
+    )
+    judge = CheckpointJudge(
+        Mock(facts=facts), folder=tmp_path, compute=Mock(), machine=Mock(), tokens=np.ones(num_tokens, np.uint16)
+    )
+    held, new = (SnapshotRef(round=n, root=str(n) * 64, ledger=LedgerState(start=n, num_steps=n)) for n in (1, 9))
+    approved = Approved(parts=[held], loss=BEST_LOSS)
+    write_approved(
+        tmp_path, [KeptCheckpoint(approved=approved, approved_at_s=0.0, size_bytes=1, source="", is_from_trusted=True)]
+    )
+    amended_limit = BEST_LOSS + (guessing_loss(facts.manifest) - BEST_LOSS) / 4
+    for is_trusted, limit in ((False, 2.04), (True, trusted_limit or amended_limit)):
+        losses = limit - 0.005, limit + 0.005, float("nan")
+        objections = [judge.objection([new], loss, source=Mock(is_trusted=is_trusted)) for loss in losses]
+        assert [*map(bool, objections)] == [False, True, True]
+
+
+def test_without_audits_a_public_peer_cannot_supply_the_first_checkpoint(tmp_path: Path) -> None:
+    node = Mock(reputations=Mock(standing=lambda record: "unaudited"))
+    downloads = SnapshotDownloads(node, folder=tmp_path, machine=Mock())
+    assert downloads.may_approve(Mock())
+    node.facts.control.approved = None
+    assert not downloads.may_approve(Mock())
+
+
+@pytest.mark.parametrize(("round", "is_final"), [(3, False), (10, True)])
+@virtual
+async def test_public_weights_are_final_only_from_the_last_round_on(
+    run: Run, tmp_path: Path, round: int, is_final: bool
+) -> None:
+    claimed = SnapshotRef(round=round, root="22" * 32, ledger=LedgerState(start=10**6, is_final=True))
+    facts = RunFacts(changed(run, sync__total_rounds=10)[0].manifest)
+    downloads = SnapshotDownloads(
+        Mock(facts=facts, reputations=Mock(standing=lambda _: "verified")), folder=tmp_path, machine=Mock()
+    )
+    trainers = {identity(1).peer_id: record(identity(1), snapshots=[claimed])}
+    (offer,) = downloads._public_offers(trainers, held=None, last_round=10)
+    assert (facts.is_final(offer.ref), offer.ref.ledger.start) == (is_final, 0)

@@ -1,9 +1,13 @@
 """The bootstrap node measures the loss of a checkpoint."""
 
 import math
+from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
+import torch
+from safetensors.torch import save
 
 from bootstrap.checkpoints.model_check import MAX_TOKENS, full_model, full_model_loss
 from model.data.shards import boundary
@@ -51,3 +55,12 @@ def test_weights_that_were_deleted_meanwhile_are_a_checkpoint_error(store: BlobS
     store.remove(BlobId(parts[0].root))
     with pytest.raises(CheckpointError, match="cannot be read"):
         full_model(MANIFEST, store, parts)
+
+
+def test_the_weights_of_a_script_must_be_finite(tmp_path: Path) -> None:
+    store = BlobStore(tmp_path)
+    good, bad = (store.put(save({"weight": torch.full((3,), value)})) for value in (0.0, torch.nan))
+    custom = Mock(kind="custom", num_trained=3, initial_state=Mock(files=[good]))
+    assert full_model_loss(custom, store, [Mock(root=good)], Mock(), Mock()) is None
+    with pytest.raises(CheckpointError, match=r"finite|NaN"):
+        full_model_loss(custom, store, [Mock(root=bad)], Mock(), Mock())

@@ -270,3 +270,18 @@ def test_a_tensor_with_a_negative_offset_is_refused(tmp_path: Path) -> None:
     (tmp_path / "model.safetensors").write_bytes(len(header).to_bytes(8, "little") + header)
     with pytest.raises(DataError, match="damaged or cut off"):
         PretrainedTensors(local_sources(tmp_path), model="m")
+
+
+def test_transformers_sees_only_the_known_files_of_a_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    old_tokenizer(tmp_path)
+    (tmp_path / "config.json").write_text('{"model_type": "gpt2"}')
+    (tmp_path / "private.txt").touch()
+    seen: list[str] = []
+    monkeypatch.setattr(
+        "transformers.AutoTokenizer.from_pretrained",
+        lambda folder, **_: seen.extend(path.name for path in folder.iterdir()),
+    )
+    with pytest.raises(DataError):
+        read_tokenizer(tmp_path)
+    assert "config.json" in seen
+    assert "private.txt" not in seen

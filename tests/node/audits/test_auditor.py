@@ -12,14 +12,16 @@ import torch
 from torch import Tensor
 
 from averaging.config import DEFAULT_CONFIG
-from node.audits.auditor import Auditor, AuditWeights, ClaimedData
+from node.audits.auditor import BURST_FACTOR, Auditor, AuditWeights, ClaimedData
 from node.audits.claims import Claim
 from node.audits.proof import AuditModel, encode_proof
 from node.data.batches import BatchSource, open_source
 from protocol.errors import UserError
 from protocol.identity import BlobId, PeerId
+from protocol.run.manifest import SyncSpec
 from protocol.run.membership import why_no_audits
 from protocol.run.records import Commitment
+from protocol.run.sizes import exchange_plan
 from tests.bootstrap.stories import amend, swarm_of, write_texts
 from tests.events import recording
 from tests.node.audits.scenes import AuditScene, audit_scene
@@ -230,3 +232,25 @@ async def test_missing_data_is_downloaded_and_a_file_that_is_too_large_is_not_re
         assert data.downloaded_bytes > 0
         with patch("node.audits.auditor.index_bytes", return_value=1), pytest.raises(UserError, match="too large"):
             await data.pairs(claim, num_pairs=1, dice=random.Random(0))
+
+
+@virtual
+async def test_the_downloads_of_audits_take_a_twentieth_of_the_uplink(run: Run, tmp_path: Path) -> None:
+    async with audit_scene(run, tmp_path) as scene:
+        proof = delivered(scene, bytes(100_000))
+        with patch.object(SyncSpec, "uplink_bytes_per_s", 10.0):
+            started_s = now_s() - BURST_FACTOR * exchange_plan(scene.manifest).planned_period_s
+            await audit_claims(scene, proof)
+        assert 100_000 / (now_s() - started_s) == pytest.approx(0.5, rel=0.01)
+
+
+@virtual
+async def test_the_audited_sequences_depend_on_the_auditors_key(run: Run, tmp_path: Path) -> None:
+    """Otherwise a peer could predict them, and train only those."""
+    async with audit_scene(run, tmp_path) as scene:
+        with patch.object(ClaimedData, "pairs", side_effect=UserError("no data")) as pairs:
+            await audit_claims(scene, delivered(scene))
+            scene.trusted = scene.other
+            await audit_claims(scene, delivered(scene))
+        first, second = (call.kwargs["dice"].random() for call in pairs.call_args_list)
+        assert first != second

@@ -23,10 +23,10 @@ from llm_node.results.export_options import ExportOptions
 from model.formats.huggingface import WEIGHT_INDEX
 from model.formats.weights import decode_tensors, encode_weights
 from node.data import hub_conversion
-from node.data.hub_files import HubFile, hub_size_factor
+from node.data.hub_files import HubFile, hub_size_factor, public_weight_files
 from node.data.initial_files import HUB_SCRATCH, fetch_initial_files
 from protocol.blobs.store import BlobStore
-from protocol.blobs.web import WebClient
+from protocol.blobs.web import NotServedError, WebClient
 from protocol.errors import DataError, TransportError
 from protocol.helpers.child_process import Child, ChildEndedError
 from protocol.identity import BlobId
@@ -290,3 +290,14 @@ async def test_a_model_that_does_not_fit_the_manifest_is_refused_before_its_down
         monkeypatch.setattr(hub_conversion, name, mock.Mock(return_value=result))
     assert (await run.fetch())[0] < len(hub.files[WEIGHTS]) / 100
     assert reason in run.recorded.fields("hub_failed")[-1]["reason"]
+
+
+@pytest.mark.parametrize("name", ["pytorch_model.bin", "../../../other/resolve/main/model.safetensors"])
+async def test_an_index_can_name_only_safetensors_files_of_its_own_model(name: str) -> None:
+    text = json.dumps({"weight_map": {"weight": name}}).encode()
+    index = mock.Mock(size_bytes=len(text), read=mock.AsyncMock(return_value=text))
+    with (
+        mock.patch("node.data.hub_files._find", side_effect=[NotServedError(), index, index]),
+        pytest.raises(DataError, match="index"),
+    ):
+        await public_weight_files(mock.Mock(), mock.Mock())

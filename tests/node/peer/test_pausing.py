@@ -3,6 +3,7 @@
 import asyncio
 import weakref
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -13,7 +14,7 @@ from node.runtime.home import Home
 from protocol.errors import UserError, first_leaf
 from protocol.run.sizes import exchange_plan
 from protocol.simulated.links import LinkSpec
-from protocol.simulated.network import MemoryNetwork
+from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from tests.bootstrap.stories import key_of, public_ticket, story
 from tests.node.runs import Run, changed, in_slices, tiny_run
 from tests.node.virtual_swarm import Room, VirtualSwarm
@@ -332,3 +333,15 @@ async def test_a_peer_that_sends_too_slowly_for_short_rounds_is_told_why(
         await swarm.until("a", "connection_slow", round_s=3.0, is_limited=has_limit)
         swarm.stop()
     assert not swarm.events("a", "paused")
+
+
+@virtual
+async def test_a_paused_peer_turns_its_relay_off(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    swarm, home = swarm_with_limits(run, tmp_path)
+    monkeypatch.setattr(MemoryTransport, "offer_relay", offer_relay := Mock())
+    change_limits(home.limits, {"disk_gb": 0.001})
+    async with asyncio.TaskGroup() as tasks:
+        swarm.start(tasks, "a")
+        await swarm.until("a", "paused")
+        swarm.stop()
+    offer_relay.assert_called_with(False)

@@ -212,3 +212,23 @@ async def test_a_peer_whose_weights_have_diverged_downloads_those_of_the_others(
 async def test_a_script_cannot_join_the_run_of_a_language_model(run: Run, tmp_path: Path) -> None:
     with pytest.raises(UserError, match="trains a language model"):
         await VirtualSwarm(run, tmp_path).live("a", script=Mock())
+
+
+@virtual
+async def test_the_others_keep_averaging_if_one_of_eight_peers_is_killed_every_30_seconds(
+    run: Run, tmp_path: Path
+) -> None:
+    swarm = VirtualSwarm(changed(run, sync__round_s=20.0, sync__total_rounds=100, sync__snapshot_rounds=2), tmp_path)
+    async with asyncio.TaskGroup() as tasks:
+        lives = {name: tasks.create_task(swarm.live(name, step_s=10.0)) for name in "abcdefgh"}
+        for name in "abcd":
+            await asyncio.sleep(30.0)
+            swarm.network.crash(swarm.peers[name].session.announcement.peer)
+            lives[name].cancel()
+            await asyncio.wait([lives[name]])
+            swarm.start(tasks, name, step_s=10.0)
+        await asyncio.sleep(50.0)
+        swarm.stop()
+    for name in "efgh":
+        exchanges = swarm.events(name, "exchange")
+        assert {event["round"] for event in exchanges if event["outcome"] in ("averaged", "clipped")} >= {*range(7)}

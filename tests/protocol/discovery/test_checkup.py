@@ -12,12 +12,13 @@ from protocol.discovery.checkup import (
     MAX_CHECKUPS,
     MAX_TEST_BYTES,
     WINDOW_S,
+    CheckupRequest,
     Checkups,
     SpeedTest,
     begin_checkup,
     measure_bytes_per_s,
 )
-from protocol.errors import StreamClosedError
+from protocol.errors import ProtocolError, StreamClosedError
 from protocol.identity import Identity, PeerId
 from protocol.run.control import Control, pack_control
 from protocol.run.gate import Gate
@@ -27,7 +28,7 @@ from protocol.run.private_streams import NotInvitedError, open_private
 from protocol.run.run_facts import RunFacts
 from protocol.simulated.links import LinkSpec
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
-from protocol.wire.messages import write_message
+from protocol.wire.messages import decode_message, pack, write_message
 from protocol.wire.transport import Stream
 from tests.protocol.samples import ORGANISER, Log, certificate, identity, manifest, offenders, ticket, virtual
 
@@ -114,3 +115,9 @@ async def test_asking_for_too_many_bytes_is_a_violation(caplog: Log) -> None:
         with pytest.raises(StreamClosedError):
             await stream.read_exactly(1)
     assert offenders(caplog) == [CALLER]
+
+
+def test_a_caller_can_name_only_four_ports() -> None:
+    assert decode_message(pack({"ports": [1, 2, 3, 4]}), CheckupRequest)
+    with pytest.raises(ProtocolError):
+        decode_message(pack({"ports": [1, 2, 3, 4, 5]}), CheckupRequest)

@@ -6,6 +6,7 @@ import math
 from collections import defaultdict
 from collections.abc import Sequence
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from hypothesis import given
@@ -22,7 +23,9 @@ from protocol.discovery.directory import (
 )
 from protocol.errors import StreamClosedError
 from protocol.identity import PeerId, RunId
+from protocol.run.membership import Membership
 from protocol.run.records import BootstrapRecord, MachineRecord, PeerRecord, pack_record
+from protocol.run.run_facts import RunFacts
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.wire.transport import Dht, DhtEntry, is_admissible
 from tests.protocol.samples import (
@@ -33,6 +36,7 @@ from tests.protocol.samples import (
     damaged,
     fuzz,
     identity,
+    manifest,
     of_trainer,
     record,
     ticket,
@@ -424,3 +428,22 @@ async def test_a_full_public_invitation_gets_room_only_when_one_of_its_peers_is_
     await asyncio.sleep(GONE_AFTER_S + 1.0)
     await second.publish(certificate=public.certify(second.id))
     assert await reader.poll() == {second.id}
+
+
+def test_a_public_peer_cannot_store_its_record_under_the_key_of_trusted_peers() -> None:
+    public = pack_record(record(A, certificate=ticket("forum", kind="public").certify(A.peer_id)), A)
+    assert validate_entry(KEY, A.peer_id, public, EXPIRES_AT_S)
+    assert validate_entry(f"{RUN}/trusted/0/0", A.peer_id, PACKED, EXPIRES_AT_S)
+    assert not validate_entry(f"{RUN}/trusted/0/0", A.peer_id, public, EXPIRES_AT_S)
+
+
+@virtual
+async def test_only_trusted_nodes_hold_the_key_of_trusted_peers(dht: TableDht) -> None:
+    peer = DirectoryPeer(0, dht)
+    peer.directory.membership = Membership(RunFacts(manifest()), unix_time=dht.now_s)
+    peer.directory.membership.has_public_peers = True
+    with patch.object(dht, "store", wraps=dht.store) as store, patch.object(dht, "get", wraps=dht.get) as get:
+        await peer.poll()
+        await peer.publish()
+    for method in (store, get):
+        assert {call.args[0] for call in method.call_args_list if call.kwargs["trusted_only"]} == {f"{RUN}/trusted/0/0"}

@@ -13,6 +13,7 @@ from torch import nn
 
 from llm_node.api.errors import SwarmError
 from llm_node.api.host import Host, HostedRun
+from llm_node.api.peer_process import _file_in_memory
 from llm_node.doctor.machine import check_home
 from model.architectures.compiling import LayerCompiler
 from node.runtime.home import Home
@@ -152,3 +153,11 @@ def test_layers_are_not_compiled_in_the_folder_of_another_user(tmp_path: Path, g
     compiler.is_on = True
     with mock.patch("torch.compile", lambda function, **_: function):
         assert compiler.call(lambda: {cache_dir(), triton_cache_dir(0)}) == {str(tmp_path / "cache" / CACHE)}
+
+
+@pytest.mark.parametrize("is_like_macos", [False, True])
+def test_the_memory_that_a_script_shares_has_no_name(monkeypatch: pytest.MonkeyPatch, is_like_macos: bool) -> None:
+    if is_like_macos:
+        monkeypatch.delattr(os, "memfd_create", raising=False)
+    with open(_file_in_memory(), "rb") as file:
+        assert os.fstat(file.fileno()).st_nlink == 0

@@ -5,8 +5,9 @@ import os
 import signal
 import stat
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
+from unittest.mock import Mock
 
 import psutil
 import pytest
@@ -140,3 +141,36 @@ async def test_a_p2pd_that_hangs_is_killed(tmp_path: Path, monkeypatch: pytest.M
     with pytest.raises(UserError, match="did not start within"):
         await transport_in(tmp_path).__aenter__()
     assert set(psutil.Process().children()) <= before
+
+
+@pytest.mark.parametrize(
+    ("config", "limit_bytes"),
+    [
+        (DaemonConfig(), 1 << 30),
+        (DaemonConfig(relay_service=True), 4 << 30),
+        (DaemonConfig(saves_memory=True), 256 << 20),
+    ],
+)
+def test_each_kind_of_node_limits_the_memory_of_p2pd(
+    monkeypatch: pytest.MonkeyPatch, config: DaemonConfig, limit_bytes: int
+) -> None:
+    monkeypatch.setattr(psutil, "virtual_memory", lambda: Mock(total=16 << 30))
+    assert DaemonProcess(None, config)._max_memory_bytes() == limit_bytes
+
+
+@pytest.mark.net
+async def test_p2pd_refuses_connections_without_encryption(tmp_path: Path) -> None:
+    """libp2p negotiates a relayed connection in the same way, between its two ends."""
+    async with transport_in(tmp_path) as node:
+        (address,) = await node.addresses()
+        reader, writer = await asyncio.open_connection("127.0.0.1", int(address.split("/")[4]))
+        with closing(writer):
+            for protocol in (b"/multistream/1.0.0\n", b"/plaintext/2.0.0\n", b"/tls/1.0.0\n"):
+                writer.write(bytes([len(protocol)]) + protocol)
+                assert (await reader.readline())[1:] == (b"na\n" if b"plaintext" in protocol else protocol)
+
+
+@pytest.mark.net
+async def test_an_announced_address_replaces_all_that_p2pd_finds(tmp_path: Path) -> None:
+    async with transport_in(tmp_path, announce=["/ip4/127.0.0.1/tcp/1"]) as node:
+        assert await node.daemon.host_addresses() == [f"/ip4/127.0.0.1/tcp/1/p2p/{node.peer_id}"]

@@ -16,7 +16,7 @@ from protocol.run.invitations import Ticket
 from protocol.run.membership import Membership
 from protocol.run.relay_users import send_revocations
 from protocol.run.run_facts import RunFacts
-from tests.protocol.nodes import answers, relay_server_in, transport_in
+from tests.protocol.nodes import ECHO, answers, relay_server_in, transport_in
 from tests.protocol.samples import RUN, manifest
 
 pytestmark = [pytest.mark.net, pytest.mark.slow]
@@ -36,6 +36,7 @@ async def test_the_server_connects_members_until_they_are_revoked_and_is_no_memb
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("protocol.libp2p.transport._RELAYS_INTERVAL_S", 3600.0)  # no hole punching
+    monkeypatch.setattr("protocol.libp2p.transport._LONELY_UPKEEP_INTERVAL_S", 0.1)
     organiser = Identity.load_or_create(tmp_path / "organiser" / "key")
     ticket = Ticket.issue(organiser, run=RUN, kind="trusted")
     async with (
@@ -56,7 +57,10 @@ async def test_the_server_connects_members_until_they_are_revoked_and_is_no_memb
 
         with pytest.raises(TransportError):
             await send_revocations(friend, server.peer_id, [])
-        await send_revocations(node, server.peer_id, [ticket.invitation.key])
+        async with await friend.open(node.peer_id, ECHO) as waiting:
+            await send_revocations(node, server.peer_id, [ticket.invitation.key])
+            with pytest.raises(TransportError):  # only the server knows of the revocation
+                await waiting.read_exactly(1)
         with pytest.raises(TransportError):
             await reserve(friend.daemon, server.peer_id)
 

@@ -371,3 +371,23 @@ async def test_calls_of_strangers_use_only_a_small_part_of_the_quota(
 def test_a_failed_punch_is_blamed_on_both_routers_or_on_a_firewall() -> None:
     assert "routers of both machines" in _cause(is_here=True, is_there=True)
     assert "firewall" in _cause(is_here=False, is_there=False)
+
+
+def test_a_home_remembers_only_24_public_nodes(tmp_path: Path) -> None:
+    nodes = KnownNodes(DaemonConfig(public_nodes_file=tmp_path / "nodes"))
+    nodes.remember([f"/ip4/11.0.0.1/tcp/{port}/p2p/{ORGANISER.peer_id}" for port in range(1, 99)])
+    assert len((tmp_path / "nodes").read_text().split()) == 24
+
+
+@virtual
+async def test_a_node_looks_for_only_three_peers_at_a_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    node = without_daemon(tmp_path, monkeypatch, public_relays=True)
+    started_s: Counter[float] = Counter()
+
+    async def is_connected(peer: PeerId) -> bool:
+        started_s[asyncio.get_running_loop().time()] += 1
+        return await asyncio.sleep(1.0, result=True)
+
+    monkeypatch.setattr(node.daemon, "is_connected", is_connected)
+    await asyncio.gather(*(node.rendezvous.connect(identity(number).peer_id) for number in range(7)))
+    assert [*started_s.values()] == [3, 3, 1]

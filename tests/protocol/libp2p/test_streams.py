@@ -3,12 +3,14 @@
 import asyncio
 import random
 import socket
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from protocol.identity import PeerId
 from protocol.libp2p.streams import READ_BUFFER_BYTES, DirectReader, Libp2pStream
 from protocol.wire.transport import Traffic
+from tests.protocol.samples import now_s, virtual
 
 
 def buffer(num_bytes: int) -> memoryview:
@@ -101,3 +103,16 @@ async def test_a_stream_that_is_closed_with_unsent_bytes_sends_them() -> None:
     assert await reader.read() == bytes(50_000)
     their_writer.close()
     await their_writer.wait_closed()
+
+
+@pytest.mark.parametrize("direction", ["upload", "download"])
+@virtual
+async def test_relayed_bytes_keep_to_the_owners_rates(direction: str) -> None:
+    traffic = Traffic()
+    getattr(traffic, direction).bytes_per_s = 1000.0
+    reader = DirectReader()
+    stream = Libp2pStream(PeerId("peer"), reader, Mock(drain=AsyncMock(), is_closing=lambda: False), traffic)
+    for _ in range(100):
+        reader.feed_data(bytes(10_000))
+        await stream.write(await stream.read_some())
+    assert now_s() == pytest.approx(1000.0, rel=0.05)

@@ -2,6 +2,7 @@
 
 import json
 import re
+import resource
 import sys
 from dataclasses import replace
 from functools import partial
@@ -12,7 +13,8 @@ from unittest import mock
 import pytest
 import torch
 
-from model.architectures.wrapped.network import layers_of, parse_config
+from model.architectures.wrapped import trial_worker
+from model.architectures.wrapped.network import build_network, layers_of, parse_config
 from model.architectures.wrapped.trial import (
     VERSION_LIMIT,
     check_spec,
@@ -178,3 +180,23 @@ def test_a_model_needs_no_cache_positions_or_smaller_version(monkeypatch: pytest
     monkeypatch.setattr("model.architectures.wrapped.trial_worker._MAX_SMALL_PARAMETERS", 0)
     findings = reply_to("findings", settings_of("phi3"))
     assert (findings["has_cache"], findings["keeps_apart"], findings["small_settings"]) == (False, False, "")
+
+
+@pytest.mark.slow
+def test_the_hub_cannot_be_reached_while_a_model_is_built(monkeypatch: pytest.MonkeyPatch) -> None:
+    from huggingface_hub import HfApi
+    from huggingface_hub.errors import OfflineModeIsEnabled
+
+    hub = HfApi(endpoint="http://127.0.0.1:1")
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", False)
+    monkeypatch.setattr("model.architectures.wrapped.network.empty_model", lambda _: hub.model_info("some/kernel"))
+    with pytest.raises(OfflineModeIsEnabled):
+        build_network({"model_type": "phi3"})
+
+
+@pytest.mark.slow
+def test_a_trial_limits_its_time_and_memory_before_it_reads_the_settings(monkeypatch: pytest.MonkeyPatch) -> None:
+    limits: dict[int, int] = {}
+    monkeypatch.setattr(trial_worker, "set_limits", limits.update)
+    monkeypatch.setattr(trial_worker, "reply_to", lambda *_: {"limited": set(limits)})
+    assert trial_worker.reply_within_limits("", "")["limited"] == {resource.RLIMIT_CPU, resource.RLIMIT_DATA}

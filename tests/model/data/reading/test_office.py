@@ -2,6 +2,7 @@
 
 import datetime
 import gzip
+import resource
 import sys
 import zipfile
 from io import BytesIO
@@ -13,6 +14,7 @@ import openpyxl
 import pytest
 
 from model.data.reading import office, office_worker
+from model.data.reading.office_worker import serve
 from model.data.reading.options import ReadOptions
 from model.data.reading.sources import Source, read_source
 from protocol.errors import DataError
@@ -312,3 +314,14 @@ def test_a_broken_library_is_not_blamed_on_the_file(tmp_path: Path, monkeypatch:
 
 def test_a_web_page_is_recognised_without_a_suffix(tmp_path: Path) -> None:
     assert read(written(tmp_path / "index", "<!DOCTYPE html><p>Tea"))[0] == ["Tea\n"]
+
+
+def test_the_memory_for_a_file_is_limited_before_it_is_received() -> None:
+    with (
+        mock.patch("model.data.reading.office_worker.receive", side_effect=[[".pdf", 1234, 1.0], EOFError]),
+        mock.patch("model.data.reading.office_worker.signal"),
+        mock.patch("resource.setrlimit") as set_limit,
+        pytest.raises(EOFError),
+    ):
+        serve()
+    set_limit.assert_called_with(resource.RLIMIT_AS, (1234, mock.ANY))

@@ -1,0 +1,75 @@
+"""Each promise of SECURITY.md has a test. promises.toml says which."""
+
+import re
+import tomllib
+from collections.abc import Iterator
+
+from averaging.config import DEFAULT_CONFIG
+from model.data.tokenizer_limits import MAX_ADDED_BYTES, MAX_GROWTH
+from node.swarm.node_clock import MAX_REFINEMENT_S
+from protocol.deadlines import MAX_CLOCK_DIFFERENCE_S
+from protocol.discovery import checkup
+from protocol.run.membership import MIN_AUDITED_SEQUENCES
+from tests import ROOT
+
+MAP = tomllib.loads((ROOT / "tests" / "promises.toml").read_text())
+WITHOUT_PROMISES = "What an organiser should do", "What is not prevented"
+
+
+def statements(markdown: str) -> Iterator[str]:
+    """The sentences and table rows of all sections with promises, without markup. A bold title is a part of its sentence."""
+    for section in markdown.split("\n## ")[1:]:
+        title, _, text = section.partition("\n")
+        if title in WITHOUT_PROMISES:
+            continue
+        text = re.sub(r"\[([^]]*)\]\([^)]*\)", r"\1", text)
+        text = re.sub(r"\|.*\n\|---.*", "", text)  # the head of a table
+        for part in re.split(r"\n\n|\n- |\n\| |(?<=\.)\s", text):
+            if words := re.sub(r"^\s*[-|] |[*`]", "", part).split():
+                yield " ".join(words)
+
+
+def test_each_statement_of_the_page_is_in_the_map_exactly_once() -> None:
+    found = [*statements((ROOT / "SECURITY.md").read_text())]
+    starts = (*MAP["promises"], *MAP["no_promises"])
+    problems = [f"not in promises.toml: {text}" for text in found if not text.startswith(starts)]
+    for start in starts:
+        if (count := sum(text.startswith(start) for text in found)) != 1:
+            problems.append(f"{count} statements begin with: {start}")
+    assert not problems, "\n".join(problems)
+
+
+def test_each_promise_names_tests_that_exist() -> None:
+    sources = (path.read_text() for path in (ROOT / "tests").rglob("test_*.py"))
+    existing = {name for source in sources for name in re.findall(r"def test_(\w+)\(", source)}
+    for promise, names in (MAP["promises"] | MAP["faults"]).items():
+        assert names, promise
+        assert not set(names) - existing, promise
+
+
+def test_the_numbers_on_the_page_are_those_of_the_code() -> None:
+    """The tests of these limits import the constants, so they would pass with any value."""
+    page = " ".join((ROOT / "SECURITY.md").read_text().split())
+    reputation = DEFAULT_CONFIG.defence.reputation
+    phrases = [
+        f"yes, {checkup.MAX_CHECKUPS} in {checkup.WINDOW_S / 60:g} minutes",
+        f"at most {checkup.MAX_TEST_BYTES >> 20} MiB each way",
+        f"of {DEFAULT_CONFIG.defence.audit.num_sequences} claimed sequences",
+        f"for {reputation.first_pass_factor:g} periods at first, and for up to {reputation.max_pass_factor:g} later",
+        f"does not count for {reputation.harmful_factor:g} periods",
+        f"evidence, up to {2**reputation.max_doublings} times",
+        f"fewer than {MIN_AUDITED_SEQUENCES} sequences",
+        f"by at most {MAX_REFINEMENT_S:g} seconds",
+        f"within {MAX_CLOCK_DIFFERENCE_S:g} seconds of its system clock",
+        f"more than {MAX_GROWTH} times as long, or if its added tokens exceed {MAX_ADDED_BYTES >> 20} MiB",
+    ]
+    assert not [phrase for phrase in phrases if phrase not in page]
+
+
+def test_only_the_ranks_of_one_owner_use_pickle() -> None:
+    loads = re.compile(
+        r"(?:import|from) (?:\w*pickle|dill|marshal|shelve)\b|torch\.load\(|allow_pickle|dist\.\w+_object"
+    )
+    packages = "kernels", "protocol", "averaging", "model", "bootstrap", "node", "llm_node"
+    found = [path for name in packages for path in (ROOT / name).rglob("*.py") if loads.search(path.read_text())]
+    assert [path for path in found if path.parent != ROOT / "node/learners/cluster"] == [ROOT / "llm_node/api/swarm.py"]
