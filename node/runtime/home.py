@@ -46,6 +46,8 @@ RELAYS_FILE = "relays.json"
 """Beside it: the public relays for new invitation links."""
 LOCAL_FILE = "local.json"
 """In the folder of a run: where programs on this machine reach the home's node."""
+MAX_STATUS_FILE_BYTES = 48 << 20
+"""The room for status.db in the folder of a run."""
 OTHER_HOME = "choose a new folder of your own with --home"
 _STRINGS = TypeAdapter(list[str])
 

@@ -19,6 +19,7 @@ from typing import Self
 
 from pydantic import TypeAdapter
 
+from node.runtime.home import MAX_STATUS_FILE_BYTES
 from node.status.document import MAX_EXCHANGES
 from protocol.deadlines import GONE_AFTER_S
 from protocol.discovery.directory import is_newer_record
@@ -28,10 +29,9 @@ from protocol.identity import PeerId
 from protocol.run.records import ExchangeNote, Loss, PeerRecord, Round, TrainerRecord, record_from_json
 
 STATUS_FILE = "status.db"
-MAX_RECORDS_BYTES = 12 << 20
-"""The size of all kept records, which suffices for about 5,000 peers. Those that have been silent longest are dropped first."""
-MAX_STATUS_FILE_BYTES = 4 * MAX_RECORDS_BYTES
-"""SQLite's pages may be half empty, and its write-ahead log may repeat all of them."""
+MAX_RECORDS_BYTES = MAX_STATUS_FILE_BYTES // 4
+"""The size of all kept records, which suffices for about 5,000 peers. Those that have been silent longest are dropped first.
+SQLite's pages may be half empty, and its write-ahead log may repeat all of them."""
 NUM_LOSSES = 16
 """How many held-out losses of a peer are kept. They are needed until slower peers have measured the same round."""
 

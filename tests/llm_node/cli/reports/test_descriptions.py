@@ -25,7 +25,7 @@ def test_the_description_of_a_run(run: Run) -> None:
     assert lines[2] == "Length: 18 s of training (6 rounds)"
     assert lines[3] == f"Rounds of 3 s; up to 4 partners each; run id {manifest.run_id[:8]}…"
     assert lines[4].startswith("Traffic: up to ")
-    assert re.fullmatch(r"Download at the start: about 1\d\d kB; disk space: up to 32\d MB", lines[5])
+    assert re.fullmatch(r"Download at the start: about 1\d\d kB; disk space: up to 3[56]\d MB", lines[5])
     signed, _ = changed(run, model__num_layers=4, pipeline__stages=4, pipeline__skip_ratio=0.25)
     assert run_lines(signed.manifest)[4] == "Split into 4 stages; a machine can hold several"
     assert "per partner" not in " ".join(run_lines(signed.manifest))
