@@ -65,6 +65,7 @@ from model.training.weight_files import stored_tensors
 from node.runtime.home import base_path_file
 from protocol.blobs.store import BlobStore
 from protocol.errors import DataError, UserError
+from protocol.helpers.safe_text import has_controls
 from protocol.helpers.state_files import write_state
 from protocol.identity import BlobId, Identity, PeerId
 from protocol.run.kinds import manifest_from_fields
@@ -185,11 +186,16 @@ def make_run(
             base = BaseWeights(draft, model=request.model, folder=weights, store=store, progress=data.progress)
             blobs, dtype = base.store()
             draft = _with_pretrained(_with_files(draft, blobs, store), dtype=dtype)
-            draft = _with_pretrained_files(draft, model=request.model, folder=weights, store=store, private=private)
+            files = PretrainedFiles.read(weights)
+            data.notes += files.notes
+            draft = _with_pretrained_files(
+                draft, files=files, model=request.model, folder=weights, store=store, private=private
+            )
         elif draft.transformers:
             draft = _with_files(draft, [*map(store.put_chunks, random_files(draft.transformers, request.seed))], store)
         if draft.inner.lora_rank and (head := _stored_head(draft, store)) is not None:
-            encoder, data.notes = for_frozen_head(encoder, head)
+            encoder, notes = for_frozen_head(encoder, head)
+            data.notes += notes
             del head
         stored = data.store(draft, encoder, store, private=private, length=lambda sized: _length(request, sized))
         if draft.has_local_data:  # `store` has seen only the public text
@@ -291,8 +297,9 @@ def _with_system_prompt(encoder: Encoder, data: RunData) -> Encoder:
     if data.system_prompt is None:
         return encoder
     if (template := with_default_prompt(encoder.chat_template, data.system_prompt)) is None:
+        problem = "has control characters, so it cannot" if has_controls(data.system_prompt) else "is too long to"
         data.notes.append(
-            "System prompt: all conversations have the same one, but it is too long to become the model's default; "
+            f"System prompt: all conversations have the same one, but it {problem} become the model's default; "
             "give it whenever you use the model, as with `llm-node chat --system TEXT`"
         )
         return encoder
@@ -312,7 +319,7 @@ def _tokenizer_spec(encoder: Encoder, *, blob: str, has_chat: bool) -> Tokenizer
 
 
 def _with_pretrained_files(
-    draft: Manifest, *, model: str, folder: Path, store: BlobStore, private: Path | None
+    draft: Manifest, *, files: PretrainedFiles, model: str, folder: Path, store: BlobStore, private: Path | None
 ) -> Manifest:
     """Store the model's small files. Its path is noted in `private`, because the manifest is public."""
     is_local = os.path.isdir(model)
@@ -323,7 +330,7 @@ def _with_pretrained_files(
         revision="" if is_local else folder.name,  # the cache names the folder after the commit
         ancestor=read_base_model(folder) if is_local else "",
         licence=read_licence(folder),
-        blob=store.put(PretrainedFiles.read(folder, is_private=is_local).with_context(context_tokens).pack()),
+        blob=store.put(files.with_context(context_tokens).pack()),
     )
     if private is not None:
         origin = os.fsencode(folder.resolve() if is_local else model)

@@ -21,8 +21,10 @@ from llm_node.results.export_options import ExportOptions
 from llm_node.results.model_card import Loading, model_card
 from llm_node.results.trained_model import TrainedModel
 from model.architectures.lora import AdaptedLinear
+from model.architectures.wrapped.safe_settings import allowed_settings
 from model.architectures.wrapped.wrapped_model import WrappedModel
 from model.formats.chat_files import check_template, with_chat_format
+from model.formats.huggingface import OTHER_MODEL, describes_decoder
 from model.formats.huggingface_export import (
     built_files,
     export_adapters,
@@ -31,10 +33,17 @@ from model.formats.huggingface_export import (
     model_settings,
 )
 from model.formats.merged_weights import MergedWeight, OnProgress, merged_weights
-from model.formats.pretrained_files import CARD_FILE, LICENCE_FILES, MODEL_SETTINGS, json_file, token_ids
+from model.formats.pretrained_files import (
+    CARD_FILE,
+    LICENCE_FILES,
+    MODEL_SETTINGS,
+    PretrainedFiles,
+    json_file,
+    token_ids,
+)
 from model.formats.weights import TensorType
 from model.formats.wrapped_export import adapted_names, auto_class, export_weights
-from protocol.errors import NoGgufError, UserError
+from protocol.errors import DataError, NoGgufError, UserError
 from protocol.run.manifest import HUB_NAME, Dtype, Manifest
 
 
@@ -49,7 +58,8 @@ def export_model(
     """Write an export, and return the names of its files. After an error, `folder` is as it was before.
 
     Args:
-        warn: is called with a line for each thing that the model may do differently in Ollama or peft.
+        warn: is called with a line for what was dropped from each file, and for each thing that the model may do
+            differently in Ollama or peft.
 
     Raises:
         UserError: the options do not fit the run, the folder holds another model, or it cannot be written.
@@ -66,6 +76,10 @@ def export_model(
             f"The loss is measured with the run's frozen weights, and {base} was not compared with them. On other "
             "weights, the adapters can be much worse."
         )
+    if trained.pretrained_files:
+        trained = replace(trained, pretrained_files=trained.pretrained_files.allowed())
+    for note in _notes(trained):
+        warn(note)
     dtype = options.dtype
     precision = options.quantize or dtype
 
@@ -91,6 +105,21 @@ def export_model(
     return write_folder(folder, write, identity=identity, force=options.force)
 
 
+def _notes(trained: TrainedModel) -> tuple[str, ...]:
+    """What was dropped from the organiser's files, or from the settings in the manifest."""
+    if trained.pretrained_files:
+        return trained.pretrained_files.notes
+    spec = trained.manifest.transformers
+    return PretrainedFiles({"config.json": spec.settings.encode()}).allowed().notes if spec else ()
+
+
+def whole_settings(trained: TrainedModel, model: WrappedModel) -> dict[str, Any]:
+    """The config.json of a wrapped model with all its parts, before an export sets its dtype."""
+    if source := trained.pretrained_files:
+        return allowed_settings(source.settings("config.json")).kept
+    return dict(json.loads(model.config.settings))
+
+
 def peft_adapters(trained: TrainedModel) -> dict[str, AdaptedLinear]:
     """The layers that have adapters, by their names in the model that `transformers` loads."""
     return {name: layer for name, layer in _layers(trained).items() if isinstance(layer, AdaptedLinear)}
@@ -100,8 +129,7 @@ def _layers(trained: TrainedModel) -> dict[str, nn.Module]:
     """The modules of the text part that have a weight, by their names in the model that `transformers` loads."""
     if not isinstance(model := trained.model, WrappedModel):
         return {name: layer for name, layer in model.named_modules() if hasattr(layer, "weight")}
-    assert trained.pretrained_files is not None
-    names = adapted_names(model, trained.pretrained_files.settings("config.json"))
+    names = adapted_names(model, whole_settings(trained, model))
     modules = {f"{name}.weight": layer for name, layer in model.network.named_modules()}
     return {names[name].removesuffix(".weight"): layer for name, layer in modules.items() if name in names}
 
@@ -151,7 +179,7 @@ def _write_wrapped(
     export_weights(
         folder,
         model,
-        settings=json.loads(files["config.json"]),
+        settings=whole_settings(trained, model),
         others=trained.read_other_parts(),
         dtype=dtype,
         on_progress=on_progress,
@@ -195,8 +223,11 @@ def _files(trained: TrainedModel, dtype: Dtype) -> dict[str, bytes]:
     """The files beside the weights."""
     manifest = trained.manifest
     template = manifest.tokenizer.chat_template
-    if trained.pretrained_files:
-        return with_chat_format(kept_files(trained.pretrained_files, dtype=dtype), trained.tokenizer, template)
+    if source := trained.pretrained_files:
+        if not manifest.transformers and not describes_decoder(source.settings("config.json"), manifest.decoder):
+            raise DataError(OTHER_MODEL)
+        files = kept_files(source, tokenizer=trained.tokenizer, dtype=dtype)
+        return with_chat_format(files, trained.tokenizer, template)
     end = manifest.tokenizer.end_of_text
     files = built_files(
         manifest.model, tokenizer=trained.tokenizer_json, end_of_text=end, chat_template=template, dtype=dtype

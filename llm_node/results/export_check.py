@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from llm_node.results.evaluation import batch_losses, evaluation_set, heldout_tokens, mean_loss, text_batches
-from llm_node.results.export import export_model, gguf_contents, peft_adapters
+from llm_node.results.export import export_model, gguf_contents, peft_adapters, whole_settings
 from llm_node.results.export_folder import GGUF_FILE, append_to_card, temporary_folder
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.trained_model import TrainedModel
@@ -23,7 +23,6 @@ from model.architectures.streaming import shallow_copy
 from model.architectures.transformer import Transformer
 from model.architectures.wrapped.wrapped_model import PREFIX, WrappedModel
 from model.evaluate import LossSum
-from model.formats.huggingface import is_our_decoder, read_config
 from model.formats.huggingface_export import load_adapters
 from model.formats.merged_weights import LazyTensor, OnProgress, write_safetensors
 from model.formats.weights import decode_tensors
@@ -31,7 +30,8 @@ from model.formats.wrapped_export import read_weights
 from model.hardware.mapped_memory import map_file
 from model.training.initial_model import assign_frozen
 from node.runtime.home import blobs_of
-from protocol.errors import DataError, UserError, is_out_of_memory, one_line
+from protocol.errors import UserError, is_out_of_memory, one_line
+from protocol.helpers.safe_text import printable
 
 MAX_LOSS_INCREASE = 0.02
 """Nats per token. An export that loses more is clearly worse than the trained weights."""
@@ -101,7 +101,7 @@ def export_and_check(
     if check and check.is_worse:
         warnings.append(_worse_warning(check, precision))
     for warning in warnings:
-        say(f"warning: {warning}")
+        say(f"warning: {printable(warning)}")
     return names, check
 
 
@@ -159,7 +159,7 @@ def read_export(trained: TrainedModel, folder: Path, options: ExportOptions) -> 
         exported = replace(trained, model=shallow_copy(trained.model))
         load_adapters(folder, peft_adapters(exported))
         return exported
-    model = _empty_model(trained, None if options.format == "gguf" else folder)
+    model = _empty_model(trained)
     if options.format == "gguf":
         from model.formats.gguf_export import read_gguf  # other formats do not need the package gguf
 
@@ -170,23 +170,19 @@ def read_export(trained: TrainedModel, folder: Path, options: ExportOptions) -> 
         prefix = PREFIX if isinstance(model, WrappedModel) else ""
         assign_frozen(model, _memory_map({prefix + name: tensor for name, tensor in found.items()}, folder))
     elif isinstance(model, WrappedModel):
-        for tensors in read_weights(folder, model):
+        for tensors in read_weights(folder, model, settings=whole_settings(trained, model)):
             assign_frozen(model, _memory_map(tensors, folder))
     else:
-        stored = decode_tensors(map_file(folder / "model.safetensors"))
-        shapes = {name: tensor.shape for name, tensor in model.named_parameters()}
-        if not is_our_decoder(folder) or shapes != {name: tensor.shape for name, tensor in stored.items()}:
-            raise DataError("its config.json describes another model than the one that was trained; tell the organiser")
-        assign_frozen(model, stored)
+        assign_frozen(model, decode_tensors(map_file(folder / "model.safetensors")))
     return replace(trained, model=model.eval())
 
 
-def _empty_model(trained: TrainedModel, folder: Path | None) -> LanguageModel:
-    """Without adapters. Our decoder takes its settings from the config.json in `folder`, if there is one."""
+def _empty_model(trained: TrainedModel) -> LanguageModel:
+    """Without adapters. `export_model` has checked that config.json describes the same model."""
     if spec := trained.manifest.transformers:
         return WrappedModel(spec)
     with torch.device("meta"):
-        return Transformer(read_config(folder) if folder else trained.manifest.decoder)
+        return Transformer(trained.manifest.decoder)
 
 
 def _memory_map(tensors: Mapping[str, Tensor | LazyTensor], folder: Path) -> dict[str, Tensor]:

@@ -20,6 +20,7 @@ from node.status.store import stored_records
 from node.swarm.control_file import ControlFile
 from node.swarm.swarm_node import REPUTATIONS_FILE
 from protocol.errors import ProtocolError, UserError
+from protocol.helpers.safe_text import printable, without_controls
 from protocol.helpers.state_files import read_state
 from protocol.run.manifest import DataSpec, Manifest
 from protocol.run.records import TrainerRecord
@@ -123,7 +124,7 @@ def _data(data: DataSpec) -> str:
 
 def _source_line(name: str, num_tokens: int) -> str:
     """The name is shown as code, so that it cannot add links or images."""
-    return f"- `{name.replace('`', ' ')}`: {num_tokens:,} tokens"
+    return f"- `{printable(name).replace('`', ' ')}`: {num_tokens:,} tokens"
 
 
 def _training(trained: TrainedModel) -> list[str]:
@@ -178,7 +179,7 @@ def _system_prompt(manifest: Manifest) -> list[str]:
     return [
         "## System prompt",
         "The model was trained with this system prompt. Its chat template adds it to every conversation that has none.",
-        "\n".join(f"    {line}" for line in prompt.splitlines()),
+        "\n".join(f"    {without_controls(line)}" for line in prompt.splitlines()),
     ]
 
 

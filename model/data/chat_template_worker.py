@@ -17,10 +17,34 @@ from typing import Any, TypeVar
 
 from jinja2 import Template, TemplateError
 from jinja2.sandbox import ImmutableSandboxedEnvironment as Sandbox
+from jinja2.utils import Namespace
 
 from protocol.helpers.child_main import receive, reply, set_limits
 
 T = TypeVar("T")
+
+
+class _PublicNamespace(Namespace):
+    """Refuses names such as `__html__`. Python and Jinja would call their values without asking the sandbox."""
+
+    def __setitem__(self, name: str, value: object) -> None:
+        if str(name).startswith("_"):
+            raise TemplateError("a name in a namespace begins with an underscore")
+        super().__setitem__(name, value)
+
+
+def _namespace(*pairs: Any, **values: object) -> Namespace:
+    namespace = _PublicNamespace()
+    for name, value in dict(*pairs, **values).items():
+        namespace[name] = value
+    return namespace
+
+
+def _to_json(value: object, **options: Any) -> str:
+    """The other options of `json.dumps` take functions, which it would call without asking the sandbox."""
+    if options.keys() - {"ensure_ascii", "indent", "separators", "sort_keys"}:
+        raise TemplateError("tojson has no such option")
+    return json.dumps(value, **{"ensure_ascii": False} | options)
 
 
 def _compile(source: str) -> Template:
@@ -28,9 +52,10 @@ def _compile(source: str) -> Template:
         raise TemplateError(message)
 
     sandbox = Sandbox(trim_blocks=True, lstrip_blocks=True, extensions=["jinja2.ext.loopcontrols"])
-    sandbox.filters["tojson"] = partial(json.dumps, ensure_ascii=False)
+    sandbox.filters["tojson"] = _to_json
     now = time.localtime()  # a prompt and its answer are rendered separately, and must show the same time
     sandbox.globals.update(raise_exception=raise_exception, strftime_now=lambda form: time.strftime(form, now))
+    sandbox.globals["namespace"] = _namespace
     del sandbox.globals["dict"]  # a stranger's template could leave the sandbox with `dict[0].mro()`
     # `{% generation %}` and `{% endgeneration %}` mark answers for some trainers, and write nothing.
     return sandbox.from_string(re.sub(r"({%-?\s*)(end)?generation\b", r"\1set _ = 0", source))

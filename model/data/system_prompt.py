@@ -10,6 +10,7 @@ import json
 import re
 
 from model.data.chat_template import EXTRA_CHARS
+from protocol.helpers.safe_text import has_controls
 from protocol.run.manifest import MAX_TEMPLATE_CHARS
 
 MAX_DEFAULT_CHARS = EXTRA_CHARS * 3 // 4
@@ -22,7 +23,10 @@ _LINE = re.compile(re.escape(_BEFORE) + r'((?:[^"\\]|\\[\\"nr])*)' + re.escape(_
 
 
 def with_default_prompt(chat_template: str, system_prompt: str) -> str | None:
-    """A template that writes this system prompt for conversations without one; None if the prompt is too long."""
+    """A template that writes this system prompt for conversations without one; None if the prompt is too long, or if
+    it has control characters, which an export would refuse."""
+    if has_controls(system_prompt):
+        return None
     changed = _BEFORE + system_prompt.translate(_ESCAPES) + _AFTER + without_default_prompt(chat_template)
     return changed if len(system_prompt) <= MAX_DEFAULT_CHARS and len(changed) <= MAX_TEMPLATE_CHARS else None
 

@@ -116,7 +116,7 @@ class Tokenizer:
             raise DataError(f"tokenizer.json has {len(data)} bytes, more than {MAX_TOKENIZER_BYTES}; use a smaller one")
         self._tokenizer = load_within_limits(data)
         ids = self._tokenizer.get_vocab().values()
-        if len(ids) != max(ids, default=0) + 1:
+        if not ids or sorted(ids) != [*range(len(ids))]:
             raise DataError("tokenizer.json has gaps in its token ids; use another one")
         added = self._tokenizer.get_added_tokens_decoder()
         special = {token.content for token in added.values() if token.special}
@@ -154,6 +154,10 @@ class Tokenizer:
         other = copy.copy(self)
         other._set_ends(end_of_text, end_of_turn)
         return other
+
+    def to_json(self) -> bytes:
+        """The tokenizer.json that the library writes. It has only the keys and values that the library has understood."""
+        return str(self._tokenizer.to_str(pretty=True)).encode()
 
     def name(self, token: int) -> str:
         """How the vocabulary writes a token, such as `<|im_end|>`."""

@@ -67,6 +67,13 @@ def checked_document(data: bytes) -> dict[str, Any]:
     return document
 
 
+def check_added_tokens(data: bytes, settings: object) -> None:
+    """Raise DataError if a tokenizer.json would exceed a limit with each text in these JSON settings as an added token."""
+    tokens = [{"content": text, "normalized": True} for text in set(_texts(settings))]
+    document = {"normalizer": json.loads(data).get("normalizer"), "model": _EMPTY_MODEL, "added_tokens": tokens}
+    checked_document(json.dumps(document).encode())
+
+
 def _load(document: dict[str, Any]) -> Any:
     try:
         return tokenizers.Tokenizer.from_buffer(json.dumps(document).encode())
@@ -82,7 +89,7 @@ def _problem(document: dict[str, Any]) -> str:
     if max(fixed, padding.get("pad_to_multiple_of") or 0) > MAX_PADDED_TOKENS:
         return f"pads texts to more than {MAX_PADDED_TOKENS:,} tokens"
     tokens = (document["model"], document.get("added_tokens"), document.get("post_processor"), padding)
-    if _longest_text(tokens) > MAX_TOKEN_CHARS:
+    if max(map(len, _texts(tokens)), default=0) > MAX_TOKEN_CHARS:
         return f"has a token of more than {MAX_TOKEN_CHARS:,} characters"
     only_steps = _load({part: document.get(part) for part in (*_ENCODING, *_DECODING)} | {"model": _EMPTY_MODEL})
     understood = json.loads(only_steps.to_str())
@@ -105,19 +112,17 @@ def _added_token_bytes(tokens: list[dict[str, Any]], normalizer: Any) -> Iterato
         yield len((normalizer.normalize_str(token["content"]) if is_normalized else token["content"]).encode())
 
 
-def _longest_text(value: object) -> int:
-    """The length of the longest key or string at any depth."""
-    longest = 0
+def _texts(value: object) -> Iterator[str]:
+    """The keys and strings at any depth."""
     waiting = [value]
     while waiting:
         item = waiting.pop()
         if isinstance(item, str):
-            longest = max(longest, len(item))
+            yield item
         elif isinstance(item, dict):
             waiting += [*item, *item.values()]
         elif isinstance(item, list | tuple):
             waiting += item
-    return longest
 
 
 def _steps(step: dict[str, Any] | None) -> Iterator[dict[str, Any]]:

@@ -12,9 +12,12 @@ from collections.abc import Mapping
 from contextlib import closing
 from typing import Any
 
+from model.architectures.wrapped.safe_settings import SETTINGS_FILES
 from model.data.chat_template import ChatTemplate
 from model.data.tokenizer import Tokenizer
-from model.formats.pretrained_files import CHAT_TEMPLATE_FILE, SETTINGS_FILES, PretrainedFiles, json_file
+from model.formats.pretrained_files import CHAT_TEMPLATE_FILE, PretrainedFiles, json_file
+from protocol.errors import DataError
+from protocol.helpers.safe_text import has_controls
 
 _TOKEN_DEFINITIONS = re.compile(r"""(\{% set [be]os_token = "([^"\\]|\\.)*" %\})*""")
 """`read_chat_template` puts these before a pretrained template."""
@@ -26,7 +29,7 @@ def with_chat_format(files: Mapping[str, bytes], tokenizer: Tokenizer, chat_temp
     """A copy of the files of a model. `chat_template` is empty for a model of plain text.
 
     Raises:
-        DataError: the template exceeds a limit.
+        DataError: see `check_template`.
     """
     files = _with_only_template(files, chat_template)
     source = PretrainedFiles(files)
@@ -42,12 +45,20 @@ def with_chat_format(files: Mapping[str, bytes], tokenizer: Tokenizer, chat_temp
 
 
 def check_template(chat_template: str) -> None:
-    """Raise DataError if the template exceeds a limit on a short conversation. It may refuse the conversation."""
+    """Try a template on short conversations, which it may refuse.
+
+    Raises:
+        DataError: it exceeds a limit or has control characters. Other programs print the template and its text.
+    """
     messages = [{"role": role, "content": "Hello!"} for role in _SAMPLE_ROLES]
+    texts = [chat_template]
     with closing(ChatTemplate(chat_template)) as template:
         for sample in (messages, messages[1:], messages[1:2]):
-            template.render(sample)
-            template.prompt(sample)
+            texts += [template.render(sample) or "", template.prompt(sample) or ""]
+    if any(map(has_controls, texts)):
+        raise DataError(
+            "the run's chat template has control characters, which a terminal would obey; tell the organiser"
+        )
 
 
 def _with_only_template(files: Mapping[str, bytes], chat_template: str) -> dict[str, bytes]:

@@ -54,10 +54,9 @@ class GgufTokenizer:
         self, data: bytes, *, end_of_text: str, vocab_size: int, end_ids: Collection[int], begin_id: int | None = None
     ) -> None:
         loaded = Tokenizer(data, end_of_text=end_of_text)
-        self._document = json.loads(data)
+        self._document = json.loads(loaded.to_json())
         model = self._document["model"]
-        # Old files, such as that of GPT-2, do not name their kind. Only BPE has merges.
-        if "merges" not in model or model.get("continuing_subword_prefix") or model.get("end_of_word_suffix"):
+        if model["type"] != "BPE" or model.get("continuing_subword_prefix") or model.get("end_of_word_suffix"):
             raise _unknown("kind")
         self._splitting = "default" if model.get("byte_fallback") else _splitting_name(self._document)
         self._adds_space = bool(model.get("byte_fallback")) and _adds_space(self._document)
@@ -86,7 +85,7 @@ class GgufTokenizer:
     def add_to(self, writer: GGUFWriter) -> None:
         """Add the keys `tokenizer.ggml.*` to a file."""
         model = self._document["model"]
-        merges = [merge.split(" ") if isinstance(merge, str) else merge for merge in model["merges"]]
+        merges = model["merges"]
         writer.add_tokenizer_pre(self._splitting)
         writer.add_token_list(self.tokens)
         writer.add_token_types([self._kind(number) for number in range(len(self.tokens))])

@@ -14,15 +14,13 @@ from typing import Any, get_args
 
 from pydantic import ValidationError
 
-from model.architectures.wrapped.safe_settings import without_code
+from model.architectures.wrapped.safe_settings import OWN_MODEL_KEY
 from model.data.tokenizer_limits import load_within_limits
 from model.formats.pretrained_files import (
     CARD_FILE,
     CHAT_TEMPLATE_FILE,
-    FILE_NAMES,
-    SETTINGS_FILES,
     VOCABULARY_FILES,
-    json_file,
+    PretrainedFiles,
     token_ids,
 )
 from model.formats.pretrained_tensors import SourceFile
@@ -34,8 +32,7 @@ WEIGHT_FILES = "model*.safetensors"
 WEIGHT_INDEX = "model.safetensors.index.json"
 LLAMA3_ROPE = {"low_freq_factor": 1.0, "high_freq_factor": 4.0, "original_max_position_embeddings": 8192}
 """The only stretched rotary embedding that model/architectures/layers/rotary.py computes."""
-OWN_MODEL_KEY = "pretrained_with_llm_node"
-"""Marks the config.json of a model that began with random weights in one of our runs."""
+OTHER_MODEL = "the run's config.json describes another model than the one that was trained; tell the organiser"
 
 
 def read_config(folder: Path) -> ModelSpec:
@@ -44,7 +41,21 @@ def read_config(folder: Path) -> ModelSpec:
     Raises:
         DataError: config.json is missing or damaged.
     """
-    document = _read_settings(folder)
+    return _decoder_spec(read_json(folder / "config.json"), folder)
+
+
+def describes_decoder(config: Mapping[str, Any], spec: ModelSpec) -> bool:
+    """Whether the content of a config.json describes this model. Only the length of its context may differ."""
+    try:
+        found = _decoder_spec(config, Path())
+    except DataError:
+        return False
+    same = {"head_size": spec.head_size, "max_sequence_tokens": spec.max_sequence_tokens}
+    return _is_our_decoder(config) and found.head_dim == spec.head_dim and found.model_copy(update=same) == spec
+
+
+def _decoder_spec(config: Mapping[str, Any], folder: Path) -> ModelSpec:
+    document = _without_nulls(config)
     rope = _rope(document)
     try:
         context = min(int(document["max_position_embeddings"]), MAX_SEQUENCE_TOKENS)
@@ -58,7 +69,7 @@ def read_config(folder: Path) -> ModelSpec:
             num_kv_heads=int(document.get("num_key_value_heads", document["num_attention_heads"])),
             head_size=int(document.get("head_dim", 0)),
             max_sequence_tokens=context,
-            sliding_window=_sliding_window(folder),
+            sliding_window=_sliding_window(config),
             rope_theta=float(rope["rope_theta"]),
             rope_factor=float(rope["factor"]) if rope["rope_type"] == "llama3" else 1.0,
             norm_eps=float(document["rms_norm_eps"]),
@@ -78,13 +89,19 @@ def is_our_decoder(folder: Path) -> bool:
     Raises:
         DataError: config.json is missing or damaged.
     """
-    document = _read_settings(folder)
+    return _is_our_decoder(read_json(folder / "config.json"))
+
+
+def _is_our_decoder(config: Mapping[str, Any]) -> bool:
+    document = _without_nulls(config)
     family = document.get("model_type")
     rope = _rope(document)
     is_known_rope = rope["rope_type"] == "default" or rope.items() >= ({"rope_type": "llama3"} | LLAMA3_ROPE).items()
     return (
         family in get_args(Family)
         and is_known_rope
+        and (document | rope).get("partial_rotary_factor", 1.0) == 1.0
+        and document.get("is_causal", True)
         and document.get("hidden_act", "silu") == "silu"
         # With a sliding window, Qwen has it in some layers only.
         and not any(document.get(name) for name in ("attention_bias", "mlp_bias", "use_sliding_window"))
@@ -94,7 +111,7 @@ def is_our_decoder(folder: Path) -> bool:
 
 def is_4_bit(folder: Path) -> bool:
     """Whether bitsandbytes has quantized the model to NF4. Raises DataError if it is quantized in another way."""
-    document = _read_settings(folder)
+    document = read_json(folder / "config.json")
     parts = [part for part in (document, document.get("text_config")) if isinstance(part, dict)]
     match next(filter(None, (part.get("quantization_config") for part in parts)), None):
         case None:
@@ -107,13 +124,12 @@ def is_4_bit(folder: Path) -> bool:
     )
 
 
-def _read_settings(folder: Path) -> dict[str, Any]:
-    return {name: value for name, value in read_json(folder / "config.json").items() if value is not None}
+def _without_nulls(config: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in config.items() if value is not None}
 
 
-def _sliding_window(folder: Path) -> int:
+def _sliding_window(document: Mapping[str, Any]) -> int:
     """Mistral's window; 0 for none. As in transformers, null means none, but a missing key means 4,096."""
-    document = read_json(folder / "config.json")
     window = document.get("sliding_window", 4096) if document["model_type"] == "mistral" else None
     return min(int(window or 0), MAX_SEQUENCE_TOKENS)
 
@@ -264,17 +280,14 @@ def _is_inner_path(name: object) -> bool:
 
 @contextmanager
 def _folder_for_transformers(folder: Path) -> Iterator[Path]:
-    """A temporary folder with only the known files of a model, whose settings name no code and no other files.
+    """A temporary folder with only the known files of a model, and only their allowed settings.
 
     `transformers` never gets the original. It would also load the files that settings name.
     """
     with tempfile.TemporaryDirectory() as name:
         copy = Path(name)
-        for file in filter(Path.is_file, (folder / name for name in FILE_NAMES)):
-            if file.name in SETTINGS_FILES:
-                (copy / file.name).write_bytes(json_file(without_code(read_json(file), is_private=True)))
-            else:
-                (copy / file.name).symlink_to(file.absolute())
+        for file, data in PretrainedFiles.read(folder).files.items():
+            (copy / file).write_bytes(data)
         yield copy
 
 

@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import Any, get_args
 
 from model.architectures.lora import SCALE, AdaptedLinear
-from model.architectures.wrapped.safe_settings import without_code
+from model.architectures.wrapped.safe_settings import OWN_MODEL_KEY, allowed_settings
 from model.data.tokenizer import END_TOKENS, PADDING, Tokenizer
-from model.data.tokenizer_limits import checked_document
-from model.formats.huggingface import LLAMA3_ROPE, OWN_MODEL_KEY
+from model.data.tokenizer_limits import check_added_tokens
+from model.formats.huggingface import LLAMA3_ROPE
 from model.formats.merged_weights import MergedWeight, OnProgress, write_safetensors
 from model.formats.pretrained_files import PretrainedFiles, json_file
 from model.formats.weights import decode_tensors
@@ -22,6 +22,12 @@ from model.hardware.mapped_memory import map_file
 from protocol.errors import DataError
 from protocol.run.manifest import Dtype, ModelSpec, TransformersSpec
 
+_FILES_WITH_ADDED_TOKENS = (
+    "tokenizer_config.json",
+    "special_tokens_map.json",
+    "added_tokens.json",
+    "processor_config.json",
+)
 _BYTE_FF = "ÿ"
 """How byte-level tokenizers write byte 0xFF, which never occurs in UTF-8."""
 
@@ -48,18 +54,20 @@ def export_huggingface(
         (folder / name).write_bytes(data)
 
 
-def kept_files(source: PretrainedFiles, *, dtype: Dtype) -> dict[str, bytes]:
+def kept_files(source: PretrainedFiles, *, tokenizer: Tokenizer, dtype: Dtype) -> dict[str, bytes]:
     """The files of a pretrained model for its export, by name.
 
     Args:
+        source: the result of `PretrainedFiles.allowed`.
+        tokenizer: the run's own. It replaces the tokenizer.json of `source`, which no peer has loaded.
         dtype: replaces every dtype in config.json. `transformers` rounds the weights to that one when it loads them.
 
     Raises:
         DataError: its tokenizer could use up the memory of the program that loads it.
     """
-    files = dict(source.files)
-    if "tokenizer.json" in files:
-        checked_document(files["tokenizer.json"])
+    files = {**source.files, "tokenizer.json": tokenizer.to_json()}
+    with_tokens = [source.settings(name) | {"chat_template": None} for name in _FILES_WITH_ADDED_TOKENS]
+    check_added_tokens(files["tokenizer.json"], with_tokens)
     config = source.settings("config.json")
     # Without any dtype, `transformers` would take that of the first tensor, which may belong to a vision part.
     missing = {} if config.get("dtype") or config.get("torch_dtype") else {"torch_dtype": dtype}
@@ -98,7 +106,7 @@ def built_files(
             f"the tokenizer has {loaded.vocab_size} tokens and the model {config.vocab_size}; "
             "use the run's own tokenizer"
         )
-    document = json.loads(tokenizer)
+    document = json.loads(loaded.to_json())
     begin_id = next(iter(loaded.encode("")), loaded.eot_id)  # Llama's tokenizers begin each text with a token
     padding_id = _padding_id(document, begin_id=begin_id, end_id=loaded.eot_id, chat_template=chat_template)
     special_ids = {"bos": begin_id, "eos": loaded.eot_id, "pad": padding_id}
@@ -192,7 +200,7 @@ def _padding_id(tokenizer: dict[str, Any], *, begin_id: int, end_id: int, chat_t
 def model_settings(config: ModelSpec | TransformersSpec, dtype: Dtype = "float32") -> dict[str, Any]:
     """The configuration of a model's text part for `transformers`. Our decoder's has no ids of special tokens."""
     if isinstance(config, TransformersSpec):
-        return without_code(json.loads(config.settings)) | {"dtype": dtype}
+        return allowed_settings(json.loads(config.settings)).kept | {"dtype": dtype}
     rope: dict[str, Any] = {"rope_type": "default"}
     if config.rope_factor != 1.0:
         rope = {"rope_type": "llama3", "factor": config.rope_factor} | LLAMA3_ROPE

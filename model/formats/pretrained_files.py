@@ -2,11 +2,12 @@
 
 They travel to every peer as one blob, a msgpack map from file name to content, so that an export can differ from its
 source only in the weights. The organiser makes this blob, and a volunteer may load the export with `transformers`. So
-only fixed file names are accepted, and settings that name code or other files are removed. A file without such settings
-keeps its bytes.
+only fixed file names are accepted, and `allowed` drops all unknown settings, both before the blob is made and before an
+export. A file from which nothing is dropped keeps its bytes.
 """
 
 import json
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,35 +15,38 @@ from typing import Any, Self
 
 import msgpack
 
-from model.architectures.wrapped.safe_settings import without_code
+from model.architectures.wrapped.safe_settings import SETTINGS_FILES, allowed_settings, is_vocabulary
 from protocol.errors import DataError
+from protocol.helpers.safe_text import escaped, without_controls
 
 CARD_FILE = "README.md"
 MAX_PRETRAINED_FILES_BYTES = 64 << 20
 CHAT_TEMPLATE_FILE = "chat_template.jinja"
 MODEL_SETTINGS = "config.json", "generation_config.json"
-_PROCESSOR_SETTINGS = "preprocessor_config.json", "processor_config.json", "video_preprocessor_config.json"
-SETTINGS_FILES = (
-    *MODEL_SETTINGS, "tokenizer_config.json", "special_tokens_map.json", "chat_template.json", *_PROCESSOR_SETTINGS
-)  # fmt: skip
 VOCABULARY_FILES = "tokenizer.json", "tokenizer.model", "spiece.model", "sentencepiece.bpe.model", "vocab.json"
 LICENCE_FILES = "LICENSE", "LICENSE.txt", "LICENSE.md", "NOTICE", "NOTICE.txt", "USE_POLICY.md"
 FILE_NAMES = *SETTINGS_FILES, *VOCABULARY_FILES, "added_tokens.json", "merges.txt", CHAT_TEMPLATE_FILE, *LICENCE_FILES
+_TOKEN_MAPS = "vocab.json", "added_tokens.json"
 _MAX_SETTINGS_BYTES = 4 << 20
+_MAX_VOCABULARY_BYTES = 16 << 20
+_MAX_NAMED_KEYS = 12
 
 
 @dataclass(frozen=True, slots=True)
 class PretrainedFiles:
-    """The content of each file by its name. Create it with `read` or `unpack`, which check the files."""
+    """The small files of one model. Create it with `read` or `unpack`.
+
+    Attributes:
+        files: the content of each file by its name.
+        notes: for each file from which `allowed` has dropped something, a line that tells the user.
+    """
 
     files: Mapping[str, bytes]
+    notes: tuple[str, ...] = ()
 
     @classmethod
-    def read(cls, folder: Path, *, is_private: bool) -> Self:
-        """The files in a model's folder.
-
-        Args:
-            is_private: also remove the paths that `transformers` has noted when it saved the model.
+    def read(cls, folder: Path) -> Self:
+        """The allowed content of the files in a model's folder. It has no paths, so it can be published.
 
         Raises:
             DataError: a file is missing or damaged, or the files are too large.
@@ -51,7 +55,7 @@ class PretrainedFiles:
         try:
             if sum(path.stat().st_size + 100 for path in paths) > MAX_PRETRAINED_FILES_BYTES:
                 raise ValueError(f"they have more than {MAX_PRETRAINED_FILES_BYTES >> 20} MiB")
-            return cls(_validate({path.name: path.read_bytes() for path in paths}, is_private=is_private))
+            return cls(_validate({path.name: path.read_bytes() for path in paths})).allowed()
         except (OSError, ValueError) as error:
             raise DataError(f"the files in {folder} cannot be used ({error}); download the model again") from None
 
@@ -63,12 +67,32 @@ class PretrainedFiles:
             DataError: the blob has other files than those of a model, or they are damaged.
         """
         try:
-            return cls(_validate(msgpack.unpackb(blob, max_map_len=len(FILE_NAMES), max_array_len=0), is_private=False))
+            return cls(_validate(msgpack.unpackb(blob, max_map_len=len(FILE_NAMES), max_array_len=0)))
         except ValueError as error:
             raise DataError(
                 f"the run's copy of the pretrained model's files cannot be used ({error}); the organiser must create "
                 "the run again"
             ) from None
+
+    def allowed(self) -> Self:
+        """A copy with only known keys and checked values, and with licences that are safe to show in a terminal."""
+        files = dict(self.files)
+        notes = []
+        for name, data in sorted(self.files.items()):
+            if name in SETTINGS_FILES:
+                kept, dropped = allowed_settings(self.settings(name), file=name)
+                if dropped or not kept or _repeats_keys(data):
+                    files[name] = json_file(kept)
+                if dropped:
+                    notes.append(f"Left out of {name}, because the key or its value is not known: {_listed(dropped)}")
+            elif name in _TOKEN_MAPS and not is_vocabulary(_parse(data, _MAX_VOCABULARY_BYTES)):
+                del files[name]
+                notes.append(f"Left out {name}, because it is damaged or too long")
+            elif name in LICENCE_FILES:
+                files[name] = without_controls(data.decode(errors="replace")).encode()
+                if files[name] != data:
+                    notes.append(f"Replaced the characters of {name} that cannot be printed")
+        return type(self)(files, tuple(notes))
 
     def pack(self) -> bytes:
         """The blob. Equal files give equal bytes."""
@@ -76,7 +100,8 @@ class PretrainedFiles:
 
     def settings(self, name: str) -> dict[str, Any]:
         """The content of a JSON file with settings; empty if the model has no such file."""
-        return _parse(name, self.files.get(name, b"{}"))
+        document = _parse(self.files.get(name, b"{}"), math.inf)  # rewriting can make a checked file longer
+        return document if isinstance(document, dict) else {}
 
     def with_context(self, num_tokens: int) -> Self:
         """A copy whose settings name a context of at least this length."""
@@ -111,7 +136,7 @@ def token_ids(key: str, *documents: Mapping[str, Any]) -> list[int]:
     return []
 
 
-def _validate(files: object, *, is_private: bool) -> dict[str, bytes]:
+def _validate(files: object) -> dict[str, bytes]:
     if not isinstance(files, dict) or not all(name in FILE_NAMES and type(files[name]) is bytes for name in files):
         raise ValueError("there is a file that does not belong to a model")
     if "config.json" not in files:
@@ -119,17 +144,26 @@ def _validate(files: object, *, is_private: bool) -> dict[str, bytes]:
     if not files.keys() & VOCABULARY_FILES:
         raise ValueError("the tokenizer is missing")
     for name in files.keys() & SETTINGS_FILES:
-        document = _parse(name, files[name])
-        if (kept := without_code(document, is_private=is_private)) != document:
-            files[name] = json_file(kept)
+        if not isinstance(_parse(files[name], _MAX_SETTINGS_BYTES), dict):
+            raise ValueError(f"{name} is damaged or too long")
     return files
 
 
-def _parse(name: str, data: bytes) -> dict[str, Any]:
+def _parse(data: bytes, max_bytes: float) -> object:
+    """The content of a JSON file; None if it is damaged or too long."""
     try:
-        document = json.loads(data.decode()) if len(data) <= _MAX_SETTINGS_BYTES else None
+        return json.loads(data.decode()) if len(data) <= max_bytes else None
     except (ValueError, RecursionError):
-        document = None
-    if not isinstance(document, dict):
-        raise ValueError(f"{name} is damaged or too long")
-    return document
+        return None
+
+
+def _repeats_keys(data: bytes) -> bool:
+    """Only the last value of a repeated key was checked, but another program may take the first."""
+    repeats: list[bool] = []
+    json.loads(data, object_pairs_hook=lambda pairs: repeats.append(len(dict(pairs)) < len(pairs)))
+    return any(repeats)
+
+
+def _listed(keys: list[str]) -> str:
+    num_more = len(keys) - _MAX_NAMED_KEYS
+    return ", ".join(escaped(key, 60) for key in keys[:_MAX_NAMED_KEYS]) + f" and {num_more:,} more" * (num_more > 0)

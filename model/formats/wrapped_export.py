@@ -14,16 +14,17 @@ from typing import Any
 
 from torch import Tensor
 
-from model.architectures.wrapped.network import empty_model, parse_config, quiet_and_offline
-from model.architectures.wrapped.trial import try_building
+from model.architectures.wrapped.network import empty_model, parse_config, quiet_and_offline, text_settings
+from model.architectures.wrapped.trial import try_config
 from model.architectures.wrapped.wrapped_model import WrappedModel
 from model.formats.conversion import Conversion
-from model.formats.huggingface import local_sources, read_json
+from model.formats.huggingface import OTHER_MODEL, local_sources
 from model.formats.merged_weights import LazyTensor, MergedWeight, OnProgress, merged_weights, write_safetensors
 from model.formats.pretrained_tensors import PretrainedTensors
 from model.formats.wrapped_import import names_in_whole, plan_wrapped
 from model.hardware.mapped_memory import release_pages
 from protocol.errors import DataError, is_out_of_memory, one_line
+from protocol.helpers.safe_text import escaped
 from protocol.run.manifest import Dtype
 
 
@@ -57,6 +58,7 @@ def export_weights(
         elif isinstance(weight.source, Tensor) and weight.source.dtype == tensor.meta.dtype:
             stored[names[name]] = weight.source.detach()
         state[names[name]] = tensor
+    _check_tensors(whole, state)
     layers: dict[str, dict[str, LazyTensor]] = {}
     for name in sorted(state.keys() - set(whole._keys_to_ignore_on_save or ())):
         prefix = re.match(r".*?\.\d+\.", name)
@@ -65,6 +67,18 @@ def export_weights(
     if len(dict(pretrained)) < len(pretrained):
         raise DataError("the model cannot be saved, because two of its tensors get the same name; tell the organiser")
     write_safetensors(folder / "model.safetensors", dict(pretrained), on_progress=on_progress)
+
+
+def _check_tensors(whole: Any, state: Mapping[str, LazyTensor]) -> None:
+    """`transformers` would allocate each weight that the file lacks, however large config.json makes it."""
+    expected = dict(whole.named_parameters(remove_duplicate=False))
+    present = {weight for name, weight in expected.items() if name in state and state[name].meta.shape == weight.shape}
+    optional = whole._keys_to_ignore_on_load_missing or ()
+    for name, weight in expected.items():
+        if weight not in present and not any(re.search(pattern, name) for pattern in optional):
+            raise DataError(OTHER_MODEL)
+    if odd := next((name for name in state if not re.fullmatch(r"[\w.-]{0,256}", name)), None):
+        raise DataError(f"the pretrained model has a tensor with the name {escaped(odd, 60)}; tell the organiser")
 
 
 def _in_original_layout(
@@ -108,13 +122,16 @@ def _revert_conversion(whole: Any, tensors: dict[str, Tensor]) -> dict[str, Tens
         raise DataError(f"the model cannot be saved ({one_line(error)}); tell the organiser") from None
 
 
-def read_weights(folder: Path, model: WrappedModel) -> Iterator[dict[str, Tensor | LazyTensor]]:
+def read_weights(
+    folder: Path, model: WrappedModel, *, settings: Mapping[str, Any]
+) -> Iterator[dict[str, Tensor | LazyTensor]]:
     """Read the text part of an export as `init` reads a pretrained model, layer by layer, with the names of `model`.
 
     Tensors that need no conversion are views of the file. Raises DataError if the file does not fit the model.
     """
     tensors = PretrainedTensors(local_sources(folder), model=str(folder))
-    config = read_json(folder / "config.json")
+    _check_config(model, settings)
+    config = dict(settings)
     conversion = Conversion(tensors, is_frozen=False)
     for file in plan_wrapped(conversion, model.config, config=config, plain_layers=model.findings.plain_layers)[:-1]:
         with tensors.open(file.sources) as pretrained:
@@ -143,19 +160,30 @@ def adapted_names(model: WrappedModel, settings: Mapping[str, Any]) -> dict[str,
     return {name: name for name in names} if is_text_only else names
 
 
+def _check_config(model: WrappedModel, settings: Mapping[str, Any]) -> None:
+    """Raise DataError unless this config.json passes the trial, and its text part has the settings of the manifest."""
+    tried = json.loads(model.config.settings)
+    if settings == tried:
+        return
+    try:
+        found = json.loads(try_config(json.dumps(settings)))
+    except DataError as error:
+        raise DataError(f"the pretrained model cannot be built, because {error}; tell the organiser") from None
+    # The organiser's version of transformers may write the same settings in another form.
+    if found != tried and found != json.loads(text_settings(tried)):
+        raise DataError(OTHER_MODEL)
+
+
 def _whole_model(model: WrappedModel, settings: Mapping[str, Any]) -> tuple[Any, dict[str, str]]:
     """The model with all parts on the meta device, and `names_in_whole`."""
+    _check_config(model, settings)
     with quiet_and_offline():
         whole = text = empty_model(parse_config(json.loads(model.config.settings)))
         if settings.get("model_type") != model.config.family:
-            try:
-                try_building(json.dumps(settings))
-            except DataError as error:
-                raise DataError(f"the pretrained model cannot be built, because {error}; tell the organiser") from None
             whole = empty_model(parse_config(settings))
     with contextlib.suppress(AttributeError, StopIteration, ValueError):  # it has no decoder or no head
         names = names_in_whole(text, whole)
         own, in_whole = ({name: tensor.shape for name, tensor in part.state_dict().items()} for part in (text, whole))
         if all(in_whole.get(names.get(name)) == shape for name, shape in own.items()):
             return whole, names
-    raise DataError("the run's config.json describes another model than the one that was trained; tell the organiser")
+    raise DataError(OTHER_MODEL)

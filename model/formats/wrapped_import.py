@@ -29,11 +29,16 @@ from model.architectures.wrapped.network import (
     name_of,
     parse_config,
     quiet_and_offline,
-    text_config,
     tied_names,
 )
-from model.architectures.wrapped.safe_settings import without_code
-from model.architectures.wrapped.trial import check_supported, installed_version, newer_version_remedy, run_trial
+from model.architectures.wrapped.safe_settings import allowed_settings
+from model.architectures.wrapped.trial import (
+    check_supported,
+    installed_version,
+    newer_version_remedy,
+    run_trial,
+    try_config,
+)
 from model.architectures.wrapped.wrapped_model import PREFIX, WrappedModel
 from model.formats.conversion import Conversion, PlannedFile, StoredTensor, linear_weights
 from model.formats.huggingface import read_json
@@ -61,34 +66,13 @@ def read_spec(folder: Path) -> TransformersSpec:
             remedy = "it comes with code of its own, which llm-node never runs, so use another model"
         raise DataError(f"{folder} has a model of type {family}, which transformers {version} does not know; {remedy}")
     try:
-        settings = _text_settings(document)
+        settings = try_config(json.dumps(document))
         shape: dict[str, Any] = run_trial(settings).shape
         return TransformersSpec(version=version, settings=settings, **shape)
     except DataError as error:
         raise DataError(f"{folder} cannot be trained, because {error}; use another model") from None
     except ValidationError as error:
         raise DataError(f"{first_problem(error, f'{folder}/config.json', remedy='')}; use another model") from None
-
-
-def _text_settings(document: Mapping[str, Any]) -> str:
-    """All settings are written out, so that they do not depend on the defaults of a volunteer's version."""
-    try:
-        with quiet_and_offline():
-            config = parse_config(without_code(dict(document)))
-            text = text_config(config)
-            settings = json.loads(text.to_json_string(use_diff=False))
-            if text is not config:
-                whole = empty_model(config)
-                is_tied = whole.get_output_embeddings().weight is whole.get_input_embeddings().weight
-                settings["tie_word_embeddings"] = is_tied  # only the setting of the whole model counts
-    except DataError:
-        raise
-    except Exception as error:  # each family checks its settings in its own way
-        raise DataError(f"its config.json is wrong ({one_line(error)})") from None
-    if "rescale_every" in settings:  # in evaluation mode, RWKV would divide its weights in place
-        settings["rescale_every"] = 0
-    settings.pop("_name_or_path", None)  # it may be a private path
-    return json.dumps(without_code(settings), sort_keys=True)
 
 
 def names_in_whole(text: Any, whole: Any) -> dict[str, str]:
@@ -113,13 +97,13 @@ def plan_wrapped(
     """The files of a run that continues from a wrapped model. Raises DataError if the weights do not fit it.
 
     Args:
-        config: the config.json of the whole model.
+        config: the config.json of the whole model. It must have passed `try_config`, unless this process has limits.
         plain_layers: see `Findings`.
     """
     with _transformers_errors(conversion.tensors.model):
         settings = json.loads(spec.settings)
         network = build_network(settings, plain_layers=plain_layers)
-        whole = empty_model(parse_config(without_code(config)))
+        whole = empty_model(parse_config(allowed_settings(config).kept))
         names = names_in_whole(empty_model(parse_config(settings)), whole)
         return _WrappedPlan(conversion, network, whole=whole, names=names).files()
 

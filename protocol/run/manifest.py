@@ -35,6 +35,7 @@ from protocol.wire.messages import Hash, PeerIdText
 MAX_SOURCES = 32
 MAX_SEQUENCE_TOKENS = 131_072
 MAX_TEMPLATE_CHARS = 32_768
+MAX_SETTINGS_CHARS = 32_768
 MAX_WEIGHT_FILES = 257
 MAX_UNQUANTIZED_LAYERS = 512
 MAX_TOTAL_TOKENS = 10**15
@@ -160,7 +161,7 @@ class TransformersSpec(Section):
     """The model_type of its text part."""
     version: str = Field(pattern=r"^[0-9]{1,4}\.[0-9]{1,4}$")
     """The organiser's version of transformers. Peers need this one or a newer one."""
-    settings: str = Field(max_length=32768)
+    settings: str = Field(max_length=MAX_SETTINGS_CHARS)
     """The configuration of the text part, as JSON. Each peer checks that the sizes below follow from it."""
     layout: Hash
     """SHA-256 of the names and shapes of the parameters."""

@@ -16,8 +16,8 @@ import torch
 from torch import Tensor, nn
 
 from model.architectures.layers.linear import Linear
-from model.architectures.wrapped.safe_settings import without_code
-from protocol.errors import DataError
+from model.architectures.wrapped.safe_settings import allowed_settings
+from protocol.errors import DataError, is_out_of_memory, one_line
 
 _ROUTERS = {"gate", "router", "shared_expert_gate"}
 """Names of the layers that choose experts. They are not replaced, since int8 or an adapter would change that choice."""
@@ -88,19 +88,19 @@ def quiet_and_offline() -> Iterator[None]:
 
 
 def parse_config(settings: Mapping[str, Any]) -> Any:
-    """The configuration object for the content of a config.json. Settings that name code are left out."""
+    """The configuration object for the content of a config.json. Only allowed settings are used."""
     from transformers import CONFIG_MAPPING
 
-    text = json.dumps(settings)
-    if "quantization_config" in text:  # quantizers load code of other packages and of the Hub
+    if "quantization_config" in json.dumps(settings):  # quantizers load code of other packages and of the Hub
         raise DataError("its weights are quantized")
+    text = json.dumps(allowed_settings(settings).kept)
     # transformers writes infinity as {"__float__": "Infinity"}.
     document = json.loads(
         text, object_hook=lambda fields: float(fields["__float__"]) if "__float__" in fields else fields
     )
     if document["model_type"] == "mistral" and "layer_types" in document:  # as in `AutoConfig`
         document["model_type"] = "ministral"
-    return CONFIG_MAPPING[document["model_type"]].from_dict(without_code(document))
+    return CONFIG_MAPPING[document["model_type"]].from_dict(document)
 
 
 def text_config(config: Any) -> Any:
@@ -113,6 +113,30 @@ def text_config(config: Any) -> Any:
     if _VISION_AND_AUDIO & text.sub_configs.keys():
         raise DataError("its text part cannot be separated from its vision or audio parts")
     return text
+
+
+def text_settings(document: Mapping[str, Any]) -> str:
+    """The settings of the text part in a config.json, as JSON. A model with other parts is built for this.
+
+    All settings are written out, so that they do not depend on the defaults of a volunteer's version.
+    """
+    try:
+        with quiet_and_offline():
+            config = parse_config(allowed_settings(document).kept)
+            text = text_config(config)
+            settings = json.loads(text.to_json_string(use_diff=False))
+            if text is not config:
+                whole = empty_model(config)
+                is_tied = whole.get_output_embeddings().weight is whole.get_input_embeddings().weight
+                settings["tie_word_embeddings"] = is_tied  # only the setting of the whole model counts
+            if "rescale_every" in settings:  # in evaluation mode, RWKV would divide its weights in place
+                settings["rescale_every"] = 0
+            settings.pop("_name_or_path", None)
+            return json.dumps(allowed_settings(settings).kept, sort_keys=True)
+    except Exception as error:  # each family checks its settings in its own way
+        if isinstance(error, DataError) or is_out_of_memory(error):
+            raise
+        raise DataError(f"its config.json is wrong ({one_line(error)})") from None
 
 
 def model_class(config: Any) -> Any:

@@ -7,6 +7,7 @@ ever. So no other code builds a model before `run_trial` has accepted its settin
 import functools
 import importlib.metadata
 import re
+from typing import Any
 
 from pydantic import BaseModel
 
@@ -124,12 +125,16 @@ def run_trial(settings: str) -> Findings:
     return Findings.model_validate(_ask_worker("findings", settings))
 
 
-def try_building(settings: str) -> None:
-    """Only check that a model with all its parts can be built within the limits. Raises DataError like `run_trial`."""
-    _ask_worker("building", settings)
+@functools.cache
+def try_config(config: str) -> str:
+    """Read a whole config.json within the limits, and return its `text_settings`. Raises DataError like `run_trial`.
+
+    Even reading it can need any amount of memory. It may be built once `run_trial` has accepted the result.
+    """
+    return str(_ask_worker("config", config)["settings"])
 
 
-def _ask_worker(task: str, settings: str) -> object:
+def _ask_worker(task: str, settings: str) -> Any:
     function = "model.architectures.wrapped.trial_worker:reply_within_limits"
     try:
         with Child(function, variables=_WORKER_VARIABLES, is_silent=True) as worker:

@@ -24,17 +24,16 @@ from model.architectures.wrapped.network import (
     Head,
     build_network,
     cache_in,
-    empty_model,
     layers_of,
-    parse_config,
     quiet_and_offline,
     run_network,
     set_tensor,
+    text_settings,
 )
 from model.architectures.wrapped.trial import ActivationSize, Findings
 from protocol.errors import DataError, is_out_of_memory, one_line
 from protocol.helpers.child_main import set_limits
-from protocol.run.manifest import MAX_SEQUENCE_TOKENS
+from protocol.run.manifest import MAX_SEQUENCE_TOKENS, MAX_SETTINGS_CHARS
 
 MEMORY_BYTES = 2 << 30
 CPU_S = 300
@@ -273,13 +272,14 @@ def _identity(tensor: Tensor) -> object:
 
 
 def reply_to(task: str, settings: str) -> dict[str, Any]:
-    """The findings, or the `problem`."""
+    """The findings, the `settings` of the text part, or the `problem`."""
     try:
         if task == "findings":
             return examine(json.loads(settings)).model_dump()
-        with quiet_and_offline():
-            empty_model(parse_config(json.loads(settings)))
-        return {}
+        text = text_settings(json.loads(settings))
+        if len(text) > MAX_SETTINGS_CHARS:
+            raise DataError(f"the settings in its config.json have more than {MAX_SETTINGS_CHARS:,} characters")
+        return {"settings": text}
     except DataError as error:
         return {"problem": str(error)}
     except Exception as error:  # the code of any family can raise anything
