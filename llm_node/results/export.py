@@ -1,6 +1,6 @@
 """Exports a trained model: for `transformers`, as adapters for `peft`, or as a GGUF file for llama.cpp and Ollama.
 
-A run that continues from a pretrained model keeps that model's files, and only the weights differ. For other runs, the
+A run that continues from a pretrained model keeps the allowed content of that model's files. For other runs, the
 files are made from the manifest. Every export has a model card.
 """
 
@@ -76,6 +76,7 @@ def export_model(
             f"The loss is measured with the run's frozen weights, and {base} was not compared with them. On other "
             "weights, the adapters can be much worse."
         )
+    trained.tokenizer.check_fits(manifest.model.vocab_size)
     if trained.pretrained_files:
         trained = replace(trained, pretrained_files=trained.pretrained_files.allowed())
     for note in _notes(trained):

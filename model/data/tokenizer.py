@@ -21,7 +21,7 @@ from typing import Any, Self
 import tokenizers
 from tokenizers import decoders, models, pre_tokenizers, trainers
 
-from model.data.tokenizer_limits import load_within_limits
+from model.data.tokenizer_limits import library_errors, load_within_limits
 from protocol.errors import DataError
 from protocol.run.manifest import TokenizerSpec
 
@@ -111,6 +111,7 @@ class Tokenizer:
             its token ids.
     """
 
+    @library_errors()
     def __init__(self, data: bytes, *, end_of_text: str = END_OF_TEXT, end_of_turn: str = "") -> None:
         if len(data) > MAX_TOKENIZER_BYTES:
             raise DataError(f"tokenizer.json has {len(data)} bytes, more than {MAX_TOKENIZER_BYTES}; use a smaller one")
@@ -125,6 +126,8 @@ class Tokenizer:
         self.added_ids = frozenset(added)
         """Ids of the tokens that are no pieces of words, such as the markers of a conversation."""
         self._begin: list[int] = self._tokenizer.encode("").ids
+        if max(self._begin, default=0) >= self.vocab_size:
+            raise DataError("tokenizer.json adds a token that is not in its vocabulary; use another one")
         self._data = data if self._tokenizer.encode_special_tokens else None
         self._set_ends(end_of_text, end_of_turn)
 
@@ -155,6 +158,13 @@ class Tokenizer:
         other._set_ends(end_of_text, end_of_turn)
         return other
 
+    def check_fits(self, vocab_size: int) -> None:
+        """Raise DataError if a model with this many tokens lacks some of ours."""
+        if self.vocab_size > vocab_size:
+            raise DataError(
+                f"the tokenizer has {self.vocab_size} tokens and the model {vocab_size}; tell the organiser"
+            )
+
     def to_json(self) -> bytes:
         """The tokenizer.json that the library writes. It has only the keys and values that the library has understood."""
         return str(self._tokenizer.to_str(pretty=True)).encode()
@@ -173,14 +183,17 @@ class Tokenizer:
         """The name of the token that `encode` puts first; empty if there is none."""
         return self.decode(self._begin[:1], with_special=True)
 
+    @library_errors()
     def encode(self, text: str) -> list[int]:
         """Token ids of a text, without an end-of-text token. Llama's tokenizers put a begin-of-text token first."""
         return self._with_one_begin(self._tokenizer.encode(text).ids)
 
+    @library_errors()
     def encode_many(self, texts: Sequence[str]) -> list[list[int]]:
         """`encode` for each text, on all cores."""
         return [self._with_one_begin(encoding.ids) for encoding in self._tokenizer.encode_batch_fast(list(texts))]
 
+    @library_errors()
     def encode_conversations(self, texts: Sequence[str]) -> list[tuple[list[int], list[tuple[int, int]]]]:
         """Tokenise what a chat template has written, on all cores. No token is added, as in `apply_chat_template`.
 
@@ -194,6 +207,7 @@ class Tokenizer:
         """Remove the second begin-of-text token of a text that has its own, such as a formatted conversation."""
         return ids[1:] if ids[:2] == 2 * self._begin else ids
 
+    @library_errors()
     def decode(self, tokens: Sequence[int], *, with_special: bool = False) -> str:
         """The text of token ids, by default without special tokens. Incomplete UTF-8 becomes U+FFFD."""
         text: str = self._tokenizer.decode(list(tokens), skip_special_tokens=not with_special)

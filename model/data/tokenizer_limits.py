@@ -9,6 +9,7 @@ tokens, which runs none of them, and the factors are computed from what it write
 """
 
 import base64
+import contextlib
 import itertools
 import json
 import math
@@ -59,7 +60,8 @@ def checked_document(data: bytes) -> dict[str, Any]:
     """
     try:
         document: dict[str, Any] = json.loads(data)
-        problem = _problem(document)
+        with library_errors():
+            problem = _problem(document)
     except (ValueError, TypeError, LookupError, AttributeError, RecursionError):
         raise DataError(_UNREADABLE) from None
     if problem:
@@ -74,13 +76,20 @@ def check_added_tokens(data: bytes, settings: object) -> None:
     checked_document(json.dumps(document).encode())
 
 
-def _load(document: dict[str, Any]) -> Any:
+@contextlib.contextmanager
+def library_errors(message: str = "tokenizer.json fails on a text; use another model or run") -> Iterator[None]:
+    """Turn the errors of the library into DataError. It loads many wrong files, and fails only on certain texts."""
     try:
-        return tokenizers.Tokenizer.from_buffer(json.dumps(document).encode())
+        yield
     except BaseException as error:
-        if isinstance(error, Exception) or type(error).__name__ == "PanicException":  # Rust's panic cannot be imported
-            raise DataError(_UNREADABLE) from None
+        if type(error) in (Exception, ValueError) or type(error).__name__ == "PanicException":  # it cannot be imported
+            raise DataError(message) from None
         raise
+
+
+def _load(document: dict[str, Any]) -> Any:
+    with library_errors(_UNREADABLE):
+        return tokenizers.Tokenizer.from_buffer(json.dumps(document).encode())
 
 
 def _problem(document: dict[str, Any]) -> str:

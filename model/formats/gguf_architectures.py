@@ -15,7 +15,7 @@ from torch import Tensor
 
 from model.architectures.layers.rotary import scale_frequencies
 from model.formats.huggingface import LLAMA3_ROPE
-from protocol.errors import NoGgufError
+from protocol.errors import NoGgufError, one_line
 
 Settings = Mapping[str, Any]
 Keys = dict[str, int | float | str]
@@ -44,6 +44,27 @@ def gguf_architecture(settings: Settings) -> GgufArchitecture:
     if settings.get("model_type") not in _ARCHITECTURES:
         raise NoGgufError(f"no GGUF can be written for {settings.get('model_type')}")
     return _ARCHITECTURES[settings["model_type"]]
+
+
+def gguf_keys(settings: Settings) -> Keys:
+    """The keys of a model. Raises NoGgufError if its kind is not listed, or if the file cannot hold a setting."""
+    try:
+        keys = gguf_architecture(settings).keys(settings)
+    except NoGgufError:
+        raise
+    except (
+        LookupError,
+        TypeError,
+        ValueError,
+        ArithmeticError,
+    ) as error:  # the trial passes unused settings of any form
+        raise NoGgufError(f"GGUF cannot be written for this model's settings ({one_line(error)})") from None
+    for key, value in keys.items():
+        is_uint32 = type(value) is int and 0 <= value < 2**32
+        is_float32 = type(value) is float and abs(value) <= torch.finfo(torch.float32).max
+        if not (is_uint32 or is_float32 or key == "rope.scaling.type"):
+            raise _unsupported(f"{key} = {str(value)[:40]}")
+    return keys
 
 
 def head_dim(settings: Settings) -> int:

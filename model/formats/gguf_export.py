@@ -15,7 +15,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from model.formats.gguf_architectures import Settings, gguf_architecture, head_dim, rope_tensors
+from model.formats.gguf_architectures import Settings, gguf_architecture, gguf_keys, head_dim, rope_tensors
 from model.formats.gguf_tokenizer import GgufTokenizer
 from model.formats.merged_weights import LazyTensor, MergedWeight, OnProgress
 from model.formats.weights import TensorType, in_dtype
@@ -72,7 +72,7 @@ def write_gguf(
         OSError: the file cannot be written.
     """
     architecture = gguf_architecture(settings)
-    keys = architecture.keys(settings)
+    keys = gguf_keys(settings)
     with closing(gguf.GGUFWriter(path, architecture.name)) as writer:
         for key, text in texts.items():
             writer.add_string(key, text)
@@ -136,7 +136,7 @@ def read_gguf(
 def _tensors(settings: Settings, weights: Mapping[str, MergedWeight], precision: TensorType) -> Iterator[_GgufTensor]:
     architecture = gguf_architecture(settings)
     kind = next(kind for kind, name in gguf.MODEL_ARCH_NAMES.items() if name == architecture.name)
-    names = gguf.get_tensor_name_map(kind, int(architecture.keys(settings)["block_count"]))
+    names = gguf.get_tensor_name_map(kind, int(gguf_keys(settings)["block_count"]))
     yield from (
         _GgufTensor(name, "", MergedWeight(tensor), "float32") for name, tensor in rope_tensors(settings).items()
     )

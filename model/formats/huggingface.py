@@ -14,7 +14,7 @@ from typing import Any, get_args
 
 from pydantic import ValidationError
 
-from model.architectures.wrapped.safe_settings import OWN_MODEL_KEY
+from model.architectures.wrapped.safe_settings import OWN_MODEL_KEY, allowed_settings
 from model.data.tokenizer_limits import load_within_limits
 from model.formats.pretrained_files import (
     CARD_FILE,
@@ -41,7 +41,7 @@ def read_config(folder: Path) -> ModelSpec:
     Raises:
         DataError: config.json is missing or damaged.
     """
-    return _decoder_spec(read_json(folder / "config.json"), folder)
+    return _decoder_spec(allowed_settings(read_json(folder / "config.json")).kept, folder)
 
 
 def describes_decoder(config: Mapping[str, Any], spec: ModelSpec) -> bool:
@@ -76,7 +76,9 @@ def _decoder_spec(config: Mapping[str, Any], folder: Path) -> ModelSpec:
             tie_embeddings=bool(document.get("tie_word_embeddings")),
         )
     except KeyError as error:
-        raise DataError(f"{folder}/config.json has no {error.args[0]}; download the model again") from None
+        raise DataError(
+            f"{folder}/config.json has no {error.args[0]}, or a wrong value for it; download the model again"
+        ) from None
     except ValidationError as error:
         raise DataError(f"{first_problem(error, f'{folder}/config.json', remedy='')}; use another model") from None
     except (TypeError, ValueError) as error:

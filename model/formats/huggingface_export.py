@@ -19,7 +19,6 @@ from model.formats.merged_weights import MergedWeight, OnProgress, write_safeten
 from model.formats.pretrained_files import PretrainedFiles, json_file
 from model.formats.weights import decode_tensors
 from model.hardware.mapped_memory import map_file
-from protocol.errors import DataError
 from protocol.run.manifest import Dtype, ModelSpec, TransformersSpec
 
 _FILES_WITH_ADDED_TOKENS = (
@@ -101,11 +100,7 @@ def built_files(
         DataError: the tokenizer does not belong to the model.
     """
     loaded = Tokenizer(tokenizer, end_of_text=end_of_text)
-    if loaded.vocab_size > config.vocab_size:
-        raise DataError(
-            f"the tokenizer has {loaded.vocab_size} tokens and the model {config.vocab_size}; "
-            "use the run's own tokenizer"
-        )
+    loaded.check_fits(config.vocab_size)
     document = json.loads(loaded.to_json())
     begin_id = next(iter(loaded.encode("")), loaded.eot_id)  # Llama's tokenizers begin each text with a token
     padding_id = _padding_id(document, begin_id=begin_id, end_id=loaded.eot_id, chat_template=chat_template)

@@ -61,9 +61,12 @@ class MergedWeight:
         source = self.source
         if not isinstance(source, Tensor):
             yield from _merged_rows(source, self._num_rows(math.lcm(row_multiple, NF4_BLOCK)))
+        elif not source.numel():  # it can still have any number of rows
+            return
         elif source.ndim > 2 and source.numel() > CHUNK_VALUES:
-            for part in source.detach():
-                yield from MergedWeight(part).chunks(row_multiple=row_multiple)
+            num_parts = max(1, CHUNK_VALUES // source[0].numel())
+            for parts in torch.split(source.detach(), num_parts):
+                yield from MergedWeight(parts.squeeze(0)).chunks(row_multiple=row_multiple)
         else:
             for chunk in torch.split(source, self._num_rows(row_multiple)) if source.ndim == 2 else [source]:
                 yield chunk.detach()

@@ -3,7 +3,7 @@
 They travel to every peer as one blob, a msgpack map from file name to content, so that an export can differ from its
 source only in the weights. The organiser makes this blob, and a volunteer may load the export with `transformers`. So
 only fixed file names are accepted, and `allowed` drops all unknown settings, both before the blob is made and before an
-export. A file from which nothing is dropped keeps its bytes.
+export. Files from which nothing is dropped usually keep their bytes.
 """
 
 import json

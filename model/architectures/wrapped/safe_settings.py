@@ -45,8 +45,8 @@ def _text(pattern: str) -> _Check:
     return lambda value: isinstance(value, str) and re.fullmatch(pattern, value, re.ASCII) is not None
 
 
-def _list(check: _Check) -> _Check:
-    return lambda value: isinstance(value, list) and len(value) <= _MAX_ITEMS and all(map(check, value))
+def _list(check: _Check, max_items: int = _MAX_ITEMS) -> _Check:
+    return lambda value: isinstance(value, list) and len(value) <= max_items and all(map(check, value))
 
 
 def _map(keys: _Check, values: _Check) -> _Check:
@@ -58,7 +58,7 @@ def _either(*checks: _Check) -> _Check:
 
 
 def _flag(value: object) -> bool:
-    return type(value) is bool
+    return isinstance(value, int) and value in (0, 1)
 
 
 def _token(value: object) -> bool:
@@ -72,8 +72,8 @@ def _keys(check: _Check, names: str) -> dict[str, _Check]:
 
 
 _ID = _integer(-1, _MAX_ID)
-_SIZE = _integer(-1, 2**31 - 1)
-_WORD = _text(r"[\w*-]{0,1024}")
+_SIZE = _either(_text(r"\d{1,9}"), lambda value: _number(-1, 2**31 - 1)(value) and value == int(value))
+_WORD = _text(r"(?:[\w*-]|\.\d){0,1024}")
 _TOKEN_TEXT = _text(r"[^\ud800-\udfff]{0,4096}")
 _TOKEN_KEY = _text(r"[a-z][a-z0-9_]{0,63}_token")
 _NUMBER_KEY = _text(r"\d{1,7}")
@@ -99,7 +99,8 @@ _GENERATION = {
     **_keys(_flag, "_from_model_config do_sample early_stopping remove_invalid_values renormalize_logits use_cache"),
     **_keys(_flag, "output_attentions output_hidden_states output_scores return_dict_in_generate"),
     **_keys(_ID, "bos_token_id pad_token_id sep_token_id decoder_start_token_id forced_bos_token_id"),
-    **_keys(_either(_ID, _list(_ID)), "eos_token_id forced_eos_token_id suppress_tokens begin_suppress_tokens"),
+    **_keys(_either(_ID, _list(_ID, 256)), "eos_token_id forced_eos_token_id"),
+    **_keys(_list(_ID), "suppress_tokens begin_suppress_tokens"),
     **_keys(_integer(0, 1 << 20), "max_length max_new_tokens min_length min_new_tokens no_repeat_ngram_size top_k"),
     **_keys(_integer(1, 16), "num_beams num_return_sequences"),
     **_keys(_number(0, 1), "top_p min_p typical_p epsilon_cutoff eta_cutoff"),
@@ -164,6 +165,7 @@ _TOKENIZER = {
     **_keys(_text("left|right"), "padding_side truncation_side"),
     **_keys(_number(1, 1e31), "model_max_length max_len"),  # 1e30 stands for no limit
     "added_tokens_decoder": _map(_NUMBER_KEY, _token),
+    **_keys(lambda value: value is None, "vocab_file merges_file tokenizer_file"),
     "backend": _WORD,
     "errors": _text("replace|ignore|strict"),
     "extra_ids": _integer(0, 1024),

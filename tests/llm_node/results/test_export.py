@@ -12,18 +12,24 @@ import tokenizers
 import torch
 from safetensors.torch import load_file
 
+from bootstrap.creation.new_run import make_run, run_data
 from llm_node.results.export import export_model
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.trained_model import Sampling, TrainedModel, load_trained
+from model.data.tokenizer import Tokenizer
 from model.formats.pretrained_files import PretrainedFiles
 from node.runtime.home import Home, load_run
+from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
 from protocol.run.manifest_file import manifest_from_toml, manifest_to_toml
+from tests.bootstrap.creation.requests import request
 from tests.llm_node.cli.runner import done, refused
 from tests.llm_node.results.exports import started, with_template
+from tests.model.architectures.wrapped.families import change_config
 from tests.model.formats.fake_hub import COMMIT, NAME, fake_hub
 from tests.model.formats.reference_models import DATA, difference, in_transformers, published
 from tests.model.shapes import our_decoder
+from tests.node.runs import write_corpus
 
 GENERATION = '{"eos_token_id": [0, 7], "do_sample": true, "temperature": 0.6, "top_p": 0.9}'
 TEMPLATE = "{% for each in messages %}{{ each.role }}: {{ each.content }}<|endoftext|>{% endfor %}"
@@ -245,9 +251,80 @@ def test_a_template_or_a_tokenizer_that_exceeds_a_limit_is_not_exported(tuned: T
     only_in_prompts = with_template(tuned, "{% if add_generation_prompt %}{{ 'A' * 100000 }}{% endif %}")
     with pytest.raises(UserError, match="chat template makes more than"):
         export_model(only_in_prompts, tmp_path / "out", ExportOptions(format="gguf"))
-    padded = with_files(tuned, {"tokenizer.json": {"padding": {"strategy": {"Fixed": 10**7}}}})
-    with pytest.raises(UserError, match="pads texts"):
-        export_model(padded, tmp_path / "out", ExportOptions())
+    growing = {"normalizer": {"type": "Replace", "pattern": {"String": "x"}, "content": "y" * 60}}
+    tokenizer = Tokenizer(json.dumps(json.loads(DATA) | growing).encode())
+    added = with_files(tuned, {"added_tokens.json": {f"{number:x>4000}": number for number in range(20)}})
+    with pytest.raises(UserError, match="MiB of added tokens"):
+        export_model(replace(added, tokenizer=tokenizer), tmp_path / "out", ExportOptions())
+
+
+@pytest.mark.parametrize("adapter", [False, True])
+def test_loading_an_export_reads_no_private_file(tuned: TrainedModel, tmp_path: Path, adapter: bool) -> None:
+    from transformers import AutoTokenizer
+
+    private = tmp_path / "secret.txt"
+    private.write_text("PASSWORD\n")
+    changes = {
+        "tokenizer_config.json": {"tokenizer_class": "BertTokenizer", "init_inputs": [str(private)]},
+        "tokenizer.json": {"model": {"type": "BPE", "vocab": str(private), "merges": []}},
+    }
+    warnings: list[str] = []
+    out = tmp_path / "out"
+    names = export_model(with_files(tuned, changes), out, ExportOptions(adapter=adapter), warn=warnings.append)
+    assert not any(b"secret.txt" in (out / name).read_bytes() for name in names)
+    assert "PASSWORD" not in AutoTokenizer.from_pretrained(out).get_vocab()
+    assert [warning.rpartition(": ")[2] for warning in warnings] == ["init_inputs"]
+
+
+def test_an_export_has_the_tokenizer_of_the_run_without_unknown_keys(tuned: TrainedModel, tmp_path: Path) -> None:
+    document = json.loads(DATA) | {"padding": {"strategy": "BatchLongest", "pad_token": "PLANTED"}}
+    document["model"]["PLANTED"] = 1
+    data = json.dumps(document).encode()
+    pretrained = with_files(tuned, {"tokenizer.json": {"padding": {"strategy": {"Fixed": 10**7}}}})
+    for trained in (pretrained, replace(tuned, pretrained_files=None)):
+        export_model(replace(trained, tokenizer=Tokenizer(data), tokenizer_json=data), tmp_path, ExportOptions())
+        assert json.loads(written := (tmp_path / "tokenizer.json").read_text())["padding"] is None
+        assert "PLANTED" not in written
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"num_hidden_layers": 1},
+        {"num_hidden_layers": 10**9},
+        {"head_dim": 8},
+        {"hidden_act": "relu"},
+        {"rms_norm_eps": 0.01},
+        {"is_causal": False},
+        {"partial_rotary_factor": 1e9},
+    ],
+)
+def test_the_settings_of_another_model_are_refused(tuned: TrainedModel, tmp_path: Path, change: dict[str, Any]) -> None:
+    with pytest.raises(UserError, match=r"config\.json describes another model"):
+        export_model(with_files(tuned, {"config.json": change}), tmp_path, ExportOptions())
+
+
+@pytest.mark.parametrize("options", [ExportOptions(), ExportOptions(format="gguf")])
+@pytest.mark.parametrize("template", ["{# \x1b[2J #}", r"{{ '\x9b2J' }}"])
+def test_a_template_with_terminal_commands_is_refused(
+    tuned: TrainedModel, tmp_path: Path, template: str, options: ExportOptions
+) -> None:
+    with pytest.raises(UserError, match="has control characters"):
+        export_model(with_template(tuned, template), tmp_path, options)
+
+
+def test_the_modelfile_has_only_checked_values(tuned: TrainedModel, tmp_path: Path) -> None:
+    hostile = with_files(tuned, {"generation_config.json": {"top_k": 10**400, "temperature": -1}})
+    export_model(hostile, tmp_path, ExportOptions(format="gguf"))
+    assert not {"top_k", "temperature"} & {*(tmp_path / "Modelfile").read_text().split()}
+
+
+def test_init_says_which_settings_it_drops(source: Path, tmp_path: Path) -> None:
+    folder = Path(shutil.copytree(source, tmp_path / "model"))
+    change_config(folder, made_with="a tool")
+    run_request = request(write_corpus(tmp_path / "corpus"), model=str(folder), overrides={"inner.lora_rank": 2})
+    make_run(run_request, BlobStore(tmp_path / "blobs"), data=(data := run_data(run_request)))
+    assert "Left out of config.json, because the key or its value is not known: made_with" in data.notes
 
 
 @pytest.mark.slow

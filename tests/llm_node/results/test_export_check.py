@@ -3,7 +3,6 @@
 import contextlib
 import errno
 import json
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -17,10 +16,13 @@ from llm_node.results.export import export_model
 from llm_node.results.export_check import ExportCheck, export_and_check, read_export
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.trained_model import TrainedModel
+from model.data.tokenizer import Tokenizer
 from model.formats.huggingface_export import kept_files
 from model.formats.pretrained_files import PretrainedFiles, json_file
+from protocol.errors import DataError
 from tests.llm_node.results.exports import checked, started
 from tests.model.architectures.wrapped.families import change_config, publish, trials_in_this_process
+from tests.model.formats.reference_models import DATA
 
 pytestmark = pytest.mark.filterwarnings("ignore:fan_in_fan_out")
 
@@ -120,22 +122,17 @@ def test_the_default_keeps_merged_adapters_that_rounding_would_erase(fragile: Tr
     assert not checked(fragile, tmp_path / "out").is_worse
 
 
-def test_the_dtype_of_each_part_is_replaced_and_the_settings_of_other_programs_stay() -> None:
-    others = {"transformers.js_config": {"dtype": "q4"}}
-    source = PretrainedFiles({"config.json": json_file({"text_config": {"dtype": "bfloat16"}} | others)})
-    written = json.loads(kept_files(source, dtype="float32")["config.json"])
-    assert written == {"torch_dtype": "float32", "text_config": {"dtype": "float32"}, **others}
+def test_the_dtype_of_each_part_is_replaced() -> None:
+    source = PretrainedFiles({"config.json": json_file({"text_config": {"dtype": "bfloat16"}})})
+    written = json.loads(kept_files(source, tokenizer=Tokenizer(DATA), dtype="float32")["config.json"])
+    assert written == {"torch_dtype": "float32", "text_config": {"dtype": "float32"}}
 
 
-@pytest.mark.parametrize("change", [{"num_hidden_layers": 1}, {"intermediate_size": 32}, {"hidden_act": "relu"}])
-def test_no_loss_is_claimed_for_the_settings_of_another_model(tmp_path: Path, change: dict[str, Any]) -> None:
-    trained = tuned(tmp_path, "qwen2")
-    source = trained.pretrained_files
-    assert source
-    files = PretrainedFiles({**source.files, "config.json": json_file(source.settings("config.json") | change)})
+def test_a_warning_has_no_terminal_commands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(export_check, "read_export", Mock(side_effect=DataError("a\x1b[2J\nb")))
     lines: list[str] = []
-    export_and_check(replace(trained, pretrained_files=files), tmp_path / "out", ExportOptions(), say=lines.append)
-    assert "not measured: its config.json describes another model" in lines[-1]
+    export_and_check(tuned(tmp_path, "qwen2"), tmp_path / "out", ExportOptions(), say=lines.append)
+    assert lines[-1].endswith("a·[2J·b.")
 
 
 def test_transformers_loads_changes_that_bfloat16_would_erase(tmp_path: Path) -> None:

@@ -1,5 +1,6 @@
 """The model card has the figures that the home knows, and no others."""
 
+from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -9,6 +10,7 @@ from llm_node.results.assemble import swarm_has_diverged
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.model_card import Loading, model_card
 from llm_node.results.trained_model import load_trained
+from model.data.system_prompt import with_default_prompt
 from node.checkpoints.approved import KeptCheckpoint, write_approved
 from node.learners.full_model_learner import FullModelLearner
 from node.runtime.home import blobs_of
@@ -18,6 +20,7 @@ from node.swarm.swarm_node import REPUTATIONS_FILE
 from protocol.helpers.state_files import write_state
 from protocol.run.control import Approved, Control
 from protocol.run.records import SnapshotRef
+from tests.llm_node.results.exports import with_template
 from tests.node.homes import left_home
 from tests.node.learners.learners import snapshot_of
 from tests.node.runs import Run
@@ -98,3 +101,24 @@ def test_the_card_mentions_new_data_even_if_its_list_is_missing(
     monkeypatch.setattr(ControlFile, "read", lambda _: control)
     card = model_card(trained, ExportOptions(), base="", precision="float32", loading=Loading())
     assert "The organiser changed the data during the run" in card
+
+
+def test_the_organisers_texts_add_neither_terminal_commands_nor_markdown(
+    tmp_path: Path, run: Run, learner: FullModelLearner
+) -> None:
+    from markdown_it import MarkdownIt
+
+    name = "`\u2028\u202e![a](http://evil) <img src=//evil>"
+    template = str(with_default_prompt("", f"ESC]0;\r```\r\r{name}\n\n# evil")).replace("ESC", "\x1b")
+    trained = with_template(load_trained(left_home(tmp_path, run, learner), None), template)
+    data = trained.manifest.data
+    data = data.model_copy(update={"sources": [data.sources[0].model_copy(update={"name": name})]})
+    trained = replace(trained, manifest=trained.manifest.model_copy(update={"data": data}))
+    card = model_card(trained, ExportOptions(), base="", precision="float32", loading=Loading())
+    assert card.replace("\n", "").isprintable()
+    parts = [part for block in MarkdownIt().parse(card) for part in block.children or [block]]
+    assert [part.type for part in parts if "evil" in f"{part.content}{part.attrs}"] == ["code_inline", "code_block"]
+
+
+def test_a_system_prompt_with_terminal_commands_does_not_become_the_default() -> None:
+    assert with_default_prompt("", "\x1b[2J") is None

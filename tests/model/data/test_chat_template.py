@@ -99,3 +99,27 @@ def test_a_process_that_cannot_start_is_reported() -> None:
         pytest.raises(DataError, match="cannot start a process"),
     ):
         list(encoded(CHAT_ML, "hello"))
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "{{ namespace(__x__=1) }}",
+        "{{ namespace({'_x': 1}) }}",
+        "{% set n = namespace() %}{% set n.__html__ = lipsum %}",
+        "{% set n = namespace() %}{% set n._x %}a{% endset %}",
+        "{{ 1 | tojson(default=lipsum) }}",
+        "{{ dict[0].mro() }}",
+        "{{ cycler.__init__.__globals__ }}",
+        "{{ messages.append(1) }}",
+    ],
+)
+def test_the_sandbox_refuses_what_that_of_transformers_refuses(source: str) -> None:
+    with closing(ChatTemplate(source)) as template:
+        assert template.render([]) is None
+
+
+def test_namespaces_and_json_work_with_their_usual_arguments() -> None:
+    source = "{% set n = namespace({'a': 1}, self='é') %}{% set n.a = 2 %}{{ [n.a, n.self] | tojson(separators=';:') }}"
+    with closing(ChatTemplate(source)) as template:
+        assert template.render([]) == '[2;"é"]'

@@ -95,7 +95,7 @@ def test_numbers_written_as_text_and_null_for_a_default_are_accepted(tmp_path: P
     ("change", "problem"),
     [
         ({"hidden_size": None}, "no hidden_size"),
-        ({"hidden_size": "wide"}, "wrong value .*wide"),
+        ({"hidden_size": "wide"}, "hidden_size, or a wrong value"),
         ({"num_hidden_layers": 3}, r"no weights for model\.layers\.2"),
         ({"num_hidden_layers": 1}, r"does not have \(model\.layers\.1"),
         ({"intermediate_size": 64}, "another shape"),
@@ -205,7 +205,7 @@ def test_a_tokenizer_in_an_older_format_is_converted(tmp_path: Path) -> None:
     expected = old_tokenizer(tmp_path).encode(TEXTS[0]).ids
     data, end_of_text = read_tokenizer(tmp_path)
     assert Tokenizer(data, end_of_text=end_of_text).encode(TEXTS[0]) == expected
-    assert "vocab.json" in PretrainedFiles.read(tmp_path, is_private=True).files
+    assert "vocab.json" in PretrainedFiles.read(tmp_path).files
 
 
 def test_converting_a_tokenizer_runs_no_code_of_the_model(tmp_path: Path) -> None:

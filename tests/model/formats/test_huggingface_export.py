@@ -116,7 +116,7 @@ def test_a_padded_batch_gives_the_same_as_its_texts_alone(tmp_path: Path) -> Non
 
 
 def test_a_tokenizer_of_another_run_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(DataError, match="the run's own tokenizer"):
+    with pytest.raises(DataError, match="has 400 tokens and the model 300"):
         exported(tmp_path, small_config(vocab_size=300))
 
 

@@ -7,7 +7,6 @@ from typing import Any
 import msgpack
 import pytest
 
-from model.architectures.wrapped.safe_settings import without_code
 from model.formats.pretrained_files import PretrainedFiles
 from protocol.errors import DataError
 
@@ -37,52 +36,55 @@ def test_a_blob_that_is_cut_off_is_refused() -> None:
         PretrainedFiles.unpack(msgpack.packb(FILES)[:-1])
 
 
-def test_settings_that_name_code_or_other_files_are_removed() -> None:
-    harmless = {"attn_implementation": "sdpa", "tokenizer_file": None}
-    hostile = {"auto_map": {"AutoConfig": "a/b--c.D"}, "_attn_implementation_internal": "a/b", "vocab_file": "/etc/x"}
-    blob = msgpack.packb(FILES | {"tokenizer_config.json": json.dumps(harmless | hostile).encode()})
-    unpacked = PretrainedFiles.unpack(blob)
-    assert unpacked.settings("tokenizer_config.json") == harmless
-    assert unpacked.files["config.json"] == FILES["config.json"]
-    assert unpacked.end_ids == {7}
+def allowed(files: dict[str, bytes]) -> PretrainedFiles:
+    return PretrainedFiles.unpack(msgpack.packb(FILES | files)).allowed()
 
 
-@pytest.mark.parametrize(
-    "hostile",
-    [
-        {"auto_map": {"AutoModel": "a.B"}},
-        {"attn_implementation": "flash_attention_2"},
-        {"_attn_implementation": {"vision_config": "a/b"}},
-        {"experts_implementation": "deepgemm"},
-        {"use_kernels": True},
-        {"attribute_map": {"harmless": "auto_map"}},
-        {"architecture": "hf-hub:a/b"},
-        {"audio_tokenizer_name_or_path": "a/b"},
-        {"model_file": "..\\secret"},
-        {"vocab": "/etc/x"},
-    ],
-)
-@pytest.mark.parametrize("file", ["config.json", "processor_config.json"])
-def test_settings_that_name_code_are_removed_at_every_depth(file: str, hostile: dict[str, Any]) -> None:
-    def nested(more: dict[str, Any]) -> dict[str, Any]:
-        return {"text_config": {"hidden_size": 8, "parts": [{"eos_token": "</s>"} | more]} | more}
+def test_unknown_settings_are_dropped_and_named_and_other_files_keep_their_bytes() -> None:
+    result = allowed({"tokenizer_config.json": b'{"eos_token": "</s>", "init_inputs": ["/etc/x"], "\\u001b[2J": 1}'})
+    assert result.settings("tokenizer_config.json") == {"eos_token": "</s>"}
+    (note,) = result.notes
+    assert note.startswith("Left out of tokenizer_config.json")
+    assert note.endswith(r": init_inputs, \x1b[2J")
+    assert result.files["config.json"] == FILES["config.json"]
+    assert result.end_ids == {7}
 
-    assert without_code(nested(hostile)) == nested({})
-    blob = msgpack.packb(FILES | {file: json.dumps(nested(hostile)).encode()})
-    assert PretrainedFiles.unpack(blob).settings(file) == nested({})
+
+def test_the_note_stays_short_for_many_long_keys() -> None:
+    (note,) = allowed({"config.json": json.dumps({f"{number:x>999}": 0 for number in range(1012)}).encode()}).notes
+    assert len(note) < 1000
+    assert note.endswith("and 1,000 more")
+
+
+def test_a_repeated_key_cannot_hide_a_value() -> None:
+    assert b"evil" not in allowed({"config.json": b'{"model_type": "evil/x", "model_type": "llama"}'}).pack()
 
 
 def test_very_deep_settings_are_cut_off() -> None:
-    deep = b'{"a":' * 600 + b'{"auto_map": 1}' + b"}" * 600
-    assert b"auto_map" not in PretrainedFiles.unpack(msgpack.packb(FILES | {"config.json": deep})).files["config.json"]
+    deep = b'{"rope_scaling":' * 600 + b'{"auto_map": 1}' + b"}" * 600
+    assert b"auto_map" not in allowed({"config.json": deep}).pack()
+
+
+@pytest.mark.parametrize("name", ["vocab.json", "added_tokens.json"])
+@pytest.mark.parametrize("content", [b'"/etc/x"', b'{"a": 4000000000}', b"{"])
+def test_a_vocabulary_must_map_tokens_to_ids(name: str, content: bytes) -> None:
+    assert name in allowed({name: b'{"a": 7}'}).files
+    assert name not in allowed({name: content}).files
+
+
+def test_a_licence_loses_only_its_terminal_commands() -> None:
+    text = "©\tTerms\r\n\f"
+    assert allowed({"LICENSE": f"{text}\x1b[2J\x9b".encode()}).files["LICENSE"].decode() == f"{text}·[2J·"
 
 
 def test_a_model_with_a_vision_part_keeps_its_processor_and_end_tokens_but_no_private_path(tmp_path: Path) -> None:
     names = "preprocessor_config.json", "processor_config.json", "video_preprocessor_config.json", "chat_template.json"
     for name in (*names, "tokenizer.json"):
         (tmp_path / name).write_text("{}")
-    (tmp_path / "config.json").write_text('{"text_config": {"eos_token_id": [1, 2], "_name_or_path": "/home/me"}}')
-    read = PretrainedFiles.read(tmp_path, is_private=True)
+    (tmp_path / "config.json").write_text(
+        '{"model_type": "gemma3", "text_config": {"eos_token_id": [1, 2], "_name_or_path": "/home/me"}}'
+    )
+    read = PretrainedFiles.read(tmp_path)
     assert read.files.keys() >= set(names)
     assert read.end_ids == {1, 2}
     assert b"/home/me" not in read.pack()
@@ -95,4 +97,4 @@ def test_a_folder_that_peers_would_refuse_is_refused(
     monkeypatch.setattr("model.formats.pretrained_files.MAX_PRETRAINED_FILES_BYTES", 1000)
     (tmp_path / "tokenizer.json").write_text("{}".ljust(size_bytes))
     with pytest.raises(DataError, match=problem):
-        PretrainedFiles.read(tmp_path, is_private=False)
+        PretrainedFiles.read(tmp_path)

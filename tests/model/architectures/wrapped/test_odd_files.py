@@ -13,12 +13,13 @@ import torch
 from safetensors.torch import load_file
 
 from llm_node.results.export import export_model
+from llm_node.results.export_check import read_export
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.trained_model import TrainedModel
 from model.architectures.wrapped.trial import run_trial
 from model.architectures.wrapped.wrapped_model import WrappedModel
 from model.data.tokenizer import Tokenizer
-from model.formats.pretrained_files import PretrainedFiles
+from model.formats.pretrained_files import PretrainedFiles, json_file
 from model.formats.weights import encode_weights
 from model.formats.wrapped_import import read_spec
 from model.training.initial_model import initial_model
@@ -143,6 +144,47 @@ def test_an_export_refuses_the_config_of_another_model(tmp_path: Path, settings:
         export_model(replace(trained, pretrained_files=files), tmp_path / "exported", ExportOptions())
 
 
+def with_config(trained: TrainedModel, changes: dict[str, Any]) -> TrainedModel:
+    """`changes` can also have some of the settings of a part."""
+    source = trained.pretrained_files
+    assert source
+    config = source.settings("config.json")
+    config |= {key: config[key] | value if isinstance(value, dict) else value for key, value in changes.items()}
+    return replace(trained, pretrained_files=PretrainedFiles({**source.files, "config.json": json_file(config)}))
+
+
+@pytest.mark.parametrize(
+    ("family", "changes"),
+    [
+        ("gpt2", [{"n_layer": 1}, {"n_layer": 3}, {"n_layer": 10**9}, {"activation_function": "relu"}]),
+        ("gemma3", [{"text_config": {"sliding_window": 4}}, {"vision_config": {"intermediate_size": 10**9}}]),
+    ],
+)
+def test_an_export_refuses_other_settings_of_the_same_family(
+    tmp_path: Path, family: str, changes: list[dict[str, Any]]
+) -> None:
+    trained = untrained(run_of(tmp_path, family))
+    for change in changes:
+        with pytest.raises(UserError, match="describes another model than the one that was trained"):
+            export_model(with_config(trained, change), tmp_path / "exported", ExportOptions())
+
+
+def test_a_config_that_fails_the_trial_is_not_even_parsed_in_this_process(tmp_path: Path) -> None:
+    trained = untrained(run_of(tmp_path, "gpt2"))
+    export_model(trained, tmp_path / "exported", ExportOptions())
+    hostile = with_config(trained, {"n_layer": 10**8})
+    change_config(tmp_path / "model", n_layer=10**8)
+    with (
+        mock.patch("model.architectures.wrapped.trial._ask_worker", side_effect=DataError("it is too large")),
+        mock.patch("transformers.GPT2Config.from_dict", side_effect=lambda _: pytest.fail("it was parsed")),
+    ):
+        with pytest.raises(UserError, match="it is too large"):
+            read_spec(tmp_path / "model")
+        for action in (export_model, read_export):
+            with pytest.raises(UserError, match="it is too large"):
+                action(hostile, tmp_path / "exported", ExportOptions())
+
+
 def test_gguf_has_the_defaults_of_settings_that_the_manifest_leaves_out(tmp_path: Path) -> None:
     signed, store = run = run_of(tmp_path, "granite")
     spec = signed.manifest.transformers
@@ -196,14 +238,12 @@ def test_an_export_fails_if_the_original_names_cannot_be_restored(tmp_path: Path
 
 def test_an_export_refuses_a_config_that_cannot_be_built(tmp_path: Path) -> None:
     trained = untrained(run_of(tmp_path, "phi3"))
-    assert trained.pretrained_files
-    files = PretrainedFiles({**trained.pretrained_files.files, "config.json": b'{"model_type": "gpt2", "n_head": 7}'})
     with pytest.raises(UserError, match="the pretrained model cannot be built"):
-        export_model(replace(trained, pretrained_files=files), tmp_path / "exported", ExportOptions())
+        export_model(with_config(trained, {"is_encoder_decoder": True}), tmp_path / "exported", ExportOptions())
 
 
 def test_a_config_beyond_the_limits_of_a_manifest_is_refused(tmp_path: Path) -> None:
-    change_config(publish(tmp_path, "phi3"), notes="x" * 2**20)
+    change_config(publish(tmp_path, "phi3"), architectures=["x"] * 2**15)
     with pytest.raises(DataError, match=r"config\.json.*use another model"):
         read_spec(tmp_path)
 
