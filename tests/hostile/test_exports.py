@@ -14,7 +14,7 @@ from typing import Any
 import psutil
 import pytest
 import torch
-from hypothesis import assume, event, example, given, note, reject
+from hypothesis import assume, example, given, note, reject
 from hypothesis import strategies as st
 
 from llm_node.results.export_check import export_and_check
@@ -148,7 +148,6 @@ def assert_harmless(trained: TrainedModel, options: ExportOptions) -> None:
             lines.append(str(error))
             assert not [*Path(folder).iterdir()]
         files = {path.name: path.read_bytes() for path in Path(folder).rglob("*") if path.is_file()}
-    event(lines[-1][:40])
     assert all(line.isprintable() and len(line) < 1000 and "memory ran out" not in line for line in lines), lines
     assert sum(map(len, files.values())) < 4 * trained.manifest.num_parameters + SMALL_FILES_BYTES
     for name in files.keys() & {"README.md", "Modelfile", "LICENSE", "chat_template.jinja", *SETTINGS_FILES}:

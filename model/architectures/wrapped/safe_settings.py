@@ -72,8 +72,9 @@ def _keys(check: _Check, names: str) -> dict[str, _Check]:
 
 
 _ID = _integer(-1, _MAX_ID)
-_SIZE = _either(_text(r"\d{1,9}"), lambda value: _number(-1, 2**31 - 1)(value) and value == int(value))
 _WORD = _text(r"(?:[\w*-]|\.\d){0,1024}")
+_SIZE = _either(_WORD, lambda value: _number(-1, 2**31 - 1)(value) and value == int(value))
+"""A mistyped size stays, so that it is refused later. Otherwise the family's default would replace it."""
 _TOKEN_TEXT = _text(r"[^\ud800-\udfff]{0,4096}")
 _TOKEN_KEY = _text(r"[a-z][a-z0-9_]{0,63}_token")
 _NUMBER_KEY = _text(r"\d{1,7}")

@@ -91,3 +91,17 @@ def test_a_large_table_of_short_replacements_is_accepted() -> None:
 def test_an_inconsistent_tokenizer_is_refused(changes: dict[str, Any], problem: str) -> None:
     with pytest.raises(DataError, match=problem):
         loaded(**changes)
+
+
+@pytest.mark.parametrize(
+    ("change", "problem"),
+    [
+        ({"model": {"type": "BPE", "vocab": {"<|endoftext|>": 0, "a": 0, "b": 2}, "merges": []}}, "has gaps"),
+        ({"post_processor": {"type": "BertProcessing", "sep": ["a", 1], "cls": ["b", 2**31]}}, "not in its vocabulary"),
+        ({"model": {"type": "WordLevel", "vocab": {"<|endoftext|>": 0}, "unk_token": "missing"}}, "fails on a text"),
+        ({"pre_tokenizer": {"type": "FixedLength", "length": 0}}, "fails on a text"),
+    ],
+)
+def test_a_wrong_file_that_the_library_loads_gives_one_line(change: dict[str, object], problem: str) -> None:
+    with pytest.raises(DataError, match=problem):
+        Tokenizer(json.dumps(DOCUMENT | change).encode()).encode("text")

@@ -95,7 +95,7 @@ def test_numbers_written_as_text_and_null_for_a_default_are_accepted(tmp_path: P
     ("change", "problem"),
     [
         ({"hidden_size": None}, "no hidden_size"),
-        ({"hidden_size": "wide"}, "hidden_size, or a wrong value"),
+        ({"hidden_size": "wide"}, "wrong value .*wide"),
         ({"num_hidden_layers": 3}, r"no weights for model\.layers\.2"),
         ({"num_hidden_layers": 1}, r"does not have \(model\.layers\.1"),
         ({"intermediate_size": 64}, "another shape"),
