@@ -16,9 +16,10 @@ from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+from model.architectures.wrapped.safe_settings import SETTINGS_FILES
 from model.formats.huggingface import weight_files
 from model.formats.model_folder import SMALL_FILES, check_cached, check_file_names
-from model.formats.pretrained_files import CHAT_TEMPLATE_FILE, SETTINGS_FILES, VOCABULARY_FILES
+from model.formats.pretrained_files import CHAT_TEMPLATE_FILE, VOCABULARY_FILES
 from model.formats.pretrained_tensors import SourceFile
 from protocol.deadlines import PING_S
 from protocol.errors import DataError, one_line

@@ -164,7 +164,7 @@ def extreme(random: Random, like: object = None) -> Any:
     similar: dict[type, list[Any]] = {bool: [not like], int: NUMBERS, float: NUMBERS, str: WORDS}
     if type(like) in similar and random.random() < 0.8:
         return random.choice(similar[type(like)])
-    value = random.choice([random.choice(NUMBERS), random.choice(WORDS), PRIVATE, None, True, [], {}])
+    value: Any = random.choice([random.choice(NUMBERS), random.choice(WORDS), PRIVATE, None, True, [], {}])
     for _ in range(random.choice([0, 0, 1, 1, 2, 200])):
         value = random.choice([[value], {random.choice(KEYS): value}])
     return value

@@ -291,5 +291,5 @@ def _class_keys(config_class: Any) -> frozenset[str]:
         default = config_class()
         keys |= default.to_dict().keys()
         for part in filter(None, (getattr(default, name, None) for name in default.sub_configs)):
-            keys |= _class_keys(type(part))
+            keys |= _class_keys(part.__class__)
     return frozenset(key for key in keys if not _LOADING_KEY.search(key))
