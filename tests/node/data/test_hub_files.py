@@ -277,7 +277,7 @@ def test_a_conversion_stops_before_it_writes_more_than_the_manifest_allows() -> 
     [
         ({"plan_decoder": []}, "weights differ"),
         ({"hub_size_factor": 0.1}, "files are larger"),
-        ({"hub_size_factor": 1e9, "initial_files_bytes": 1, "max_scratch_bytes": 0}, "files are larger"),
+        ({"hub_size_factor": 1e9, "missing_initial_bytes": 1, "max_scratch_bytes": 0}, "files are larger"),
     ],
     ids=["other files", "too much traffic", "too much disk space"],
 )
