@@ -14,7 +14,7 @@ import functools
 import importlib.util
 import inspect
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple, get_args
 
@@ -85,7 +85,7 @@ _TOKEN_FIELDS = {
 }
 _NUMERIC = _either(_flag, _number(-(2**31), 2**31))
 _PLAIN = _either(_flag, _WORD, _integer(-(2**63), 2**63), lambda value: type(value) is float)
-"""These two checks also accept lists of such values, and tables with the keys of the same file."""
+"""For `_NUMERIC` and `_PLAIN`, `allowed_settings` also accepts lists of such values, and nested tables of known keys."""
 is_vocabulary = _map(_TOKEN_TEXT, _integer(0, _MAX_ID))
 """Whether the content of a file such as vocab.json only maps tokens to ids."""
 
@@ -228,17 +228,18 @@ def allowed_settings(document: Mapping[str, Any], *, file: str = "config.json") 
     """Check the content of one of the `SETTINGS_FILES`. Every known key may also be null."""
     rules = _RULES[file]
     if file == "config.json":  # older models have their generation settings here
-        families = () if document.get("model_type") in get_args(Family) else set(_families(document))
-        rules = _GENERATION | {key: _PLAIN for family in families for key in _family_keys(family)} | _MODEL
+        family_keys = () if document.get("model_type") in get_args(Family) else _keys_of_parts(document, frozenset())
+        rules = _GENERATION | dict.fromkeys(family_keys, _PLAIN) | _MODEL
     has_tokens = rules is _TOKENIZER or rules is _PROCESSOR
     dropped: list[str] = []
 
     def clean_table(table: Mapping[str, Any], path: str, depth: int, outer: _Check | None) -> dict[str, Any]:
         kept = {}
         for key, value in table.items():
-            by_form = outer if _NUMBER_KEY(key) else _token if has_tokens and _TOKEN_KEY(key) else None
+            # Two kinds of keys are not listed: numbers, such as those of layers, and names like `image_token`.
+            fallback = outer if _NUMBER_KEY(key) else _token if has_tokens and _TOKEN_KEY(key) else None
             try:
-                kept[key] = clean(value, path + key, depth, rules.get(key, by_form))
+                kept[key] = clean(value, path + key, depth, rules.get(key, fallback))
             except ValueError:
                 dropped.append(path + key)
         return kept
@@ -256,13 +257,19 @@ def allowed_settings(document: Mapping[str, Any], *, file: str = "config.json") 
     return AllowedSettings(clean_table(document, "", 0, None), dropped)
 
 
-def _families(document: Mapping[str, Any], depth: int = 0) -> Iterator[str]:
-    """The `model_type` of a model and of each of its parts."""
-    for key, value in document.items():
-        if key == "model_type" and isinstance(value, str):
-            yield value
-        elif isinstance(value, dict) and depth < _MAX_DEPTH:
-            yield from _families(value, depth + 1)
+def _keys_of_parts(table: Mapping[str, Any], outer_keys: frozenset[str], depth: int = 0) -> frozenset[str]:
+    """The keys of a model's family, and of the families of its parts.
+
+    A part that will be dropped adds no keys. Otherwise a second filtering would drop more than the first,
+    and the trial would not see all that an export has.
+    """
+    family = table.get("model_type")
+    own_keys = outer_keys | _family_keys(family) if isinstance(family, str) else outer_keys
+    keys = own_keys
+    for key, value in table.items():
+        if key in own_keys and key not in _MODEL and isinstance(value, dict) and depth < _MAX_DEPTH:
+            keys |= _keys_of_parts(value, own_keys, depth + 1)
+    return keys
 
 
 def _family_keys(family: str) -> frozenset[str]:

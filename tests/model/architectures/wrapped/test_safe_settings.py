@@ -58,6 +58,13 @@ def test_they_are_dropped_at_every_depth(file: str, part: str) -> None:
     assert allowed_settings({part: {part: [HOSTILE]} | HOSTILE}, file=file).kept == {part: {part: [{}]}}
 
 
+@pytest.mark.parametrize("dropped_key", ["unknown", "vocab_size"])
+def test_a_dropped_part_does_not_allow_the_keys_of_its_family(dropped_key: str) -> None:
+    """The trial filters the settings again. So it would not see these keys, although the export has them."""
+    config = {"model_type": "gpt2", dropped_key: {"model_type": "llava"}, "text_config": {"num_hidden_layers": 10**9}}
+    assert allowed_settings(config).kept == {"model_type": "gpt2"}
+
+
 def test_the_keys_of_older_versions_still_count() -> None:
     config = parse_config({"model_type": "gpt_neox", "rotary_pct": 0.5, "rotary_emb_base": 77})
     assert config.rope_parameters.items() >= {"partial_rotary_factor": 0.5, "rope_theta": 77}.items()
