@@ -283,7 +283,8 @@ class Snapshots:
     def delete_replaced(self) -> None:
         """Delete snapshots, also partly downloaded ones, that this peer neither offers nor may still adopt."""
         if not self._is_writing:
-            candidates = [ref for ref in self.offers.snapshots if ref.root not in self.beaten]
+            approved = self.offers.approved  # the ending may still adopt it, even if it has lost a comparison
+            candidates = [ref for ref in self.offers.snapshots if ref == approved or ref.root not in self.beaten]
             self._pins.replace("snapshots", _blobs([*self.held, *candidates]))
 
     def delete_unheld(self) -> None:

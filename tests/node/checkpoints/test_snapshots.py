@@ -87,6 +87,20 @@ async def test_snapshots_that_have_lost_against_the_own_weights_do_not_fill_the_
         assert scene.nodes[0].store.blobs() == []
 
 
+@virtual
+async def test_the_approved_snapshot_stays_after_it_has_lost_against_the_own_weights(
+    run: Run, learner: FullModelLearner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A peer adopts it after all if the organiser rejects the peer's final weights."""
+    async with among(run, learner, tmp_path, 2) as scene:
+        await scene.offer({1: [ref := reference(7, scene.weights(1.01), scene.nodes[1])]}, round=9)
+        monkeypatch.setattr(type(scene.snapshots.offers), "approved", ref)
+        scene.snapshots.withdraw(lambda _: True)
+        scene.snapshots.beaten.add(ref.root)
+        scene.snapshots.delete_replaced()
+        assert scene.nodes[0].store.blobs() == [ref.root]
+
+
 @pytest.mark.expects_warning("snapshot_failed")
 @virtual
 async def test_a_snapshot_that_cannot_be_written_is_reported_and_not_listed(
