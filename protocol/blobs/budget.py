@@ -1,7 +1,8 @@
 """The byte budget for all blobs of one run on a volunteer's disk.
 
 Other nodes choose which blobs a peer downloads, and how many. So a store asks its budget before a file is created or grows.
-If there is no room, the budget evicts the oldest blobs that the stores can spare. If that is not enough, the write fails.
+If there is no room, the budget evicts the oldest unpinned blobs and interrupted downloads. If that is not enough,
+the write fails.
 
 The sizes come from the disk. So partial files, temporary files and the files of earlier sessions all count. The folders are
 listed again only when the room that was found last time is used up.
@@ -19,7 +20,8 @@ from protocol.errors import UserError
 from protocol.identity import BlobId
 
 FILE_OVERHEAD_BYTES = 32 << 10
-"""Added to each blob, for its notes and for partly used disk blocks. It also limits the number of tiny blobs."""
+"""Added to each blob, for its `.leaves` and `.checked` files and for partly used disk blocks.
+It also limits the number of tiny blobs."""
 EVICTION_STEP_BYTES = 16 << 20
 """Eviction frees this much more than is needed, so that a full store is not listed for each write."""
 _LEAF_LIST_FRACTION = 32 / (1 << 20)
@@ -31,7 +33,7 @@ class BudgetedStore(Protocol):
 
     root: Path
 
-    def can_spare(self, name: str) -> bool: ...
+    def is_evictable(self, name: str) -> bool: ...
 
     def remove(self, blob: BlobId) -> None: ...
 
@@ -106,10 +108,10 @@ class BlobBudget:
         free_bytes -= sum(file.cost_bytes for file in files)
         if needed_bytes <= free_bytes:
             return free_bytes
-        spare = [file for file in files if file.store.can_spare(file.name)]
-        if needed_bytes > free_bytes + sum(file.cost_bytes for file in spare):
+        evictable = [file for file in files if file.store.is_evictable(file.name)]
+        if needed_bytes > free_bytes + sum(file.cost_bytes for file in evictable):
             raise UserError("this run needs more disk space than was stated for it; tell its organiser")
-        for file in sorted(spare, key=lambda file: (file.written_at_ns, file.name)):
+        for file in sorted(evictable, key=lambda file: (file.written_at_ns, file.name)):
             if free_bytes >= needed_bytes + EVICTION_STEP_BYTES:
                 break
             file.store.remove(BlobId(file.name.partition(".")[0]))

@@ -168,11 +168,11 @@ class BlobStore:
             root.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.budget.add(self)
 
-    def can_spare(self, name: str) -> bool:
+    def is_evictable(self, name: str) -> bool:
         """Whether the budget may evict this file: a blob without a pin, or a partial blob that is not being fetched."""
         blob = BlobId(name.removesuffix(".partial"))
-        is_fetched = blob in self.fetch_locks and self.fetch_locks[blob].locked()
-        return bool(_BLOB_ID.fullmatch(blob)) and not is_fetched and not (blob in self.pinned and self.has(blob))
+        is_being_fetched = blob in self.fetch_locks and self.fetch_locks[blob].locked()
+        return bool(_BLOB_ID.fullmatch(blob)) and not is_being_fetched and not (blob in self.pinned and self.has(blob))
 
     def remove_leftovers(self) -> None:
         """Remove the temporary files of `put` calls that a crash interrupted. Only the node that writes may call this.
@@ -449,7 +449,8 @@ class PartialBlob:
         with self._lock, _disk_errors("keep a blob", self.path.parent):
             if self._is_closed:
                 return
-            old_bytes = self.path.stat().st_size if self.path.exists() else 0
+            with self._budget.room_for(0):  # an eviction that began before this fetch may still delete the file
+                old_bytes = self.path.stat().st_size if self.path.exists() else 0
             with self._budget.room_for(max(0, self.leaves.size_bytes - old_bytes), is_new_file=not old_bytes):
                 self._descriptor = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
                 os.ftruncate(self._descriptor, self.leaves.size_bytes)

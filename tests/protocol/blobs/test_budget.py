@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import AbstractContextManager, closing
 from pathlib import Path
 
 import pytest
@@ -98,6 +98,22 @@ def test_continuing_a_download_needs_no_more_room(limited: BlobStore) -> None:
     blobs = fill(limited, begin_download)
     begin_download(limited, content(2))
     assert set(limited.files(blobs)) == set(blobs)
+
+
+def test_a_partial_blob_that_is_evicted_while_its_download_waits_for_the_budget_counts_again(
+    limited: BlobStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fill(limited, begin_download)
+    room_for = limited.budget.room_for
+
+    def after_another_writer(num_bytes: int, *, is_new_file: bool = False) -> AbstractContextManager[None]:
+        monkeypatch.setattr(limited.budget, "room_for", room_for)
+        limited.put(content(3))
+        return room_for(num_bytes, is_new_file=is_new_file)
+
+    monkeypatch.setattr(limited.budget, "room_for", after_another_writer)
+    begin_download(limited, content(0))
+    assert sum(file.stat().st_size for file in limited.root.iterdir()) <= MAX_BYTES
 
 
 def test_the_files_of_an_earlier_session_in_another_store_count(limited: BlobStore, tmp_path: Path) -> None:
