@@ -82,7 +82,8 @@ def library_errors(message: str = "tokenizer.json fails on a text; use another m
     try:
         yield
     except BaseException as error:
-        if type(error) in (Exception, ValueError) or type(error).__name__ == "PanicException":  # it cannot be imported
+        is_rust_panic = type(error).__name__ == "PanicException"  # this class cannot be imported
+        if type(error) in (Exception, ValueError) or is_rust_panic:
             raise DataError(message) from None
         raise
 

@@ -52,12 +52,8 @@ def gguf_keys(settings: Settings) -> Keys:
         keys = gguf_architecture(settings).keys(settings)
     except NoGgufError:
         raise
-    except (
-        LookupError,
-        TypeError,
-        ValueError,
-        ArithmeticError,
-    ) as error:  # the trial passes unused settings of any form
+    except (LookupError, TypeError, ValueError, ArithmeticError) as error:
+        # The trial does not check settings that `transformers` ignores, so these can have any type.
         raise NoGgufError(f"GGUF cannot be written for this model's settings ({one_line(error)})") from None
     for key, value in keys.items():
         is_uint32 = type(value) is int and 0 <= value < 2**32

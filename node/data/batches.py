@@ -45,10 +45,10 @@ from protocol.run.manifest import Manifest
 
 MAX_SHARD_BYTES = 16 << 20
 OPEN_SHARDS_BYTES = 32 << 20
-"""The shards that stay in memory. In a small dataset, a peer often changes between them."""
+"""The total size of the shards that stay in memory. In a small dataset, a peer often changes between them."""
 MAX_EMPTY_UNITS = 1024
-"""A step pauses after this many work units without a sequence. A run that overstates the size of its data has hardly any
-others, and skipping them would block the event loop."""
+"""A step pauses after this many work units without a sequence. If a manifest overstates the size of its data, nearly
+all work units are empty, and skipping them would block the event loop."""
 
 
 class BatchSource(ABC):
