@@ -34,6 +34,7 @@ def main() -> None:
         from llm_node.cli.app import app
         from llm_node.cli.pasting import pasteable
         from protocol.errors import LlmNodeError
+        from protocol.helpers.denormals import flushing_denormals
         from protocol.helpers.private_folders import use_private_compile_cache
     except ImportError as error:
         sys.exit(_missing(error))
@@ -43,7 +44,8 @@ def main() -> None:
     logging.lastResort = warnings  # for commands that install no handler of their own
     try:
         use_private_compile_cache()  # before torch is imported; bitsandbytes compiles too, even with --no-compile
-        app()
+        with flushing_denormals():
+            app()
     except LlmNodeError as error:
         warnings.lines.clear()  # the error alone is enough
         sys.exit(pasteable("\n".join([f"llm-node: {_one_line(error)}", *getattr(error, "__notes__", ())])))

@@ -25,6 +25,7 @@ from node.learners.cluster.replicated_model import ReplicatedModel
 from node.learners.cluster.torchrun import RankPlace
 from node.runtime.compute import lower_priority, release_freed_memory, reuse_freed_memory
 from protocol.errors import OutOfMemoryError, UserError, VersionError, is_out_of_memory, one_line
+from protocol.helpers.denormals import flushing_denormals
 from protocol.version import VERSION
 
 PATIENCE = timedelta(minutes=10)
@@ -144,6 +145,7 @@ def _first_sentence(error: Exception) -> str:
     return line.partition(". ")[0]
 
 
+@flushing_denormals()
 def follow(place: RankPlace) -> None:
     """Run the commands of rank 0 until it leaves. This is all that the other ranks do.
 
