@@ -24,7 +24,6 @@ from protocol.deadlines import NOTICE_S
 from protocol.identity import Identity, PeerId
 from protocol.run.membership import Membership, why_no_audits
 from protocol.run.records import (
-    MAX_SECONDS,
     MAX_VERDICTS,
     AuditVerdict,
     PeerRecord,
@@ -259,7 +258,7 @@ class Reputations:
             peer=peer,
             kind=kind,
             made_at_s=self._unix_time(),
-            lasts_s=min(lasts_s, MAX_SECONDS),
+            lasts_s=lasts_s,
             tokens_per_s=tokens_per_s,
         )
         entry = self._entry(peer)

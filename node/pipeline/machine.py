@@ -60,7 +60,7 @@ from protocol.deadlines import (
 )
 from protocol.errors import CheckpointError, LlmNodeError, TransportError, first_leaf
 from protocol.run.multiplexing import Multiplexer
-from protocol.run.records import MAX_SECONDS, MIN_EFFICIENCY, MachineNote, MachineRecord, StageRecord, of_role, tail_of
+from protocol.run.records import MachineNote, MachineRecord, StageRecord, of_role, tail_of
 from protocol.run.signed_manifest import SignedManifest
 from protocol.run.stages import have_room, offers_of
 
@@ -312,9 +312,9 @@ class StageMachine(Participant):
         copies = {stage: ref.ledger.num_steps for stage, ref in self._backup.kept.items()}
         offer = self.session.announcement.offer = MachineNote(
             memory=self._recipes.max_room,
-            flops=max(self._trial_flops * self._efficiency * self.session.compute.duty, 1.0),
-            efficiency=min(max(self._efficiency, MIN_EFFICIENCY), 1 / MIN_EFFICIENCY),
-            step_s=min(self.shown.progress.step_s, MAX_SECONDS),
+            flops=self._trial_flops * self._efficiency * self.session.compute.duty,
+            efficiency=self._efficiency,
+            step_s=self.shown.progress.step_s,
             running_steps=list(map(running.get, self.manifest.stages)),
             saved_steps=list(map(self._saved.get, self.manifest.stages)),
             copy_steps=list(map(copies.get, self.manifest.stages)),

@@ -19,7 +19,7 @@ from node.swarm.swarm_node import SwarmNode
 from protocol.deadlines import MACHINE_SILENCE_S, MAX_LOST_TRAINING_S, NEXT_RECORD_S
 from protocol.helpers.state_files import load_state, write_state
 from protocol.identity import PeerId
-from protocol.run.records import MAX_SECONDS, AwaitedMachine, MachineNote, MachineRecord, Placement, of_role, tail_of
+from protocol.run.records import AwaitedMachine, MachineNote, MachineRecord, Placement, of_role, tail_of
 from protocol.run.run_time import unpaused_s
 from protocol.run.stages import offers_of, trained_per_stage
 
@@ -95,7 +95,7 @@ class MachineViews:
             return None
         wait_s, tail = max(state.awaited.values())
         name = self._file.names.get(tail) or f"peer …{tail}"
-        return AwaitedMachine(name=name, stages=sorted(state.awaited), wait_s=min(wait_s, MAX_SECONDS))
+        return AwaitedMachine(name=name, stages=sorted(state.awaited), wait_s=wait_s)
 
     def read(self, own: MachineNote) -> dict[str, MachineView]:
         """The bootstrap node and all machines with an offer. `own` is this machine's."""

@@ -10,7 +10,7 @@ import contextlib
 from collections.abc import Callable
 from typing import Annotated, Literal, Self
 
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError, model_validator
+from pydantic import AfterValidator, Field, ValidationError, model_validator
 
 from protocol.deadlines import SLOW_REPLY_S
 from protocol.errors import ProtocolError, VersionError
@@ -31,7 +31,7 @@ from protocol.run.records import (
     Standing,
 )
 from protocol.version import FORMAT, checked_version, upgrade_here
-from protocol.wire.messages import Hash, PeerIdText, read_frame, write_frame
+from protocol.wire.messages import Hash, Message, PeerIdText, read_frame, write_frame
 from protocol.wire.transport import Stream, Transport, time_limit
 
 STATUS_PROTOCOL = "/llm-node/status/5"
@@ -77,11 +77,7 @@ Seconds = Annotated[float, Field(ge=0.0, le=1e11)]
 Rate = Annotated[float, Field(ge=0.0, le=1e18)]
 
 
-class _Strict(BaseModel):
-    model_config = ConfigDict(strict=True, frozen=True, extra="ignore", allow_inf_nan=False)
-
-
-class RunStatus(_Strict):
+class RunStatus(Message):
     """The run, as its signed manifest describes it."""
 
     id: Hash
@@ -108,7 +104,7 @@ class RunStatus(_Strict):
     """What all fields with `heldout` in their name are measured on. A run that memorizes its data holds nothing out."""
 
 
-class StageStatus(_Strict):
+class StageStatus(Message):
     """One stage of a pipeline."""
 
     stage: Count
@@ -121,7 +117,7 @@ class StageStatus(_Strict):
     """Forward passes per second that these peers can do together, by their own measurements."""
 
 
-class MachineStatus(_Strict):
+class MachineStatus(Message):
     """One machine of a pipeline."""
 
     peer: PeerIdText
@@ -138,7 +134,7 @@ class MachineStatus(_Strict):
     """How long it computes and sends for an average micro-batch of the pipeline; 0 if not measured."""
 
 
-class PathStop(_Strict):
+class PathStop(Message):
     """Where a micro-batch has visited a stage."""
 
     stage: Stage
@@ -146,7 +142,7 @@ class PathStop(_Strict):
     """Index in `PipelineStatus.machines`."""
 
 
-class Bottleneck(_Strict):
+class Bottleneck(Message):
     """The resource that needs the most time per micro-batch."""
 
     machine: Count
@@ -155,7 +151,7 @@ class Bottleneck(_Strict):
     text: Text
 
 
-class PipelineStatus(_Strict):
+class PipelineStatus(Message):
     """How the machines train a model in stages (node/status/pipeline.py)."""
 
     machines: Annotated[list[MachineStatus], Field(max_length=MAX_MACHINES)]
@@ -168,7 +164,7 @@ class PipelineStatus(_Strict):
     """Empty unless a stage is missing."""
 
 
-class SwarmStatus(_Strict):
+class SwarmStatus(Message):
     """The whole swarm. Totals include all known peers; rates and numbers of peers only those with a recent record.
     Public peers count for the round and the losses only if no trusted peer does."""
 
@@ -206,7 +202,7 @@ class SwarmStatus(_Strict):
     received_bytes: Count
 
 
-class PeerStatus(_Strict):
+class PeerStatus(Message):
     """One peer as its newest signed record describes it. In the whole document, a machine with stages counts as one peer."""
 
     peer: PeerIdText
@@ -238,7 +234,7 @@ class PeerStatus(_Strict):
     """Whether the peer is trusted or verified, or why not."""
 
 
-class Contributor(_Strict):
+class Contributor(Message):
     """All peers, present or gone, that use one name and one invitation. The name and the tokens are their own claims."""
 
     name: ShortText
@@ -251,7 +247,7 @@ class Contributor(_Strict):
     tokens: Count
 
 
-class InvitationStatus(_Strict):
+class InvitationStatus(Message):
     """What became of an invitation's recent updates, as the trusted peers report it (node/status/reports.py)."""
 
     key: ShortText
@@ -272,7 +268,7 @@ class InvitationStatus(_Strict):
         return self.used + self.refused + self.waited
 
 
-class ExchangeStatus(_Strict):
+class ExchangeStatus(Message):
     """How one exchange ended, as `peer` reports it."""
 
     peer: PeerIdText
@@ -284,7 +280,7 @@ class ExchangeStatus(_Strict):
     seconds: Annotated[float, Field(ge=0.0, le=1e6)]
 
 
-class CurvePoint(_Strict):
+class CurvePoint(Message):
     """Some fields of `SwarmStatus` at the Unix time `at_s`."""
 
     at_s: Seconds
@@ -298,7 +294,7 @@ class CurvePoint(_Strict):
     lowest_trusted_loss: Loss | None
 
 
-class CurveMark(_Strict):
+class CurveMark(Message):
     """Something that happened at the Unix time `at_s`, and may explain a change in the curve."""
 
     at_s: Seconds
@@ -307,28 +303,28 @@ class CurveMark(_Strict):
     """The name of the peer; for a rollback, the round from which the run goes on."""
 
 
-class Curve(_Strict):
+class Curve(Message):
     """The course of the run, oldest first."""
 
-    points: Annotated[list[CurvePoint], Field(max_length=MAX_POINTS)] = []
-    marks: Annotated[list[CurveMark], Field(max_length=MAX_MARKS)] = []
+    points: Annotated[list[CurvePoint], Field(max_length=MAX_POINTS)] = Field(default=[])
+    marks: Annotated[list[CurveMark], Field(max_length=MAX_MARKS)] = Field(default=[])
 
 
-class AmendmentStatus(_Strict):
+class AmendmentStatus(Message):
     """A change of the run's settings."""
 
     from_round: Count
     text: Text
 
 
-class Sample(_Strict):
+class Sample(Message):
     """What the model wrote after a prompt."""
 
     prompt: Lines
     text: Lines
 
 
-class SampleSet(_Strict):
+class SampleSet(Message):
     """The samples of one approved checkpoint."""
 
     round: Count
@@ -342,7 +338,7 @@ class SampleSet(_Strict):
 SampleSets = Annotated[list[SampleSet], Field(max_length=MAX_SAMPLE_SETS)]
 
 
-class JoinInstructions(_Strict):
+class JoinInstructions(Message):
     """How to join an open run, and what a peer needs for it."""
 
     link: Annotated[str, Field(pattern=f"^{PREFIX}[0-9A-Za-z]+$", max_length=4096)]
@@ -355,7 +351,7 @@ class JoinInstructions(_Strict):
     """The most traffic in a day, in each direction."""
 
 
-class StatusDocument(_Strict):
+class StatusDocument(Message):
     """The whole document."""
 
     format: Annotated[int, Field(ge=FORMAT, le=FORMAT)] = FORMAT
@@ -381,7 +377,7 @@ class StatusDocument(_Strict):
     amendments: Annotated[list[AmendmentStatus], Field(max_length=MAX_AMENDMENTS)]
     """Oldest first."""
     curve: Curve
-    samples: SampleSets = []
+    samples: SampleSets = Field(default=[])
     """Oldest first."""
     join: JoinInstructions | None = None
     """None unless the run is open."""
@@ -399,7 +395,7 @@ class StatusDocument(_Strict):
         return self
 
 
-class _AnyDocument(_Strict):
+class _AnyDocument(Message):
     """What the documents of all formats have."""
 
     format: int

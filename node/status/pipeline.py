@@ -14,7 +14,7 @@ from node.status.machines import SeenMachine
 from node.swarm.missing_stages import missing_stages_text
 from node.units import rate
 from protocol.run.manifest import Manifest
-from protocol.run.records import MAX_MACHINES, MAX_PATHS, MAX_SECONDS, PATH_ID_CHARS, PeerRecord, tail_of
+from protocol.run.records import MAX_MACHINES, MAX_PATHS, PATH_ID_CHARS, PeerRecord, tail_of
 from protocol.run.run_facts import RunFacts
 from protocol.run.stages import MIN_PASS_S, holds_stage
 
@@ -101,7 +101,7 @@ class _PipelineBuilder:
             used_bytes=sum(num_bytes for stage, num_bytes in enumerate(stage_bytes) if stage in stages),
             room_bytes=0 if machine.offer is None else machine.offer.memory.room_bytes,
             compute_s=compute_s,
-            uplink_s=min(uplink_s, MAX_SECONDS),
+            uplink_s=uplink_s,
         )
 
     def _recent_paths(self) -> list[list[PathStop]]:

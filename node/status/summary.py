@@ -59,7 +59,6 @@ RECENT_FACTOR = 2
 _MEASURING_FACTOR = 2
 """This much later, all peers that measure the held-out loss of a round have usually reported it. In the same unit."""
 _NAMED_INVITATIONS = 5
-_MAX_LEFT_S = 1e15
 _LIVE_STATES = ("joining", "waiting", "training", "spare")
 _PUBLISHED = [name for name in PeerStatus.model_fields if name in TrainerRecord.model_fields]
 
@@ -238,7 +237,7 @@ class _DocumentBuilder:
             readers = (record for record in self._training if reads_data(record.stage))
             if speed := math.fsum(map(self._counted_tokens_per_s, readers)):
                 left_s.append(ledger.tokens_left / speed)
-        return min(min(left_s) + self._overhead_left_s(), _MAX_LEFT_S) if left_s else None
+        return min(left_s) + self._overhead_left_s() if left_s else None
 
     def _overhead_left_s(self) -> float:
         """The time that evaluations and the ending will still take, as the median over the trusted peers.

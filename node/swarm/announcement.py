@@ -14,7 +14,6 @@ from protocol.run.records import (
     MAX_LINKS,
     MAX_LOSS,
     MAX_REJECTED,
-    MAX_SECONDS,
     PATH_ID_CHARS,
     AuditVerdict,
     BootstrapRecord,
@@ -97,7 +96,7 @@ class Announcement:
             "round": progress.round,
             "ledger": self.ledger(),
             "wants_state": self.wants_state,
-            "evaluation_s": min(progress.evaluation_s, MAX_SECONDS),
+            "evaluation_s": progress.evaluation_s,
             "verdicts": list(verdicts),
         }
         if self.role == "bootstrap":
@@ -154,8 +153,8 @@ class Announcement:
             "heldout_loss": _reportable(progress.reported_loss),
             "heldout_round": progress.heldout_round,
             "has_diverged": progress.has_diverged,
-            "payload_s": min(progress.payload_s, MAX_SECONDS),
-            "useful_round_s": min(progress.useful_round_s, MAX_SECONDS),
+            "payload_s": progress.payload_s,
+            "useful_round_s": progress.useful_round_s,
             "is_cut_off": self.facts.cut_off.is_active,
             "exchanges_ok": progress.exchanges_ok,
             "exchanges_failed": progress.exchanges_failed,

@@ -89,8 +89,7 @@ class DataPlan(Message):
         data = manifest.data
         assert data.index is not None
         name = "+".join(source.name for source in data.sources if source.train_tokens)[:128] or data.kind
-        num_tokens = min(data.train_tokens, MAX_TOTAL_TOKENS)
-        part = DataPart(index=data.index, num_shards=data.num_shards, num_tokens=num_tokens)
+        part = DataPart(index=data.index, num_shards=data.num_shards, num_tokens=data.train_tokens)
         return cls(datasets=[Dataset(name=name, parts=[part])], prepared_fraction=0.0 if data.expected_tokens else 1.0)
 
     @property

@@ -15,7 +15,7 @@ verified public peers (node/audits/claims.py). These add to the progress, and th
 import functools
 
 from protocol.run.manifest import MAX_TOTAL_TOKENS, Manifest
-from protocol.run.records import MAX_MARKS, MAX_ROUND, LedgerState
+from protocol.run.records import MAX_MARKS, LedgerState
 from protocol.run.work_units import WorkUnits, num_epochs
 
 COMPLETE_FRACTION = 0.95
@@ -73,7 +73,7 @@ class Ledger:
         return LedgerState(
             start=min(self._start, MAX_TOTAL_TOKENS),
             marks=_pack(self._marks),
-            num_steps=min(self.num_steps, MAX_ROUND),
+            num_steps=self.num_steps,
             last_round=self.last_round,
             num_length_changes=self.num_length_changes,
             public_tokens=min(self.public_tokens, MAX_TOTAL_TOKENS),

@@ -9,9 +9,10 @@ stream raise StreamClosedError if the stream ends too early.
 """
 
 import mmap
-from collections.abc import Callable
+import sys
+from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import Annotated, TypeVar, cast
+from typing import TYPE_CHECKING, Annotated, Any, Self, TypeVar, cast
 
 import msgpack
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
@@ -46,9 +47,57 @@ class Message(BaseModel):
 
     Unknown fields are ignored, so that a later version can add some. So pass on a signed message as the bytes that were
     received. Subclasses must limit the length of every text and list, and the range of every number.
+
+    A number outside its range is refused when it is read, and saturates when this node writes it: the constructor and
+    `model_copy` replace it by the nearest limit. Nodes adopt each other's counters and times, and calculate with them. So
+    a valid value near a limit would otherwise make the receiver's own messages invalid.
     """
 
     model_config = ConfigDict(strict=True, frozen=True, extra="ignore", allow_inf_nan=False)
+
+    if not TYPE_CHECKING:
+
+        def __init__(self, /, **fields: Any) -> None:
+            try:
+                super().__init__(**fields)
+            except ValidationError:
+                super().__init__(**fields | self._saturate(fields))
+
+        __init__.__pydantic_base_init__ = True  # otherwise pydantic would also call it for what it reads
+
+    def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
+        """A copy with other values, which saturate."""
+        changes = dict(update or {})
+        return super().model_copy(update=changes | self._saturate(vars(self) | changes), deep=deep)
+
+    @classmethod
+    def _saturate(cls, fields: dict[str, Any]) -> dict[str, Any]:
+        """New values for the fields that have a number outside its range, also in a list or a map."""
+        changes: dict[str, Any] = {}
+        for _ in range(2):  # an infinite number first becomes finite
+            try:
+                cls.model_validate(fields | changes)
+                break
+            except ValidationError as error:
+                for problem in error.errors():
+                    match problem["loc"], _nearest_valid(problem):
+                        case [str(name)], int() | float() as number:
+                            changes[name] = number
+                        case [str(name), key], int() | float() as number:
+                            changes.setdefault(name, fields[name].copy())[key] = number
+        return changes
+
+
+def _nearest_valid(problem: Mapping[str, Any]) -> float | None:
+    """None if this error of pydantic is not about the range of a number. NaN counts as too large, like a diverged loss."""
+    number = problem["input"]
+    if problem["type"] == "finite_number":
+        return -sys.float_info.max if number < 0 else sys.float_info.max
+    for kind, inward in {"ge": 0, "le": 0, "gt": 1, "lt": -1}.items():
+        if (limit := problem.get("ctx", {}).get(kind)) is not None:
+            step = 1 if isinstance(limit, int) else sys.float_info.epsilon * max(abs(limit), 1.0)
+            return cast(float, limit + inward * step)
+    return None
 
 
 M = TypeVar("M", bound=Message)

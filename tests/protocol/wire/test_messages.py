@@ -5,7 +5,7 @@ import math
 import subprocess
 import sys
 from collections.abc import Awaitable, Callable
-from typing import Annotated, Literal, TypeVar
+from typing import Annotated, Any, Literal, TypeVar
 
 import msgpack
 import psutil
@@ -230,3 +230,31 @@ async def test_memory_is_used_only_as_data_arrives() -> None:
     assert process.memory_info().rss - before_bytes < 64 << 20
     assert (buffer.nbytes, buffer[0], buffer[5 << 20]) == (1 << 30, 0, 1)
     assert (await wire.read_bulk(ByteStream(), 0)).nbytes == 0
+
+
+# ---- numbers outside their range ----
+
+
+class Ranges(Message):
+    count: wire.Count = 0
+    fraction: Annotated[float, Field(gt=0.0, le=1.0)] | None = None
+    steps: list[wire.Count | None] = Field(default=[])
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "nearest"),
+    [
+        ("count", 2**63, 2**63 - 1),
+        ("count", -1, 0),
+        ("fraction", 1.5, 1.0),
+        ("fraction", math.inf, 1.0),
+        ("fraction", math.nan, 1.0),
+        ("fraction", -math.inf, sys.float_info.epsilon),
+        ("steps", [-1, None, 3, 2**63], [0, None, 3, 2**63 - 1]),
+    ],
+)
+def test_own_numbers_saturate_and_received_ones_are_refused(name: str, value: Any, nearest: object) -> None:
+    for own in (Ranges(**{name: value}), Ranges().model_copy(update={name: value})):
+        assert getattr(wire.decode_message(wire.encode_message(own), Ranges), name) == nearest
+    with pytest.raises(ProtocolError):
+        wire.decode_message(pack({name: value}), Ranges)
