@@ -55,6 +55,16 @@ def attention_bytes(
     return 0 if is_fused else 4 * spec.num_heads * sequence_tokens**2
 
 
+def tree_layer_bytes(spec: ModelSpec, sequence_tokens: int, *, value_bytes: int) -> int:
+    """What one layer keeps per sequence, if a CPU merges conversations (model/architectures/layers/prefix_tree.py).
+
+    Shorter sequences than a block then share blocks, and a long one may become short enough for blocks.
+    """
+    num_tokens = min(sequence_tokens, MAX_BLOCKED_TOKENS)
+    weights = value_bytes * spec.num_heads * (num_tokens // 2 + ATTENTION_BLOCK)
+    return num_tokens * (weights + layer_activation_bytes(spec, is_cpu=True, value_bytes=value_bytes))
+
+
 def mask_bytes(sequence_tokens: int, *, value_bytes: int) -> int:
     """Bytes of the attention mask of one sequence, which all layers share (model/architectures/layers/attention_mask.py)."""
     return value_bytes * sequence_tokens**2

@@ -26,7 +26,7 @@ from model.architectures.layers.feed_forward import FeedForward
 from model.architectures.layers.loss import head_logits, head_loss
 from model.architectures.layers.norm import RMSNorm
 from model.architectures.layers.prefix_tree import PrefixTree, prefix_tree
-from model.architectures.layers.rotary import RotaryTables, rotary_tables
+from model.architectures.layers.rotary import RotaryTables, rotary_frequencies, rotary_tables
 from model.data.batch_format import packed_positions, token_ids
 from protocol.run.manifest import ModelSpec
 
@@ -117,8 +117,7 @@ class Stage(nn.Module):
         num_stages: number of all stages.
     """
 
-    cos: Tensor
-    sin: Tensor
+    frequencies: Tensor
 
     def __init__(self, config: ModelSpec, number: int, num_stages: int) -> None:
         super().__init__()
@@ -130,10 +129,7 @@ class Stage(nn.Module):
         self.model = _Modules(config, layers, self.compiler, has_ends=number == 0)
         if number == 0 and not config.tie_embeddings:
             self.lm_head = nn.Linear(config.hidden_size, config.vocab_size, bias=False)
-        tables = rotary_tables(config)
-        # FSDP moves a buffer by replacing its data, so each model needs its own view.
-        self.register_buffer("cos", tables.cos.detach(), persistent=False)
-        self.register_buffer("sin", tables.sin.detach(), persistent=False)
+        self.register_buffer("frequencies", rotary_frequencies(config), persistent=False)
 
     @property
     def layers(self) -> list[nn.Module]:
@@ -148,7 +144,7 @@ class Stage(nn.Module):
     @property
     def device(self) -> torch.device:
         """Where the layers compute."""
-        return self.cos.device
+        return self.frequencies.device
 
     @property
     def head_weight(self) -> Tensor:
@@ -169,8 +165,8 @@ class Stage(nn.Module):
         """
         start = cache.num_tokens if cache is not None else 0
         end = start + hidden.shape[1]
-        assert end <= self.cos.shape[0], "more tokens than max_sequence_tokens"
-        tables = RotaryTables(self.cos[start:end], self.sin[start:end])
+        assert end <= self.config.max_sequence_tokens, "more tokens than max_sequence_tokens"
+        tables = rotary_tables(self.frequencies, torch.arange(start, end, device=self.device))
         mask = attention_mask(hidden, positions=positions, window=self.config.sliding_window, num_cached=start)
         if self.compiler.is_on and torch.is_grad_enabled() and not hidden.requires_grad:
             # With adapters, the first layer would otherwise need compiled code of its own.
@@ -196,7 +192,7 @@ class Stage(nn.Module):
 
     def _through_tree(self, hidden: Tensor, tree: PrefixTree) -> Tensor:
         """Send the hidden states [1, U, W] of the U tokens of `tree` through the layers."""
-        tables = RotaryTables(self.cos[tree.positions], self.sin[tree.positions])
+        tables = rotary_tables(self.frequencies, tree.positions)
         mask = tree_mask(hidden, tree, window=self.config.sliding_window)
         for layer in self.layers:
             hidden = layer(hidden, tables, mask, None)
@@ -256,7 +252,7 @@ class Transformer(Stage):
             seen.extend(tokens)
             ids, texts, positions = torch.tensor(seen, device=device).unbind(dim=1)
             hidden = self.embed(ids[None, new])
-            tables = RotaryTables(self.cos[positions[new]], self.sin[positions[new]])
+            tables = rotary_tables(self.frequencies, positions[new])
             mask = batch_mask(hidden, texts=texts, positions=positions, window=self.config.sliding_window)
             for layer in self.layers:
                 hidden = layer(hidden, tables, mask, cache)

@@ -18,8 +18,11 @@ from model.training.batch_size import largest_batch_size
 from model.training.initial_model import model_shapes
 from model.training.memory_formulas import (
     MemoryFormulas,
+    batch_bytes,
     count_trained,
+    heldout_bytes,
     payload_bytes_per_weight,
+    shard_list_bytes,
     stored_shapes,
 )
 from model.training.memory_optimizations import CHEAPEST_FIRST, NO_OPTIMIZATIONS, MemoryOptimizations
@@ -140,6 +143,7 @@ class MemoryEstimate:
         num_in_ram = 0 if self.has_vram else count_trained(self._model)
         averaging = num_in_ram * (self.manifest.sync.state_bytes + payload_bytes_per_weight(self.manifest))
         total = formulas.model_bytes() + averaging + self._library_bytes(optimizations)
+        total += self._gpu_batch_bytes() if self.has_vram else self._data_bytes()
         step = formulas.step_bytes(micro_batch_size)
         copy = _COPY_BYTES * num_in_ram
         # The copy is one large array. It reuses the memory of a step only if a step needs at least twice as much.
@@ -149,17 +153,28 @@ class MemoryEstimate:
         """The lowest `needed_bytes` of all `possible_optimizations`."""
         return min(map(self.needed_bytes, self.possible_optimizations()))
 
+    def _data_bytes(self) -> int:
+        """The RAM for the largest batch, the held-out set, and the list of shards."""
+        manifest = self.manifest
+        return (
+            batch_bytes(manifest, largest_batch_size(manifest)) + heldout_bytes(manifest) + shard_list_bytes(manifest)
+        )
+
+    def _gpu_batch_bytes(self) -> int:
+        return torch.int64.itemsize * largest_batch_size(self.manifest) * (self.manifest.sequence_tokens + 1)
+
     def _library_bytes(self, optimizations: MemoryOptimizations) -> int:
         uses_library = optimizations.quantized_state or self.manifest.initial_state.stored_bits == 4
         return _BITSANDBYTES_BYTES if uses_library and not self.has_vram else 0
 
     def host_bytes(self) -> float:
         """The RAM that is needed if a GPU trains, and the averaging state is not on the disk."""
-        return count_trained(self._model) * (self.manifest.sync.state_bytes + _short_lived_bytes(self.manifest))
+        per_weight = self.manifest.sync.state_bytes + _short_lived_bytes(self.manifest)
+        return count_trained(self._model) * per_weight + self._data_bytes()
 
     def min_host_bytes(self) -> float:
         """Like `host_bytes`, but with the averaging state on the disk."""
-        return count_trained(self._model) * max(_short_lived_bytes(self.manifest), _COPY_BYTES)
+        return count_trained(self._model) * max(_short_lived_bytes(self.manifest), _COPY_BYTES) + self._data_bytes()
 
     def missing_host_bytes(self) -> float:
         """How much more RAM a GPU needs to train the full model without its averaging state on the disk."""

@@ -7,11 +7,14 @@ from dataclasses import dataclass, replace
 import torch
 
 from model.architectures.activation_memory import (
+    ATTENTION_BLOCK,
+    MAX_BLOCKED_TOKENS,
     attention_bytes,
     chunk_positions,
     layer_activation_bytes,
     mask_bytes,
     repeated_key_bytes,
+    tree_layer_bytes,
 )
 from model.architectures.language_model import LanguageModel, ModelPart
 from model.architectures.layers import frozen_matrix
@@ -28,6 +31,7 @@ from model.training.moments import CHUNK_VALUES
 from model.training.muon import in_batches
 from model.training.optimizer import MAX_PARALLEL_BATCHES, parameter_groups, state_bytes
 from model.training.optimizer_table import MatrixRule
+from protocol.run.data_plan import announced_shards
 from protocol.run.manifest import Manifest, ModelSpec
 from protocol.run.sizes import exchange_plan
 
@@ -43,6 +47,14 @@ CPU_PEAK, _CPU_PEAK_WITH_CHECKPOINTING = 1.25, 1.75
 """In RAM, free chunks that are too small to be used add this much to a training step."""
 _MAX_HEAP_ARRAY_BYTES = 128 << 20
 """Temporary attention weights up to this size fragment the heap (`reuse_freed_memory`), so they count twice."""
+_BATCH_TOKEN_BYTES = 24
+"""A token of a batch has 8 bytes, and up to three copies while the batch is put together."""
+_TENSOR_BYTES = 1024
+"""The objects of a tensor. A batch may be split into one for each sequence."""
+_LISTED_SHARD_BYTES = 768
+"""A shard's entries in the tables of the downloads, and in an audit's copy of the list."""
+_GRAPH_BYTES = 96 << 10
+"""The objects that autograd keeps for one layer, however small that is."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -102,8 +114,13 @@ class MemoryFormulas:
         """The memory that a step needs for a short time, first for the gradient and then for the optimizer."""
         num_parts = min(micro_batch_size, self.num_threads)
         layers = self.activation_bytes(micro_batch_size) + num_parts * self.copy_bytes()
+        layers += num_parts * self.graph_bytes() * is_cpu(self.device)
         head = self.head_bytes(micro_batch_size * self.length // num_parts)
         return max(layers + num_parts * head, self.optimizer_bytes())
+
+    def graph_bytes(self) -> int:
+        """The host memory of one forward pass besides its activations."""
+        return _GRAPH_BYTES * len(self.part.layers)
 
     def activation_bytes(self, micro_batch_size: int) -> float:
         """What the layers keep for the backward pass, and the gradients of one layer's activations."""
@@ -118,9 +135,15 @@ class MemoryFormulas:
         return micro_batch_size * (kept + (layer / 2 if self.has_fused_attention else layer))
 
     def _temporary_attention_bytes(self) -> float:
-        """Eager attention has several copies of one sequence's attention weights at a time, besides the saved ones."""
+        """Eager and blocked attention have several copies of one sequence's attention weights at a time, besides the saved ones."""
         if not isinstance(self.part, WrappedModel):
-            return 0.0
+            is_blocked = is_cpu(self.device) and (
+                self.length <= MAX_BLOCKED_TOKENS or self.manifest.may_have_conversations
+            )
+            block = (
+                self.part.config.num_heads * min(self.length, ATTENTION_BLOCK) * min(self.length, MAX_BLOCKED_TOKENS)
+            )
+            return 2 * self.precision.dtype.itemsize * block if is_blocked else 0.0
         findings = self.part.findings
         return max(0.0, findings.peak_pair_bytes - findings.largest_layer.per_pair_bytes) * self.length**2
 
@@ -146,10 +169,13 @@ class MemoryFormulas:
         layer += attention_bytes(
             part.config, length, is_cpu=on_cpu, is_fused=self.has_fused_attention, value_bytes=value_bytes
         )
+        if on_cpu and self.manifest.may_have_conversations:
+            layer = max(layer, tree_layer_bytes(part.config, length, value_bytes=value_bytes))
         has_mask = self.manifest.may_have_conversations or 0 < part.config.sliding_window < length
         if not on_cpu and (has_mask or self.precision.dtype != torch.bfloat16):
             layer += length * repeated_key_bytes(part.config, value_bytes=value_bytes)
-        mask = mask_bytes(length, value_bytes=value_bytes) if has_mask else 0  # all layers share it
+        # All layers share the mask. A CPU measures losses in fp32.
+        mask = mask_bytes(length, value_bytes=4 if on_cpu else value_bytes) if has_mask else 0
         kept = layer
         if on_cpu and has_adapters:  # see `_AdaptedSwiGLU`
             kept -= scaled_inputs + 2 * value_bytes * length * part.config.intermediate_size
@@ -223,6 +249,21 @@ class MemoryFormulas:
         layer += 4 * max(sizes, default=0)  # a converted matrix
         key_width = config.num_kv_heads * config.head_dim if isinstance(config, ModelSpec) else config.hidden_size
         return layer + 2 * 4 * len(part.layers) * key_width * num_tokens if generates else max(layer, logits)
+
+
+def batch_bytes(manifest: Manifest, num_sequences: int) -> int:
+    """The host memory for the tokens of this many sequences."""
+    return num_sequences * (_BATCH_TOKEN_BYTES * (manifest.sequence_tokens + 1) + _TENSOR_BYTES)
+
+
+def shard_list_bytes(manifest: Manifest) -> int:
+    """The host memory for the list of the data's shards."""
+    return _LISTED_SHARD_BYTES * announced_shards(manifest)
+
+
+def heldout_bytes(manifest: Manifest) -> int:
+    """The host memory for the held-out set, and for its batches."""
+    return batch_bytes(manifest, manifest.data.heldout_tokens // manifest.sequence_tokens)
 
 
 def payload_bytes_per_weight(manifest: Manifest) -> float:

@@ -22,6 +22,7 @@ from torch import Tensor
 
 from kernels import int8
 from kernels.blockwise import NF4_BLOCK, plain_nf4
+from model.architectures.activation_memory import attention_bytes, layer_activation_bytes
 from model.architectures.initial_weights import initialise
 from model.architectures.language_model import LanguageModel
 from model.architectures.layers.frozen_matrix import FrozenMatrix
@@ -53,6 +54,7 @@ _LARGEST_ON_CPU = PRESETS["100m"]
 _VOCABULARY = 256
 _CHECKED_TOKENS = 256
 _MAX_RANK = 64
+_MAX_HEAD_SIZE = 256
 _MIN_TIMED_TOKENS, _MAX_TIMED_TOKENS = 64, 512
 _GPU_SEQUENCES = 8
 _SLOW_MATMUL_S = 0.002
@@ -168,7 +170,7 @@ class RecipeTrial:
     def _timed_shape(self) -> ModelSpec:
         shape = self._decoder
         largest = _LARGEST_ON_CPU if is_cpu(self.device) else _LARGEST
-        if shape.hidden_size > largest.hidden_size or shape.layer_parameters > largest.layer_parameters:
+        if any(size > limit for size, limit in zip(_layer_sizes(shape), _layer_sizes(largest), strict=True)):
             shape = largest
         length = min(max(self.sequence_tokens, _MIN_TIMED_TOKENS), _MAX_TIMED_TOKENS)
         return shape.model_copy(update={"num_layers": 1, "vocab_size": _VOCABULARY, "max_sequence_tokens": length})
@@ -187,7 +189,7 @@ class RecipeTrial:
 
     def _small_decoder(self) -> LanguageModel:
         sizes = shrink_settings(self._decoder.model_dump())
-        sizes |= {"head_size": self._decoder.head_dim, "max_sequence_tokens": _CHECKED_TOKENS}
+        sizes |= {"head_size": min(self._decoder.head_dim, _MAX_HEAD_SIZE), "max_sequence_tokens": _CHECKED_TOKENS}
         return self._with_weights(Transformer(self._decoder.model_copy(update=sizes)))
 
     def _with_weights(self, model: LanguageModel) -> LanguageModel:
@@ -279,6 +281,13 @@ class RecipeTrial:
             finally:
                 torch.set_num_threads(num_threads)
         return found
+
+
+def _layer_sizes(shape: ModelSpec) -> tuple[int, int, int]:
+    """What the memory of a timing grows with: the width, the weights, and the activations."""
+    activations = _MAX_TIMED_TOKENS * layer_activation_bytes(shape, is_cpu=True)
+    activations += attention_bytes(shape, _MAX_TIMED_TOKENS, is_cpu=True, is_fused=True)
+    return shape.hidden_size, shape.layer_parameters, activations
 
 
 def _random_tokens(num_sequences: int, length: int) -> Tensor:

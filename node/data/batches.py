@@ -21,7 +21,7 @@ from torch import Tensor
 from model.data.batches import Windows, has_sequence, heldout_by_source
 from model.data.encoding import Encoded
 from model.data.local_data import read_local_data, split_local_data
-from model.data.packing import check_packing_cost
+from model.data.packing import check_packing_cost, has_conversations
 from model.data.reading.options import DEFAULT_READING, ReadOptions
 from model.data.shards import ShardIndex, Tokens, decode_tokens, index_bytes
 from model.data.tokenizer import MAX_TOKENIZER_BYTES
@@ -49,6 +49,8 @@ OPEN_SHARDS_BYTES = 32 << 20
 MAX_EMPTY_UNITS = 1024
 """A step pauses after this many work units without a sequence. If a manifest overstates the size of its data, nearly
 all work units are empty, and skipping them would block the event loop."""
+_UNITS_PER_TURN = 256
+"""A batch can span thousands of tiny work units. After this many, other tasks may run, so that the owner can stop the peer."""
 
 
 class BatchSource(ABC):
@@ -118,6 +120,8 @@ class BatchSource(ABC):
             if len(places) <= num_missing:
                 self._unit = None
             num_missing -= len(parts[-1])
+            if len(parts) % _UNITS_PER_TURN == 0:
+                await asyncio.sleep(0.0)
         if 0 < num_missing == num_sequences and self._run.facts.ledger.is_used_up:
             self._note_shortage(None)
             self._choice.propose_end()
@@ -304,8 +308,9 @@ async def open_source(
     tokenizer_json = await read(manifest.tokenizer_blob, MAX_TOKENIZER_BYTES)
     if (pretrained := manifest.initial_state.pretrained) is not None:  # so that this peer can export the model
         await read(BlobId(pretrained.blob), MAX_PRETRAINED_FILES_BYTES)
-    heldout = decode_tokens(await read(BlobId(manifest.data.heldout), MAX_SHARD_BYTES), manifest.model.vocab_size)
-    check_packing_cost(heldout, manifest.sequence_tokens)
+    heldout = _affordable_tokens(await read(BlobId(manifest.data.heldout), MAX_SHARD_BYTES), manifest)
+    if len(heldout) > manifest.data.heldout_tokens:
+        raise UserError("this run's held-out set is larger than its manifest says; tell its organiser")
     for part in heldout_by_source(heldout, manifest.data).values():
         if not await asyncio.to_thread(has_sequence, part.tobytes(), manifest):
             raise UserError("a part of this run's held-out set is shorter than one sequence; tell its organiser")
@@ -359,9 +364,17 @@ async def _hold_out(
 
 def shard_windows(data: bytes, manifest: Manifest, *, seed: str) -> Windows:
     """The sequences of a shard. `seed` is that of the order, the epoch and the blob, joined by slashes."""
+    tokens = _affordable_tokens(data, manifest)
+    return Windows(tokens, seed=_seed(seed), sequence_tokens=manifest.inner.sequence_tokens)
+
+
+def _affordable_tokens(data: bytes, manifest: Manifest) -> Tokens:
+    """Raises UserError for tokens that need more memory than the estimate has. Conversations need an attention mask."""
     tokens = decode_tokens(data, manifest.model.vocab_size)
     check_packing_cost(tokens, manifest.sequence_tokens)
-    return Windows(tokens, seed=_seed(seed), sequence_tokens=manifest.inner.sequence_tokens)
+    if has_conversations(tokens) and not manifest.may_have_conversations:
+        raise UserError("this run has conversations but no chat template; tell its organiser")
+    return tokens
 
 
 def _seed(text: str) -> int:

@@ -14,16 +14,27 @@ import torch
 from model.architectures.language_model import ModelPart
 from model.architectures.layers.precision import Precision
 from model.hardware.devices import is_cpu, num_cores
+from model.training.batch_size import batch_sequences
 from model.training.choose_precision import PrecisionChoice, checked_recipe
 from model.training.initial_model import model_shapes
 from model.training.memory_estimate import MEMORY_MARGIN, MemoryEstimate
-from model.training.memory_formulas import CPU_PEAK, MemoryFormulas, count_trained, payload_bytes_per_weight
+from model.training.memory_formulas import (
+    CPU_PEAK,
+    MemoryFormulas,
+    batch_bytes,
+    count_trained,
+    heldout_bytes,
+    payload_bytes_per_weight,
+    shard_list_bytes,
+)
 from model.training.memory_messages import announced_bytes
 from model.training.memory_optimizations import NO_OPTIMIZATIONS, MemoryOptimizations
 from model.training.recipe import Recipe
 from model.training.speed_trial import measure_speed
 from node.peer.choose_recipe import measure_precision, warn_of_optimizations, with_precision
 from node.peer.options import PeerOptions
+from node.pipeline.passes.microbatches import MAX_WAITING
+from node.pipeline.steps import NUM_HELDOUT
 from node.swarm.time_left import WorkLeft
 from protocol.run.manifest import Manifest
 from protocol.run.records import StageMemory
@@ -31,6 +42,9 @@ from protocol.run.sizes import exchange_plan
 
 _STAGE_PEER_BYTES = 4 << 20
 """A guess for the records, tasks and streams of one stage peer."""
+_STORED_TOKEN_BYTES = 4
+_BATCH_COPIES = 4
+"""A checkpoint has the untrained micro-batches as JSON, which is made from lists of numbers."""
 _SLICE_COPY_BYTES = 8
 """With a GPU, averaging makes two fp32 copies of a slice."""
 
@@ -145,13 +159,20 @@ class StageEstimate(MemoryEstimate):
         return shared + self._library_bytes(optimizations), own
 
     def _host_bytes(self, part: ModelPart) -> float:
-        """What a stage keeps in host memory on any device: its averaging, and the inputs of waiting micro-batches.
+        """What a stage keeps in host memory on any device: its averaging, its data, and the inputs of waiting micro-batches.
         Snapshots need none, because they are mapped files."""
         manifest = self.manifest
         copies = _SLICE_COPY_BYTES / exchange_plan(manifest).num_slices * self.has_vram
         averaging = count_trained(part) * (manifest.sync.state_bytes + payload_bytes_per_weight(manifest) + copies)
-        num_sequences = manifest.pipeline.slots * manifest.pipeline.microbatch_sequences
-        return averaging + num_sequences * self.formulas(NO_OPTIMIZATIONS, part).hidden_bytes() + _STAGE_PEER_BYTES
+        pipeline = manifest.pipeline
+        formulas = self.formulas(NO_OPTIMIZATIONS, part)
+        inputs = (pipeline.slots + MAX_WAITING) * pipeline.microbatch_sequences * formulas.hidden_bytes()
+        graphs = pipeline.slots * _num_parts(formulas) * formulas.graph_bytes()
+        data = _STORED_TOKEN_BYTES * manifest.data.heldout_tokens + shard_list_bytes(manifest)
+        if part is self._parts[0]:
+            data += heldout_bytes(manifest) + batch_bytes(manifest, NUM_HELDOUT * pipeline.microbatch_sequences)
+            data += _BATCH_COPIES * batch_bytes(manifest, batch_sequences(manifest))
+        return averaging + inputs + graphs + data + _STAGE_PEER_BYTES
 
 
 def _pass_bytes(stage: MemoryFormulas, *, has_head: bool) -> float:

@@ -97,6 +97,7 @@ class PipelineSteps:
             run=manifest.run_id,
             codec=self._codec,
             slots=spec.slots,
+            has_conversations=manifest.may_have_conversations,
             per_origin=spec.microbatches,
             hop_timeout_s=self.iteration_timeout_s / 4,
         )
@@ -114,7 +115,9 @@ class PipelineSteps:
         self._silent: dict[PeerId, int] = {}
         """For each origin: the number of iterations since its last message."""
         self._reads_data = worker.stage.number == 0
-        self._heldout = heldout_microbatches(heldout, spec.microbatch_sequences, inner.sequence_tokens)
+        self._heldout = (
+            heldout_microbatches(heldout, spec.microbatch_sequences, inner.sequence_tokens) if self._reads_data else []
+        )
         self._iterating = asyncio.Lock()
         self._is_measured = True
         self._failed_with: list[PeerId] = []

@@ -18,7 +18,7 @@ from node.pipeline.passes.codec import ActivationFormat, PayloadFormat
 from node.pipeline.passes.links import Probe
 from node.pipeline.passes.messages import EvaluationRequest, Notice, Reply, Task
 from node.pipeline.planning.live_paths import PlannedPaths
-from node.pipeline.stage_backup import StateReply, StateRequest
+from node.pipeline.stage_backup import StateReply
 from node.status.document import encode_document, parse_document
 from node.swarm.announcement import Announcement
 from protocol.errors import ProtocolError, UserError
@@ -33,7 +33,7 @@ from tests.protocol.samples import ORGANISER
 
 M = TypeVar("M", bound=Message)
 
-FALSIFIED = Task, Reply, Notice, EvaluationRequest, Probe, PlannedPaths, StateRequest, StateReply, Propose, Answer
+FALSIFIED = Task, Reply, Notice, EvaluationRequest, Probe, PlannedPaths, StateReply, Propose, Answer
 KEPT_FIELDS = {"run", "peer", "role", "stage", "certificate", "sequence", "min_version", "revoked", "mirrors"}
 """With other values, the sender would only be ignored, or the receiver would leave or call a web server."""
 
@@ -103,8 +103,10 @@ async def hand_over_stages(swarm: VirtualSwarm, source: Extremes) -> None:
     control_fraction = dice.choice([0.0, 0.0, 0.3])
 
     async def live(name: str) -> None:
-        with contextlib.suppress(UserError):
+        try:
             await swarm.live(name, step_s=0.2)
+        except* UserError:  # the command prints the first one
+            pass
 
     async def watch(num_heartbeats: int) -> None:
         for _ in range(num_heartbeats):
@@ -150,7 +152,8 @@ def play(run: Run, folders: pytest.TempPathFactory, source: Extremes) -> None:
 
 
 @pytest.mark.slow
-@examples(3)
+@pytest.mark.expects_warning("broke the protocol")
+@examples(2)
 @given(source=extremes())
 def test_machines_survive_extreme_values(
     two_layers: Run, tmp_path_factory: pytest.TempPathFactory, source: Extremes

@@ -114,7 +114,8 @@ class _BlockedAttention(torch.autograd.Function):
         values = values.contiguous()
         # Subtracting the mean key does not change the softmax. It keeps the scores small enough for bfloat16.
         keys = (keys - keys.mean(dim=2, keepdim=True)).contiguous()
-        causal = rows.new_full((ATTENTION_BLOCK, ATTENTION_BLOCK), -math.inf).triu_(1).repeat_interleave(group, dim=0)
+        side = min(queries.shape[2], ATTENTION_BLOCK)
+        causal = rows.new_full((side, side), -math.inf).triu_(1).repeat_interleave(group, dim=0)
         mixed = []
         kept = []
         ctx.spans = []

@@ -66,7 +66,7 @@ def tree_mask(hidden: Tensor, tree: PrefixTree, *, window: int) -> AttentionMask
     keys = torch.arange(len(tree.ids))
     is_visible = (keys <= keys[:, None]) & (keys[:, None] < tree.ends)
     if window:
-        is_visible &= tree.positions[:, None] - tree.positions < window
+        is_visible &= tree.positions[:, None] - window < tree.positions
     bias = hidden.new_zeros(is_visible.shape, dtype=matmul_dtype(hidden)).masked_fill_(~is_visible, -math.inf)
     block_keys: list[slice | Tensor] = [slice(0, ATTENTION_BLOCK)]
     for start in range(ATTENTION_BLOCK, len(keys), ATTENTION_BLOCK):

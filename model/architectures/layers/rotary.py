@@ -5,7 +5,6 @@ B sequences, T tokens, D head width.
 
 from __future__ import annotations
 
-import functools
 import math
 from dataclasses import dataclass
 
@@ -24,18 +23,19 @@ class RotaryTables:
     sin: Tensor
 
 
-@functools.lru_cache(maxsize=1)
-def rotary_tables(config: ModelSpec) -> RotaryTables:
-    """Tables for every position up to `max_sequence_tokens`, in RAM. They must not be changed.
-    All stages share them, because they have 134 MB for the context of Llama 3.1 8B.
+def rotary_frequencies(config: ModelSpec) -> Tensor:
+    """The angle per token of each pair, fp32 [D / 2] in RAM."""
+    exponents = torch.arange(0, config.head_dim, 2, dtype=torch.float32, device="cpu") / config.head_dim
+    return scale_frequencies(1.0 / (config.rope_theta**exponents), config.rope_factor)
+
+
+def rotary_tables(frequencies: Tensor, positions: Tensor) -> RotaryTables:
+    """The tables for int64 `positions` [T]. Each pass computes its own, because those of the whole context can take gigabytes.
 
     A pair (a, b) is rotated to (a·cos − b·sin, b·cos + a·sin), where a is in the first half of a head and b in the
     second. The first half of the sine table is negated, so that `rotate` needs no other sign.
     """
-    exponents = torch.arange(0, config.head_dim, 2, dtype=torch.float32, device="cpu") / config.head_dim
-    inverse = scale_frequencies(1.0 / (config.rope_theta**exponents), config.rope_factor)
-    positions = torch.arange(config.max_sequence_tokens, dtype=torch.float32, device="cpu")
-    angles = torch.outer(positions, inverse)[:, None, :]
+    angles = positions[:, None, None] * frequencies
     cos, sin = angles.cos(), angles.sin()
     return RotaryTables(torch.cat((cos, cos), dim=-1), torch.cat((-sin, sin), dim=-1))
 

@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 
 from torch import Tensor
 
+from model.data.batch_format import token_ids
 from node.events import EventLog
 from node.pipeline.passes.codec import ActivationFormat, PassResult
 from node.pipeline.passes.forwarder import Forwarder, Uplink
@@ -29,7 +30,7 @@ from node.pipeline.passes.messages import (
     Reply,
     Task,
 )
-from node.pipeline.passes.microbatches import Held, Microbatches, MicrobatchLostError
+from node.pipeline.passes.microbatches import MAX_WAITING, Held, Microbatches, MicrobatchLostError
 from node.pipeline.passes.routing import StageMap
 from node.pipeline.passes.scheduler import Scheduler
 from node.pipeline.passes.terms import StageTerms
@@ -48,6 +49,9 @@ T = TypeVar("T")
 
 LATEST_WEIGHT = 0.2
 """Weight of the latest pass in the moving averages of this peer's speed."""
+TASKS_PER_MICROBATCH = 3
+"""Its two passes and a substitute's repetition may overlap. Each task has a payload in memory, and a sender could
+otherwise pile them up, by repeating a task or by dropping its micro-batch."""
 
 
 class StageServer:
@@ -81,6 +85,7 @@ class StageServer:
         self.paths: deque[list[str]] = deque(maxlen=min(MAX_PATHS, terms.per_origin))
         """The paths of this peer's last finished micro-batches, with the substitutes for peers that failed."""
         self._evaluating = asyncio.Lock()
+        self._task_slots = asyncio.Semaphore(TASKS_PER_MICROBATCH * (terms.slots + MAX_WAITING))
         self._memory_problem = ""
         self._is_out_of_memory = asyncio.Event()
         self._announcements: set[asyncio.Future[list[None]]] = set()
@@ -186,14 +191,15 @@ class StageServer:
         async with asyncio.timeout(REPLY_S):
             task = await read_message(stream, Task)
         refusal = await self.microbatches.refusal(task, stream.peer)
-        if refusal is not None:
-            await write_message(stream, Reply(ok=False, reason=refusal))
+        if refusal is not None or self._task_slots.locked():
+            await write_message(stream, Reply(ok=False, reason=refusal or "full"))
             return
         if task.payload_bytes != self._codec.for_hop(is_local=task.is_local).of_task(task.kind).num_bytes:
             raise ProtocolError("payload of a wrong size", peer=stream.peer)
         self._forwarder.heard_from(stream.peer)
         with self._noting_out_of_memory():
-            await serve[task.kind](stream, task)
+            async with self._task_slots:
+                await serve[task.kind](stream, task)
 
     async def serve_notice(self, stream: Stream) -> None:
         """Handler of `/llm-node/stage-notice/1`."""
@@ -228,7 +234,7 @@ class StageServer:
                     format = self._codec.for_hop(is_local=request.is_local).activations
                     hidden = await read_bulk(stream, format.num_bytes)
                     result = await self.compute.run(self._run_evaluation, format, hidden)
-                await write_bulk(stream, result)
+                    await write_bulk(stream, result)  # with the lock, so that unread results do not pile up
 
     # ---- the tasks
 
@@ -237,7 +243,7 @@ class StageServer:
         is_done = False
         try:
             inputs, payload = await self._receive(stream, task)
-            tokens = self._codec.for_hop(is_local=task.is_local).activations.decode_tokens(payload)
+            tokens = self._tokens_in(payload, self._codec.for_hop(is_local=task.is_local).activations)
             output = await self._compute_forward(task, held, self._worker.admit(inputs, tokens))
             is_done = await self._pass_on(task, output, held, holder=stream)
         finally:
@@ -330,6 +336,11 @@ class StageServer:
             await _reply(stream, Reply(ok=False, reason="bad-payload"))
             raise
 
+    def _tokens_in(self, payload: memoryview, format: ActivationFormat) -> Tensor:
+        """A run on plain text ignores the marks of conversations, because it has planned no memory for their mask."""
+        tokens = format.decode_tokens(payload)
+        return tokens if self._terms.has_conversations else token_ids(tokens)
+
     # ---- computations
 
     async def measure_speed(self) -> None:
@@ -370,7 +381,7 @@ class StageServer:
     @spending("evaluation")
     def _run_evaluation(self, format: ActivationFormat, hidden: memoryview) -> memoryview:
         inputs = format.decode(hidden)
-        tokens = format.decode_tokens(hidden)
+        tokens = self._tokens_in(hidden, format)
         return format.encode(self._worker.run_layers(inputs, tokens), tokens)
 
 

@@ -15,6 +15,7 @@ class StageTerms:
 
     Args:
         slots: most micro-batches that a peer holds between their forward and backward pass.
+        has_conversations: whether micro-batches may contain any.
         per_origin: most micro-batches of one first-stage peer that a peer holds at the same time.
         hop_timeout_s: how long a holder waits until the next peer has computed a task, including the time in its queue.
             This changes with the speed of the peers.
@@ -23,5 +24,6 @@ class StageTerms:
     run: RunId
     codec: ActivationCodec
     slots: int
+    has_conversations: bool = True
     per_origin: int = 64
     hop_timeout_s: float = SLOW_REPLY_S

@@ -5,6 +5,7 @@ of the commands in tests/llm_node/cli/, and manifests that a volunteer downloads
 """
 
 import asyncio
+import contextlib
 import logging
 import os
 import shutil
@@ -15,13 +16,17 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+import torch
 
 import llm_node.cli.main as program
+from kernels.threads import in_threads
 from llm_node.cli import app as cli
 from llm_node.cli.running.terminal import _run
 from node.learners.full_model_learner import FullModelLearner
+from node.runtime.compute import ThreadCompute
 from node.runtime.home import Home
 from protocol.errors import DataError, UserError
+from protocol.helpers.denormals import CAN_FLUSH
 from protocol.helpers.state_files import copy_of
 from protocol.identity import Identity
 from protocol.run.manifest_file import manifest_to_toml
@@ -339,3 +344,27 @@ cycle.itself = cycle
 llm_node.__main__.main()
 """
     assert subprocess.run([sys.executable, "-c", code, "--version"], capture_output=True).stderr == b"freed"
+
+
+@pytest.mark.skipif(not CAN_FLUSH, reason="only for x86 CPUs")
+def test_all_threads_of_a_command_treat_denormal_numbers_as_zero(monkeypatch: pytest.MonkeyPatch) -> None:
+    denormal = torch.full((1 << 17,), 1e-40)
+    small = torch.full((1 << 17,), 1e-20)
+    num_threads = torch.get_num_threads()
+    counts = []
+
+    def count_nonzero(_: object = None) -> int:
+        return int(torch.cat((denormal * 1e30, small * small)).view(torch.int32).count_nonzero())
+
+    async def command() -> None:
+        with contextlib.closing(ThreadCompute()) as compute:
+            await compute.run(torch.set_num_threads, 2)
+            for run in (compute.run, compute.run_in_second_thread, asyncio.to_thread):
+                counts.append(await run(count_nonzero))
+            counts.extend(await compute.run(in_threads, count_nonzero, [1, 2]))
+
+    monkeypatch.setattr("llm_node.cli.app.app", lambda: asyncio.run(command()))
+    program.main()
+    torch.set_num_threads(num_threads)
+    assert counts == [0] * 5
+    assert count_nonzero() == len(denormal) + len(small)

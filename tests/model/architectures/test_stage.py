@@ -77,5 +77,6 @@ def test_the_embedding_and_the_head_take_the_place_of_layers(is_tied: bool, size
     assert [len(part) for part in config.stage_layers(2)] == sizes
 
 
-def test_stages_share_the_memory_of_their_rotary_tables() -> None:
-    assert len({stage.cos.data_ptr() for stage in [Stage(PRESETS["1m"], number, 2) for number in range(2)]}) == 1
+def test_a_long_context_needs_no_memory_until_it_is_used() -> None:
+    stage = Stage(PRESETS["1m"].model_copy(update={"max_sequence_tokens": 131_072}), 1, 2)
+    assert sum(buffer.nbytes for buffer in stage.buffers()) < 1024

@@ -205,3 +205,13 @@ def test_a_wrapped_model_in_16_bits_keeps_fewer_activations_with_adapters(tmp_pa
         estimates = [MemoryEstimate(manifest, precision=Precision(torch.bfloat16)) for manifest in manifests]
         full, adapters = (estimate.formulas(MemoryOptimizations()).saved_bytes()[1] for estimate in estimates)
     assert 0.5 * full < adapters < full
+
+
+@pytest.mark.parametrize("device", ["cpu", "cuda"])
+@pytest.mark.parametrize(
+    "settings", [{"inner__step_sequences": 65_536}, {"data__heldout_tokens": 1 << 22}, {"data__num_shards": 1 << 20}]
+)
+def test_the_data_of_a_tiny_model_must_fit_into_ram(run: Run, device: str, settings: dict[str, int]) -> None:
+    estimate = MemoryEstimate(run[0].manifest, 16 << 20, device, assumed_gpu_bytes=(device == "cuda") << 33)
+    assert shortage(estimate) is None
+    assert shortage(replace(estimate, manifest=changed(run, **settings)[0].manifest)) is not None

@@ -350,7 +350,28 @@ async def test_open_shards_are_limited_by_their_size(tmp_path: Path) -> None:
 
 
 def test_a_shard_with_millions_of_conversations_is_refused_before_it_is_packed(run: Run) -> None:
+    run = changed(run, tokenizer__chat_template="{{ messages }}")
     conversation = struct.pack("<3h", -(1 << 15), 1, 2)
     assert shard_windows(conversation * 100, run[0].manifest, seed="").num_sequences
     with pytest.raises(UserError, match="too many conversations"):
         shard_windows(conversation * (MAX_SHARD_BYTES // 6), run[0].manifest, seed="")
+
+
+def test_conversations_are_refused_if_no_memory_is_planned_for_their_mask(run: Run) -> None:
+    with pytest.raises(UserError, match="no chat template"):
+        shard_windows(struct.pack("<3h", -(1 << 15), 1, 2) * 100, run[0].manifest, seed="")
+
+
+def test_a_heldout_set_that_is_larger_than_announced_is_refused(run: Run, tmp_path: Path) -> None:
+    with pytest.raises(UserError, match="larger than its manifest says"):
+        first_batch(run=changed(run, data__heldout_tokens=17), folder=tmp_path, local_data=None)
+
+
+@virtual
+async def test_a_batch_of_many_work_units_can_be_cancelled(tmp_path: Path) -> None:
+    shelf = Shelf(tmp_path)
+    async with sessions_of(shelf, tmp_path, total_tokens=100_000) as (session,):
+        source = LocalSource(np.arange(500), choice=choice_of(session), progress=session.progress)
+        reading = asyncio.create_task(source.next(1000))
+        await asyncio.sleep(0.0)
+        assert reading.cancel()

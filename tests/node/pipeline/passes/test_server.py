@@ -8,7 +8,8 @@ import torch
 
 from node.pipeline.passes.forwarder import Uplink
 from node.pipeline.passes.messages import NOTICE_PROTOCOL, TASK_PROTOCOL, Notice, Reply, Task
-from node.pipeline.passes.microbatches import MicrobatchLostError
+from node.pipeline.passes.microbatches import MAX_WAITING, MicrobatchLostError
+from node.pipeline.passes.server import TASKS_PER_MICROBATCH
 from protocol.errors import StreamClosedError
 from protocol.simulated.virtual_time import run_virtual
 from protocol.wire.messages import read_message, write_message
@@ -256,3 +257,25 @@ async def test_a_notice_of_another_run_is_ignored() -> None:
 async def test_a_microbatch_is_lost_if_no_other_stage_is_left() -> None:
     async with Pipeline(2) as pipeline:
         assert isinstance((await pipeline.train(pipeline.path(0)))[0], MicrobatchLostError)
+
+
+@virtual
+async def test_a_sender_cannot_pile_up_payloads_by_dropping_their_microbatches() -> None:
+    async with Pipeline(2, slots=1) as pipeline:
+        liar, other = pipeline.at(0), pipeline.at(1)
+        streams = []
+        for _ in range(TASKS_PER_MICROBATCH * (1 + MAX_WAITING) + 1):
+            streams.append(await liar.transport.open(other.peer, TASK_PROTOCOL))
+            await write_message(streams[-1], task(pipeline, "forward", liar, other))
+            async with await liar.transport.open(other.peer, NOTICE_PROTOCOL) as stream:
+                await write_message(stream, Notice(run=RUN, iteration=0, kind="dropped", microbatch=1))
+        assert await read_message(streams[-1], Reply) == Reply(ok=False, reason="full")
+
+
+@virtual
+async def test_a_sender_cannot_make_a_run_on_plain_text_build_a_mask() -> None:
+    async with Pipeline(2, has_conversations=False) as pipeline:
+        stage = pipeline.at(1).worker.stage
+        with mock.patch.object(stage, "forward_batch", wraps=stage.forward_batch) as forward:
+            await pipeline.at(0).server.train(as_batch(conversations(9, 8, 7, 5, 3), TOKENS), path=pipeline.path(0, 1))
+        assert forward.call_args.args[1].min() >= 0
