@@ -47,11 +47,11 @@ CPU_PEAK, _CPU_PEAK_WITH_CHECKPOINTING = 1.25, 1.75
 """In RAM, free chunks that are too small to be used add this much to a training step."""
 _MAX_HEAP_ARRAY_BYTES = 128 << 20
 """Temporary attention weights up to this size fragment the heap (`reuse_freed_memory`), so they count twice."""
-_BATCH_TOKEN_BYTES = 24
-"""A token of a batch has 8 bytes, and up to three copies while the batch is put together."""
+_BATCH_TOKEN_BYTES = 20
+"""While a batch is put together, a token has two copies in int64 and one as it is stored."""
 _TENSOR_BYTES = 1024
 """The objects of a tensor. A batch may be split into one for each sequence."""
-_LISTED_SHARD_BYTES = 768
+_LISTED_SHARD_BYTES = 512
 """A shard's entries in the tables of the downloads, and in an audit's copy of the list."""
 _GRAPH_BYTES = 96 << 10
 """The objects that autograd keeps for one layer, however small that is."""

@@ -107,12 +107,12 @@ def stated_bytes(planned: Manifest) -> int:
 
 
 def operations(planned: Manifest) -> float:
-    """Roughly those of a forward pass, with Python's overhead for each layer."""
+    """Roughly those of a forward pass, with Python's overhead for the layers and the batch."""
     model: ModelSpec = planned.decoder
     length = planned.sequence_tokens
     per_token = model.num_parameters + model.num_layers * model.num_heads * (model.head_dim + 32) * length
     if not planned.stages:
-        return max(length, 256) * per_token + 2e7 * model.num_layers + 1e5 * batch_sequences(planned)
+        return max(length, 256) * per_token + 2e7 * model.num_layers + (1e5 + 2e3 * length) * batch_sequences(planned)
     return batch_sequences(planned) * length * per_token + 2e7 * model.num_layers * planned.pipeline.microbatches
 
 
@@ -148,7 +148,7 @@ def test_a_peer_refuses_a_run_or_stays_within_its_memory(
         reject()
 
 
-FOUND = {
+FOUND: dict[str, dict[str, Any]] = {
     "batch": {"inner__step_sequences": 65_536, "inner__sequence_tokens": 2048},
     "batch-of-a-pipeline": {
         "pipeline__stages": 2,

@@ -1,12 +1,14 @@
 """Pipeline machines survive extreme records, tasks, copies of stages and control records.
 
-Invented messages would be refused at the first check. So real machines train and hand over their stages, and one or two
+Invented messages would be refused at the first check. So real machines train and hand over their stages, and some
 fields of what they send are replaced. All members of a pipeline are trusted, so they may stall it, but not crash it.
 """
 
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterator
+from dataclasses import replace
+from random import Random
 from typing import Any, TypeVar
 from unittest import mock
 
@@ -20,6 +22,7 @@ from node.pipeline.passes.messages import EvaluationRequest, Notice, Reply, Task
 from node.pipeline.planning.live_paths import PlannedPaths
 from node.pipeline.stage_backup import StateReply
 from node.status.document import encode_document, parse_document
+from node.status.status_node import StatusNode
 from node.swarm.announcement import Announcement
 from protocol.errors import ProtocolError, UserError
 from protocol.run.records import MAX_ROUND, PeerRecord, StageRecord
@@ -104,7 +107,7 @@ async def hand_over_stages(swarm: VirtualSwarm, source: Extremes) -> None:
 
     async def live(name: str) -> None:
         try:
-            await swarm.live(name, step_s=0.2)
+            await swarm.live(name, step_s=0.5)
         except* UserError:  # the command prints the first one
             pass
 
@@ -116,6 +119,7 @@ async def hand_over_stages(swarm: VirtualSwarm, source: Extremes) -> None:
             roots = [ref.root for record in node.directory.trainers.values() for ref in record.snapshots]
             source.numbers = [progress.round, progress.iteration + 1, swarm.network.now_s()]
             source.texts = [*node.directory.all_records, *roots, *swarm.signed.manifest.blobs]
+            assert isinstance(node, StatusNode)
             parse_document(encode_document(node.status()))
             if dice.random() < control_fraction:
                 with contextlib.suppress(ProtocolError), (file := swarm.controls().file).locked() as control:
@@ -142,10 +146,15 @@ def play(run: Run, folders: pytest.TempPathFactory, source: Extremes) -> None:
         tokenizer__chat_template=source.random.choice(["", "{{ messages }}"]),
         **source.random.choice(lengths),
     )
-    fraction = source.random.choice([0.3, 1.0])
+    seed = source.random.random()
+    lie_s = source.random.choice([3.0, 15.0, 60.0])
 
     def change(record: PeerRecord) -> PeerRecord:
-        return falsify(falsify(record, source), source) if source.random.random() < fraction else record
+        """Each lie is repeated for `lie_s`, because machines act on many values only after a while."""
+        lies = replace(source, random=Random(f"{seed}/{record.role}/{swarm.network.now_s() // lie_s}"))
+        for _ in range(lies.random.choice([0, 2, 6, 12])):
+            record = falsify(record, lies)
+        return record
 
     with false_records(change), false_messages(source):
         run_virtual(hand_over_stages(swarm, source))
