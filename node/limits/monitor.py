@@ -222,8 +222,8 @@ class LimitsMonitor:
             return Pause("owner", "you asked for it; `llm-node resume` ends the pause")
         if until_s > self._sensors.unix_time():
             return Pause("owner", f"you asked for it, until {datetime.fromtimestamp(until_s):%a %d %b %H:%M}")
-        if not is_scheduled(self._now(), hours=limits.hours, days=limits.days_of_week):
-            return Pause("schedule", f"your schedule allows training only {limits.schedule}")
+        if not is_scheduled(self._now(), limits.hours):
+            return Pause("schedule", f"your schedule allows training only {limits.hours}")
         if limits.pause_on_battery and self._sensors.is_on_battery():
             return Pause("battery", "the machine runs on battery")
         if self._load.is_busy:

@@ -1,54 +1,67 @@
-"""The hours and days in which a peer may train, in the machine's local time."""
+"""The hours and days in which a peer may train, in the machine's local time.
 
+A schedule is a list such as `mon-fri 7-9,22-7, sat,sun 0-24`. Hours apply to the days before them, or else to every day.
+Days alone apply in full. Hours after midnight belong to the day on which they began.
+"""
+
+import itertools
 import re
 from datetime import datetime
 
 DAYS = "mon", "tue", "wed", "thu", "fri", "sat", "sun"
 _DAY_MINUTES = 24 * 60
+_WEEK_MINUTES = 7 * _DAY_MINUTES
 _HOURS = re.compile(r"(\d\d?)(?::([0-5]\d))?-(\d\d?)(?::([0-5]\d))?", re.ASCII)
+_REMEDY = "write hours like 22:00-07:00, or 9-12,14-18, or 'mon-fri 22-7,sat-sun 0-24', or all"
 
 
-def parse_hours(text: str) -> list[tuple[int, int]]:
-    """`22-7:30,12-13` → [(1320, 450), (720, 780)], in minutes after midnight.
+def parse_schedule(text: str) -> list[range]:
+    """The allowed minutes, counted from the start of Monday. Sunday night reaches beyond the week.
 
     Raises:
-        ValueError: the text is not of this form.
+        ValueError: the text is not a schedule.
     """
+    words = re.split(r"[\s,]+", re.sub(r"\s*-\s*", "-", "0-24" if text == "all" else text.strip().lower()))
+    if all(map(_names_days, words)):
+        words.append("0-24")
+    if _names_days(words[-1]):  # `22-7 mon-fri` must not allow those days in full
+        raise ValueError(_REMEDY)
+    days = list(range(7))
     spans = []
-    for part in ("0-24" if text == "all" else text).replace(" ", "").split(","):
-        found = _HOURS.fullmatch(part)
-        numbers = [int(digits or 0) for digits in found.groups()] if found else [0] * 4
-        start = 60 * numbers[0] + numbers[1]
-        end = 60 * numbers[2] + numbers[3]
-        if start == end or start >= _DAY_MINUTES or end > _DAY_MINUTES:
-            raise ValueError("write hours like 22:00-07:00 or 9-12,14-18, or all")
-        spans.append((start, end))
+    for names_days, group in itertools.groupby(words, key=_names_days):
+        if names_days:
+            days = [day for word in group for day in _parse_days(word)]
+        else:
+            spans += [_parse_hours(word, day=day) for word in group for day in days]
     return spans
 
 
-def parse_days(text: str) -> set[int]:
-    """`fri-sun,wed` → {4, 5, 6, 2}. Monday is 0.
-
-    Raises:
-        ValueError: the text is not of this form.
-    """
-    days: set[int] = set()
-    for part in ("mon-sun" if text == "all" else text).lower().replace(" ", "").split(","):
-        names = part.split("-")
-        if len(names) > 2 or not set(names) <= set(DAYS):
-            raise ValueError("write days like mon-fri or sat,sun, or all")
-        first = DAYS.index(names[0])
-        days.update((first + step) % 7 for step in range((DAYS.index(names[-1]) - first) % 7 + 1))
-    return days
+def _names_days(word: str) -> bool:
+    return word[:1].isalpha()
 
 
-def is_scheduled(now: datetime, *, hours: str, days: str) -> bool:
-    """Whether `now` is within the hours on one of the days. Hours after midnight belong to the day on which they began."""
-    minute = 60 * now.hour + now.minute
-    allowed = parse_days(days)
-    today = now.weekday() in allowed
-    yesterday = (now.weekday() - 1) % 7 in allowed
-    return any(
-        today and start <= minute < end if start < end else (today and minute >= start) or (yesterday and minute < end)
-        for start, end in parse_hours(hours)
-    )
+def _parse_hours(word: str, *, day: int) -> range:
+    if not (found := _HOURS.fullmatch(word)):
+        raise ValueError(_REMEDY)
+    numbers = [int(digits or 0) for digits in found.groups()]
+    start = 60 * numbers[0] + numbers[1]
+    end = 60 * numbers[2] + numbers[3]
+    if start == end or start >= _DAY_MINUTES or end > _DAY_MINUTES:
+        raise ValueError(_REMEDY)
+    last_day = day + 1 if end < start else day
+    return range(day * _DAY_MINUTES + start, last_day * _DAY_MINUTES + end)
+
+
+def _parse_days(word: str) -> list[int]:
+    """`sat-mon` → [5, 6, 0]."""
+    names = word.split("-")
+    if len(names) > 2 or not set(names) <= set(DAYS):
+        raise ValueError(_REMEDY)
+    first = DAYS.index(names[0])
+    return [(first + step) % 7 for step in range((DAYS.index(names[-1]) - first) % 7 + 1)]
+
+
+def is_scheduled(now: datetime, schedule: str) -> bool:
+    """Whether the schedule allows training at this time."""
+    minute = now.weekday() * _DAY_MINUTES + 60 * now.hour + now.minute
+    return any(minute in span or minute + _WEEK_MINUTES in span for span in parse_schedule(schedule))

@@ -13,7 +13,7 @@ import tomlkit
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator
 from tomlkit.exceptions import TOMLKitError
 
-from node.limits.schedule import parse_days, parse_hours
+from node.limits.schedule import parse_schedule
 from protocol.errors import UserError
 from protocol.helpers.atomic_files import write_atomically
 from protocol.helpers.safe_text import escaped
@@ -29,10 +29,8 @@ class Limits(BaseModel):
         strict=True, frozen=True, extra="forbid", allow_inf_nan=False, use_attribute_docstrings=True
     )
 
-    hours: str = Field(default="all", max_length=100)
-    """Train only in these hours of local time, such as 22:00-07:00 or 9-12,14-18; or all."""
-    days_of_week: str = Field(default="all", max_length=100)
-    """Train only on these days, such as mon-fri or sat,sun; or all."""
+    hours: str = Field(default="all", max_length=200)
+    """Train only in these hours of local time, such as 22:00-07:00, or 'mon-fri 22-7,sat-sun 0-24'; or all."""
     duty: int = Field(default=100, ge=5, le=100)
     """Compute only this percentage of the time, against heat and noise."""
     pause_on_battery: bool = True
@@ -51,13 +49,7 @@ class Limits(BaseModel):
     @field_validator("hours")
     @classmethod
     def _hours_are_valid(cls, text: str) -> str:
-        parse_hours(text)
-        return text
-
-    @field_validator("days_of_week")
-    @classmethod
-    def _days_are_valid(cls, text: str) -> str:
-        parse_days(text)
+        parse_schedule(text)
         return text
 
     @field_validator("upload_mbit", "download_mbit")
@@ -67,15 +59,10 @@ class Limits(BaseModel):
             raise ValueError("use at least 0.5, because a peer needs that to stay in contact; or 0 for no limit")
         return mbit
 
-    @property
-    def schedule(self) -> str:
-        """The hours and days in words; empty if there is no such limit."""
-        return ", ".join(text for text in (self.hours, self.days_of_week) if text != "all")
-
     def lines(self) -> list[str]:
         """Each limit that is set, in a few words."""
         lines = {
-            f"train only {self.schedule}": self.schedule,
+            f"train only {self.hours}": self.hours != "all",
             f"compute {self.duty} % of the time": self.duty < 100,
             "pause on battery": self.pause_on_battery,
             f"pause while other programs use more than {self.pause_at_load} % of the CPU": self.pause_at_load,

@@ -138,7 +138,6 @@ def join(
     ] = False,
     compile: CompileOption = True,
     hours: limits.HoursOption = None,
-    days_of_week: limits.DaysOfWeekOption = None,
     duty: limits.DutyOption = None,
     pause_on_battery: limits.BatteryOption = None,
     pause_at_load: limits.LoadOption = None,

@@ -32,7 +32,6 @@ def _option(name: str, metavar: str | None = None) -> Any:
 
 
 HoursOption = Annotated[str | None, _option("hours", "FROM-TO")]
-DaysOfWeekOption = Annotated[str | None, _option("days_of_week", "DAYS")]
 DutyOption = Annotated[int | None, _option("duty", "PERCENT")]
 BatteryOption = Annotated[bool | None, _option("pause_on_battery")]
 LoadOption = Annotated[int | None, _option("pause_at_load", "PERCENT")]
@@ -52,7 +51,6 @@ def save_limit_options(context: typer.Context, home: Home) -> Limits:
 def limits(
     context: typer.Context,
     hours: HoursOption = None,
-    days_of_week: DaysOfWeekOption = None,
     duty: DutyOption = None,
     pause_on_battery: BatteryOption = None,
     pause_at_load: LoadOption = None,
