@@ -56,6 +56,14 @@ def six_threads() -> Iterator[None]:
     torch.set_num_threads(1)
 
 
+@pytest.fixture
+def download_waits_s(monkeypatch: pytest.MonkeyPatch) -> list[float]:
+    """The pauses between the attempts of downloads. They take no time, and begin at Unix time 0."""
+    waits_s: list[float] = []
+    monkeypatch.setattr("model.data.reading.retries.time", mock.Mock(sleep=waits_s.append, time=lambda: 0.0))
+    return waits_s
+
+
 @pytest.hookimpl(trylast=True)  # after `-m` has selected the tests
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Spread the files that use real processes evenly over the first two thirds of the other files.

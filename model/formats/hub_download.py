@@ -10,13 +10,14 @@ functions, because that takes a second and is seldom needed.
 import os
 import re
 import threading
-import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+from typing import TypeVar
 
 from model.architectures.wrapped.safe_settings import SETTINGS_FILES
+from model.data.reading.retries import DownloadRetries, requested_wait_s
 from model.formats.huggingface import weight_files
 from model.formats.model_folder import SMALL_FILES, check_cached, check_file_names
 from model.formats.pretrained_files import CHAT_TEMPLATE_FILE, VOCABULARY_FILES
@@ -25,7 +26,7 @@ from protocol.deadlines import PING_S
 from protocol.errors import DataError, one_line
 from protocol.run.manifest import HUB_NAME
 
-_RETRY_WAITS_S = 1.0, 5.0, 15.0
+T = TypeVar("T")
 _HUB_ADDRESS = re.compile(r"(?:https?://)?(?:www\.)?(?:huggingface|hf)\.co/|hf://", re.IGNORECASE)
 _OTHER_PAGES = "datasets", "spaces", "collections", "papers", "docs", "blog"
 _FILE_PAGES = "blob", "resolve", "raw"
@@ -74,9 +75,13 @@ def download_small_files(name: str, *, needs_weights: bool = True) -> Path:
     cached = _cached_folder(name)
     missing = _missing_file(name, cached) if cached else ""
     usable = None if missing else cached
-    try:
+
+    def download() -> tuple[list[str], Path]:
         names = _listed_files(name, timeout_s=PING_S if usable else constants.HF_HUB_ETAG_TIMEOUT)
-        folder = _download(name, is_listed=bool(names))
+        return names, _download(name, is_listed=bool(names))
+
+    try:
+        names, folder = download() if usable else _within_rate_limit(download)
     except Exception as error:  # errors of the HTTP library, which differs between versions of huggingface_hub
         if usable:
             check_cached(usable / file for file in SMALL_FILES)
@@ -96,7 +101,7 @@ def hub_sources(name: str, folder: Path) -> list[SourceFile]:
             return SourceFile(str(path), path.stat().st_size)
         url = hf_hub_url(name, path.relative_to(folder).as_posix(), revision=folder.name)
         try:
-            found = get_hf_file_metadata(url, timeout=constants.HF_HUB_ETAG_TIMEOUT)
+            found = _within_rate_limit(lambda: get_hf_file_metadata(url, timeout=constants.HF_HUB_ETAG_TIMEOUT))
         except Exception as error:  # errors of the HTTP library
             raise _failure(name, error, missing=path.name) from None
         size_bytes = found.size or 0
@@ -123,21 +128,33 @@ def download_span(url: str, span: range, *, name: str) -> Iterator[bytes]:
     Raises:
         DataError: several attempts in a row have brought nothing.
     """
-    waits_s = iter(_RETRY_WAITS_S)
+    retries = DownloadRetries()
     while span:
         try:
             for chunk in _request_span(url, span):
                 yield chunk[: len(span)]
                 span = span[len(chunk) :]
-                waits_s = iter(_RETRY_WAITS_S)
+                retries = DownloadRetries()
             if span:
                 raise ConnectionError("the file is cut off")
         except DataError:
             raise
         except Exception as error:  # errors of the HTTP library
-            if _response(error)[0] in (401, 403, 404) or (wait_s := next(waits_s, None)) is None:
+            status, headers = _response(error)
+            if status in (401, 403, 404) or not retries.wait(requested_wait_s(status, headers)):
                 raise _failure(name, error, missing="") from None
-            time.sleep(wait_s)
+
+
+def _within_rate_limit(request: Callable[[], T]) -> T:
+    """Waits and repeats the request if the server asks for that."""
+    retries = DownloadRetries()
+    while True:
+        try:
+            return request()
+        except Exception as error:  # errors of the HTTP library
+            wait_s = requested_wait_s(*_response(error))
+            if wait_s is None or not retries.wait(wait_s):
+                raise
 
 
 def _request_span(url: str, span: range) -> Iterator[bytes]:
@@ -246,6 +263,9 @@ def _access_problem(name: str, error: Exception) -> str:
 
     status, headers = _response(error)
     code = headers.get("X-Error-Code")
+    if status == 429:
+        login = "" if get_token() else ", or run `hf auth login` for a higher limit"
+        return f"the Hub does not send {name}, because it has had too many requests from you; try again later{login}"
     if status == 401 and get_token():
         return (
             f"the Hub refuses your token for {name}, which may have expired; replace HF_TOKEN, or run `hf auth login`"

@@ -20,7 +20,7 @@ from typing import Any
 from model.data.reading.equations import with_equations_as_text
 from model.data.reading.office import Parsed, Sheet, SheetCell, check_compression
 from model.data.reading.report import UnusableFileError
-from model.data.reading.streams import as_file
+from model.data.reading.streams import CHUNK_BYTES, as_file
 from model.data.reading.text import decode
 from protocol.helpers.child_main import receive, reply, set_limits
 
@@ -45,6 +45,8 @@ _PLAIN_FORMATS = "general", "@", "mm-dd-yy", "m/d/yy h:mm"
 """What Excel shows for these depends on the column's width or the reader's country. We keep all digits, and use ISO dates."""
 _DATE_DOT = re.compile(r'("[^"]*"|\\.|\[[^]]*]|\.0)|\.')
 """xlfmt drops the dots of dd.mm.yyyy unless they are escaped. The group matches what must stay as it is."""
+_MERGED_RANGE = re.compile(rb"""<(?:\w+:)?mergeCell\s+ref=["']([A-Z]{1,3}\d+:[A-Z]{1,3}\d+)["']""")
+_MAX_TAG_BYTES = 256
 _KEPT_STYLE = re.compile(r"(?:display|white-space)\s*:\s*[\w-]+", re.IGNORECASE)
 
 
@@ -187,9 +189,32 @@ def _excel_sheets(content: bytes) -> list[Sheet]:
             sheet.reset_dimensions()  # some programs write a wrong size
             values = enumerate(islice(sheet.rows, _MAX_SHEET_ROWS), 1)
             rows = [(line, cells) for line, row in values if (cells := _filled_cells(row))]
+            _fill_merged_cells(dict(rows), _merged_ranges(sheet))
             if rows:
                 sheets.append(_table(rows, title=title, is_hidden=sheet.sheet_state != "visible"))
     return sheets
+
+
+def _merged_ranges(sheet: Any) -> set[bytes]:
+    """Such as B2:B5. openpyxl lists them only if it loads a whole workbook into memory."""
+    ranges: set[bytes] = set()
+    text = b""
+    with sheet._get_source() as source:
+        while chunk := source.read(CHUNK_BYTES):
+            text = text[-_MAX_TAG_BYTES:] + chunk
+            ranges.update(_MERGED_RANGE.findall(text))
+    return ranges
+
+
+def _fill_merged_cells(rows: dict[int, dict[int, SheetCell]], ranges: set[bytes]) -> None:
+    """Only the top left cell of a merged range has its value. Give it to the rows below, unless they are empty."""
+    from openpyxl.utils import range_boundaries
+
+    for left, top, _, bottom in sorted(range_boundaries(merged.decode()) for merged in ranges):
+        if (value := rows.get(top, {}).get(left - 1)) is not None:
+            for line in range(top + 1, min(bottom, _MAX_SHEET_ROWS) + 1):
+                if line in rows:
+                    rows[line][left - 1] = value
 
 
 def _filled_cells(row: tuple[Any, ...]) -> dict[int, SheetCell]:

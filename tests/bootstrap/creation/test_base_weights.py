@@ -101,7 +101,7 @@ def test_a_download_continues_after_it_breaks_off_and_after_ctrl_c(
             raise KeyboardInterrupt
 
     expected = [path.name for path in stored(hub, tmp_path / "other")]
-    monkeypatch.setattr("model.formats.hub_download._RETRY_WAITS_S", [0])
+    monkeypatch.setattr("model.data.reading.retries.RETRY_WAITS_S", [0])
     hub.max_range_bytes = len(hub.files[WEIGHTS]) // 20
     with pytest.raises(KeyboardInterrupt):
         stored(hub, tmp_path, progress=stop_at_half)

@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import math
 import re
 import threading
 from collections.abc import Iterator
@@ -26,7 +27,8 @@ class FakeHub(ThreadingHTTPServer):
         self.is_gated = False
         """If so, only requests with a token get files."""
         self.refusal: tuple[int, dict[str, str]] | None = None
-        """The status and the headers of all responses."""
+        """The status and the headers of the next `num_refusals` responses."""
+        self.num_refusals = math.inf
         self.max_range_bytes: int | None = None
         """A longer range breaks off."""
         self.sent_bytes = 0
@@ -43,7 +45,8 @@ class _Handler(BaseHTTPRequestHandler):
             hub.ended.wait()
         if hub.state in ("hangs", "disconnects"):
             return
-        if hub.refusal:
+        if hub.refusal and hub.num_refusals:
+            hub.num_refusals -= 1
             self.send_response(hub.refusal[0])
             for header in hub.refusal[1].items():
                 self.send_header(*header)

@@ -136,6 +136,7 @@ def test_the_small_files_are_downloaded_without_progress_bars(monkeypatch: pytes
         ),
         ("hf_a", 401, {"X-Error-Message": "Invalid credentials in Authorization header"}, "may have expired"),
         ("hf_a", 403, {}, "a proxy refuses"),
+        (None, 429, {"Retry-After": "86400"}, "too many requests from you; try again later, or run `hf auth login`"),
     ],
 )
 def test_a_refusal_names_its_cause(
@@ -207,3 +208,14 @@ def test_an_unreadable_cache_is_not_called_damaged(function: str) -> None:
     folder = download_small_files(NAME)
     with mock.patch(function, side_effect=PermissionError), pytest.raises(UserError, match="check its permissions"):
         check_folder(folder, with_weights=False)
+
+
+def test_each_request_waits_for_the_end_of_a_rate_limit(hub: FakeHub, download_waits_s: list[float]) -> None:
+    hub.refusal = 429, {"RateLimit": '"api";r=0;t=55'}
+    hub.num_refusals = 1
+    folder = download_small_files(NAME)
+    hub.num_refusals = 1
+    url = hub_sources(NAME, folder)[0].place
+    hub.num_refusals = 1
+    assert b"".join(download_span(url, range(1), name=NAME)) == b"1"
+    assert download_waits_s == [55] * 3

@@ -196,6 +196,18 @@ def formatted_answers(path: Path, cells: list[tuple[Any, str, str]], *where: str
     return [turns(conversation)[1].removeprefix("*assistant: ") for conversation in conversations]
 
 
+def test_each_row_of_a_merged_cell_has_its_value(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(office_worker, "CHUNK_BYTES", 7)  # so that every tag is cut
+    rows: list[list[Any]] = [["Title"], ["request", "label"], ["a", "refund"], ["b"], ["c"], ["d"], ["e", "stock"], []]
+    book = openpyxl.load_workbook(BytesIO(xlsx(log=rows)))
+    for merged in ("A1:B1", "B3:B5", "A7:A8", "B7:B8"):
+        book["log"].merge_cells(merged)
+    book.save(content := BytesIO())
+    [sheet] = office_worker.parse(content.getvalue(), ".xlsx")["sheets"]
+    assert sheet["columns"] == ["request", "label"]
+    assert [cells for _, cells in sheet["rows"]] == [*([text, "refund"] for text in "abc"), ["d", ""], ["e", "stock"]]
+
+
 def test_cells_are_read_as_excel_shows_them(tmp_path: Path) -> None:
     day = datetime.date(2024, 3, 5)
     cells = [

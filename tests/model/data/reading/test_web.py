@@ -19,7 +19,7 @@ from protocol.errors import DataError
 from tests.model.data.reading.files import jsonl, read, written
 from tests.model.data.reading.server import Page, serving
 
-pytestmark = pytest.mark.net
+pytestmark = [pytest.mark.net, pytest.mark.usefixtures("download_waits_s")]
 LINES = jsonl({"text": "one"}, {"text": "two"}).encode()
 
 
@@ -86,8 +86,9 @@ def test_documents_come_before_the_download_has_ended() -> None:
     [
         (Page(status=404), "404 Not Found; check the address"),
         (Page(status=503), "503 Service Unavailable; try again"),
+        (Page(status=429), "429 Too Many Requests; try again"),
         (Page(status=302, headers={"Location": "/a.txt"}), "302"),
-        (Page(b"text", headers={"Content-Length": "100"}), "connection was cut"),
+        (Page(b"text", headers={"Content-Length": "100"}, has_ranges=False), "connection was cut"),
         (Page(b"4\r\ntext\r\n", headers={"Transfer-Encoding": "chunked"}), "connection was cut"),
         (Page(b"\n<!DOCTYPE html><p>Sign in"), "a web page instead of data"),
         (Page(b"<p>Sign in", headers={"Content-Type": "text/html; charset=utf-8"}), "a web page instead of data"),
@@ -102,3 +103,32 @@ def test_a_failed_download_is_refused_without_showing_secrets(page: Page, messag
 def test_a_server_that_is_down_is_named() -> None:
     with pytest.raises(DataError, match=r"no answer from 127\.0\.0\.1 \(Connection refused\)"):
         read("http://127.0.0.1:1/a.txt")
+
+
+@pytest.mark.parametrize(
+    "page",
+    [
+        Page(LINES, cut_at=3),
+        Page(LINES, cut_at=30, then=Page(status=502, has_ranges=False, then=Page(LINES, has_ranges=False))),
+        Page(LINES, cut_at=30, then=Page(LINES, cut_at=5, has_ranges=False, then=Page(LINES))),
+    ],
+    ids=["cut again and again", "down, and then without ranges", "cut while skipping"],
+)
+def test_a_download_that_is_cut_off_is_resumed(page: Page) -> None:
+    with serving({"/a.jsonl": page}) as address:
+        assert read(f"{address}/a.jsonl")[0] == ["one", "two"]
+
+
+@pytest.mark.parametrize(
+    "new", [Page(LINES * 2), Page(LINES.upper(), headers={"ETag": "2"}), Page(LINES.upper(), has_ranges=False)]
+)
+def test_two_versions_of_a_file_are_not_joined(new: Page) -> None:
+    with serving({"/a.jsonl": Page(LINES, cut_at=20, then=new)}) as address, pytest.raises(DataError, match="changed"):
+        read(f"{address}/a.jsonl")
+
+
+@pytest.mark.parametrize(("status", "after"), [(429, "42"), (503, "Thu, 01 Jan 1970 00:00:42 GMT")])
+def test_a_download_waits_as_the_server_asks(download_waits_s: list[float], status: int, after: str) -> None:
+    with serving({"/a.jsonl": Page(status=status, headers={"Retry-After": after}, then=Page(LINES))}) as address:
+        assert read(f"{address}/a.jsonl")[0] == ["one", "two"]
+    assert download_waits_s == [42]
