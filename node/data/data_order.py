@@ -98,6 +98,10 @@ class DataOrder:
         shard = first_shard + int(_shard_order(f"{self._seed}/{epoch}", num_shards)[position])
         return WorkUnit(epoch, shard, part, num_parts)
 
+    def fraction_read(self, dataset: int, *, num_units: int) -> float:
+        """The epochs over a dataset from the beginning of the newest mixture to the end of a run with this many work units."""
+        return self._num_dealt(self._free.num_below(num_units))[dataset] / self._sizes[dataset]
+
     def _item(self, number: int) -> tuple[int, int]:
         """The dataset of a work unit, and the place in its stream."""
         rank = self._free.num_below(number)

@@ -93,7 +93,7 @@ def amend(
     from bootstrap.amendments.amending import AmendOptions, check_length_and_data, check_rate_and_pace
     from bootstrap.creation.run_length import RunLength, parse_tokens
     from bootstrap.data.mirroring import changed_mirrors
-    from llm_node.cli.reports.amend_report import length_line, mixture_lines
+    from llm_node.cli.reports.amend_report import length_line, mixture_lines, unread_data_warnings
 
     options = AmendOptions(
         lr=lr, round_s=None if pace is None else "auto" if pace == "auto" else seconds_in(pace), from_round=from_round
@@ -125,6 +125,8 @@ def amend(
     first = controls.amend(options, is_node_running=is_node_running(home))
     if data or length:
         say(*(mixture_lines(controls) if data else []), length_line(controls))
+    if options.data and (warnings := unread_data_warnings(controls, num_added=len(options.data.datasets))):
+        say(*warnings)
     if length and controls.file.read().is_paused:
         say("No peer trains now. Peers that have left continue when their owners repeat their command.")
     say(f"The change holds from round {first}.", propagation_note(home))

@@ -1,6 +1,9 @@
 """What `llm-node amend` shows about new data, the mixture and the length."""
 
+import math
+from bisect import bisect_left
 from collections.abc import Sequence
+from functools import partial
 
 from bootstrap.amendments.data_change import token_fractions
 from bootstrap.controls import Controls
@@ -9,9 +12,13 @@ from llm_node.cli.reports.data_report import sample_lines, source_warnings
 from model.data.mixing import MAX_EPOCHS
 from model.data.tokenizer import Tokenizer
 from node.data.data_blobs import current_plan
+from node.data.data_order import DataOrder
 from node.runtime.home import blobs_of
 from node.units import count, duration
+from protocol.run.manifest import MAX_TOTAL_TOKENS
 from protocol.run.run_facts import ledger_under
+
+_MIN_READ_FRACTION = 0.9
 
 
 def new_data_lines(controls: Controls, results: Sequence[SourceResult]) -> list[str]:
@@ -42,6 +49,31 @@ def mixture_lines(controls: Controls) -> list[str]:
             f"  {100 * fractions[dataset.name]:3.0f} %  {dataset.name} ({count(dataset.num_tokens)} tokens){repeated}"
         )
     return lines
+
+
+def unread_data_warnings(controls: Controls, *, num_added: int) -> list[str]:
+    """Warn if the run ends long before it has read the datasets that were just added, and name the length that suffices."""
+    manifest = controls.manifest
+    control = controls.file.read()
+    if not (total_tokens := control.length(manifest).total_tokens):
+        return []
+    plan = current_plan(manifest, control, blobs_of(controls.folder))
+    units = ledger_under(manifest, control).units
+    order = DataOrder(units, plan, seed=manifest.run_id)
+
+    def fraction_read(dataset: int, length_tokens: int) -> float:
+        trusted_tokens = length_tokens - plan.mixtures[-1].since.public_tokens
+        return order.fraction_read(dataset, num_units=units.with_length(trusted_tokens).total)
+
+    warnings = []
+    for dataset in range(len(plan.datasets) - num_added, len(plan.datasets)):
+        if plan.weights[dataset] and (fraction := fraction_read(dataset, total_tokens)) < _MIN_READ_FRACTION:
+            needed_tokens = bisect_left(range(MAX_TOTAL_TOKENS), 1.0, key=partial(fraction_read, dataset))
+            warnings.append(
+                f"warning: The run ends after reading about {100 * fraction:.0f} % of {plan.datasets[dataset].name}. "
+                f"To read all of it, run `llm-node amend --tokens {math.ceil(needed_tokens / 1000)}k`."
+            )
+    return warnings
 
 
 def length_line(controls: Controls) -> str:

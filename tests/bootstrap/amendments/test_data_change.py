@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
@@ -33,6 +34,7 @@ from protocol.run.records import LedgerState
 from protocol.run.signed_manifest import SignedManifest
 from protocol.run.work_units import WorkUnits
 from tests.bootstrap.stories import amend, kept, public_ticket, story, swarm_of, write_texts
+from tests.llm_node.cli.runner import done
 from tests.node.runs import FOR_CHATS, TINY, Run, tiny_run, write_conversations, write_corpus
 from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import ORGANISER, virtual
@@ -362,3 +364,23 @@ async def test_a_node_that_stops_also_stops_the_thread_that_prepares_a_part(
     prepare, *arguments = to_thread.call_args.args
     with pytest.raises(asyncio.CancelledError):
         prepare(*arguments)
+
+
+@pytest.mark.parametrize("weight", ["", ":0.3"])
+def test_data_that_the_run_would_hardly_read_causes_a_warning_with_a_sufficient_length(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, weight: str
+) -> None:
+    def add_data(swarm: VirtualSwarm, *options: str) -> str:
+        swarm.store("organiser")
+        monkeypatch.setattr("llm_node.cli.commands.amend.controls_of", lambda *_: swarm.controls())
+        data = write_texts(tmp_path / "new.jsonl")
+        return done("amend", f"--data={data}{weight}", f"--home={swarm.folder('organiser')}", *options)
+
+    def short_run(name: str) -> VirtualSwarm:
+        (tmp_path / name).mkdir()
+        return swarm_of(run, tmp_path / name, sync__total_tokens=2000)
+
+    advice = re.search(r"reading about \d+ % of new.jsonl.* --tokens (\d+)k", add_data(short_run("first")))
+    assert advice
+    assert "reading about" not in add_data(short_run("advised"), f"--tokens={advice[1]}k")
+    assert re.search("reading about [45][0-9] %", add_data(short_run("half"), f"--tokens={int(advice[1]) / 2}k"))
