@@ -63,6 +63,7 @@ def model_card(trained: TrainedModel, options: ExportOptions, *, base: str, prec
         "\n".join(f"- {fact}" for fact in _training(trained)),
         "## How to use it",
         _usage(manifest, options, base=base, loading=loading),
+        *_serving_advice(manifest, options, precision=precision),
         *_system_prompt(manifest),
     ]
     return "\n\n".join(sections) + "\n"
@@ -214,6 +215,16 @@ tokenizer = transformers.AutoTokenizer.from_pretrained(path)
 {inputs}
 print(tokenizer.decode(model.generate(**inputs.to(model.device), max_new_tokens=40)[0]))
 ```"""
+
+
+def _serving_advice(manifest: Manifest, options: ExportOptions, *, precision: str) -> list[str]:
+    if not manifest.is_fine_tuning or precision != "float32" or options.adapter or options.format == "gguf":
+        return []
+    return [
+        "**Load these weights in float32.** A short fine-tune changes them so little that rounding to bfloat16 can erase it. "
+        "Some servers round by default, so name the dtype, as in `vllm serve . --dtype float32`. If that needs too much "
+        "memory, try float16, which rounds eight times more finely than bfloat16, and check the answers."
+    ]
 
 
 def _adapter_code(base: str, loading: Loading) -> str:

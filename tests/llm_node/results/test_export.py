@@ -65,6 +65,7 @@ def test_only_the_weights_and_the_card_differ_from_the_source(
 ) -> None:
     export_model(tuned, tmp_path, ExportOptions(dtype="bfloat16"))
     assert changed_files(source, tmp_path) == {"model.safetensors", "README.md"}
+    assert "--dtype float32" not in (tmp_path / "README.md").read_text()
     assert {weight.dtype for weight in load_file(tmp_path / "model.safetensors").values()} == {torch.bfloat16}
     assert in_transformers(tmp_path).generation_config.eos_token_id == [0, 7]
 
@@ -72,6 +73,7 @@ def test_only_the_weights_and_the_card_differ_from_the_source(
 def test_the_default_dtype_changes_only_that_setting(source: Path, tuned: TrainedModel, tmp_path: Path) -> None:
     export_model(tuned, tmp_path, ExportOptions())
     assert changed_files(source, tmp_path) == {"model.safetensors", "README.md", "config.json"}
+    assert "`vllm serve . --dtype float32`" in (tmp_path / "README.md").read_text()
     before, after = (json.loads((folder / "config.json").read_text()) for folder in (source, tmp_path))
     assert after == before | {"dtype": "float32"}
     assert difference(our_decoder(tuned.model), in_transformers(tmp_path)) < 1e-4
