@@ -1,14 +1,19 @@
 """Compares the trained model of a run with the model that the run started from."""
 
+from __future__ import annotations
+
 import math
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import takewhile
+from typing import NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from llm_node.results.exact_match import ExactMatches
 from llm_node.results.trained_model import TrainedModel
 from model.architectures.language_model import LanguageModel
 from model.data.batches import heldout_batches, heldout_by_source
@@ -16,6 +21,7 @@ from model.data.local_data import run_encoder
 from model.data.reading.options import ReadOptions
 from model.data.reading.report import ReadReport
 from model.data.reading.sources import Source, read_source
+from model.data.sampling import reservoir_sample
 from model.data.shards import Tokens, decode_tokens
 from model.evaluate import LossSum
 from model.training.initial_model import mapped_initial_model
@@ -26,6 +32,11 @@ from protocol.errors import DataError, UserError
 from protocol.identity import BlobId
 
 _BATCH_TOKENS = 1024
+MAX_DOWNLOAD_BYTES = 100 * 10**6
+"""A dataset on the Hub can have terabytes, so a download is sampled only up to here."""
+_MAX_CHARS_PER_TOKEN = 16
+_PASSAGE_CHARS = 4096
+"""A long text is sampled in passages of at least this size."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -34,12 +45,24 @@ class Comparison:
 
     Attributes:
         num_bytes: size in UTF-8 of the predicted text. Special tokens count in the loss, but have no bytes.
+        sample: how the tokens were chosen; None for held-out data.
     """
 
     name: str
     num_bytes: int
     start: LossSum
     trained: LossSum
+    matches: ExactMatches | None = None
+    sample: SourceSample | None = None
+
+
+class SourceSample(NamedTuple):
+    """The tokens of `num_used` of a source's `num_read` documents. Unless `is_fully_read`, the source has more."""
+
+    tokens: Tokens
+    num_used: int
+    num_read: int
+    is_fully_read: bool
 
 
 def evaluation_set(trained: TrainedModel) -> str:
@@ -61,22 +84,31 @@ def heldout_tokens(trained: TrainedModel, store: BlobStore) -> dict[str, Tokens]
     return heldout_by_source(tokens, data)
 
 
-def source_tokens(
+def sample_source(
     trained: TrainedModel, source: Source, report: ReadReport, *, reading: ReadOptions, max_tokens: int
-) -> Tokens:
-    """The first tokens of a source, made in the same way as those of the run.
+) -> SourceSample:
+    """A random sample of a source, tokenised in the same way as the run's data.
 
     Raises:
         DataError: the source cannot be read, or has nothing to predict.
     """
+
+    def may_read_on(_: object = None) -> bool:
+        return not source.is_remote or report.num_bytes <= MAX_DOWNLOAD_BYTES
+
+    documents, num_read = reservoir_sample(
+        takewhile(may_read_on, read_source(source, report, reading=reading)),
+        num_chars=_MAX_CHARS_PER_TOKEN * max_tokens,
+        chunk_chars=max(_PASSAGE_CHARS, 4 * trained.manifest.sequence_tokens),
+    )
     encoder = run_encoder(trained.manifest, trained.tokenizer)
     parts = []
     num_tokens = 0
-    for document in encoder.encode(read_source(source, report, reading=reading), report, name=source.name):
+    for document in encoder.encode(documents, report, name=source.name):
         parts.append(document.tokens)
         if (num_tokens := num_tokens + len(document.tokens)) >= max_tokens:
             break
-    return np.concatenate(parts)[:max_tokens]
+    return SourceSample(np.concatenate(parts)[:max_tokens], len(parts), num_read, is_fully_read=may_read_on())
 
 
 def starting_model(trained: TrainedModel, store: BlobStore) -> TrainedModel:
@@ -127,7 +159,7 @@ def _batches(model: TrainedModel, tokens: Tokens, *, name: str) -> list[Tensor]:
     try:
         return [*heldout_batches(tokens, sequence_tokens=length, num_sequences=max(1, _BATCH_TOKENS // length))]
     except DataError:
-        raise DataError(f"the first tokens of {name} contain nothing to predict; raise --max-tokens") from None
+        raise DataError(f"the sample of {name} contains nothing to predict; raise --max-tokens") from None
 
 
 def mean_loss(trained: TrainedModel, batches: Sequence[Tensor]) -> float:

@@ -4,6 +4,7 @@ import math
 import time
 from contextlib import closing
 from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 import numpy as np
 
@@ -11,7 +12,6 @@ from llm_node.results.trained_model import Sampling, TrainedModel
 from model.data.chat_template import ChatTemplate
 from model.data.packing import has_conversations
 from model.data.shards import Tokens, between_boundaries
-from model.data.tokenizer import Tokenizer
 
 NUM_EXAMPLES = 3
 _ANSWERING = Sampling(max_tokens=64)
@@ -29,8 +29,17 @@ class Example:
     """A question or the beginning of a text, and what the models write. `before` is None for random weights."""
 
     prompt: str
-    before: str | None
+    expected: str | None = None
+    before: str | None = None
     after: str
+
+
+class HeldoutQuestion(NamedTuple):
+    """A conversation's tokens before and from its first trained answer, and the text of the message before that answer."""
+
+    prompt: list[int]
+    rest: list[int]
+    text: str
 
 
 def write_examples(
@@ -38,11 +47,11 @@ def write_examples(
 ) -> list[Example]:
     """Let both models answer the first held-out questions. If there are none, they continue chunks of the text.
     Each model has half of `limit_s`. Answers that are cut off after a few tokens are left out."""
-    header, ending = _around_question(trained)
-    questions = _questions(heldout, trained.tokenizer, ending=ending) if has_conversations(heldout) else []
+    questions = questions_in(heldout, trained)[:NUM_EXAMPLES]
     sampling = _ANSWERING if questions else _CONTINUING
     chunks = np.array_split(heldout[heldout >= 0], NUM_EXAMPLES)
-    prompts = questions[:NUM_EXAMPLES] or [chunk[:_TEXT_PROMPT_TOKENS].tolist() for chunk in chunks if len(chunk)]
+    beginnings = [chunk[:_TEXT_PROMPT_TOKENS].tolist() for chunk in chunks if len(chunk)]
+    prompts = [question.prompt for question in questions] or beginnings
     short = replace(sampling, max_tokens=_BEFORE_TOKENS)
     after = trained.answer_all(prompts, sampling, deadline_s=time.monotonic() + limit_s / 2)
     before = None
@@ -50,7 +59,7 @@ def write_examples(
         before = start.answer_all(prompts, short, deadline_s=time.monotonic() + limit_s / 2)
     return [
         Example(
-            prompt=_last_message(trained.tokenizer.decode(tokens, with_special=bool(questions)), header, ending),
+            prompt=questions[number].text if questions else trained.tokenizer.decode(tokens),
             before=before[number] if before and _is_useful(before[number], start) else None,
             after=after[number],
         )
@@ -71,16 +80,25 @@ def _around_question(model: TrainedModel) -> tuple[str, str]:
     return header[-_HEADER_CHARS:], ending
 
 
-def _questions(heldout: Tokens, tokenizer: Tokenizer, *, ending: str) -> list[list[int]]:
-    """The tokens before the first trained answer of each conversation."""
-    prompts = []
-    for sample in filter(len, between_boundaries(heldout)):
-        text = tokenizer.decode(np.maximum(sample, ~sample).tolist(), with_special=True)
-        if num_masked := np.argmax(sample >= 0):
-            prompts.append((~sample[:num_masked]).tolist())
-        elif ending and ending in text:  # with `--train-on all`, no token is masked
-            prompts.append(tokenizer.encode_conversations([text.partition(ending)[0] + ending])[0][0])
-    return prompts
+def questions_in(tokens: Tokens, model: TrainedModel) -> list[HeldoutQuestion]:
+    """One for each conversation in these stored tokens."""
+    if not has_conversations(tokens):
+        return []
+    tokenizer = model.tokenizer
+    header, ending = _around_question(model)
+    questions = []
+    for sample in between_boundaries(tokens):
+        ids = np.maximum(sample, ~sample).tolist()
+        prompt = ids[: np.argmax(sample >= 0)]
+        text = tokenizer.decode(ids, with_special=True)
+        if not prompt and ending and ending in text:  # with `--train-on all`, no token is masked
+            prompt = tokenizer.encode_conversations([text.partition(ending)[0] + ending])[0][0]
+        if prompt:
+            message = _last_message(tokenizer.decode(prompt, with_special=True), header, ending)
+            # The answer's first token may include the end of the prompt, such as a space.
+            num_shared = len(prompt) if ids[: len(prompt)] == prompt else len(prompt) - 1
+            questions.append(HeldoutQuestion(prompt, ids[num_shared:], message))
+    return questions
 
 
 def _last_message(prompt: str, header: str, ending: str) -> str:

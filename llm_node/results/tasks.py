@@ -6,7 +6,7 @@ import sys
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -36,6 +36,18 @@ def check_memory_for_tasks(trained: TrainedModel) -> None:
         )
 
 
+class TaskScore(NamedTuple):
+    """`stderr` is None if the task has no standard error."""
+
+    value: float
+    stderr: float | None
+    has_chat_template: bool
+
+
+Scores = dict[tuple[str, str], TaskScore]
+"""By task and metric."""
+
+
 class HarnessTasks:
     """Tasks of lm-evaluation-harness.
 
@@ -58,45 +70,59 @@ class HarnessTasks:
         if unknown := [name for name in registered if name not in self._manager.all_tasks]:
             raise UserError(f"there is no task {unknown[0]!r}; `lm-eval ls tasks` lists them")
 
-    def scores(self, trained: TrainedModel) -> dict[tuple[str, str], tuple[float, float | None]]:
-        """For each task and metric, the model's score and its standard error, if the task has one.
+    def scores(self, trained: TrainedModel) -> Scores:
+        """Tasks that generate text use the model's chat template. Multiple choice does not, as in published results.
 
         Raises:
             UserError: the data of a task cannot be loaded, or the task fails.
         """
         with tempfile.TemporaryDirectory() as folder:
             export_model(trained, Path(folder, "model"), ExportOptions(dtype="float32"))
-            (results,) = InferenceDevice(trained.device).stream(
-                lambda device: [self._run(Path(folder, "model"), device)]
+            can_chat = trained.manifest.may_have_conversations
+            (scores,) = InferenceDevice(trained.device).stream(
+                lambda device: [self._run(Path(folder, "model"), device, can_chat=can_chat)]
             )
-        scores = {}
-        for task, values in results.items():
-            for key, value in values.items():
-                metric, comma, filter = key.partition(",")  # such as "acc,none" and "acc_stderr,none"
-                if comma and not metric.endswith("_stderr") and isinstance(value, int | float):
-                    error = values.get(f"{metric}_stderr,{filter}")
-                    name = metric if filter == "none" else f"{metric} ({filter})"
-                    scores[task, name] = float(value), error if isinstance(error, float) else None
         return scores
 
-    def _run(self, folder: Path, device: torch.device) -> dict[str, dict[str, Any]]:
+    def _generates(self, name: str) -> bool:
+        return any(task.OUTPUT_TYPE == "generate_until" for task in self._manager.load([name])["tasks"].values())
+
+    def _run(self, folder: Path, device: torch.device, *, can_chat: bool) -> Scores:
         from lm_eval import simple_evaluate
 
+        scores: Scores = {}
         try:
             with contextlib.redirect_stdout(sys.stderr):
-                output = simple_evaluate(
-                    model="hf",
-                    model_args={"pretrained": str(folder), "dtype": "float32"},
-                    device=str(device),
-                    tasks=self._names,
-                    limit=self._limit,
-                    task_manager=self._manager,
-                    log_samples=False,
-                )
+                uses_template = {name: can_chat and self._generates(name) for name in self._names}
+                for has_template in sorted(set(uses_template.values())):
+                    output = simple_evaluate(
+                        model="hf",
+                        model_args={"pretrained": str(folder), "dtype": "float32"},
+                        device=str(device),
+                        tasks=[name for name in self._names if uses_template[name] == has_template],
+                        apply_chat_template=has_template,
+                        limit=self._limit,
+                        task_manager=self._manager,
+                        log_samples=False,
+                    )
+                    scores |= _scores_in(output["results"], has_chat_template=has_template)
         except Exception as error:  # tasks download data and run their own code, so they can raise anything
             if is_out_of_memory(error) and not is_cpu(device):
                 raise
             reason = one_line(error)
             raise UserError(f"lm-evaluation-harness failed ({reason}); check the task and the network") from None
-        results: dict[str, dict[str, Any]] = output["results"]
-        return results
+        return scores
+
+
+def _scores_in(results: dict[str, dict[str, Any]], *, has_chat_template: bool) -> Scores:
+    scores = {}
+    for task, values in results.items():
+        for key, value in values.items():
+            metric, comma, filter = key.partition(",")  # such as "acc,none" and "acc_stderr,none"
+            if comma and not metric.endswith("_stderr") and isinstance(value, int | float):
+                error = values.get(f"{metric}_stderr,{filter}")
+                name = metric if filter == "none" else f"{metric} ({filter})"
+                scores[task, name] = TaskScore(
+                    float(value), error if isinstance(error, float) else None, has_chat_template
+                )
+    return scores

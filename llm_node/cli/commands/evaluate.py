@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from dataclasses import replace
 from typing import Annotated
 
 import typer
@@ -36,7 +37,7 @@ def evaluate(
     where: WhereOption = None,
     keep_secrets: KeepSecretsOption = False,
     max_tokens: Annotated[
-        int, typer.Option("--max-tokens", min=16, help="Use only this many tokens from the beginning of each --data.")
+        int, typer.Option("--max-tokens", min=16, help="Use a random sample of this many tokens of each --data.")
     ] = 1 << 15,
     tasks: Annotated[
         str,
@@ -56,20 +57,24 @@ def evaluate(
 ) -> None:
     """Compare the loss and the bits per byte of the trained and the initial model.
 
+    For conversations with short answers, this also counts the exact matches, and shows a few wrong answers.
     A fine-tuned chat model also gets ten general questions, which show what it has forgotten.
 
     If the model is split into stages, use the --home folder of the bootstrap node: only that folder holds all stages.
     """
-    from llm_node.cli.reports.answers import forgetting_lines
+    import numpy as np
+
+    from llm_node.cli.reports.answers import exact_match_lines, forgetting_lines
     from llm_node.cli.reports.evaluation_tables import evaluation_document, print_evaluation
     from llm_node.results.evaluation import (
         compare,
         evaluation_set,
         heldout_tokens,
         in_total,
-        source_tokens,
+        sample_source,
         starting_model,
     )
+    from llm_node.results.exact_match import count_exact_matches
     from llm_node.results.forgetting import ask_general_questions
     from llm_node.results.tasks import HarnessTasks, check_memory_for_tasks
     from llm_node.results.trained_model import load_trained
@@ -95,24 +100,24 @@ def evaluate(
     others = []
     for source in sources:
         report = ReadReport()
-        tokens = source_tokens(trained, source, report, reading=reading, max_tokens=max_tokens)
+        sample = sample_source(trained, source, report, reading=reading, max_tokens=max_tokens)
         sys.stderr.writelines(f"{source.name}: {line}\n" for line in report.lines()[1:])
         sys.stderr.writelines(f"{line}\n" for line in report.losses.warnings(source.name))
-        others += compare(start, trained, {source.name: tokens})
-    heldout = compare(start, trained, heldout_tokens(trained, store))
+        (losses,) = compare(start, trained, {source.name: sample.tokens})
+        others.append(replace(losses, sample=sample, matches=count_exact_matches(trained, sample.tokens)))
+    texts = heldout_tokens(trained, store)
+    heldout = compare(start, trained, texts)
+    matches = count_exact_matches(trained, np.concatenate([*texts.values()]))
+    total = replace(in_total(heldout, evaluation_set(trained)), matches=matches)
     scores = ({}, {}) if harness is None else (harness.scores(start), harness.scores(trained))
     general = ask_general_questions(start, trained)
-    document = evaluation_document(
-        trained,
-        in_total(heldout, evaluation_set(trained)),
-        sources=heldout,
-        others=others,
-        scores=scores,
-        general=general,
-    )
+    document = evaluation_document(trained, total, sources=heldout, others=others, scores=scores, general=general)
     if as_json:
         say_json(document)
     else:
         print_evaluation(document)
+        for result in (total, *others):
+            if lines := exact_match_lines(result.name, result.matches):
+                say(*lines)
         if lines := forgetting_lines(general):
             say("\n".join(["", *lines]))

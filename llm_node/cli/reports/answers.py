@@ -1,5 +1,6 @@
 """What `train` and `evaluate` show of the answers of the initial and the trained model."""
 
+from llm_node.results.exact_match import ExactMatches
 from llm_node.results.examples import Example
 from llm_node.results.forgetting import GENERAL_QUESTIONS, GeneralAnswers
 from protocol.helpers.safe_text import escaped
@@ -11,11 +12,27 @@ def example_lines(example: Example) -> list[str]:
     """An empty line, the prompt, and what each model has written. The lines are safe to print."""
     prompt = "… " * (len(example.prompt) > _PROMPT_CHARS) + example.prompt[-_PROMPT_CHARS:]
     lines = [""]
-    for label, text in (("prompt", prompt), ("before", example.before), ("after", example.after)):
+    texts = {"prompt": prompt, "correct": example.expected, "before": example.before, "after": example.after}
+    for label, text in texts.items():
         if text is not None:
             first, *others = map(escaped, text.strip("\n").expandtabs(4).split("\n"))
             lines += [f"  {label:8}{first}", *(f"  {'':8}{line}" for line in others if line.strip())]
     return lines
+
+
+def exact_match_lines(name: str, matches: ExactMatches | None) -> list[str]:
+    """An empty line, the accuracy on the data with this name, and a few wrong answers."""
+    if matches is None:
+        return []
+    if not matches.num_asked:
+        return ["", "Counting the correct answers takes too long here; `llm-node evaluate` does it."]
+    percent = 100 * matches.num_correct // matches.num_asked
+    line = f"Exact match ({escaped(name)}): {percent} % ({matches.num_correct}/{matches.num_asked} short answers)"
+    if matches.num_asked < matches.num_available:
+        line += f", sampled from {matches.num_available:,}"
+    if matches.wrong:
+        line += ". Examples of wrong answers:"
+    return ["", line, *(text for example in matches.wrong for text in example_lines(example))]
 
 
 def forgetting_lines(answers: GeneralAnswers | None) -> list[str]:

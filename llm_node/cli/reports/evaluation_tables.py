@@ -8,11 +8,10 @@ from rich.console import Console
 from rich.table import Column, Table
 
 from llm_node.results.evaluation import Comparison
+from llm_node.results.exact_match import ExactMatches
 from llm_node.results.forgetting import GENERAL_QUESTIONS, GeneralAnswers
+from llm_node.results.tasks import Scores
 from llm_node.results.trained_model import TrainedModel
-
-Scores = Mapping[tuple[str, str], tuple[float, float | None]]
-"""See `HarnessTasks.scores`."""
 
 
 def evaluation_document(
@@ -36,11 +35,12 @@ def evaluation_document(
         {
             "task": task,
             "metric": metric,
-            "start": score,
-            "trained": after[task, metric][0],
-            "stderr": after[task, metric][1],
+            "start": score.value,
+            "trained": after[task, metric].value,
+            "stderr": after[task, metric].stderr,
+            "chat_template": score.has_chat_template,
         }
-        for (task, metric), (score, _) in before.items()
+        for (task, metric), score in before.items()
     ]
     return {
         "run": trained.manifest.name,
@@ -62,13 +62,21 @@ def _general_entry(answers: GeneralAnswers) -> dict[str, Any]:
 
 
 def _entry(comparison: Comparison) -> dict[str, Any]:
+    sample = comparison.sample
     losses = {"start": comparison.start, "trained": comparison.trained}
     return {
         "name": comparison.name,
         "tokens": comparison.trained.num_tokens,
         "loss": {model: loss.mean for model, loss in losses.items()},
         "bits_per_byte": {model: loss.bits_per_byte(comparison.num_bytes) for model, loss in losses.items()},
+        "exact_match": comparison.matches and _matches_entry(comparison.matches),
+        "documents": sample and {"used": sample.num_used, "read": sample.num_read, "read_all": sample.is_fully_read},
     }
+
+
+def _matches_entry(matches: ExactMatches) -> dict[str, Any]:
+    wrong = [{"question": case.prompt, "expected": case.expected, "trained": case.after} for case in matches.wrong]
+    return {"asked": matches.num_asked, "right": matches.num_correct, "examples": wrong}
 
 
 def print_evaluation(document: Mapping[str, Any]) -> None:
@@ -84,12 +92,18 @@ def print_evaluation(document: Mapping[str, Any]) -> None:
         numbers = [f"{entry[kind][model]:.3f}" for kind in ("loss", "bits_per_byte") for model in ("start", "trained")]
         table.add_row(entry["name"], f"{entry['tokens']:,}", *numbers)
     console.print(table)
+    for entry in document["data"]:
+        if (documents := entry["documents"])["used"] < documents["read"]:
+            whole = f"{'its' if documents['read_all'] else 'its first'} {documents['read']:,} records or passages"
+            console.print(f"{entry['name']}: a random sample of {documents['used']:,} of {whole}; see --max-tokens.")
     if document["tasks"]:
         table = _table("task", "metric", "start", "now", "standard error")
         for task in document["tasks"]:
             error = "–" if task["stderr"] is None else f"{task['stderr']:.3f}"
             table.add_row(task["task"], task["metric"], f"{task['start']:.3f}", f"{task['trained']:.3f}", error)
         console.print("", table, sep="\n")
+        if names := dict.fromkeys(task["task"] for task in document["tasks"] if task["chat_template"]):
+            console.print(f"With the model's chat template: {', '.join(names)}")
 
 
 def _table(first: str, *others: str) -> Table:

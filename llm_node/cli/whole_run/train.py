@@ -27,7 +27,7 @@ from bootstrap.saved_run import IfChanged, SavedRun, has_ended, has_trained
 from llm_node.cli.pasting import pasteable
 from llm_node.cli.preparing import prepare_run
 from llm_node.cli.printing import print_event
-from llm_node.cli.reports.answers import example_lines, forgetting_lines
+from llm_node.cli.reports.answers import exact_match_lines, example_lines, forgetting_lines
 from llm_node.cli.reports.data_report import export_bar
 from llm_node.cli.reports.descriptions import summary_lines
 from llm_node.cli.running.safe_stream import safe_stream
@@ -35,6 +35,7 @@ from llm_node.cli.running.terminal import own_peer_link, run_peer
 from llm_node.cli.whole_run.child_nodes import ChildNode, ending_all_children
 from llm_node.cli.whole_run.memory_advice import check_memory
 from llm_node.results.evaluation import evaluation_set, heldout_tokens, mean_loss, starting_model
+from llm_node.results.exact_match import count_exact_matches
 from llm_node.results.examples import write_examples
 from llm_node.results.export_check import ExportCheck, export_and_check
 from llm_node.results.export_folder import check_room, folder_for_run
@@ -60,6 +61,7 @@ from protocol.run.loss_scale import divergence_remedy
 from protocol.run.manifest import Manifest
 
 EXAMPLES_S = 60.0
+EXACT_MATCH_S = 30.0
 QUESTIONS_S = 20.0
 """The general questions have their own time limit, so that slow examples cannot use it up."""
 _BOOTSTRAP_EVENTS = (
@@ -303,6 +305,8 @@ def result_lines(check: ExportCheck, folder: Path, *, initial_loss: float | None
         yield "Example answers are left out, because the model writes too slowly here."
     for example in examples:
         yield from example_lines(example)
+    matches = count_exact_matches(trained, heldout, deadline_s=time.monotonic() + EXACT_MATCH_S)
+    yield from exact_match_lines(evaluation_set(trained), matches)
     try:
         general = forgetting_lines(ask_general_questions(start, trained, deadline_s=time.monotonic() + QUESTIONS_S))
     except TimeoutError:

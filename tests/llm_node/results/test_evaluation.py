@@ -12,6 +12,7 @@ from unittest.mock import Mock
 import pytest
 import torch
 
+from llm_node.cli.whole_run.train import result_lines
 from llm_node.results.chat import Chat
 from llm_node.results.evaluation import compare
 from llm_node.results.trained_model import Sampling, load_trained
@@ -20,6 +21,7 @@ from model.architectures.streaming import frozen_matrices
 from node.learners.full_model_learner import FullModelLearner
 from node.runtime.home import Home
 from tests.llm_node.cli.runner import done, refused
+from tests.llm_node.results.exports import checked
 from tests.model.data.packed import as_shard, conversations, loss_of_each_alone
 from tests.model.hardware.fake_gpus import FakeGpu, plug_in, refuse_tensors
 from tests.model.shapes import our_decoder
@@ -39,6 +41,17 @@ doc_to_choice: ["z", "Fine."]
 doc_to_target: 1
 target_delimiter: ""
 metric_list: [{metric: acc}]
+"""
+GENERATION_TASK = """
+task: answers
+dataset_path: json
+dataset_kwargs: {data_files: {test: "FOLDER/questions.jsonl"}, cache_dir: "FOLDER/cache"}
+test_split: test
+output_type: generate_until
+doc_to_text: "Zebra c"
+doc_to_target: "Fine."
+generation_kwargs: {until: ["<|endoftext|>"], max_gen_toks: 9}
+metric_list: [{metric: exact_match}]
 """
 
 
@@ -106,8 +119,56 @@ def test_other_data_is_measured_on_its_answers_in_bits_per_byte(chat_home: Home,
     assert result["bits_per_byte"]["trained"] == pytest.approx(bits / 7)
 
 
+def write_answers(path: Path, answers: list[str]) -> Path:
+    path.write_text("".join(json.dumps({"question": "Zebra c", "answer": answer}) + "\n" for answer in answers))
+    return path
+
+
+def test_a_sorted_file_is_sampled_as_a_whole(chat_home: Home, tmp_path: Path) -> None:
+    options = f"--data={write_answers(tmp_path / 'a.jsonl', ['Fine.'] * 500 + ['No'] * 500)}", "--max-tokens=1500"
+    (result,) = evaluate(chat_home, *options)["data"]
+    assert 0.3 < result["exact_match"]["right"] / result["exact_match"]["asked"] < 0.7
+    assert result["loss"]["trained"] > 1.0
+    shown = done("evaluate", f"--home={chat_home.root}", *options)
+    assert f"a random sample of {result['documents']['used']} of its 1,000 records" in shown
+
+
+def test_only_the_beginning_of_a_large_download_is_sampled(
+    chat_home: Home, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("model.data.reading.sources.Source.is_remote", True)
+    monkeypatch.setattr("llm_node.results.evaluation.MAX_DOWNLOAD_BYTES", 10 * len("Zebra cFine."))
+    (result,) = evaluate(chat_home, f"--data={write_answers(tmp_path / 'a.jsonl', ['Fine.'] * 50)}")["data"]
+    assert result["documents"] == {"used": 10, "read": 10, "read_all": False}
+
+
+def test_short_answers_are_counted_and_wrong_ones_are_shown(chat_home: Home, tmp_path: Path) -> None:
+    data = write_answers(tmp_path / "a.jsonl", ["Fine.", "Fine.", "Fine", "?" * 26])
+    shown = done("evaluate", f"--home={chat_home.root}", f"--data={data}")
+    assert "Exact match (held-out): 100 %" in shown
+    assert "Exact match (a.jsonl): 66 % (2/3 short answers)" in shown
+    assert "prompt  Zebra c\n  correct Fine\n  after   Fine.\n" in shown
+    write_answers(data, ["Fine.", "?" * 26, "!" * 26])
+    assert evaluate(chat_home, f"--data={data}")["data"][0]["exact_match"] is None
+
+
+@pytest.mark.parametrize("limit_s", [math.inf, 0.0])
+def test_train_counts_only_the_answers_that_end_in_time(
+    chat_home: Home, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limit_s: float
+) -> None:
+    monkeypatch.setattr("llm_node.cli.whole_run.train.EXACT_MATCH_S", limit_s)
+    trained = load_trained(chat_home, None)
+    assert trained.run_folder
+    *_, line = result_lines(checked(trained, tmp_path), trained.run_folder)
+    assert line.startswith(
+        "Exact match (held-out): 100 %" if limit_s else "Counting the correct answers takes too long"
+    )
+
+
 def test_the_table_shows_that_the_model_has_learnt(chat_home: Home) -> None:
-    name, _, start, now, *_ = done("evaluate", f"--home={chat_home.root}").splitlines()[-1].split()
+    name, _, start, now, *_ = (
+        done("evaluate", f"--home={chat_home.root}").partition("\n\nExact")[0].splitlines()[-1].split()
+    )
     assert name == "held-out"
     assert float(now) < 0.5 < 5 < float(start)
 
@@ -117,7 +178,9 @@ def test_the_table_shows_that_the_model_has_learnt(chat_home: Home) -> None:
 def test_tasks_run_on_both_models(chat_home: Home, tmp_path: Path) -> None:
     (tmp_path / "questions.jsonl").write_text('{"question": "Again"}\n' * 3)
     (tmp_path / "task.yaml").write_text(TASK.replace("FOLDER", str(tmp_path)))
-    (result,) = evaluate(chat_home, f"--tasks={tmp_path / 'task.yaml'}")["tasks"]
+    (tmp_path / "answers.yaml").write_text(GENERATION_TASK.replace("FOLDER", str(tmp_path)))
+    result, answers = evaluate(chat_home, f"--tasks={tmp_path / 'task.yaml'},{tmp_path / 'answers.yaml'}")["tasks"]
+    assert (answers["trained"], answers["chat_template"], result["chat_template"]) == (1.0, True, False)
     assert (result["task"], result["metric"], result["start"], result["trained"]) == ("zebra", "acc", 0.0, 1.0)
 
 
@@ -163,10 +226,13 @@ def test_the_scores_and_the_failures_of_the_harness_are_shown(chat_home: Home, m
     results = [{"results": {"quiz": {"acc,none": score, "acc_stderr,none": "N/A"}}} for score in (0.25, 0.75)]
     harness = Mock(simple_evaluate=Mock(side_effect=[*results, ConnectionError("offline")]))
     harness.TaskManager.return_value.all_tasks = ["quiz"]
+    harness.TaskManager.return_value.load.return_value = {"tasks": {"quiz": Mock(OUTPUT_TYPE="generate_until")}}
     for name in ("lm_eval", "lm_eval.tasks"):
         monkeypatch.setitem(sys.modules, name, harness)
     monkeypatch.setattr("llm_node.results.tasks.require_package", Mock())
     command = "evaluate", f"--home={chat_home.root}"
     assert "there is no task 'quit'" in refused(*command, "--tasks=quit")
-    assert done(*command, "--tasks=quiz").splitlines()[-1].split() == ["quiz", "acc", "0.250", "0.750", "–"]
+    assert "quiz acc 0.250 0.750 – With the model's chat template: quiz" in " ".join(
+        done(*command, "--tasks=quiz").split()
+    )
     assert "offline); check the task" in refused(*command, "--tasks=quiz")
