@@ -1,7 +1,7 @@
 """The hours and days in which a peer may train, in the machine's local time.
 
 A schedule is a list such as `mon-fri 7-9,22-7, sat,sun 0-24`. Hours apply to the days before them, or else to every day.
-Days alone apply in full. Hours after midnight belong to the day on which they began.
+A list of only days allows all their hours. Hours after midnight belong to the day on which they began.
 """
 
 import itertools

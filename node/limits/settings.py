@@ -152,5 +152,7 @@ def _validate(values: dict[str, Any], path: Path, *, changed: tuple[str, ...]) -
         where = f"--{name.replace('_', '-')}" if name in changed else f"{name} in {path}"
         remedy = problem["msg"].removeprefix("Value error, ").replace("Input should be", "it should be")
         if problem["type"] == "extra_forbidden":
-            raise UserError(escaped(f"{where} is not a limit; use one of {', '.join(Limits.model_fields)}")) from None
+            raise UserError(
+                escaped(f"{where} is not a limit; delete it, or use one of {', '.join(Limits.model_fields)}")
+            ) from None
         raise UserError(escaped(f"{where} cannot be {problem['input']!r:.40}; {remedy}")) from None

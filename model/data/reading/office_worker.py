@@ -189,9 +189,9 @@ def _excel_sheets(content: bytes) -> list[Sheet]:
             sheet.reset_dimensions()  # some programs write a wrong size
             values = enumerate(islice(sheet.rows, _MAX_SHEET_ROWS), 1)
             rows = [(line, cells) for line, row in values if (cells := _filled_cells(row))]
-            _fill_merged_cells(dict(rows), _merged_ranges(sheet))
             if rows:
-                sheets.append(_table(rows, title=title, is_hidden=sheet.sheet_state != "visible"))
+                is_hidden = sheet.sheet_state != "visible"
+                sheets.append(_table(rows, merged=_merged_ranges(sheet), title=title, is_hidden=is_hidden))
     return sheets
 
 
@@ -248,12 +248,15 @@ def _cell_text(value: Any) -> str:
     return str(value).replace("_x000D_", "")  # Excel's escape for a carriage return
 
 
-def _table(rows: list[tuple[int, dict[int, SheetCell]]], *, title: str, is_hidden: bool) -> Sheet:
+def _table(rows: list[tuple[int, dict[int, SheetCell]]], *, merged: set[bytes], title: str, is_hidden: bool) -> Sheet:
     """The first row with several cells has the names of the columns. A column without a name gets its letter."""
     from openpyxl.utils import get_column_letter
 
-    is_wide = [len(cells) > 1 for _, cells in rows[:_MAX_TITLE_ROWS]]
+    filled = {line: dict(cells) for line, cells in rows[:_MAX_TITLE_ROWS]}
+    _fill_merged_cells(filled, merged)
+    is_wide = [len(cells) > 1 for cells in filled.values()]
     start = is_wide.index(True) if is_wide.count(True) > is_wide.count(False) else 0
+    _fill_merged_cells(dict(rows[start + 1 :]), merged)
     heading = {number: cell if isinstance(cell, str) else cell[0] for number, cell in rows[start][1].items()}
     columns: dict[int, str] = {}
     for number in sorted({number for _, cells in rows[start:] for number in cells}):

@@ -208,6 +208,14 @@ def test_each_row_of_a_merged_cell_has_its_value(monkeypatch: pytest.MonkeyPatch
     assert [cells for _, cells in sheet["rows"]] == [*([text, "refund"] for text in "abc"), ["d", ""], ["e", "stock"]]
 
 
+def test_a_heading_of_two_rows_does_not_become_an_example() -> None:
+    book = openpyxl.load_workbook(BytesIO(xlsx(log=[["text", "note"], [None, "author"], ["Hi", "me"]])))
+    book["log"].merge_cells("A1:A2")
+    book.save(content := BytesIO())
+    [sheet] = office_worker.parse(content.getvalue(), ".xlsx")["sheets"]
+    assert [cells[0] for _, cells in sheet["rows"]] == ["", "Hi"]
+
+
 def test_cells_are_read_as_excel_shows_them(tmp_path: Path) -> None:
     day = datetime.date(2024, 3, 5)
     cells = [
