@@ -98,19 +98,23 @@ async def test_peers_follow_new_data_and_weights_also_after_being_offline_and_af
 
 
 @virtual
-async def test_a_peer_deletes_the_shards_of_a_plan_that_was_replaced(run: Run, tmp_path: Path) -> None:
+async def test_a_peer_may_evict_the_data_of_a_plan_that_was_replaced_while_it_was_offline(
+    run: Run, tmp_path: Path
+) -> None:
     swarm = swarm_of(run, tmp_path)
     manifest = swarm.signed.manifest
     amend(swarm, f"{write_texts(tmp_path / 'new.jsonl')}:0.99")
     (shard,) = shards_of(swarm, 1)
     async with swarm.organiser(), story():
         await swarm.live("a", max_rounds=1)
+        index = plan_of(swarm).parts[1].index
         assert swarm.store("a").has(shard)
+        assert not swarm.peers["a"].node.store.is_evictable(index)
         with swarm.controls().file.locked() as control:
             changed = with_plan(control, DataPlan.initial(manifest), manifest=manifest, store=swarm.store("organiser"))
             swarm.controls().file.sign(changed, ORGANISER)
         await swarm.live("a", max_rounds=3, step_s=3.0)
-    assert not swarm.store("a").has(shard)
+    assert all(map(swarm.peers["a"].node.store.is_evictable, [shard, index]))
 
 
 def test_held_out_conversations_are_not_added(tmp_path: Path) -> None:

@@ -18,23 +18,20 @@ from tests.protocol.samples import virtual
 
 
 @pytest.mark.parametrize(
-    ("changes", "folder", "words"),
+    ("changes", "words"),
     [
-        ({"index": "ee" * 32}, "blobs", "does not begin with"),
-        ({"num_shards": 99}, "blobs", "wrong length"),
-        ({}, "file", "cannot write"),
+        ({"index": "ee" * 32}, "does not begin with"),
+        ({"num_shards": 99}, "wrong length"),
+        ({"num_shards": 70_000}, "too large"),
     ],
 )
 @virtual
-async def test_a_plan_that_is_wrong_or_cannot_be_saved_is_not_used(
-    run: Run, tmp_path: Path, changes: dict[str, Any], folder: str, words: str
-) -> None:
-    (tmp_path / "file").touch()
+async def test_a_plan_that_is_wrong_is_not_used(run: Run, tmp_path: Path, changes: dict[str, Any], words: str) -> None:
     store = BlobStore(shutil.copytree(run[1].root, tmp_path / "blobs"))
     part = DataPlan.initial(run[0].manifest).parts[0].model_copy(update=changes)
     plan = store.put(encode_message(DataPlan(datasets=[Dataset(name="text", parts=[part])])))
     facts = Mock(manifest=run[0].manifest, control=Mock(data=DataChange(plan=plan, epoch_units=1)))
-    node = Mock(store=store, facts=facts, resources=Mock(folder=tmp_path / folder))
+    node = Mock(store=store, facts=facts)
     choice = Mock()
     updates = DataUpdates(
         node, choice=choice, supply=Mock(), read=AsyncMock(side_effect=lambda blob, _: store.read(blob))
