@@ -168,6 +168,10 @@ class BlobStore:
             root.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.budget.add(self)
 
+    def __reduce__(self) -> tuple[type[Self], tuple[Path]]:
+        """Another process gets only the folder. The locks, the pins and the budget belong to this one."""
+        return type(self), (self.root,)
+
     def is_evictable(self, name: str) -> bool:
         """Whether the budget may evict this file: a blob without a pin, or a partial blob that is not being fetched."""
         blob = BlobId(name.removesuffix(".partial"))
