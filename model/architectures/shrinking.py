@@ -43,5 +43,5 @@ def shrink_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
             if isinstance(value, list) and len(value) == num_layers:
                 small[name] = [value[number] for number in kept]
         if by_layer := {int(key): value for key, value in (settings.get("per_layer_config") or {}).items()}:
-            small["per_layer_config"] = {new: by_layer[old] for new, old in enumerate(kept) if old in by_layer}
+            small["per_layer_config"] = {str(new): by_layer[old] for new, old in enumerate(kept) if old in by_layer}
     return small
