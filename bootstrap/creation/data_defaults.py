@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from model.data.dataset import HELDOUT_FRACTION
 from model.data.packing import best_fit
+from model.data.sequence_length import LENGTH_MULTIPLE, MAX_CHOSEN_SEQUENCE_TOKENS, length_to_fit, without_outliers
 from model.training.batch_size import ENOUGH_STEPS
 
 HELDOUT_TOKENS = 8192
@@ -27,14 +28,14 @@ MIN_SEQUENCE_TOKENS = 128
 MIN_CONTEXT_TOKENS = 256
 """For a model that is trained from scratch, whose context is the sequence length."""
 USUAL_SEQUENCE_TOKENS = 1024
-MAX_CHOSEN_SEQUENCE_TOKENS = 4096
+LOCAL_CONTEXT_TOKENS = 1024
+"""In a run on local conversations, our own models get at least this context, so that sites can use longer sequences."""
 MIN_SAMPLE_TOKENS = 1 << 18
 """A sample of this size still gives both held-out sets their full size."""
 MIN_SOURCE_SAMPLE_TOKENS = 1 << 15
 """For a source with a low weight. The size of a smaller sample would vary too much."""
 _SAMPLE_MARGIN = 1.5
-_MULTIPLE = 16
-_OUTLIER_FACTOR = 1.5
+_LOCAL_LENGTH_MARGIN = 2
 _HARMLESS_PADDING = 0.05
 _PADDING_PER_DOUBLING = 0.1
 """Twice or half the intended length is chosen only if that lowers the fraction of padding by this much."""
@@ -85,11 +86,11 @@ def choose_sequence_tokens(
     intended = 1 << round(math.log2(min(max(num_tokens / num_sequences, min_length), USUAL_SEQUENCE_TOKENS)))
     # A sequence holds one token more than its length, because the last token is only predicted.
     lengths = [
-        length for source in conversation_tokens for length in _without_outliers(source) if length <= max_length + 1
+        length for source in conversation_tokens for length in without_outliers(source) if length <= max_length + 1
     ]
     if earlier_tokens and max(lengths, default=0) <= earlier_tokens + 1:
         return earlier_tokens
-    min_length = max(min_length, _MULTIPLE * math.ceil((max(lengths, default=0) - 1) / _MULTIPLE))
+    min_length = max(min_length, length_to_fit(max(lengths, default=0)))
     intended = min(max(intended, min_length), max_length)
     if padding_fraction(lengths, intended) <= _HARMLESS_PADDING:
         return intended
@@ -99,17 +100,25 @@ def choose_sequence_tokens(
         return max(padding_fraction(lengths, length), _HARMLESS_PADDING) + _PADDING_PER_DOUBLING * distance
 
     nearby = [
-        length for length in range(min_length, max_length + 1, _MULTIPLE) if intended / 2 <= length <= 2 * intended
+        length
+        for length in range(min_length, max_length + 1, LENGTH_MULTIPLE)
+        if intended / 2 <= length <= 2 * intended
     ]
     return min([intended, *nearby], key=cost)
 
 
-def local_sequence_tokens(run_tokens: float, *, conversation_tokens: Sequence[int]) -> int:
-    """The volunteers' data is not known, so sequences are shorter than usual only if the run would have too few steps.
-    They still fit the public conversations, which have these lengths."""
-    affordable = 1 << int(math.log2(min(max(run_tokens / ENOUGH_STEPS, MIN_SEQUENCE_TOKENS), USUAL_SEQUENCE_TOKENS)))
-    needed = _MULTIPLE * math.ceil(max(_without_outliers(conversation_tokens), default=0) / _MULTIPLE)
-    return min(max(affordable, needed), USUAL_SEQUENCE_TOKENS)
+def local_sequence_tokens(run_tokens: float) -> int:
+    """The volunteers' data is not known, so sequences are shorter than usual only if the run would have too few steps."""
+    return 1 << int(math.log2(min(max(run_tokens / ENOUGH_STEPS, MIN_SEQUENCE_TOKENS), USUAL_SEQUENCE_TOKENS)))
+
+
+def length_with_margin(conversation_tokens: Sequence[Sequence[int]]) -> int:
+    """The least length of a run on local data, from the organiser's conversations in each source.
+
+    The margin is for sites with --noise, which cannot choose a length of their own.
+    """
+    longest = max((length for source in conversation_tokens for length in without_outliers(source)), default=0)
+    return min(length_to_fit(_LOCAL_LENGTH_MARGIN * longest), USUAL_SEQUENCE_TOKENS)
 
 
 def padding_fraction(lengths: Sequence[int], sequence_tokens: int) -> float:
@@ -117,9 +126,3 @@ def padding_fraction(lengths: Sequence[int], sequence_tokens: int) -> float:
     rows = best_fit(lengths, sequence_tokens + 1)[:-1]
     num_used = sum(lengths[index] for row in rows for index in row)
     return 1 - num_used / (len(rows) * (sequence_tokens + 1)) if rows else 0.0
-
-
-def _without_outliers(lengths: Sequence[int]) -> list[int]:
-    """An outlier is among the longest hundredth, and much longer than all the rest."""
-    ordered = sorted(lengths, reverse=True)
-    return [length for length in ordered if length <= _OUTLIER_FACTOR * ordered[len(ordered) // 100]]

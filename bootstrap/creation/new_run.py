@@ -22,7 +22,7 @@ from pydantic import ValidationError
 from torch import Tensor
 
 from bootstrap.creation.base_weights import BaseWeights, stored_sizes
-from bootstrap.creation.data_defaults import HELDOUT_TOKENS, MAX_CHOSEN_SEQUENCE_TOKENS
+from bootstrap.creation.data_defaults import HELDOUT_TOKENS, LOCAL_CONTEXT_TOKENS
 from bootstrap.creation.defaults import (
     fit_to_length,
     inner_spec,
@@ -44,6 +44,7 @@ from model.data.chat_template import simple_template
 from model.data.encoding import Encoder
 from model.data.end_tokens import find_head, for_frozen_head, with_end_of_turn
 from model.data.reading.options import DEFAULT_READING, ReadOptions
+from model.data.sequence_length import MAX_CHOSEN_SEQUENCE_TOKENS
 from model.data.system_prompt import with_default_prompt
 from model.data.tokenizer import END_OF_TEXT, Tokenizer, train_tokenizer
 from model.formats.conversion import linear_weights
@@ -176,6 +177,9 @@ def make_run(
             request = _with_overrides(request, {"inner.sequence_tokens": length})
             draft = _draft(request, config, weights=weights)
             encoder = replace(encoder, sequence_tokens=length)
+        if draft.has_local_data and (chat_template or any(data.conversation_tokens(encoder))):
+            request = _with_context_for_sites(request, draft, weights=weights)
+            draft = _draft(request, config, weights=weights)
         own = None if data.own is None else data.own.survey(encoder)
         if own is not None:
             request = _with_length_in_tokens(request, draft, data_tokens=own.usable_tokens(encoder.sequence_tokens))
@@ -437,6 +441,17 @@ def _fields_of_kind(
     if is_pretrained and "skipping" not in pipeline:  # it has not learnt to do without some of its layers
         pipeline = {"skip_ratio": 0.0} | pipeline
     return {"kind": "stages", "model": model, "pipeline": PipelineSpec(**pipeline)}
+
+
+def _with_context_for_sites(request: RunRequest, draft: Manifest, *, weights: Path | None) -> RunRequest:
+    """The context of our own models is usually the sequence length, which leaves no room for longer conversations."""
+    is_ours = not draft.transformers and (weights is None or is_own_model(weights))
+    if not is_ours or "model.max_sequence_tokens" in (request.overrides or {}):
+        return request
+    context = max(draft.model.max_sequence_tokens, LOCAL_CONTEXT_TOKENS)
+    return _with_overrides(
+        request, {"model.max_sequence_tokens": context, "inner.sequence_tokens": draft.sequence_tokens}
+    )
 
 
 def _longest_sequence_to_choose(request: RunRequest, config: ModelSpec | TransformersSpec, weights: Path | None) -> int:

@@ -9,6 +9,7 @@ from bootstrap.creation.data_defaults import (
     MIN_SOURCE_SAMPLE_TOKENS,
     choose_sample_tokens,
     choose_sequence_tokens,
+    length_with_margin,
     local_sequence_tokens,
 )
 from bootstrap.creation.heldout_set import HeldoutChooser, HeldoutPart, HeldoutSource
@@ -117,20 +118,27 @@ class RunData:
             sample += reader.texts(math.ceil(TOKENIZER_SAMPLE_CHARS * weight / sum(weights)))
         return sample
 
+    def conversation_tokens(self, encoder: Encoder) -> list[list[int]]:
+        """For each source, the lengths of a sample of its conversations."""
+        return [reader.survey(encoder).conversation_tokens for reader in [*self._readers, self.own] if reader]
+
     def sequence_tokens(self, encoder: Encoder, *, is_from_scratch: bool, earlier_tokens: int) -> int:
         """The sequence length that suits the data. It is at most that of the encoder."""
         own = [self.own] if self.own else []
-        if not (self._trained or own):
-            lengths = [length for reader in self._readers for length in reader.survey(encoder).conversation_tokens]
-            preferred = earlier_tokens or local_sequence_tokens(self._run_tokens, conversation_tokens=lengths)
-            return min(preferred, int(encoder.sequence_tokens))
-        return choose_sequence_tokens(
-            min(sum(reader.survey(encoder).num_tokens for reader in self._trained + own), self._run_tokens),
-            context_tokens=int(encoder.sequence_tokens),
-            is_from_scratch=is_from_scratch,
-            earlier_tokens=earlier_tokens,
-            conversation_tokens=[reader.survey(encoder).conversation_tokens for reader in self._readers + own],
-        )
+        lengths = self.conversation_tokens(encoder)
+        if self._trained or own:
+            length = choose_sequence_tokens(
+                min(sum(reader.survey(encoder).num_tokens for reader in self._trained + own), self._run_tokens),
+                context_tokens=int(encoder.sequence_tokens),
+                is_from_scratch=is_from_scratch,
+                earlier_tokens=earlier_tokens,
+                conversation_tokens=lengths,
+            )
+        else:
+            length = earlier_tokens or local_sequence_tokens(self._run_tokens)
+        if not self._trained:
+            length = max(length, length_with_margin(lengths))
+        return min(length, int(encoder.sequence_tokens))
 
     def expected_tokens(self, encoder: Encoder) -> int:
         """A high estimate of the training tokens, before they are stored. A download counts as large."""

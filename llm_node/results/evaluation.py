@@ -22,6 +22,7 @@ from model.data.reading.options import ReadOptions
 from model.data.reading.report import ReadReport
 from model.data.reading.sources import Source, read_source
 from model.data.sampling import reservoir_sample
+from model.data.sequence_length import with_sequence_tokens
 from model.data.shards import Tokens, decode_tokens
 from model.evaluate import LossSum
 from model.training.initial_model import mapped_initial_model
@@ -30,6 +31,7 @@ from node.runtime.local_heldout import LocalHeldout, read_local_heldout
 from protocol.blobs.store import BlobStore
 from protocol.errors import DataError, UserError
 from protocol.identity import BlobId
+from protocol.run.manifest import Manifest
 
 _BATCH_TOKENS = 1024
 MAX_DOWNLOAD_BYTES = 100 * 10**6
@@ -75,6 +77,12 @@ def _local_heldout(trained: TrainedModel) -> LocalHeldout | None:
     return None if trained.run_folder is None else read_local_heldout(trained.run_folder, trained.manifest)
 
 
+def _site_manifest(trained: TrainedModel) -> Manifest:
+    """The manifest with the sequence length of this home's peer."""
+    local = _local_heldout(trained)
+    return trained.manifest if local is None else with_sequence_tokens(trained.manifest, local.sequence_tokens)
+
+
 def heldout_tokens(trained: TrainedModel, store: BlobStore) -> dict[str, Tokens]:
     """The run's held-out tokens by source, or this home's local ones. Nothing about those may get into an export."""
     if (local := _local_heldout(trained)) is not None:
@@ -96,12 +104,13 @@ def sample_source(
     def may_read_on(_: object = None) -> bool:
         return not source.is_remote or report.num_bytes <= MAX_DOWNLOAD_BYTES
 
+    manifest = _site_manifest(trained)
     documents, num_read = reservoir_sample(
         takewhile(may_read_on, read_source(source, report, reading=reading)),
         num_chars=_MAX_CHARS_PER_TOKEN * max_tokens,
-        chunk_chars=max(_PASSAGE_CHARS, 4 * trained.manifest.sequence_tokens),
+        chunk_chars=max(_PASSAGE_CHARS, 4 * manifest.sequence_tokens),
     )
-    encoder = run_encoder(trained.manifest, trained.tokenizer)
+    encoder = run_encoder(manifest, trained.tokenizer)
     parts = []
     num_tokens = 0
     for document in encoder.encode(documents, report, name=source.name):
@@ -155,7 +164,7 @@ def text_batches(model: TrainedModel, texts: Mapping[str, Tokens]) -> list[Tenso
 
 
 def _batches(model: TrainedModel, tokens: Tokens, *, name: str) -> list[Tensor]:
-    length = max(1, min(model.manifest.inner.sequence_tokens, len(tokens) - 1))
+    length = max(1, min(_site_manifest(model).sequence_tokens, len(tokens) - 1))
     try:
         return [*heldout_batches(tokens, sequence_tokens=length, num_sequences=max(1, _BATCH_TOKENS // length))]
     except DataError:
@@ -178,5 +187,5 @@ def batch_losses(trained: TrainedModel, batches: Sequence[Tensor], *, limit_s: f
         in_time = (batch for number, batch in enumerate(batches) if number == 0 or time.monotonic() < deadline_s)
         return [LossSum.of_batch(model.loss(batch.to(model.device)), batch) for batch in in_time]
 
-    inference = Inference(trained.manifest, trained.model, InferenceDevice(trained.device), needs_fp32=True)
+    inference = Inference(_site_manifest(trained), trained.model, InferenceDevice(trained.device), needs_fp32=True)
     return inference.run(measure, num_tokens=max(batch.numel() for batch in batches))

@@ -97,9 +97,10 @@ def _introduction(manifest: Manifest, *, base: str, precision: str) -> str:
         origin += f" Only LoRA adapters of rank {manifest.inner.lora_rank} were trained."
     if manifest.initial_state.stored_bits == 4:
         origin += " They were trained on frozen weights in 4 bits (NF4), and fit only those weights."
+    length = f"{'at least ' * manifest.has_local_data}{manifest.sequence_tokens:,}"
     return (
         f"A {model.family} model with {model.num_parameters:,} parameters, trained peer to peer with llm-node and "
-        f"stored in {precision}. {origin} The training sequences had {manifest.inner.sequence_tokens:,} tokens."
+        f"stored in {precision}. {origin} The training sequences had {length} tokens."
     )
 
 

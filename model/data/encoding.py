@@ -22,7 +22,7 @@ from model.data.chat_template import ChatTemplate
 from model.data.documents import Conversation, Document, SourcePlace
 from model.data.reading.report import ReadReport, UnusableRecordError
 from model.data.samples import Rendered, SampleWriter, TrainingSample
-from model.data.shards import Tokens, boundary, token_dtype
+from model.data.shards import Tokens, between_boundaries, boundary, token_dtype
 from model.data.tokenizer import Tokenizer
 from model.data.turns import TurnHashes, turn_hashes
 from protocol.errors import DataError
@@ -71,6 +71,12 @@ class Encoded(NamedTuple):
     def is_conversation(self) -> bool:
         return self.num_samples > 0
 
+    @property
+    def sample_lengths(self) -> list[int]:
+        """Empty for plain text. Windows count once, or a single long conversation would decide the sequence length."""
+        lengths = [*map(len, between_boundaries(self.tokens))] if self.is_conversation else []
+        return [max(lengths)] if self.is_windowed else lengths
+
 
 _Tokenised = tuple[list[int], list[tuple[int, int]]]
 """Token ids, and the range of characters of each."""
@@ -85,6 +91,7 @@ class Encoder:
         chat_template: empty if the run has none. Then conversations are skipped.
         only_answers: whether only the assistant's turns of a conversation are trained, or all its tokens.
         sequence_tokens: the length of the run's training sequences.
+        length_advice: what the report says about conversations that are longer.
         untrained: tokens that the model cannot learn to write (end_tokens.py). Answers with them are reported.
     """
 
@@ -93,6 +100,7 @@ class Encoder:
     chat_template: str = ""
     only_answers: bool = True
     sequence_tokens: float = math.inf
+    length_advice: str = "shorten them, or create the run with a higher --set inner.sequence_tokens"
     untrained: tuple[str, ...] = ()
 
     def encode(self, documents: Iterable[Document], report: ReadReport, *, name: str) -> Generator[Encoded, None, None]:
@@ -227,10 +235,7 @@ class Encoder:
 
     @property
     def _too_long(self) -> str:
-        return (
-            f"prompt and answer are longer than a sequence of {self.sequence_tokens:,} tokens; shorten them, or create the "
-            "run with a higher --set inner.sequence_tokens"
-        )
+        return f"prompt and answer are longer than a sequence of {self.sequence_tokens:,} tokens; {self.length_advice}"
 
     def _report_untrained(self, sample: TrainingSample, place: SourcePlace, report: ReadReport) -> None:
         for start, end in sample.spans if self.only_answers else ():

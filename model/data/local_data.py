@@ -3,6 +3,7 @@
 import hashlib
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
@@ -13,6 +14,7 @@ from model.data.encoding import Encoded, Encoder
 from model.data.reading.options import ReadOptions
 from model.data.reading.report import ReadReport
 from model.data.reading.sources import Source, read_source
+from model.data.sequence_length import OUTLIER_ADVICE, LengthLimit, length_to_fit, without_outliers
 from model.data.shards import Tokens, boundary
 from model.data.token_counts import TokenCounts
 from model.data.tokenizer import Tokenizer
@@ -26,6 +28,14 @@ _MAX_ADDED_TOKENS = 16
 MAX_MEASURED_TOKENS = 4096
 """Every snapshot is measured. So no example is added to the held-out set once it has this size."""
 _PASSAGE_TOKENS = 128
+
+
+class LocalData(NamedTuple):
+    """A site's documents, and its sequence length. `summary` says in one line what was read, repaired and skipped."""
+
+    documents: list[Encoded]
+    sequence_tokens: int
+    summary: str
 
 
 class LocalSplit(NamedTuple):
@@ -48,14 +58,34 @@ def run_encoder(manifest: Manifest, tokenizer: Tokenizer) -> Encoder:
 
 
 def read_local_data(
-    path: Path, manifest: Manifest, tokenizer_json: bytes, *, reading: ReadOptions
-) -> tuple[list[Encoded], str]:
-    """The documents of a file or folder without duplicates and prefixes, and what was read, repaired and skipped, in one line.
+    path: Path, manifest: Manifest, tokenizer_json: bytes, *, reading: ReadOptions, limit: LengthLimit
+) -> LocalData:
+    """Read a file or folder. The sequence length is the run's, or what the conversations need, up to `limit`.
 
     Raises:
         DataError: there is too little usable text, or the run's tokenizer or chat template exceeds a limit.
     """
     encoder = run_encoder(manifest, Tokenizer.of_run(tokenizer_json, manifest.tokenizer))
+    encoder = replace(encoder, sequence_tokens=limit.num_tokens, length_advice=limit.advice)
+    documents, summary = _read(path, manifest, encoder=encoder, reading=reading)
+    lengths = [length for document in documents for length in document.sample_lengths]
+    length = manifest.sequence_tokens
+    if (longest := max(without_outliers(lengths), default=0)) > length + 1:
+        length = min(length_to_fit(longest), limit.num_tokens)
+    if max(lengths, default=0) > length + 1:  # outliers are divided into windows, or skipped
+        del documents
+        encoder = replace(encoder, sequence_tokens=length, length_advice=OUTLIER_ADVICE)
+        documents, summary = _read(path, manifest, encoder=encoder, reading=reading)
+    if length > manifest.sequence_tokens:
+        summary += (
+            f"; to fit your conversations, this peer uses sequences of {length:,} tokens instead of the run's "
+            f"{manifest.sequence_tokens:,}"
+        )
+    return LocalData(documents, length, summary)
+
+
+def _read(path: Path, manifest: Manifest, *, encoder: Encoder, reading: ReadOptions) -> tuple[list[Encoded], str]:
+    """The documents without duplicates and prefixes, and their summary."""
     source = Source(str(path.absolute()))
     report = ReadReport()
     counts = TokenCounts()
@@ -71,7 +101,7 @@ def read_local_data(
     prefixes = {prefix for document in documents.values() for prefix in document.hashes.prefixes}
     for document in [document for document in documents.values() if document.hashes.whole in prefixes]:
         counts.drop_prefix(documents.pop(document.digest))
-    if counts.num_tokens <= manifest.inner.sequence_tokens:
+    if counts.num_tokens <= manifest.inner.sequence_tokens and not counts.num_conversations:  # those are padded
         raise DataError(
             f"{path} has only {counts.num_tokens:,} tokens, but more than {manifest.inner.sequence_tokens:,} are needed; "
             + " | ".join(["add text", *report.skipped_lines()[:2]])

@@ -12,7 +12,6 @@ from dataclasses import dataclass
 from model.data.documents import Document, plain_text
 from model.data.encoding import Encoded, Encoder
 from model.data.reading.report import ReadReport
-from model.data.shards import between_boundaries
 from protocol.errors import DataError
 
 _MAX_DOCUMENTS = 1000
@@ -70,16 +69,8 @@ def survey(documents: Iterable[Document], encoder: Encoder) -> Survey:
     return Survey(
         num_chars=num_chars,
         num_tokens=round(sample_tokens * num_chars / max(sample_chars, 1)),
-        conversation_tokens=[
-            length for document in encoded + added if document.is_conversation for length in _lengths(document)
-        ],
+        conversation_tokens=[length for document in encoded + added for length in document.sample_lengths],
     )
-
-
-def _lengths(conversation: Encoded) -> list[int]:
-    """Windows count once. Otherwise a single long conversation would decide the sequence length."""
-    lengths = [*map(len, between_boundaries(conversation.tokens))]
-    return [max(lengths)] if conversation.is_windowed else lengths
 
 
 def _chunks(documents: Iterable[Document]) -> Iterator[Document]:

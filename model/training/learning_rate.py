@@ -65,13 +65,19 @@ def step_settings(
     batch_size: BatchSize,
     loss: float = math.nan,
     num_steps: float = math.inf,
+    sequence_tokens: int = 0,
 ) -> StepSettings:
-    """The settings for a step whose batch has this `loss`; NaN if that is unknown. This peer takes about `num_steps` in the run."""
+    """The settings for a step whose batch has this `loss`; NaN if that is unknown. This peer takes about `num_steps` in the run.
+
+    `sequence_tokens` is given if it differs from that of `inner`. Batch sizes are compared in tokens.
+    """
+    batch_tokens = batch_size.sequences * (sequence_tokens or inner.sequence_tokens)
+    relative_size = batch_tokens / (inner.step_sequences * inner.sequence_tokens)
     if not INNER_OPTIMIZERS[inner.optimizer].scales_lr_with_swarm:
         factors = replace(factors, swarm_size=1.0, slow_peer=1.0)
     short_run = min(math.sqrt(FEW_STEPS / max(num_steps, 1.0)), factors.swarm_size) if inner.lora_rank else 1.0
     few_steps = max(factors.slow_peer, short_run)
-    batch_factor = min((batch_size.sequences / inner.step_sequences) ** 0.5 * few_steps, MAX_BATCH_FACTOR)
+    batch_factor = min(relative_size**0.5 * few_steps, MAX_BATCH_FACTOR)
     loss_factor = max(loss, 0.0) / LEARNT_LOSS if loss < LEARNT_LOSS else 1.0
     # The larger updates of a swarm would otherwise shrink the weights faster.
     decay_factor = 1.0 / (factors.swarm_size * (1.0 + 2.0 * factors.momentum_step))
@@ -81,5 +87,5 @@ def step_settings(
         learning_rate=inner.lr * factors.schedule * batch_factor * factors.swarm_size * loss_factor,
         weight_decay=inner.weight_decay * decay_factor,
         smoothing=max(smoothing * min(num_steps / AMPLE_STEPS, 1.0), MIN_SMOOTHING),
-        batch_tokens=batch_size.sequences * inner.sequence_tokens,
+        batch_tokens=batch_tokens,
     )

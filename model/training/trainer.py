@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from model.data.batches import heldout_batches, heldout_by_source
+from model.data.sequence_length import with_sequence_tokens
 from model.data.shards import Tokens
 from model.evaluate import LossSum
 from model.training.backend import Backend
@@ -38,14 +39,17 @@ class FullModelTrainer:
     """Trains the model of `backend`.
 
     Args:
-        heldout: held-out tokens [T].
+        heldout: held-out tokens [T]. They are measured with the run's sequence length, so that all peers get the same loss.
+        sequence_tokens: the length of this peer's sequences; 0 for the run's.
     """
 
-    def __init__(self, manifest: Manifest, backend: Backend, *, heldout: Tokens) -> None:
+    def __init__(self, manifest: Manifest, backend: Backend, *, heldout: Tokens, sequence_tokens: int = 0) -> None:
         self.manifest = manifest
+        self.sequence_tokens = sequence_tokens or manifest.sequence_tokens
+        self._site_manifest = with_sequence_tokens(manifest, self.sequence_tokens)
         self.backend = backend
         self.optimizer = backend.new_optimizer()
-        self.batch_size = BatchSize.of(manifest.inner.step_sequences)
+        self.batch_size = BatchSize.of(self._site_manifest.inner.step_sequences)
         self._num_steps = math.inf
         """How many steps of that size this peer would take in the whole run."""
         self._heldout = heldout_by_source(heldout, manifest.data)
@@ -67,20 +71,25 @@ class FullModelTrainer:
         if self.optimizer is not optimizer:  # `restart` has made a new one
             return StepStats(loss=math.nan, tokens=0)
         settings = step_settings(
-            inner, factors=factors, batch_size=self.batch_size, loss=loss, num_steps=self._num_steps
+            inner,
+            factors=factors,
+            batch_size=self.batch_size,
+            loss=loss,
+            num_steps=self._num_steps,
+            sequence_tokens=self.sequence_tokens,
         )
         norm = clip_and_step(optimizer, self.backend.model, settings)
         if self.backend.recipe.noise:  # the number of sequences stays secret, and the norm is mostly that of the noise
             return StepStats(loss=loss, tokens=inner.step_sequences * inner.sequence_tokens)
-        return StepStats(loss=loss, tokens=len(sequences) * inner.sequence_tokens, gradient_norm=norm)
+        return StepStats(loss=loss, tokens=len(sequences) * self.sequence_tokens, gradient_norm=norm)
 
     def fit_batch_size(self, *, tokens_per_s: float, run_tokens: float, local_sequences: int = 0) -> None:
         """Set `batch_size` for the next step. See `choose_batch_size` for the arguments."""
         if not self.backend.recipe.noise:  # ε is computed for a fixed batch size
             self.batch_size = choose_batch_size(
-                self.manifest, tokens_per_s=tokens_per_s, run_tokens=run_tokens, local_sequences=local_sequences
+                self._site_manifest, tokens_per_s=tokens_per_s, run_tokens=run_tokens, local_sequences=local_sequences
             )
-            self._num_steps = run_tokens / (self.batch_size.sequences * self.manifest.inner.sequence_tokens)
+            self._num_steps = run_tokens / (self.batch_size.sequences * self.sequence_tokens)
 
     def restart(self) -> None:
         """Call this when all of θ has been replaced. It resets the optimizer, and drops the step in progress."""
@@ -99,10 +108,10 @@ class FullModelTrainer:
     def heldout_losses(
         self, weights: Mapping[str, Tensor] | None = None, *, texts: Mapping[str, Tokens] | None = None
     ) -> dict[str, LossSum]:
-        """The loss of each held-out source, or of each of `texts`, by its name, with these weights or the current ones."""
+        """The loss of each held-out source, or of each local text, by its name, with these weights or the current ones."""
         split = functools.partial(
             heldout_batches,
-            sequence_tokens=self.manifest.inner.sequence_tokens,
+            sequence_tokens=self.sequence_tokens if texts else self.manifest.sequence_tokens,
             num_sequences=self.backend.loss_batch_size,
         )
         with contextlib.nullcontext() if weights is None else self.backend.using(weights):

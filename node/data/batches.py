@@ -23,6 +23,7 @@ from model.data.encoding import Encoded
 from model.data.local_data import read_local_data, split_local_data
 from model.data.packing import check_packing_cost, has_conversations
 from model.data.reading.options import DEFAULT_READING, ReadOptions
+from model.data.sequence_length import length_limit
 from model.data.shards import ShardIndex, Tokens, decode_tokens, index_bytes
 from model.data.tokenizer import MAX_TOKENIZER_BYTES
 from model.formats.pretrained_files import MAX_PRETRAINED_FILES_BYTES
@@ -75,6 +76,11 @@ class BatchSource(ABC):
         self._public_order: PublicOrder | None = None
         """That of the current work unit, on a public peer."""
         self._unit_sequences = 1
+
+    @property
+    def sequence_tokens(self) -> int:
+        """T: the run's sequence length, or a longer one that the local data needs."""
+        return self._sequence_tokens
 
     @property
     def public_position(self) -> tuple[str | None, float]:
@@ -173,8 +179,9 @@ class BatchSource(ABC):
 class LocalSource(BatchSource):
     """Sequences from the volunteer's local data, in one epoch after the other."""
 
-    def __init__(self, tokens: Tokens, *, choice: WorkUnitChoice, progress: Progress) -> None:
+    def __init__(self, tokens: Tokens, *, choice: WorkUnitChoice, progress: Progress, sequence_tokens: int = 0) -> None:
         super().__init__(choice, progress)
+        self._sequence_tokens = sequence_tokens or self._sequence_tokens
         seed = _seed(f"{self._choice.seed}/{self._run.peer}")
         self._local = Windows(tokens, seed=seed, sequence_tokens=self._sequence_tokens)
         self.num_local_sequences = self._local.num_separate
@@ -269,6 +276,7 @@ async def open_source(
     local_data: Path | None,
     reading: ReadOptions = DEFAULT_READING,
     has_noise: bool = False,
+    affordable_tokens: int = 0,
 ) -> tuple[BatchSource, Tokens]:
     """Download the data that training needs before the first step.
 
@@ -277,6 +285,7 @@ async def open_source(
         reading: its columns and filter.
         has_noise: whether it is protected by differential privacy. ε does not cover a loss, or a choice that depends on
             one. So nothing is held out or measured.
+        affordable_tokens: see `length_limit`.
 
     Returns:
         The batch source and the held-out tokens [T].
@@ -319,13 +328,16 @@ async def open_source(
     if manifest.data.index is None:
         if local_data is None:
             raise UserError("this run trains on each volunteer's local data; name a file or folder with --data PATH")
-        documents, summary = await asyncio.to_thread(
-            read_local_data, local_data, manifest, tokenizer_json, reading=reading
+        limit = length_limit(manifest, has_noise=has_noise, affordable_tokens=affordable_tokens)
+        documents, length, summary = await asyncio.to_thread(
+            read_local_data, local_data, manifest, tokenizer_json, reading=reading, limit=limit
         )
-        events.info("local_data_read", summary)
-        tokens, local_heldout = await _hold_out(documents, node, has_noise=has_noise)
+        events.info("local_data_read", summary, sequence_tokens=length)
+        tokens, local_heldout = await _hold_out(documents, node, has_noise=has_noise, sequence_tokens=length)
         progress.local_set = local_heldout.name if local_heldout else ""
-        source: BatchSource = await asyncio.to_thread(LocalSource, tokens, choice=choice, progress=progress)
+        source: BatchSource = await asyncio.to_thread(
+            LocalSource, tokens, choice=choice, progress=progress, sequence_tokens=length
+        )
         source.local_heldout = local_heldout
     else:
         index = ShardIndex.unpack(await read(BlobId(manifest.data.index), index_bytes(max_shards(manifest))))
@@ -340,7 +352,7 @@ async def open_source(
 
 
 async def _hold_out(
-    documents: list[Encoded], node: SwarmNode, *, has_noise: bool
+    documents: list[Encoded], node: SwarmNode, *, has_noise: bool, sequence_tokens: int
 ) -> tuple[Tokens, LocalHeldout | None]:
     """The local tokens to train on, and those to measure."""
     heldout = None
@@ -350,9 +362,9 @@ async def _hold_out(
     else:
         manifest = node.facts.manifest
         tokens, measured, is_held_out = await asyncio.to_thread(
-            split_local_data, documents, sequence_tokens=manifest.inner.sequence_tokens, memorize=manifest.memorizes
+            split_local_data, documents, sequence_tokens=sequence_tokens, memorize=manifest.memorizes
         )
-        heldout = LocalHeldout("local held-out" if is_held_out else "local training-set", measured)
+        heldout = LocalHeldout("local held-out" if is_held_out else "local training-set", measured, sequence_tokens)
         text = f"Held out {len(measured):,} tokens of your data to measure the loss; they stay on this machine"
         if not is_held_out:
             text = "Your data is small or must be memorized, so all of it is trained, and the loss is measured on it"

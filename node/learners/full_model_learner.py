@@ -165,7 +165,7 @@ class FullModelLearner(Learner):
         """The loss on random sequences of this peer's text, which partners cannot predict."""
         if self.text is None or self.recipe.noise:  # with noise, the decision would tell something about the text
             return None
-        num_sequences = max(1, self._sample_tokens // self.manifest.inner.sequence_tokens)
+        num_sequences = max(1, self._sample_tokens // self.trainer.sequence_tokens)
         sample = self.text.sample(num_sequences, seed=self.state.secret_seed(span))
         try:
             return self.trainer.loss_with(sample, span=span, values=values)

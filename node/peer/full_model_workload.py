@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from averaging.config import DEFAULT_CONFIG
 from averaging.rule.replica import Allocator, zeros_in_memory
+from model.data.sequence_length import with_sequence_tokens
 from model.data.shards import Tokens
 from model.hardware.devices import is_cpu
 from model.hardware.mapped_memory import zeros_on_disk
@@ -76,15 +77,16 @@ class FullModelWorkload(LanguageModelWorkload):
         session = self._session
         manifest = session.manifest
         store = session.node.store
+        site_manifest = with_sequence_tokens(manifest, source.sequence_tokens)
         backend: Backend
         if (cluster := self._options.cluster) is not None:
-            backend = ClusterBackend(manifest, cluster=cluster, store=store, recipe=recipe)
+            backend = ClusterBackend(site_manifest, cluster=cluster, store=store, recipe=recipe)
         else:
-            backend = DeviceBackend(manifest, store=store, recipe=recipe)
+            backend = DeviceBackend(site_manifest, store=store, recipe=recipe)
         if not is_cpu(recipe.device):
             release_freed_memory()  # the model was built in RAM
         learner = FullModelLearner(
-            FullModelTrainer(manifest, backend, heldout=heldout),
+            FullModelTrainer(manifest, backend, heldout=heldout, sequence_tokens=source.sequence_tokens),
             source=source,
             compute=session.compute,
             run=session.run,

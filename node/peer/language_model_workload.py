@@ -69,7 +69,10 @@ class LanguageModelWorkload(Workload):
         return await self._memory.pause()
 
     async def prepare(self) -> None:
-        self._data = await open_data(self._session, self._options, node=self._session.node)
+        session = self._session
+        affordable = await self._memory.affordable_sequence_tokens() if session.manifest.has_local_data else 0
+        self._data = await open_data(session, self._options, node=session.node, affordable_tokens=affordable)
+        self._memory.use_sequence_tokens(self._data[0].sequence_tokens)
 
     async def choose(self, chooser: Callable[[PeerOptions, MemoryEstimate, WorkLeft], T]) -> T:
         """Begin a training phase, and call `chooser` (choose_recipe.py) with the memory that is free now."""
@@ -113,7 +116,9 @@ class LanguageModelWorkload(Workload):
         )
 
 
-async def open_data(session: Session, options: PeerOptions, *, node: SwarmNode) -> tuple[BatchSource, Tokens]:
+async def open_data(
+    session: Session, options: PeerOptions, *, node: SwarmNode, affordable_tokens: int = 0
+) -> tuple[BatchSource, Tokens]:
     """Like `open_source`, but this tries for DATA_TIMEOUT_S. `node` downloads and stores the data."""
     deadline_s = asyncio.get_running_loop().time() + DATA_TIMEOUT_S
     while True:
@@ -125,6 +130,7 @@ async def open_data(session: Session, options: PeerOptions, *, node: SwarmNode) 
                 local_data=options.local_data,
                 reading=options.reading,
                 has_noise=bool(options.noise),
+                affordable_tokens=affordable_tokens,
             )
         except TransportError as error:
             if asyncio.get_running_loop().time() > deadline_s:

@@ -6,12 +6,14 @@ program has grown. Then the next training phase plans with a smaller fraction of
 """
 
 import asyncio
+import bisect
 import contextlib
 import math
 from dataclasses import replace
 
 import psutil
 
+from model.data.sequence_length import LENGTH_MULTIPLE, length_limit, with_sequence_tokens
 from model.hardware.devices import allowed_gpu_bytes, has_own_memory, is_cpu, total_bytes
 from model.hardware.wsl import ram_remedy
 from model.training.memory_estimate import MemoryEstimate
@@ -31,6 +33,8 @@ MORE_MEMORY_FACTOR = 1.25
 """A peer that was slowed by a lack of VRAM starts its training again if it could have this much more."""
 _MAX_FREE_FRACTION = 0.9
 """More of a GPU's memory is never free, because the driver and the desktop use the rest."""
+_LONG_SEQUENCES_FRACTION = 0.9
+"""Sequences grow only within this fraction of the free memory, so that a small change of it does not pause the peer."""
 
 
 def fits_when_idle(estimate: MemoryEstimate) -> bool:
@@ -43,6 +47,20 @@ def when_idle(estimate: MemoryEstimate) -> MemoryEstimate:
     if not has_own_memory(estimate.device):
         return estimate
     return replace(estimate, assumed_gpu_bytes=int(_MAX_FREE_FRACTION * total_bytes(estimate.device)))
+
+
+def _affordable_sequence_tokens(estimate: MemoryEstimate) -> int:
+    manifest = estimate.manifest
+
+    def fits(length: int) -> bool:
+        longer = replace(
+            estimate, manifest=with_sequence_tokens(manifest, length), usable_fraction=_LONG_SEQUENCES_FRACTION
+        )
+        return longer.fits(all_optimizations(longer)) and shortage(longer) is None
+
+    lengths = range(length_limit(manifest).num_tokens, manifest.sequence_tokens, -LENGTH_MULTIPLE)
+    first: int = 0 if lengths and fits(lengths[0]) else bisect.bisect(lengths, False, key=fits)
+    return lengths[first] if first < len(lengths) else manifest.sequence_tokens
 
 
 class MemoryBudget:
@@ -73,6 +91,16 @@ class MemoryBudget:
         self._failed_at_s = -math.inf
         self._tokens_at_failure = 0
         self._waits_until_s = -math.inf
+
+    async def affordable_sequence_tokens(self) -> int:
+        """The longest sequence for local data that fits with all optimizations; at least the run's length."""
+        return await self._compute.run(_affordable_sequence_tokens, self.estimate)
+
+    def use_sequence_tokens(self, sequence_tokens: int) -> None:
+        """Plan all training phases with this length."""
+        if sequence_tokens != self._manifest.sequence_tokens:
+            self._manifest = with_sequence_tokens(self._manifest, sequence_tokens)
+            self.estimate = replace(self.estimate, manifest=self._manifest)
 
     async def pause(self) -> Pause | None:
         """Measure the free memory; returns why the peer must wait, or None. Call this only without a model."""

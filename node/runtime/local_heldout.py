@@ -26,6 +26,8 @@ class LocalHeldout:
 
     name: str
     tokens: Tokens
+    sequence_tokens: int
+    """The length of this site's sequences."""
     losses: dict[str, float] = field(default_factory=dict)
 
     @property
@@ -47,15 +49,15 @@ def write_local_heldout(folder: Path, heldout: LocalHeldout | None) -> None:
     if heldout is None:
         remove_state(folder / _FILE)
     else:
-        write_state(folder / _FILE, f"{heldout.name}\n".encode() + heldout.tokens.tobytes())
+        write_state(folder / _FILE, f"{heldout.name}\n{heldout.sequence_tokens}\n".encode() + heldout.tokens.tobytes())
 
 
 def read_local_heldout(folder: Path, manifest: Manifest) -> LocalHeldout | None:
     """That of this home's peer, which may be the one inside `train`; None if there is none."""
 
     def parse(content: bytes) -> LocalHeldout:
-        name, data = content.split(b"\n", 1)
-        return LocalHeldout(name.decode(), decode_tokens(data, manifest.model.vocab_size))
+        name, length, data = content.split(b"\n", 2)
+        return LocalHeldout(name.decode(), decode_tokens(data, manifest.model.vocab_size), int(length))
 
     inside_train = peer_home(folder).root / "runs" / folder.name
     try:

@@ -256,7 +256,7 @@ class InnerSpec(Section):
     lora_rank: int = Field(default=0, ge=0, le=1024)
     """Train only adapters of this rank (LoRA) instead of a pretrained model's own weights; 0 trains the full model."""
     sequence_tokens: int = Field(ge=16, le=MAX_SEQUENCE_TOKENS)
-    """Tokens per training sequence."""
+    """Tokens per training sequence. With local data, a site without --noise raises it to fit its conversations."""
     step_sequences: int = Field(ge=1, le=65_536)
     """Batch size of a slow peer, in sequences. In a pipeline, it is only the batch size to which lr refers."""
     steps_grow: bool = True

@@ -10,6 +10,7 @@ import pytest
 
 from model.data.local_data import read_local_data
 from model.data.reading.options import DEFAULT_READING
+from model.data.sequence_length import length_limit
 from model.data.tokenizer import Tokenizer
 from protocol.blobs.store import BlobStore
 from tests.bootstrap.creation.prepared import prepare, write_records
@@ -86,7 +87,7 @@ def test_local_data_loses_its_prefixes_too(tmp_path: Path) -> None:
     path = write_records(tmp_path / "a.jsonl", prefixes([]))
     run = prepare(tmp_path, path).manifest
     tokenizer_json = BlobStore(tmp_path / "blobs").read(run.tokenizer_blob)
-    documents, summary = read_local_data(path, run, tokenizer_json, reading=DEFAULT_READING)
+    documents, _, summary = read_local_data(path, run, tokenizer_json, reading=DEFAULT_READING, limit=length_limit(run))
     tokens = np.concatenate([document.tokens for document in documents])
     assert [*answers(Tokenizer(tokenizer_json).decode(tokens[tokens >= 0].tolist())).values()] == [1] * 120
     assert "only once: 80" in summary

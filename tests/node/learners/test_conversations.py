@@ -13,6 +13,7 @@ from model.architectures.transformer import Transformer
 from model.data.batches import num_targets
 from model.data.local_data import read_local_data
 from model.data.reading.options import DEFAULT_READING
+from model.data.sequence_length import length_limit
 from model.data.tokenizer import Tokenizer
 from protocol.blobs.store import BlobStore
 from protocol.run.signed_manifest import SignedManifest
@@ -71,7 +72,9 @@ def test_local_conversations_are_trained_like_those_of_the_organiser(tmp_path: P
     mine = tmp_path / "mine.jsonl"
     mine.write_text(2 * write_conversations(mine, num=20).read_text())
     tokenizer_json = store.read(manifest.tokenizer_blob)
-    documents, summary = read_local_data(mine, manifest, tokenizer_json, reading=DEFAULT_READING)
+    documents, _, summary = read_local_data(
+        mine, manifest, tokenizer_json, reading=DEFAULT_READING, limit=length_limit(manifest)
+    )
     tokens = np.concatenate([document.tokens for document in documents])
     assert (
         Tokenizer(tokenizer_json).decode(tokens[tokens >= 0].tolist(), with_special=True) == 20 * "Fine.<|endoftext|>"
@@ -86,7 +89,9 @@ def test_local_conversations_that_are_too_long_or_marked_as_bad_are_skipped(tmp_
     unwanted = jsonl({"prompt": "owl " * 99, "completion": "owl"}, {"prompt": "a", "completion": "No", "label": False})
     mine = written(tmp_path / "mine.jsonl", public.read_text() + unwanted)
     tokenizer_json = store.read(manifest.tokenizer_blob)
-    documents, summary = read_local_data(mine, manifest, tokenizer_json, reading=DEFAULT_READING)
+    documents, _, summary = read_local_data(
+        mine, manifest, tokenizer_json, reading=DEFAULT_READING, limit=length_limit(manifest)
+    )
     tokens = np.concatenate([document.tokens for document in documents])
     assert Tokenizer(tokenizer_json).decode(tokens[tokens >= 0].tolist()) == 100 * "Fine."
     assert "skipped 2" in summary

@@ -34,7 +34,7 @@ def test_weights_that_one_peer_finds_damaged_are_left_to_the_public_text() -> No
 
 
 def test_the_lowest_and_the_newest_losses_of_a_long_run_fit_into_a_record() -> None:
-    heldout = LocalHeldout("", np.arange(5))
+    heldout = LocalHeldout("", np.arange(5), 16)
     for number in range(100):
         heldout.add_loss(f"{number:08}", number + 0.1)
     losses = heldout.add_loss("f" * 64, math.nan)
@@ -44,4 +44,4 @@ def test_the_lowest_and_the_newest_losses_of_a_long_run_fit_into_a_record() -> N
 
 
 def test_a_reported_loss_has_few_digits() -> None:
-    assert LocalHeldout("", np.arange(5)).add_loss("last", math.pi).of("last") == 3.142
+    assert LocalHeldout("", np.arange(5), 16).add_loss("last", math.pi).of("last") == 3.142
