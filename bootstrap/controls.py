@@ -1,4 +1,4 @@
-"""What the organiser's commands do: invite, revoke, amend, finish and roll back.
+"""What the organiser's commands do: invite, revoke, start, amend, finish and roll back.
 
 They change files in the home. The bootstrap node reads the control record from there, and passes it on.
 """
@@ -132,6 +132,7 @@ class Controls:
         trained_s = 0.0 if newest is None else RoundTimes(self.manifest.sync).elapsed_s(newest.approved.round)
         return {
             "approved": newest and newest.approved,
+            "has_started": newest is not None,
             "started_at_s": self._unix_time() - trained_s,
             "is_paused": True,
         }
@@ -235,6 +236,15 @@ class Controls:
         store = blobs_of(self.folder)
         return with_length_and_data(control, options, manifest=manifest, reached=reached, store=store), reached.round
 
+    def start(self) -> bool:
+        """End the wait for `sync.min_peers`. Returns False if the run was not waiting."""
+        with self.file.locked() as control:
+            self.check_may_sign(control)
+            if not control.awaits_peers(self.manifest):
+                return False
+            self.file.sign(control.model_copy(update=self._beginning() | {"has_started": True}), self._identity)
+            return True
+
     def finish_if_idle(self) -> int:
         """If no script trains in a custom run, end it with its newest checkpoint. Returns that round, or else 0."""
         with self.file.locked() as control:
@@ -249,6 +259,8 @@ class Controls:
         """End the run after this many seconds of training, or after a default time; returns the number of rounds left."""
         with self.file.locked() as control:
             self.check_may_sign(control)
+            if control.awaits_peers(self.manifest):
+                raise UserError(f"{self.manifest.name} still waits for its peers; use `llm-node start` first")
             records = [seen.record for seen in self.seen_peers()]
             round = run_time(control, records, manifest=self.manifest, now_s=self._unix_time(), is_organiser=True).round
             times = self.times(control)

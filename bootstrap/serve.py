@@ -31,6 +31,7 @@ from bootstrap.data.later_parts import LaterParts
 from bootstrap.reach import ReachWatch, RelayContact
 from bootstrap.restarting.edited_manifest import check_unedited, describe_differences, forget_draft, published_runs
 from bootstrap.restarting.recovery import manifest_of_peers, restore_from_peers
+from bootstrap.starter import Starter
 from bootstrap.status.curves import CurveNews, CurveReader
 from bootstrap.status.join_instructions import JoinInstructionsKeeper
 from bootstrap.status.wandb_log import WandbLog
@@ -54,6 +55,7 @@ from node.runtime.home import (
     kept_manifest,
     read_list,
 )
+from node.status.attendance import attendance_text
 from node.status.document import RunStatus, StatusDocument, SwarmStatus
 from node.status.notices import NO_AUDITS, NONE_VERIFIED, divergence_notice, harm_notice
 from node.status.page_address import PageAddress
@@ -259,6 +261,7 @@ async def serve(
             )
             machine = MachineUse(node, controls.folder, device=options.device, progress=announcement.progress)
             approval = _start_callbacks(home, node, controls, machine=machine, compute=compute, options=options)
+            node.on_heartbeat(Starter(node, controls, announcement).poll)
             relays = await transport.public_relays()
             addresses = await transport.addresses()
             link = InvitationLink(
@@ -415,7 +418,7 @@ class _SwarmWatch:
 
     def __init__(self, node: StatusNode) -> None:
         self._node = node
-        self._last: tuple[int, ...] = ()
+        self._last: tuple[object, ...] = ()
         self._num_training: int | None = None
         self._progress_due_s = math.inf
         self._has_diverged = False
@@ -428,12 +431,13 @@ class _SwarmWatch:
         """Compare the current status with the last one."""
         status = self._node.status()
         swarm = status.swarm
-        state = (swarm.peers, swarm.training, swarm.round, swarm.has_diverged)
+        state = (swarm.peers, swarm.training, swarm.round, swarm.has_diverged, swarm.attendance)
         if state != self._last:
             self._last = state
             self._report_swarm(swarm, status.run)
         now_s = asyncio.get_running_loop().time()
-        if swarm.training != self._num_training or (swarm.training and now_s >= self._progress_due_s):
+        is_due = swarm.training != self._num_training or (swarm.training and now_s >= self._progress_due_s)
+        if is_due and swarm.attendance is None:
             self._num_training = swarm.training
             self._progress_due_s = now_s + PROGRESS_INTERVAL_S - self._node.heartbeat_s / 2
             self._node.events.detail("progress", _swarm_text(swarm, status.run))
@@ -471,6 +475,8 @@ class _SwarmWatch:
 
 def _swarm_text(swarm: SwarmStatus, run: RunStatus) -> str:
     """The most important parts come first, because a terminal cuts off the line."""
+    if swarm.attendance is not None:
+        return attendance_text(swarm.attendance)
     parts = [
         f"{swarm.training} of {swarm.peers} peers training",
         "diverged" * swarm.has_diverged,

@@ -43,6 +43,8 @@ class Timekeeper:
 
     async def poll(self) -> None:
         """Sign a new record if the run has paused, has gone on, or has another time or end."""
+        if self._node.facts.awaits_peers:  # a public peer that claims to train must not start the clock
+            return
         self._num_polls += 1
         control, now_s = self._node.facts.control, asyncio.get_running_loop().time()
         started_at_s, is_paused = control.started_at_s or 0.0, control.is_paused

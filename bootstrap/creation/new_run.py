@@ -399,6 +399,8 @@ def _draft(request: RunRequest, config: ModelSpec | TransformersSpec, *, weights
         model = model.model_copy(update={"max_sequence_tokens": inner.sequence_tokens})
     of_kind = _fields_of_kind(model, take_section(overrides, "pipeline"), is_pretrained=is_pretrained)
     sync = take_section(overrides, "sync")
+    if kind == "local":  # otherwise a short run could end before a friend's data is trained
+        sync.setdefault("min_peers", 2)
     shared = {
         "name": request.name,
         "organiser": request.organiser,

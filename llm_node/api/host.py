@@ -35,7 +35,7 @@ class Host:
     Args:
         name: of the run: lower-case letters, digits, - and _.
         options: further options of `llm-node bootstrap`, such as `["--announce=/ip4/203.0.113.7/tcp/4001"]`.
-        run: `days`, `samples`, `unit`, `has_loss`, `buffers`, `outer_optimizer` and `settings` of `create_run`.
+        run: `days`, `samples`, `min_peers`, `unit`, `has_loss`, `buffers`, `outer_optimizer` and `settings` of `create_run`.
             By default, `has_loss` says whether this script gives a `loss`.
     """
 

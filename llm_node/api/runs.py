@@ -25,6 +25,7 @@ def create_run(
     name: str = "my-run",
     days: float | None = None,
     samples: int | None = None,
+    min_peers: int | None = None,
     unit: str = "samples",
     has_loss: bool = True,
     buffers: Collection[str] = (),
@@ -43,6 +44,7 @@ def create_run(
         path: the manifest file to write. It must not exist.
         days: the length of the run. Without a length, `llm-node finish` ends it.
         samples: the length of the run, instead of `days`.
+        min_peers: `Swarm` waits until this many trusted scripts are ready, or until `llm-node start`.
         unit: what `Swarm.step` counts, in the plural, for the status page.
         has_loss: whether every script gives `Swarm` a `loss`. Without it, only trusted invitation links are possible.
         buffers: the names of further buffers to average.
@@ -57,6 +59,7 @@ def create_run(
         "name": name,
         "days": days,
         "samples": samples,
+        "min-peers": min_peers,
         "unit": unit,
         "outer-optimizer": outer_optimizer,
         "home": home and os.fspath(home),

@@ -9,7 +9,7 @@ from typing import Annotated, Any
 import typer
 
 from llm_node.cli.commands.amend import amend
-from llm_node.cli.commands.controls import checkpoints, finish, invite, revoke, rollback
+from llm_node.cli.commands.controls import checkpoints, finish, invite, revoke, rollback, start
 from llm_node.cli.commands.demo import demo
 from llm_node.cli.commands.doctor import doctor
 from llm_node.cli.commands.estimate import estimate
@@ -47,7 +47,7 @@ _SECTIONS: dict[str, list[Callable[..., None]]] = {
     "Start here": [train, join, bootstrap, status, demo],
     "Use the model": [chat, generate, evaluate, export],
     "Prepare a run": [init, estimate, plan, relay],
-    "Manage your run": [invite, revoke, amend, mirror, finish, checkpoints, rollback],
+    "Manage your run": [invite, revoke, start, amend, mirror, finish, checkpoints, rollback],
     _MACHINE_SECTION: [doctor, limits, pause, resume, runs],
 }
 """All commands, in the order of `--help`."""

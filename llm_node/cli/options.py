@@ -24,6 +24,7 @@ from protocol.libp2p.addresses import (
 )
 from protocol.run.control import MAX_RELAY_ADDRESSES, MAX_RELAY_CHARS
 from protocol.run.invitation_link import PREFIX, InvitationLink
+from protocol.run.manifest import MAX_AWAITED_PEERS
 from protocol.run.sync_methods import OUTER_METHODS
 
 IS_RESTART = "LLM_NODE_IS_RESTART"
@@ -260,6 +261,18 @@ StagesOption = Annotated[
         "suit its memory and speed.",
     ),
 ]
+MinPeersOption = Annotated[
+    int | None,
+    typer.Option(
+        "--min-peers",
+        rich_help_panel=RUN_SECTION,
+        min=1,
+        max=MAX_AWAITED_PEERS,
+        metavar="N",
+        help="Start only when this many trusted peers are ready, including your own. `llm-node start` ends the wait "
+        "[default: 2 with --data local, else 1]",
+    ),
+]
 TrainOnOption = Annotated[
     Literal["answers", "all"],
     typer.Option(
@@ -355,9 +368,10 @@ RunOption = Annotated[
 ]
 
 
-def run_settings(settings: list[str] | None, *, lora: int, stages: int) -> dict[str, Any]:
-    """The values of `--set`, and those for which `--lora` and `--stages` are short if they are given."""
+def run_settings(settings: list[str] | None, *, lora: int, stages: int, min_peers: int | None = None) -> dict[str, Any]:
+    """The values of `--set`, and those for which `--lora`, `--stages` and `--min-peers` are short if they are given."""
     short = ({"inner.lora_rank": lora} if lora else {}) | ({"pipeline.stages": stages} if stages > 1 else {})
+    short |= {"sync.min_peers": min_peers} if min_peers else {}
     return short | dict(map(_setting, settings or []))
 
 

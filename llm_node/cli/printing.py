@@ -99,9 +99,9 @@ def print_event(console: Console, event: NodeEvent) -> None:
 
 
 def print_for_script(console: Console, event: NodeEvent) -> None:
-    """Print the level and the text of an event, which `llm_node.Swarm` logs. A pause stops the script, so it is a warning."""
+    """Print the level and the text of an event, which `llm_node.Swarm` logs. Whatever stops the script is a warning."""
     if event.text:
-        level = "warning" if event.name == "paused" else event.level
+        level = "warning" if event.name in ("paused", "waiting_for_peers") else event.level
         console.file.write("".join(f"{level} {line}\n" for line in pasteable(event.text).splitlines()))
         console.file.flush()
 

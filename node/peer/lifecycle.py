@@ -22,6 +22,8 @@ class PeerState(Enum):
 
     JOINING = auto()
     """Getting data and weights. Nothing needs to be saved."""
+    READY = auto()
+    """Waiting for the run to start (waiting.py). This is a part of joining, so nothing needs to be saved."""
     TRAINING = auto()
     """Training in rounds."""
     WAITING = auto()
@@ -45,6 +47,8 @@ class PeerState(Enum):
 class Trigger(Enum):
     """What changes the state of a peer."""
 
+    PEERS_AWAITED = auto()
+    RUN_STARTED = auto()
     WEIGHTS_LOADED = auto()
     MODEL_INCOMPLETE = auto()
     MODEL_COMPLETE = auto()
@@ -80,6 +84,12 @@ TRANSITIONS: Mapping[tuple[PeerState, Trigger], PeerState] = {
     (PeerState.JOINING, Trigger.LIMIT_REACHED): PeerState.PAUSED,
     (PeerState.JOINING, Trigger.EXCLUDED): PeerState.LEAVING,
     (PeerState.JOINING, Trigger.OWNER_STOPPED): PeerState.LEAVING,
+    (PeerState.JOINING, Trigger.PEERS_AWAITED): PeerState.READY,
+    (PeerState.READY, Trigger.RUN_STARTED): PeerState.JOINING,
+    (PeerState.READY, Trigger.LIMIT_REACHED): PeerState.PAUSED,
+    (PeerState.READY, Trigger.NEW_RUN_FOUND): PeerState.FOLLOWING,
+    (PeerState.READY, Trigger.EXCLUDED): PeerState.LEAVING,
+    (PeerState.READY, Trigger.OWNER_STOPPED): PeerState.LEAVING,
     (PeerState.WAITING, Trigger.MODEL_COMPLETE): PeerState.TRAINING,
     (PeerState.WAITING, Trigger.OWNER_STOPPED): PeerState.LEAVING,
     (PeerState.WAITING, Trigger.INTERRUPTED): PeerState.FAILED,
@@ -118,6 +128,7 @@ TRANSITIONS: Mapping[tuple[PeerState, Trigger], PeerState] = {
 
 _ANNOUNCED: Mapping[PeerState, AnnouncedState] = {
     PeerState.JOINING: "joining",
+    PeerState.READY: "waiting",
     PeerState.TRAINING: "training",
     PeerState.WAITING: "waiting",
     PeerState.FINISHING: "training",
@@ -146,6 +157,11 @@ class Lifecycle:
         self._work: asyncio.Task[None] | None = None
         self._joining: asyncio.Timeout | None = None
 
+    @property
+    def is_joining(self) -> bool:
+        """Whether the peer is JOINING or READY."""
+        return self.state in (PeerState.JOINING, PeerState.READY)
+
     def advance(self, trigger: Trigger) -> bool:
         """Follow the table; returns False if it has no transition for `trigger` in the current state."""
         if (self.state, trigger) not in TRANSITIONS:
@@ -162,7 +178,7 @@ class Lifecycle:
 
     @contextlib.asynccontextmanager
     async def joining(self) -> AsyncIterator[None]:
-        """If the peer stops JOINING before it trains, cancel the block, and continue after it."""
+        """If the peer stops joining before it trains, cancel the block, and continue after it."""
         try:
             async with asyncio.timeout(None) as interrupter:
                 self._joining = interrupter
@@ -175,7 +191,7 @@ class Lifecycle:
             self._joining = None
 
     def _cancel_joining(self) -> None:
-        if self._joining is not None and self.state is not PeerState.JOINING:
+        if self._joining is not None and not self.is_joining:
             if self.state not in _WORKING:
                 self._joining.reschedule(0.0)
             self._joining = None

@@ -110,7 +110,7 @@ class Pausing:
         self._session.node.transport.offer_relay(monitor.allows_relaying)
         if self._lifecycle.state is PeerState.PAUSED:
             self._session.run.facts.changes.notify()
-        elif monitor.pause is not None and self._lifecycle.state is PeerState.JOINING:
+        elif monitor.pause is not None and self._lifecycle.is_joining:
             self._lifecycle.advance(Trigger.LIMIT_REACHED)
 
 

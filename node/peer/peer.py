@@ -29,6 +29,7 @@ from node.peer.pausing import Pausing
 from node.peer.script_workload import ScriptWorkload
 from node.peer.summary import Summary
 from node.peer.training_phase import TrainingPhase
+from node.peer.waiting import Waiting
 from node.peer.workload import Workload
 from node.rounds.learner import Learner
 from node.runtime.compute import Compute, out_of_memory_cause, release_freed_memory
@@ -83,6 +84,7 @@ class Participant(ABC):
             if self.session.run.peer != self.manifest.organiser:  # the organiser's store has the only copy of the data
                 resources.store.budget.limit_to(blob_budget_bytes(self.manifest))
         self._pausing = Pausing(self.session, self.lifecycle, monitor, self._workload)
+        self._waiting = Waiting(self.session, self.lifecycle, is_organisers_own=options.is_organisers_own)
         self._last_round = self._data_end_round = 0
         """The last rounds of which the owner has been told."""
         self._new_runs = NewRuns(resources.transport, options=options, events=resources.events)
@@ -128,7 +130,7 @@ class Participant(ABC):
     @property
     def why_waiting(self) -> str:
         """Explains the state "waiting" to the owner."""
-        return ""
+        return self._waiting.text
 
     def stop(self) -> None:
         """Save a checkpoint and leave. The step in progress is dropped."""
@@ -301,7 +303,7 @@ class Peer(Participant):
             max_rounds=self._options.max_rounds,
             pausing=self._pausing,
         )
-        await self._phase.run()
+        await self._phase.run(self._waiting)
 
     async def _delete_model(self) -> None:
         self._phase = None

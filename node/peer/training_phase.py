@@ -17,6 +17,7 @@ from node.peer.ending import Ending, RunOutcome, report_end
 from node.peer.ending_machine import EndingStep
 from node.peer.lifecycle import Lifecycle, PeerState, Trigger
 from node.peer.pausing import Pausing
+from node.peer.waiting import Waiting
 from node.peer.workload import Workload
 from node.rounds.divergence import LossHistory, report_divergence
 from node.rounds.learner import Learner
@@ -60,7 +61,7 @@ class TrainingPhase:
         self.outcome: RunOutcome | None = None
         """How the run has ended for this peer; None if it has not trained until then."""
 
-    async def run(self) -> None:
+    async def run(self, waiting: Waiting) -> None:
         """Train until the run ends or the lifecycle says so, then save a checkpoint. Call this only once.
 
         Raises:
@@ -84,6 +85,8 @@ class TrainingPhase:
         offers = AvailableSnapshots(session.run)
         snapshots = Snapshots(learner, offers=offers, node=session.node, announcement=session.announcement)
         start = await self._workload.load_weights(snapshots, self._checkpoints)
+        if await waiting.until_started() and session.run.facts.control.approved is not None:
+            start = await self._workload.load_weights(snapshots, self._checkpoints)  # this peer has missed the start
         self.learner = learner
         try:
             async with learner.running(start.data):

@@ -162,6 +162,8 @@ class StageMachine(Participant):
 
     @property
     def why_waiting(self) -> str:
+        if self.lifecycle.state is PeerState.READY:
+            return super().why_waiting
         other = "The other stages are not ready yet" if self.stages else "This machine takes over if needed"
         return missing_stages_text(self.node.directory.neighbourhood.values(), self.manifest.stages) or other
 
@@ -194,6 +196,8 @@ class StageMachine(Participant):
             raise ended_run_error(self.node.facts.control)
         self._recipes = await self._workload.choose(StageRecipes)
         self._trial_flops = await session.compute.run(self._recipes.measure_flops)
+        if await self._waiting.until_started():  # before the placement, so that it is planned for all machines
+            self.state = self._views.initial_state()
         # Real passes are slower than a trial. Without this, a newcomer would seem faster than equal machines.
         others = offers_of(self.node.directory.peers.values(), self.manifest.stages).values()
         self._efficiency = statistics.median([offer.efficiency for offer in others] or [1.0])

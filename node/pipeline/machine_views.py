@@ -156,7 +156,8 @@ class MachineViews:
         return frozenset(
             tail_of(peer)
             for peer, record in of_role(MachineRecord, self._directory.all_records).items()
-            if record.state == "joining" or (record.state == "serving" and record.num_rollbacks != num_rollbacks)
+            if record.state in ("joining", "waiting")
+            or (record.state == "serving" and record.num_rollbacks != num_rollbacks)
         )
 
     async def drop_silent_machines(self) -> None:

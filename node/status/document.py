@@ -36,6 +36,7 @@ from protocol.wire.transport import Stream, Transport, time_limit
 
 STATUS_PROTOCOL = "/llm-node/status/5"
 MAX_DOCUMENT_BYTES = 2 << 20
+MAX_ATTENDANCE_NAMES = 8
 MAX_PEERS = 500
 """Largest number of peers in the list. The totals include all peers."""
 MAX_EXCHANGES = 50
@@ -164,6 +165,18 @@ class PipelineStatus(Message):
     """Empty unless a stage is missing."""
 
 
+class Attendance(Message):
+    """The trusted peers of a run that has not started (node/status/attendance.py)."""
+
+    min_peers: Count
+    num_ready: Count
+    ready: Annotated[list[ShortText], Field(max_length=MAX_ATTENDANCE_NAMES)]
+    """The first names of the ready peers."""
+    num_joining: Count
+    has_public_peers: bool
+    """Whether public peers are online too. They do not count."""
+
+
 class SwarmStatus(Message):
     """The whole swarm. Totals include all known peers; rates and numbers of peers only those with a recent record.
     Public peers count for the round and the losses only if no trusted peer does."""
@@ -173,6 +186,8 @@ class SwarmStatus(Message):
     training: Count
     paused: Count
     """Paused trainers. They are not included in `peers`."""
+    attendance: Attendance | None = None
+    """None unless the run waits for `sync.min_peers`."""
     round: Count
     """The round that at least half of the training peers have reached. If no peer is training, all known ones count."""
     round_left_s: Seconds | None

@@ -46,7 +46,9 @@ def pipeline_status(
         return None
     live = {record.peer for machine in machines for record in (machine.record, *machine.stage_peers.values())}
     missing = (
-        "" if facts.has_ended else missing_stages_text((record for record in records if record.peer in live), stages)
+        ""
+        if facts.has_ended or facts.awaits_peers
+        else missing_stages_text((record for record in records if record.peer in live), stages)
     )
     return _PipelineBuilder(facts.manifest, machines).status(missing and f"{missing}.")
 

@@ -15,6 +15,7 @@ from statistics import fmean, median, median_low
 from typing import NamedTuple
 
 from averaging.defence.reputations import Reputations
+from node.status.attendance import attendance_text, count_attendance
 from node.status.document import (
     MAX_AMENDMENTS,
     MAX_CONTRIBUTORS,
@@ -22,6 +23,7 @@ from node.status.document import (
     MAX_PEERS,
     MAX_WARNINGS,
     AmendmentStatus,
+    Attendance,
     Contributor,
     Curve,
     ExchangeStatus,
@@ -202,6 +204,7 @@ class _DocumentBuilder:
             peers=len(self._present),
             training=sum(peer.state == "training" for peer in self._present),
             paused=sum(peer.state == "paused" for peer in self._listed),
+            attendance=self._attendance(),
             round=self._round,
             round_left_s=round_left_s,
             run_left_s=self._run_left_s(round_left_s),
@@ -217,6 +220,11 @@ class _DocumentBuilder:
             sent_bytes=sum(seen.record.sent_bytes for seen in self._machines.values()),
             received_bytes=sum(seen.record.received_bytes for seen in self._machines.values()),
         )
+
+    def _attendance(self) -> Attendance | None:
+        if not self._facts.awaits_peers:
+            return None
+        return count_attendance((peer.record for peer in self._present), min_peers=self._manifest.sync.min_peers)
 
     def _round_left_s(self) -> float | None:
         """Seconds until the current round ends; None while the run stands still."""
@@ -406,7 +414,9 @@ class _DocumentBuilder:
         manifest = self._manifest
         control = self._facts.control
         found = [divergence_notice(manifest)] if swarm.has_diverged else []
-        if not 0 < self._facts.total_rounds <= self._round:
+        if swarm.attendance is not None:
+            found.append(f"{attendance_text(swarm.attendance)}. The organiser can use `llm-node start` to begin now.")
+        elif not 0 < self._facts.total_rounds <= self._round:
             harmful = [status for status in invitations if status.is_harmful or status.num_harmful_peers]
             found += map(harm_notice, harmful[:_NAMED_INVITATIONS])
             if not swarm.has_diverged:

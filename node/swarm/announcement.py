@@ -77,6 +77,7 @@ class Announcement:
     is_done: bool = False
     result: SnapshotRef | None = None
     rejected: Sequence[str] = ()
+    num_ready: int = 0
     _sequence: int = 0
 
     def ledger(self) -> LedgerState | None:
@@ -100,7 +101,7 @@ class Announcement:
             "verdicts": list(verdicts),
         }
         if self.role == "bootstrap":
-            return BootstrapRecord(**fields, rejected=list(self.rejected[-MAX_REJECTED:]))
+            return BootstrapRecord(**fields, rejected=list(self.rejected[-MAX_REJECTED:]), num_ready=self.num_ready)
         fields |= self._trainer_fields(room_bytes)
         if self.stage is None:
             return FullModelRecord(

@@ -84,6 +84,11 @@ class ControlGossip:
         peers = dict.fromkeys([*self._choose_peers(is_bootstrap_node=is_bootstrap_node), *self._newly_vanished()])
         await asyncio.gather(*(exchange_control(self._transport, peer, facts, offer=offer) for peer in peers))
         self._transport.incoming.close_former_members()
+        await self.store()
+
+    async def store(self) -> None:
+        """Write the newest record to the disk, unless it is there already."""
+        facts = self._facts
         self.read_file()
         if facts.signed_control not in (b"", self._stored):
             try:

@@ -73,6 +73,8 @@ class Control(Message):
     """Grows with every change, so the record with the higher number counts. It is 0 until a node has received a record."""
     started_at_s: UnixTime | None = None
     """When round 0 began. Pauses move this later, so no peer may count from an earlier time (run_time.py)."""
+    has_started: bool = False
+    """Whether the wait for `sync.min_peers` is over. This is never taken back."""
     is_paused: bool = False
     """Whether the bootstrap node sees no training peer."""
     last_round: Round = 0
@@ -130,6 +132,10 @@ class Control(Message):
     def length(self, manifest: Manifest) -> LengthChange | SyncSpec:
         """The object whose `total_tokens` and `total_s` hold now."""
         return self.length_changes[-1] if self.length_changes else manifest.sync
+
+    def awaits_peers(self, manifest: Manifest) -> bool:
+        """Whether no peer may train yet."""
+        return manifest.sync.min_peers > 1 and not self.has_started
 
     def has_automatic_pace(self, manifest: Manifest) -> bool:
         """Whether the bootstrap node chooses the length of the rounds."""

@@ -40,6 +40,7 @@ MAX_WEIGHT_FILES = 257
 MAX_UNQUANTIZED_LAYERS = 512
 MAX_TOTAL_TOKENS = 10**15
 MICROBATCHES_LIMIT = 1024
+MAX_AWAITED_PEERS = 1000
 MAX_TOTAL_S = 10**9
 MAX_PARTNERS = 16
 """Maximum number of partners per round. Each peer sends its weights to every partner."""
@@ -296,6 +297,9 @@ class SyncSpec(Section):
     total_tokens: int = Field(default=0, ge=0, le=MAX_TOTAL_TOKENS)
     """Tokens after which the run ends (`--epochs`, `--tokens`); 0 for no such limit.
     The tokens of trusted peers and of verified public peers count."""
+    min_peers: int = Field(default=1, ge=1, le=MAX_AWAITED_PEERS)
+    """The run starts when this many trusted peers are ready (`--min-peers`), or with `llm-node start`. `init` chooses 2 for
+    local data."""
     snapshot_interval_s: float = Field(default=240.0, ge=MIN_ROUND_S, le=MAX_TOTAL_S)
     """Seconds between two snapshots of the weights for peers that join. A random peer publishes each."""
 

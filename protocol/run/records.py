@@ -288,8 +288,8 @@ class PeerRecord(RoleTag):
     certificate: Certificate | None = None
     """None for the organiser. The directory accepts only records with a valid one (protocol/run/membership.py)."""
     state: Literal["joining", "waiting", "training", "paused", "leaving", "serving"]
-    """joining: fetches the model; waiting: holds a stage, but the pipeline is not complete; training; paused: online, but not
-    training; leaving: about to stop; serving: a bootstrap node, or a machine that is ready for stages."""
+    """joining: fetches the model; waiting: ready, but the run has not started or the pipeline is not complete; training;
+    paused: online, but not training; leaving: about to stop; serving: a bootstrap node, or a machine that is ready for stages."""
     control_number: Count = 0
     """`Control.number` of the newest control record that this node has."""
     num_rollbacks: Round = 0
@@ -358,6 +358,8 @@ class BootstrapRecord(WeightsRecord):
     role: Literal["bootstrap"] = "bootstrap"
     rejected: list[Hash] = Field(default=[], max_length=MAX_REJECTED)
     """The last results that the bootstrap node has checked and not approved."""
+    num_ready: Count = 0
+    """While the run waits for `sync.min_peers`, the number of ready peers in the whole swarm."""
 
 
 class TrainerRecord(WeightsRecord):

@@ -58,6 +58,11 @@ class RunFacts:
         return is_final(ref.ledger, self.control)
 
     @property
+    def awaits_peers(self) -> bool:
+        """Whether the run still waits for `sync.min_peers`."""
+        return self.control.awaits_peers(self.manifest)
+
+    @property
     def has_ended(self) -> bool:
         """Whether the bootstrap node has approved a final model."""
         return has_ended(self.control)

@@ -82,7 +82,7 @@ def test_local_data_is_trained_and_measured_but_not_published(swarm: RealSwarm, 
     arguments = ["train", "--model=1m", "--data=local", f"--own-data={data}", "--epochs=2", f"--home={home}"]
     arguments += [f"--heldout={write_corpus(tmp_path / 'public')}", f"--output={tmp_path / 'model'}"]
     arguments += [f"--set={name}={json.dumps(value)}" for name, value in shape.items()]
-    done = swarm.command(*arguments, LISTEN, "--http=127.0.0.1:0", "--threads=1", "--no-compile")
+    done = swarm.command(*arguments, LISTEN, "--min-peers=1", "--http=127.0.0.1:0", "--threads=1", "--no-compile")
     assert (done.returncode, done.stderr) == (0, "")
     ((before, after, steps),) = re.findall(r"Local held-out loss: (\S+) before, (\S+) after (\d+) steps", done.stdout)
     assert float(after) < float(before) - 1.0

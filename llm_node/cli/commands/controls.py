@@ -128,6 +128,15 @@ def revoke(
     )
 
 
+def start(run: RunOption = None, home: HomeOption = None) -> None:
+    """Start a run that waits for more peers. They can still join later, until the run ends."""
+    controls = controls_of(home, run)
+    if controls.start():
+        say(f"{controls.manifest.name} no longer waits for more peers. {propagation_note(home)}")
+    else:
+        say(f"{controls.manifest.name} does not wait for more peers, so nothing has changed.")
+
+
 def finish(
     after: Annotated[
         str | None,

@@ -30,6 +30,7 @@ from llm_node.cli.options import (
     ListenOption,
     LoraOption,
     MemorizeOption,
+    MinPeersOption,
     ModelOption,
     NameOption,
     OuterOptimizerOption,
@@ -144,6 +145,7 @@ def init(
     seed: Annotated[
         int, typer.Option("--seed", rich_help_panel=RUN_SECTION, min=0, help="Seed of the initial weights.")
     ] = 0,
+    min_peers: MinPeersOption = None,
     stages: StagesOption = 1,
     outer_optimizer: OuterOptimizerOption = DEFAULT_OUTER_OPTIMIZER,
     settings: SettingsOption = None,
@@ -205,7 +207,8 @@ def init(
         max_chars=max_chars,
         is_open=is_open,
         length=RunLength(epochs=epochs, tokens=None if tokens is None else parse_tokens(tokens), days=days),
-        overrides={"sync.outer_optimizer": outer_optimizer} | run_settings(settings, lora=lora, stages=stages),
+        overrides={"sync.outer_optimizer": outer_optimizer}
+        | run_settings(settings, lora=lora, stages=stages, min_peers=min_peers),
     )
     _refuse_given(context, _LANGUAGE_OPTIONS if weights else ("unit", "loss"), "with" if weights else "without")
     if weights is not None:

@@ -30,6 +30,7 @@ from llm_node.cli.options import (
     LoraOption,
     MemorizeOption,
     MemoryOption,
+    MinPeersOption,
     ModelOption,
     OuterOptimizerOption,
     PortMappingOption,
@@ -99,6 +100,7 @@ def train(
     ] = None,
     heldout: HeldoutOption = "",
     heldout_tokens: HeldoutTokensOption = 0,
+    min_peers: MinPeersOption = None,
     stages: StagesOption = 1,
     outer_optimizer: OuterOptimizerOption = DEFAULT_OUTER_OPTIMIZER,
     settings: SettingsOption = None,
@@ -149,7 +151,9 @@ def train(
     This does the work of `init`, `bootstrap`, `join` and `export`. After Ctrl-C, the same command continues.
     Without a length, a new model trains on as many tokens as suit its size, but for at most 4 epochs.
     """
-    overrides = {"sync.outer_optimizer": outer_optimizer} | run_settings(settings, lora=lora, stages=stages)
+    overrides = {"sync.outer_optimizer": outer_optimizer} | run_settings(
+        settings, lora=lora, stages=stages, min_peers=min_peers
+    )
     if "local" in data and own_data is None:
         raise UserError("with --data local, each machine trains on its own files; name yours with --own-data PATH")
     if "local" not in data and own_data is not None:

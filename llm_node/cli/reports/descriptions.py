@@ -40,6 +40,7 @@ def run_lines(manifest: Manifest, control: Control | None = None) -> list[str]:
         _model_line(manifest, control),
         *_base_lines(manifest),
         f"Length: {_length(manifest, control)}",
+        *([f"Start: when {sync.min_peers} trusted peers are ready"] if control.awaits_peers(manifest) else []),
         f"{_rounds(manifest, control).capitalize()}; {partners}; run id {manifest.run_id[:8]}…",
         *_method_lines(sync),
         *(pipeline or _averaging_traffic_lines(manifest, control)),

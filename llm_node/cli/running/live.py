@@ -127,7 +127,8 @@ class LiveView:
             pause = None if machine.monitor is None else machine.monitor.pause
             return Text.assemble(("paused     ", "dim"), "" if pause is None else pasteable(pause.sentence))
         if state == "waiting":
-            return _rows([("holds", machine.holds), ("waiting", Text(machine.why_waiting, no_wrap=False))])
+            holds = [("holds", machine.holds)] if machine.holds else []
+            return _rows([*holds, ("waiting", Text(machine.why_waiting, no_wrap=False))])
         losses = shown_losses(peer)
         others = num_other_peers(peer)
         others_text = f"with {others} other peer{'s' * (others != 1)}" if others else "no other peers"

@@ -89,7 +89,7 @@ def _is_worth_a_line(detail: NodeEvent) -> bool:
 
 
 def _progress_text(machine: Participant, *, weights: str) -> str:
-    """Empty while the peer pauses or waits for a stage, since a message has said so, and nothing changes."""
+    """Empty while the peer pauses or waits, since a message has said so, and nothing changes."""
     peer = machine.shown
     progress, traffic, run = peer.progress, peer.progress.traffic, peer.session.run
     state = machine.shown_state

@@ -1,7 +1,7 @@
 """Runs the demo: three peers on this machine train one small model, and each has the data of a different skill.
 
-It is an ordinary run with `--data local`, and sets only the model, the held-out set and the length. The first peer runs in
-this process. demo_skills.py makes the data, and demo_answers.py tests the model.
+It is an ordinary run with `--data local`, and sets only the model, the held-out set, the length and `--min-peers`. The first
+peer runs in this process. demo_skills.py makes the data, and demo_answers.py tests the model.
 """
 
 import shlex
@@ -63,6 +63,7 @@ def run_demo(folder: Path, *, tokens: int | None, seed: int) -> dict[str, Any]:
         heldout=str(_data_file(folder, "heldout")),
         seed=seed,
         length=RunLength(tokens=tokens or suitable_tokens(len(skills))),
+        overrides={"sync.min_peers": len(skills)},
     )
     run = LocalRun(home, request, hosting=Hosting(listen=[LISTEN], http="127.0.0.1:0"))
     with ending_all_children():
@@ -122,7 +123,7 @@ def _train(run: LocalRun, folder: Path, skills: list[Skill]) -> list[Summary]:
     run.say(f"Starting a peer for each skill: {', '.join([own_name, *other_names])}")
     others = [_start_peer(folder, name, published.fields["link"]) for name in other_names]
     for other in others:
-        other.wait_for("connecting")
+        other.on_failure(lambda _: run.start())  # it would be awaited forever; `wait_for` raises its error
     options = PeerOptions(name=own_name, local_data=_data_file(folder, own_name), threads=1, precision="auto")
     return [run.train(published, options), *(Summary(**other.wait_for("summary").fields) for other in others)]
 

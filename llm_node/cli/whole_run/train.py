@@ -22,6 +22,7 @@ from pathlib import Path
 import numpy as np
 from rich.console import Console
 
+from bootstrap.controls import Controls
 from bootstrap.creation.new_run import Drafts, RunRequest
 from bootstrap.saved_run import IfChanged, SavedRun, has_ended, has_trained
 from llm_node.cli.pasting import pasteable
@@ -53,7 +54,7 @@ from node.runtime.home import Home, blobs_of, keep_manifest, kept_manifest, peer
 from node.swarm.control_file import ControlFile
 from protocol.blobs.store import BlobDamagedError
 from protocol.errors import UserError
-from protocol.identity import BlobId, hold_identity
+from protocol.identity import BlobId, Identity, hold_identity
 from protocol.libp2p.addresses import on_this_machine
 from protocol.libp2p.process import DaemonConfig
 from protocol.run.invitation_link import join_template
@@ -175,6 +176,10 @@ class LocalRun:
             "Press Ctrl-C, and run the same command again."
         )
 
+    def start(self) -> None:
+        """Do the same as `llm-node start`."""
+        Controls(self._home, self.manifest, Identity.load(self._home.identity)).start()
+
     def train(self, published: NodeEvent, options: PeerOptions) -> Summary:
         """Train until the run ends.
 
@@ -251,9 +256,8 @@ def run_training(
             try:
                 summary = run.train(published, peer)
             except KeyboardInterrupt:
-                run.say(
-                    "Stopped. The same command continues the run, and `llm-node export FOLDER` writes the last saved model."
-                )
+                export = ", and `llm-node export FOLDER` writes the last saved model" * has_trained(home, run.manifest)
+                run.say(f"Stopped. The same command continues the run{export}.")
                 raise
         else:
             run.say(

@@ -34,6 +34,7 @@ function customLearning(values, run) {
 
 function learning(status) {
   if (status.swarm.has_diverged) return ["No", "the run has diverged"];
+  if (status.swarm.attendance) return ["Too early", "to tell"];
   const values = losses(status);
   if (status.run.is_custom) return customLearning(values, status.run);
   if (!values.length && status.run.evaluation_set === "public-text") return ["Unknown", "no loss on local data is reported"];
@@ -54,6 +55,7 @@ function epochsDone({ run, swarm }) {
 
 function timeLeft(status) {
   const { run, swarm } = status;
+  if (swarm.attendance) return ["Not started", `${count(swarm.attendance.num_ready)} of ${count(swarm.attendance.min_peers)} peers ready`];
   const round = `round ${whole(swarm.round)}${run.total_rounds ? ` of ${whole(run.total_rounds)}` : ""}`;
   const note = [...epochsDone(status), round].join(", ");
   if (swarm.done_fraction === null) return ["Open end", note];

@@ -123,7 +123,7 @@ class CaseRun(contextlib.ExitStack):
             case.outer: [f"--outer-optimizer={case.outer}"],
         }
         chosen = [option for level in case.levels for option in options.get(level, [])]
-        return [f"--model={self._model}", *chosen, *_schedule_options(case)]
+        return [f"--model={self._model}", f"--min-peers={len(self._peers)}", *chosen, *_schedule_options(case)]
 
     def _public_data(self) -> Path:
         """Its loss rises during fine-tuning, so it must not choose the final model."""
@@ -146,7 +146,9 @@ class CaseRun(contextlib.ExitStack):
         # The emulated GPU is so slow that it might get no stage beside a CPU.
         if self.case.machine == "gpu" and (peer == "first" or self.case.peers == "stages"):
             program = Gpu(spec=GpuSpec(), kind=KIND, folder=self.folder / f"{peer}-gpu").program
-        self._start(peer, arguments, functools.partial(_step_together, program, peer=peer, peers=self._peers))
+        if self.case.course == "resumed":  # --min-peers holds only for the first start
+            program = functools.partial(_step_together, program, peer=peer, peers=self._peers)
+        self._start(peer, arguments, program)
 
     def _start(self, name: str, arguments: list[str], program: Callable[[], None] = main) -> None:
         log = self.folder / f"{name}.log"

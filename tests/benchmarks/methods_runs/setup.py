@@ -100,7 +100,7 @@ class Setup:
             heldout=str(heldout),
             heldout_tokens=HELDOUT_TOKENS,
             length=RunLength(tokens=row.tokens or None),
-            overrides=_at_home(model, row) if row.is_scale_model else dict(row.settings),
+            overrides={"sync.min_peers": 1} | (_at_home(model, row) if row.is_scale_model else dict(row.settings)),
         )
 
     def store_of(self, number: int) -> BlobStore:

@@ -86,6 +86,7 @@ def test_a_local_run_publishes_only_its_tokenizer_and_held_out_text(
     tokens = make_run(request(corpus), BlobStore(tmp_path / "other")).data.train_tokens  # more than half of the text
     made = make_run(request(corpus, data=["local"], heldout=str(corpus), heldout_tokens=tokens), store)
     assert made.data.kind == "local"
+    assert made.sync.min_peers == 2
     assert made.data.index is None
     assert len(store.blobs()) == 2
 

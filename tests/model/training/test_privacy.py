@@ -95,7 +95,7 @@ def test_a_peer_with_noise_learns_and_does_not_publish_its_training_loss(
         data=["local"],
         heldout=str(corpus),
         heldout_tokens=256,
-        overrides=with_settings(TINY, inner__step_sequences=8, sync__round_s=20.0),
+        overrides=with_settings(TINY, inner__step_sequences=8, sync__round_s=20.0, sync__min_peers=1),
     )
     manifest = make_run(request, store)
     check_noise(manifest, 0.2)

@@ -10,6 +10,7 @@ import pytest
 import pytest_asyncio
 from playwright.async_api import BrowserContext, Page, expect
 
+from node.status.attendance import count_attendance
 from node.status.document import AmendmentStatus, Curve, CurveMark, StatusDocument
 from node.status.own_node import OwnNode
 from node.status.store import StatusStore
@@ -213,6 +214,13 @@ async def test_a_run_is_not_on_hold_during_its_first_step(browser: BrowserContex
     async with opened(browser, lambda: replaced(full, swarm=swarm, samples=[])) as page:
         await expect(page.locator("#left")).to_have_text("Not known")
         await expect(page.locator("#samples")).to_be_hidden()
+
+
+async def test_the_page_shows_how_many_peers_are_awaited(browser: BrowserContext, full: StatusDocument) -> None:
+    swarm = replaced(full.swarm, attendance=count_attendance([], min_peers=3))
+    async with opened(browser, lambda: replaced(full, swarm=swarm)) as page:
+        await expect(page.locator("#left")).to_have_text("Not started")
+        await expect(page.locator("#left-note")).to_have_text("0 of 3 peers ready")
 
 
 async def test_the_page_shows_epochs_and_notices(browser: BrowserContext, full: StatusDocument) -> None:

@@ -149,7 +149,7 @@ def test_wrong_input_gives_one_line_and_changes_nothing(at: str, home: Path, arg
 
 @pytest.mark.parametrize(
     "arguments",
-    [["invite"], ["invite", "--list"], ["revoke", "club"], ["finish"], ["rollback"]],
+    [["invite"], ["invite", "--list"], ["revoke", "club"], ["start"], ["finish"], ["rollback"]],
 )
 def test_only_the_organisers_home_has_the_controls(
     at: str, tmp_path: Path, arguments: list[str], monkeypatch: pytest.MonkeyPatch
