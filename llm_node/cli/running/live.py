@@ -129,6 +129,8 @@ class LiveView:
         if state == "waiting":
             holds = [("holds", machine.holds)] if machine.holds else []
             return _rows([*holds, ("waiting", Text(machine.why_waiting, no_wrap=False))])
+        if machine.node.facts.awaits_peers:
+            return _rows([("run", "has not started yet")])
         losses = shown_losses(peer)
         others = num_other_peers(peer)
         others_text = f"with {others} other peer{'s' * (others != 1)}" if others else "no other peers"

@@ -89,7 +89,7 @@ async def test_a_waiting_peer_can_pause_leave_and_be_excluded_and_then_does_not_
         swarm.stop()
     assert not swarm.controls().file.read().has_started
     assert swarm.summaries["ben"].is_stopped
-    assert not list(tmp_path.rglob("*.checkpoint"))
+    assert not swarm.events("ben", "checkpoint_saved")
 
 
 @virtual

@@ -277,6 +277,9 @@ def test_the_panel_says_why_the_peer_does_not_train(peer: Peer, monkeypatch: pyt
     peer.session.announcement.state = "waiting"
     monkeypatch.setattr(Peer, "why_waiting", "stage 2 has no peer")
     assert "stage 2 has no peer" in drawn()
+    peer.session.announcement.state = "leaving"
+    monkeypatch.setattr(type(peer.node.facts), "awaits_peers", True)
+    assert "has not started yet" in drawn()
 
 
 def test_a_run_on_local_data_has_no_epochs(peer: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
