@@ -34,6 +34,7 @@ def test_a_finished_run_ends_early_only_if_no_trusted_peer_can_go_on(
     node = Mock()
     node.resources.identity = ORGANISER
     node.facts = Mock(manifest=manifest, control=control, ledger=Mock(last_round=0, is_used_up=False))
+    node.facts.awaits_peers = False
     peers = {"peer": Mock(spec=TrainerRecord, state=state, is_trusted=is_trusted, is_done=False)}
     node.directory = Mock(trainers=peers if state == "training" else {}, peers={} if state == "leaving" else peers)
     monkeypatch.setattr(Timekeeper, "_observed_start_s", lambda self, control: 0.0)
@@ -51,6 +52,7 @@ def test_a_woken_peer_does_not_move_back_a_peer_that_may_have_gone_on() -> None:
     node = Mock()
     node.resources.identity = ORGANISER
     node.facts = Mock(control=control, manifest=Mock(kind="full_model"), ledger=Mock(last_round=0, is_used_up=False))
+    node.facts.awaits_peers = False
     file = Mock(locked=lambda: contextlib.nullcontext(control))
 
     def show(*starts_s: float, now_s: float) -> None:

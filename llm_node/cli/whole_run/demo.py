@@ -14,6 +14,7 @@ import torch
 
 from bootstrap.creation.new_run import RunRequest, planned_run
 from bootstrap.creation.run_length import RunLength
+from llm_node.cli.pasting import repeat_option
 from llm_node.cli.whole_run.child_nodes import ChildNode, ending_all_children
 from llm_node.cli.whole_run.demo_answers import answer_lines, score_skills
 from llm_node.cli.whole_run.demo_skills import Skill, make_skills, write_conversations
@@ -54,6 +55,7 @@ def run_demo(folder: Path, *, tokens: int | None, seed: int) -> dict[str, Any]:
     skills = make_skills()
     _write_data(folder, skills)
     home = Home.at(folder.absolute() / "organiser")
+    repeat_option("--home", str(home.root))  # a printed `llm-node start` must not start another run of the user
     change_limits(home.limits, {"pause_on_battery": False})
     request = RunRequest(
         name="demo",
