@@ -54,10 +54,9 @@ class Timekeeper:
             self._trained_at_s = now_s
             if (observed_s := self._observed_start_s(control)) > started_at_s + _MIN_CHANGE_S:
                 started_at_s = observed_s
-            # The pause begins at once, because a script that hosts this node stops it right after handing over
-            # (node/peer/stopped_script.py).
             is_paused = all(r.is_done for r in trainers) and any(r.result and r.is_trusted for r in trainers)
-        elif now_s >= self._trained_at_s + OVERDUE_S:
+        elif now_s >= self._trained_at_s + OVERDUE_S or self._node.directory.handing_over:
+            # The pause begins at once, because a script that hosts this node stops it right after the hand-over.
             is_paused = True
         self._propose_end()
         last_round = self._node.facts.ledger.last_round

@@ -71,8 +71,6 @@ MAX_TTL_S = 200 * HEARTBEAT_S
 
 PATIENCE_S = 10 * HEARTBEAT_S
 """For a node that should soon be listed, or be ready."""
-LEAVING_S = 15 * HEARTBEAT_S
-"""After Ctrl-C, for other machines to take over the stages. The owner is waiting, so large stages are not sent."""
 LONG_PATIENCE_S = 20 * HEARTBEAT_S
 """For a node that may first have to notice a failure, and connect again."""
 MARGIN_S = 100 * HEARTBEAT_S

@@ -29,7 +29,15 @@ from protocol.errors import CheckpointError, UserError
 from protocol.identity import BlobId
 from protocol.run.control import Approved
 from protocol.run.ledger import Ledger
-from protocol.run.records import FullModelRecord, LedgerState, LocalLosses, SnapshotRef, TrainerRecord, of_role
+from protocol.run.records import (
+    FullModelRecord,
+    LedgerState,
+    LocalLosses,
+    PeerRecord,
+    SnapshotRef,
+    TrainerRecord,
+    of_role,
+)
 from protocol.run.run_time import unpaused_s
 from protocol.run.sizes import deadlines_of, may_quantize_snapshots
 from protocol.run.stages import lacks_training, used_by_all
@@ -117,7 +125,8 @@ class Approval:
         if not self.downloads.pending or len(parts) < len(self._manifest.parts):
             return False
         if not any(map(self._facts.is_final, parts.values())):
-            return not self._machine.is_pausing()
+            is_awaited = any(offer.is_handed_over for offer in self.downloads.pending.values())
+            return is_awaited or not self._machine.is_pausing()
         if self._manifest.has_local_data and self._awaits_local_losses(parts[0]):
             return False
         ledgers = [part.ledger for part in parts.values()]
@@ -273,6 +282,7 @@ class Approval:
         for checked in filter(None, (self._facts.control.approved, self.newest_checked)):
             refs += checked.parts
         offered = [ref for record in self._node.directory.trusted_trainers.values() for ref in record.snapshots]
+        offered += [offer.ref for _, offer in self.downloads.handed_over]
         partial = [ref for ref in offered if not self._node.store.has(BlobId(ref.root))]
         approved = self._facts.control.approved
         # Only the newest checkpoint keeps its quantized copy.
@@ -280,7 +290,7 @@ class Approval:
         self._pins.replace("approved", [*newest, *(ref.root for ref in [*refs, *partial])])
 
 
-def _invitation_name(record: TrainerRecord | None) -> str:
+def _invitation_name(record: PeerRecord | None) -> str:
     if record is None or record.certificate is None:
         return "the organiser"
     invitation = record.certificate.invitation

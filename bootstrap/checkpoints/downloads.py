@@ -17,7 +17,8 @@ from pathlib import Path
 
 from bootstrap.checkpoints.machine_use import MachineUse
 from node.checkpoints.approved import current, read_approved
-from node.checkpoints.available_snapshots import lists, vouched_snapshots
+from node.checkpoints.available_snapshots import handed_over_snapshots, lists, vouched_snapshots
+from node.pipeline.stage_backup import ask_for_copy
 from node.swarm.swarm_node import SwarmNode
 from protocol.deadlines import HEARTBEAT_S
 from protocol.errors import LlmNodeError, UserError
@@ -25,7 +26,16 @@ from protocol.identity import BlobId, PeerId
 from protocol.run.control import Approved
 from protocol.run.membership import why_no_audits
 from protocol.run.model_version import has_final_model, wins
-from protocol.run.records import MAX_REJECTED, MAX_ROUND, LedgerState, SnapshotRef, StageRecord, TrainerRecord, of_role
+from protocol.run.records import (
+    MAX_REJECTED,
+    MAX_ROUND,
+    LedgerState,
+    PeerRecord,
+    SnapshotRef,
+    StageRecord,
+    TrainerRecord,
+    of_role,
+)
 from protocol.run.sizes import MAX_EXCHANGE_ROUNDS, deadlines_of, max_snapshot_bytes
 from protocol.run.stages import holds_stage
 
@@ -41,7 +51,12 @@ class OfferedSnapshot:
 
     ref: SnapshotRef
     holders: list[PeerId]
-    source: TrainerRecord | None
+    source: PeerRecord | None
+
+    @property
+    def is_handed_over(self) -> bool:
+        """Whether a trusted peer waits for the check, in order to leave (node/peer/hand_over.py)."""
+        return self.source is not None and self.source.is_trusted and self.source.is_handing_over
 
 
 class SnapshotDownloads:
@@ -57,6 +72,8 @@ class SnapshotDownloads:
         """The newest good snapshot of an unverified peer."""
         self.pending: dict[int, OfferedSnapshot] = {}
         """By stage, the snapshots that are downloaded but not checked yet."""
+        self.handed_over: list[tuple[int, OfferedSnapshot]] = []
+        """What the peers that have stopped training offer, each with its stage."""
         self.downloaded_at_s = 0.0
         self.refused: set[SnapshotRef] = set()
         self.rejected: list[str] = []
@@ -81,6 +98,7 @@ class SnapshotDownloads:
 
         All machines send at the same time, each one stage after the other. The data goes straight to the disk.
         """
+        self.handed_over = await self._find_handed_over()
         untried = set(range(len(self._manifest.parts)))
         sending: dict[str, asyncio.Task[None]] = {}
         async with asyncio.TaskGroup() as tasks:
@@ -98,6 +116,23 @@ class SnapshotDownloads:
                     return
                 await asyncio.wait(sending.values(), timeout=HEARTBEAT_S, return_when=asyncio.FIRST_COMPLETED)
                 sending = {machine: task for machine, task in sending.items() if not task.done()}
+
+    async def _find_handed_over(self) -> list[tuple[int, OfferedSnapshot]]:
+        """The stages of a machine come here only if no other machine stays."""
+        node = self._node
+        snapshots = handed_over_snapshots(node.directory).items()
+        found = [(0, OfferedSnapshot(ref, holders, node.directory.peers[holders[0]])) for ref, holders in snapshots]
+        machines = node.directory.machines
+        if all(record.state == "paused" for record in machines.values()):
+            for peer, record in machines.items():
+                for stage in (
+                    record.offer.copies if record.offer and record.is_handing_over and record.is_trusted else ()
+                ):
+                    if (reply := await ask_for_copy(peer, stage, self._facts.run, node.transport)) is None:
+                        break
+                    if reply.kept is not None and not reply.kept.ledger.is_final:
+                        found.append((stage, OfferedSnapshot(reply.kept, [peer], record)))
+        return found
 
     def _keeps_final(self, stage: int, holders: list[StageRecord]) -> bool:
         """A final stage waits here for the others. It is forgotten if its peers go back to training, or reduce its ledger."""
@@ -125,6 +160,8 @@ class SnapshotDownloads:
         versions = self._facts.versions
         trusted = {peer: record for peer, record in trainers.items() if record.is_trusted}
 
+        handed_over = {offer.ref: offer for number, offer in self.handed_over if number == stage}
+
         def is_candidate(ref: SnapshotRef) -> bool:
             if ref in self.refused or (ref == held and not self._facts.is_final(ref)):
                 return False
@@ -138,23 +175,25 @@ class SnapshotDownloads:
             is_newer = held is None or (
                 not self._facts.is_final(held) and wins(self._facts.version_of(ref), self._facts.version_of(held))
             )
-            return is_newer and ref.round <= last_round
+            return is_newer and (ref.round <= last_round or ref in handed_over)  # the run's clock may have stopped
 
         signed = None if control.approved is None else control.approved.parts[stage]
         if held is None and signed is not None and signed not in self.refused:
             # This home has lost it. It comes first, so that newer ones are compared with it.
             yield _offer_of(signed, trainers, source=None)
-        for ref, holders in sorted(
-            vouched_snapshots(trusted).items(), key=lambda item: self._facts.version_of(item[0]).training
-        )[::-1]:
+        offers = handed_over | {
+            ref: OfferedSnapshot(ref, holders, trusted[holders[0]])
+            for ref, holders in vouched_snapshots(trusted).items()
+        }
+        for ref in sorted(offers, key=lambda ref: self._facts.version_of(ref).training)[::-1]:
             if is_candidate(ref):
-                yield OfferedSnapshot(ref, holders, trusted[holders[0]])
+                yield offers[ref]
         if signed is not None and is_candidate(signed):
             yield _offer_of(signed, trainers, source=None)  # this home is older than the control record
         if self._manifest.kind == "custom":  # this node could not check those of public peers
             return
         departed = of_role(TrainerRecord, directory.departed).values()
-        if trusted or control.is_paused or any(r.is_trusted and r.tokens for r in departed):
+        if trusted or directory.handing_over or control.is_paused or any(r.is_trusted and r.tokens for r in departed):
             return
         yield from self._public_offers(trainers, held=held, last_round=last_round)
 
@@ -190,7 +229,7 @@ class SnapshotDownloads:
                 self._next_try_s[record.invitation] = now_s + self._manifest.sync.planned_round_s / 4
                 yield _offer_of(ref, trainers, source=record)
 
-    def may_approve(self, source: TrainerRecord | None) -> bool:
+    def may_approve(self, source: PeerRecord | None) -> bool:
         standing = "trusted" if source is None else self._node.reputations.standing(source)
         if standing == "pending" and source is not None and self._is_time_over():  # it can no longer renew its pass
             return self._node.reputations.was_verified(source.peer)

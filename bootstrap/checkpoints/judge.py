@@ -20,7 +20,7 @@ from protocol.run.local_losses import pooled_losses, works_on_local_data
 from protocol.run.loss_scale import guessing_loss
 from protocol.run.manifest import MAX_TOTAL_TOKENS
 from protocol.run.model_version import MAX_RISE, ModelVersion, damage_margin, loss_noise, loss_tolerance, wins
-from protocol.run.records import MAX_LOSS, FullModelRecord, LocalLosses, SnapshotRef, TrainerRecord, of_role
+from protocol.run.records import MAX_LOSS, FullModelRecord, LocalLosses, PeerRecord, SnapshotRef, of_role
 
 
 class CheckpointJudge:
@@ -39,11 +39,11 @@ class CheckpointJudge:
         """The pretrained model's loss, which can exceed that of random guessing. 0 until a snapshot's loss does so."""
 
     def _measuring_peers(self) -> list[FullModelRecord]:
-        """The peers whose local losses count: those that train, and those that have left with a final model."""
+        """The peers whose local losses count: those that train or hand over, and those that have left with a final model."""
         directory = self._node.directory
         departed = of_role(FullModelRecord, directory.departed).values()
         finished = [r for r in departed if r.result is not None and self._facts.is_final(r.result)]
-        return [*of_role(FullModelRecord, directory.trainers).values(), *finished]
+        return [*of_role(FullModelRecord, directory.trainers | directory.handing_over).values(), *finished]
 
     def local_losses(self) -> LocalLosses | None:
         return pooled_losses(self._measuring_peers()) if self._manifest.has_local_data else None
@@ -73,7 +73,7 @@ class CheckpointJudge:
             return False
         return loss is None or not loss < (kept.approved.loss or 0.0)
 
-    def objection(self, parts: list[SnapshotRef], loss: float | None, *, source: TrainerRecord | None) -> str:
+    def objection(self, parts: list[SnapshotRef], loss: float | None, *, source: PeerRecord | None) -> str:
         """Why weights with this loss are not approved; empty if they are."""
         is_trusted = source is None or source.is_trusted
         if loss is None and not is_trusted:

@@ -1,7 +1,8 @@
 """How much of its machine the bootstrap node uses for loss checks and samples.
 
 After a loss check or a set of samples, the node pauses in proportion to the time that this took. During a pause, it checks
-only a final model. Samples are written once per approved checkpoint, so the pauses limit them too.
+only a final model, and weights that a peer hands over.
+Samples are written once per approved checkpoint, so the pauses limit them too.
 With `llm-node train`, the organiser's own peer runs on the same machine. Then the pauses are much longer, and a final model
 whose loss that peer has measured is not evaluated again. Audits have a separate budget of the same size (auditing.py).
 """

@@ -55,8 +55,6 @@ class PeerDriver:
         self._loss_read_at_s = -math.inf
         self.is_answering = False
         """While True, no further request is read, even if the script's `loss` has a backward pass or calls `step(0)`."""
-        self._has_good_weights = True
-        """Weights that have failed the undo check are not handed over."""
         self._has_left = False
 
     @property
@@ -71,7 +69,7 @@ class PeerDriver:
     def step(self, samples: int, loss: float | Tensor | None) -> News:
         """See `Swarm.step`."""
         if samples:
-            self._has_good_weights = False
+            self._counters.has_bad_weights = True
             self._requests.undo_check.after_step()
             self._has_good_weights = True
             self._counters.batches_hash = self._batches.end_step() or self._counters.batches_hash
@@ -161,10 +159,12 @@ class PeerDriver:
             hook.remove()
         self._requests.loss = None  # it may be what has failed
         self._counters.is_waiting = False
-        self._counters.is_done = self._has_good_weights
+        self._counters.is_done = not self._counters.has_bad_weights
         deadline_s = time.monotonic() + _MAX_LEAVING_S
         has_asked = False
         while self._peer.is_running and time.monotonic() < deadline_s:
+            if self._counters.is_transferring:
+                deadline_s = time.monotonic() + _MAX_LEAVING_S
             if not has_asked and not (self._counters.is_done and self._counters.can_hand_over):
                 has_asked = True
                 self._peer.ask_to_leave()

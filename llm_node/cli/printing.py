@@ -101,7 +101,7 @@ def print_event(console: Console, event: NodeEvent) -> None:
 def print_for_script(console: Console, event: NodeEvent) -> None:
     """Print the level and the text of an event, which `llm_node.Swarm` logs. Whatever stops the script is a warning."""
     if event.text:
-        level = "warning" if event.name in ("paused", "waiting_for_peers") else event.level
+        level = "warning" if event.name in ("paused", "waiting_for_peers", "not_handed_over") else event.level
         console.file.write("".join(f"{level} {line}\n" for line in pasteable(event.text).splitlines()))
         console.file.flush()
 

@@ -18,8 +18,8 @@ from protocol.errors import UserError
 
 RESTART_S = 300
 """Pause after a failure. A revoked invitation link fails at every start, and each start takes several seconds of CPU time."""
-STOP_S = 120
-"""Time that a node has to save its checkpoint before it is killed."""
+STOP_S = 7200
+"""Time that a node has before it is killed. It is enough to hand over a billion weights at 5 Mbit/s."""
 
 
 @dataclass(frozen=True, kw_only=True)

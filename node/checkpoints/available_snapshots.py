@@ -4,6 +4,7 @@ import statistics
 from collections.abc import Mapping
 
 from node.swarm.run_state import RunState
+from protocol.discovery.directory import Directory
 from protocol.identity import PeerId
 from protocol.run.ledger import num_used
 from protocol.run.loss_scale import guessing_loss, has_known_loss_scale
@@ -41,7 +42,7 @@ class AvailableSnapshots:
         An old approved one is left out while trusted peers train, because they soon publish a better one.
         """
         trusted, swarm_round = self.run.trusted_replicas, self.swarm_round or 0
-        found = set(vouched_snapshots(trusted))
+        found = {*vouched_snapshots(trusted), *handed_over_snapshots(self.run.directory)}
         approved = self.approved
         if approved is not None and self.holders(approved):
             is_old = swarm_round - approved.round > max_lag(self.run) and self.is_reached(approved.ledger)
@@ -56,9 +57,23 @@ class AvailableSnapshots:
         others = [record.ledger or LedgerState() for record in self.run.trusted_replicas.values()]
         return any(num_used(other, units) >= num_used(ledger, units) for other in others)
 
+    @property
+    def sources(self) -> dict[PeerId, TrainerRecord]:
+        """The peers that serve the snapshots in their records."""
+        return self.run.replicas | self.run.directory.handing_over
+
+    @property
+    def awaited(self) -> list[TrainerRecord]:
+        """The peers that are about to hand over training which no trainer has, but do not offer it yet."""
+        return [
+            record
+            for record in self.run.directory.handing_over.values()
+            if record.ledger is not None and not _newest_weights(record) and not self.run.is_in_training(record.ledger)
+        ]
+
     def holders(self, ref: SnapshotRef) -> list[PeerId]:
         """The nodes that offer this snapshot, trusted ones first."""
-        is_trusted = {peer: record.is_trusted for peer, record in self.run.replicas.items() if lists(record, ref)}
+        is_trusted = {peer: record.is_trusted for peer, record in self.sources.items() if lists(record, ref)}
         bootstrap = self.run.bootstrap_record
         if self.approved is not None and ref.root == self.approved.root and bootstrap and not bootstrap.wants_state:
             is_trusted[PeerId(bootstrap.peer)] = bootstrap.is_trusted
@@ -66,7 +81,7 @@ class AvailableSnapshots:
 
     def finishers(self, round: int) -> dict[PeerId, TrainerRecord]:
         """The trainers of this part, and those that have left it with a result or after this many rounds."""
-        alike = self.run.with_own_part(self.run.directory.departed)
+        alike = self.run.with_own_part({**self.run.directory.departed, **self.run.directory.handing_over})
         return {peer: r for peer, r in alike.items() if r.result is not None or r.round >= round} | self.run.replicas
 
     @property
@@ -96,6 +111,23 @@ class AvailableSnapshots:
 def lists(record: TrainerRecord, ref: SnapshotRef) -> bool:
     """Whether a peer offers these weights, under whatever round."""
     return any(listed.root == ref.root for listed in record.snapshots)
+
+
+def handed_over_snapshots(directory: Directory) -> dict[SnapshotRef, list[PeerId]]:
+    """The weights with which trusted peers have stopped training, each with the peers that offer it."""
+    holders: dict[SnapshotRef, list[PeerId]] = {}
+    for peer, record in sorted(directory.handing_over.items()):
+        if (ref := _newest_weights(record)) is not None:
+            holders.setdefault(ref, []).append(peer)
+    return holders
+
+
+def _newest_weights(record: TrainerRecord) -> SnapshotRef | None:
+    """While a peer saves its checkpoint, it still lists older snapshots."""
+    if record.state != "paused" or record.ledger is None:
+        return None
+    newest = (ref for ref in reversed(record.snapshots) if ref.ledger.num_steps == record.ledger.num_steps)
+    return record.result or next(newest, None)
 
 
 def vouched_snapshots(trusted: Mapping[PeerId, TrainerRecord]) -> dict[SnapshotRef, list[PeerId]]:

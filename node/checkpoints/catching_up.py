@@ -8,6 +8,7 @@ from node.checkpoints.snapshots import Snapshots
 from node.events import EventLog
 from protocol.errors import UserError
 from protocol.run.model_version import ModelVersion
+from protocol.run.records import FullModelRecord, SnapshotRef
 
 
 class CatchUp:
@@ -42,6 +43,19 @@ class CatchUp:
                 await self._after_divergence(round)
             elif last is not None and round <= self._poll_until_round:
                 await self._adopt_winner(last)
+            elif any(map(self._is_left_over, self._snapshots.offers.snapshots)):
+                found = await self._snapshots.download_best(against=run.own_version(round))
+                if found is not None and self._is_left_over(found.ref):  # this peer has trained during the download
+                    await self._snapshots.adopt(found, round=self._state.round)
+
+    def _is_left_over(self, ref: SnapshotRef) -> bool:
+        """Whether these weights have training that averaging cannot bring, because their peer has stopped."""
+        run = self._run
+        own = run.directory.all_records.get(run.peer)
+        if not isinstance(own, FullModelRecord) or not own.is_trusted or run.facts.is_final(ref):
+            return False
+        is_ahead = run.has_more_training(ref.ledger, than=run.facts.trained.state)
+        return is_ahead and not run.continues(own, ref.ledger) and not run.is_in_training(ref.ledger)
 
     async def _adopt_winner(self, own: ModelVersion) -> bool:
         found = await self._snapshots.download_best(against=own)

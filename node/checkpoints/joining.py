@@ -6,6 +6,7 @@ than `ExchangePlan.planned_period_s`, because averaging soon gives it the traini
 
 A peer without a checkpoint waits for a snapshot. It starts from the initial weights only if the run has just begun, or if it is
 the run's first trusted peer.
+Every peer first waits for the weights of a peer that is just handing over (node/peer/hand_over.py).
 A checkpoint from before a rollback is never used.
 """
 
@@ -24,12 +25,12 @@ from node.swarm.announcement import Announcement
 from node.units import count
 from protocol.blobs.store import BlobDamagedError
 from protocol.blobs.transfer import BlobUnavailableError
-from protocol.deadlines import MIN_JOINING_S, URGENT_POLL_S
+from protocol.deadlines import MIN_JOINING_S, SPREAD_S, URGENT_POLL_S
 from protocol.errors import LlmNodeError, TransportError, UserError
 from protocol.run.control import Control
 from protocol.run.model_version import ModelVersion
 from protocol.run.records import LedgerState
-from protocol.run.sizes import exchange_plan
+from protocol.run.sizes import deadlines_of, exchange_plan
 
 EARLY_FRACTION = 0.2
 """Once the swarm has used this fraction of a run's tokens, no peer joins it with the initial weights. A short run reaches it in
@@ -92,6 +93,8 @@ class Joining:
 
     async def _load_weights(self, saved: LoadedCheckpoint | None) -> Start:
         swarm_round = await self._find_swarm()
+        if await self._wait_for_hand_over():
+            swarm_round = self._offers.swarm_round
         if swarm_round is None and saved is None and self._run.facts.has_ended:
             raise ended_run_error(self._run.facts.control)
         others_round = swarm_round or self._approved_round
@@ -172,6 +175,22 @@ class Joining:
             if (swarm_round := self._offers.swarm_round) is not None:
                 return swarm_round
         return None
+
+    async def _wait_for_hand_over(self) -> bool:
+        """Wait until the weights of the last trainer are offered; returns whether that was necessary."""
+        changes = self._run.facts.changes
+        if is_awaited := bool(self._offers.awaited):
+            self._events.info("awaiting_hand_over", "Another peer has just stopped training; waiting for its weights")
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(deadlines_of(self._run.manifest).hand_over_s):
+                    await changes.until(lambda: not self._offers.awaited)
+        if not self._run.trusted_replicas:  # the approval of those weights may still be on its way
+            records = self._run.directory.all_records.values()
+            number = max((record.control_number for record in records if record.is_trusted), default=0)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(SPREAD_S):
+                    await changes.until(lambda: self._run.facts.control.number >= number)
+        return is_awaited
 
     async def _wait_for_snapshot(self, *, against: ModelVersion | None = None) -> bool:
         """Adopt a snapshot. Returns False without one if the run has only just begun, because the weights of the other peers

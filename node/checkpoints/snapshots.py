@@ -7,6 +7,7 @@ records of the peers that hold it. These files use this class:
     joining.py                 gives a new peer the current weights
     catching_up.py             repairs a peer that has diverged or slept
     best_snapshot.py           keeps the best one while the bootstrap node is unreachable
+    node/peer/hand_over.py     publishes the newest weights of a peer that stops or pauses
     node/peer/ending.py        gives all peers the same weights at the end of a run
 
 A new peer's weights need not be more exact than its distance to its partners. So most snapshots also have a *quantized* copy
@@ -15,6 +16,7 @@ all peers at the end.
 """
 
 import contextlib
+import functools
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
@@ -23,7 +25,7 @@ from torch import Tensor
 
 from model.formats.quantized_weights import QuantizedWeights, encode_quantized, file_bytes
 from model.formats.weights import decode_weights, encode_chunks
-from node.checkpoints.available_snapshots import AvailableSnapshots
+from node.checkpoints.available_snapshots import AvailableSnapshots, handed_over_snapshots
 from node.events import EventLog
 from node.rounds.learner import Learner
 from node.swarm.announcement import Announcement
@@ -126,7 +128,7 @@ class Snapshots:
     def _is_intact(self, ref: SnapshotRef) -> bool:
         """Whether a high loss on public text is known to come from training on local data."""
         manifest = self.offers.run.manifest
-        records = of_role(FullModelRecord, self.offers.run.replicas).values()
+        records = of_role(FullModelRecord, self.offers.sources).values()
         return manifest.has_local_data and (
             ref == self.offers.approved or works_on_local_data(ref.root, records, guessing_loss=guessing_loss(manifest))
         )
@@ -226,9 +228,11 @@ class Snapshots:
                 return None
             self.delete_replaced()
             tried.add(untried[0].root)
+            holders = functools.partial(self.offers.holders, untried[0])
             found = await self.download(
                 untried[0],
-                self.offers.holders(untried[0]),
+                # A peer that hands over leaves as soon as another node has the weights. That node sends the rest.
+                holders if untried[0] in handed_over_snapshots(run.directory) else holders(),
                 max_loss=lambda: self.offers.reported_loss + ADOPTION_MARGIN,
                 may_quantize=bool(self.offers.run.replicas),
                 on_failure=on_failure,

@@ -184,10 +184,11 @@ def _is_result_settled(state: EndingState, facts: EndingFacts) -> bool:
     """The bootstrap node has decided on this peer's result, or it cannot decide."""
     if facts.result is None:
         return False
+    if not facts.was_over:  # hand_over.py takes it to the bootstrap node
+        return True
     if not facts.may_get_approval:  # the peers with the rest of the model may still measure its loss
         return facts.has_whole_model or facts.now_s >= state.began_s + AGREEMENT_S
-    expects_other_model = facts.was_over and facts.expects_other_final_model
-    return facts.is_approved or (facts.is_rejected(state.deadline_s) and not expects_other_model)
+    return facts.is_approved or (facts.is_rejected(state.deadline_s) and not facts.expects_other_final_model)
 
 
 def _lacks_final_weights(state: EndingState, facts: EndingFacts) -> bool:

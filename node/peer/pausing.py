@@ -1,9 +1,13 @@
 """Applies the owner's limits to a peer, and lets it wait while it is paused.
 
-A peer that must pause first ends its exchange, so that its partners lose nothing. Then it saves a checkpoint and deletes its
-model. A peer that is still joining just stops. After the pause it gets weights in the same way as after a restart.
+A peer that must pause first ends its exchange, so that its partners lose nothing. Then it saves a checkpoint, deletes its
+model, and hands over (hand_over.py). A peer that is still joining just stops.
+After the pause it gets weights in the same way as after a restart.
 A peer for which too little memory is free waits in the same way.
 """
+
+import asyncio
+import contextlib
 
 from averaging.config import DEFAULT_CONFIG
 from node.data.disk_estimate import max_disk_bytes
@@ -12,6 +16,7 @@ from node.limits.monitor import LimitsMonitor, Pause, RunNeeds
 from node.peer.lifecycle import Lifecycle, PeerState, Trigger
 from node.peer.workload import Workload
 from node.swarm.session import Session
+from protocol.deadlines import SPREAD_S
 from protocol.run.manifest import Manifest
 from protocol.run.sizes import exchange_plan
 
@@ -81,11 +86,22 @@ class Pausing:
                 events.info("paused", f"Paused: {pause.sentence}", reason=pause.reason)
                 shown = pause
             await self._session.run.facts.changes.wait()  # free memory is measured again after a heartbeat
+        if shown is not None and shown.reason == "schedule":
+            await self._wait_for_end_of_shift()
         if lifecycle.advance(Trigger.PAUSE_ENDED):
             self._session.announcement.pause_reason = None
             if shown is not None:
                 events.info("pause_ended", "The pause is over")
         return lifecycle.state is PeerState.JOINING
+
+    async def _wait_for_end_of_shift(self) -> None:
+        """The hours of the present trainers may end just now. Their records need a moment to say so."""
+        run = self._session.run
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(SPREAD_S):
+                await run.facts.changes.until(
+                    lambda: not run.trusted_replicas or self._lifecycle.state is not PeerState.PAUSED
+                )
 
     async def _reason_to_wait(self) -> Pause | None:
         # The owner may also ask for a pause while the memory is measured.
@@ -104,6 +120,8 @@ class Pausing:
             monitor.needs = run_needs(self._session.manifest, round_s=round_s)
         limits = monitor.limits
         self._session.compute.duty = limits.duty / 100
+        is_training = self._lifecycle.state is PeerState.TRAINING
+        self._session.announcement.is_about_to_pause = is_training and monitor.pause is not None
         self._session.announcement.duty = limits.duty
         self._session.announcement.is_throttled = bool(limits.upload_mbit or limits.download_mbit)
         self._session.announcement.is_relay = monitor.allows_relaying

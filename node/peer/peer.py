@@ -2,8 +2,8 @@
 
     get the data ─► get the weights ─► train in rounds ─► final model
 
-lifecycle.py has the states, and training_phase.py the last three steps. A peer that is stopped saves a checkpoint and announces
-in the directory that it leaves. If its process is killed instead, the training since the last checkpoint is lost.
+lifecycle.py has the states, and training_phase.py the last three steps. A peer that is stopped saves a checkpoint, hands over
+its training (hand_over.py), and leaves. If its process is killed instead, the training since the last checkpoint is lost.
 If memory runs out, the peer deletes its model and gets the weights again, with less memory (memory_budget.py).
 `TrainingPhase._heartbeat_tasks` lists what it does besides its rounds.
 `Participant` is the part that needs no weights. The machines of a pipeline use it too (node/pipeline/machine.py).
@@ -22,6 +22,7 @@ from node.data.disk_estimate import blob_budget_bytes, check_free_disk
 from node.limits.monitor import LimitsMonitor
 from node.peer.find_run import NewRuns
 from node.peer.full_model_workload import FullModelWorkload
+from node.peer.hand_over import HandOver
 from node.peer.lifecycle import Lifecycle, PeerState, Trigger
 from node.peer.options import PeerOptions
 from node.peer.owner_view import OwnerView, OwnStanding
@@ -78,6 +79,7 @@ class Participant(ABC):
         self.node, self.progress = self.session.node, self.session.progress
         self.standing = OwnStanding(self.session)
         self.lifecycle = Lifecycle(self.session.announcement)
+        self.hand_over = HandOver(self.session, self.lifecycle)
         self._workload = self._new_workload()
         if machine_of(self.session.run.peer, resources.certificate) == self.session.run.peer:  # once per machine
             check_free_disk(signed.manifest, resources.store, resources.folder)
@@ -133,7 +135,7 @@ class Participant(ABC):
         return self._waiting.text
 
     def stop(self) -> None:
-        """Save a checkpoint and leave. The step in progress is dropped."""
+        """Save a checkpoint, hand over and leave. The step in progress is dropped."""
         self._is_stopped = True
         self.lifecycle.advance(Trigger.OWNER_STOPPED)
 
@@ -153,8 +155,11 @@ class Participant(ABC):
         """Like `run`, for a peer that does not begin with the command."""
         async with self.node.running():
             self._check_membership()
-            if await self._prepare():
-                await self._train_in_phases()
+            try:
+                if await self._prepare():
+                    await self._train_in_phases()
+            finally:
+                self.hand_over.end()
         if self._exclusion is not None:
             raise self._exclusion
         if self.lifecycle.has_done_work or self._pausing.has_missed_end:
@@ -174,15 +179,25 @@ class Participant(ABC):
             memory_problem = await self._run_phase()
             goes_on = self.lifecycle.advance(Trigger.OUT_OF_MEMORY if memory_problem else Trigger.CHECKPOINT_SAVED)
             if not goes_on and self.lifecycle.state is not PeerState.PAUSED:
+                await self.hand_over.wait()
                 return
             await self._delete_model()
             if memory_problem:
                 self._workload.count_memory_failure(memory_problem)
                 logger.warning("%s; this peer continues from its checkpoint with less memory", memory_problem)
-            if not await self._pausing.wait():
+            if not await self._hand_over_in_pause():
                 return
             self.session.announcement.snapshots = ()  # they are of the previous learner
             await self.node.beat()
+
+    async def _hand_over_in_pause(self) -> bool:
+        """Returns like `Pausing.wait`. A peer that trains again keeps its training in the run itself."""
+        async with asyncio.TaskGroup() as tasks:
+            handing_over = tasks.create_task(self.hand_over.wait())
+            if goes_on := await self._pausing.wait():
+                handing_over.cancel()
+        self.hand_over.end()
+        return goes_on
 
     async def _run_phase(self) -> str:
         """Run one training phase. If memory runs out, this returns the cause, and else an empty string."""
@@ -220,6 +235,7 @@ class Participant(ABC):
             unit=self.manifest.unit,
             privacy=self._workload.privacy(),
             divergence=divergence_remedy(self.manifest) if progress.has_diverged else "",
+            hand_over_problem=self.hand_over.problem,
             is_stopped=self._is_stopped,
             is_replaced=self.lifecycle.state is PeerState.FOLLOWING,
             is_out_of_quota=self.lifecycle.state is PeerState.OUT_OF_QUOTA,
@@ -302,6 +318,7 @@ class Peer(Participant):
             lifecycle=self.lifecycle,
             max_rounds=self._options.max_rounds,
             pausing=self._pausing,
+            hand_over=self.hand_over,
         )
         await self._phase.run(self._waiting)
 

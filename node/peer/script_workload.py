@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 from node.checkpoints.snapshots import Snapshots
 from node.data.work_unit_choice import WorkUnitChoice
-from node.events import peer_name
+from node.events import NodeEvent, peer_name
 from node.learners.script.channel import ScriptChannel
 from node.learners.script.custom_weights import fetch_custom_weights, frozen_fingerprints, initial_weights
 from node.learners.script.script_learner import ScriptLearner
@@ -27,6 +27,7 @@ class ScriptWorkload(Workload):
         self._channel = channel
         self._learner: ScriptLearner | None = None
         self._has_warned = False
+        session.events.listen(self._note_event)
 
     async def new_learner(self) -> Learner:
         session = self._session
@@ -79,6 +80,14 @@ class ScriptWorkload(Workload):
             return False
         finally:
             counters.can_hand_over = False
+
+    @property
+    def may_hand_over(self) -> bool:
+        return not self._channel.counters.has_bad_weights
+
+    def _note_event(self, event: NodeEvent) -> None:
+        if event.name == "weights_progress":
+            self._channel.counters.is_transferring = event.fields["fraction"] < 1.0
 
     async def release(self) -> None:
         self._learner = None

@@ -1,7 +1,7 @@
 """Begins the ending (ending_machine.py) when a script stops training before the run is over.
 
 While the script waits, its peer goes on averaging with the others. The last trusted peers then agree on one result, and
-hand it to the bootstrap node. The run does not end here yet, because the scripts may be started again.
+hand it over (hand_over.py). The run does not end here yet, because the scripts may be started again.
 """
 
 import asyncio
@@ -51,22 +51,8 @@ class StoppedScript:
 
     async def run_ending(self) -> None:
         """Call this after the rounds have stopped. It starts a new machine, whose round and deadline are those of now."""
-        session = self._session
         await self._announce()
-        ending = self._new_ending(start=EndingStep.STOPPED_EARLY, has_trained=self._counters.num_samples > 0)
-        await ending.advance()
-        if ending.state.step is EndingStep.DONE:  # there is nothing to hand over
-            return
-        await ending.run()
-        if session.run.member.is_trusted:
-            if ending.facts().is_approved:
-                session.events.info("result_kept", "No peer trains any more. The bootstrap node has the newest weights")
-            else:
-                session.events.warn(
-                    "result_not_kept",
-                    "The bootstrap node has not received the newest weights; start this script again when that node "
-                    "is online",
-                )
+        await self._new_ending(start=EndingStep.STOPPED_EARLY, has_trained=self._counters.num_samples > 0).run()
 
     async def _announce(self) -> None:
         """A heartbeat first writes and then reads. So of two peers that stop together, at least one sees that it is last."""

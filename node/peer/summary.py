@@ -39,6 +39,8 @@ class Summary:
     """What to do, if training has diverged; otherwise empty."""
     little_change: str = ""
     """What to do, if the finished run has hardly improved the model; otherwise empty."""
+    hand_over_problem: str = ""
+    """A sentence, if this peer leaves with training that no other node has; otherwise empty."""
     is_stopped: bool = False
     """Whether the owner has stopped this peer."""
     is_replaced: bool = False

@@ -15,6 +15,7 @@ from node.checkpoints.sharing import Sharing
 from node.checkpoints.snapshots import Snapshots
 from node.peer.ending import Ending, RunOutcome, report_end
 from node.peer.ending_machine import EndingStep
+from node.peer.hand_over import HandOver
 from node.peer.lifecycle import Lifecycle, PeerState, Trigger
 from node.peer.pausing import Pausing
 from node.peer.waiting import Waiting
@@ -42,12 +43,20 @@ class TrainingPhase:
     """Set once the weights are loaded."""
 
     def __init__(
-        self, session: Session, *, workload: Workload, lifecycle: Lifecycle, pausing: Pausing, max_rounds: int
+        self,
+        session: Session,
+        *,
+        workload: Workload,
+        lifecycle: Lifecycle,
+        pausing: Pausing,
+        hand_over: HandOver,
+        max_rounds: int,
     ) -> None:
         self._session = session
         self._workload = workload
         self._lifecycle = lifecycle
         self._pausing = pausing
+        self._hand_over = hand_over
         self._max_rounds = max_rounds
         self._checkpoints = Checkpoints(
             session.folder / "checkpoints",
@@ -62,7 +71,7 @@ class TrainingPhase:
         """How the run has ended for this peer; None if it has not trained until then."""
 
     async def run(self, waiting: Waiting) -> None:
-        """Train until the run ends or the lifecycle says so, then save a checkpoint. Call this only once.
+        """Train until the run ends or the lifecycle says so, then save a checkpoint and offer the weights. Call this once.
 
         Raises:
             OutOfMemoryError: memory ran out. It may be inside an exception group.
@@ -88,11 +97,19 @@ class TrainingPhase:
         if await waiting.until_started() and session.run.facts.control.approved is not None:
             start = await self._workload.load_weights(snapshots, self._checkpoints)  # this peer has missed the start
         self.learner = learner
+        if self._workload.may_hand_over:
+            self._hand_over.expect()
         try:
             async with learner.running(start.data):
                 await self._run_rounds(snapshots, start)
+        except BaseException:
+            self._hand_over.end()
+            snapshots.delete_all()
+            raise
         finally:
             await self._try_to_save(learner.state, final=True)
+        if not (self._workload.may_hand_over and await self._hand_over.offer_snapshot(snapshots)):
+            self._hand_over.end()
             snapshots.delete_all()
 
     async def _run_rounds(self, snapshots: Snapshots, start: Start) -> None:

@@ -52,6 +52,11 @@ class Workload:
         await rounds.run()
         return True
 
+    @property
+    def may_hand_over(self) -> bool:
+        """Whether the peer offers its learner's weights when it stops or pauses (hand_over.py)."""
+        return True
+
     async def release(self) -> None:
         """Forget the newest learner, so that its memory is free."""
 

@@ -23,7 +23,6 @@ from typing import Literal
 from protocol.deadlines import (
     DAY_S,
     HEARTBEAT_S,
-    LEAVING_S,
     MARGIN_S,
     MAX_LOST_TRAINING_S,
     PATIENCE_S,
@@ -84,6 +83,7 @@ class MachineView:
     copies: StageVersions = field(default_factory=dict)
     awaited: frozenset[int] = frozenset()
     cannot_move: bool = False
+    is_handing_over: bool = False
     placement: Placement = field(default_factory=Placement)
 
     def version(self, stage: int) -> int:
@@ -265,7 +265,7 @@ def _disk_action(state: ControllerState, facts: MachineFacts, stage: int) -> Sta
     version = facts.own.version(stage)
     copy = facts.own.copies.get(stage, 0)
     if facts.wish:
-        return _first((copy < version and stage in _to_hand_over(facts), StageAction.EXPORT))
+        return _first((stage in _to_export(facts), StageAction.EXPORT))
     ready = facts.ready
     phase = facts.phases.get(stage)
     holders = state.holders(stage)
@@ -283,11 +283,16 @@ def _disk_action(state: ControllerState, facts: MachineFacts, stage: int) -> Sta
     saved = facts.own.saved.get(stage, math.inf)
     is_superseded = any(ready[name].saved.get(stage, 0) > saved for name in holders & facts.runners(stage))
     has_newer_backup = any(view.copies.get(stage, 0) > copy for name, view in ready.items() if name not in holders)
+    # Without room for a stage that is handed over, the leader stores it for the next machine.
+    is_only_outside = all(view.version(stage) < newest_copy for view in ready.values())
+    is_offered = any(view.is_handing_over and view.copies.get(stage) == newest_copy for view in facts.machines.values())
+    must_store = is_offered and is_only_outside and not holders and not facts.has_room and facts.name == min(ready)
     return _first(
         (is_requested and phase is not StagePhase.LOADING, StageAction.EXPORT),
         (lacks_backup and phase is StagePhase.TRAINING, StageAction.EXPORT),
         (can_fetch and version < needed.get(facts.name, 0) and not awaits_export, StageAction.FETCH),
         (can_fetch and is_backup and is_complete, StageAction.FETCH),
+        (can_fetch and must_store, StageAction.FETCH),
         (phase is None and facts.name not in holders and is_superseded, StageAction.DELETE_CHECKPOINT),
         (copy > 0 and not is_backup and is_complete and has_newer_backup, StageAction.DELETE_COPY),
     )
@@ -367,7 +372,7 @@ def remember(state: ControllerState, facts: MachineFacts) -> ControllerState:
         awaited=awaited,
         unattended=state.unattended.intersection(facts.phases).union(() if facts.has_bootstrap_node else finishing),
         placement=max(placements, key=lambda known: (known.number, len(known.stages), sorted(known.stages.items()))),
-        leaving_since_s=min(state.leaving_since_s, facts.now_s) if facts.wish else math.inf,
+        leaving_since_s=min(state.leaving_since_s, facts.now_s) if facts.wish and not facts.own.running else math.inf,
         now_s=facts.now_s,
     )
 
@@ -493,23 +498,25 @@ def _is_worth_moving(planned: PlanResult, facts: MachineFacts, *, slow_s: float)
 # ---- leaving
 
 
-def _to_hand_over(facts: MachineFacts) -> set[int]:
-    """The stages whose newest weights must be provided before this machine leaves. In a pause, it still serves its copies."""
-    own = facts.own
-    ready = facts.ready.values()
-    stages = {s for s in facts.stages if own.version(s) > max((view.version(s) for view in ready), default=0)}
-    if facts.wish == "pause":
-        return {stage for stage in stages if own.version(stage) > own.copies.get(stage, 0)}
-    stages = {stage for stage in stages if not facts.is_in_training(stage, own.version(stage))}
-    is_quick = sum(facts.transfer_s[stage] for stage in stages) <= LEAVING_S / 2
-    return stages if is_quick and facts.has_room and not facts.is_run_over else set()
+def unshared_stages(facts: MachineFacts) -> list[int]:
+    """The stages whose newest training only this machine has. It hands them over (newest_stages.py)."""
+    return [
+        stage
+        for stage in facts.stages
+        if facts.own.version(stage) > max((view.version(stage) for view in facts.ready.values()), default=0)
+        and not (facts.is_in_training(stage, facts.own.version(stage)) or facts.is_run_over)
+    ]
+
+
+def _to_export(facts: MachineFacts) -> list[int]:
+    return [stage for stage in unshared_stages(facts) if facts.own.version(stage) > facts.own.copies.get(stage, 0)]
 
 
 def _may_leave(state: ControllerState, facts: MachineFacts) -> bool:
     phases = set(facts.phases.values())
     if facts.wish is not None:
-        is_late = facts.now_s >= state.leaving_since_s + (LEAVING_S if facts.wish == "stop" else MARGIN_S)
-        return not facts.own.running and not facts.busy and (is_late or not _to_hand_over(facts))
+        has_failed = facts.now_s >= state.leaving_since_s + PATIENCE_S  # an export in progress counts as busy
+        return not facts.own.running and not facts.busy and (has_failed or not _to_export(facts))
     if facts.has_done_rounds and phases >= {StagePhase.DONE, StagePhase.WAITING}:
         return True
     if facts.name not in state.placement.stages or any(_is_due(state, facts, stage) for stage in facts.stages):

@@ -39,6 +39,7 @@ from node.pipeline.controller import (
 from node.pipeline.machine_reports import MachineReports
 from node.pipeline.machine_views import MachineViews
 from node.pipeline.memory import StageEstimate, StageRecipes
+from node.pipeline.newest_stages import NewestStages
 from node.pipeline.passes.forwarder import Uplink
 from node.pipeline.passes.links import NetworkLinks, are_links_known
 from node.pipeline.planning.placement import backup_stages, fitting, plan_placement
@@ -168,7 +169,7 @@ class StageMachine(Participant):
         return missing_stages_text(self.node.directory.neighbourhood.values(), self.manifest.stages) or other
 
     def stop(self) -> None:
-        """Save all stages at once. The machine leaves when the controller says so, after a handover."""
+        """Save all stages at once. The training phase ends when the controller has exported them."""
         self._is_stopped = True
         for peer in self.stage_peers.values():
             peer.stop()
@@ -208,6 +209,7 @@ class StageMachine(Participant):
         try:
             async with self.node.on_heartbeats([*self._workload.data_and_memory_tasks(), self._measure_speed]):
                 self.lifecycle.advance(Trigger.WEIGHTS_LOADED)
+                self.hand_over.expect()
                 session.compute.account.set_default("waiting")
                 await self.lifecycle.work(self._supervise)
         finally:
@@ -246,6 +248,9 @@ class StageMachine(Participant):
                 self.state, actions = reconcile(self.state, facts)
                 if actions.leave:
                     triggers = {"stop": Trigger.OWNER_STOPPED, "pause": Trigger.LIMIT_REACHED, None: Trigger.WORK_DONE}
+                    if facts.wish:
+                        stages = NewestStages(lambda: self._facts(None), backup=self._backup, run=self.node.facts)
+                        self.hand_over.offer(stages)
                     self.lifecycle.advance(triggers[facts.wish])
                     break
                 if actions.plan is not None and planning is None:
@@ -323,7 +328,7 @@ class StageMachine(Participant):
             saved_steps=list(map(self._saved.get, self.manifest.stages)),
             copy_steps=list(map(copies.get, self.manifest.stages)),
             awaited=self._views.awaited(self.state),
-            is_leaving=self._owner_request() is not None,
+            is_leaving=self._owner_request() is not None or self.lifecycle.state is PeerState.PAUSED,
             cannot_move=self._since_failed_move_s < FORGET_FAILURE_S,
             placement=self.state.placement,
         )

@@ -112,6 +112,7 @@ class MachineViews:
                 views[name] = self._view(record.offer, is_ready=tail_of(peer) in ready)
                 if record.state in ("paused", "leaving"):
                     views[name] = replace(views[name], status="passive" if record.state == "paused" else "gone")
+                    views[name] = replace(views[name], is_handing_over=record.is_handing_over)
         for stage, ref, machine, _ in listed_snapshots(node):
             view = views.get(tail_of(machine))
             if view is not None and ref.ledger.num_steps > view.copies.get(stage, 0):

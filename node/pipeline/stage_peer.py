@@ -162,6 +162,10 @@ class StageWorkload(Workload):
         yield learner.steps.measure_speed
         yield learner.steps.update_plan
 
+    @property
+    def may_hand_over(self) -> bool:
+        return False  # the machine hands over all stages together
+
     async def run_rounds(self, rounds: RoundLoop, snapshots: Snapshots) -> bool:
         await StageRounds(rounds, snapshots=snapshots, lifecycle=self._lifecycle).run()
         return True

@@ -132,13 +132,21 @@ class TrainingState:
 
         The current weights are better if the learning rate has fallen for long enough. Call this after `end_training`.
         """
+        self._drop_worse_result()
+        return self.result_loss()
+
+    def take_newest_result(self) -> None:
+        """Like `end_training` and `keep_better_result`, but without an evaluation unless there is an EMA."""
+        self.end_training()
+        self._drop_worse_result()
+
+    def _drop_worse_result(self) -> None:
         base = self.flat.views(self.replica.base)
         if self._ema is not None and (loss := self._learner.ranking_loss(base)) is not None:
             ema = self.flat.views(self._ema)
             if (ema_loss := self._learner.ranking_loss(ema)) is not None and ema_loss < loss:
                 self.adopt(ema, self.round)
         self._ema = None
-        return self.result_loss()
 
     def result_loss(self) -> float | None:
         """The held-out loss of `result`."""

@@ -63,6 +63,9 @@ class Announcement:
     role: Literal["trainer", "bootstrap", "machine"] = "trainer"
     state: AnnouncedState = "joining"
     pause_reason: PauseReason | None = None
+    may_hand_over: bool = False
+    """From the start of training until the end of the hand-over. So long, a peer that leaves is listed as paused."""
+    is_about_to_pause: bool = False
     duty: int = 100
     is_throttled: bool = False
     is_relay: bool = False
@@ -90,7 +93,7 @@ class Announcement:
         room_bytes = max(0, LISTS_BYTES - sum(map(len, addresses[:8])))
         fields = self._common_fields(addresses)
         if self.role == "machine":
-            fields["state"] = "serving" if self.state == "training" else self.state
+            fields["state"] = "serving" if self.state == "training" else fields["state"]
             links = list(progress.links)[: min(MAX_LINKS, room_bytes // LINK_BYTES)]
             return MachineRecord(**fields, offer=self.offer, links=links)
         fields |= {
@@ -125,7 +128,8 @@ class Announcement:
             "sequence": self._sequence,
             "sent_at_s": self.unix_time(),
             "certificate": self.certificate,
-            "state": self.state,
+            "state": "paused" if self.may_hand_over and self.state == "leaving" else self.state,
+            "is_handing_over": self.may_hand_over and (self.is_about_to_pause or self.state in ("paused", "leaving")),
             "control_number": self.facts.control.number,
             "num_rollbacks": self.num_rollbacks,
             "name": printable(self.name)[:32],

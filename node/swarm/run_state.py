@@ -8,6 +8,7 @@ from node.swarm.announcement import Announcement
 from node.swarm.progress import Progress
 from node.swarm.round_clock import RoundClock
 from node.swarm.time_left import WorkLeft
+from protocol.deadlines import MAX_SILENCE_S
 from protocol.discovery.directory import Directory
 from protocol.identity import PeerId
 from protocol.run.control import Approved
@@ -136,11 +137,38 @@ class RunState:
         return self._is_far_apart(behind=num_used(ledger, self.facts.ledger.units), ahead=self.facts.trained.num_used)
 
     def _is_far_apart(self, *, behind: int, ahead: int) -> bool:
+        return ahead - behind > max(self._usual_lag_units(), FAR_BEHIND_FRACTION * ahead)
+
+    def _usual_lag_units(self) -> float:
         period_tokens = self._counted_tokens_per_s() * exchange_plan(self.manifest).num_slices * self.round_s
-        usual = (
+        return (
             USUAL_LAG_PERIODS * period_tokens / self.facts.ledger.units.mean_tokens + len(self.directory.trainers) + 1
         )
-        return ahead - behind > max(usual, FAR_BEHIND_FRACTION * ahead)
+
+    def has_more_training(self, ledger: LedgerState, *, than: LedgerState) -> bool:
+        """A work unit is marked before its first step, so marks without a step do not count."""
+        versions = self.facts.versions
+        return ledger.num_steps != than.num_steps and wins(versions.of(ledger, round=0), versions.of(than, round=0))
+
+    def is_in_training(self, ledger: LedgerState) -> bool:
+        """Whether another trusted peer `continues` this training, and is not about to stop."""
+        return any(
+            self.continues(record, ledger) and self.directory.silence_s(record.machine) <= MAX_SILENCE_S
+            for record in self.trusted_replicas.values()
+            if not record.is_handing_over
+        )
+
+    def continues(self, trainer: TrainerRecord, ledger: LedgerState) -> bool:
+        """Whether a trainer has as much training as this ledger. One that averages may lag as much as gossip explains."""
+        if trainer.ledger is None:
+            return False
+        if not self.manifest.sync.partners or not self.has_more_training(ledger, than=trainer.ledger):
+            return True
+        num_slices = exchange_plan(self.manifest).num_slices
+        first_round = trainer.round - USUAL_LAG_PERIODS * num_slices
+        averages = any(note.outcome in ("averaged", "clipped") and note.round >= first_round for note in trainer.recent)
+        lag = num_used(ledger, self.facts.ledger.units) - num_used(trainer.ledger, self.facts.ledger.units)
+        return averages and trainer.exchanges_ok >= num_slices and lag <= self._usual_lag_units()
 
     @property
     def far_ahead(self) -> LedgerState | None:

@@ -162,6 +162,8 @@ class BlobStore:
         """The blobs that the budget does not evict once they are complete."""
         self.fetch_locks: dict[BlobId, asyncio.Lock] = defaultdict(asyncio.Lock)
         """To be held while a blob is fetched, so that two tasks never write the same partial file."""
+        self.uploads: dict[BlobId, dict[str, int]] = {}
+        """For each blob that is listed here, the blob server notes up to which byte each trusted peer has read it."""
         self._intact: dict[BlobId, object] = {}
         """The `_file_stamp` that each blob had when it was last found intact."""
         with _disk_errors("keep blobs", root):

@@ -198,6 +198,11 @@ class Directory:
         return {peer: record for peer, record in self.trainers.items() if record.is_trusted}
 
     @property
+    def handing_over(self) -> dict[PeerId, TrainerRecord]:
+        """The trusted peers that stop training, and may still offer their newest weights."""
+        return {peer: r for peer, r in of_role(TrainerRecord, self.peers).items() if r.is_handing_over and r.is_trusted}
+
+    @property
     def neighbours(self) -> Mapping[PeerId, PeerRecord]:
         """The `peers` that share a bucket with us, and therefore have our record, too.
 

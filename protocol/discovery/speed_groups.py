@@ -37,7 +37,9 @@ class SpeedGroups:
     def trainers(self) -> dict[PeerId, TrainerRecord]:
         """The training peers that were found in our groups; empty if this peer uses none."""
         found = {peer: record for group in self._groups.values() for peer, record in group.trainers.items()}
-        leaving = {peer for peer, record in self._directory.all_records.items() if record.state == "leaving"}
+        leaving = {
+            peer for peer, record in self._directory.all_records.items() if record.state in ("leaving", "paused")
+        }
         return {peer: record for peer, record in found.items() if peer not in leaving}
 
     async def update(self) -> bool:

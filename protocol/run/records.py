@@ -302,6 +302,8 @@ class PeerRecord(RoleTag):
     """Where the peer says it can be dialled. Unchecked; see `Transport.learn`."""
     pause_reason: PauseReason | None = None
     """Why the peer is paused. A peer whose quota is used leaves, with this reason in its last record."""
+    is_handing_over: bool = False
+    """The peer stops training, and offers its newest weights if no other node has them (node/peer/hand_over.py)."""
     duty: Annotated[int, Field(ge=0, le=100)] = 100
     """The percentage of the time in which the owner lets the peer compute."""
     is_throttled: bool = False

@@ -67,6 +67,8 @@ class Life:
     script: ToyScript | None = None
     stop: Callable[[], object] = lambda: None
     is_stopped: bool = False
+    healthy_at_stop_s: float = 0.0
+    """At Ctrl-C, for how long the bootstrap node and all running peers had been without a fault."""
     had_full_disk: bool = False
     events: list[NodeEvent] = field(default_factory=list)
     summary: Summary | None = None
@@ -146,7 +148,7 @@ class TrueHistory:
         patch(TrainingState, "apply", self._apply)
         patch(TrainingState, "adopt", self._adopt)
         patch(TrainingState, "restore", self._restore)
-        patch(TrainingState, "keep_better_result", self._keep_better_result)
+        patch(TrainingState, "_drop_worse_result", self._drop_worse_result)
         for name in ("checkpoint", "weights_only_checkpoint"):
             patch(TrainingState, name, self._checkpoint)
         patch(Snapshots, "_write", self._write_snapshot)
@@ -204,9 +206,9 @@ class TrueHistory:
         original(state, tensors, meta)
         self._steps[state] = Steps().union(*self.steps_in(state.flat.views(tensors["theta"])))
 
-    def _keep_better_result(self, original: Callable[..., float | None], state: TrainingState) -> float | None:
+    def _drop_worse_result(self, original: Callable[..., None], state: TrainingState) -> None:
         self._remember(state, state.result)  # it may adopt its own EMA
-        return original(state)
+        original(state)
 
     def _checkpoint(self, original: Callable[..., tuple[Weights, Any]], state: TrainingState) -> tuple[Weights, Any]:
         tensors, meta = original(state)

@@ -27,7 +27,7 @@ from node.runtime.compute import Compute
 from node.runtime.home import Home, blobs_of, keep_manifest
 from node.swarm.control_file import ControlFile
 from node.swarm.swarm_node import LocalResources
-from protocol.deadlines import DAY_S, LEAVING_S
+from protocol.deadlines import DAY_S
 from protocol.discovery.directory import validate_entry
 from protocol.errors import LlmNodeError, UserError
 from protocol.identity import Identity, PeerId
@@ -50,14 +50,16 @@ BYTES_PER_S = 1e7
 CALL_S = 0.05
 WAIT_FOR_S = 70.0
 """The action `wait_for` gives up after this time."""
+HAND_OVER_S = 45.0
+"""An owner presses Ctrl-C again after this time, which skips the hand-over."""
 STOP_S = 30.0
-"""An owner presses Ctrl-C again after this time, which kills the node."""
+"""The node must then end within this time."""
 IDLE_S = 240.0
 """Without faults, a run that takes no step for this long, and does not end, hangs."""
 MAX_CALM_S = 1500.0
 NUM_ATTEMPTS = 2
 """How often the owners run their commands after the faults. A rollback, say, may arrive just as a peer leaves."""
-_ROUTINE = {"step", "checkpoint_saved", "serving", "back_up_key"}
+_ROUTINE = {"step", "checkpoint_saved", "serving", "back_up_key", "weights_progress"}
 """Events that are left out of the trace."""
 
 
@@ -197,16 +199,21 @@ class StoryWorld:
         if (life := self.running.get(name)) is None:
             return
         life.is_stopped = True
+        life.healthy_at_stop_s = min(self.healthy_s(node) for node in {ORGANISER_NAME, *self.running})
         is_joining = life.peer is None or life.peer.lifecycle.state is PeerState.JOINING
         life.process.call(life.stop if life.peer is None or is_joining else life.peer.stop)
-        limit_s = STOP_S + LEAVING_S * bool(self.manifest.stages)
+        if life.peer is not None and not await self._ends_within(name, HAND_OVER_S):
+            life.process.call(life.peer.hand_over.skip)
+        if not await self._ends_within(name, STOP_S):
+            life.errors.append(TimeoutError(f"the node still runs {STOP_S:.0f} s after the last Ctrl-C"))
+            self.on_end(life)
+            self.kill(name)
+
+    async def _ends_within(self, name: str, limit_s: float) -> bool:
         deadline_s = self.loop.true_s + limit_s
         while name in self.running and self.loop.true_s < deadline_s:  # noqa: ASYNC110
             await asyncio.sleep(0.2)
-        if name in self.running:
-            life.errors.append(TimeoutError(f"the node still runs {limit_s:.0f} s after Ctrl-C"))
-            self.on_end(life)
-            self.kill(name)
+        return name not in self.running
 
     def kill(self, name: str) -> None:
         if (life := self.running.pop(name, None)) is not None:

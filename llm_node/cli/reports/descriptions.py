@@ -180,6 +180,8 @@ def summary_lines(summary: Summary) -> list[str]:
         lines.append(f"{summary.evaluation_set.capitalize()} loss {change} nats per token.")
     if summary.privacy:
         lines.append(summary.privacy)
+    if summary.hand_over_problem and not summary.has_missed_end:
+        lines.append(f"{summary.hand_over_problem}.")
     if summary.finished and not (summary.is_handed_over or summary.divergence):
         lines.append(
             "The organiser has not confirmed this model, and may lack it. To hand it over, keep this home, and run the "

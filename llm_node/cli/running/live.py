@@ -118,9 +118,11 @@ class LiveView:
         state = machine.shown_state
         progress, traffic = peer.progress, peer.progress.traffic
         amount = f"↑ {size(traffic.sent_bytes)}  ↓ {size(traffic.received_bytes)}"
-        if self._weights.text and state != "paused":
+        if self._weights.text and (state != "paused" or machine.session.announcement.may_hand_over):
             bar = ProgressBar(total=1.0, completed=self._weights.fraction, width=40)
-            return _rows([("joining", self._weights.text), ("", bar), ("", amount)])
+            return _rows(
+                [(state if state in ("paused", "leaving") else "joining", self._weights.text), ("", bar), ("", amount)]
+            )
         if state == "joining":
             return _rows([("joining", f"downloading data and weights   {amount}")])
         if state == "paused":

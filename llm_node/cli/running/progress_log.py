@@ -93,7 +93,7 @@ def _progress_text(machine: Participant, *, weights: str) -> str:
     peer = machine.shown
     progress, traffic, run = peer.progress, peer.progress.traffic, peer.session.run
     state = machine.shown_state
-    if weights and state != "paused":
+    if weights and (state != "paused" or machine.session.announcement.may_hand_over):
         return weights
     if state == "joining":
         return f"Getting the data and the weights · received {size(traffic.received_bytes)}"

@@ -1,7 +1,8 @@
 """Runs `llm-node bootstrap` and `llm-node join` in a terminal: event loop, signals and output.
 
-After Ctrl-C, SIGTERM or a closed terminal (SIGHUP) a peer drops the step in progress, saves its state, and announces in
-the directory that it leaves. Before training has begun, the command ends at once. A second Ctrl-C also ends it at once.
+After Ctrl-C, SIGTERM or a closed terminal (SIGHUP) a peer drops the step in progress, saves its state, hands over its
+training, and leaves. Before training has begun, the command ends at once. A second Ctrl-C skips the hand-over, but not
+the checkpoint. A third one ends the command at once.
 
 A script that hosts its run starts the bootstrap node in the same way, and reads the lines of `print_for_host`.
 """
@@ -128,7 +129,7 @@ def run_peer(
         async with contextlib.AsyncExitStack() as stack:
 
             async def on_start(peer: Participant) -> None:
-                _on_signals(lambda: _leave(peer, this, events))
+                _on_signals(lambda: _leave(peer, this, events), hurry=lambda: _skip_hand_over(peer, events))
                 if view is not None:
                     _describe_run(console, peer, options, monitor=monitor, events=events)
                     await stack.enter_async_context(view.showing(peer))
@@ -193,13 +194,19 @@ def _leave(peer: Participant, joining: asyncio.Task[Any], events: EventLog) -> N
     if peer.lifecycle.state is PeerState.JOINING:
         joining.cancel()
     else:
-        events.info("leaving", "Saving and leaving; Ctrl-C again quits at once")
+        events.info("leaving", "Saving and leaving")
         peer.stop()
 
 
-def _on_signals(leave: Callable[[], object]) -> None:
-    """Call `leave` at the first signal. After that, Ctrl-C ends the process at once, and the other signals are ignored,
-    because a closing terminal sends SIGHUP twice."""
+def _skip_hand_over(peer: Participant, events: EventLog) -> bool:
+    if is_skipped := peer.hand_over.skip():
+        events.info("hand_over_skipped", "Leaving as soon as the checkpoint is saved; Ctrl-C again quits at once")
+    return is_skipped
+
+
+def _on_signals(leave: Callable[[], object], *, hurry: Callable[[], bool] = lambda: False) -> None:
+    """Call `leave` at the first signal. After that, Ctrl-C calls `hurry`, and ends the process at once if that returns
+    False. The other signals are ignored, because a closing terminal sends SIGHUP twice."""
     is_leaving = False
 
     def on_signal(number: signal.Signals) -> None:
@@ -207,7 +214,7 @@ def _on_signals(leave: Callable[[], object]) -> None:
         if not is_leaving:
             is_leaving = True
             leave()
-        elif number == signal.SIGINT:
+        elif number == signal.SIGINT and not hurry():
             Console(file=safe_stream(sys.stdout)).show_cursor()  # the live panel has hidden the cursor
             os._exit(130)
 

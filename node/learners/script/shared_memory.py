@@ -41,6 +41,8 @@ class Counters(ctypes.Structure):
         batches_hash: see `FullModelRecord`.
         is_done: the script has stopped training, so the peer must hand over its weights (node/peer/stopped_script.py).
         is_waiting: after that, the script still waits for the other peers.
+        has_bad_weights: the script's weights have failed the undo check, so they are not handed over.
+        is_transferring: the peer sends or receives the weights, so the script must not end it yet.
         can_hand_over: the peer reacts to `is_done` now. Otherwise only a signal lets it leave.
         may_train: otherwise the script waits, as in a pause and during the final averaging.
         duty: the fraction of the time in which the owner's limits let it compute.
@@ -52,6 +54,8 @@ class Counters(ctypes.Structure):
     batches_hash: float
     is_done: float
     is_waiting: float
+    has_bad_weights: float
+    is_transferring: float
     can_hand_over: float
     may_train: float
     duty: float
