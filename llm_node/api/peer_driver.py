@@ -71,7 +71,7 @@ class PeerDriver:
         if samples:
             self._counters.has_bad_weights = True
             self._requests.undo_check.after_step()
-            self._has_good_weights = True
+            self._counters.has_bad_weights = False
             self._counters.batches_hash = self._batches.end_step() or self._counters.batches_hash
         now_s = time.monotonic()
         self._counters.num_samples += samples

@@ -181,15 +181,13 @@ class Joining:
         changes = self._run.facts.changes
         if is_awaited := bool(self._offers.awaited):
             self._events.info("awaiting_hand_over", "Another peer has just stopped training; waiting for its weights")
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(deadlines_of(self._run.manifest).hand_over_s):
-                    await changes.until(lambda: not self._offers.awaited)
+            await changes.until(
+                lambda: not self._offers.awaited, timeout_s=deadlines_of(self._run.manifest).hand_over_s
+            )
         if not self._run.trusted_replicas:  # the approval of those weights may still be on its way
             records = self._run.directory.all_records.values()
             number = max((record.control_number for record in records if record.is_trusted), default=0)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(SPREAD_S):
-                    await changes.until(lambda: self._run.facts.control.number >= number)
+            await changes.until(lambda: self._run.facts.control.number >= number, timeout_s=SPREAD_S)
         return is_awaited
 
     async def _wait_for_snapshot(self, *, against: ModelVersion | None = None) -> bool:

@@ -6,9 +6,6 @@ After the pause it gets weights in the same way as after a restart.
 A peer for which too little memory is free waits in the same way.
 """
 
-import asyncio
-import contextlib
-
 from averaging.config import DEFAULT_CONFIG
 from node.data.disk_estimate import max_disk_bytes
 from node.events import EventLog
@@ -97,11 +94,9 @@ class Pausing:
     async def _wait_for_end_of_shift(self) -> None:
         """The hours of the present trainers may end just now. Their records need a moment to say so."""
         run = self._session.run
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(SPREAD_S):
-                await run.facts.changes.until(
-                    lambda: not run.trusted_replicas or self._lifecycle.state is not PeerState.PAUSED
-                )
+        await run.facts.changes.until(
+            lambda: not run.trusted_replicas or self._lifecycle.state is not PeerState.PAUSED, timeout_s=SPREAD_S
+        )
 
     async def _reason_to_wait(self) -> Pause | None:
         # The owner may also ask for a pause while the memory is measured.

@@ -76,6 +76,7 @@ class MachineReports:
             finished=is_finished,
             agreed=present[0].agreed and all(part.agreed for part in present),
             is_handed_over=all(part.is_handed_over for part in present),
+            hand_over_problem=own.hand_over_problem,
             is_stopped=own.is_stopped,
             is_replaced=own.is_replaced,
             is_out_of_quota=own.is_out_of_quota,

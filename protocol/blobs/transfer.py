@@ -113,7 +113,8 @@ class _BlobServer:
             raise ProtocolError(f"asked for leaf {leaf} of a blob with {leaves.num_leaves} leaves", peer=stream.peer)
         data = await asyncio.to_thread(self._store.read_leaf, blob, leaves, leaf)
         await _send(stream, BlobReply(status="ok"), data)
-        if (upload := self._store.uploads.get(blob)) is not None and self._incoming.member(stream.peer).is_trusted:
+        member = self._incoming.member(stream.peer)
+        if (upload := self._store.uploads.get(blob)) is not None and member is not None and member.is_trusted:
             upload[stream.peer] = max(upload.get(stream.peer, 0), leaf * LEAF_BYTES + len(data))
 
 

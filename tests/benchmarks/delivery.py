@@ -1,6 +1,6 @@
 """Does the user get the model that the swarm has trained? Runs the real commands with all valid pairs of features.
 
-    python -m tests.benchmarks.delivery [--json] [--cases pairs full qlora private int8 fp32 rounding wrapped,4bit,two]
+    python -m tests.benchmarks.delivery [--json] [--cases pairs full qlora private int8 fp32 rounding shifts wrapped,4bit,two]
 
 `pairs` stands for the generated cases (delivery_runs/cases.py), which use a small trained base. Only transformers, peft
 and llama.cpp judge the exports, so llama-server must be on PATH. The files of a failing case stay in build/delivery.
@@ -14,10 +14,13 @@ The last line is one JSON object with the numbers of `cases` and `failures`, the
     after            the accuracy of that export
     exports          these three for each format
     problems         empty if the case has passed (delivery_runs/checks.py)
+
+The row `shifts` has `lost_steps` instead of the losses (delivery_runs/shifts.py).
 """
 
 import os
 import shutil
+from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 from multiprocessing import get_context
@@ -26,6 +29,7 @@ from model.hardware.devices import cpu_description
 from tests import ROOT
 from tests.benchmarks.delivery_runs.cases import REAL_MODEL, ROWS, DeliveryCase, pairwise_cases
 from tests.benchmarks.delivery_runs.checks import MAX_LOSS_GAP, check_case
+from tests.benchmarks.delivery_runs.shifts import check_shifts
 from tests.benchmarks.delivery_runs.small_base import small_base
 from tests.benchmarks.harness import arguments_for, finish
 from tests.benchmarks.results import Figures, Results
@@ -34,6 +38,8 @@ from tests.model.formats.real_models import download
 FOLDER = ROOT / "build" / "delivery"
 CI_LLAMA_CPP = "~/.cache/llm-node-ci/llama.cpp/bin"
 """Where .ci/run installs it."""
+SCENARIOS = {"shifts": check_shifts}
+"""The rows that have commands and checks of their own."""
 
 
 def prepare_model(kind: str) -> str:
@@ -44,11 +50,11 @@ def prepare_model(kind: str) -> str:
     return str(small_base(kind, FOLDER / "bases"))
 
 
-def measure(name: str, case: DeliveryCase, model: str) -> Figures:
+def measure(name: str, check: Callable[..., Figures]) -> Figures:
     folder = FOLDER / name.replace(",", "_")
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(parents=True)
-    result = check_case(case, model=model, folder=folder)
+    result = check(folder=folder)
     if result["problems"]:
         print(f"{name} FAILED, see {folder}", *result["problems"], sep="\n  ", flush=True)
     else:
@@ -57,7 +63,7 @@ def measure(name: str, case: DeliveryCase, model: str) -> Figures:
 
 
 def select_cases(names: list[str], *, seed: int) -> dict[str, DeliveryCase]:
-    cases = {name: ROWS.get(name) or DeliveryCase.parse(name) for name in names if name != "pairs"}
+    cases = {name: ROWS.get(name) or DeliveryCase.parse(name) for name in names if name not in ("pairs", *SCENARIOS)}
     return cases | {str(case): case for case in pairwise_cases(seed) if "pairs" in names}
 
 
@@ -73,7 +79,9 @@ def summarize(results: dict[str, Figures]) -> Figures:
 def main() -> None:
     """Run and print."""
     parser = arguments_for(__doc__)
-    parser.add_argument("--cases", nargs="+", default=[*ROWS, "pairs"], help="pairs, a row, or levels with commas")
+    parser.add_argument(
+        "--cases", nargs="+", default=[*ROWS, *SCENARIOS, "pairs"], help="pairs, a row, or levels with commas"
+    )
     parser.add_argument("--seed", type=int, default=0, help="chooses the cases that cover the pairs")
     parser.add_argument("--jobs", type=int, default=2, help="cases at a time")
     arguments = parser.parse_args()
@@ -89,12 +97,16 @@ def main() -> None:
         kinds = sorted({case.model for case in cases.values()})
         models = dict(zip(kinds, pool.map(prepare_model, kinds), strict=True))
     stored = Results("delivery", parser, arguments)
-    runs = {name: partial(measure, name, case, models[case.model]) for name, case in cases.items()}
+    runs = {
+        name: partial(measure, name, partial(check_case, case, model=models[case.model]))
+        for name, case in cases.items()
+    }
+    runs |= {name: partial(measure, name, check) for name, check in SCENARIOS.items() if name in arguments.cases}
     stored.measure_in_processes(runs, jobs=arguments.jobs)
-    results = {name: stored[name] for name in cases}
+    results = {name: stored[name] for name in runs}
     summary = summarize(results)
     print(summary)
-    rows = {name: results.pop(name) for name in ROWS if name in results}
+    rows = {name: results.pop(name) for name in (*ROWS, *SCENARIOS) if name in results}
     finish({**summary, **rows, "generated": results, "cpu": cpu_description()}, arguments)
 
 

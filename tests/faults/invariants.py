@@ -1,8 +1,9 @@
-"""The five invariants, judged by the facts (facts.py) and by what the owners could export.
+"""The six invariants, judged by the facts (facts.py) and by what the owners could export.
 
     ends        The run ends, nothing hangs or crashes, and nodes that can reach each other have one model.
     keeps       The final model is as good as the best one that a trusted peer has saved, within noise.
     newest      The newest weights of a stage are never dropped (stage_weights.py).
+    shifts      A peer that is stopped hands over the training that no other node has (shifts.py).
     trains      A run is complete only if its model has been trained on its length.
     tells       What a node tells its owner at the end is true.
 
@@ -21,6 +22,7 @@ from protocol.run.model_version import has_ended
 from tests.faults.facts import Life, Weights, are_same
 from tests.faults.machines import is_disk_full
 from tests.faults.runs import ROUND_S, STEP_TOKENS, true_loss
+from tests.faults.shifts import ShiftReferee
 from tests.faults.stage_weights import StageReferee
 from tests.faults.story import ORGANISER_NAME
 from tests.faults.world import StoryWorld
@@ -44,6 +46,7 @@ class Referee(logging.Handler):
         """The first one of each kind."""
         self._world = world
         self._history = world.history
+        self._shifts = ShiftReferee(world, report=self._report)
         if world.manifest.stages:
             StageReferee(world, report=self._report)
 
@@ -68,6 +71,7 @@ class Referee(logging.Handler):
             return
         words = " ".join(summary_lines(life.summary)[1:])
         self._world.note(f"    {life.name} leaves: {words}")
+        self._shifts.judge_stop(life)
         if "its organiser has the final model" in words and not self._history.approved:
             self._report("tells/missed_end", f"{life.name} says that the organiser has a final model")
         if life.summary.finished and (weights := _weights_of(*life.trainers)):

@@ -7,6 +7,7 @@ from typing import Any
 from bootstrap.checkpoints.approval import Approval
 from node.checkpoints.own_checkpoints import Checkpoints
 from node.peer.ending import Ending
+from node.peer.hand_over import NewestSnapshot
 from node.peer.training_phase import TrainingPhase
 from node.pipeline.controller import MachineFacts
 from node.swarm.run_state import RunState
@@ -82,6 +83,11 @@ def _takeover_without_waiting() -> None:
     patch(MachineFacts, "training_s", lambda *_: 0.0)
 
 
+def _leaving_without_hand_over() -> None:
+    """A peer that stops assumes that other nodes have its training."""
+    patch(NewestSnapshot, "are_shared", lambda *_: True)
+
+
 PLANTED: dict[str, Callable[[], None]] = {
     "weights_by_round": _weights_by_round,
     "data_counts_without_weights": _data_counts_without_weights,
@@ -89,4 +95,5 @@ PLANTED: dict[str, Callable[[], None]] = {
     "adopted_model_not_saved": _adopted_model_not_saved,
     "no_approval_after_rollback": _no_approval_after_rollback,
     "takeover_without_waiting": _takeover_without_waiting,
+    "leaving_without_hand_over": _leaving_without_hand_over,
 }

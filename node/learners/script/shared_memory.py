@@ -33,7 +33,7 @@ Message = dict[str, Any]
 
 
 class Counters(ctypes.Structure):
-    """The script writes the first five, and the peer all others.
+    """The script writes the first six, and the peer all others.
 
     Attributes:
         num_samples: trained since the script began.

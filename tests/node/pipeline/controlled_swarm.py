@@ -15,6 +15,7 @@ from node.pipeline.controller import (
     StageAction,
     StagePhase,
     reconcile,
+    unshared_stages,
 )
 from protocol.run.records import StageMemory
 
@@ -41,6 +42,7 @@ class ControlledMachine:
     mode: Literal["on", "paused", "off"] = "on"
     failing: StageAction | None = None
     cannot_move: bool = False
+    is_handing_over: bool = False
     side: int = 0
     """Of a partition."""
     delay: int = 1
@@ -62,12 +64,14 @@ class ControlledMachine:
             copies=dict(self.copies),
             awaited=frozenset(self.state.awaited),
             cannot_move=self.cannot_move,
+            is_handing_over=self.is_handing_over,
             placement=self.state.placement,
         )
 
     def switch(self, mode: Literal["on", "paused", "off"]) -> None:
         """Lose everything that is not on the disk."""
         self.mode = mode
+        self.is_handing_over = False
         self.wish = self.planned = None
         self.running.clear()
         self.stopped.clear()
@@ -105,6 +109,8 @@ class ControlledSwarm:
             for machine in self.machines.values():
                 if machine.mode == "on":
                     self._control(machine)
+                elif machine.is_handing_over and not ((facts := self._facts(machine)).ready and unshared_stages(facts)):
+                    machine.switch("off")
             for side in (0, 1):
                 self._train([other for other in self.machines.values() if other.side == side])
             for machine in self.machines.values():
@@ -166,7 +172,9 @@ class ControlledSwarm:
             assert self.newest(stage) == newest, f"{action} has dropped the newest weights"
         if actions.leave:
             assert not machine.running
-            machine.switch("paused" if machine.wish == "pause" else "off")
+            is_stopped = machine.wish == "stop"
+            machine.switch("paused" if machine.wish else "off")
+            machine.is_handing_over = is_stopped
 
     def _act(self, machine: ControlledMachine, action: StageAction, stage: int) -> None:
         version = machine.view().version(stage)

@@ -2,6 +2,7 @@
 
 import random
 from dataclasses import replace
+from typing import Literal
 
 import pytest
 
@@ -11,7 +12,6 @@ from protocol.run.records import MAX_MACHINES, MAX_STAGES, Placement, StageMemor
 from tests.node.pipeline.controlled_swarm import MAX_DELAY, STAGES, ControlledMachine, ControlledSwarm
 
 SLOW_S = 100.0
-"""A transfer that is too slow for a handover."""
 
 
 def trained(*, room: int = 2, transfer_s: float = SLOW_S, backup_interval_s: float = 1e3) -> ControlledSwarm:
@@ -148,9 +148,10 @@ def test_ctrl_c_hands_over_if_that_is_quick(name: str) -> None:
     assert swarm.lost_steps == 0
 
 
-def test_a_paused_machine_hands_over_even_if_that_is_slow() -> None:
+@pytest.mark.parametrize("wish", ["stop", "pause"])
+def test_a_machine_hands_over_even_if_that_is_slow(wish: Literal["stop", "pause"]) -> None:
     swarm = trained()
-    swarm.machines["a"].wish = "pause"
+    swarm.machines["a"].wish = wish
     assert trains(swarm, after_s=int(SLOW_S) + 15)
     assert swarm.lost_steps == 0
 
