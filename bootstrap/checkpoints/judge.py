@@ -92,11 +92,20 @@ class CheckpointJudge:
             held = self._measured_version(earlier.approved.parts, earlier.approved.loss, noise=self._noise_nats)
             if earlier is not current(kept):  # it may be the final model of a shorter run
                 held = replace(held, is_final=False)
+            elif new.is_final and self._has_learnt_added_data(held, final=new):
+                new = replace(new, amended_limit=-math.inf)
             if not wins(new, held):
                 if loss is None or held.loss is None or loss <= held.loss:
                     return "an earlier one has more training"
                 return f"its loss is {loss:.3f}, but an earlier one has {held.loss:.3f}"
         return ""
+
+    def _has_learnt_added_data(self, checkpoint: ModelVersion, *, final: ModelVersion) -> bool:
+        """Added data excuses a higher loss, but not against a checkpoint that has had most of the training on that data."""
+        times = self._facts.times
+        added_round = max((note.from_round for note in self._facts.control.data_notes), default=0)
+        learnt_s = times.elapsed_s(checkpoint.round) - times.elapsed_s(added_round)
+        return learnt_s >= times.between_s(checkpoint.round, final.round)
 
     @property
     def _untrained_loss(self) -> float:

@@ -4,7 +4,9 @@ That node usually keeps the best checkpoint. Without it, each trusted peer keeps
 After the last round, the peer goes back to that snapshot if its last weights are clearly worse, as after overfitting.
 Likewise, a peer that has trained apart from the others does not give up unfinished weights for a clearly worse final model.
 
-This needs a loss that all peers share and that measures the training. So it excludes scripts, stages and local data.
+This needs a loss that all peers share and that measures the training. So it excludes stages and local data.
+The bootstrap node cannot measure the loss of a script, so scripts always keep their best snapshot. Each may have other
+held-out data. So a script goes back only if the same trusted peers train as then, and all their losses have risen.
 """
 
 import math
@@ -17,20 +19,28 @@ from node.swarm.run_state import RunState
 from node.swarm.swarm_node import SwarmNode
 from protocol.deadlines import MAX_SILENCE_S
 from protocol.identity import BlobId
+from protocol.run.loss_scale import loss_margin
 from protocol.run.model_version import loss_noise, wins
 from protocol.run.records import SnapshotRef
+
+SCRIPT_NOISE = 0.05
+"""The assumed uncertainty of a script's loss, as an argument of `loss_margin`."""
 
 
 def keep_if_best(snapshots: Snapshots, *, node: SwarmNode, published: SnapshotRef, loss: float | None) -> None:
     """Call this for each new snapshot. `loss` is the last held-out loss, so this costs no evaluation."""
     run = snapshots.offers.run
-    if loss is None or not may_choose_by_loss(snapshots):
+    is_script = run.member.is_trusted and snapshots.learner.has_own_heldout_data
+    if loss is None or not (is_script or may_choose_by_loss(snapshots)):
         return
     best = _still_needed(snapshots.state.best_snapshot, run)
+    others = _other_losses(run) if is_script else {}
+    if best is not None and others.keys() - best.other_losses.keys():  # it lacks the training of a new peer
+        best = None
     # After a crash, the checkpoint may name a snapshot that a better one has replaced.
     if best is None or loss < best.loss or not node.store.has(BlobId(best.ref.root)):
-        best = MeasuredSnapshot(ref=published, loss=loss, published_at_s=run.unix_time())
-        best.is_missed = run.directory.silence_s(run.facts.bootstrap_node) > MAX_SILENCE_S
+        best = MeasuredSnapshot(ref=published, loss=loss, published_at_s=run.unix_time(), other_losses=others)
+        best.is_missed = is_script or run.directory.silence_s(run.facts.bootstrap_node) > MAX_SILENCE_S
     snapshots.state.best_snapshot = best
     # The newest snapshot stays on the disk anyway, as long as this peer runs.
     node.pins.replace("best_snapshot", [best.ref.root] if best.is_missed or best.ref != published else [])
@@ -42,8 +52,22 @@ def may_choose_by_loss(snapshots: Snapshots) -> bool:
     return run.member.is_trusted and snapshots.learner.has_whole_model and run.manifest.shard_index is not None
 
 
-def _heldout_noise(node: SwarmNode) -> float:
+def _other_losses(run: RunState) -> dict[str, float | None]:
+    return {peer: record.heldout_loss for peer, record in run.trusted_replicas.items()}
+
+
+def _was_better_for_all(best: MeasuredSnapshot, run: RunState) -> bool:
+    losses = _other_losses(run)
+    return losses.keys() == best.other_losses.keys() and all(
+        then is not None and (now := losses[peer]) is not None and then < now
+        for peer, then in best.other_losses.items()
+    )
+
+
+def _heldout_noise(node: SwarmNode, loss: float | None) -> float:
     manifest = node.facts.manifest
+    if manifest.kind == "custom":
+        return loss_margin(manifest, nats=SCRIPT_NOISE, at=loss or 0.0)
     tokens = decode_tokens(node.store.read(BlobId(manifest.data.heldout)), manifest.model.vocab_size)
     return loss_noise(int((tokens >= 0).sum()))
 
@@ -62,6 +86,8 @@ async def restore_best(snapshots: Snapshots, *, node: SwarmNode, last_loss: floa
     run = snapshots.offers.run
     state = snapshots.state
     best = _still_needed(state.best_snapshot, run)
+    if best is not None and snapshots.learner.has_own_heldout_data and not _was_better_for_all(best, run):
+        best = None
     found = None
     if best is not None and best.is_missed and last_loss is not None and not last_loss <= best.loss:  # true for NaN
         found = await snapshots.download(best.ref, [], max_loss=lambda: math.inf)  # from this disk
@@ -69,7 +95,7 @@ async def restore_best(snapshots: Snapshots, *, node: SwarmNode, last_loss: floa
     node.pins.replace("best_snapshot", [])
     if found is None:
         return None
-    last = run.own_version(state.round).with_loss(last_loss, noise=_heldout_noise(node))
+    last = run.own_version(state.round).with_loss(last_loss, noise=_heldout_noise(node, found.loss))
     if not wins(run.facts.version_of(found.ref).with_loss(found.loss), last):
         return None
     await snapshots.learner.compute.run(state.adopt, found.weights, state.round)
@@ -85,7 +111,7 @@ def make_final_if_better(snapshots: Snapshots, *, node: SwarmNode, final: Downlo
     own = run.own_version(snapshots.state.round).with_loss(loss)
     if own.is_final or not own.num_steps or not may_choose_by_loss(snapshots):
         return False
-    other = run.facts.version_of(final.ref).with_loss(final.loss, noise=_heldout_noise(node))
+    other = run.facts.version_of(final.ref).with_loss(final.loss, noise=_heldout_noise(node, final.loss))
     if not other.is_final or not wins(replace(own, num_units=-1), other):  # only the loss counts
         return False
     run.replace_ledger(final.ref.ledger.with_steps(own.num_steps))

@@ -257,6 +257,8 @@ class Snapshots:
         """Continue from a downloaded snapshot in `round`, and offer it to other peers."""
         await self.learner.compute.run(self.state.adopt, found.weights, round)
         self.state.is_shared = True
+        if self.learner.has_own_heldout_data:  # this script's loss cannot judge what other scripts have trained
+            self.state.best_snapshot = None
         self.offers.run.replace_ledger(found.ref.ledger)
         missed_s = self.offers.run.facts.times.between_s(found.ref.round, round)
         self.state.replica.fall_behind(

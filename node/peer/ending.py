@@ -70,6 +70,8 @@ class Ending:
         self._after_adoption = after_adoption
         self._num_full_averages = 0
         self._evaluation_s = 0.0
+        self._regained_loss = 0.0
+        """What going back to the best snapshot has gained. That is no reason to refuse the approved model."""
         self._reported_at_s = math.inf
         self._compared: set[tuple[str, bool]] = set()
         """The id of each result that this peer has tried, and whether the run had ended by then."""
@@ -246,6 +248,7 @@ class Ending:
             self._training.round = self._round
             self._session.progress.round = self._round
             if (loss := await restore_best(self._snapshots, node=self._session.node, last_loss=self.loss)) is not None:
+                self._regained_loss = max(0.0, (self.loss or 0.0) - loss)
                 await self._count_loss(loss)
         elif may_choose_by_loss(self._snapshots):
             # When this peer joined, it may have preferred its checkpoint to a final model. `_compare` needs that model.
@@ -267,7 +270,7 @@ class Ending:
         assert ref is not None
         is_approved = ref == before.approved
         vouchers = before.vouchers(ref)
-        max_loss = before.max_loss(ref, deadline_s)
+        max_loss = before.max_loss(ref, deadline_s) + self._regained_loss
         # This peer may have refused this snapshot during training, when its loss limit was lower. So it checks again.
         snapshots.refused.discard(ref.root)
         self._compared.add((ref.root, before.has_ended))

@@ -57,7 +57,8 @@ class MeasuredSnapshot(BaseModel):
     ref: SnapshotRef
     loss: float
     published_at_s: float  # Unix time
-    is_missed: bool = False  # whether the bootstrap node was unreachable
+    is_missed: bool = False  # whether the bootstrap node was unreachable, or cannot measure a loss
+    other_losses: dict[str, float | None] = {}  # what the other trusted scripts reported at that time
 
 
 class TrainingState:
