@@ -181,7 +181,9 @@ class Approval:
             return
         parts = [await asyncio.to_thread(self._with_own_quantized_copy, part) for part in parts]
         checkpoint = KeptCheckpoint(
-            approved=Approved(parts=parts, loss=loss),
+            approved=Approved(
+                parts=parts, loss=loss, is_handed_over=all(offer.is_handed_over for offer in offers.values())
+            ),
             approved_at_s=node.resources.unix_time(),
             size_bytes=sum(node.store.path(BlobId(part.root)).stat().st_size for part in parts),
             source=name,

@@ -56,7 +56,8 @@ class OfferedSnapshot:
     @property
     def is_handed_over(self) -> bool:
         """Whether a trusted peer waits for the check, in order to leave (node/peer/hand_over.py)."""
-        return self.source is not None and self.source.is_trusted and self.source.is_handing_over
+        source = self.source
+        return source is not None and source.is_trusted and source.is_handing_over and source.state == "paused"
 
 
 class SnapshotDownloads:

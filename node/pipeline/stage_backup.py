@@ -60,6 +60,7 @@ def listed_snapshots(node: SwarmNode) -> Iterator[tuple[int, SnapshotRef, PeerId
     """The snapshots of the stage peers and the approved ones, each as (stage, snapshot, machine, donor).
 
     They have the weights of the last outer steps. So they count one step less than their ledger, and lose against a checkpoint.
+    Final weights and those that were handed over are exact.
     """
     organiser = node.facts.bootstrap_node
     approved = node.facts.control.approved
@@ -68,7 +69,8 @@ def listed_snapshots(node: SwarmNode) -> Iterator[tuple[int, SnapshotRef, PeerId
         if record.stage in node.facts.manifest.stages:
             found += [(record.stage, ref, record.machine, peer) for ref in record.snapshots if not ref.ledger.is_final]
     for stage, ref, machine, donor in found:
-        is_reduced = ref.ledger.num_steps > 1 and not ref.ledger.is_final  # 0 would mean the initial weights
+        is_exact = ref.ledger.is_final or (donor == organiser and approved is not None and approved.is_handed_over)
+        is_reduced = ref.ledger.num_steps > 1 and not is_exact  # 0 would mean the initial weights
         ledger = ref.ledger.with_steps(ref.ledger.num_steps - is_reduced)
         yield stage, ref.model_copy(update={"ledger": ledger}), machine, donor
 

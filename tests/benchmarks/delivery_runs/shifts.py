@@ -106,7 +106,7 @@ def _note_steps(peer: str) -> None:
 
     def noted_step(trainer: FullModelTrainer, *args: Any, **kwargs: Any) -> Any:
         before = _hash(trainer)
-        stats = trainer_step(trainer, *args, **kwargs)
+        stats = yield from trainer_step(trainer, *args, **kwargs)
         with Path(_STEPS_FILE).open("a") as file:
             print(peer, before, _hash(trainer), file=file)
         return stats

@@ -13,6 +13,7 @@ from node.limits import own_pause
 from node.limits.settings import change_limits
 from node.runtime.home import Home
 from protocol.simulated.links import LinkSpec
+from protocol.simulated.network import MemoryNetwork
 from tests.bootstrap.stories import public_ticket, story, swarm_of, write_texts
 from tests.node.runs import Run
 from tests.node.virtual_swarm import Room, VirtualSwarm
@@ -115,7 +116,7 @@ async def test_only_the_last_of_the_peers_that_average_uploads(run: Run, tmp_pat
 @virtual
 async def test_a_slow_upload_takes_as_long_as_it_needs_and_shows_its_progress(run: Run, tmp_path: Path) -> None:
     swarm = shifts_of(run, tmp_path, sync__round_s=30.0, model__intermediate_size=32_768)  # 12 MB
-    swarm.network.link = LinkSpec(latency_s=0.01, bytes_per_s=25_000)
+    swarm.network = MemoryNetwork(link=LinkSpec(latency_s=0.01, bytes_per_s=30_000))
     async with swarm.organiser():
         await shift(swarm, "a", 1)
     fractions = [event["fraction"] for event in swarm.events("a", "weights_progress")]

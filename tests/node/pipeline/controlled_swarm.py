@@ -43,6 +43,7 @@ class ControlledMachine:
     failing: StageAction | None = None
     cannot_move: bool = False
     is_handing_over: bool = False
+    skips_hand_over: bool = False
     side: int = 0
     """Of a partition."""
     delay: int = 1
@@ -175,6 +176,8 @@ class ControlledSwarm:
             is_stopped = machine.wish == "stop"
             machine.switch("paused" if machine.wish else "off")
             machine.is_handing_over = is_stopped
+            if is_stopped and machine.skips_hand_over:
+                machine.switch("off")
 
     def _act(self, machine: ControlledMachine, action: StageAction, stage: int) -> None:
         version = machine.view().version(stage)

@@ -29,8 +29,9 @@ def trains(swarm: ControlledSwarm, *, after_s: int) -> bool:
     return swarm.num_steps > before
 
 
-def stop(swarm: ControlledSwarm, names: str) -> None:
+def stop(swarm: ControlledSwarm, names: str, *, skips_hand_over: bool = False) -> None:
     for name in names:
+        swarm.machines[name].skips_hand_over = skips_hand_over
         swarm.machines[name].wish = "stop"
     swarm.run(12)
     assert all(swarm.machines[name].mode == "off" for name in names)
@@ -114,7 +115,7 @@ def test_after_a_night_the_run_waits_for_a_late_machine_even_if_a_newcomer_leads
 
 def test_a_takeover_waits_as_long_as_the_lost_training_took_and_gives_way_to_a_better_checkpoint() -> None:
     swarm = trained()
-    stop(swarm, "c")
+    stop(swarm, "c", skips_hand_over=True)
     assert not trains(swarm, after_s=180)
     assert trains(swarm, after_s=30)
     assert swarm.lost_steps >= 195
@@ -125,7 +126,7 @@ def test_a_takeover_waits_as_long_as_the_lost_training_took_and_gives_way_to_a_b
 
 def test_sleep_and_time_without_enough_machines_do_not_count_as_waiting() -> None:
     swarm = trained()
-    stop(swarm, "bc")
+    stop(swarm, "bc", skips_hand_over=True)
     swarm.run(300)
     swarm.machines["d"] = ControlledMachine("d", 2)
     swarm.run(10)
