@@ -173,6 +173,12 @@ class VirtualSwarm:
         for name in names or self.peers:
             self.peers[name].stop()
 
+    def stop_without_hand_over(self, *names: str) -> None:
+        """Like `stop`, with a second Ctrl-C."""
+        self.stop(*names)
+        for name in names or self.peers:
+            self.peers[name].hand_over.skip()
+
     async def live(
         self, name: str, *, step_s: float = 1.0, call_s: float = 0.05, invited: Ticket | None = None, **options: Any
     ) -> Summary:

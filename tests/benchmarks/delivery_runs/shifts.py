@@ -8,6 +8,7 @@ weights from which the next peer starts.
 import asyncio
 import functools
 import hashlib
+import random
 import signal
 from datetime import datetime, timedelta
 from itertools import groupby, pairwise
@@ -21,7 +22,6 @@ from node.learners.full_model_learner import FullModelLearner
 from tests.benchmarks.delivery_runs.cases import DeliveryCase
 from tests.benchmarks.delivery_runs.commands import _NETWORK, CaseRun
 from tests.benchmarks.results import Figures
-from tests.node.runs import write_corpus
 
 SHIFTS = "first", "friend", "first"
 SHIFT_STEPS = 20
@@ -44,7 +44,7 @@ class ShiftsRun(CaseRun):
         return False
 
     def publish(self) -> None:
-        options = [f"--data={write_corpus(self.folder / 'corpus')}", *(f"--set={setting}" for setting in _TINY)]
+        options = [f"--data={_write_sentences(self.folder / 'corpus.txt')}", *(f"--set={setting}" for setting in _TINY)]
         self._start("init", ["init", "--model=1m", "--days=1", *options, "--home=organiser"])
         self._finish("init")
         self._start("bootstrap", ["bootstrap", "run.toml", "--home=organiser", *_NETWORK, "--no-public-relays"])
@@ -99,8 +99,16 @@ def check_shifts(folder: Path) -> Figures:
     return figures | {"lost_steps": num_lost, "problems": problems}
 
 
+def _write_sentences(path: Path) -> Path:
+    """More text than the shifts read. Overfitted weights would fail the bootstrap node's check."""
+    draw = random.Random(0)
+    words = ["".join(draw.choices("abcdefghijklmnop", k=5)) for _ in range(50)]
+    path.write_text("".join(" ".join(draw.choices(words, k=10)) + ".\n" for _ in range(30_000)))
+    return path
+
+
 def _note_steps(peer: str) -> None:
-    """Run `llm-node`. It pauses before each step, so that the tiny model does not overfit."""
+    """Run `llm-node`. It pauses before each step, to save CPU time."""
     trainer_step = FullModelTrainer.step
     learner_step = FullModelLearner.step
 

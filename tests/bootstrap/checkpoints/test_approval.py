@@ -122,7 +122,7 @@ async def test_a_final_stage_with_more_training_is_checked_after_the_end_of_the_
 
 def test_without_a_loss_neither_public_weights_nor_less_trained_ones_are_approved(tmp_path: Path) -> None:
     local = manifest(data={"kind": "local", "heldout": "22" * 32, "heldout_tokens": 4096, "train_tokens": 0})
-    node = Mock(facts=RunFacts(local), directory=Mock(trainers={}, departed={}))
+    node = Mock(facts=RunFacts(local), directory=Mock(trainers={}, departed={}, handing_over={}))
     judge = CheckpointJudge(node, folder=tmp_path, compute=Mock(), machine=Mock(), tokens=np.ones(9, np.uint16))
     older, held, newer = (
         SnapshotRef(round=round, root=str(round) * 64, ledger=LedgerState(start=round, num_steps=round))

@@ -68,7 +68,7 @@ async def test_checks_and_samples_together_take_a_twentieth_of_the_time(
         keep_key_of_own_peer(swarm, home, monkeypatch)
         swarm.start(tasks, "own", step_s=STEP_S)
         await asyncio.sleep(80.0)
-        swarm.stop()
+        swarm.stop_without_hand_over()
     assert (evaluations.call_count, samples.call_count) == (2, 2)
     device = InferenceDevice("cpu", must_finish=True, is_shared=True)
     assert evaluations.call_args.args[-1] == samples.call_args.kwargs["device"] == device

@@ -57,11 +57,19 @@ async def test_a_newcomer_downloads_only_quantized_weights_and_all_end_with_the_
     assert not store.has(BlobId(earlier.quantized))
 
 
+async def leave_regular_snapshots(swarm: VirtualSwarm, *, max_rounds: int) -> None:
+    """Weights that are handed over have no quantized copy."""
+    async with story() as tasks:
+        swarm.start(tasks, "old", step_s=STEP_S, max_rounds=max_rounds)
+        await swarm.until("old", "training")
+        swarm.peers["old"].hand_over.skip()
+
+
 @virtual
 async def test_a_peer_without_partners_starts_from_exact_weights(run: Run, tmp_path: Path) -> None:
     swarm = swarm_of(run, tmp_path)
     async with swarm.organiser(), story() as tasks:
-        await swarm.live("old", step_s=STEP_S, max_rounds=5)
+        await leave_regular_snapshots(swarm, max_rounds=5)
         swarm.start(tasks, "new", step_s=STEP_S)
         assert (await first_snapshot(swarm))[1] == [True, False]
         swarm.stop()
@@ -71,7 +79,7 @@ async def test_a_peer_without_partners_starts_from_exact_weights(run: Run, tmp_p
 async def test_a_rollback_approves_no_quantized_copy(run: Run, tmp_path: Path) -> None:
     swarm = swarm_of(run, tmp_path)
     async with swarm.organiser(), story():
-        await swarm.live("old", step_s=STEP_S, max_rounds=7)
+        await leave_regular_snapshots(swarm, max_rounds=7)
         assert approved_part(swarm).quantized is not None
     swarm.controls().roll_back(kept(swarm)[0].approved.round)
     assert approved_part(swarm).quantized is None

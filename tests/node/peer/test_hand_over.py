@@ -15,7 +15,7 @@ from node.runtime.home import Home
 from protocol.simulated.links import LinkSpec
 from protocol.simulated.network import MemoryNetwork
 from tests.bootstrap.stories import public_ticket, story, swarm_of, write_texts
-from tests.node.runs import Run
+from tests.node.runs import Run, tiny_run
 from tests.node.virtual_swarm import Room, VirtualSwarm
 from tests.protocol.samples import virtual
 from tests.waiting import eventually
@@ -114,8 +114,10 @@ async def test_only_the_last_of_the_peers_that_average_uploads(run: Run, tmp_pat
 
 @pytest.mark.slow
 @virtual
-async def test_a_slow_upload_takes_as_long_as_it_needs_and_shows_its_progress(run: Run, tmp_path: Path) -> None:
-    swarm = shifts_of(run, tmp_path, sync__round_s=30.0, model__intermediate_size=32_768)  # 12 MB
+async def test_a_slow_upload_takes_as_long_as_it_needs_and_shows_its_progress(tmp_path: Path) -> None:
+    swarm = shifts_of(
+        tiny_run(tmp_path, model__intermediate_size=32_768, inner__lr=1e-4), tmp_path, sync__round_s=30.0
+    )  # 12 MB
     swarm.network = MemoryNetwork(link=LinkSpec(latency_s=0.01, bytes_per_s=30_000))
     async with swarm.organiser():
         await shift(swarm, "a", 1)

@@ -49,6 +49,7 @@ class ControlledMachine:
     delay: int = 1
     records: deque[MachineView | None] = field(default_factory=lambda: deque([None] * MAX_DELAY, MAX_DELAY))
     knows: dict[tuple[str, int], int] = field(default_factory=dict)
+    when_placed: dict[int, int] = field(default_factory=dict)
     idle_s: dict[int, int] = field(default_factory=dict)
     """The test's own account of the versions that this machine has seen, and of its waiting."""
 
@@ -166,6 +167,8 @@ class ControlledSwarm:
             machine.knows |= {(name, stage): view.version(stage) for name, view in facts.machines.items()}
             machine.idle_s[stage] = 0 if facts.runners(stage) else machine.idle_s.get(stage, 0) + 1
         machine.state, actions = reconcile(machine.state, facts)
+        due = set(machine.state.placement.stages.get(machine.name, ())) - machine.running.keys()
+        machine.when_placed = {stage: machine.when_placed.get(stage, facts.newest(stage)) for stage in due}
         machine.planned = None if actions.plan is None else self._plan(actions.plan)
         for action, stage in actions.stages:
             newest = self.newest(stage)
@@ -187,9 +190,8 @@ class ControlledSwarm:
             case StageAction.START:
                 known = max(view for key, view in machine.knows.items() if key[1] == stage)
                 is_replica = len(machine.state.holders(stage)) > 1 and not machine.idle_s[stage]
-                assert known - version <= (known / 2 if is_replica else machine.idle_s[stage]) or self.false_records, (
-                    "it has not waited long enough"
-                )
+                needed = min(known, machine.when_placed[stage]) if is_replica else known - machine.idle_s[stage]
+                assert version >= needed or self.false_records, "it has not waited long enough"
                 machine.running[stage] = version
                 assert len(machine.running) + len(machine.stopped) <= machine.room
             case StageAction.STOP:

@@ -36,7 +36,7 @@ def trained(run: Run, tmp_path_factory: pytest.TempPathFactory) -> Path:
             await swarm.until("organiser", "serving")
             swarm.start(tasks, "anna", step_s=STEP_S, invited=swarm.controls().invite(kind="trusted", name="club"))
             await eventually(lambda: len(kept(swarm)) == 3)
-            swarm.stop()
+            swarm.stop_without_hand_over()
 
     run_virtual(train())
     address = f"/ip4/203.0.113.7/tcp/4001/p2p/{ORGANISER.peer_id}"
