@@ -13,6 +13,7 @@ import psutil
 import pytest
 
 from llm_node.cli.whole_run.child_nodes import ChildNode, ending_all_children
+from node.peer.hand_over import NewestSnapshot
 from protocol.errors import UserError
 from tests.net.process import Fork, has_ended, main_with_pauses
 from tests.net.swarm import LISTEN, RealSwarm, peer_in, status_until
@@ -36,6 +37,23 @@ def test_sigterm_before_the_first_step_ends_a_peer_without_a_traceback(swarm: Re
     assert hasty.process.wait() == 130
     assert "Traceback" not in hasty.errors
     psutil.wait_procs(daemons)
+
+
+def main_with_endless_hand_over() -> None:
+    with patch.object(NewestSnapshot, "are_shared", return_value=False):
+        main_with_pauses()
+
+
+def test_a_second_ctrl_c_skips_the_hand_over_but_not_the_checkpoint(swarm: RealSwarm) -> None:
+    peer = swarm.join("impatient", *swarm.through(swarm.trainers(1)[0]), program=main_with_endless_hand_over)
+    peer.wait_for("step")
+    mark = peer.mark()
+    peer.process.send_signal(signal.SIGINT)
+    peer.wait_for("leaving")
+    peer.process.send_signal(signal.SIGINT)
+    peer.wait_for("checkpoint_saved", since=mark)
+    assert "you skipped" in peer.wait_for("summary")["hand_over_problem"]
+    assert peer.process.wait() == 0
 
 
 def main_in_terminal(terminal: str) -> None:

@@ -223,7 +223,7 @@ async def test_all_stop_before_the_first_backup_and_the_run_waits_for_the_one_th
         async with story() as tasks:
             swarm.start(tasks, "a", "b", step_s=1.0)
             await asyncio.sleep(100.0)
-            swarm.stop()
+            swarm.stop_without_hand_over()
         before = num_steps(swarm)
         await asyncio.sleep(200.0)
         swarm.rooms["a"] = Room(room)
@@ -309,7 +309,7 @@ async def test_a_lone_newcomer_waits_for_the_earlier_machines_and_their_checkpoi
         async with story() as tasks:
             swarm.start(tasks, "a", "b", step_s=1.0)
             await asyncio.sleep(100.0)
-            swarm.stop()
+            swarm.stop_without_hand_over()
         before = num_steps(swarm)
         await asyncio.sleep(130.0)  # their last records expire
         async with story() as tasks:
