@@ -181,9 +181,7 @@ class Approval:
             return
         parts = [await asyncio.to_thread(self._with_own_quantized_copy, part) for part in parts]
         checkpoint = KeptCheckpoint(
-            approved=Approved(
-                parts=parts, loss=loss, is_handed_over=all(offer.is_handed_over for offer in offers.values())
-            ),
+            approved=Approved(parts=parts, loss=loss, is_handed_over=self._is_handed_over(parts, offers.values())),
             approved_at_s=node.resources.unix_time(),
             size_bytes=sum(node.store.path(BlobId(part.root)).stat().st_size for part in parts),
             source=name,
@@ -192,6 +190,12 @@ class Approval:
         if await asyncio.to_thread(self._keep, checkpoint, self._judge.local_losses()):
             node.control_gossip.read_file()
             self._report_approval(checkpoint.approved.round, loss)
+
+    def _is_handed_over(self, parts: list[SnapshotRef], offers: Iterable[OfferedSnapshot]) -> bool:
+        signed = self._facts.control.approved
+        if signed is not None and signed.parts == parts:  # this home has lost its list, and checks them again
+            return signed.is_handed_over
+        return all(offer.is_handed_over for offer in offers)
 
     def _report_approval(self, round: int, loss: float | None) -> None:
         text = f"Approved the model of round {round}"
