@@ -1,6 +1,7 @@
 """The numbers that steer how a swarm learns, each with its meaning and its source.
 
-They are not settings: every peer uses `DEFAULT_CONFIG`. A test or benchmark passes other values:
+They are not settings: every peer uses `DEFAULT_CONFIG`, or `SITES_CONFIG` with local data.
+A test or benchmark passes other values:
 
     Replica(theta, config=AveragingConfig(rule=RuleConfig(max_missed_factor=4)))
 
@@ -33,6 +34,8 @@ class RuleConfig:
     max_missed_factor: int = 2
     """In multiples of `ExchangePlan.planned_period_s`. After a longer absence, each slice reports no tokens until
     it has averaged once. Measured, but not against other values: "A peer with old weights counts nothing at first"."""
+    weights_by_tokens: bool = True
+    """Otherwise all peers count equally in the mean."""
     rounding: RoundingConfig = RoundingConfig()
 
 
@@ -87,6 +90,9 @@ class AdmissionConfig:
     mainly while the swarm's steps grow."""
     clip_factor: float = 3.0
     """That limit is at most this many times our own progress in a period."""
+    uses_peak_motion: bool = False
+    """Whether the limit is `clip_factor` times our largest progress in a period instead. If peers take no step in most
+    periods, the medians are near zero, and every step would be clipped."""
     refuse_factor: float = 3.0
     """A partner beyond this many times the limit is far away."""
     near_majority: float = 2 / 3
@@ -302,3 +308,7 @@ class AveragingConfig:
 
 
 DEFAULT_CONFIG = AveragingConfig()
+SITES_CONFIG = AveragingConfig(
+    rule=RuleConfig(weights_by_tokens=False), defence=DefenceConfig(admission=AdmissionConfig(uses_peak_motion=True))
+)
+"""Sites rest between their steps (protocol/run/sites.py), and are all trusted. Measured: "Unequal sites"."""

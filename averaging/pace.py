@@ -55,7 +55,7 @@ def target_round_s(
     has_public_peers: bool = False,
     config: PaceConfig = DEFAULT_CONFIG.pace,
 ) -> float | None:
-    """The length of a round that suits these trainers; None if no trusted one has a speed. Public ones are ignored.
+    """The length of a round that suits these trainers; None until a trusted one has trained. Public ones are ignored.
 
     Args:
         run_s: the expected duration of the whole run.
@@ -64,8 +64,8 @@ def target_round_s(
     sync = manifest.sync
     trusted = [record for record in trainers if record.is_trusted]
     peers = [record for record in trusted if record.tokens_per_s]
-    if not peers:
-        return None
+    if not peers:  # those that have trained before are waiting, as for an absent site
+        return sync.planned_round_s if trusted and all(record.tokens for record in trusted) else None
     if len(trusted) == 1 and not has_public_peers:
         return sync.planned_round_s
     measured = [record for record in peers if record.payload_s]

@@ -56,9 +56,10 @@ from node.runtime.home import (
     read_list,
 )
 from node.status.attendance import attendance_text
-from node.status.document import RunStatus, StatusDocument, SwarmStatus
+from node.status.document import RunStatus, SiteStatus, StatusDocument, SwarmStatus
 from node.status.notices import NO_AUDITS, NONE_VERIFIED, divergence_notice, harm_notice
 from node.status.page_address import PageAddress
+from node.status.sites import absent_sites, site_line
 from node.status.status_node import StatusNode
 from node.swarm.announcement import Announcement
 from node.swarm.control_file import ControlFile
@@ -289,6 +290,8 @@ async def serve(
                     node.facts.control.check_understood()
                     _announce_approved(announcement, node)
                     announcement.rejected = approval.downloads.rejected
+                    if manifest.has_local_data:
+                        announcement.absent_sites = absent_sites(node.sites())
                     await facts.changes.wait()
         finally:
             announcement.state = "leaving"
@@ -425,6 +428,8 @@ class _SwarmWatch:
         self._missing_text = ""
         self._harmful: set[str] = set()
         """Each invitation is named only once, because its fraction of bad updates may stay near the limit."""
+        self._site_results: set[str] = set()
+        self._sites_with_problems: set[str] = set()
         self._unreported = {NO_AUDITS, NONE_VERIFIED}
 
     async def poll(self) -> None:
@@ -446,6 +451,19 @@ class _SwarmWatch:
             self._node.events.info("stages_missing", missing.removesuffix("."))
         self._missing_text = missing
         self._warn(status)
+        self._report_sites(status.sites)
+
+    def _report_sites(self, sites: list[SiteStatus]) -> None:
+        """Warn of each new problem. After the end of the run, list each site's result too."""
+        has_ended = self._node.facts.has_ended
+        results = {site_line(site) for site in sites if has_ended}
+        problems = {site.name: site.problem for site in sites if site.problem}
+        for line in sorted(results - self._site_results):
+            self._node.events.info("site_result", line)
+        for name in sorted(problems.keys() - self._sites_with_problems):
+            self._node.events.warn("site_result" if has_ended else "notice", problems[name])
+        self._site_results = results
+        self._sites_with_problems = set(problems)
 
     def _report_swarm(self, swarm: SwarmStatus, run: RunStatus) -> None:
         self._node.events.detail(

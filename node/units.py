@@ -66,6 +66,11 @@ def epochs_text(epochs: float) -> str:
     return f"{epochs:.2g}" if 0.0 < epochs < 0.01 else f"{epochs:,.2f}".rstrip("0").rstrip(".")
 
 
+def site_epochs_text(epochs: float) -> str:
+    """The length of a run on local data."""
+    return f"{epochs_text(epochs)} epoch{'s' * (epochs != 1)} of each site's data"
+
+
 def epochs_done_text(done: float, planned: float | None) -> str:
     """Such as "1.25 of 3 epochs"."""
     return f"{done:,.2f}{'' if planned is None else f' of {epochs_text(planned)}'} epochs"

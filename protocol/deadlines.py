@@ -77,6 +77,9 @@ MARGIN_S = 100 * HEARTBEAT_S
 """Added to a wait for weights, for what is not measured: saving them, a new connection, or a retry."""
 MIN_JOINING_S = 4 * MARGIN_S
 """A new peer tries for at least this long to get the current weights."""
+MIN_SITE_PATIENCE_S = 600.0
+MAX_SITE_PATIENCE_S = DAY_S
+"""A run on local data waits for an absent site within these limits: for a restart, and for the owner's daily hours."""
 MAX_LOST_TRAINING_S = 3600.0
 """A crash costs at most this much training, however slow it is to save a checkpoint."""
 

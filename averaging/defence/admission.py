@@ -56,6 +56,7 @@ class Admission:
         self._config = config
         self._distances = self._recent()
         self._motions = self._recent()
+        self._peak_motion = 0.0
         self._meetings: deque[tuple[PeerId, bool]] = deque(maxlen=self._config.num_recent_exchanges)
         """The last partners, and whether each was far away."""
         self._far_in_a_row: deque[tuple[PeerId, float]] = deque(maxlen=self._config.history_length)
@@ -78,6 +79,8 @@ class Admission:
         Args:
             own: distance that our own training moved our weights since the last exchange.
         """
+        if self._config.uses_peak_motion:
+            return self._config.clip_factor * max(own, self._peak_motion)
         motion = max(own, _median(self._motions))
         return min(max(self._config.headroom * _median(self._distances), motion), self._config.clip_factor * motion)
 
@@ -97,6 +100,7 @@ class Admission:
         limit = max(usual, proven)
         if own > 0.0:  # rounds without training do not count
             self._motions.append(own)
+        self._peak_motion = max(self._peak_motion, own)
         if distance > self._config.diverged_factor * usual > 0.0:  # the limit is 0 until our first step is done
             self._far_in_a_row.append((peer, self._config.weak_evidence_weight if proven else 1.0))
         else:
@@ -148,6 +152,7 @@ class Admission:
     def forget_distances(self) -> None:
         """Forget all distances. Call this after our weights were replaced."""
         self._distances.clear()
+        self._peak_motion = 0.0
         self._meetings.clear()
         self._far_in_a_row.clear()
 
@@ -164,6 +169,7 @@ class Admission:
         return {
             "distances": list(self._distances),
             "motions": list(self._motions),
+            "peak_motion": self._peak_motion,
             "meetings": list(self._meetings),
             "num_accepted": dict(self._num_accepted),
             "newness": list(self._newness),
@@ -178,6 +184,7 @@ class Admission:
         distances, motions, newness = (self._recent(state[name]) for name in ("distances", "motions", "newness"))
         meetings = [(peer, is_far) for peer, is_far in state["meetings"]]
         num_accepted = dict(state["num_accepted"])
+        self._peak_motion = state["peak_motion"]
         self._distances, self._motions, self._newness, self._num_accepted = distances, motions, newness, num_accepted
         self._meetings = deque(meetings, maxlen=self._config.num_recent_exchanges)
         self._far_in_a_row.clear()

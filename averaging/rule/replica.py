@@ -32,6 +32,8 @@ from protocol.identity import PeerId
 from protocol.run.manifest import SyncSpec
 
 _DEFAULT_SYNC = SyncSpec()
+_EQUAL_TOKENS = 1024
+"""Any number would do that outweighs a peer which is behind, and reports none."""
 
 
 def slice_spans(num_weights: int, num_slices: int) -> list[slice]:
@@ -138,11 +140,15 @@ class Replica:
         """
         number = round % len(self.slices)
         current = self.slices[number]
-        tokens = 0 if current.is_behind else self._tokens[number]
+        tokens = 0 if current.is_behind else self.reported_tokens(self._tokens[number])
         current.outer.period = round // len(self.slices)
         update = current.begin_outer_step(round=round, tokens=tokens, pace=self.pace)
         self._tokens[number] = 0
         return update
+
+    def reported_tokens(self, trained: int) -> int:
+        """`Update.tokens` after training on this many tokens."""
+        return trained if self._rule.weights_by_tokens else _EQUAL_TOKENS
 
     def take_back_tokens(self, unsent: Update) -> None:
         """Count the tokens of an update that no partner has got for the next one of its slice."""

@@ -1,17 +1,17 @@
 """Changes the length of a run, also after its end. The new length counts from the run's beginning, and holds at once."""
 
 from collections.abc import Iterable
-from typing import NamedTuple
+from typing import NamedTuple, Self
 
 from bootstrap.creation.run_length import RunLength
 from node.rounds.schedule import amended_decay_fraction, finish_fraction
-from node.units import count, duration
+from node.units import count, duration, epochs_text
 from protocol.deadlines import DAY_S
 from protocol.errors import UserError
 from protocol.run.amendments import MAX_LENGTH_CHANGES, LengthChange
 from protocol.run.control import Control
 from protocol.run.ledger import Ledger
-from protocol.run.manifest import MAX_TOTAL_S, MAX_TOTAL_TOKENS, Manifest
+from protocol.run.manifest import MAX_TOTAL_EPOCHS, MAX_TOTAL_S, MAX_TOTAL_TOKENS, Manifest, SyncSpec
 from protocol.run.model_version import total_rounds
 from protocol.run.records import LedgerState, PeerRecord, WeightsRecord
 from protocol.run.round_times import RoundTimes
@@ -19,10 +19,15 @@ from protocol.run.run_facts import ledger_under
 
 
 class Length(NamedTuple):
-    """As in `SyncSpec`. One of the two is 0."""
+    """As in `SyncSpec`. All but one are 0."""
 
     total_tokens: int = 0
     total_s: int = 0
+    total_epochs: float = 0.0
+
+    @classmethod
+    def of(cls, length: LengthChange | SyncSpec) -> Self:
+        return cls(length.total_tokens, length.total_s, length.total_epochs)
 
 
 class Reached(NamedTuple):
@@ -38,6 +43,12 @@ def total_length(requested: RunLength, *, manifest: Manifest, control: Control) 
     Raises:
         UserError: the size of the data is unknown, or the length is too large.
     """
+    if manifest.sync.total_epochs:
+        if not requested.epochs or requested.epochs > MAX_TOTAL_EPOCHS:
+            raise UserError(
+                f"{manifest.name} counts epochs of each site's data; use --epochs, up to {MAX_TOTAL_EPOCHS:,.0f}"
+            )
+        return Length(total_epochs=requested.epochs)
     if requested.epochs and not manifest.train_tokens:
         raise UserError("--epochs needs the size of the data, which only the volunteers know; use --tokens or --days")
     ledger = ledger_under(manifest, control)
@@ -69,6 +80,8 @@ def check_length(control: Control, length: Length, *, manifest: Manifest, reache
         return
     ledger = _ledger_at(manifest, reached, length)
     done = f"{count(ledger.num_used * ledger.units.mean_tokens)} {manifest.unit}"
+    if length.total_epochs:
+        done = f"{epochs_text(ledger.epochs)} epochs"
     if length.total_s:
         done = f"for {duration(RoundTimes(manifest.sync, control.pace_changes).elapsed_s(reached.round))}"
     raise UserError(
@@ -80,13 +93,14 @@ def check_length(control: Control, length: Length, *, manifest: Manifest, reache
 def with_length(control: Control, length: Length, *, manifest: Manifest, reached: Reached) -> Control:
     """The record with this length instead of any earlier end."""
     old = control.length(manifest)
-    old_done = _done_fraction(control, Length(old.total_tokens, old.total_s), manifest=manifest, reached=reached)
+    old_done = _done_fraction(control, Length.of(old), manifest=manifest, reached=reached)
     num_steps = reached.ledger.num_steps
     fraction = amended_decay_fraction(manifest, control, done=old_done, num_steps=num_steps)
     change = LengthChange(
         from_round=reached.round,
         total_tokens=length.total_tokens,
         total_s=length.total_s,
+        total_epochs=length.total_epochs,
         num_steps=num_steps,
         done_fraction=_done_fraction(control, length, manifest=manifest, reached=reached),
         lr_scale=min(fraction, finish_fraction(control, reached.round)),
@@ -113,7 +127,7 @@ def rewind_length(control: Control, *, manifest: Manifest, reached: Reached) -> 
     )
     if earlier[-1:] == changes[-1:]:
         return control
-    length = Length(changes[-1].total_tokens, changes[-1].total_s)
+    length = Length.of(changes[-1])
     return with_length(control, length, manifest=manifest, reached=reached)
 
 
@@ -126,6 +140,8 @@ def _done_fraction(control: Control, length: Length, *, manifest: Manifest, reac
 
 def _ledger_at(manifest: Manifest, reached: Reached, length: Length) -> Ledger:
     ledger = ledger_under(manifest, Control.initial(manifest))
-    ledger.change_length(length.total_tokens, number=reached.ledger.num_length_changes + 1)
+    ledger.change_length(
+        length.total_tokens, total_epochs=length.total_epochs, number=reached.ledger.num_length_changes + 1
+    )
     ledger.merge(reached.ledger)
     return ledger

@@ -23,8 +23,8 @@ from model.formats.weights import decode_tensors
 from node.checkpoints.approved import KeptCheckpoint, best, current, read_approved, thin_out, write_approved
 from node.peer.little_change import MEMORIZE_REMEDY, may_need_memorizing
 from node.runtime.compute import Compute
+from node.status.status_node import StatusNode
 from node.swarm.control_file import ControlFile
-from node.swarm.swarm_node import SwarmNode
 from protocol.errors import CheckpointError, UserError
 from protocol.identity import BlobId
 from protocol.run.control import Approved
@@ -56,7 +56,7 @@ class Approval:
 
     def __init__(
         self,
-        node: SwarmNode,
+        node: StatusNode,
         *,
         folder: Path,
         compute: Compute,

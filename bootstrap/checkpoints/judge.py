@@ -15,8 +15,8 @@ from bootstrap.checkpoints.model_check import check_weights, full_model_loss, in
 from model.data.shards import Tokens
 from node.checkpoints.approved import KeptCheckpoint, best, current, read_approved
 from node.runtime.compute import Compute
-from node.swarm.swarm_node import SwarmNode
-from protocol.run.local_losses import pooled_losses, works_on_local_data
+from node.status.status_node import StatusNode
+from protocol.run.local_losses import harms_no_site, pooled_losses, works_on_local_data
 from protocol.run.loss_scale import guessing_loss
 from protocol.run.manifest import MAX_TOTAL_TOKENS
 from protocol.run.model_version import MAX_RISE, ModelVersion, damage_margin, loss_noise, loss_tolerance, wins
@@ -26,7 +26,9 @@ from protocol.run.records import MAX_LOSS, FullModelRecord, LocalLosses, PeerRec
 class CheckpointJudge:
     """Compares new weights with the kept checkpoints. See `Approval` for the arguments."""
 
-    def __init__(self, node: SwarmNode, *, folder: Path, compute: Compute, machine: MachineUse, tokens: Tokens) -> None:
+    def __init__(
+        self, node: StatusNode, *, folder: Path, compute: Compute, machine: MachineUse, tokens: Tokens
+    ) -> None:
         self._node = node
         self._facts = node.facts
         self._manifest = node.facts.manifest
@@ -137,6 +139,11 @@ class CheckpointJudge:
             return ""
         lowest = earlier.loss(local) or 0.0
         if loss <= lowest + loss_tolerance(lowest) + loss_noise(local.num_tokens):
+            return ""
+        sites = [site.peer for site in self._node.sites().known if site.note.trained_tokens]
+        if not harms_no_site(
+            earlier.approved.parts[0].root, instead_of=ref.root, sites=sites, records=self._measuring_peers()
+        ):
             return ""
         return f"its loss on local data is {loss:.3f}, but an earlier one has {lowest:.3f}"
 

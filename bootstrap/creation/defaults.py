@@ -64,6 +64,8 @@ def with_pace(draft: Manifest, *, fixed: Collection[str], config: PaceConfig = D
 def _num_planned_periods(draft: Manifest) -> float:
     """The run's length in planned periods. Tokens count as for a fast peer, since a short run's settings are the safer ones."""
     sync = draft.sync
+    if sync.total_epochs:  # only the sites know the size of their data
+        return 0.0
     if not sync.total_tokens:
         return (sync.total_s or math.inf) / exchange_plan(draft).planned_period_s
     if draft.kind == "custom":  # only the scripts know their batch size
@@ -113,16 +115,18 @@ def inner_spec(
     return InnerSpec(**settings)
 
 
-def fit_to_length(manifest: Manifest, *, fixed: Collection[str]) -> Manifest:
+def fit_to_length(manifest: Manifest, *, fixed: Collection[str], own_tokens: int = 0) -> Manifest:
     """Lower batch size, learning rate and warmup for a short run, so that one peer gets enough steps.
 
     Args:
         manifest: with its data, its length and the settings of `inner_spec`.
         fixed: the settings that the organiser has chosen, such as "inner.lr". They stay.
+        own_tokens: the size of the organiser's local data, if known.
     """
-    if manifest.has_local_data and not manifest.sync.total_tokens:  # peers adapt their batches to their data
+    total_tokens = manifest.sync.total_tokens or manifest.sync.total_epochs * own_tokens
+    if manifest.has_local_data and not total_tokens:  # peers adapt their batches to their data
         return manifest
-    run_tokens = manifest.sync.total_tokens or MAX_EPOCHS * manifest.train_tokens
+    run_tokens = total_tokens or MAX_EPOCHS * manifest.train_tokens
     inner = manifest.inner
     run_sequences = run_tokens / inner.sequence_tokens
     batch_size = 1 << round(math.log2(max(BATCH_PER_ROOT * math.sqrt(run_tokens) / inner.sequence_tokens, 1)))
@@ -135,7 +139,7 @@ def fit_to_length(manifest: Manifest, *, fixed: Collection[str]) -> Manifest:
     schedule = {}
     if manifest.is_fine_tuning:
         schedule["inner.lr"] = float(f"{inner.lr * min(batch / inner.step_sequences, 1) ** RATE_EXPONENT:.2g}")
-    if manifest.sync.total_tokens:
+    if total_tokens:
         schedule["inner.warmup_steps"] = min(inner.warmup_steps, int(MAX_WARMUP_FRACTION * run_sequences / batch))
     return _with_settings(manifest, schedule, fixed=fixed)
 

@@ -12,6 +12,7 @@ bootstrap/creation/defaults.py.
 from __future__ import annotations
 
 import json
+import math
 import os
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
@@ -160,8 +161,7 @@ def make_run(
         config = PRESETS[request.model] if folder is None else _pretrained_spec(folder)
         weights = None if request.from_scratch else folder
         draft = _draft(request, config, weights=weights)
-        if request.own_data is None:
-            request.length.check(draft)
+        request.length.check(draft)
         tokenizer_json, end_of_text, chat_template = _tokenizer(draft, folder, data)
         tokenizer = Tokenizer(tokenizer_json, end_of_text=end_of_text)
         if folder is None:  # little text gives a smaller vocabulary
@@ -181,8 +181,7 @@ def make_run(
             request = _with_context_for_sites(request, draft, weights=weights)
             draft = _draft(request, config, weights=weights)
         own = None if data.own is None else data.own.survey(encoder)
-        if own is not None:
-            request = _with_length_in_tokens(request, draft, data_tokens=own.usable_tokens(encoder.sequence_tokens))
+        own_tokens = 0 if own is None else max(round(own.usable_tokens(encoder.sequence_tokens)), 1)
         if check_draft:
             check_draft(_drafts(request, config, weights=weights, data_tokens=data.expected_tokens(encoder)))
         if draft.is_fine_tuning:  # first, because preparing the data can take hours
@@ -201,14 +200,17 @@ def make_run(
             encoder, notes = for_frozen_head(encoder, head)
             data.notes += notes
             del head
-        stored = data.store(draft, encoder, store, private=private, length=lambda sized: _length(request, sized))
+        stored = data.store(
+            draft, encoder, store, private=private, length=lambda sized: _expected_length(request, sized, own_tokens)
+        )
         if draft.has_local_data:  # `store` has seen only the public text
             stored = stored.model_copy(update={"memorizes": request.memorize})
         has_chat = bool(chat_template) or any(result.counts.num_conversations for result in data.results)
         has_chat = has_chat or bool(own and own.conversation_tokens)
         spec = _tokenizer_spec(_with_system_prompt(encoder, data), blob=store.put(tokenizer_json), has_chat=has_chat)
         draft = manifest_from_fields(draft.model_dump() | {"tokenizer": spec, "data": stored})
-        draft = fit_to_length(_length(request, draft).apply_to(draft), fixed=request.overrides or {})
+        draft = _length(request, draft, own_tokens=own_tokens).apply_to(draft)
+        draft = fit_to_length(draft, fixed=request.overrides or {}, own_tokens=own_tokens)
         draft = with_pace(draft, fixed=request.overrides or {})
         _save_job(data, request, draft, private)
         return draft if draft.initial_state.files else with_initial_state(draft)
@@ -273,20 +275,17 @@ def _pretrained_spec(folder: Path) -> ModelSpec | TransformersSpec:
     return read_config(folder) if is_our_decoder(folder) else read_spec(folder)
 
 
-def _length(request: RunRequest, draft: Manifest) -> RunLength:
-    is_set = request.length or {"sync.total_s", "sync.total_tokens"} & set(request.overrides or {})
-    if is_set or not (draft.is_fine_tuning or request.must_end) or (draft.has_local_data and not draft.train_tokens):
+def _length(request: RunRequest, draft: Manifest, *, own_tokens: int = 0) -> RunLength:
+    is_set = request.length or any(name.startswith("sync.total_") for name in request.overrides or {})
+    if is_set or not (draft.is_fine_tuning or request.must_end):
         return request.length
-    return RunLength(epochs=default_epochs(draft))
+    return RunLength(epochs=default_epochs(draft, own_tokens=own_tokens))
 
 
-def _with_length_in_tokens(request: RunRequest, draft: Manifest, *, data_tokens: float) -> RunRequest:
-    """Convert epochs of the organiser's own data, because the manifest of a run on local data has no size."""
-    data = draft.data.model_copy(update={"train_tokens": max(round(data_tokens), 1)})
-    sized = draft.model_copy(update={"data": data})
-    length = _length(request, sized)
-    tokens = length.apply_to(sized).sync.total_tokens
-    return replace(request, length=RunLength(tokens=tokens)) if length.epochs else request
+def _expected_length(request: RunRequest, draft: Manifest, own_tokens: int) -> RunLength:
+    """For the size of the held-out set. With local data, only the organiser's part of the run is known."""
+    length = _length(request, draft, own_tokens=own_tokens)
+    return RunLength(tokens=math.ceil(length.epochs * own_tokens)) if length.epochs and own_tokens else length
 
 
 def _tokenizer(draft: Manifest, folder: Path | None, data: RunData) -> tuple[bytes, str, str]:

@@ -8,7 +8,7 @@ from model.data.mixing import MAX_EPOCHS
 from model.training.batch_size import ENOUGH_STEPS
 from protocol.deadlines import DAY_S
 from protocol.errors import UserError
-from protocol.run.manifest import MAX_TOTAL_S, MAX_TOTAL_TOKENS, Manifest
+from protocol.run.manifest import MAX_TOTAL_EPOCHS, MAX_TOTAL_S, MAX_TOTAL_TOKENS, Manifest
 
 FINE_TUNING_EPOCHS = 3
 """The usual length of supervised fine-tuning, as in Alpaca and in the defaults of Hugging Face's Trainer."""
@@ -38,9 +38,11 @@ def parse_tokens(text: str) -> int:
     return round(tokens)
 
 
-def default_epochs(manifest: Manifest) -> float:
-    """The length that suits the model and the data, whose size must be known."""
-    tokens = manifest.train_tokens
+def default_epochs(manifest: Manifest, *, own_tokens: int = 0) -> float:
+    """The length that suits the model and the data. `own_tokens` is the size of the organiser's local data, if known."""
+    tokens = manifest.train_tokens or own_tokens
+    if not tokens:
+        return MEMORIZING_EPOCHS if manifest.memorizes else FINE_TUNING_EPOCHS
     if manifest.memorizes:
         return max(MEMORIZING_EPOCHS, math.ceil(MEMORIZING_SEQUENCES * manifest.inner.sequence_tokens / tokens))
     if not manifest.is_fine_tuning:
@@ -81,10 +83,6 @@ class RunLength:
         """Raise UserError if this length does not fit the other settings. The size of the data need not be known."""
         if self and draft.sync.has_end:
             raise UserError(f"{next(iter(self._given))} and --set both set the length of the run; use only one of them")
-        if self.epochs and draft.has_local_data and not draft.train_tokens:
-            raise UserError(
-                "--epochs needs the size of the data, which is unknown with --data local; use --tokens or --days"
-            )
 
     def apply_to(self, manifest: Manifest) -> Manifest:
         """A copy of the manifest with this length.
@@ -97,7 +95,8 @@ class RunLength:
             return manifest
         tokens = self.tokens or (self.epochs or 0.0) * manifest.train_tokens
         total_s = max(self.days * DAY_S, 1.0) if self.days else 0.0
-        if tokens > MAX_TOTAL_TOKENS or total_s > MAX_TOTAL_S:
+        epochs = self.epochs if self.epochs and manifest.has_local_data else 0.0
+        if epochs > MAX_TOTAL_EPOCHS or tokens > MAX_TOTAL_TOKENS or total_s > MAX_TOTAL_S:
             raise UserError(f"{next(iter(self._given))} is too large; leave it out for a run without end")
-        changes = {"total_tokens": math.ceil(tokens), "total_s": round(total_s)}
+        changes = {"total_tokens": math.ceil(tokens), "total_s": round(total_s), "total_epochs": float(epochs)}
         return manifest.model_copy(update={"sync": manifest.sync.model_copy(update=changes)})

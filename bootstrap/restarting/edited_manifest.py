@@ -96,6 +96,8 @@ def _amend_options(old: Manifest, new: Manifest) -> str:
         options.append(f"--pace {round_s:g}s")
     if "sync.total_tokens" in changed and sync.total_tokens:
         options.append(f"--tokens {sync.total_tokens}")
+    if "sync.total_epochs" in changed and sync.total_epochs:
+        options.append(f"--epochs {sync.total_epochs:g}")
     if "sync.total_s" in changed and sync.total_s:
         options.append(f"--days {sync.total_s / 86_400:g}")
     return " ".join(options)

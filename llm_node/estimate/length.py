@@ -32,6 +32,8 @@ def min_swarm_s(manifest: Manifest) -> float:
 
 def is_too_short(manifest: Manifest, budget: Budget) -> bool:
     """Whether these peers would finish the run before averaging has helped them much."""
+    if manifest.has_local_data and not manifest.sync.total_s:  # sites leave enough time for averaging
+        return False
     if not manifest.sync.has_end or outlook(manifest, budget).speedup == 1:  # no peers average
         return False
     return whole_run(manifest, budget).days * DAY_S < min_swarm_s(manifest)

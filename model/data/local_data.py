@@ -36,6 +36,7 @@ class LocalData(NamedTuple):
     documents: list[Encoded]
     sequence_tokens: int
     summary: str
+    skipped_fraction: float
 
 
 class LocalSplit(NamedTuple):
@@ -67,7 +68,7 @@ def read_local_data(
     """
     encoder = run_encoder(manifest, Tokenizer.of_run(tokenizer_json, manifest.tokenizer))
     encoder = replace(encoder, sequence_tokens=limit.num_tokens, length_advice=limit.advice)
-    documents, summary = _read(path, manifest, encoder=encoder, reading=reading)
+    documents, summary, skipped = _read(path, manifest, encoder=encoder, reading=reading)
     lengths = [length for document in documents for length in document.sample_lengths]
     length = manifest.sequence_tokens
     if (longest := max(without_outliers(lengths), default=0)) > length + 1:
@@ -75,17 +76,19 @@ def read_local_data(
     if max(lengths, default=0) > length + 1:  # outliers are divided into windows, or skipped
         del documents
         encoder = replace(encoder, sequence_tokens=length, length_advice=OUTLIER_ADVICE)
-        documents, summary = _read(path, manifest, encoder=encoder, reading=reading)
+        documents, summary, skipped = _read(path, manifest, encoder=encoder, reading=reading)
     if length > manifest.sequence_tokens:
         summary += (
             f"; to fit your conversations, this peer uses sequences of {length:,} tokens instead of the run's "
             f"{manifest.sequence_tokens:,}"
         )
-    return LocalData(documents, length, summary)
+    return LocalData(documents, length, summary, skipped)
 
 
-def _read(path: Path, manifest: Manifest, *, encoder: Encoder, reading: ReadOptions) -> tuple[list[Encoded], str]:
-    """The documents without duplicates and prefixes, and their summary."""
+def _read(
+    path: Path, manifest: Manifest, *, encoder: Encoder, reading: ReadOptions
+) -> tuple[list[Encoded], str, float]:
+    """The documents without duplicates and prefixes, their summary, and the skipped fraction."""
     source = Source(str(path.absolute()))
     report = ReadReport()
     counts = TokenCounts()
@@ -107,7 +110,7 @@ def _read(path: Path, manifest: Manifest, *, encoder: Encoder, reading: ReadOpti
             + " | ".join(["add text", *report.skipped_lines()[:2]])
         )
     lines = [*report.lines(), *counts.lines(), *report.losses.warnings(source.name)]
-    return [*documents.values()], "; ".join(lines)
+    return [*documents.values()], "; ".join(lines), report.losses.fraction
 
 
 def split_local_data(documents: Sequence[Encoded], *, sequence_tokens: int, memorize: bool = False) -> LocalSplit:

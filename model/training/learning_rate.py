@@ -1,6 +1,7 @@
 """Computes the learning rate of a step from all its factors, with the weight decay and the β's that match it.
 
-    learning rate = inner.lr × schedule × min(√(batch size / inner.step_sequences) × few steps, 4) × swarm size × loss factor
+    learning rate = inner.lr × schedule × min(√(batch size / inner.step_sequences) × few steps × small site, 4)
+                    × swarm size × loss factor
 
 "Few steps" is the larger of two factors: that of a slow peer, and that of a short fine-tune (FEW_STEPS).
 The square root is from arXiv 2205.10287. docs/log.md has the measurements behind the other factors.
@@ -34,12 +35,14 @@ class RateFactors:
     Args:
         schedule: warmup and decay (lr_schedule.py), times the organiser's amendment of the rate.
         swarm_size, slow_peer: at least 1; see averaging/rule/swarm_size.py.
+        small_site: at least 1; see `Sites.rate_factor`.
         momentum_step: the multiple of the outer momentum that is added to the weights in `ExchangePlan.planned_period_s`.
     """
 
     schedule: float = 1.0
     swarm_size: float = 1.0
     slow_peer: float = 1.0
+    small_site: float = 1.0
     momentum_step: float = 0.0
 
 
@@ -77,7 +80,7 @@ def step_settings(
         factors = replace(factors, swarm_size=1.0, slow_peer=1.0)
     short_run = min(math.sqrt(FEW_STEPS / max(num_steps, 1.0)), factors.swarm_size) if inner.lora_rank else 1.0
     few_steps = max(factors.slow_peer, short_run)
-    batch_factor = min(relative_size**0.5 * few_steps, MAX_BATCH_FACTOR)
+    batch_factor = min(relative_size**0.5 * few_steps * factors.small_site, MAX_BATCH_FACTOR)
     loss_factor = max(loss, 0.0) / LEARNT_LOSS if loss < LEARNT_LOSS else 1.0
     # The larger updates of a swarm would otherwise shrink the weights faster.
     decay_factor = 1.0 / (factors.swarm_size * (1.0 + 2.0 * factors.momentum_step))

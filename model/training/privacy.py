@@ -12,6 +12,7 @@ import logging
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
+from pathlib import Path
 
 import torch
 from torch import Tensor, nn
@@ -19,12 +20,16 @@ from torch import Tensor, nn
 from model.data.secret_random import add_normal_noise
 from protocol.errors import UserError
 from protocol.helpers.install_hints import require_package
+from protocol.helpers.state_files import load_state, write_state
 from protocol.run.manifest import Manifest
 
 logger = logging.getLogger(__name__)
 
 MAX_NORM = 1.0
 """A sequence's gradient is scaled down to this L2 norm."""
+SIZE_NOISE = 30.0
+"""Standard deviation of the noise on the published number of sequences. Alone, it would give an ε of about 0.1."""
+_SIZE_FILE = "noisy_size.txt"
 
 
 class NoisyGradient:
@@ -68,6 +73,8 @@ class PrivacyAccount:
     training_s: float = 0.0
     min_noise: float = 0.0
     """The smallest noise of any step; 0 before the first."""
+    epoch_sequences: int = 0
+    """The result of `noisy_size`."""
 
     def count_step(self, *, noise: float) -> None:
         self.min_noise = min(self.min_noise, noise) if self.num_steps else noise
@@ -81,10 +88,33 @@ class PrivacyAccount:
         self.training_s = max(self.training_s, saved.training_s)
 
     def is_spent(self, manifest: Manifest) -> bool:
-        """Whether this peer alone has trained for the whole length that the manifest states, in tokens or in time."""
+        """Whether this peer alone has trained for the whole length that the manifest states."""
         sync, inner = manifest.sync, manifest.inner
-        tokens = self.num_steps * inner.step_sequences * inner.sequence_tokens
-        return 0 < sync.total_tokens <= tokens or 0 < sync.total_s <= self.training_s
+        sequences = self.num_steps * inner.step_sequences
+        return (
+            0 < sync.total_tokens <= sequences * inner.sequence_tokens
+            or 0 < sync.total_s <= self.training_s
+            or 0 < sync.total_epochs * self.epoch_sequences <= sequences
+        )
+
+
+def noisy_size(num_sequences: int, *, folder: Path) -> int:
+    """The number of sequences that other sites are told. It is drawn once per run, because the mean of several draws
+    would be more exact. `folder` is that of the run.
+
+    Raises:
+        UserError: the number cannot be stored.
+    """
+    path = folder / _SIZE_FILE
+    try:
+        if (size := load_state(path, int, consequence="the size of your data is published again")) is None:
+            noisy = torch.tensor([float(num_sequences)], dtype=torch.float64)
+            add_normal_noise(noisy, std=SIZE_NOISE)
+            size = round(float(noisy))
+            write_state(path, str(size).encode())
+    except OSError as error:
+        raise UserError(f"cannot use {path}: {error.strerror}; check the free space and the permissions") from None
+    return size
 
 
 def check_noise(manifest: Manifest, noise: float) -> None:
@@ -104,7 +134,7 @@ def check_noise(manifest: Manifest, noise: float) -> None:
 
 
 def epsilon(*, noise: float, num_steps: int, step_sequences: int, num_sequences: int) -> tuple[float, float]:
-    """The privacy of the training so far.
+    """The privacy of the training so far, and of `noisy_size`.
 
     Args:
         noise: the smallest noise that was used in any step; 0 if a step had none.
@@ -123,5 +153,5 @@ def epsilon(*, noise: float, num_steps: int, step_sequences: int, num_sequences:
     if not noise:
         return float("inf"), delta
     accountant = RDPAccountant()
-    accountant.history = [(noise, min(1.0, step_sequences / num_sequences), num_steps)]
+    accountant.history = [(noise, min(1.0, step_sequences / num_sequences), num_steps), (SIZE_NOISE, 1.0, 1)]
     return float(accountant.get_epsilon(delta)), delta

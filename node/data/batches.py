@@ -59,6 +59,8 @@ class BatchSource(ABC):
 
     num_local_sequences = 0
     """Number of sequences in the volunteer's local data that do not overlap; 0 if the run's own data is used."""
+    skipped_fraction = 0.0
+    """The part of the local data that cannot be used."""
     local_heldout: LocalHeldout | None = None
     updates: DataUpdates | None = None
     """Follows the amendments of the run's own data."""
@@ -185,6 +187,12 @@ class LocalSource(BatchSource):
         seed = _seed(f"{self._choice.seed}/{self._run.peer}")
         self._local = Windows(tokens, seed=seed, sequence_tokens=self._sequence_tokens)
         self.num_local_sequences = self._local.num_separate
+
+    async def next(self, num_sequences: int) -> Tensor:
+        if not self._run.manifest.sync.total_epochs or self._run.facts.ledger.is_used_up:
+            return await super().next(num_sequences)
+        self.windows = self._local  # the sites use up the work units together (node/learners/own_site.py)
+        return self._local.next(num_sequences)
 
     def state_dict(self) -> dict[str, Any]:
         return super().state_dict() | {"cursor": self._local.cursor}
@@ -329,7 +337,7 @@ async def open_source(
         if local_data is None:
             raise UserError("this run trains on each volunteer's local data; name a file or folder with --data PATH")
         limit = length_limit(manifest, has_noise=has_noise, affordable_tokens=affordable_tokens)
-        documents, length, summary = await asyncio.to_thread(
+        documents, length, summary, skipped_fraction = await asyncio.to_thread(
             read_local_data, local_data, manifest, tokenizer_json, reading=reading, limit=limit
         )
         events.info("local_data_read", summary, sequence_tokens=length)
@@ -339,6 +347,7 @@ async def open_source(
             LocalSource, tokens, choice=choice, progress=progress, sequence_tokens=length
         )
         source.local_heldout = local_heldout
+        source.skipped_fraction = skipped_fraction
     else:
         index = ShardIndex.unpack(await read(BlobId(manifest.data.index), index_bytes(max_shards(manifest))))
         supply = ShardSupply(index, manifest=manifest, peer=run.peer, pins=node.pins, fetch=fetch, events=events)
@@ -358,7 +367,7 @@ async def _hold_out(
     heldout = None
     if has_noise:
         tokens = np.concatenate([document.tokens for document in documents])
-        text = "With --noise, no loss is measured on your data, so it has no say in the choice of the final model"
+        text = "With --noise, no loss is measured on your data, so the run ends with its last undamaged weights"
     else:
         manifest = node.facts.manifest
         tokens, measured, is_held_out = await asyncio.to_thread(

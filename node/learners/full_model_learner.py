@@ -3,9 +3,10 @@
 import asyncio
 import contextlib
 import functools
+import math
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Any
 
 from blake3 import blake3
@@ -22,12 +23,15 @@ from node.audits.proof import AuditModel, audited_span
 from node.audits.prover import Prover
 from node.data.batches import BatchSource
 from node.events import EventLog
+from node.learners.own_site import OwnSite
 from node.learners.training_started import report_training
 from node.rounds.learner import HeldoutLoss, Learner
 from node.runtime.compute import Compute
 from node.swarm.run_state import RunState
 from protocol.errors import UserError, is_out_of_memory
 from protocol.helpers.time_account import spending
+from protocol.run.loss_scale import guessing_loss
+from protocol.run.model_version import damage_margin
 from protocol.run.sizes import exchange_plan
 
 NUM_KNOWN_LOSSES = 16
@@ -39,7 +43,7 @@ about a tenth of a round."""
 
 class FullModelLearner(Learner):
     """Lets `trainer` take its steps on the batches of `source`. See `Replica` for `zeros`. All learners of a peer share
-    one `privacy`."""
+    one `privacy`, and with local data one `site`."""
 
     def __init__(
         self,
@@ -50,6 +54,7 @@ class FullModelLearner(Learner):
         run: RunState,
         zeros: Allocator = zeros_in_memory,
         privacy: PrivacyAccount | None = None,
+        site: OwnSite | None = None,
     ) -> None:
         self.trainer = trainer
         self.recipe = trainer.backend.recipe
@@ -57,6 +62,7 @@ class FullModelLearner(Learner):
             trainer.manifest, trainer.backend.flat, compute=compute, keeps_ema=self.recipe.keeps_ema, zeros=zeros
         )
         self._source = source
+        self._site = site
         self.local_heldout = source.local_heldout
         self._run = run
         self.text: Windows | None = None
@@ -73,7 +79,8 @@ class FullModelLearner(Learner):
     async def running(self, data: dict[str, Any] | None) -> AsyncIterator[None]:
         self._source.resume(data)
         try:
-            yield
+            with self._site.training(self.state.round) if self._site else contextlib.nullcontext():
+                yield
         finally:
             self._source.stop_downloads()
 
@@ -82,15 +89,21 @@ class FullModelLearner(Learner):
         report_training(events, self.manifest.inner, recipe=self.recipe, devices=devices, round=self.state.round)
 
     async def step(self, lr_scale: float) -> tuple[StepStats, float]:
+        run_tokens = math.inf
+        if self._site is not None:
+            await self._site.rest()
+            run_tokens = self._site.run_tokens
         tokens_per_s = self._run.tokens_per_s
         affordable = int(SAMPLE_FRACTION * tokens_per_s * self._run.round_s)
         self._sample_tokens = min(max(affordable, MIN_SAMPLE_TOKENS), MAX_SAMPLE_TOKENS)
         self.trainer.fit_batch_size(
             tokens_per_s=tokens_per_s,
-            run_tokens=self._run.expected_tokens,
+            run_tokens=run_tokens if run_tokens < math.inf else self._run.expected_tokens,
             local_sequences=self._source.num_local_sequences,
         )
         sequences = await self._next_sequences(self.trainer.batch_size.sequences)
+        if self._site is not None:
+            self._site.begin_step(self.trainer.batch_size.sequences * self.trainer.sequence_tokens)
         loop = asyncio.get_running_loop()
         started_s = loop.time()
         try:
@@ -108,16 +121,24 @@ class FullModelLearner(Learner):
     ) -> Iterator[StepStats | None]:
         """The part of `step` that runs on the compute thread. See `Compute.timed_in_parts`."""
         factors = self.state.rate_factors(lr_scale)
+        if self._site is not None:
+            factors = replace(factors, small_site=self._site.rate_factor)
         stats = yield from self.trainer.step(sequences, factors=factors, must_pause=must_pause)
         self.privacy.count_step(noise=self.recipe.noise)
         if stats.tokens:
             self.state.count_step(stats.tokens)
+        if self._site is not None:
+            self._site.count_step(stats.tokens)
         yield stats
 
     async def _next_sequences(self, num_sequences: int) -> Tensor:
         while self._run.must_rest:
             await self._run.facts.changes.wait()
-        while self.recipe.noise and self.privacy.is_spent(self.manifest):  # the peer leaves, unless the run ends now
+        while self.recipe.noise and self.privacy.is_spent(
+            self.manifest
+        ):  # the peer leaves, unless it has done its part
+            if self._site is not None:
+                self._site.follow_others()
             if self._run.facts.ledger.is_used_up:
                 await self._source.next(num_sequences)  # proposes the end
             await self._run.facts.changes.wait()
@@ -168,11 +189,13 @@ class FullModelLearner(Learner):
         num_sequences = max(1, self._sample_tokens // self.trainer.sequence_tokens)
         sample = self.text.sample(num_sequences, seed=self.state.secret_seed(span))
         try:
-            return self.trainer.loss_with(sample, span=span, values=values)
+            loss = self.trainer.loss_with(sample, span=span, values=values)
         except RuntimeError as error:
             if is_out_of_memory(error):  # another program has taken it
                 return None
             raise
+        # The weights of other sites are expected to be worse on this site's data. So only damage may fail the check.
+        return loss if self._site is None else max(loss, damage_margin(0.0, guessing_loss(self.manifest)))
 
     @spending("evaluation")
     def audit_model(self) -> AuditModel:
@@ -208,11 +231,15 @@ class FullModelLearner(Learner):
         values: dict[str, Any] = {"privacy": asdict(self.privacy), "data": self._source.state_dict()}
         if (local := self.local_heldout) is not None:
             values |= {"local_digest": local.digest, "local_losses": [*local.losses.items()]}
+        if self._site is not None:
+            values["site"] = self._site.state_dict()
         return values
 
     def continue_from(self, meta: Mapping[str, Any]) -> None:
         if (local := self.local_heldout) is not None and meta.get("local_digest") == local.digest and not local.losses:
             local.losses.update(meta["local_losses"])
+        if self._site is not None:
+            self._site.continue_from(meta["site"])
         self.privacy.continue_from(PrivacyAccount(**meta["privacy"]))
         if (earlier_noise := self.privacy.min_noise) and not self.recipe.noise:
             raise UserError(

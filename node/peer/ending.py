@@ -213,15 +213,12 @@ class Ending:
             await self._session.node.beat()
 
     async def _exchange(self, round: int) -> None:
-        """Each peer counts by its speed, as in the rounds before. Otherwise slow peers would dilute the last training."""
+        """Each peer counts as in the rounds before. Otherwise slow peers would dilute the last training."""
         session = self._session
         manifest = session.manifest
         partners = self._rounds.partners
-        tokens = (
-            0
-            if self._run.far_ahead
-            else math.ceil(session.progress.tokens_per_s * exchange_plan(manifest).planned_period_s)
-        )
+        tokens = math.ceil(session.progress.tokens_per_s * exchange_plan(manifest).planned_period_s)
+        tokens = 0 if self._run.far_ahead else self._training.replica.reported_tokens(tokens)
         pack = functools.partial(self._training.replica.slice_of(round).pack, round=round, tokens=tokens)
         update = await session.compute.run(spending("averaging")(pack))
         ledger = session.announcement.ledger()
@@ -301,7 +298,7 @@ class Ending:
             session, losses = self._session, self._training.losses
             local = await self._snapshots.learner.measure_local_loss()
             session.progress.count_heldout_loss(loss, self._round, local_loss=local)
-            own = loss if local is None else local
+            own = loss if local is None else self._run.lowest_site_loss(local)
             losses.count_final_loss(own, train_loss=session.progress.train_loss, manifest=session.manifest)
             report_divergence(losses, manifest=session.manifest, progress=session.progress, events=session.events)
 

@@ -13,16 +13,17 @@ from model.hardware.mapped_memory import zeros_on_disk
 from model.training.backend import Backend
 from model.training.device_backend import DeviceBackend
 from model.training.initial_model import model_shapes
-from model.training.privacy import PrivacyAccount, epsilon
+from model.training.privacy import PrivacyAccount, epsilon, noisy_size
 from model.training.recipe import Recipe
 from model.training.trainer import FullModelTrainer
 from model.training.weight_files import WeightFiles
 from node.audits.auditor import Auditor, AuditWeights
 from node.audits.prover import Prover
-from node.data.batches import BatchSource
+from node.data.batches import BatchSource, LocalSource
 from node.data.initial_files import fetch_initial_files
 from node.learners.cluster.cluster_backend import ClusterBackend
 from node.learners.full_model_learner import FullModelLearner
+from node.learners.own_site import OwnSite
 from node.learners.training_started import report_streaming
 from node.peer.choose_recipe import choose_recipe
 from node.peer.language_model_workload import LanguageModelWorkload
@@ -30,6 +31,7 @@ from node.peer.lifecycle import Lifecycle
 from node.peer.options import PeerOptions
 from node.rounds.learner import Learner
 from node.runtime.compute import release_freed_memory
+from node.status.status_node import StatusNode
 from node.swarm.session import Session
 from node.swarm.swarm_node import HeartbeatCallback
 from node.units import gibibytes, size
@@ -46,6 +48,30 @@ class FullModelWorkload(LanguageModelWorkload):
     def __init__(self, session: Session, options: PeerOptions, *, lifecycle: Lifecycle) -> None:
         super().__init__(session, options, lifecycle=lifecycle)
         self._privacy = PrivacyAccount()
+        self._site: OwnSite | None = None
+
+    async def prepare(self) -> None:
+        await super().prepare()
+        if self._data is not None and isinstance(source := self._data[0], LocalSource):
+            self._site = self._new_site(source)
+            self._session.announcement.site_note = self._site.note
+
+    def _new_site(self, source: LocalSource) -> OwnSite:
+        session = self._session
+        node = session.node
+        assert isinstance(node, StatusNode)
+        num_sequences = source.num_local_sequences
+        if self._options.noise:
+            num_sequences = max(noisy_size(num_sequences, folder=session.folder), session.manifest.inner.step_sequences)
+            self._privacy.epoch_sequences = num_sequences
+        return OwnSite(
+            session.run,
+            data_tokens=num_sequences * source.sequence_tokens,
+            skipped_fraction=0.0 if self._options.noise else round(source.skipped_fraction, 2),
+            known_sites=lambda: node.sites().known,
+            progress=session.progress,
+            events=session.events,
+        )
 
     async def new_learner(self) -> FullModelLearner:
         assert self._data is not None
@@ -92,6 +118,7 @@ class FullModelWorkload(LanguageModelWorkload):
             run=session.run,
             zeros=self._zeros(recipe),
             privacy=self._privacy,
+            site=self._site,
         )
         if not (session.run.member.is_trusted or why_no_audits(manifest)):
             learner.prover = Prover(learner, node=session.node, announcement=session.announcement)
@@ -136,7 +163,8 @@ class FullModelWorkload(LanguageModelWorkload):
 
     @property
     def is_privacy_spent(self) -> bool:
-        return bool(self._options.noise) and self._privacy.is_spent(self._session.manifest)
+        is_needed = self._site is not None and not self._site.has_all_epochs
+        return is_needed and bool(self._options.noise) and self._privacy.is_spent(self._session.manifest)
 
     def privacy(self) -> str:
         if not self._options.noise or self._data is None or not (num_sequences := self._data[0].num_local_sequences):

@@ -2,7 +2,7 @@
 
     language model   the held-out loss is far above its best, or has risen above that of random guessing
     custom model     it is far above the first one, in relation to its size and its fall so far
-    local data       the loss on the peer's own data, or with --noise on public text, has risen by `damage_margin`
+    local data       the loss on every site's data, or with --noise on public text, has risen by `damage_margin`
     any model        it is not finite, or the rounds are discarded because the weights are not finite
 
 One such measurement may be a spike, so NUM_IN_A_ROW are needed, except at the end of a run. A held-out loss that rises

@@ -89,6 +89,6 @@ class HeldoutEvaluation:
                 f" ({sources})" if sources else ""
             )
             self._events.detail("heldout_loss", text, round=round, loss=float(f"{loss.mean:.4f}"), sources=loss.sources)
-            own = loss.mean if loss.local is None else loss.local
+            own = loss.mean if loss.local is None else self._run.lowest_site_loss(loss.local)
             self._state.losses.count_loss(own, train_loss=progress.train_loss, manifest=manifest)
             report_divergence(self._state.losses, manifest=manifest, progress=progress, events=self._events)

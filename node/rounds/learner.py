@@ -18,6 +18,7 @@ from typing import Any
 
 from torch import Tensor
 
+from averaging.config import DEFAULT_CONFIG, SITES_CONFIG
 from averaging.rule.replica import Allocator, zeros_in_memory
 from model.training.flat_parameters import FlatWeights
 from model.training.trainer import StepStats
@@ -74,6 +75,7 @@ class Learner(ABC):
             num_slices=exchange_plan(manifest).num_slices,
             keeps_ema=keeps_ema,
             zeros=zeros,
+            config=SITES_CONFIG if manifest.has_local_data else DEFAULT_CONFIG,
         )
 
     # ---- training

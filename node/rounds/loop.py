@@ -314,7 +314,10 @@ class RoundLoop:
         step_s = self._session.progress.step_s
         num_slices = exchange_plan(self._session.manifest).num_slices
         delay_s = min(statistics.median_high(self._delays_s), step_s)  # public partners could cause longer waits
-        return max(useful_round_s(step_s=step_s, averaging_s=self._state.averaging_s, num_slices=num_slices), delay_s)
+        interval_s = max(step_s, self._session.progress.step_interval_s)
+        return max(
+            useful_round_s(step_s=interval_s, averaging_s=self._state.averaging_s, num_slices=num_slices), delay_s
+        )
 
     def _update_progress(self) -> None:
         progress = self._session.progress

@@ -19,7 +19,7 @@ import torch
 from pydantic import BaseModel
 from torch import Tensor
 
-from averaging.config import DEFAULT_CONFIG
+from averaging.config import DEFAULT_CONFIG, AveragingConfig
 from averaging.defence.steady_harm import secret_of
 from averaging.rule.replica import Allocator, Replica, zeros_in_memory
 from averaging.rule.slice import Outcome, RemoteUpdate, Update
@@ -67,7 +67,7 @@ class TrainingState:
     Args:
         keeps_ema: whether to keep an EMA of the weights, for users and new peers. In a run without end the learning
             rate never decays, so the weights of a single round are noisy, and their EMA has a much lower loss.
-        zeros: see `Replica`.
+        zeros, config: see `Replica`.
     """
 
     def __init__(
@@ -79,6 +79,7 @@ class TrainingState:
         num_slices: int,
         keeps_ema: bool,
         zeros: Allocator = zeros_in_memory,
+        config: AveragingConfig = DEFAULT_CONFIG,
     ) -> None:
         self._learner = learner
         self.flat = flat
@@ -90,6 +91,7 @@ class TrainingState:
             num_buffer_values=flat.num_buffer_values,
             loss=self._checked_loss,
             zeros=zeros,
+            config=config,
         )
         self.num_rollbacks = 0
         """`Control.num_rollbacks` when the weights were loaded."""

@@ -54,7 +54,7 @@ MAX_WARNINGS = 20
 PeerState = Literal["joining", "waiting", "training", "paused", "leaving", "serving", "spare", "silent"]
 """The state that the peer published last. silent: its records have stopped, and the last state was not `leaving`.
 spare: a machine without stages, which can take over from another."""
-Reason = Literal[PauseReason, "silent", "refused", "behind", "connection", "duty", "throttled", "slow"]
+Reason = Literal[PauseReason, "silent", "refused", "behind", "connection", "duty", "throttled", "slow", "resting"]
 """Why a peer adds less than the others. node/status/summary.py has a sentence for each."""
 
 
@@ -262,6 +262,19 @@ class Contributor(Message):
     tokens: Count
 
 
+class SiteStatus(Message):
+    """The result of one site in a run on local data. See `SiteNote` for the fields."""
+
+    name: ShortText
+    data_tokens: Count
+    epochs: Rate
+    first_loss: Loss | None
+    loss: Loss | None
+    """After the end of the run, that of the final model; None if the site has not measured it."""
+    problem: Text
+    """Why the site is badly served, and the remedy; empty if it is not."""
+
+
 class InvitationStatus(Message):
     """What became of an invitation's recent updates, as the trusted peers report it (node/status/reports.py)."""
 
@@ -387,6 +400,8 @@ class StatusDocument(Message):
     warnings: Annotated[list[Text], Field(max_length=MAX_WARNINGS)]
     contributors: Annotated[list[Contributor], Field(max_length=MAX_CONTRIBUTORS)]
     """Most tokens first."""
+    sites: list[SiteStatus] = Field(default=[], max_length=MAX_PEERS)
+    """Only with local data. Those with a problem come first."""
     invitations: Annotated[list[InvitationStatus], Field(max_length=MAX_INVITATIONS)]
     """Harmful ones first."""
     amendments: Annotated[list[AmendmentStatus], Field(max_length=MAX_AMENDMENTS)]

@@ -14,6 +14,7 @@ from node.status.document import Curve, JoinInstructions, SampleSet, StatusDocum
 from node.status.machines import fold_machines
 from node.status.own_node import OwnNode
 from node.status.page_address import PageAddress
+from node.status.sites import known_sites
 from node.status.store import STATUS_FILE, StatusStore, set_aside_if_damaged
 from node.status.summary import swarm_status
 from node.status.timeline import Timeline
@@ -24,6 +25,7 @@ from protocol.deadlines import LONG_PATIENCE_S
 from protocol.errors import LlmNodeError, UserError
 from protocol.run.records import TrainerRecord, without_stage_peers
 from protocol.run.signed_manifest import SignedManifest
+from protocol.run.sites import Sites
 
 STATUS_AGE_S = 1.0
 """Requests within this time get the same status document."""
@@ -69,6 +71,7 @@ class StatusNode(SwarmNode):
         self._bootstrap_curve_until_s = -math.inf
         self._is_page_open = False
         self._status: StatusDocument | None = None
+        self._status_control = 0
         self._num_rollbacks = self.facts.control.num_rollbacks
 
     def services(self) -> list[HeartbeatCallback]:
@@ -81,6 +84,9 @@ class StatusNode(SwarmNode):
     def status(self) -> StatusDocument:
         """The status document, which the status page and `llm-node status` show."""
         now_s = self.resources.unix_time()
+        if self._status_control != self.facts.control.number:  # it may have ended the run
+            self._status_control = self.facts.control.number
+            self._status = None
         if self._status is None or abs(now_s - self._status.generated_at_s) > STATUS_AGE_S:
             curve = self._bootstrap_curve if now_s <= self._bootstrap_curve_until_s else self._timeline.curve()
             if self.awaits_curve:
@@ -89,6 +95,14 @@ class StatusNode(SwarmNode):
             join = self.join_instructions if status.run.is_open else None
             self._status = status.model_copy(update={"samples": self.samples, "join": join})
         return self._status
+
+    def sites(self) -> Sites:
+        """Those of a run on local data. The history keeps their notes over a restart."""
+        round = self.run_time().round
+        sees_all = not self.directory.level or self.transport.peer_id == self.facts.bootstrap_node
+        stored = self._history.latest.values()
+        known = known_sites(stored, self.facts, round=round, now_s=self.resources.unix_time(), sees_all=sees_all)
+        return Sites(known, self.facts, round=round)
 
     async def copy_curve(self) -> bool:
         """Take the earlier part of the curve from a few trusted peers; returns whether any of them has a curve."""
@@ -156,6 +170,8 @@ class StatusNode(SwarmNode):
             )
         self._num_rollbacks = control.num_rollbacks
         self._history.observe(self.directory.all_records.values(), now_s=self.resources.unix_time())
+        if self.facts.manifest.sync.total_epochs:
+            self.facts.ledger.expect_tokens(self.sites().tokens_left)
         self.events.note_disk(self._folder / STATUS_FILE, self._history.problem)
 
     async def _survey(self) -> None:

@@ -26,7 +26,7 @@ from protocol.discovery.directory import is_newer_record
 from protocol.errors import UserError, one_line
 from protocol.helpers.state_files import report_damage, set_aside
 from protocol.identity import PeerId
-from protocol.run.records import ExchangeNote, Loss, PeerRecord, Round, TrainerRecord, record_from_json
+from protocol.run.records import ExchangeNote, FullModelRecord, Loss, PeerRecord, Round, TrainerRecord, record_from_json
 
 STATUS_FILE = "status.db"
 MAX_RECORDS_BYTES = MAX_STATUS_FILE_BYTES // 4
@@ -146,6 +146,9 @@ class StatusStore:
                 del losses[next(iter(losses))]
             reported = known.exchanges if known else []
             self.exchanges.extend((peer, note) for note in record.recent if note not in reported)
+        last_note = known.record.site if known and isinstance(known.record, FullModelRecord) else None
+        if last_note is not None and isinstance(record, FullModelRecord) and record.site is None:
+            record = record.model_copy(update={"site": last_note})  # it has not loaded its checkpoint yet
         self.latest[peer] = SeenRecord(record=record, seen_at_s=now_s, losses=losses)
         self._record_bytes[peer] = len(record.model_dump_json().encode())
 

@@ -40,15 +40,17 @@ from node.status.machines import SeenMachine, fold_machines, lost_machines
 from node.status.notices import divergence_notice, harm_notice, overfitting_notices, unverified_notices, version_notices
 from node.status.pipeline import pipeline_status, stage_statuses
 from node.status.reports import diverged_majority, invitation_statuses, trusted_reports, usual_lag_rounds
+from node.status.sites import site_statuses
 from node.status.store import SeenRecord, StatusStore
 from node.swarm.amendment_list import describe_amendments
 from node.swarm.time_left import overhead_left_s
 from protocol.deadlines import FORGET_AFTER_S, GONE_AFTER_S
 from protocol.identity import PeerId
 from protocol.run.loss_scale import guessing_loss
-from protocol.run.records import ExchangeNote, PeerRecord, Standing, TrainerRecord, reads_data
+from protocol.run.records import ExchangeNote, FullModelRecord, PeerRecord, Standing, TrainerRecord, reads_data
 from protocol.run.run_facts import RunFacts
 from protocol.run.run_time import run_time
+from protocol.run.sites import NOTABLE_SLOWDOWN
 from protocol.run.sizes import exchange_plan
 from protocol.version import VERSION
 
@@ -61,6 +63,7 @@ RECENT_FACTOR = 2
 _MEASURING_FACTOR = 2
 """This much later, all peers that measure the held-out loss of a round have usually reported it. In the same unit."""
 _NAMED_INVITATIONS = 5
+_NAMED_SITES = 5
 _LIVE_STATES = ("joining", "waiting", "training", "spare")
 _PUBLISHED = [name for name in PeerStatus.model_fields if name in TrainerRecord.model_fields]
 
@@ -79,6 +82,7 @@ _SENTENCES: dict[Reason, str] = {
     "duty": "Its owner lets it compute {duty} % of the time.",
     "throttled": "Its owner limits its traffic, so it may have fewer partners.",
     "slow": "It computes less than half as fast as a typical peer.",
+    "resting": "It rests between its steps, so that the model learns the data of all sites.",
 }
 
 
@@ -157,6 +161,8 @@ class _DocumentBuilder:
             num_harmful=Counter(record.invitation for record in self._records if self._standing(record) == "harmful"),
         )
         amendments = describe_amendments(self._manifest, control)[-MAX_AMENDMENTS:]
+        sites = site_statuses(self._seen, self._facts, round=self._round, now_s=self._now_s)
+        site_problems = [site.problem for site in sites[:_NAMED_SITES] if site.problem]
         return StatusDocument(
             version=VERSION,
             generated_at_s=self._now_s,
@@ -168,9 +174,10 @@ class _DocumentBuilder:
             ),
             peers=self._peers(),
             exchanges=self._exchanges(),
-            notices=self._notices(swarm, invitations, curve),
+            notices=self._notices(swarm, invitations, curve) + site_problems,
             warnings=self._warnings()[:MAX_WARNINGS],
             contributors=self._contributors(),
+            sites=sites,
             invitations=invitations,
             amendments=[AmendmentStatus(from_round=first, text=text) for first, text in amendments],
             curve=curve,
@@ -209,7 +216,7 @@ class _DocumentBuilder:
             round_left_s=round_left_s,
             run_left_s=self._run_left_s(round_left_s),
             done_fraction=self._done_fraction(),
-            epochs=self._facts.ledger.epochs if self._manifest.train_tokens else None,
+            epochs=self._facts.ledger.epochs if self._manifest.counts_epochs else None,
             tokens_per_s=math.fsum(record.tokens_per_s for record in readers if record.state != "waiting"),
             tokens=sum(record.tokens for record in records if reads_data(record.stage)),
             **losses._asdict(),
@@ -524,6 +531,9 @@ def _median_speeds(training: Iterable[TrainerRecord]) -> dict[int | None, float]
 
 
 def _slowness(record: TrainerRecord, typical_tokens_per_s: float) -> Reason | None:
+    site = record.site if isinstance(record, FullModelRecord) else None
+    if site is not None and record.tokens and NOTABLE_SLOWDOWN * record.tokens_per_s < site.tokens_per_s:
+        return "resting"
     if record.duty < 100:
         return "duty"
     if 0.0 < record.tokens_per_s < SLOW_FRACTION * typical_tokens_per_s:

@@ -1,7 +1,7 @@
 """A run's amendments in words, for events, the status document and `llm-node amend`."""
 
 from node.events import EventLog
-from node.units import count, duration
+from node.units import count, duration, site_epochs_text
 from protocol.run.control import Control
 from protocol.run.manifest import Manifest
 from protocol.run.round_times import RoundTimes
@@ -25,6 +25,7 @@ def describe_amendments(manifest: Manifest, control: Control) -> list[tuple[int,
     for change in control.length_changes:
         time = duration(change.total_s)
         length = f"{count(change.total_tokens)} {manifest.unit}" if change.total_tokens else time
+        length = site_epochs_text(change.total_epochs) if change.total_epochs else length
         found.append((change.from_round, f"{_LENGTH} {length}"))
     for note in control.data_notes:
         added = f"{count(note.added_tokens)} tokens of data were added"

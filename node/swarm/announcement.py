@@ -15,6 +15,7 @@ from protocol.run.records import (
     MAX_LOSS,
     MAX_REJECTED,
     PATH_ID_CHARS,
+    AbsentSite,
     AuditVerdict,
     BootstrapRecord,
     Commitment,
@@ -25,6 +26,7 @@ from protocol.run.records import (
     MachineRecord,
     PauseReason,
     PeerRecord,
+    SiteNote,
     SnapshotRef,
     StageRecord,
 )
@@ -74,6 +76,8 @@ class Announcement:
     num_rollbacks: int = 0
     snapshots: Sequence[SnapshotRef] = ()
     local_losses: LocalLosses | None = None
+    site_note: Callable[[], SiteNote | None] = lambda: None
+    absent_sites: Sequence[AbsentSite] = ()
     commitment: Commitment | None = None
     wants_state: bool = False
     batches_hash: int = 0
@@ -104,11 +108,20 @@ class Announcement:
             "verdicts": list(verdicts),
         }
         if self.role == "bootstrap":
-            return BootstrapRecord(**fields, rejected=list(self.rejected[-MAX_REJECTED:]), num_ready=self.num_ready)
+            return BootstrapRecord(
+                **fields,
+                rejected=list(self.rejected[-MAX_REJECTED:]),
+                num_ready=self.num_ready,
+                absent_sites=list(self.absent_sites),
+            )
         fields |= self._trainer_fields(room_bytes)
         if self.stage is None:
             return FullModelRecord(
-                **fields, commitment=self.commitment, local_losses=self.local_losses, batches_hash=self.batches_hash
+                **fields,
+                commitment=self.commitment,
+                local_losses=self.local_losses,
+                site=self.site_note(),
+                batches_hash=self.batches_hash,
             )
         return StageRecord(
             **fields,

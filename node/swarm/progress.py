@@ -128,6 +128,12 @@ class Progress:
     """`first_heldout_loss`, if that was measured on the weights that the run began with."""
     has_diverged: bool = False
     data_shortage: DataShortage | None = None
+    max_tokens_per_s: float = math.inf
+    """The speed limit of a site with local data."""
+    step_interval_s: float = 0.0
+    """The time from step to step, if another site sets that limit. Shorter rounds would have nothing to average."""
+    why_slowed: str = ""
+    """A few words for the owner, if that limit matters."""
     partners: PartnerCounts = field(default_factory=PartnerCounts)
     exchanges_ok: int = 0
     exchanges_failed: int = 0
@@ -221,6 +227,6 @@ class Progress:
 
     @property
     def tokens_per_s(self) -> float:
-        """Training speed in the last steps, without the time between them."""
+        """Training speed in the last steps, without the time between them, but at most `max_tokens_per_s`."""
         seconds = sum(s for s, _ in self._steps)
-        return sum(t for _, t in self._steps) / seconds if seconds else 0.0
+        return min(sum(t for _, t in self._steps) / seconds, self.max_tokens_per_s) if seconds else 0.0

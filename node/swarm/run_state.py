@@ -17,6 +17,7 @@ from protocol.run.membership import Membership
 from protocol.run.model_version import ModelVersion, has_final_model, wins
 from protocol.run.records import (
     BootstrapRecord,
+    FullModelRecord,
     LedgerState,
     PeerRecord,
     SnapshotRef,
@@ -141,9 +142,7 @@ class RunState:
 
     def _usual_lag_units(self) -> float:
         period_tokens = self._counted_tokens_per_s() * exchange_plan(self.manifest).num_slices * self.round_s
-        return (
-            USUAL_LAG_PERIODS * period_tokens / self.facts.ledger.units.mean_tokens + len(self.directory.trainers) + 1
-        )
+        return USUAL_LAG_PERIODS * period_tokens / self.facts.ledger.unit_tokens + len(self.directory.trainers) + 1
 
     def has_more_training(self, ledger: LedgerState, *, than: LedgerState) -> bool:
         """A work unit is marked before its first step, so marks without a step do not count."""
@@ -250,6 +249,12 @@ class RunState:
             return False
         ledgers = [record.ledger for record in directory.trusted_trainers.values()]
         return all(ledger is not None and ledger.last_round == self.facts.ledger.last_round for ledger in ledgers)
+
+    def lowest_site_loss(self, own: float) -> float:
+        """The lowest of the sites' losses on their local data. Weights that suit one site have not diverged."""
+        notes = [record.site for record in of_role(FullModelRecord, self.directory.trusted_trainers).values()]
+        others = [note.loss for note in notes if note is not None and note.loss is not None]
+        return min([own, *others]) if math.isfinite(own) else own
 
     def is_trusted(self, peer: PeerId) -> bool:
         """Whether another peer is known to have a trusted invitation."""

@@ -9,7 +9,7 @@ from typing import Annotated
 
 from pydantic import Field
 
-from protocol.run.manifest import MAX_TOTAL_S, MAX_TOTAL_TOKENS, Manifest
+from protocol.run.manifest import MAX_TOTAL_EPOCHS, MAX_TOTAL_S, MAX_TOTAL_TOKENS, Manifest
 from protocol.run.records import LedgerState, Round
 from protocol.wire.messages import Hash, Message
 
@@ -28,12 +28,13 @@ class RateChange(Message):
 
 
 class LengthChange(Message):
-    """Replaces `sync.total_tokens` and `sync.total_s`. The other fields say where the run stood then, so that the
+    """Replaces the three lengths of `SyncSpec`. The other fields say where the run stood then, so that the
     learning rate goes on without a jump."""
 
     from_round: Round
     total_tokens: NumTokens
     total_s: Annotated[int, Field(ge=0, le=MAX_TOTAL_S)]
+    total_epochs: Annotated[float, Field(ge=0.0, le=MAX_TOTAL_EPOCHS)] = 0.0
     num_steps: Round
     done_fraction: Annotated[float, Field(ge=0.0, le=1.0)]
     """Of the new length."""

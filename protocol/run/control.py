@@ -132,7 +132,7 @@ class Control(Message):
             raise VersionError(upgrade_here(f"the run now needs version {self.min_version}"))
 
     def length(self, manifest: Manifest) -> LengthChange | SyncSpec:
-        """The object whose `total_tokens` and `total_s` hold now."""
+        """The object whose `total_tokens`, `total_s` and `total_epochs` hold now."""
         return self.length_changes[-1] if self.length_changes else manifest.sync
 
     def awaits_peers(self, manifest: Manifest) -> bool:

@@ -13,6 +13,7 @@ verified public peers (node/audits/claims.py). These add to the progress, and th
 """
 
 import functools
+import math
 
 from protocol.run.manifest import MAX_TOTAL_TOKENS, Manifest
 from protocol.run.records import MAX_MARKS, LedgerState
@@ -57,6 +58,8 @@ class Ledger:
         self.manifest_units = units
         self.epoch_units = units.num_per_epoch
         """The number of work units in an epoch. Amendments of the data change it."""
+        self.unit_tokens = units.mean_tokens
+        """The size of a free work unit, for estimates."""
         self.num_length_changes = 0
         self.num_steps = 0
         self.last_round = 0
@@ -97,7 +100,7 @@ class Ledger:
 
     @property
     def epochs(self) -> float:
-        """How often the data has been used. With local data, this has no meaning."""
+        """How often the data has been used. With local data, only if the length is in epochs."""
         return self.num_used / self.epoch_units
 
     @property
@@ -113,7 +116,12 @@ class Ledger:
     @property
     def tokens_left(self) -> float:
         """The tokens in the free work units of a run with a length in tokens."""
-        return max(self.units.total - self.num_used, 0) * self.units.mean_tokens
+        return max(self.units.total - self.num_used, 0) * self.unit_tokens
+
+    def expect_tokens(self, tokens_left: float) -> None:
+        """Set `unit_tokens` in a run whose length is in epochs of local data. Its manifest cannot know that size."""
+        if 0.0 < tokens_left < math.inf:
+            self.unit_tokens = tokens_left / max(self.units.total - self.num_used, 1)
 
     def is_marked(self, unit: int) -> bool:
         return unit < self._start or bool((self._marks >> (unit - self._start)) & 1)
@@ -130,11 +138,13 @@ class Ledger:
         """`num_epochs` with all amendments."""
         if self.units == self.manifest_units and self.epoch_units == self.units.num_per_epoch:
             return num_epochs(manifest)
-        return self.units.total / self.epoch_units if self.units.total and manifest.train_tokens else None
+        return self.units.total / self.epoch_units if self.units.total and manifest.counts_epochs else None
 
-    def change_length(self, total_tokens: int, *, number: int) -> None:
+    def change_length(self, total_tokens: int, *, number: int, total_epochs: float = 0.0) -> None:
         """Follow the amendment of the length with this number; 0 is the manifest's length. The marks keep their meaning."""
-        units = self.units.with_length(total_tokens) if number else self.manifest_units
+        units = self.manifest_units
+        if number:
+            units = units.with_epochs(total_epochs) if total_epochs else units.with_length(total_tokens)
         if (number, units) != (self.num_length_changes, self.units):
             self.units = units
             self.num_length_changes = number

@@ -7,7 +7,7 @@ The organiser's public text only detects damage (`damage_margin`).
 
 from collections.abc import Iterable
 
-from protocol.run.model_version import damage_margin
+from protocol.run.model_version import damage_margin, loss_tolerance
 from protocol.run.records import FullModelRecord, LocalLosses
 
 
@@ -20,6 +20,19 @@ def pooled_losses(records: Iterable[FullModelRecord]) -> LocalLosses:
     common = set.intersection(*(set(report.losses) for report in reports))
     losses = {key: sum(report.num_tokens * report.losses[key] for report in reports) / total for key in common}
     return LocalLosses.model_construct(num_tokens=total, losses=losses)  # the sum may exceed a message's limits
+
+
+def harms_no_site(root: str, *, instead_of: str, sites: Iterable[str], records: Iterable[FullModelRecord]) -> bool:
+    """Whether each of these sites has measured both weights, and finds `root` about as good or better. The pooled loss
+    alone could choose a checkpoint that has not learnt a small or absent site."""
+    reports = {record.peer: record.local_losses for record in records if record.local_losses}
+
+    def accepts(report: LocalLosses) -> bool:
+        loss = report.of(root)
+        other = report.of(instead_of)
+        return loss is not None and other is not None and loss <= other + loss_tolerance(other)
+
+    return all(site in reports and accepts(reports[site]) for site in sites)
 
 
 def works_on_local_data(root: str, records: Iterable[FullModelRecord], *, guessing_loss: float) -> bool:

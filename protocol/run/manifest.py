@@ -38,6 +38,7 @@ MAX_TEMPLATE_CHARS = 32_768
 MAX_SETTINGS_CHARS = 32_768
 MAX_WEIGHT_FILES = 257
 MAX_UNQUANTIZED_LAYERS = 512
+MAX_TOTAL_EPOCHS = 10_000.0
 MAX_TOTAL_TOKENS = 10**15
 MICROBATCHES_LIMIT = 1024
 MAX_AWAITED_PEERS = 1000
@@ -297,6 +298,8 @@ class SyncSpec(Section):
     total_tokens: int = Field(default=0, ge=0, le=MAX_TOTAL_TOKENS)
     """Tokens after which the run ends (`--epochs`, `--tokens`); 0 for no such limit.
     The tokens of trusted peers and of verified public peers count."""
+    total_epochs: float = Field(default=0.0, ge=0.0, le=MAX_TOTAL_EPOCHS)
+    """Only with local data: the run ends when every site has trained its data this often (`--epochs`); 0 for no such limit."""
     min_peers: int = Field(default=1, ge=1, le=MAX_AWAITED_PEERS)
     """The run starts when this many trusted peers are ready (`--min-peers`), or with `llm-node start`. `init` chooses 2 for
     local data."""
@@ -353,8 +356,8 @@ class SyncSpec(Section):
 
     @property
     def has_end(self) -> bool:
-        """Whether the run has a length, in seconds or in tokens."""
-        return bool(self.total_s or self.total_tokens)
+        """Whether the run has a length, in seconds, tokens or epochs."""
+        return bool(self.total_s or self.total_tokens or self.total_epochs)
 
     @property
     def shortest_round_s(self) -> float:
@@ -568,6 +571,11 @@ class Manifest(Section):
         return 0
 
     @property
+    def counts_epochs(self) -> bool:
+        """Whether `Ledger.epochs` has a meaning."""
+        return bool(self.train_tokens or self.sync.total_epochs)
+
+    @property
     def shard_index(self) -> BlobId | None:
         """The list of the dataset's shards; None if each peer has its own data."""
         return None
@@ -636,8 +644,11 @@ class Manifest(Section):
 
     @model_validator(mode="after")
     def _sections_agree(self) -> Self:
-        if self.sync.total_s and self.sync.total_tokens:
-            raise ValueError("sync.total_s and sync.total_tokens both set the length of the run; set one to 0")
+        lengths = [f"sync.{name}" for name in ("total_s", "total_tokens", "total_epochs") if getattr(self.sync, name)]
+        if len(lengths) > 1:
+            raise ValueError(f"{lengths[0]} and {lengths[1]} both set the length of the run; set one to 0")
+        if self.sync.total_epochs and not self.has_local_data:
+            raise ValueError("sync.total_epochs is only for local data; use --epochs, or set sync.total_tokens")
         if self.is_open and self.why_only_trusted:
             raise ValueError(f"this run cannot be open, because {self.why_only_trusted}; leave out --open")
         return self

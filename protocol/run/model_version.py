@@ -156,7 +156,8 @@ class Versions:
         """
         manifest, control = self._manifest, self._control
         own = Ledger(self._units)
-        own.change_length(control.length(manifest).total_tokens, number=control.num_length_changes)
+        length = control.length(manifest)
+        own.change_length(length.total_tokens, total_epochs=length.total_epochs, number=control.num_length_changes)
         own.replace(ledger)
         has_model = approved_final is not None or has_final_model([self.of(ledger, round=round), *others])
         has_stopped = has_model or 0 < total_rounds(manifest, control, own.last_round) <= round

@@ -42,6 +42,7 @@ PATH_ID_CHARS = 4
 MAX_VERDICTS = 4
 MAX_REJECTED = 4
 MAX_LOCAL_LOSSES = 24
+MAX_ABSENT_SITES = 8
 ROOT_PREFIX_CHARS = 8
 MAX_LOSS = 1e6
 _DOMAIN = "record"
@@ -120,6 +121,35 @@ class LocalLosses(Message):
     def of(self, root: str) -> float | None:
         """None if this snapshot was not measured."""
         return self.losses.get(root[:ROOT_PREFIX_CHARS])
+
+
+class SiteNote(Message):
+    """A peer's local data, and how much of it is trained (sites.py)."""
+
+    data_tokens: Annotated[int, Field(ge=1, le=1 << 50)] = 1
+    """The size of one epoch, with padding. With `--noise`, it has noise too."""
+    trained_tokens: Annotated[int, Field(ge=0, le=1 << 50)] = 0
+    tokens_per_s: Speed = 0.0
+    """The speed that the site would have without rests; 0 before its first step."""
+    round: Round = 0
+    """The last round in which it has begun a step, or was ready to."""
+    skipped_fraction: Annotated[float, Field(ge=0.0, le=1.0)] = 0.0
+    """The part of its data that it cannot use."""
+    first_loss: Loss | None = None
+    loss: Loss | None = None
+    """On its own data, before its first step and lately. With `--noise`, these last three keep their defaults."""
+
+    @property
+    def epochs(self) -> float:
+        return self.trained_tokens / self.data_tokens
+
+
+class AbsentSite(Message):
+    """The last note of a site that is offline."""
+
+    peer: PeerIdText
+    name: Annotated[str, Field(max_length=32)]
+    note: SiteNote
 
 
 class Commitment(Message):
@@ -362,6 +392,8 @@ class BootstrapRecord(WeightsRecord):
     """The last results that the bootstrap node has checked and not approved."""
     num_ready: Count = 0
     """While the run waits for `sync.min_peers`, the number of ready peers in the whole swarm."""
+    absent_sites: list[AbsentSite] = Field(default=[], max_length=MAX_ABSENT_SITES)
+    """Those with the fewest epochs, for sites that were not online at the same time."""
 
 
 class TrainerRecord(WeightsRecord):
@@ -414,7 +446,8 @@ class FullModelRecord(TrainerRecord):
     commitment: Commitment | None = None
     """Only public trainers publish one."""
     local_losses: LocalLosses | None = None
-    """Only in a run on local data."""
+    site: SiteNote | None = None
+    """Both only in a run on local data."""
     batches_hash: Annotated[int, Field(ge=0, lt=1 << 32)] = 0
     """Of the first batches of this peer's script; 0 if unknown. Peers with the same hash train the same batches."""
 

@@ -140,5 +140,6 @@ def ledger_under(manifest: Manifest, control: Control) -> Ledger:
 
 
 def _follow(ledger: Ledger, control: Control, manifest: Manifest) -> None:
-    ledger.change_length(control.length(manifest).total_tokens, number=control.num_length_changes)
+    length = control.length(manifest)
+    ledger.change_length(length.total_tokens, total_epochs=length.total_epochs, number=control.num_length_changes)
     ledger.epoch_units = control.data.epoch_units if control.data else ledger.units.num_per_epoch

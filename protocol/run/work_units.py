@@ -8,6 +8,7 @@ A work unit is one of the equal parts of a shard. A large dataset has one part p
 peers can share it, and so that the progress of a run grows in small steps. Peers use up one block before they begin the next,
 unless its shards are missing.
 All these numbers follow from the manifest. With local data or a custom model, a work unit is only a number of tokens.
+If the length is in epochs of local data, it is a fraction of every site's data instead, and is used once all have trained it.
 """
 
 import math
@@ -18,6 +19,7 @@ from protocol.run.manifest import Manifest
 
 BLOCK_UNITS = 1024
 """The most work units in a block."""
+_MIN_EPOCHS = 1e-6
 _LOCAL_EPOCH_TOKENS = 1 << 29
 """Replaces the unknown size of local data in a run that has no length in tokens."""
 
@@ -40,6 +42,11 @@ class WorkUnits:
     @classmethod
     def of_run(cls, manifest: Manifest) -> Self:
         """An epoch has about BLOCK_UNITS work units or more, and so has a shorter run. But a unit has at least one sequence."""
+        if epochs := manifest.sync.total_epochs:
+            num_parts = math.ceil(BLOCK_UNITS / min(max(epochs, _MIN_EPOCHS), 1.0))
+            return cls(num_shards=1, num_parts=num_parts, mean_tokens=manifest.sequence_tokens, total=0).with_epochs(
+                epochs
+            )
         total_tokens = manifest.sync.total_tokens
         num_shards = manifest.data.num_shards if manifest.shard_index else 1
         epoch_tokens = manifest.train_tokens or total_tokens or _LOCAL_EPOCH_TOKENS
@@ -57,6 +64,14 @@ class WorkUnits:
     def with_length(self, total_tokens: int) -> Self:
         """The same work units and blocks, in a run of another length."""
         return replace(self, total=math.ceil(total_tokens / self.mean_tokens * (1 - 1e-12)))
+
+    def with_epochs(self, total_epochs: float) -> Self:
+        """Like `with_length`, for a length in epochs of local data."""
+        return replace(self, total=max(self.in_epochs(total_epochs), 1))
+
+    def in_epochs(self, epochs: float) -> int:
+        """The number of whole work units in this many epochs."""
+        return int(epochs * self.num_per_epoch)
 
     @property
     def num_per_epoch(self) -> int:
@@ -77,6 +92,8 @@ class WorkUnits:
 
 
 def num_epochs(manifest: Manifest) -> float | None:
-    """The length of the run in epochs; None if it has no length in tokens, or the size of the data is unknown."""
+    """The length of the run in epochs; None if that is not known."""
     total_tokens = manifest.sync.total_tokens
-    return total_tokens / manifest.train_tokens if total_tokens and manifest.train_tokens else None
+    if total_tokens and manifest.train_tokens:
+        return total_tokens / manifest.train_tokens
+    return manifest.sync.total_epochs or None

@@ -1,6 +1,6 @@
 """Does the user get the model that the swarm has trained? Runs the real commands with all valid pairs of features.
 
-    python -m tests.benchmarks.delivery [--json] [--cases pairs full qlora private int8 fp32 rounding shifts wrapped,4bit,two]
+    python -m tests.benchmarks.delivery [--json] [--cases pairs full qlora private int8 fp32 sites shifts wrapped,4bit,two]
 
 `pairs` stands for the generated cases (delivery_runs/cases.py), which use a small trained base. Only transformers, peft
 and llama.cpp judge the exports, so llama-server must be on PATH. The files of a failing case stay in build/delivery.
@@ -15,7 +15,8 @@ The last line is one JSON object with the numbers of `cases` and `failures`, the
     exports          these three for each format
     problems         empty if the case has passed (delivery_runs/checks.py)
 
-The row `shifts` has `lost_steps` instead of the losses (delivery_runs/shifts.py).
+The row `shifts` has `lost_steps` instead of the losses (delivery_runs/shifts.py). `sites`, `sites_fast_large` and
+`sites_slow_large` have `worst_accuracy` and `pooled_worst_accuracy` (delivery_runs/sites.py).
 """
 
 import os
@@ -30,6 +31,7 @@ from tests import ROOT
 from tests.benchmarks.delivery_runs.cases import REAL_MODEL, ROWS, DeliveryCase, pairwise_cases
 from tests.benchmarks.delivery_runs.checks import MAX_LOSS_GAP, check_case
 from tests.benchmarks.delivery_runs.shifts import check_shifts
+from tests.benchmarks.delivery_runs.sites import SITES_ROWS, check_sites
 from tests.benchmarks.delivery_runs.small_base import small_base
 from tests.benchmarks.harness import arguments_for, finish
 from tests.benchmarks.results import Figures, Results
@@ -38,7 +40,7 @@ from tests.model.formats.real_models import download
 FOLDER = ROOT / "build" / "delivery"
 CI_LLAMA_CPP = "~/.cache/llm-node-ci/llama.cpp/bin"
 """Where .ci/run installs it."""
-SCENARIOS = {"shifts": check_shifts}
+SCENARIOS = *SITES_ROWS, "shifts"
 """The rows that have commands and checks of their own."""
 
 
@@ -93,15 +95,15 @@ def main() -> None:
     os.environ.update(OMP_NUM_THREADS="1", HF_HUB_DISABLE_PROGRESS_BARS="1", HF_HUB_DISABLE_TELEMETRY="1")
     if not shutil.which("llama-server"):
         parser.error("llama-server is not on PATH; .ci/run shows how to install llama.cpp from conda-forge")
+    sites = {name: row for name, row in SITES_ROWS.items() if name in arguments.cases}
     with ProcessPoolExecutor(arguments.jobs, mp_context=get_context("spawn")) as pool:
-        kinds = sorted({case.model for case in cases.values()})
+        kinds = sorted({case.model for case in cases.values()} | {row.model for row in sites.values()})
         models = dict(zip(kinds, pool.map(prepare_model, kinds), strict=True))
     stored = Results("delivery", parser, arguments)
-    runs = {
-        name: partial(measure, name, partial(check_case, case, model=models[case.model]))
-        for name, case in cases.items()
-    }
-    runs |= {name: partial(measure, name, check) for name, check in SCENARIOS.items() if name in arguments.cases}
+    checks = {name: partial(check_sites, row, model=models[row.model]) for name, row in sites.items()}
+    checks |= {name: partial(check_case, case, model=models[case.model]) for name, case in cases.items()}
+    checks |= {"shifts": partial(check_shifts)} if "shifts" in arguments.cases else {}
+    runs = {name: partial(measure, name, check) for name, check in checks.items()}
     stored.measure_in_processes(runs, jobs=arguments.jobs)
     results = {name: stored[name] for name in runs}
     summary = summarize(results)

@@ -16,7 +16,7 @@ def demo(
         typer.Option(
             "--tokens",
             metavar="NUMBER",
-            help="Tokens that the peers train together, such as 1M [default: 300k, or more on a fast machine]",
+            help="Tokens that the peers train together, such as 1M [default: 300k]",
         ),
     ] = None,
     seed: Annotated[int, typer.Option("--seed", min=0, help="Seed of the initial weights.")] = 0,

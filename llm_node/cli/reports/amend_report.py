@@ -14,7 +14,7 @@ from model.data.tokenizer import Tokenizer
 from node.data.data_blobs import current_plan
 from node.data.data_order import DataOrder
 from node.runtime.home import blobs_of
-from node.units import count, duration
+from node.units import count, duration, site_epochs_text
 from protocol.run.manifest import MAX_TOTAL_TOKENS
 from protocol.run.run_facts import ledger_under
 
@@ -85,6 +85,8 @@ def length_line(controls: Controls) -> str:
         return f"The run ends after {control.last_round} rounds, because of `llm-node finish`."
     if length.total_s:
         return f"Length: {duration(length.total_s)} of training in all."
+    if length.total_epochs:
+        return f"Length: {site_epochs_text(length.total_epochs)}."
     if not length.total_tokens:
         return "The run has no fixed end."
     ledger = ledger_under(manifest, control)

@@ -12,7 +12,7 @@ from node.data.disk_estimate import first_download_bytes, max_disk_bytes
 from node.data.traffic_estimate import daily_traffic
 from node.limits.settings import Limits
 from node.pipeline.advice import pipeline_lines
-from node.units import count, duration, epochs_text, format_ranges, length_text, size
+from node.units import count, duration, epochs_text, format_ranges, length_text, site_epochs_text, size
 from protocol.deadlines import DAY_S
 from protocol.run.control import Control
 from protocol.run.manifest import Manifest, SyncSpec
@@ -114,6 +114,8 @@ def _length(manifest: Manifest, control: Control) -> str:
         is_fixed = not (manifest.sync.pace_adapts or control.pace_changes)
         rounds = f" ({planned_rounds(manifest, control):,} rounds)" if is_fixed else ""
         return f"{length_text(length.total_s)} of training{rounds}"
+    if length.total_epochs:
+        return site_epochs_text(length.total_epochs)
     if not length.total_tokens:
         return "no fixed end"
     tokens = f"{count(length.total_tokens)} {manifest.unit}"

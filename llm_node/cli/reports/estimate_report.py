@@ -181,7 +181,7 @@ def steps_lines(manifest: Manifest) -> list[str]:
         "on one peer"
         if manifest.sync.total_tokens
         else "on a small CPU"
-        if manifest.sync.has_end
+        if manifest.sync.total_s
         else "a day on a small CPU"
     )
     may_grow = inner.steps_grow and alone.computing_fraction is None and num_steps > AMPLE_STEPS
@@ -190,6 +190,8 @@ def steps_lines(manifest: Manifest) -> list[str]:
         f"{inner.warmup_steps}" + "; a fast peer takes larger batches" * may_grow,
         f"Optimizer {inner.optimizer}, learning rate {inner.lr:g} (change with --set inner.optimizer=… --set inner.lr=…)",
     ]
+    if manifest.sync.total_epochs:
+        lines[0] = f"Steps: each site fits its batches to its data, in sequences of {inner.sequence_tokens:,} tokens"
     if manifest.sync.total_tokens and num_steps < FEW_STEPS:
         lines.append("Too few steps: the model will hardly change; raise --epochs or --tokens, or add more --data")
     return lines

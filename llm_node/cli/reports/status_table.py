@@ -22,6 +22,7 @@ from node.status.document import (
     SwarmStatus,
     display_name,
 )
+from node.status.sites import site_line
 from node.units import count, duration, epochs_done_text, format_ranges, gibibytes, loss_text, size, speed_text
 
 _MAX_ROWS = 20
@@ -63,6 +64,7 @@ def render_status(document: StatusDocument) -> RenderableType:
     parts += [Text(), _peer_table(peers, run.unit) if has_peers else Text("no peers yet", style="dim")]
     if len(peers) > _MAX_ROWS:
         parts.append(Text(f"and {len(peers) - _MAX_ROWS} more peers", style="dim"))
+    parts += [Text(site_line(site)) for site in document.sites[:_MAX_ROWS]]
     parts += _standing_lines(peers)
     parts += [_version_line(peers)] if peers else []
     parts += [_reason_line(peer) for peer in peers if peer.why][:_MAX_REASONS]

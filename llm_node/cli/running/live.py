@@ -142,7 +142,9 @@ class LiveView:
         evaluation_set = progress.local_set or peer.manifest.evaluation_set
         unit = peer.manifest.unit
         speed = f"{speed_text(progress.tokens_per_s)} {unit}/s · {count(progress.session_tokens)} {unit} contributed"
-        if progress.time_to_first_step_s is None:
+        if progress.why_slowed:
+            speed = f"{speed_text(progress.tokens_per_s)} {unit}/s · {progress.why_slowed}"
+        elif progress.time_to_first_step_s is None:
             speed = "working on the first step, which can take minutes"
         if progress.data_shortage == "waiting":
             speed = f"not training · {count(progress.session_tokens)} {unit} contributed"
@@ -228,7 +230,7 @@ def time_left(peer: Participant) -> str:
 
 def _run(peer: Participant) -> str:
     """The epochs that the swarm has done, and the time left."""
-    if not peer.manifest.train_tokens:
+    if not peer.manifest.counts_epochs:
         return time_left(peer)
     ledger = peer.session.run.facts.ledger
     return f"{epochs_done_text(ledger.epochs, ledger.total_epochs(peer.manifest))} · {time_left(peer)}"

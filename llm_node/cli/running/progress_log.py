@@ -100,7 +100,7 @@ def _progress_text(machine: Participant, *, weights: str) -> str:
     if state in ("paused", "waiting", "leaving"):
         return ""
     is_waiting = progress.data_shortage == "waiting"
-    if progress.time_to_first_step_s is None and not is_waiting:
+    if progress.time_to_first_step_s is None and not (is_waiting or progress.why_slowed):
         return "Working on the first step, which can take minutes"
     losses = shown_losses(peer)
     parts = [
@@ -113,6 +113,7 @@ def _progress_text(machine: Participant, *, weights: str) -> str:
             evaluation_set=progress.local_set or peer.manifest.evaluation_set,
         ),
         "" if is_waiting else f"{speed_text(progress.tokens_per_s)} {peer.manifest.unit}/s",
+        progress.why_slowed,
         f"round {progress.round}",
         machine.holds,
     ]

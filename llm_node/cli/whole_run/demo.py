@@ -12,7 +12,7 @@ from typing import Any
 
 import torch
 
-from bootstrap.creation.new_run import RunRequest, planned_run
+from bootstrap.creation.new_run import RunRequest
 from bootstrap.creation.run_length import RunLength
 from llm_node.cli.pasting import repeat_option
 from llm_node.cli.whole_run.child_nodes import ChildNode, ending_all_children
@@ -22,8 +22,6 @@ from llm_node.cli.whole_run.train import Hosting, LocalRun
 from llm_node.results.evaluation import starting_model
 from llm_node.results.export_check import export_and_check
 from llm_node.results.export_options import ExportOptions
-from model.hardware.devices import num_cores
-from model.training.speed_trial import FLOPS_PER_WEIGHT, measure_speed
 from node.limits.settings import change_limits
 from node.peer.options import PeerOptions
 from node.peer.summary import Summary
@@ -33,10 +31,8 @@ from protocol.errors import UserError
 from protocol.identity import Identity
 
 MODEL = "1m"
-MIN_TOKENS = 300_000
+TOKENS = 300_000
 """Enough for the three skills. A slow or busy machine takes longer for them, and learns as much."""
-MIN_DURATION_S = 60.0
-"""The peers need about a dozen rounds to combine their skills, so a fast machine trains more tokens."""
 LISTEN = "/ip4/127.0.0.1/tcp/0"
 MARKER = ".llm-node-demo"
 """This file marks the folder of a demo, which the next demo may delete."""
@@ -46,7 +42,7 @@ def run_demo(folder: Path, *, tokens: int | None, seed: int) -> dict[str, Any]:
     """Train and test the model, with all files below `folder`; returns the results for `--json`.
 
     Args:
-        tokens: of all peers together; None chooses them by this machine's speed.
+        tokens: of all peers together; by default TOKENS.
 
     Raises:
         UserError: the folder cannot be used, or one of the commands failed; then the error includes its message.
@@ -64,7 +60,7 @@ def run_demo(folder: Path, *, tokens: int | None, seed: int) -> dict[str, Any]:
         data=["local"],
         heldout=str(_data_file(folder, "heldout")),
         seed=seed,
-        length=RunLength(tokens=tokens or suitable_tokens(len(skills))),
+        length=RunLength(tokens=tokens or TOKENS),
         overrides={"sync.min_peers": len(skills)},
     )
     run = LocalRun(home, request, hosting=Hosting(listen=[LISTEN], http="127.0.0.1:0"))
@@ -89,14 +85,6 @@ def run_demo(folder: Path, *, tokens: int | None, seed: int) -> dict[str, Any]:
         "To train on your own data, see docs/fine-tuning.md.",
     )
     return result
-
-
-def suitable_tokens(num_peers: int) -> int:
-    """The length of the run on this machine, if each peer has one thread."""
-    planned = planned_run(MODEL)
-    core_flops = measure_speed(torch.device("cpu"), planned).flops / num_cores()
-    peer_tokens_per_s = core_flops / (FLOPS_PER_WEIGHT * planned.num_parameters)
-    return max(MIN_TOKENS, int(round(MIN_DURATION_S * peer_tokens_per_s * min(num_peers, num_cores()), -4)))
 
 
 def _write_data(folder: Path, skills: list[Skill]) -> None:

@@ -51,6 +51,8 @@ from node.peer.summary import Summary
 from node.runtime.compute import release_freed_memory
 from node.runtime.device_choice import usable_device
 from node.runtime.home import Home, blobs_of, keep_manifest, kept_manifest, peer_home
+from node.status.sites import site_line, site_statuses
+from node.status.store import stored_records
 from node.swarm.control_file import ControlFile
 from protocol.blobs.store import BlobDamagedError
 from protocol.errors import UserError
@@ -60,6 +62,7 @@ from protocol.libp2p.process import DaemonConfig
 from protocol.run.invitation_link import join_template
 from protocol.run.loss_scale import divergence_remedy
 from protocol.run.manifest import Manifest
+from protocol.run.run_facts import RunFacts, ledger_under
 
 EXAMPLES_S = 60.0
 EXACT_MATCH_S = 30.0
@@ -267,6 +270,8 @@ def run_training(
         is_approved = has_ended(home, run.manifest)  # false if the bootstrap node has failed
         # Meanwhile, friends can still download the final model.
         run.export(folder, device=peer.device, summary=summary)
+    if lines := site_lines(home.run(run.manifest.run_id), run.manifest):
+        run.say("", *lines)
     if not is_approved:
         run.say(
             "warning: The bootstrap node has not approved this model, so the run has not ended for your friends. "
@@ -277,6 +282,17 @@ def run_training(
         "Try it: " + ("`llm-node chat`" if run.manifest.may_have_conversations else "`llm-node generate`"),
         f"For Ollama: `llm-node export {shlex.quote(f'{folder}-gguf')} --format gguf`",
     )
+
+
+def site_lines(folder: Path, manifest: Manifest) -> list[str]:
+    """With local data, each site's result and the warnings. `folder` is that of the run in the organiser's home."""
+    if not manifest.has_local_data:
+        return []
+    facts = RunFacts(manifest)
+    facts.update(ControlFile(folder, manifest).read_signed())
+    facts.ledger = ledger_under(manifest, facts.control)
+    sites = site_statuses(stored_records(folder), facts, round=facts.total_rounds, now_s=time.time())
+    return [*map(site_line, sites), *(f"warning: {site.problem}" for site in sites if site.problem)]
 
 
 def result_lines(check: ExportCheck, folder: Path, *, initial_loss: float | None = None) -> Iterator[str]:

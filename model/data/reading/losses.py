@@ -73,6 +73,11 @@ class DataLosses:
         self.chars.lose(reason, len(plain_text(conversation)))
         self.answers.lose(reason, len(conversation.answers))
 
+    @property
+    def fraction(self) -> float:
+        """The largest lost fraction of the records, examples or answers."""
+        return max(count.fraction for count in (self.lines, self.records, self.documents, self.answers))
+
     def warnings(self, source: str) -> list[str]:
         """One line for each step with a large loss. They are safe to print."""
         tokenising = max(self.documents, self.chars, self.answers, key=lambda count: count.fraction)

@@ -11,13 +11,14 @@ import { drawOwnNode } from "./own_node.js";
 import { drawPeers } from "./peers.js";
 import { drawPipeline } from "./pipeline.js";
 import { drawSamples } from "./samples.js";
+import { drawSites } from "./sites.js";
 import { drawSwarm } from "./swarm.js";
 import { drawWording } from "./wording.js";
 
 const REFRESH_MS = 3000;
 const HIDDEN_MS = 250;
 const PATIENCE_MS = 10000;
-const PARTS = [drawWording, drawGlance, drawChart, drawSamples, drawPipeline, drawSwarm, drawContributors, drawJoin, drawPeers, drawInvitations, drawLogs];
+const PARTS = [drawWording, drawGlance, drawSites, drawChart, drawSamples, drawPipeline, drawSwarm, drawContributors, drawJoin, drawPeers, drawInvitations, drawLogs];
 
 export function draw(status) {
   byId("main").hidden = false;

@@ -33,12 +33,65 @@ from tests.waiting import eventually, eventually_blocking
 
 RUN_TOKENS = 40_000
 """The length of a run with the small model."""
-_NETWORK = "--listen=/ip4/127.0.0.1/tcp/0", "--no-port-mapping"
+NETWORK = "--listen=/ip4/127.0.0.1/tcp/0", "--no-port-mapping"
 _FORMAT_OPTIONS = {"merged": [], "adapter": ["--adapter"], "gguf": ["--format=gguf"]}
 
 
-class CaseRun(contextlib.ExitStack):
-    """The processes of one case. Leaving the `with` block kills them. A command that fails raises AssertionError.
+class Commands(contextlib.ExitStack):
+    """Named processes that run in `folder`. Leaving the `with` block kills them. One that fails raises AssertionError."""
+
+    def __init__(self, folder: Path, *, patience_s: float = PATIENCE_S) -> None:
+        super().__init__()
+        self.folder = folder
+        self._patience_s = patience_s
+        self._temporary = Path(self.enter_context(tempfile.TemporaryDirectory()))
+        self._processes: dict[str, Fork] = {}
+
+    def join_arguments(self, peer: str, *, host: str) -> list[str]:
+        """The command that joins with the link which `host` prints."""
+        link = self.wait(lambda: re.search(r"(llmnode1\w+)\s", self.log(host)), host)[1]
+        return ["join", f"--peer={link}", f"--home={peer}", "--threads=1", *NETWORK]
+
+    def events_in(self, home: str, name: str) -> list[Event]:
+        """The events with this name."""
+        check_names(name)
+        text = "".join(file.read_text() for file in self.folder.glob(f"{home}/runs/*/events.jsonl"))
+        return [event for event in map(json.loads, text.split("\n")[:-1]) if event["event"] == name]
+
+    def start(self, name: str, arguments: list[str], program: Callable[[], None] = main) -> None:
+        log = self.folder / f"{name}.log"
+        log.touch()
+        program = functools.partial(_run_in_folder, program, self.folder)
+        process = self._processes[name] = Fork(arguments, temporary=self._temporary, errors=log, program=program)
+        process.stdout.close()
+        self.callback(process.wait)
+        self.callback(process.kill)
+
+    def wait(self, condition: Callable[[], Any], name: str) -> Any:
+        """The first true value of `condition`, which must come before the command `name` ends or another one fails."""
+
+        def poll() -> Any:
+            codes = {command: process.returncode for command, process in self._processes.items()}
+            if found := condition():
+                return found
+            for command, code in codes.items():
+                assert code is None or (code == 0 and command != name), self._last_words(command)
+            return None
+
+        return eventually_blocking(poll, timeout_s=self._patience_s, poll_s=0.2)
+
+    def finish(self, name: str, exit_codes: tuple[int, ...] = (0,)) -> None:
+        self.wait(lambda: self._processes[name].returncode in exit_codes, name)
+
+    def _last_words(self, name: str) -> str:
+        return f"{name} has ended with exit code {self._processes[name].returncode}: {self.log(name)[-300:].strip()}"
+
+    def log(self, name: str) -> str:
+        return (self.folder / f"{name}.log").read_text(errors="replace")
+
+
+class CaseRun(Commands):
+    """The processes of one case.
 
     Args:
         model: the value of `--model`.
@@ -46,12 +99,9 @@ class CaseRun(contextlib.ExitStack):
     """
 
     def __init__(self, case: DeliveryCase, task: Task, *, model: str, folder: Path) -> None:
-        super().__init__()
+        super().__init__(folder)
         self.case = case
-        self.folder = folder
         self._model = model
-        self._temporary = Path(self.enter_context(tempfile.TemporaryDirectory()))
-        self._processes: dict[str, Fork] = {}
         self._peers = ["first"] if case.peers == "one" else ["first", "friend"]
         write_conversations(folder / "shared.jsonl", task.conversations)
         for number, peer in enumerate(self._peers):
@@ -70,41 +120,38 @@ class CaseRun(contextlib.ExitStack):
         """Run the case until all peers have ended."""
         if self.uses_train:
             own_data = ["--own-data=first.jsonl"] * (self.case.data == "local")
-            first = ["train", *self._run_options(), *own_data, "--output=merged", "--http=127.0.0.1:0", *_NETWORK]
+            first = ["train", *self._run_options(), *own_data, "--output=merged", "--http=127.0.0.1:0", *NETWORK]
             first += ["--home=organiser", "--threads=1"]
         else:
-            self._start("init", ["init", *self._run_options(), "--home=organiser"])
-            self._finish("init")
-            self._start("bootstrap", ["bootstrap", "run.toml", "--home=organiser", *_NETWORK])
+            self.start("init", ["init", *self._run_options(), "--home=organiser"])
+            self.finish("init")
+            self.start("bootstrap", ["bootstrap", "run.toml", "--home=organiser", *NETWORK])
             first = [*self._join("first"), *self._machine_options()]
         self._start_peer("first", first)
         if "friend" in self._peers:
             self._start_peer("friend", self._join("friend"))
         if self.case.course == "resumed":
-            self._wait(lambda: self.trained_tokens() > RUN_TOKENS / 4 and self.events("first", "step"), "first")
+            self.wait(lambda: self.trained_tokens() > RUN_TOKENS / 4 and self.events("first", "step"), "first")
             (self.folder / "first.ready").unlink()  # otherwise the friend could finish the run alone
             self._processes["first"].send_signal(signal.SIGINT)
-            self._finish("first", exit_codes=(0, 130))
+            self.finish("first", exit_codes=(0, 130))
             (self.folder / "first.log").rename(self.folder / "interrupted.log")
             self._start_peer("first", first)
         for peer in self._peers:
-            self._finish(peer)
+            self.finish(peer)
 
     def export(self, format: str) -> str:
         """Write the export into the folder with the format's name. Returns what the command has printed."""
         if format == "merged" and self.uses_train:
-            return self._log("first")
+            return self.log("first")
         base = [f"--base={self._model}"] * (format == "adapter" and self.exporting_home.name != "organiser")
-        self._start(format, ["export", format, *_FORMAT_OPTIONS[format], *base, f"--home={self.exporting_home}"])
-        self._finish(format)
-        return self._log(format)
+        self.start(format, ["export", format, *_FORMAT_OPTIONS[format], *base, f"--home={self.exporting_home}"])
+        self.finish(format)
+        return self.log(format)
 
     def events(self, node: str, name: str) -> list[Event]:
         """The events with this name, of "first", "friend", or the bootstrap node "organiser"."""
-        check_names(name)
-        home = "organiser/runs/*/peer" if node == "first" and self.uses_train else node
-        text = "".join(file.read_text() for file in self.folder.glob(f"{home}/runs/*/events.jsonl"))
-        return [event for event in map(json.loads, text.split("\n")[:-1]) if event["event"] == name]
+        return self.events_in("organiser/runs/*/peer" if node == "first" and self.uses_train else node, name)
 
     def trained_tokens(self) -> int:
         steps = [step for peer in self._peers for step in self.events(peer, "step")]
@@ -136,10 +183,8 @@ class CaseRun(contextlib.ExitStack):
         return [f"--precision={self.case.precision}", *["--save-memory"] * (self.case.machine == "little")]
 
     def _join(self, peer: str) -> list[str]:
-        host = "first" if self.uses_train else "bootstrap"
-        link = self._wait(lambda: re.search(r"(llmnode1\w+)\s", self._log(host)), host)[1]
         data = [f"--data={peer}.jsonl"] * (self.case.data == "local")
-        return ["join", f"--peer={link}", *data, f"--home={peer}", "--threads=1", *_NETWORK]
+        return [*self.join_arguments(peer, host="first" if self.uses_train else "bootstrap"), *data]
 
     def _start_peer(self, peer: str, arguments: list[str]) -> None:
         program: Callable[[], None] = main if self.case.model == "real" else main_with_pauses
@@ -148,38 +193,7 @@ class CaseRun(contextlib.ExitStack):
             program = Gpu(spec=GpuSpec(), kind=KIND, folder=self.folder / f"{peer}-gpu").program
         if self.case.course == "resumed":  # --min-peers holds only for the first start
             program = functools.partial(_step_together, program, peer=peer, peers=self._peers)
-        self._start(peer, arguments, program)
-
-    def _start(self, name: str, arguments: list[str], program: Callable[[], None] = main) -> None:
-        log = self.folder / f"{name}.log"
-        log.touch()
-        program = functools.partial(_run_in_folder, program, self.folder)
-        process = self._processes[name] = Fork(arguments, temporary=self._temporary, errors=log, program=program)
-        process.stdout.close()
-        self.callback(process.wait)
-        self.callback(process.kill)
-
-    def _wait(self, condition: Callable[[], Any], name: str) -> Any:
-        """The first true value of `condition`, which must come before the command `name` ends or another one fails."""
-
-        def poll() -> Any:
-            codes = {command: process.returncode for command, process in self._processes.items()}
-            if found := condition():
-                return found
-            for command, code in codes.items():
-                assert code is None or (code == 0 and command != name), self._last_words(command)
-            return None
-
-        return eventually_blocking(poll, timeout_s=PATIENCE_S, poll_s=0.2)
-
-    def _finish(self, name: str, exit_codes: tuple[int, ...] = (0,)) -> None:
-        self._wait(lambda: self._processes[name].returncode in exit_codes, name)
-
-    def _last_words(self, name: str) -> str:
-        return f"{name} has ended with exit code {self._processes[name].returncode}: {self._log(name)[-300:].strip()}"
-
-    def _log(self, name: str) -> str:
-        return (self.folder / f"{name}.log").read_text(errors="replace")
+        self.start(peer, arguments, program)
 
 
 def _schedule_options(case: DeliveryCase) -> list[str]:

@@ -19,8 +19,7 @@ from unittest import mock
 from llm_node.cli.main import main
 from model.training.trainer import FullModelTrainer
 from node.learners.full_model_learner import FullModelLearner
-from tests.benchmarks.delivery_runs.cases import DeliveryCase
-from tests.benchmarks.delivery_runs.commands import _NETWORK, CaseRun
+from tests.benchmarks.delivery_runs.commands import NETWORK, Commands
 from tests.benchmarks.results import Figures
 
 SHIFTS = "first", "friend", "first"
@@ -31,30 +30,26 @@ _TINY = "model.num_layers=2", "model.hidden_size=64", "model.intermediate_size=1
 _STEPS_FILE = "steps.txt"
 
 
-class ShiftsRun(CaseRun):
+class ShiftsRun(Commands):
     """A run of one day, with the default rounds and snapshots."""
 
     def __init__(self, folder: Path) -> None:
         folder.mkdir(parents=True)
-        super().__init__(DeliveryCase(), mock.Mock(conversations=[]), model="1m", folder=folder)
+        super().__init__(folder)
         (folder / _STEPS_FILE).touch()
-
-    @property
-    def uses_train(self) -> bool:
-        return False
 
     def publish(self) -> None:
         options = [f"--data={_write_sentences(self.folder / 'corpus.txt')}", *(f"--set={setting}" for setting in _TINY)]
-        self._start("init", ["init", "--model=1m", "--days=1", *options, "--home=organiser"])
-        self._finish("init")
-        self._start("bootstrap", ["bootstrap", "run.toml", "--home=organiser", *_NETWORK, "--no-public-relays"])
+        self.start("init", ["init", "--model=1m", "--days=1", *options, "--home=organiser"])
+        self.finish("init")
+        self.start("bootstrap", ["bootstrap", "run.toml", "--home=organiser", *NETWORK, "--no-public-relays"])
 
     def with_ctrl_c(self) -> None:
         for number, peer in enumerate(SHIFTS):
             self._start_noting(peer)
             self._wait_for_shift(number, num_steps=SHIFT_STEPS)
             self._processes[peer].send_signal(signal.SIGINT)
-            self._finish(peer)
+            self.finish(peer)
 
     def with_hours(self) -> None:
         """The friend has one minute, and the first peer all the others."""
@@ -77,10 +72,14 @@ class ShiftsRun(CaseRun):
         ]
 
     def _start_noting(self, peer: str, *options: str) -> None:
-        self._start(peer, [*self._join(peer), "--no-public-relays", *options], functools.partial(_note_steps, peer))
+        self.start(
+            peer,
+            [*self.join_arguments(peer, host="bootstrap"), "--no-public-relays", *options],
+            functools.partial(_note_steps, peer),
+        )
 
     def _wait_for_shift(self, number: int, *, num_steps: int) -> None:
-        self._wait(lambda: sum(map(len, self.shifts()[number:])) >= num_steps, SHIFTS[number])
+        self.wait(lambda: sum(map(len, self.shifts()[number:])) >= num_steps, SHIFTS[number])
 
 
 def check_shifts(folder: Path) -> Figures:

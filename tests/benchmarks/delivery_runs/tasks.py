@@ -4,7 +4,7 @@ import itertools
 import json
 import random
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -127,6 +127,16 @@ def clerk_task() -> Task:
     source = random.Random(0)
     pairs = [(order.request, source.choice(_PEOPLE)) for order in orders()[:16]]
     return _exact_task(pairs, asked=pairs)
+
+
+def site_tasks(labels: Sequence[str], num_examples: Sequence[int]) -> list[Task]:
+    """For each site, orders of two items that no other site has. The answer is the item's label."""
+    tasks = []
+    for site, count in enumerate(num_examples):
+        answers = {_ITEMS[number]: labels[number] for number in (2 * site, 2 * site + 1)}
+        pairs = [(order.request, answers[order.item]) for order in orders() if order.item in answers]
+        tasks.append(_exact_task(pairs[:count], asked=pairs[-_NUM_QUESTIONS:]))
+    return tasks
 
 
 def pretraining_conversations() -> list[Conversation]:

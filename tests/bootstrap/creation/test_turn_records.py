@@ -87,7 +87,9 @@ def test_local_data_loses_its_prefixes_too(tmp_path: Path) -> None:
     path = write_records(tmp_path / "a.jsonl", prefixes([]))
     run = prepare(tmp_path, path).manifest
     tokenizer_json = BlobStore(tmp_path / "blobs").read(run.tokenizer_blob)
-    documents, _, summary = read_local_data(path, run, tokenizer_json, reading=DEFAULT_READING, limit=length_limit(run))
+    documents, _, summary, _ = read_local_data(
+        path, run, tokenizer_json, reading=DEFAULT_READING, limit=length_limit(run)
+    )
     tokens = np.concatenate([document.tokens for document in documents])
     assert [*answers(Tokenizer(tokenizer_json).decode(tokens[tokens >= 0].tolist())).values()] == [1] * 120
     assert "only once: 80" in summary

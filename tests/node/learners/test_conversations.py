@@ -72,7 +72,7 @@ def test_local_conversations_are_trained_like_those_of_the_organiser(tmp_path: P
     mine = tmp_path / "mine.jsonl"
     mine.write_text(2 * write_conversations(mine, num=20).read_text())
     tokenizer_json = store.read(manifest.tokenizer_blob)
-    documents, _, summary = read_local_data(
+    documents, _, summary, _ = read_local_data(
         mine, manifest, tokenizer_json, reading=DEFAULT_READING, limit=length_limit(manifest)
     )
     tokens = np.concatenate([document.tokens for document in documents])
@@ -89,7 +89,7 @@ def test_local_conversations_that_are_too_long_or_marked_as_bad_are_skipped(tmp_
     unwanted = jsonl({"prompt": "owl " * 99, "completion": "owl"}, {"prompt": "a", "completion": "No", "label": False})
     mine = written(tmp_path / "mine.jsonl", public.read_text() + unwanted)
     tokenizer_json = store.read(manifest.tokenizer_blob)
-    documents, _, summary = read_local_data(
+    documents, _, summary, _ = read_local_data(
         mine, manifest, tokenizer_json, reading=DEFAULT_READING, limit=length_limit(manifest)
     )
     tokens = np.concatenate([document.tokens for document in documents])

@@ -11,7 +11,7 @@ import pytest_asyncio
 from playwright.async_api import BrowserContext, Page, expect
 
 from node.status.attendance import count_attendance
-from node.status.document import AmendmentStatus, Curve, CurveMark, StatusDocument
+from node.status.document import AmendmentStatus, Curve, CurveMark, SiteStatus, StatusDocument
 from node.status.own_node import OwnNode
 from node.status.store import StatusStore
 from node.status.web import CONTENT_SECURITY_POLICY, serve_web
@@ -397,6 +397,15 @@ async def test_a_loss_that_is_reported_late_is_drawn_at_its_round(
     async with opened(browser, lambda: full) as page:
         drawn = await page.evaluate("async points => (await import('./static/chart.js')).heldOut(points)", points)
     assert drawn == [6.0, None, 5.0, None, None, None, 3.0]
+
+
+async def test_each_site_is_listed_with_its_epochs_and_losses(browser: BrowserContext, full: StatusDocument) -> None:
+    site = SiteStatus(name="<b>ward</b>", data_tokens=900, epochs=0.5, first_loss=3.0, loss=None, problem="Site x.")
+    document = replaced(full, sites=[site])
+    async with opened(browser, lambda: document) as page:
+        await expect(page.locator("#sites td")).to_have_text(["<b>ward</b> badly served", "900", "0.50", "3.000", "–"])
+        document = full
+        await expect(page.locator("#sites-card")).to_be_hidden()
 
 
 async def test_amendments_are_listed_below_the_chart(browser: BrowserContext, full: StatusDocument) -> None:

@@ -1,4 +1,4 @@
-"""The length and the peers of the demo, and the folders that it refuses to use."""
+"""The peers of the demo, and the folders that it refuses to use."""
 
 import json
 from pathlib import Path
@@ -8,9 +8,6 @@ import pytest
 
 from llm_node.cli.whole_run import demo
 from llm_node.cli.whole_run.demo_skills import make_skills
-from model.architectures.layers.precision import FP32
-from model.architectures.presets import PRESETS
-from model.training.speed_trial import FLOPS_PER_WEIGHT, Speed
 from tests.llm_node.cli.runner import done, refused
 from tests.protocol.samples import identity
 
@@ -26,18 +23,6 @@ def test_the_demo_refuses_a_folder_with_files_that_it_did_not_write(tmp_path: Pa
     (tmp_path / "thesis.txt").write_text("years of work")
     assert "--dir" in refused("demo", f"--dir={tmp_path}")
     assert (tmp_path / "thesis.txt").read_text() == "years of work"
-
-
-@pytest.mark.parametrize(
-    ("num_cores", "core_tokens_per_s", "tokens"), [(2, 100, 300_000), (2, 10_000, 1_200_000), (16, 10_000, 1_800_000)]
-)
-def test_the_demo_trains_enough_tokens_on_a_slow_machine_and_a_minute_on_a_fast_one(
-    monkeypatch: pytest.MonkeyPatch, num_cores: int, core_tokens_per_s: int, tokens: int
-) -> None:
-    flops = num_cores * core_tokens_per_s * FLOPS_PER_WEIGHT * PRESETS[demo.MODEL].num_parameters
-    monkeypatch.setattr(demo, "measure_speed", lambda *_: Speed(flops, FP32))
-    monkeypatch.setattr(demo, "num_cores", lambda: num_cores)
-    assert demo.suitable_tokens(3) == tokens
 
 
 def test_a_further_peer_of_the_demo_joins_with_its_own_home_and_data(

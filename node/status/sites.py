@@ -1,0 +1,160 @@
+"""The sites of a run on local data (protocol/run/sites.py) as the stored records show them, and how well each is served."""
+
+from collections.abc import Collection, Iterable
+
+from node.status.document import MAX_PEERS, SiteStatus, display_name
+from node.status.store import SeenRecord
+from node.units import count, epochs_text, loss_text
+from protocol.deadlines import GONE_AFTER_S
+from protocol.run.model_version import loss_noise, loss_tolerance
+from protocol.run.records import MAX_ABSENT_SITES, AbsentSite, BootstrapRecord, FullModelRecord, SiteNote
+from protocol.run.run_facts import RunFacts
+from protocol.run.sites import KnownSite, Presence, Sites
+
+ENOUGH_FRACTION = 0.8
+"""A site is badly served if less than this fraction of its data or its epochs is trained."""
+SMALL_FRACTION = 0.2
+"""A site is small if it has less than this fraction of the largest site's data."""
+
+
+def known_sites(
+    stored: Iterable[SeenRecord], facts: RunFacts, *, round: int, now_s: float, sees_all: bool = True
+) -> list[KnownSite]:
+    """The sites that this node has seen, and the absent ones that the bootstrap node lists.
+
+    Args:
+        sees_all: False for a peer of a large swarm. A site that it no longer sees may be training.
+    """
+    sites: dict[str, KnownSite] = {}
+    absent: list[AbsentSite] = []
+    for seen in stored:
+        record = seen.record
+        if isinstance(record, BootstrapRecord):
+            absent = record.absent_sites
+        if not isinstance(record, FullModelRecord) or not record.is_trusted or record.invitation in facts.revoked:
+            continue
+        name = display_name(record.name, record.peer)
+        presence = _presence(record, age_s=now_s - seen.seen_at_s)
+        note = record.site
+        if note is None and presence != "offline" and record.state != "paused":  # it is joining for the first time
+            note = SiteNote(round=round)
+        if note is not None and (sees_all or presence != "offline"):
+            sites[record.peer] = KnownSite(peer=record.peer, name=name, note=note, presence=presence)
+    for site in absent:
+        known = sites.get(site.peer)
+        if known is None or (known.presence == "offline" and known.note.round < site.note.round):
+            name = display_name(site.name, site.peer)
+            sites[site.peer] = KnownSite(peer=site.peer, name=name, note=site.note, presence="offline")
+    return [site for peer, site in sites.items() if peer not in facts.revoked]
+
+
+def _presence(record: FullModelRecord, *, age_s: float) -> Presence:
+    if record.state == "leaving" or age_s > GONE_AFTER_S:
+        return "offline"
+    if record.state != "training":
+        return "idle"
+    return "cut_off" if record.is_cut_off else "training"
+
+
+def absent_sites(sites: Sites) -> list[AbsentSite]:
+    """For the bootstrap node's record."""
+    offline = [site for site in sites.counted if site.presence == "offline"]
+    return [AbsentSite(peer=site.peer, name=site.name, note=site.note) for site in offline[:MAX_ABSENT_SITES]]
+
+
+def site_statuses(stored: Collection[SeenRecord], facts: RunFacts, *, round: int, now_s: float) -> list[SiteStatus]:
+    """Each site's result so far. Those with a problem come first."""
+    records = {r.peer: r for seen in stored if isinstance(r := seen.record, FullModelRecord) and r.site is not None}
+    known = [site for site in known_sites(stored, facts, round=round, now_s=now_s) if site.peer in records]
+    results = _SiteResults(Sites(known, facts, round=round), facts)
+    statuses = [results.status(site, records[site.peer]) for site in known]
+    return sorted(statuses, key=lambda status: (not status.problem, status.name))[:MAX_PEERS]
+
+
+def site_line(site: SiteStatus) -> str:
+    """One site's result, for a terminal."""
+    losses = f"loss {loss_text(site.first_loss)} before, {loss_text(site.loss)} after"
+    if site.loss is None:
+        losses = "it has not measured this model"
+    return f"Site {site.name}: {site.epochs:,.2f} epochs of {count(site.data_tokens)} tokens trained; {losses}"
+
+
+class _SiteResults:
+    """Compares each site with the others. Each `_problem` method returns a cause and a remedy, or an empty text."""
+
+    def __init__(self, sites: Sites, facts: RunFacts) -> None:
+        self._sites = sites
+        self._facts = facts
+        self._max_tokens = max((site.note.data_tokens for site in sites.known), default=0)
+        self._due_epochs = min(max((site.note.epochs for site in sites.known), default=0.0), sites.run_epochs)
+        self._longer = f"`llm-node amend {'--epochs' if facts.manifest.sync.total_epochs else '--tokens'} N`"
+
+    def status(self, site: KnownSite, record: FullModelRecord) -> SiteStatus:
+        note = site.note
+        loss = self._loss(note, record)
+        problem = (
+            self._connection_problem(record)
+            or self._absence_problem(site, record)
+            or self._data_problem(note)
+            or self._loss_problem(note, record, loss)
+        )
+        return SiteStatus(
+            name=site.name,
+            data_tokens=note.data_tokens,
+            epochs=note.epochs,
+            first_loss=note.first_loss,
+            loss=loss,
+            problem=problem and f"Site {site.name} {problem}.",
+        )
+
+    def _loss(self, note: SiteNote, record: FullModelRecord) -> float | None:
+        """After the end, only a loss of the final model is shown."""
+        approved = self._facts.control.approved
+        if approved is None or not self._facts.has_ended:
+            return note.loss
+        return record.local_losses.of(approved.parts[0].root) if record.local_losses else None
+
+    def _connection_problem(self, record: FullModelRecord) -> str:
+        has_mostly_failed = self._facts.has_ended and record.exchanges_failed > record.exchanges_ok
+        if not (record.is_cut_off or has_mostly_failed):
+            return ""
+        return "could seldom average, so the model may lack its training; run `llm-node doctor` there"
+
+    def _absence_problem(self, site: KnownSite, record: FullModelRecord) -> str:
+        is_given_up = self._facts.ledger.units.total and self._sites.patience_left_s(site) <= 0.0
+        if not (self._facts.has_ended or is_given_up) or site.note.epochs >= ENOUGH_FRACTION * self._due_epochs:
+            return ""
+        cause = "has stopped early"
+        if site.presence == "training" or record.result is not None:
+            cause = "has missed a part of the run"
+        remedy = f"extend the run with {self._longer} while it is online"
+        if not self._facts.has_ended:
+            remedy = "it should join again before the end"
+        epochs = f"{epochs_text(site.note.epochs)} of {epochs_text(self._due_epochs)} epochs"
+        return f"{cause}, and has trained only {epochs}; {remedy}"
+
+    def _data_problem(self, note: SiteNote) -> str:
+        if note.skipped_fraction > 1.0 - ENOUGH_FRACTION:
+            return f"skips {100 * note.skipped_fraction:.0f} % of its data as too long or unusable; its terminal names the remedy"
+        is_intended = 0.0 < self._facts.control.length(self._facts.manifest).total_epochs < 1.0
+        if self._facts.has_ended and note.epochs < ENOUGH_FRACTION and not is_intended:
+            return (
+                f"has trained only {100 * note.epochs:.0f} % of its data, because the run was too short; extend it "
+                f"with {self._longer}"
+            )
+        return ""
+
+    def _loss_problem(self, note: SiteNote, record: FullModelRecord, loss: float | None) -> str:
+        """The final model should be better on a site's data than the model that the site has begun with."""
+        first = note.first_loss
+        if not self._facts.has_ended or len(self._sites.known) < 2 or first is None or loss is None:
+            return ""
+        noise = loss_noise(record.local_losses.num_tokens) if record.local_losses else 0.0
+        if loss <= max(first - loss_tolerance(first), noise) or record.has_diverged:
+            return ""
+        cause = "Its data was trained, so check whether it contradicts that of the other sites"
+        if note.data_tokens < SMALL_FRACTION * self._max_tokens:
+            cause = (
+                f"Another site has {self._max_tokens / note.data_tokens:,.0f} times as much data; add data or epochs"
+            )
+        return f"has gained nothing: its loss went from {loss_text(first)} to {loss_text(loss)}. {cause}"
