@@ -30,7 +30,7 @@ from tests.node.runs import FOR_CHATS, TINY, Run, changed, write_conversations, 
 from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import ORGANISER
 
-SETTINGS = {name: value for name, value in TINY.items() if not name.endswith("sequence_tokens")}
+SETTINGS = {name: value for name, value in TINY.items() if not name.endswith("sequence_tokens")} | {"sync.min_peers": 1}
 
 
 def local_run(folder: Path, public: Path, settings: dict[str, Any], **changes: Any) -> Run:
