@@ -59,7 +59,7 @@ from node.status.attendance import attendance_text
 from node.status.document import RunStatus, SiteStatus, StatusDocument, SwarmStatus
 from node.status.notices import NO_AUDITS, NONE_VERIFIED, divergence_notice, harm_notice
 from node.status.page_address import PageAddress
-from node.status.sites import absent_sites, site_line
+from node.status.sites import site_line
 from node.status.status_node import StatusNode
 from node.swarm.announcement import Announcement
 from node.swarm.control_file import ControlFile
@@ -81,6 +81,7 @@ from protocol.run.manifest import Manifest
 from protocol.run.manifest_file import manifest_from_toml
 from protocol.run.membership import why_no_audits
 from protocol.run.multiplexing import Multiplexer
+from protocol.run.records import MAX_LAGGING_SITES
 from protocol.run.run_facts import RunFacts
 from protocol.run.signed_manifest import SignedManifest
 
@@ -291,7 +292,7 @@ async def serve(
                     _announce_approved(announcement, node)
                     announcement.rejected = approval.downloads.rejected
                     if manifest.has_local_data:
-                        announcement.absent_sites = absent_sites(node.sites())
+                        announcement.lagging_sites = node.sites().counted[:MAX_LAGGING_SITES]
                     await facts.changes.wait()
         finally:
             announcement.state = "leaving"

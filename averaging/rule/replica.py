@@ -33,7 +33,7 @@ from protocol.run.manifest import SyncSpec
 
 _DEFAULT_SYNC = SyncSpec()
 _EQUAL_TOKENS = 1024
-"""Any number would do that outweighs a peer which is behind, and reports none."""
+"""What each peer reports if all count equally. It is large, so that a peer with old weights counts almost nothing."""
 
 
 def slice_spans(num_weights: int, num_slices: int) -> list[slice]:

@@ -140,7 +140,7 @@ class CheckpointJudge:
         lowest = earlier.loss(local) or 0.0
         if loss <= lowest + loss_tolerance(lowest) + loss_noise(local.num_tokens):
             return ""
-        sites = [site.peer for site in self._node.sites().known if site.note.trained_tokens]
+        sites = [site.peer for site in self._node.known_sites() if site.note.trained_tokens]
         if not harms_no_site(
             earlier.approved.parts[0].root, instead_of=ref.root, sites=sites, records=self._measuring_peers()
         ):

@@ -138,7 +138,7 @@ class FullModelLearner(Learner):
             self.manifest
         ):  # the peer leaves, unless it has done its part
             if self._site is not None:
-                self._site.follow_others()
+                self._site.update_progress()
             if self._run.facts.ledger.is_used_up:
                 await self._source.next(num_sequences)  # proposes the end
             await self._run.facts.changes.wait()

@@ -4,26 +4,33 @@ import asyncio
 import contextlib
 import math
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from node.events import EventLog
 from node.swarm.progress import Progress
 from node.swarm.run_state import RunState
 from node.units import duration
 from protocol.deadlines import HEARTBEAT_S, OVERDUE_S, URGENT_POLL_S
-from protocol.run.records import MAX_LOSS, LedgerState, SiteNote, tail_of
-from protocol.run.sites import MIN_AVERAGES, NOTABLE_SLOWDOWN, KnownSite, Sites, SpeedLimit
+from protocol.run.records import MAX_LOSS, KnownSite, LedgerState, SiteNote, tail_of
+from protocol.run.sites import MIN_AVERAGES, NOTABLE_SLOWDOWN, Sites, SpeedLimit
 
 SPEED_WINDOW_S = 30.0
 SPEED_WINDOW_STEPS = 8
 """The speed is an EMA over this much work, or over this many steps if they take longer."""
 
 
+class SiteData(NamedTuple):
+    """See `SiteNote`. With `has_noise`, only the size is published."""
+
+    num_tokens: int
+    skipped_fraction: float
+    has_noise: bool
+
+
 class OwnSite:
     """It lasts over all training phases.
 
     Args:
-        data_tokens, skipped_fraction: see `SiteNote`.
         known_sites: returns the last notes of all sites.
     """
 
@@ -31,15 +38,13 @@ class OwnSite:
         self,
         run: RunState,
         *,
-        data_tokens: int,
-        skipped_fraction: float,
+        data: SiteData,
         known_sites: Callable[[], list[KnownSite]],
         progress: Progress,
         events: EventLog,
     ) -> None:
         self._run = run
-        self.data_tokens = data_tokens
-        self._skipped_fraction = skipped_fraction
+        self._data = data
         self._known_sites = known_sites
         self._progress = progress
         self._events = events
@@ -68,15 +73,18 @@ class OwnSite:
         if self._first_loss is None:
             self._first_loss = self._reportable(progress.first_heldout_loss)
         note = SiteNote(
-            data_tokens=self.data_tokens,
+            data_tokens=self._data.num_tokens,
             trained_tokens=self._trained_tokens,
-            tokens_per_s=self._speed.tokens_per_s,
+            tokens_per_s=0.0 if self._data.has_noise and self.has_all_epochs else self._speed.tokens_per_s,
             round=self._active_round or 0,
-            skipped_fraction=self._skipped_fraction,
+            num_rollbacks=self._num_rollbacks,
+            skipped_fraction=0.0 if self._data.has_noise else round(self._data.skipped_fraction, 2),
             first_loss=self._first_loss,
             loss=self._reportable(progress.heldout_loss),
         )
-        return KnownSite(peer=self._run.peer, name="", note=note, presence="training")
+        return KnownSite(
+            peer=self._run.peer, invitation=self._run.member.invitation, name="", note=note, presence="training"
+        )
 
     def _reportable(self, loss: float | None) -> float | None:
         """It is rounded for the reason in `LocalHeldout.add_loss`."""
@@ -89,13 +97,13 @@ class OwnSite:
     @property
     def run_tokens(self) -> float:
         """The tokens that this site trains in the whole run; infinite unless the length is in epochs or tokens."""
-        return self._sites().run_epochs * self.data_tokens
+        return self._sites().run_epochs * self._data.num_tokens
 
     @property
     def has_all_epochs(self) -> bool:
         """Whether the length is in epochs, and this site has trained them."""
         epochs = self._run.facts.control.length(self._run.manifest).total_epochs
-        return 0 < epochs * self.data_tokens <= self._trained_tokens
+        return 0 < epochs * self._data.num_tokens <= self._trained_tokens
 
     # ---- training phases and checkpoints
 
@@ -105,7 +113,7 @@ class OwnSite:
         facts = self._run.facts
         self._active_round = round
         if self._num_rollbacks != facts.control.num_rollbacks and self._run.manifest.sync.total_epochs:
-            self._trained_tokens = min(self._trained_tokens, int(facts.trained.epochs * self.data_tokens))
+            self._trained_tokens = min(self._trained_tokens, int(facts.trained.epochs * self._data.num_tokens))
         self._num_rollbacks = facts.control.num_rollbacks
         try:
             yield
@@ -129,7 +137,7 @@ class OwnSite:
         loop = asyncio.get_running_loop()
         self._speed.rest()
         while True:
-            limit = self.follow_others()
+            limit = self.update_progress()
             elapsed_s = loop.time() - self._owed_at_s
             self._owed_at_s = loop.time()
             if limit == math.inf or self._run.facts.ledger.is_used_up:
@@ -150,17 +158,19 @@ class OwnSite:
     def count_step(self, tokens: int) -> None:
         self._trained_tokens += tokens
 
-    def follow_others(self) -> float:
+    def update_progress(self) -> float:
         """Update the run's progress from the notes of all sites. Returns this site's limit in tokens per second."""
         facts = self._run.facts
-        self._active_round = self._progress.round
+        if not facts.cut_off.is_active:
+            self._active_round = self._progress.round
         sites = self._sites()
         if facts.manifest.sync.total_epochs:
-            reached = LedgerState(start=facts.ledger.units.in_epochs(min(sites.done_epochs, sites.run_epochs)))
+            done = self._run.sites_done_fraction = min(sites.done_epochs / sites.run_epochs, 1.0)
+            reached = LedgerState(start=int(done * facts.ledger.units.total))
             facts.trained.merge(reached)
             facts.ledger.merge(reached)
-        self.rate_factor = sites.rate_factor(self.data_tokens)
-        limit = self._limit = sites.speed_limit(self._as_known())
+        self.rate_factor = sites.rate_factor(self._data.num_tokens)
+        limit = self._limit = sites.speed_limit(self._as_known(), has_noise=self._data.has_noise)
         self._progress.max_tokens_per_s = limit.tokens_per_s
         self._explain(limit, sites)
         return limit.tokens_per_s
@@ -206,8 +216,8 @@ class OwnSite:
             self._events.info(
                 "waiting_for_site",
                 f"Waiting up to {duration(sites.patience_left_s(awaited))} for {awaited.name}, which is "
-                f"{'offline' if awaited.presence == 'offline' else 'not training'}, so that the model keeps its data. "
-                f"The organiser can exclude it with `llm-node revoke {tail_of(awaited.peer)}`",
+                f"{'offline' if awaited.presence == 'offline' else 'not training'}, because the model would forget "
+                f"that site's data. The organiser can exclude it with `llm-node revoke {tail_of(awaited.peer)}`",
                 site=awaited.name,
             )
 

@@ -23,7 +23,7 @@ from node.data.batches import BatchSource, LocalSource
 from node.data.initial_files import fetch_initial_files
 from node.learners.cluster.cluster_backend import ClusterBackend
 from node.learners.full_model_learner import FullModelLearner
-from node.learners.own_site import OwnSite
+from node.learners.own_site import OwnSite, SiteData
 from node.learners.training_started import report_streaming
 from node.peer.choose_recipe import choose_recipe
 from node.peer.language_model_workload import LanguageModelWorkload
@@ -66,9 +66,8 @@ class FullModelWorkload(LanguageModelWorkload):
             self._privacy.epoch_sequences = num_sequences
         return OwnSite(
             session.run,
-            data_tokens=num_sequences * source.sequence_tokens,
-            skipped_fraction=0.0 if self._options.noise else round(source.skipped_fraction, 2),
-            known_sites=lambda: node.sites().known,
+            data=SiteData(num_sequences * source.sequence_tokens, source.skipped_fraction, bool(self._options.noise)),
+            known_sites=node.known_sites,
             progress=session.progress,
             events=session.events,
         )

@@ -191,7 +191,7 @@ class Participant(ABC):
             await self.node.beat()
 
     async def _hand_over_in_pause(self) -> bool:
-        """Returns like `Pausing.wait`. A peer that trains again keeps its training in the run itself."""
+        """Returns like `Pausing.wait`. The hand-over ends with the pause, because the peer then trains on."""
         async with asyncio.TaskGroup() as tasks:
             handing_over = tasks.create_task(self.hand_over.wait())
             if goes_on := await self._pausing.wait():

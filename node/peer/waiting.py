@@ -45,7 +45,11 @@ class Waiting:
 
     def _attendance(self) -> Attendance:
         run = self._session.run
-        seen = count_attendance(run.directory.all_records.values(), min_peers=run.manifest.sync.min_peers)
+        seen = count_attendance(
+            run.directory.all_records.values(),
+            min_peers=run.manifest.sync.min_peers,
+            counts_paused=run.manifest.has_local_data,
+        )
         if run.directory.level and run.bootstrap_record:  # this peer sees only a part of the swarm
             return seen.model_copy(update={"num_ready": max(seen.num_ready, run.bootstrap_record.num_ready)})
         return seen

@@ -16,12 +16,13 @@ _MAX_NAMES_CHARS = 100
 """The text must fit into a notice of the status document."""
 
 
-def count_attendance(records: Iterable[PeerRecord], *, min_peers: int) -> Attendance:
-    """`records` has one record for each live machine."""
+def count_attendance(records: Iterable[PeerRecord], *, min_peers: int, counts_paused: bool = False) -> Attendance:
+    """`records` has one record for each live machine. Sites with local data count while paused, because their hours may
+    never overlap, and the run waits for them anyway."""
     records = list(records)
     ready, joining = (
-        sorted(display_name(r.name, r.peer) for r in records if r.is_trusted and r.state == state)
-        for state in ("waiting", "joining")
+        sorted(display_name(r.name, r.peer) for r in records if r.is_trusted and r.state in states)
+        for states in (["waiting", "paused"] if counts_paused else ["waiting"], ["joining"])
     )
     return Attendance(
         min_peers=min_peers,

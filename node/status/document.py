@@ -171,7 +171,7 @@ class Attendance(Message):
     min_peers: Count
     num_ready: Count
     ready: Annotated[list[ShortText], Field(max_length=MAX_ATTENDANCE_NAMES)]
-    """The first names of the ready peers."""
+    """The names of some ready peers."""
     num_joining: Count
     has_public_peers: bool
     """Whether public peers are online too. They do not count."""

@@ -6,10 +6,18 @@ from node.status.document import MAX_PEERS, SiteStatus, display_name
 from node.status.store import SeenRecord
 from node.units import count, epochs_text, loss_text
 from protocol.deadlines import GONE_AFTER_S
+from protocol.run.invitations import is_organisers_peer
 from protocol.run.model_version import loss_noise, loss_tolerance
-from protocol.run.records import MAX_ABSENT_SITES, AbsentSite, BootstrapRecord, FullModelRecord, SiteNote
+from protocol.run.records import (
+    BootstrapRecord,
+    FullModelRecord,
+    KnownSite,
+    PeerRecord,
+    Presence,
+    SiteNote,
+)
 from protocol.run.run_facts import RunFacts
-from protocol.run.sites import KnownSite, Presence, Sites
+from protocol.run.sites import Sites
 
 ENOUGH_FRACTION = 0.8
 """A site is badly served if less than this fraction of its data or its epochs is trained."""
@@ -18,54 +26,64 @@ SMALL_FRACTION = 0.2
 
 
 def known_sites(
-    stored: Iterable[SeenRecord], facts: RunFacts, *, round: int, now_s: float, sees_all: bool = True
+    stored: Iterable[SeenRecord], facts: RunFacts, *, now_s: float, sees_all: bool = True
 ) -> list[KnownSite]:
-    """The sites that this node has seen, and the absent ones that the bootstrap node lists.
+    """The sites that this node has seen, and those that the bootstrap node lists.
 
     Args:
         sees_all: False for a peer of a large swarm. A site that it no longer sees may be training.
     """
     sites: dict[str, KnownSite] = {}
-    absent: list[AbsentSite] = []
+    listed: list[KnownSite] = []
     for seen in stored:
         record = seen.record
+        is_gone = record.state == "leaving" or now_s - seen.seen_at_s > GONE_AFTER_S
         if isinstance(record, BootstrapRecord):
-            absent = record.absent_sites
-        if not isinstance(record, FullModelRecord) or not record.is_trusted or record.invitation in facts.revoked:
-            continue
-        name = display_name(record.name, record.peer)
-        presence = _presence(record, age_s=now_s - seen.seen_at_s)
-        note = record.site
-        if note is None and presence != "offline" and record.state != "paused":  # it is joining for the first time
-            note = SiteNote(round=round)
-        if note is not None and (sees_all or presence != "offline"):
-            sites[record.peer] = KnownSite(peer=record.peer, name=name, note=note, presence=presence)
-    for site in absent:
+            listed = [
+                site.model_copy(update={"presence": "offline"}) if is_gone else site for site in record.lagging_sites
+            ]
+        elif (site := _site_of(record, is_gone=is_gone)) and (sees_all or not is_gone):
+            sites[site.peer] = site
+    for site in listed:
         known = sites.get(site.peer)
-        if known is None or (known.presence == "offline" and known.note.round < site.note.round):
-            name = display_name(site.name, site.peer)
-            sites[site.peer] = KnownSite(peer=site.peer, name=name, note=site.note, presence="offline")
-    return [site for peer, site in sites.items() if peer not in facts.revoked]
+        if known is None or (known.presence == "offline" and _recency(known.note) < _recency(site.note)):
+            sites[site.peer] = site
+    return [
+        _after_rollbacks(site, facts)
+        for site in sites.values()
+        if facts.revoked.isdisjoint((site.peer, site.invitation))
+    ]
 
 
-def _presence(record: FullModelRecord, *, age_s: float) -> Presence:
-    if record.state == "leaving" or age_s > GONE_AFTER_S:
-        return "offline"
-    if record.state != "training":
-        return "idle"
-    return "cut_off" if record.is_cut_off else "training"
+def _site_of(record: PeerRecord, *, is_gone: bool) -> KnownSite | None:
+    if not isinstance(record, FullModelRecord) or not record.is_trusted or record.site is None:
+        return None
+    presence: Presence = "training" if record.state == "training" else "idle"
+    return KnownSite(
+        peer=record.peer,
+        invitation=record.invitation,
+        name=display_name(record.name, record.peer),
+        note=record.site,
+        presence="offline" if is_gone or record.is_cut_off else presence,
+        is_organisers=is_organisers_peer(record.certificate),
+    )
 
 
-def absent_sites(sites: Sites) -> list[AbsentSite]:
-    """For the bootstrap node's record."""
-    offline = [site for site in sites.counted if site.presence == "offline"]
-    return [AbsentSite(peer=site.peer, name=site.name, note=site.note) for site in offline[:MAX_ABSENT_SITES]]
+def _recency(note: SiteNote) -> tuple[int, int]:
+    return note.num_rollbacks, note.round
+
+
+def _after_rollbacks(site: KnownSite, facts: RunFacts) -> KnownSite:
+    """Until a site has followed a rollback, none of its training counts."""
+    if site.note.num_rollbacks >= facts.control.num_rollbacks:
+        return site
+    return site.model_copy(update={"note": site.note.model_copy(update={"trained_tokens": 0})})
 
 
 def site_statuses(stored: Collection[SeenRecord], facts: RunFacts, *, round: int, now_s: float) -> list[SiteStatus]:
     """Each site's result so far. Those with a problem come first."""
     records = {r.peer: r for seen in stored if isinstance(r := seen.record, FullModelRecord) and r.site is not None}
-    known = [site for site in known_sites(stored, facts, round=round, now_s=now_s) if site.peer in records]
+    known = [site for site in known_sites(stored, facts, now_s=now_s) if site.peer in records]
     results = _SiteResults(Sites(known, facts, round=round), facts)
     statuses = [results.status(site, records[site.peer]) for site in known]
     return sorted(statuses, key=lambda status: (not status.problem, status.name))[:MAX_PEERS]
@@ -100,7 +118,7 @@ class _SiteResults:
         )
         return SiteStatus(
             name=site.name,
-            data_tokens=note.data_tokens,
+            data_tokens=note.data_tokens if note.data_tokens > 1 else 0,
             epochs=note.epochs,
             first_loss=note.first_loss,
             loss=loss,
@@ -124,14 +142,15 @@ class _SiteResults:
         is_given_up = self._facts.ledger.units.total and self._sites.patience_left_s(site) <= 0.0
         if not (self._facts.has_ended or is_given_up) or site.note.epochs >= ENOUGH_FRACTION * self._due_epochs:
             return ""
-        cause = "has stopped early"
-        if site.presence == "training" or record.result is not None:
-            cause = "has missed a part of the run"
         remedy = f"extend the run with {self._longer} while it is online"
         if not self._facts.has_ended:
             remedy = "it should join again before the end"
         epochs = f"{epochs_text(site.note.epochs)} of {epochs_text(self._due_epochs)} epochs"
-        return f"{cause}, and has trained only {epochs}; {remedy}"
+        if site.presence == "training" or record.result is not None:
+            return f"has missed a part of the run, and has trained only {epochs}; {remedy}"
+        if not record.tokens and not site.note.trained_tokens:
+            return f"has joined, but has not trained; {remedy}"
+        return f"was last seen training at {epochs}; {remedy}"
 
     def _data_problem(self, note: SiteNote) -> str:
         if note.skipped_fraction > 1.0 - ENOUGH_FRACTION:

@@ -23,7 +23,7 @@ from node.swarm.announcement import Announcement
 from node.swarm.swarm_node import HeartbeatCallback, LocalResources, SwarmNode
 from protocol.deadlines import LONG_PATIENCE_S
 from protocol.errors import LlmNodeError, UserError
-from protocol.run.records import TrainerRecord, without_stage_peers
+from protocol.run.records import KnownSite, SiteNote, TrainerRecord, without_stage_peers
 from protocol.run.signed_manifest import SignedManifest
 from protocol.run.sites import Sites
 
@@ -96,13 +96,16 @@ class StatusNode(SwarmNode):
             self._status = status.model_copy(update={"samples": self.samples, "join": join})
         return self._status
 
-    def sites(self) -> Sites:
+    def known_sites(self) -> list[KnownSite]:
         """Those of a run on local data. The history keeps their notes over a restart."""
-        round = self.run_time().round
         sees_all = not self.directory.level or self.transport.peer_id == self.facts.bootstrap_node
-        stored = self._history.latest.values()
-        known = known_sites(stored, self.facts, round=round, now_s=self.resources.unix_time(), sees_all=sees_all)
-        return Sites(known, self.facts, round=round)
+        return known_sites(
+            self._history.latest.values(), self.facts, now_s=self.resources.unix_time(), sees_all=sees_all
+        )
+
+    def sites(self) -> Sites:
+        """The `known_sites` in the present round."""
+        return Sites(self.known_sites(), self.facts, round=self.run_time().round)
 
     async def copy_curve(self) -> bool:
         """Take the earlier part of the curve from a few trusted peers; returns whether any of them has a curve."""
@@ -169,6 +172,8 @@ class StatusNode(SwarmNode):
                 control.num_rollbacks, to_round=control.approved.round, now_s=self.resources.unix_time()
             )
         self._num_rollbacks = control.num_rollbacks
+        if self.facts.manifest.has_local_data:
+            self._history.new_site_note = SiteNote(round=self.run_time().round)
         self._history.observe(self.directory.all_records.values(), now_s=self.resources.unix_time())
         if self.facts.manifest.sync.total_epochs:
             self.facts.ledger.expect_tokens(self.sites().tokens_left)

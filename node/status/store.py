@@ -26,7 +26,16 @@ from protocol.discovery.directory import is_newer_record
 from protocol.errors import UserError, one_line
 from protocol.helpers.state_files import report_damage, set_aside
 from protocol.identity import PeerId
-from protocol.run.records import ExchangeNote, FullModelRecord, Loss, PeerRecord, Round, TrainerRecord, record_from_json
+from protocol.run.records import (
+    ExchangeNote,
+    FullModelRecord,
+    Loss,
+    PeerRecord,
+    Round,
+    SiteNote,
+    TrainerRecord,
+    record_from_json,
+)
 
 STATUS_FILE = "status.db"
 MAX_RECORDS_BYTES = MAX_STATUS_FILE_BYTES // 4
@@ -79,6 +88,8 @@ class StatusStore:
         """The last exchanges and the peers that reported them, newest last. Both partners report each exchange."""
         self.problem: str | None = None
         """Why the last write failed, or None."""
+        self.new_site_note: SiteNote | None = None
+        """In a run on local data, the note for a trainer that has never published one. It says when the wait for it began."""
         self._watching_since_s = math.inf
         try:
             self._db = sqlite3.connect(str(path), timeout=1.0, check_same_thread=False)
@@ -146,7 +157,7 @@ class StatusStore:
                 del losses[next(iter(losses))]
             reported = known.exchanges if known else []
             self.exchanges.extend((peer, note) for note in record.recent if note not in reported)
-        last_note = known.record.site if known and isinstance(known.record, FullModelRecord) else None
+        last_note = known.record.site if known and isinstance(known.record, FullModelRecord) else self.new_site_note
         if last_note is not None and isinstance(record, FullModelRecord) and record.site is None:
             record = record.model_copy(update={"site": last_note})  # it has not loaded its checkpoint yet
         self.latest[peer] = SeenRecord(record=record, seen_at_s=now_s, losses=losses)

@@ -231,7 +231,10 @@ class _DocumentBuilder:
     def _attendance(self) -> Attendance | None:
         if not self._facts.awaits_peers:
             return None
-        return count_attendance((peer.record for peer in self._present), min_peers=self._manifest.sync.min_peers)
+        records = (peer.record for peer in self._listed if peer.state not in ("silent", "leaving"))
+        return count_attendance(
+            records, min_peers=self._manifest.sync.min_peers, counts_paused=self._manifest.has_local_data
+        )
 
     def _round_left_s(self) -> float | None:
         """Seconds until the current round ends; None while the run stands still."""

@@ -15,11 +15,11 @@ from protocol.run.records import (
     MAX_LOSS,
     MAX_REJECTED,
     PATH_ID_CHARS,
-    AbsentSite,
     AuditVerdict,
     BootstrapRecord,
     Commitment,
     FullModelRecord,
+    KnownSite,
     LedgerState,
     LocalLosses,
     MachineNote,
@@ -66,7 +66,7 @@ class Announcement:
     state: AnnouncedState = "joining"
     pause_reason: PauseReason | None = None
     may_hand_over: bool = False
-    """From the start of training until the end of the hand-over. So long, a peer that leaves is listed as paused."""
+    """From the start of training until the end of the hand-over. During that time, a peer that leaves is listed as paused."""
     is_about_to_pause: bool = False
     duty: int = 100
     is_throttled: bool = False
@@ -77,7 +77,7 @@ class Announcement:
     snapshots: Sequence[SnapshotRef] = ()
     local_losses: LocalLosses | None = None
     site_note: Callable[[], SiteNote | None] = lambda: None
-    absent_sites: Sequence[AbsentSite] = ()
+    lagging_sites: Sequence[KnownSite] = ()
     commitment: Commitment | None = None
     wants_state: bool = False
     batches_hash: int = 0
@@ -112,7 +112,7 @@ class Announcement:
                 **fields,
                 rejected=list(self.rejected[-MAX_REJECTED:]),
                 num_ready=self.num_ready,
-                absent_sites=list(self.absent_sites),
+                lagging_sites=list(self.lagging_sites),
             )
         fields |= self._trainer_fields(room_bytes)
         if self.stage is None:

@@ -63,6 +63,9 @@ class RunState:
         self.unix_time = announcement.unix_time
         self.has_failing_exchanges = False
         """From the warning of node/rounds/uplink_warning.py until an exchange succeeds."""
+        self.sites_done_fraction = 1.0
+        """With a length in epochs of local data, that of the site with the fewest. Unlike the ledger, it falls when a site
+        joins late, which then gets the full learning rate."""
         self._membership = membership
         self._announcement = announcement
         self._progress = progress
@@ -291,7 +294,7 @@ class RunState:
     def planned_fraction_done(self) -> float:
         """The fraction of the run's planned length that is done; 0 if it has none."""
         return max(
-            self.facts.ledger.used_fraction,
+            min(self.facts.ledger.used_fraction, self.sites_done_fraction),
             self.time_fraction_of(self.facts.planned_rounds or self.facts.ledger.last_round),
         )
 

@@ -42,7 +42,7 @@ PATH_ID_CHARS = 4
 MAX_VERDICTS = 4
 MAX_REJECTED = 4
 MAX_LOCAL_LOSSES = 24
-MAX_ABSENT_SITES = 8
+MAX_LAGGING_SITES = 8
 ROOT_PREFIX_CHARS = 8
 MAX_LOSS = 1e6
 _DOMAIN = "record"
@@ -127,12 +127,14 @@ class SiteNote(Message):
     """A peer's local data, and how much of it is trained (sites.py)."""
 
     data_tokens: Annotated[int, Field(ge=1, le=1 << 50)] = 1
-    """The size of one epoch, with padding. With `--noise`, it has noise too."""
+    """The size of one epoch, with padding; 1 if it is not known yet. With `--noise`, it has noise too."""
     trained_tokens: Annotated[int, Field(ge=0, le=1 << 50)] = 0
     tokens_per_s: Speed = 0.0
     """The speed that the site would have without rests; 0 before its first step."""
     round: Round = 0
     """The last round in which it has begun a step, or was ready to."""
+    num_rollbacks: Round = 0
+    """After a later rollback, `trained_tokens` no longer holds."""
     skipped_fraction: Annotated[float, Field(ge=0.0, le=1.0)] = 0.0
     """The part of its data that it cannot use."""
     first_loss: Loss | None = None
@@ -144,12 +146,20 @@ class SiteNote(Message):
         return self.trained_tokens / self.data_tokens
 
 
-class AbsentSite(Message):
-    """The last note of a site that is offline."""
+Presence = Literal["training", "idle", "offline"]
+"""idle: the site is online, but pauses or prepares its training; offline: it is gone, or cut off (cut_off.py)."""
+
+
+class KnownSite(Message):
+    """The newest note that a node has of a site."""
 
     peer: PeerIdText
+    invitation: PeerIdText
     name: Annotated[str, Field(max_length=32)]
     note: SiteNote
+    presence: Presence
+    is_organisers: bool = False
+    """Whether it runs on the machine of the bootstrap node."""
 
 
 class Commitment(Message):
@@ -392,8 +402,8 @@ class BootstrapRecord(WeightsRecord):
     """The last results that the bootstrap node has checked and not approved."""
     num_ready: Count = 0
     """While the run waits for `sync.min_peers`, the number of ready peers in the whole swarm."""
-    absent_sites: list[AbsentSite] = Field(default=[], max_length=MAX_ABSENT_SITES)
-    """Those with the fewest epochs, for sites that were not online at the same time."""
+    lagging_sites: list[KnownSite] = Field(default=[], max_length=MAX_LAGGING_SITES)
+    """The sites with the fewest epochs. A peer may not have met them, or may see only a part of a large swarm."""
 
 
 class TrainerRecord(WeightsRecord):

@@ -1,7 +1,7 @@
 """In a run on local data, each peer is a *site*. A site counts by its data, and not by its speed.
 
-All sites go through their data at the same rate, in epochs per second. So a fast site rests between
-its steps. A site with more data then takes more or larger steps. So all weights count equally in the
+All sites go through their data at the same pace, in epochs per second. So a fast site rests between
+its steps. A site with more data then takes more or larger steps. So all sites count equally in the
 mean: weighting them by tokens would count the data twice (FedNova, arXiv 2007.07481).
 
     a site joins late   the others slow down, but never stop, because the model would forget their data
@@ -9,41 +9,30 @@ mean: weighting them by tokens would count the data twice (FedNova, arXiv 2007.0
     the run ends        with a length in epochs: when every site has trained them
 
 Every node applies these rules to the last records that it has seen, so they need no coordinator.
-A size can be false, but it gains no weight in the mean, and such a run admits only trusted peers.
+Sizes cannot be checked, so only trusted peers are sites.
 """
 
 import math
 from collections.abc import Iterable
-from dataclasses import dataclass
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
 from protocol.deadlines import MAX_SITE_PATIENCE_S, MIN_SITE_PATIENCE_S
-from protocol.run.records import SiteNote
+from protocol.run.records import KnownSite, SiteNote
 from protocol.run.run_facts import RunFacts
 from protocol.run.sizes import exchange_plan
 
 MIN_AVERAGES = 20
 """Sites with different data drift apart. So they train slowly enough to average each weight this often in the run."""
-MIN_RELATIVE_RATE = 0.5
-"""A site that is ahead keeps at least this fraction of the last site's rate."""
+MIN_RELATIVE_PACE = 0.5
+"""A site that is ahead keeps at least this fraction of the pace of the site with the fewest epochs."""
+MIN_PACE_WITH_NOISE = 0.01
+"""The same with `--noise`. Such a site may not exceed its epochs, so it spreads them over the rest of the run."""
 MAX_LEAD_FRACTION = 1 / 8
 """A site may get ahead of an absent one by this fraction of the run. So sites that never meet can take turns."""
 MAX_SIZE_RATIO = 8.0
 """The learning rate of a small site grows up to this ratio of sizes, like that of a slow peer on shared data."""
 NOTABLE_SLOWDOWN = 1.5
 """People are told why a site rests, if it could be this many times as fast."""
-
-Presence = Literal["training", "idle", "offline", "cut_off"]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class KnownSite:
-    """The newest note of a site. An `idle` one is online, but pauses or prepares its training. See cut_off.py for `cut_off`."""
-
-    peer: str
-    name: str
-    note: SiteNote
-    presence: Presence
 
 
 class SpeedLimit(NamedTuple):
@@ -73,19 +62,19 @@ class Sites:
         length = self._facts.control.length(self._facts.manifest)
         if length.total_tokens and sites:
             tokens = self._facts.ledger.tokens_left + sum(site.note.trained_tokens for site in sites)
-            return tokens / sum(site.note.data_tokens for site in sites)
+            return max(tokens, 1) / sum(site.note.data_tokens for site in sites)
         return length.total_epochs or math.inf
 
     def patience_left_s(self, site: KnownSite) -> float:
         """How much longer the run waits for this site, if it takes no further step.
 
-        An offline site gets as much time as the whole run needs. A run whose length is a time cannot wait, and
-        neither does one without end.
+        An offline site gets as much time as the slowest site needs for all its epochs. The organiser's site gets the
+        maximum, because the run cannot end without that machine. Only a run with a length in epochs or tokens waits.
         """
-        if site.presence == "cut_off" or (site.presence != "training" and not self._facts.ledger.units.total):
+        if site.presence != "training" and not self._facts.ledger.units.total:
             return 0.0
         patience_s = MAX_SITE_PATIENCE_S
-        if site.presence == "offline":
+        if site.presence == "offline" and not site.is_organisers:
             patience_s = min(max(self._run_s, MIN_SITE_PATIENCE_S), MAX_SITE_PATIENCE_S)
         return patience_s - self._facts.times.between_s(min(site.note.round, self._round), self._round)
 
@@ -96,8 +85,8 @@ class Sites:
 
     @property
     def tokens_left(self) -> float:
-        """What the sites will train together until the last one has its epochs."""
-        epoch_tokens = sum(self._relative_rate(site.note) * site.note.data_tokens for site in self.counted)
+        """What the sites will train together until each has its epochs."""
+        epoch_tokens = sum(self._relative_pace(site.note) * site.note.data_tokens for site in self.counted)
         return max(self.run_epochs - self.done_epochs, 0.0) * epoch_tokens
 
     def rate_factor(self, data_tokens: int) -> float:
@@ -109,7 +98,7 @@ class Sites:
         sizes = [site.note.data_tokens for site in self.counted if site.presence == "training"]
         return math.sqrt(min(max([data_tokens, *sizes]) / data_tokens, MAX_SIZE_RATIO))
 
-    def speed_limit(self, own: KnownSite) -> SpeedLimit:
+    def speed_limit(self, own: KnownSite, *, has_noise: bool = False) -> SpeedLimit:
         """The limit for a site that trains. It is 0 while the site waits for an absent one."""
         manifest = self._facts.manifest
         others = [site for site in self.counted if site.peer != own.peer]
@@ -118,23 +107,24 @@ class Sites:
         if absent := next((site for site in others if self._holds_up(site, own.note)), None):
             return SpeedLimit(0.0, absent)
         period_s = exchange_plan(manifest).num_slices * self._facts.times.length_s(self._round)
-        rates: list[tuple[float, KnownSite | None]] = [(self.run_epochs / (MIN_AVERAGES * period_s), None)]
-        rates += [
-            (site.note.tokens_per_s / site.note.data_tokens / self._relative_rate(site.note), site)
+        paces: list[tuple[float, KnownSite | None]] = [(self.run_epochs / (MIN_AVERAGES * period_s), None)]
+        paces += [
+            (site.note.tokens_per_s / site.note.data_tokens / self._relative_pace(site.note), site)
             for site in others
             if site.presence == "training" and site.note.tokens_per_s
         ]
-        epochs_per_s, cause = min(rates, key=lambda pair: pair[0])
-        return SpeedLimit(epochs_per_s * self._relative_rate(own.note) * own.note.data_tokens, cause)
+        epochs_per_s, cause = min(paces, key=lambda pair: pair[0])
+        min_pace = MIN_PACE_WITH_NOISE if has_noise and manifest.sync.total_epochs else MIN_RELATIVE_PACE
+        return SpeedLimit(epochs_per_s * self._relative_pace(own.note, min_pace=min_pace) * own.note.data_tokens, cause)
 
     def _holds_up(self, site: KnownSite, own: SiteNote) -> bool:
         if site.presence == "training" or site.note.epochs >= self.run_epochs:
             return False
         return own.epochs >= site.note.epochs + MAX_LEAD_FRACTION * self.run_epochs
 
-    def _relative_rate(self, note: SiteNote) -> float:
-        """A site's rate divided by that of the last site. It is chosen so that both finish together."""
+    def _relative_pace(self, note: SiteNote, *, min_pace: float = MIN_RELATIVE_PACE) -> float:
+        """A site's pace divided by that of the site with the fewest epochs. It is chosen so that both finish together."""
         most_left = self.run_epochs - self.done_epochs
         if not 0.0 < most_left < math.inf:
             return 1.0
-        return max((self.run_epochs - note.epochs) / most_left, MIN_RELATIVE_RATE)
+        return max((self.run_epochs - note.epochs) / most_left, min_pace)

@@ -67,11 +67,7 @@ class WorkUnits:
 
     def with_epochs(self, total_epochs: float) -> Self:
         """Like `with_length`, for a length in epochs of local data."""
-        return replace(self, total=max(self.in_epochs(total_epochs), 1))
-
-    def in_epochs(self, epochs: float) -> int:
-        """The number of whole work units in this many epochs."""
-        return int(epochs * self.num_per_epoch)
+        return replace(self, total=max(round(total_epochs * self.num_per_epoch), 1))
 
     @property
     def num_per_epoch(self) -> int:

@@ -36,7 +36,7 @@ def test_tokens_can_be_written_in_the_usual_ways(text: str, tokens: float) -> No
         (["--epochs=2", "--days=1"], "--epochs and --days"),
         (["--epochs=2", "--set=sync.total_s=5"], "--epochs and --set"),
         (["--set=sync.total_tokens=9", "--set=sync.total_s=5"], "set one to 0"),
-        (["--epochs=2", "--data=local", "--heldout=stdlib"], "use --tokens or --days"),
+        (["--set=sync.total_epochs=2.0"], "only for local data"),
     ],
 )
 def test_a_wrong_length_is_refused_in_one_line(tmp_path: Path, arguments: list[str], reason: str) -> None:
@@ -134,7 +134,7 @@ def test_local_data_can_be_memorized(tmp_path: Path) -> None:
     usual = make_run(request, BlobStore(tmp_path / "blobs"))
     memorizing = make_run(replace(request, memorize=True), BlobStore(tmp_path / "blobs"))
     assert (usual.memorizes, memorizing.memorizes, memorizing.evaluation_set) == (False, True, "public-text")
-    assert memorizing.sync.total_tokens > 2 * usual.sync.total_tokens
+    assert (usual.sync.total_epochs, memorizing.sync.total_epochs, usual.sync.total_tokens) == (4, 25, 0)
 
 
 def test_a_length_that_the_manifest_cannot_hold_is_refused() -> None:

@@ -31,7 +31,7 @@ class SiteSwarm(VirtualSwarm):
         super().__init__(changed(local, sync__snapshot_rounds=8, **length or {"sync__total_epochs": 2.0}), folder)
 
     def join(self, tasks: asyncio.TaskGroup, name: str, *, num_chars: int = 1300, **options: Any) -> asyncio.Task[Any]:
-        path = self.folder(name) / "diary.txt"
+        path = self.folder("data") / f"{name}.txt"
         path.write_text("".join(random.Random(0).choices(LETTERS[name], k=num_chars)))
         return tasks.create_task(self.live(name, local_data=path, **{"step_s": 0.1} | options))
 
@@ -69,6 +69,7 @@ async def test_a_slow_site_is_learnt_as_well_as_a_fast_one(run: Run, tmp_path: P
     )
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_late_site_with_tenfold_data_gets_all_its_epochs(run: Run, tmp_path: Path) -> None:
     swarm = SiteSwarm(run, tmp_path, sync__total_epochs=1.0)
@@ -115,7 +116,7 @@ async def test_a_restarted_site_waits_for_an_absent_one_without_the_organiser(ru
     assert all(2.0 <= swarm.note(name).epochs < 2.3 and swarm.summaries[name].agreed for name in "ab")
 
 
-@pytest.mark.expects_warning("Site b has stopped early")
+@pytest.mark.expects_warning("Site b was last seen")
 @virtual
 async def test_a_site_that_never_returns_is_given_up(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sites, "MIN_SITE_PATIENCE_S", 30.0)
@@ -127,7 +128,36 @@ async def test_a_site_that_never_returns_is_given_up(run: Run, tmp_path: Path, m
         swarm.stop("b")
     assert swarm.texts("a", "site_wait_over") == "Training goes on without b"
     assert swarm.summaries["a"].is_handed_over
-    assert swarm.organisers_summary()[-1].startswith("warning: Site b has stopped early, and has trained only 0.5")
+    assert swarm.organisers_summary()[-1].startswith("warning: Site b was last seen training at 0.5")
+
+
+@pytest.mark.slow
+@virtual
+async def test_a_site_that_joins_near_the_end_gets_the_full_learning_rate(run: Run, tmp_path: Path) -> None:
+    swarm = SiteSwarm(run, tmp_path)
+    async with story() as tasks:
+        swarm.join(tasks, "a", step_s=2.0)
+        await swarm.until_epochs("a", 1.8)
+        swarm.join(tasks, "b")
+    assert all((summary.heldout_loss_end or 9.0) < 1.0 for summary in swarm.summaries.values())
+
+
+@pytest.mark.slow
+@pytest.mark.expects_warning("Site b has joined, but has not trained")
+@virtual
+async def test_a_site_that_pauses_from_the_start_is_counted_awaited_and_reported(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sites, "MAX_SITE_PATIENCE_S", 40.0)
+    swarm = SiteSwarm(run, tmp_path, sync__total_epochs=1.0, sync__min_peers=2)
+    swarm.with_limits = {"b"}
+    swarm.sensors.on_battery = True
+    async with swarm.organiser(), story() as tasks:
+        swarm.join(tasks, "b")
+        await swarm.join(tasks, "a")
+        swarm.stop()
+    assert swarm.texts("a", "site_wait_over") == "Training goes on without b"
+    assert "warning: Site b has joined, but has not trained" in swarm.organisers_summary()[-1]
 
 
 @pytest.mark.slow
@@ -152,7 +182,8 @@ async def test_sites_that_never_meet_take_turns(run: Run, tmp_path: Path) -> Non
     assert swarm.summaries[name].is_handed_over
     assert all(2.0 <= swarm.note(name).epochs < 2.4 for name in "ab")
     assert not swarm.events("organiser", "earlier_model")  # the last site alone would prefer one
-    assert kept(swarm)[-1].approved.ledger.num_steps * 64 == sum(swarm.note(name).trained_tokens for name in "ab")
+    num_steps = sum(swarm.note(name).trained_tokens for name in "ab") // 64
+    assert kept(swarm)[-1].approved.ledger.num_steps == num_steps - 1  # the first stop interrupts a step
 
 
 @virtual

@@ -5,16 +5,17 @@ from typing import Any
 
 import pytest
 
-from node.status.sites import absent_sites, known_sites, site_statuses
+from node.status.sites import known_sites, site_statuses
 from node.status.store import SeenRecord, StatusStore
 from protocol.run.control import Approved
+from protocol.run.invitations import OWN_NAME
 from protocol.run.local_losses import harms_no_site
 from protocol.run.records import (
-    MAX_ABSENT_SITES,
+    MAX_LAGGING_SITES,
     MAX_LOCAL_LOSSES,
     MAX_ROUND,
-    AbsentSite,
     BootstrapRecord,
+    KnownSite,
     LedgerState,
     LocalLosses,
     SiteNote,
@@ -55,7 +56,7 @@ def site(number: int, *, size: int = 36_000, epochs: float = 0.0, speed: float =
 
 def sites_of(*seen: SeenRecord, facts: RunFacts | None = None, round: int = 0, sees_all: bool = True) -> Sites:
     facts = facts or run_facts()
-    return Sites(known_sites(seen, facts, round=round, now_s=NOW_S, sees_all=sees_all), facts, round=round)
+    return Sites(known_sites(seen, facts, now_s=NOW_S, sees_all=sees_all), facts, round=round)
 
 
 def first_limit(*seen: SeenRecord, **options: Any) -> float:
@@ -90,10 +91,11 @@ def test_an_absent_site_is_awaited_for_a_limited_time(state: str, speed: float, 
     assert first_limit(site(1, epochs=1.5), absent, round=minutes) == math.inf
 
 
-def test_no_site_waits_for_one_that_is_done_revoked_cut_off_or_stuck() -> None:
+def test_no_site_waits_long_for_one_that_is_done_revoked_cut_off_or_stuck() -> None:
     own = site(1, epochs=5.0)
     assert first_limit(own, site(2, epochs=4.0, state="leaving")) > 0.0
-    assert first_limit(own, site(2, is_cut_off=True)) == math.inf
+    assert first_limit(own, site(2, is_cut_off=True)) == 0.0
+    assert first_limit(own, site(2, is_cut_off=True), round=10) == math.inf
     assert first_limit(own, site(2, speed=1e-9), round=1440) == math.inf
     facts = run_facts()
     facts.revoked = frozenset([identity(2).peer_id])
@@ -106,12 +108,23 @@ def test_the_size_that_a_public_peer_claims_has_no_effect() -> None:
     assert sites_of(site(1), stranger).rate_factor(36_000) == 1.0
 
 
-def test_in_a_large_swarm_only_the_bootstrap_node_knows_the_absent_sites() -> None:
+def test_in_a_large_swarm_only_the_bootstrap_node_knows_the_lagging_sites() -> None:
     gone = [site(number, epochs=number / 100, state="leaving") for number in range(2, 40)]
     assert first_limit(site(1, epochs=2.0), *gone, sees_all=False) == math.inf
-    bootstrap = as_role(BootstrapRecord, record(ORGANISER), absent_sites=absent_sites(sites_of(*gone)))
+    bootstrap = as_role(BootstrapRecord, record(ORGANISER), lagging_sites=sites_of(*gone).counted[:MAX_LAGGING_SITES])
     sites = sites_of(site(1, epochs=2.0), SeenRecord(record=bootstrap, seen_at_s=NOW_S), sees_all=False)
     assert sites.done_epochs == 0.02
+
+
+def test_the_organisers_site_is_awaited_overnight() -> None:
+    certificate = ticket(OWN_NAME).certify(identity(2).peer_id)
+    assert first_limit(site(1, epochs=2.0), site(2, state="leaving", certificate=certificate), round=1400) == 0.0
+
+
+def test_a_rollback_discards_the_epochs_of_an_absent_site() -> None:
+    facts = run_facts()
+    facts.control = facts.control.model_copy(update={"num_rollbacks": 1})
+    assert sites_of(site(2, epochs=4.0, state="leaving"), facts=facts).done_epochs == 0.0
 
 
 def test_a_site_keeps_its_note_while_it_starts_again() -> None:
@@ -124,7 +137,7 @@ def test_a_site_keeps_its_note_while_it_starts_again() -> None:
 @pytest.mark.parametrize(
     ("fields", "cause"),
     [
-        ({"epochs": 1.0, "state": "leaving"}, "has stopped early, and has trained only 1 of 4 epochs"),
+        ({"epochs": 1.0, "state": "leaving"}, "was last seen training at 1 of 4 epochs"),
         ({"epochs": 1.0}, "has missed a part of the run"),
         ({"exchanges_failed": 9, "exchanges_ok": 1}, "could seldom average"),
         ({"skipped": 0.75}, "skips 75 % of its data"),
@@ -157,10 +170,12 @@ def test_the_largest_notes_fit_into_records() -> None:
     largest = largest_record(identity(1))
     # A run on local data has no public peers, and so no audits.
     changes = {"site": note, "local_losses": losses, "result": largest.snapshots[0], "verdicts": [], "commitment": None}
-    absent = [AbsentSite(peer=largest.peer, name=largest.name, note=note)] * MAX_ABSENT_SITES
+    absent = [
+        KnownSite(peer=largest.peer, invitation=largest.peer, name=largest.name, note=note, presence="training")
+    ] * MAX_LAGGING_SITES
     for full in (
         largest.model_copy(update=changes),
-        as_role(BootstrapRecord, largest, absent_sites=absent, verdicts=[]),
+        as_role(BootstrapRecord, largest, lagging_sites=absent, verdicts=[]),
     ):
         assert len(pack_record(full, identity(1))) <= MAX_VALUE_BYTES - 256
 
