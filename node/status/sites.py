@@ -105,7 +105,8 @@ class _SiteResults:
         self._facts = facts
         self._max_tokens = max((site.note.data_tokens for site in sites.known), default=0)
         self._due_epochs = min(max((site.note.epochs for site in sites.known), default=0.0), sites.run_epochs)
-        self._longer = f"`llm-node amend {'--epochs' if facts.manifest.sync.total_epochs else '--tokens'} N`"
+        is_in_epochs = facts.manifest.sync.total_epochs
+        self._longer = "`llm-node amend --epochs N`" if is_in_epochs else "`llm-node amend --tokens N`"
 
     def status(self, site: KnownSite, record: FullModelRecord) -> SiteStatus:
         note = site.note

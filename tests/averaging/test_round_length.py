@@ -68,6 +68,10 @@ def test_a_peer_gets_short_rounds_only_if_it_can_have_a_partner() -> None:
     assert target_round_s(SMALL, alone, run_s=3600.0, has_public_peers=True) == short_s
 
 
+def test_peers_that_only_wait_get_long_rounds() -> None:
+    assert target_s(peers(2, mbit=100, run=SMALL, speed=0.0, tokens=500), run=SMALL) == 60.0
+
+
 def test_slow_steps_or_a_long_run_keep_rounds_at_a_minute() -> None:
     assert target_s(peers(8, mbit=100, useful_round_s=500.0)) == 60.0
     assert target_s(peers(8, mbit=100), run_s=30 * 86_400.0) == 60.0

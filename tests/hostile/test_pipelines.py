@@ -161,7 +161,7 @@ def play(run: Run, folders: pytest.TempPathFactory, source: Extremes) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.expects_warning("broke the protocol")
+@pytest.mark.expects_warning("broke the protocol", "gets no samples")  # a false control record can approve any blob
 @examples(2)
 @given(source=extremes())
 def test_machines_survive_extreme_values(

@@ -84,6 +84,21 @@ async def test_a_late_site_with_tenfold_data_gets_all_its_epochs(run: Run, tmp_p
 
 @pytest.mark.slow
 @virtual
+async def test_a_site_is_not_told_that_weights_have_diverged_which_suit_another_site(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    swarm = SiteSwarm(run, tmp_path, sync__total_epochs=1.0)
+    async with story() as tasks:
+        for name in "ab":
+            swarm.join(tasks, name)
+        await swarm.until_epochs("b", 0.3)
+        monkeypatch.setattr(swarm.peers["b"].learner, "local_loss", lambda weights: 9.0)
+    assert (swarm.summaries["b"].heldout_loss_end, swarm.summaries["b"].divergence) == (9.0, "")
+    assert not swarm.events("b", "run_diverged")
+
+
+@pytest.mark.slow
+@virtual
 async def test_the_rare_steps_of_a_slow_site_are_not_clipped(run: Run, tmp_path: Path) -> None:
     swarm = SiteSwarm(run, tmp_path, sync__total_epochs=0.6)
     async with story() as tasks:
