@@ -86,7 +86,7 @@ def test_peers_begin_with_the_loss_of_the_pretrained_model(tmp_path: Path, rank:
         ({"length": RunLength(days=1)}, None),
         ({"overrides": {"sync.total_s": 0}}, None),
         ({"from_scratch": True}, None),
-        ({"data": ["local"], "heldout": "stdlib"}, None),
+        ({"data": ["local"], "heldout": "stdlib"}, 3.0),
     ],
 )
 def test_fine_tuning_takes_three_epochs_by_default(

@@ -206,7 +206,7 @@ async def test_a_friend_who_cannot_get_the_trained_weights_trains_all_the_data_a
     async with swarm.organiser(), story() as tasks:
         swarm.start(tasks, "a")
         await until_used(swarm, "a", 0.7)
-        swarm.stop()
+        swarm.stop_without_hand_over()
         await asyncio.sleep(10.0)
         assert (await swarm.live("b")).finished
     assert steps_of(swarm, "b") >= 30
