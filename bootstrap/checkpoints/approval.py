@@ -125,7 +125,7 @@ class Approval:
         if not self.downloads.pending or len(parts) < len(self._manifest.parts):
             return False
         if not any(map(self._facts.is_final, parts.values())):
-            is_awaited = any(offer.is_handed_over for offer in self.downloads.pending.values())
+            is_awaited = any(offer.is_awaited for offer in self.downloads.pending.values())
             return is_awaited or not self._machine.is_pausing()
         if self._manifest.has_local_data and self._awaits_local_losses(parts[0]):
             return False
@@ -181,7 +181,7 @@ class Approval:
             return
         parts = [await asyncio.to_thread(self._with_own_quantized_copy, part) for part in parts]
         checkpoint = KeptCheckpoint(
-            approved=Approved(parts=parts, loss=loss, is_handed_over=self._is_handed_over(parts, offers.values())),
+            approved=Approved(parts=parts, loss=loss, has_all_steps=self._has_all_steps(parts, offers.values())),
             approved_at_s=node.resources.unix_time(),
             size_bytes=sum(node.store.path(BlobId(part.root)).stat().st_size for part in parts),
             source=name,
@@ -191,11 +191,11 @@ class Approval:
             node.control_gossip.read_file()
             self._report_approval(checkpoint.approved.round, loss)
 
-    def _is_handed_over(self, parts: list[SnapshotRef], offers: Iterable[OfferedSnapshot]) -> bool:
+    def _has_all_steps(self, parts: list[SnapshotRef], offers: Iterable[OfferedSnapshot]) -> bool:
         signed = self._facts.control.approved
         if signed is not None and signed.parts == parts:  # this home has lost its list, and checks them again
-            return signed.is_handed_over
-        return all(offer.is_handed_over for offer in offers)
+            return signed.has_all_steps
+        return all(offer.is_awaited for offer in offers)
 
     def _report_approval(self, round: int, loss: float | None) -> None:
         text = f"Approved the model of round {round}"

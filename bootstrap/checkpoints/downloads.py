@@ -54,7 +54,7 @@ class OfferedSnapshot:
     source: PeerRecord | None
 
     @property
-    def is_handed_over(self) -> bool:
+    def is_awaited(self) -> bool:
         """Whether a trusted peer waits for the check, in order to leave (node/peer/hand_over.py)."""
         source = self.source
         return source is not None and source.is_trusted and source.is_handing_over and source.state == "paused"

@@ -31,7 +31,7 @@ class RunOutcome:
     """How the run has ended for one peer."""
 
     has_final_model: bool = False
-    is_handed_over: bool = False
+    is_approved: bool = False
     """Whether the bootstrap node has approved this peer's model as the final one."""
     is_common: bool = False
     """Whether another node has the same model, or this peer has trained alone."""
@@ -154,7 +154,7 @@ class Ending:
         has_company = facts.run_has_averaging and (num_holders > 1 or is_alone)
         return RunOutcome(
             has_final_model=facts.ledger.is_final,
-            is_handed_over=facts.is_approved,
+            is_approved=facts.is_approved,
             is_common=facts.is_approved or (not facts.has_ended and has_company),
             num_holders=num_holders,
             num_peers=1 + len(others),

@@ -334,7 +334,7 @@ class Peer(Participant):
             summary,
             finished=outcome.has_final_model,
             agreed=outcome.is_common,
-            is_handed_over=outcome.is_handed_over,
+            is_approved=outcome.is_approved,
             little_change=self._workload.little_change() if outcome.has_final_model else "",
             has_missed_end=summary.has_missed_end and not outcome.has_final_model,
         )

@@ -25,7 +25,7 @@ class Summary:
     """The pipeline stages that this machine held at the end; None if it trained the full model."""
     agreed: bool | None = None
     """Whether this peer has the same final model as the others; None if it left before the run ended."""
-    is_handed_over: bool = False
+    is_approved: bool = False
     """Whether the bootstrap node has approved this peer's final model."""
     initial_loss: float | None = None
     """`heldout_loss_start`, if that was measured on the weights that the run began with."""

@@ -182,7 +182,7 @@ class StageMachine(Participant):
         by_stage = [*self._earlier, *zip(self.stages, present, strict=True)]
         if not present:  # a spare
             is_over = self.lifecycle.has_done_work and self._is_run_over()
-            present = [replace(own, finished=is_over, agreed=is_over or None, is_handed_over=self.node.facts.has_ended)]
+            present = [replace(own, finished=is_over, agreed=is_over or None, is_approved=self.node.facts.has_ended)]
         return replace(self._reports.summary(own, present=present, by_stage=by_stage), stages=self.stages)
 
     # ---- one training phase

@@ -75,7 +75,7 @@ class MachineReports:
             exchanges_failed=sum(part.exchanges_failed for part in parts),
             finished=is_finished,
             agreed=present[0].agreed and all(part.agreed for part in present),
-            is_handed_over=all(part.is_handed_over for part in present),
+            is_approved=all(part.is_approved for part in present),
             hand_over_problem=own.hand_over_problem,
             is_stopped=own.is_stopped,
             is_replaced=own.is_replaced,

@@ -63,8 +63,8 @@ class MachineViews:
     def _guess_unseen(self) -> dict[str, dict[int, int]]:
         """A newcomer knows only that the run has begun. The approved checkpoint may lack a snapshot interval of it."""
         facts = self._node.facts
-        is_handed_over = facts.control.approved is not None and facts.control.approved.is_handed_over
-        if is_handed_over or not facts.control.started_at_s or self._file.step_s or self._path.exists():
+        has_all_steps = facts.control.approved is not None and facts.control.approved.has_all_steps
+        if has_all_steps or not facts.control.started_at_s or self._file.step_s or self._path.exists():
             return {}
         age_s = unpaused_s(facts.control, now_s=self._node.resources.unix_time())
         num_missing = int(min(age_s, facts.manifest.sync.snapshot_interval_s, MAX_LOST_TRAINING_S) / self.step_s)

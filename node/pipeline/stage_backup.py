@@ -69,7 +69,7 @@ def listed_snapshots(node: SwarmNode) -> Iterator[tuple[int, SnapshotRef, PeerId
         if record.stage in node.facts.manifest.stages:
             found += [(record.stage, ref, record.machine, peer) for ref in record.snapshots if not ref.ledger.is_final]
     for stage, ref, machine, donor in found:
-        is_exact = ref.ledger.is_final or (donor == organiser and approved is not None and approved.is_handed_over)
+        is_exact = ref.ledger.is_final or (donor == organiser and approved is not None and approved.has_all_steps)
         is_reduced = ref.ledger.num_steps > 1 and not is_exact  # 0 would mean the initial weights
         ledger = ref.ledger.with_steps(ref.ledger.num_steps - is_reduced)
         yield stage, ref.model_copy(update={"ledger": ledger}), machine, donor

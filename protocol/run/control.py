@@ -48,7 +48,7 @@ class Approved(Message):
     """One snapshot for each stage; a single one if the model is not split."""
     loss: Loss | None
     """On the bootstrap node's private text, in nats per token; None for a custom model."""
-    is_handed_over: bool = False
+    has_all_steps: bool = False
     """Whether its peers have stopped with exactly these weights. A regular snapshot lacks their latest steps."""
 
     @property

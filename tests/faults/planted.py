@@ -50,7 +50,7 @@ def _hand_over_assumed() -> None:
     """A peer says that the organiser has its model as soon as the run has any approved checkpoint."""
 
     def outcome(original: Callable[..., Any], ending: Ending) -> Any:
-        return replace(original(ending), is_handed_over=ending._run.facts.control.approved is not None)
+        return replace(original(ending), is_approved=ending._run.facts.control.approved is not None)
 
     patch(Ending, "outcome", outcome)
 

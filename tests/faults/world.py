@@ -341,7 +341,7 @@ class StoryWorld:
             control.num_rollbacks,
             control.num_length_changes,
         )
-        return is_same_run and (last.summary.is_handed_over or last.summary.has_missed_end)
+        return is_same_run and (last.summary.is_approved or last.summary.has_missed_end)
 
     async def _run_to_the_end(self, *, began_s: float) -> None:
         num_starts: Counter[str] = Counter()

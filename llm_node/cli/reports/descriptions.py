@@ -184,7 +184,7 @@ def summary_lines(summary: Summary) -> list[str]:
         lines.append(summary.privacy)
     if summary.hand_over_problem and not summary.has_missed_end:
         lines.append(f"{summary.hand_over_problem}.")
-    if summary.finished and not (summary.is_handed_over or summary.divergence):
+    if summary.finished and not (summary.is_approved or summary.divergence):
         lines.append(
             "The organiser has not confirmed this model, and may lack it. To hand it over, keep this home, and run the "
             "same command again while the organiser runs llm-node train or llm-node bootstrap."
@@ -195,7 +195,7 @@ def summary_lines(summary: Summary) -> list[str]:
     elif summary.little_change:
         lines.append(summary.little_change)
     elif summary.finished and summary.stages is not None:
-        has_all = "; the bootstrap node has all stages" * summary.is_handed_over
+        has_all = "; the bootstrap node has all stages" * summary.is_approved
         lines.append(f"The run is complete. This machine has {format_ranges('stage', summary.stages)}{has_all}.")
     elif summary.finished:
         lines.append(

@@ -104,7 +104,7 @@ async def test_all_machines_send_their_final_stages_at_the_same_time_and_each_se
     async with swarm.organiser(), story() as tasks:
         swarm.start(tasks, "a", "b", step_s=0.3)
     assert [at_s < began_s[0] + 15.0 for at_s in began_s] == [True, True, False]
-    assert all(summary.is_handed_over for summary in swarm.summaries.values())
+    assert all(summary.is_approved for summary in swarm.summaries.values())
 
 
 @virtual
@@ -117,7 +117,7 @@ async def test_a_final_stage_with_more_training_is_checked_after_the_end_of_the_
         await swarm.live("a", step_s=0.6)
         swarm.assign_stages(b=1)
         async with asyncio.timeout(60.0):
-            assert (await swarm.live("b")).is_handed_over
+            assert (await swarm.live("b")).is_approved
 
 
 def test_without_a_loss_neither_public_weights_nor_less_trained_ones_are_approved(tmp_path: Path) -> None:

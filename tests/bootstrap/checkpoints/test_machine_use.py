@@ -50,7 +50,7 @@ async def test_the_final_model_is_evaluated_unless_the_own_peer_has_done_so_on_t
         keep_key_of_own_peer(swarm, home, monkeypatch)
         summary = await swarm.live("friend" if case == "friend" else "own", step_s=STEP_S)
     final = kept(swarm)[-1].approved
-    assert summary.is_handed_over
+    assert summary.is_approved
     assert summary.initial_loss == summary.heldout_loss_start
     assert sum(call.args[2] == final.parts for call in evaluations.call_args_list) == num_evaluations
     assert final.loss == pytest.approx(

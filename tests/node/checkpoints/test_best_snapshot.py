@@ -48,7 +48,7 @@ async def test_unfinished_weights_replace_the_final_model_only_if_both_nodes_fin
         monkeypatch.setattr("bootstrap.checkpoints.judge.full_model_loss", lambda *_: 5.0)
     async with swarm.organiser():
         await swarm.live("a")
-        assert (await swarm.live("b")).is_handed_over
+        assert (await swarm.live("b")).is_approved
     assert bool(swarm.events("b", "earlier_model")) == is_spoilt
     assert has_weights(swarm, "b", exported(swarm))
     assert has_weights(swarm, "a", exported(swarm)) != (is_spoilt and organiser_agrees)

@@ -314,7 +314,7 @@ async def test_the_final_weights_are_handed_over_once_the_disk_has_room_again(ru
         with mock.patch.object(Snapshots, "_write", side_effect=UserError("the disk is full")):
             swarm.start(tasks, "a")
             await swarm.until("a", "snapshot_failed", round=1)
-    assert swarm.summaries["a"].is_handed_over
+    assert swarm.summaries["a"].is_approved
 
 
 @pytest.mark.slow

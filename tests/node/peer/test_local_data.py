@@ -42,7 +42,7 @@ async def test_the_last_weights_win_although_they_are_worse_on_public_text(run: 
     assert not swarm.events("organiser", "earlier_model")
     assert torch.equal(swarm.weights("a"), swarm.weights("b"))
     for name, summary in swarm.summaries.items():
-        assert summary.is_handed_over
+        assert summary.is_approved
         assert (summary.evaluation_set, summary.divergence, summary.little_change) == ("local held-out", "", "")
         assert (summary.heldout_loss_end or 9.0) < 2.0
         record = swarm.peers[name].session.announcement.record([])
@@ -80,7 +80,7 @@ async def test_final_weights_that_are_worse_only_on_local_data_lose(
     (chosen,) = swarm.events("organiser", "earlier_model")
     assert chosen["round"] == swarm.events("organiser", "approved")[-2]["round"] > 1
     assert chosen["loss"] < chosen["last_loss"]
-    assert all(summary.is_handed_over for summary in swarm.summaries.values())
+    assert all(summary.is_approved for summary in swarm.summaries.values())
 
 
 @pytest.mark.parametrize("letters", ["QZ", "JX"])
@@ -153,7 +153,7 @@ async def test_a_peer_with_noise_neither_delays_the_end_nor_reports_a_loss_after
             swarm.start(tasks, "a", local_data=diary(tmp_path, "QZ"))
             swarm.start(tasks, "b", local_data=diary(tmp_path, "JX"), noise=0.2)
         assert asyncio.get_running_loop().time() - started_s < 180.0  # less than any wait for local losses
-        assert all(summary.is_handed_over for summary in swarm.summaries.values())
+        assert all(summary.is_approved for summary in swarm.summaries.values())
         with pytest.RaisesGroup(pytest.RaisesExc(UserError, match="protected its text")):
             await swarm.live("b", local_data=diary(tmp_path, "JX"))
     assert swarm.peers["b"].session.announcement.local_losses is None

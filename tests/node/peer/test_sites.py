@@ -142,7 +142,7 @@ async def test_a_site_that_never_returns_is_given_up(run: Run, tmp_path: Path, m
         await swarm.until_epochs("b", 0.5)
         swarm.stop("b")
     assert swarm.texts("a", "site_wait_over") == "Training goes on without b"
-    assert swarm.summaries["a"].is_handed_over
+    assert swarm.summaries["a"].is_approved
     assert swarm.organisers_summary()[-1].startswith("warning: Site b was last seen training at 0.5")
 
 
@@ -194,7 +194,7 @@ async def test_sites_that_never_meet_take_turns(run: Run, tmp_path: Path) -> Non
                 swarm.stop(name)
             if swarm.summaries[name].finished:
                 break
-    assert swarm.summaries[name].is_handed_over
+    assert swarm.summaries[name].is_approved
     assert all(2.0 <= swarm.note(name).epochs < 2.4 for name in "ab")
     assert not swarm.events("organiser", "earlier_model")  # the last site alone would prefer one
     num_steps = sum(swarm.note(name).trained_tokens for name in "ab") // 64

@@ -43,7 +43,7 @@ async def test_a_peer_waits_for_checks_that_take_hours(
     swarm = swarm_of(run, tmp_path, total_rounds=2)
     started_s = asyncio.get_running_loop().time()
     async with swarm.organiser():
-        assert (await swarm.live("a")).is_handed_over
+        assert (await swarm.live("a")).is_approved
     assert asyncio.get_running_loop().time() > started_s + 2 * HOUR_S  # an earlier checkpoint comes first
     assert "to measure a loss" in swarm.recorded["a"].texts("handing_over")[-1]
 
@@ -61,7 +61,7 @@ async def test_a_check_that_never_ends_does_not_hold_a_peer(
     async with asyncio.timeout(700), asyncio.TaskGroup() as tasks, swarm.organiser():
         peer = tasks.create_task(swarm.live("a"))
         await (peer if fate == "hangs" else asyncio.sleep(500))
-    assert not peer.result().is_handed_over
+    assert not peer.result().is_approved
 
 
 @virtual
@@ -86,4 +86,4 @@ async def test_the_approval_waits_for_a_slow_loss_on_local_data(
         swarm.start(tasks, "slow", local_data=text, call_s=0.06)
         await asyncio.sleep(550)
         assert not swarm.peers["a"].node.facts.has_ended
-    assert all(summary.is_handed_over for summary in swarm.summaries.values())
+    assert all(summary.is_approved for summary in swarm.summaries.values())

@@ -40,7 +40,7 @@ async def test_a_run_waits_for_its_second_peer_and_keeps_its_length(run: Run, tm
         assert (status.swarm.done_fraction, status.warnings) == (0.0, [])
         swarm.start(tasks, "ben", step_s=STEP_S)
     for summary in swarm.summaries.values():
-        assert (summary.rounds, summary.is_handed_over) == (2, True)
+        assert (summary.rounds, summary.is_approved) == (2, True)
     assert status_at(swarm, "anna").swarm.attendance is None
 
 

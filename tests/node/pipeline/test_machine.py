@@ -74,7 +74,7 @@ async def test_three_unequal_machines_train_six_stages_and_two_say_what_is_lacki
             assert "lacks 1 machine with 2.0 GiB of memory" in last
         swarm.start(tasks, "c", step_s=PASS_S)
     assert counts(swarm) == {"a": 1, "b": 3, "c": 2}
-    assert all(summary.finished and summary.is_handed_over and summary.tokens for summary in swarm.summaries.values())
+    assert all(summary.finished and summary.is_approved and summary.tokens for summary in swarm.summaries.values())
 
 
 @pytest.mark.parametrize("killed", "abc")
@@ -113,7 +113,7 @@ async def test_a_newcomer_relieves_a_machine_without_a_loss_of_training(six_stag
     assert counts(swarm) == {"a": 4, "b": 2}
     assert len([*(swarm.folder("a") / "stages").iterdir()]) == 4
     assert not any(swarm.events(name, event) for name in "ab" for event in ("stage_lost", "training_repeated"))
-    assert all(summary.finished and summary.is_handed_over for summary in swarm.summaries.values())
+    assert all(summary.finished and summary.is_approved for summary in swarm.summaries.values())
 
 
 @virtual

@@ -48,7 +48,7 @@ def num_steps(swarm: VirtualSwarm, name: str) -> int:
 
 
 def check_end(swarm: VirtualSwarm) -> None:
-    assert all(swarm.summaries[name].finished and swarm.summaries[name].is_handed_over for name in NAMES)
+    assert all(swarm.summaries[name].finished and swarm.summaries[name].is_approved for name in NAMES)
     assert all(len(swarm.events(name, "iteration")) >= 8 and num_steps(swarm, name) > 1 for name in NAMES)
 
 

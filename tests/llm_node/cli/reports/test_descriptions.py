@@ -64,8 +64,8 @@ def test_the_summary_names_what_was_contributed_and_what_can_be_done_next() -> N
     assert "5.500 → 3.250" in summary_lines(summary(heldout_loss_start=5.5, heldout_loss_end=3.25))[1]
     assert "`llm-node generate` continues" in summary_lines(summary(finished=True))[-1]
     assert "run the same command again while the organiser runs" in summary_lines(summary(finished=True))[-2]
-    assert len(summary_lines(summary(finished=True, is_handed_over=True))) == 2
-    of_a_stage = summary_lines(summary(finished=True, stages=[0, 1, 2, 5], is_handed_over=True))[-1]
+    assert len(summary_lines(summary(finished=True, is_approved=True))) == 2
+    of_a_stage = summary_lines(summary(finished=True, stages=[0, 1, 2, 5], is_approved=True))[-1]
     assert "This machine has stages 0–2, 5; the bootstrap node has all stages" in of_a_stage
     assert (
         "in 1 round. Exchanges with other peers: 1, failed: 0." in summary_lines(summary(rounds=1, exchanges_ok=1))[0]

@@ -35,7 +35,7 @@ async def trained_by_two(run: Run, folder: Path) -> TrainedModel:
     assert_one_model(swarm, "a", "b")
     assert swarm.summaries["a"].exchanges_ok
     trained = load_trained(Home.at(swarm.folder("organiser")), None)
-    assert swarm.summaries["a"].is_handed_over
+    assert swarm.summaries["a"].is_approved
     after = swarm.summaries["a"].heldout_loss_end
     assert after is not None
     assert after < learner_on(None, run).evaluate() - 0.02
