@@ -13,6 +13,8 @@ with other values is recorded. A *period* is the time in which each slice is exc
 import math
 from dataclasses import dataclass
 
+from protocol.scale_model import scale
+
 
 @dataclass(frozen=True, kw_only=True)
 class RoundingConfig:
@@ -191,7 +193,7 @@ class AuditConfig:
 
     num_sequences: int = 24
     """The claimed sequences in an audit, each with one control sequence. Smaller claims are ignored."""
-    max_weights: int = 1 << 22
+    max_weights: int = (1 << 22) // scale()
     """A proof covers at most this many weights, and at most as many as a slice. Chosen for a download of 2 MB."""
     min_shift: float = 0.02
     max_shift: float = 0.1

@@ -219,7 +219,13 @@ def _open_run(home: Home, signed: SignedManifest, source: RunSource, *, asks_pee
 
 
 async def serve(
-    home: Home, signed: SignedManifest, resources: LocalResources, *, compute: Compute, options: ServeOptions
+    home: Home,
+    signed: SignedManifest,
+    resources: LocalResources,
+    *,
+    compute: Compute,
+    options: ServeOptions,
+    node_type: Callable[..., StatusNode] = StatusNode,
 ) -> None:
     """Run the services of a bootstrap node until this is cancelled. `compute` runs the checks of the checkpoints."""
     manifest, transport, events = signed.manifest, resources.transport, resources.events
@@ -237,7 +243,7 @@ async def serve(
         state="serving",
     )
     announcement.wants_state = controls.file.is_awaited  # so that peers with the final model stay for a restored home
-    node = StatusNode(signed, resources, announcement=announcement, http=options.http)
+    node = node_type(signed, resources, announcement=announcement, http=options.http)
     node.awaits_curve = controls.file.is_awaited
     Checkups(transport, node.membership)
     if manifest.stages:

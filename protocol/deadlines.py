@@ -10,6 +10,8 @@ tests/protocol/test_deadlines.py says which deadline must be longer than which.
 
 from dataclasses import dataclass
 
+from protocol.scale_model import scale
+
 DAY_S = 86_400.0
 
 # ---- requests
@@ -100,9 +102,9 @@ FORGET_FAILURE_S = 360 * RETRY_S
 
 # ---- what grows with the model
 
-PUBLIC_BYTES_PER_S = 100_000.0
+PUBLIC_BYTES_PER_S = 100_000.0 / scale()
 """A public peer may send its weights this slowly, however fast the run's typical uplink is."""
-MAX_PATIENCE_S_PER_PARAMETER = 2 * 16_384 / 20e9
+MAX_PATIENCE_S_PER_PARAMETER = 2 * 16_384 / 20e9 * scale()
 """The longest loss check at 20 GFLOPS, a third of one CPU core: 3.6 hours for 8B, and 32 for 70B."""
 
 

@@ -25,10 +25,11 @@ from protocol.errors import CheckpointError, OutOfMemoryError, UserError
 from protocol.helpers.time_account import spending
 from protocol.run.ledger import Ledger
 from protocol.run.records import LedgerState
+from protocol.scale_model import scale
 
 SAVING_FRACTION = 0.03
 """Saving may take this fraction of the time."""
-BYTES_PER_S = 3e6
+BYTES_PER_S = 3e6 / scale()
 """Long-term limit, because writing wears out SSDs: 5 TB in three weeks are about 1 % of the life of a common one."""
 
 

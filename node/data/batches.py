@@ -45,7 +45,7 @@ from protocol.run.data_plan import DataPlan, max_shards
 from protocol.run.manifest import Manifest
 
 MAX_SHARD_BYTES = 16 << 20
-OPEN_SHARDS_BYTES = 32 << 20
+OPEN_SHARDS_BYTES = 32 * LEAF_BYTES
 """The total size of the shards that stay in memory. In a small dataset, a peer often changes between them."""
 MAX_EMPTY_UNITS = 1024
 """A step pauses after this many work units without a sequence. If a manifest overstates the size of its data, nearly

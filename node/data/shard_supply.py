@@ -21,9 +21,10 @@ from protocol.errors import LlmNodeError, UserError
 from protocol.helpers.changes import Changes
 from protocol.identity import BlobId, PeerId
 from protocol.run.manifest import Manifest
+from protocol.scale_model import scale
 
 MAX_INDEX_BYTES = 64 << 20
-MAX_STORED_BYTES = 2 * 10**9
+MAX_STORED_BYTES = 2 * 10**9 // scale()
 """A peer keeps this much of a large dataset. More shards would rarely be read again."""
 SPARE_DATA_BYTES = 128 << 20
 """What the disk budget has for shards beyond the manifest's: for downloads in progress, and for data that is added later."""

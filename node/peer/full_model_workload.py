@@ -15,7 +15,6 @@ from model.training.device_backend import DeviceBackend
 from model.training.initial_model import model_shapes
 from model.training.privacy import PrivacyAccount, epsilon, noisy_size
 from model.training.recipe import Recipe
-from model.training.trainer import FullModelTrainer
 from model.training.weight_files import WeightFiles
 from node.audits.auditor import Auditor, AuditWeights
 from node.audits.prover import Prover
@@ -111,7 +110,7 @@ class FullModelWorkload(LanguageModelWorkload):
         if not is_cpu(recipe.device):
             release_freed_memory()  # the model was built in RAM
         learner = FullModelLearner(
-            FullModelTrainer(manifest, backend, heldout=heldout, sequence_tokens=source.sequence_tokens),
+            self._options.trainer_type(manifest, backend, heldout=heldout, sequence_tokens=source.sequence_tokens),
             source=source,
             compute=session.compute,
             run=session.run,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -10,6 +11,7 @@ from model.hardware.devices import all_devices, has_fused_attention, num_cores
 from model.hardware.memory import memory_for_training
 from model.training.choose_precision import likely_precision
 from model.training.memory_estimate import MemoryEstimate
+from model.training.trainer import FullModelTrainer
 from node.learners.cluster.commands import Cluster
 from node.learners.cluster.memory import ClusterEstimate
 from node.learners.script.channel import ScriptChannel
@@ -42,6 +44,7 @@ class PeerOptions:
         limits_home: the home with the owner's limits, if it is not this peer's own.
         is_organisers_own: whether `llm-node train` runs this peer beside the bootstrap node.
         age_s: seconds since the command was started; they are part of the time to the first step.
+        trainer_type: takes the steps and measures the losses of a full model. A simulation passes a fake one.
     """
 
     name: str = ""
@@ -63,6 +66,7 @@ class PeerOptions:
     limits_home: Home | None = None
     is_organisers_own: bool = False
     age_s: float = 0.0
+    trainer_type: Callable[..., FullModelTrainer] = FullModelTrainer
 
     def may_follow(self, manifest: Manifest) -> bool:
         """Whether this peer may go on to the run of `manifest` without asking its owner."""

@@ -77,6 +77,7 @@ class LocalResources:
         events: the node's event log.
         folder: the run's folder for checkpoints, caches and the status history.
         clock: the node's time, which `SwarmNode.clock` corrects.
+        mirrors_type: downloads from the run's mirrors. A simulated network has no web servers, and needs a fake.
     """
 
     identity: Identity
@@ -86,6 +87,7 @@ class LocalResources:
     events: EventLog
     folder: Path
     clock: SteadyClock = PROCESS_CLOCK
+    mirrors_type: Callable[..., Mirrors] = Mirrors
     pins: Pins = field(init=False)
     """Says which blobs of `store` are needed, and deletes the others."""
 
@@ -135,7 +137,7 @@ class SwarmNode:
         self.control_gossip = ControlGossip(
             facts, transport=self.transport, directory=self.directory, events=self.events, folder=self._folder
         )
-        self.mirrors = Mirrors(
+        self.mirrors = resources.mirrors_type(
             self.transport,
             store=self.store,
             report=lambda url, why: self.events.info(

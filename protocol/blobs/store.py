@@ -41,9 +41,10 @@ from protocol.errors import ProtocolError, UserError
 from protocol.helpers.atomic_files import rename_durably, write_atomically
 from protocol.helpers.state_files import report_damage
 from protocol.identity import BlobId
+from protocol.scale_model import scale
 
-LEAF_BYTES = 1 << 20
-MAX_BLOB_BYTES = 1 << 38
+LEAF_BYTES = (1 << 20) // scale()
+MAX_BLOB_BYTES = LEAF_BYTES << 18
 """256 GiB: the training state of a model with 20 billion parameters. Its leaf list has 8 MiB."""
 HASH_BYTES = 32
 CHECK_VALID_S = 3600.0

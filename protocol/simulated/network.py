@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from functools import partial
 from typing import Self
 
 from protocol.errors import PeerUnreachableError, UserError
@@ -22,6 +23,7 @@ from protocol.identity import PeerId
 from protocol.simulated.dht import Keyspace, MemoryDht
 from protocol.simulated.links import Chance, Counts, LinkSpec, LinkTable, Wire
 from protocol.simulated.streams import MemoryStream, Pipe
+from protocol.simulated.uplinks import Uplinks
 from protocol.simulated.virtual_time import VirtualTimeLoop
 from protocol.wire.transport import (
     Incoming,
@@ -49,9 +51,18 @@ class MemoryNetwork:
         seed: determines all random numbers.
         link: the link between all peers, if there is no table `links`. DHT look-ups have its latency.
         links: gives the link for each pair of peers and direction; None if all links are alike.
+        uplinks: limit what each peer sends to all others together; None if only the links have limits.
     """
 
-    def __init__(self, *, seed: int = 0, link: LinkSpec | None = None, links: LinkTable | None = None) -> None:
+    def __init__(
+        self,
+        *,
+        seed: int = 0,
+        link: LinkSpec | None = None,
+        links: LinkTable | None = None,
+        uplinks: Uplinks | None = None,
+    ) -> None:
+        self.uplinks = uplinks
         self.transports: dict[PeerId, MemoryTransport] = {}
         self.default_link = link or LinkSpec()
         self._link: LinkTable = links or (lambda source, target: self.default_link)
@@ -257,6 +268,9 @@ class MemoryTransport(Transport):
             raise PeerUnreachableError(f"{peer} does not serve {protocol}")
         self.counts.streams += 1
         near, far = self.network.new_stream(self, other)
+        if (uplinks := self.network.uplinks) is not None:
+            near.uplink = partial(uplinks.send, self.peer_id, protocol)
+            far.uplink = partial(uplinks.send, peer, protocol)
         other.incoming.accept(protocol, far)
         return near
 

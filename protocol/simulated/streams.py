@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import NamedTuple, Protocol
 
 from protocol.errors import StreamClosedError
@@ -163,6 +163,8 @@ class MemoryStream(Stream):
         self._traffic = owner.traffic
         self._breaks = breaks
         self._is_closed = False
+        self.uplink: Callable[[bytes | memoryview], Awaitable[int]] | None = None
+        """Each write first passes this; see `Uplinks.send`."""
         owner.streams[self] = None
 
     async def read_exactly(self, num_bytes: int) -> bytes:
@@ -190,8 +192,9 @@ class MemoryStream(Stream):
         if self._is_closed or self._incoming.ended:
             raise StreamClosedError("the stream is closed")
         view = memoryview(data).cast("B")
+        sent_bytes = len(view) if self.uplink is None else await self.uplink(data)
         await self._outgoing.put(view)
-        self._traffic.sent_bytes += len(view)
+        self._traffic.sent_bytes += sent_bytes
         self.num_bytes += len(view)
 
     async def close(self) -> None:

@@ -20,14 +20,15 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from protocol.deadlines import REPLY_S
 from protocol.errors import ProtocolError, first_problem
 from protocol.identity import PeerId
+from protocol.scale_model import scale
 from protocol.wire.transport import Stream, time_limit
 
 MAX_MESSAGE_BYTES = 1 << 16
 MAX_ITEMS = 1024
 """Maximum number of entries of one list or map in a message."""
-CHUNK_BYTES = 1 << 20
+CHUNK_BYTES = (1 << 20) // scale()
 """Bulk data is sent and received in chunks of this size. Each chunk has its own deadline."""
-MIN_BYTES_PER_S = 16_384.0
+MIN_BYTES_PER_S = 16_384.0 / scale()
 """Slowest transfer that is allowed."""
 
 Value = None | bool | int | float | str | bytes | list["Value"] | dict[str, "Value"]
