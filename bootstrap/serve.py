@@ -443,7 +443,7 @@ class _SwarmWatch:
         """Compare the current status with the last one."""
         status = self._node.status()
         swarm = status.swarm
-        state = (swarm.peers, swarm.training, swarm.round, swarm.has_diverged, swarm.attendance)
+        state = (swarm.peers, swarm.training, swarm.round, swarm.has_diverged, swarm.attendance, swarm.ending)
         if state != self._last:
             self._last = state
             self._report_swarm(swarm, status.run)
@@ -503,7 +503,7 @@ def _swarm_text(swarm: SwarmStatus, run: RunStatus) -> str:
     if swarm.attendance is not None:
         return attendance_text(swarm.attendance)
     parts = [
-        f"{swarm.training} of {swarm.peers} peers training",
+        swarm.ending.text if swarm.ending else f"{swarm.training} of {swarm.peers} peers training",
         "diverged" * swarm.has_diverged,
         done_text(swarm.done_fraction),
         f"about {duration(swarm.run_left_s)} left" if swarm.training and swarm.run_left_s else "",

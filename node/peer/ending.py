@@ -21,6 +21,7 @@ from node.units import duration, loss_text, peers_text
 from protocol.deadlines import RETRY_S, URGENT_BEAT_S
 from protocol.helpers.time_account import spending
 from protocol.run.invitations import is_organisers_peer
+from protocol.run.records import EndingActivity
 from protocol.run.sizes import deadlines_of, exchange_plan
 
 REMINDER_INTERVAL_S = 600.0
@@ -78,6 +79,7 @@ class Ending:
         self._was_over = self._run.is_over(self._training.round)
         self._publishes_at_once = self._run.facts.trained.is_final
         if start is EndingStep.LAST_ROUND_DONE:
+            session.announcement.ending = "averaging"
             self._round = self._run.facts.total_rounds or self._training.round
         else:
             approved = snapshots.offers.approved
@@ -180,6 +182,7 @@ class Ending:
             case EndingAction.FINALIZE:
                 with session.progress.evaluating():
                     await self._finalize()
+                self._announce("waiting")
             case EndingAction.HEARTBEAT:
                 await session.node.beat()
             case EndingAction.POLL:
@@ -190,14 +193,20 @@ class Ending:
             case EndingAction.PUBLISH:
                 await self._publish()
             case EndingAction.COMPARE:
+                self._announce("downloading")
                 with session.progress.evaluating():
                     await self._compare(facts)
+                self._announce("waiting")
             case EndingAction.BEGIN_HAND_OVER:
                 self._report_hand_over(facts)
             case EndingAction.CUT_OFF:
                 self._run.facts.cut_off.note_missed_final_model()
             case _:
                 assert_never(action)
+
+    def _announce(self, activity: EndingActivity) -> None:
+        if self._was_over:
+            self._session.announcement.ending = activity
 
     def _report_hand_over(self, facts: EndingFacts) -> None:
         self._reported_at_s = facts.now_s

@@ -87,7 +87,7 @@ class TrainingPhase:
             report_divergence(
                 LossHistory(), manifest=session.manifest, progress=session.progress, events=session.events
             )
-        session.announcement.result = None  # that of an earlier training phase
+        session.announcement.result = session.announcement.ending = None  # those of an earlier training phase
         learner = await self._workload.new_learner()
         learner.state.num_rollbacks = num_rollbacks
         learner.state.tokens = session.progress.tokens  # counted over all training phases

@@ -51,9 +51,9 @@ MAX_PROMPTS = 3
 MAX_SAMPLE_CHARS = 400
 MAX_WARNINGS = 20
 
-PeerState = Literal["joining", "waiting", "training", "paused", "leaving", "serving", "spare", "silent"]
+PeerState = Literal["joining", "waiting", "training", "finishing", "paused", "leaving", "serving", "spare", "silent"]
 """The state that the peer published last. silent: its records have stopped, and the last state was not `leaving`.
-spare: a machine without stages, which can take over from another."""
+spare: a machine without stages, which can take over from another. finishing: it has done the last round."""
 Reason = Literal[PauseReason, "silent", "refused", "behind", "connection", "duty", "throttled", "slow", "resting"]
 """Why a peer adds less than the others. node/status/summary.py has a sentence for each."""
 
@@ -177,6 +177,21 @@ class Attendance(Message):
     """Whether public peers are online too. They do not count."""
 
 
+EndingPhase = Literal["averaging", "approving", "unapproved", "approved"]
+"""unapproved: there is a final model, but the bootstrap node or all its holders are offline."""
+
+
+class EndingStatus(Message):
+    """The time after the last round."""
+
+    phase: EndingPhase
+    num_holders: Count
+    """The peers that have the final model, or their stages of it."""
+    num_peers: Count
+    """The peers that take part in the ending, including those that have left."""
+    text: Text
+
+
 class SwarmStatus(Message):
     """The whole swarm. Totals include all known peers; rates and numbers of peers only those with a recent record.
     Public peers count for the round and the losses only if no trusted peer does."""
@@ -188,12 +203,15 @@ class SwarmStatus(Message):
     """Paused trainers. They are not included in `peers`."""
     attendance: Attendance | None = None
     """None unless the run waits for `sync.min_peers`."""
+    ending: EndingStatus | None = None
+    """None until the training is over."""
     round: Count
     """The round that at least half of the training peers have reached. If no peer is training, all known ones count."""
     round_left_s: Seconds | None
     """Seconds until the exchange at the end of the round; None if no peer is training."""
     run_left_s: Annotated[float, Field(ge=0.0, le=1e15)] | None
-    """Seconds until the run has its final model; None for a run without end, or if no peer's tokens count now."""
+    """Seconds until the run has its final model; None for a run without end, if no peer's tokens count now, and
+    between the last round and the approval."""
     done_fraction: Annotated[float, Field(ge=0.0, le=1.0)] | None
     """How much of the run is done; None for a run without end."""
     epochs: Rate | None

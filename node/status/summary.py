@@ -26,6 +26,7 @@ from node.status.document import (
     Attendance,
     Contributor,
     Curve,
+    EndingStatus,
     ExchangeStatus,
     InvitationStatus,
     PeerState,
@@ -36,6 +37,7 @@ from node.status.document import (
     SwarmStatus,
     display_name,
 )
+from node.status.ending import ending_status
 from node.status.machines import SeenMachine, fold_machines, lost_machines
 from node.status.notices import divergence_notice, harm_notice, overfitting_notices, unverified_notices, version_notices
 from node.status.pipeline import pipeline_status, stage_statuses
@@ -64,7 +66,7 @@ _MEASURING_FACTOR = 2
 """This much later, all peers that measure the held-out loss of a round have usually reported it. In the same unit."""
 _NAMED_INVITATIONS = 5
 _NAMED_SITES = 5
-_LIVE_STATES = ("joining", "waiting", "training", "spare")
+_LIVE_STATES = ("joining", "waiting", "training", "finishing", "spare")
 _PUBLISHED = [name for name in PeerStatus.model_fields if name in TrainerRecord.model_fields]
 
 _SENTENCES: dict[Reason, str] = {
@@ -204,18 +206,21 @@ class _DocumentBuilder:
 
     def _swarm(self, diverged: list[TrainerRecord]) -> SwarmStatus:
         records = self._trainers
-        readers = [record for record in self._live if reads_data(record.stage)]
-        round_left_s = self._round_left_s()
+        readers = [record for record in self._live if reads_data(record.stage) and record.ending is None]
+        ending = self._ending()
+        round_left_s = None if ending else self._round_left_s()
+        run_left_s = None if ending else self._run_left_s(round_left_s)
         losses = self._losses_of_diverged(diverged) if diverged else self._losses()
         return SwarmStatus(
             peers=len(self._present),
             training=sum(peer.state == "training" for peer in self._present),
             paused=sum(peer.state == "paused" for peer in self._listed),
             attendance=self._attendance(),
+            ending=ending,
             round=self._round,
             round_left_s=round_left_s,
-            run_left_s=self._run_left_s(round_left_s),
-            done_fraction=self._done_fraction(),
+            run_left_s=0.0 if self._facts.has_ended else run_left_s,
+            done_fraction=1.0 if ending else self._done_fraction(),
             epochs=self._facts.ledger.epochs if self._manifest.counts_epochs else None,
             tokens_per_s=math.fsum(record.tokens_per_s for record in readers if record.state != "waiting"),
             tokens=sum(record.tokens for record in records if reads_data(record.stage)),
@@ -234,6 +239,16 @@ class _DocumentBuilder:
         records = (peer.record for peer in self._listed if peer.state not in ("silent", "leaving"))
         return count_attendance(
             records, min_peers=self._manifest.sync.min_peers, counts_paused=self._manifest.has_local_data
+        )
+
+    def _ending(self) -> EndingStatus | None:
+        live = {record.peer for record in self._training}
+        return ending_status(
+            self._facts,
+            live=self._training,
+            gone=[record for record in self._trainers if record.peer not in live],
+            has_organiser=any(peer.state == "serving" for peer in self._listed),
+            round=self._round,
         )
 
     def _round_left_s(self) -> float | None:
@@ -267,7 +282,7 @@ class _DocumentBuilder:
             for record in self._training
             if record.is_trusted
         ]
-        return median_low(overheads_s) if overheads_s and not self._facts.has_ended else 0.0
+        return median_low(overheads_s) if overheads_s else 0.0
 
     def _counted_tokens_per_s(self, record: TrainerRecord) -> float:
         """The part of the peer's speed that counts towards the run's length."""
@@ -308,7 +323,7 @@ class _DocumentBuilder:
         train = [
             record.train_loss
             for record in counted
-            if record.train_loss is not None and record.train_loss <= self._max_loss
+            if record.ending is None and record.train_loss is not None and record.train_loss <= self._max_loss
         ]
         train_loss = median(train) if train else None
         measured: defaultdict[int, list[SeenRecord]] = defaultdict(list)
@@ -426,7 +441,7 @@ class _DocumentBuilder:
         found = [divergence_notice(manifest)] if swarm.has_diverged else []
         if swarm.attendance is not None:
             found.append(f"{attendance_text(swarm.attendance)}. The organiser can use `llm-node start` to begin now.")
-        elif not 0 < self._facts.total_rounds <= self._round:
+        elif swarm.ending is None and not 0 < self._facts.total_rounds <= self._round:
             harmful = [status for status in invitations if status.is_harmful or status.num_harmful_peers]
             found += map(harm_notice, harmful[:_NAMED_INVITATIONS])
             if not swarm.has_diverged:
@@ -493,10 +508,12 @@ def _listed(seen: Collection[SeenMachine], now_s: float) -> list[_Listed]:
         state: PeerState = "silent" if is_gone and record.state != "leaving" else record.state
         if (record.role, state) == ("trainer", "serving"):
             state = "spare"
+        if state == "training" and record.ending is not None:
+            state = "finishing"
         if age_s <= FORGET_AFTER_S:
             stage_peers = {} if state in ("silent", "leaving") else machine.stage_peers
             shown.append(_Listed(record, state, age_s, record.sent_at_s - machine.seen_at_s, stage_peers))
-    order = ("training", "waiting", "joining", "spare", "paused", "serving", "leaving", "silent")
+    order = ("training", "finishing", "waiting", "joining", "spare", "paused", "serving", "leaving", "silent")
     shown.sort(key=lambda peer: (order.index(peer.state), -peer.record.round, -peer.record.tokens, peer.record.peer))
     return shown
 

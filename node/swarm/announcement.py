@@ -18,6 +18,7 @@ from protocol.run.records import (
     AuditVerdict,
     BootstrapRecord,
     Commitment,
+    EndingActivity,
     FullModelRecord,
     KnownSite,
     LedgerState,
@@ -82,6 +83,7 @@ class Announcement:
     wants_state: bool = False
     batches_hash: int = 0
     is_done: bool = False
+    ending: EndingActivity | None = None
     result: SnapshotRef | None = None
     rejected: Sequence[str] = ()
     num_ready: int = 0
@@ -180,6 +182,7 @@ class Announcement:
             "invitations": progress.partners.notes[: room_bytes // INVITATION_NOTE_BYTES] if is_trusted else [],
             "snapshots": list(self.snapshots[-2:]),
             "is_done": self.is_done,
+            "ending": self.ending,
             "result": self.result,
         }
 

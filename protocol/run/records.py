@@ -203,6 +203,10 @@ PauseReason = Literal["owner", "schedule", "battery", "load", "quota", "disk", "
 programs need the CPU; quota: the month's traffic is used; disk, rate: the run needs more than the owner allows."""
 
 
+EndingActivity = Literal["averaging", "waiting", "downloading"]
+"""averaging: the peer's weights are not finished; downloading: it downloads or checks a result; waiting: at all other times."""
+
+
 class ExchangeNote(Message):
     """How one recent exchange ended."""
 
@@ -444,6 +448,8 @@ class TrainerRecord(WeightsRecord):
     """Newest last."""
     is_done: bool = False
     """This peer's script has stopped training before the end of the run (node/peer/stopped_script.py)."""
+    ending: EndingActivity | None = None
+    """What this peer does after the last round."""
     result: SnapshotRef | None = None
     """The snapshot with which this peer will leave: after the run's end, or after all trusted scripts are done."""
 

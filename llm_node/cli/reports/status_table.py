@@ -33,6 +33,7 @@ _MAX_VERSIONS = 4
 _MAX_NAMES = 3
 _STATE_STYLES = {
     "training": "green",
+    "finishing": "green",
     "paused": "yellow",
     "joining": "yellow",
     "waiting": "yellow",
@@ -55,6 +56,7 @@ def render_status(document: StatusDocument) -> RenderableType:
     about = f"  {count(run.parameters)} parameters · rounds of {duration(run.round_s)}"
     title = Text.assemble((run.name, "bold"), about, (f"  run {run.id[:12]}…", "dim"))
     parts: list[RenderableType] = [title, _swarm_line(document.swarm, run)]
+    parts += [Text(f"{document.swarm.ending.text}.")] if document.swarm.ending else []
     amendments = document.amendments[-_MAX_AMENDMENTS:]
     parts += [Text(f"amended from round {change.from_round}: {change.text}") for change in amendments]
     parts += [Text(f"! {warning}", style="yellow") for warning in [*document.notices, *document.warnings]]
@@ -78,12 +80,12 @@ def _swarm_line(swarm: SwarmStatus, run: RunStatus) -> Text:
     heldout = f"{run.evaluation_set} loss not measured yet"
     if swarm.heldout_loss is not None:
         heldout = f"{run.evaluation_set} loss {loss_text(swarm.heldout_loss)} (round {swarm.heldout_round})"
+    activity = [f"{swarm.training} of {swarm.peers} peers training", f"{speed_text(swarm.tokens_per_s)} {run.unit}/s"]
     parts = [
         *([heldout] if run.has_loss else []),
         rounds + (f", {duration(swarm.run_left_s)} left" if swarm.run_left_s else ""),
         *([] if swarm.epochs is None else [epochs_done_text(swarm.epochs, run.epochs)]),
-        f"{swarm.training} of {swarm.peers} peers training",
-        f"{speed_text(swarm.tokens_per_s)} {run.unit}/s",
+        *(["training is over"] if swarm.ending else activity),
         f"{count(swarm.tokens)} {run.unit}",
         f"{count(swarm.exchanges_ok)} exchanges, {count(swarm.exchanges_failed)} failed",
     ]

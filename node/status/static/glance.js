@@ -4,6 +4,7 @@ import { byId, make, setTexts } from "./dom.js";
 import { count, duration, inWords, loss, percent, speed, whole } from "./format.js";
 
 const DATA = { stdlib: "Python's standard library", files: "text that the organiser chose", local: "their own private text" };
+const ENDING = { averaging: "Finishing", approving: "Finishing", unapproved: "Trained", approved: "Finished" };
 // Smaller changes of the loss are noise.
 const MIN_CHANGE = 0.005;
 const SETBACK = 0.1;
@@ -56,11 +57,12 @@ function epochsDone({ run, swarm }) {
 function timeLeft(status) {
   const { run, swarm } = status;
   if (swarm.attendance) return ["Not started", `${count(swarm.attendance.num_ready)} of ${count(swarm.attendance.min_peers)} peers ready`];
+  if (swarm.ending) return [ENDING[swarm.ending.phase], swarm.ending.text];
   const round = `round ${whole(swarm.round)}${run.total_rounds ? ` of ${whole(run.total_rounds)}` : ""}`;
   const note = [...epochsDone(status), round].join(", ");
   if (swarm.done_fraction === null) return ["Open end", note];
   if (swarm.run_left_s === null) return [swarm.training && !swarm.tokens_per_s ? "Not known" : "On hold", note];
-  if (swarm.run_left_s === 0) return ["Finished", note];
+  if (swarm.run_left_s === 0) return ["Trained", note];
   return [duration(swarm.run_left_s), swarm.training ? note : `${note}, on hold`];
 }
 
@@ -78,10 +80,11 @@ function drawNotices(notices) {
   box.hidden = notices.length === 0;
 }
 
-function others({ peers, training, paused }, listed) {
-  const [waiting, spare] = ["waiting", "spare"].map((state) => listed.filter((peer) => peer.state === state).length);
-  const joining = peers - training - waiting - spare;
-  const parts = [[waiting, "waiting"], [joining, "joining"], [spare, "spare"], [paused, "paused"]].filter(([n]) => n > 0);
+function others({ peers, training, paused, ending }, listed) {
+  if (ending) return peers ? "finishing the run" : "none right now";
+  const [waiting, spare, finishing] = ["waiting", "spare", "finishing"].map((state) => listed.filter((peer) => peer.state === state).length);
+  const joining = peers - training - waiting - spare - finishing;
+  const parts = [[waiting, "waiting"], [joining, "joining"], [finishing, "finishing"], [spare, "spare"], [paused, "paused"]].filter(([n]) => n > 0);
   return parts.map(([n, state]) => `${count(n)} ${state}`).join(", ") || (training ? "run by volunteers" : "none right now");
 }
 
@@ -101,10 +104,10 @@ export function drawGlance(status) {
     "run-id": `Run ${run.id.slice(0, 16)}…`,
     learning: verdict,
     "learning-note": evidence,
-    "num-peers": count(swarm.training),
+    "num-peers": count(swarm.ending ? swarm.peers : swarm.training),
     "num-peers-note": others(swarm, status.peers),
     tokens: count(swarm.tokens),
-    speed: `${speed(swarm.tokens_per_s)} more each second`,
+    speed: swarm.ending ? "training is over" : `${speed(swarm.tokens_per_s)} more each second`,
     left,
     "left-note": rounds,
   });

@@ -6,14 +6,14 @@ import { bytes } from "./format.js";
 const button = byId("join-copy");
 
 export function drawJoin({ run, swarm, join }) {
-  const isFinished = swarm.run_left_s === 0;
+  const isFinished = Boolean(swarm.ending) || swarm.run_left_s === 0;
   const isOffered = join !== null && !isFinished;
   byId("join-open").hidden = byId("join-link").hidden = !isOffered;
   byId("join-closed").hidden = isOffered;
   const closed = run.is_open
     ? "The command to join comes from the organiser's computer, which has not sent it yet."
     : "This run needs an invitation link. Ask its organiser for one.";
-  setText(byId("join-closed"), isFinished ? "This run is finished. Thank you to all who helped." : closed);
+  setText(byId("join-closed"), isFinished ? "The training is finished. Thank you to all who helped." : closed);
   if (!isOffered) return;
   setTexts({
     "join-command": run.is_custom

@@ -11,7 +11,7 @@ const CHAR_WIDTH = 8;
 const GOLDEN_ANGLE = Math.PI * (3 - Math.sqrt(5));
 const FAILED = ["refused", "timeout", "lost"];
 
-const STATES = { training: "training", waiting: "waiting", joining: "joining", spare: "spare", paused: "paused", silent: "not answering" };
+const STATES = { training: "training", finishing: "finishing", waiting: "waiting", joining: "joining", spare: "spare", paused: "paused", silent: "not answering" };
 const LINES = { exchange: "shared what they learnt", "exchange failed": "exchange failed" };
 
 const picture = byId("swarm");

@@ -25,7 +25,7 @@ from node.status.store import StatusStore
 from node.status.summary import swarm_status
 from node.status.timeline import Timeline
 from protocol.identity import PeerId
-from protocol.run.control import Control
+from protocol.run.control import Approved, Control
 from protocol.run.invitation_link import InvitationLink
 from protocol.run.kinds import manifest_from_fields
 from protocol.run.ledger import Ledger
@@ -36,11 +36,13 @@ from protocol.run.records import (
     AuditVerdict,
     BootstrapRecord,
     ExchangeNote,
+    LedgerState,
     LinkNote,
     MachineNote,
     MachineRecord,
     PeerRecord,
     Placement,
+    SnapshotRef,
     StageMemory,
     StageRecord,
     TrainerRecord,
@@ -195,6 +197,20 @@ def document_of(*records: PeerRecord, now_s: float = NOW_S) -> StatusDocument:
     with StatusStore(":memory:") as store:
         store.observe(records, now_s=NOW_S)
         return status_of(store, now_s=now_s)
+
+
+FINAL_MODEL = SnapshotRef(round=8, root="aa" * 32, ledger=LedgerState(is_final=True))
+
+
+def ending_document(
+    *records: PeerRecord, has_organiser: bool = True, is_approved: bool = False, total_rounds: int = 8
+) -> StatusDocument:
+    """The status document of a run whose result is FINAL_MODEL."""
+    organiser = samples.as_role(BootstrapRecord, record(0), state="serving")
+    approved = Approved(parts=[FINAL_MODEL], loss=3.0) if is_approved else None
+    with StatusStore(":memory:") as store:
+        store.observe([*records, *[organiser] * has_organiser], now_s=NOW_S)
+        return status_of(store, total_rounds=total_rounds, control=replaced(revoking(), approved=approved))
 
 
 def staged_manifest(num_stages: int = 6) -> Manifest:

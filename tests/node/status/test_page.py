@@ -18,12 +18,14 @@ from node.status.web import CONTENT_SECURITY_POLICY, serve_web
 from protocol.run.records import BootstrapRecord
 from tests.node.status.browser import DESKTOP, NEEDS_CHROMIUM, PHONE, chromium, find_axe
 from tests.node.status.samples import (
+    FINAL_MODEL,
     NOW_S,
     FakeNode,
     busy_store,
     crowded_store,
     custom_document,
     document_of,
+    ending_document,
     full_document,
     machine,
     mixed_document,
@@ -221,6 +223,17 @@ async def test_the_page_shows_how_many_peers_are_awaited(browser: BrowserContext
     async with opened(browser, lambda: replaced(full, swarm=swarm)) as page:
         await expect(page.locator("#left")).to_have_text("Not started")
         await expect(page.locator("#left-note")).to_have_text("0 of 3 peers ready")
+
+
+async def test_the_page_shows_the_phase_of_the_ending(browser: BrowserContext, full: StatusDocument) -> None:
+    others = [record(number, ending="downloading") for number in range(2, 9)]
+    document = ending_document(record(1, ending="waiting", result=FINAL_MODEL), *others)
+    async with opened(browser, lambda: replaced(document, curve=full.curve, join=full.join)) as page:
+        await expect(page.locator("#left")).to_have_text("Finishing")
+        await expect(page.locator("#left-note")).to_contain_text("1 of 8")
+        await expect(page.locator("#speed")).to_have_text("training is over")
+        await expect(page.locator("#join-open")).to_be_hidden()
+        await _check_fit(page, "ending")
 
 
 async def test_the_page_shows_epochs_and_notices(browser: BrowserContext, full: StatusDocument) -> None:

@@ -1,0 +1,65 @@
+"""The part of the status document about the time after the last round (node/peer/ending_machine.py).
+
+The phase follows trusted peers if there are any, so a stranger cannot make a run look finished.
+"""
+
+from collections import Counter
+from collections.abc import Sequence
+
+from node.status.document import EndingPhase, EndingStatus
+from protocol.run.records import TrainerRecord
+from protocol.run.run_facts import RunFacts
+
+_SENTENCES: dict[EndingPhase, str] = {
+    "averaging": "The peers average their weights into the final model",
+    "approving": "The organiser downloads and checks the final model",
+    "unapproved": "The organiser has not received the final model yet",
+    "approved": "The final model is approved",
+}
+
+
+def ending_status(
+    facts: RunFacts, *, live: Sequence[TrainerRecord], gone: Sequence[TrainerRecord], has_organiser: bool, round: int
+) -> EndingStatus | None:
+    """None until the training is over.
+
+    Args:
+        live: the peers whose state is "training".
+        gone: the last records of all other peers.
+        has_organiser: whether the bootstrap node is online.
+        round: that of the swarm.
+    """
+    left = [record for record in gone if record.ending and record.num_rollbacks == facts.control.num_rollbacks]
+    finishers = [*live, *(record for record in left if facts.has_ended or _final_root(record, facts))]
+    witnesses = [record for record in finishers if record.is_trusted]
+    if not witnesses and (facts.ledger.last_round or 0 < facts.total_rounds <= round):
+        witnesses = finishers
+    if not facts.has_ended and 2 * sum(record.ending is not None for record in witnesses) < max(len(witnesses), 1):
+        return None
+    phase: EndingPhase
+    if facts.has_ended and facts.control.approved is not None:
+        phase = "approved"
+        roots = {part.root for part in facts.control.approved.parts}
+    elif roots := _most_listed(witnesses, facts):
+        is_offered = any(_final_root(record, facts) for record in live)
+        phase = "approving" if has_organiser and is_offered else "unapproved"
+    else:
+        phase = "averaging"
+    machines = {record.machine for record in finishers}
+    lacking = {record.machine for record in finishers if _final_root(record, facts) not in roots}
+    num_holders = len(machines - lacking)
+    text = _SENTENCES[phase]
+    if roots and machines:
+        held = "their stages" if facts.manifest.stages else "it"
+        text += f"; peers that have {held}: {num_holders} of {len(machines)}"
+    return EndingStatus(phase=phase, num_holders=num_holders, num_peers=len(machines), text=text)
+
+
+def _final_root(record: TrainerRecord, facts: RunFacts) -> str | None:
+    return record.result.root if record.result is not None and facts.is_final(record.result) else None
+
+
+def _most_listed(records: Sequence[TrainerRecord], facts: RunFacts) -> set[str]:
+    """For each part of the model, the result that most of these peers have."""
+    counts = Counter((record.stage, root) for record in records if (root := _final_root(record, facts)))
+    return set(dict(sorted(counts, key=counts.__getitem__)).values())
