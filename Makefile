@@ -101,7 +101,7 @@ figures: .venv/extra-check       ## write README.md, docs/benchmarks.md and the 
 docs: .venv/docs                 ## the documentation site, in build/site; a broken link is an error
 	@$(BIN)/python -m mkdocs build --strict --config-file .ci/mkdocs.yml $(ARGS)
 
-NAMES ?= attack churn clock delivery faults joining library methods pipeline size skipping sync training
+NAMES ?= attack churn clock delivery faults joining library methods pipeline scale size skipping sync training
 bench: .venv/extra-bench         ## the benchmarks, or some: make bench NAMES="sync library"
 	@for name in $(NAMES); do $(BIN)/python -m tests.benchmarks.$$name --json $(ARGS) || exit 1; done
 

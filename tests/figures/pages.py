@@ -15,7 +15,7 @@ from tests.benchmarks.results import FINGERPRINT, PUBLISHED, Rows
 from tests.figures.plots import PLOTS, draw, is_drawn_from
 
 PAGES = ("README.md", "docs/benchmarks.md")
-INDEPENDENT_OF_LEARNING = ("joining", "sync")
+INDEPENDENT_OF_LEARNING = ("joining", "scale", "sync")
 MAX_LOSS_DIFFERENCE = 0.01
 """Other CPU instructions change the fingerprint by about 0.001, and a 5 % higher learning rate by 0.15."""
 
