@@ -14,6 +14,7 @@ Source: https://github.com/libp2p/specs/blob/master/peer-ids/peer-ids.md
 
 import errno
 import fcntl
+import functools
 import os
 import re
 from collections.abc import Iterator
@@ -215,6 +216,11 @@ def _signed_bytes(domain: str, data: bytes) -> bytes:
 def _public_bytes(peer: str) -> bytes | None:
     if _PEER_ID_PATTERN.fullmatch(peer) is None:  # also protects the decoder, whose time is quadratic in the length
         return None
+    return _decode_peer_id(peer)
+
+
+@functools.lru_cache(maxsize=4096)
+def _decode_peer_id(peer: str) -> bytes | None:
     multihash: bytes = base58.b58decode(peer)
     if len(multihash) != len(_PEER_ID_PREFIX) + _PUBLIC_BYTES or not multihash.startswith(_PEER_ID_PREFIX):
         return None

@@ -155,8 +155,8 @@ class StatusStore:
                 losses[record.heldout_round] = record.heldout_loss
             if len(losses) > NUM_LOSSES:
                 del losses[next(iter(losses))]
-            reported = known.exchanges if known else []
-            self.exchanges.extend((peer, note) for note in record.recent if note not in reported)
+            reported = [*map(vars, known.exchanges)] if known else []  # pydantic's own comparison is slow
+            self.exchanges.extend((peer, note) for note in record.recent if vars(note) not in reported)
         last_note = known.record.site if known and isinstance(known.record, FullModelRecord) else self.new_site_note
         if last_note is not None and isinstance(record, FullModelRecord) and record.site is None:
             record = record.model_copy(update={"site": last_note})  # it has not loaded its checkpoint yet
@@ -166,6 +166,8 @@ class StatusStore:
     def _drop_oldest_peers(self) -> list[PeerId]:
         """Returns the peers that were dropped."""
         excess_bytes = sum(self._record_bytes.values()) - MAX_RECORDS_BYTES
+        if excess_bytes <= 0:
+            return []
         dropped = []
         for peer in sorted(self.latest, key=lambda peer: self.latest[peer].seen_at_s):
             if excess_bytes <= 0:

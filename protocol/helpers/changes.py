@@ -14,22 +14,30 @@ class Changes:
     """The changes of some state. Use it only on the event loop's thread."""
 
     def __init__(self) -> None:
-        self._next = asyncio.Event()
+        self._next: asyncio.Event | None = None
+        """It is made on demand, because no task waits for most changes."""
 
     def notify(self) -> None:
         """Wake all waiting tasks. They run after the caller's next `await`."""
-        self._next.set()
-        self._next = asyncio.Event()
+        if self._next is not None:
+            self._next.set()
+            self._next = None
 
     def wait(self, timeout_s: float | None = None) -> Coroutine[None, None, bool]:
         """Wait for the first change after this call, even if the result runs later as a task; or for the timeout."""
-        return self.until(self._next.is_set, timeout_s=timeout_s)
+        change = self._next_change()
+        return change.wait() if timeout_s is None else self.until(change.is_set, timeout_s=timeout_s)
 
     async def until(self, condition: Callable[[], object], *, timeout_s: float | None = None) -> bool:
         """Check the condition now and after each change, until it holds. Returns False if the timeout comes first."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 while not condition():
-                    await self._next.wait()
+                    await self._next_change().wait()
                 return True
         return bool(condition())
+
+    def _next_change(self) -> asyncio.Event:
+        if self._next is None:
+            self._next = asyncio.Event()
+        return self._next

@@ -142,6 +142,12 @@ def is_genuine(certificate: Certificate, *, peer: str, organiser: str) -> bool:
     return is_for_peer and invitation.is_signed_by(organiser)
 
 
+@functools.lru_cache(maxsize=2048)
+def intern_certificate(certificate: Certificate) -> Certificate:
+    """The same object for equal certificates, so that `Membership` recognises one without comparing its fields."""
+    return certificate
+
+
 def machine_of(peer: str, certificate: Certificate | None) -> PeerId:
     """The id of the machine on which a peer runs."""
     delegation = None if certificate is None else certificate.delegation
@@ -159,5 +165,10 @@ def is_organisers_peer(certificate: Certificate | None) -> bool:
 def member_of(peer: str, certificate: Certificate | None) -> Member:
     """What a valid certificate says about its peer. The organiser has none, and counts as an invitation of its own."""
     if certificate is None:
-        return Member(invitation=peer, is_trusted=True)
-    return Member(invitation=certificate.invitation.key, is_trusted=certificate.invitation.kind == "trusted")
+        return _member(peer, "trusted")
+    return _member(certificate.invitation.key, certificate.invitation.kind)
+
+
+@functools.lru_cache(maxsize=1024)
+def _member(invitation: str, kind: Kind) -> Member:
+    return Member(invitation=invitation, is_trusted=kind == "trusted")

@@ -81,13 +81,16 @@ class AdmittedPeers(ABC):
         revoked = self._revoked(invitation)
         if invitation.key in revoked:
             return REVOKED_INVITATION
-        if machine_of(peer, certificate) in revoked:
+        if revoked and machine_of(peer, certificate) in revoked:
             return REVOKED_PEER
         if 0 < invitation.expires_at_s < self._unix_time():
             return "the invitation has expired"
         return ""
 
     def _remember(self, peer: PeerId, certificate: Certificate) -> None:
+        if self._certificates.get(peer) is certificate:
+            self._certificates[peer] = self._certificates.pop(peer)  # now it is forgotten last
+            return
         key = certificate.invitation.key
         self.has_public_peers |= certificate.invitation.kind == "public"
         self._forget(peer)
@@ -114,10 +117,12 @@ class Membership(AdmittedPeers):
 
     def problem(self, peer: PeerId, certificate: Certificate | None) -> str:
         """Why a peer does not belong to the run, as a clause for its owner; empty if it does."""
-        if peer == machine_of(peer, certificate) == self.facts.bootstrap_node:
+        if peer in self._organisers and peer == machine_of(peer, certificate):
             return ""
         if certificate is None:
             return "this run needs an invitation"
+        if certificate is self._certificates.get(peer):  # it has passed the other checks before
+            return self._lapse(peer, certificate)
         invitation = certificate.invitation
         if not is_genuine(certificate, peer=peer, organiser=self.facts.manifest.organiser):
             return OTHER_ORGANISER

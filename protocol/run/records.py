@@ -13,13 +13,22 @@ import functools
 from collections.abc import Iterable, Mapping
 from typing import Annotated, Literal, Self, TypeVar
 
-from pydantic import Field, model_validator
+from pydantic import AfterValidator, Field, model_validator
 
 from protocol.errors import ProtocolError
 from protocol.identity import SIGNATURE_BYTES, Identity, PeerId, RunId, verify
-from protocol.run.invitations import Certificate, machine_of
+from protocol.run.invitations import Certificate, intern_certificate, machine_of
 from protocol.run.work_units import BLOCK_UNITS
-from protocol.wire.messages import Count, Hash, Message, PeerIdText, decode_message, encode_message
+from protocol.scale_model import scale
+from protocol.wire.messages import (
+    Count,
+    Hash,
+    Message,
+    PeerIdText,
+    check_message,
+    encode_message,
+    unpack,
+)
 from protocol.wire.transport import MAX_VALUE_BYTES
 
 MAX_ROUND = 10**9
@@ -329,7 +338,7 @@ class PeerRecord(RoleTag):
     sent_at_s: UnixTime
     """When this record was made, by the peer's clock. It also limits the expiry of the DHT entry
     (`validate_entry` in protocol/discovery/directory.py)."""
-    certificate: Certificate | None = None
+    certificate: Annotated[Certificate, AfterValidator(intern_certificate)] | None = None
     """None for the organiser. The directory accepts only records with a valid one (protocol/run/membership.py)."""
     state: Literal["joining", "waiting", "training", "paused", "leaving", "serving"]
     """joining: fetches the model; waiting: ready, but the run has not started or the pipeline is not complete; training;
@@ -528,7 +537,8 @@ def pack_record(record: PeerRecord, identity: Identity) -> bytes:
     return data
 
 
-@functools.lru_cache(maxsize=512)  # several peers of the DHT return the same record; an entry takes 7 to 15 kB
+# Several peers of the DHT return the same record. An entry takes 7 to 15 kB. All nodes of a scale model share the cache.
+@functools.lru_cache(maxsize=512 if scale() == 1 else 8192)
 def unpack_record(data: bytes, *, run: RunId) -> PeerRecord:
     """Decode a peer's record and check its signature.
 
@@ -538,7 +548,8 @@ def unpack_record(data: bytes, *, run: RunId) -> PeerRecord:
     if len(data) > MAX_VALUE_BYTES:
         raise ProtocolError(f"record longer than {MAX_VALUE_BYTES} bytes")
     signature, body = data[:SIGNATURE_BYTES], data[SIGNATURE_BYTES:]
-    record = decode_message(body, RECORD_TYPES[decode_message(body, RoleTag).role])
+    fields = unpack(body)
+    record = check_message(fields, RECORD_TYPES[check_message(fields, RoleTag).role])
     if record.run != run:
         raise ProtocolError("record of another run")
     if not verify(PeerId(record.peer), _DOMAIN, body, signature):

@@ -147,11 +147,17 @@ def decode_message(data: bytes, message_type: type[M], *, peer: PeerId | None = 
         ProtocolError: `data` is not a valid message of this type.
     """
     try:
-        return message_type.model_validate(unpack(data), strict=True)
+        return check_message(unpack(data), message_type)
     except ProtocolError as error:
         raise ProtocolError(error.reason, peer=peer) from None
+
+
+def check_message(fields: Value, message_type: type[M]) -> M:
+    """Like `decode_message`, for the result of `unpack`."""
+    try:
+        return message_type.model_validate(fields, strict=True)
     except ValidationError as error:
-        raise ProtocolError(first_problem(error, f"bad {message_type.__name__}", remedy=""), peer=peer) from None
+        raise ProtocolError(first_problem(error, f"bad {message_type.__name__}", remedy="")) from None
 
 
 # ---- streams ----
