@@ -1,7 +1,4 @@
-"""Starts a run as soon as `sync.min_peers` peers are ready, and tells the organiser which ones are there.
-
-It counts in the status document, because the directory of a large swarm shows each node only some of the peers.
-"""
+"""Starts a run as soon as `sync.min_peers` peers are ready, and tells the organiser which ones are there."""
 
 import asyncio
 

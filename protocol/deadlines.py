@@ -49,6 +49,8 @@ SPREAD_S = 2 * NEXT_RECORD_S
 """A change is published with one heartbeat, and read with the next."""
 REFRESH_S = 3 * HEARTBEAT_S + 1.0
 """The interval of regular work that would cost too much at every heartbeat."""
+SURVEY_S = 3 * HEARTBEAT_S - 1.0
+"""A few nodes read all buckets of the directory at every third heartbeat, and one publishes a census."""
 OVERDUE_S = 3 * HEARTBEAT_S + 1.0
 """A node that is missing for this long has not just lost a record."""
 AGREEMENT_S = 4 * HEARTBEAT_S

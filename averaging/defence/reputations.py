@@ -2,7 +2,8 @@
 
 A public peer counts while its newest verdict is `verified`. Audits (node/audits/) and the bound on steady harm
 (steady_harm.py) produce the verdicts, and every verdict expires. Nodes publish their own verdicts in their signed records.
-Those of trusted nodes hold for all peers. Those of a public peer hold only for that peer, because false identities could
+Those of trusted nodes hold for all peers, and the census passes them on.
+Those of a public peer hold only for that peer, because false identities could
 otherwise verify each other, or vote honest peers out (a Sybil attack).
 
 Each audit gives *evidence*: the log of the odds that the peer has trained. It is added up until it reaches one of two
@@ -26,9 +27,11 @@ from protocol.run.membership import Membership, why_no_audits
 from protocol.run.records import (
     MAX_VERDICTS,
     AuditVerdict,
+    CensusRecord,
     PeerRecord,
     Standing,
     VerdictKind,
+    VerdictList,
     WeightsRecord,
 )
 from protocol.run.sizes import exchange_plan
@@ -45,6 +48,11 @@ class _SharedVerdict:
     verdict: AuditVerdict
     signer: str
     invitation: str
+    passed_on_by: tuple[str, ...] = ()
+    """The same two of the census that has brought this verdict. Its author could have invented it."""
+
+    def is_revoked(self, revoked: set[str]) -> bool:
+        return not revoked.isdisjoint((self.signer, self.invitation, *self.passed_on_by))
 
 
 @dataclass(slots=True, kw_only=True)
@@ -109,6 +117,10 @@ class Reputations:
         is_overdue = self._unix_time() > last.made_at_s + last.lasts_s + _LATE_RENEWAL_FACTOR * self._planned_period_s
         return "pending" if last.kind == "verified" and is_overdue else last.kind
 
+    def is_lately_verified(self, peer: str) -> bool:
+        """Like `is_verified`, but it does not change while a renewal is a little late."""
+        return self.shown_standing(peer, is_trusted=False) == "verified"
+
     def was_verified(self, peer: str) -> bool:
         """Whether the last verdict of a trusted node is `verified`, even if it has expired."""
         return (last := self._shared(peer)) is not None and last.kind == "verified"
@@ -117,7 +129,7 @@ class Reputations:
     def verified_in(data: bytes, *, revoked: set[str]) -> set[str]:
         """The peers for which `was_verified` holds in the result of `to_json`. Raises ValueError if it is damaged."""
         shared = filter(None, (entry.shared for entry in _TABLE.validate_json(data).values()))
-        valid = (entry.verdict for entry in shared if revoked.isdisjoint({entry.signer, entry.invitation}))
+        valid = (entry.verdict for entry in shared if not entry.is_revoked(revoked))
         return {verdict.peer for verdict in valid if verdict.kind == "verified"}
 
     def is_verified(self, peer: str) -> bool:
@@ -214,7 +226,7 @@ class Reputations:
         """Take over the verdicts in these records of members, and forget those of revoked nodes."""
         revoked = set(self._membership.facts.control.revoked)
         for entry in self._table.values() if revoked else ():
-            if entry.shared is not None and {entry.shared.signer, entry.shared.invitation} & revoked:
+            if entry.shared is not None and entry.shared.is_revoked(revoked):
                 entry.shared = None
                 self.num_changes += 1
         for record in records:
@@ -225,6 +237,33 @@ class Reputations:
                     self._share(_SharedVerdict(verdict, record.peer, record.invitation))
                 elif verdict.peer == self._identity.peer_id:
                     self._entry(record.peer).about_us = verdict
+
+    def read_census(self, census: CensusRecord) -> None:
+        """Take over the verdicts that a census passes on."""
+        for listed in census.verdicts:
+            if self._membership.facts.revoked.isdisjoint((listed.auditor, listed.invitation)):
+                for verdict in listed.verdicts:
+                    shared = _SharedVerdict(
+                        verdict, listed.auditor, listed.invitation, (census.peer, census.invitation)
+                    )
+                    self._share(shared)
+
+    def by_urgency(self, peers: Iterable[str], *, seed: int) -> list[str]:
+        """Those of these peers on which a trusted node has a valid verdict. Verified and harmful ones come first, in a
+        random order, because any number of keys can fail an audit."""
+        judged = [peer for peer in peers if self._if_valid(self._shared(peer)) is not None]
+        random.Random(seed).shuffle(judged)
+        return sorted(judged, key=lambda peer: not self._is_worth_keeping(peer))
+
+    def verdicts_on(self, peers: Iterable[str]) -> list[VerdictList]:
+        """The verdicts of trusted nodes on these peers, for a census."""
+        lists: dict[tuple[str, str], list[AuditVerdict]] = {}
+        for shared in filter(None, (self._of(peer).shared for peer in peers)):
+            lists.setdefault((shared.signer, shared.invitation or shared.signer), []).append(shared.verdict)
+        return [
+            VerdictList(auditor=auditor, invitation=invitation, verdicts=verdicts)
+            for (auditor, invitation), verdicts in lists.items()
+        ]
 
     def next_to_publish(self) -> list[AuditVerdict]:
         """Some of our own valid verdicts, for the next record."""

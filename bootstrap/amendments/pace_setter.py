@@ -5,6 +5,7 @@ import asyncio
 from averaging.config import DEFAULT_CONFIG, PaceConfig
 from averaging.pace import target_round_s
 from bootstrap.amendments.amending import first_amendable_round
+from node.swarm.census import count_swarm
 from node.swarm.control_file import ControlFile
 from node.swarm.swarm_node import SwarmNode
 from protocol.run.control import Control
@@ -79,7 +80,7 @@ class PaceSetter:
         directory = self._node.directory
         if facts.total_rounds:
             return facts.times.elapsed_s(facts.total_rounds)
-        tokens_per_s = sum(record.tokens_per_s for record in directory.trusted_trainers.values())
+        tokens_per_s = count_swarm(directory.trainers.values(), self._node.reputations).tokens_per_s
         if facts.ledger.used_fraction and tokens_per_s:
             return elapsed_s + facts.ledger.tokens_left / tokens_per_s
         return 2.0 * elapsed_s

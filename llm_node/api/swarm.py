@@ -105,7 +105,7 @@ class Swarm:
 
     @property
     def num_peers(self) -> int:
-        """The number of peers that train, including this one. In a large swarm, it is an estimate."""
+        """This peer and the trusted ones that train. Other public peers do not count, because they could be invented."""
         return self._news.num_peers
 
     @property

@@ -50,7 +50,7 @@ class Waiting:
             min_peers=run.manifest.sync.min_peers,
             counts_paused=run.manifest.has_local_data,
         )
-        if run.directory.level and run.bootstrap_record:  # this peer sees only a part of the swarm
+        if run.bootstrap_record and not run.directory.sees_all:
             return seen.model_copy(update={"num_ready": max(seen.num_ready, run.bootstrap_record.num_ready)})
         return seen
 

@@ -29,7 +29,7 @@ from node.rounds.timetable import Timetable
 from node.rounds.uplink_warning import UplinkWarning
 from node.swarm.session import Session
 from protocol.deadlines import URGENT_POLL_S
-from protocol.discovery.directory import bucket_to_visit
+from protocol.discovery.buckets import bucket_to_visit
 from protocol.run.invitations import machine_of
 from protocol.run.records import ExchangeNote, LedgerState
 from protocol.run.sizes import exchange_plan
@@ -280,7 +280,7 @@ class RoundLoop:
         if times.is_due(round, every_s=times.planned_s):  # in between, heartbeats keep the directory up to date
             visit = times.num_intervals(round, every_s=times.planned_s)
             await self._run.directory.refresh(extra=bucket_to_visit(run, visit, own))
-        candidates = self._run.with_own_part(self._session.node.speed_groups.trainers) | self._run.replicas
+        candidates = self._run.with_own_part(self._session.node.speed_groups.trainers | self._run.directory.candidates)
         return await self.partners.exchange(update, candidates, round=round, ledger=ledger, limits=limits)
 
     async def _decline_missed_rounds(self) -> None:

@@ -21,7 +21,7 @@ from node.status.timeline import Timeline
 from node.status.web import serve_web
 from node.swarm.announcement import Announcement
 from node.swarm.swarm_node import HeartbeatCallback, LocalResources, SwarmNode
-from protocol.deadlines import LONG_PATIENCE_S
+from protocol.deadlines import LONG_PATIENCE_S, SURVEY_S
 from protocol.errors import LlmNodeError, UserError
 from protocol.run.records import KnownSite, SiteNote, TrainerRecord, without_stage_peers
 from protocol.run.signed_manifest import SignedManifest
@@ -76,9 +76,9 @@ class StatusNode(SwarmNode):
 
     def services(self) -> list[HeartbeatCallback]:
         if self._http is not None:
-            return [*super().services(), self._survey, self._extend_timeline, self._ask_bootstrap_node]
+            return [*super().services(), self._read_other_buckets, self._extend_timeline, self._ask_bootstrap_node]
         if self.transport.peer_id == self.facts.bootstrap_node:
-            return [*super().services(), self._survey, self._extend_timeline]
+            return [*super().services(), self._extend_timeline]
         return [*super().services(), self._extend_spare_timeline]
 
     def status(self) -> StatusDocument:
@@ -98,7 +98,7 @@ class StatusNode(SwarmNode):
 
     def known_sites(self) -> list[KnownSite]:
         """Those of a run on local data. The history keeps their notes over a restart."""
-        sees_all = not self.directory.level or self.transport.peer_id == self.facts.bootstrap_node
+        sees_all = self.directory.sees_all
         return known_sites(
             self._history.latest.values(), self.facts, now_s=self.resources.unix_time(), sees_all=sees_all
         )
@@ -179,9 +179,11 @@ class StatusNode(SwarmNode):
             self.facts.ledger.expect_tokens(self.sites().tokens_left)
         self.events.note_disk(self._folder / STATUS_FILE, self._history.problem)
 
-    async def _survey(self) -> None:
-        """Add the peers in other parts of the directory to the history."""
-        self._history.observe(await self.directory.survey(), now_s=self.resources.unix_time())
+    async def _read_other_buckets(self) -> None:
+        """Add the peers that this node does not see to the history, so that its page lists them."""
+        if not self.directory.is_surveyor:
+            self._history.observe(await self.directory.read_other_buckets(), now_s=self.resources.unix_time())
+            await asyncio.sleep(SURVEY_S)
 
     async def _extend_timeline(self) -> None:
         machines = fold_machines(self._history.latest.values())

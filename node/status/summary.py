@@ -45,6 +45,7 @@ from node.status.reports import diverged_majority, invitation_statuses, trusted_
 from node.status.sites import site_statuses
 from node.status.store import SeenRecord, StatusStore
 from node.swarm.amendment_list import describe_amendments
+from node.swarm.census import count_swarm
 from node.swarm.time_left import overhead_left_s
 from protocol.deadlines import FORGET_AFTER_S, GONE_AFTER_S
 from protocol.identity import PeerId
@@ -206,7 +207,6 @@ class _DocumentBuilder:
 
     def _swarm(self, diverged: list[TrainerRecord]) -> SwarmStatus:
         records = self._trainers
-        readers = [record for record in self._live if reads_data(record.stage) and record.ending is None]
         ending = self._ending()
         round_left_s = None if ending else self._round_left_s()
         run_left_s = None if ending else self._run_left_s(round_left_s)
@@ -222,8 +222,8 @@ class _DocumentBuilder:
             run_left_s=0.0 if self._facts.has_ended else run_left_s,
             done_fraction=1.0 if ending else self._done_fraction(),
             epochs=self._facts.ledger.epochs if self._manifest.counts_epochs else None,
-            tokens_per_s=math.fsum(record.tokens_per_s for record in readers if record.state != "waiting"),
-            tokens=sum(record.tokens for record in records if reads_data(record.stage)),
+            tokens_per_s=self._tokens_per_s(),
+            tokens=self._tokens(),
             **losses._asdict(),
             gradient_norm=self._gradient_norm(),
             has_diverged=bool(diverged),
@@ -266,10 +266,9 @@ class _DocumentBuilder:
         if total_rounds := self._facts.total_rounds:
             passed_s = 0.0 if round_left_s is None else self._times.length_s(self._round) - round_left_s
             left_s.append(max(0.0, self._times.between_s(self._round, total_rounds) - passed_s))
-        if ledger.units.total and not ledger.last_round:
-            readers = (record for record in self._training if reads_data(record.stage))
-            if speed := math.fsum(map(self._counted_tokens_per_s, readers)):
-                left_s.append(ledger.tokens_left / speed)
+        speed = count_swarm(self._training, self._reputations).tokens_per_s
+        if speed and ledger.units.total and not ledger.last_round:
+            left_s.append(ledger.tokens_left / speed)
         return min(left_s) + self._overhead_left_s() if left_s else None
 
     def _overhead_left_s(self) -> float:
@@ -284,13 +283,16 @@ class _DocumentBuilder:
         ]
         return median_low(overheads_s) if overheads_s else 0.0
 
-    def _counted_tokens_per_s(self, record: TrainerRecord) -> float:
-        """The part of the peer's speed that counts towards the run's length."""
-        if record.is_trusted:
-            return record.tokens_per_s
-        if not self._reputations.is_verified(record.peer):
-            return 0.0
-        return min(record.tokens_per_s, self._reputations.max_tokens_per_s(record.peer))
+    def _tokens_per_s(self) -> float:
+        """Of the peers whose updates are used. In a run without audits, the speeds of public peers are only claims."""
+        training = [record for record in self._training if record.ending is None]
+        claimed = (record.tokens_per_s for record in training if self._standing(record) == "unaudited")
+        return count_swarm(training, self._reputations).tokens_per_s + math.fsum(claimed)
+
+    def _tokens(self) -> int:
+        """The tokens of trusted peers, those that were counted of verified ones, and the claims of unaudited ones."""
+        believed = (r for r in self._trainers if reads_data(r.stage) and self._standing(r) in ("trusted", "unaudited"))
+        return sum(record.tokens for record in believed) + self._facts.ledger.public_tokens
 
     def _done_fraction(self) -> float | None:
         fractions = []

@@ -5,6 +5,7 @@ from collections.abc import Iterable, Mapping
 
 from averaging.defence.reputations import Reputations
 from node.swarm.announcement import Announcement
+from node.swarm.census import count_swarm
 from node.swarm.progress import Progress
 from node.swarm.round_clock import RoundClock
 from node.swarm.time_left import WorkLeft
@@ -21,6 +22,7 @@ from protocol.run.records import (
     LedgerState,
     PeerRecord,
     SnapshotRef,
+    SwarmCount,
     TrainerRecord,
     of_role,
     reads_data,
@@ -115,8 +117,7 @@ class RunState:
     def replace_ledger(self, state: LedgerState) -> None:
         """Call this when this peer has loaded other weights."""
         self.facts.trained.replace(state)
-        own = self.directory.all_records.get(self.peer)
-        self.facts.read_ledgers(self.directory.peers.values(), own=own)
+        self.facts.read_ledgers(self.directory.ledger_records, own=self.directory.own_record)
 
     @property
     def is_outpaced(self) -> bool:
@@ -144,8 +145,8 @@ class RunState:
         return ahead - behind > max(self._usual_lag_units(), FAR_BEHIND_FRACTION * ahead)
 
     def _usual_lag_units(self) -> float:
-        period_tokens = self._counted_tokens_per_s() * exchange_plan(self.manifest).num_slices * self.round_s
-        return USUAL_LAG_PERIODS * period_tokens / self.facts.ledger.unit_tokens + len(self.directory.trainers) + 1
+        period_tokens = self.swarm.tokens_per_s * exchange_plan(self.manifest).num_slices * self.round_s
+        return USUAL_LAG_PERIODS * period_tokens / self.facts.ledger.unit_tokens + self.swarm.num_trainers
 
     def has_more_training(self, ledger: LedgerState, *, than: LedgerState) -> bool:
         """A work unit is marked before its first step, so marks without a step do not count."""
@@ -213,7 +214,7 @@ class RunState:
         known = self.facts.total_rounds or math.inf
         if not self.facts.ledger.units.total or self.facts.ledger.last_round:
             return known
-        if not (tokens_per_s := self._counted_tokens_per_s()):
+        if not (tokens_per_s := self.swarm.tokens_per_s):
             return known
         position = self._progress.round if self.clock.started_at_s is None else self.clock.position
         return min(known, self.facts.times.after(position, self.facts.ledger.tokens_left / tokens_per_s))
@@ -224,7 +225,7 @@ class RunState:
         length = self.facts.control.length(self.manifest)
         if not (tokens_per_s := self.tokens_per_s):
             return math.inf
-        fraction = tokens_per_s / (self._counted_tokens_per_s() or tokens_per_s)
+        fraction = tokens_per_s / (self.swarm.tokens_per_s or tokens_per_s)
         run_s = self.facts.times.elapsed_s(self.facts.total_rounds or math.inf)
         return min(fraction * (length.total_tokens or math.inf), tokens_per_s * run_s)
 
@@ -238,7 +239,7 @@ class RunState:
         return WorkLeft(
             tokens=facts.ledger.tokens_left if facts.ledger.units.total else math.inf,
             limit_s=facts.times.between_s(max(round, self._progress.round), facts.total_rounds or math.inf),
-            others_tokens_per_s=max(0.0, self._counted_tokens_per_s() - self.tokens_per_s),
+            others_tokens_per_s=max(0.0, self.swarm.tokens_per_s - self.tokens_per_s),
         )
 
     @property
@@ -264,17 +265,19 @@ class RunState:
         member = self._membership.member(peer)
         return member is not None and member.is_trusted
 
-    def _counted_tokens_per_s(self) -> float:
-        """The speed at which the ledger fills."""
-        directory, reputations = self.directory, self.reputations
-        speeds = [
-            r.tokens_per_s if r.is_trusted else min(r.tokens_per_s, reputations.max_tokens_per_s(peer))
-            for peer, r in of_role(TrainerRecord, directory.neighbours).items()
-            if r.state == "training" and reads_data(r.stage)
-        ]
-        if (self.member.is_trusted or reputations.is_verified(self.peer)) and reads_data(self.stage):
-            speeds.append(self.tokens_per_s)
-        return sum(speeds) * (1 << directory.level)  # the neighbours are one bucket of the directory
+    @property
+    def swarm(self) -> SwarmCount:
+        """The size of the swarm, and the speed at which its ledger fills (node/swarm/census.py)."""
+        directory = self.directory
+        if directory.census is not None and not directory.sees_all:
+            return directory.census.count
+        others = count_swarm(directory.trainers.values(), self.reputations)
+        if (self.member.is_trusted or self.reputations.is_verified(self.peer)) and reads_data(self.stage):
+            # Our own record may not have our speed yet.
+            return SwarmCount(
+                num_trainers=others.num_trainers + 1, tokens_per_s=others.tokens_per_s + self.tokens_per_s
+            )
+        return others
 
     @property
     def bootstrap_record(self) -> BootstrapRecord | None:

@@ -30,6 +30,7 @@ from node.runtime.home import keep_local_addresses
 from node.runtime.pins import Pins
 from node.swarm.amendment_list import AmendmentWatch
 from node.swarm.announcement import Announcement
+from node.swarm.census import Surveyor
 from node.swarm.control_gossip import ControlGossip
 from node.swarm.node_clock import NodeClock
 from node.units import duration
@@ -130,6 +131,9 @@ class SwarmNode:
             is_trusted=member.is_trusted,
             unix_time=resources.unix_time,
         )
+        self.directory.on_census = self.reputations.read_census
+        self.directory.layout.is_verified = member.is_trusted
+        self._surveyor = Surveyor(self.directory, facts=facts, reputations=self.reputations)
         self._num_saved_verdicts = 0
         with contextlib.suppress(OSError):
             consequence = "public peers are audited again"
@@ -164,7 +168,13 @@ class SwarmNode:
 
     def services(self) -> list[HeartbeatCallback]:
         """What every node does after each heartbeat, whether it trains or not."""
-        return [self.control_gossip.poll, self.clock.poll, self._update_speed_groups, self._save_reputations]
+        return [
+            self.control_gossip.poll,
+            self.clock.poll,
+            self._surveyor.poll,
+            self._update_speed_groups,
+            self._save_reputations,
+        ]
 
     def on_heartbeat(self, callback: HeartbeatCallback) -> None:
         """Run `callback` after every heartbeat, unless its last run is still in progress. A slow callback does not delay
@@ -288,10 +298,11 @@ class SwarmNode:
         return not usable or self.transport.peer_id == self.facts.bootstrap_node
 
     async def _read_directory(self) -> None:
-        await self.directory.refresh()
-        own = self.directory.all_records.get(self.transport.peer_id)
-        self.facts.read_ledgers(self.directory.peers.values(), own=own)
-        self.reputations.read(of_role(WeightsRecord, self.directory.all_records).values())
+        directory, reputations = self.directory, self.reputations
+        await directory.refresh()
+        self.facts.read_ledgers(directory.ledger_records, own=directory.own_record)
+        reputations.read(of_role(WeightsRecord, directory.all_records).values())
+        directory.layout.is_verified = reputations.is_trusted or reputations.is_lately_verified(self.transport.peer_id)
 
     async def _save_reputations(self) -> None:
         if self.reputations.num_changes != self._num_saved_verdicts:

@@ -1,17 +1,11 @@
 """The directory: which peers take part in a run.
 
 Every few seconds each peer publishes its record (protocol/run/records.py) in the DHT, under the key
-`<run>/peers/<level>/<bucket>` and the subkey `<peer id>`. Buckets limit the number of records per key: level ℓ has 2^ℓ
-buckets, and the first ℓ bits of the SHA-256 of the id of a peer's machine are its bucket. A peer chooses the level ℓ at which its
-bucket holds about 32 records. It publishes and reads at ℓ and ℓ + 1, so peers whose levels differ by one still find
-each other. A small swarm has one bucket. A peer reads its bucket at all levels the first time, while it finds no
-trainer, and every 20th time. So newcomers and separated groups find the other peers. Every peer then also finds the
-bootstrap nodes, because these publish at level 0, too. `survey` reads the buckets of the whole swarm, for the status
-page. Speed groups (protocol/discovery/speed_groups.py) work in the same way, with their name instead of `peers` in the key.
+`<run>/peers/<level>/<bucket>` and the subkey `<peer id>`, and reads its own bucket (buckets.py). Speed groups
+(speed_groups.py) work in the same way, with their name instead of `peers` in the key.
 
-Peers with a public invitation can create any number of identities. They could fill the buckets, or spread the swarm over
-so many buckets that honest peers no longer meet. So in a run with public peers, some trusted nodes also publish under the
-key `<run>/trusted/0/0`, which only trusted nodes hold.
+The *surveyors* are the bootstrap node and a few trusted peers. They read all buckets, and publish in all of them. So they see the
+whole swarm, and every peer sees them. One of them also publishes the census (node/swarm/census.py).
 
 A peer counts as gone when its `sequence` has not grown for GONE_AFTER_S on our own clock. Records stay in the DHT a
 minute longer, because the clocks of the machines that set and check the expiry may differ. Peers that are gone are
@@ -20,20 +14,21 @@ remembered, so that an attacker cannot make them appear alive by storing their l
 
 import asyncio
 import contextlib
-import functools
-import hashlib
 import logging
 import math
 import re
-from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
+from functools import cached_property
 
-from protocol.deadlines import FORGET_AFTER_S, GONE_AFTER_S, MAX_SILENCE_S, RECORD_TTL_S, REFRESH_S
+from protocol.deadlines import FORGET_AFTER_S, GONE_AFTER_S, MAX_SILENCE_S, RECORD_TTL_S
+from protocol.discovery.buckets import ALL_PEERS, Bucket, Layout, digest_of
 from protocol.errors import ProtocolError, TransportError
 from protocol.identity import Identity, PeerId, RunId
 from protocol.run.membership import Membership
 from protocol.run.records import (
+    MAX_LEVEL,
+    CensusRecord,
     MachineRecord,
     PeerRecord,
     StageRecord,
@@ -42,36 +37,24 @@ from protocol.run.records import (
     pack_record,
     unpack_record,
 )
-from protocol.wire.transport import Dht, DhtEntry
+from protocol.wire.transport import Dht
 
 logger = logging.getLogger(__name__)
-BUCKET_RECORDS = 32
-"""A peer goes up a level when its bucket holds more records than this."""
+NUM_SURVEYING_PEERS = 3
+"""Besides the bootstrap node."""
+MAX_FEW_TRUSTED = 32
+"""So few trusted trainers would seldom meet in a public crowd. So they also average with surveyors from other buckets."""
 MAX_LIFE_S = RECORD_TTL_S + MAX_SILENCE_S
 """A DHT entry may expire at most this long after its record was made, by the clock of the peer that made it."""
-_MAX_LEVEL = 16
-_FULL_READ_EVERY = 20
-"""One in this many calls of `refresh` reads all levels."""
-_NUM_VISITED = 8
-"""Number of other buckets that a peer remembers."""
-_SURVEY_CALLS = 6
-"""This many calls of `survey` read the whole swarm. With one per heartbeat, they take less than GONE_AFTER_S."""
-_MAX_SURVEYED = 64
-"""One call of `survey` reads at most this many buckets of a level, even if false records suggest a huge swarm."""
 _MAX_SIGHTINGS = 2048
 """Maximum number of peers in memory. To make room, the peer that has been gone the longest is forgotten, but never a
 live one."""
-_MAX_SIGHTINGS_PER_INVITATION = 512
+_MAX_SIGHTINGS_PER_INVITATION = 1024
 """The part of _MAX_SIGHTINGS that one public invitation may take."""
 _MAX_PUBLIC_SIGHTINGS = 1536
 """The part that all public invitations together may take."""
-_TRUSTED = "trusted"
-_ENOUGH_TRUSTED = 8
-"""A peer that has this many trusted peers in its bucket does not use the key of the trusted ones."""
 _SHARED_READ_S = 1.0
 """The stage peers of a machine share a read of the directory for this long."""
-_ALL_PEERS = "peers"
-"""Name of the group that contains all peers of a run. For the other groups, see protocol/discovery/speed_groups.py."""
 _KEY = re.compile(r"([0-9a-f]{64})/([a-z0-9]{1,8})/(0|[1-9][0-9]?)/(0|[1-9][0-9]{0,5})")
 
 
@@ -81,22 +64,6 @@ def speed_groups_of(record: PeerRecord) -> list[str]:
         return []
     number = math.floor(math.log2(max(record.tokens_per_s, 1.0)))
     return [f"speed{number}", f"speed{number + 1}"]
-
-
-def bucket_key(run: RunId, level: int, digest: bytes, *, group: str = _ALL_PEERS) -> str:
-    """The DHT key of the bucket whose number is the first `level` bits of `digest`."""
-    return f"{run}/{group}/{level}/{int.from_bytes(digest[:8]) >> (64 - level)}"
-
-
-def bucket_to_visit(run: RunId, round: int, peer: PeerId) -> bytes:
-    """A hash whose first bits are the bucket that `peer` reads in `round` besides its own (see `Directory.refresh`).
-
-    Two peers can only exchange weights if each has the other's record. So buckets are paired: if peer a reads the
-    bucket of peer b, then b reads the bucket of a. The pairs change each round, so that weights are averaged across the
-    whole swarm and not only within buckets.
-    """
-    drawn = hashlib.sha256(f"{run}/bucket/{round}".encode()).digest()
-    return bytes(a ^ b for a, b in zip(drawn, _digest(peer), strict=True))
 
 
 def validate_entry(key: str, subkey: str, value: bytes, expires_at_s: float) -> bool:
@@ -109,24 +76,29 @@ def validate_entry(key: str, subkey: str, value: bytes, expires_at_s: float) -> 
     place = _KEY.fullmatch(key)
     if place is None:
         return False
-    run, group, level = RunId(place[1]), place[2], int(place[3])
     try:
-        record = unpack_record(value, run=run)
+        record = unpack_record(value, run=RunId(place[1]))
     except ProtocolError:
         return False
-    if level > _MAX_LEVEL + 1 or key != bucket_key(run, level, _digest(record.machine), group=group):
+    is_in_place = _belongs_in(record, Bucket(int(place[3]), int(place[4])), group=place[2])
+    return is_in_place and subkey == _subkey(record) and expires_at_s <= record.sent_at_s + MAX_LIFE_S
+
+
+def _belongs_in(record: PeerRecord, bucket: Bucket, *, group: str) -> bool:
+    if bucket.level > MAX_LEVEL or bucket.number >> bucket.level or group not in (ALL_PEERS, *speed_groups_of(record)):
         return False
-    is_member = group == _ALL_PEERS or (group == _TRUSTED and record.is_trusted) or group in speed_groups_of(record)
-    return is_member and record.peer == subkey and expires_at_s <= record.sent_at_s + MAX_LIFE_S
+    if isinstance(record, CensusRecord):
+        return record.is_trusted and bucket == (record.level, record.bucket)
+    return record.is_trusted or bucket == Bucket.of(digest_of(record.machine), bucket.level)  # it may be a surveyor
+
+
+def _subkey(record: PeerRecord) -> str:
+    return f"{record.peer}/census" if record.role == "census" else record.peer
 
 
 def is_newer_record(record: PeerRecord, *, than: PeerRecord) -> bool:
     """Sequences follow the clock. So a peer whose time has moved back has lower ones after its next start."""
     return record.sequence > than.sequence or record.sent_at_s > than.sent_at_s + GONE_AFTER_S
-
-
-def _digest(peer: str) -> bytes:
-    return hashlib.sha256(peer.encode(errors="surrogatepass")).digest()
 
 
 @dataclass(slots=True)
@@ -136,8 +108,43 @@ class _Sighting:
     record: PeerRecord
     grown_at_s: float
     """Loop time at which the record's sequence last grew."""
-    near_at_s: float = -math.inf
-    """Loop time at which the record was last found in our own bucket."""
+    bucket: Bucket | None = None
+    """Where that record was found."""
+
+
+@dataclass(frozen=True)
+class _View:
+    """The live records after one read of the directory. Many tasks need the same selections, so these are cached."""
+
+    alive: Mapping[PeerId, PeerRecord]
+    num_rollbacks: int | None
+
+    def is_current(self, record: PeerRecord) -> bool:
+        """Whether a record's weights are of the same history as ours. A rollback begins a new history."""
+        return self.num_rollbacks in (None, record.num_rollbacks) or record.role == "bootstrap"
+
+    @cached_property
+    def peers(self) -> dict[PeerId, PeerRecord]:
+        return {peer: r for peer, r in self.alive.items() if r.state != "leaving" and self.is_current(r)}
+
+    @cached_property
+    def trainers(self) -> dict[PeerId, TrainerRecord]:
+        return {peer: r for peer, r in of_role(TrainerRecord, self.peers).items() if r.state == "training"}
+
+    @cached_property
+    def trusted_trainers(self) -> dict[PeerId, TrainerRecord]:
+        return {peer: record for peer, record in self.trainers.items() if record.is_trusted}
+
+    @cached_property
+    def surveyors(self) -> list[PeerRecord]:
+        return _surveyors_among(self.alive.values())
+
+
+def _surveyors_among(records: Iterable[PeerRecord]) -> list[PeerRecord]:
+    nodes = [r for r in records if r.is_trusted and r.state != "leaving" and r.machine == r.peer]
+    peers = [record for record in nodes if record.role != "bootstrap"]
+    peers.sort(key=lambda r: (r.state not in ("training", "serving"), r.is_throttled, r.peer))
+    return [*(record for record in nodes if record.role == "bootstrap"), *peers[:NUM_SURVEYING_PEERS]]
 
 
 class Directory:
@@ -148,13 +155,14 @@ class Directory:
     """
 
     def __init__(
-        self, *, dht: Dht, identity: Identity, run: RunId, group: str = _ALL_PEERS, membership: Membership | None = None
+        self, *, dht: Dht, identity: Identity, run: RunId, group: str = ALL_PEERS, membership: Membership | None = None
     ) -> None:
         self.membership = membership
-        self._trusted_key = bucket_key(run, 0, bytes(8), group=_TRUSTED) if group == _ALL_PEERS else None
-        self._read_trusted_at_s = -math.inf
-        self._has_room_among_trusted = True
-        self.level = 0
+        self.layout = Layout()
+        self.census: CensusRecord | None = None
+        """The newest census of our own bucket. It stays when no new one comes; see `has_recent_census`."""
+        self.on_census: Callable[[CensusRecord], None] = lambda census: None
+        """Called with each new census of any bucket that is read."""
         self.num_failed_reads = 0
         """Reads that failed because of the network. The records found before are kept."""
         self.is_shared_identity = False
@@ -162,40 +170,85 @@ class Directory:
         self._dht = dht
         self._identity = identity
         self._run = run
-        self._key = functools.partial(bucket_key, run, group=group)
+        self._group = group
         self._own: dict[PeerId, PeerRecord] = {}
         """Our own last record; empty before the first `publish`."""
-        self._own_digest = _digest(identity.peer_id)
-        self._alive: dict[PeerId, PeerRecord] = {}
+        self._own_digest = digest_of(identity.peer_id)
+        self._alive: Mapping[PeerId, PeerRecord] = {}
+        self._cached_view = _View(self._alive, None)
         self._sightings: dict[PeerId, _Sighting] = {}
-        self._visited: deque[int] = deque(maxlen=_NUM_VISITED)
-        """Number of trainers in each of the other buckets that were read last."""
-        self._sees_others = False
-        self._num_refreshes = 0
+        self._census_times: dict[Bucket, float] = {}
+        """The `sent_at_s` of the last census that was passed to `on_census`."""
+        self._read_at_s: dict[Bucket, float] = {}
+        self._surveyed_at_s = -math.inf
+        self._visited_digest = self._own_digest
         self._refreshed_at_s = -math.inf
         self._refreshing = asyncio.Lock()
         """Held by the stage peer that reads the directory for all of them."""
-        self._next_surveyed = 0
+
+    @property
+    def level(self) -> int:
+        """The level of the trusted and verified peers; 0 if they share one bucket."""
+        return self.layout.levels.verified
+
+    @property
+    def sees_all(self) -> bool:
+        """Whether `peers` has all trusted and verified peers of the swarm. A surveyor also sees all others."""
+        return not self.level or asyncio.get_running_loop().time() <= self._surveyed_at_s + 2 * MAX_SILENCE_S
+
+    @property
+    def has_recent_census(self) -> bool:
+        """False while no trusted node is online."""
+        return self.census is not None and self.layout.has_recent_census(asyncio.get_running_loop().time())
+
+    @property
+    def surveyors(self) -> list[PeerId]:
+        """The bootstrap node if it is online, and then the first trusted peers. This node may be one of them.
+
+        A node surveys unless it sees enough others that come before it. All peers see these, so all get the same list.
+        """
+        return [PeerId(record.peer) for record in _surveyors_among([*self._view.surveyors, *self._own.values()])]
+
+    @property
+    def is_surveyor(self) -> bool:
+        return self._group == ALL_PEERS and self._identity.peer_id in self.surveyors
+
+    @property
+    def own_record(self) -> PeerRecord | None:
+        """None before the first `publish`."""
+        return self._own.get(self._identity.peer_id)
+
+    @property
+    def ledger_records(self) -> list[PeerRecord]:
+        """The records whose ledgers add up to that of the swarm. The census stands in for the peers that we do not see."""
+        return [*self.peers.values(), *([] if self.census is None or self.sees_all else [self.census])]
+
+    @property
+    def _view(self) -> _View:
+        num_rollbacks = None if self.membership is None else self.membership.facts.control.num_rollbacks
+        if self._cached_view.alive is not self._alive or self._cached_view.num_rollbacks != num_rollbacks:
+            self._cached_view = _View(self._alive, num_rollbacks)
+        return self._cached_view
 
     @property
     def all_records(self) -> Mapping[PeerId, PeerRecord]:
         """The newest record of every live peer, including those that are leaving and ourselves."""
-        return self._own | self._alive
+        return {**self._own, **self._alive}
 
     @property
     def peers(self) -> Mapping[PeerId, PeerRecord]:
         """The newest record of every other peer that is alive and not leaving."""
-        return {peer: r for peer, r in self._alive.items() if r.state != "leaving" and self._is_current(r)}
+        return self._view.peers
 
     @property
     def trainers(self) -> dict[PeerId, TrainerRecord]:
         """Those of `peers` that are training now."""
-        return {peer: r for peer, r in of_role(TrainerRecord, self.peers).items() if r.state == "training"}
+        return dict(self._view.trainers)
 
     @property
     def trusted_trainers(self) -> dict[PeerId, TrainerRecord]:
         """Those of `trainers` that may vouch for snapshots, the time and the final model."""
-        return {peer: record for peer, record in self.trainers.items() if record.is_trusted}
+        return dict(self._view.trusted_trainers)
 
     @property
     def handing_over(self) -> dict[PeerId, TrainerRecord]:
@@ -204,13 +257,18 @@ class Directory:
 
     @property
     def neighbours(self) -> Mapping[PeerId, PeerRecord]:
-        """The `peers` that share a bucket with us, and therefore have our record, too.
+        """The `peers` that share a bucket with us, and the bootstrap node.
 
         The peers of a pipeline need each other's records, and a peer from another bucket may not have ours.
         """
-        now_s = asyncio.get_running_loop().time()
-        near = {peer for peer, seen in self._sightings.items() if now_s - seen.near_at_s <= GONE_AFTER_S}
-        return {peer: record for peer, record in self.peers.items() if peer in near}
+        if not (level := self.level):
+            return self.peers
+        own = Bucket.of(self._own_digest, level)
+        return {
+            peer: record
+            for peer, record in self.peers.items()
+            if record.role == "bootstrap" or Bucket.of(digest_of(record.machine), level) == own
+        }
 
     @property
     def machines(self) -> dict[PeerId, MachineRecord]:
@@ -237,9 +295,37 @@ class Directory:
             for peer, sighting in self._sightings.items()
             if now_s - sighting.grown_at_s <= FORGET_AFTER_S
             and peer not in present
-            and self._is_current(sighting.record)
+            and self._view.is_current(sighting.record)
             and self._is_still_valid(sighting.record)
         }
+
+    @property
+    def candidates(self) -> dict[PeerId, TrainerRecord]:
+        """Those of `trainers` with which this peer may average now. They have our record, and follow the same rule.
+
+        They are in our bucket or in the visited one. That also holds for surveyors, or all peers would propose to them at once.
+        """
+        if not (self.layout.levels.unverified and self.has_recent_census):
+            return self.trainers
+        return {peer: record for peer, record in self._view.trainers.items() if self._is_candidate(record)}
+
+    def _is_candidate(self, record: TrainerRecord) -> bool:
+        has_few_trusted = self.census is not None and self.census.num_trusted <= MAX_FEW_TRUSTED
+        if has_few_trusted and all(r.is_trusted for r in (record, *self._own.values())):
+            return True
+        level = max(self.layout.own_level, self._home_of(record).level)
+        ours = (Bucket.of(self._own_digest, level), Bucket.of(self._visited_digest, level))
+        return Bucket.of(digest_of(record.machine), level) in ours
+
+    def _home_of(self, record: PeerRecord) -> Bucket:
+        """The bucket in which another peer publishes, not counting those of a survey."""
+        found = None if record.is_trusted else self._sightings[PeerId(record.peer)].bucket
+        return found or Bucket.of(digest_of(record.machine), self.level)
+
+    def peers_in(self, bucket: Bucket) -> dict[PeerId, PeerRecord]:
+        """The peers that publish in this bucket, which may include this one."""
+        own = self._own if bucket == self._own_bucket else {}
+        return own | {peer: record for peer, record in self.peers.items() if self._home_of(record) == bucket}
 
     def silence_s(self, machine: PeerId) -> float:
         """The time since the last new record from a machine or one of its stage peers."""
@@ -250,94 +336,105 @@ class Directory:
         """Do not wait GONE_AFTER_S for a machine and its stage peers. Their next records bring them back."""
         for peer, seen in self._sightings.items():
             if seen.record.machine == machine and peer in self._alive:
-                del self._alive[peer]
                 seen.grown_at_s -= GONE_AFTER_S
+        self._alive = {peer: record for peer, record in self._alive.items() if record.machine != machine}
 
     async def publish(self, record: PeerRecord) -> bool:
         """Publish our own record; returns whether any peer has stored it. Network failures are not raised."""
         assert record.run == self._run
-        value = pack_record(record, self._identity)
         self._own = {self._identity.peer_id: record}
-        levels = {self.level, self.level + 1} | ({0} if record.role == "bootstrap" else set())
-        async with asyncio.TaskGroup() as group:
-            stores = [group.create_task(self._store(self._key(level, self._own_digest), value)) for level in levels]
-            if record.is_trusted and (self._has_room_among_trusted or record.role == "bootstrap"):
-                stores += [group.create_task(self._store(key, value)) for key in self._needed_trusted_keys()]
-        return any(store.result() for store in stores)
+        self.layout.is_verified |= record.is_trusted
+        now_s = asyncio.get_running_loop().time()
+        if record.state == "leaving" and now_s <= self._surveyed_at_s + GONE_AFTER_S:
+            return await self._store(record, self.layout.all_buckets(now_s))
+        return await self._store(record, self._own_buckets(self.layout.published_levels))
 
     async def refresh(self, *, extra: bytes | None = None) -> Mapping[PeerId, PeerRecord]:
         """Read the directory again, and return the new `peers`. `extra` is one more bucket, from `bucket_to_visit`.
 
-        Network failures are counted in `num_failed_reads` and not raised. If this is cancelled, `peers` stays as it was.
+        Network failures are counted in `num_failed_reads` and not raised.
         """
-        reads_all_levels = not self._sees_others or self._num_refreshes % _FULL_READ_EVERY == 0
-        levels = range(_MAX_LEVEL + 1) if reads_all_levels else range(self.level, self.level + 2)
-        own = {level: self._key(level, self._own_digest) for level in levels}
-        keys = set(own.values())
-        visited = [] if extra is None else [self._key(level, extra) for level in (self.level, self.level + 1)]
-        keys.update(visited)
-        if asyncio.get_running_loop().time() >= self._read_trusted_at_s + REFRESH_S:
-            keys.update(self._needed_trusted_keys())
-        async with asyncio.TaskGroup() as group:
-            reads = {key: group.create_task(self._read(key)) for key in keys}
+        loop = asyncio.get_running_loop()
+        layout = self.layout
+        buckets = self._own_buckets(layout.read_levels)
+        if extra is not None:
+            self._visited_digest = extra
+            buckets |= {Bucket.of(extra, level) for level in layout.read_levels}
+        await self._update_from(buckets)
+        if self._group == ALL_PEERS and layout.is_search_due(loop.time()):
+            await self._search_all_levels()
+        elif new := self._own_buckets(layout.read_levels) - buckets:  # a census has named other levels
+            await self._update_from(new)
+        self._refreshed_at_s = loop.time()
+        return self.peers
+
+    async def survey(self) -> None:
+        """Read all buckets that a heartbeat leaves out, and publish our last record there."""
+        loop = asyncio.get_running_loop()
+        buckets = set(self.layout.all_buckets(loop.time())) - self._own_buckets(self.layout.published_levels)
+        if buckets and (own := self.own_record) is not None:
+            await asyncio.gather(self._store(own, buckets), self._update_from(buckets))
+        self._surveyed_at_s = loop.time()
+
+    async def publish_census(
+        self, census: CensusRecord, *, for_bucket: Callable[[CensusRecord, Bucket], CensusRecord]
+    ) -> None:
+        """Publish a census in all buckets of its levels and of the former ones. `for_bucket` completes each version."""
         now_s = asyncio.get_running_loop().time()
-        found = {key: self._update_sightings(read.result(), now_s) for key, read in reads.items()}
-        if self._trusted_key in found:
-            listed = [entry.subkey for entry in reads[self._trusted_key].result()]
-            self._has_room_among_trusted = len(listed) < BUCKET_RECORDS or self._identity.peer_id in listed
-            self._read_trusted_at_s = now_s
+        self.layout.follow(census, now_s)
+        async with asyncio.TaskGroup() as tasks:
+            for bucket in self.layout.all_buckets(now_s):
+                version = for_bucket(census.model_copy(update={"level": bucket.level, "bucket": bucket.number}), bucket)
+                self._note_census(version, now_s)
+                tasks.create_task(self._store(version, [bucket]))
+
+    async def read_other_buckets(self) -> list[PeerRecord]:
+        """The records in all buckets that a heartbeat leaves out, which may include old ones.
+
+        They are not added to `peers`, because those peers do not have our record and would refuse to exchange weights.
+        """
+        now_s = asyncio.get_running_loop().time()
+        buckets = set(self.layout.all_buckets(now_s)) - self._own_buckets(self.layout.read_levels)
+        return [record for found in await asyncio.gather(*map(self._read, sorted(buckets))) for record in found]
+
+    @property
+    def _own_bucket(self) -> Bucket:
+        return Bucket.of(self._own_digest, self.layout.own_level)
+
+    def _own_buckets(self, levels: Iterable[int]) -> set[Bucket]:
+        """Surveyors also use level 0, so that they meet even if they disagree about the levels."""
+        return {Bucket.of(self._own_digest, level) for level in (*levels, *[0] * self.is_surveyor)}
+
+    async def _search_all_levels(self) -> None:
+        found = await self._update_from(self._own_buckets(range(MAX_LEVEL + 1)))
+        num_others = {
+            bucket.level: sum(record.peer in self.peers for record in records) for bucket, records in found.items()
+        }
+        self.layout.note_search(num_others, asyncio.get_running_loop().time())
+
+    async def _update_from(self, buckets: Iterable[Bucket]) -> dict[Bucket, list[PeerRecord]]:
+        """Read these buckets, and update `peers`."""
+        ordered = sorted(buckets)
+        found = dict(zip(ordered, await asyncio.gather(*map(self._read, ordered)), strict=True))
+        now_s = asyncio.get_running_loop().time()
+        for bucket, records in found.items():
+            for record in records:
+                self._note_record(record, bucket, now_s)
+            self._read_at_s[bucket] = now_s
         self._alive = {
             peer: sighting.record
             for peer, sighting in self._sightings.items()
             if now_s - sighting.grown_at_s <= GONE_AFTER_S and self._is_still_valid(sighting.record)
         }
-        self._num_refreshes += 1
-        self._refreshed_at_s = now_s
-        # Bootstrap nodes do not count, because they publish at level 0 in swarms of any size. A machine counts once.
-        trainers = {peer for peer, r in self._alive.items() if r.role != "bootstrap" and r.machine == peer}
-        if visited:
-            self._visited.append(max(len(found[key].keys() & trainers) for key in visited))
-        self._adapt_level({level: len(found[key].keys() & trainers) for level, key in own.items()})
-        for level in {self.level, self.level + 1} & own.keys():
-            for peer, sequence in found[own[level]].items():
-                seen = self._sightings.get(peer)
-                # A peer that has changed its level leaves an older record in its previous bucket.
-                if seen is not None and seen.record.sequence == sequence:
-                    seen.near_at_s = now_s
+        if self.census is not None and not self._is_still_valid(self.census):
+            self.census = None
         if self.membership is not None:
             self.membership.facts.changes.notify()
-        return self.peers
-
-    async def survey(self) -> list[PeerRecord]:
-        """Read the next few buckets of the whole swarm; returns their records, which may include old ones.
-
-        They are not added to `peers`, because peers in other buckets do not have our record and would refuse to
-        exchange weights with us.
-        """
-        keys = set()
-        num_buckets = 2 << self.level  # at the level above ours
-        for _ in range(min(math.ceil(num_buckets / _SURVEY_CALLS), _MAX_SURVEYED)):
-            self._next_surveyed = (self._next_surveyed + 1) % num_buckets
-            start = (self._next_surveyed << (63 - self.level)).to_bytes(8)
-            keys |= {self._key(level, start) for level in (self.level, self.level + 1)}
-        async with asyncio.TaskGroup() as group:
-            reads = [group.create_task(self._read(key)) for key in keys]
-        records = []
-        for read in reads:
-            for entry in read.result():
-                with contextlib.suppress(ProtocolError):
-                    records.append(self._validate(entry.value))
-        return records
+        return found
 
     def _is_still_valid(self, record: PeerRecord) -> bool:
         """Whether the certificate in a record still counts. It is not enough that its peer has another valid one."""
         return self.membership is None or not self.membership.problem(PeerId(record.peer), record.certificate)
-
-    def _is_current(self, record: PeerRecord) -> bool:
-        """Whether a record's weights are of the same history as ours. A rollback begins a new history."""
-        if self.membership is None or record.role == "bootstrap":
-            return True
-        return record.num_rollbacks == self.membership.facts.control.num_rollbacks
 
     def _validate(self, value: bytes) -> PeerRecord:
         """Decode a record. Raises ProtocolError unless it is valid and its peer belongs to the run."""
@@ -353,56 +450,64 @@ class Directory:
                 raise ProtocolError("no peer of this run trains that part of the model")
         return record
 
-    def _needed_trusted_keys(self) -> list[str]:
-        """The key of the trusted nodes if this node needs it, else nothing."""
-        if self._trusted_key is None or self.membership is None or not self.membership.has_public_peers:
-            return []
-        num_trusted = sum(record.is_trusted for record in self.neighbours.values())
-        return [self._trusted_key] if num_trusted < _ENOUGH_TRUSTED else []
+    async def _store(self, record: PeerRecord, buckets: Iterable[Bucket]) -> bool:
+        """Returns whether any node has stored the record."""
+        value = pack_record(record, self._identity)
 
-    async def _store(self, key: str, value: bytes) -> bool:
-        try:
-            return await self._dht.store(
-                key, self._identity.peer_id, value, ttl_s=RECORD_TTL_S, trusted_only=key == self._trusted_key
-            )
-        except TransportError as error:
-            logger.debug("could not publish the record: %s", error)
-            return False
+        async def store_in(bucket: Bucket) -> bool:
+            try:
+                return await self._dht.store(
+                    bucket.key(self._run, self._group), _subkey(record), value, ttl_s=RECORD_TTL_S
+                )
+            except TransportError as error:
+                logger.debug("could not publish the record: %s", error)
+                return False
 
-    async def _read(self, key: str) -> list[DhtEntry]:
+        return any(await asyncio.gather(*map(store_in, sorted(buckets))))
+
+    async def _read(self, bucket: Bucket) -> list[PeerRecord]:
+        """The valid records of the nodes in a bucket. Its census is used at once."""
         try:
-            return await self._dht.get(key, trusted_only=key == self._trusted_key)
+            entries = await self._dht.get(bucket.key(self._run, self._group))
         except TransportError as error:
             self.num_failed_reads += 1
             logger.debug("could not read the directory: %s", error)
             return []
-
-    def _update_sightings(self, entries: list[DhtEntry], now_s: float) -> dict[PeerId, int]:
-        """Use the entries of one bucket. Returns the other peers found there, each with its record's sequence number."""
-        found = {}
+        records = []
         for entry in entries:
-            peer = PeerId(entry.subkey)
-            known = self._sightings.get(PeerId(entry.subkey))
-            try:
-                record = self._validate(entry.value)
-            except ProtocolError as error:
-                # This is normal: the DHT keeps a peer's last record after its invitation was revoked or has expired.
-                logger.debug("ignored a record in the directory: %s", error.reason)
-                continue
-            if record.peer != peer:
-                continue
-            if peer == self._identity.peer_id:
-                self.is_shared_identity |= any(
-                    record.sequence > own.sequence and record.sent_at_s >= own.sent_at_s for own in self._own.values()
-                )
-            elif known or self._make_room(record, now_s):
-                if known is None:
-                    self._sightings[peer] = _Sighting(record, now_s)
-                elif is_newer_record(record, than=known.record):
-                    known.record = record
-                    known.grown_at_s = now_s
-                found[peer] = record.sequence
-        return found
+            # This is normal: the DHT keeps a peer's last record after its invitation was revoked or has expired.
+            with contextlib.suppress(ProtocolError):
+                if _subkey(record := self._validate(entry.value)) == entry.subkey:
+                    records.append(record)
+        censuses = [record for record in records if isinstance(record, CensusRecord) and record.is_trusted]
+        if censuses:
+            self._note_census(max(censuses, key=lambda census: census.sent_at_s), asyncio.get_running_loop().time())
+        return [record for record in records if record.role != "census"]
+
+    def _note_census(self, census: CensusRecord, now_s: float) -> None:
+        bucket = Bucket(census.level, census.bucket)
+        if self.layout.follow(census, now_s) and bucket == self._own_bucket:
+            self.census = census
+        if self._census_times.get(bucket) != census.sent_at_s:
+            self._census_times[bucket] = census.sent_at_s
+            self.on_census(census)
+
+    def _note_record(self, record: PeerRecord, bucket: Bucket, now_s: float) -> None:
+        peer = PeerId(record.peer)
+        known = self._sightings.get(peer)
+        if peer == self._identity.peer_id:
+            self.is_shared_identity |= any(
+                record.sequence > own.sequence and record.sent_at_s >= own.sent_at_s for own in self._own.values()
+            )
+        elif is_newer_record(record, than=known.record) if known else self._make_room(record, now_s):
+            self._sightings[peer] = _Sighting(record, now_s - self._age_s(record, bucket, now_s), bucket)
+
+    def _age_s(self, record: PeerRecord, bucket: Bucket, now_s: float) -> float:
+        """A record that is new to us is fresh, whatever its peer's clock says, if we read its bucket regularly. In any other
+        bucket, it may be the last record of a peer that is gone."""
+        if self.own_record is None or now_s <= self._read_at_s.get(bucket, -math.inf) + GONE_AFTER_S:
+            return 0.0
+        return max(self.own_record.sent_at_s - record.sent_at_s, 0.0)
 
     def _make_room(self, record: PeerRecord, now_s: float) -> bool:
         """Whether a new peer can be remembered. If there is no room, a peer that is gone is forgotten."""
@@ -422,30 +527,6 @@ class Directory:
         del self._sightings[oldest]
         return True
 
-    def _adapt_level(self, num_others: Mapping[int, int]) -> None:
-        """Choose our level from the number of other live peers in our bucket at each level that was read.
-
-        The fullest bucket is at the level that most peers use, so a few attackers at a high level cannot make us move there.
-        We move up when this bucket is too full. We move down when it is less than a quarter full, and other buckets are,
-        too. Otherwise the peers of a bucket that is small by chance would lose contact with the swarm. Peers at
-        neighbouring levels see each other, so we move down by one level at a time.
-        """
-        self._sees_others = any(num_others.values())
-        fullest = max(num_others, key=lambda level: (num_others[level], -level))
-        num_records = num_others[fullest] + 1
-        target = max(0, min(_MAX_LEVEL, fullest + math.ceil(math.log2(num_records / BUCKET_RECORDS))))
-        level = self.level
-        can_compare = bool(self._visited) or any(record.role == "bootstrap" for record in self._own.values())
-        if fullest not in (level, level + 1):
-            level = max(target, fullest)
-        elif target > level:
-            level = target
-        elif fullest == level and can_compare and max([num_records, *self._visited]) < BUCKET_RECORDS / 4:
-            level = max(0, level - 1)
-        if level != self.level:
-            self.level = level
-            self._visited.clear()
-
 
 class StageDirectory(Directory):
     """The directory of a stage peer. It has the same records as that of its machine, which reads the DHT for it."""
@@ -456,6 +537,7 @@ class StageDirectory(Directory):
         super().__init__(dht=machine._dht, identity=identity, run=machine._run, membership=membership)
         self._machine = machine
         self._own_digest = machine._own_digest
+        self.layout = machine.layout
 
     async def publish(self, record: PeerRecord) -> bool:
         machine = self._machine
@@ -463,9 +545,8 @@ class StageDirectory(Directory):
         now_s = asyncio.get_running_loop().time()
         if machine.membership is not None and machine._is_still_valid(record):
             machine.membership.admit(peer, record.certificate)
-        machine._sightings[peer] = _Sighting(record, grown_at_s=now_s, near_at_s=now_s)
-        machine._alive[peer] = record
-        self.level = machine.level
+        machine._sightings[peer] = _Sighting(record, grown_at_s=now_s)
+        machine._alive = {**machine._alive, peer: record}
         return await super().publish(record)
 
     async def refresh(self, *, extra: bytes | None = None) -> Mapping[PeerId, PeerRecord]:
@@ -475,6 +556,8 @@ class StageDirectory(Directory):
             is_old = asyncio.get_running_loop().time() >= machine._refreshed_at_s + _SHARED_READ_S
             if is_old or (extra is not None and machine.level):
                 await machine.refresh(extra=extra)
+        self.census = machine.census
+        self._visited_digest = machine._visited_digest
         self._sightings = {peer: seen for peer, seen in machine._sightings.items() if peer != own}
         self._alive = {peer: r for peer, r in machine.all_records.items() if peer != own and self._is_still_valid(r)}
         for peer, record in self._alive.items():

@@ -10,13 +10,16 @@ import asyncio
 import math
 
 from protocol.deadlines import MAX_SILENCE_S
-from protocol.discovery.directory import Directory, bucket_to_visit, speed_groups_of
+from protocol.discovery.buckets import bucket_to_visit
+from protocol.discovery.directory import Directory, speed_groups_of
 from protocol.identity import Identity, PeerId, RunId
-from protocol.run.records import TrainerRecord, of_role
+from protocol.run.records import Levels, TrainerRecord, of_role
 from protocol.wire.transport import Dht
 
 ENOUGH_NEIGHBOURS = 4
 """A peer with this many neighbours of similar speed does not use the speed groups."""
+_NUM_SKIPPED_LEVELS = 2
+"""So a group has only a few peers from each bucket of the directory, and needs a quarter as many buckets."""
 
 
 class SpeedGroups:
@@ -62,6 +65,9 @@ class SpeedGroups:
             )
             for name in names
         }
+        level = max(self._directory.level - _NUM_SKIPPED_LEVELS, 0)
+        for group in self._groups.values():
+            group.layout.levels = Levels(verified=level, unverified=level)
         await asyncio.gather(*(group.publish(own) for group in self._groups.values()))  # before the record gets old
         for group in self._groups.values():
             await group.refresh(extra=bucket_to_visit(run, own.round, self._identity.peer_id))
@@ -69,6 +75,8 @@ class SpeedGroups:
 
     def _needs_groups(self, own: TrainerRecord) -> bool:
         if self._directory.level == 0 or own.state != "training":  # at level 0, a peer sees the whole swarm
+            return False
+        if not self._directory.layout.is_verified:  # the level does not allow for unverified peers
             return False
         neighbours = of_role(TrainerRecord, self._directory.neighbours)
         speeds = [record.tokens_per_s for record in neighbours.values() if record.stage == own.stage]

@@ -1,9 +1,10 @@
 """Peer records: what each peer says about itself, signed with its key.
 
 Peers publish their records in the directory (protocol/discovery/directory.py). The signature proves who made a record, but its
-numbers may still be false. A record is a tagged union: its `role` selects one of the four classes on the right.
+numbers may still be false. A record is a tagged union: its `role` selects one of the five classes on the right.
 
     PeerRecord ─┬────────────────────────────────────── MachineRecord
+                ├────────────────────────────────────── CensusRecord
                 └─ WeightsRecord ─┬──────────────────── BootstrapRecord
                                   └─ TrainerRecord ─┬── FullModelRecord
                                                     └── StageRecord
@@ -49,6 +50,9 @@ MAX_PATHS = 8
 PATH_ID_CHARS = 4
 """A path names each stage peer by this many last characters of its id."""
 MAX_VERDICTS = 4
+MAX_CENSUS_VERDICTS = 48
+MAX_LEVEL = 6
+"""Of the directory. It has room for as many peers as a node remembers."""
 MAX_REJECTED = 4
 MAX_LOCAL_LOSSES = 24
 MAX_LAGGING_SITES = 8
@@ -62,6 +66,7 @@ Loss = Annotated[float, Field(ge=-MAX_LOSS, le=MAX_LOSS)]
 Seconds = Annotated[float, Field(ge=0.0, le=MAX_SECONDS)]
 UnixTime = Annotated[float, Field(ge=0.0, le=1e11)]
 Stage = Annotated[int, Field(ge=0, lt=MAX_STAGES)]
+Level = Annotated[int, Field(ge=0, le=MAX_LEVEL)]
 Stages = Annotated[list[Stage], Field(max_length=MAX_STAGES)]
 StageSteps = Annotated[list[Round | None], Field(max_length=MAX_STAGES)]
 """For each stage, the `num_steps` of some weights; None without such weights."""
@@ -201,6 +206,28 @@ class AuditVerdict(Message):
     """The speed that the audit of a verified peer has shown."""
 
 
+class VerdictList(Message):
+    """Verdicts that a census passes on. They are forgotten if their auditor or its invitation is revoked."""
+
+    auditor: PeerIdText
+    invitation: PeerIdText
+    verdicts: list[AuditVerdict] = Field(max_length=MAX_CENSUS_VERDICTS)
+
+
+class Levels(Message):
+    """Where peers publish their records (protocol/discovery/buckets.py). Trusted peers count as verified."""
+
+    verified: Level = 0
+    unverified: Level = 0
+
+
+class SwarmCount(Message):
+    """The trusted and verified peers that train on data now, and the sum of their speeds."""
+
+    num_trainers: Round = 0
+    tokens_per_s: Speed = 0.0
+
+
 ExchangeOutcome = Literal["averaged", "clipped", "refused", "alone", "timeout", "lost"]
 """averaged; clipped: averaged after the partner's update was scaled down; refused: the partner's update was too far
 from ours, or failed the loss check; alone: no partner was free; timeout: the deadline passed; lost: the stream broke,
@@ -324,7 +351,7 @@ class MachineNote(Message):
 class RoleTag(Message):
     """The field of a record that is read first."""
 
-    role: Literal["trainer", "stage", "machine", "bootstrap"]
+    role: Literal["trainer", "stage", "machine", "bootstrap", "census"]
 
 
 class PeerRecord(RoleTag):
@@ -391,6 +418,24 @@ class MachineRecord(PeerRecord):
     offer: MachineNote | None = None
     """None until it has measured its device."""
     links: list[LinkNote] = Field(default=[], max_length=MAX_LINKS)
+
+
+class CensusRecord(PeerRecord):
+    """What a trusted node has counted in the whole directory (node/swarm/census.py). It is stored beside that node's own
+    record, and each bucket has its own version."""
+
+    role: Literal["census"] = "census"
+    level: Level = 0
+    bucket: Count = 0
+    """The place of this version."""
+    levels: Levels = Levels()
+    count: SwarmCount = SwarmCount()
+    num_trusted: Round = 0
+    """Of the other trainers."""
+    ledger: LedgerState = LedgerState()
+    """That of the swarm."""
+    verdicts: list[VerdictList] = Field(default=[], max_length=MAX_CENSUS_VERDICTS)
+    """On the peers of this bucket."""
 
 
 class WeightsRecord(PeerRecord):
@@ -499,6 +544,7 @@ RECORD_TYPES: Mapping[str, type[PeerRecord]] = {
     "stage": StageRecord,
     "machine": MachineRecord,
     "bootstrap": BootstrapRecord,
+    "census": CensusRecord,
 }
 R = TypeVar("R", bound=PeerRecord)
 
@@ -526,6 +572,11 @@ def reads_data(stage: int | None) -> bool:
 def record_from_json(text: str) -> PeerRecord:
     """The reverse of `model_dump_json`. Raises ValueError."""
     return RECORD_TYPES[RoleTag.model_validate_json(text).role].model_validate_json(text)
+
+
+def fits_into_dht(record: PeerRecord) -> bool:
+    """Whether this record is small enough for `pack_record`."""
+    return SIGNATURE_BYTES + len(encode_message(record)) <= MAX_VALUE_BYTES
 
 
 def pack_record(record: PeerRecord, identity: Identity) -> bytes:

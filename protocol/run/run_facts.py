@@ -12,7 +12,7 @@ from protocol.run.cut_off import CutOff
 from protocol.run.ledger import Ledger, earliest_end
 from protocol.run.manifest import Manifest
 from protocol.run.model_version import ModelVersion, Versions, has_ended, is_final, planned_rounds, total_rounds
-from protocol.run.records import LedgerState, PeerRecord, SnapshotRef, TrainerRecord, WeightsRecord
+from protocol.run.records import CensusRecord, LedgerState, PeerRecord, SnapshotRef, TrainerRecord, WeightsRecord
 from protocol.run.round_times import RoundTimes
 from protocol.run.work_units import WorkUnits
 
@@ -99,7 +99,7 @@ class RunFacts:
             self.revoked |= frozenset(revocations.revoked)
 
     def read_ledgers(self, records: Iterable[PeerRecord], *, own: PeerRecord | None) -> None:
-        """Compute the swarm's ledger anew, from the records of the live members and this node's own last record.
+        """Compute the swarm's ledger anew, from `Directory.ledger_records` and this node's own last record.
 
         Only a trusted trainer counts the training in its own weights. All other nodes begin with the approved checkpoint.
         """
@@ -113,7 +113,7 @@ class RunFacts:
             is_current = record.is_trusted and record.num_rollbacks == control.num_rollbacks
             is_cut_off = self.cut_off.is_active or (isinstance(record, TrainerRecord) and record.is_cut_off)
             counts = record.state in ("training", "serving") and not is_cut_off
-            if isinstance(record, WeightsRecord) and record.ledger is not None and is_current and counts:
+            if isinstance(record, WeightsRecord | CensusRecord) and record.ledger is not None and is_current and counts:
                 ledger.merge(record.ledger)
         ledger.public_tokens = max(ledger.public_tokens, trained.public_tokens)
         end = earliest_end(ledger.last_round, trained.last_round, control.data_end_round)

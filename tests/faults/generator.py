@@ -16,19 +16,23 @@ FAULTS = (
 )
 RUN_KINDS: dict[RunKind, int] = {"pretraining": 11, "adapters": 2, "stages": 3, "scripts": 4}
 """How often each kind of run is chosen."""
+BUCKETS_EVERY = 8
+"""One in this many seeds has more peers in several buckets, unless it has stages: a pipeline lies within one bucket."""
 EVENTS = ("snapshot_published", "approved", "approved")
 END_EVENTS = ("length_reached", "final_averaging", "handing_over", "finished")
 
 
 def story_of(seed: int, *, kind: RunKind | None = None) -> Story:
     """The same arguments always give the same story. By default, the seed also chooses the kind of run."""
-    return _Author(random.Random(seed), kind).write()
+    return _Author(random.Random(seed), kind, has_tiny_buckets=seed % BUCKETS_EVERY == BUCKETS_EVERY - 1).write()
 
 
 class _Author:
-    def __init__(self, dice: random.Random, kind: RunKind | None) -> None:
+    def __init__(self, dice: random.Random, kind: RunKind | None, *, has_tiny_buckets: bool) -> None:
         self._secret_rng = dice
         self._run = self._choose_run(kind)
+        if has_tiny_buckets and self._run.kind != "stages":
+            self._run = self._run.model_copy(update={"has_tiny_buckets": True, "length": 3 * self._run.length})
         self._peers = self._choose_peers()
         self._actions: list[Action] = []
         self._repairs: list[list[Action]] = []
@@ -90,12 +94,16 @@ class _Author:
         if run.kind == "stages":
             return self._choose_machines()
         num_trusted = dice.choice([1, 2, 2, 2, 2, 3, 3, 5 if dice.random() < 0.3 else 2])
+        if run.has_tiny_buckets:
+            num_trusted = dice.randint(4, 6)
         speeds_s = [1.0, 2.0, 3.0, 8.0]
         invitation: Literal["shared", "own"] = dice.choice(["shared", "own"])
-        peers = {name: StoryPeer(step_s=dice.choice(speeds_s), invitation=invitation) for name in "abcde"[:num_trusted]}
+        peers = {
+            name: StoryPeer(step_s=dice.choice(speeds_s), invitation=invitation) for name in "abcdef"[:num_trusted]
+        }
         if all(peer.step_s > 3.0 for peer in peers.values()):  # the run would take long, and show nothing more
             peers[list(peers)[-1]] = StoryPeer(step_s=1.0, invitation=invitation)
-        if dice.random() < 0.1:
+        if dice.random() < (0.3 if run.has_tiny_buckets else 0.1):
             peers["p"] = StoryPeer(step_s=dice.choice(speeds_s), invitation="public")
         return peers
 

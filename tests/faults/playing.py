@@ -25,6 +25,7 @@ from unittest import mock
 import torch
 
 from llm_node.cli.reports.descriptions import summary_lines
+from protocol.discovery import buckets, directory
 from tests.faults import machines
 from tests.faults.invariants import Referee
 from tests.faults.planted import PLANTED
@@ -144,6 +145,9 @@ def _play(story: Story, run: Run, *, planted: str | None, folder: Path) -> Playe
         loop.stop()
 
     signal.signal(signal.SIGPROF, stop)
+    if story.run.has_tiny_buckets:
+        buckets.BUCKET_RECORDS = 2
+        directory.NUM_SURVEYING_PEERS = 1
     world = StoryWorld(story, run, folder=folder, loop=loop)
     world.history.watch_weights()
     if planted is not None:

@@ -55,6 +55,8 @@ class StoryRun(_Plain):
     outer: dict[str, float] = {}
     """Empty for the values of the paper. `init` sets gentler ones in a short run."""
     codec: str = "4bit"
+    has_tiny_buckets: bool = False
+    """A bucket of the directory has room for two peers, and only one peer surveys it besides the bootstrap node."""
 
     def __str__(self) -> str:
         parts = [
@@ -65,6 +67,7 @@ class StoryRun(_Plain):
         parts += [f"{self.num_stages} stages"] * (self.num_stages > 1)
         parts += [f"{self.num_slices} slices"] * (self.num_slices > 1)
         parts += [f"a snapshot every {self.snapshot_rounds} rounds"] * (self.num_stages > 1)
+        parts += ["tiny buckets"] * self.has_tiny_buckets
         return ", ".join(parts + ["the pace adapts"] * self.pace_adapts)
 
 

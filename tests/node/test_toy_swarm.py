@@ -1,5 +1,6 @@
 """Rounds, averaging and the directory together, in swarms that are too large for whole peers."""
 
+import statistics
 from collections.abc import Sequence
 from typing import Any
 
@@ -44,18 +45,18 @@ def test_equal_peers_on_good_links_all_average() -> None:
 
 
 def test_the_peers_of_a_large_swarm_know_only_some_of_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    num_known = []
+    num_known = {}
     refresh = Directory.refresh
 
     async def counting_refresh(directory: Directory, **options: Any) -> Any:
         peers = await refresh(directory, **options)
-        num_known.append(len(peers))
+        num_known[directory] = len(peers)
         return peers
 
-    monkeypatch.setattr("protocol.discovery.directory.BUCKET_RECORDS", 6)
+    monkeypatch.setattr("protocol.discovery.buckets.BUCKET_RECORDS", 6)
     monkeypatch.setattr(Directory, "refresh", counting_refresh)
-    trained([1.0] * 24, rounds=1)
-    assert 0 < max(num_known) < 23
+    trained([1.0] * 16, rounds=1, round_s=80)
+    assert 0 < statistics.median(num_known.values()) < 15
 
 
 def test_an_odd_peer_stays_alone_and_no_exchange_fails() -> None:
@@ -91,7 +92,7 @@ def test_rare_fast_peers_average_with_each_other_in_a_swarm_with_several_buckets
         return results
 
     monkeypatch.setattr(Averager, "exchange", observed)
-    monkeypatch.setattr("protocol.discovery.directory.BUCKET_RECORDS", 8)
+    monkeypatch.setattr("protocol.discovery.buckets.BUCKET_RECORDS", 8)
     # The id draws the pairs, and would change with every new field. With some draws, the two miss each other in a round.
     monkeypatch.setattr("protocol.run.manifest.Manifest.run_id", "0" * 64)
     trained([2.0] * 2 + [16.0] * 38, rounds=4, round_s=50)

@@ -32,7 +32,6 @@ from node.runtime.compute import Compute
 from node.swarm.session import Session
 from node.swarm.swarm_node import LocalResources
 from protocol.blobs.store import BlobStore
-from protocol.discovery import directory
 from protocol.identity import Identity
 from protocol.run.invitations import Ticket
 from protocol.run.kinds import FullModelManifest
@@ -154,17 +153,13 @@ class ToySwarm:
         session = Session.create(self._signed, resources, compute=VirtualCompute(seconds_per_call=0.0))
         node = session.node
         node.heartbeat_s = _HEARTBEAT_S
-        node.directory.level = max(0, math.ceil(math.log2(len(self._steps_s) / directory.BUCKET_RECORDS)))
-        async with transport:
-            # Publish before the first read. Otherwise all peers find the directory empty, and share one bucket.
-            await node.beat()
-            async with node.running():
-                session.announcement.state = "training"
-                await asyncio.sleep(_START_S - asyncio.get_running_loop().time())
-                self.traffic.subtract(asdict(transport.counts))
-                await self._train(session, number)
-                self.traffic.update(asdict(transport.counts))
-                session.announcement.state = "leaving"
+        async with transport, node.running():
+            session.announcement.state = "training"
+            await asyncio.sleep(_START_S - asyncio.get_running_loop().time())
+            self.traffic.subtract(asdict(transport.counts))
+            await self._train(session, number)
+            self.traffic.update(asdict(transport.counts))
+            session.announcement.state = "leaving"
 
     async def _train(self, session: Session, number: int) -> None:
         learner = ToyLearner(session.manifest, number, compute=session.compute, step_s=self._steps_s[number])

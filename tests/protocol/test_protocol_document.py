@@ -8,7 +8,7 @@ from averaging.matchmaking.pairing import priority
 from node.status.document import MAX_DOCUMENT_BYTES
 from protocol.blobs.store import LEAF_BYTES, LeafList
 from protocol.blobs.transfer import BlobReply, BlobRequest
-from protocol.discovery.directory import bucket_key
+from protocol.discovery.buckets import Bucket
 from protocol.identity import Identity, RunId
 from protocol.run.control import MAX_CONTROL_BYTES, Approved, Control
 from protocol.run.invitation_link import InvitationLink
@@ -56,7 +56,7 @@ def test_the_test_vectors_are_correct() -> None:
         'blob id of 2 MiB of zeros, then "abc"': LeafList.of_leaves([zeros, zeros, b"abc"]).blob,
         "peer id of the key with seed 00…00": zero.peer_id,
         'its signature of "x", domain manifest': zero.sign("manifest", b"x").hex(),
-        "its key at level 3 in run abab…ab": bucket_key(run, 3, hashlib.sha256(zero.peer_id.encode()).digest()),
+        "its key at level 3 in run abab…ab": Bucket.of(hashlib.sha256(zero.peer_id.encode()).digest(), 3).key(run),
         "DHT key of abab…ab/peers/0/0": hashlib.sha1(pack(f"{run}/peers/0/0")).hexdigest(),
         "request for the leaf list of blob 00…00": encode_message(BlobRequest(blob="0" * 64, leaf=None)).hex(),
         "answer with size 5": encode_message(BlobReply(status="ok", size_bytes=5)).hex(),

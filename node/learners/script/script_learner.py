@@ -123,10 +123,9 @@ class ScriptLearner(Learner):
 
     def _tell_script(self) -> None:
         counters = self._counters
-        directory = self._run.directory
         counters.duty = self.compute.duty
         counters.round = self.state.round
-        counters.num_peers = (1 + len(directory.trainers.keys() & directory.neighbours)) << directory.level
+        counters.num_peers = self._run.swarm.num_trainers + (not self._run.member.is_trusted)
         ended_fraction = self._run.time_fraction_of(self._run.facts.total_rounds)
         counters.progress = min(max(self._run.planned_fraction_done, ended_fraction), 1.0)
         counters.lr_factor = self.state.replica.swarm_size.gains.learning_rate

@@ -45,7 +45,6 @@ class SyncScene:
         offers: dict[int, list[SnapshotRef]],
         *,
         round: int = 8,
-        level: int = 0,
         public: Collection[int] = (),
         role: type[PeerRecord] | None = None,
         **changes: Any,
@@ -56,7 +55,6 @@ class SyncScene:
         for number, refs in offers.items():
             node = self.nodes[number]
             directory = Directory(dht=node.transport.dht, identity=node.identity, run=self.manifest.run_id)
-            directory.level = level
             fields = {"sequence": self._sequence, "sent_at_s": node.transport.network.now_s()} | changes
             if number in public:
                 fields["certificate"] = ticket("anyone", kind="public", run=self.manifest.run_id).certify(node.peer)

@@ -153,7 +153,7 @@ async def test_a_peer_that_comes_after_the_end_of_a_run_does_not_train_it_again(
         scene = SyncScene(run, learner, nodes, tmp_path)
         ref = reference(round, scene.weights(1.01), nodes[1])
         scene.approve(ref.model_copy(update={"ledger": LedgerState(is_final=round == 6)}))
-        await scene.publish({1: []}, round=round, level=3, role=BootstrapRecord)  # in another bucket
+        await scene.publish({1: []}, round=round, role=BootstrapRecord)
         with pytest.raises(UserError, match="ended after 6 rounds") if round == 6 else contextlib.nullcontext():
             await scene.start()
 

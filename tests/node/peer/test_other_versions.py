@@ -7,7 +7,8 @@ import pytest
 
 from node.swarm.control_file import ControlFile
 from node.swarm.control_gossip import exchange_control
-from protocol.discovery.directory import Directory, bucket_key
+from protocol.discovery.buckets import Bucket
+from protocol.discovery.directory import Directory
 from protocol.errors import VersionError, first_leaf
 from protocol.identity import RunId
 from protocol.run.invitation_link import InvitationLink
@@ -78,7 +79,7 @@ async def test_the_largest_record_may_have_unknown_fields_at_any_depth(tmp_path:
         ):
             part["colour"] = 1
         value = writer.identity.sign("record", pack(fields)) + pack(fields)
-        assert await writer.transport.dht.store(bucket_key(RunId(RUN), 0, bytes(8)), writer.peer, value, ttl_s=60.0)
+        assert await writer.transport.dht.store(Bucket(0, 0).key(RunId(RUN)), writer.peer, value, ttl_s=60.0)
         directory = Directory(dht=reader.transport.dht, identity=reader.identity, run=RunId(RUN))
         assert await directory.refresh() == {writer.peer: record}
 

@@ -9,15 +9,11 @@ import pytest
 
 from node.status.document import Curve, StatusDocument
 from node.status.page_address import PageAddress
-from protocol.deadlines import HEARTBEAT_S
-from protocol.discovery.directory import Directory
+from protocol.deadlines import GONE_AFTER_S, HEARTBEAT_S
 from tests.node.runs import Run
 from tests.node.status.samples import point
 from tests.node.swarm.scenes import scene
-from tests.protocol.samples import identity, record, virtual
-
-FAR = 3
-"""The number of an identity whose bucket at level 1 is not that of the organiser."""
+from tests.protocol.samples import virtual
 
 
 @virtual
@@ -28,18 +24,15 @@ async def test_the_status_is_renewed_after_the_clock_was_set_back(run: Run, tmp_
             assert here.swarm_nodes[0].status().generated_at_s == earlier_s
 
 
+@pytest.mark.slow
 @virtual
-async def test_the_status_of_the_bootstrap_node_includes_peers_in_other_buckets(run: Run, tmp_path: Path) -> None:
-    async with scene(run, tmp_path, 2, with_organiser=True) as here:
-        volunteer, organiser = here.nodes[0].transport, here.swarm_nodes[1]
-        far = Directory(dht=volunteer.dht, identity=identity(FAR), run=here.run)
-        far.level = 1
-        await far.publish(record(identity(FAR), run=here.run, sent_at_s=volunteer.network.now_s()))
-        await asyncio.sleep(3.5 * HEARTBEAT_S)
-        expected = {identity(FAR).peer_id, *(node.peer for node in here.nodes)}
-        with patch("node.status.status_node.STATUS_AGE_S", -1.0):
-            assert {peer.peer for peer in organiser.status().peers} == expected
-        assert identity(FAR).peer_id not in organiser.directory.peers
+async def test_the_page_of_a_peer_includes_those_in_other_buckets(run: Run, tmp_path: Path) -> None:
+    with patch("protocol.discovery.buckets.BUCKET_RECORDS", 2), patch("node.status.status_node.STATUS_AGE_S", -1.0):
+        async with scene(run, tmp_path, 7) as here:
+            await asyncio.sleep(2 * GONE_AFTER_S)
+            node = min(here.swarm_nodes, key=lambda node: len(node.directory.peers))
+            await node._read_other_buckets()
+            assert node.status().swarm.peers == 7 > len(node.directory.all_records)
 
 
 @virtual

@@ -71,7 +71,7 @@ def test_totals_count_trainers_as_peers_and_the_traffic_of_all_nodes() -> None:
     document = document_of(record(1), record(2, state="joining", tokens_per_s=100.0), boot)
     swarm = document.swarm
     assert (swarm.peers, swarm.training) == (2, 1)
-    assert swarm.tokens_per_s == 600.0
+    assert swarm.tokens_per_s == 500.0, "a peer that is still joining does not count"
     assert swarm.tokens == 200_000
     assert swarm.sent_bytes == 6_000_000
     assert (swarm.exchanges_ok, swarm.exchanges_failed) == (14, 2)

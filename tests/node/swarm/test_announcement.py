@@ -79,7 +79,7 @@ def test_a_loss_that_does_not_fit_into_a_record_is_left_out(loss: float) -> None
     assert record.heldout_loss is None
 
 
-@pytest.mark.parametrize("role", RECORD_TYPES)
+@pytest.mark.parametrize("role", sorted(RECORD_TYPES.keys() - {"census"}))
 def test_the_record_contains_all_counters_and_announced_values(role: Any) -> None:
     """A field that is added to the record needs a line in `Announcement.record`."""
     own = replace(announcement(), stage=1) if role == "stage" else replace(announcement(), role=role)

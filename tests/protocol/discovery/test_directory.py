@@ -1,33 +1,22 @@
 """The directory: its entries in the DHT, and which peers each peer sees."""
 
 import asyncio
-import hashlib
 import math
-from collections import defaultdict
 from collections.abc import Sequence
 from typing import Any
-from unittest.mock import patch
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from protocol.deadlines import FORGET_AFTER_S, GONE_AFTER_S
-from protocol.discovery.directory import (
-    BUCKET_RECORDS,
-    MAX_LIFE_S,
-    Directory,
-    bucket_key,
-    bucket_to_visit,
-    validate_entry,
-)
-from protocol.errors import StreamClosedError
+from protocol.deadlines import FORGET_AFTER_S, GONE_AFTER_S, RECORD_TTL_S
+from protocol.discovery.buckets import BUCKET_RECORDS, Bucket, Layout, bucket_to_visit, digest_of
+from protocol.discovery.directory import MAX_LIFE_S, Directory, validate_entry
 from protocol.identity import PeerId, RunId
-from protocol.run.membership import Membership
-from protocol.run.records import BootstrapRecord, MachineRecord, PeerRecord, pack_record
-from protocol.run.run_facts import RunFacts
+from protocol.run.records import MAX_LEVEL, CensusRecord, LedgerState, Levels, MachineRecord, PeerRecord, pack_record
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
-from protocol.wire.transport import Dht, DhtEntry, is_admissible
+from protocol.wire.transport import DhtEntry, is_admissible
+from tests.protocol.discovery.table import TableDht
 from tests.protocol.samples import (
     RUN,
     SENT_AT_S,
@@ -36,7 +25,6 @@ from tests.protocol.samples import (
     damaged,
     fuzz,
     identity,
-    manifest,
     of_trainer,
     record,
     ticket,
@@ -50,16 +38,14 @@ KEY = f"{RUN}/peers/0/0"
 EXPIRES_AT_S = SENT_AT_S + 105.0
 
 
-def digest(peer: str) -> bytes:
-    return hashlib.sha256(peer.encode()).digest()
-
-
-@pytest.mark.parametrize("level", [0, 1, 5, 17])
-def test_a_record_is_accepted_only_in_its_own_bucket(level: int) -> None:
-    own = bucket_key(RUN_ID, level, digest(A.peer_id))
-    assert validate_entry(own, A.peer_id, PACKED, EXPIRES_AT_S)
-    number = int(own.rpartition("/")[2])
-    assert not validate_entry(f"{RUN}/peers/{level}/{number + 1}", A.peer_id, PACKED, EXPIRES_AT_S)
+@pytest.mark.parametrize("level", [0, 1, MAX_LEVEL])
+def test_a_public_record_is_accepted_only_in_its_own_bucket(level: int) -> None:
+    public = pack_record(record(A, certificate=ticket(kind="public").certify(A.peer_id)), A)
+    bucket = Bucket.of(digest_of(A.peer_id), level)
+    own, other = bucket.key(RUN_ID), Bucket(level, bucket.number ^ 1).key(RUN_ID)
+    assert validate_entry(own, A.peer_id, public, EXPIRES_AT_S)
+    assert not validate_entry(other, A.peer_id, public, EXPIRES_AT_S)
+    assert validate_entry(other, A.peer_id, PACKED, EXPIRES_AT_S) == (level > 0), "a trusted peer may be a surveyor"
     for subkey in (B.peer_id, "", "\udcff", "x" * 100_000):
         assert not validate_entry(own, subkey, PACKED, EXPIRES_AT_S)
 
@@ -93,7 +79,8 @@ def test_malformed_keys_are_refused(key: str) -> None:
     value=st.just(PACKED) | damaged(PACKED) | st.binary(max_size=200),
 )
 def test_an_entry_with_any_changed_byte_is_refused(key: str, value: bytes) -> None:
-    assert validate_entry(key, A.peer_id, value, EXPIRES_AT_S) == ((key, value) == (KEY, PACKED))
+    is_bucket = key in {Bucket(level, n).key(RUN_ID) for level in range(MAX_LEVEL + 1) for n in range(1 << level)}
+    assert validate_entry(key, A.peer_id, value, EXPIRES_AT_S) == (is_bucket and value == PACKED)
 
 
 @pytest.mark.parametrize("expires_at_s", [math.inf, -math.inf, math.nan, SENT_AT_S - 1.0, SENT_AT_S + MAX_LIFE_S + 1.0])
@@ -103,31 +90,6 @@ def test_a_record_with_an_impossible_expiry_is_refused(expires_at_s: float) -> N
     assert not is_admissible(validate_entry, KEY, A.peer_id, PACKED, expires_at_s, SENT_AT_S)
 
 
-class TableDht(Dht):
-    """A table that several directories share in place of a DHT. Its clock is that of the event loop."""
-
-    def __init__(self) -> None:
-        self.table: dict[str, dict[str, DhtEntry]] = defaultdict(dict)
-        self.is_down = False
-        self.num_reads = 0
-
-    def now_s(self) -> float:
-        return SENT_AT_S + asyncio.get_running_loop().time()
-
-    async def store(self, key: str, subkey: str, value: bytes, *, ttl_s: float, trusted_only: bool = False) -> bool:
-        if self.is_down:
-            raise StreamClosedError("the network is down")
-        entry = DhtEntry(subkey=subkey, value=value, expires_at_s=self.now_s() + ttl_s)
-        self.table[key][subkey] = entry
-        return True
-
-    async def get(self, key: str, *, trusted_only: bool = False) -> list[DhtEntry]:
-        if self.is_down:
-            raise StreamClosedError("the network is down")
-        self.num_reads += 1
-        return [entry for entry in self.table[key].values() if entry.expires_at_s > self.now_s()]
-
-
 class DirectoryPeer:
     """A peer that publishes records and reads the directory."""
 
@@ -135,7 +97,7 @@ class DirectoryPeer:
         self.identity = identity(number)
         self.id = self.identity.peer_id
         self.directory = Directory(dht=dht, identity=self.identity, run=RUN_ID)
-        self.directory.level = level
+        self.directory.layout.levels = Levels(verified=level, unverified=level)
         self._dht = dht
         self._sequence = 0
 
@@ -298,42 +260,24 @@ async def run_swarm(
     return seen
 
 
-def shares_bucket(peer: PeerId, other: PeerId, level: int) -> bool:
-    return bucket_key(RUN_ID, level, digest(peer)) == bucket_key(RUN_ID, level, digest(other))
-
-
 @virtual
-async def test_a_small_swarm_uses_one_bucket_and_two_reads_per_refresh(dht: TableDht) -> None:
+async def test_a_small_swarm_uses_one_bucket_and_one_read_per_refresh(dht: TableDht) -> None:
     peers = [DirectoryPeer(number, dht) for number in range(16)]
     assert all(len(seen) == 15 for seen in await run_swarm(peers, num_beats=2))
     assert {peer.directory.level for peer in peers} == {0}
     dht.num_reads = 0
     await peers[0].poll()
-    assert dht.num_reads == 2
+    assert dht.num_reads == 1
 
 
 @virtual
 async def test_in_a_larger_swarm_buckets_stay_small_and_each_peer_sees_all_others_in_turn(dht: TableDht) -> None:
     peers = [DirectoryPeer(number, dht) for number in range(48)]
-    await run_swarm(peers, num_beats=1)
-    await asyncio.sleep(200.0)  # the first records at level 0 expire
-    seen = await run_swarm(peers, num_beats=20, num_lookers=3)
-    assert {peer.directory.level for peer in peers} <= {1, 2}
-    assert max([len(await dht.get(key)) for key in list(dht.table)]) <= 2 * BUCKET_RECORDS
-    assert min(map(len, seen)) == 47
-
-
-@virtual
-async def test_in_a_larger_swarm_a_survey_finds_all_peers_and_all_peers_find_the_bootstrap_node(dht: TableDht) -> None:
-    peers = [DirectoryPeer(number, dht, level=1 + number % 2) for number in range(60)]
-    bootstrap = DirectoryPeer(60, dht, level=1)
-    await bootstrap.publish(BootstrapRecord)
     for peer in peers:
-        await peer.publish()
-    found = [record.peer for _ in range(6) for record in await bootstrap.directory.survey()]
-    assert set(found) == {peer.id for peer in [*peers, bootstrap]}
-    assert bootstrap.directory.peers == {}, "most of them do not have our record"
-    assert all([bootstrap.id in await peer.poll() for peer in peers])
+        peer.directory.layout.follow(census(levels=Levels(verified=2, unverified=2)), 0.0)
+    seen = await run_swarm(peers, num_beats=14, num_lookers=3)
+    assert max([len(await dht.get(Bucket(2, number).key(RUN_ID))) for number in range(4)]) < BUCKET_RECORDS
+    assert min(map(len, seen)) == 47
 
 
 @virtual
@@ -345,55 +289,6 @@ async def test_peers_in_the_same_neighbourhood_see_each_other(dht: TableDht) -> 
     assert all(BUCKET_RECORDS / 2 < len(others) < BUCKET_RECORDS for others in neighbours.values())
     own = peers[0].directory
     assert set(own.neighbourhood) == neighbours[peers[0].id] | {peers[0].id}
-
-
-@virtual
-async def test_a_new_peer_finds_the_bucket_level_of_a_large_swarm(dht: TableDht) -> None:
-    newcomer = DirectoryPeer(5000, dht)
-    numbers = [number for number in range(4000) if shares_bucket(identity(number).peer_id, newcomer.id, 7)]
-    neighbours = [
-        DirectoryPeer(number, dht, level=7) for number in numbers[:20]
-    ]  # part of a swarm of about 20 · 2^7 peers
-    for peer in neighbours:
-        await peer.publish()
-    assert await newcomer.poll() == {peer.id for peer in neighbours}
-    assert newcomer.directory.level == 7
-
-
-@virtual
-async def test_a_small_group_that_was_separated_finds_the_swarm_again(dht: TableDht) -> None:
-    group = [DirectoryPeer(number, dht) for number in range(2)]
-    await run_swarm(group, num_beats=1)
-    numbers = [number for number in range(100, 200) if shares_bucket(identity(number).peer_id, group[0].id, 2)]
-    swarm = [DirectoryPeer(number, dht, level=2) for number in numbers]
-    for _ in range(20):
-        for peer in [*swarm, *group]:
-            await peer.publish()
-        await group[0].poll()
-        await asyncio.sleep(3.0)
-    assert group[0].directory.level == 2
-    assert await group[0].poll() >= {peer.id for peer in swarm}
-
-
-@virtual
-async def test_a_bucket_that_is_small_by_chance_keeps_contact_with_the_swarm(dht: TableDht) -> None:
-    buckets = defaultdict(list)
-    for number in range(200):
-        buckets[bucket_key(RUN_ID, 2, digest(identity(number).peer_id))].append(number)
-    numbers = [
-        number for bucket, size in zip(buckets.values(), (5, 16, 16, 16), strict=True) for number in bucket[:size]
-    ]
-    peers = [DirectoryPeer(number, dht, level=2) for number in numbers]
-    newcomer = DirectoryPeer(numbers[0], dht)
-    await run_swarm([*peers[1:], newcomer], num_beats=6)
-    assert {peer.directory.level for peer in [*peers[1:], newcomer]} == {2}
-
-
-@virtual
-async def test_a_swarm_that_has_shrunk_uses_one_bucket_again(dht: TableDht) -> None:
-    few = [DirectoryPeer(number, dht, level=6) for number in range(4)]
-    assert all(len(seen) == 3 for seen in await run_swarm(few, num_beats=4))
-    assert {peer.directory.level for peer in few} == {0}
 
 
 @virtual
@@ -430,20 +325,21 @@ async def test_a_full_public_invitation_gets_room_only_when_one_of_its_peers_is_
     assert await reader.poll() == {second.id}
 
 
-def test_a_public_peer_cannot_store_its_record_under_the_key_of_trusted_peers() -> None:
-    public = pack_record(record(A, certificate=ticket("forum", kind="public").certify(A.peer_id)), A)
-    assert validate_entry(KEY, A.peer_id, public, EXPIRES_AT_S)
-    assert validate_entry(f"{RUN}/trusted/0/0", A.peer_id, PACKED, EXPIRES_AT_S)
-    assert not validate_entry(f"{RUN}/trusted/0/0", A.peer_id, public, EXPIRES_AT_S)
+def census(**changes: Any) -> CensusRecord:
+    return as_role(CensusRecord, record(A), **{"ledger": LedgerState()} | changes)
 
 
-@virtual
-async def test_only_trusted_nodes_hold_the_key_of_trusted_peers(dht: TableDht) -> None:
-    peer = DirectoryPeer(0, dht)
-    peer.directory.membership = Membership(RunFacts(manifest()), unix_time=dht.now_s)
-    peer.directory.membership.has_public_peers = True
-    with patch.object(dht, "store", wraps=dht.store) as store, patch.object(dht, "get", wraps=dht.get) as get:
-        await peer.poll()
-        await peer.publish()
-    for method in (store, get):
-        assert {call.args[0] for call in method.call_args_list if call.kwargs["trusted_only"]} == {f"{RUN}/trusted/0/0"}
+def test_only_a_trusted_peer_can_store_a_census_and_only_in_the_bucket_that_it_names() -> None:
+    subkey = f"{A.peer_id}/census"
+    public = census(certificate=ticket(kind="public").certify(A.peer_id))
+    assert validate_entry(KEY, subkey, pack_record(census(), A), EXPIRES_AT_S)
+    assert not validate_entry(KEY, subkey, pack_record(public, A), EXPIRES_AT_S)
+    assert not validate_entry(KEY, subkey, pack_record(census(level=1), A), EXPIRES_AT_S)
+    assert not validate_entry(KEY, A.peer_id, pack_record(census(), A), EXPIRES_AT_S)
+
+
+def test_an_older_census_counts_only_after_the_newer_one_has_expired() -> None:
+    layout = Layout()
+    assert layout.follow(census(sequence=2, sent_at_s=SENT_AT_S + 3600.0), 0.0)
+    assert not layout.follow(census(sequence=1), RECORD_TTL_S)
+    assert layout.follow(census(sequence=1), RECORD_TTL_S + 1.0)

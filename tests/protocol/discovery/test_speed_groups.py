@@ -10,9 +10,9 @@ from protocol.deadlines import MAX_SILENCE_S
 from protocol.discovery.directory import Directory, validate_entry
 from protocol.discovery.speed_groups import SpeedGroups
 from protocol.identity import RunId
-from protocol.run.records import pack_record
+from protocol.run.records import CensusRecord, LedgerState, Levels, pack_record
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
-from tests.protocol.samples import RUN, SENT_AT_S, identity, record, virtual
+from tests.protocol.samples import RUN, SENT_AT_S, as_role, identity, record, virtual
 
 SLOW = 100.0
 
@@ -41,7 +41,9 @@ async def swarm_of(speeds: Sequence[float], *, level: int) -> AsyncIterator[list
         for number, speed in enumerate(speeds):
             transport = MemoryTransport(network, identity(number).peer_id, validator=validate_entry)
             members.append(GroupedPeer(number, speed, await stack.enter_async_context(transport)))
-            members[-1].directory.level = level
+            census = as_role(CensusRecord, record(identity(0)), ledger=LedgerState())
+            levels = Levels(verified=level, unverified=level)
+            members[-1].directory.layout.follow(census.model_copy(update={"levels": levels}), 0.0)
         for _ in range(2):
             await asyncio.gather(*(member.beat() for member in members))
             await asyncio.gather(*(member.groups.update() for member in members))
@@ -55,7 +57,7 @@ async def test_fast_peers_in_different_buckets_find_each_other_and_the_slow_majo
         fast = {member.identity.peer_id for member in members[:4]}
         for member in members[:4]:
             others = fast - {member.identity.peer_id}
-            assert not others <= member.directory.trainers.keys()
+            assert not others <= member.directory.neighbours.keys()
             assert member.groups.trainers.keys() == others
         assert not any(member.groups.trainers for member in members[4:])
 

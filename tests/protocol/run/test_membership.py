@@ -8,7 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import protocol.run.membership
-from protocol.discovery.directory import Directory, bucket_key, validate_entry
+from protocol.discovery.buckets import Bucket
+from protocol.discovery.directory import Directory, validate_entry
 from protocol.errors import ProtocolError
 from protocol.identity import PeerId
 from protocol.run.control import Control, pack_control
@@ -140,14 +141,14 @@ def test_the_peers_of_one_invitation_displace_only_each_other(monkeypatch: pytes
 
 
 @pytest.mark.parametrize(("run", "accepted"), [(MANIFEST, {"trainer"}), (STAGED, {"machine", "stage"})])
-@pytest.mark.parametrize("role", RECORD_TYPES)
+@pytest.mark.parametrize("role", sorted(RECORD_TYPES.keys() - {"census"}))
 @virtual
 async def test_an_invited_peer_can_have_only_the_roles_of_its_run(run: Manifest, accepted: set[str], role: str) -> None:
     network = MemoryNetwork()
     peer = identity(1)
     async with MemoryTransport(network, ORGANISER.peer_id, validator=validate_entry) as transport:
         claim = record(peer, run=run.run_id, certificate=ticket().certify(peer.peer_id), sent_at_s=network.now_s())
-        key = bucket_key(run.run_id, 0, bytes(8))
+        key = Bucket(0, 0).key(run.run_id)
         changes = {"stage": 0} if role == "stage" else {}
         value = pack_record(as_role(RECORD_TYPES[role], claim, **changes), peer)
         assert await transport.dht.store(key, peer.peer_id, value, ttl_s=60.0)
@@ -162,7 +163,7 @@ async def test_the_last_record_of_a_revoked_peer_is_ignored_without_a_warning(ca
     peer = identity(1)
     async with MemoryTransport(network, ORGANISER.peer_id, validator=validate_entry) as transport:
         last = record(peer, run=MANIFEST.run_id, certificate=ticket().certify(peer.peer_id), sent_at_s=network.now_s())
-        key = bucket_key(MANIFEST.run_id, 0, bytes(8))
+        key = Bucket(0, 0).key(MANIFEST.run_id)
         assert await transport.dht.store(key, peer.peer_id, pack_record(last, peer), ttl_s=60.0)
         membership = Membership(RunFacts(MANIFEST), unix_time=network.now_s)
         directory = Directory(dht=transport.dht, identity=ORGANISER, run=MANIFEST.run_id, membership=membership)

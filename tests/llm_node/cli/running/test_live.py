@@ -53,7 +53,7 @@ def meet(peer: Peer, *names: str) -> None:
     for number, name in enumerate(names, start=5):
         own = identity(number)
         known: PeerRecord = record(own, name=name)
-        peer.node.directory._alive[own.peer_id] = known
+        peer.node.directory._alive = {**peer.node.directory._alive, own.peer_id: known}
 
 
 def train(peer: Peer, *, big: bool = False) -> None:
