@@ -166,6 +166,8 @@ class ReputationConfig:
     evidence_of_missing_proof: float = 2.0
     max_doublings: int = 6
     """Harmful peers double `evidence_to_pass` for the newcomers of their invitation at most this often."""
+    verified_per_excused: int = 16
+    """One harmful peer per this many verified ones doubles nothing, because an honest crowd has some faulty GPUs."""
     max_unaudited_harmful: int = 3
     """In a run without audits, no peer of an invitation counts while it has this many harmful ones."""
     first_pass_factor: float = 16.0
@@ -205,13 +207,22 @@ class AuditConfig:
     max_loss_fraction: float = 0.7
     """Audits with weights whose loss is above this fraction of random guessing also miss honest peers."""
     time_fraction: float = 0.03
-    """The fraction of a training peer's time that audits may take."""
+    """The fraction of the trusted and verified peers' training that audits may cost (node/audits/budget.py)."""
+    max_time_fraction: float = 0.5
+    """The most that this may take of one trusted trainer's time."""
     bootstrap_time_fraction: float = 1 / 3
-    """The same for the bootstrap node, which does not train."""
+    """The fixed fraction of the bootstrap node, which does not train."""
     max_flops: float = 1e15
     """No volunteer is believed to compute faster. This limits the harm of a pass by luck."""
     traffic_fraction: float = 0.05
-    """Downloads for audits take at most this fraction of `sync.uplink_mbit`. Chosen, not measured."""
+    """Downloads for audits may take this fraction of `sync.uplink_mbit`, and as much again for each verified peer."""
+    max_traffic_fraction: float = 2.0
+    """The limit for one auditor. A home's downlink is usually several times its uplink. Both are chosen, not measured."""
+
+    @property
+    def training_sequences(self) -> float:
+        """An audit costs as much as training this many sequences: four forward passes per pair, instead of three passes."""
+        return 4 * self.num_sequences / 3
 
 
 @dataclass(frozen=True, kw_only=True)

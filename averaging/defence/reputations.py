@@ -13,6 +13,7 @@ There are no bans, because an attacker would return with a new key. Instead, eac
 further peers of its invitation need. A peer whose exchanges fail is a candidate in fewer rounds.
 """
 
+import hashlib
 import itertools
 import random
 from collections.abc import Callable, Iterable
@@ -93,6 +94,7 @@ class Reputations:
         """Grows with each new verdict."""
         self._membership = membership
         self._identity = identity
+        self._secret = identity.sign("audit-time", b"")
         self._unix_time = unix_time
         self._config = config
         self._planned_period_s = exchange_plan(membership.facts.manifest).planned_period_s
@@ -151,8 +153,12 @@ class Reputations:
 
     def max_tokens_per_s(self, peer: str) -> float:
         """The highest speed that is believed of this peer; 0 unless it is verified."""
+        return self._config.speed_margin * self.audited_tokens_per_s(peer)
+
+    def audited_tokens_per_s(self, peer: str) -> float:
+        """The speed that the peer's last audit has shown; 0 unless it is verified."""
         verdict = self._verdict(peer)
-        return self._config.speed_margin * verdict.tokens_per_s if verdict and self._is_passed(verdict) else 0.0
+        return verdict.tokens_per_s if verdict and self._is_passed(verdict) else 0.0
 
     def is_audit_due(self, peer: str) -> bool:
         """A verified peer is audited again at a secret time. A public node leaves that to trusted ones while it can."""
@@ -162,10 +168,14 @@ class Reputations:
             return verdict != self._of(peer).own  # our connection to it may be better
         fraction = self._config.renewal_fraction
         if self.is_trusted or verdict is self._of(peer).own:
-            fraction *= random.Random(
-                self._identity.sign("audit-time", f"{peer} {verdict.made_at_s}".encode())
-            ).random()
+            draw = hashlib.blake2b(f"{peer} {verdict.made_at_s}".encode(), key=self._secret, digest_size=4).digest()
+            fraction *= int.from_bytes(draw) / 2**32
         return verdict.kind == "verified" and self._unix_time() >= verdict.made_at_s + fraction * verdict.lasts_s
+
+    def is_renewal_late(self, peer: str) -> bool:
+        """Whether the time in which a verified peer should be audited again has passed."""
+        last = self._verdict(peer)
+        return last is not None and self._unix_time() >= last.made_at_s + self._config.renewal_fraction * last.lasts_s
 
     def evidence(self, peer: str) -> float:
         """The sum of the audits since our last verdict on this peer."""
@@ -181,7 +191,7 @@ class Reputations:
         entry, config = self._entry(peer), self._config
         entry.evidence += evidence
         tokens_per_s = entry.min_tokens_per_s = min(tokens_per_s, entry.min_tokens_per_s or tokens_per_s)
-        num_doublings = 0 if self.uses_updates_of(peer) else min(self._num_harmful(peer), config.max_doublings)
+        num_doublings = 0 if self.uses_updates_of(peer) else self._num_doublings(peer)
         if entry.evidence <= -config.evidence_to_fail:
             self._fail(peer, "untrained")
         elif entry.evidence >= config.evidence_to_pass * 2**num_doublings:
@@ -341,13 +351,17 @@ class Reputations:
         """Without audits, keys cost nothing. So a few harmful peers then shut out their whole invitation."""
         if self._is_audited:
             return self._is_passed(verdict)
-        return self._if_valid(verdict) is None and self._num_harmful(peer) < self._config.max_unaudited_harmful
+        return self._if_valid(verdict) is None and self._num_with("harmful", peer) < self._config.max_unaudited_harmful
 
-    def _num_harmful(self, peer: str) -> int:
-        """In this peer's invitation."""
+    def _num_doublings(self, peer: str) -> int:
+        num_excused = self._num_with("verified", peer) // self._config.verified_per_excused
+        return min(max(self._num_with("harmful", peer) - num_excused, 0), self._config.max_doublings)
+
+    def _num_with(self, kind: VerdictKind, peer: str) -> int:
+        """The valid verdicts of this kind in the peer's invitation."""
         invitation = self._invitation_of(peer)
         verdicts = (self._verdict(other) for other, entry in self._table.items() if entry.invitation == invitation)
-        return sum(verdict.kind == "harmful" for verdict in filter(None, map(self._if_valid, verdicts)))
+        return sum(verdict.kind == kind for verdict in filter(None, map(self._if_valid, verdicts)))
 
     def _chance(self, peer: str) -> float:
         return self._of(peer).chance or self._config.first_chance

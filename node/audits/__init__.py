@@ -7,5 +7,6 @@
                                                      picks claimed and control sequences in secret
                                                      tests whether the proof has learnt the claimed ones (proof.py)
 
-Start with proof.py. averaging/defence/reputations.py turns the results into verdicts.
+Start with proof.py. audit_queue.py chooses the next peer, and budget.py limits the cost.
+averaging/defence/reputations.py turns the results into verdicts.
 """

@@ -1,14 +1,13 @@
-"""Audits one public peer after another, within a fraction of this node's time and of its uplink.
+"""Audits public peers, in the order of audit_queue.py and within the limits of budget.py.
 
-The work is cut into chunks of one claimed and one control sequence, and a rest follows each chunk. So an audit never
-delays training or an exchange for longer than a micro-batch does.
+One audit computes at a time, in chunks with rests between them. An exchange waits for at most one
+pair of sequences. Meanwhile, the next audits download their files, so a slow peer delays no other.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 import random
 import shutil
 from collections import defaultdict
@@ -22,31 +21,34 @@ from torch import Tensor
 from averaging.config import DEFAULT_CONFIG, AuditConfig
 from kernels import lattice
 from model.data.shards import ShardIndex, index_bytes
+from node.audits.audit_queue import AuditQueue
+from node.audits.budget import AuditBudget
 from node.audits.claims import Claim, Claims
+from node.audits.downloads import AuditDownloads, downloads_folder
 from node.audits.proof import AuditModel, area_under_curve, evidence_of
 from node.data.batches import MAX_SHARD_BYTES, shard_windows
 from node.data.data_blobs import current_plan
 from node.data.data_order import WorkUnit
 from node.data.public_order import PublicOrder, control_place
-from node.data.run_files import fetch_run_file
 from node.data.shard_supply import usable_shards
 from node.runtime.compute import Compute
 from node.swarm.swarm_node import HeartbeatCallback, SwarmNode
-from protocol.blobs.store import BlobStore
-from protocol.blobs.transfer import fetch_blob
+from protocol.deadlines import HEARTBEAT_S, REPLY_S
 from protocol.errors import LlmNodeError, ProtocolError, TransportError, UserError
-from protocol.identity import BlobId
+from protocol.helpers.changes import Changes
+from protocol.identity import BlobId, PeerId
+from protocol.run.auditors import Auditors
 from protocol.run.loss_scale import guessing_loss
-from protocol.run.sizes import deadlines_of, exchange_plan
+from protocol.run.records import AuditorNote
 
 T = TypeVar("T")
 
-BURST_FACTOR = 8
-"""The traffic of this much time may be used at once, because all volunteers of a new run need an audit.
-In multiples of `ExchangePlan.planned_period_s`."""
+MAX_OPEN_AUDITS = 16
+"""Only slow peers make so many downloads run at the same time."""
 MIN_CLAIMS_PER_PASS = 8
 """A pass holds at least as long as this many claims take, and this many audits of each verified peer. So it does not expire
-only because the peer or the auditor is slow."""
+only because the peer or the auditor is slow. In a steady swarm, renewals then need a third of the budget."""
+_HEAD_START_FRACTION = 0.75
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -56,12 +58,14 @@ class AuditWeights:
     Args:
         loss: returns their loss; infinite if they are outdated, and None if they cannot be used now.
         model: called on the compute thread; may raise LlmNodeError.
-        time_fraction: returns the fraction of that thread's time that audits may take.
+        time_fraction: returns the fraction of that thread's time that audits may always take.
+        tokens_per_s: returns the speed of a trusted trainer, whose fraction can grow; 0 for other nodes.
     """
 
     loss: Callable[[], float | None]
     model: Callable[[], AuditModel]
     time_fraction: Callable[[], float]
+    tokens_per_s: Callable[[], float] = lambda: 0.0
 
 
 class Auditor:
@@ -82,104 +86,154 @@ class Auditor:
         self._manifest = node.facts.manifest
         self._reputations = node.reputations
         self._claims = Claims(node, config)
-        self._data = ClaimedData(node)
-        self._paid_until_s = -math.inf
+        self._own = node.transport.peer_id
+        self._budget = AuditBudget(
+            self._manifest, time_fraction=weights.time_fraction, tokens_per_s=weights.tokens_per_s, config=config
+        )
+        self._queue = AuditQueue(
+            node.reputations,
+            own=self._own,
+            round_s=self._manifest.sync.planned_round_s,
+            dice=self._secret_rng("audit-order", f"{node.resources.unix_time()}"),
+        )
+        self._share = 0.0
+        self._open: dict[PeerId, int] = {}
+        """The audits in progress, each with the slot of its downloads."""
+        self._downloaded: set[PeerId] = set()
+        """The open audits that compute, or wait for `_computing`."""
+        self._computing = asyncio.Lock()
+        self._ends = Changes()
+        shutil.rmtree(downloads_folder(node), ignore_errors=True)  # left by a crash
 
     @property
     def callbacks(self) -> list[HeartbeatCallback]:
         """To be run after every heartbeat."""
-        return [self._claims.poll, self._audit_due_peers]
+        return [self._claims.poll, self._update, self._audit_due_peers]
+
+    async def _update(self) -> None:
+        """Follow the directory, and tell other nodes about our queue."""
+        node = self._node
+        budget = self._budget
+        auditors = Auditors(node.directory.all_records.values())
+        self._queue.update([*self._claims.newest, *self._open], auditors)
+        self._share = auditors.share_of(self._own)
+        speeds = [self._reputations.audited_tokens_per_s(peer) for peer in node.directory.trainers if self._share]
+        budget.num_verified = self._share * sum(map(bool, speeds))
+        budget.verified_tokens_per_s = self._share * sum(speeds)
+        budget.owner_bytes_per_s = node.transport.traffic.download.bytes_per_s
+        node.announce_audits(self._note())
+
+    def _note(self) -> AuditorNote | None:
+        budget = self._budget
+        directory = self._node.directory
+        is_for_all = self._reputations.is_trusted and (directory.is_surveyor or not directory.layout.levels.unverified)
+        if not is_for_all or budget.compute_s is None or self._weights.loss() is None:
+            return None
+        return AuditorNote(
+            num_waiting=self._queue.num_newcomers,
+            audit_s=budget.audit_s * (2 if self._queue.has_renewals else 1),
+            min_audit_s=budget.min_audit_s,
+        )
 
     async def _audit_due_peers(self) -> None:
-        while (claim := self._take_claim()) is not None and (loss := self._weights.loss()) is not None:
-            with contextlib.suppress(LlmNodeError):  # our data, disk or memory has failed, which is no evidence
-                await self._audit(claim, loss=loss)
-            await self._wait_for_traffic()
+        """Open audits somewhat faster than they can be computed, while there is room."""
+        budget = self._budget
+        self._open.clear()  # a task that is cancelled before it starts leaves its entry
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                await self._ends.until(self._has_room)
+                await asyncio.sleep(budget.traffic_wait_s())
+                if (claim := self._take_claim()) is not None:
+                    self._open[claim.peer] = min(set(range(MAX_OPEN_AUDITS)) - set(self._open.values()))
+                    head_start_s = REPLY_S if budget.compute_s is None else _HEAD_START_FRACTION * budget.audit_s
+                    await asyncio.wait([tasks.create_task(self._audit(claim))], timeout=head_start_s)
+                elif self._open:
+                    await self._ends.wait(HEARTBEAT_S)
+                else:
+                    return
 
-    async def _wait_for_traffic(self) -> None:
-        """A token bucket."""
-        now_s = asyncio.get_running_loop().time()
-        bytes_per_s = self._config.traffic_fraction * self._manifest.sync.uplink_bytes_per_s
-        self._paid_until_s = max(
-            self._paid_until_s, now_s - BURST_FACTOR * exchange_plan(self._manifest).planned_period_s
-        )
-        self._paid_until_s += self._data.downloaded_bytes / bytes_per_s
-        self._data.downloaded_bytes = 0
-        await asyncio.sleep(self._paid_until_s - now_s)
+    def _has_room(self) -> bool:
+        """The downloaded audits should last until the next one has its files. More would only make their claims old."""
+        backlog_s = (len(self._downloaded) - 1) * self._budget.audit_s
+        return len(self._open) < MAX_OPEN_AUDITS and backlog_s < REPLY_S
 
     def _take_claim(self) -> Claim | None:
-        """Verified peers come first, then those that are about to pass. Among the rest, each invitation has the same
-        chance, however many keys it has."""
-        reputations, newest = self._reputations, self._claims.newest
-        if not (due := [claim for claim in newest.values() if reputations.is_audit_due(claim.peer)]):
+        newest = self._claims.newest
+        if not newest or self._weights.loss() is None:
             return None
-        dice = self._secret_rng("audit-order", f"{asyncio.get_running_loop().time()}")
-        draws = {invitation: dice.random() for invitation in sorted({claim.invitation for claim in due})}
-        chosen = max(
-            due,
-            key=lambda claim: (
-                reputations.uses_updates_of(claim.peer),
-                draws[claim.invitation],
-                reputations.evidence(claim.peer) > 0.0,
-                dice.random(),
-            ),
-        )
-        return newest.pop(chosen.peer)
+        chosen = self._queue.choose(claim for peer, claim in newest.items() if peer not in self._open)
+        return None if chosen is None else newest.pop(chosen.peer)
 
-    async def _audit(self, claim: Claim, *, loss: float) -> None:
-        loop, config = asyncio.get_running_loop(), self._config
+    async def _audit(self, claim: Claim) -> None:
         try:
-            proof = await self._download(claim)
-            started_s = loop.time()  # not earlier, or a slow upload would earn a longer pass
-            model = await self._in_budget(self._weights.model)
-            shift = await self._in_budget(model.read_shift, proof, config)
-        except (TransportError, ProtocolError, TimeoutError):
+            with contextlib.suppress(LlmNodeError):  # our data, disk or memory has failed, which is no evidence
+                if (files := await self._download(claim)) is not None:
+                    self._downloaded.add(claim.peer)
+                    async with self._computing:
+                        await self._test(claim, *files)
+        finally:
+            del self._open[claim.peer]
+            self._downloaded.discard(claim.peer)
+            self._queue.remove(claim.peer)
+            self._ends.notify()
+
+    async def _download(self, claim: Claim) -> tuple[bytes, list[Tensor]] | None:
+        """The proof and the pairs of sequences. The proof comes first, because the shards tell the peer what is tested."""
+        config = self._config
+        downloads = AuditDownloads(self._node, claim.peer, slot=self._open[claim.peer])
+        try:
+            proof = await downloads.from_peer(BlobId(claim.commitment.proof), lattice.payload_bytes(config.max_weights))
+        except (TransportError, TimeoutError):
             if self._node.directory.trainers:  # otherwise we may be offline
                 self._reputations.count_missing_proof(claim.peer)
-            return
+            return None
         dice = self._secret_rng("audit-picks", f"{claim.peer} {claim.commitment.proof}")
-        pairs = await self._data.pairs(claim, num_pairs=config.num_sequences, dice=dice)
-        auc = await self._compare(model, shift, pairs)
-        evidence = evidence_of(auc, num_sequences=len(pairs), config=config)
+        try:
+            data = ClaimedData(self._node, downloads)
+            return proof, await data.pairs(claim, num_pairs=config.num_sequences, dice=dice)
+        finally:
+            self._budget.spend_traffic(downloads.num_bytes)
+
+    async def _test(self, claim: Claim, proof: bytes, pairs: list[Tensor]) -> None:
+        if (loss := self._weights.loss()) is None:
+            return
+        model = await self._in_budget(self._weights.model)
+        try:
+            shift = await self._in_budget(model.read_shift, proof, self._config)
+        except ProtocolError:
+            self._reputations.count_missing_proof(claim.peer)
+            return
+        drops = []
+        for pair in pairs:
+            if not self._reputations.is_audit_due(claim.peer):  # another auditor was faster
+                return
+            drop, seconds = await self._compute.timed(model.loss_drops, pair, shift)
+            drops.append(drop)
+            self._budget.measure_pair(seconds)
+            await self._budget.spend_time(seconds)
+        self._count(claim, area_under_curve(*zip(*drops, strict=True)), num_pairs=len(pairs), loss=loss)
+
+    def _count(self, claim: Claim, auc: float, *, num_pairs: int, loss: float) -> None:
+        config = self._config
+        evidence = evidence_of(auc, num_sequences=num_pairs, config=config)
         self._node.events.detail("peer_audited", peer=claim.peer, auc=round(auc, 3), evidence=round(evidence, 2))
         if not loss <= config.max_loss_fraction * guessing_loss(self._manifest):  # honest peers would fail too
             evidence = max(evidence, -max(self._reputations.evidence(claim.peer), 0.0))
-        # Unverified peers come last. So they do not delay the next audit, and cannot make a pass last longer.
+        # Neither unverified keys nor a slow upload can make a pass last longer.
         num_verified = 1 + sum(map(self._reputations.uses_updates_of, self._node.directory.trainers))
+        renewals_s = (self._share or 1.0) * num_verified * self._budget.steady_audit_s
         self._reputations.count_audit(
             claim.peer,
             evidence,
             tokens_per_s=min(
                 claim.tokens / claim.seconds, config.max_flops / (6 * self._manifest.model.num_parameters)
             ),
-            min_pass_s=MIN_CLAIMS_PER_PASS * max(claim.seconds, num_verified * (loop.time() - started_s)),
+            min_pass_s=MIN_CLAIMS_PER_PASS * max(claim.seconds, renewals_s),
         )
-
-    async def _download(self, claim: Claim) -> bytes:
-        """Into a store of its own. A store downloads each blob only once at a time, and a claim can name any blob. So a
-        public peer could otherwise hold up the download of a snapshot or a shard, by sending it slowly as its proof."""
-        transport, blob = self._node.transport, BlobId(claim.commitment.proof)
-        max_bytes = lattice.payload_bytes(self._config.max_weights)
-        limit_s = deadlines_of(self._manifest).proof_s
-        folder = self._node.store.root.with_name(f"{self._node.store.root.name}-audited")
-        try:
-            store = BlobStore(folder, budget=self._node.store.budget)
-            async with asyncio.timeout(limit_s + max_bytes / max(transport.traffic.download.bytes_per_s, 1.0)):
-                await fetch_blob(blob, transport=transport, store=store, donors=[claim.peer], max_bytes=max_bytes)
-            proof = await asyncio.to_thread(store.read, blob)
-        finally:
-            shutil.rmtree(folder, ignore_errors=True)
-        self._data.downloaded_bytes += len(proof)
-        return proof
-
-    async def _compare(self, model: AuditModel, shift: Tensor, pairs: list[Tensor]) -> float:
-        drops = [await self._in_budget(model.loss_drops, pair, shift) for pair in pairs]
-        claimed, controls = zip(*drops, strict=True)
-        return area_under_curve(claimed, controls)
 
     async def _in_budget(self, function: Callable[..., T], *arguments: object) -> T:
         result, seconds = await self._compute.timed(function, *arguments)
-        await asyncio.sleep(seconds * (1.0 / self._weights.time_fraction() - 1.0))
+        await self._budget.spend_time(seconds)
         return result
 
     def _secret_rng(self, purpose: str, subject: str) -> random.Random:
@@ -196,12 +250,10 @@ class _Pick:
 
 
 class ClaimedData:
-    """Reads some of the sequences that a public peer claims to have trained on, and their control sequences.
+    """Reads some of the sequences that a public peer claims to have trained on, and their control sequences."""
 
-    It gets the shards from this node's store, or from other nodes."""
-
-    def __init__(self, node: SwarmNode) -> None:
-        self.downloaded_bytes = 0
+    def __init__(self, node: SwarmNode, downloads: AuditDownloads) -> None:
+        self._read = downloads.run_file
         self._node = node
         self._manifest = node.facts.manifest
 
@@ -245,13 +297,3 @@ class ClaimedData:
 
         places = sorted({places.start + int(fraction * len(places)) for places, fraction in ranges})
         return [torch.cat((sequence_at(place), sequence_at(control_place(place, size)))) for place in places]
-
-    async def _read(self, blob: BlobId, max_bytes: int) -> bytes:
-        store = self._node.store
-        if is_missing := not store.has(blob):
-            await fetch_run_file(blob, node=self._node, max_bytes=max_bytes)
-        if store.is_larger(blob, max_bytes):  # an amendment can name a snapshot
-            raise UserError("a file of the run's data is too large")
-        data = await asyncio.to_thread(store.read, blob)
-        self.downloaded_bytes += is_missing * len(data)
-        return data

@@ -151,6 +151,7 @@ class FullModelWorkload(LanguageModelWorkload):
             loss=lambda: progress.train_loss or progress.heldout_loss,
             model=learner.audit_model,
             time_fraction=lambda: DEFAULT_CONFIG.defence.audit.time_fraction,
+            tokens_per_s=lambda: progress.tokens_per_s if self._session.run.member.is_trusted else 0.0,
         )
         return Auditor(self._session.node, weights, compute=self._session.compute)
 

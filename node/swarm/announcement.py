@@ -15,6 +15,7 @@ from protocol.run.records import (
     MAX_LOSS,
     MAX_REJECTED,
     PATH_ID_CHARS,
+    AuditorNote,
     AuditVerdict,
     BootstrapRecord,
     Commitment,
@@ -80,6 +81,7 @@ class Announcement:
     site_note: Callable[[], SiteNote | None] = lambda: None
     lagging_sites: Sequence[KnownSite] = ()
     commitment: Commitment | None = None
+    auditor: AuditorNote | None = None
     wants_state: bool = False
     batches_hash: int = 0
     is_done: bool = False
@@ -105,6 +107,7 @@ class Announcement:
         fields |= {
             "round": progress.round,
             "ledger": self.ledger(),
+            "auditor": self.auditor,
             "wants_state": self.wants_state,
             "evaluation_s": progress.evaluation_s,
             "verdicts": list(verdicts),

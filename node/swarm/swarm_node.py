@@ -50,7 +50,7 @@ from protocol.run.gate import Gate
 from protocol.run.invitations import Certificate, member_of
 from protocol.run.manifest_transfer import publish_manifest
 from protocol.run.membership import Membership
-from protocol.run.records import PeerRecord, WeightsRecord, of_role, without_stage_peers
+from protocol.run.records import AuditorNote, PeerRecord, WeightsRecord, of_role, without_stage_peers
 from protocol.run.run_time import RunTime, run_time
 from protocol.run.signed_manifest import SignedManifest
 from protocol.wire.transport import Transport
@@ -236,6 +236,10 @@ class SwarmNode:
                 with contextlib.suppress(LlmNodeError, TimeoutError):
                     async with asyncio.timeout(CLOSE_S):
                         await self.directory.publish(self._record(await self.transport.addresses()))
+
+    def announce_audits(self, note: AuditorNote | None) -> None:
+        """Publish this note from the next heartbeat on."""
+        self._announcement.auditor = note
 
     def _record(self, addresses: Sequence[str]) -> PeerRecord:
         return self._announcement.record(addresses, self.reputations.next_to_publish())

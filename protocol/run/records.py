@@ -228,6 +228,17 @@ class SwarmCount(Message):
     tokens_per_s: Speed = 0.0
 
 
+class AuditorNote(Message):
+    """The queue of a trusted node that audits for the whole swarm (auditors.py)."""
+
+    num_waiting: Round
+    """The unverified peers that have a claim and wait for an audit, by any auditor."""
+    audit_s: Annotated[float, Field(ge=1e-3, le=MAX_SECONDS)]
+    """The time that each of them takes this node now, with the rests and the renewals in between."""
+    min_audit_s: Annotated[float, Field(ge=1e-3, le=MAX_SECONDS)]
+    """The time from one of its audits to the next, with its largest budget."""
+
+
 ExchangeOutcome = Literal["averaged", "clipped", "refused", "alone", "timeout", "lost"]
 """averaged; clipped: averaged after the partner's update was scaled down; refused: the partner's update was too far
 from ours, or failed the loss check; alone: no partner was free; timeout: the deadline passed; lost: the stream broke,
@@ -444,6 +455,7 @@ class WeightsRecord(PeerRecord):
     round: Round = 0
     ledger: LedgerState | None = None
     """That of this peer's weights. Only trusted nodes publish one."""
+    auditor: AuditorNote | None = None
     wants_state: bool = False
     """This peer has no model to start from, and asks other peers to publish a snapshot now."""
     evaluation_s: Seconds = 0.0

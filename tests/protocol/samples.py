@@ -26,6 +26,7 @@ from protocol.run.records import (
     MAX_MARKS,
     MAX_ROUND,
     MAX_VERDICTS,
+    AuditorNote,
     AuditVerdict,
     Commitment,
     FullModelRecord,
@@ -187,6 +188,7 @@ def largest_record(peer: Identity) -> TrainerRecord:
         snapshots=[snapshot] * 2,
         commitment=LARGEST_COMMITMENT,
         verdicts=LARGEST_VERDICTS,
+        auditor=AuditorNote(num_waiting=10**9, audit_s=3.3, min_audit_s=3.3),
         wants_state=True,
         is_relay=True,
     )

@@ -158,7 +158,7 @@ class LiveView:
             ("exchanges", f"{progress.exchanges_ok} averaged, {progress.exchanges_failed} failed"),
         ]
         if (standing := peer.standing.current) != "trusted":
-            rows.insert(0, ("standing", STANDING_LABELS[standing]))
+            rows.insert(0, ("standing", " · ".join(filter(None, (STANDING_LABELS[standing], peer.standing.wait_text)))))
         if machine.holds:
             rows.insert(0, ("holds", f"{machine.holds} · iteration {progress.iteration}"))
         return Group(_rows(rows), _exchanges(peer))

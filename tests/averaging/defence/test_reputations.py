@@ -300,6 +300,18 @@ def test_each_harmful_peer_doubles_the_evidence_for_newcomers_of_its_invitation(
     assert audits_needed(tables.peer("club")) == audits_needed(veteran) == 1
 
 
+def test_a_few_harmful_peers_in_a_large_verified_crowd_do_not_delay_its_newcomers(tables: Tables) -> None:
+    table = tables.node()
+    for _ in range(2 * CONFIG.verified_per_excused):
+        audit(table, tables.peer())
+    passes = []
+    for _ in range(3):
+        table.condemn(tables.peer())
+        audit(table, newcomer := tables.peer())
+        passes.append(table.is_verified(newcomer))
+    assert passes == [True, True, False]
+
+
 def test_without_audits_peers_count_until_their_invitation_has_too_many_harmful_ones() -> None:
     tables = Tables(is_audited=False)
     table, honest, other = tables.node(), tables.peer(), tables.peer("club")

@@ -12,8 +12,10 @@ import torch
 from torch import Tensor
 
 from averaging.config import DEFAULT_CONFIG
-from node.audits.auditor import BURST_FACTOR, Auditor, AuditWeights, ClaimedData
+from node.audits.auditor import Auditor, AuditWeights, ClaimedData
+from node.audits.budget import BURST_FACTOR
 from node.audits.claims import Claim
+from node.audits.downloads import AuditDownloads
 from node.audits.proof import AuditModel, encode_proof
 from node.data.batches import BatchSource, open_source
 from protocol.errors import UserError
@@ -140,7 +142,8 @@ async def picked(
 ) -> tuple[Sequences, Sequences]:
     """The claimed and the control sequences. By default there are so many picks that they find all."""
     claim = Claim(peer=peer or scene.peer, invitation="", commitment=commitment, tokens=1.0, seconds=1.0)
-    pairs = await ClaimedData(scene.trusted.node).pairs(claim, num_pairs=num_pairs, dice=random.Random(0))
+    data = ClaimedData(scene.trusted.node, AuditDownloads(scene.trusted.node, claim.peer, slot=0))
+    pairs = await data.pairs(claim, num_pairs=num_pairs, dice=random.Random(0))
     return {tuple(pair[0].tolist()) for pair in pairs}, {tuple(pair[1].tolist()) for pair in pairs}
 
 
@@ -226,10 +229,11 @@ async def test_missing_data_is_downloaded_and_a_file_that_is_too_large_is_not_re
     async with neighbourhood(tmp_path, 2, with_organiser=True) as (own, organiser):
         for blob in run[1].blobs():
             organiser.store.put(run[1].read(blob))
-        data = ClaimedData(session_of(run[0], own, recording()[0]).node)
+        node = session_of(run[0], own, recording()[0]).node
+        data = ClaimedData(node, downloads := AuditDownloads(node, own.peer, slot=0))
         claim = Mock(peer=own.peer, commitment=Commitment(start=0, end=1, proof="ff" * 32))
         assert await data.pairs(claim, num_pairs=1, dice=random.Random(0))
-        assert data.downloaded_bytes > 0
+        assert downloads.num_bytes > 0
         with patch("node.audits.auditor.index_bytes", return_value=1), pytest.raises(UserError, match="too large"):
             await data.pairs(claim, num_pairs=1, dice=random.Random(0))
 
@@ -254,3 +258,14 @@ async def test_the_audited_sequences_depend_on_the_auditors_key(run: Run, tmp_pa
             await audit_claims(scene, delivered(scene))
         first, second = (call.kwargs["dice"].random() for call in pairs.call_args_list)
         assert first != second
+
+
+@virtual
+async def test_the_audited_peer_supplies_the_shards_that_the_auditor_lacks(run: Run, tmp_path: Path) -> None:
+    async with audit_scene(run, tmp_path) as scene:
+        commitment, sequences = await read(await source_of(scene), 30)
+        store = scene.trusted.node.store
+        for blob in list(store.blobs()):
+            store.remove(blob)
+        assert (await picked(scene, commitment))[0] == sequences
+        assert not list(store.blobs())

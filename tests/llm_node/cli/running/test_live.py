@@ -254,6 +254,7 @@ async def test_a_public_peer_reports_each_change_of_its_standing_once(peer: Peer
     assert "standing   verified" in panel
     assert "proofs" not in "".join(panel)
     assert "being verified" in await printed_after(None, periods=50.0)
+    assert "standing   being verified · no trusted node is auditing now" in text(view, public, 300)
 
     train(peer)
     view._console = console = terminal(300)
