@@ -24,6 +24,8 @@ QUICK_REPLY_S = REPLY_S / 2
 """For a request that is repeated anyway, or that another node can answer."""
 PING_S = 0.3 * REPLY_S
 """For a node that may well be offline, if other work waits meanwhile."""
+DHT_WAIT_S = REPLY_S / 20
+"""A heartbeat waits this long for one answer of the DHT. A later answer serves the next heartbeat."""
 CONNECT_S = 1.5 * REPLY_S
 """For a new connection, also through a relay."""
 SLOW_REPLY_S = 3 * REPLY_S

@@ -28,7 +28,7 @@ from node.rounds.schedule import Schedule
 from node.rounds.timetable import Timetable
 from node.rounds.uplink_warning import UplinkWarning
 from node.swarm.session import Session
-from protocol.deadlines import URGENT_POLL_S
+from protocol.deadlines import SPREAD_S, URGENT_POLL_S
 from protocol.discovery.buckets import bucket_to_visit
 from protocol.run.invitations import machine_of
 from protocol.run.records import ExchangeNote, LedgerState
@@ -123,11 +123,13 @@ class RoundLoop:
         self._update_progress()
         async with asyncio.TaskGroup() as tasks:
             declining = tasks.create_task(self._decline_missed_rounds())
+            visiting = tasks.create_task(self._visit_buckets())
             await self._session.node.beat()  # from now on, other peers can choose this one as a partner
             if self._session.progress.first_heldout_loss is None:
                 await self._evaluation.measure_first()
             yield tasks
             declining.cancel()
+            visiting.cancel()
             if self._step is not None:
                 self._step.cancel()
 
@@ -274,14 +276,23 @@ class RoundLoop:
 
     async def _meet_partners(self, update: Update, ledger: LedgerState | None, *, round: int) -> list[ExchangeResult]:
         limits = replace(self.partners.limits(round), lead_s=self.timetable.lead_s)
-        own = machine_of(self._run.peer, self._session.announcement.certificate)
-        run = self._session.manifest.run_id
-        times = self._run.facts.times
-        if times.is_due(round, every_s=times.planned_s):  # in between, heartbeats keep the directory up to date
-            visit = times.num_intervals(round, every_s=times.planned_s)
-            await self._run.directory.refresh(extra=bucket_to_visit(run, visit, own))
         candidates = self._run.with_own_part(self._session.node.speed_groups.trainers | self._run.directory.candidates)
         return await self.partners.exchange(update, candidates, round=round, ledger=ledger, limits=limits)
+
+    async def _visit_buckets(self) -> None:
+        """Read another bucket of the directory shortly before the exchanges, so that they never wait for the DHT.
+        It is read twice, because the first answers may be late."""
+        run = self._run
+        own = machine_of(run.peer, self._session.announcement.certificate)
+        while True:
+            times = run.facts.times
+            round = int(run.clock.position)
+            lead_s = min(SPREAD_S, times.length_s(round) / 2)
+            is_due = times.is_due(round, every_s=times.planned_s) and run.clock.left_s(round) <= lead_s
+            if is_due and any(run.directory.layout.read_levels):
+                visit = times.num_intervals(round, every_s=times.planned_s)
+                await run.directory.refresh(extra=bucket_to_visit(run.manifest.run_id, visit, own))
+            await asyncio.sleep(lead_s / 2)
 
     async def _decline_missed_rounds(self) -> None:
         """Reject the proposals for each round that this peer misses, so that no partner waits for it."""

@@ -245,6 +245,7 @@ class SwarmNode:
         return self._announcement.record(addresses, self.reputations.next_to_publish())
 
     async def _enter_swarm(self) -> None:
+        self.transport.dht.is_verified = self.reputations.is_lately_verified
         Gate(self.transport, self.membership).present(self.resources.identity, self.resources.certificate)
         publish_manifest(self.transport, self._signed)
         serve_blobs(self.transport, self.store)

@@ -1,17 +1,19 @@
 """Checks of the DHT calls that this node receives, and of the answers to its own calls.
 
-hivemind trusts other peers: DHT nodes choose their own ids, an answer with an infinite expiry ends a search, and a request
+hivemind trusts other peers: DHT nodes choose their own ids, a record can crash its decoder, and a request
 may have any size. `CallGuard` and `check_response` prevent this. `Daemon` applies them to every call.
 """
 
+import struct
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from protocol.deadlines import MAX_TTL_S
 from protocol.errors import ProtocolError
-from protocol.helpers.steady_clock import unix_time
 from protocol.identity import PeerId
 from protocol.libp2p.hivemind import DHTID, PeerID, dht_pb2
+from protocol.libp2p.protobuf import RecordsReply, RecordsRequest
+from protocol.wire.dht_budget import MAX_PAUSE_S
+from protocol.wire.dht_storage import MAX_ENTRIES_PER_KEY
 from protocol.wire.slots import Member, Slots
 from protocol.wire.transport import Gatekeeper
 
@@ -20,10 +22,8 @@ MAX_CALLS = 128
 MAX_CALLS_PER_PEER = 8
 _MAX_WAITING_CALLS = 4096
 """Calls that wait while their sender is asked for its certificate. It is more than the gate's questions can hold up."""
-MAX_KEYS_PER_STORE = 64
-MAX_KEYS_PER_FIND = 4
-"""An answer can contain all records of each requested key, so this limits how much one request makes us send."""
-_MAX_VALUE_BYTES = 1 << 20
+KNOWN_RECORD = struct.Struct(">Qd")
+"""One item of `DhtRequest.known`."""
 _MAX_NEIGHBOURS = 32
 _MAX_PEER_ID_BYTES = 64
 
@@ -76,25 +76,20 @@ class CallGuard:
 
 
 def _check_request(request: Any, peer: PeerID) -> None:
+    if isinstance(request, RecordsRequest):
+        num_known, rest = divmod(len(request.known), KNOWN_RECORD.size)
+        if rest or num_known > MAX_ENTRIES_PER_KEY:
+            raise _violation("a request lists too many records, or incomplete ones", peer)
+        return
     _check_sender(request.peer, peer)
     if isinstance(request, dht_pb2.PingRequest):
         if request.validate:  # our nodes never ask to be called back
             raise _violation("a ping asks for a call back", peer)
         return
-    is_store = isinstance(request, dht_pb2.StoreRequest)
-    keys = request.keys
-    if len(keys) > (MAX_KEYS_PER_STORE if is_store else MAX_KEYS_PER_FIND):
-        raise _violation("a request has too many keys", peer)
-    if any(len(key) != DHTID.HASH_NBYTES for key in keys):
-        raise _violation("a request has malformed keys", peer)
-    if is_store:
-        columns = (request.subkeys, request.values, request.expiration_time, request.in_cache)
-        if any(len(column) != len(keys) for column in columns):
-            raise _violation("the lists in a store request differ in length", peer)
-        if any(request.in_cache) or not all(map(_is_possible_expiry, request.expiration_time)):
-            raise _violation("a store request uses the cache or has an invalid expiry", peer)
-        if any(len(value) > _MAX_VALUE_BYTES for value in request.values):
-            raise _violation("a record is too large", peer)
+    if isinstance(request, dht_pb2.StoreRequest):
+        raise _violation("hivemind's storage is not used", peer)
+    if len(request.keys) != 1 or len(request.keys[0]) != DHTID.HASH_NBYTES:
+        raise _violation("a search needs exactly one valid key", peer)
 
 
 def check_response(response: Any, peer: PeerID) -> None:
@@ -103,6 +98,10 @@ def check_response(response: Any, peer: PeerID) -> None:
     Raises:
         ProtocolError: the answer breaks a rule. hivemind then treats the peer as if it had not answered.
     """
+    if isinstance(response, RecordsReply):
+        if len(response.entries) > MAX_ENTRIES_PER_KEY or not 0.0 <= response.pause_s <= MAX_PAUSE_S:
+            raise _violation("an answer has too many records, or an invalid pause", peer)
+        return
     _check_sender(response.peer, peer)
     for result in response.results if isinstance(response, dht_pb2.FindResponse) else []:
         nodes, peers = result.nearest_node_ids, result.nearest_peer_ids
@@ -112,17 +111,13 @@ def check_response(response: Any, peer: PeerID) -> None:
             raise _violation("an answer has a peer id that is too long", peer)
         if any(node != node_id(PeerID(other)).to_bytes() for node, other in zip(nodes, peers, strict=True)):
             raise _violation("an answer contains a node id that does not belong to its peer", peer)
-        if not _is_possible_expiry(result.expiration_time) or len(result.value) > _MAX_VALUE_BYTES:
-            raise _violation("an answer has an invalid expiry or is too large", peer)
+        if result.type != dht_pb2.NOT_FOUND:
+            raise _violation("the answer to a search contains records", peer)
 
 
 def _check_sender(info: Any, peer: PeerID) -> None:
     if info.node_id and info.node_id != node_id(peer).to_bytes():
         raise _violation("the sender's node id does not belong to its peer id", peer)
-
-
-def _is_possible_expiry(expires_at_s: float) -> bool:
-    return 0.0 <= expires_at_s <= unix_time() + MAX_TTL_S  # false for NaN
 
 
 def _violation(reason: str, peer: PeerID) -> ProtocolError:

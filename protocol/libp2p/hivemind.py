@@ -8,11 +8,12 @@ Other modules import hivemind's names from here. Before an upgrade of hivemind, 
   whole process. This module suppresses or undoes all of that. Only hivemind's errors are logged.
 - Locks: importing hivemind creates locks that we never use. On macOS and since Python 3.14, they would start a process
   that prints a warning when ours is killed. So they are made with the start method "fork", which needs none.
-- `bounded_loads` replaces the msgpack loader, which a message from another peer can crash.
+- A message from another peer can crash hivemind's msgpack loader. Only records would reach it, and dht_checks.py refuses
+  those in hivemind's calls.
 - Peer ids in multiaddresses are encoded in the form that p2pd accepts.
 - The DHT reads our `unix_time` instead of the system clock, which may jump.
 - `RestartableP2P` replaces `P2P`, which cannot continue after p2pd has died.
-- `replace_storage`, `call_find` and `limit_blacklist` use the internals of a `DHTNode`.
+- `call_find` and `limit_blacklist` use the internals of a `DHTNode`.
 """
 
 # ruff: noqa: F401  (other modules use these names)
@@ -28,11 +29,8 @@ from pathlib import Path
 from typing import Any
 from uuid import UUID
 
-import msgpack
-
-from protocol.errors import ProtocolError
 from protocol.helpers.steady_clock import unix_time
-from protocol.wire.messages import MAX_ITEMS
+from protocol.wire.dht import CALL_OVERHEAD_BYTES
 from protocol.wire.transport import Traffic
 
 if (_package := find_spec("hivemind")) is not None:
@@ -42,11 +40,8 @@ with warnings.catch_warnings():
     warnings.simplefilter("ignore")
     _usual_lock = multiprocessing.Lock
     multiprocessing.Lock = multiprocessing.get_context("fork").Lock
-    from hivemind.dht.crypto import DHTRecord
     from hivemind.dht.node import DHTNode
     from hivemind.dht.routing import DHTID
-    from hivemind.dht.storage import DictionaryDHTValue
-    from hivemind.dht.validation import RecordValidatorBase
     from hivemind.p2p import P2P, PeerID
     from hivemind.p2p.p2p_daemon import P2PD_FILENAME
     from hivemind.p2p.p2p_daemon_bindings.control import ControlClient, DaemonConnector
@@ -56,8 +51,6 @@ with warnings.catch_warnings():
     from hivemind.utils.multiaddr import Multiaddr
     from hivemind.utils.multiaddr.codecs import cid as peer_id_codec
     from hivemind.utils.multiaddr.exceptions import Error as MultiaddrError
-    from hivemind.utils.serializer import MSGPackSerializer
-    from hivemind.utils.timed_storage import ValueWithExpiration
 
     multiprocessing.Lock = _usual_lock
 
@@ -71,50 +64,6 @@ P2PD_PATH = Path(binaries.__path__[0]) / P2PD_FILENAME
 
 CallHandler = Callable[..., Awaitable[Any]]
 """(request, context) → response. It serves one kind of DHT call."""
-
-_MAX_LOAD_BYTES = 2 << 20
-_DICTIONARY_EXT = 0x50
-_EXT_HEADS = b"\xc7\xc8\xc9\xd4\xd5\xd6\xd7\xd8"
-"""The first bytes with which an extension of msgpack can begin."""
-
-
-_CALL_OVERHEAD_BYTES = 700
-"""What a call needs in each direction besides its message, mostly to open and close its stream."""
-
-
-def bounded_loads(buf: bytes) -> object:
-    """Decode msgpack from a peer within limits. Replaces hivemind's own loader.
-
-    hivemind's loader recurses in C for extension types: 300 nested extensions (1.5 kB) overflow the stack and kill the
-    process. Here the only extension is `DictionaryDHTValue`. It must be the whole message, because thousands of small ones
-    would take seconds.
-
-    Raises:
-        ProtocolError: `buf` is too long or not valid msgpack, or contains a map or another extension.
-    """
-    if len(buf) > _MAX_LOAD_BYTES:
-        raise ProtocolError(f"a DHT message of {len(buf)} bytes exceeds {_MAX_LOAD_BYTES}")
-    max_ext_len = len(buf) if buf[:1] and buf[0] in _EXT_HEADS else 0
-    try:
-        return msgpack.unpackb(
-            buf, ext_hook=_dictionary, max_array_len=MAX_ITEMS, max_map_len=0, max_ext_len=max_ext_len
-        )
-    except (ValueError, TypeError) as error:
-        raise ProtocolError(f"bad msgpack: {str(error) or type(error).__name__}") from None
-
-
-def _dictionary(code: int, data: bytes) -> DictionaryDHTValue:
-    if code != _DICTIONARY_EXT:
-        raise ValueError("extension type not allowed")
-    _, _, items = msgpack.unpackb(data, max_array_len=MAX_ITEMS, max_map_len=0, max_ext_len=0)
-    dictionary = DictionaryDHTValue()
-    with dictionary.freeze():  # keeps expired records, which `live_entries` skips
-        for subkey, value, expires_at_s in items:
-            dictionary.store(subkey, value, expires_at_s)
-    return dictionary
-
-
-MSGPackSerializer.loads = staticmethod(bounded_loads)
 
 for _module in ("dht.node", "dht.protocol", "dht.routing", "utils.timed_storage"):
     vars(sys.modules[f"hivemind.{_module}"])["get_dht_time"] = unix_time
@@ -231,24 +180,17 @@ class RestartableP2P(P2P):  # type: ignore[misc]  # hivemind is untyped
 
     def _count(self, *, sent: Any, received: Any) -> None:
         self._traffic.count_dht_call(
-            sent_bytes=sent.ByteSize() + _CALL_OVERHEAD_BYTES, received_bytes=received.ByteSize() + _CALL_OVERHEAD_BYTES
+            sent_bytes=sent.ByteSize() + CALL_OVERHEAD_BYTES, received_bytes=received.ByteSize() + CALL_OVERHEAD_BYTES
         )
 
 
-def replace_storage(node: DHTNode, storage: object) -> None:
-    """Make `node` keep its records in `storage` (protocol/libp2p/dht_storage.py). `DHTNode.create` has no such option."""
-    node.protocol.storage = storage
-
-
-async def call_find(
-    node: DHTNode, peer: PeerID, key: DHTID
-) -> tuple[ValueWithExpiration | None, dict[DHTID, PeerID]] | None:
-    """Ask `peer` for its records under `key` and its neighbours nearest to `key`; None if it does not answer.
+async def call_find(node: DHTNode, peer: PeerID, key: DHTID) -> dict[DHTID, PeerID] | None:
+    """Ask `peer` for its neighbours nearest to `key`; None if it does not answer.
 
     Unlike the public `call_find` of hivemind's protocol, the private method skips peers that were silent recently.
     """
     answer = await node._call_find_with_blacklist(peer, [key])
-    return None if answer is None else answer.get(key, (None, {}))
+    return None if answer is None else answer.get(key, (None, {}))[1]
 
 
 def limit_blacklist(node: DHTNode, *, max_peers: int) -> None:

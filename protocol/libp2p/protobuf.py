@@ -1,4 +1,4 @@
-"""The protobuf messages of the standard libp2p protocols that this package speaks itself.
+"""The protobuf messages of the standard libp2p protocols that this package speaks itself, and of our DHT's records.
 
 They are built from `_SCHEMA`, so that no protoc and no generated code are needed. Only the fields that we use are listed;
 protobuf skips the others. Enums are declared as int32, which has the same encoding. The specifications are at
@@ -26,6 +26,9 @@ _SCHEMA = {
     "StopMessage": [("int32", "type", 1), ("Peer", "peer", 2), ("int32", "status", 4)],
     "KademliaMessage": [("int32", "type", 1), ("bytes", "key", 2), ("repeated Peer", "closer_peers", 8)],
     "IdentifyMessage": [("repeated bytes", "protocols", 3), ("bytes", "observed_address", 4)],
+    "Entry": [("bytes", "subkey", 1), ("bytes", "value", 2), ("double", "expires_at_s", 3)],
+    "RecordsRequest": [("bytes", "key", 1), ("Entry", "entry", 2), ("bytes", "known", 3)],
+    "RecordsReply": [("bool", "is_accepted", 1), ("repeated Entry", "entries", 2), ("double", "pause_s", 3)],
 }
 """The fields of each message, as (type, name, number)."""
 _MAX_LENGTH_BYTES = 3
@@ -53,6 +56,8 @@ HopMessage = _CLASSES["HopMessage"]
 StopMessage = _CLASSES["StopMessage"]
 KademliaMessage = _CLASSES["KademliaMessage"]
 IdentifyMessage = _CLASSES["IdentifyMessage"]
+RecordsRequest = _CLASSES["RecordsRequest"]
+RecordsReply = _CLASSES["RecordsReply"]
 
 
 async def read_protobuf(stream: Stream, message_class: Any, *, max_bytes: int) -> Any:

@@ -13,6 +13,7 @@ restarted, and finds the other peers again after a split network has healed.
 import asyncio
 import contextlib
 import logging
+import math
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial
@@ -20,7 +21,7 @@ from itertools import islice
 from typing import Any, Self
 from weakref import WeakValueDictionary
 
-from protocol.deadlines import CONNECT_S, QUICK_REPLY_S, RECONNECT_S
+from protocol.deadlines import CONNECT_S, QUICK_REPLY_S, RECONNECT_S, RETRY_LATER_S
 from protocol.errors import PeerUnreachableError, TransportError, UserError
 from protocol.helpers.background_tasks import BackgroundTasks
 from protocol.identity import Identity, PeerId, is_peer_id
@@ -58,6 +59,8 @@ _LONELY_UPKEEP_INTERVAL_S = 1.0
 """The interval while the routing table is empty."""
 _RELAYS_INTERVAL_S = 1.0
 """How often the reservations and the relayed connections are checked."""
+_ENOUGH_NEIGHBOURS = 20
+"""A node with this many in its routing table rarely dials further ones, or a crowd would connect all its pairs."""
 _NUM_RECONNECTS = 4
 """Maximum number of known peers that are dialled in each interval, besides the initial peers."""
 _MAX_RELAYED_IN_LITTLE_MEMORY = 64
@@ -140,10 +143,11 @@ class Libp2pTransport(Transport):
             addresses=self.addresses,
             report=report,
         )
-        self.dht = Libp2pDht(self.daemon, validator, connect=self._connect_for_call)
+        self.dht = Libp2pDht(self.daemon, peer_id=self.peer_id, validator=validator, connect=self._connect_for_call)
         self.incoming.handlers[ADDRESSES_PROTOCOL] = partial(serve_addresses, addresses_of=self._addresses_of)
         self._lookups = WeakValueDictionary[tuple[PeerId, bool], asyncio.Semaphore]()
         self._tasks = BackgroundTasks()
+        self._reconnected_at_s = -math.inf
         self._registrations = BackgroundTasks()
         self._is_running = False
 
@@ -292,7 +296,14 @@ class Libp2pTransport(Transport):
         return self
 
     async def __aexit__(self, *exc_info: object) -> None:
+        try:
+            await self.dht.finish_stores()
+        finally:
+            await self._shut_down()
+
+    async def _shut_down(self) -> None:
         self._is_running = False
+        await self.dht.close()
         for tasks in (self._tasks, self._registrations, self.incoming.tasks, self._relay_service.tasks):
             await tasks.end()
         await self.rendezvous.tasks.end()
@@ -386,7 +397,11 @@ class Libp2pTransport(Transport):
         """Dial some known peers that are missing in the routing table, and join the DHT through them."""
         if not self._is_running:  # p2pd died while this transport was starting
             return
-        known = list(islice(self._known, _NUM_RECONNECTS))
+        now_s = asyncio.get_running_loop().time()
+        is_due = self.dht.num_neighbours < _ENOUGH_NEIGHBOURS or now_s >= self._reconnected_at_s + RETRY_LATER_S
+        known = list(islice(self._known, _NUM_RECONNECTS)) if is_due else []
+        if known:
+            self._reconnected_at_s = now_s
         for peer in known:
             self._known.move_to_end(peer)  # so that the next call dials other peers
 

@@ -1,8 +1,8 @@
 """The DHT of the simulated network, modelled after Kademlia.
 
-A record lives on the NUM_HOLDERS live and reachable peers nearest to its key (XOR distance of SHA-256), each of which
-checks it. So records are lost if all of these crash, and the two halves of a split network see different records. A
-look-up takes as many round trips as in Kademlia: log(number of peers) to the base of the bucket size.
+Holders, reads and limits are those of the real DHT (protocol/wire/dht.py). Only the routing is simplified: every node
+knows the live and reachable peers nearest to a key (XOR distance of SHA-256). A search finds nothing new, but has its cost:
+one call to each of the nearest nodes, and log(number of peers) round trips to the base of the bucket size.
 """
 
 from __future__ import annotations
@@ -10,24 +10,32 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import math
+import random
 from bisect import bisect_left, insort
 from collections.abc import Callable, Iterator
 from itertools import islice
 from operator import attrgetter
 from typing import Protocol
 
-from protocol.deadlines import MAX_TTL_S
+from protocol.deadlines import QUICK_REPLY_S
 from protocol.identity import PeerId
 from protocol.simulated.links import Counts, LinkSpec
-from protocol.wire.transport import NUM_HOLDERS, Dht, DhtEntry, Validator, is_admissible
+from protocol.simulated.uplinks import Uplinks
+from protocol.wire.dht import CALL_OVERHEAD_BYTES, NUM_HOLDERS, SEARCH_WIDTH, DhtReply, DhtRequest, ReplicatedDht
+from protocol.wire.slots import Member
+from protocol.wire.transport import Validator
 
 _BUCKET_SIZE = 20
 """Contacts per distance in a Kademlia node's routing table. Each hop of a look-up reduces the distance by this
 factor."""
 _POSITION_BITS = 256
 _POSITION = attrgetter("position")
-_PRUNE_EVERY_RECORDS = 32
-"""Expired records are deleted each time this many records have been stored. Readers check the expiry anyway."""
+_ADDRESSES_BYTES = 550
+"""A real record is this much larger, because it has several long addresses."""
+_CONTACT_BYTES = 62
+_KNOWN_RECORD_BYTES = 16
+_MEMBERS = {is_trusted: Member(invitation="", is_trusted=is_trusted) for is_trusted in (False, True)}
+"""For peers whose certificate a real node would have asked for."""
 
 
 def position_of(name: str) -> int:
@@ -40,8 +48,8 @@ class Keyspace:
 
     def __init__(self) -> None:
         self._by_position: list[MemoryDht] = []
-        self._holders: dict[str, list[MemoryDht]] = {}
-        """Cached results of `nearest`. Cleared when a peer comes or goes."""
+        self.cache: dict[tuple[str, bool], list[MemoryDht]] = {}
+        """The results of `nearest`. Cleared when a peer comes, goes or gets a gate."""
 
     def __len__(self) -> int:
         return len(self._by_position)
@@ -49,25 +57,26 @@ class Keyspace:
     def add(self, node: MemoryDht) -> None:
         """Let `node` take part in the DHT."""
         insort(self._by_position, node, key=_POSITION)
-        self._holders.clear()
+        self.cache.clear()
         node.alive = True
 
     def remove(self, node: MemoryDht) -> None:
         """Undo `add`."""
         self._by_position.remove(node)
-        self._holders.clear()
+        self.cache.clear()
         node.alive = False
 
-    def nearest(self, key: str) -> list[MemoryDht]:
-        """The nodes that hold the records under `key`."""
-        holders = self._holders.get(key)
-        if holders is None:
-            holders = self._holders[key] = list(islice(self._by_distance(key), NUM_HOLDERS))
-        return holders
+    def nearest(self, key: str, *, trusted_only: bool) -> list[MemoryDht]:
+        """The SEARCH_WIDTH nodes nearest to `key`."""
+        if (key, trusted_only) not in self.cache:
+            self.cache[key, trusted_only] = self.nearest_among(key, lambda peer: True, trusted_only=trusted_only)
+        return self.cache[key, trusted_only]
 
-    def nearest_among(self, key: str, is_reachable: Callable[[PeerId], bool]) -> list[MemoryDht]:
-        """Like `nearest`, for one side of a partition."""
-        return list(islice((node for node in self._by_distance(key) if is_reachable(node.peer_id)), NUM_HOLDERS))
+    def nearest_among(self, key: str, is_reachable: Callable[[PeerId], bool], *, trusted_only: bool) -> list[MemoryDht]:
+        """Like `nearest`, for one side of a partition. A node that does not know the run yet is not part of the DHT."""
+        joined = (node for node in self._by_distance(key) if node.gate is None or node.gate.knows_run)
+        suitable = (node for node in joined if not trusted_only or node.is_trusted)
+        return list(islice((node for node in suitable if is_reachable(node.peer_id)), SEARCH_WIDTH))
 
     def _by_distance(self, key: str) -> Iterator[MemoryDht]:
         """All live peers, nearest to `key` first (XOR distance). The search goes only as far as the caller iterates."""
@@ -90,19 +99,19 @@ class DhtNetwork(Protocol):
 
     keyspace: Keyspace
     default_link: LinkSpec
+    uplinks: Uplinks | None
+
+    def dht_node(self, peer: PeerId, *, asker: PeerId) -> MemoryDht | None: ...
 
     def latency_s(self, link: LinkSpec, *what: object) -> float: ...
 
     def nearest(self, key: str, asker: PeerId, *, trusted_only: bool) -> list[MemoryDht]: ...
 
 
-class MemoryDht(Dht):
-    """The DHT as one peer sees it, and the records that this peer holds.
+class MemoryDht(ReplicatedDht):
+    """The DHT as one peer sees it."""
 
-    Args:
-        validator: checks records; None accepts all.
-        unix_time: the peer's own clock. It dates the records that the peer stores, and says which ones have expired.
-    """
+    entry_overhead_bytes = ReplicatedDht.entry_overhead_bytes + _ADDRESSES_BYTES
 
     def __init__(
         self,
@@ -113,66 +122,63 @@ class MemoryDht(Dht):
         validator: Validator | None,
         unix_time: Callable[[], float],
     ) -> None:
-        self.peer_id = peer_id
+        super().__init__(peer_id, validator=validator, unix_time=unix_time, rng=random.Random(peer_id))
         self.position = position_of(peer_id)
-        self.unix_time = unix_time
         self.alive = False
-        self.table: dict[str, dict[str, DhtEntry]] = {}
-        self._validator = validator
         self._network = network
         self._counts = counts
-        self._num_taken = 0
 
-    async def store(self, key: str, subkey: str, value: bytes, *, ttl_s: float, trusted_only: bool = False) -> bool:
-        assert 0.0 < ttl_s <= MAX_TTL_S
-        network = self._network
-        self._counts.dht_stores += 1
-        await self._wait_for_lookup("store", key)
-        entry = DhtEntry(subkey=subkey, value=bytes(value), expires_at_s=self.unix_time() + ttl_s)
-        if not self.alive:
-            return False
-        return (
-            sum(holder.take(key, entry) for holder in network.nearest(key, self.peer_id, trusted_only=trusted_only)) > 0
+    @property
+    def is_trusted(self) -> bool:
+        """Whether nodes with a gate trust this one."""
+        return self.gate is not None and self.gate.is_trusted
+
+    def _nearest(self, key: str, *, trusted_only: bool) -> dict[PeerId, Member]:
+        nodes = self._network.nearest(key, self.peer_id, trusted_only=trusted_only) if self.alive else []
+        return {node.peer_id: _MEMBERS[self.gate is None or node.is_trusted] for node in nodes[:NUM_HOLDERS]}
+
+    async def _search(self, key: str) -> None:
+        num_nodes = max(len(self._network.keyspace), 1)
+        answer_bytes = min(num_nodes, _BUCKET_SIZE) * _CONTACT_BYTES
+        for node in self._network.nearest(key, self.peer_id, trusted_only=False):
+            if self.alive and node is not self:
+                self._charge_s(node.peer_id, sent_bytes=_CONTACT_BYTES, received_bytes=answer_bytes)
+        num_hops = max(1, math.ceil(math.log(num_nodes, _BUCKET_SIZE)))
+        await asyncio.sleep(sum(self._round_trip_s(key, hop) for hop in range(num_hops)))
+
+    async def _call(self, peer: PeerId, request: DhtRequest) -> DhtReply | None:
+        """To save timers, a read is served at the start of its round trip, and a store at the end."""
+        reply = None if request.entry else self._deliver(peer, request)
+        content_bytes = self._bytes_of([request.entry]) if request.entry else _KNOWN_RECORD_BYTES * len(request.known)
+        delay_s = self._round_trip_s(request.key, peer) + self._charge_s(
+            peer,
+            sent_bytes=len(request.key) + content_bytes,
+            received_bytes=self._bytes_of(reply.entries if reply else []),
+        )
+        if delay_s:
+            await asyncio.sleep(min(delay_s, QUICK_REPLY_S))
+        if delay_s > QUICK_REPLY_S:
+            return None
+        return self._deliver(peer, request) if request.entry else reply
+
+    def _deliver(self, peer: PeerId, request: DhtRequest) -> DhtReply | None:
+        if not self.alive or (node := self._network.dht_node(peer, asker=self.peer_id)) is None:
+            return None
+        known = None if node.gate is None else node.gate.member(self.peer_id)
+        return node.serve(request, caller=self.peer_id, member=known or _MEMBERS[self.is_trusted])
+
+    def _charge_s(self, peer: PeerId, *, sent_bytes: int, received_bytes: int) -> float:
+        """Count a call; returns the time that it takes on both uplinks."""
+        self._counts.dht_calls += 1
+        if (uplinks := self._network.uplinks) is None:
+            return 0.0
+        return uplinks.dht_call_s(
+            self.peer_id,
+            peer,
+            sent_bytes=sent_bytes + CALL_OVERHEAD_BYTES,
+            received_bytes=received_bytes + CALL_OVERHEAD_BYTES,
         )
 
-    async def get(self, key: str, *, trusted_only: bool = False) -> list[DhtEntry]:
-        self._counts.dht_gets += 1
-        await self._wait_for_lookup("get", key)
-        if not self.alive:
-            return []
-        best: dict[str, DhtEntry] = {}
-        for holder in self._network.nearest(key, self.peer_id, trusted_only=trusted_only):
-            for entry in holder.table.get(key, {}).values():
-                known = best.get(entry.subkey)
-                if known is entry or (known is not None and known.expires_at_s >= entry.expires_at_s):
-                    continue
-                if self._is_valid(key, entry):
-                    best[entry.subkey] = entry
-        return list(best.values())
-
-    def take(self, key: str, entry: DhtEntry) -> bool:
-        """Store a record if it is valid, unless the one it replaces expires later; returns whether it was stored."""
-        records = self.table.setdefault(key, {})
-        known = records.get(entry.subkey)
-        if (known is not None and known.expires_at_s > entry.expires_at_s) or not self._is_valid(key, entry):
-            return False
-        if self.gate is not None and self.gate.author_of(entry.value) is None:
-            return False
-        records[entry.subkey] = entry
-        self._num_taken += 1
-        if self._num_taken % _PRUNE_EVERY_RECORDS == 0:
-            now_s = self.unix_time()
-            self.table[key] = {name: old for name, old in records.items() if old.expires_at_s > now_s}
-        return True
-
-    def _is_valid(self, key: str, entry: DhtEntry) -> bool:
-        now_s = self.unix_time()
-        return is_admissible(self._validator, key, entry.subkey, entry.value, entry.expires_at_s, now_s)
-
-    async def _wait_for_lookup(self, *what: str) -> None:
-        network = self._network
+    def _round_trip_s(self, *what: object) -> float:
         now_s = asyncio.get_running_loop().time()
-        num_hops = max(1, math.ceil(math.log(max(len(network.keyspace), 1), _BUCKET_SIZE)))
-        self._counts.dht_hops += num_hops
-        names = (("dht", self.peer_id, now_s, hop, *what) for hop in range(num_hops))
-        await asyncio.sleep(sum(2.0 * network.latency_s(network.default_link, *name) for name in names))
+        return 2.0 * self._network.latency_s(self._network.default_link, "dht", self.peer_id, now_s, *what)

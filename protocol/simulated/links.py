@@ -41,10 +41,8 @@ class Counts:
     """Chunks of at most 256 KiB written to this peer's streams."""
     streams: int = 0
     """Streams opened by this peer."""
-    dht_gets: int = 0
-    dht_stores: int = 0
-    dht_hops: int = 0
-    """Round trips that those gets and stores took in total."""
+    dht_calls: int = 0
+    """Calls to other nodes of the DHT, including those of searches."""
 
 
 class Chance:

@@ -25,7 +25,9 @@ from protocol.simulated.links import Chance, Counts, LinkSpec, LinkTable, Wire
 from protocol.simulated.streams import MemoryStream, Pipe
 from protocol.simulated.uplinks import Uplinks
 from protocol.simulated.virtual_time import VirtualTimeLoop
+from protocol.wire.dht_storage import BoundedStorage
 from protocol.wire.transport import (
+    Gatekeeper,
     Incoming,
     Reach,
     Stream,
@@ -33,7 +35,6 @@ from protocol.wire.transport import (
     Transport,
     Validator,
     check_clock_difference,
-    choose_holders,
     time_limit,
 )
 
@@ -130,7 +131,7 @@ class MemoryNetwork:
         """
         transport = self.transports[peer]
         self.remove(transport)
-        transport.dht.table.clear()
+        transport.dht.storage = BoundedStorage(transport.dht.unix_time)
         transport.incoming.tasks.cancel()
         for stream in transport.streams:
             stream.reset()
@@ -153,22 +154,14 @@ class MemoryNetwork:
         return self._groups.get(a, 0) == self._groups.get(b, 0)
 
     def nearest(self, key: str, asker: PeerId, *, trusted_only: bool = False) -> list[MemoryDht]:
-        """The DHT nodes that hold the records under `key`, as far as `asker` can reach them."""
+        """The DHT nodes nearest to `key` that `asker` can reach."""
+        if not self._groups:
+            return self.keyspace.nearest(key, trusted_only=trusted_only)
+        return self.keyspace.nearest_among(key, lambda peer: self.connected(asker, peer), trusted_only=trusted_only)
 
-        def is_reachable(peer: PeerId) -> bool:
-            return self.connected(asker, peer)
-
-        def is_trusted(peer: PeerId) -> bool:
-            gate = self.transports[peer].dht.gate
-            return gate is not None and gate.is_trusted and is_reachable(peer)
-
-        if trusted_only:
-            return self.keyspace.nearest_among(key, is_trusted)
-        nearest = self.keyspace.nearest_among(key, is_reachable) if self._groups else self.keyspace.nearest(key)
-        has_gate = asker in self.transports and self.transports[asker].dht.gate is not None
-        if not has_gate or all(is_trusted(node.peer_id) for node in nearest):
-            return nearest
-        return choose_holders(nearest, self.keyspace.nearest_among(key, is_trusted))
+    def dht_node(self, peer: PeerId, *, asker: PeerId) -> MemoryDht | None:
+        """The DHT node of `peer`, if `asker` can reach it."""
+        return self.transports[peer].dht if peer in self.transports and self.connected(asker, peer) else None
 
     def new_stream(self, caller: MemoryTransport, callee: MemoryTransport) -> tuple[MemoryStream, MemoryStream]:
         """The two ends of a new stream."""
@@ -244,6 +237,10 @@ class MemoryTransport(Transport):
         self.incoming = Incoming(self.traffic)
         self.alive = False
 
+    def guard(self, gate: Gatekeeper) -> None:
+        super().guard(gate)
+        self.network.keyspace.cache.clear()
+
     async def addresses(self) -> list[str]:
         return [f"/memory/{self.dht.position >> 192}/p2p/{self.peer_id}"]
 
@@ -299,7 +296,14 @@ class MemoryTransport(Transport):
         return self
 
     async def __aexit__(self, *exc_info: object) -> None:
+        try:
+            await self.dht.finish_stores()
+        finally:
+            await self._shut_down()
+
+    async def _shut_down(self) -> None:
         self.network.remove(self)
+        await self.dht.close()
         await self.incoming.tasks.end()
         for stream in list(self.streams):
             await stream.close()

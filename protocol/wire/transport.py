@@ -20,7 +20,7 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Literal, Self, TypeVar
+from typing import Literal, Self
 
 from protocol.deadlines import MAX_CLOCK_DIFFERENCE_S, MAX_TTL_S, REPLY_S
 from protocol.errors import DeadlineError, ProtocolError, TransportError, UserError
@@ -30,15 +30,12 @@ from protocol.wire.slots import Guests, Member, Slots, StrangerTraffic, expire
 from protocol.wire.throttle import Throttle
 
 logger = logging.getLogger(__name__)
-T = TypeVar("T")
 
 MAX_STREAMS_PER_PEER = 32
 MAX_STREAMS = 256
 MAX_KEY_CHARS = 256
 MAX_VALUE_BYTES = 8192
 """The largest record has 5.5 KiB. The rest is room for the fields of later versions, which every node must store."""
-NUM_HOLDERS = 8
-NUM_TRUSTED_HOLDERS = 2
 
 Reach = Literal["direct", "hole", "relay", "none", "unknown"]
 """How a new connection to a peer can be made. hole: its ports are closed, but the present connection passes a punched hole.
@@ -143,23 +140,24 @@ class Dht(ABC):
     The transport's `Validator` checks each record twice: when another peer stores it here, and when we read it from
     another peer. With a gate, only members hold records, and only those of members.
 
-    Public peers can create identities until these are the nearest ones to a key, and then drop its records. So some holders
-    of each key are trusted nodes (`choose_holders`). A key that is stored and read with `trusted_only` has no others.
+    dht.py says which nodes hold a key.
     """
 
     gate: Gatekeeper | None = None
+    is_verified: Callable[[str], bool] = staticmethod(lambda peer: False)
+    """Whether a public peer has passed its audit. Unverified peers cannot use up the room and the traffic of such peers."""
 
     @abstractmethod
-    async def store(self, key: str, subkey: str, value: bytes, *, ttl_s: float, trusted_only: bool = False) -> bool:
+    async def store(self, key: str, subkey: str, value: bytes, *, ttl_s: float) -> bool:
         """Publish a record for `ttl_s` seconds. It replaces our earlier one under the same subkey, if it expires later.
 
         Returns:
-            Whether at least one peer has stored it; this peer itself counts, too.
+            False if all holders have refused it or failed. Slow holders are not waited for.
         """
 
     @abstractmethod
-    async def get(self, key: str, *, trusted_only: bool = False) -> list[DhtEntry]:
-        """All valid, unexpired records under `key` on the nearest reachable peers. Nothing is cached."""
+    async def get(self, key: str) -> list[DhtEntry]:
+        """Ask the holders of `key`, and return all its valid, unexpired records that this node has got so far."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -337,11 +335,6 @@ def check_clock_difference(difference_s: float, *, address: str) -> None:
             f"the clocks of this machine and of {address} differ by {abs(difference_s) / 60:.0f} minutes; set the wrong "
             "one by network time"
         )
-
-
-def choose_holders(nearest: Sequence[T], nearest_trusted: Sequence[T]) -> list[T]:
-    """The nodes that hold a key, given all nodes and the trusted ones in the order of their distance from it."""
-    return list(dict.fromkeys([*nearest_trusted[:NUM_TRUSTED_HOLDERS], *nearest]))[:NUM_HOLDERS]
 
 
 @contextlib.asynccontextmanager

@@ -9,11 +9,9 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from averaging.matchmaking.pairing import priority
-from protocol.discovery.directory import Directory, validate_entry
+from protocol.discovery.directory import Directory
 from protocol.errors import StreamClosedError, TransportError
 from protocol.identity import Identity, PeerId
-from protocol.libp2p.dht_storage import MAX_ENTRIES_PER_KEY, MAX_KEYS, BoundedStorage
-from protocol.libp2p.hivemind import DHTID
 from protocol.libp2p.relay import HOP, Relay
 from protocol.run.control import Control, pack_control
 from protocol.run.gate import CERTIFICATE_PROTOCOL, Gate
@@ -24,9 +22,11 @@ from protocol.run.run_facts import RunFacts
 from protocol.simulated.dht import position_of
 from protocol.simulated.links import LinkSpec
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
+from protocol.wire.dht import UNCHECKED, DhtRequest
+from protocol.wire.dht_storage import MAX_ENTRIES_PER_KEY, MAX_KEYS, BoundedStorage
 from protocol.wire.messages import write_frame
 from protocol.wire.slots import DAILY_QUOTA_FRACTION, Member
-from protocol.wire.transport import MAX_STREAMS, Stream, Transport
+from protocol.wire.transport import MAX_STREAMS, DhtEntry, Stream, Transport
 from tests.attacks.sybils import NUM_SYBILS, WAYS, Way, forged_ticket
 from tests.averaging.swarm import RUN, limits, make_update, open_swarm
 from tests.protocol.nodes import transport_in
@@ -94,16 +94,18 @@ async def test_silent_streams_leave_slots_for_honest_peers(way: Way) -> None:
 @pytest.mark.parametrize("way", WAYS)
 @virtual
 async def test_attackers_cannot_fill_the_keys_or_a_bucket_of_the_dht(way: Way) -> None:
-    transport = MemoryTransport(MemoryNetwork(), identity(0).peer_id, validator=validate_entry)
+    transport = MemoryTransport(MemoryNetwork(), identity(0).peer_id)
     membership = Membership(RunFacts(MANIFEST), unix_time=time.time)
     revoke(membership)
-    gate = Gate(transport, membership)
-    storage = BoundedStorage(lambda subkey, value: gate.author_of(value))
+    Gate(transport, membership)
 
     def store(key: int, number: int, invited: Ticket) -> bool:
         own = identity(number)
         value = pack_record(record(own, run=MANIFEST.run_id, certificate=invited.certify(own.peer_id)), own)
-        return storage.store_subkey(DHTID(key), own.peer_id, value, time.time() + 60)
+        entry = DhtEntry(subkey=own.peer_id, value=value, expires_at_s=transport.dht.unix_time() + 60)
+        return transport.dht.serve(
+            DhtRequest(key=str(key), entry=entry), caller=own.peer_id, member=UNCHECKED
+        ).is_accepted
 
     num_entries = sum(store(1, 100 + number, ticket_for(way)) for number in range(MAX_ENTRIES_PER_KEY // 2))
     num_keys = sum(store(2 + key, 100, ticket_for(way)) for key in range(MAX_KEYS // 2))
@@ -253,7 +255,7 @@ async def test_public_peers_nearest_to_a_key_cannot_hide_its_records() -> None:
         )
         await writer.dht.store("key", own.peer_id, value, ttl_s=60.0)
         for sybil in sybils:
-            sybil.dht.table.clear()
+            sybil.dht.storage = BoundedStorage(sybil.dht.unix_time)
         assert [entry.value for entry in await reader.dht.get("key")] == [value]
 
 

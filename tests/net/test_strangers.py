@@ -27,6 +27,7 @@ OF_ALL_NODES = OF_P2PD | {
     "certificate",
     "addresses",
     "punch",
+    "records",
 }
 OF_MEMBERS = OF_ALL_NODES | {"manifest", "status", "control", "blob", "time"}
 ANSWERING = OF_P2PD | {"certificate", "manifest", "status", "control"}

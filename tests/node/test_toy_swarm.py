@@ -1,5 +1,6 @@
 """Rounds, averaging and the directory together, in swarms that are too large for whole peers."""
 
+import asyncio
 import statistics
 from collections.abc import Sequence
 from typing import Any
@@ -42,6 +43,22 @@ def test_equal_peers_on_good_links_all_average() -> None:
     swarm = trained([1.0] * 8, rounds=4)
     assert outcomes(swarm) - {"alone", "clipped"} == {"averaged"}
     assert [len(swarm.replicas(round)) for round in range(4)] == [8] * 4
+
+
+def test_no_exchange_waits_for_the_visit_to_another_bucket(monkeypatch: pytest.MonkeyPatch) -> None:
+    visitors = set()
+    refresh = Directory.refresh
+
+    async def stalling_refresh(directory: Directory, *, extra: bytes | None = None) -> Any:
+        if extra is not None:
+            visitors.add(directory)
+            await asyncio.sleep(100.0 * len(visitors))
+        return await refresh(directory)
+
+    monkeypatch.setattr("protocol.discovery.buckets.Layout.read_levels", {0, 1})
+    monkeypatch.setattr(Directory, "refresh", stalling_refresh)
+    assert outcomes(trained([1.0] * 2, rounds=2)) == {"averaged"}
+    assert len(visitors) == 2
 
 
 def test_the_peers_of_a_large_swarm_know_only_some_of_the_others(monkeypatch: pytest.MonkeyPatch) -> None:

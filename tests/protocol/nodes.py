@@ -13,7 +13,6 @@ from typing import Any
 import psutil
 
 from protocol.identity import Identity, PeerId
-from protocol.libp2p.hivemind import DHTID, PeerID, dht_pb2
 from protocol.libp2p.process import DaemonConfig
 from protocol.libp2p.relay_server import relay_server
 from protocol.libp2p.transport import Libp2pTransport
@@ -85,41 +84,6 @@ async def main(folder: Path) -> None:
         sys.stdout.write((await transport.addresses())[0] + "\n")
         sys.stdout.flush()
         await asyncio.to_thread(sys.stdin.read)
-
-
-class Attacker:
-    """Sends forged DHT requests to one node.
-
-    Args:
-        transport: connected to that node.
-        target: the node's peer id.
-    """
-
-    def __init__(self, transport: Libp2pTransport, target: str) -> None:
-        self.transport = transport
-        self.target = target
-
-    async def store(self, key: str, subkey: bytes, value: bytes, expiry_s: float, **fields: Any) -> list[bool]:
-        request = dht_pb2.StoreRequest(
-            keys=[DHTID.generate(source=key).to_bytes()],
-            subkeys=[subkey],
-            values=[value],
-            expiration_time=[expiry_s],
-            in_cache=[fields.pop("in_cache", False)],
-            **fields,
-        )
-        return list((await self.call("rpc_store", request, dht_pb2.StoreResponse)).store_ok)
-
-    async def call(self, name: str, request: Any, response_type: Any) -> Any:
-        return await self.transport.daemon.call_protobuf_handler(
-            PeerID.from_base58(self.target), f"DHTProtocol.{name}", request, response_type
-        )
-
-    async def is_refused(self, *args: Any, **fields: Any) -> bool:
-        try:
-            return await self.store(*args, **fields) == [False]
-        except Exception as error:  # hivemind's exception for a failure at the other node
-            return type(error).__name__ == "P2PHandlerError"
 
 
 if __name__ == "__main__":

@@ -23,7 +23,9 @@ async def test_revoked_peers_that_see_only_each_other_learn_why(
     revoked = {key_of(name).peer_id for name in "xy"}
 
     def nearest(key: str, asker: PeerId, *, trusted_only: bool) -> list[MemoryDht]:
-        return swarm.network.keyspace.nearest_among(key, lambda peer: (peer in revoked) == (asker in revoked))
+        return swarm.network.keyspace.nearest_among(
+            key, lambda peer: (peer in revoked) == (asker in revoked), trusted_only=trusted_only
+        )
 
     async with story() as tasks, swarm.organiser():
         invited = swarm.controls().invite(kind="trusted", name="neighbours")

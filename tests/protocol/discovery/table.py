@@ -19,14 +19,14 @@ class TableDht(Dht):
     def now_s(self) -> float:
         return SENT_AT_S + asyncio.get_running_loop().time()
 
-    async def store(self, key: str, subkey: str, value: bytes, *, ttl_s: float, trusted_only: bool = False) -> bool:
+    async def store(self, key: str, subkey: str, value: bytes, *, ttl_s: float) -> bool:
         if self.is_down:
             raise StreamClosedError("the network is down")
         entry = DhtEntry(subkey=subkey, value=value, expires_at_s=self.now_s() + ttl_s)
         self.table[key][subkey] = entry
         return True
 
-    async def get(self, key: str, *, trusted_only: bool = False) -> list[DhtEntry]:
+    async def get(self, key: str) -> list[DhtEntry]:
         if self.is_down:
             raise StreamClosedError("the network is down")
         self.num_reads += 1

@@ -65,7 +65,7 @@ async def test_fast_peers_in_different_buckets_find_each_other_and_the_slow_majo
 @virtual
 async def test_a_swarm_with_one_bucket_uses_no_speed_groups() -> None:
     async with swarm_of([8000.0, 8000.0, SLOW], level=0) as members:
-        assert not any("speed" in key for member in members for key in member.transport.dht.table)
+        assert not any("speed" in key for member in members for key in member.transport.dht.storage._tables)
 
 
 @pytest.mark.parametrize(

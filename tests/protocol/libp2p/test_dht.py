@@ -2,107 +2,103 @@
 
 import asyncio
 import math
-import subprocess
 import time
-from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 from unittest import mock
 
-import msgpack
 import pytest
 
-from protocol.libp2p.dht import Libp2pDht, live_entries
-from protocol.libp2p.dht_storage import MAX_ENTRIES_PER_KEY
-from protocol.libp2p.hivemind import (
-    DHTID,
-    DictionaryDHTValue,
-    PeerID,
-    ValueWithExpiration,
-    dht_pb2,
-)
+from protocol.deadlines import DHT_WAIT_S, PING_S, QUICK_REPLY_S
+from protocol.libp2p.dht import RECORDS_PROTOCOL, Libp2pDht
+from protocol.libp2p.dht_checks import node_id
+from protocol.libp2p.hivemind import DHTID, P2PHandlerError, PeerID, dht_pb2
+from protocol.libp2p.protobuf import RecordsReply, RecordsRequest
+from protocol.wire.dht import NUM_HOLDERS, SEARCH_INTERVAL_S, SEARCH_WIDTH
 from protocol.wire.slots import Member
 from protocol.wire.transport import MAX_VALUE_BYTES
-from tests.protocol.nodes import Attacker, answers, node_process, transport_in
-from tests.protocol.samples import bomb, identity, virtual
+from tests.protocol.nodes import answers, node_process, transport_in
+from tests.protocol.samples import bomb, identity, now_s, virtual
 
 
-def test_of_a_nodes_answer_only_live_and_complete_records_count() -> None:
-    answer, soon_s = DictionaryDHTValue(), time.time() + 60
-    with answer.freeze():  # otherwise the expired record would be dropped at once
-        answer.store("expired", msgpack.packb(["run/x", b"v"]), 1.0)
-    answer.store("no bytes", [300], soon_s)
-    answer.store("other key", msgpack.packb(["run/y", b"v"]), soon_s)
-    answer.store("good", msgpack.packb(["run/x", b"v"]), soon_s)
-    assert [entry.subkey for entry in live_entries("run/x", ValueWithExpiration(answer, soon_s))] == ["good"]
+class FakeRouting:
+    """A real routing table with 20 peers, and fake calls. `peers` is ordered by the distance from "key"."""
+
+    def __init__(self) -> None:
+        from hivemind.dht.routing import RoutingTable  # only after our patches
+
+        peers = (PeerID.from_base58(identity(number).peer_id) for number in range(30))
+        *self.peers, own = sorted(peers, key=lambda peer: node_id(peer) ^ DHTID.generate(source="key"))
+        self.table = RoutingTable(node_id(own), bucket_size=20, depth_modulo=5)
+        for peer in self.peers[4:24]:
+            self.add(peer)
+        self.named: list[PeerID] = []
+        self.silent: list[PeerID] = []
+        self.called: list[PeerID] = []
+        self.num_finds = 0
+        daemon = mock.Mock(peer_id=own, call_protobuf_handler=self.call)
+        self.dht = Libp2pDht(daemon, peer_id=own.to_base58(), validator=None, connect=mock.AsyncMock())
+        protocol = mock.AsyncMock(bucket_size=20, routing_table=self.table)
+        protocol.call_ping.side_effect = self.add
+        protocol.update_routing_table.side_effect = lambda _, peer, responded: self.table.__delitem__(node_id(peer))
+        self.dht._node = mock.Mock(node_id=node_id(own), protocol=protocol, _call_find_with_blacklist=self.find)
+
+    def add(self, peer: PeerID) -> None:
+        self.table.add_or_update_node(node_id(peer), peer)
+
+    async def find(self, peer: PeerID, keys: list[DHTID]) -> object:
+        self.num_finds += 1
+        if peer in self.silent:
+            return await asyncio.sleep(PING_S)
+        self.add(peer)
+        return {keys[0]: (None, {node_id(other): other for other in self.named})}
+
+    async def call(self, peer: PeerID, *_: object) -> object:
+        self.called.append(peer)
+        await asyncio.sleep(1000.0 if peer in self.silent else 0.0)
+        return RecordsReply(is_accepted=True)
+
+    async def store(self) -> set[PeerID]:
+        """Returns the nodes that were called."""
+        self.called.clear()
+        await self.dht.store("key", "own", b"record", ttl_s=60.0)
+        return set(self.called)
 
 
 @virtual
-async def test_a_search_returns_only_nodes_that_answer() -> None:
-    """A single participant can invent any number of nodes that are nearer than all real ones."""
-    key = DHTID.generate("key")
-    real = {DHTID(int(key) ^ 1 << bit): f"real {bit}" for bit in range(100, 120)}
-    invented = {DHTID(int(key) ^ number): f"invented {number}" for number in range(1, 33)}
-
-    async def find(peer: str, keys: list[DHTID]) -> dict[DHTID, tuple[None, dict[DHTID, str]]] | None:
-        if peer in real.values():
-            return {key: (None, invented)}
-        await asyncio.sleep(3.0)
-        return None
-
-    dht = Libp2pDht(mock.Mock(), None, connect=mock.AsyncMock())
-    dht._node = mock.Mock(node_id=DHTID.generate("own"), _call_find_with_blacklist=find)
-    dht._node.protocol.bucket_size = 20
-    dht._node.protocol.routing_table.get_nearest_neighbors.return_value = [*real.items()]
-    assert set(await dht._search(key, lambda value: None)) == {dht._node.node_id, *real}
+async def test_invented_neighbours_neither_hold_a_key_nor_delay_a_heartbeat() -> None:
+    routing = FakeRouting()
+    routing.named = routing.peers[:4]
+    routing.silent = routing.peers[:3]
+    for limit_s in (2 * DHT_WAIT_S, 0.0):
+        started_s = now_s()
+        assert await routing.store() == set(routing.peers[3 : 3 + NUM_HOLDERS])
+        await routing.dht.get("key")
+        assert now_s() - started_s <= limit_s
+        await asyncio.sleep(SEARCH_INTERVAL_S)
 
 
 @virtual
-async def test_heartbeats_search_again_only_after_a_while_or_when_a_holder_fails() -> None:
-    nodes = {DHTID.generate(str(number)): f"node {number}" for number in range(20)}
-    asked: list[str] = []
-    is_answering = True
-
-    async def find(peer: str, keys: list[DHTID]) -> dict[DHTID, tuple[None, dict[DHTID, str]]] | None:
-        asked.append(peer)
-        return {keys[0]: (None, {})} if is_answering else None
-
-    async def num_finds() -> int:
-        asked.clear()
-        await dht.store("key", "own", b"record", ttl_s=60.0)
-        await dht.get("key")
-        return len(asked)
-
-    dht = Libp2pDht(mock.Mock(), None, connect=mock.AsyncMock())
-    dht._node = mock.MagicMock(node_id=DHTID.generate("own"), _call_find_with_blacklist=find)
-    dht._node.protocol.bucket_size = 20
-    dht._node.protocol.routing_table.get_nearest_neighbors.return_value = [*nodes.items()]
-    dht._node.protocol.call_store = mock.AsyncMock(return_value=[True])
-    assert [await num_finds() for _ in range(3)] == [22, 2, 2]
-    await asyncio.sleep(41)
-    assert await num_finds() == 22
-    is_answering = False
-    assert await num_finds() == 2 + 20
+async def test_holders_follow_the_routing_table_without_a_new_search() -> None:
+    routing = FakeRouting()
+    await routing.store()
+    routing.add(newcomer := routing.peers[0])
+    routing.silent = [newcomer]
+    assert newcomer in await routing.store()
+    await asyncio.sleep(QUICK_REPLY_S + 1.0)
+    assert newcomer not in await routing.store()
+    assert routing.num_finds == SEARCH_WIDTH
 
 
 @virtual
 async def test_a_trusted_node_holds_a_key_that_public_peers_surround() -> None:
-    key, trusted = DHTID.generate(source="key"), identity(1).peer_id
-    sybils = {DHTID(int(key) ^ number): PeerID.from_base58(identity(number).peer_id) for number in range(2, 32)}
-    dht = Libp2pDht(mock.Mock(), None, connect=mock.AsyncMock())
-    dht.gate = mock.Mock(is_trusted=False, trusted_peers=lambda: [trusted])
-    dht.gate.member = lambda peer: Member(invitation="any", is_trusted=peer == trusted)
-    dht._daemon.peer_id = PeerID.from_base58(identity(0).peer_id)
-    find = mock.AsyncMock(side_effect=lambda peer, keys: {keys[0]: (None, sybils)})
-    dht._node = mock.MagicMock(node_id=DHTID.generate("own"), _call_find_with_blacklist=find)
-    dht._node.protocol.bucket_size = 20
-    dht._node.protocol.routing_table.get_nearest_neighbors.return_value = [*sybils.items()][:20]
-    store = dht._node.protocol.call_store = mock.AsyncMock(return_value=[True])
-    await dht.get("key")
-    assert trusted in [call.args[0].to_base58() for call in find.call_args_list]
-    await dht.store("key", "own", b"record", ttl_s=60.0)
-    assert trusted in [call.args[0].to_base58() for call in store.call_args_list]
-    assert store.call_count == 8
+    routing = FakeRouting()
+    trusted = routing.peers[-1]
+    routing.dht.gate = mock.Mock(is_trusted=False, trusted_peers=lambda: [trusted.to_base58()])
+    routing.dht.gate.member = lambda peer: Member(invitation="any", is_trusted=peer == trusted.to_base58())
+    await routing.dht.get("key")
+    assert trusted in routing.called
+    assert trusted in await routing.store()
 
 
 @pytest.mark.net
@@ -114,74 +110,38 @@ async def test_asking_for_the_time_does_not_count_against_the_quota(tmp_path: Pa
         assert volunteer.traffic.total_bytes == 0
 
 
-@pytest.fixture(scope="module")
-def victim(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[subprocess.Popen[str], str]]:
-    with node_process(tmp_path_factory.mktemp("victim")) as started:
-        yield started
-
-
-@asynccontextmanager
-async def attack(folder: Path, victim: tuple[subprocess.Popen[str], str]) -> AsyncIterator[Attacker]:
-    """An attacker connected to the victim, which must keep running and answering."""
-    process, address = victim
-    async with transport_in(folder) as transport:
-        peer = await transport.connect(address)
-        assert await answers(transport, peer)
-        yield Attacker(transport, peer)
-        assert process.poll() is None, "the node ended"
-        assert await answers(transport, peer)
-
-
 @pytest.mark.slow
 @pytest.mark.net
-async def test_a_live_node_refuses_malformed_and_forged_records_and_stores_valid_ones(
-    tmp_path: Path, victim: tuple[subprocess.Popen[str], str]
-) -> None:
-    async with attack(tmp_path, victim) as attacker:
-        soon_s, me, good = time.time() + 60, msgpack.packb("me"), msgpack.packb(["run/x", b"me: hello"])
-        for depth in (7, 300, 5000):
-            assert await attacker.is_refused("run/x", bomb(depth), b"v", soon_s)
-            assert await attacker.is_refused("run/x", me, bomb(depth), soon_s)
-            assert await attacker.is_refused("run/x", b"", bomb(depth), soon_s)  # as a whole dictionary
-        assert await attacker.is_refused("run/x", b"\xdd\x7f\xff\xff\xff" + bytes(100_000), b"v", soon_s)
-        for expiry_s in (math.inf, math.nan, time.time() + 3600, time.time() - 1):
-            assert await attacker.is_refused("run/x", me, good, expiry_s)
-        assert await attacker.is_refused("run/other", me, good, soon_s)  # the value names another key
-        for subkey in ("you", None, 7):
-            assert await attacker.is_refused("run/x", msgpack.packb(subkey), good, soon_s)
-        assert await attacker.is_refused("run/x", me, good, soon_s, in_cache=True)
-        assert await attacker.is_refused("run/x", me, msgpack.packb(["run/x", b"me" + bytes(MAX_VALUE_BYTES)]), soon_s)
-        assert await attacker.is_refused("run/x", me, good, soon_s, peer=dht_pb2.NodeInfo(node_id=bytes(20)))
-        assert await attacker.store("run/x", me, good, soon_s) == [True]
-        assert [entry.value for entry in await attacker.transport.dht.get("run/x")] == [b"me: hello"]
+async def test_a_live_node_refuses_malformed_and_forged_records_and_stores_valid_ones(tmp_path: Path) -> None:
+    soon_s = time.time() + 300
 
+    async def is_stored(key: bytes = b"run/x", **changes: object) -> bool:
+        entry = {"subkey": b"me", "value": b"me: hello", "expires_at_s": soon_s} | changes
+        return bool((await call(RECORDS_PROTOCOL, RecordsRequest(key=key, entry=entry), RecordsReply)).is_accepted)
 
-@pytest.mark.net
-async def test_a_live_node_stores_a_limited_number_of_records_per_key(
-    tmp_path: Path, victim: tuple[subprocess.Popen[str], str]
-) -> None:
-    async with attack(tmp_path, victim) as attacker:
-        key, soon_s = DHTID.generate(source="run/flood").to_bytes(), time.time() + 60
-
-        async def burst(start: int) -> None:
-            numbers = range(start, start + 60)
-            request = dht_pb2.StoreRequest(
-                keys=[key] * 60,
-                subkeys=[msgpack.packb(f"{number}") for number in numbers],
-                values=[msgpack.packb(["run/flood", b"%d" % number + bytes(4000)]) for number in numbers],
-                expiration_time=[soon_s] * 60,
-                in_cache=[False] * 60,
+    with node_process(tmp_path / "victim") as (_, address):
+        async with transport_in(tmp_path) as attacker:
+            victim = await attacker.connect(address)
+            call = partial(attacker.daemon.call_protobuf_handler, PeerID.from_base58(victim))
+            nested = dht_pb2.StoreRequest(
+                keys=[bytes(20)], subkeys=[bomb(5000)], values=[b"v"], expiration_time=[soon_s], in_cache=[False]
             )
-            await attacker.call("rpc_store", request, dht_pb2.StoreResponse)
-
-        for start in range(0, 900, 300):
-            await asyncio.gather(*(burst(start + offset) for offset in range(0, 300, 60)))
-        assert len(await attacker.transport.dht.get("run/flood")) <= MAX_ENTRIES_PER_KEY
+            with pytest.raises(P2PHandlerError):
+                await call("DHTProtocol.rpc_store", nested, dht_pb2.StoreResponse)
+            for expiry_s in (math.inf, math.nan, time.time() + 3600, time.time() - 1):
+                assert not await is_stored(expires_at_s=expiry_s)
+            for name in (b"you", b"\xff", bytes(100_000)):
+                assert not await is_stored(subkey=name)
+                assert not await is_stored(key=name)
+            assert not await is_stored(value=b"me" + bytes(MAX_VALUE_BYTES))
+            assert await is_stored()
+            assert [entry.value for entry in await attacker.dht.get("run/x")] == [b"me: hello"]
+            assert await answers(attacker, victim)
 
 
 def test_invented_neighbours_take_bounded_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("protocol.libp2p.dht._MAX_NAMED_PEERS", 2)
-    dht = Libp2pDht(mock.Mock(), None, connect=mock.AsyncMock())
+    dht = FakeRouting().dht
     source, *named = (PeerID(bytes([number])) for number in range(5))
     dht._note_source(source, named)
     assert list(dht._named_by) == named[-2:]

@@ -7,11 +7,12 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from protocol.errors import ProtocolError
-from protocol.libp2p.dht_checks import MAX_CALLS_PER_PEER, MAX_KEYS_PER_FIND, CallGuard, check_response, node_id
+from protocol.libp2p.dht_checks import MAX_CALLS_PER_PEER, CallGuard, check_response, node_id
 from protocol.libp2p.hivemind import (
     PeerID,
     dht_pb2,
 )
+from protocol.libp2p.protobuf import RecordsReply, RecordsRequest
 from tests.protocol.samples import identity, virtual
 
 
@@ -23,6 +24,9 @@ def test_forged_answers_that_would_end_or_misdirect_a_search_are_refused() -> No
     long = dht_pb2.FindResult(nearest_node_ids=[node_id(PeerID(bytes(65))).to_bytes()], nearest_peer_ids=[bytes(65)])
     check_response(dht_pb2.FindResponse(results=[honest]), peer)
     for bad in (
+        RecordsReply(pause_s=math.nan),
+        RecordsReply(pause_s=1e9),
+        RecordsReply(entries=[{}] * 513),
         dht_pb2.FindResponse(results=[endless]),
         dht_pb2.FindResponse(results=[forged]),
         dht_pb2.FindResponse(results=[long]),
@@ -39,16 +43,14 @@ CALLER = Mock(remote_id=PeerID.from_base58(identity(1).peer_id))
 
 @virtual
 async def test_malformed_requests_do_not_reach_hivemind() -> None:
-    large = dht_pb2.StoreRequest(
-        keys=[KEY], subkeys=[b""], values=[bytes(2 << 20)], expiration_time=[1.0], in_cache=[False]
-    )
     handler = AsyncMock()
     for request, reason in [
         (dht_pb2.PingRequest(validate=True), "call back"),
-        (dht_pb2.FindRequest(keys=[KEY] * (MAX_KEYS_PER_FIND + 1)), "too many keys"),
-        (dht_pb2.FindRequest(keys=[b"short"]), "malformed keys"),
-        (dht_pb2.StoreRequest(keys=[KEY]), "differ in length"),
-        (large, "too large"),
+        (dht_pb2.FindRequest(keys=[KEY] * 2), "one valid key"),
+        (dht_pb2.FindRequest(keys=[b"short"]), "one valid key"),
+        (dht_pb2.StoreRequest(keys=[KEY]), "not used"),
+        (RecordsRequest(known=bytes(17)), "incomplete"),
+        (RecordsRequest(known=bytes(16 * 513)), "too many"),
     ]:
         with pytest.raises(ProtocolError, match=reason):
             await CallGuard().wrap(handler)(request, CALLER)

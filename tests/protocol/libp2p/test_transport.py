@@ -48,8 +48,24 @@ async def test_a_silent_peer_does_not_keep_a_node_from_joining_through_another(t
     transport._is_running = True
     with mock.patch.object(transport.daemon, "connect", connect), mock.patch.object(transport, "dht") as dht:
         dht.knows.return_value, dht.join = False, mock.AsyncMock()
+        dht.num_neighbours = 0
         await transport._reconnect()
         dht.join.assert_awaited_once_with(other)
+
+
+@pytest.mark.parametrize(("num_neighbours", "num_joins"), [(3, 2), (20, 1)])
+@virtual
+async def test_a_node_with_enough_neighbours_rarely_dials_more(
+    tmp_path: Path, num_neighbours: int, num_joins: int
+) -> None:
+    transport = transport_in(tmp_path)
+    transport._is_running = True
+    transport._known[PEER] = ["/ip4/192.0.2.1/tcp/1"]
+    transport.dht = dht = mock.AsyncMock(num_neighbours=num_neighbours, knows=lambda peer: False)
+    with mock.patch.object(transport.daemon, "connect"):
+        await transport._reconnect()
+        await transport._reconnect()
+    assert dht.join.await_count == num_joins
 
 
 @pytest.mark.net

@@ -12,7 +12,7 @@ from protocol.identity import PeerId
 from protocol.simulated.dht import position_of
 from protocol.simulated.links import LinkSpec
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
-from protocol.wire.transport import NUM_HOLDERS
+from protocol.wire.dht import SEARCH_WIDTH
 from tests.protocol.samples import fuzz, now_s, virtual
 from tests.protocol.simulated.peers import A, B, three_peers
 
@@ -54,7 +54,7 @@ async def test_the_peers_nearest_to_a_key_hold_its_records(num_peers: int, key: 
     for peer in set(peers) - set(alive):
         network.remove(peer)
     nearest = sorted(alive, key=lambda peer: peer.dht.position ^ position_of(key))
-    assert network.nearest(key, A) == [peer.dht for peer in nearest[:NUM_HOLDERS]]
+    assert network.nearest(key, A) == [peer.dht for peer in nearest[:SEARCH_WIDTH]]
 
 
 @pytest.mark.parametrize(("num_peers", "num_hops"), [(1, 1), (20, 1), (21, 2), (401, 3)])
@@ -64,7 +64,7 @@ async def test_a_dht_lookup_takes_as_many_hops_as_in_kademlia(num_peers: int, nu
     peers = [MemoryTransport(network, PeerId(f"p{number}")) for number in range(num_peers)]
     for peer in peers:
         network.add(peer)
-    await peers[0].dht.get("k")
+    await peers[0].dht._search("k")
     assert now_s() == pytest.approx(num_hops * 1.0)
 
 

@@ -122,4 +122,4 @@ async def test_streams_messages_and_dht_calls_are_counted() -> None:
         await a.dht.get("k")
         await a.dht.get("l")
         assert (a.counts.streams, a.counts.messages, b.counts.messages) == (1, 1, 1)
-        assert (a.counts.dht_stores, a.counts.dht_gets, a.counts.dht_hops) == (1, 2, 3)
+        assert a.counts.dht_calls == 2 * 5, "both other peers get two searches, a store and two reads"
