@@ -144,15 +144,7 @@ class PartnerPool:
                         transfer = PayloadTransfer(pairing, buffer, search_s=search_s, is_trusted=is_trusted)
                         transfers.append(transfer)
                         self._transfers.add(transfer)
-                        tasks.create_task(
-                            transfer.run(
-                                payload,
-                                round_s=limits.round_s,
-                                may_send=work.may_send,
-                                max_pause_s=work.max_pause_s,
-                                on_update=work.on_update,
-                            )
-                        )
+                        tasks.create_task(self._transfer(transfer, payload, work))
 
                     with suppress(TimeoutError):
                         async with self._searching, asyncio.timeout_at(limits.search_deadline_s):
@@ -186,6 +178,19 @@ class PartnerPool:
             [transfer.ended_s - transfers[0].started_s for transfer in transfers if transfer.outcome == "averaged"],
             has_timeouts=has_timeouts,
         )
+
+    async def _transfer(self, transfer: PayloadTransfer, payload: memoryview, work: PoolRound) -> None:
+        self._transport.traffic.num_exchanges += 1
+        try:
+            await transfer.run(
+                payload,
+                round_s=work.limits.round_s,
+                may_send=work.may_send,
+                max_pause_s=work.max_pause_s,
+                on_update=work.on_update,
+            )
+        finally:
+            self._transport.traffic.num_exchanges -= 1
 
     async def _find_partners(
         self, work: PoolRound, *, patience: Patience, on_partner: Callable[[Pairing, memoryview, float], None]

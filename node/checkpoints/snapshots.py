@@ -31,7 +31,8 @@ from node.rounds.learner import Learner
 from node.swarm.announcement import Announcement
 from node.swarm.swarm_node import SwarmNode
 from node.units import loss_text, peers_text
-from protocol.blobs.transfer import BlobUnavailableError, Donors
+from protocol.blobs.donors import BlobSources, Donors
+from protocol.blobs.transfer import BlobUnavailableError
 from protocol.errors import CheckpointError, LlmNodeError, UserError
 from protocol.helpers.time_account import spending
 from protocol.run.local_losses import works_on_local_data
@@ -157,7 +158,8 @@ class Snapshots:
             try:
                 data = await self._pins.fetch("snapshots", blob, donors=donors, max_bytes=max_bytes)
             except LlmNodeError as error:
-                if blob != ref.root and isinstance(error, BlobUnavailableError) and not error.has_progress:
+                is_missing = isinstance(error, BlobUnavailableError) and error.is_missing and not error.has_progress
+                if blob != ref.root and is_missing:
                     continue  # the donors have only the exact weights
                 if on_failure is not None:
                     on_failure(error)
@@ -232,7 +234,7 @@ class Snapshots:
             found = await self.download(
                 untried[0],
                 # A peer that hands over leaves as soon as another node has the weights. That node sends the rest.
-                holders if untried[0] in handed_over_snapshots(run.directory) else holders(),
+                BlobSources(holders, is_patient=untried[0] in handed_over_snapshots(run.directory)),
                 max_loss=lambda: self.offers.reported_loss + ADOPTION_MARGIN,
                 may_quantize=bool(self.offers.run.replicas),
                 on_failure=on_failure,

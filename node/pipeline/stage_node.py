@@ -2,7 +2,6 @@
 
 from node.swarm.announcement import Announcement
 from node.swarm.swarm_node import HeartbeatCallback, LocalResources, SwarmNode
-from protocol.blobs.transfer import serve_blobs
 from protocol.discovery.directory import StageDirectory
 from protocol.run.signed_manifest import SignedManifest
 
@@ -22,7 +21,7 @@ class StageNode(SwarmNode):
         return []
 
     async def _enter_swarm(self) -> None:
-        serve_blobs(self.transport, self.store)
+        self._serve_blobs()
 
     async def _wait_for_heartbeat(self) -> None:
         await self._machine.beats.wait()  # so that one read of the directory serves all stage peers

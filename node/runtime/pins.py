@@ -21,8 +21,9 @@ from typing import Literal
 
 from pydantic import BaseModel
 
+from protocol.blobs.donors import Donors
 from protocol.blobs.store import BlobDamagedError, BlobStore
-from protocol.blobs.transfer import Donors, fetch_blob
+from protocol.blobs.transfer import fetch_blob
 from protocol.errors import UserError
 from protocol.helpers.state_files import load_state, write_state
 from protocol.identity import BlobId

@@ -3,7 +3,7 @@ of the others, and answers on these protocols:
 
     /llm-node/manifest/1   the signed manifest
     /llm-node/control/1    the newest control record
-    /llm-node/blob/1       tokenizer, shards, snapshots
+    /llm-node/blob/2       tokenizer, shards, snapshots
     /llm-node/time/1       the node's time
     /llm-node/status/5     the status document, which `--http` shows as a web page
 
@@ -207,16 +207,14 @@ class SwarmNode:
         )
 
     def donors(self) -> list[PeerId]:
-        """Peers to download blobs from. Trusted peers come first, then the bootstrap node, then public peers. Each peer has its
+        """Peers that may have the run's files: trusted peers, then public ones, then the bootstrap node. Each peer has its
         own order, so that the load is distributed. The bootstrap node is always listed, because some blobs may only be there."""
         records = without_stage_peers(self.directory.peers)
         own = self.transport.peer_id
         bootstrap_node = self.facts.bootstrap_node
-        order = {peer: hashlib.sha256(f"{own}/{peer}".encode()).digest() for peer in records}
-        donors = sorted(
-            records, key=lambda peer: (not records[peer].is_trusted, records[peer].role == "bootstrap", order[peer])
-        )
-        return donors if bootstrap_node in (own, *donors) else [*donors, bootstrap_node]
+        order = {peer: hashlib.sha256(f"{own}/{peer}".encode()).digest() for peer in records if peer != bootstrap_node}
+        donors = sorted(order, key=lambda peer: (not records[peer].is_trusted, order[peer]))
+        return donors if bootstrap_node == own else [*donors, bootstrap_node]
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
@@ -248,13 +246,17 @@ class SwarmNode:
         self.transport.dht.is_verified = self.reputations.is_lately_verified
         Gate(self.transport, self.membership).present(self.resources.identity, self.resources.certificate)
         publish_manifest(self.transport, self._signed)
-        serve_blobs(self.transport, self.store)
+        self._serve_blobs()
         if local := self.transport.local_addresses():
             keep_local_addresses(self._folder, local)
         await self.transport.join_dht()
         await self._read_directory()  # first, because the place of our record depends on the size of the swarm
         await self.control_gossip.poll()
         await self.clock.start()
+
+    def _serve_blobs(self) -> None:
+        uplink = self.facts.manifest.sync.uplink_bytes_per_s
+        serve_blobs(self.transport, self.store, bootstrap_node=self.facts.bootstrap_node, uplink_bytes_per_s=uplink)
 
     async def beat(self) -> None:
         """Publish the record and read the directory once. Simultaneous calls run one after another."""

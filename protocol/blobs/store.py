@@ -37,6 +37,7 @@ from pathlib import Path
 from typing import BinaryIO, Self
 
 from protocol.blobs.budget import BlobBudget
+from protocol.blobs.spread import Spread
 from protocol.errors import ProtocolError, UserError
 from protocol.helpers.atomic_files import rename_durably, write_atomically
 from protocol.helpers.state_files import report_damage
@@ -164,7 +165,10 @@ class BlobStore:
         self.fetch_locks: dict[BlobId, asyncio.Lock] = defaultdict(asyncio.Lock)
         """To be held while a blob is fetched, so that two tasks never write the same partial file."""
         self.uploads: dict[BlobId, dict[str, int]] = {}
-        """For each blob that is listed here, the blob server notes up to which byte each trusted peer has read it."""
+        """For each blob that is listed here, the blob server notes how many of its bytes each trusted peer has."""
+        self.downloads: dict[BlobId, PartialBlob] = {}
+        """The blobs that are being fetched from peers. The blob server passes their leaves on."""
+        self.spread = Spread()
         self._intact: dict[BlobId, object] = {}
         """The `_file_stamp` that each blob had when it was last found intact."""
         with _disk_errors("keep blobs", root):
@@ -433,8 +437,8 @@ class PartialBlob:
     The disk holds no list of the leaves that are complete. After a restart `open` finds them by their hashes, so a
     leaf that a crash has damaged is fetched again.
 
-    `open` and `write` may run in threads. Such a thread continues when its task is cancelled and the file is closed.
-    So a lock makes `close` wait for the leaf that is being read or written. After `close`, both methods do nothing.
+    `open`, `read` and `write` may run in threads. Such a thread continues when its task is cancelled and the file is closed.
+    So a lock makes `close` wait for the leaf that is being read or written. After `close`, these methods do nothing.
     """
 
     def __init__(self, store: BlobStore, leaves: LeafList) -> None:
@@ -442,6 +446,8 @@ class PartialBlob:
         self.leaves = leaves
         self.missing = set(range(leaves.num_leaves))
         """Indices of the missing leaves."""
+        self.present = 0
+        """The other leaves: bit i stands for leaf i."""
         self._budget = store.budget
         self._lock = threading.Lock()
         self._descriptor = -1
@@ -466,12 +472,20 @@ class PartialBlob:
 
     def _find_written_leaves(self) -> None:
         for index in sorted(self.missing):
-            with self._lock, _disk_errors("read a blob", self.path.parent):
-                if self._descriptor < 0:
-                    return
-                data = os.pread(self._descriptor, self.leaves.leaf_bytes(index), index * LEAF_BYTES)
-            if self.leaves.matches(index, data):
-                self.missing.discard(index)
+            if self.read(index) is not None:
+                self._note_present(index)
+
+    def _note_present(self, index: int) -> None:
+        self.missing.discard(index)
+        self.present |= 1 << index
+
+    def read(self, index: int) -> bytes | None:
+        """Leaf `index`; None if it is missing or damaged. Raises UserError if the disk cannot be read."""
+        with self._lock, _disk_errors("read a blob", self.path.parent):
+            if self._descriptor < 0:
+                return None
+            data = os.pread(self._descriptor, self.leaves.leaf_bytes(index), index * LEAF_BYTES)
+        return data if self.leaves.matches(index, data) else None
 
     def write(self, index: int, data: bytes | memoryview) -> bool:
         """Write `data` as leaf `index` if its hash is right; returns whether the hash is right.
@@ -487,7 +501,7 @@ class PartialBlob:
                 while rest:  # shortly before the disk is full, pwrite writes only a part
                     num_written = os.pwrite(self._descriptor, rest, offset)
                     rest, offset = rest[num_written:], offset + num_written
-                self.missing.discard(index)
+                self._note_present(index)
         return True
 
     def close(self) -> None:

@@ -1,143 +1,249 @@
-"""Sending blobs between peers, on streams `/llm-node/blob/1`.
+"""Sending blobs between peers, on streams `/llm-node/blob/2`. A stream is for one blob:
 
-The peer that opens the stream sends any number of requests, each for the leaf list or for one leaf of a blob. They are
-answered in order. Several requests may be sent before the first answer arrives, which hides the round trip.
+    downloader                   donor
+    BlobRequest        ──►
+                       ◄──       BlobReply, and the leaf list
+    WantedLeaves       ──►       waits for a turn (turns.py)             ┐
+                       ◄──       BlobReply, which offers some leaves     │ repeated
+    ChosenLeaves       ──►                                               │
+                       ◄──       these leaves                            ┘
 
-`fetch_blob` fetches from several peers ("donors") at once. The first donor that answers sends the leaf list, which is
-checked against the blob id. Each leaf is then checked against this list, so any donor can send it. A donor that sends a
-wrong leaf is not asked again. A donor whose stream breaks is tried again later, and other donors get its leaves. Each
-checked leaf is written to disk at once. So if a fetch ends early, the next fetch continues it.
+The donor knows which leaves it has sent least, and the downloader knows which ones are on their way from other donors.
+So both take part in the choice. The leaf list is checked against the blob id, and each leaf against this list.
+A checked leaf is written to disk and offered to other peers at once. If a fetch ends early, the next one continues it.
 """
 
 import asyncio
 import logging
-from collections import Counter, deque
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import Annotated, Literal
 
 from pydantic import Field
 
+from protocol.blobs.donors import MAX_DONORS, SMALL_BLOB_LEAVES, DonorChoice, DonorProblem, Donors, group_of
+from protocol.blobs.spread import MAX_NAMED_PEERS
 from protocol.blobs.store import HASH_BYTES, LEAF_BYTES, MAX_BLOB_BYTES, BlobStore, LeafList, PartialBlob, num_leaves
-from protocol.deadlines import PATIENCE_S, REPLY_S, RETRY_S, SLOW_REPLY_S
+from protocol.blobs.turns import Turn, Turns
+from protocol.deadlines import QUICK_REPLY_S, REPLY_S, SLOW_REPLY_S
 from protocol.errors import ProtocolError, StreamClosedError, TransportError, UserError
 from protocol.helpers.changes import Changes
 from protocol.identity import BlobId, PeerId
 from protocol.wire.messages import (
-    MIN_BYTES_PER_S,
     Hash,
     Message,
+    PeerIdText,
+    bulk_buffer,
     chunk_time_s,
     read_bulk,
+    read_bulk_into,
     read_message,
     write_bulk,
     write_message,
 )
-from protocol.wire.slots import Slots
-from protocol.wire.transport import Incoming, Stream, Transport, time_limit
+from protocol.wire.transport import Stream, Transport, time_limit
 
 logger = logging.getLogger(__name__)
 
-BLOB_PROTOCOL = "/llm-node/blob/1"
+BLOB_PROTOCOL = "/llm-node/blob/2"
+MAX_TURN_LEAVES = 64
+_MAX_LEAVES = num_leaves(MAX_BLOB_BYTES)
+_LeafIndices = Annotated[list[Annotated[int, Field(ge=0, lt=_MAX_LEAVES)]], Field(max_length=MAX_TURN_LEAVES)]
 
 
 class BlobRequest(Message):
-    """Asks for a leaf, or for the size and the leaf list."""
+    """Begins a stream."""
 
     blob: Hash
-    leaf: Annotated[int, Field(ge=0, lt=num_leaves(MAX_BLOB_BYTES))] | None
-    """Index of the leaf; None asks for the size and the leaf list."""
+    needs_list: bool
+
+
+class WantedLeaves(Message):
+    """Asks for a turn, and ends the last one. Bit i of the little-endian `bitmap` stands for leaf i."""
+
+    bitmap: Annotated[bytes, Field(max_length=_MAX_LEAVES // 8)]
 
 
 class BlobReply(Message):
-    """Answers one request. After the status `ok` the bytes of the leaf or of the leaf list follow."""
+    """Answers a `BlobRequest` or `WantedLeaves`. The stream ends after any status but `ok`."""
 
-    status: Literal["ok", "missing", "busy"]
-    """missing: the peer does not have the blob; busy: the peer has too many streams and closes this one."""
-    size_bytes: Annotated[int, Field(ge=0, le=MAX_BLOB_BYTES)] | None = None
-    """Size of the blob; only with a leaf list."""
+    status: Literal["ok", "missing", "busy", "empty"]
+    """missing: the donor neither has the blob nor fetches it; busy: no turn is free; empty: it has no wanted leaf yet."""
+    size_bytes: Annotated[int, Field(ge=0, le=MAX_BLOB_BYTES)] = 0
+    is_complete: bool = False
+    peers: Annotated[list[PeerIdText], Field(max_length=MAX_NAMED_PEERS)] = Field(default_factory=list)
+    """Other peers that have the blob or fetch it."""
+    leaves: _LeafIndices = Field(default_factory=list)
+    """The offered leaves, best first."""
+    max_leaves: Annotated[int, Field(ge=1, le=MAX_TURN_LEAVES)] = 1
+    """How many of them may be chosen."""
+
+
+class ChosenLeaves(Message):
+    """The offered leaves that the donor should send now; possibly none."""
+
+    leaves: _LeafIndices
+
+
+async def _send(stream: Stream, message: Message) -> None:
+    async with time_limit(SLOW_REPLY_S, "the peer does not read our messages"):
+        await write_message(stream, message)
+
+
+def _now_s() -> float:
+    return asyncio.get_running_loop().time()
 
 
 # ---- serving ----
 
-MAX_STREAMS = 32
-"""Streams served at the same time. Each holds one leaf in memory."""
-MAX_STREAMS_PER_PEER = 4
+MAX_UPLOADS = 2
+"""Turns at a time. The second one fills the uplink during the round trips of the first."""
+MAX_SMALL_UPLOADS = 8
+"""Small blobs have turns of their own. There are more of these, because each one begins with a new stream."""
+MAX_WAITING = 12
+"""Requests of one group that wait for a large blob. Twice as many may wait for small ones."""
+TURN_S = 1.0
+"""A turn has as many leaves as its peer receives in this time, and at least one."""
+LONE_TURN_S = 8.0
+"""The same if no other peer wants leaves. The uplink is idle between such turns."""
+WINDOW_LEAVES = 4
+"""This many leaves may still be in the network's buffers after they were written."""
+_SPARE_LEAVES = 8
+"""Offered beyond the size of a turn, because other donors may have begun to send some."""
 
 
-def serve_blobs(transport: Transport, store: BlobStore) -> None:
-    """Let every member of the run read every complete blob of `store`."""
-    transport.handle(BLOB_PROTOCOL, _BlobServer(store, transport.incoming).serve)
+def serve_blobs(
+    transport: Transport, store: BlobStore, *, bootstrap_node: PeerId | None = None, uplink_bytes_per_s: float = 2.5e6
+) -> None:
+    """Let every member of the run read the blobs of `store`, including the leaves of those that are being fetched.
+
+    Args:
+        bootstrap_node: it is served first, and fetches into this store ask it last.
+        uplink_bytes_per_s: the run's typical uplink.
+    """
+    store.spread.bootstrap_node = bootstrap_node
+    store.spread.leaf_s = leaf_s = LEAF_BYTES / uplink_bytes_per_s
+    store.spread.random.seed(transport.peer_id)
+    large = Turns(transport.traffic, max_turns=MAX_UPLOADS, max_waiting=MAX_WAITING, leaf_s=leaf_s)
+    small = Turns(transport.traffic, max_turns=MAX_SMALL_UPLOADS, max_waiting=2 * MAX_WAITING, leaf_s=leaf_s)
+
+    def assign_turns() -> None:
+        large.assign()
+        small.assign()
+
+    async def serve(stream: Stream) -> None:
+        async with asyncio.timeout(SLOW_REPLY_S):
+            request = await read_message(stream, BlobRequest)
+        blob = BlobId(request.blob)
+        if (leaves := await _leaf_list(store, blob)) is None:
+            await _send(stream, BlobReply(status="missing", peers=[*store.spread.peers_for(blob, stream.peer)]))
+            return
+        upload = _Upload(stream, store=store, blob=blob, leaves=leaves, group=group_of(stream.peer, transport))
+        with suppress(UserError):  # the blob was deleted or is damaged, so the peer's next stream gets "missing"
+            await upload.run(small if leaves.num_leaves <= SMALL_BLOB_LEAVES else large, needs_list=request.needs_list)
+
+    store.spread.on_download = assign_turns
+    transport.handle(BLOB_PROTOCOL, serve)
 
 
-class _BlobServer:
-    def __init__(self, store: BlobStore, incoming: Incoming) -> None:
+async def _leaf_list(store: BlobStore, blob: BlobId) -> LeafList | None:
+    if (partial := store.downloads.get(blob)) is not None:
+        return partial.leaves
+    try:
+        return await asyncio.to_thread(store.leaves, blob)
+    except UserError as error:
+        logger.debug("cannot serve a blob: %s", error)
+        return None
+
+
+class _Upload:
+    """The donor's side of one stream."""
+
+    def __init__(self, stream: Stream, *, store: BlobStore, blob: BlobId, leaves: LeafList, group: str) -> None:
+        self._stream = stream
         self._store = store
-        self._incoming = incoming
-        self._slots = Slots(per_peer=MAX_STREAMS_PER_PEER, in_total=MAX_STREAMS)
+        self._spread = store.spread
+        self._blob = blob
+        self._leaves = leaves
+        self._group = group
+        self._all = (1 << leaves.num_leaves) - 1
+        self._partial = store.downloads.get(blob)
+        self._wanted = 0
+        self._leaves_per_s = 0.0
 
-    async def serve(self, stream: Stream) -> None:
-        member = self._incoming.member(stream.peer)
-        if not self._slots.take(stream.peer, member):
-            await _send(stream, BlobReply(status="busy"))
-            return
-        try:
-            await self._answer_all(stream)
-        finally:
-            self._slots.release(stream.peer, member)
-
-    async def _answer_all(self, stream: Stream) -> None:
-        leaves: LeafList | None = None
-        blob: BlobId | None = None
+    async def run(self, turns: Turns, *, needs_list: bool) -> None:
+        peer = self._stream.peer
+        self._spread.note_peer(self._blob, peer, group=self._group)
+        await self._reply("ok", [])
+        if needs_list:
+            await write_bulk(self._stream, self._leaves.hashes)
+        await self._read_wanted(chunk_time_s(LEAF_BYTES))
         while True:
-            try:
-                async with asyncio.timeout(chunk_time_s(LEAF_BYTES)):  # the last leaf may still be on its way
-                    request = await read_message(stream, BlobRequest)
-            except (StreamClosedError, TimeoutError):
-                return
-            try:
-                if leaves is None or request.blob != blob:
-                    blob = BlobId(request.blob)
-                    leaves = await asyncio.to_thread(self._store.leaves, blob)
-                await self._answer(stream, blob, leaves, request.leaf)
-            except UserError as error:
-                logger.debug("cannot serve a blob: %s", error)
-                leaves = None
-                await _send(stream, BlobReply(status="missing"))
+            is_first = peer == self._spread.bootstrap_node
+            turn = Turn(peer=peer, group=self._group, is_first=is_first, is_ready=self._available)
+            async with turns.take(turn) as has_begun:
+                if not has_begun:
+                    await self._reply("busy" if self._available() else "empty", [])
+                    return
+                await self._use(turn, length_s=TURN_S if turns.is_contended else LONE_TURN_S)
 
-    async def _answer(self, stream: Stream, blob: BlobId, leaves: LeafList, leaf: int | None) -> None:
-        if leaf is None:
-            await _send(stream, BlobReply(status="ok", size_bytes=leaves.size_bytes), leaves.hashes)
-            return
-        if leaf >= leaves.num_leaves:
-            raise ProtocolError(f"asked for leaf {leaf} of a blob with {leaves.num_leaves} leaves", peer=stream.peer)
-        data = await asyncio.to_thread(self._store.read_leaf, blob, leaves, leaf)
-        await _send(stream, BlobReply(status="ok"), data)
-        member = self._incoming.member(stream.peer)
-        if (upload := self._store.uploads.get(blob)) is not None and member is not None and member.is_trusted:
-            upload[stream.peer] = max(upload.get(stream.peer, 0), leaf * LEAF_BYTES + len(data))
+    def _present(self) -> int:
+        return self._all if self._partial is None else self._partial.present
 
+    def _available(self) -> int:
+        return self._present() & self._wanted
 
-async def _send(stream: Stream, reply: BlobReply, data: bytes = b"") -> None:
-    async with time_limit(REPLY_S, "the peer does not read our answers"):
-        await write_message(stream, reply)
-    await write_bulk(stream, data)
+    async def _reply(self, status: Literal["ok", "busy", "empty"], leaves: list[int], max_leaves: int = 1) -> None:
+        reply = BlobReply(
+            status=status,
+            size_bytes=self._leaves.size_bytes,
+            is_complete=self._present() == self._all,
+            peers=[*self._spread.peers_for(self._blob, self._stream.peer)],
+            leaves=leaves,
+            max_leaves=max_leaves,
+        )
+        await _send(self._stream, reply)
+
+    async def _read_wanted(self, timeout_s: float) -> None:
+        async with asyncio.timeout(timeout_s):
+            self._wanted = int.from_bytes((await read_message(self._stream, WantedLeaves)).bitmap, "little")
+        if not 0 < self._wanted <= self._all:
+            raise ProtocolError("wants no leaf, or one beyond the end of the blob", peer=self._stream.peer)
+        self._note_progress()
+
+    async def _use(self, turn: Turn, *, length_s: float) -> None:
+        """The turn lasts until the peer's next request, because written leaves may still wait in buffers."""
+        began_s = _now_s()
+        max_leaves = min(max(1, int(self._leaves_per_s * length_s)), MAX_TURN_LEAVES)
+        limit = min(max_leaves + _SPARE_LEAVES, MAX_TURN_LEAVES)
+        offered = self._spread.least_sent(self._blob, self._available(), limit=limit)
+        await self._reply("ok", offered, max_leaves)
+        async with asyncio.timeout(SLOW_REPLY_S):
+            chosen = (await read_message(self._stream, ChosenLeaves)).leaves
+        if len(chosen) > max_leaves or len(set(chosen) & set(offered)) < len(chosen):
+            raise ProtocolError("chose leaves that were not offered", peer=self._stream.peer)
+        turn.num_leaves = max(1, len(chosen))
+        self._spread.count_sent(self._blob, sum(1 << index for index in chosen))
+        for index in chosen:
+            await write_bulk(self._stream, await asyncio.to_thread(self._read_leaf, index))
+            self._wanted &= ~(1 << index)
+            self._note_progress()
+        await self._read_wanted(min(turn.num_leaves, WINDOW_LEAVES) * chunk_time_s(LEAF_BYTES))
+        self._leaves_per_s = len(chosen) / max(_now_s() - began_s, 0.001)
+
+    def _read_leaf(self, index: int) -> bytes:
+        data = None if self._partial is None else self._partial.read(index)
+        return self._store.read_leaf(self._blob, self._leaves, index) if data is None else data
+
+    def _note_progress(self) -> None:
+        self._spread.note_wanted(self._blob, is_trusted=not self._group)
+        if (upload := self._store.uploads.get(self._blob)) is not None and not self._group:
+            has_bytes = min((self._leaves.num_leaves - self._wanted.bit_count()) * LEAF_BYTES, self._leaves.size_bytes)
+            upload[self._stream.peer] = max(upload.get(self._stream.peer, 0), has_bytes)
 
 
 # ---- fetching ----
 
-MAX_DONORS = 4
-"""Donors used at the same time."""
-DONOR_BYTES_PER_S = 4 * MIN_BYTES_PER_S
-"""Under a download limit, each donor needs this much of it. Otherwise all of them would seem to send too slowly."""
-WINDOW_LEAVES = 4
-"""Leaves requested ahead from each donor: 4 MiB on their way fill a path of 40 MB/s with a round trip of 100 ms."""
-MAX_FAILURES = 4
-"""A donor from a fixed list is not asked again after this many failures in a row."""
-FIRST_RETRY_S = 0.5
-POLL_S = 0.25
-
-Donors = Sequence[PeerId] | Callable[[], Sequence[PeerId]]
+POLL_S = 0.5
 
 
 class BlobUnavailableError(TransportError):
@@ -145,11 +251,13 @@ class BlobUnavailableError(TransportError):
 
     Args:
         has_progress: whether this fetch has received any leaf.
+        is_missing: whether the donors lack the blob. Otherwise they are busy or unreachable.
     """
 
-    def __init__(self, reason: str, *, has_progress: bool) -> None:
+    def __init__(self, reason: str, *, has_progress: bool, is_missing: bool = False) -> None:
         super().__init__(reason)
         self.has_progress = has_progress
+        self.is_missing = is_missing
 
 
 async def fetch_blob(blob: BlobId, *, transport: Transport, store: BlobStore, donors: Donors, max_bytes: int) -> None:
@@ -158,8 +266,7 @@ async def fetch_blob(blob: BlobId, *, transport: Transport, store: BlobStore, do
     If this is cancelled or fails, the leaves that have arrived stay on disk for the next call.
 
     Args:
-        donors: peers that may have the blob, best first. A callable is called repeatedly, so that the list can change
-            during the fetch.
+        donors: peers that may have the blob, best first. They name further ones.
         max_bytes: largest size that this blob can have. A donor that claims a larger size breaks the protocol.
 
     Raises:
@@ -181,144 +288,125 @@ async def finish_blob(partial: PartialBlob, store: BlobStore) -> None:
         await asyncio.wait([finishing])
 
 
-class LeafQueue:
-    """Decides which donor is asked for which leaf.
+class _LeafRequests:
+    """Decides which leaves a donor is asked for.
 
-    Leaves are assigned one by one in ascending order, so a fast donor gets more of them. When all are assigned, an idle
-    donor also gets a leaf that another donor has not delivered yet. So a stalled donor does not delay the fetch, and
-    only a few leaves are sent twice.
+    Each leaf is requested from one donor. When all are requested, a donor is also asked for the late ones: those that
+    it could have sent twice by now. So a stalled donor does not delay the fetch, and few leaves are sent twice.
     """
 
-    def __init__(self, missing: Iterable[int]) -> None:
-        self._waiting = deque(sorted(missing))
-        self._asked: dict[int, set[PeerId]] = {}
-        """For each requested leaf the donors that were asked for it, in the order of the requests."""
+    def __init__(self, missing: int) -> None:
+        self.missing = missing
+        self.leaf_s: dict[PeerId, float] = {}
+        """How long each donor's last leaf took."""
+        self._requested: dict[PeerId, int] = {}
+        self._first_requested_s: dict[int, float] = {}
+        """Later requests do not change this time, so donors cannot keep a leaf by taking turns."""
 
-    @property
-    def num_missing(self) -> int:
-        """Number of leaves that have not arrived."""
-        return len(self._waiting) + len(self._asked)
+    def wanted(self, donor: PeerId) -> int:
+        free = self.missing
+        for leaves in self._requested.values():
+            free &= ~leaves
+        due_s = _now_s() - (2 * self.leaf_s[donor] if donor in self.leaf_s else QUICK_REPLY_S)
+        return free or sum(1 << index for index, at_s in self._first_requested_s.items() if at_s <= due_s)
 
-    def take(self, donor: PeerId, *, is_idle: bool) -> int | None:
-        """The next leaf to request from `donor`; None if there is none for it now.
+    def choose(self, donor: PeerId, offer: BlobReply) -> list[int]:
+        wanted = self.wanted(donor)
+        chosen = [index for index in dict.fromkeys(offer.leaves) if wanted >> index & 1]
+        if self._first_requested_s.keys() >= set(chosen):  # the newest request will probably be answered last
+            chosen = sorted(chosen, key=list(self._first_requested_s).index)[-1:]
+        chosen = chosen[: min(offer.max_leaves, 1 + wanted.bit_count() // 4)]  # so that all donors end together
+        self._requested[donor] = sum(1 << index for index in chosen)
+        for index in chosen:
+            self._first_requested_s.setdefault(index, _now_s())
+        return chosen
 
-        Args:
-            is_idle: whether this donor has no other open request. Only an idle donor gets a leaf that was already
-                requested from another donor.
-        """
-        if self._waiting:
-            index = self._waiting.popleft()
-            self._asked[index] = {donor}
-            return index
-        if is_idle:
-            for index in reversed(self._asked):  # the newest request will probably be answered last
-                if donor not in self._asked[index] and len(self._asked[index]) < 2:
-                    self._asked[index].add(donor)
-                    return index
-        return None
-
-    def give_back(self, donor: PeerId, indices: Iterable[int]) -> None:
-        """Take back leaves that `donor` will not deliver. They are assigned again first, unless another donor was asked
-        for them, too."""
-        for index in sorted(indices, reverse=True):
-            asked = self._asked.get(index, set())
-            asked.discard(donor)
-            if not asked and self._asked.pop(index, None) is not None:
-                self._waiting.appendleft(index)
+    def give_back(self, donor: PeerId) -> None:
+        self._requested.pop(donor, None)
 
     def done(self, index: int) -> bool:
-        """Mark leaf `index` as received; returns whether it was still missing."""
-        return self._asked.pop(index, None) is not None
+        """Returns whether the leaf was still missing."""
+        self.missing &= ~(1 << index)
+        return self._first_requested_s.pop(index, None) is not None
 
 
-class _AbsentError(TransportError):
-    """The donor does not have the blob."""
+class _DonorError(TransportError):
+    """A donor is of no use now."""
+
+    def __init__(self, problem: DonorProblem) -> None:
+        texts = {"missing": "it lacks the blob", "empty": "it lacks the rest of the blob"}
+        super().__init__(texts.get(problem, f"it is {problem}"))
+        self.problem = problem
 
 
 class _Fetch:
-    """One call of `fetch_blob`: runs one task per donor, up to MAX_DONORS at once, until no leaf is missing."""
+    """One call of `fetch_blob`: runs one task per donor, until no leaf is missing."""
 
     def __init__(self, blob: BlobId, transport: Transport, store: BlobStore, donors: Donors, max_bytes: int) -> None:
         self._blob = blob
         self._transport = transport
         self._store = store
-        self._donors = donors
+        self._donors = DonorChoice(donors, transport=transport, spread=store.spread)
         self._max_bytes = max_bytes
         self._partial: PartialBlob | None = None
-        self._queue: LeafQueue | None = None
+        self._requests: _LeafRequests | None = None
         self._opening = asyncio.Lock()
         self._tasks: dict[PeerId, asyncio.Task[None]] = {}
-        self._excluded: set[PeerId] = set()
-        """Donors that have broken the protocol."""
-        self._num_failures: Counter[PeerId] = Counter()
-        self._retry_at_s: dict[PeerId, float] = {}
         self._local_error: UserError | None = None
         self._last_problem = "no peer was asked"
         self._changes = Changes()
         self._has_progress = False
-        self._progress_at_s = self._now_s()
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as group:
-            while not self._is_complete() and self._local_error is None and not self._has_failed():
+            while not self._is_complete() and self._local_error is None:
                 self._start_donors(group)
-                await self._changes.wait(POLL_S)  # retries become due, and the caller may list new donors
+                if self._donors.has_failed(is_running=bool(self._tasks)) and not self._opening.locked():
+                    break
+                await self._changes.wait(POLL_S)  # retries become due, and there may be new donors
             for task in self._tasks.values():
                 task.cancel()
         if self._local_error is not None:
             raise self._local_error
         if self._partial is None or not self._is_complete():
             reason = f"no peer can send blob {self._blob[:12]}… now ({self._last_problem})"
-            raise BlobUnavailableError(reason, has_progress=self._has_progress)
+            raise BlobUnavailableError(reason, has_progress=self._has_progress, is_missing=self._donors.is_missing)
         await finish_blob(self._partial, self._store)
 
     def close(self) -> None:
+        self._store.downloads.pop(self._blob, None)
         if self._partial is not None:
             self._partial.close()
 
-    def _now_s(self) -> float:
-        return asyncio.get_running_loop().time()
-
     def _is_complete(self) -> bool:
-        return self._queue is not None and not self._queue.num_missing
-
-    def _candidates(self) -> list[PeerId]:
-        listed = self._donors() if callable(self._donors) else self._donors
-        return [donor for donor in listed if donor not in self._excluded and donor != self._transport.peer_id]
-
-    def _has_failed(self) -> bool:
-        if self._tasks:
-            return False
-        if callable(self._donors):
-            return self._now_s() - self._progress_at_s >= PATIENCE_S
-        return all(self._num_failures[donor] >= MAX_FAILURES for donor in self._candidates())
+        return self._requests is not None and not self._requests.missing
 
     def _start_donors(self, group: asyncio.TaskGroup) -> None:
-        num_allowed = int(min(MAX_DONORS, max(1.0, self._transport.traffic.download.bytes_per_s / DONOR_BYTES_PER_S)))
-        for donor in sorted(self._candidates(), key=lambda donor: self._num_failures[donor]):
-            if len(self._tasks) >= num_allowed:
-                return
-            is_given_up = self._num_failures[donor] >= MAX_FAILURES and not callable(self._donors)
-            if donor not in self._tasks and not is_given_up and self._retry_at_s.get(donor, 0.0) <= self._now_s():
-                self._tasks[donor] = group.create_task(self._use(donor), name=f"fetch from {donor}")
+        requests = self._requests
+        for donor in self._donors.choose(
+            self._tasks,
+            num_missing=MAX_DONORS if requests is None else requests.missing.bit_count(),
+            is_useful=lambda donor: requests is None or requests.wanted(donor),
+        ):
+            self._tasks[donor] = group.create_task(self._use(donor), name=f"fetch from {donor}")
 
     async def _use(self, donor: PeerId) -> None:
-        """Fetch leaves from one donor until nothing is missing or something goes wrong."""
+        """Fetch leaves from one donor until it is not needed, or something goes wrong."""
         try:
             async with await self._transport.open(donor, BLOB_PROTOCOL) as stream:
-                if self._queue is None:
-                    await self._begin(await self._fetch_list(stream))
+                needs_list = self._requests is None
+                reply = await self._ask(stream, BlobRequest(blob=self._blob, needs_list=needs_list))
+                if needs_list:
+                    await self._begin(await self._read_list(stream, reply.size_bytes))
                 await self._fetch_leaves(stream)
         except ProtocolError as error:
             logger.warning("peer %s broke the blob protocol and is not asked again: %s", donor, error.reason)
-            self._excluded.add(donor)
+            self._donors.note_problem(donor, "violation")
             self._last_problem = f"{donor}: {error.reason}"
         except TransportError as error:
             logger.debug("donor %s: %s", donor, error)
-            num_failures = MAX_FAILURES if isinstance(error, _AbsentError) else self._num_failures[donor] + 1
-            self._num_failures[donor] = num_failures
-            delay_s = min(FIRST_RETRY_S * 2.0 ** min(num_failures - 1, 100), RETRY_S)
-            self._retry_at_s[donor] = self._now_s() + delay_s
+            problem: DonorProblem = "broken" if isinstance(error, StreamClosedError) else "silent"
+            self._donors.note_problem(donor, error.problem if isinstance(error, _DonorError) else problem)
             self._last_problem = f"{donor}: {error}"
         except UserError as error:
             self._local_error = error
@@ -328,61 +416,67 @@ class _Fetch:
 
     async def _begin(self, leaves: LeafList) -> None:
         async with self._opening:
-            if self._queue is None:
+            if self._requests is None:
                 self.close()  # the task of another donor may have failed to open it
                 self._partial = partial = PartialBlob(self._store, leaves)
                 await asyncio.to_thread(partial.open)
-                self._queue = LeafQueue(partial.missing)
+                self._requests = _LeafRequests(((1 << leaves.num_leaves) - 1) & ~partial.present)
+                self._store.downloads[self._blob] = partial
+                self._donors.note_leaf_list(leaves.num_leaves)
 
-    async def _ask(self, stream: Stream, leaf: int | None) -> None:
-        async with time_limit(SLOW_REPLY_S, "the donor does not read requests"):
-            await write_message(stream, BlobRequest(blob=self._blob, leaf=leaf))
-
-    async def _read_reply(self, stream: Stream) -> BlobReply:
+    async def _ask(self, stream: Stream, request: Message) -> BlobReply:
+        await _send(stream, request)
         async with time_limit(SLOW_REPLY_S, "the donor does not answer"):
             reply = await read_message(stream, BlobReply)
+        self._donors.note_answer(stream.peer, reply.peers, is_complete=reply.is_complete)
         if reply.status != "ok":
-            raise _AbsentError("it lacks the blob") if reply.status == "missing" else TransportError("it is busy")
+            raise _DonorError(reply.status)
         return reply
 
-    async def _fetch_list(self, stream: Stream) -> LeafList:
-        await self._ask(stream, None)
-        size_bytes = (await self._read_reply(stream)).size_bytes
-        if size_bytes is None:
-            raise ProtocolError("sent a leaf list without the blob's size")
+    async def _read_list(self, stream: Stream, size_bytes: int) -> LeafList:
         if size_bytes > self._max_bytes:
             raise ProtocolError(f"claims a size of {size_bytes} bytes for a blob that has at most {self._max_bytes}")
         hashes = await read_bulk(stream, HASH_BYTES * num_leaves(size_bytes))
         return await asyncio.to_thread(LeafList.checked, self._blob, size_bytes=size_bytes, hashes=bytes(hashes))
 
     async def _fetch_leaves(self, stream: Stream) -> None:
-        assert self._queue is not None
-        requested: deque[int] = deque()
-        try:
-            while not self._is_complete():
-                while len(requested) < WINDOW_LEAVES:
-                    index = self._queue.take(stream.peer, is_idle=not requested)
-                    if index is None:
-                        break
-                    requested.append(index)
-                    await self._ask(stream, index)
-                if requested:
-                    await self._receive_leaf(stream, requested[0])
-                    requested.popleft()
-                else:
-                    await self._changes.wait(None)
-        finally:
-            self._queue.give_back(stream.peer, requested)
+        assert self._requests is not None
+        donor = stream.peer
+        last_leaf_s = _now_s()
+        while (wanted := self._requests.wanted(donor)) and not self._donors.is_spared(donor):
+            offer = await self._ask(
+                stream, WantedLeaves(bitmap=wanted.to_bytes(-(-wanted.bit_length() // 8), "little"))
+            )
+            if not offer.leaves or not all(wanted >> index & 1 for index in offer.leaves):
+                raise ProtocolError("offered no leaf, or one that is not wanted")
+            try:
+                chosen = self._requests.choose(donor, offer)
+                await _send(stream, ChosenLeaves(leaves=chosen))
+                if not chosen:
+                    self._check_speed(last_leaf_s)
+                for index in chosen:
+                    await self._receive_leaf(stream, index, named=offer.peers)
+                    self._check_speed(last_leaf_s)
+                    last_leaf_s = _now_s()
+            finally:
+                self._requests.give_back(donor)
 
-    async def _receive_leaf(self, stream: Stream, index: int) -> None:
+    def _check_speed(self, last_leaf_s: float) -> None:
+        if _now_s() - last_leaf_s > REPLY_S and self._donors.has_waiting:
+            raise _DonorError("slow")
+
+    async def _receive_leaf(self, stream: Stream, index: int, *, named: list[str]) -> None:
         assert self._partial is not None
-        assert self._queue is not None
-        await self._read_reply(stream)
-        data = await read_bulk(stream, self._partial.leaves.leaf_bytes(index))
+        assert self._requests is not None
+        began_s = _now_s()
+        data = bulk_buffer(self._partial.leaves.leaf_bytes(index))
+        await read_bulk_into(stream, data, max_pause_s=REPLY_S)  # the leaf comes from the donor's disk
         if not await asyncio.to_thread(self._partial.write, index, data):
             raise ProtocolError(f"leaf {index} does not match its hash")
-        self._num_failures[stream.peer] = 0
-        if self._queue.done(index):
-            self._has_progress = True
-            self._progress_at_s = self._now_s()
+        self._requests.leaf_s[stream.peer] = _now_s() - began_s
+        self._has_progress = True
+        self._donors.note_leaf(stream.peer, named, is_new=self._requests.done(index))
+        self._store.spread.note_peer(self._blob, stream.peer, group=group_of(stream.peer, self._transport))
+        self._store.spread.on_download()
+        if self._is_complete():
             self._changes.notify()

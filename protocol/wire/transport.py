@@ -4,7 +4,7 @@ There are two implementations: `protocol.libp2p` (the real network) and `protoco
 time). Both pass the tests in tests/protocol/wire/test_transport.py. Both use `Incoming` and `is_admissible` below, so the
 same limits apply.
 
-A stream has a protocol name like `/llm-node/blob/1` and carries bytes in order, both ways. The transport has verified
+A stream has a protocol name like `/llm-node/blob/2` and carries bytes in order, both ways. The transport has verified
 that the other end has the private key of the peer id `stream.peer`.
 
 Every coroutine may be cancelled. After a cancelled read or write the stream is unusable and must be closed. Callers set
@@ -168,6 +168,7 @@ class Traffic:
         sent_bytes, received_bytes: those of our streams.
         dht_bytes: those of the DHT's calls, in both directions.
         num_relayed_peers: the peers whose bytes now pass through a relay.
+        num_exchanges: the exchanges of weights that are in progress. Uploads of blobs leave them room.
         upload, download: simulated transports ignore them, because their network links have rates of their own.
         quota_left_bytes, quota_renewal_s: what the owner's quota still allows, and the time until it is renewed.
     """
@@ -176,6 +177,7 @@ class Traffic:
     received_bytes: int = 0
     dht_bytes: int = 0
     num_relayed_peers: int = 0
+    num_exchanges: int = 0
     upload: Throttle = field(default_factory=Throttle, compare=False)
     download: Throttle = field(default_factory=Throttle, compare=False)
     quota_left_bytes: float = math.inf

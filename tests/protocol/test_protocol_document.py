@@ -58,7 +58,7 @@ def test_the_test_vectors_are_correct() -> None:
         'its signature of "x", domain manifest': zero.sign("manifest", b"x").hex(),
         "its key at level 3 in run abab…ab": Bucket.of(hashlib.sha256(zero.peer_id.encode()).digest(), 3).key(run),
         "DHT key of abab…ab/peers/0/0": hashlib.sha1(pack(f"{run}/peers/0/0")).hexdigest(),
-        "request for the leaf list of blob 00…00": encode_message(BlobRequest(blob="0" * 64, leaf=None)).hex(),
+        "request for the leaf list of blob 00…00": encode_message(BlobRequest(blob="0" * 64, needs_list=True)).hex(),
         "answer with size 5": encode_message(BlobReply(status="ok", size_bytes=5)).hex(),
         "priority of seeds 00…00 and 01…01 in attempt 7 of run abab…ab": (
             f"{priority(run.encode(), 7, zero.peer_id, one.peer_id):064x}"

@@ -65,8 +65,7 @@ def train_swarm(swarm: "RowSwarm") -> Figures:
         mock.patch.multiple("node.rounds.evaluation", EVALUATION_FRACTION=0.0, MAX_EVALUATION_FRACTION=0.0),
         mock.patch("bootstrap.serve.Sampler.poll", mock.AsyncMock()),  # texts for the status page
         mock.patch("protocol.wire.messages.MIN_BYTES_PER_S", slowest),
-        mock.patch("protocol.blobs.transfer.MIN_BYTES_PER_S", slowest),
-        mock.patch("protocol.blobs.transfer.DONOR_BYTES_PER_S", 4 * slowest),
+        mock.patch("protocol.blobs.donors.DONOR_BYTES_PER_S", 4 * slowest),
         mock.patch("protocol.deadlines.PUBLIC_BYTES_PER_S", PUBLIC_BYTES_PER_S * slowest / MIN_BYTES_PER_S),
     ):
         return run_virtual(swarm.train())

@@ -123,7 +123,7 @@ async def test_a_snapshot_that_is_replaced_during_its_download_is_deleted_and_th
         starting = asyncio.ensure_future(scene.start())
         while not starting.done():
             assert sum(path.exists() for path in partial_files) <= 1
-            newest = snapshots[len(scene.named("snapshot_unavailable"))]
+            newest = next((ref for ref in snapshots if donor.store.has(BlobId(ref.root))), snapshots[-1])
             await scene.publish({number: [newest] for number in (1, 2, 3)})
             await asyncio.sleep(5.0)
         await starting

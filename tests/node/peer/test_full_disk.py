@@ -172,7 +172,7 @@ def test_a_peer_does_not_train_on_damaged_data(
 ) -> None:
     """The peer tries to download the data again, but no other peer is there."""
     monkeypatch.setattr("node.peer.language_model_workload.DATA_TIMEOUT_S", 1.0)
-    monkeypatch.setattr("protocol.blobs.transfer.PATIENCE_S", 1.0)
+    monkeypatch.setattr("protocol.blobs.donors.PATIENCE_S", 1.0)
     manifest = life.signed.manifest
     blob = {"index": manifest.data.index, "heldout": manifest.data.heldout, "tokenizer": manifest.tokenizer.blob}[what]
     assert blob is not None

@@ -156,10 +156,6 @@ async def test_bootstrap_nodes_are_the_last_to_be_asked_for_blobs(run: Run, tmp_
         own = here.swarm_nodes[0]
         assert own.donors()[-1] == ORGANISER.peer_id, "although its record was not found"
         assert set(own.donors()[:-1]) == {node.peer for node in here.nodes[1:]}
-        first = own.donors()[0]
-        as_bootstrap = own.directory._alive[first].model_copy(update={"role": "bootstrap"})
-        own.directory._alive = {**own.directory._alive, first: as_bootstrap}
-        assert own.donors()[-2:] == [first, ORGANISER.peer_id]
 
 
 class Heartbeats:

@@ -10,15 +10,16 @@ from unittest.mock import patch
 
 import pytest
 
+from protocol.blobs.donors import MAX_DONORS
+from protocol.blobs.spread import leaf_indices
 from protocol.blobs.store import LEAF_BYTES, MAX_BLOB_BYTES, BlobStore, LeafList
 from protocol.blobs.transfer import (
     BLOB_PROTOCOL,
-    MAX_DONORS,
-    MAX_STREAMS_PER_PEER,
     BlobReply,
     BlobRequest,
     BlobUnavailableError,
-    LeafQueue,
+    ChosenLeaves,
+    WantedLeaves,
     fetch_blob,
     serve_blobs,
 )
@@ -30,14 +31,14 @@ from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.wire.messages import Value, chunk_time_s, pack, read_message, write_bulk, write_frame, write_message
 from protocol.wire.transport import Handler, Stream
 from tests.protocol.full_disk import largest_file
-from tests.protocol.samples import Log, bomb, leaves_of, now_s, offenders, set_link, stall, virtual
+from tests.protocol.samples import Log, bomb, identity, leaves_of, now_s, offenders, set_link, stall, virtual
 from tests.waiting import eventually
 
 NUM_LEAVES = 6
 DATA = random.Random(7).randbytes((NUM_LEAVES - 1) * LEAF_BYTES + 1234)
 LEAVES = leaves_of(DATA)
 BLOB = LEAVES.blob
-A, B, C, JOINER = (PeerId(name) for name in ("donor-a", "donor-b", "donor-c", "joiner"))
+A, B, C, JOINER = (identity(number).peer_id for number in range(4))
 OnLeaf = Callable[[Stream, int], Awaitable[None]]
 
 
@@ -89,33 +90,31 @@ def net(tmp_path: Path) -> Donors:
 # ---- donors ----
 
 
-def scripted(on_leaf: OnLeaf, *, size_bytes: int | None = len(DATA), hashes: bytes = LEAVES.hashes) -> Handler:
+def scripted(on_leaf: OnLeaf, *, size_bytes: int = len(DATA), hashes: bytes = LEAVES.hashes) -> Handler:
     """The handler of a donor that sends this leaf list, and answers each request for a leaf with `on_leaf`."""
 
     async def handler(stream: Stream) -> None:
+        request = await read_message(stream, BlobRequest)
+        await write_message(stream, BlobReply(status="ok", size_bytes=size_bytes))
+        await stream.write(hashes * request.needs_list)
         while True:
-            request = await read_message(stream, BlobRequest)
-            if request.leaf is not None:
-                await on_leaf(stream, request.leaf)
-            else:
-                await write_message(stream, BlobReply(status="ok", size_bytes=size_bytes))
-                await stream.write(hashes)
+            wanted = int.from_bytes((await read_message(stream, WantedLeaves)).bitmap, "little")
+            await write_message(stream, BlobReply(status="ok", leaves=list(leaf_indices(wanted)), max_leaves=4))
+            for index in (await read_message(stream, ChosenLeaves)).leaves:
+                await on_leaf(stream, index)
 
     return handler
 
 
 async def honest(stream: Stream, index: int) -> None:
-    await write_message(stream, BlobReply(status="ok"))
     await write_bulk(stream, DATA[index * LEAF_BYTES : (index + 1) * LEAF_BYTES])
 
 
 async def lie(stream: Stream, index: int) -> None:
-    await write_message(stream, BlobReply(status="ok"))
     await write_bulk(stream, bytes(LEAVES.leaf_bytes(index)))
 
 
 async def drip(stream: Stream, index: int) -> None:
-    await write_message(stream, BlobReply(status="ok"))
     while True:
         await stream.write(b"x")
         await asyncio.sleep(5)
@@ -129,7 +128,7 @@ async def test_a_blob_is_fetched_at_full_speed_and_only_once(net: Donors) -> Non
     net.donor(A)
     received = await asyncio.gather(net.fetch(A), net.fetch(A))
     assert len(DATA) <= received[0] < len(DATA) + 2000
-    assert now_s() < 1.0, "5 MB at 10 MB/s, with requests sent ahead"
+    assert now_s() < 1.0, "5 MB at 10 MB/s, with several leaves in a turn"
     assert await net.fetch(A) == 0
     assert sorted(path.suffix for path in net.store.root.iterdir()) == ["", ".checked", ".leaves"]
     net.donor(C, data=b"")
@@ -297,7 +296,7 @@ async def test_a_fetch_gives_up_only_after_a_time_without_progress(net: Donors) 
 
 @virtual
 async def test_a_donor_may_fail_more_than_a_thousand_times(net: Donors) -> None:
-    with patch("protocol.blobs.transfer.RETRY_S", 0.0), pytest.raises(BlobUnavailableError):
+    with patch("protocol.blobs.donors.RETRY_S", 0.0), pytest.raises(BlobUnavailableError):
         await net.fetch(donors=lambda: [A])
 
 
@@ -326,7 +325,7 @@ async def test_donors_that_send_wrong_leaves_are_asked_once_and_the_leaves_are_n
 
     for name in liars:
         net.donor(name, handler=count_and_lie)
-    with pytest.raises(TransportError, match=r"now \(liar-\d: leaf \d does not match its hash\)"):
+    with pytest.raises(TransportError, match=r"now \(liar-\d+: leaf \d does not match its hash\)"):
         await net.fetch(*liars)
     assert num_streams == len(liars)
     net.donor(B)
@@ -340,12 +339,12 @@ async def test_donors_that_send_wrong_leaves_are_asked_once_and_the_leaves_are_n
         (MAX_BLOB_BYTES, LEAVES.hashes),
         (len(DATA), bytes(len(LEAVES.hashes))),
         (len(DATA) - 1, LEAVES.hashes),
-        (None, b""),
+        (0, bytes(32)),
     ],
 )
 @pytest.mark.expects_warning("broke the blob protocol")
 @virtual
-async def test_after_a_wrong_leaf_list_no_leaf_is_requested(net: Donors, size_bytes: int | None, hashes: bytes) -> None:
+async def test_after_a_wrong_leaf_list_no_leaf_is_requested(net: Donors, size_bytes: int, hashes: bytes) -> None:
     net.donor(A, handler=scripted(honest, size_bytes=size_bytes, hashes=hashes))
     with pytest.raises(TransportError):
         await net.fetch(A)
@@ -364,7 +363,6 @@ async def test_a_leaf_that_arrived_only_in_part_is_fetched_again(net: Donors) ->
         nonlocal num_broken
         if index == 3 and num_broken < 3:
             num_broken += 1
-            await write_message(stream, BlobReply(status="ok"))
             await stream.write(DATA[3 * LEAF_BYTES : 3 * LEAF_BYTES + 5000])
             raise StreamClosedError("gone in the middle of a leaf")
         await honest(stream, index)
@@ -400,83 +398,37 @@ async def write_slowly(stream: Stream, data: bytes) -> None:
 @virtual
 async def test_an_invalid_request_is_a_violation(net: Donors, caplog: Log) -> None:
     donor = net.donor(A)
-    requests: list[tuple[str, Value]] = [
-        ("../secret", 0),
-        ("/" + "a" * 63, None),
-        (BLOB + "\n", None),
-        (BLOB.upper(), None),
-        (BLOB, -1),
-        (BLOB, NUM_LEAVES),
-        (BLOB, 2**40),
-        (BLOB, True),
-        (BLOB, "0"),
+    names = ("../secret", "/" + "a" * 63, BLOB + "\n", BLOB.upper())
+    request = pack({"blob": BLOB, "needs_list": False})
+    choices: list[Value] = [[-1], [NUM_LEAVES], [2**40], [True], ["0"], [2], [0, 0], [0, 1]]
+    attempts = [
+        [bomb(300)],
+        [b"\xdf" + b"\xff" * 4],
+        *([pack({"blob": name, "needs_list": True})] for name in names),
+        *([request, pack({"bitmap": bitmap})] for bitmap in (b"", bytes([1 << NUM_LEAVES]))),
+        *([request, pack({"bitmap": b"\3"}), pack({"leaves": leaves})] for leaves in choices),
     ]
-    frames = [bomb(300), b"\xdf" + b"\xff" * 4, *(pack({"blob": blob, "leaf": leaf}) for blob, leaf in requests)]
-    for frame in frames:
+    for frames in attempts:
         async with await net.joiner.open(A, BLOB_PROTOCOL) as stream:
-            await write_frame(stream, frame)
+            for frame in frames:
+                await write_frame(stream, frame)
             with pytest.raises(StreamClosedError):
-                await stream.read_exactly(1)
-    assert offenders(caplog) == [JOINER] * len(frames)
+                await stream.read_exactly(1000)
+    assert offenders(caplog) == [JOINER] * len(attempts)
     assert donor.incoming.num_bugs == 0
 
 
 @virtual
 async def test_streams_of_peers_that_write_slowly_or_do_not_read_are_closed(net: Donors) -> None:
-    net.donor(A)
-    async with AsyncExitStack() as held:
-        streams = [
-            await held.enter_async_context(await net.joiner.open(A, BLOB_PROTOCOL)) for _ in range(MAX_STREAMS_PER_PEER)
-        ]
-        async with await net.joiner.open(A, BLOB_PROTOCOL) as stream:
-            assert (await read_message(stream, BlobReply)).status == "busy"
-        for stream in streams[1:]:
-            for index in (0, 1, 2, 3, 4, 0, 1, 2, 3, 4):
-                await write_message(stream, BlobRequest(blob=BLOB, leaf=index))
-        with pytest.raises(StreamClosedError):
-            await write_slowly(streams[0], (90).to_bytes(4) + bytes(90))
-        assert now_s() == pytest.approx(chunk_time_s(LEAF_BYTES), abs=8)
-        await asyncio.sleep(60)
-        await net.fetch(A)
-
-
-# ---- the queue of leaves ----
-
-
-def test_a_leaf_is_requested_a_second_time_only_from_an_idle_donor() -> None:
-    queue = LeafQueue([3, 1, 2])
-    assert [queue.take(A, is_idle=False) for _ in range(4)] == [1, 2, 3, None]
-    assert queue.take(A, is_idle=True) is None
-    assert queue.take(B, is_idle=False) is None
-    assert queue.take(B, is_idle=True) == 3
-    assert queue.take(C, is_idle=True) == 2
-    assert queue.done(3)
-    assert not queue.done(3)
-    queue.give_back(A, [1, 2])
-    assert queue.take(C, is_idle=False) == 1, "leaf 2 is still requested from C"
-    assert queue.num_missing == 2
-
-
-@pytest.mark.parametrize("seed", range(10))
-def test_no_leaf_is_lost(seed: int) -> None:
-    rng = random.Random(seed)
-    queue = LeafQueue(range(30))
-    requested: dict[PeerId, list[int]] = {A: [], B: [], C: []}
-    done: list[int] = []
-    for _ in range(2000):
-        donor = rng.choice([A, B, C])
-        action = rng.randrange(8)
-        if action == 0:
-            queue.give_back(donor, requested[donor])
-            requested[donor] = []
-        elif action <= 2 and requested[donor]:
-            index = requested[donor].pop(0)
-            done += [index] if queue.done(index) else []
-        elif len(requested[donor]) < 4:
-            taken = queue.take(donor, is_idle=not requested[donor])
-            requested[donor] += [] if taken is None else [taken]
-        assert queue.num_missing == 30 - len(done)
-    assert sorted(done) == list(range(30))
+    donor = net.donor(A)
+    messages = [BlobRequest(blob=BLOB, needs_list=True), WantedLeaves(bitmap=b"\1"), ChosenLeaves(leaves=[0])]
+    for num_messages in range(len(messages) + 1):
+        async with await net.joiner.open(A, BLOB_PROTOCOL) as stream, asyncio.timeout(chunk_time_s(LEAF_BYTES) + 8):
+            for message in messages[:num_messages]:
+                await write_message(stream, message)
+            with pytest.raises(StreamClosedError):
+                await write_slowly(stream, (90).to_bytes(4) + bytes(90))
+            assert not donor.streams
 
 
 @pytest.mark.slow

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from protocol.blobs.store import MAX_BLOB_BYTES, LeafList
-from protocol.blobs.transfer import BlobReply, BlobRequest
+from protocol.blobs.transfer import BlobReply, BlobRequest, ChosenLeaves, WantedLeaves
 from protocol.discovery.directory import validate_entry
 from protocol.errors import LlmNodeError
 from protocol.identity import RunId
@@ -44,6 +44,8 @@ JSON_BOMBS = [
 DECODERS: list[Callable[[bytes], object]] = [
     lambda data: decode_message(data, BlobRequest),
     lambda data: decode_message(data, BlobReply),
+    lambda data: decode_message(data, WantedLeaves),
+    lambda data: decode_message(data, ChosenLeaves),
     lambda data: unpack_record(bytes(64) + data, run=RunId(RUN)),
     lambda data: SignedManifest.unpack(bytes(64) + data),
     lambda data: LeafList.checked(BLOB, size_bytes=MAX_BLOB_BYTES, hashes=data),
