@@ -8,8 +8,16 @@ are the public network. tests/net/joining.py describes the rows. It needs root, 
     third_party_bytes   what the public nodes have received and sent in that time, with IP headers
     friend_bytes        what the friend has received in that time: weights, data and everything else
     recovery_s          from the change of the address to the next average of a friend that had joined before
+
+In the row `many_routers`, 48 peers with one public link meet each other in turn (tests/net/crowd.py).
+
+    relayed_fraction    of the meetings, those whose data passed the organiser's relay; the aim is under 0.05
+    relayed_at_end      of all pairs, those that have only a relayed connection afterwards
+    first_meetings      those of two peers that the DHT had not connected before; `first_meeting_s` is their median time
+    organiser_bytes     what the organiser has sent in streams, including relayed ones, since its start
 """
 
+import statistics
 import sys
 import tempfile
 from collections.abc import Callable
@@ -18,6 +26,7 @@ from pathlib import Path
 
 from tests.benchmarks.harness import arguments_for, finish
 from tests.benchmarks.results import Figures, Results
+from tests.net.crowd import PAYLOAD_BYTES, crowd_in
 from tests.net.joining import CASES, Joining, Machines, machines_in
 from tests.net.public_network import obstacle
 
@@ -33,15 +42,38 @@ def measure(case: Callable[[Machines], Joining]) -> Figures:
     } | ({} if joining.recovery_s is None else {"recovery_s": round(joining.recovery_s, 1)})
 
 
+def many_routers(num_peers: int = 48) -> Figures:
+    with tempfile.TemporaryDirectory() as folder, crowd_in(Path(folder)) as crowd:
+        for _ in range(num_peers):
+            crowd.add()
+        outcomes = crowd.meet_all()
+        num_relayed_ends = sum(len(peer.run(peer.transport.daemon.relayed_peers())) for peer in crowd.peers)
+        organiser_bytes = crowd.organiser.transport.traffic.sent_bytes
+    meetings = list(filter(None, outcomes))
+    first_s = [meeting.seconds for meeting in meetings if meeting.is_first]
+    return {
+        "peers": num_peers,
+        "meetings": len(outcomes),
+        "failed": outcomes.count(None),
+        "relayed_fraction": round(statistics.fmean(meeting.is_relayed for meeting in meetings), 3),
+        "relayed_at_end": round(num_relayed_ends / (2 * len(outcomes)), 3),
+        "first_meetings": len(first_s),
+        "first_meeting_s": round(statistics.median(first_s or [0.0]), 2),
+        "payload_bytes": len(meetings) * PAYLOAD_BYTES,
+        "organiser_bytes": organiser_bytes,
+    }
+
+
 def main() -> None:
-    cases = {case.__name__: case for case in CASES}
+    cases: dict[str, Callable[[], Figures]] = {case.__name__: partial(measure, case) for case in CASES}
+    cases["many_routers"] = many_routers
     parser = arguments_for(__doc__)
     parser.add_argument("--rows", nargs="+", choices=cases, default=list(cases))
     arguments = parser.parse_args()
     if reason := obstacle():
         sys.exit(f"This benchmark cannot run: {reason}")
     results = Results("joining", parser, arguments)
-    results.measure({name: partial(measure, cases[name]) for name in arguments.rows})
+    results.measure({name: cases[name] for name in arguments.rows})
     finish({"rows": {name: results[name] for name in arguments.rows}}, arguments)
 
 
