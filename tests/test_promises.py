@@ -52,7 +52,7 @@ def test_the_numbers_on_the_page_are_those_of_the_code() -> None:
     page = " ".join((ROOT / "SECURITY.md").read_text().split())
     reputation = DEFAULT_CONFIG.defence.reputation
     phrases = [
-        f"yes, {checkup.MAX_CHECKUPS} in {checkup.WINDOW_S / 60:g} minutes",
+        f"yes; {checkup.MAX_CHECKUPS} speed tests in {checkup.WINDOW_S / 60:g} minutes",
         f"at most {checkup.MAX_TEST_BYTES >> 20} MiB each way",
         f"of {DEFAULT_CONFIG.defence.audit.num_sequences} claimed sequences",
         f"for {reputation.first_pass_factor:g} periods at first, and for up to {reputation.max_pass_factor:g} later",

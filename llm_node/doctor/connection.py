@@ -54,7 +54,13 @@ async def _checkup(
     async with open_private(transport, node.peer, CHECKUP_PROTOCOL) as stream:
         reply = await begin_checkup(stream, ports=ports)
         yield _reach_finding(reply)
-        if reply.status != "ok" or not measures_speed:
+        if not measures_speed:
+            return
+        if reply.status == "busy":
+            text = "not tested, because your invitation was used for many speed tests"
+            yield Finding(
+                "upload", "warning", text, f"join without the test, or try again in {WINDOW_S / 60:.0f} minutes"
+            )
             return
         manifest = node.membership.facts.manifest
         traffic = transport.traffic
@@ -65,9 +71,6 @@ async def _checkup(
 
 
 def _reach_finding(reply: CheckupReply) -> Finding:
-    if reply.status == "busy":
-        text = "not tested, because your invitation was used for many tests"
-        return Finding("reachable", "warning", text, f"try again in {WINDOW_S / 60:.0f} minutes")
     if reply.reach == "direct":
         return Finding("reachable", "ok", "directly, from the bootstrap node")
     if reply.reach == "hole":

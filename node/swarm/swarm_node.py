@@ -291,7 +291,8 @@ class SwarmNode:
         for peer, record in sorted(records.items(), key=lambda item: not item[1].is_trusted):  # only some are cached
             addresses += await self.transport.learn(peer, record.addresses)
         self._cache(addresses)
-        self.transport.use_relays(ranked_relays(records), server=self.facts.control.relay)
+        preferred = preferred_relays(records, own=self.resources.certificate, is_verified=self.reputations.is_verified)
+        self.transport.use_relays(ranked_relays(records), server=self.facts.control.relay, preferred=preferred)
         await self.transport.use_public_relays(self._lacks_relay(await self.transport.addresses()))
 
     def _lacks_relay(self, own: Sequence[str]) -> bool:
@@ -419,6 +420,26 @@ class _LastingProblem:
         self.lasted_s = 0.0 if self._since_s is None else now_s - self._since_s
         was_reported, self.is_reported = self.is_reported, holds and self.lasted_s >= REPORT_AFTER_S
         return was_reported != self.is_reported
+
+
+def preferred_relays(
+    records: Mapping[PeerId, PeerRecord], *, own: Certificate | None, is_verified: Callable[[str], bool]
+) -> list[PeerId]:
+    """The volunteers that relay for a public peer, so that a crowd does not load the trusted nodes alone.
+
+    A relay can drop what it carries. So they must be verified, and have the peer's own invitation.
+    """
+    if own is None or own.invitation.kind != "public":
+        return []
+    return [
+        peer
+        for peer, record in records.items()
+        if record.is_relay
+        and not record.is_throttled
+        and record.invitation == own.invitation.key
+        and is_verified(peer)
+        and any(is_public(address) and not is_relayed(address) for address in record.addresses)
+    ]
 
 
 def ranked_relays(records: Mapping[PeerId, PeerRecord]) -> list[list[PeerId]]:

@@ -32,7 +32,7 @@ MAX_TEST_BYTES = 4 << 20
 MAX_SPEED_TESTS = 32
 MAX_CHECKUPS = 12
 WINDOW_S = 600.0
-"""One invitation gets MAX_CHECKUPS within this time."""
+"""One invitation gets MAX_CHECKUPS with speed tests within this time. A dial-back is cheap, so every caller gets one."""
 FIRST_TEST_BYTES = 32 << 10
 LONG_ENOUGH_S = 1.0
 """TCP starts slowly, so the size of the tests is doubled until one takes this long."""
@@ -46,7 +46,7 @@ class CheckupRequest(Message):
 
 
 class CheckupReply(Message):
-    """Whether the checkup takes place, and how the caller could be reached."""
+    """Whether speed tests may follow, and how the caller could be reached."""
 
     status: Literal["ok", "busy"]
     reach: Reach = "none"
@@ -73,10 +73,10 @@ class Checkups:
         if (credentials := await admit(self._transport, stream)) is None:
             return
         request = await read_message(stream, CheckupRequest)
+        reach = await self._transport.dial_back(stream, request.ports)
         if not self._take_turn(self._invitation_in(credentials, caller=stream.peer)):
-            await write_message(stream, CheckupReply(status="busy"))
+            await write_message(stream, CheckupReply(status="busy", reach=reach))
         else:
-            reach = await self._transport.dial_back(stream, request.ports)
             await write_message(stream, CheckupReply(status="ok", reach=reach))
             await _serve_speed_tests(stream)
 

@@ -8,9 +8,11 @@ This module sends the control requests itself, because hivemind leaves the socke
 
 import asyncio
 import contextlib
+import functools
 import logging
+import math
 import weakref
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +23,7 @@ from protocol.identity import PeerId
 from protocol.libp2p.addresses import dialable, with_known_port
 from protocol.libp2p.dht_checks import CallGuard, check_response
 from protocol.libp2p.hivemind import (
+    CallHandler,
     Multiaddr,
     MultiaddrError,
     P2PDaemonError,
@@ -36,6 +39,9 @@ from protocol.wire.transport import Stream, Traffic
 
 logger = logging.getLogger(__name__)
 _FIRST_RESPAWN_DELAY_S = 0.2
+_MAX_REMEMBERED_PEERS = 4096
+_BACKLOG = 1024
+"""Incoming streams that wait while this process is busy. p2pd resets further ones."""
 _CIRCUIT = Multiaddr("/p2p-circuit").to_bytes()
 _UNWANTED_PROTOCOLS = ("/ipfs/id/push/1.0.0", "/ipfs/ping/1.0.0", "/libp2p/circuit/relay/0.2.0/hop")
 """p2pd would serve these to strangers, and has no options against that. It would store, echo and relay what they send."""
@@ -77,7 +83,7 @@ class Daemon(RestartableP2P):
         before_call: Callable[[PeerId], Coroutine[Any, Any, None]],
     ) -> None:
         self.call_guard = CallGuard()
-        super().__init__(guard=self.call_guard.wrap, check_response=check_response, traffic=traffic)
+        super().__init__(guard=self._guard_calls, check_response=check_response, traffic=traffic)
         self.ready = asyncio.Event()
         """Set while p2pd is running."""
         self.num_respawns = 0
@@ -86,6 +92,7 @@ class Daemon(RestartableP2P):
         self._on_respawn = on_respawn
         self._before_call = before_call
         self._streams: weakref.WeakSet[Libp2pStream] = weakref.WeakSet()
+        self._used_at_s: dict[PeerId, float] = {}
         self._protocols: list[str] = []
         self._addresses: list[str] = []
         self._tasks = BackgroundTasks()
@@ -108,8 +115,31 @@ class Daemon(RestartableP2P):
         """Whether a stream to or from `peer` is open. DHT calls do not count."""
         return any(stream.peer == peer and not stream.is_closed for stream in self._streams)
 
+    def idle_times_s(self, peers: Iterable[PeerId]) -> dict[PeerId, float]:
+        """For how long each peer has had neither an open stream nor a DHT call. Call this regularly: a stream counts as
+        closed since the last call that saw it open."""
+        for peer in {stream.peer for stream in self._streams if not stream.is_closed}:
+            self.note_use(peer)
+        now_s = asyncio.get_running_loop().time()
+        return {peer: now_s - self._used_at_s.get(peer, -math.inf) for peer in peers}
+
+    def note_use(self, peer: PeerId) -> None:
+        """Set the idle time of a peer to zero."""
+        self._used_at_s.pop(peer, None)
+        self._used_at_s[peer] = asyncio.get_running_loop().time()
+        if len(self._used_at_s) > _MAX_REMEMBERED_PEERS:
+            del self._used_at_s[next(iter(self._used_at_s))]
+
+    def _guard_calls(self, handler: CallHandler) -> CallHandler:
+        async def serve(request: Any, context: Any) -> Any:
+            self.note_use(PeerId(context.remote_id.to_base58()))
+            return await handler(request, context)
+
+        return self.call_guard.wrap(serve)
+
     async def call_protobuf_handler(self, peer_id: PeerID, *args: Any, **kwargs: Any) -> Any:
         """Make a DHT call. p2pd alone would not find the peer, because hivemind gives it no address."""
+        self.note_use(PeerId(peer_id.to_base58()))
         await self._before_call(PeerId(peer_id.to_base58()))
         return await super().call_protobuf_handler(peer_id, *args, **kwargs)
 
@@ -123,7 +153,9 @@ class Daemon(RestartableP2P):
         try:
             loop = asyncio.get_running_loop()
             self._server = await loop.create_unix_server(
-                lambda: asyncio.StreamReaderProtocol(DirectReader(), self._accept), self._process.stream_socket
+                lambda: asyncio.StreamReaderProtocol(DirectReader(), self._accept),
+                self._process.stream_socket,
+                backlog=_BACKLOG,
             )
             await self._begin()
             await self.host_addresses()
@@ -251,19 +283,22 @@ class Daemon(RestartableP2P):
         except ValueError:  # a malformed id
             return False
 
+    async def is_direct(self, peer: PeerId) -> bool:
+        """Whether there is a connection to a peer that does not pass a relay."""
+        with contextlib.suppress(ValueError):  # a malformed id
+            return any(not address.endswith(_CIRCUIT) for address in await self.remote_addresses(peer))
+        return False
+
     async def connected_peers(self) -> dict[PeerId, bool]:
         """The connected peers, each with whether one of its connections is direct."""
         connections = await self._connections()
         direct = {info.id for info in connections if not info.addrs[0].endswith(_CIRCUIT)}
-        return {PeerId(PeerID(info.id).to_base58()): info.id in direct for info in connections}
-
-    async def relayed_peers(self) -> list[PeerId]:
-        """The connected peers to which there is no direct connection."""
-        return [peer for peer, is_direct in (await self.connected_peers()).items() if not is_direct]
+        return {_text_id(info.id): info.id in direct for info in connections}
 
     def _new_stream(self, peer: PeerId, reader: DirectReader, writer: asyncio.StreamWriter) -> Libp2pStream:
         stream = Libp2pStream(peer, reader, writer, self._traffic)
         self._streams.add(stream)
+        self.note_use(peer)
         return stream
 
     async def open_stream(self, peer: PeerId, protocol: str, *, timeout_s: float) -> Libp2pStream:
@@ -340,6 +375,12 @@ class Daemon(RestartableP2P):
 def binary_id(peer: PeerId) -> bytes:
     """A peer id as libp2p sends it. Raises ValueError if it is not base58."""
     return bytes(PeerID.from_base58(peer).to_bytes())
+
+
+@functools.lru_cache(maxsize=_MAX_REMEMBERED_PEERS)
+def _text_id(binary: bytes) -> PeerId:
+    """Base58 is slow, and all connections are listed every second."""
+    return PeerId(PeerID(binary).to_base58())
 
 
 async def _exchange(request: Any, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> Any:

@@ -21,19 +21,21 @@ async def accepts_connections(origin: str, ports: Sequence[int]) -> bool:
     """
     match origin.split("/"):
         case ["", "ip4" | "ip6", ip, "tcp", _]:
-            return any(await asyncio.gather(*(_greets(ip, port) for port in set(ports))))
+            return any(await asyncio.gather(*(_greets(ip, port, timeout_s=PING_S) for port in set(ports))))
     return False
 
 
-async def answering(paths: Sequence[str]) -> list[str]:
+async def answering(paths: Sequence[str], *, timeout_s: float = PING_S) -> list[str]:
     """Those of `paths` at which a libp2p host answers. They must be well formed, without a peer id or a relay."""
-    answers = await asyncio.gather(*(_greets(path.split("/")[2], int(path.split("/")[4])) for path in paths))
+    answers = await asyncio.gather(
+        *(_greets(path.split("/")[2], int(path.split("/")[4]), timeout_s=timeout_s) for path in paths)
+    )
     return [path for path, has_answered in zip(paths, answers, strict=True) if has_answered]
 
 
-async def _greets(host: str, port: int) -> bool:
+async def _greets(host: str, port: int, *, timeout_s: float) -> bool:
     with contextlib.suppress(OSError, EOFError, UnicodeError):  # TimeoutError is an OSError
-        async with asyncio.timeout(PING_S):
+        async with asyncio.timeout(timeout_s):
             reader, writer = await asyncio.open_connection(host, port)
             with contextlib.closing(writer):
                 return await reader.readexactly(len(_GREETING)) == _GREETING

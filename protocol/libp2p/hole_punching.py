@@ -3,7 +3,8 @@
     caller                                     called peer
     PunchMessage with its addresses  ────────►
                                      ◄────────  PunchMessage with its addresses
-    If one of them accepts a plain connection, the caller dials it. Otherwise:
+                                     ◄────────  one byte: whether the caller accepts a plain connection
+    If one of the two does, the other one dials it. Otherwise:
     one byte  ───────────────────────────────►
     measures the round trip          ◄────────  one byte
     one byte, then waits half of it  ────────►
@@ -15,6 +16,9 @@ connected, so the relayed connection has to be closed first. That is done only w
 stream is open. A peer learns its public address from its relays. If it reaches them only through a tunnel, they cannot see
 that address, and it uses the port of its last call through the public network (rendezvous.py).
 
+In a large swarm, most partners are new. So the first stream to a peer waits briefly for the direct connection, and idle
+tunnels make room for new ones.
+
 Why not libp2p's hole punching (DCUtR): p2pd starts it only after four hosts with different IP addresses have reported the
 same public address, and many runs have only one public node.
 """
@@ -22,13 +26,13 @@ same public address, and many runs have only one public node.
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass
 from typing import Annotated, Any
 
 from pydantic import Field
 
-from protocol.deadlines import QUICK_REPLY_S, RECONNECT_S, SLOW_REPLY_S
+from protocol.deadlines import PING_S, QUICK_REPLY_S, RECONNECT_S, REPLY_S, SLOW_REPLY_S
 from protocol.errors import LlmNodeError
 from protocol.helpers.background_tasks import BackgroundTasks
 from protocol.identity import PeerId
@@ -49,10 +53,15 @@ PUNCH_PROTOCOL = "/llm-node/punch/1"
 MAX_PATHS = 6
 _CONNECTED = b"\1"
 _MAX_ATTEMPTS = 4
-"""Peers that are tried at the same time."""
-_MAX_TUNNELS = 128
+"""Peers that are tried at the same time, unless a stream waits for them."""
 _MAX_TUNNELS_PER_PEER = 2
-"""Limits for the tunnels, which other peers can cause. They outlast their streams, so the limits of streams do not cover them."""
+_MIN_IDLE_S = REPLY_S
+"""A tunnel is kept for at least this long after its last use, because p2pd may still be sending."""
+_MAX_WAIT_S = PING_S
+"""New streams wait for the first attempt with a peer until it is this old."""
+_QUICK_PROBE_S = 0.5
+"""For the test of a plain connection while streams may wait. Most routers never answer it. Later attempts allow PING_S."""
+_POLL_S = 0.1
 
 PathText = Annotated[str, Field(max_length=64)]
 
@@ -71,12 +80,19 @@ class MappedPort:
     public: str
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Tunnel:
+    peer: PeerId
+    is_public: bool
+
+
 class HolePunching:
     """Both sides of the protocol.
 
     Args:
         relays: gives the nodes that are asked for our public address.
         member: gives the membership of a caller.
+        max_tunnels: tunnels outlast their streams, so the limits of streams do not cover them.
     """
 
     def __init__(
@@ -86,8 +102,9 @@ class HolePunching:
         policy: DialPolicy,
         relays: Callable[[], list[PeerId]],
         member: Callable[[PeerId], Member | None],
+        max_tunnels: int,
     ) -> None:
-        self.tunnels = BackgroundTasks()
+        self.tasks = BackgroundTasks()
         self.mapped_port: MappedPort | None = None
         """Holes are punched from here if no relay sees our public address."""
         self._origins: tunnel.Origins = {}
@@ -95,7 +112,9 @@ class HolePunching:
         self._policy = policy
         self._relays = relays
         self._member = member
-        self._slots = Slots(per_peer=_MAX_TUNNELS_PER_PEER, in_total=_MAX_TUNNELS)
+        self._slots = Slots(per_peer=_MAX_TUNNELS_PER_PEER, in_total=max_tunnels)
+        self._tunnels: dict[asyncio.Task[None], _Tunnel] = {}
+        self._awaited_until_s: dict[PeerId, float] = {}
         self._retries = Retries(first_s=RECONNECT_S, last_s=1800.0)
         self._calling: set[PeerId] = set()
         self._called_by: set[PeerId] = set()
@@ -105,22 +124,55 @@ class HolePunching:
         place = ip_and_port(origin)
         return None if place is None else self._origins.get(place)
 
-    async def improve(self, relayed: list[PeerId]) -> None:
-        """Try to connect directly to some of these peers. A peer with open streams is left for later."""
-        due = [peer for peer in relayed if self._retries.is_due(peer) and not self._daemon.has_streams(peer)]
-        await asyncio.gather(*map(self._attempt, due[:_MAX_ATTEMPTS]))
+    def improve(self, connected: Mapping[PeerId, bool]) -> None:
+        """Begin attempts with some relayed peers. A peer with open streams is left for later.
+
+        Args:
+            connected: whether each peer's connection is direct.
+        """
+        self._awaited_until_s = {peer: end_s for peer, end_s in self._awaited_until_s.items() if self._is_awaited(peer)}
+        for peer, is_direct in connected.items():
+            if is_direct:
+                self._retries.forget(peer)
+            elif (
+                len(self._calling) < _MAX_ATTEMPTS and self._retries.is_due(peer) and not self._daemon.has_streams(peer)
+            ):
+                self._begin_attempt(peer)
+
+    async def wait_until_direct(self, peer: PeerId, *, deadline_s: float) -> None:
+        """Wait for the first attempt with a connected peer, at most until this loop time.
+
+        Call this before a stream is opened, because a stream cannot move to another connection.
+        """
+        loop = asyncio.get_running_loop()
+        if not await self._daemon.is_direct(peer) and not self._retries.has_failed(peer):
+            self._begin_attempt(peer)
+        while self._is_awaited(peer) and loop.time() < deadline_s:
+            if await self._daemon.is_direct(peer):
+                self._retries.forget(peer)
+                return
+            await asyncio.sleep(_POLL_S)
 
     async def serve(self, stream: Stream) -> None:
         """Tell the caller our addresses, and connect to it if it asks for that."""
         if stream.peer in self._calling and stream.peer > self._daemon.own_id:
             return  # both have called at the same time, and the call of the lower id goes on
+        if stream.peer not in self._calling:
+            self._note_attempt(stream.peer)
         self._called_by.add(stream.peer)
         try:
             async with asyncio.timeout(SLOW_REPLY_S):
                 paths = (await read_message(stream, PunchMessage)).paths
                 own, listen = await self._own_end()
                 await write_message(stream, own)
-                await self.answer(stream, paths, member=self._member(stream.peer), listen=listen)
+                if tested := await self._probe(stream.peer, paths):
+                    await stream.write(_CONNECTED)
+                    await stream.read_exactly(1)  # the caller closes the stream instead if it dials us
+                    await stream.close()
+                    await self._change_over(stream.peer, tested[0])
+                else:
+                    await stream.write(b"\0")
+                    await self.answer(stream, stream.peer, paths, member=self._member(stream.peer), listen=listen)
         finally:
             self._called_by.discard(stream.peer)
 
@@ -133,8 +185,9 @@ class HolePunching:
         Returns:
             The address at which p2pd can dial `peer` through the new tunnel; None if none comes about.
         """
+        member = self._member(peer)
         with contextlib.ExitStack() as without_tunnel:
-            if not self._take_slot(peer, self._member(peer), without_tunnel):
+            if not await self._take_slot(peer, member, without_tunnel):
                 return None
             await _agree_on_moment(stream)
             if remote := await tunnel.connect_to_any(self._permitted(paths), listen=listen):
@@ -143,38 +196,78 @@ class HolePunching:
             if await stream.read_exactly(1) != _CONNECTED or remote is None:
                 return None
             entrance, path = tunnel.open_entrance()
-            self._keep(tunnel.pass_from_daemon(remote, entrance, origins=self._origins), without_tunnel)
+            without_tunnel.enter_context(entrance)
+            passing = tunnel.pass_from_daemon(remote, entrance, origins=self._origins)
+            self._keep(passing, _Tunnel(peer=peer, is_public=_is_public_member(member)), without_tunnel)
         return path
 
-    async def answer(self, stream: Stream, paths: list[str], *, member: Member | None, listen: list[str]) -> bool:
-        """The other side of `punch`; returns whether there is a tunnel now. It counts towards the limit of `member`."""
+    async def answer(
+        self, stream: Stream, peer: PeerId, paths: list[str], *, member: Member | None, listen: list[str]
+    ) -> bool:
+        """The other side of `punch`; returns whether there is a tunnel now. It counts towards the limit of `member`.
+
+        Args:
+            peer: the node that will use the tunnel. The stream may come from its temporary key.
+        """
         await stream.read_exactly(1)
         await stream.write(b"\0")
         await stream.read_exactly(1)
         with contextlib.ExitStack() as without_tunnel:
             remote = None
-            if self._take_slot(stream.peer, member, without_tunnel):
+            if await self._take_slot(stream.peer, member, without_tunnel):
                 remote = await tunnel.connect_to_any(self._permitted(paths), listen=listen)
             if remote is not None:
-                self._keep(
-                    tunnel.pass_to_daemon(remote, listen=self._daemon.listen, origins=self._origins), without_tunnel
-                )
+                without_tunnel.enter_context(remote)
+                passing = tunnel.pass_to_daemon(remote, listen=self._daemon.listen, origins=self._origins)
+                self._keep(passing, _Tunnel(peer=peer, is_public=_is_public_member(member)), without_tunnel)
         await stream.write(b"\0" if remote is None else _CONNECTED)
         return remote is not None
 
-    def _take_slot(self, peer: PeerId, member: Member | None, clean_up: contextlib.ExitStack) -> bool:
-        if has_slot := self._slots.take(peer, member):
-            clean_up.callback(self._slots.release, peer, member)
-        return has_slot
+    async def _take_slot(self, peer: PeerId, member: Member | None, clean_up: contextlib.ExitStack) -> bool:
+        while not self._slots.take(peer, member):
+            if self._slots.is_at_peer_limit(peer) or not await self._close_idle_tunnel(
+                only_public=_is_public_member(member)
+            ):
+                return False
+        clean_up.callback(self._slots.release, peer, member)
+        return True
 
-    def _keep(self, passing: Coroutine[Any, Any, None], clean_up: contextlib.ExitStack) -> None:
+    async def _close_idle_tunnel(self, *, only_public: bool) -> bool:
+        """Close the tunnel that has been idle longest; returns whether there was one."""
+        peers = {task: kept.peer for task, kept in self._tunnels.items() if kept.is_public or not only_public}
+        idle_s = self._daemon.idle_times_s(peers.values())
+        oldest = max(peers, key=lambda task: idle_s[peers[task]], default=None)
+        if oldest is None or idle_s[peers[oldest]] < _MIN_IDLE_S:
+            return False
+        oldest.cancel()
+        await asyncio.wait([oldest])
+        return True
+
+    def _keep(self, passing: Coroutine[Any, Any, None], kept: _Tunnel, clean_up: contextlib.ExitStack) -> None:
         """Run a tunnel in the background, and put off `clean_up` until it ends."""
+        task = self.tasks.spawn(passing)
+        self._tunnels[task] = kept
+        self._daemon.note_use(kept.peer)
         later = clean_up.pop_all()
-        self.tunnels.spawn(passing).add_done_callback(lambda _: later.close())
+        later.callback(self._tunnels.pop, task)
+        task.add_done_callback(lambda _: later.close())
+
+    def _is_awaited(self, peer: PeerId) -> bool:
+        return asyncio.get_running_loop().time() < self._awaited_until_s.get(peer, 0.0)
+
+    def _note_attempt(self, peer: PeerId) -> None:
+        """An attempt by either peer counts as failed until the direct connection is seen."""
+        if not self._retries.has_failed(peer):
+            self._awaited_until_s[peer] = asyncio.get_running_loop().time() + _MAX_WAIT_S
+        self._retries.postpone(peer)
+
+    def _begin_attempt(self, peer: PeerId) -> None:
+        if peer not in self._calling and peer not in self._called_by:
+            self._note_attempt(peer)
+            self._calling.add(peer)
+            self.tasks.spawn(self._attempt(peer))
 
     async def _attempt(self, peer: PeerId) -> None:
-        self._retries.postpone(peer)
-        self._calling.add(peer)
         try:
             async with asyncio.timeout(SLOW_REPLY_S):
                 path = await self._open_path(peer)
@@ -189,23 +282,28 @@ class HolePunching:
         """Replace the relayed connection, if its streams end soon."""
         async with asyncio.timeout(QUICK_REPLY_S - 1.0):  # must end before the time limit in tunnel.py
             while self._daemon.has_streams(peer):  # noqa: ASYNC110
-                await asyncio.sleep(0.1)
+                await asyncio.sleep(_POLL_S)
         await self._daemon.disconnect(peer)
         await self._daemon.connect(peer, [path], timeout_s=QUICK_REPLY_S)
-        if peer not in await self._daemon.relayed_peers():
-            self._retries.forget(peer)
 
     async def _open_path(self, peer: PeerId) -> str | None:
-        """An address at which p2pd can now dial `peer`; None if there is none."""
+        """An address at which p2pd can now dial `peer`; None if there is none, or if that peer dials."""
         own, listen = await self._own_end()
         if peer in self._called_by:
             return None
         async with await self._daemon.open_stream(peer, PUNCH_PROTOCOL, timeout_s=QUICK_REPLY_S) as stream:
             await write_message(stream, own)
             paths = (await read_message(stream, PunchMessage)).paths
-            if tested := await answering(self._permitted(paths)):
+            if tested := await self._probe(peer, paths):
                 return tested[0]
+            if await stream.read_exactly(1) == _CONNECTED:
+                await stream.write(b"\0")
+                return None
             return await self.punch(stream, peer, paths, listen=listen)
+
+    async def _probe(self, peer: PeerId, paths: list[str]) -> list[str]:
+        """Those of a peer's paths that accept a plain connection."""
+        return await answering(self._permitted(paths), timeout_s=_QUICK_PROBE_S if self._is_awaited(peer) else PING_S)
 
     def _permitted(self, paths: list[str]) -> list[str]:
         return [path for path in paths if ip_and_port(path) and self._policy.permitted(path)]
@@ -220,6 +318,10 @@ class HolePunching:
         own = [address.rpartition("/p2p/")[0] for address in await self._daemon.host_addresses()]
         paths = [path for path in dict.fromkeys([*seen, *own]) if ip_and_port(path)]
         return PunchMessage(paths=paths[:MAX_PATHS]), listen
+
+
+def _is_public_member(member: Member | None) -> bool:
+    return member is not None and not member.is_trusted
 
 
 async def _agree_on_moment(stream: Stream) -> None:

@@ -155,6 +155,8 @@ class DaemonProcess:
             "autonat": 0,  # it also turns on DCUtR, and both dial for strangers
             "natPortMap": int(config.port_mapping and not all(map(is_loopback, self.listen))),
             "connManager": 1,
+            "connHi": 1280,  # by default, p2pd would close half of a relay's connections at 512
+            "connLo": 1024,
             "connGrace": "10s",
             "dhtServer": 0,  # see protocol/libp2p/address_lookup.py
             "tls": 1,

@@ -284,7 +284,7 @@ class Rendezvous:
             member = (
                 None if gate is None else gate.vouching_member(request.credentials, caller=stream.peer) or _STRANGER
             )
-            if await self._punching.answer(stream, caller.sources, member=member, listen=listen):
+            if await self._punching.answer(stream, PeerId(caller.peer), caller.sources, member=member, listen=listen):
                 return
         cause = _cause(is_here=outside.has_random_ports, is_there=caller.has_random_ports)
         self._report_once(f"Another peer has tried to connect and failed, because {cause}")

@@ -4,7 +4,8 @@ Every node does this, also a public one: a peer with only IPv6 cannot dial a pub
 renewed every few seconds, which also shows whether its relay is still there.
 
 Among equally good relays, each node has its own order (rendezvous hashing). So the traffic spreads over all of them, and
-other nodes can still compute where a node is likely to be.
+other nodes can still compute where a node is likely to be. A crowd would overload the few trusted relays, so a public
+peer takes one relay from the *preferred* volunteers. Its other relay is then a backup, and is renewed less often.
 
 Why not p2pd's own reservations (autorelay): it uses only the relays that it knew at its start, and after a failure it
 waits up to an hour.
@@ -17,7 +18,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
 
-from protocol.deadlines import RECONNECT_S, REPLY_S
+from protocol.deadlines import PATIENCE_S, RECONNECT_S, REPLY_S
 from protocol.errors import LlmNodeError
 from protocol.helpers.changes import Changes
 from protocol.identity import PeerId
@@ -55,6 +56,7 @@ class Reservations:
     def __init__(self, daemon: Daemon, paths_of: Callable[[PeerId], list[str]]) -> None:
         self.groups: Sequence[Sequence[PeerId]] = ()
         """See `Transport.use_relays`. Some of these nodes may be behind routers themselves."""
+        self.preferred: Sequence[PeerId] = ()
         self.changes = Changes()
         """Notified after each successful reservation."""
         self._daemon = daemon
@@ -82,9 +84,17 @@ class Reservations:
     async def update(self) -> None:
         """Renew the reservations that are due, replace lost ones, and change to better relays."""
         now_s = asyncio.get_running_loop().time()
-        due = {relay: held.paths for relay, held in self._held.items() if now_s >= held.renewed_at_s + RECONNECT_S}
+        due = {
+            relay: held.paths
+            for relay, held in self._held.items()
+            if now_s >= held.renewed_at_s + self._interval_s(relay)
+        }
         await asyncio.gather(*(self._reserve(relay, paths) for relay, paths in due.items()))
         await asyncio.gather(*map(self._try_candidate, self._better_candidates()[:_MAX_TRIED]))
+
+    def _interval_s(self, relay: PeerId) -> float:
+        is_backup = relay not in self.preferred and any(other in self.preferred for other in self._held)
+        return PATIENCE_S if is_backup else RECONNECT_S
 
     async def _try_candidate(self, relay: PeerId) -> None:
         """Reserve a place at a new relay, and give up the worst one if there are then too many."""
@@ -96,8 +106,14 @@ class Reservations:
             best = [relay for relay in dict.fromkeys([*self._candidates(), *self._held]) if relay in self._held]
             self._held = {relay: self._held[relay] for relay in best[:NUM_RELAYS]}
 
-    def _candidates(self) -> Iterator[PeerId]:
-        return relay_order(PeerId(self._daemon.peer_id.to_base58()), self.groups)
+    def _candidates(self) -> list[PeerId]:
+        """The preferred relays up to the first one that we hold, and then the groups."""
+        first = []
+        for relay in relay_order(self._daemon.own_id, [self.preferred]):
+            first.append(relay)
+            if relay in self._held:
+                break
+        return list(dict.fromkeys([*first, *relay_order(self._daemon.own_id, self.groups)]))
 
     def _direct_paths(self, relay: PeerId) -> list[str]:
         return [path for path in self._paths_of(relay) if not is_relayed(path) and len(path) <= _MAX_PATH_CHARS]

@@ -64,6 +64,13 @@ _ENOUGH_NEIGHBOURS = 20
 _NUM_RECONNECTS = 4
 """Maximum number of known peers that are dialled in each interval, besides the initial peers."""
 _MAX_RELAYED_IN_LITTLE_MEMORY = 64
+_MAX_TUNNELS = 256
+_MAX_BOOTSTRAP_TUNNELS = 1024
+"""Every peer connects to the bootstrap node, which may be behind a router too."""
+_MAX_RELAYED_IDLE_S = 100.0
+"""A relayed connection is then closed. Otherwise the relays would hold one for each pair that has ever met."""
+_HEAD_START_S = 2.0
+"""A public peer's other addresses are dialled for this long before its trusted relays."""
 _MAX_KNOWN_PEERS = 4096
 _MAX_ADDRESSES_PER_PEER = 8
 _NUM_ASKED = 3
@@ -129,8 +136,14 @@ class Libp2pTransport(Transport):
         self.offer_relay(config.relay_service)
         self._reservations = Reservations(self.daemon, self._paths)
         self._hole_punching = HolePunching(
-            self.daemon, policy=self._dial_policy, relays=lambda: self._reservations.relays, member=self.incoming.member
+            self.daemon,
+            policy=self._dial_policy,
+            relays=lambda: self._reservations.relays,
+            member=self.incoming.member,
+            max_tunnels=_MAX_BOOTSTRAP_TUNNELS if config.relay_service else _MAX_TUNNELS,
         )
+        self._connected: dict[PeerId, bool] = {}
+        """The last result of `Daemon.connected_peers`."""
         self.incoming.handlers[PUNCH_PROTOCOL] = self._hole_punching.serve
         self.rendezvous = Rendezvous(
             self.daemon,
@@ -162,7 +175,9 @@ class Libp2pTransport(Transport):
     def local_addresses(self) -> list[str]:
         return on_this_machine(self.daemon.listen, self.peer_id)
 
-    def use_relays(self, groups: Sequence[Sequence[PeerId]], *, server: Sequence[str] = ()) -> None:
+    def use_relays(
+        self, groups: Sequence[Sequence[PeerId]], *, server: Sequence[str] = (), preferred: Sequence[PeerId] = ()
+    ) -> None:
         if all(map(is_loopback, self.daemon.listen)):  # peers on one machine need no relay
             return
         self._relay_server = {}
@@ -172,6 +187,7 @@ class Libp2pTransport(Transport):
                 for allowed in self._dial_policy.permitted(address):
                     self._relay_server.setdefault(relay, []).append(allowed.removesuffix(f"/p2p/{relay}"))
         self._reservations.groups = [list(self._relay_server), *groups]
+        self._reservations.preferred = preferred
 
     async def wait_for_relay(self, relay: PeerId, *, timeout_s: float) -> None:
         await self._reservations.changes.until(lambda: relay in self._reservations.relays, timeout_s=timeout_s)
@@ -193,8 +209,6 @@ class Libp2pTransport(Transport):
         return "none" if self.rendezvous.obstacle else self.rendezvous.way
 
     def offer_relay(self, is_on: bool) -> None:
-        if is_on and not self._relay.is_on:
-            allow_many_files()  # each relayed connection needs two
         self._relay.is_on = is_on
 
     def guard(self, gate: Gatekeeper) -> None:
@@ -234,9 +248,16 @@ class Libp2pTransport(Transport):
     async def open_directly(self, peer: PeerId, protocol: str, *, timeout_s: float) -> Stream:
         if peer == self.peer_id:
             raise PeerUnreachableError("a peer cannot open a stream to itself")
+        halfway_s = asyncio.get_running_loop().time() + timeout_s / 2
         async with time_limit(timeout_s, f"no stream to {peer} within {timeout_s:g} s"):
             await self._ready()
-            await self._find(peer, timeout_s)
+            if await self.daemon.is_direct(peer):
+                self.rendezvous.note_connection(peer)
+            else:
+                await self._find(peer, timeout_s)
+                if self._is_member(peer):
+                    await self._hole_punching.wait_until_direct(peer, deadline_s=halfway_s)
+                    await self._find(peer, timeout_s)  # an attempt may have closed the relayed connection
             return await self.daemon.open_stream(peer, protocol, timeout_s=timeout_s)
 
     async def open_if_connected(self, peer: PeerId, protocol: str) -> Stream:
@@ -278,6 +299,7 @@ class Libp2pTransport(Transport):
         return list(paths)
 
     async def __aenter__(self) -> Self:
+        allow_many_files()  # each tunnel needs three, and each relayed connection two
         try:
             await self.daemon.start()
             await self.dht.start()
@@ -307,7 +329,7 @@ class Libp2pTransport(Transport):
         for tasks in (self._tasks, self._registrations, self.incoming.tasks, self._relay_service.tasks):
             await tasks.end()
         await self.rendezvous.tasks.end()
-        await self._hole_punching.tunnels.end()
+        await self._hole_punching.tasks.end()
         await self.daemon.shutdown()
         for _ in range(10):  # hivemind's tasks fail without p2pd; let the event loop run until they have ended
             await asyncio.sleep(0)
@@ -328,13 +350,31 @@ class Libp2pTransport(Transport):
     async def _connect(self, peer: PeerId, paths: list[str], *, timeout_s: float) -> None:
         """Connect at any of these paths. Raises PeerUnreachableError."""
         if PUBLIC_RELAYS not in paths:
-            return await self.daemon.connect(peer, paths, timeout_s=timeout_s)
+            return await self._dial_paths(peer, paths, timeout_s=timeout_s)
         if await self.daemon.is_connected(peer):
             return self.rendezvous.note_connection(peer)
         attempts = [self.rendezvous.connect(peer)]  # first, because its error says most
         if others := [path for path in paths if path != PUBLIC_RELAYS]:
             attempts.append(self.daemon.connect(peer, others, timeout_s=timeout_s))
         return await _first_success(attempts)
+
+    async def _dial_paths(self, peer: PeerId, paths: list[str], *, timeout_s: float) -> None:
+        """A whole crowd has the same few trusted relays. So they are a public peer's last resort, if it has another one."""
+        early = [path for path in paths if not self._has_trusted_relay(path)]
+        if early != paths and any(map(is_relayed, early)) and not self._is_trusted(peer):
+            with contextlib.suppress(PeerUnreachableError, TimeoutError):
+                async with asyncio.timeout(_HEAD_START_S):  # p2pd goes on dialling
+                    return await self.daemon.connect(peer, early, timeout_s=timeout_s)
+        return await self.daemon.connect(peer, paths, timeout_s=timeout_s)
+
+    def _has_trusted_relay(self, path: str) -> bool:
+        return self._is_trusted(PeerId(path.removesuffix("/p2p-circuit").rpartition("/")[2]))
+
+    def _is_trusted(self, peer: PeerId) -> bool:
+        return (member := self.incoming.member(peer)) is not None and member.is_trusted
+
+    def _is_member(self, peer: PeerId) -> bool:
+        return self.incoming.gate is None or self.incoming.member(peer) is not None
 
     async def _try_connect(self, peer: PeerId, timeout_s: float) -> bool:
         try:
@@ -380,7 +420,7 @@ class Libp2pTransport(Transport):
         """What this node tells a member that looks for `peer`."""
         if peer == self.peer_id:
             return await self.addresses()
-        if self.incoming.gate is not None and self.incoming.member(peer) is None:
+        if not self._is_member(peer):
             return []
         known = [f"{path}/p2p/{peer}" for path in self._known.get(peer, [])]
         if known and not await self.daemon.is_connected(peer):
@@ -388,8 +428,8 @@ class Libp2pTransport(Transport):
         return await self._ask(peer, of=peer) or known
 
     async def _connect_for_call(self, peer: PeerId) -> None:
-        """p2pd knows the way to a peer in the routing table already."""
-        if not self.dht.knows(peer):
+        """p2pd does not find a peer behind a router again after their connection has ended."""
+        if peer not in self._connected or not self.dht.knows(peer):
             with contextlib.suppress(PeerUnreachableError):  # the call then fails in the way that hivemind expects
                 await self._find(peer, CONNECT_S)
 
@@ -440,11 +480,19 @@ class Libp2pTransport(Transport):
                 logger.warning("checking the relays has failed, and is tried again: %r", error)
 
     async def _leave_relays(self) -> None:
-        """Count the members that are connected only through a relay, and try to connect to them directly."""
-        relayed = await self.daemon.relayed_peers()
-        members = [peer for peer in relayed if self.incoming.gate is None or self.incoming.member(peer)]
-        self.traffic.num_relayed_peers = len(members)
-        await self._hole_punching.improve(members)
+        """Close idle relayed connections to members. Count the other ones, and try to replace them by direct ones."""
+        connected = await self.daemon.connected_peers()
+        for peer in connected.keys() - self._connected.keys():
+            self.daemon.note_use(peer)
+        self._connected = connected
+        members = {peer: is_direct for peer, is_direct in connected.items() if self._is_member(peer)}
+        idle_s = self.daemon.idle_times_s(peer for peer, is_direct in members.items() if not is_direct)
+        unused = [peer for peer in idle_s if idle_s[peer] >= _MAX_RELAYED_IDLE_S]
+        for peer in unused:
+            del members[peer], self._connected[peer]
+        self.traffic.num_relayed_peers = len(idle_s) - len(unused)
+        self._hole_punching.improve(members)
+        await asyncio.gather(*map(self.daemon.disconnect, unused))
 
 
 async def _first_success(attempts: Sequence[Coroutine[Any, Any, None]]) -> None:

@@ -1,7 +1,9 @@
 """Shares a limited resource, such as open streams, among peers.
 
-Identities cost nothing, so a limit per peer alone protects nothing. One invitation therefore gets only a part of the slots,
-however many peers use it.
+Identities cost nothing, so a limit per peer alone protects nothing. But a small fixed part per invitation does not fit an
+honest crowd, which shares one too. So an invitation gets a further slot while it holds less than three times the free ones
+(the dynamic thresholds of Choudhury and Hahne, 1998). It can use most of an idle node. On a busy node, the largest user is
+refused first. No slot is taken away, so an attacker cannot end the work of other peers.
 
 Peers that may have no invitation take no slot. `Guests` limits their streams, and `StrangerTraffic` limits their bytes.
 """
@@ -18,10 +20,9 @@ from dataclasses import dataclass
 from protocol.deadlines import DAY_S, SLOW_REPLY_S
 from protocol.identity import PeerId
 
-_TRUSTED_FRACTION = 3 / 4
-"""Of one trusted invitation. It is large, because all volunteers of a run may use the same one."""
-_PUBLIC_FRACTION = 1 / 4
-_ALL_PUBLIC_FRACTION = 1 / 2
+_HELD_PER_FREE = 3
+_PUBLIC_FRACTION = 3 / 4
+"""All public invitations share this part of the slots."""
 MAX_GUESTS = 256
 MAX_GUESTS_PER_PEER = 16
 DAILY_QUOTA_FRACTION = 0.001
@@ -54,27 +55,32 @@ class Slots:
 
     def take(self, peer: str, member: Member | None) -> bool:
         """Take a slot if one is free for this peer. `member` is None on a transport that checks no certificates."""
-        limits = self._limits(peer, member)
-        if any(self._used[account] >= limit for account, limit in limits.items()):
+        num_free: float = self.in_total - self._used["all", ""]
+        if member is not None and not member.is_trusted:
+            num_free = min(num_free, _PUBLIC_FRACTION * self.in_total - self._used["public", ""])
+        num_held = 0 if member is None else self._used["invitation", member.invitation]
+        if self.is_at_peer_limit(peer) or num_held >= _HELD_PER_FREE * num_free:
             return False
-        self._used.update(limits.keys())
+        self._used.update(_accounts(peer, member))
         return True
 
     def release(self, peer: str, member: Member | None) -> None:
         """Undo a successful `take` with the same arguments."""
-        for account in self._limits(peer, member):
+        for account in _accounts(peer, member):
             self._used[account] -= 1
             if not self._used[account]:
                 del self._used[account]
 
-    def _limits(self, peer: str, member: Member | None) -> dict[tuple[str, str], float]:
-        limits: dict[tuple[str, str], float] = {("peer", peer): self.per_peer, ("all", ""): self.in_total}
-        if member is not None:
-            fraction = _TRUSTED_FRACTION if member.is_trusted else _PUBLIC_FRACTION
-            limits["invitation", member.invitation] = fraction * self.in_total
-            if not member.is_trusted:
-                limits["public", ""] = _ALL_PUBLIC_FRACTION * self.in_total
-        return limits
+    def is_at_peer_limit(self, peer: str) -> bool:
+        """Whether this peer is refused however many slots are free."""
+        return self._used["peer", peer] >= self.per_peer
+
+
+def _accounts(peer: str, member: Member | None) -> list[tuple[str, str]]:
+    accounts = [("peer", peer), ("all", "")]
+    if member is not None:
+        accounts += [("invitation", member.invitation), ("trusted" if member.is_trusted else "public", "")]
+    return accounts
 
 
 class Guests:

@@ -226,12 +226,15 @@ class Transport(ABC):
     async def join_dht(self) -> None:  # noqa: B027  # a simulated node is always part of the DHT
         """Enter the DHT through the known nodes. Call this when the gate knows the run."""
 
-    def use_relays(self, groups: Sequence[Sequence[PeerId]], *, server: Sequence[str] = ()) -> None:  # noqa: B027
+    def use_relays(  # noqa: B027
+        self, groups: Sequence[Sequence[PeerId]], *, server: Sequence[str] = (), preferred: Sequence[PeerId] = ()
+    ) -> None:
         """Name the relays. `addresses` then also lead through two of them. A simulated network needs none.
 
         Args:
             groups: the nodes that offer to relay, in groups of equally good ones. The best group comes first.
-            server: the unchecked addresses of a relay server, which is preferred to all nodes.
+            server: the unchecked addresses of a relay server, which comes before all groups.
+            preferred: one of the two relays is taken from these nodes, if one of them can be reached.
         """
 
     async def wait_for_relay(self, relay: PeerId, *, timeout_s: float) -> None:  # noqa: B027
@@ -278,6 +281,8 @@ class Transport(ABC):
 
     async def open(self, peer: PeerId, protocol: str, *, timeout_s: float = REPLY_S) -> Stream:
         """Open a stream to `peer`, using existing connections, known addresses or those that other members know.
+
+        The first stream to a peer behind a router waits for hole punching: up to PING_S, and half of `timeout_s`.
 
         Raises:
             PeerUnreachableError: the peer cannot be reached or does not serve `protocol`.

@@ -84,7 +84,7 @@ async def test_silent_streams_leave_slots_for_honest_peers(way: Way) -> None:
         revoke(membership)
         victim.incoming.close_former_members()
         await asyncio.sleep(1.0)
-        assert len(served) == (MAX_STREAMS // 4 if way == "public" else 0)
+        assert len(served) == (MAX_STREAMS * 9 // 16 if way == "public" else 0)
         async with asyncio.timeout(1.0), await newcomer.open(victim.peer_id, SERVICE) as stream:
             await stream.write(b"x")
             assert await stream.read_exactly(1) == b"x"
@@ -276,10 +276,10 @@ async def test_many_public_invitations_leave_room_for_a_trusted_peer_in_the_dire
     assert own.peer_id in reader.peers
 
 
-async def test_one_public_invitation_gets_a_quarter_of_a_relays_reservations(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_one_public_invitation_cannot_take_all_reservations_of_a_relay(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("protocol.libp2p.relay._MAX_RESERVATIONS", 8)
     monkeypatch.setattr("protocol.libp2p.relay._answer", answer := AsyncMock())
     relay = Relay(Mock(), Mock(member=lambda peer: Member("forum", is_trusted=False)), max_connections=8)
-    for number in range(3):
+    for number in range(6):
         await relay._reserve(Mock(peer=identity(number).peer_id))
-    assert [call.args[1].name for call in answer.call_args_list] == ["OK", "OK", "RESERVATION_REFUSED"]
+    assert [call.args[1].name for call in answer.call_args_list] == ["OK"] * 5 + ["RESERVATION_REFUSED"]

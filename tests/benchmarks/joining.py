@@ -47,7 +47,7 @@ def many_routers(num_peers: int = 48) -> Figures:
         for _ in range(num_peers):
             crowd.add()
         outcomes = crowd.meet_all()
-        num_relayed_ends = sum(len(peer.run(peer.transport.daemon.relayed_peers())) for peer in crowd.peers)
+        num_relayed_ends = sum(peer.transport.traffic.num_relayed_peers for peer in crowd.peers)
         organiser_bytes = crowd.organiser.transport.traffic.sent_bytes
     meetings = list(filter(None, outcomes))
     first_s = [meeting.seconds for meeting in meetings if meeting.is_first]

@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 
 import uvloop
 
+from protocol.deadlines import REPLY_S
 from protocol.errors import TransportError
 from protocol.identity import Identity
 from protocol.libp2p.addresses import is_relayed
@@ -88,7 +89,7 @@ class RouterCrowd:
         self.peers.append(peer)
         return peer
 
-    def meet(self, caller: CrowdNode, called: CrowdNode) -> Meeting | None:
+    def meet(self, caller: CrowdNode, called: CrowdNode, *, timeout_s: float = REPLY_S) -> Meeting | None:
         """Send PAYLOAD_BYTES. Returns None if that fails."""
         partner = called.transport.peer_id
         addresses = called.run(called.transport.addresses())
@@ -98,7 +99,7 @@ class RouterCrowd:
             await caller.transport.learn(partner, addresses)
             is_first = not await caller.transport.daemon.is_connected(partner)
             started_s = time.monotonic()
-            async with await caller.transport.open(partner, _PROTOCOL) as stream:
+            async with await caller.transport.open(partner, _PROTOCOL, timeout_s=timeout_s) as stream:
                 await stream.write(bytes(PAYLOAD_BYTES))
                 answer = await stream.read_exactly(1)
             return Meeting(is_first=is_first, is_relayed=bool(answer[0]), seconds=time.monotonic() - started_s)

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import psutil
+import pytest
 
 from protocol.identity import Identity, PeerId
 from protocol.libp2p.process import DaemonConfig
@@ -51,6 +52,11 @@ def relay_server_in(folder: Path, organiser: PeerId) -> Libp2pTransport:
     config = DaemonConfig(listen=["/ip4/127.0.0.1/tcp/0"])
     users = RelayUsers([organiser], admits_public=False, file=folder / "revocations.json", unix_time=time.time)
     return relay_server(Identity.load_or_create(folder / "key"), config, users)
+
+
+def stay_on_relays(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Turn hole punching off."""
+    monkeypatch.setattr("protocol.libp2p.hole_punching.HolePunching._begin_attempt", lambda self, peer: None)
 
 
 async def answers(transport: Libp2pTransport, peer: PeerId) -> bool:

@@ -100,7 +100,7 @@ class Forwarder:
         """Send a notice. Errors are ignored: a receiver without the notice only waits until its deadline."""
         with contextlib.suppress(LlmNodeError, TimeoutError):
             async with asyncio.timeout(PING_S):
-                async with await self._transport.open(peer, NOTICE_PROTOCOL) as stream:
+                async with await self._transport.open(peer, NOTICE_PROTOCOL, timeout_s=PING_S) as stream:
                     await write_message(stream, notice)
                     # Wait until the other side closes. On a busy machine, p2pd may drop data sent right before the end.
                     await stream.read_exactly(1)

@@ -39,7 +39,7 @@ def test_the_latest_report_of_the_bootstrap_node_is_repeated(tmp_path: Path) -> 
     [
         ([NotInvitedError("revoked")], "reachable failure: revoked"),
         ([PeerUnreachableError("gone")], "reachable warning: the test broke off"),
-        ([CheckupReply(status="busy")], "reachable warning: not tested"),
+        ([CheckupReply(status="busy", reach="direct")], "upload warning: not tested"),
         ([CheckupReply(status="ok"), 1e9, 1e9], "reachable failure: neither directly"),
         ([CheckupReply(status="ok"), 1.0, 1e9], "upload failure"),
         ([CheckupReply(status="ok"), 1e9, TimeoutError()], "download warning: the test broke off"),

@@ -12,7 +12,7 @@ from unittest.mock import AsyncMock, patch
 import pytest
 
 from node.events import LogToEvents, NodeEvent
-from node.swarm.swarm_node import REPORT_AFTER_S, Contact, ranked_relays
+from node.swarm.swarm_node import REPORT_AFTER_S, Contact, preferred_relays, ranked_relays
 from protocol.deadlines import HEARTBEAT_S
 from protocol.errors import TransportError
 from protocol.identity import PeerId
@@ -223,6 +223,24 @@ def test_relays_with_public_addresses_come_first_and_of_those_the_trusted_ones_w
     unwilling = record(identity(6), addresses=[IPV4, IPV6])
     records = {PeerId(peer_record.peer): peer_record for peer_record in [unwilling, *reversed(ranked)]}
     assert ranked_relays(records) == [[peer_record.peer] for peer_record in ranked]
+
+
+def test_only_a_public_peer_prefers_volunteers_as_relays_and_only_verified_ones_of_its_own_link() -> None:
+    def volunteer(number: int, *, link: str = "all", **changes: object) -> PeerRecord:
+        shown = ticket(link, kind="public").certify(identity(number).peer_id)
+        return record(identity(number), **{"is_relay": True, "addresses": [IPV4], "certificate": shown} | changes)
+
+    good, unverified = map(volunteer, (1, 2))
+    trusted = record(identity(3), is_relay=True, addresses=[IPV4])
+    unfit = [
+        volunteer(4, link="other"),
+        volunteer(5, is_throttled=True),
+        volunteer(6, is_relay=False),
+        volunteer(7, addresses=[]),
+    ]
+    records = {PeerId(found.peer): found for found in [good, unverified, trusted, *unfit]}
+    for own, expected in [(unverified.certificate, [good.peer]), (trusted.certificate, []), (None, [])]:
+        assert preferred_relays(records, own=own, is_verified=lambda peer: peer != unverified.peer) == expected
 
 
 def test_the_peers_spread_over_all_equally_good_relays_and_few_move_when_one_leaves() -> None:

@@ -121,3 +121,13 @@ def test_a_caller_can_name_only_four_ports() -> None:
     assert decode_message(pack({"ports": [1, 2, 3, 4]}), CheckupRequest)
     with pytest.raises(ProtocolError):
         decode_message(pack({"ports": [1, 2, 3, 4, 5]}), CheckupRequest)
+
+
+@virtual
+async def test_a_caller_that_gets_no_speed_test_is_still_dialled_back() -> None:
+    async with caller_of_a_node(MemoryNetwork()) as caller:
+        for _ in range(MAX_CHECKUPS):
+            await status(caller)
+        async with open_private(caller, ORGANISER.peer_id, CHECKUP_PROTOCOL) as stream:
+            reply = await begin_checkup(stream, ports=[4001])
+    assert (reply.status, reply.reach) == ("busy", "direct")

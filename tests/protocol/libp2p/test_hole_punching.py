@@ -3,16 +3,17 @@
 import asyncio
 import socket
 from pathlib import Path
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from protocol.identity import PeerId
 from protocol.libp2p import tunnel
-from protocol.libp2p.hole_punching import PUNCH_PROTOCOL, PunchMessage
+from protocol.libp2p.hole_punching import PUNCH_PROTOCOL, HolePunching, PunchMessage
 from protocol.libp2p.transport import Libp2pTransport
 from protocol.wire.messages import read_message, write_message
-from tests.protocol.nodes import transport_in
+from protocol.wire.slots import Member
+from tests.protocol.nodes import ECHO, transport_in
 
 pytestmark = pytest.mark.net
 
@@ -50,7 +51,7 @@ async def ask_for_tunnel(caller: Libp2pTransport, peer: PeerId) -> bool:
         await write_message(stream, PunchMessage(paths=["/ip4/127.0.0.1/tcp/1"]))
         await read_message(stream, PunchMessage)
         await stream.write(b"\0\0")
-        return await stream.read_exactly(2) == b"\0\1"
+        return await stream.read_exactly(3) == b"\0\0\1"
 
 
 async def test_one_peer_gets_only_two_tunnels_at_a_time(tmp_path: Path, may_end: asyncio.Event) -> None:
@@ -58,7 +59,7 @@ async def test_one_peer_gets_only_two_tunnels_at_a_time(tmp_path: Path, may_end:
         await caller.dial((await node.addresses())[0])
         assert [await ask_for_tunnel(caller, node.peer_id) for _ in range(3)] == [True, True, False]
         may_end.set()
-        await asyncio.gather(*node._hole_punching.tunnels)
+        await asyncio.gather(*node._hole_punching.tasks)
         assert await ask_for_tunnel(caller, node.peer_id)
 
 
@@ -71,12 +72,38 @@ async def test_tunnels_that_a_node_opens_itself_are_limited_too(tmp_path: Path, 
     async with transport_in(tmp_path / "node") as node:
         assert [await punch(node) for _ in range(3)] == [True, True, False]
         may_end.set()
-        await asyncio.gather(*node._hole_punching.tunnels)
+        await asyncio.gather(*node._hole_punching.tasks)
         assert await punch(node)
-        await asyncio.gather(*node._hole_punching.tunnels)
+        await asyncio.gather(*node._hole_punching.tasks)
 
 
 @pytest.mark.usefixtures("may_end")
 async def test_a_connection_that_the_other_peer_does_not_confirm_is_not_used(tmp_path: Path) -> None:
     async with transport_in(tmp_path / "node") as node:
         assert not await punch(node, answer=b"\0")
+
+
+@pytest.mark.usefixtures("may_end")
+async def test_a_public_peer_replaces_only_an_idle_tunnel_of_a_public_peer() -> None:
+    idle_s = {"friend": 900.0, "busy": 0.0, "idle": 60.0, "new": 0.0, "late": 0.0, "friend 2": 0.0}
+    punching = HolePunching(
+        Mock(idle_times_s=lambda peers: idle_s),
+        policy=Mock(),
+        relays=list,
+        member=lambda peer: Member(invitation=peer, is_trusted="friend" in peer),
+        max_tunnels=3,
+    )
+    stream = AsyncMock(**{"read_exactly.return_value": b"\1"})
+    refused = [peer for peer in idle_s if not await punching.punch(stream, PeerId(peer), [], listen=[])]
+    await punching.tasks.end()
+    assert refused == ["late"]
+
+
+async def test_a_peer_with_an_open_stream_is_not_idle(tmp_path: Path) -> None:
+    async with transport_in(tmp_path / "node") as node, transport_in(tmp_path / "other") as other:
+        peer = await node.dial((await other.addresses())[0])
+        async with await node.open(peer, ECHO):
+            node.daemon._used_at_s[peer] -= 3600.0
+            assert node.daemon.idle_times_s([peer])[peer] < 3600.0
+        node.daemon._used_at_s[peer] -= 7200.0
+        assert node.daemon.idle_times_s([peer])[peer] > 3600.0

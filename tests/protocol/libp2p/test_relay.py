@@ -9,7 +9,7 @@ from protocol.errors import StreamClosedError, TransportError
 from protocol.identity import PeerId
 from protocol.libp2p.relay import HOP, can_relay_to, reserve
 from protocol.wire.transport import Stream, Transport
-from tests.protocol.nodes import transport_in
+from tests.protocol.nodes import stay_on_relays, transport_in
 from tests.protocol.samples import ByteStream
 
 pytestmark = pytest.mark.slow
@@ -21,7 +21,7 @@ async def test_a_relay_carries_large_messages_until_it_is_turned_off(
 ) -> None:
     """p2pd's own relay ends a connection after 128 KiB."""
 
-    monkeypatch.setattr("protocol.libp2p.transport._RELAYS_INTERVAL_S", 3600.0)  # no hole punching
+    stay_on_relays(monkeypatch)
 
     async def confirm(stream: Stream) -> None:
         await stream.read_exactly(1 << 20)

@@ -16,7 +16,7 @@ from protocol.run.invitations import Ticket
 from protocol.run.membership import Membership
 from protocol.run.relay_users import send_revocations
 from protocol.run.run_facts import RunFacts
-from tests.protocol.nodes import ECHO, answers, relay_server_in, transport_in
+from tests.protocol.nodes import ECHO, answers, relay_server_in, stay_on_relays, transport_in
 from tests.protocol.samples import RUN, manifest
 
 pytestmark = [pytest.mark.net, pytest.mark.slow]
@@ -35,7 +35,7 @@ async def member(folder: Path, organiser: Identity, ticket: Ticket | None) -> As
 async def test_the_server_connects_members_until_they_are_revoked_and_is_no_member_itself(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("protocol.libp2p.transport._RELAYS_INTERVAL_S", 3600.0)  # no hole punching
+    stay_on_relays(monkeypatch)
     monkeypatch.setattr("protocol.libp2p.transport._LONELY_UPKEEP_INTERVAL_S", 0.1)
     organiser = Identity.load_or_create(tmp_path / "organiser" / "key")
     ticket = Ticket.issue(organiser, run=RUN, kind="trusted")

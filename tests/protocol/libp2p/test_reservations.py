@@ -2,17 +2,18 @@
 
 import asyncio
 import contextlib
+from functools import partial
 from pathlib import Path
-from unittest.mock import AsyncMock
 
 import pytest
 
 from protocol.libp2p.addresses import is_relayed
 from protocol.libp2p.dial_back import answering
 from protocol.libp2p.relay import HOP
+from protocol.libp2p.reservations import relay_order
 from protocol.libp2p.transport import Libp2pTransport
 from protocol.wire.transport import Stream
-from tests.protocol.nodes import answers, free_port, transport_in
+from tests.protocol.nodes import answers, free_port, stay_on_relays, transport_in
 from tests.waiting import eventually
 
 pytestmark = [pytest.mark.net, pytest.mark.slow]
@@ -28,7 +29,7 @@ def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture(autouse=True)
 def without_hole_punching(monkeypatch: pytest.MonkeyPatch) -> None:
     """It closes a relayed connection, even while a call is on its way."""
-    monkeypatch.setattr("protocol.libp2p.hole_punching.HolePunching.improve", AsyncMock())
+    stay_on_relays(monkeypatch)
 
 
 async def behind_a_router(folder: Path, relays: list[Libp2pTransport]) -> Libp2pTransport:
@@ -59,6 +60,18 @@ async def test_a_node_keeps_the_best_two_relays_that_work(tmp_path: Path) -> Non
         await eventually(lambda: uses(node, a, b))
         await b.__aexit__()
         await eventually(lambda: uses(node, a, c))
+
+
+async def test_only_one_of_the_two_relays_is_a_preferred_one(tmp_path: Path) -> None:
+    async with contextlib.AsyncExitStack() as stack:
+        relays = [await stack.enter_async_context(transport_in(tmp_path / n, relay_service=True)) for n in "abcd"]
+        node = await stack.enter_async_context(await behind_a_router(tmp_path / "node", relays))
+        volunteers = {relay.peer_id: relay for relay in relays[2:]}
+        node.use_relays([[relay.peer_id] for relay in relays], preferred=list(volunteers))
+        for chosen in relay_order(node.peer_id, [list(volunteers)]):
+            await eventually(partial(uses, node, relays[0], volunteers[chosen]))
+            volunteers[chosen].offer_relay(False)
+        await eventually(lambda: uses(node, *relays[:2]))
 
 
 async def test_a_candidate_that_never_answers_does_not_delay_the_next(

@@ -15,16 +15,28 @@ def fill(slots: Slots, member: Member) -> int:
     return sum(slots.take(f"{member.invitation} {number}", member) for number in range(200))
 
 
-def test_public_invitations_leave_half_of_the_slots_to_trusted_ones() -> None:
+def test_one_public_invitation_gets_most_slots_and_all_leave_a_quarter() -> None:
     slots = Slots(per_peer=2, in_total=100)
-    assert [fill(slots, Member(invitation=name, is_trusted=False)) for name in "abc"] == [25, 25, 0]
-    assert fill(slots, FRIENDS) == 50
+    assert [fill(slots, Member(invitation=name, is_trusted=False)) for name in "abc"] == [57, 14, 3]
+    assert sum(fill(slots, Member(invitation=name, is_trusted=False)) for name in "defg") == 1
+    assert fill(slots, FRIENDS) == 19
 
 
 def test_a_trusted_invitation_leaves_slots_to_other_ones() -> None:
     slots = Slots(per_peer=2, in_total=100)
     assert fill(slots, FRIENDS) == 75
-    assert fill(slots, Member(invitation="family", is_trusted=True)) == 25
+    assert fill(slots, Member(invitation="family", is_trusted=True)) == 19
+
+
+def test_under_pressure_the_slots_of_the_largest_user_go_to_the_others() -> None:
+    slots = Slots(per_peer=2, in_total=100)
+    crowd = Member(invitation="crowd", is_trusted=False)
+    fill(slots, crowd)
+    fill(slots, FRIENDS)
+    slots.release("crowd 0", crowd)
+    slots.release("crowd 1", crowd)
+    assert not slots.take("crowd 0", crowd)
+    assert slots.take("friend", FRIENDS)
 
 
 def test_a_released_slot_can_be_taken_again() -> None:

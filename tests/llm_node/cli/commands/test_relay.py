@@ -13,7 +13,7 @@ from protocol.identity import Identity
 from protocol.libp2p.relay import reserve
 from tests import ROOT
 from tests.llm_node.cli.runner import done, refused
-from tests.protocol.nodes import answers, transport_in
+from tests.protocol.nodes import answers, stay_on_relays, transport_in
 from tests.protocol.samples import identity
 
 ID = identity(1).peer_id
@@ -41,7 +41,7 @@ def modules_outside_the_requirements() -> list[str]:
 async def test_the_relay_works_with_only_the_packages_of_its_requirements(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("protocol.libp2p.transport._RELAYS_INTERVAL_S", 3600.0)  # no hole punching
+    stay_on_relays(monkeypatch)
     missing = modules_outside_the_requirements()
     assert {"torch", "numpy"} <= set(missing)
     organisers = [f"--organiser={Identity.load_or_create(tmp_path / name / 'key').peer_id}" for name in "ab"]
