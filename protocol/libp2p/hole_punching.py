@@ -140,12 +140,12 @@ class HolePunching:
                 self._begin_attempt(peer)
 
     async def wait_until_direct(self, peer: PeerId, *, deadline_s: float) -> None:
-        """Wait for the first attempt with a connected peer, at most until this loop time.
+        """Wait for the first attempt with a relayed peer, at most until this loop time.
 
         Call this before a stream is opened, because a stream cannot move to another connection.
         """
         loop = asyncio.get_running_loop()
-        if not await self._daemon.is_direct(peer) and not self._retries.has_failed(peer):
+        if not self._retries.has_failed(peer):
             self._begin_attempt(peer)
         while self._is_awaited(peer) and loop.time() < deadline_s:
             if await self._daemon.is_direct(peer):

@@ -255,7 +255,8 @@ class Libp2pTransport(Transport):
                 self.rendezvous.note_connection(peer)
             else:
                 await self._find(peer, timeout_s)
-                if self._is_member(peer):
+                gate = self.incoming.gate
+                if not await self.daemon.is_direct(peer) and (gate is None or await gate.identify(peer)):
                     await self._hole_punching.wait_until_direct(peer, deadline_s=halfway_s)
                     await self._find(peer, timeout_s)  # an attempt may have closed the relayed connection
             return await self.daemon.open_stream(peer, protocol, timeout_s=timeout_s)

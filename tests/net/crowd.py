@@ -52,7 +52,6 @@ class CrowdNode:
     """A transport in a thread on a new host."""
 
     transport: Libp2pTransport
-    membership: Membership
 
     def __init__(self, internet: Internet, kind: HostKind, cleanup: contextlib.ExitStack) -> None:
         self._loop = uvloop.new_event_loop()
@@ -95,7 +94,6 @@ class RouterCrowd:
         addresses = called.run(called.transport.addresses())
 
         async def send() -> Meeting:
-            caller.membership.admit(partner, self._ticket.certify(partner))
             await caller.transport.learn(partner, addresses)
             is_first = not await caller.transport.daemon.is_connected(partner)
             started_s = time.monotonic()
@@ -122,8 +120,8 @@ class RouterCrowd:
         async def start() -> None:
             listen = ["/ip4/0.0.0.0/tcp/4001"]
             node.transport = transport_in(self._folder / name, listen=listen, port_mapping=False, **config)
-            node.membership = Membership(RunFacts(self._manifest), unix_time=time.time)
-            Gate(node.transport, node.membership).present(identity, certificate)
+            membership = Membership(RunFacts(self._manifest), unix_time=time.time)
+            Gate(node.transport, membership).present(identity, certificate)
             node.transport.handle(_PROTOCOL, _receive)
             await node.transport.__aenter__()
 
