@@ -62,6 +62,7 @@ _MAX_WAIT_S = PING_S
 _QUICK_PROBE_S = 0.5
 """For the test of a plain connection while streams may wait. Most routers never answer it. Later attempts allow PING_S."""
 _POLL_S = 0.1
+_MAX_CHANGES = 3
 
 PathText = Annotated[str, Field(max_length=64)]
 
@@ -279,12 +280,19 @@ class HolePunching:
             self._calling.discard(peer)
 
     async def _change_over(self, peer: PeerId, path: str) -> None:
-        """Replace the relayed connection, if its streams end soon."""
-        async with asyncio.timeout(QUICK_REPLY_S - 1.0):  # must end before the time limit in tunnel.py
-            while self._daemon.has_streams(peer):  # noqa: ASYNC110
-                await asyncio.sleep(_POLL_S)
-        await self._daemon.disconnect(peer)
-        await self._daemon.connect(peer, [path], timeout_s=QUICK_REPLY_S)
+        """Replace the relayed connection, if its streams end soon.
+
+        Either peer may dial the relay again right after it is closed. Then p2pd ignores `path`, so this is repeated.
+        """
+        deadline_s = asyncio.get_running_loop().time() + QUICK_REPLY_S - 1.0  # before the time limit in tunnel.py
+        for _ in range(_MAX_CHANGES):
+            async with asyncio.timeout_at(deadline_s):
+                while self._daemon.has_streams(peer):  # noqa: ASYNC110
+                    await asyncio.sleep(_POLL_S)
+            await self._daemon.disconnect(peer)
+            await self._daemon.connect(peer, [path], timeout_s=QUICK_REPLY_S)
+            if await self._daemon.is_direct(peer):
+                return
 
     async def _open_path(self, peer: PeerId) -> str | None:
         """An address at which p2pd can now dial `peer`; None if there is none, or if that peer dials."""

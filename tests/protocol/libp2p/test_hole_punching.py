@@ -107,3 +107,10 @@ async def test_a_peer_with_an_open_stream_is_not_idle(tmp_path: Path) -> None:
             assert node.daemon.idle_times_s([peer])[peer] < 3600.0
         node.daemon._used_at_s[peer] -= 7200.0
         assert node.daemon.idle_times_s([peer])[peer] > 3600.0
+
+
+async def test_a_relayed_connection_that_comes_back_during_the_change_is_closed_again() -> None:
+    daemon = AsyncMock(has_streams=lambda peer: False, is_direct=AsyncMock(side_effect=[False, True]))
+    punching = HolePunching(daemon, policy=Mock(), relays=list, member=lambda peer: None, max_tunnels=1)
+    await punching._change_over(PeerId("other"), "/ip4/127.0.0.1/tcp/1")
+    assert daemon.connect.await_count == 2
