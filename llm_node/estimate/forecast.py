@@ -190,7 +190,7 @@ def stage_estimate(manifest: Manifest, kind: PeerKind) -> StageEstimate:
 def _pipeline(manifest: Manifest, budget: Budget) -> PipelineForecast | None:
     if not manifest.stages:
         return None
-    flops = budget.kind.flops * FLOPS_PER_WEIGHT * manifest.num_parameters / _flops_per_token(manifest)
+    flops = budget.kind.flops * FLOPS_PER_WEIGHT * manifest.num_parameters / flops_per_token(manifest)
     if budget.kind.memory_bytes:
         flops = flops_with_optimizations(
             stage_estimate(manifest, budget.kind), flops=flops, num_machines=budget.num_peers
@@ -224,15 +224,15 @@ def _host_bytes(memory: MemoryEstimate, cost: OptimizationCost) -> tuple[float, 
 def expected_speed(memory: MemoryEstimate, *, flops: float) -> float:
     """The tokens per second of a peer with the full model and this memory."""
     slowdown = _optimization_cost(memory, cheapest_optimizations(memory), flops=flops).slowdown
-    return flops / _flops_per_token(memory.manifest) / slowdown
+    return flops / flops_per_token(memory.manifest) / slowdown
 
 
 def _optimization_cost(memory: MemoryEstimate, optimizations: MemoryOptimizations, *, flops: float) -> OptimizationCost:
     manifest = memory.manifest
     size = min(best_micro_batch_size(memory, optimizations), batch_sequences(manifest))
     repeated = _FORWARD_FLOPS_PER_WEIGHT * manifest.model.num_parameters * optimizations.checkpointing
-    usual_s = size * manifest.inner.sequence_tokens * _flops_per_token(manifest) / flops
-    computing_s = usual_s * (1 + repeated / _flops_per_token(manifest))
+    usual_s = size * manifest.inner.sequence_tokens * flops_per_token(manifest) / flops
+    computing_s = usual_s * (1 + repeated / flops_per_token(manifest))
     read_bytes = 2 * memory.formulas(optimizations).streamed_bytes()
     reading_s = read_bytes / DISK_BYTES_PER_S
     return OptimizationCost(
@@ -249,11 +249,11 @@ def outlook(manifest: Manifest, budget: Budget) -> Outlook:
     """What the swarm achieves."""
     num_replicas = budget.num_peers
     flops = budget.kind.flops
-    tokens_per_s = flops / _flops_per_token(manifest)
+    tokens_per_s = flops / flops_per_token(manifest)
     if pipeline := _pipeline(manifest, budget):
         num_replicas = pipeline.num_pipelines
         tokens_per_s = pipeline.tokens_per_s
-        flops = tokens_per_s * _flops_per_token(manifest)
+        flops = tokens_per_s * flops_per_token(manifest)
     elif budget.kind.memory_bytes:
         tokens_per_s = expected_speed(_memory_of(manifest, budget.kind), flops=flops)
     speedup = math.pow(num_replicas, SPEEDUP_EXPONENT) if exchange_plan(manifest).num_partners else 1.0
@@ -280,6 +280,7 @@ def suitable_tokens(num_parameters: float) -> float:
     return math.pow(math.pow(num_parameters, _ALPHA) / _BALANCE, 1 / _BETA)
 
 
-def _flops_per_token(manifest: Manifest) -> float:
+def flops_per_token(manifest: Manifest) -> float:
+    """The operations for training on one token."""
     frozen = manifest.model.num_parameters if manifest.inner.lora_rank else 0
     return FLOPS_PER_WEIGHT * manifest.num_trained + _FLOPS_PER_FROZEN_WEIGHT * frozen

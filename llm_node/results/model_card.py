@@ -139,7 +139,7 @@ def _training(trained: TrainedModel) -> list[str]:
             f"Peers that claim to have trained: {len(records):,}. Together they claim "
             f"{sum(record.tokens for record in records):,} tokens, up to round {max(record.round for record in records)}."
         )
-        facts += _claims_by_standing(records, verified=_verified_peers(trained.manifest, trained.run_folder))
+        facts += _claims_by_standing(records, verified=verified_peers(trained.manifest, trained.run_folder))
     return facts
 
 
@@ -155,7 +155,7 @@ def _claims_by_standing(records: list[TrainerRecord], *, verified: set[str]) -> 
     ]
 
 
-def _verified_peers(manifest: Manifest, folder: Path) -> set[str]:
+def verified_peers(manifest: Manifest, folder: Path) -> set[str]:
     """The public peers whose last verdict is `verified`, even if it has expired; empty if no verdicts can be read."""
     try:
         revoked = set(ControlFile(folder, manifest).read().revoked)

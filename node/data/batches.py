@@ -221,16 +221,21 @@ class ShardSource(BatchSource):
     def __init__(self, supply: ShardSupply, *, choice: WorkUnitChoice, progress: Progress) -> None:
         super().__init__(choice, progress)
         self._supply = supply
-        supply.on_shortage = self._note_shortage
+        supply.on_shortage = self._note_supply
         self._opened: dict[tuple[BlobId, int], Windows] = {}
         """By shard and epoch; the one that was used last is at the end."""
 
     def stop_downloads(self) -> None:
         self._supply.stop_downloads()
 
+    def _note_supply(self, shortage: DataShortage | None) -> None:
+        self._note_shortage(shortage)
+        self._progress.data_wait.note(holds=shortage is not None)
+
     async def _instead_of_next_unit(self, num_sequences: int) -> Windows | None:
         for unit in self._choice.upcoming(1):
             num_tokens = num_sequences * self._sequence_tokens
+            self._progress.data_wait.note(holds=True)  # a short wait is not reported as a shortage
             blob = await self._supply.choose(unit.shard, num_tokens=num_tokens, take_other=self._begin_stored_unit)
             if self._unit is None and blob != self._supply.blob_of(unit.shard):
                 return await self._windows_of(unit, blob)

@@ -397,6 +397,13 @@ class JoinInstructions(Message):
     """The most traffic in a day, in each direction."""
 
 
+class SwarmBottleneck(Message):
+    """What slows the swarm down now (node/status/bottlenecks.py)."""
+
+    kind: Literal["data", "relays", "uplinks", "weights", "audits", "none"]
+    text: Text
+
+
 class StatusDocument(Message):
     """The whole document."""
 
@@ -410,6 +417,8 @@ class StatusDocument(Message):
     stages: Annotated[list[StageStatus], Field(max_length=MAX_STAGES)]
     """In order; empty if every peer trains the full model."""
     pipeline: PipelineStatus | None
+    bottlenecks: list[SwarmBottleneck] = Field(default=[], max_length=4)
+    """Empty before and after the rounds, if no peer counts or waits, and for a model in stages."""
     peers: Annotated[list[PeerStatus], Field(max_length=MAX_PEERS)]
     exchanges: Annotated[list[ExchangeStatus], Field(max_length=MAX_EXCHANGES)]
     """Newest first."""

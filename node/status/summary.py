@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 from averaging.defence.reputations import Reputations
 from node.status.attendance import attendance_text, count_attendance
+from node.status.bottlenecks import swarm_bottlenecks
 from node.status.document import (
     MAX_AMENDMENTS,
     MAX_CONTRIBUTORS,
@@ -34,6 +35,7 @@ from node.status.document import (
     Reason,
     RunStatus,
     StatusDocument,
+    SwarmBottleneck,
     SwarmStatus,
     display_name,
 )
@@ -175,6 +177,7 @@ class _DocumentBuilder:
             pipeline=pipeline_status(
                 self._facts, [self._machines[peer.record.machine] for peer in self._present], self._records
             ),
+            bottlenecks=self._bottlenecks(swarm),
             peers=self._peers(),
             exchanges=self._exchanges(),
             notices=self._notices(swarm, invitations, curve) + site_problems,
@@ -185,6 +188,13 @@ class _DocumentBuilder:
             amendments=[AmendmentStatus(from_round=first, text=text) for first, text in amendments],
             curve=curve,
         )
+
+    def _bottlenecks(self, swarm: SwarmStatus) -> list[SwarmBottleneck]:
+        if swarm.attendance or swarm.ending or self._manifest.stages:
+            return []
+        online = {peer.record.peer for peer in self._listed if peer.state not in ("silent", "leaving")}
+        live = [record for record in self._records if record.peer in online]
+        return swarm_bottlenecks(live, self._facts, reputations=self._reputations)
 
     def _run(self) -> RunStatus:
         manifest = self._manifest

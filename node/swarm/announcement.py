@@ -90,6 +90,7 @@ class Announcement:
     rejected: Sequence[str] = ()
     num_ready: int = 0
     _sequence: int = 0
+    _joining_since_s: float | None = None
 
     def ledger(self) -> LedgerState | None:
         """The training in this node's weights. A public peer publishes none."""
@@ -162,6 +163,11 @@ class Announcement:
             "received_bytes": self.progress.traffic.received_bytes,
         }
 
+    def _joining_s(self) -> float:
+        now_s = self.unix_time()
+        self._joining_since_s = (self._joining_since_s or now_s) if self.state == "joining" else None
+        return now_s - (self._joining_since_s or now_s)
+
     def _trainer_fields(self, room_bytes: int) -> dict[str, Any]:
         progress = self.progress
         is_trusted = member_of(self.peer, self.certificate).is_trusted
@@ -178,6 +184,8 @@ class Announcement:
             "has_diverged": progress.has_diverged,
             "payload_s": progress.payload_s,
             "useful_round_s": progress.useful_round_s,
+            "data_wait_fraction": round(progress.data_wait.value, 2),
+            "joining_s": self._joining_s(),
             "is_cut_off": self.facts.cut_off.is_active,
             "exchanges_ok": progress.exchanges_ok,
             "exchanges_failed": progress.exchanges_failed,

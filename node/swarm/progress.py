@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import math
 from collections import Counter, deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple, get_args
 
@@ -29,6 +29,7 @@ TRAIN_LOSS_LAG = 1 / 16
 MAX_TRAIN_LOSS_LAG_STEPS = 9
 """The training loss is an EMA, because it varies much from batch to batch. It lags by at most this fraction of the steps
 so far, and by at most this many steps. So it is comparable with the held-out loss even while both fall quickly."""
+RECENT_S = 120.0
 NUM_ROUNDS = 64
 """Older exchanges are forgotten, so a long good history does not hide an attack."""
 
@@ -97,6 +98,27 @@ class PartnerCounts:
         return InvitationNote(key=invitation[-8:], **{name: results[name] for name in get_args(Result)})
 
 
+class RecentFraction:
+    """The fraction of the last minutes in which a condition has held: an EMA over time."""
+
+    def __init__(self) -> None:
+        self._clock: Callable[[], float] = lambda: 0.0
+        self._holds = False
+        self._fraction = 0.0
+        self._at_s = 0.0
+
+    def note(self, *, holds: bool) -> None:
+        """Say whether the condition holds from now on."""
+        self._fraction = self.value
+        self._clock = asyncio.get_running_loop().time
+        self._at_s = self._clock()
+        self._holds = holds
+
+    @property
+    def value(self) -> float:
+        return self._holds + (self._fraction - self._holds) * math.exp((self._at_s - self._clock()) / RECENT_S)
+
+
 @dataclass(kw_only=True)
 class Progress:
     """Counters and latest measurements. They are changed only on the event loop. protocol/run/records.py has the units."""
@@ -128,6 +150,8 @@ class Progress:
     """`first_heldout_loss`, if that was measured on the weights that the run began with."""
     has_diverged: bool = False
     data_shortage: DataShortage | None = None
+    data_wait: RecentFraction = field(default_factory=RecentFraction)
+    """Holds while the peer waits for a shard, or repeats others instead."""
     max_tokens_per_s: float = math.inf
     """The speed limit of a site with local data."""
     step_interval_s: float = 0.0

@@ -501,6 +501,10 @@ class TrainerRecord(WeightsRecord):
     """How long this peer's uplink needs for one payload, under its owner's limits; 0 if not measured yet."""
     useful_round_s: Seconds = 0.0
     """Shorter rounds would have too much overhead for this peer, even on a fast uplink (averaging/pace.py)."""
+    data_wait_fraction: Annotated[float, Field(ge=0.0, le=1.0)] = 0.0
+    """The part of the last minutes in which this peer has waited for a shard, or has repeated others instead."""
+    joining_s: Seconds = 0.0
+    """For how long its state has been `joining`. Only the status page uses these two."""
     is_cut_off: bool = False
     """Whether this peer has not averaged for long, although others train. They then ignore its ledger, and it ignores theirs."""
     exchanges_ok: Count = 0

@@ -13,10 +13,13 @@ from llm_node.cli.options import HomeOption, RunOption, link_and_addresses, seco
 from llm_node.cli.output import say
 from llm_node.cli.reports.audit_limits import audit_limit_lines
 from node.units import duration
+from protocol.deadlines import RECORD_TTL_S
 from protocol.errors import UserError
+from protocol.run.auditors import Auditors
 from protocol.run.invitation_link import join_template
 from protocol.run.invitations import MAX_NAME_CHARS
 from protocol.run.membership import why_no_audits
+from protocol.run.records import TrainerRecord
 
 if TYPE_CHECKING:
     from bootstrap.controls import Controls
@@ -39,6 +42,15 @@ def invite(
             "--expires-in",
             metavar="DURATION",
             help="Its peers must leave after this time, such as 12h or 7d [default: never]",
+        ),
+    ] = None,
+    uplink_mbit: Annotated[
+        float | None,
+        typer.Option(
+            "--uplink-mbit",
+            min=0.01,
+            max=1e6,
+            help="Your upload speed in Mbit/s. With --public, it is used to estimate how many volunteers you can feed.",
         ),
     ] = None,
     as_list: Annotated[
@@ -72,6 +84,25 @@ def invite(
         say(*limits)
     if public and controls.file.read().relay:
         say("The run's relay serves this link only if the relay was started with --public.")
+    if public and controls.manifest.train_tokens:
+        say("", *_crowd_limit_lines(controls, uplink_mbit))
+
+
+def _crowd_limit_lines(controls: Controls, uplink_mbit: float | None) -> list[str]:
+    from llm_node.cli.reports.crowd_limits import CrowdLimits
+    from llm_node.results.model_card import verified_peers
+    from node.limits.settings import BYTES_PER_MBIT
+
+    peers = controls.seen_peers()
+    verified = verified_peers(controls.manifest, controls.folder)
+    trainers = (seen.record for seen in peers if isinstance(seen.record, TrainerRecord))
+    return CrowdLimits(
+        manifest=controls.manifest,
+        auditors=Auditors(seen.record for seen in peers if seen.seen_at_s >= time.time() - RECORD_TTL_S),
+        speeds=[record.tokens_per_s for record in trainers if record.peer in verified and record.tokens_per_s >= 0.1],
+        has_mirror=bool(controls.file.read().mirrors),
+        uplink_bytes_per_s=uplink_mbit and uplink_mbit * BYTES_PER_MBIT,
+    ).lines()
 
 
 def _list_invitations(controls: Controls) -> None:

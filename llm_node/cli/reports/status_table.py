@@ -57,6 +57,8 @@ def render_status(document: StatusDocument) -> RenderableType:
     title = Text.assemble((run.name, "bold"), about, (f"  run {run.id[:12]}…", "dim"))
     parts: list[RenderableType] = [title, _swarm_line(document.swarm, run)]
     parts += [Text(f"{document.swarm.ending.text}.")] if document.swarm.ending else []
+    for bottleneck in document.bottlenecks:
+        parts.append(Text(f"Bottleneck: {bottleneck.text}", style="dim" if bottleneck.kind == "none" else "yellow"))
     amendments = document.amendments[-_MAX_AMENDMENTS:]
     parts += [Text(f"amended from round {change.from_round}: {change.text}") for change in amendments]
     parts += [Text(f"! {warning}", style="yellow") for warning in [*document.notices, *document.warnings]]

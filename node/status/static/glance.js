@@ -1,6 +1,6 @@
 // The heading and the four tiles: does the model learn, who trains it, how fast, and for how long. Notices follow them.
 
-import { byId, make, setTexts } from "./dom.js";
+import { byId, make, setChildren, setTexts } from "./dom.js";
 import { count, duration, inWords, loss, percent, speed, whole } from "./format.js";
 
 const DATA = { stdlib: "Python's standard library", files: "text that the organiser chose", local: "their own private text" };
@@ -66,17 +66,25 @@ function timeLeft(status) {
   return [duration(swarm.run_left_s), swarm.training ? note : `${note}, on hold`];
 }
 
-// Commands are between backticks. The list is rebuilt only when it changes, so that screen readers read it once.
+// Commands are between backticks.
+function withCommands(text) {
+  return text.split("`").map((part, i) => (i % 2 ? make("code", "", part) : part));
+}
+
+function drawBottlenecks(bottlenecks) {
+  const box = byId("bottlenecks");
+  setChildren(box, bottlenecks, ({ kind, text }) =>
+    make("p", kind === "none" ? "quiet small" : "notice", make("strong", "", "Bottleneck: "), ...withCommands(text)));
+  box.hidden = bottlenecks.length === 0;
+}
+
+// The list is rebuilt only when it changes, so that screen readers read it once.
 function drawNotices(notices) {
   const box = byId("notices");
   const shown = notices.join("\n");
   if (box.dataset.shown === shown) return;
   box.dataset.shown = shown;
-  box.replaceChildren(...notices.map((text) => {
-    const notice = make("p", "notice", "");
-    notice.append(...text.split("`").map((part, i) => (i % 2 ? make("code", "", part) : part)));
-    return notice;
-  }));
+  box.replaceChildren(...notices.map((text) => make("p", "notice", ...withCommands(text))));
   box.hidden = notices.length === 0;
 }
 
@@ -115,6 +123,7 @@ export function drawGlance(status) {
   byId("run-id").title = `run ${run.id}, published by ${run.organiser}`;
   byId("progress").hidden = swarm.done_fraction === null;
   byId("progress").value = swarm.done_fraction ?? 0;
+  drawBottlenecks(status.bottlenecks);
   drawNotices(status.notices);
   document.title = swarm.heldout_loss === null ? run.name : `${loss(swarm.heldout_loss)} · ${run.name}`;
 }

@@ -24,7 +24,7 @@ import torch
 from torch import Tensor
 
 from bootstrap.creation.new_run import planned_run
-from llm_node.estimate.forecast import _flops_per_token
+from llm_node.estimate.forecast import flops_per_token
 from model.architectures.language_model import LanguageModel
 from model.architectures.layers.precision import Precision
 from model.architectures.transformer import Transformer, enable_activation_checkpointing
@@ -194,7 +194,7 @@ def count(row: StepSetting) -> Figures:
     gradients.compute(sequences)
     torch.nn.utils.clip_grad_norm_(model.parameters(), CLIP_NORM)
     optimizer.step()
-    operations = _flops_per_token(manifest) * len(sequences) * inner.sequence_tokens
+    operations = flops_per_token(manifest) * len(sequences) * inner.sequence_tokens
     num_micro_batches = math.ceil(len(sequences) / size)
     return {
         "launches": meter.num_launches - earlier_launches,

@@ -162,6 +162,9 @@ async def test_while_shards_are_missing_training_goes_on_and_their_data_is_used_
         await asyncio.sleep(60.0)
         shelf.have(*range(NUM_SHARDS))
         assert len(await source.next(1000)) >= EPOCH - SHARD_SEQUENCES
+        assert session.progress.data_wait.value == pytest.approx(0.39, abs=0.01)
+        await asyncio.sleep(600.0)
+        assert session.progress.data_wait.value < 0.01
         assert session.run.facts.ledger.is_used_up
 
 

@@ -431,6 +431,14 @@ async def test_amendments_are_listed_below_the_chart(browser: BrowserContext, fu
         await _shoot(page, "amended")
 
 
+async def test_the_page_names_the_bottleneck(browser: BrowserContext) -> None:
+    document = document_of(record(1, data_wait_fraction=0.4))
+    async with opened(browser, lambda: document) as page:
+        await expect(page.locator("#bottlenecks .notice")).to_contain_text("Bottleneck: Data.")
+        document = document_of(record(1))
+        await expect(page.locator("#bottlenecks .quiet")).to_contain_text("Bottleneck: None")
+
+
 async def test_the_page_tells_verified_peers_from_others(browser: BrowserContext) -> None:
     node = FakeNode()
     node.standing = "untrained"

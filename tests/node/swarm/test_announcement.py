@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from node.swarm.announcement import AnnouncedState
 from protocol.identity import RunId
 from protocol.run.records import (
     MAX_INVITATION_NOTES,
@@ -104,3 +105,15 @@ def test_the_paths_of_a_stage_peer_need_less_room_than_audits(path_length: int) 
     audited.commitment = LARGEST_COMMITMENT
     assert dict(staged.record([]))["paths"][0] == [OWN.peer_id[-4:]] * path_length
     assert len(pack_record(staged.record([]), OWN)) < len(pack_record(audited.record([], LARGEST_VERDICTS), OWN))
+
+
+def test_the_record_says_for_how_long_the_peer_has_been_joining_this_time() -> None:
+    own = announcement()
+
+    def joining_s(state: AnnouncedState, at_s: float) -> float:
+        own.state = state
+        own.unix_time = lambda: 1.7e9 + at_s
+        return of_trainer(own.record([])).joining_s
+
+    assert [joining_s("joining", 0), joining_s("joining", 50), joining_s("training", 60)] == [0, 50, 0]
+    assert [joining_s("joining", 70), joining_s("joining", 75)] == [0, 5]

@@ -67,6 +67,12 @@ def test_only_a_public_invitation_names_the_limits_of_audits(at: str) -> None:
     assert "audit" not in done("invite", at)
 
 
+def test_a_public_invitation_says_how_many_volunteers_the_run_can_take(at: str) -> None:
+    shown = " ".join(done("invite", "--public", "--uplink-mbit=100", at).split())
+    assert "Your uplink has 100 Mbit/s (as given)" in shown
+    assert "can verify about" in shown
+
+
 def test_a_public_invitation_names_the_option_that_the_relay_needs(at: str, home: Path) -> None:
     assert "relay" not in done("invite", "--public", at)
     controls_of(home, None).publish(relay=[f"/ip4/192.0.2.1/tcp/1/p2p/{ORGANISER.peer_id}"])
