@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from statistics import median
 
 from averaging.config import DEFAULT_CONFIG
+from bootstrap.creation.run_data import SHARD_TOKENS
 from kernels import lattice
 from llm_node.estimate.forecast import flops_per_token
 from llm_node.estimate.peer_kinds import PEER_KINDS
@@ -50,12 +51,14 @@ class CrowdLimits:
     uplink_bytes_per_s: float | None = None
 
     def lines(self) -> list[str]:
-        """For a terminal of 80 columns. Commands are not split."""
+        """For a terminal of 80 columns. A command has its own line, because `say` makes it longer."""
         rows = {"Data": self._data(), "Model": self._base_model(), "Audits": self._audits(), "Basis": self._basis()}
         wrapper = textwrap.TextWrapper(80, subsequent_indent=" " * _LABEL_CHARS, break_on_hyphens=False)
         texts = (f"  {label}".ljust(_LABEL_CHARS) + text for label, text in rows.items() if text)
-        lines = (line for text in texts for line in wrapper.wrap(text.replace("`llm-node ", "`llm-node\0")))
-        return ["How many volunteers this run can take, by calculation:", *(line.replace("\0", " ") for line in lines)]
+        lines = [line for text in texts for line in wrapper.wrap(text)]
+        if not self.has_mirror and any("mirror" in line for line in lines):
+            lines.append("`llm-node mirror FOLDER` writes the files for a mirror.")
+        return ["How many volunteers this run can take, by calculation:", *lines]
 
     def _data(self) -> str:
         each = self._tokens_per_s * self._token_bytes
@@ -69,7 +72,7 @@ class CrowdLimits:
         fed = f"feeds about {_volunteers(number)}" if number >= 1 else "cannot feed even one volunteer"
         text = f"Half of your uplink {fed}; each reads {size(3600 * each)} an hour."
         text += f" It sends {passing_on}" if self._is_stored else ""
-        return f"{text} `llm-node mirror` removes this limit, but makes the data public."
+        return f"{text} A mirror on a web server removes this limit, but makes the data public."
 
     def _base_model(self) -> str:
         pretrained = self.manifest.initial_state.pretrained
@@ -99,7 +102,7 @@ class CrowdLimits:
             text += " An audit runs the whole model, so adapters do not make it cheaper."
         gpu_speed = self._audits_per_s(self._compute_s(_GPU.flops) / _AUDIT.max_time_fraction)
         return (
-            f"{text} A trusted peer (`llm-node invite`) with an RTX 3060 adds {_arrivals(gpu_speed)}; up to "
+            f"{text} A trusted peer with an RTX 3060 adds {_arrivals(gpu_speed)}; up to "
             f"{NUM_SURVEYING_PEERS} trusted peers share this work. Unverified training does not count."
         )
 
@@ -120,7 +123,7 @@ class CrowdLimits:
         manifest = self.manifest
         num_bytes: float = lattice.payload_bytes(min(_AUDIT.max_weights, manifest.num_trained))
         if not self._is_stored:
-            shard_bytes = self._data_bytes / max(manifest.data.num_shards, 1)
+            shard_bytes = SHARD_TOKENS * self._token_bytes
             claim_bytes = self._tokens_per_s * manifest.sync.planned_round_s * self._token_bytes
             num_bytes += shard_bytes * min(math.ceil(2 * claim_bytes / shard_bytes), _AUDIT.num_sequences)
         return 1.0 / max(interval_s, num_bytes / (_AUDIT.max_traffic_fraction * manifest.sync.uplink_bytes_per_s))

@@ -44,12 +44,14 @@ def test_adapters_for_8b_need_a_trusted_gpu_and_a_source_of_the_base_model() -> 
     run = run_of(num_shards=100)
     shape = {"hidden_size": 4096, "intermediate_size": 14336, "num_layers": 35, "num_heads": 32, "num_kv_heads": 8}
     pretrained = PretrainedSpec(name="a/b", dtype="bfloat16", blob="00" * 32)
-    changes = {
-        "model": type(run.model).model_validate(run.model.model_dump() | shape),
-        "inner": run.inner.model_copy(update={"lora_rank": 16}),
-        "initial_state": InitialStateSpec(files=["00" * 32], stored_bytes=16 * 10**9, pretrained=pretrained),
-    }
-    text = text_of(run.model_copy(update=changes))
+    state = InitialStateSpec(files=["00" * 32] * 36, stored_bytes=16 * 10**9, pretrained=pretrained)
+    adapted = manifest(
+        model=run.model.model_dump() | shape,
+        data=run.data.model_dump(),
+        inner=run.inner.model_dump() | {"lora_rank": 16},
+        initial_state=state.model_dump(),
+    )
+    text = text_of(adapted)
     assert "Without a GPU, your node can verify one volunteer every 17 h" in text
     assert "adapters do not make it cheaper" in text
     assert "takes your uplink 107 min" in text
