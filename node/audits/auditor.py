@@ -207,10 +207,7 @@ class Auditor:
         for pair in pairs:
             if not self._reputations.is_audit_due(claim.peer):  # another auditor was faster
                 return
-            drop, seconds = await self._compute.timed(model.loss_drops, pair, shift)
-            drops.append(drop)
-            self._budget.measure_pair(seconds)
-            await self._budget.spend_time(seconds)
+            drops.append(await self._in_budget(model.loss_drops, pair, shift, is_pair=True))
         self._count(claim, area_under_curve(*zip(*drops, strict=True)), num_pairs=len(pairs), loss=loss)
 
     def _count(self, claim: Claim, auc: float, *, num_pairs: int, loss: float) -> None:
@@ -231,9 +228,13 @@ class Auditor:
             min_pass_s=MIN_CLAIMS_PER_PASS * max(claim.seconds, renewals_s),
         )
 
-    async def _in_budget(self, function: Callable[..., T], *arguments: object) -> T:
+    async def _in_budget(self, function: Callable[..., T], *arguments: object, is_pair: bool = False) -> T:
+        loop = asyncio.get_running_loop()
+        called_s = loop.time()
         result, seconds = await self._compute.timed(function, *arguments)
-        await self._budget.spend_time(seconds)
+        if is_pair:
+            self._budget.measure_pair(seconds)
+        await self._budget.spend_time(seconds, waited_s=loop.time() - called_s - seconds)
         return result
 
     def _secret_rng(self, purpose: str, subject: str) -> random.Random:

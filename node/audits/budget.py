@@ -102,11 +102,16 @@ class AuditBudget:
         """Note the computing time of one pair of sequences."""
         self._pair_s = _ema(self._pair_s, seconds)
 
-    async def spend_time(self, seconds: float) -> None:
-        """Count this computing time, and rest if that is due."""
-        self._unrested_s += seconds
+    async def spend_time(self, seconds: float, *, waited_s: float) -> None:
+        """Count this computing time, and rest if that is due.
+
+        Args:
+            waited_s: the time until the compute thread was free. It counts as a rest, because a micro-batch can be long.
+        """
+        earned_s = waited_s * self._max_fraction / (1.0 - self._max_fraction)
+        self._unrested_s = min(self._unrested_s, max(self._unrested_s, 0.0) - earned_s) + seconds
         excess_s = self._time.add(seconds, income_per_s=self._fraction) - self._burst_s
-        if self._unrested_s >= CHUNK_S:
+        if max(self._unrested_s, excess_s) >= CHUNK_S:
             min_rest_s = self._unrested_s * (1.0 / self._max_fraction - 1.0)
             self._unrested_s = 0.0
             await asyncio.sleep(max(min_rest_s, excess_s / self._fraction))

@@ -119,6 +119,7 @@ class CrowdObserver:
             f"{_listed(Counter(peer.shown_state for peer in peers))} | page: peers={page.peers} round={page.round} "
             f"done={self.done_fraction():.2f} | trained={self._trained():.2f} duplicates={self._duplicates():.2f} "
             f"verified={sum(map(self.organiser.reputations.is_verified, self._public))} | "
+            f"bottleneck: {_listed(Counter(found.kind for found in self.organiser.status().bottlenecks))} | "
             f"levels: {_listed(Counter(str(peer.node.directory.level) for peer in peers))} | "
             f"results: {_listed(results)} | cpu_s={time.process_time():.0f}"
         )

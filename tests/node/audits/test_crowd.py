@@ -62,6 +62,8 @@ class AuditingNode:
         self.audits = Counter[PeerId]()
         self.busy_s = 0.0
         self.is_cut_off = False
+        self.micro_batch_s = 0.0
+        self._ended_at_s = 0.0
         self._pair_s = audit_s / 24
         model = SimpleNamespace(read_shift=lambda *_: None, loss_drops=loss_drops)
         weights = AuditWeights(
@@ -86,7 +88,8 @@ class AuditingNode:
     async def timed(self, function: Callable[..., object], *arguments: object) -> tuple[object, float]:
         seconds = self._pair_s * (function is loss_drops)
         self.busy_s += seconds
-        await asyncio.sleep(seconds)
+        await asyncio.sleep(seconds + self.micro_batch_s * (now_s() > self._ended_at_s))
+        self._ended_at_s = now_s()
         return function(*arguments), seconds
 
 
@@ -247,6 +250,14 @@ async def test_peers_that_stall_their_uploads_do_not_hold_up_the_queue(crowd: Au
     honest = crowd.arrive(4, after_s=40.0)
     await crowd.live(2)
     assert longest_wait_s(honest) < 60.0
+
+
+@virtual
+async def test_an_audit_does_not_wait_for_a_long_micro_batch_before_each_pair(crowd: AuditedCrowd) -> None:
+    crowd.auditor(24.0).micro_batch_s = 6.0
+    volunteers = crowd.arrive(1)
+    await crowd.live(2)
+    assert 48.0 <= longest_wait_s(volunteers) <= 72.0
 
 
 @virtual
