@@ -57,9 +57,10 @@ class AuditingNode:
         self.resources = Mock(identity=key, unix_time=now_s)
         self.transport = Mock(peer_id=key.peer_id)
         self.transport.traffic.download.bytes_per_s = math.inf
+        self.audits = Counter[PeerId]()
         self.events = SimpleNamespace(detail=lambda _, peer, **fields: self.audits.update([peer]))
         self.newest: dict[PeerId, Claim] = {}
-        self.audits = Counter[PeerId]()
+        self.num_newcomers = 0
         self.busy_s = 0.0
         self.is_cut_off = False
         self.micro_batch_s = 0.0
@@ -104,6 +105,7 @@ class FakeFiles:
 
     def __init__(self, node: AuditingNode, peer: PeerId, *, slot: int) -> None:
         self._volunteer = node.directory.trainers[peer]
+        node.num_newcomers += not node.reputations.uses_updates_of(peer)
         self._stalls = self._volunteer.stalls or node.is_cut_off
 
     async def from_peer(self, *_: object) -> bytes:
@@ -266,9 +268,8 @@ async def test_trusted_auditors_divide_the_newcomers(crowd: AuditedCrowd) -> Non
     volunteers = crowd.arrive(12)
     await crowd.live(1.4)
     assert longest_wait_s(volunteers) < 60.0
-    assert first.audits
-    assert second.audits
-    assert first.busy_s + second.busy_s == pytest.approx(12 * GPU_AUDIT_S)
+    assert 0 < first.num_newcomers < 12
+    assert first.num_newcomers + second.num_newcomers == 12
 
 
 @pytest.mark.parametrize(("is_trusted", "minutes"), [(True, 4), (False, 13)])
