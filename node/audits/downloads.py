@@ -49,6 +49,7 @@ class AuditDownloads:
         throttled_s = max_bytes / max(transport.traffic.download.bytes_per_s, 1.0)
         try:
             store = BlobStore(self._folder, budget=self._node.store.budget)
+            store.spread.bootstrap_node = self._node.facts.bootstrap_node  # the peer may name it as another donor
             async with asyncio.timeout_at(self._deadline_s + throttled_s):
                 await fetch_blob(blob, transport=transport, store=store, donors=[self._peer], max_bytes=max_bytes)
             data = await asyncio.to_thread(store.read, blob)

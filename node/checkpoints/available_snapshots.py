@@ -1,5 +1,6 @@
 """What the directory says about snapshots: which ones are offered, by which nodes, and how far the swarm is."""
 
+import hashlib
 import statistics
 from collections.abc import Mapping
 
@@ -72,12 +73,13 @@ class AvailableSnapshots:
         ]
 
     def holders(self, ref: SnapshotRef) -> list[PeerId]:
-        """The nodes that offer this snapshot, trusted ones first."""
+        """The nodes that offer this snapshot, trusted ones first. Each peer has its own order, which spreads the load."""
         is_trusted = {peer: record.is_trusted for peer, record in self.sources.items() if lists(record, ref)}
         bootstrap = self.run.bootstrap_record
         if self.approved is not None and ref.root == self.approved.root and bootstrap and not bootstrap.wants_state:
             is_trusted[PeerId(bootstrap.peer)] = bootstrap.is_trusted
-        return sorted(is_trusted, key=lambda peer: not is_trusted[peer])
+        order = {peer: hashlib.sha256(f"{self.run.peer}/{peer}".encode()).digest() for peer in is_trusted}
+        return sorted(is_trusted, key=lambda peer: (not is_trusted[peer], order[peer]))
 
     def finishers(self, round: int) -> dict[PeerId, TrainerRecord]:
         """The trainers of this part, and those that have left it with a result or after this many rounds."""

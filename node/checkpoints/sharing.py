@@ -112,11 +112,15 @@ class Sharing:
     def _order(self, round: int) -> list[PeerId]:
         """`drawn_order` of all trainers: first the trusted ones, then the verified ones. Among each, peers with a limited
         rate come last, because a snapshot is as large as two to eight exchanges. An early snapshot comes from the peer
-        on the bootstrap node's machine."""
+        on the bootstrap node's machine. With several buckets, the surveyors come first, because all peers see them.
+        So the whole swarm wants one snapshot, and all its downloaders can help each other."""
+        directory = self._run.directory
+        seen_by_all = directory.surveyors if directory.level else []
 
-        def rank(peer: PeerId, about: TrainerRecord | Announcement, *, is_trusted: bool) -> tuple[bool, int, bool]:
+        def rank(peer: PeerId, about: TrainerRecord | Announcement, *, is_trusted: bool) -> tuple[int, ...]:
             is_preferred = self._is_early(round) and is_organisers_peer(about.certificate)
-            return not is_preferred, self._run.reputations.rank(peer, is_trusted=is_trusted), about.is_throttled
+            trust = self._run.reputations.rank(peer, is_trusted=is_trusted)
+            return not is_preferred, peer not in seen_by_all, trust, about.is_throttled
 
         ranks = {peer: rank(peer, record, is_trusted=record.is_trusted) for peer, record in self._run.replicas.items()}
         ranks[self._peer] = rank(self._peer, self._announcement, is_trusted=self._run.member.is_trusted)

@@ -76,7 +76,7 @@ async def test_snapshots_of_many_keys_that_never_arrive(run: Run, tmp_path: Path
                     FullModelRecord(**member.required_fields(), state="training", round=51, snapshots=offered)
                 )
             swarm.start(tasks, "a", invited=public_ticket(swarm))
-            await check_that_budget_fills(swarm, seconds=8)
+            await check_that_budget_fills(swarm, seconds=28)  # each holder is tried for 4 s
             swarm.stop()
 
 

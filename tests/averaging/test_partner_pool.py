@@ -146,3 +146,13 @@ def test_a_slow_uplink_is_tried_again_when_rounds_get_longer(round_s: float, is_
         capacity.measure([], has_timeouts=True)
     capacity.begin_round(round_s=round_s, pace=1.0)
     assert capacity.is_too_slow == is_too_slow
+
+
+@virtual
+async def test_uploads_of_blobs_are_told_while_an_exchange_is_in_progress() -> None:
+    async with open_swarm(2, network=home_uplinks(), num_bytes=NUM_BYTES) as swarm:
+        meeting = asyncio.create_task(swarm.all_meet(round=0))
+        await asyncio.sleep(7.0)
+        assert swarm.transports[0].traffic.num_exchanges == 1
+        await meeting
+        assert swarm.transports[0].traffic.num_exchanges == 0

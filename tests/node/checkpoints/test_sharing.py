@@ -2,6 +2,9 @@
 
 from collections import Counter
 from pathlib import Path
+from unittest import mock
+
+import pytest
 
 from node.checkpoints.sharing import NUM_KEEPERS, drawn_order
 from node.learners.full_model_learner import FullModelLearner
@@ -43,3 +46,16 @@ async def test_only_the_four_chosen_peers_store_a_snapshot(run: Run, learner: Fu
             assert (ref in scene.snapshots.held) == (peers[0] in keepers)
             kept.append(ref in scene.snapshots.held)
         assert set(kept) == {True, False}
+
+
+@pytest.mark.parametrize("level", [0, 2])
+@virtual
+async def test_with_several_buckets_only_surveyors_publish(
+    run: Run, learner: FullModelLearner, tmp_path: Path, level: int
+) -> None:
+    async with among(run, learner, tmp_path, 2) as scene:
+        await scene.offer({1: []})
+        with mock.patch.multiple(type(scene.session.node.directory), level=level, surveyors=[scene.nodes[1].peer]):
+            for round in range(9, 29):
+                await scene.sharing.after_rounds(range(round, round + 1))
+        assert bool(scene.snapshots.held) == (level == 0)

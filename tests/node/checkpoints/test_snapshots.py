@@ -1,5 +1,6 @@
 """Which snapshots a peer refuses, keeps and deletes."""
 
+import asyncio
 from pathlib import Path
 
 import pytest
@@ -8,8 +9,11 @@ from model.formats.quantized_weights import encode_quantized
 from model.formats.weights import decode_tensors
 from node.checkpoints.snapshots import NUM_KEPT
 from node.learners.full_model_learner import FullModelLearner
+from protocol.blobs.transfer import BLOB_PROTOCOL, BlobReply, BlobRequest
 from protocol.errors import UserError
 from protocol.identity import BlobId
+from protocol.wire.messages import read_message, write_message
+from protocol.wire.transport import Stream
 from tests.node.checkpoints.scenes import among
 from tests.node.runs import Run
 from tests.node.virtual_swarm import reference
@@ -143,3 +147,27 @@ async def test_refusing_a_snapshot_never_deletes_one_that_this_peer_offers(
             reference(9, b"garbage", scene.nodes[1]).model_copy(update={"quantized": own.root}), "bad"
         )
         assert scene.nodes[0].store.has(BlobId(own.root))
+
+
+@pytest.mark.parametrize("has_later_holder", [False, True])
+@virtual
+async def test_a_busy_holder_is_not_asked_for_the_exact_weights_and_a_later_holder_is_used(
+    run: Run, learner: FullModelLearner, tmp_path: Path, has_later_holder: bool
+) -> None:
+    requested = set()
+
+    async def be_busy(stream: Stream) -> None:
+        requested.add((await read_message(stream, BlobRequest)).blob)
+        await write_message(stream, BlobReply(status="busy"))
+
+    async with among(run, learner, tmp_path, 3) as scene:
+        scene.nodes[1].transport.handle(BLOB_PROTOCOL, be_busy)
+        quantized = scene.nodes[2].store.put_chunks(encode_quantized(decode_tensors(scene.weights(1.01))))
+        ref = reference(7, scene.weights(1.01), scene.nodes[1]).model_copy(update={"quantized": quantized})
+        await scene.publish({1: [ref]})
+        downloading = asyncio.create_task(scene.snapshots.download_best())
+        while not (await asyncio.wait([downloading], timeout=20.0))[0]:
+            await scene.publish({1: [ref], 2: [ref] * has_later_holder})
+            await scene.session.node.directory.refresh()
+        assert bool(downloading.result()) == has_later_holder
+        assert requested == {quantized}
