@@ -127,16 +127,17 @@ class Deadlines:
 
     @property
     def download_s(self) -> float:
-        """For a download of one part. Its holder may be sending it to several nodes at the same time."""
+        """For a download of one part whose progress this node cannot see. The uplink may be slow, or shared."""
         return 5 * self.transfer_s
 
     @property
-    def serving_s(self) -> float:
-        """A peer serves its final weights to the others for this long, so that a download can be repeated."""
-        return 2 * self.download_s
+    def stall_s(self) -> float:
+        """A peer stays this long after its last upload of the final weights. The downloader may have to connect again, or
+        finish another download first."""
+        return LONG_PATIENCE_S + self.transfer_s
 
     def public_download_s(self, num_bytes: int) -> float:
-        """For a public peer's snapshot, because the bootstrap node cannot try other snapshots meanwhile."""
+        """For weights from or to public peers, which could otherwise keep a node waiting forever."""
         return SLOW_REPLY_S + max(num_bytes / PUBLIC_BYTES_PER_S, self.download_s)
 
     @property
@@ -165,10 +166,11 @@ class Deadlines:
 
     @property
     def local_losses_s(self) -> float:
-        """In a run on local data, the bootstrap node waits this long for all peers to get the final weights."""
-        return 3 * LONG_PATIENCE_S + self.download_s
+        """In a run on local data, the bootstrap node waits this long for the loss of a peer that is not downloading."""
+        return 3 * LONG_PATIENCE_S + self.transfer_s
 
     @property
     def hand_over_s(self) -> float:
-        """For the approval of the final weights, besides evaluations. One machine may have to send all parts."""
-        return AGREEMENT_S + self.num_parts * self.serving_s + MARGIN_S
+        """For the approval of the final weights, after their last progress and besides evaluations. Each part may first
+        need a download from another peer, and a second attempt."""
+        return AGREEMENT_S + 2 * self.num_parts * self.download_s + MARGIN_S

@@ -76,6 +76,7 @@ class Approval:
         self._control_file = ControlFile(folder, self._manifest)
         self._pins = node.pins
         self._num_rollbacks = 0
+        self._site_downloaded_at_s = -math.inf
 
     @property
     def newest_checked(self) -> Approved | None:
@@ -138,12 +139,16 @@ class Approval:
 
     def _awaits_local_losses(self, final: SnapshotRef) -> bool:
         """Whether a trusted peer may still measure these weights. Peers wait longer than this for the approval."""
-        is_missing = any(
-            record.local_losses.of(final.root) is None if record.local_losses else record.result is None
+        missing = [
+            record
             for record in of_role(FullModelRecord, self._node.directory.trusted_trainers).values()
-        )
+            if (record.local_losses.of(final.root) is None if record.local_losses else record.result is None)
+        ]
+        now_s = asyncio.get_running_loop().time()
+        if any(record.ending == "downloading" for record in missing):
+            self._site_downloaded_at_s = now_s
         limit_s = self._deadlines.local_losses_s + self._patience_s(self._node.directory.trusted_trainers.values())
-        return is_missing and asyncio.get_running_loop().time() < self.downloads.downloaded_at_s + limit_s
+        return bool(missing) and now_s < max(self.downloads.downloaded_at_s, self._site_downloaded_at_s) + limit_s
 
     def _patience_s(self, peers: Iterable[TrainerRecord]) -> float:
         return self._deadlines.evaluation_s(max((record.evaluation_s for record in peers), default=0.0))

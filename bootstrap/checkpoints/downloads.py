@@ -8,6 +8,7 @@ snapshot of about the same round that has a lower loss.
 """
 
 import asyncio
+import functools
 import math
 import secrets
 from collections.abc import Iterable, Iterator
@@ -145,10 +146,22 @@ class SnapshotDownloads:
 
     async def _download_first(self, stage: int, offers: Iterable[OfferedSnapshot]) -> None:
         for offer in offers:
-            if await self._download(offer):
+            is_overtaken = functools.partial(self._is_overtaken, offer.ref, stage, known=self._final_results(stage))
+            is_complete = await self._facts.changes.run_unless(self._download(offer), is_overtaken)
+            if is_complete is None:
+                return
+            if is_complete:
                 self.pending[stage] = offer
                 self.downloaded_at_s = asyncio.get_running_loop().time()
                 return
+
+    def _is_overtaken(self, ref: SnapshotRef, stage: int, *, known: set[SnapshotRef]) -> bool:
+        """All peers wait for the check of final weights, so new ones interrupt the download of a regular snapshot."""
+        return not self._facts.is_final(ref) and bool(self._final_results(stage) - known)
+
+    def _final_results(self, stage: int) -> set[SnapshotRef]:
+        records = (r for r in self._node.directory.trusted_trainers.values() if (r.stage or 0) == stage)
+        return {r.result for r in records if r.result and self._facts.is_final(r.result) and not r.has_diverged}
 
     def _offers(self, stage: int, *, held: SnapshotRef | None) -> Iterator[OfferedSnapshot]:
         """The snapshots of a stage to try, in order: those of trusted peers, the one in the control record, and, if no trusted

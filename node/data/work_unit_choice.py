@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 from node.data.data_order import DataOrder, WorkUnit, permutation
 from node.data.public_order import PublicOrder
 from node.swarm.run_state import RunState
+from protocol.deadlines import SURVEY_S
 from protocol.run.data_plan import DataPlan
 from protocol.run.records import MAX_ROUND, reads_data
 from protocol.run.round_times import RoundTimes
@@ -120,10 +121,10 @@ class WorkUnitChoice:
 
 def earliest_end_round(position: float, times: RoundTimes, *, heartbeat_s: float, level: int) -> int:
     """The smallest number of rounds that can be proposed at this position, with this level of the directory."""
-    notice = END_NOTICE_HEARTBEATS * heartbeat_s / times.length_s(position)
-    notice += times.num_rounds_in(
-        level * times.planned_s
-    )  # a record crosses one level with each visit to the directory
+    notice_s = END_NOTICE_HEARTBEATS * heartbeat_s
+    if level:  # one survey reads the proposal, and the next one takes it to all buckets
+        notice_s += 2 * (SURVEY_S + heartbeat_s)
+    notice = notice_s / times.length_s(position)
     return min(int(position + notice) + 1, MAX_ROUND)
 
 

@@ -9,22 +9,28 @@ from typing import assert_never
 
 from averaging.partner_pool import ExchangeLimits
 from node.checkpoints.best_snapshot import make_final_if_better, may_choose_by_loss, restore_best
-from node.checkpoints.snapshots import Snapshots
+from node.checkpoints.snapshots import Downloaded, Snapshots
 from node.events import EventLog
 from node.peer.ending_facts import EndingFacts
 from node.peer.ending_machine import EndingAction, EndingStep, advance, begin
+from node.peer.ending_progress import EndingProgress
 from node.rounds.divergence import LossHistory, report_divergence
 from node.rounds.loop import RoundLoop
 from node.rounds.partners import report_exchange
 from node.swarm.session import Session
 from node.units import duration, loss_text, peers_text
-from protocol.deadlines import RETRY_S, URGENT_BEAT_S
+from protocol.blobs.transfer import BlobUnavailableError
+from protocol.deadlines import PATIENCE_S, RETRY_S, URGENT_BEAT_S
+from protocol.discovery.buckets import bucket_to_visit
+from protocol.errors import LlmNodeError
 from protocol.helpers.time_account import spending
-from protocol.run.invitations import is_organisers_peer
-from protocol.run.records import EndingActivity
-from protocol.run.sizes import deadlines_of, exchange_plan
+from protocol.run.invitations import is_organisers_peer, machine_of
+from protocol.run.records import EndingActivity, SnapshotRef
+from protocol.run.sizes import deadlines_of, exchange_plan, max_snapshot_bytes
 
 REMINDER_INTERVAL_S = 600.0
+MIN_CROWD = 12
+"""With this many other trainers, a peer makes no extra heartbeats."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -77,7 +83,10 @@ class Ending:
         self._compared: set[tuple[str, bool]] = set()
         """The id of each result that this peer has tried, and whether the run had ended by then."""
         self._was_over = self._run.is_over(self._training.round)
-        self._publishes_at_once = self._run.facts.trained.is_final
+        self._was_final = self._run.facts.trained.is_final
+        self._has_won = False
+        public_s = deadlines_of(session.manifest).public_download_s(max_snapshot_bytes(session.manifest))
+        self._progress = EndingProgress(session.node.store, public_s=public_s)
         if start is EndingStep.LAST_ROUND_DONE:
             session.announcement.ending = "averaging"
             self._round = self._run.facts.total_rounds or self._training.round
@@ -93,6 +102,8 @@ class Ending:
 
     async def advance(self) -> None:
         """Make one transition."""
+        now_s = asyncio.get_running_loop().time()
+        self._progress.update(self._session.announcement.result, has_ended=self._run.facts.has_ended, now_s=now_s)
         facts = self.facts()
         self.state, actions = advance(self.state, facts)
         for action in actions:
@@ -113,6 +124,7 @@ class Ending:
         self._evaluation_s = max(self._evaluation_s, progress.evaluation_s, *reported)
         return EndingFacts(
             now_s=asyncio.get_running_loop().time(),
+            progress_at_s=self._progress.at_s,
             manifest=run.manifest,
             versions=run.facts.versions,
             round=self._round,
@@ -132,13 +144,16 @@ class Ending:
             num_slices=len(self._training.replica.slices),
             rounds_done=progress.rounds_done,
             num_full_averages=self._num_full_averages,
+            is_complete=run.facts.trained.is_complete or not run.facts.ledger.is_complete,
             has_trained=self._has_trained,
             has_diverged=progress.has_diverged,
             has_whole_model=snapshots.learner.has_whole_model,
             has_own_heldout_data=snapshots.learner.has_own_heldout_data,
-            publishes_at_once=self._publishes_at_once,
+            has_won=self._has_won,
+            was_final=self._was_final,
             bootstrap=run.bootstrap_record,
             patience_s=deadlines_of(run.manifest).evaluation_s(self._evaluation_s),
+            has_buckets=any(run.directory.layout.read_levels),
             trainers=trainers,
             finishers=finishers,
             verified=frozenset(filter(run.reputations.is_verified, [run.peer, *trainers])),
@@ -186,16 +201,14 @@ class Ending:
             case EndingAction.HEARTBEAT:
                 await session.node.beat()
             case EndingAction.POLL:
-                if facts.now_s >= self._reported_at_s + REMINDER_INTERVAL_S:
-                    self._report_hand_over(facts)
-                await session.node.beat()
-                await asyncio.sleep(URGENT_BEAT_S)
+                await self._poll(facts)
+            case EndingAction.SURVEY:
+                await self._run.directory.survey()
             case EndingAction.PUBLISH:
                 await self._publish()
             case EndingAction.COMPARE:
                 self._announce("downloading")
-                with session.progress.evaluating():
-                    await self._compare(facts)
+                await self._compare(facts)
                 self._announce("waiting")
             case EndingAction.BEGIN_HAND_OVER:
                 self._report_hand_over(facts)
@@ -203,6 +216,21 @@ class Ending:
                 self._run.facts.cut_off.note_missed_final_model()
             case _:
                 assert_never(action)
+
+    async def _poll(self, facts: EndingFacts) -> None:
+        """Extra heartbeats save a few seconds. That is not worth their traffic in a crowd, or if a transfer takes minutes."""
+        if facts.now_s >= self._reported_at_s + REMINDER_INTERVAL_S:
+            self._report_hand_over(facts)
+        node = self._session.node
+        if (
+            facts.has_buckets
+            or len(facts.trainers) >= MIN_CROWD
+            or deadlines_of(facts.manifest).transfer_s > PATIENCE_S
+        ):
+            await node.beats.wait()
+        else:
+            await node.beat()
+            await asyncio.sleep(URGENT_BEAT_S)
 
     def _announce(self, activity: EndingActivity) -> None:
         if self._was_over:
@@ -231,6 +259,9 @@ class Ending:
         pack = functools.partial(self._training.replica.slice_of(round).pack, round=round, tokens=tokens)
         update = await session.compute.run(spending("averaging")(pack))
         ledger = session.announcement.ledger()
+        if any(self._run.directory.layout.read_levels):
+            own = machine_of(self._run.peer, session.announcement.certificate)
+            await self._run.directory.refresh(extra=bucket_to_visit(manifest.run_id, round, own))
         facts = self.facts()
         round_s = manifest.sync.planned_round_s
         deadline_s = min(facts.now_s + deadlines_of(manifest).final_exchange_s, self.state.deadline_s)
@@ -269,28 +300,48 @@ class Ending:
             await asyncio.sleep(RETRY_S)
 
     async def _compare(self, before: EndingFacts) -> None:
+        ref = before.next_result(self.state.deadline_s)
+        assert ref is not None
+        # This peer may have refused this snapshot during training, when its loss limit was lower. So it checks again.
+        self._snapshots.refused.discard(ref.root)
+        self._compared.add((ref.root, before.has_ended))
+        if (found := await self._download(ref, before)) is not None:
+            with self._session.progress.evaluating():
+                await self._adopt_unless_beaten(found, before)
+
+    async def _download(self, ref: SnapshotRef, before: EndingFacts) -> Downloaded | None:
+        """This stops if the run ends with other weights."""
+        offers = self._snapshots.offers
+        max_loss = before.max_loss(ref, self.state.deadline_s) + self._regained_loss
+        is_vouched = ref == before.approved or bool(before.vouchers(ref))
+
+        def note_progress(error: LlmNodeError) -> None:
+            if is_vouched and isinstance(error, BlobUnavailableError) and error.has_progress:
+                self._progress.at_s = asyncio.get_running_loop().time()
+
+        def is_obsolete() -> bool:
+            return self._run.facts.has_ended and offers.approved is not None and offers.approved.root != ref.root
+
+        # The holders may leave during the download, once the organiser has a copy.
+        download = self._snapshots.download(
+            ref, lambda: offers.holders(ref), max_loss=lambda: max_loss, on_failure=note_progress
+        )
+        return await self._run.facts.changes.run_unless(download, is_obsolete)
+
+    async def _adopt_unless_beaten(self, found: Downloaded, before: EndingFacts) -> None:
         session = self._session
         snapshots = self._snapshots
         deadline_s = self.state.deadline_s
-        ref = before.next_result(deadline_s)
-        assert ref is not None
+        ref = found.ref
         is_approved = ref == before.approved
         vouchers = before.vouchers(ref)
-        max_loss = before.max_loss(ref, deadline_s) + self._regained_loss
-        # This peer may have refused this snapshot during training, when its loss limit was lower. So it checks again.
-        snapshots.refused.discard(ref.root)
-        self._compared.add((ref.root, before.has_ended))
-        # The holders may leave during the download, once the organiser has a copy.
-        found = await snapshots.download(ref, lambda: snapshots.offers.holders(ref), max_loss=lambda: max_loss)
-        if found is None:
-            return
         if make_final_if_better(snapshots, node=session.node, final=found, loss=self.loss):
             await self._finalize()
         if not (is_approved or vouchers) and not await session.compute.run(self._training.is_near, found.weights):
             snapshots.refuse(ref, "no trusted peer vouches for them, and they are far from the weights of this peer")
         elif self.facts().keeps_own(ref, loss=found.loss, is_approved=is_approved, deadline_s=deadline_s):
             snapshots.beaten.add(ref.root)
-            self._publishes_at_once = True
+            self._has_won = True
         else:
             await snapshots.adopt(found, round=self._round)
             session.progress.round = self._round

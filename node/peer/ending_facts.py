@@ -26,6 +26,7 @@ class EndingFacts:
     """The input of the state machine. An argument `deadline_s` is that of its state."""
 
     now_s: float
+    progress_at_s: float  # when a transfer of a result last advanced (ending_progress.py)
 
     # the run
     manifest: Manifest
@@ -49,15 +50,18 @@ class EndingFacts:
     num_slices: int
     rounds_done: int
     num_full_averages: int  # exchanges in a row, after the last round, in which no update was scaled down
+    is_complete: bool  # its weights have enough of the swarm's training to become final
     has_trained: bool
     has_diverged: bool
     has_whole_model: bool
     has_own_heldout_data: bool
-    publishes_at_once: bool  # its weights have won against a result, or were final before and may be the approved ones
+    has_won: bool  # its weights have won against a result
+    was_final: bool  # they were final when this peer started, and may be the approved ones
 
     # the other nodes
     bootstrap: BootstrapRecord | None  # None while that node is offline
     patience_s: float  # `Deadlines.evaluation_s` for the slowest of this peer and the trusted nodes; it never falls
+    has_buckets: bool  # the directory has several, so this peer may see only some of the others
     trainers: Mapping[PeerId, TrainerRecord]
     finishers: Mapping[PeerId, TrainerRecord]  # the trainers, and those that have left after the last round
     verified: frozenset[PeerId]  # this peer may be among them
@@ -85,7 +89,7 @@ class EndingFacts:
         """Those for the averaging after the last round. Trusted and public peers do not mix, because without training
         nothing shows whether the update of a public peer is useful."""
         is_trusted = self.member.is_trusted
-        return {peer: r for peer, r in self.trainers.items() if r.is_trusted == is_trusted and not claims_final(r)}
+        return {peer: r for peer, r in self.trainers.items() if r.is_trusted == is_trusted and not has_averaged(r)}
 
     def candidates(self, round: int) -> dict[PeerId, TrainerRecord]:
         """The partners for one exchange of that averaging. Only the first waits for stragglers, unless all are late."""
@@ -224,3 +228,8 @@ class EndingFacts:
 def claims_final(record: TrainerRecord) -> bool:
     """Whether a peer says that its weights are final."""
     return record.ledger is not None and record.ledger.is_final
+
+
+def has_averaged(record: TrainerRecord) -> bool:
+    """Whether a peer is done with the averaging after the last round."""
+    return claims_final(record) or record.ending in ("waiting", "downloading")

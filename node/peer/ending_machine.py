@@ -6,13 +6,13 @@
 The trusted peer that reports the lowest loss publishes its weights as its *result*. If it does not, the next one does.
 The others adopt this result, unless their own weights win against it. Then they publish those. All stay until the
 bootstrap node has approved a final model, and adopt that one. It may be an earlier checkpoint.
-
+In a swarm with several buckets, a peer reads all of them before it publishes, so that the whole swarm has one result.
 The lower path is for a peer that stops training before the run is over (stopped_script.py). Its result is not final.
 
 `advance` takes the first row of TRANSITIONS whose condition holds. ending_facts.py has its input, and ending.py
 performs its actions. Every loop has a deadline, except that MIXING lasts as long as other peers train.
-Deadlines are checked between two actions, so a download or a full disk can delay the end.
-Measuring the loss of a large model can take hours, so the hand-over grows with the times that the nodes report for that.
+Deadlines count from the last progress of a transfer (ending_progress.py), and grow with the times that the nodes report
+for an evaluation. They are checked between two actions, so a download or a full disk can delay the end.
 """
 
 import math
@@ -21,14 +21,18 @@ from dataclasses import dataclass, replace
 from enum import Enum, auto
 
 from node.checkpoints.sharing import drawn_order
-from node.peer.ending_facts import EndingFacts, claims_final
-from protocol.deadlines import AGREEMENT_S
+from node.peer.ending_facts import EndingFacts, claims_final, has_averaged
+from protocol.deadlines import AGREEMENT_S, PATIENCE_S
 from protocol.identity import PeerId
 from protocol.run.invitations import is_organisers_peer
 from protocol.run.manifest import Manifest
 from protocol.run.model_version import loss_tolerance
 from protocol.run.records import TrainerRecord
-from protocol.run.sizes import deadlines_of
+from protocol.run.sizes import deadlines_of, exchange_plan
+
+VARIANCE_REDUCTION = 64
+"""The final averaging shrinks the variance between the replicas by about this factor.
+That takes equally long in a swarm of any size."""
 
 
 class EndingStep(Enum):
@@ -58,6 +62,7 @@ class EndingAction(Enum):
     FINALIZE = auto()  # keep the weights, their EMA or the best snapshot, and mark them if they are final
     HEARTBEAT = auto()
     POLL = auto()  # a heartbeat, and then a pause
+    SURVEY = auto()  # read all buckets of the directory; a trusted peer also puts its record there
     PUBLISH = auto()
     COMPARE = auto()  # download `next_result`, and adopt it unless this peer's weights win
     SKIP_PUBLISHER = auto()  # give the next peer its turn
@@ -79,6 +84,8 @@ class EndingState:
     """`rounds_done` when a trusted peer last trained."""
     exchanges: range = range(0)
     """The rounds of the averaging that have not begun."""
+    surveyed_at_s: float = -math.inf
+    has_published: bool = False
     skipped: frozenset[PeerId] = frozenset()
     """The publishers that have let their turn pass."""
     skips_unverified: bool = False
@@ -120,9 +127,19 @@ def _should_average(state: EndingState, facts: EndingFacts) -> bool:
 
 
 def _should_exchange(state: EndingState, facts: EndingFacts) -> bool:
-    """Two peers have their mean after one full average of each slice."""
-    has_mean = len(facts.partners) == 1 and facts.num_full_averages >= facts.num_slices
-    return bool(state.exchanges and facts.partners) and not has_mean and facts.is_over and _has_time(state, facts)
+    is_useful = facts.is_over and (facts.member.is_trusted or not facts.has_final_model)
+    has_work = bool(state.exchanges and facts.partners) and not _is_near_mean(state, facts)
+    return is_useful and has_work and _has_time(state, facts)
+
+
+def _is_near_mean(state: EndingState, facts: EndingFacts) -> bool:
+    """Two peers have their mean after one full average of each slice. Otherwise an average with n partners divides the
+    variance by about n + 1."""
+    if len(facts.partners) == 1 and facts.num_full_averages >= facts.num_slices:
+        return True
+    num_periods = (state.exchanges.start - facts.round) // facts.num_slices
+    reduction = math.pow(1 + exchange_plan(facts.manifest).num_needed_partners, num_periods)
+    return facts.is_complete and reduction >= VARIANCE_REDUCTION
 
 
 def _needs_no_common_model(state: EndingState, facts: EndingFacts) -> bool:
@@ -137,9 +154,21 @@ def _has_run_changed(state: EndingState, facts: EndingFacts) -> bool:
 def _should_publish(state: EndingState, facts: EndingFacts) -> bool:
     if facts.result is not None or not facts.may_publish:
         return False
-    is_own_turn = facts.has_ended or publisher(state, facts) == facts.peer
-    compares_first = _sees_other_result(state, facts) and _has_time(state, facts)
-    return facts.publishes_at_once or (is_own_turn and not compares_first)
+    if facts.has_won or (facts.was_final and facts.has_ended):
+        return True
+    is_own_turn = facts.was_final or facts.has_ended or publisher(state, facts) == facts.peer
+    compares_first = _sees_other_result(state, facts) and (facts.has_ended or _has_time(state, facts))
+    return is_own_turn and not compares_first
+
+
+def _should_survey(state: EndingState, facts: EndingFacts) -> bool:
+    """Before it publishes, a peer looks for a better publisher in the other buckets. Afterwards it looks for rival results,
+    unless it is a public peer whose result only the bootstrap node would download."""
+    if not facts.has_buckets or facts.has_ended or facts.now_s < state.surveyed_at_s + PATIENCE_S:
+        return False
+    if facts.result is None:
+        return _should_publish(state, facts)
+    return state.has_published and (facts.member.is_trusted or facts.bootstrap is None)
 
 
 def _sees_other_result(state: EndingState, facts: EndingFacts) -> bool:
@@ -151,7 +180,7 @@ def _has_result(state: EndingState, facts: EndingFacts) -> bool:
 
 
 def _has_time(state: EndingState, facts: EndingFacts) -> bool:
-    return facts.now_s < state.deadline_s
+    return facts.now_s < max(state.deadline_s, facts.progress_at_s + deadlines_of(facts.manifest).turn_s)
 
 
 def _is_turn_of_another(state: EndingState, facts: EndingFacts) -> bool:
@@ -167,17 +196,22 @@ def _expects_no_result(state: EndingState, facts: EndingFacts) -> bool:
 
 def _is_time_to_leave(state: EndingState, facts: EndingFacts) -> bool:
     """The bootstrap node may first wait for the peers' evaluations, and then make its own."""
-    return facts.now_s >= state.leave_at_s + 2 * facts.patience_s
+    leave_at_s = max(state.leave_at_s, facts.progress_at_s + deadlines_of(facts.manifest).hand_over_s)
+    return facts.now_s >= leave_at_s + 2 * facts.patience_s
 
 
 def _is_needed_by_peers(state: EndingState, facts: EndingFacts) -> bool:
-    """Another peer lacks this peer's result, and still has time to download it."""
-    limit_s = deadlines_of(facts.manifest).serving_s + (0.0 if facts.has_ended else facts.patience_s)
-    if not facts.run_has_averaging or facts.now_s >= state.deadline_s + limit_s:
+    """Another peer lacks this peer's result, and is downloading it or may still begin to."""
+    if not facts.run_has_averaging:
         return False
-    # Once the bootstrap node has the model, public peers can get it there, and cannot hold up this peer.
-    others = facts.trusted_trainers if facts.has_ended or not facts.was_over else facts.trainers.values()
-    return any(not facts.is_own_result(record.result) for record in others if facts.was_over or record.is_done)
+    lacking = [
+        r for r in facts.trainers.values() if not facts.is_own_result(r.result) and (facts.was_over or r.is_done)
+    ]
+    if any(record.is_trusted or (facts.was_over and not facts.has_ended) for record in lacking):
+        until_s = max(state.deadline_s, facts.progress_at_s + deadlines_of(facts.manifest).stall_s)
+        return facts.now_s < until_s + (0.0 if facts.has_ended else facts.patience_s)
+    # Public peers can also get the model from the bootstrap node, and those in other buckets from their neighbours.
+    return facts.was_over and bool(lacking or facts.has_buckets) and facts.now_s < facts.progress_at_s + PATIENCE_S
 
 
 def _is_result_settled(state: EndingState, facts: EndingFacts) -> bool:
@@ -225,6 +259,7 @@ TRANSITIONS: dict[EndingStep, list[_Row]] = {
     ],
     EndingStep.CHOOSING: [
         (_has_run_changed, [], EndingStep.LEAVING),
+        (_should_survey, [EndingAction.SURVEY], EndingStep.CHOOSING),
         (_should_publish, [EndingAction.PUBLISH], EndingStep.WAITING),
         (_sees_other_result, [EndingAction.COMPARE], EndingStep.WAITING),
         (_expects_no_result, [], EndingStep.LEAVING),
@@ -239,6 +274,7 @@ TRANSITIONS: dict[EndingStep, list[_Row]] = {
     EndingStep.HANDING_OVER: [
         (_has_run_changed, [], EndingStep.LEAVING),
         (_is_time_to_leave, [], EndingStep.LEAVING),
+        (_should_survey, [EndingAction.SURVEY], EndingStep.HANDING_OVER),
         (_should_publish, [EndingAction.PUBLISH, EndingAction.POLL], EndingStep.HANDING_OVER),
         (_sees_other_result, [EndingAction.COMPARE, EndingAction.POLL], EndingStep.HANDING_OVER),
         (_expects_no_result, [], EndingStep.LEAVING),
@@ -284,6 +320,10 @@ def _after(action: EndingAction, state: EndingState, facts: EndingFacts) -> Endi
             return replace(state, deadline_s=state.deadline_s + deadlines.turn_s)
         case EndingAction.HEARTBEAT:  # FINALIZE may have taken longer than the first turn
             return replace(state, deadline_s=max(state.deadline_s, facts.now_s + deadlines.turn_s))
+        case EndingAction.SURVEY:
+            return replace(state, surveyed_at_s=facts.now_s)
+        case EndingAction.PUBLISH:
+            return replace(state, has_published=True, surveyed_at_s=-math.inf)
         case EndingAction.SKIP_PUBLISHER:
             return replace(_without_publisher(state, facts), deadline_s=facts.now_s + deadlines.turn_s)
         case EndingAction.BEGIN_HAND_OVER:
@@ -312,6 +352,8 @@ def publisher(state: EndingState, facts: EndingFacts) -> PeerId | None:
 
 def _ranked_record(record: TrainerRecord, facts: EndingFacts) -> float:
     """The organiser's peer keeps the first turn until it reports its final loss, because earlier losses are higher."""
+    if record.is_trusted and has_averaged(record) and not claims_final(record):
+        return math.inf  # it cannot publish
     is_preferred = is_organisers_peer(record.certificate)
     is_loss_old = record.heldout_round is not None and record.heldout_round < facts.round
     if is_preferred and is_loss_old and facts.was_over and not claims_final(record):

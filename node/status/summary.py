@@ -230,7 +230,7 @@ class _DocumentBuilder:
             round=self._round,
             round_left_s=round_left_s,
             run_left_s=0.0 if self._facts.has_ended else run_left_s,
-            done_fraction=1.0 if ending else self._done_fraction(),
+            done_fraction=self._done_fraction(),
             epochs=self._facts.ledger.epochs if self._manifest.counts_epochs else None,
             tokens_per_s=self._tokens_per_s(),
             tokens=self._tokens(),

@@ -246,12 +246,13 @@ class RunState:
     def is_end_agreed(self) -> bool:
         """Whether the data is used up, and all trusted trainers list the same last round, so that it cannot change any more.
 
-        The remaining rounds then end at once. A peer of a large swarm sees only some trainers, so it follows the clock.
+        The remaining rounds then end at once. The surveyors stand for the other buckets, because they see all proposals.
         """
         directory = self.directory
-        if not self.facts.ledger.last_round or directory.level:
+        if not self.facts.ledger.last_round:
             return False
-        ledgers = [record.ledger for record in directory.trusted_trainers.values()]
+        asked = {*directory.neighbours, *directory.surveyors}
+        ledgers = [record.ledger for peer, record in directory.trusted_trainers.items() if peer in asked]
         return all(ledger is not None and ledger.last_round == self.facts.ledger.last_round for ledger in ledgers)
 
     def lowest_site_loss(self, own: float) -> float:

@@ -369,11 +369,11 @@ class Directory:
         return self.peers
 
     async def survey(self) -> None:
-        """Read all buckets that a heartbeat leaves out, and publish our last record there."""
+        """Read all buckets that a heartbeat leaves out. A trusted node also publishes its last record there."""
         loop = asyncio.get_running_loop()
         buckets = set(self.layout.all_buckets(loop.time())) - self._own_buckets(self.layout.published_levels)
         if buckets and (own := self.own_record) is not None:
-            await asyncio.gather(self._store(own, buckets), self._update_from(buckets))
+            await asyncio.gather(self._store(own, buckets if own.is_trusted else ()), self._update_from(buckets))
         self._surveyed_at_s = loop.time()
 
     async def publish_census(

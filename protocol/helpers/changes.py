@@ -8,6 +8,9 @@ Unlike asyncio.Condition, this has no lock, so plain functions can notify.
 import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine
+from typing import Any, TypeVar
+
+T = TypeVar("T")
 
 
 class Changes:
@@ -41,3 +44,22 @@ class Changes:
         if self._next is None:
             self._next = asyncio.Event()
         return self._next
+
+    async def run_unless(self, work: Coroutine[Any, Any, T], is_obsolete: Callable[[], bool]) -> T | None:
+        """The result of `work`. If `is_obsolete` holds first, `work` is cancelled, and the result is None."""
+
+        async def interrupt() -> None:
+            await self.until(is_obsolete)
+            scope.reschedule(0.0)
+
+        try:
+            async with asyncio.timeout(None) as scope:
+                watcher = asyncio.create_task(interrupt())
+                try:
+                    return await work
+                finally:
+                    watcher.cancel()
+        except TimeoutError:
+            if not scope.expired():
+                raise
+        return None

@@ -98,15 +98,11 @@ def test_the_final_averaging_has_time_for_every_slice(planned: Manifest) -> None
 
 def test_a_snapshot_is_offered_until_it_is_downloaded(planned: Manifest) -> None:
     assert fixed.SPREAD_S + deadlines_of(planned).download_s < snapshot_interval_s(planned)
-    assert download_s(planned) < deadlines_of(planned).download_s < deadlines_of(planned).serving_s
+    assert download_s(planned) < deadlines_of(planned).download_s
 
 
 def test_a_public_peer_with_the_typical_uplink_can_deliver_a_snapshot(planned: Manifest) -> None:
     assert download_s(planned) < deadlines_of(planned).public_download_s(max_snapshot_bytes(planned))
-
-
-def test_peers_can_download_the_final_weights_before_their_local_losses_are_due(planned: Manifest) -> None:
-    assert fixed.AGREEMENT_S + download_s(planned) < deadlines_of(planned).local_losses_s
 
 
 def test_peers_wait_longer_for_the_approval_than_the_bootstrap_node_waits_for_them(planned: Manifest) -> None:

@@ -56,7 +56,11 @@ FACTS = EndingFacts(
     is_organisers_peer=False,
     num_full_averages=0,
     control_number=0,
-    publishes_at_once=False,
+    has_won=False,
+    was_final=False,
+    is_complete=True,
+    has_buckets=False,
+    progress_at_s=-math.inf,
     bootstrap=as_role(BootstrapRecord, record(ORGANISER)),
     patience_s=0.0,
     trainers={},
@@ -81,6 +85,8 @@ def others(*numbers: int, is_public: bool = False, invited_as: str = "friends", 
 
 NOT_FINAL: Changes = {"ledger": LedgerState(start=100)}
 LATE: Changes = {"now_s": TURN_S}
+BUCKETS: Changes = {"has_buckets": True}
+PROGRESS: Changes = {"now_s": 3 * TURN_S, "progress_at_s": 3 * TURN_S - 1}
 NO_AVERAGING: Changes = {"manifest": manifest(sync={"partners": 0})}
 PUBLIC: Changes = {"member": Member(invitation="own", is_trusted=False)}
 PUBLISHED: Changes = {"result": OWN}
@@ -109,13 +115,23 @@ CASES: list[tuple[str, Changes, str, str]] = [
     ("AVERAGING", others(1, 2) | {"num_full_averages": 1}, "EXCHANGE", "AVERAGING"),
     ("AVERAGING", others(1) | LATE, "FINALIZE", "READY"),
     ("AVERAGING", others(1, ledger=FINAL), "FINALIZE", "READY"),
+    ("AVERAGING", others(1, 2) | {"round": 6}, "EXCHANGE", "AVERAGING"),
+    ("AVERAGING", others(1, 2) | {"round": 5}, "FINALIZE", "READY"),
+    ("AVERAGING", others(1, 2) | {"round": 5, "is_complete": False}, "EXCHANGE", "AVERAGING"),
+    ("AVERAGING", PUBLIC | others(1, is_public=True) | {"has_final_model": True}, "FINALIZE", "READY"),
     ("READY", {}, "HEARTBEAT", "CHOOSING"),
     ("READY", NO_AVERAGING, "", "DONE"),
     ("READY", NO_AVERAGING | {"has_whole_model": False}, "HEARTBEAT", "CHOOSING"),
     ("CHOOSING", {"is_over": False}, "", "LEAVING"),
     ("CHOOSING", {}, "PUBLISH", "WAITING"),
     ("CHOOSING", others(1), "", "WAITING"),
-    ("CHOOSING", others(1) | {"publishes_at_once": True}, "PUBLISH", "WAITING"),
+    ("CHOOSING", others(1) | {"has_won": True}, "PUBLISH", "WAITING"),
+    ("CHOOSING", others(1) | {"was_final": True}, "PUBLISH", "WAITING"),
+    ("CHOOSING", others(1, result=OTHER) | {"was_final": True}, "COMPARE", "WAITING"),
+    ("CHOOSING", LATE | {"approved": OTHER, "has_ended": True}, "COMPARE", "WAITING"),
+    ("CHOOSING", others(1, ending="waiting"), "PUBLISH", "WAITING"),
+    ("CHOOSING", BUCKETS, "SURVEY", "CHOOSING"),
+    ("CHOOSING", BUCKETS | others(1), "", "WAITING"),
     ("CHOOSING", others(1) | {"is_organisers_peer": True}, "", "WAITING"),
     ("CHOOSING", others(1) | {"is_organisers_peer": True, "reported_loss": 0.105}, "PUBLISH", "WAITING"),
     ("CHOOSING", others(1, invited_as=OWN_NAME) | {"reported_loss": 0.095}, "", "WAITING"),
@@ -136,6 +152,13 @@ CASES: list[tuple[str, Changes, str, str]] = [
     ("WAITING", others(1), "POLL", "CHOOSING"),
     ("WAITING", others(1) | LATE, "SKIP_PUBLISHER POLL", "CHOOSING"),
     ("WAITING", LATE, "BEGIN_HAND_OVER POLL", "HANDING_OVER"),
+    ("WAITING", others(1) | PROGRESS, "POLL", "CHOOSING"),
+    ("HANDING_OVER", BUCKETS, "SURVEY", "HANDING_OVER"),
+    ("HANDING_OVER", PUBLISHED | PROGRESS, "POLL", "HANDING_OVER"),
+    ("HANDING_OVER", APPROVED | PROGRESS, "", "LEAVING"),
+    ("HANDING_OVER", APPROVED | PROGRESS | BUCKETS, "POLL", "HANDING_OVER"),
+    ("HANDING_OVER", APPROVED | PROGRESS | others(1), "POLL", "HANDING_OVER"),
+    ("HANDING_OVER", APPROVED | PROGRESS | others(1, is_public=True), "POLL", "HANDING_OVER"),
     ("HANDING_OVER", {}, "PUBLISH POLL", "HANDING_OVER"),
     ("HANDING_OVER", NOT_FINAL, "", "LEAVING"),
     ("HANDING_OVER", PUBLISHED, "POLL", "HANDING_OVER"),
@@ -189,6 +212,7 @@ def test_the_end_comes_in_bounded_time_even_if_no_action_has_an_effect(step: End
         # One turn for the averaging, and one for each peer.
         num_turns = 1 + len({peer for facts in choices for peer in (facts.peer, *facts.trainers)})
         limit_s = num_turns * TURN_S + deadlines_of(MANIFEST).hand_over_s + 2 * pause_s
+        limit_s += max(0.0, *(facts.progress_at_s for facts in choices))
         state = state_in(step.name)
         num_pauses = 0
         for _ in range(100):

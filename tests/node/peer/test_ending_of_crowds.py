@@ -1,0 +1,79 @@
+"""The ending with several buckets, and with transfers that take much longer than planned."""
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from bootstrap.checkpoints.downloads import OfferedSnapshot, SnapshotDownloads
+from node.rounds.training_state import TrainingState
+from protocol.run.sizes import deadlines_of
+from tests.bootstrap.stories import STEP_S, public_ticket, story, swarm_of
+from tests.node.peer.outcomes import assert_one_model
+from tests.node.runs import Run
+from tests.protocol.samples import stall, virtual
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_trusted", [True, False])
+@virtual
+async def test_all_buckets_end_with_one_model_without_the_organiser(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_trusted: bool
+) -> None:
+    """Without a trusted node, the peers keep the levels of the last census."""
+    monkeypatch.setattr("protocol.discovery.buckets.BUCKET_RECORDS", 2)
+    monkeypatch.setattr("protocol.discovery.buckets.MIN_NEIGHBOURS", 0)
+    monkeypatch.setattr("protocol.discovery.directory.NUM_SURVEYING_PEERS", 1)
+    monkeypatch.setattr("node.peer.ending.bucket_to_visit", lambda *_: None)
+    monkeypatch.setattr("node.rounds.loop.bucket_to_visit", lambda *_: None)  # a large swarm has too many to visit
+    monkeypatch.setattr(TrainingState, "is_near", lambda *_: True)
+    swarm = swarm_of(run, tmp_path, total_rounds=5, sync__round_s=30.0)
+    names = "abcdef"
+    async with story() as tasks, swarm.organiser():
+        swarm.start(tasks, *names, step_s=15.0, invited=None if is_trusted else public_ticket(swarm))
+        await asyncio.sleep(40.0)
+    assert all(any(swarm.peers[name].node.directory.layout.read_levels) for name in names)
+    assert_one_model(swarm, *names)
+    published = [event for name in names for event in swarm.events(name, "snapshot_published") if event["round"] == 5]
+    assert len(published) == 1
+
+
+@pytest.mark.slow
+@virtual
+async def test_the_only_holder_stays_during_a_slow_upload(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    swarm = swarm_of(run, tmp_path, total_rounds=1)
+    download = SnapshotDownloads._download
+
+    async def slowly(self: SnapshotDownloads, offer: OfferedSnapshot) -> bool:
+        """A tiny model has only one leaf, so the progress is faked."""
+        for num_bytes in range(3 * offer.ref.ledger.is_final):
+            await asyncio.sleep(deadlines_of(swarm.signed.manifest).hand_over_s / 2)
+            for upload in swarm.peers["a"].node.store.uploads.values():
+                upload["organiser"] = 1 + num_bytes
+        return await download(self, offer)
+
+    monkeypatch.setattr(SnapshotDownloads, "_download", slowly)
+    async with swarm.organiser():
+        assert (await swarm.live("a", step_s=STEP_S)).is_approved
+
+
+@virtual
+async def test_final_weights_interrupt_the_download_of_an_older_snapshot(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    download = SnapshotDownloads._download
+    stalled = []
+
+    async def only_final(self: SnapshotDownloads, offer: OfferedSnapshot) -> bool:
+        if not offer.ref.ledger.is_final:
+            stalled.append(offer)
+            await stall(offer)
+        return await download(self, offer)
+
+    monkeypatch.setattr(SnapshotDownloads, "_download", only_final)
+    swarm = swarm_of(run, tmp_path, total_rounds=3)
+    async with swarm.organiser():
+        assert (await swarm.live("a", step_s=STEP_S)).is_approved
+    assert stalled

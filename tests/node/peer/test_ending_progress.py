@@ -1,0 +1,23 @@
+"""Which uploads keep a peer online at the end of a run."""
+
+from unittest.mock import Mock
+
+from node.peer.ending_progress import EndingProgress
+from protocol.run.records import SnapshotRef
+
+RESULT = SnapshotRef(round=9, root="aa" * 32)
+
+
+def test_public_downloaders_count_for_a_limited_time_and_trusted_ones_while_they_advance() -> None:
+    store = Mock(uploads={})
+    store.spread.idle_s.return_value = 1.0  # some peer keeps asking
+    progress = EndingProgress(store, public_s=100.0)
+
+    def last_progress_s(now_s: float, result: SnapshotRef = RESULT) -> float:
+        progress.update(result, has_ended=False, now_s=now_s)
+        return progress.at_s
+
+    assert [last_progress_s(now_s) for now_s in (0.0, 50.0, 500.0)] == [0.0, 49.0, 100.0]
+    store.uploads[RESULT.root]["trusted"] = 1
+    assert [last_progress_s(now_s) for now_s in (600.0, 700.0)] == [600.0, 600.0]
+    assert last_progress_s(800.0, SnapshotRef(round=9, root="bb" * 32)) == 600.0
