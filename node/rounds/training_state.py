@@ -263,8 +263,11 @@ class TrainingState:
         """Whether quantization to 8 bits would change each slice by no more than its usual distance to a partner. It would
         change them more if the learning rate is small, as in most fine-tunes and near the end of a run."""
         # A new peer has not packed all slices yet.
-        known = [part for part in self.replica.slices if part.usual_distance]
-        return bool(known) and all(quantization_error(part.base) <= part.usual_distance for part in known)
+        if known := [part for part in self.replica.slices if part.usual_distance]:
+            return all(quantization_error(part.base) <= part.usual_distance for part in known)
+        # It has packed no training at all, but its steps since then show how fast the weights move.
+        first = self.replica.slices[0]
+        return quantization_error(first.base) <= float(torch.dist(first.theta.cpu().float(), first.base))
 
     def distance(self, weights: Mapping[str, Tensor]) -> float:
         """The relative distance of `weights` from our own after the last round: ‖weights − own‖ / ‖own‖."""

@@ -98,7 +98,7 @@ class Spread:
         return asyncio.get_running_loop().time() - at_s
 
     def _tracked(self, blob: BlobId) -> _TrackedBlob:
-        tracked = self._blobs[blob] = self._blobs.pop(blob, None) or _TrackedBlob()
+        tracked = self._blobs[blob] = self._blobs.pop(blob) if blob in self._blobs else _TrackedBlob()
         if len(self._blobs) > MAX_BLOBS:
             del self._blobs[next(iter(self._blobs))]
         return tracked

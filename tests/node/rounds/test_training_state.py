@@ -183,3 +183,13 @@ def test_weights_that_diverge_after_the_last_exchange_are_discarded(learner: Ful
     learner.state.end_training()
     assert torch.equal(learner.flat.theta, before)
     assert torch.equal(learner.state.result, before)
+
+
+@pytest.mark.parametrize("lr", [1e-2, 1e-6])
+def test_a_peer_that_has_packed_no_training_judges_quantization_by_its_first_steps(tmp_path: Path, lr: float) -> None:
+    signed, store = tiny_run(tmp_path, inner__lr=lr)
+    learner = learner_of(signed.manifest, store)
+    learner.state.apply(learner.state.end_round(1), [])
+    assert not learner.state.tolerates_quantization()
+    step(learner, batches_of(signed.manifest, store))
+    assert learner.state.tolerates_quantization() == (lr == 1e-2)
