@@ -53,6 +53,8 @@ REFRESH_S = 3 * HEARTBEAT_S + 1.0
 """The interval of regular work that would cost too much at every heartbeat."""
 SURVEY_S = 3 * HEARTBEAT_S - 1.0
 """A few nodes read all buckets of the directory at every third heartbeat, and one publishes a census."""
+LEASE_S = 15 * HEARTBEAT_S
+"""A peer asks for work units this long before it needs them: for its record, a survey, the census and the download."""
 OVERDUE_S = 3 * HEARTBEAT_S + 1.0
 """A node that is missing for this long has not just lost a record."""
 AGREEMENT_S = 4 * HEARTBEAT_S

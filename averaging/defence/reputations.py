@@ -151,6 +151,13 @@ class Reputations:
         own = self._identity.peer_id
         return self.is_trusted or self._is_enough(self._decisive(self._shared(own), self._of(peer).about_us), own)
 
+    def max_tokens_since(self, peer: str, since_s: float) -> float:
+        """The most tokens that are believed of this peer from a Unix time until now, or until its pass has expired."""
+        if (verdict := self._verdict(peer)) is None or verdict.kind != "verified":
+            return 0.0
+        seconds = min(self._unix_time(), verdict.made_at_s + verdict.lasts_s) - since_s
+        return self._config.speed_margin * verdict.tokens_per_s * max(seconds, 0.0)
+
     def max_tokens_per_s(self, peer: str) -> float:
         """The highest speed that is believed of this peer; 0 unless it is verified."""
         return self._config.speed_margin * self.audited_tokens_per_s(peer)

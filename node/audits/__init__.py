@@ -9,4 +9,5 @@
 
 Start with proof.py. audit_queue.py chooses the next peer, and budget.py limits the cost.
 averaging/defence/reputations.py turns the results into verdicts.
+public_tokens.py counts the claims of verified peers.
 """

@@ -270,7 +270,9 @@ class ClaimedData:
         if commitment.plan != (control.data and control.data.plan):
             raise UserError("the run's data has changed")
         plan = await asyncio.to_thread(current_plan, self._manifest, control, self._node.store)
-        order = PublicOrder(self._manifest, peer=claim.peer, plan=plan, plan_blob=commitment.plan)
+        order = PublicOrder(
+            self._manifest, peer=claim.peer, plan=plan, plan_blob=commitment.plan, leases=commitment.leases
+        )
         shards: list[BlobId] = []
         for part in plan.parts:
             packed = await self._read(BlobId(part.index), index_bytes(part.num_shards))

@@ -1,19 +1,19 @@
-"""Follows the commitments in the records of public peers, and counts the tokens of the verified ones.
+"""Follows the commitments in the records of public peers, for the audits and for the count of their tokens.
 
-A commitment is a *claim* only if it begins after all earlier ones of its peer, follows this node's data plan, and is large
-enough for an audit. Its speed comes from our own clock. Each trusted node adds up all claims by itself, and the ledger keeps
-the highest sum. So no claim counts twice, and no node has to be online all the time.
+A commitment is a *claim* only if it begins after all earlier ones of its peer, follows this node's data plan, names only
+leases that its peer may use, and is large enough for an audit. Its speed comes from our own clock.
 """
 
 import asyncio
 from dataclasses import dataclass
 
 from averaging.config import DEFAULT_CONFIG, AuditConfig
+from node.audits.public_tokens import PublicTokens
 from node.data.public_order import tokens_between
 from node.swarm.swarm_node import SwarmNode
-from protocol.deadlines import GONE_AFTER_S
 from protocol.identity import PeerId
-from protocol.run.records import Commitment, FullModelRecord, of_role
+from protocol.run.leases import is_valid_lease
+from protocol.run.records import Commitment, FullModelRecord, PlacedLease, of_role
 
 MAX_REMEMBERED = 4096
 
@@ -35,6 +35,8 @@ class _Seen:
 
     end: float
     at_s: float
+    placed: PlacedLease | None = None
+    """The newest lease in its claims."""
 
 
 class Claims:
@@ -51,8 +53,7 @@ class Claims:
         self._trainers: set[PeerId] = set()
         self._ledger = self._facts.ledger
         self._num_rollbacks = self._facts.control.num_rollbacks
-        self._counted = 0.0
-        self._polled_at_s = -GONE_AFTER_S
+        self._tokens = PublicTokens(node)
 
     async def poll(self) -> None:
         """Read the newest records."""
@@ -63,20 +64,18 @@ class Claims:
             self.newest.clear()
         trainers = of_role(FullModelRecord, self._node.directory.trainers)
         trainers = {peer: record for peer, record in trainers.items() if not record.is_trusted}
-        was_away = not self._seen or now_s > self._polled_at_s + GONE_AFTER_S
-        if was_away:  # other nodes have counted meanwhile, also the claims that we see now
-            self._counted = self._ledger.public_tokens
-        self._polled_at_s = now_s
         for peer in (trainers.keys() - self._trainers) & self._seen.keys():  # a pause does not make a peer slower
             self._seen[peer].at_s = now_s
         self._trainers = set(trainers)
         self.newest = {peer: claim for peer, claim in self.newest.items() if peer in trainers}
+        claimed = {}
         for peer, record in trainers.items():
             last = self._seen.get(peer)
             if (claim := self._new_claim(peer, record, now_s=now_s)) is not None:
                 self.newest[peer] = claim
-                if last is not None and not was_away:
-                    self._count(claim, elapsed_s=now_s - last.at_s)
+                if last is not None:  # with `claim.seconds`, many commitments per round would multiply a peer's limit
+                    claimed[peer] = (claim.tokens, now_s - last.at_s)
+        await self._tokens.add(claimed, trainers=trainers)
 
     def _new_claim(self, peer: PeerId, record: FullModelRecord, *, now_s: float) -> Claim | None:
         commitment, last = record.commitment, self._seen.get(peer)
@@ -84,7 +83,7 @@ class Claims:
         if last is not None and end <= last.end:
             return None
         self._seen.pop(peer, None)
-        self._seen[peer] = _Seen(end=end, at_s=now_s)
+        seen = self._seen[peer] = _Seen(end=end, at_s=now_s, placed=None if last is None else last.placed)
         if len(self._seen) > MAX_REMEMBERED:
             counts = self._node.reputations.uses_updates_of
             del self._seen[next(other for other in self._seen if other == peer or not counts(other))]
@@ -94,6 +93,10 @@ class Claims:
         tokens = tokens_between(commitment.start, commitment.end, self._ledger.units)
         if commitment.plan != (data and data.plan) or tokens < self._min_tokens:
             return None
+        for placed in commitment.leases:
+            if placed != seen.placed and not self._may_begin(placed, record, after=seen.placed):
+                return None
+            seen.placed = placed
         return Claim(
             peer=peer,
             invitation=record.invitation,
@@ -102,10 +105,7 @@ class Claims:
             seconds=max(now_s - last.at_s, self._facts.manifest.sync.planned_round_s),
         )
 
-    def _count(self, claim: Claim, *, elapsed_s: float) -> None:
-        """With `claim.seconds`, a peer could multiply its limit by committing many times per round."""
-        reputations = self._node.reputations
-        if reputations.is_trusted:
-            self._counted += min(claim.tokens, reputations.max_tokens_per_s(claim.peer) * elapsed_s)
-            for ledger in (self._facts.trained, self._ledger):
-                ledger.public_tokens = max(ledger.public_tokens, int(self._counted))
+    def _may_begin(self, placed: PlacedLease, record: FullModelRecord, *, after: PlacedLease | None) -> bool:
+        """Each lease can be used once."""
+        is_new = after is None or placed.lease.asked_at_s > after.lease.asked_at_s
+        return is_new and is_valid_lease(placed.lease, holder=record, membership=self._node.membership)

@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from torch import Tensor
 
@@ -14,7 +14,7 @@ from node.rounds.learner import Learner
 from node.swarm.announcement import Announcement
 from node.swarm.swarm_node import SwarmNode
 from protocol.errors import UserError
-from protocol.run.records import Commitment
+from protocol.run.records import MAX_COMMITTED_LEASES, Commitment, PlacedLease
 from protocol.run.sizes import exchange_plan
 
 NUM_KEPT = 4
@@ -60,8 +60,8 @@ class Prover:
         """Call this when all of θ has been replaced. The training since the last commitment is not claimed."""
         self._origin = None
 
-    async def after_step(self, plan: str | None, position: float) -> None:
-        """Commit, if that is due. The arguments are `BatchSource.public_position`."""
+    async def after_step(self, plan: str | None, position: float, leases: Sequence[PlacedLease] = ()) -> None:
+        """Commit, if that is due. The arguments are `BatchSource.public_position` and `public_leases`."""
         now_s = asyncio.get_running_loop().time()
         is_continued = self._origin is not None and plan == self._plan
         if is_continued:
@@ -74,7 +74,15 @@ class Prover:
         if proof is not None and is_continued:
             with contextlib.suppress(UserError):  # the disk is full, which the checkpoints report
                 root = await asyncio.to_thread(self._keep, proof)
-                self._announcement.commitment = Commitment(start=start, end=position, plan=plan, proof=root)
+                read = [placed for placed in leases if placed.start < position and start < placed.end]
+                self._announcement.commitment = Commitment(
+                    start=start,
+                    end=position,
+                    plan=plan,
+                    leases=read[-MAX_COMMITTED_LEASES:],
+                    total_tokens=self._announcement.progress.tokens,
+                    proof=root,
+                )
 
     def _take_proof(self) -> bytes | None:
         self._learner.read_weights(self._span)

@@ -10,7 +10,7 @@ import contextlib
 import hashlib
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Container
+from collections.abc import Container, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -29,7 +29,7 @@ from model.data.tokenizer import MAX_TOKENIZER_BYTES
 from model.formats.pretrained_files import MAX_PRETRAINED_FILES_BYTES
 from node.data.data_order import WorkUnit
 from node.data.data_updates import DataUpdates
-from node.data.public_order import PublicOrder, first_position
+from node.data.public_order import PublicOrder
 from node.data.run_files import fetch_run_file
 from node.data.shard_supply import PREFETCH_S, ShardSupply
 from node.data.work_unit_choice import WorkUnitChoice
@@ -43,6 +43,7 @@ from protocol.errors import UserError
 from protocol.identity import BlobId
 from protocol.run.data_plan import DataPlan, max_shards
 from protocol.run.manifest import Manifest
+from protocol.run.records import PlacedLease
 
 MAX_SHARD_BYTES = 16 << 20
 OPEN_SHARDS_BYTES = 32 * LEAF_BYTES
@@ -91,6 +92,11 @@ class BatchSource(ABC):
         plan = None if self._public_order is None else self._public_order.plan_blob
         return plan, self._choice.public_position - unread
 
+    @property
+    def public_leases(self) -> Sequence[PlacedLease]:
+        """The last leases in that order."""
+        return () if self._public_order is None else self._public_order.leases
+
     async def next(self, num_sequences: int) -> Tensor:
         """The next sequences, int64 [num_sequences, T + 1]. This may wait for the network.
 
@@ -102,7 +108,7 @@ class BatchSource(ABC):
         num_empty = 0
         if self._public_order is not self._choice.public:  # a public peer has started, or has a new plan
             self._public_order = self._choice.public
-            self._choice.public_position = max(self._choice.public_position, first_position(self._run.unix_time()))
+            self._choice.restart_public_order()
             self._unit = None
         if self._unit is None:
             self._prefetch(num_sequences)
@@ -133,8 +139,12 @@ class BatchSource(ABC):
         if 0 < num_missing == num_sequences and self._run.facts.ledger.is_used_up:
             self._note_shortage(None)
             self._choice.propose_end()
-        elif 0 < num_missing == num_sequences:  # the next part of the data is not prepared yet
+        elif 0 < num_missing == num_sequences:  # the next part of the data is not prepared yet, or others hold the rest
             self._note_shortage("waiting")
+        num_unread = 0 if self._unit is None else self._unit_sequences - self._num_read
+        self._choice.renew_lease(
+            step_tokens=num_sequences * self._sequence_tokens, unread_tokens=num_unread * self._sequence_tokens
+        )
         self._prefetch(num_sequences)
         return torch.cat(parts)
 

@@ -63,10 +63,13 @@ class DataOrder:
 
     Args:
         plan: None for the data of the manifest.
+        is_reversed: whether each epoch of a dataset is read from its end.
     """
 
-    def __init__(self, units: WorkUnits, plan: DataPlan | None = None, *, seed: str) -> None:
+    def __init__(self, units: WorkUnits, plan: DataPlan | None = None, *, seed: str, is_reversed: bool = False) -> None:
+        self._is_reversed = is_reversed
         self._seed = seed
+        self._shard_order = functools.lru_cache(maxsize=32)(permutation)
         self._parts = [[(units.num_shards, units.num_parts)]]
         """For each part of each dataset, its shards and the work units of a shard."""
         if plan is not None:
@@ -88,6 +91,8 @@ class DataOrder:
         """The data of a work unit that was free when the newest mixture began."""
         dataset, item = self._item(number)
         epoch, place = divmod(item, self._sizes[dataset])
+        if self._is_reversed:
+            place = self._sizes[dataset] - 1 - place
         first_shard = sum(num_shards for parts in self._parts[:dataset] for num_shards, _ in parts)
         for num_shards, num_parts in self._parts[dataset]:
             if place < num_shards * num_parts:
@@ -95,7 +100,7 @@ class DataOrder:
             place -= num_shards * num_parts
             first_shard += num_shards
         position, part = divmod(place, num_parts)
-        shard = first_shard + int(_shard_order(f"{self._seed}/{epoch}", num_shards)[position])
+        shard = first_shard + int(self._shard_order(f"{self._seed}/{epoch}", num_shards)[position])
         return WorkUnit(epoch, shard, part, num_parts)
 
     def fraction_read(self, dataset: int, *, num_units: int) -> float:
@@ -153,6 +158,3 @@ def permutation(seed: str, size: int) -> npt.NDArray[np.int64]:
     """It is the same with all versions of numpy, unlike that of `Generator.permutation`."""
     key = int.from_bytes(hashlib.sha256(f"llm-node:work-units\0{seed}".encode()).digest()[:16], "little")
     return np.argsort(np.random.Philox(key=key).random_raw(size), kind="stable")
-
-
-_shard_order = functools.lru_cache(maxsize=32)(permutation)

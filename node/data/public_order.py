@@ -1,4 +1,4 @@
-"""The order in which a public peer reads the data. It follows from the peer's key, so an auditor can read it too.
+"""The order in which a public peer reads the data. It follows from the peer's key and leases, so auditors know it too.
 
     position   0    1    2    3    4    5    6    7    8
     data       A₁   B₁   C₁   D₁   A₂   B₂   C₂   D₂   E₁        A₁: the first half of work unit A
@@ -6,12 +6,18 @@
 The peer reads the first halves of a group of work units, and then their second halves. The key also decides which
 sequences of a shard are in which half. So each claimed sequence has a *control sequence* in the same shard that was not
 read at that time, and training under one key proves nothing for another.
+
+Each lease (protocol/run/leases.py) is one group. At all other positions, the key chooses the work units too, so other peers
+may read them as well.
 """
+
+from collections.abc import Sequence
 
 from node.data.data_order import DataOrder, WorkUnit
 from protocol.run.data_plan import DataPlan, Mixture
+from protocol.run.leases import split_ranges
 from protocol.run.manifest import Manifest
-from protocol.run.records import LedgerState
+from protocol.run.records import LedgerState, PlacedLease, ranges_of
 from protocol.run.work_units import WorkUnits
 
 GROUP_SHARDS = 64
@@ -28,24 +34,42 @@ class PublicOrder:
     """
 
     def __init__(
-        self, manifest: Manifest, *, peer: str, plan: DataPlan | None = None, plan_blob: str | None = None
+        self,
+        manifest: Manifest,
+        *,
+        peer: str,
+        plan: DataPlan | None = None,
+        plan_blob: str | None = None,
+        leases: Sequence[PlacedLease] = (),
     ) -> None:
         self.seed = f"{manifest.run_id}/{peer}"
         self.plan_blob = plan_blob
+        self.leases = leases
         units = WorkUnits.of_run(manifest)
         if plan is not None and plan_blob is not None:  # this order has no ledger, so only the newest weights matter
             plan = DataPlan(datasets=plan.datasets, mixtures=[Mixture(since=LedgerState(), weights=plan.weights)])
         elif manifest.train_tokens:
             plan = DataPlan.initial(manifest)
         self._order = DataOrder(units, plan, seed=self.seed)
+        self._leased_order = DataOrder(units, plan, seed=manifest.run_id, is_reversed=True)
         self._group_units = min(units.num_per_epoch, GROUP_SHARDS * units.num_parts)
 
     def unit(self, position: int) -> WorkUnit:
         """The half of a work unit at this position."""
+        half, whole = self._locate(position)
+        return whole._replace(part=half * whole.num_parts + whole.part, num_parts=2 * whole.num_parts)
+
+    def _locate(self, position: int) -> tuple[int, WorkUnit]:
+        for placed in self.leases:
+            if placed.start <= position < placed.end:
+                half, number = divmod(position - placed.start, placed.lease.num_units)
+                _, rest = split_ranges(ranges_of(placed.lease.bounds), number)
+                whole = self._leased_order.unit(rest[0].start)
+                # The epoch is a part of the seed of the halves. So a proof is worthless at another position.
+                return half, whole._replace(epoch=whole.epoch + placed.start)
         group, place = divmod(position, 2 * self._group_units)
         half, number = divmod(place, self._group_units)
-        whole = self._order.unit(group * self._group_units + number)
-        return whole._replace(part=half * whole.num_parts + whole.part, num_parts=2 * whole.num_parts)
+        return half, self._order.unit(group * self._group_units + number)
 
 
 def first_position(unix_time_s: float) -> int:

@@ -113,7 +113,7 @@ class FullModelLearner(Learner):
         finally:  # a cancelled step may have changed the weights too
             self.privacy.training_s += loop.time() - started_s
         if self.prover is not None:
-            await self.prover.after_step(*self._source.public_position)
+            await self.prover.after_step(*self._source.public_position, self._source.public_leases)
         return stats, seconds
 
     def train(

@@ -126,9 +126,11 @@ class Partners:
         """Finish the average; returns a note about each exchange and each timeout with a peer that counts."""
         usable = self._usable(result.remote for result in results)
         outcome = await self._compute.run(self._state.apply, update, usable)
-        trusted = [update for update in usable if update.is_trusted and outcome.verdicts[update.peer].kind != "refused"]
-        self._count_training(update, trusted)
-        self._count_round(has_tried=bool(results), has_averaged=bool(trusted))
+        used = [remote for remote in usable if outcome.verdicts[remote.peer].kind != "refused"]
+        follows_crowd = self._run.member.is_trusted and self._run.follows_crowd
+        counted = [r for r in used if r.is_trusted or (follows_crowd and self._reputations.is_verified(r.peer))]
+        self._count_training(update, counted, follows_crowd=follows_crowd)
+        self._count_round(has_tried=bool(results), has_averaged=bool(counted))
         notes = []
         for result in results:
             note = _note(result, outcome, round)
@@ -143,17 +145,18 @@ class Partners:
                 self._reputations.condemn(peer)
         return notes or [ExchangeNote(round=round, partner=None, outcome="alone", seconds=0.0)][: len(results)]
 
-    def _count_training(self, update: Update, trusted: list[RemoteUpdate]) -> None:
-        """Add the ledgers of these updates, which are from trusted partners and went into the average."""
+    def _count_training(self, update: Update, used: list[RemoteUpdate], *, follows_crowd: bool) -> None:
+        """Add the training that these updates have brought into the average."""
         facts = self._run.facts
         if self._state.num_rollbacks != facts.control.num_rollbacks:
             return  # a rollback has emptied the ledger, and these weights are about to be replaced
         num_slices = len(self._state.replica.slices)
-        for remote in trusted:
-            if remote.ledger is not None and (remote.tokens or not update.tokens):
-                facts.trained.count_average(
-                    remote.ledger, slice_number=update.round % num_slices, num_slices=num_slices
-                )
+        used = [remote for remote in used if remote.tokens or not update.tokens]
+        ledgers = [remote.ledger for remote in used if remote.is_trusted and remote.ledger is not None]
+        if used and follows_crowd:
+            ledgers.append(facts.ledger.state)
+        for ledger in ledgers:
+            facts.trained.count_average(ledger, slice_number=update.round % num_slices, num_slices=num_slices)
 
     def _count_round(self, *, has_tried: bool, has_averaged: bool) -> None:
         """Report the round to `CutOff`. Public peers and stage peers copy marks from records, so they need no average."""

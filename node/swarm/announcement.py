@@ -82,6 +82,7 @@ class Announcement:
     lagging_sites: Sequence[KnownSite] = ()
     commitment: Commitment | None = None
     auditor: AuditorNote | None = None
+    wanted_units: int = 0
     wants_state: bool = False
     batches_hash: int = 0
     is_done: bool = False
@@ -125,6 +126,7 @@ class Announcement:
             return FullModelRecord(
                 **fields,
                 commitment=self.commitment,
+                wanted_units=self.wanted_units,
                 local_losses=self.local_losses,
                 site=self.site_note(),
                 batches_hash=self.batches_hash,

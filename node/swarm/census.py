@@ -13,17 +13,21 @@ import math
 from collections.abc import Iterable
 
 from averaging.defence.reputations import Reputations
+from node.swarm.lease_dealer import LeaseDealer
 from protocol.deadlines import SURVEY_S
 from protocol.discovery.buckets import Bucket, next_levels
 from protocol.discovery.directory import Directory
+from protocol.identity import PeerId
 from protocol.run.records import (
     MAX_CENSUS_VERDICTS,
     CensusRecord,
+    FullModelRecord,
     Levels,
     PeerRecord,
     SwarmCount,
     TrainerRecord,
     fits_into_dht,
+    of_role,
     reads_data,
     without_stage_peers,
 )
@@ -46,7 +50,8 @@ def count_swarm(records: Iterable[PeerRecord], reputations: Reputations) -> Swar
 class Surveyor:
     """What a node does while it is one of `Directory.surveyors`."""
 
-    def __init__(self, directory: Directory, *, facts: RunFacts, reputations: Reputations) -> None:
+    def __init__(self, directory: Directory, *, facts: RunFacts, reputations: Reputations, dealer: LeaseDealer) -> None:
+        self._dealer = dealer
         self._directory = directory
         self._facts = facts
         self._reputations = reputations
@@ -62,6 +67,9 @@ class Surveyor:
         await directory.survey()
         if (own := directory.own_record) is not None and directory.surveyors[:1] == [own.peer]:
             self._facts.read_ledgers(directory.ledger_records, own=own)
+            records = of_role(FullModelRecord, {PeerId(own.peer): own, **directory.trainers})
+            trainers = {peer: record for peer, record in records.items() if record.state == "training"}
+            self._dealer.deal(trainers, last=directory.census, now_s=now_s)
             await directory.publish_census(self._census(own), for_bucket=self._for_bucket)
 
     def _census(self, own: PeerRecord) -> CensusRecord:
@@ -89,8 +97,10 @@ class Surveyor:
         return next_levels(self._directory.layout.levels, num_verified=num_verified, num_peers=len(machines))
 
     def _for_bucket(self, census: CensusRecord, bucket: Bucket) -> CensusRecord:
-        """Add as many verdicts on the peers of this bucket as fit. The next census has others."""
-        peers = self._reputations.by_urgency(self._directory.peers_in(bucket), seed=census.sequence)
+        """Add the leases of the peers of this bucket, and as many verdicts on them as fit. The next census has others."""
+        listed = self._directory.peers_in(bucket)
+        census = census.model_copy(update={"leases": self._dealer.leases_of(listed)})
+        peers = self._reputations.by_urgency(listed, seed=census.sequence)
         for num_verdicts in range(min(len(peers), MAX_CENSUS_VERDICTS), 0, -1):
             filled = census.model_copy(update={"verdicts": self._reputations.verdicts_on(peers[:num_verdicts])})
             if fits_into_dht(filled):

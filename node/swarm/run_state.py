@@ -13,6 +13,7 @@ from protocol.deadlines import MAX_SILENCE_S
 from protocol.discovery.directory import Directory
 from protocol.identity import PeerId
 from protocol.run.control import Approved
+from protocol.run.leases import MIN_CROWD
 from protocol.run.ledger import num_used
 from protocol.run.membership import Membership
 from protocol.run.model_version import ModelVersion, has_final_model, wins
@@ -118,6 +119,19 @@ class RunState:
         """Call this when this peer has loaded other weights."""
         self.facts.trained.replace(state)
         self.facts.read_ledgers(self.directory.ledger_records, own=self.directory.own_record)
+
+    def ask_for_units(self, num_units: int) -> None:
+        """Set `wanted_units` of this peer's next records."""
+        self._announcement.wanted_units = num_units
+
+    @property
+    def follows_crowd(self) -> bool:
+        """Whether an average counts as one with the whole swarm, so that this peer's ledger is about a period behind.
+
+        In a crowd, a mark would need more periods to reach every slice of every peer than a ledger has room for, and public
+        partners pass on none. The price is small there: if one peer vanishes, its last period may still count.
+        """
+        return self.stage is None and self.swarm.num_trainers >= MIN_CROWD and self.far_ahead is None
 
     @property
     def is_outpaced(self) -> bool:

@@ -32,6 +32,7 @@ from node.swarm.amendment_list import AmendmentWatch
 from node.swarm.announcement import Announcement
 from node.swarm.census import Surveyor
 from node.swarm.control_gossip import ControlGossip
+from node.swarm.lease_dealer import LeaseDealer
 from node.swarm.node_clock import NodeClock
 from node.units import duration
 from protocol.blobs.mirrors import Mirrors
@@ -133,7 +134,8 @@ class SwarmNode:
         )
         self.directory.on_census = self.reputations.read_census
         self.directory.layout.is_verified = member.is_trusted
-        self._surveyor = Surveyor(self.directory, facts=facts, reputations=self.reputations)
+        dealer = LeaseDealer(membership, identity=resources.identity, reputations=self.reputations)
+        self._surveyor = Surveyor(self.directory, facts=facts, reputations=self.reputations, dealer=dealer)
         self._num_saved_verdicts = 0
         with contextlib.suppress(OSError):
             consequence = "public peers are audited again"

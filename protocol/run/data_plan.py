@@ -61,7 +61,6 @@ class Mixture(Message):
     """Holds for all work units that were still free in the ledger `since`."""
 
     since: LedgerState
-    """In the form of `in_whole_blocks`."""
     weights: Annotated[list[Annotated[int, Field(ge=0, le=1 << 60)]], Field(min_length=1, max_length=MAX_SOURCES)]
     """For each dataset that existed then, its relative number of work units."""
     completes_epoch: bool = False

@@ -2,14 +2,14 @@
 
 `RunFacts.trained` belongs to the node's weights, and is the progress of these weights. A peer marks a work unit there when it
 starts to read it. It gets other peers' marks only together with their weights: from a snapshot, or by averaging. Trusted peers
-send this ledger with each update, and publish it in their records.
+send this ledger with each update, and publish it in their records. A crowd has a coarser rule (`RunState.follows_crowd`).
 
 `RunFacts.ledger` is the union of these ledgers over all trusted peers that train now, and is the progress of the swarm.
-Peers take the work units that are free there, so no node has to hand out work. If a peer vanishes before it has averaged,
-its last work units are free again. Two peers use the same one only if both take it before they have read each other's record.
+Peers take work units that are free there (node/data/work_unit_choice.py). If a peer vanishes before it has averaged,
+its last work units are free again.
 
 Ledgers of public peers are never used, because a false one could end the run. Instead, trusted nodes count the tokens of
-verified public peers (node/audits/claims.py). These add to the progress, and the highest count holds.
+verified public peers (node/audits/public_tokens.py). These add to the progress, and the highest count holds.
 """
 
 import functools
@@ -125,6 +125,16 @@ class Ledger:
 
     def is_marked(self, unit: int) -> bool:
         return unit < self._start or bool((self._marks >> (unit - self._start)) & 1)
+
+    @property
+    def window(self) -> range:
+        """The work units of the run for which this ledger has room, from the first unmarked one."""
+        stop = self._start + MAX_MARKS
+        return range(self._start, min(stop, self.units.total or stop))
+
+    def make_room_for(self, unit: int) -> None:
+        """Mark all work units that are too far before this one."""
+        self._add_marks(unit + 1 - MAX_MARKS, 0)
 
     def has_room_for(self, unit: int) -> bool:
         """Whether this work unit is near enough to the first unmarked one, so that the state fits into a record."""

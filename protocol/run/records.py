@@ -38,6 +38,11 @@ MAX_SECONDS = 1e6
 MAX_GRADIENT_NORM = 1e12
 MAX_MARKS = 2 * BLOCK_UNITS
 """A ledger can mark this many work units after its first unmarked one."""
+MAX_LEASE_RANGES = 4
+MAX_TRUSTED_LEASES = 48
+MAX_PUBLIC_LEASES = 8
+"""These two hold for one bucket. A public lease is listed only until its peer has read it."""
+MAX_COMMITTED_LEASES = 2
 MAX_LINKS = 24
 """Maximum number of network links in a record. A record with long addresses has room for fewer."""
 MAX_INVITATION_NOTES = 16
@@ -176,6 +181,51 @@ class KnownSite(Message):
     """Whether it runs on the machine of the bootstrap node."""
 
 
+def ranges_of(bounds: list[int]) -> list[range]:
+    """The ranges in a list that has the start and the stop of each."""
+    return [*map(range, bounds[::2], bounds[1::2])]
+
+
+class PublicLease(Message, ser_json_bytes="hex", val_json_bytes="hex"):
+    """Work units that a trusted node has given to one verified peer (leases.py)."""
+
+    dealer: PeerIdText
+    asked_at_s: UnixTime
+    """`sent_at_s` of the record that has asked for it."""
+    bounds: list[Annotated[int, Field(ge=0, le=10**12)]] = Field(min_length=2, max_length=2 * MAX_LEASE_RANGES)
+    signature: Annotated[bytes, Field(min_length=SIGNATURE_BYTES, max_length=SIGNATURE_BYTES)]
+
+    @property
+    def num_units(self) -> int:
+        return sum(map(len, ranges_of(self.bounds)))
+
+
+class PlacedLease(Message):
+    """A lease, and the position at which it begins in its peer's order (node/data/public_order.py)."""
+
+    lease: PublicLease
+    start: Annotated[int, Field(ge=0, le=10**12)]
+
+    @property
+    def end(self) -> int:
+        return self.start + 2 * self.lease.num_units
+
+
+WindowBounds = Annotated[list[Annotated[int, Field(ge=0, le=MAX_MARKS)]], Field(max_length=2 * MAX_LEASE_RANGES)]
+
+
+class Leases(Message):
+    """The leases of the peers in one bucket (leases.py)."""
+
+    trusted: dict[IdTail, WindowBounds] = Field(default={}, max_length=MAX_TRUSTED_LEASES)
+    """Ranges of work units, counted from `start` of the census's ledger."""
+    trusted_end: Count = 0
+    """No trusted peer of any bucket holds a work unit from this number on. It is 0 if they need no leases."""
+    public: dict[IdTail, PublicLease] = Field(default={}, max_length=MAX_PUBLIC_LEASES)
+    public_end: Count = 0
+    """Where the next dealer goes on with public leases."""
+
+
 class Commitment(Message):
     """What a public peer claims to have trained lately, and the hash of the proof (node/audits/)."""
 
@@ -184,6 +234,10 @@ class Commitment(Message):
     """Places in the peer's own order of the data (node/data/public_order.py)."""
     plan: Hash | None = None
     """The data plan of that order; None for the data of the manifest."""
+    leases: list[PlacedLease] = Field(default=[], max_length=MAX_COMMITTED_LEASES)
+    """Those that have some of these places, oldest first."""
+    total_tokens: Count = 0
+    """All that the peer has trained in this run, up to `end`."""
     proof: Hash
     """Blob id of the change that this training has made to some weights."""
 
@@ -445,6 +499,7 @@ class CensusRecord(PeerRecord):
     """Of the other trainers."""
     ledger: LedgerState = LedgerState()
     """That of the swarm."""
+    leases: Leases = Leases()
     verdicts: list[VerdictList] = Field(default=[], max_length=MAX_CENSUS_VERDICTS)
     """On the peers of this bucket."""
 
@@ -531,6 +586,8 @@ class FullModelRecord(TrainerRecord):
     stage: None = None
     commitment: Commitment | None = None
     """Only public trainers publish one."""
+    wanted_units: Annotated[int, Field(ge=0, le=MAX_MARKS)] = 0
+    """The size that a trusted peer's lease should have; for a public peer, that of its next lease once it needs one."""
     local_losses: LocalLosses | None = None
     site: SiteNote | None = None
     """Both only in a run on local data."""

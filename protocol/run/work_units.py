@@ -6,7 +6,7 @@
 
 A work unit is one of the equal parts of a shard. A large dataset has one part per shard. A small dataset has more, so that many
 peers can share it, and so that the progress of a run grows in small steps. Peers use up one block before they begin the next,
-unless its shards are missing.
+unless its shards are missing or they have leases (leases.py).
 All these numbers follow from the manifest. With local data or a custom model, a work unit is only a number of tokens.
 If the length is in epochs of local data, it is a fraction of every site's data instead, and is used once all have trained it.
 """

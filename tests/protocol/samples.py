@@ -23,6 +23,8 @@ from protocol.run.invitations import Certificate, Kind, Ticket
 from protocol.run.kinds import manifest_from_fields
 from protocol.run.manifest import Manifest
 from protocol.run.records import (
+    MAX_COMMITTED_LEASES,
+    MAX_LEASE_RANGES,
     MAX_MARKS,
     MAX_ROUND,
     MAX_VERDICTS,
@@ -32,6 +34,8 @@ from protocol.run.records import (
     FullModelRecord,
     LedgerState,
     PeerRecord,
+    PlacedLease,
+    PublicLease,
     StageRecord,
     TrainerRecord,
 )
@@ -158,7 +162,17 @@ LARGEST_LEDGER = LedgerState(
     num_length_changes=MAX_ROUND,
     public_tokens=2**63 - 1,
 )
-LARGEST_COMMITMENT = Commitment(start=1e12 / 3, end=1e12, plan="ff" * 32, proof="ff" * 32)
+LARGEST_LEASE = PublicLease(
+    dealer=ORGANISER.peer_id, asked_at_s=1e11, bounds=[10**12] * 2 * MAX_LEASE_RANGES, signature=b"\xff" * 64
+)
+LARGEST_COMMITMENT = Commitment(
+    leases=[PlacedLease(lease=LARGEST_LEASE, start=10**12)] * MAX_COMMITTED_LEASES,
+    total_tokens=2**63 - 1,
+    start=1e12 / 3,
+    end=1e12,
+    plan="ff" * 32,
+    proof="ff" * 32,
+)
 LARGEST_VERDICTS = [
     AuditVerdict(peer=ORGANISER.peer_id, kind="undelivered", made_at_s=1e11, lasts_s=999_999.9, tokens_per_s=1e12)
 ] * MAX_VERDICTS

@@ -136,6 +136,8 @@ class ScriptLearner(Learner):
         self._num_unmarked += num_samples if self._choice.units.total else 0
         while self._num_unmarked >= self._choice.units.mean_tokens and self._choice.take() is not None:
             self._num_unmarked -= self._choice.units.mean_tokens
+        if self._choice.units.total:
+            self._choice.renew_lease(step_tokens=num_samples, unread_tokens=0.0)
         if self._choice.units.total and self._run.facts.ledger.is_used_up:
             self._choice.propose_end()
 

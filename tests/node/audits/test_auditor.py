@@ -20,9 +20,10 @@ from node.audits.proof import AuditModel, encode_proof
 from node.data.batches import BatchSource, open_source
 from protocol.errors import UserError
 from protocol.identity import BlobId, PeerId
+from protocol.run.leases import sign_lease
 from protocol.run.manifest import SyncSpec
 from protocol.run.membership import why_no_audits
-from protocol.run.records import Commitment
+from protocol.run.records import Commitment, Leases, tail_of
 from protocol.run.sizes import exchange_plan
 from tests.bootstrap.stories import amend, swarm_of, write_texts
 from tests.events import recording
@@ -134,7 +135,9 @@ async def read(source: BatchSource, num_sequences: int) -> tuple[Commitment, Seq
     _, start = source.public_position
     sequences = await source.next(num_sequences)
     plan, end = source.public_position
-    return Commitment(start=start, end=end, plan=plan, proof="ff" * 32), as_set(sequences)
+    return Commitment(start=start, end=end, plan=plan, leases=list(source.public_leases), proof="ff" * 32), as_set(
+        sequences
+    )
 
 
 async def picked(
@@ -172,6 +175,22 @@ async def test_the_claimed_conversations_are_those_that_were_read(tmp_path: Path
     assert not why_no_audits(run[0].manifest)
     async with audit_scene(run, tmp_path) as scene:
         await check_claims(scene, await source_of(scene))
+
+
+@virtual
+async def test_a_lease_has_control_sequences_and_proves_nothing_for_another_key(run: Run, tmp_path: Path) -> None:
+    async with audit_scene(run, tmp_path) as scene:
+        own = scene.volunteer
+        own.progress.count_step(loss=1.0, tokens=100, seconds=1.0, now_s=0.0)
+        source = await source_of(scene)
+        await source.next(1)
+        lease = sign_lease([range(20), range(100, 140)], holder=own.announcement.record([]), dealer=own.identity)
+        own.run.directory.census = Mock(num_rollbacks=0, leases=Leases(public={tail_of(scene.peer): lease}))
+        commitment, sequences = await read(source, 30)
+        assert [placed.lease for placed in commitment.leases] == [lease]
+        claimed, _ = await picked(scene, commitment, peer=identity(9).peer_id)
+        assert len(claimed & sequences) <= 2
+        await check_claims(scene, source)
 
 
 @virtual

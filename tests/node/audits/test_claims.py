@@ -9,9 +9,12 @@ from averaging.config import DEFAULT_CONFIG, AuditConfig
 from node.audits.claims import Claims
 from node.data.public_order import tokens_between
 from node.swarm.session import Session
+from protocol.deadlines import GONE_AFTER_S
+from protocol.run.leases import sign_lease
+from protocol.run.records import PlacedLease
 from tests.node.audits.scenes import AuditScene, audit_scene
 from tests.node.runs import Run
-from tests.protocol.samples import identity, virtual
+from tests.protocol.samples import ORGANISER, identity, virtual
 
 MARGIN = DEFAULT_CONFIG.defence.reputation.speed_margin
 
@@ -28,7 +31,8 @@ async def claims_of(scene: AuditScene, session: Session, *, tokens_per_s: float 
 
 async def commit(scene: AuditScene, start: float, end: float, *nodes: Claims, after_s: float = 3.0) -> None:
     await asyncio.sleep(after_s)
-    scene.publish(start=start, end=end)
+    total_tokens = int(tokens_between(0.0, end, scene.trusted.run.facts.ledger.units))
+    scene.publish(start=start, end=end, total_tokens=total_tokens)
     for claims in nodes:
         await claims.poll()
 
@@ -145,3 +149,66 @@ async def test_a_verified_peer_stays_known_when_too_many_peers_are_seen(
         assert [*claims._seen] == [scene.peer]
         await commit(scene, 10, 20, claims)
         assert [*claims.newest] == [scene.peer]
+
+
+@pytest.mark.parametrize("fault", [None, "own signature", "other holder", "other data", "used again"])
+@virtual
+async def test_a_claim_may_name_only_an_unused_lease_of_its_own_peer(
+    run: Run, tmp_path: Path, fault: str | None
+) -> None:
+    async with audit_scene(run, tmp_path) as scene:
+        claims = await claims_of(scene, scene.trusted)
+        scene.trusted.node.membership.admit(scene.peer, scene.volunteer.announcement.certificate)
+        holder = (scene.other if fault == "other holder" else scene.volunteer).announcement.record([])
+        dealer = scene.volunteer.identity if fault == "own signature" else ORGANISER
+        lease = sign_lease([range(10)], holder=holder, dealer=dealer)
+        if fault == "other data":
+            lease = lease.model_copy(update={"bounds": [10, 20]})
+        for start in (0, 10):
+            claims.newest.clear()
+            placed = PlacedLease(lease=lease, start=start if fault == "used again" else 0)
+            scene.publish(start=start, end=start + 10, leases=[placed])
+            await claims.poll()
+        assert bool(claims.newest) == (fault is None)
+
+
+@pytest.mark.parametrize(("wait_s", "is_counted"), [(0.0, True), (40.0, False)])
+@virtual
+async def test_only_the_last_period_before_the_verification_counts(
+    run: Run, tmp_path: Path, wait_s: float, is_counted: bool
+) -> None:
+    async with audit_scene(run, tmp_path) as scene:
+        claims = await claims_of(scene, scene.trusted, tokens_per_s=0.0)
+        await commit(scene, 0, 100, claims, after_s=30.0)
+        await commit(scene, 100, 110, claims, after_s=1.0)
+        await asyncio.sleep(wait_s)
+        scene.trusted.node.reputations.count_audit(scene.peer, 100.0, tokens_per_s=1e9, min_pass_s=1e5)
+        for _ in range(2):
+            await claims.poll()
+        assert counted_positions(scene.trusted) == 10 * is_counted
+
+
+@virtual
+async def test_a_restarted_node_gradually_counts_what_was_trained_meanwhile(run: Run, tmp_path: Path) -> None:
+    async with audit_scene(run, tmp_path) as scene:
+        await claims_of(scene, scene.trusted)
+        await commit(scene, 10, 20, after_s=2 * GONE_AFTER_S)
+        restarted = await claims_of(scene, scene.trusted, tokens_per_s=0.0)
+        counts = [counted_positions(scene.trusted)]
+        for start in (20, 30, 40):
+            await commit(scene, start, start + 10, restarted)
+            counts.append(counted_positions(scene.trusted))
+        assert counts == pytest.approx([0, 20, 40, 50], abs=0.15)
+
+
+@virtual
+async def test_unseen_training_counts_only_at_the_audited_speed_and_until_the_pass_expires(
+    run: Run, tmp_path: Path
+) -> None:
+    async with audit_scene(run, tmp_path) as scene:
+        claims = await claims_of(scene, scene.trusted, tokens_per_s=1.0)
+        await commit(scene, 0, 1e9, claims, after_s=3e5)
+        scene.trusted.node.reputations.count_audit(scene.peer, 100.0, tokens_per_s=1e9, min_pass_s=1e5)
+        await commit(scene, 1e9, 1e9 + 1e6, claims)
+        ledger = scene.trusted.run.facts.ledger
+        assert ledger.public_tokens - tokens_between(0, 1e6, ledger.units) == pytest.approx(MARGIN * 1e5, abs=2.0)

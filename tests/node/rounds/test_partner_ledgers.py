@@ -175,6 +175,25 @@ async def test_the_ledger_of_a_public_partner_does_not_count(tmp_path: Path) -> 
         assert ours.facts.trained.num_used == 0
 
 
+@pytest.mark.parametrize("kind", ["trusted", "public"])
+@pytest.mark.parametrize("is_far_behind", [False, True])
+@pytest.mark.usefixtures("all_verified")
+@virtual
+async def test_in_a_crowd_a_period_of_averages_brings_the_marks_of_the_swarm(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: Kind, is_far_behind: bool
+) -> None:
+    monkeypatch.setattr("node.swarm.run_state.MIN_CROWD", 1)
+    monkeypatch.setattr("node.swarm.run_state.RunState.far_ahead", LedgerState() if is_far_behind else None)
+    async with before_last_average(tmp_path, kind=kind) as (ours, partner, last):
+        monkeypatch.setattr(ours.session.node.reputations, "is_verified", lambda peer: True)
+        ours.facts.ledger.merge(LedgerState(start=50))
+        await ours.average(last)
+        assert ours.facts.trained.num_used <= 10
+        exchanged, _ = await asyncio.gather(ours.exchange(2), partner.exchange(2))
+        await ours.average(exchanged)
+        assert (ours.facts.trained.num_used == 50) != is_far_behind
+
+
 @virtual
 async def test_an_update_from_before_a_rollback_does_not_count(tmp_path: Path) -> None:
     async with before_last_average(tmp_path) as (ours, _, last):

@@ -9,6 +9,7 @@ import pytest
 
 from node.swarm.announcement import AnnouncedState
 from protocol.identity import RunId
+from protocol.run.invitations import Kind
 from protocol.run.records import (
     MAX_INVITATION_NOTES,
     MAX_PATHS,
@@ -47,7 +48,8 @@ def test_bytes_of_a_name_that_are_not_utf_8_are_replaced() -> None:
 
 
 @pytest.mark.parametrize("address_chars", [160, 256])
-def test_a_record_with_every_field_at_its_largest_is_not_too_long(address_chars: int) -> None:
+@pytest.mark.parametrize("kind", ["trusted", "public"])
+def test_a_record_with_every_field_at_its_largest_is_not_too_long(address_chars: int, kind: Kind) -> None:
     own = announcement(name="\N{GRINNING FACE}" * 100)
     own.progress.tokens = 2**62
     own.progress.round = 10**9
@@ -58,12 +60,14 @@ def test_a_record_with_every_field_at_its_largest_is_not_too_long(address_chars:
     own.snapshots = [SnapshotRef(round=10**9, root="f" * 64)] * 5
     counts = dict.fromkeys(("used", "refused", "broken", "silent"), 65_535)
     own.progress.partners.notes = [InvitationNote(key="x" * 8, **counts)] * MAX_INVITATION_NOTES
-    own.commitment = LARGEST_COMMITMENT
-    own.ledger = lambda: LARGEST_LEDGER  # type: ignore[method-assign]
-    own.certificate = ticket("x" * 32, run=RUN).certify(OWN.peer_id)
+    if kind == "public":
+        own.commitment = LARGEST_COMMITMENT
+    else:
+        own.ledger = lambda: LARGEST_LEDGER  # type: ignore[method-assign]
+    own.certificate = ticket("x" * 32, kind=kind, run=RUN).certify(OWN.peer_id)
     record = own.record(["/ip4/".ljust(address_chars, "x")] * 20, LARGEST_VERDICTS)
     assert isinstance(record, TrainerRecord)
-    assert record.invitations
+    assert bool(record.invitations) == (kind == "trusted")
     data = pack_record(record, OWN)
     assert len(data) <= 5.5 * 1024
     assert unpack_record(data, run=RunId(RUN)) == record

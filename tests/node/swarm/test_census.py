@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from node.data.work_unit_choice import WorkUnitChoice
 from node.events import EventLog
 from node.swarm.session import Session
 from node.swarm.swarm_node import LocalResources
@@ -268,3 +269,14 @@ async def test_the_last_public_peers_of_a_large_swarm_meet_without_a_census(crow
 def test_the_level_does_not_change_with_each_peer_that_comes_or_goes(level: int, num_peers: int, expected: int) -> None:
     levels = next_levels(Levels(verified=level, unverified=level), num_verified=num_peers, num_peers=num_peers)
     assert levels == Levels(verified=expected, unverified=expected)
+
+
+@virtual
+async def test_peers_in_all_buckets_get_different_work_units_without_the_organiser(crowd: Crowd) -> None:
+    peers = crowd.add(9)
+    for peer in peers:
+        peer.run.ask_for_units(2)
+    await crowd.run(5 * SURVEY_S)
+    assert peers[0].node.directory.level
+    units = [unit for peer in peers for unit in WorkUnitChoice(peer.run, heartbeat_s=HEARTBEAT_S).upcoming(3)]
+    assert len(units) == len(set(units)) == 2 * len(peers)

@@ -1,0 +1,92 @@
+"""No peer can keep work units from the others, and a public peer gets no more than it was shown to train."""
+
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from node.swarm.lease_dealer import PublicLeases, TrustedLeases
+from protocol.deadlines import LEASE_S
+from protocol.run.membership import Membership
+from protocol.run.records import Commitment, PlacedLease, PublicLease
+from protocol.run.run_facts import RunFacts
+from tests.node.data.readers import SHARD_TOKENS, one_epoch
+from tests.protocol.samples import ORGANISER, identity, record
+
+A, B = identity(1), identity(2)
+
+
+def dealer_of(*, shards_per_s: float = 0.1, num_shards: int = 2000) -> PublicLeases:
+    membership = Membership(RunFacts(one_epoch(num_shards)), unix_time=lambda: 0.0)
+    reputations = Mock(max_tokens_per_s=lambda peer: shards_per_s * SHARD_TOKENS)
+    return PublicLeases(membership, identity=ORGANISER, reputations=reputations)
+
+
+def offers(dealer: PublicLeases, *records: Any, at_s: float = 0.0) -> list[PublicLease]:
+    dealer.deal({trainer.peer: trainer for trainer in records}, now_s=at_s)
+    return list(dealer.offers.values())
+
+
+def claim(lease: PublicLease, start: float, end: float) -> Commitment:
+    return Commitment(start=start, end=end, leases=[PlacedLease(lease=lease, start=0)], proof="ff" * 32)
+
+
+@pytest.mark.parametrize(
+    ("shards_per_s", "wanted_units"), [(0.0, 1), (0.1, 200), (9.0, 501)], ids=["unverified", "slow", "small data"]
+)
+def test_a_request_for_too_much_gets_no_lease(shards_per_s: float, wanted_units: int) -> None:
+    assert not offers(dealer_of(shards_per_s=shards_per_s), record(A, wanted_units=wanted_units))
+
+
+def test_a_public_lease_has_whole_shards() -> None:
+    (lease,) = offers(dealer_of(num_shards=128), record(A, wanted_units=9))
+    assert lease.bounds == [0, 16]
+
+
+def test_leases_come_no_faster_than_the_audited_speed() -> None:
+    dealer = dealer_of()
+    (lease,) = offers(dealer, record(A, wanted_units=10))
+    hasty = record(A, wanted_units=10, commitment=claim(lease, 0, 20))
+    offers(dealer, hasty, at_s=1.0)
+    offers(dealer, at_s=2.0)
+    assert not offers(dealer, hasty, at_s=99.0)
+    assert offers(dealer, hasty, at_s=101.0)[0].bounds == [10, 20]
+
+
+@pytest.mark.parametrize(
+    ("claimed", "has_left", "at_s", "bounds"),
+    [
+        pytest.param((0, 14), False, 20.0, [10, 20], id="reads on"),
+        pytest.param((0, 14), True, 20.0, [4, 10, 10, 14], id="leaves"),
+        pytest.param((0, 3), False, 500.0, [0, 10], id="stalls"),
+        pytest.param((5, 20), False, 20.0, [0, 10], id="skips"),
+    ],
+)
+def test_what_a_public_peer_does_not_claim_goes_to_another(
+    claimed: tuple[int, int], has_left: bool, at_s: float, bounds: list[int]
+) -> None:
+    dealer = dealer_of()
+    (lease,) = offers(dealer, record(A, wanted_units=10))
+    holder = record(A, commitment=claim(lease, *claimed))
+    offers(dealer, holder, at_s=10.0)
+    assert offers(dealer, record(B, wanted_units=10), *([] if has_left else [holder]), at_s=at_s)[0].bounds == bounds
+
+
+def test_a_restarted_dealer_goes_on_after_the_leases_in_the_records_unless_they_are_forged() -> None:
+    (lease,) = offers(dealer_of(), record(A, wanted_units=10))
+    forged = lease.model_copy(update={"bounds": [0, 1000]})
+    holders: list[Any] = [record(A, commitment=claim(shown, 0, 1)) for shown in (lease, forged)]
+    restarted = dealer_of()
+    restarted.take_over(holders)
+    assert offers(restarted, record(B, wanted_units=10))[0].bounds == [10, 20]
+
+
+def test_what_a_trusted_peer_does_not_take_goes_to_another() -> None:
+    ledger = RunFacts(one_epoch(2000)).ledger
+    dealer = TrustedLeases(ledger)
+    wanted = {A.peer_id: 1, B.peer_id: 1}
+    dealer.deal(wanted, now_s=0.0)
+    assert dealer.bounds == {A.peer_id: [0, 1], B.peer_id: [1, 2]}
+    ledger.mark(1)
+    dealer.deal(wanted, now_s=3 * LEASE_S)
+    assert dealer.bounds == {B.peer_id: [0, 1], A.peer_id: [2, 3]}
