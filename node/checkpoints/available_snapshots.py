@@ -42,11 +42,11 @@ class AvailableSnapshots:
 
         An old approved one is left out while trusted peers train, because they soon publish a better one.
         """
-        trusted, swarm_round = self.run.trusted_replicas, self.swarm_round or 0
-        found = {*vouched_snapshots(trusted), *handed_over_snapshots(self.run.directory)}
+        found = {*vouched_snapshots(self.run.trusted_replicas), *handed_over_snapshots(self.run.directory)}
         approved = self.approved
         if approved is not None and self.holders(approved):
-            is_old = swarm_round - approved.round > max_lag(self.run) and self.is_reached(approved.ledger)
+            lag = (self.swarm_round or 0) - approved.round
+            is_old = lag > max_lag(self.run) and self.is_reached(approved.ledger)
             found = found if is_old else {approved, *found}
         return sorted(
             found, key=lambda ref: (self.run.facts.version_of(ref).training, ref == approved, ref.root), reverse=True

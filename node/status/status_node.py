@@ -35,6 +35,9 @@ ASK_BOOTSTRAP_S_PER_PEER = 0.5
 SPARE_POINT_S = 60.0
 """A peer without a page adds a point to its curve this often, in case the bootstrap node loses its own."""
 NUM_ASKED_FOR_CURVE = 4
+MAX_CLOSELY_WATCHED = 8
+SPARE_HISTORY_S = 30.0
+"""With more records than that, a peer without a page updates its history only this often, and when it is read."""
 
 
 class StatusNode(SwarmNode):
@@ -65,6 +68,8 @@ class StatusNode(SwarmNode):
         """While True, the status has no curve; `copy_curve` resets it. Otherwise a peer with an open page would take
         the short curve of a restored node, and `copy_curve` would get that one back."""
         self._history = self._open_history()
+        self._history_due_s = -math.inf
+        self._is_history_behind = False
         self._owner_view = owner_view
         self._timeline = Timeline(self._folder / "timeline.json")
         self._bootstrap_curve = Curve()
@@ -91,6 +96,7 @@ class StatusNode(SwarmNode):
             curve = self._bootstrap_curve if now_s <= self._bootstrap_curve_until_s else self._timeline.curve()
             if self.awaits_curve:
                 curve = Curve()
+            self._update_history()
             status = swarm_status(self._history, self.facts, reputations=self.reputations, curve=curve, now_s=now_s)
             join = self.join_instructions if status.run.is_open else None
             self._status = status.model_copy(update={"samples": self.samples, "join": join})
@@ -174,10 +180,27 @@ class StatusNode(SwarmNode):
         self._num_rollbacks = control.num_rollbacks
         if self.facts.manifest.has_local_data:
             self._history.new_site_note = SiteNote(round=self.run_time().round)
-        self._history.observe(self.directory.all_records.values(), now_s=self.resources.unix_time())
+        self._is_history_behind = True
+        if self._is_history_due():
+            self._history_due_s = asyncio.get_running_loop().time() + SPARE_HISTORY_S
+            self._update_history()
         if self.facts.manifest.sync.total_epochs:
             self.facts.ledger.expect_tokens(self.sites().tokens_left)
         self.events.note_disk(self._folder / STATUS_FILE, self._history.problem)
+
+    def _is_history_due(self) -> bool:
+        return (
+            self._http is not None
+            or self.transport.peer_id == self.facts.bootstrap_node
+            or self.facts.manifest.has_local_data  # `known_sites` steers the training
+            or len(self.directory.peers) <= MAX_CLOSELY_WATCHED
+            or asyncio.get_running_loop().time() >= self._history_due_s
+        )
+
+    def _update_history(self) -> None:
+        if self._is_history_behind:
+            self._is_history_behind = False
+            self._history.observe(self.directory.all_records.values(), now_s=self.resources.unix_time())
 
     async def _read_other_buckets(self) -> None:
         """Add the peers that this node does not see to the history, so that its page lists them."""
@@ -226,5 +249,6 @@ class StatusNode(SwarmNode):
             return StatusStore(":memory:")
 
     def _close_history(self) -> None:
+        self._update_history()
         self._history.close()
         self._timeline.save()

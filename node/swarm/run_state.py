@@ -198,9 +198,12 @@ class RunState:
     @property
     def has_final_model(self) -> bool:
         """Whether the organiser, this peer or a trusted one has the model, or this peer's stage, with which the run ends."""
-        return self.facts.has_ended or has_final_model(
-            [self.own_version(self._progress.round), *self._other_versions()]
-        )
+        if self.facts.has_ended:
+            return True
+        ledgers = [self.facts.trained, *(record.ledger for record in self.directory.trusted_trainers.values())]
+        if not any(ledger.is_final for ledger in ledgers if ledger is not None):  # much cheaper than the versions
+            return False
+        return has_final_model([self.own_version(self._progress.round), *self._other_versions()])
 
     def decide_final(self, round: int) -> None:
         """Mark this peer's weights, which are of this round, as final or not. They must not be in training."""

@@ -211,7 +211,7 @@ class BlobStore:
 
     def has(self, blob: BlobId) -> bool:
         """Whether the complete blob is here."""
-        return self.path(blob).is_file()
+        return os.path.isfile(f"{self.root}/{parse_blob_id(blob)}")  # pathlib is several times slower
 
     def is_larger(self, blob: BlobId, max_bytes: int) -> bool:
         """Whether the complete blob is here and exceeds this size."""

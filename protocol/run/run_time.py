@@ -54,7 +54,7 @@ def run_time(
     times = RoundTimes(manifest.sync, control.pace_changes)
     revoked = set(control.revoked)
     peers = [r for r in records if isinstance(r, TrainerRecord) and r.num_rollbacks == control.num_rollbacks]
-    peers = [r for r in peers if revoked.isdisjoint((r.machine, r.invitation))]
+    peers = [r for r in peers if not revoked or revoked.isdisjoint((r.machine, r.invitation))]
     newest_s = min(max((r.sent_at_s for r in peers if r.is_trusted), default=0.0), now_s)
     # A trainer has been killed if its last record is much older than that of a trusted peer.
     trainers = [r for r in peers if r.state == "training" and r.sent_at_s >= newest_s - LONG_PATIENCE_S]

@@ -73,6 +73,7 @@ class MemoryNetwork:
         self._chance = Chance(seed)
         self._groups: dict[PeerId, int] = {}
         self._num_splits = 0
+        self._loop: asyncio.AbstractEventLoop | None = None
         self.keyspace = Keyspace()
 
     @property
@@ -94,7 +95,9 @@ class MemoryNetwork:
 
     def now_s(self) -> float:
         """Unix time: a fixed epoch plus virtual time, or the machine's clock on an ordinary loop."""
-        loop = asyncio.get_running_loop()
+        loop = self._loop
+        if loop is None or loop.is_closed():  # looking it up is a system call
+            loop = self._loop = asyncio.get_running_loop()
         return _EPOCH_S + loop.time() if isinstance(loop, VirtualTimeLoop) else time.time()
 
     def new_clock(self) -> SteadyClock:

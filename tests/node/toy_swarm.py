@@ -1,4 +1,4 @@
-"""Thousands of peers in one process, on a simulated network in virtual time.
+"""Many peers in one process, on a simulated network in virtual time.
 
 Rounds, averaging, exchanges and the directory are the real code. Data, checkpoints, snapshots and the final averaging
 are left out; tests/node/virtual_swarm.py has whole peers. Each peer starts with the right estimate of the swarm's size.
@@ -8,13 +8,11 @@ optimum c, and the difference stands for its data. The loss is ½·mean((θ − 
 """
 
 import asyncio
-import gc
 import hashlib
 import math
 import tempfile
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -96,12 +94,10 @@ class ToySwarm:
 
     Attributes:
         exchanges: the fields of all peers' `exchange` events.
-        traffic: the fields of `Counts`, added up over all peers while they train.
     """
 
     def __init__(self, steps_s: Sequence[float], *, sync: SyncSpec, link: LinkSpec) -> None:
         self.exchanges: list[Mapping[str, Any]] = []
-        self.traffic: Counter[str] = Counter()
         self._steps_s = steps_s
         self._replicas: dict[int, list[Tensor]] = defaultdict(list)
         self._network = MemoryNetwork(link=link)
@@ -113,13 +109,8 @@ class ToySwarm:
     def run(self) -> None:
         """Train until the last round is done."""
         torch.set_num_threads(1)  # the vectors are too small for several threads
-        thresholds = gc.get_threshold()
-        gc.set_threshold(100_000, 50, 100)  # collecting garbage takes long with the objects of thousands of peers
-        try:
-            with tempfile.TemporaryDirectory() as folder:
-                run_virtual(self._run_peers(Path(folder)))
-        finally:
-            gc.set_threshold(*thresholds)
+        with tempfile.TemporaryDirectory() as folder:
+            run_virtual(self._run_peers(Path(folder)))
 
     def replicas(self, round: int) -> Tensor:
         """The weights of all peers after the averaging of a round, [peers, parameters]."""
@@ -156,9 +147,7 @@ class ToySwarm:
         async with transport, node.running():
             session.announcement.state = "training"
             await asyncio.sleep(_START_S - asyncio.get_running_loop().time())
-            self.traffic.subtract(asdict(transport.counts))
             await self._train(session, number)
-            self.traffic.update(asdict(transport.counts))
             session.announcement.state = "leaving"
 
     async def _train(self, session: Session, number: int) -> None:

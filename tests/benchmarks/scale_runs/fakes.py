@@ -6,10 +6,13 @@
   marked sequence has a slightly lower one. So the real audit passes peers that train what they claim.
 - Computing takes the virtual time that its real tokens would take. Starting Python and compiling take none.
 - The network is that of protocol/simulated. It has no routers, relays, packet loss or limits on downloads.
+  DHT searches always find the nearest nodes, and holders do not check that a record is under the right key.
 - A mirror sends each file at MIRROR_BYTES_PER_S, however many peers ask.
 """
 
 import asyncio
+import contextlib
+import os
 from collections.abc import Callable, Generator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, ParamSpec, TypeVar, cast
@@ -235,4 +238,5 @@ class StoreMirrors(Mirrors):
     async def try_to_fetch(self, blob: BlobId, *, urls: Sequence[str], max_bytes: int) -> None:
         if urls and not self._store.has(blob):
             await asyncio.sleep(4 * ROUND_TRIP_S + LEAF_BYTES * scale() / MIRROR_BYTES_PER_S)
-            self._store.take_from(self._source, blob)
+            with contextlib.suppress(FileExistsError):
+                os.link(self._source.path(blob), self._store.path(blob))

@@ -128,7 +128,7 @@ class CrowdObserver:
         own = sent.pop(ORGANISER.peer_id, Counter())
         mbit = {
             "organiser": own,
-            "mean": _mean(sent.values(), len(peers)),
+            "mean": _mean(sent.values(), sum(map(bool, sent.values()))),
             "max": {kind: max((each[kind] for each in sent.values()), default=0) for kind in KINDS},
         }
         rates = (f"{name} " + "/".join(f"{of[kind] * 8e-6 / 60:.1f}" for kind in KINDS) for name, of in mbit.items())

@@ -9,6 +9,7 @@ import asyncio
 import gc
 import os
 import random
+import resource
 import shutil
 import tempfile
 import time
@@ -36,7 +37,7 @@ from protocol.simulated.links import LinkSpec
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from tests.benchmarks.results import Figures
 from tests.benchmarks.scale_runs import fakes
-from tests.benchmarks.scale_runs.cpu_meter import IS_METERED, MeteredLoop, OwnIncoming
+from tests.benchmarks.scale_runs.event_loop import IS_METERED, MeteredLoop, OwnIncoming
 from tests.benchmarks.scale_runs.observer import CrowdObserver, now_min, trace
 from tests.protocol.samples import ORGANISER, ticket
 
@@ -62,6 +63,8 @@ class CrowdStory:
 def play(story: CrowdStory) -> Figures:
     torch.set_num_threads(1)
     torch.manual_seed(story.seed)
+    max_files, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (min(max_files + 16 * story.num_peers, hard_limit), hard_limit))
     gc.freeze()
     gc.set_threshold(100_000, 50, 100)  # collecting garbage takes long with the objects of hundreds of peers
     in_memory = Path("/dev/shm")

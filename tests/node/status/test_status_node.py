@@ -9,6 +9,7 @@ import pytest
 
 from node.status.document import Curve, StatusDocument
 from node.status.page_address import PageAddress
+from node.status.store import stored_records
 from protocol.deadlines import GONE_AFTER_S, HEARTBEAT_S
 from tests.node.runs import Run
 from tests.node.status.samples import point
@@ -64,3 +65,16 @@ async def test_the_owner_is_told_who_can_see_the_page(run: Run, tmp_path: Path, 
         with patch("node.status.status_node.serve_web", return_value=contextlib.nullcontext("url")):
             await here.swarm_nodes[0]._start_page(stack, PageAddress("192.0.2.1", 80))
         assert words in here.recorded.texts("web_page")[0]
+
+
+@virtual
+async def test_a_peer_in_a_crowd_seldom_writes_its_history_but_has_a_current_status(run: Run, tmp_path: Path) -> None:
+    with patch("node.status.status_node.MAX_CLOSELY_WATCHED", 0):
+        async with scene(run, tmp_path, 2) as here:
+            node = here.swarm_nodes[0]
+            await asyncio.sleep(2.5 * HEARTBEAT_S)
+            stored = stored_records(node.resources.folder)
+            await asyncio.sleep(2 * HEARTBEAT_S)
+            assert stored_records(node.resources.folder) == stored
+            assert node.status().swarm.peers == 2
+            assert stored_records(node.resources.folder) != stored

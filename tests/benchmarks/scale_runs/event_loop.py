@@ -1,9 +1,12 @@
-"""Measures the CPU time of one node among many on the same event loop."""
+"""An event loop for hundreds of nodes, which measures the CPU time of one of them."""
 
 import asyncio
 import contextvars
+import heapq
+import itertools
 import time
-from collections.abc import Coroutine, Generator
+from collections import deque
+from collections.abc import Callable, Coroutine, Generator
 from typing import Any, TypeVar
 
 from protocol.simulated.virtual_time import VirtualTimeLoop
@@ -16,9 +19,38 @@ IS_METERED = contextvars.ContextVar("is_metered", default=False)
 
 
 class MeteredLoop(VirtualTimeLoop):
-    """Adds up the CPU time of the metered tasks."""
+    """Adds up the CPU time of the metered tasks.
 
-    metered_s = 0.0
+    It also replaces asyncio's private `_run_once`, whose system call and timer comparisons took a tenth of the time.
+    """
+
+    _ready: deque[asyncio.Handle]
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.metered_s = 0.0
+        self._timers: list[tuple[float, int, asyncio.TimerHandle]] = []
+        self._timer_numbers = itertools.count()
+
+    def call_at(  # type: ignore[override]
+        self, when: float, callback: Callable[..., object], *args: Any, context: contextvars.Context | None = None
+    ) -> asyncio.TimerHandle:
+        timer = asyncio.TimerHandle(when, callback, args, self, context)
+        heapq.heappush(self._timers, (when, next(self._timer_numbers), timer))
+        return timer
+
+    def _run_once(self) -> None:
+        ready = self._ready
+        timers = self._timers
+        while timers and (not ready or timers[0][0] <= self._jumping.now_s):
+            due_s, _, timer = heapq.heappop(timers)
+            if not timer.cancelled():
+                self._jumping.now_s = max(self._jumping.now_s, due_s)
+                ready.append(timer)
+        assert ready, "all tasks wait for each other and no timer is set"
+        for _ in range(len(ready)):
+            if not (handle := ready.popleft()).cancelled():
+                handle._run()
 
     def create_task(self, coro: Coroutine[Any, Any, T], **options: Any) -> asyncio.Task[T]:  # type: ignore[override]
         return super().create_task(_MeteredCoroutine(coro, self) if IS_METERED.get() else coro, **options)
