@@ -17,7 +17,7 @@ import math
 from collections.abc import Mapping
 from typing import NamedTuple, Self
 
-from protocol.deadlines import GONE_AFTER_S, LONG_PATIENCE_S, RECORD_TTL_S
+from protocol.deadlines import GONE_AFTER_S, HEARTBEAT_S, LONG_PATIENCE_S, PATIENCE_S, RECORD_TTL_S
 from protocol.identity import PeerId, RunId
 from protocol.run.records import MAX_LEVEL, CensusRecord, Levels
 
@@ -100,6 +100,14 @@ class Layout:
     @property
     def read_levels(self) -> set[int]:
         return {self.levels.verified, self.levels.unverified, *self._found}
+
+    def read_pause_s(self, level: int, now_s: float) -> float:
+        """The shortest time between two reads of a bucket. While few peers are verified, the unverified peers of many
+        buckets read the same verified one, and would overload its holders."""
+        if self.is_verified or level != self.levels.verified or not self.has_recent_census(now_s):
+            return 0.0
+        num_buckets = 1 << max(self.levels.unverified - level, 1)
+        return min((num_buckets - 2) * HEARTBEAT_S, PATIENCE_S)
 
     def all_buckets(self, now_s: float) -> list[Bucket]:
         """The buckets in which peers may be. Newcomers read level 0, and some peers may not know of new levels yet."""

@@ -180,6 +180,7 @@ class Directory:
         self._census_times: dict[Bucket, float] = {}
         """The `sent_at_s` of the last census that was passed to `on_census`."""
         self._read_at_s: dict[Bucket, float] = {}
+        self._read_at_s: dict[Bucket, float] = {}
         self._surveyed_at_s = -math.inf
         self._visited_digest = self._own_digest
         self._refreshed_at_s = -math.inf
@@ -360,7 +361,10 @@ class Directory:
         if extra is not None:
             self._visited_digest = extra
             buckets |= {Bucket.of(extra, level) for level in layout.read_levels}
-        await self._update_from(buckets)
+        now_s = loop.time()
+        recent = {b: at_s for b, at_s in self._read_at_s.items() if now_s < at_s + layout.read_pause_s(b.level, now_s)}
+        self._read_at_s = dict.fromkeys(buckets, now_s) | recent
+        await self._update_from(buckets - recent.keys())
         if self._group == ALL_PEERS and layout.is_search_due(loop.time()):
             await self._search_all_levels()
         elif new := self._own_buckets(layout.read_levels) - buckets:  # a census has named other levels

@@ -179,6 +179,24 @@ async def test_unverified_peers_neither_count_nor_divide_the_others_until_they_a
 
 
 @virtual
+async def test_a_crowd_of_newcomers_reads_the_verified_bucket_rarely_but_keeps_seeing_its_peers(crowd: Crowd) -> None:
+    (auditor,) = crowd.add(1)
+    verified, newcomer, *_ = crowd.add(17, is_public=True)
+    verify(auditor, [verified])
+    await crowd.run()
+    num_reads = 0
+    for _beat in range(18):
+        await auditor.node.beat()
+        await auditor.node._surveyor.poll()
+        await verified.node.beat()
+        crowd.dht.num_reads = 0
+        assert verified.run.peer in await newcomer.node.directory.refresh()
+        num_reads += crowd.dht.num_reads
+        await asyncio.sleep(HEARTBEAT_S / 2)
+    assert num_reads <= 18 + 2
+
+
+@virtual
 async def test_a_visitor_learns_the_verdicts_on_a_bucket_and_forgets_them_with_their_auditor(crowd: Crowd) -> None:
     (auditor,) = crowd.add(1)
     public = crowd.add(14, is_public=True)
