@@ -49,7 +49,8 @@ class FakeRouting:
     async def find(self, peer: PeerID, keys: list[DHTID]) -> object:
         self.num_finds += 1
         if peer in self.silent:
-            return await asyncio.sleep(PING_S)
+            await asyncio.sleep(PING_S)
+            return None
         self.add(peer)
         return {keys[0]: (None, {node_id(other): other for other in self.named})}
 
