@@ -180,7 +180,6 @@ class Directory:
         self._census_times: dict[Bucket, float] = {}
         """The `sent_at_s` of the last census that was passed to `on_census`."""
         self._read_at_s: dict[Bucket, float] = {}
-        self._read_at_s: dict[Bucket, float] = {}
         self._surveyed_at_s = -math.inf
         self._visited_digest = self._own_digest
         self._refreshed_at_s = -math.inf
@@ -362,9 +361,11 @@ class Directory:
             self._visited_digest = extra
             buckets |= {Bucket.of(extra, level) for level in layout.read_levels}
         now_s = loop.time()
-        recent = {b: at_s for b, at_s in self._read_at_s.items() if now_s < at_s + layout.read_pause_s(b.level, now_s)}
-        self._read_at_s = dict.fromkeys(buckets, now_s) | recent
-        await self._update_from(buckets - recent.keys())
+        await self._update_from(
+            bucket
+            for bucket in buckets
+            if now_s >= self._read_at_s.get(bucket, -math.inf) + layout.read_pause_s(bucket.level, now_s)
+        )
         if self._group == ALL_PEERS and layout.is_search_due(loop.time()):
             await self._search_all_levels()
         elif new := self._own_buckets(layout.read_levels) - buckets:  # a census has named other levels
