@@ -6,7 +6,7 @@ from typing import Any
 from protocol.discovery.directory import Directory
 from protocol.identity import Identity, PeerId, RunId
 from protocol.run.invitations import Certificate, Delegation, Ticket
-from protocol.run.records import PeerRecord, TrainerRecord
+from protocol.run.records import PeerRecord, TrainerRecord, of_role
 from tests.protocol.samples import trainer_record
 
 RUN = RunId("5a" * 32)
@@ -46,7 +46,10 @@ class FixedView:
     def peers(self) -> Mapping[PeerId, PeerRecord]:
         return self.records
 
-    trainers = Directory.trainers
+    @property
+    def trainers(self) -> dict[PeerId, TrainerRecord]:
+        return {peer: r for peer, r in of_role(TrainerRecord, self.records).items() if r.state == "training"}
+
     machines = Directory.machines
     stage_peers = Directory.stage_peers
 
