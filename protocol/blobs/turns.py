@@ -5,7 +5,7 @@ The bootstrap node never waits. The other peers wait in queues, which are served
 own queues, and so has each public invitation: one for quick peers, one for slow peers, and one for new peers.
 
 A turn that is overdue continues, but another one begins beside it. So slow downloaders do not leave the uplink idle.
-The uplink itself may be slow, so only quick peers can have any number of overdue turns.
+But the uplink itself may be slow, and too many turns would then all time out. So only quick peers can have any number of them.
 
 A full queue drops a random request instead of the newest one. Otherwise the first peers could keep all places.
 """
@@ -22,8 +22,8 @@ from protocol.deadlines import REPLY_S
 from protocol.identity import PeerId
 from protocol.wire.transport import Traffic
 
-MAX_OVERDUE = 4
-"""Of each queue of slow or new peers."""
+MAX_SLOW_TURNS = 4
+"""Turns at a time for each queue of slow or new peers, including overdue ones."""
 _ROUND_TRIPS_S = 1.0
 """Allowed for the messages of a turn."""
 _MAX_REMEMBERED = 4096
@@ -108,8 +108,8 @@ class Turns:
         for turn in [turn for turn in self._waiting if turn.is_first and turn.is_ready()]:
             self._begin(turn)
         while self._waiting and len(self._running) < (1 if self._traffic.num_exchanges else self._max_turns):
-            num_overdue = Counter(queue for queue in self._overdue.values() if not queue[1])
-            ready = [turn for turn in self._waiting if turn.is_ready() and num_overdue[self._queue(turn)] < MAX_OVERDUE]
+            num_slow = Counter(queue for queue in (self._running | self._overdue).values() if not queue[1])
+            ready = [turn for turn in self._waiting if turn.is_ready() and num_slow[self._queue(turn)] < MAX_SLOW_TURNS]
             if not ready:
                 return
             self._begin(min(ready, key=self._rank))

@@ -136,6 +136,25 @@ async def test_a_very_slow_uplink_is_not_divided_among_all_downloaders(crowd: Bl
 
 
 @virtual
+async def test_a_very_slow_uplink_still_delivers_shards_to_a_crowd(
+    crowd: BlobCrowd, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("protocol.wire.messages.MIN_BYTES_PER_S", LEAF_BYTES / 64)  # the deadline of a real leaf
+    crowd.leaf_s[HOLDER] = leaf_s = 20 * LEAF_S
+    num_shards = 0
+
+    async def fetch_shards(peer: PeerId) -> None:
+        nonlocal num_shards
+        while True:
+            with contextlib.suppress(BlobUnavailableError):
+                await crowd.fetch(peer, crowd.stores[HOLDER].put(f"{peer} {now_s()}".encode().ljust(LEAF_BYTES)))
+                num_shards += 1
+
+    async with meanwhile(map(fetch_shards, OTHERS[:16]), head_start_s=30 * leaf_s):
+        assert num_shards >= 20
+
+
+@virtual
 async def test_an_exchange_gets_half_of_the_uplink(crowd: BlobCrowd) -> None:
     blob = crowd.put(HOLDER, 8)
     crowd.transports[HOLDER].traffic.num_exchanges = 1
