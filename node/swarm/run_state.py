@@ -13,6 +13,7 @@ from protocol.deadlines import MAX_SILENCE_S
 from protocol.discovery.directory import Directory
 from protocol.identity import PeerId
 from protocol.run.control import Approved
+from protocol.run.invitations import machine_of
 from protocol.run.leases import MIN_CROWD
 from protocol.run.ledger import num_used
 from protocol.run.membership import Membership
@@ -296,6 +297,16 @@ class RunState:
                 num_trainers=others.num_trainers + 1, tokens_per_s=others.tokens_per_s + self.tokens_per_s
             )
         return others
+
+    @property
+    def num_other_machines(self) -> int:
+        """For people: those that are online and not paused. In a large swarm, at least the trainers that the census counts."""
+        records = self.directory.peers.values()
+        machines = {record.machine for record in records if record.role != "bootstrap" and record.state != "paused"}
+        num_seen = len(machines - {machine_of(self.peer, self._announcement.certificate)})
+        if self.directory.sees_all or not self.directory.has_recent_census:
+            return num_seen
+        return max(num_seen, self.swarm.num_trainers - self.directory.layout.is_verified)
 
     @property
     def bootstrap_record(self) -> BootstrapRecord | None:

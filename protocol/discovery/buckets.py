@@ -4,8 +4,8 @@ Level ℓ has 2^ℓ buckets. The first ℓ bits of the SHA-256 of a machine's id
 
 No peer chooses a level by what it sees, because keys cost nothing, and a few of them could lead it away from the others.
 The levels come from the census (node/swarm/census.py). Trusted and verified peers publish at a level that depends only on
-their own number. All others publish at a second level, which depends on the number of all peers. So neither a crowd of
-newcomers nor false keys fill or divide the buckets in which the training happens. Every peer reads its bucket at both levels.
+their own number. All others publish at a second level, which depends on the number of all peers. So newcomers do not
+fill the buckets in which the training happens, and false keys cannot divide them. Every peer reads its bucket at both levels.
 
 While no trusted node is online, there is no census, and peers keep their levels. A peer that has never had a census, or is
 almost alone, then uses *all* levels at which it finds others. False keys can add to these levels, but cannot replace one.
@@ -14,7 +14,7 @@ almost alone, then uses *all* levels at which it finds others. False keys can ad
 import functools
 import hashlib
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import NamedTuple, Self
 
 from protocol.deadlines import GONE_AFTER_S, HEARTBEAT_S, LONG_PATIENCE_S, PATIENCE_S, RECORD_TTL_S
@@ -86,7 +86,7 @@ class Layout:
         self._searched_at_s = -math.inf
         self._found: set[int] = set()
         """The further levels that are used without a census."""
-        self._left_at_s: dict[int, float] = {}
+        self._used_at_s: dict[int, float] = {}
 
     @property
     def own_level(self) -> int:
@@ -111,7 +111,7 @@ class Layout:
 
     def all_buckets(self, now_s: float) -> list[Bucket]:
         """The buckets in which peers may be. Newcomers read level 0, and some peers may not know of new levels yet."""
-        former = (level for level, at_s in self._left_at_s.items() if now_s <= at_s + GONE_AFTER_S)
+        former = (level for level, at_s in self._used_at_s.items() if now_s <= at_s + GONE_AFTER_S)
         return [
             Bucket(level, number) for level in sorted({0, *self.read_levels, *former}) for number in range(1 << level)
         ]
@@ -126,12 +126,18 @@ class Layout:
                 return True
             if now_s <= self._followed_at_s + RECORD_TTL_S:
                 return False
-        self._left_at_s |= dict.fromkeys(self.read_levels, now_s)
+        self._used_at_s |= dict.fromkeys(self.read_levels, now_s)
         self._source = census
         self._followed_at_s = now_s
         self._found = set()
         self.levels = census.levels
         return True
+
+    def note_other_censuses(self, censuses: Iterable[CensusRecord], now_s: float) -> None:
+        """Add their levels to `all_buckets`. After a network failure, the swarm may have followed another census than ours."""
+        for census in censuses:
+            if self._source is not None and census.sent_at_s >= self._source.sent_at_s - GONE_AFTER_S:
+                self._used_at_s |= dict.fromkeys((census.levels.verified, census.levels.unverified), now_s)
 
     def has_recent_census(self, now_s: float) -> bool:
         return now_s <= self._followed_at_s + GONE_AFTER_S

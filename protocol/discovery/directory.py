@@ -313,19 +313,24 @@ class Directory:
         has_few_trusted = self.census is not None and self.census.num_trusted <= MAX_FEW_TRUSTED
         if has_few_trusted and all(r.is_trusted for r in (record, *self._own.values())):
             return True
-        level = max(self.layout.own_level, self._home_of(record).level)
+        level = max(self.layout.own_level, self._level_of(record))
         ours = (Bucket.of(self._own_digest, level), Bucket.of(self._visited_digest, level))
         return Bucket.of(digest_of(record.machine), level) in ours
 
-    def _home_of(self, record: PeerRecord) -> Bucket:
-        """The bucket in which another peer publishes, not counting those of a survey."""
+    def _level_of(self, record: PeerRecord) -> int:
+        """The level at which another peer publishes, not counting those of a survey."""
         found = None if record.is_trusted else self._sightings[PeerId(record.peer)].bucket
-        return found or Bucket.of(digest_of(record.machine), self.level)
+        return self.level if found is None else found.level
 
     def peers_in(self, bucket: Bucket) -> dict[PeerId, PeerRecord]:
-        """The peers that publish in this bucket, which may include this one."""
-        own = self._own if bucket == self._own_bucket else {}
-        return own | {peer: record for peer, record in self.peers.items() if self._home_of(record) == bucket}
+        """The peers whose ids belong in this bucket, which may include this one; none if its level is not in use.
+
+        It does not matter where their records were found, because any member can copy a record to another level.
+        """
+        if bucket.level not in self.layout.read_levels:
+            return {}
+        records = {**self._own, **self.peers}
+        return {peer: r for peer, r in records.items() if Bucket.of(digest_of(r.machine), bucket.level) == bucket}
 
     def silence_s(self, machine: PeerId) -> float:
         """The time since the last new record from a machine or one of its stage peers."""
@@ -486,7 +491,9 @@ class Directory:
                     records.append(record)
         censuses = [record for record in records if isinstance(record, CensusRecord) and record.is_trusted]
         if censuses:
-            self._note_census(max(censuses, key=lambda census: census.sent_at_s), asyncio.get_running_loop().time())
+            now_s = asyncio.get_running_loop().time()
+            self._note_census(max(censuses, key=lambda census: census.sent_at_s), now_s)
+            self.layout.note_other_censuses(censuses, now_s)
         return [record for record in records if record.role != "census"]
 
     def _note_census(self, census: CensusRecord, now_s: float) -> None:

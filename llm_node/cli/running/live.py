@@ -25,7 +25,6 @@ from node.events import NodeEvent, peer_name
 from node.swarm.progress import Progress
 from node.swarm.time_left import overhead_left_s
 from node.units import count, duration, epochs_done_text, size
-from protocol.run.invitations import machine_of
 from protocol.run.records import ExchangeNote, StageRecord, reads_data
 
 if TYPE_CHECKING:
@@ -134,7 +133,7 @@ class LiveView:
         if machine.node.facts.awaits_peers:
             return _rows([("run", "has not started yet")])
         losses = shown_losses(peer)
-        others = num_other_peers(peer)
+        others = peer.session.run.num_other_machines
         others_text = f"with {others} other peer{'s' * (others != 1)}" if others else "no other peers"
         held_out = loss_text(losses.heldout_loss)
         if progress.first_heldout_loss is not None and progress.heldout_loss != progress.first_heldout_loss:
@@ -188,14 +187,6 @@ def _round(peer: Participant, width: int) -> RenderableType:
     return line
 
 
-def num_other_peers(peer: Participant) -> int:
-    """The other machines that are online and not paused."""
-    records = peer.node.directory.peers.values()
-    machines = {record.machine for record in records if record.role != "bootstrap" and record.state != "paused"}
-    own = peer.session.announcement
-    return len(machines - {machine_of(own.peer, own.certificate)})
-
-
 def shown_losses(peer: Participant) -> Progress | StageRecord:
     """The source of the losses. Only stage 0 computes them, so a later stage shows those of a peer of stage 0."""
     if reads_data(peer.session.announcement.stage):
@@ -242,7 +233,7 @@ def _exchanges(peer: Participant) -> RenderableType:
     table.add_column(width=9)
     for _ in range(4):
         table.add_column(no_wrap=True, overflow="ellipsis")
-    has_others = num_other_peers(peer) > 0
+    has_others = peer.session.run.num_other_machines > 0
     notes = [note for note in peer.progress.recent if has_others or note.outcome != "alone"][-NUM_EXCHANGES:]
     for note in reversed(notes):
         took = "" if note.partner is None else f"{note.seconds:.1f} s"

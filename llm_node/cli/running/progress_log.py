@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from rich.console import Console
 
 from llm_node.cli.printing import StageRepeats, print_event
-from llm_node.cli.running.live import WeightsProgress, num_other_peers, shown_losses, time_left
+from llm_node.cli.running.live import WeightsProgress, shown_losses, time_left
 from node.events import PROGRESS_INTERVAL_S, NodeEvent
 from node.units import done_text, losses_text, size, speed_text
 
@@ -117,7 +117,7 @@ def _progress_text(machine: Participant, *, weights: str) -> str:
         f"round {progress.round}",
         machine.holds,
     ]
-    if (others := num_other_peers(peer)) or progress.exchanges_ok or progress.exchanges_failed:
+    if (others := peer.session.run.num_other_machines) or progress.exchanges_ok or progress.exchanges_failed:
         parts += [
             f"{others} other peer{'s' * (others != 1)}",
             f"exchanges: {progress.exchanges_ok} averaged, {progress.exchanges_failed} failed",

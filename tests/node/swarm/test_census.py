@@ -122,6 +122,7 @@ async def test_all_peers_know_the_exact_size_and_always_see_the_bootstrap_node(c
     assert min(len(peer.node.directory.peers) for peer in peers) < 8
     for peer in peers:
         assert peer.run.bootstrap_record is not None
+        assert peer.run.num_other_machines == 12
         assert peer.node.directory.surveyors == organiser.node.directory.surveyors
     (newcomer,) = crowd.add(1)
     await newcomer.node.directory.refresh()
@@ -164,6 +165,19 @@ async def test_groups_that_were_separated_find_each_other_again(crowd: Crowd) ->
     crowd.online += large
     await crowd.run(GONE_AFTER_S)
     assert_agree(crowd.online, levels=(2, 2), num_trainers=11)
+
+
+@virtual
+async def test_the_organiser_counts_all_peers_at_once_after_a_network_failure(crowd: Crowd) -> None:
+    peers = crowd.add(9)
+    organiser = crowd.add_organiser()
+    await crowd.run()
+    organiser.node.directory._dht = TableDht()
+    await crowd.run(2 * GONE_AFTER_S + 2 * SURVEY_S)
+    organiser.node.directory._dht = crowd.dht
+    crowd.online.reverse()  # so that it finds no census that is newer than its own
+    await crowd.run(2 * SURVEY_S)
+    assert_agree(peers, levels=(2, 2), num_trainers=9)
 
 
 @virtual
@@ -210,6 +224,22 @@ async def test_a_visitor_learns_the_verdicts_on_a_bucket_and_forgets_them_with_t
     facts.control = facts.control.model_copy(update={"revoked": [auditor.run.member.invitation]})
     reputations.read([])
     assert not any(reputations.is_verified(peer.run.peer) for peer in public)
+
+
+@virtual
+async def test_a_copy_of_a_record_at_another_level_does_not_divert_the_verdict_on_its_peer(crowd: Crowd) -> None:
+    (auditor,) = crowd.add(1)
+    peer, *_ = crowd.add(5, is_public=True)
+    await crowd.run()
+    verify(auditor, [peer])
+    await peer.node.beat()
+    run = SIGNED.manifest.run_id
+    entry = crowd.dht.table[Bucket.of(digest_of(peer.run.peer), 1).key(run)][peer.run.peer]
+    crowd.dht.table[Bucket(0, 0).key(run)][peer.run.peer] = entry
+    await crowd.run(SURVEY_S)
+    census = peer.node.directory.census
+    assert census is not None
+    assert [verdict.peer for listed in census.verdicts for verdict in listed.verdicts] == [peer.run.peer]
 
 
 @virtual
