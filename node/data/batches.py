@@ -139,8 +139,8 @@ class BatchSource(ABC):
         if 0 < num_missing == num_sequences and self._run.facts.ledger.is_used_up:
             self._note_shortage(None)
             self._choice.propose_end()
-        elif 0 < num_missing == num_sequences:  # the next part of the data is not prepared yet, or others hold the rest
-            self._note_shortage("waiting")
+        elif 0 < num_missing == num_sequences and not self._choice.leaves_rest_to_others:
+            self._note_shortage("waiting")  # the next part of the data is not prepared yet
         num_unread = 0 if self._unit is None else self._unit_sequences - self._num_read
         self._choice.renew_lease(
             step_tokens=num_sequences * self._sequence_tokens, unread_tokens=num_unread * self._sequence_tokens

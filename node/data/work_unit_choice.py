@@ -163,10 +163,15 @@ class WorkUnitChoice:
         window = self.run.facts.ledger.window
         shuffled = [window.start + (place - window.start) % MAX_MARKS for place in self._window_order]
         yield from self._usable(number for number in shuffled if number >= leased_end)
-        # All peers run out of data together at the end. In a swarm with buckets, they would all repeat the last leases.
-        is_last_window = self.run.directory.level and window.stop == self.units.total
-        if with_others or not is_last_window or self.run.unix_time() > self._took_leased_at_s + 2 * LEASE_S:
+        if with_others or not self.leaves_rest_to_others:
             yield from self._usable(number for number in shuffled if number < leased_end)
+
+    @property
+    def leaves_rest_to_others(self) -> bool:
+        """At the end, all peers run out of data together. In a swarm with buckets, they would all repeat the last leases."""
+        is_near_end = self.run.facts.ledger.window.stop == self.units.total
+        has_waited = self.run.unix_time() > self._took_leased_at_s + 2 * LEASE_S
+        return self.run.directory.level > 0 and is_near_end and not has_waited
 
     def _leased_units(self) -> list[int]:
         if (census := self._census) is None:

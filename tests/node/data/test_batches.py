@@ -23,9 +23,10 @@ from node.peer.language_model_workload import open_data
 from node.peer.options import PeerOptions
 from node.swarm.session import Session
 from protocol.blobs.store import BlobStore
+from protocol.deadlines import LEASE_S
 from protocol.errors import DataError, TransportError, UserError
 from protocol.identity import BlobId
-from protocol.run.records import MAX_MARKS, LedgerState
+from protocol.run.records import MAX_MARKS, Leases, LedgerState, tail_of
 from protocol.run.signed_manifest import SignedManifest
 from protocol.simulated.virtual_time import run_virtual
 from tests.events import recording
@@ -99,6 +100,22 @@ async def test_a_peer_whose_weights_lack_too_much_of_the_others_training_repeats
         facts.ledger.merge(LedgerState(start=MAX_MARKS))
         assert choice_of(session).take() is not None
         assert (facts.trained.state.start, facts.ledger.num_used) == (1, MAX_MARKS)
+
+
+@virtual
+async def test_a_peer_quietly_leaves_the_last_leases_to_their_peers_but_not_for_ever(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("protocol.discovery.directory.Directory.level", 1)
+    shelf = Shelf(tmp_path)
+    async with sessions_of(shelf, tmp_path, total_tokens=shelf.manifest.data.train_tokens) as (session,):
+        leases = Leases(trusted={tail_of(session.run.peer): [0, 2]}, trusted_end=session.run.facts.ledger.units.total)
+        session.run.directory.census = Mock(num_rollbacks=0, ledger=LedgerState(), leases=leases)
+        source = ShardSource(shelf.supply, choice=choice_of(session), progress=session.progress)
+        assert [len(await source.next(5)) for _ in range(2)] == [2, 0]
+        assert session.progress.data_shortage is None
+        await asyncio.sleep(3 * LEASE_S)
+        assert len(await source.next(5)) == 5
 
 
 @pytest.mark.parametrize("is_local", [False, True])

@@ -8,10 +8,22 @@ import pytest
 from node.swarm.lease_dealer import PublicLeases, TrustedLeases
 from protocol.deadlines import LEASE_S
 from protocol.run.membership import Membership
-from protocol.run.records import Commitment, PlacedLease, PublicLease
+from protocol.run.records import (
+    MAX_LEASE_RANGES,
+    MAX_MARKS,
+    MAX_PUBLIC_LEASES,
+    MAX_TRUSTED_LEASES,
+    Commitment,
+    Leases,
+    PlacedLease,
+    PublicLease,
+    tail_of,
+)
 from protocol.run.run_facts import RunFacts
+from protocol.wire.messages import encode_message
+from protocol.wire.transport import MAX_VALUE_BYTES
 from tests.node.data.readers import SHARD_TOKENS, one_epoch
-from tests.protocol.samples import ORGANISER, identity, record
+from tests.protocol.samples import LARGEST_LEASE, ORGANISER, identity, record
 
 A, B = identity(1), identity(2)
 
@@ -90,3 +102,12 @@ def test_what_a_trusted_peer_does_not_take_goes_to_another() -> None:
     ledger.mark(1)
     dealer.deal(wanted, now_s=3 * LEASE_S)
     assert dealer.bounds == {B.peer_id: [0, 1], A.peer_id: [2, 3]}
+
+
+def test_leases_take_at_most_half_of_a_census() -> None:
+    tails = [tail_of(identity(number).peer_id) for number in range(MAX_TRUSTED_LEASES)]
+    leases = Leases(
+        trusted={tail: [MAX_MARKS] * 2 * MAX_LEASE_RANGES for tail in tails},
+        public=dict.fromkeys(tails[:MAX_PUBLIC_LEASES], LARGEST_LEASE),
+    )
+    assert len(encode_message(leases)) <= MAX_VALUE_BYTES / 2
