@@ -243,7 +243,8 @@ class ReplicatedDht(Dht):
         is_verified = is_limited and self.is_verified(caller)
         pause_s = self._budget.count_call(caller, is_verified=is_verified) if is_limited else 0.0
         if request.entry is not None:
-            return DhtReply(is_accepted=self._keep(request.key, request.entry), pause_s=pause_s)
+            is_accepted = self._keep(request.key, request.entry, sender=None if member.is_trusted else (caller, member))
+            return DhtReply(is_accepted=is_accepted, pause_s=pause_s)
         held = self.storage.get(request.key)
         newer = [entry for entry in held if entry.expires_at_s > request.known.get(subkey_hash(entry.subkey), 0.0)]
         if is_limited and not self._budget.spend(
@@ -256,14 +257,20 @@ class ReplicatedDht(Dht):
         """The size of these records in a call."""
         return sum(len(entry.subkey) + len(entry.value) + self.entry_overhead_bytes for entry in entries)
 
-    def _keep(self, key: str, entry: DhtEntry) -> bool:
-        """Check a record, and put it into the storage."""
+    def _keep(self, key: str, entry: DhtEntry, *, sender: tuple[PeerId, Member] | None = None) -> bool:
+        """Check a record, and put it into the storage.
+
+        Args:
+            sender: the public peer that has asked for this. The record then takes its room instead of the author's,
+                because it could copy a trusted peer's record to any number of keys.
+        """
         if not is_admissible(self._validator, key, entry.subkey, entry.value, entry.expires_at_s, self.unix_time()):
             return False
         if (author := UNCHECKED if self.gate is None else self.gate.author_of(entry.value)) is None:
             return False
-        is_verified = not author.is_trusted and self.is_verified(entry.subkey)
-        return self.storage.put(key, entry, author=author, is_verified=is_verified)
+        peer, member = sender or (entry.subkey, author)
+        is_verified = not member.is_trusted and self.is_verified(peer)
+        return self.storage.put(key, entry, peer=peer, member=member, is_verified=is_verified)
 
 
 async def _wait(tasks: Iterable[asyncio.Task[None]], timeout_s: float) -> None:

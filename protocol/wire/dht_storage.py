@@ -23,6 +23,8 @@ _PUBLIC_FRACTION = 3 / 4
 _UNVERIFIED_FRACTION = 5 / 8
 _INVITATION_FRACTION = 1 / 4
 """For the unverified peers of one public invitation."""
+_PEER_FRACTION = 1 / 16
+"""For one verified peer."""
 
 
 @dataclass(slots=True)
@@ -62,17 +64,22 @@ class BoundedStorage:
         self._usage: defaultdict[str, _Usage] = defaultdict(_Usage)
         self._swept_at_s = -math.inf
 
-    def put(self, key: str, entry: DhtEntry, *, author: Member, is_verified: bool = False) -> bool:
-        """Store a checked record if there is room and no newer one; returns whether the storage now has it."""
+    def put(self, key: str, entry: DhtEntry, *, peer: str, member: Member, is_verified: bool = False) -> bool:
+        """Store a checked record if there is room and no newer one; returns whether the storage now has it.
+
+        `peer`, `member` and `is_verified` describe the peer towards whose limits it counts.
+        """
         self._drop_expired()
         old = self._tables.get(key, {}).get(entry.subkey)
         if old is not None and entry.expires_at_s <= old[0].expires_at_s:
             return entry == old[0]
         accounts = {"all": 1.0}
-        if not author.is_trusted:
+        if not member.is_trusted:
             accounts["public"] = _PUBLIC_FRACTION
-            if not is_verified:
-                accounts |= {"unverified": _UNVERIFIED_FRACTION, author.invitation: _INVITATION_FRACTION}
+            if is_verified:
+                accounts[f"peer {peer}"] = _PEER_FRACTION
+            else:
+                accounts |= {"unverified": _UNVERIFIED_FRACTION, member.invitation: _INVITATION_FRACTION}
         if old is not None and len(old[0].value) == len(entry.value) and old[1] == accounts:
             self._tables[key][entry.subkey] = entry, accounts
             return True

@@ -12,8 +12,9 @@ from protocol.deadlines import DHT_WAIT_S, GONE_AFTER_S, HEARTBEAT_S
 from protocol.identity import PeerId
 from protocol.wire.dht import NUM_HOLDERS, DhtReply, DhtRequest, ReplicatedDht
 from protocol.wire.dht_budget import BURST_S, MAX_BYTES_PER_S, MAX_PAUSE_S
+from protocol.wire.dht_storage import MAX_KEYS
 from protocol.wire.slots import Member
-from protocol.wire.transport import Gatekeeper
+from protocol.wire.transport import DhtEntry, Gatekeeper
 from tests.protocol.samples import now_s, virtual
 
 PUBLIC = Member(invitation="forum", is_trusted=False)
@@ -133,3 +134,21 @@ async def test_a_flood_of_reads_gets_bounded_traffic_and_does_not_slow_verified_
             assert (len(reply.entries), reply.pause_s) == (1, 0.0)
         await asyncio.sleep(1.0)
     assert 0 < sent_bytes <= MAX_BYTES_PER_S * (now_s() + BURST_S)
+
+
+@pytest.mark.parametrize(("author", "num_attackers"), [(TRUSTED, 100), (PUBLIC, 100), (PUBLIC, 1)])
+@virtual
+async def test_copies_of_a_record_under_many_keys_use_up_only_the_room_of_their_senders(
+    author: Member, num_attackers: int
+) -> None:
+    """A trusted peer's record is valid in every bucket. The first attacker is verified."""
+    *_, writer, reader, _ = listed_nodes()
+    reader.gate = cast(Gatekeeper, SimpleNamespace(is_trusted=False, author_of=lambda value: author))
+    reader.is_verified = lambda peer: peer in (writer.peer_id, "x0")
+    copy = DhtEntry(subkey=writer.peer_id, value=b"0", expires_at_s=now_s() + 100.0)
+    for number in range(MAX_KEYS):
+        reader.serve(
+            DhtRequest(key=str(number), entry=copy), caller=PeerId(f"x{number % num_attackers}"), member=PUBLIC
+        )
+    await writer.beat()
+    assert writer.peer_id in await reader.beat()
