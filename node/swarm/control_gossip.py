@@ -61,7 +61,7 @@ class ControlGossip:
         self._file = ControlFile(folder, facts.manifest)
         self._stored = b""
         self._asked_alone_at_s = -math.inf
-        self._vanished: set[PeerId] = set()
+        self._watched: set[PeerId] = set()
         self._random = random.Random(transport.peer_id)
         self.read_file()
         serve_private(
@@ -122,10 +122,12 @@ class ControlGossip:
         """A few nodes whose records have just stopped without a last one that says so, trusted ones first.
 
         If our invitation is revoked, all other nodes seem to vanish, and we see only peers that were revoked with us.
+        Only neighbours and surveyors count, because the peers of a visited bucket always vanish after the visit.
         """
         departed = without_stage_peers(self._directory.departed)
-        known, self._vanished = self._vanished, {peer for peer, record in departed.items() if record.state != "leaving"}
-        return sorted(self._vanished - known, key=lambda peer: (not departed[peer].is_trusted, peer))[:NUM_ASKED]
+        vanished = [peer for peer in self._watched & departed.keys() if departed[peer].state != "leaving"]
+        self._watched = {*self._directory.neighbours, *self._directory.surveyors}
+        return sorted(vanished, key=lambda peer: (not departed[peer].is_trusted, peer))[:NUM_ASKED]
 
     async def _serve(self, stream: Stream) -> None:
         async with asyncio.timeout(QUICK_REPLY_S):

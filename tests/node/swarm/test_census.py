@@ -5,6 +5,7 @@ import itertools
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -127,6 +128,24 @@ async def test_all_peers_know_the_exact_size_and_always_see_the_bootstrap_node(c
     (newcomer,) = crowd.add(1)
     await newcomer.node.directory.refresh()
     assert_agree([newcomer], levels=(2, 2), num_trainers=13)
+
+
+@virtual
+async def test_the_end_of_a_visit_causes_no_requests_for_the_control_record(
+    crowd: Crowd, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("node.swarm.control_gossip.exchange_control", exchange := AsyncMock())
+    peers = crowd.add(13)
+    await crowd.run(GONE_AFTER_S + 3 * SURVEY_S)
+    node = next(peer.node for peer in peers if not peer.node.directory.sees_all)
+    hidden = next(peer.run.peer for peer in peers if peer.run.peer not in node.directory.all_records)
+    assert hidden in await node.directory.refresh(extra=digest_of(hidden))
+    await node.control_gossip.poll()
+    exchange.reset_mock()
+    await crowd.run(GONE_AFTER_S + 2 * SURVEY_S)
+    await node.control_gossip.poll()
+    assert hidden in node.directory.departed
+    exchange.assert_not_called()
 
 
 @virtual
