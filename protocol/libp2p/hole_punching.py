@@ -113,7 +113,7 @@ class HolePunching:
         self._policy = policy
         self._relays = relays
         self._member = member
-        self._slots = Slots(per_peer=_MAX_TUNNELS_PER_PEER, in_total=max_tunnels)
+        self.slots = Slots(per_peer=_MAX_TUNNELS_PER_PEER, in_total=max_tunnels)
         self._tunnels: dict[asyncio.Task[None], _Tunnel] = {}
         self._awaited_until_s: dict[PeerId, float] = {}
         self._retries = Retries(first_s=RECONNECT_S, last_s=1800.0)
@@ -225,12 +225,12 @@ class HolePunching:
         return remote is not None
 
     async def _take_slot(self, peer: PeerId, member: Member | None, clean_up: contextlib.ExitStack) -> bool:
-        while not self._slots.take(peer, member):
-            if self._slots.is_at_peer_limit(peer) or not await self._close_idle_tunnel(
+        while not self.slots.take(peer, member):
+            if self.slots.is_at_peer_limit(peer) or not await self._close_idle_tunnel(
                 only_public=_is_public_member(member)
             ):
                 return False
-        clean_up.callback(self._slots.release, peer, member)
+        clean_up.callback(self.slots.release, peer, member)
         return True
 
     async def _close_idle_tunnel(self, *, only_public: bool) -> bool:

@@ -65,8 +65,8 @@ _NUM_RECONNECTS = 4
 """Maximum number of known peers that are dialled in each interval, besides the initial peers."""
 _MAX_RELAYED_IN_LITTLE_MEMORY = 64
 _MAX_TUNNELS = 256
-_MAX_BOOTSTRAP_TUNNELS = 1024
-"""Every peer connects to the bootstrap node, which may be behind a router too."""
+_MAX_TRUSTED_TUNNELS = 1024
+"""A whole crowd calls its few trusted nodes regularly, as backups of the DHT. They may be behind routers too."""
 _MAX_RELAYED_IDLE_S = 100.0
 """A relayed connection is then closed. Otherwise the relays would hold one for each pair that has ever met."""
 _HEAD_START_S = 2.0
@@ -140,7 +140,7 @@ class Libp2pTransport(Transport):
             policy=self._dial_policy,
             relays=lambda: self._reservations.relays,
             member=self.incoming.member,
-            max_tunnels=_MAX_BOOTSTRAP_TUNNELS if config.relay_service else _MAX_TUNNELS,
+            max_tunnels=_MAX_TUNNELS,
         )
         self._connected: dict[PeerId, bool] = {}
         """The last result of `Daemon.connected_peers`."""
@@ -216,6 +216,8 @@ class Libp2pTransport(Transport):
         self._relay_service.gate = self.daemon.call_guard.gate = gate
 
     async def join_dht(self) -> None:
+        if self.incoming.gate is not None and self.incoming.gate.is_trusted:
+            self._hole_punching.slots.in_total = _MAX_TRUSTED_TUNNELS
         await self._ready()
         await self._reconnect()
 

@@ -99,6 +99,18 @@ async def test_a_public_peer_replaces_only_an_idle_tunnel_of_a_public_peer() -> 
     assert refused == ["late"]
 
 
+@pytest.mark.usefixtures("may_end")
+async def test_a_trusted_peer_has_more_tunnels_than_a_public_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("protocol.libp2p.transport._MAX_TUNNELS", 0)
+    async with transport_in(tmp_path / "node") as node:
+        for is_trusted in (False, True):
+            node.guard(Mock(is_trusted=is_trusted, member=lambda peer: Member(invitation="forum", is_trusted=False)))
+            await node.join_dht()
+            assert await punch(node) == is_trusted
+
+
 async def test_a_peer_with_an_open_stream_is_not_idle(tmp_path: Path) -> None:
     async with transport_in(tmp_path / "node") as node, transport_in(tmp_path / "other") as other:
         peer = await node.dial((await other.addresses())[0])
