@@ -11,7 +11,8 @@ from protocol.run.manifest import Manifest
 from protocol.run.sizes import exchange_plan
 
 DIRECTORY_BYTES_PER_DAY = 9e9
-"""The estimated traffic of the DHT with 32 peers, which fill one bucket. With 3 nodes it is 2 GB (docs/log.md)."""
+"""The traffic of a peer that holds a full bucket of 32 records, as the mean of both directions. Any peer may have to, but
+most need less than 3 GB. With 3 nodes it is 0.3 GB."""
 FAST_GPU_FLOPS = 75e12
 """The speed that is assumed if a peer's own is not known: that of an RTX 4090 with a large model, at 45 % MFU."""
 
@@ -53,8 +54,8 @@ def daily_traffic(
 
 
 def directory_bytes_per_s(num_records: int) -> float:
-    """The traffic of the DHT, interpolated between the two figures of DIRECTORY_BYTES_PER_DAY."""
-    return DIRECTORY_BYTES_PER_DAY * min(1.0, math.pow(num_records / 32, 2 / 3)) / 86_400
+    """The traffic of a holder, interpolated between the figures for 3 and 32 records in DIRECTORY_BYTES_PER_DAY."""
+    return DIRECTORY_BYTES_PER_DAY * min(1.0, math.pow(num_records / 32, 1.5)) / 86_400
 
 
 def _text_bytes(manifest: Manifest, control: Control | None, *, num_tokens: float) -> float:

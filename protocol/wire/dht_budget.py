@@ -1,7 +1,8 @@
 """Limits what the DHT calls of public peers cost a trusted node, which may be the backup of every key.
 
-Each reply asks the caller to pause, for a time that grows with the number of callers. So the rate of honest calls does
-not grow with the swarm. Records are sent only within a fixed rate of bytes, which also binds callers that do not pause.
+Each reply asks the caller to pause, for a time that grows with the number of callers. So the calls of heartbeats do
+not grow with the swarm. The pause is per key, so a visit to another bucket still costs a call.
+Records are sent only within a fixed rate of bytes, which also binds callers that do not pause.
 Unverified peers can neither lengthen the pauses of verified ones nor use up their bytes.
 """
 
