@@ -2,7 +2,8 @@
 
 The row `trusted_N` has N trusted peers. `public_N` has one trusted peer, and the others share a public link. In
 `onlypublic_N`, all are public. Any N works. scale_runs/story.py tells the story, scale_runs/fakes.py says what is
-faked, and scale_runs/observer.py explains the figures. A trace goes to stderr. A quick trial:
+faked, and scale_runs/observer.py explains the figures. A trace goes to stderr. Heartbeats have their real rate, so
+a row takes about 0.3 CPU seconds per peer and virtual minute. A quick trial:
 
     python -m tests.benchmarks.scale --rows public_8 --work-min 3 --events 'approved|peer_audited'
 """

@@ -114,13 +114,15 @@ class CrowdObserver:
         """Print the state, and the traffic and the events since the last call."""
         peers = self._online.values()
         page = self.organiser.status().swarm
+        layouts = [peer.node.directory.layout.levels for peer in peers]
+        levels = Counter(f"{layout.verified}/{layout.unverified}" for layout in layouts)
         results = Counter(root[:4] for peer in peers if (root := _result_of(peer)))
         trace(
             f"{_listed(Counter(peer.shown_state for peer in peers))} | page: peers={page.peers} round={page.round} "
             f"done={self.done_fraction():.2f} | trained={self._trained():.2f} duplicates={self._duplicates():.2f} "
             f"verified={sum(map(self.organiser.reputations.is_verified, self._public))} | "
             f"bottleneck: {_listed(Counter(found.kind for found in self.organiser.status().bottlenecks))} | "
-            f"levels: {_listed(Counter(str(peer.node.directory.level) for peer in peers))} | "
+            f"levels: {_listed(levels)} | "
             f"results: {_listed(results)} | cpu_s={time.process_time():.0f}"
         )
         sent = {peer: link.sent_bytes - self._traced_bytes.get(peer, Counter()) for peer, link in self._uplinks.items()}
