@@ -85,8 +85,12 @@ class Ending:
         self._was_over = self._run.is_over(self._training.round)
         self._was_final = self._run.facts.trained.is_final
         self._has_won = False
-        public_s = deadlines_of(session.manifest).public_download_s(max_snapshot_bytes(session.manifest))
-        self._progress = EndingProgress(session.node.store, public_s=public_s)
+        deadlines = deadlines_of(session.manifest)
+        self._progress = EndingProgress(
+            session.node.store,
+            public_s=deadlines.public_download_s(max_snapshot_bytes(session.manifest)),
+            ended_s=deadlines.download_s,
+        )
         if start is EndingStep.LAST_ROUND_DONE:
             session.announcement.ending = "averaging"
             self._round = self._run.facts.total_rounds or self._training.round
@@ -165,7 +169,9 @@ class Ending:
     def outcome(self) -> RunOutcome:
         """What holds now."""
         facts = self.facts()
-        others = facts.finishers.values()
+        near = self._run.directory.neighbours
+        # The records from other buckets may be minutes old, so a missing result there says nothing.
+        others = [r for peer, r in facts.finishers.items() if r.result or peer in near or not facts.has_buckets]
         num_holders = 1 + sum(facts.is_own_result(record.result) for record in others)
         is_alone = not self._training.is_shared and not others
         has_company = facts.run_has_averaging and (num_holders > 1 or is_alone)

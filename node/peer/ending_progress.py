@@ -16,12 +16,14 @@ class EndingProgress:
 
     Args:
         public_s: how long the progress of public peers counts, from this peer's first result.
+        ended_s: the same from the approval. It is shorter, because the bootstrap node then has the model too.
     """
 
-    def __init__(self, store: BlobStore, *, public_s: float) -> None:
+    def __init__(self, store: BlobStore, *, public_s: float, ended_s: float) -> None:
         self.at_s = -math.inf
         self._store = store
         self._public_s = public_s
+        self._ended_s = ended_s
         self._public_until_s = math.inf
         self._offer: tuple[str, bool] | None = None
         self._trusted_bytes = 0
@@ -30,7 +32,7 @@ class EndingProgress:
         """Poll the uploads of this peer's result. A new result and its approval count too, because downloads begin then."""
         if result is None:
             return
-        self._public_until_s = min(self._public_until_s, now_s + self._public_s)
+        self._public_until_s = min(self._public_until_s, now_s + (self._ended_s if has_ended else self._public_s))
         blob = BlobId(result.root)
         trusted_bytes = sum(self._store.uploads.setdefault(blob, {}).values())
         if trusted_bytes > self._trusted_bytes:

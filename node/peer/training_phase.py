@@ -199,8 +199,7 @@ class TrainingPhase:
         self.outcome = ending.outcome()
         progress = self._session.progress
         loss = progress.heldout_loss if progress.local_set else ending.loss
-        has_buckets = any(self._session.run.directory.layout.read_levels)
-        report_end(self._session.events, self.outcome, loss=loss, sees_all=not has_buckets)
+        report_end(self._session.events, self.outcome, loss=loss, sees_all=not ending.facts().has_buckets)
 
     def _goes_on(self, state: TrainingState) -> bool:
         """Begin a new training phase if the run is no longer over; returns whether it does. The organiser may have made it

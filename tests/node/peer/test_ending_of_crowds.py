@@ -36,6 +36,8 @@ async def test_all_buckets_end_with_one_model_without_the_organiser(
     assert_one_model(swarm, *names)
     published = [event for name in names for event in swarm.events(name, "snapshot_published") if event["round"] == 5]
     assert len(published) == 1
+    if is_trusted:
+        assert all(event["holders"] == event["peers"] for name in names for event in swarm.events(name, "finished"))
 
 
 @pytest.mark.slow

@@ -11,7 +11,7 @@ RESULT = SnapshotRef(round=9, root="aa" * 32)
 def test_public_downloaders_count_for_a_limited_time_and_trusted_ones_while_they_advance() -> None:
     store = Mock(uploads={})
     store.spread.idle_s.return_value = 1.0  # some peer keeps asking
-    progress = EndingProgress(store, public_s=100.0)
+    progress = EndingProgress(store, public_s=100.0, ended_s=20.0)
 
     def last_progress_s(now_s: float, result: SnapshotRef = RESULT) -> float:
         progress.update(result, has_ended=False, now_s=now_s)
@@ -21,3 +21,12 @@ def test_public_downloaders_count_for_a_limited_time_and_trusted_ones_while_they
     store.uploads[RESULT.root]["trusted"] = 1
     assert [last_progress_s(now_s) for now_s in (600.0, 700.0)] == [600.0, 600.0]
     assert last_progress_s(800.0, SnapshotRef(round=9, root="bb" * 32)) == 600.0
+
+
+def test_the_approval_shortens_the_time_for_public_downloaders() -> None:
+    store = Mock(uploads={})
+    store.spread.idle_s.return_value = 0.0
+    progress = EndingProgress(store, public_s=100.0, ended_s=20.0)
+    for now_s in (0.0, 10.0, 90.0):
+        progress.update(RESULT, has_ended=now_s > 0.0, now_s=now_s)
+    assert progress.at_s == 30.0
