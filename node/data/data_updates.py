@@ -48,7 +48,7 @@ class DataUpdates:
         except LlmNodeError as error:
             report_waiting_for_data(self._node.events, str(error))
             await asyncio.sleep(RETRY_S)
-        is_waiting = not self._choice.run.facts.ledger.is_used_up and not self._choice.upcoming(1)
+        is_waiting = self._choice.awaits_next_part
         if is_waiting and not self._was_waiting:
             report_waiting_for_data(self._node.events, "the bootstrap node is still preparing the next part")
         self._was_waiting = is_waiting

@@ -145,6 +145,12 @@ class WorkUnitChoice:
         return [self._order.unit(number) for number in itertools.islice(self._upcoming_numbers(), num_units)]
 
     @property
+    def awaits_next_part(self) -> bool:
+        """Whether all prepared data is used. That is not so if the rest is only leased to other peers."""
+        is_needed = self.public is None and not self.run.facts.ledger.is_used_up
+        return is_needed and next(self._upcoming_numbers(with_others=True), None) is None
+
+    @property
     def _census(self) -> CensusRecord | None:
         """The newest census, if its leases hold for this peer."""
         census, facts = self.run.directory.census, self.run.facts

@@ -55,6 +55,7 @@ class DataReader:
         while self._unread_tokens < 0.0 and (unit := self._choice.take()) is not None:
             self._unread_tokens += SHARD_TOKENS / unit.num_parts
             self._crowd.reads.append((self._choice.seed, unit))
+        assert self._unread_tokens >= 0.0 or not self._choice.awaits_next_part, "the owner would get a false warning"
         self._unread_tokens = max(self._unread_tokens, 0.0)
         self._choice.renew_lease(step_tokens=step_tokens, unread_tokens=self._unread_tokens)
         start = 0.0 if self._commitment is None else self._commitment.end
