@@ -1,5 +1,6 @@
 """What a node tells the swarm about itself. Its record in the directory is made from this, its `Progress` and its `RunFacts`."""
 
+import math
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -91,6 +92,7 @@ class Announcement:
     rejected: Sequence[str] = ()
     num_ready: int = 0
     _sequence: int = 0
+    _top_tokens_per_s: float = 1.0
     _joining_since_s: float | None = None
 
     def ledger(self) -> LedgerState | None:
@@ -143,6 +145,7 @@ class Announcement:
     def _common_fields(self, addresses: Sequence[str]) -> dict[str, Any]:
         """The sequence number follows the clock, so that it increases over restarts. It also grows if the clock is set back."""
         self._sequence = max(self._sequence + 1, int(1000 * self.unix_time()))
+        self._top_tokens_per_s = max(self._top_tokens_per_s, self.progress.tokens_per_s)
         return {
             "run": self.run,
             "peer": self.peer,
@@ -159,6 +162,7 @@ class Announcement:
             "pause_reason": self.pause_reason,
             "duty": self.duty,
             "is_throttled": self.is_throttled,
+            "speed_class": int(math.log(self._top_tokens_per_s, 4)),
             "is_relay": self.is_relay,
             "num_relayed": self.progress.traffic.num_relayed_peers,
             "sent_bytes": self.progress.traffic.sent_bytes,

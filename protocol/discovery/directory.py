@@ -141,9 +141,10 @@ class _View:
 
 
 def _surveyors_among(records: Iterable[PeerRecord]) -> list[PeerRecord]:
+    """Fast peers are preferred, because the surveyors make the audits of a large swarm."""
     nodes = [r for r in records if r.is_trusted and r.state != "leaving" and r.machine == r.peer]
     peers = [record for record in nodes if record.role != "bootstrap"]
-    peers.sort(key=lambda r: (r.state not in ("training", "serving"), r.is_throttled, r.peer))
+    peers.sort(key=lambda r: (r.state not in ("training", "serving"), r.is_throttled, -r.speed_class, r.peer))
     return [*(record for record in nodes if record.role == "bootstrap"), *peers[:NUM_SURVEYING_PEERS]]
 
 

@@ -453,6 +453,9 @@ class PeerRecord(RoleTag):
     """The percentage of the time in which the owner lets the peer compute."""
     is_throttled: bool = False
     """Whether the owner limits the peer's upload or download rate."""
+    speed_class: Annotated[int, Field(ge=0, le=20)] = 0
+    """log₄ of a trainer's highest tokens per second since its start, rounded down. It orders the surveyors, so it must
+    seldom change."""
     is_relay: bool = False
     """Whether the owner's limits allow the peer to relay. It may still be behind a router. A bootstrap node always relays."""
     num_relayed: Count = 0

@@ -347,3 +347,17 @@ async def test_peers_in_all_buckets_get_different_work_units_without_the_organis
     assert peers[0].node.directory.level
     units = [unit for peer in peers for unit in WorkUnitChoice(peer.run, heartbeat_s=HEARTBEAT_S).upcoming(3)]
     assert len(units) == len(set(units)) == 2 * len(peers)
+
+
+@virtual
+async def test_the_fastest_trusted_peer_surveys_and_stays_first_while_speeds_vary(
+    crowd: Crowd, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    *cpus, gpu = sorted(crowd.add(NUM_SURVEYING_PEERS + 2), key=lambda peer: peer.run.peer)
+    speeds = {id(cpu.progress): SPEED for cpu in cpus}
+    monkeypatch.setattr("node.swarm.progress.Progress.tokens_per_s", property(lambda progress: speeds[id(progress)]))
+    for gpu_speed in (30 * SPEED, 0.0):
+        speeds[id(gpu.progress)] = gpu_speed
+        await crowd.run()
+        for peer in crowd.online:
+            assert peer.node.directory.surveyors == [gpu.run.peer, cpus[0].run.peer, cpus[1].run.peer]
