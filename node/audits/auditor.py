@@ -96,7 +96,7 @@ class Auditor:
             round_s=self._manifest.sync.planned_round_s,
             dice=self._secret_rng("audit-order", f"{node.resources.unix_time()}"),
         )
-        self._share = 0.0
+        self._auditors = Auditors([])
         self._open: dict[PeerId, int] = {}
         """The audits in progress, each with the slot of its downloads."""
         self._downloaded: set[PeerId] = set()
@@ -114,12 +114,12 @@ class Auditor:
         """Follow the directory, and tell other nodes about our queue."""
         node = self._node
         budget = self._budget
-        auditors = Auditors(node.directory.all_records.values())
+        auditors = self._auditors = Auditors(node.directory.all_records.values())
         self._queue.update([*self._claims.newest, *self._open], auditors)
-        self._share = auditors.share_of(self._own)
-        speeds = [self._reputations.audited_tokens_per_s(peer) for peer in node.directory.trainers if self._share]
-        budget.num_verified = self._share * sum(map(bool, speeds))
-        budget.verified_tokens_per_s = self._share * sum(speeds)
+        share = auditors.share_of(self._own)
+        speeds = [self._reputations.audited_tokens_per_s(peer) for peer in node.directory.trainers if share]
+        budget.num_verified = share * sum(map(bool, speeds))
+        budget.verified_tokens_per_s = share * sum(speeds)
         budget.owner_bytes_per_s = node.transport.traffic.download.bytes_per_s
         node.announce_audits(self._note())
 
@@ -216,17 +216,25 @@ class Auditor:
         self._node.events.detail("peer_audited", peer=claim.peer, auc=round(auc, 3), evidence=round(evidence, 2))
         if not loss <= config.max_loss_fraction * guessing_loss(self._manifest):  # honest peers would fail too
             evidence = max(evidence, -max(self._reputations.evidence(claim.peer), 0.0))
-        # Neither unverified keys nor a slow upload can make a pass last longer.
-        num_verified = 1 + sum(map(self._reputations.uses_updates_of, self._node.directory.trainers))
-        renewals_s = (self._share or 1.0) * num_verified * self._budget.steady_audit_s
         self._reputations.count_audit(
             claim.peer,
             evidence,
             tokens_per_s=min(
                 claim.tokens / claim.seconds, config.max_flops / (6 * self._manifest.model.num_parameters)
             ),
-            min_pass_s=MIN_CLAIMS_PER_PASS * max(claim.seconds, renewals_s),
+            min_pass_s=MIN_CLAIMS_PER_PASS * max(claim.seconds, self._renewals_s()),
         )
+
+    def _renewals_s(self) -> float:
+        """The time to audit each verified peer once. Neither unverified keys nor a slow upload can raise it."""
+        directory = self._node.directory
+        num_verified = 1 + sum(map(self._reputations.uses_updates_of, directory.trainers))
+        share = self._auditors.share_of(self._own)
+        if self._reputations.is_trusted and self._auditors.notes and not share:
+            # Our pass holds for all peers, but other nodes will renew it. So our own speed does not matter.
+            num_counted = 0 if directory.census is None else directory.census.count.num_trainers
+            return max(num_verified, num_counted) / self._auditors.max_audits_per_s
+        return (share or 1.0) * num_verified * self._budget.steady_audit_s
 
     async def _in_budget(self, function: Callable[..., T], *arguments: object, is_pair: bool = False) -> T:
         loop = asyncio.get_running_loop()

@@ -12,6 +12,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from averaging.config import DEFAULT_CONFIG
 from averaging.defence.reputations import Reputations
 from node.audits.auditor import Auditor, AuditWeights
 from node.audits.claims import Claim
@@ -20,6 +21,7 @@ from protocol.run.auditors import Auditors
 from protocol.run.membership import Membership
 from protocol.run.records import AuditorNote, Commitment, TrainerRecord
 from protocol.run.run_facts import RunFacts
+from protocol.run.sizes import exchange_plan
 from tests.protocol.samples import ORGANISER, identity, manifest, now_s, record, ticket, virtual
 
 RUN = manifest(ORGANISER, sync={"planned_round_s": 60.0, "uplink_mbit": 20.0})
@@ -122,6 +124,7 @@ class AuditedCrowd:
     """The volunteers and the auditors. It is also their directory."""
 
     is_surveyor = True
+    census = None
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -282,6 +285,20 @@ async def test_other_nodes_replace_an_auditor_that_reaches_no_peer(
     volunteers = crowd.arrive(3)
     await crowd.live(minutes)
     assert 120.0 < longest_wait_s(volunteers) < math.inf
+
+
+@virtual
+async def test_a_slow_trusted_node_that_only_helps_gives_no_longer_pass(
+    crowd: AuditedCrowd, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    helper = crowd.auditor(CPU_AUDIT_S)
+    monkeypatch.setattr(helper, "announce_audits", lambda note: None)  # it is not a surveyor
+    crowd.auditor().is_cut_off = True
+    crowd.arrive(1)
+    await crowd.live(12)
+    (verdict,) = helper.reputations.next_to_publish()
+    assert verdict.kind == "verified"
+    assert verdict.lasts_s == DEFAULT_CONFIG.defence.reputation.first_pass_factor * exchange_plan(RUN).planned_period_s
 
 
 @pytest.mark.parametrize("has_cpu", [False, True])
