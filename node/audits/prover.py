@@ -13,6 +13,7 @@ from node.data.public_order import tokens_between
 from node.rounds.learner import Learner
 from node.swarm.announcement import Announcement
 from node.swarm.swarm_node import SwarmNode
+from protocol.deadlines import SURVEY_S
 from protocol.errors import UserError
 from protocol.run.records import MAX_COMMITTED_LEASES, Commitment, PlacedLease
 from protocol.run.sizes import exchange_plan
@@ -66,7 +67,7 @@ class Prover:
         is_continued = self._origin is not None and plan == self._plan
         if is_continued:
             tokens = tokens_between(self._start, position, self._node.facts.ledger.units)
-            if now_s < self._started_s + self._manifest.sync.planned_round_s or tokens < self._min_tokens:
+            if now_s < self._started_s + self._min_claim_s(has_leases=bool(leases)) or tokens < self._min_tokens:
                 return
         proof = await self._learner.compute.run(self._take_proof)
         start = self._start
@@ -83,6 +84,12 @@ class Prover:
                     total_tokens=self._announcement.progress.tokens,
                     proof=root,
                 )
+
+    def _min_claim_s(self, *, has_leases: bool) -> float:
+        """The dealer of leases reads a commitment only once per survey. With several buckets, so does the count of tokens.
+        If they missed one, its shards would be dealt again, and its tokens would not count."""
+        is_surveyed = has_leases or self._node.directory.level > 0
+        return max(self._manifest.sync.planned_round_s, 2 * SURVEY_S if is_surveyed else 0.0)
 
     def _take_proof(self) -> bytes | None:
         self._learner.read_weights(self._span)

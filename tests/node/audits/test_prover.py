@@ -13,13 +13,14 @@ from kernels import lattice
 from node.audits.proof import audited_span
 from node.audits.prover import NUM_KEPT, Prover
 from node.learners.full_model_learner import FullModelLearner
+from protocol.deadlines import HEARTBEAT_S
 from protocol.identity import BlobId
-from protocol.run.records import Commitment
+from protocol.run.records import Commitment, Levels, PlacedLease
 from tests.averaging.replicas import TrustingAdmission, noise, update_of
 from tests.node.audits.scenes import AuditScene, audit_scene
 from tests.node.learners.learners import batches_of, learner_of, step
 from tests.node.runs import Run, in_slices
-from tests.protocol.samples import virtual
+from tests.protocol.samples import LARGEST_LEASE, virtual
 
 
 def prover_of(scene: AuditScene, learner: FullModelLearner) -> Prover:
@@ -84,6 +85,23 @@ async def test_a_peer_commits_after_enough_time_and_enough_sequences(
         assert first is not None
         assert (first.start, first.end) == (10.0, 110.0)
         assert await commitment_at(scene, prover, 111.0, after_s=100.0) == first
+
+
+@pytest.mark.parametrize(("num_leases", "level"), [(1, 0), (0, 1)], ids=["lease", "buckets"])
+@virtual
+async def test_with_short_rounds_a_commitment_stays_until_a_survey_has_read_it(
+    run: Run, tmp_path: Path, learner: FullModelLearner, num_leases: int, level: int
+) -> None:
+    async with audit_scene(run, tmp_path) as scene:
+        prover = prover_of(scene, learner)
+        surveyed = {}
+        for beat in range(30):
+            scene.volunteer.node.directory.layout.levels = Levels(verified=level, unverified=level)
+            await prover.after_step(None, 100.0 * beat, [PlacedLease(lease=LARGEST_LEASE, start=0)] * num_leases)
+            if beat % 4 == 0 and (commitment := scene.volunteer.announcement.commitment):
+                surveyed[commitment.start] = commitment.end
+            await asyncio.sleep(HEARTBEAT_S)
+    assert [*surveyed] == [0.0, *list(surveyed.values())[:-1]], "the claims have no gaps"
 
 
 @pytest.mark.parametrize("change", ["weights", "plan"])

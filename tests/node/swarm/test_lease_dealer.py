@@ -7,23 +7,26 @@ import pytest
 
 from node.swarm.lease_dealer import PublicLeases, TrustedLeases
 from protocol.deadlines import LEASE_S
+from protocol.identity import RunId
 from protocol.run.membership import Membership
 from protocol.run.records import (
     MAX_LEASE_RANGES,
     MAX_MARKS,
     MAX_PUBLIC_LEASES,
     MAX_TRUSTED_LEASES,
+    CensusRecord,
     Commitment,
     Leases,
     PlacedLease,
     PublicLease,
+    pack_record,
     tail_of,
+    unpack_record,
 )
 from protocol.run.run_facts import RunFacts
-from protocol.wire.messages import encode_message
 from protocol.wire.transport import MAX_VALUE_BYTES
 from tests.node.data.readers import SHARD_TOKENS, one_epoch
-from tests.protocol.samples import LARGEST_LEASE, ORGANISER, identity, record
+from tests.protocol.samples import LARGEST_LEASE, ORGANISER, as_role, identity, largest_record, record
 
 A, B = identity(1), identity(2)
 
@@ -104,10 +107,13 @@ def test_what_a_trusted_peer_does_not_take_goes_to_another() -> None:
     assert dealer.bounds == {B.peer_id: [0, 1], A.peer_id: [2, 3]}
 
 
-def test_leases_take_at_most_half_of_a_census() -> None:
+def test_a_census_with_the_largest_leases_can_be_read_and_has_room_for_verdicts() -> None:
     tails = [tail_of(identity(number).peer_id) for number in range(MAX_TRUSTED_LEASES)]
     leases = Leases(
         trusted={tail: [MAX_MARKS] * 2 * MAX_LEASE_RANGES for tail in tails},
         public=dict.fromkeys(tails[:MAX_PUBLIC_LEASES], LARGEST_LEASE),
     )
-    assert len(encode_message(leases)) <= MAX_VALUE_BYTES / 2
+    census = as_role(CensusRecord, largest_record(A), leases=leases, addresses=[], verdicts=[])
+    packed = pack_record(census, A)
+    assert unpack_record(packed, run=RunId(census.run)) == census
+    assert len(packed) <= MAX_VALUE_BYTES * 2 / 3
