@@ -88,7 +88,7 @@ async def test_a_newcomer_in_an_empty_swarm_goes_on_from_the_approved_checkpoint
 async def test_a_rollback_takes_back_the_progress_and_the_end(run: Run, tmp_path: Path) -> None:
     swarm = swarm_for(run, tmp_path, num_steps=60)
     async with swarm.organiser(), story() as tasks:
-        swarm.start(tasks, "a", "b", step_s=2.0)
+        swarm.start(tasks, "a", "b", step_s=2.0, call_s=0.5)  # so that the ending lasts several heartbeats
         await eventually(lambda: swarm.controls().file.read().data_end_round)
         steps_before = steps_of(swarm, "a", "b")
         swarm.controls().roll_back(kept(swarm)[0].approved.round)
