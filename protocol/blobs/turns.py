@@ -54,7 +54,7 @@ class Turns:
     """The turns for one kind of blob.
 
     Args:
-        traffic: during an exchange of weights, there is only one turn at a time.
+        traffic: during an exchange of weights, there is only one turn at a time besides that of the bootstrap node.
         max_waiting: for each group.
         leaf_s: the time for one leaf on the run's typical uplink.
     """
@@ -107,12 +107,17 @@ class Turns:
         """Begin as many turns as are allowed now."""
         for turn in [turn for turn in self._waiting if turn.is_first and turn.is_ready()]:
             self._begin(turn)
-        while self._waiting and len(self._running) < (1 if self._traffic.num_exchanges else self._max_turns):
+        while self._waiting and self._has_room():
             num_slow = Counter(queue for queue in (self._running | self._overdue).values() if not queue[1])
             ready = [turn for turn in self._waiting if turn.is_ready() and num_slow[self._queue(turn)] < MAX_SLOW_TURNS]
             if not ready:
                 return
             self._begin(min(ready, key=self._rank))
+
+    def _has_room(self) -> bool:
+        """The bootstrap node never takes the last turn, because newcomers may be waiting for another blob."""
+        max_turns = 1 if self._traffic.num_exchanges else self._max_turns
+        return len(self._running) < max_turns or all(turn.is_first for turn in self._running)
 
     def _rank(self, turn: Turn) -> tuple[int, int, int]:
         """Running turns count first. Otherwise slow peers would hold all turns most of the time."""

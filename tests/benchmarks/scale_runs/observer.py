@@ -29,7 +29,7 @@ from protocol.simulated.uplinks import Uplinks
 from tests.benchmarks.results import Figures
 from tests.protocol.samples import ORGANISER
 
-TRACED_EVENTS = "snapshot_published|approved|not_approved|earlier_model"
+TRACED_EVENTS = ("snapshot_published", "approved", "not_approved", "earlier_model")
 KINDS = ("dht", "weights", "data", "exchanges", "messages")
 
 
@@ -54,7 +54,7 @@ class CrowdObserver:
     def __init__(self, uplinks: Uplinks, *, run_sequences: int, events: str) -> None:
         self._uplinks = uplinks
         self._run_sequences = run_sequences
-        self._traced = re.compile(f"{TRACED_EVENTS}|{events}")
+        self._traced = re.compile("|".join([*TRACED_EVENTS, events]))
         self._online: dict[PeerId, Peer] = {}
         self._public: set[PeerId] = set()
         self._arrived_min: dict[PeerId, float] = {}

@@ -7,7 +7,6 @@ import pytest
 
 from model.formats.quantized_weights import encode_quantized
 from model.formats.weights import decode_tensors
-from node.checkpoints.snapshots import NUM_KEPT
 from node.learners.full_model_learner import FullModelLearner
 from protocol.blobs.transfer import BLOB_PROTOCOL, BlobReply, BlobRequest
 from protocol.errors import UserError
@@ -27,7 +26,7 @@ async def test_only_the_two_newest_snapshots_are_stored(run: Run, learner: FullM
             learner.state.replica.base.mul_(1.001)
             await scene.sharing.after_rounds(range(round, round + 1))
         assert [ref.round for ref in scene.snapshots.held] == [5, 7]
-        assert len(scene.nodes[0].store.blobs()) == NUM_KEPT
+        assert set(scene.nodes[0].store.blobs()) == {blob for ref in scene.snapshots.held for blob in ref.blobs}
         scene.snapshots.delete_all()
         assert scene.nodes[0].store.blobs() == []
 

@@ -163,6 +163,13 @@ async def test_an_exchange_gets_half_of_the_uplink(crowd: BlobCrowd) -> None:
 
 
 @virtual
+async def test_the_bootstrap_node_does_not_shut_out_a_newcomer_during_exchanges(crowd: BlobCrowd) -> None:
+    crowd.transports[HOLDER].traffic.num_exchanges = 1
+    async with meanwhile([crowd.fetch(BOOTSTRAP, crowd.put(HOLDER, 100), [HOLDER])], head_start_s=0.1):
+        assert await crowd.fetch(OTHERS[0], crowd.put(HOLDER, 10), [HOLDER]) < 3 * 10
+
+
+@virtual
 async def test_the_bootstrap_node_sends_a_shard_once_and_then_names_its_holders(crowd: BlobCrowd) -> None:
     shard = crowd.put(BOOTSTRAP, 1)
     sources = BlobSources(lambda: [BOOTSTRAP], guesses=lambda: OTHERS[::-1])
