@@ -58,7 +58,8 @@ _MAX_TUNNELS_PER_PEER = 2
 _MIN_IDLE_S = REPLY_S
 """A tunnel is kept for at least this long after its last use, because p2pd may still be sending."""
 _MAX_WAIT_S = PING_S
-"""New streams wait for the first attempt with a peer until it is this old."""
+"""New streams wait this long for the first attempt with a peer. They wait again while any attempt replaces the connection,
+because that would cut them."""
 _QUICK_PROBE_S = 0.5
 """For the test of a plain connection while streams may wait. Most routers never answer it. Later attempts allow PING_S."""
 _POLL_S = 0.1
@@ -173,7 +174,8 @@ class HolePunching:
                     await self._change_over(stream.peer, tested[0])
                 else:
                     await stream.write(b"\0")
-                    await self.answer(stream, stream.peer, paths, member=self._member(stream.peer), listen=listen)
+                    if await self.answer(stream, stream.peer, paths, member=self._member(stream.peer), listen=listen):
+                        self._delay_streams(stream.peer)
         finally:
             self._called_by.discard(stream.peer)
 
@@ -256,10 +258,13 @@ class HolePunching:
     def _is_awaited(self, peer: PeerId) -> bool:
         return asyncio.get_running_loop().time() < self._awaited_until_s.get(peer, 0.0)
 
+    def _delay_streams(self, peer: PeerId) -> None:
+        self._awaited_until_s[peer] = asyncio.get_running_loop().time() + _MAX_WAIT_S
+
     def _note_attempt(self, peer: PeerId) -> None:
         """An attempt by either peer counts as failed until the direct connection is seen."""
         if not self._retries.has_failed(peer):
-            self._awaited_until_s[peer] = asyncio.get_running_loop().time() + _MAX_WAIT_S
+            self._delay_streams(peer)
         self._retries.postpone(peer)
 
     def _begin_attempt(self, peer: PeerId) -> None:
@@ -284,6 +289,7 @@ class HolePunching:
 
         Either peer may dial the relay again right after it is closed. Then p2pd ignores `path`, so this is repeated.
         """
+        self._delay_streams(peer)
         deadline_s = asyncio.get_running_loop().time() + QUICK_REPLY_S - 1.0  # before the time limit in tunnel.py
         for _ in range(_MAX_CHANGES):
             async with asyncio.timeout_at(deadline_s):

@@ -282,7 +282,7 @@ class Transport(ABC):
     async def open(self, peer: PeerId, protocol: str, *, timeout_s: float = REPLY_S) -> Stream:
         """Open a stream to `peer`, using existing connections, known addresses or those that other members know.
 
-        The first stream to a peer behind a router waits for hole punching: up to PING_S, and half of `timeout_s`.
+        The first stream to a peer behind a router waits for hole punching, for at most half of `timeout_s`.
 
         Raises:
             PeerUnreachableError: the peer cannot be reached or does not serve `protocol`.

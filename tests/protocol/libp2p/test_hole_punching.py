@@ -14,6 +14,7 @@ from protocol.libp2p.transport import Libp2pTransport
 from protocol.wire.messages import read_message, write_message
 from protocol.wire.slots import Member
 from tests.protocol.nodes import ECHO, transport_in
+from tests.protocol.samples import now_s, virtual
 
 pytestmark = pytest.mark.net
 
@@ -126,3 +127,17 @@ async def test_a_relayed_connection_that_comes_back_during_the_change_is_closed_
     punching = HolePunching(daemon, policy=Mock(), relays=list, member=lambda peer: None, max_tunnels=1)
     await punching._change_over(PeerId("other"), "/ip4/127.0.0.1/tcp/1")
     assert daemon.connect.await_count == 2
+
+
+@virtual
+async def test_a_new_stream_waits_while_a_later_attempt_replaces_the_connection() -> None:
+    peer = PeerId("other")
+    daemon = AsyncMock(has_streams=lambda peer: False, disconnect=lambda peer: asyncio.sleep(1.0))
+    daemon.is_direct.side_effect = lambda peer: daemon.connect.called
+    punching = HolePunching(daemon, policy=Mock(), relays=list, member=lambda peer: None, max_tunnels=1)
+    punching._retries.postpone(peer)
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(punching._change_over(peer, "/ip4/127.0.0.1/tcp/1"))
+        await asyncio.sleep(0.5)
+        await punching.wait_until_direct(peer, deadline_s=now_s() + 5.0)
+        assert daemon.connect.called
