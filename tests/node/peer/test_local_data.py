@@ -37,6 +37,8 @@ async def test_the_last_weights_win_although_they_are_worse_on_public_text(run: 
         swarm.start(tasks, "a", local_data=diary(tmp_path, "QZ"))
         await swarm.until("a", "snapshot_published", round=7)
         swarm.start(tasks, "b", local_data=diary(tmp_path, "JX"))
+        await swarm.until("b", "heldout_loss")
+        await swarm.peers["a"].node.beat()  # its next regular heartbeat may come after their first exchange is due
     approved = swarm.events("organiser", "approved")
     assert approved[-1]["loss"] > approved[0]["loss"] + 1.0
     assert not swarm.events("organiser", "earlier_model")
