@@ -37,7 +37,6 @@ class _TrackedBlob:
     sent: list[int] = field(default_factory=lambda: [0] * _MAX_COUNTED_COPIES)
     """Entry n has the leaves that this node has sent more than n times."""
     wanted_at_s: float = -math.inf
-    wanted_by_trusted_at_s: float = -math.inf
 
 
 class Spread:
@@ -84,18 +83,14 @@ class Spread:
             sent[number] |= leaves
             leaves &= before
 
-    def note_wanted(self, blob: BlobId, *, is_trusted: bool) -> None:
+    def note_wanted(self, blob: BlobId) -> None:
         """Note that a peer asks for leaves, or gets one."""
-        tracked = self._tracked(blob)
-        tracked.wanted_at_s = asyncio.get_running_loop().time()
-        if is_trusted:
-            tracked.wanted_by_trusted_at_s = tracked.wanted_at_s
+        self._tracked(blob).wanted_at_s = asyncio.get_running_loop().time()
 
-    def idle_s(self, blob: BlobId, *, trusted_only: bool = False) -> float:
+    def idle_s(self, blob: BlobId) -> float:
         """The time since a peer last asked for leaves of this blob or got one; infinite if none has."""
         tracked = self._blobs.get(blob) or _TrackedBlob()
-        at_s = tracked.wanted_by_trusted_at_s if trusted_only else tracked.wanted_at_s
-        return asyncio.get_running_loop().time() - at_s
+        return asyncio.get_running_loop().time() - tracked.wanted_at_s
 
     def _tracked(self, blob: BlobId) -> _TrackedBlob:
         tracked = self._blobs[blob] = self._blobs.pop(blob) if blob in self._blobs else _TrackedBlob()

@@ -235,7 +235,7 @@ class _Upload:
         return self._store.read_leaf(self._blob, self._leaves, index) if data is None else data
 
     def _note_progress(self) -> None:
-        self._spread.note_wanted(self._blob, is_trusted=not self._group)
+        self._spread.note_wanted(self._blob)
         if (upload := self._store.uploads.get(self._blob)) is not None and not self._group:
             has_bytes = min((self._leaves.num_leaves - self._wanted.bit_count()) * LEAF_BYTES, self._leaves.size_bytes)
             upload[self._stream.peer] = max(upload.get(self._stream.peer, 0), has_bytes)
