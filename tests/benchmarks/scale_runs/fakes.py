@@ -4,8 +4,9 @@
   the uplink. Messages and records have their real size. Peers have the tokenizer and the list of shards from the start.
 - Training. A step adds noise to the weights, and marks its sequences in them. All losses are constant, except that a
   marked sequence has a slightly lower one. So the real audit passes peers that train what they claim.
-- Computing takes the virtual time that its real tokens would take. Starting Python and compiling take none.
+- Computing takes the virtual time that its real tokens would take. Starting Python, compiling, hashing and disks take none.
 - The network is that of protocol/simulated. It has no routers, relays, packet loss or limits on downloads.
+  Messages overtake bulk data, and bulk data has no headers.
   DHT searches always find the nearest nodes, and holders do not check that a record is under the right key.
 - A mirror sends each file at MIRROR_BYTES_PER_S, however many peers ask.
 """
