@@ -444,9 +444,10 @@ class _SwarmWatch:
         status = self._node.status()
         swarm = status.swarm
         state = (swarm.peers, swarm.training, swarm.round, swarm.has_diverged, swarm.attendance, swarm.ending)
-        if state != self._last:
-            self._last = state
-            self._report_swarm(swarm, status.run)
+        has_trainers = any(peer.state in ("training", "finishing") for peer in status.peers)
+        if (state, has_trainers) != self._last:
+            self._last = (state, has_trainers)
+            self._report_swarm(swarm, status.run, has_trainers=has_trainers)
         now_s = asyncio.get_running_loop().time()
         is_due = swarm.training != self._num_training or (swarm.training and now_s >= self._progress_due_s)
         if is_due and swarm.attendance is None:
@@ -472,12 +473,13 @@ class _SwarmWatch:
         self._site_results = results
         self._sites_with_problems = set(problems)
 
-    def _report_swarm(self, swarm: SwarmStatus, run: RunStatus) -> None:
+    def _report_swarm(self, swarm: SwarmStatus, run: RunStatus, *, has_trainers: bool) -> None:
         self._node.events.detail(
             "swarm",
             _swarm_text(swarm, run),
             peers=swarm.peers,
             training=swarm.training,
+            has_trainers=has_trainers,
             round=swarm.round,
             heldout_loss=swarm.heldout_loss,
             tokens_per_s=swarm.tokens_per_s,

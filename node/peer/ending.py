@@ -89,7 +89,8 @@ class Ending:
         self._progress = EndingProgress(
             session.node.store,
             public_s=deadlines.public_download_s(max_snapshot_bytes(session.manifest)),
-            ended_s=deadlines.download_s,
+            # The export of `train` waits for the organiser's peer, and the bootstrap node has the same uplink.
+            ended_s=0.0 if is_organisers_peer(session.announcement.certificate) else deadlines.download_s,
         )
         if start is EndingStep.LAST_ROUND_DONE:
             session.announcement.ending = "averaging"

@@ -14,6 +14,7 @@ import functools
 import shlex
 import signal
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -54,6 +55,7 @@ from node.runtime.home import Home, blobs_of, keep_manifest, kept_manifest, peer
 from node.status.sites import site_line, site_statuses
 from node.status.store import stored_records
 from node.swarm.control_file import ControlFile
+from node.units import duration
 from protocol.blobs.store import BlobDamagedError
 from protocol.errors import UserError
 from protocol.identity import BlobId, Identity, hold_identity
@@ -63,6 +65,7 @@ from protocol.run.invitation_link import join_template
 from protocol.run.loss_scale import divergence_remedy
 from protocol.run.manifest import Manifest
 from protocol.run.run_facts import RunFacts, ledger_under
+from protocol.run.sizes import deadlines_of
 
 EXAMPLES_S = 60.0
 EXACT_MATCH_S = 30.0
@@ -118,6 +121,8 @@ class LocalRun:
         self._console = Console(file=safe_stream(sys.stdout))
         self.report: list[str] = []
         """What `init` says about the data and the steps; empty if the run was prepared earlier."""
+        self._serves_no_trainers = threading.Event()
+        self._serves_no_trainers.set()
         self._saved = SavedRun(home, request)
         with hold_identity(home.identity):  # a node that runs in this home is noticed before the slow part
             self.manifest = self._find_or_prepare(request, if_changed)
@@ -164,16 +169,21 @@ class LocalRun:
         ]
         release_freed_memory()
         self.say("Starting the bootstrap node")
-        node = ChildNode(arguments, listener=self._show)
+        node = ChildNode(arguments, listener=self._on_event)
         published = node.wait_for("serving")
         node.on_failure(self._warn_of_failed_node)
         return published
 
-    def _show(self, event: NodeEvent) -> None:
+    def _on_event(self, event: NodeEvent) -> None:
         if event.name in _BOOTSTRAP_EVENTS:
             print_event(self._console, event)
+        elif event.name == "swarm" and event.fields["has_trainers"]:
+            self._serves_no_trainers.clear()
+        elif event.name == "swarm":
+            self._serves_no_trainers.set()
 
     def _warn_of_failed_node(self, error: str) -> None:
+        self._serves_no_trainers.set()
         self.say(
             f"warning: The bootstrap node has failed ({error}), so no peer can download more data from it. "
             "Press Ctrl-C, and run the same command again."
@@ -233,6 +243,15 @@ class LocalRun:
         except KeyboardInterrupt:
             self.say("", "Skipped the comparison with the initial model; `llm-node evaluate` makes one.")
 
+    def serve_final_model(self) -> None:
+        """Wait until the other peers have left, because this machine may have the only complete copy of the model."""
+        if self._serves_no_trainers.is_set():
+            return
+        limit_s = deadlines_of(self.manifest).download_s
+        with contextlib.suppress(KeyboardInterrupt):
+            self.say("", f"Staying up to {duration(limit_s)}, so that all peers get the model. Ctrl-C skips this.")
+            self._serves_no_trainers.wait(limit_s)
+
 
 def run_training(
     home: Home, request: RunRequest, *, hosting: Hosting, peer: PeerOptions, output: Path | None, if_changed: IfChanged
@@ -270,6 +289,8 @@ def run_training(
         is_approved = has_ended(home, run.manifest)  # false if the bootstrap node has failed
         # Meanwhile, friends can still download the final model.
         run.export(folder, device=peer.device, summary=summary)
+        if is_approved:
+            run.serve_final_model()
     if lines := site_lines(home.run(run.manifest.run_id), run.manifest):
         run.say("", *lines)
     if not is_approved:

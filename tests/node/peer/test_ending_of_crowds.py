@@ -1,17 +1,22 @@
 """The ending with several buckets, and with transfers that take much longer than planned."""
 
 import asyncio
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from bootstrap.checkpoints.downloads import OfferedSnapshot, SnapshotDownloads
+from node.peer.ending import Ending
 from node.rounds.training_state import TrainingState
+from protocol.blobs.spread import Spread
+from protocol.deadlines import PATIENCE_S, Deadlines
+from protocol.run.invitations import OWN_NAME
 from protocol.run.sizes import deadlines_of
 from tests.bootstrap.stories import STEP_S, public_ticket, story, swarm_of
 from tests.node.peer.outcomes import assert_one_model
 from tests.node.runs import Run
-from tests.protocol.samples import stall, virtual
+from tests.protocol.samples import stall, ticket, virtual
 
 
 @pytest.mark.slow
@@ -59,6 +64,25 @@ async def test_the_only_holder_stays_during_a_slow_upload(
     monkeypatch.setattr(SnapshotDownloads, "_download", slowly)
     async with swarm.organiser():
         assert (await swarm.live("a", step_s=STEP_S)).is_approved
+
+
+@pytest.mark.parametrize("invited_as", [OWN_NAME, "friends"])
+@virtual
+async def test_only_the_organisers_peer_leaves_public_downloaders_to_the_bootstrap_node(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, invited_as: str
+) -> None:
+    """Public peers in another bucket keep asking for the model."""
+    facts = Ending.facts
+    monkeypatch.setattr(Ending, "facts", lambda self: replace(facts(self), has_buckets=True))
+    monkeypatch.setattr(Spread, "idle_s", lambda *_: 0.0)
+    monkeypatch.setattr(Deadlines, "download_s", 2 * PATIENCE_S)
+    swarm = swarm_of(run, tmp_path, total_rounds=1)
+    async with swarm.organiser():
+        assert (await swarm.live("a", step_s=STEP_S, invited=ticket(invited_as))).is_approved
+        assert (asyncio.get_running_loop().time() < 3 * PATIENCE_S) == (invited_as == OWN_NAME)
+        await asyncio.sleep(PATIENCE_S / 3)
+    reports = [(event["training"], event["has_trainers"]) for event in swarm.events("organiser", "swarm")]
+    assert reports[-2:] == [(0, True), (0, False)]
 
 
 @virtual

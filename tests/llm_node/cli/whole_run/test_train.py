@@ -6,7 +6,7 @@ import signal
 from collections.abc import Iterator
 from pathlib import Path
 from queue import Queue
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 
@@ -90,6 +90,28 @@ def test_a_model_that_was_not_approved_gets_a_warning(
     train_in(tmp_path)
     shown = capsys.readouterr().out
     assert "has not approved this model" in shown
+
+
+@pytest.mark.parametrize("has_trainers", [True, False])
+def test_the_bootstrap_node_stays_after_the_export_while_peers_finish(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, has_trainers: bool
+) -> None:
+    def export(*_: object, **__: object) -> None:
+        events = EventLog()
+        events.listen(child.call_args.kwargs["listener"])
+        events.detail("swarm", has_trainers=True)
+        events.detail("swarm", has_trainers=has_trainers)
+
+    monkeypatch.setattr(train, "ChildNode", child := MagicMock())
+    monkeypatch.setattr(train, "has_ended", Mock(side_effect=[False, True]))
+    monkeypatch.setattr(train.LocalRun, "publish", PUBLISH)
+    monkeypatch.setattr(train.LocalRun, "train", Mock())
+    monkeypatch.setattr(train.LocalRun, "export", export)
+    with monkeypatch.context() as patch:
+        patch.setattr("threading.Event.wait", wait := Mock(side_effect=KeyboardInterrupt))
+        train_in(tmp_path)
+    assert wait.called == has_trainers
+    assert "Try it" in capsys.readouterr().out
 
 
 def test_a_finished_run_says_how_a_friend_can_still_hand_over_a_model(
