@@ -60,6 +60,7 @@ SEQUENCE_TOKENS = 16
 SCALED_BYTES = (
     "protocol.wire.messages.MIN_BYTES_PER_S",
     "protocol.blobs.store.LEAF_BYTES",
+    "protocol.blobs.transfer.LEAF_BYTES",
     "node.pipeline.passes.links.MIN_PROBE_BYTES",
     "node.pipeline.passes.links.MAX_PROBE_BYTES",
 )

@@ -53,9 +53,9 @@ async def join_and_time(run: Run, folder: Path, rates: tuple[float, ...]) -> flo
         for name in "abc":
             swarm.start(tasks, name, **FAST)
             await asyncio.sleep(10.0)
-        await eventually(lambda: len(iterations_s(swarm)) == 3)
+        await eventually(lambda: len(iterations_s(swarm)) == 5)
         assert any(swarm.events(name, "stages_skipped") for name in "abc") == bool(run[0].manifest.pipeline.skip_ratio)
-        seconds = statistics.mean(iterations_s(swarm)[1:])
+        seconds = statistics.median(iterations_s(swarm))  # an evaluation shares the uplinks with up to two of them
         swarm.stop()
     return seconds
 
