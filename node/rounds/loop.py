@@ -11,7 +11,6 @@ again, is given up. A step may span several rounds.
 import asyncio
 import contextlib
 import math
-import statistics
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import replace
@@ -324,7 +323,9 @@ class RoundLoop:
         """The shortest round whose overhead is acceptable for this peer, and in which it usually packs on time."""
         step_s = self._session.progress.step_s
         num_slices = exchange_plan(self._session.manifest).num_slices
-        delay_s = min(statistics.median_high(self._delays_s), step_s)  # public partners could cause longer waits
+        # Not the median, because a peer with long micro-batches alternates between a long delay and none.
+        usual_delay_s = sorted(self._delays_s)[2 * len(self._delays_s) // 3]
+        delay_s = min(usual_delay_s, step_s)  # public partners could cause longer waits
         interval_s = max(step_s, self._session.progress.step_interval_s)
         return max(
             useful_round_s(step_s=interval_s, averaging_s=self._state.averaging_s, num_slices=num_slices), delay_s
