@@ -64,7 +64,7 @@ class Sharing:
         snapshots = self._snapshots
         newest_held = max((ref.round for ref in snapshots.held), default=-1)
         snapshots.delete_replaced()
-        if self._run.facts.trained.is_final:  # new peers need only the final model
+        if self._has_last_weights():
             return
         for ref in self._offers.snapshots:
             if self._run.member.is_trusted and self._is_early(ref.round):
@@ -82,10 +82,16 @@ class Sharing:
             donors = [peer for peer in self._offers.holders(ref) if peer in keepers or is_approved]
             max_loss = functools.partial(self._max_loss, ref.round)
             if donors and await snapshots.download(ref, donors, max_loss=max_loss, may_quantize=True):
+                if self._has_last_weights():  # a copy with the same weights would replace the result in our record
+                    return
                 snapshots.hold(ref)
                 text = f"Stored a copy of the weights of round {ref.round} for new peers"
                 self._events.detail("snapshot_kept", text, round=ref.round, root=ref.root[:12])
                 return
+
+    def _has_last_weights(self) -> bool:
+        """Whether this peer has final weights or a result. Other nodes then need no older snapshot from it."""
+        return self._run.facts.trained.is_final or self._announcement.result is not None
 
     def _is_early(self, round: int) -> bool:
         """Only the bootstrap node needs such a snapshot, since new peers can still start from the initial weights. Sending

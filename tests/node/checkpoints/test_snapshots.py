@@ -7,6 +7,7 @@ import pytest
 
 from model.formats.quantized_weights import encode_quantized
 from model.formats.weights import decode_tensors
+from node.checkpoints.snapshots import Downloaded
 from node.learners.full_model_learner import FullModelLearner
 from protocol.blobs.transfer import BLOB_PROTOCOL, BlobReply, BlobRequest
 from protocol.errors import UserError
@@ -170,3 +171,23 @@ async def test_a_busy_holder_is_not_asked_for_the_exact_weights_and_a_later_hold
             await scene.session.node.directory.refresh()
         assert bool(downloading.result()) == has_later_holder
         assert requested == {quantized}
+
+
+@pytest.mark.parametrize("is_final", [True, False], ids=["final", "of a stopped script"])
+@virtual
+async def test_a_late_copy_of_the_same_weights_does_not_replace_the_result(
+    run: Run, learner: FullModelLearner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_final: bool
+) -> None:
+    async with among(run, learner, tmp_path, 2) as scene:
+        copy = reference(7, scene.weights(1.0), scene.nodes[1])
+        result = copy.model_copy(update={"round": 12})
+
+        async def end_during_download(*_: object, **__: object) -> Downloaded:
+            scene.session.run.facts.trained.is_final = is_final
+            scene.snapshots.hold(result)
+            scene.session.announcement.result = result
+            return Downloaded(copy, {}, None)
+
+        monkeypatch.setattr(scene.snapshots, "download", end_during_download)
+        await scene.offer({1: [copy]}, round=9)
+        assert scene.snapshots.held == [result]
