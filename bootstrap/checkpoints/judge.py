@@ -106,8 +106,11 @@ class CheckpointJudge:
         """Added data excuses a higher loss, but not against a checkpoint that has had most of the training on that data."""
         times = self._facts.times
         added_round = max((note.from_round for note in self._facts.control.data_notes), default=0)
-        learnt_s = times.elapsed_s(checkpoint.round) - times.elapsed_s(added_round)
-        return learnt_s >= times.between_s(checkpoint.round, final.round)
+        if checkpoint.round <= added_round:  # it may be from before the amendment
+            return False
+        # A snapshot includes the training of its round, but the round of final weights is the number of rounds.
+        num_rounds = checkpoint.round + 1
+        return times.between_s(added_round, num_rounds) >= times.between_s(num_rounds, final.round)
 
     @property
     def _untrained_loss(self) -> float:

@@ -205,3 +205,23 @@ async def test_public_weights_are_final_only_from_the_last_round_on(
     trainers = {identity(1).peer_id: record(identity(1), snapshots=[claimed])}
     (offer,) = downloads._public_offers(trainers, held=None, last_round=10)
     assert (facts.is_final(offer.ref), offer.ref.ledger.start) == (is_final, 0)
+
+
+@pytest.mark.parametrize(
+    ("round", "total_rounds", "is_excused"), [(13, 15, True), (14, 18, True), (15, 18, False), (17, 18, False)]
+)
+def test_added_data_excuses_final_weights_unless_a_checkpoint_has_most_of_its_training(
+    tmp_path: Path, round: int, total_rounds: int, is_excused: bool
+) -> None:
+    facts = RunFacts(manifest(ORGANISER))
+    amendment = {"data_notes": [DataNote(from_round=13, added_tokens=1000)], "number": 1}
+    facts.update(pack_control(facts.control.model_copy(update=amendment), ORGANISER))
+    judge = CheckpointJudge(
+        Mock(facts=facts), folder=tmp_path, compute=Mock(), machine=Mock(), tokens=np.ones(1000, np.uint16)
+    )
+    approved = Approved(parts=[SnapshotRef(round=round, root="11" * 32)], loss=BEST_LOSS)
+    write_approved(
+        tmp_path, [KeptCheckpoint(approved=approved, approved_at_s=0.0, size_bytes=1, source="", is_from_trusted=True)]
+    )
+    final = SnapshotRef(round=total_rounds, root="22" * 32, ledger=LedgerState(start=9, is_final=True))
+    assert bool(judge.objection([final], BEST_LOSS + 0.2, source=None)) != is_excused
