@@ -423,13 +423,14 @@ async def _store_link_addresses(node: StatusNode, controls: Controls) -> None:
 class _SwarmWatch:
     """Reports the event `swarm` whenever the number of peers or the round changes, and `notice` for new problems.
 
-    The event `progress` has the same text for logs. It comes at a steady rate while peers train, and when their number changes.
+    The event `progress` has the same text for logs. It comes at a steady rate while peers train, and when their number
+    or the phase of the ending changes.
     """
 
     def __init__(self, node: StatusNode) -> None:
         self._node = node
         self._last: tuple[object, ...] = ()
-        self._num_training: int | None = None
+        self._logged: tuple[int, str] | None = None
         self._progress_due_s = math.inf
         self._has_diverged = False
         self._missing_text = ""
@@ -449,9 +450,10 @@ class _SwarmWatch:
             self._last = (state, has_trainers)
             self._report_swarm(swarm, status.run, has_trainers=has_trainers)
         now_s = asyncio.get_running_loop().time()
-        is_due = swarm.training != self._num_training or (swarm.training and now_s >= self._progress_due_s)
+        activity = (swarm.training, swarm.ending.phase if swarm.ending else "")
+        is_due = activity != self._logged or (swarm.training and now_s >= self._progress_due_s)
         if is_due and swarm.attendance is None:
-            self._num_training = swarm.training
+            self._logged = activity
             self._progress_due_s = now_s + PROGRESS_INTERVAL_S - self._node.heartbeat_s / 2
             self._node.events.detail("progress", _swarm_text(swarm, status.run))
         missing = "" if status.pipeline is None else status.pipeline.why_waiting

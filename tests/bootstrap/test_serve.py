@@ -13,6 +13,7 @@ from bootstrap.serve import ServeOptions, _private_tokens, _SwarmWatch, read_man
 from bootstrap.status.join_instructions import JoinInstructionsKeeper
 from bootstrap.status.wandb_log import WandbLog
 from node.runtime.home import Home
+from node.status.document import EndingStatus
 from node.status.notices import NO_AUDITS
 from protocol.errors import UserError
 from protocol.helpers.state_files import write_state
@@ -135,3 +136,18 @@ async def test_the_organiser_is_warned_once_that_no_node_audits() -> None:
     await watch.poll()
     await watch.poll()
     assert recorded.texts("notice") == [NO_AUDITS]
+
+
+@virtual
+async def test_the_log_names_each_phase_of_the_ending_once() -> None:
+    events, recorded = recording()
+    node = Mock(events=events, heartbeat_s=1.0)
+    watch = _SwarmWatch(node)
+    status = document_of()
+    for phase in ("averaging", "averaging", "approving", "approved"):
+        ending = EndingStatus(phase=phase, num_holders=0, num_peers=2, text=phase)
+        node.status.return_value = status.model_copy(
+            update={"swarm": status.swarm.model_copy(update={"ending": ending})}
+        )
+        await watch.poll()
+    assert [text.split()[0] for text in recorded.texts("progress")] == ["averaging", "approving", "approved"]
