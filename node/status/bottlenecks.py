@@ -53,7 +53,7 @@ class _Signs:
         if self._facts.control.mirrors:
             cause = "The mirror or their own connections are too slow."
         elif self._has_organiser:
-            cause = "It comes through the organiser's uplink; `llm-node mirror` would relieve that."
+            cause = "It comes through the organiser's uplink; `llm-node mirror FOLDER` would relieve that."
         else:
             cause = "The organiser's node, which has it, is offline."
         return SwarmBottleneck(kind="data", text=f"Data. Peers lack new data {100 * lost:.0f} % of the time. {cause}")
@@ -79,7 +79,7 @@ class _Signs:
         seconds = median(record.joining_s for record in late)
         text = f"Probably downloads of weights. {_peers(len(late))} still joining after about {duration(seconds)}."
         if self._facts.manifest.initial_state.files and not self._facts.control.mirrors:
-            text += " If the Hub does not offer the base model, `llm-node mirror` would help."
+            text += " If the Hub does not offer the base model, `llm-node mirror FOLDER` would help."
         return SwarmBottleneck(kind="weights", text=text)
 
     def audits(self) -> SwarmBottleneck | None:
