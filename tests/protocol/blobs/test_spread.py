@@ -158,8 +158,10 @@ async def test_a_very_slow_uplink_still_delivers_shards_to_a_crowd(
 async def test_an_exchange_gets_half_of_the_uplink(crowd: BlobCrowd) -> None:
     blob = crowd.put(HOLDER, 8)
     crowd.transports[HOLDER].traffic.num_exchanges = 1
-    async with meanwhile(crowd.leech(peer, blob) for peer in OTHERS[:8]), asyncio.timeout(2 * 20 * LEAF_S):
+    async with meanwhile(crowd.leech(peer, blob) for peer in OTHERS[:8]):
+        began_s = now_s()
         await crowd.uplinks[HOLDER].send_bulk(20 * LEAF_BYTES, kind="exchange")
+        assert now_s() - began_s < 2 * 20 * LEAF_S
 
 
 @virtual
