@@ -11,11 +11,14 @@ from model.data.mixing import MAX_EPOCHS
 from model.training.lr_schedule import MAX_WARMUP_FRACTION
 from model.training.optimizer_table import DEFAULT_OPTIMIZER, FULL_FINE_TUNING_OPTIMIZER, INNER_OPTIMIZERS
 from node.pipeline.defaults import pipeline_defaults
+from protocol.errors import UserError
 from protocol.run.kinds import manifest_from_fields
 from protocol.run.manifest import MAX_TOTAL_S, InnerSpec, Manifest, ModelSpec, TransformersSpec
-from protocol.run.sizes import exchange_plan, snapshot_sending_s
+from protocol.run.sizes import exchange_plan, num_trained_per_peer
 from protocol.run.step_rule import STEPS_PER_PERIOD, batch_for_enough_steps, batch_sequences, largest_batch_size
 
+MAX_PIPELINE_MOMENTUM = 0.5
+"""With a higher outer momentum, DiLoCo and NoLoCo may overshoot. Unlike a whole model, a stage cannot keep its best weights."""
 NARROWEST_WIDTH = 96
 """Narrower models get the learning rate of this width. docs/decisions.md says where each rate comes from."""
 CONTINUED_TRAINING_FACTOR = 1 / 5
@@ -40,6 +43,10 @@ def with_pace(draft: Manifest, *, fixed: Collection[str], config: PaceConfig = D
 
     NoLoCo and DiLoCo keep fixed rounds and their papers' hyperparameters only in a long run, whose rounds the automatic
     pace would not shorten. Hyperparameters are replaced together or not at all, because a mixture can be unstable.
+    A pipeline always gets those of a short run.
+
+    Raises:
+        UserError: the organiser's outer momentum is too high for a pipeline.
     """
 
     def with_defaults(manifest: Manifest, **values: object) -> Manifest:
@@ -48,8 +55,14 @@ def with_pace(draft: Manifest, *, fixed: Collection[str], config: PaceConfig = D
 
     method = draft.sync.outer_method
     is_short = _num_planned_periods(draft) < config.max_periods
-    if is_short and method.short_run and not draft.sync.outer:
+    if (is_short or draft.stages) and method.short_run and not draft.sync.outer:
         draft = with_defaults(draft, outer=dict(method.short_run))
+    momentum = {**method.defaults, **draft.sync.outer}.get("momentum", 0.0)
+    if draft.stages and method.short_run and momentum > MAX_PIPELINE_MOMENTUM:
+        raise UserError(
+            f"{draft.sync.outer_optimizer} may overshoot with a momentum of {momentum:g}, which a run with stages cannot undo; "
+            f"use --set sync.outer.momentum={MAX_PIPELINE_MOMENTUM:g} or less"
+        )
     if draft.stages or not exchange_plan(draft).num_partners:  # activations would falsify the measured uplinks
         return draft
     if (shortest_s := shortest_round_s(draft, config)) < draft.sync.planned_round_s:
@@ -74,9 +87,13 @@ def _num_planned_periods(draft: Manifest) -> float:
 
 
 def snapshot_interval_s(draft: Manifest) -> float:
-    """The time between two snapshots. Sending one to three other peers may take a quarter of this time."""
+    """The time between two snapshots. Sending one to three other peers may take a quarter of this time.
+
+    With stages, a machine is assumed to send at least a third of the model.
+    """
+    sending_s = 3 * 4 * max(num_trained_per_peer(draft), draft.num_trained / 3) / draft.sync.uplink_bytes_per_s
     round_s = draft.sync.planned_round_s
-    return min(max(4, math.ceil(4 * snapshot_sending_s(draft) / round_s)) * round_s, float(MAX_TOTAL_S))
+    return min(max(4, math.ceil(4 * sending_s / round_s)) * round_s, float(MAX_TOTAL_S))
 
 
 def inner_spec(

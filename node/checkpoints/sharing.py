@@ -19,7 +19,7 @@ from protocol.identity import PeerId, RunId
 from protocol.run.invitations import is_organisers_peer
 from protocol.run.loss_scale import loss_margin
 from protocol.run.records import SnapshotRef, TrainerRecord
-from protocol.run.sizes import may_quantize_snapshots, snapshot_interval_at
+from protocol.run.sizes import may_quantize_snapshots
 
 NUM_KEEPERS = 4
 """Number of peers that store each snapshot, including its publisher."""
@@ -113,8 +113,7 @@ class Sharing:
         known = {*self._snapshots.held, *(ref for record in publishers.values() for ref in record.snapshots)}
         newest = max((ref.round for ref in known if ref.round < round), default=-math.inf)
         has_waited = round - newest >= times.num_rounds_in(max(times.planned_s, interval_s / 4))
-        every_s = snapshot_interval_at(self._run.manifest, elapsed_s=times.elapsed_s(round))
-        return times.is_due(round, every_s=every_s) or (self._offers.is_requested and has_waited)
+        return times.is_due(round, every_s=interval_s) or (self._offers.is_requested and has_waited)
 
     def _order(self, round: int) -> list[PeerId]:
         """`drawn_order` of all trainers: first the trusted ones, then the verified ones. Among each, peers with a limited

@@ -12,7 +12,6 @@ from node.swarm.missing_stages import machine_bytes, machines_text, num_machines
 from node.units import duration, gibibytes, needed_gibibytes, rate, size, speed_text
 from protocol.run.manifest import Manifest
 from protocol.run.records import MAX_STAGES, StageMemory
-from protocol.run.sizes import snapshot_interval_at
 
 STAGES_PER_MACHINE = 2
 """If this machine has room for this many stages, a friend with less memory can still hold one."""
@@ -115,15 +114,9 @@ def upload_text(manifest: Manifest, *uploads: Upload) -> str:
     per_token, per_s, per_backup, once = zip(*uploads, strict=True)
     return (
         f"{size(1e6 * max(per_token))} per million tokens, plus {size(3600 * max(per_s))} an hour, "
-        f"{_size_range(*per_backup)} for backups {_backup_times(manifest)}, "
+        f"{_size_range(*per_backup)} for backups every {duration(manifest.sync.snapshot_interval_s)}, "
         f"and {_size_range(*once)} once"
     )
-
-
-def _backup_times(manifest: Manifest) -> str:
-    usual = duration(manifest.sync.snapshot_interval_s)
-    first = duration(snapshot_interval_at(manifest, elapsed_s=0.0))
-    return f"every {usual}" if first == usual else f"every {usual} (at first every {first})"
 
 
 def _size_range(*sizes: float) -> str:

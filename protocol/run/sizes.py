@@ -22,10 +22,6 @@ MIN_AUTO_PARTNERS, MAX_AUTO_PARTNERS = 2, 4
 OPTIONAL_PARTNERS_FRACTION = 0.25
 """With "auto", a peer takes more than two partners only if all transfers fit into this fraction of a round. Otherwise the delay of
 the average raises the loss more than the further partners lower it (docs/log.md)."""
-MAX_GENTLE_MOMENTUM = 0.5
-"""With a higher outer momentum, DiLoCo and NoLoCo may overshoot early in a run."""
-OVERSHOOT_TIME_CONSTANTS = 3
-"""That risk is assumed to last this many times 1 / (1 − momentum) outer steps."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -82,27 +78,6 @@ def deadlines_of(manifest: Manifest) -> Deadlines:
 def num_trained_per_peer(manifest: Manifest) -> int:
     """The trained parameters that one peer has. If the model is split, those of the largest stage."""
     return max(trained_per_stage(manifest)) if manifest.stages else manifest.num_trained
-
-
-def snapshot_sending_s(manifest: Manifest) -> float:
-    """The time to send a snapshot to three peers. With stages, a machine is assumed to send at least a third of the model."""
-    return 3 * 4 * max(num_trained_per_peer(manifest), manifest.num_trained / 3) / manifest.sync.uplink_bytes_per_s
-
-
-def snapshot_interval_at(manifest: Manifest, *, elapsed_s: float) -> float:
-    """The seconds between two snapshots at this time of the run.
-
-    A pipeline can undo an overshoot of the outer momentum only by returning to an approved snapshot. So while that is likely,
-    it takes one after every second outer step, as far as half of the uplink allows.
-    """
-    sync = manifest.sync
-    momentum = {**sync.outer_method.defaults, **sync.outer}.get("momentum", 0.0)
-    if not manifest.stages or sync.outer_method.short_run is None or momentum <= MAX_GENTLE_MOMENTUM:
-        return sync.snapshot_interval_s
-    period_s = exchange_plan(manifest).planned_period_s
-    if elapsed_s > OVERSHOOT_TIME_CONSTANTS * period_s / (1.0 - momentum):
-        return sync.snapshot_interval_s
-    return min(max(2 * period_s, snapshot_sending_s(manifest) / UPLINK_FRACTION), sync.snapshot_interval_s)
 
 
 def max_snapshot_bytes(manifest: Manifest) -> int:

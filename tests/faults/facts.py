@@ -68,7 +68,8 @@ class Life:
     stop: Callable[[], object] = lambda: None
     is_stopped: bool = False
     healthy_at_stop_s: float = 0.0
-    """At Ctrl-C, for how long the bootstrap node and all running peers had been without a fault."""
+    """At Ctrl-C, for how long the bootstrap node and all running peers had been without a fault, and no node
+    had been killed. The others notice a kill only by its silence."""
     had_full_disk: bool = False
     events: list[NodeEvent] = field(default_factory=list)
     summary: Summary | None = None

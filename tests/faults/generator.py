@@ -69,7 +69,8 @@ class _Author:
         if "p" in self._peers or dice.random() < 0.5:
             return self._run
         method = {"outer_optimizer": dice.choice([*OUTER_METHODS]), "codec": dice.choice([*CODEC_FORMATS])}
-        return self._run.model_copy(update=method)
+        outer = OUTER_METHODS[method["outer_optimizer"]].short_run if self._run.kind == "stages" else None  # as `init`
+        return self._run.model_copy(update={**method, "outer": dict(outer or {})})
 
     def _choose_run(self, kind: RunKind | None) -> StoryRun:
         dice = self._secret_rng

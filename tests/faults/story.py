@@ -55,7 +55,7 @@ class StoryRun(_Plain):
     pace_adapts: bool = False
     outer_optimizer: str = "local-momentum"
     outer: dict[str, float] = {}
-    """Empty for the values of the paper. `init` sets gentler ones in a short run."""
+    """Empty for the values of the paper. `init` sets gentler ones in a short run, and with stages."""
     codec: str = "4bit"
     has_tiny_buckets: bool = False
     """A bucket of the directory has room for two peers, and only one peer surveys it besides the bootstrap node."""

@@ -64,11 +64,6 @@ def test_the_run_ends_soon_after_a_slow_uplink_recovers(pool: Players) -> None:
     assert abs(farewell.ended_s - played.calm_since_s) < 30.0
 
 
-def test_a_pipeline_undoes_an_overshoot_from_before_its_first_regular_backup(pool: Players) -> None:
-    played = play(pool, STORIES / "pipeline_overshoots_before_its_first_backup.json")
-    assert any("organiser: earlier_model" in line for line in played.trace)
-
-
 def test_the_invariants_notice_if_weights_are_chosen_by_their_round(pool: Players) -> None:
     story = Story.model_validate_json((STORIES / "friend_returns.json").read_text())
     assert "keeps/loss" in pool.play(story, planted="weights_by_round").violations

@@ -93,6 +93,7 @@ class StoryWorld:
         self._stepped_s = 0.0
         self._faulty_s: dict[str, float] = {}
         """When each machine last had a fault."""
+        self._last_kill_s = 0.0
 
     async def play(self) -> None:
         """Go through the story, and then through a time without faults."""
@@ -199,7 +200,8 @@ class StoryWorld:
         if (life := self.running.get(name)) is None:
             return
         life.is_stopped = True
-        life.healthy_at_stop_s = min(self.healthy_s(node) for node in {ORGANISER_NAME, *self.running})
+        since_kill_s = self.loop.true_s - self._last_kill_s
+        life.healthy_at_stop_s = min(since_kill_s, *map(self.healthy_s, {ORGANISER_NAME, *self.running}))
         is_joining = life.peer is None or life.peer.lifecycle.state is PeerState.JOINING
         life.process.call(life.stop if life.peer is None or is_joining else life.peer.stop)
         if life.peer is not None and not await self._ends_within(name, HAND_OVER_S):
@@ -218,6 +220,7 @@ class StoryWorld:
     def kill(self, name: str) -> None:
         if (life := self.running.pop(name, None)) is not None:
             life.process.is_killed = True
+            self._last_kill_s = self.loop.true_s
             if life.peer_id in self._network.transports:
                 self._network.crash(life.peer_id)
 

@@ -88,7 +88,7 @@ def _method_lines(sync: SyncSpec) -> list[str]:
     if not sync.model_dump(include={"outer_optimizer", "outer", "codec"}, exclude_defaults=True):
         return []
     values = ", ".join(f"{name} {value:g}" for name, value in {**sync.outer_method.defaults, **sync.outer}.items())
-    reason = ", for a short run" * (sync.outer == sync.outer_method.short_run)
+    reason = ", for short runs and pipelines" * (sync.outer == sync.outer_method.short_run)
     return [f"Outer optimizer: {sync.outer_optimizer} ({values}{reason}); codec: {sync.codec}"]
 
 

@@ -89,6 +89,8 @@ SHORT_RUN = {"lr": 1.0, "momentum": 0.4}
         ({"sync.total_s": 3600, "sync.outer.momentum": 0.8}, {"momentum": 0.8}, True),
         ({"sync.total_s": 3600, "sync.planned_round_s": 60.0}, SHORT_RUN, False),
         ({"sync.total_s": 3600, "pipeline.stages": 2}, SHORT_RUN, False),
+        ({"pipeline.stages": 2}, SHORT_RUN, False),
+        ({"pipeline.stages": 2, "sync.outer.momentum": 0.5}, {"momentum": 0.5}, False),
     ],
 )
 def test_a_papers_method_is_fitted_to_a_short_run_unless_the_organiser_has_chosen(
@@ -98,6 +100,13 @@ def test_a_papers_method_is_fitted_to_a_short_run_unless_the_organiser_has_chose
     assert sync.outer == outer
     assert sync.pace_adapts == has_short_rounds
     assert sync.starting_round_s < 10.0 if has_short_rounds else sync.starting_round_s == 60.0
+
+
+@pytest.mark.parametrize(("method", "name"), [("diloco", "momentum"), ("noloco", "momentum"), ("diloco", "lr")])
+def test_a_pipeline_refuses_an_outer_momentum_that_may_overshoot(method: str, name: str) -> None:
+    settings = {"pipeline.stages": 2, "sync.outer_optimizer": method, f"sync.outer.{name}": 0.6}
+    with pytest.raises(UserError, match=r"sync\.outer\.momentum=0\.5 or less"):
+        planned_run("1m", overrides=settings)
 
 
 @pytest.mark.parametrize(("given", "path_length"), [({}, 6), ({"skipping": "always"}, 4)])

@@ -2,18 +2,15 @@
 
 from collections import Counter
 from pathlib import Path
-from typing import Any
 from unittest import mock
 
 import pytest
 
-from bootstrap.creation.new_run import planned_run
 from node.checkpoints.sharing import NUM_KEEPERS, drawn_order
 from node.learners.full_model_learner import FullModelLearner
 from protocol.identity import RunId
-from protocol.run.sizes import snapshot_interval_at
 from tests.node.checkpoints.scenes import SyncScene, among
-from tests.node.runs import Run, changed
+from tests.node.runs import Run
 from tests.node.virtual_swarm import neighbourhood, reference
 from tests.protocol.samples import RUN, identity, virtual
 
@@ -62,29 +59,3 @@ async def test_with_several_buckets_only_surveyors_publish(
             for round in range(9, 29):
                 await scene.sharing.after_rounds(range(round, round + 1))
         assert bool(scene.snapshots.held) == (level == 0)
-
-
-@pytest.mark.parametrize(
-    ("changes", "rounds"),
-    [
-        ({}, [*range(1, 30, 2), 49]),
-        ({"sync__outer": {"momentum": 0.4}}, [49]),
-        ({"sync__outer_optimizer": "local-momentum"}, [49]),
-        ({"pipeline__stages": 1}, [49]),
-    ],
-)
-@virtual
-async def test_a_pipeline_takes_more_snapshots_while_its_outer_momentum_may_overshoot(
-    run: Run, learner: FullModelLearner, tmp_path: Path, changes: dict[str, Any], rounds: list[int]
-) -> None:
-    settings: dict[str, Any] = {"model__num_layers": 2, "pipeline__stages": 2, "sync__outer_optimizer": "diloco"}
-    async with among(changed(run, sync__snapshot_rounds=50, **settings | changes), learner, tmp_path, 1) as scene:
-        with mock.patch.object(scene.snapshots, "publish"):
-            assert [round for round in range(60) if await scene.sharing.after_rounds(range(round, round + 1))] == rounds
-
-
-def test_early_snapshots_of_a_large_pipeline_at_most_double_its_backups() -> None:
-    manifest = planned_run("8b", overrides={"pipeline.stages": 16, "sync.outer_optimizer": "diloco"})
-    assert snapshot_interval_at(manifest, elapsed_s=0.0) == pytest.approx(
-        manifest.sync.snapshot_interval_s / 2, rel=0.01
-    )

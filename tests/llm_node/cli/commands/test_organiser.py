@@ -221,7 +221,7 @@ def custom_init(tmp_path: Path) -> tuple[object, ...]:
 
 
 def test_the_organiser_sees_the_choices_for_a_short_run(custom_init: tuple[object, ...], tmp_path: Path) -> None:
-    line = "Outer optimizer: diloco (lr 1, momentum 0.4, for a short run); codec: 4bit"
+    line = "Outer optimizer: diloco (lr 1, momentum 0.4, for short runs and pipelines); codec: 4bit"
     assert line in done(*custom_init, "--outer-optimizer=diloco", "--set=sync.total_tokens=1000")
     manifest = manifest_from_toml((tmp_path / "run.toml").read_text())
     assert f"{line}; rounds of 5 s" in host_lines(manifest, Control.initial(manifest))
