@@ -87,6 +87,17 @@ def target_round_s(
     return min(max(round_s, sync.shortest_round_s), config.longest_factor * sync.planned_round_s, 86_400.0)
 
 
+def full_average_s(
+    trainers: Iterable[TrainerRecord], *, round_s: float, config: PaceConfig = DEFAULT_CONFIG.pace
+) -> float:
+    """The time in which a slice is averaged with two partners: from one round to two. Public peers are ignored."""
+    measured = [record for record in trainers if record.is_trusted and record.tokens_per_s and record.payload_s]
+    if len(measured) <= MIN_AUTO_PARTNERS:  # a pair needs no second partner
+        return round_s
+    usual_s = _enough_for(measured, lambda record: record.payload_s, fraction=config.served_fraction)
+    return max(round_s, MIN_AUTO_PARTNERS * min(usual_s / config.busy_fraction, round_s))
+
+
 def _num_served_partners(
     manifest: Manifest, speeds: Sequence[float], *, has_public_peers: bool, config: PaceConfig
 ) -> int:

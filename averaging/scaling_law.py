@@ -6,7 +6,8 @@ With N equal peers, and P averages of each weight in the whole run, the speed-up
     S = N / (1 + (N − 1) / L),   where the limit is L = 1 + P / AVERAGES_PER_SPEEDUP
 
 So S is exactly 1 for one peer, and for peers that never average. S / N is the swarm's *efficiency*:
-what its tokens are worth, relative to those of one peer.
+what its tokens are worth, relative to those of one peer. Where rounds have room for only one of two
+partners, two of them count as one average (`full_average_s` in pace.py).
 
 The law was fitted to models of up to 1M parameters and the default outer optimizer
 (docs/benchmarks.md). Larger models probably lose less (arXiv 2505.23725).

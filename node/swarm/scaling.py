@@ -1,12 +1,13 @@
 """Applies the scaling law (averaging/scaling_law.py) to the peers that train now."""
 
-from collections.abc import Iterable
+from collections.abc import Collection
 from dataclasses import dataclass
 
 from averaging.defence.reputations import Reputations
+from averaging.pace import full_average_s
 from averaging.scaling_law import effective_size, length_factor
 from node.swarm.census import counted_speeds
-from protocol.run.records import PeerRecord
+from protocol.run.records import TrainerRecord
 from protocol.run.run_facts import RunFacts
 from protocol.run.sizes import exchange_plan
 
@@ -31,12 +32,14 @@ class SwarmScaling:
         return length_factor(self.num_peers, num_averages=self.num_averages(tokens))
 
 
-def swarm_scaling(records: Iterable[PeerRecord], facts: RunFacts, *, reputations: Reputations) -> SwarmScaling | None:
+def swarm_scaling(
+    records: Collection[TrainerRecord], facts: RunFacts, *, reputations: Reputations
+) -> SwarmScaling | None:
     """None if no speed is known, or if the law does not apply. It is for peers that share their data and average."""
     plan = exchange_plan(facts.manifest)
     speeds = [speed for speed in counted_speeds(records, reputations) if speed >= _MIN_TOKENS_PER_S]
     if not (speeds and facts.manifest.shard_index and plan.num_partners):
         return None
-    period_s = plan.num_slices * facts.times.newest_s
+    period_s = plan.num_slices * full_average_s(records, round_s=facts.times.newest_s)
     num_peers = max(effective_size(speeds), 1.0)  # rounding must not give an efficiency above 1
     return SwarmScaling(num_peers=num_peers, tokens_per_s=sum(speeds), period_s=period_s)

@@ -7,6 +7,7 @@ import json
 import math
 from typing import NamedTuple
 
+from averaging.config import DEFAULT_CONFIG
 from averaging.scaling_law import AVERAGES_PER_SPEEDUP, speedup
 from tests import ROOT
 from tests.benchmarks.results import PUBLISHED, Rows
@@ -20,6 +21,7 @@ class LawPoint(NamedTuple):
 
     name: str
     is_fitted: bool
+    num_averages: float
     measured: float
     predicted: float
 
@@ -34,8 +36,10 @@ def law_points(rows: Rows, constant: float = AVERAGES_PER_SPEEDUP) -> list[LawPo
     for name in FITTED + LEFT_OUT:
         row = rows.get(name, {})
         if row.get("speedup") and row.get("averages"):
-            predicted = speedup(row["peers"], num_averages=row["averages"], averages_per_speedup=constant)
-            points.append(LawPoint(name, name in FITTED, row["speedup"], predicted))
+            has_one_partner = row["peers"] >= DEFAULT_CONFIG.pace.min_peers_for_pairs
+            num_averages = row["averages"] / 2 if has_one_partner else row["averages"]
+            predicted = speedup(row["peers"], num_averages=num_averages, averages_per_speedup=constant)
+            points.append(LawPoint(name, name in FITTED, num_averages, row["speedup"], predicted))
     return points
 
 

@@ -1,5 +1,8 @@
 """The status says when further volunteers add little, and which length the swarm needs."""
 
+import pytest
+
+from averaging.pace import full_average_s
 from bootstrap.amendments.length_change import Length, Reached, with_length
 from bootstrap.creation.run_length import parse_tokens
 from node.status.notices import TOO_SHORT
@@ -37,6 +40,23 @@ def test_a_default_length_gets_the_warning_only_if_it_cannot_grow_enough() -> No
     assert TOO_SHORT in "".join(notices(CROWD, total_tokens=TOKENS, max_tokens=2 * TOKENS))
 
 
+@pytest.mark.parametrize(
+    ("num_peers", "payload_s", "round_s"), [(32, 19.5, 60), (32, 39.0, 120), (32, 900.0, 120), (3, 39.0, 120)]
+)
+def test_a_round_with_room_for_one_of_two_partners_is_half_an_average(
+    num_peers: int, payload_s: float, round_s: int
+) -> None:
+    peers = [record(number, payload_s=payload_s) for number in range(1, num_peers + 1)]
+    expected = notices(CROWD[:num_peers], total_tokens=TOKENS // 10, planned_round_s=round_s)
+    assert expected
+    assert notices(peers, total_tokens=TOKENS // 10, planned_round_s=60) == expected
+
+
+def test_one_partner_is_a_full_average_for_a_pair_whatever_strangers_claim() -> None:
+    peers = [record(1, payload_s=39.0), record(2, payload_s=39.0), public(3, payload_s=900.0)]
+    assert full_average_s(peers, round_s=60.0) == 60.0
+
+
 def test_a_crowd_does_not_shorten_a_run_by_days() -> None:
     (notice,) = notices(CROWD, total_s=3600)
     assert notice.startswith("Further volunteers add little")
@@ -49,6 +69,7 @@ def test_long_runs_pairs_and_unverified_peers_get_no_notice() -> None:
     assert not notices([record(1), *map(public, range(2, 33))], total_tokens=TOKENS)
 
 
-def test_extreme_speeds_still_give_a_valid_document() -> None:
-    for speed in (5e-324, 1e-6, 1e12):
-        notices([record(number, tokens_per_s=speed) for number in range(1, 9)], total_tokens=10**14)
+@pytest.mark.parametrize(("speed", "is_too_short"), [(5e-324, False), (1e-6, False), (1e12, True)])
+def test_extreme_speeds_still_give_a_valid_document(speed: float, is_too_short: bool) -> None:
+    peers = [record(number, tokens_per_s=speed) for number in range(1, 9)]
+    assert (TOO_SHORT in "".join(notices(peers, total_tokens=10**14))) == is_too_short
