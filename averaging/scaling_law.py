@@ -16,7 +16,7 @@ The law was fitted to models of up to 1M parameters and the default outer optimi
 import math
 from collections.abc import Sequence
 
-AVERAGES_PER_SPEEDUP = 11.6
+AVERAGES_PER_SPEEDUP = 12.0
 """`python -m tests.figures.law` fits this to the stored results."""
 MIN_EFFICIENCY = 0.5
 """Below this, twice as many peers gain at most about a third in the same time."""
