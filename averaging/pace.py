@@ -88,11 +88,13 @@ def target_round_s(
 
 
 def full_average_s(
-    trainers: Iterable[TrainerRecord], *, round_s: float, config: PaceConfig = DEFAULT_CONFIG.pace
+    manifest: Manifest, trainers: Iterable[TrainerRecord], *, round_s: float, config: PaceConfig = DEFAULT_CONFIG.pace
 ) -> float:
-    """The time in which a slice is averaged with two partners: from one round to two. Public peers are ignored."""
-    measured = [record for record in trainers if record.is_trusted and record.tokens_per_s and record.payload_s]
-    if len(measured) <= MIN_AUTO_PARTNERS:  # a pair needs no second partner
+    """`round_s`, or up to twice that if the rounds of a large swarm have room for only one of two partners."""
+    peers = [record for record in trainers if record.is_trusted and record.tokens_per_s]
+    measured = [record for record in peers if record.payload_s]
+    speeds = [record.tokens_per_s for record in peers]
+    if not (manifest.sync.pace_adapts and measured and _prefers_one_partner(manifest, speeds, config)):
         return round_s
     usual_s = _enough_for(measured, lambda record: record.payload_s, fraction=config.served_fraction)
     return max(round_s, MIN_AUTO_PARTNERS * min(usual_s / config.busy_fraction, round_s))
@@ -105,11 +107,14 @@ def _num_served_partners(
 
     A large swarm learns more from one partner twice as often. But such rounds leave no room for an unverified peer.
     """
-    is_large = effective_size(speeds) >= config.min_peers_for_pairs
-    if is_large and manifest.sync.requested_partners == "auto" and not has_public_peers:
+    if _prefers_one_partner(manifest, speeds, config) and not has_public_peers:
         return 1
     # Two partners even in a smaller swarm, so that there is room for a peer that joins.
     return min(exchange_plan(manifest).num_needed_partners, max(len(speeds) - 1, MIN_AUTO_PARTNERS))
+
+
+def _prefers_one_partner(manifest: Manifest, speeds: Sequence[float], config: PaceConfig) -> bool:
+    return manifest.sync.requested_partners == "auto" and effective_size(speeds) >= config.min_peers_for_pairs
 
 
 def _enough_for(peers: Sequence[TrainerRecord], need: Callable[[TrainerRecord], float], *, fraction: float) -> float:

@@ -43,10 +43,7 @@ def with_pace(draft: Manifest, *, fixed: Collection[str], config: PaceConfig = D
 
     NoLoCo and DiLoCo keep fixed rounds and their papers' hyperparameters only in a long run, whose rounds the automatic
     pace would not shorten. Hyperparameters are replaced together or not at all, because a mixture can be unstable.
-    A pipeline always gets those of a short run.
-
-    Raises:
-        UserError: the organiser's outer momentum is too high for a pipeline.
+    A pipeline counts as a short run.
     """
 
     def with_defaults(manifest: Manifest, **values: object) -> Manifest:
@@ -57,12 +54,6 @@ def with_pace(draft: Manifest, *, fixed: Collection[str], config: PaceConfig = D
     is_short = _num_planned_periods(draft) < config.max_periods
     if (is_short or draft.stages) and method.short_run and not draft.sync.outer:
         draft = with_defaults(draft, outer=dict(method.short_run))
-    momentum = {**method.defaults, **draft.sync.outer}.get("momentum", 0.0)
-    if draft.stages and method.short_run and momentum > MAX_PIPELINE_MOMENTUM:
-        raise UserError(
-            f"{draft.sync.outer_optimizer} may overshoot with a momentum of {momentum:g}, which a run with stages cannot undo; "
-            f"use --set sync.outer.momentum={MAX_PIPELINE_MOMENTUM:g} or less"
-        )
     if draft.stages or not exchange_plan(draft).num_partners:  # activations would falsify the measured uplinks
         return draft
     if (shortest_s := shortest_round_s(draft, config)) < draft.sync.planned_round_s:
@@ -72,6 +63,17 @@ def with_pace(draft: Manifest, *, fixed: Collection[str], config: PaceConfig = D
     run_s = draft.sync.total_s
     first_s = initial_round_s(draft, uplink_bytes_per_s=draft.sync.uplink_bytes_per_s, run_s=run_s, config=config)
     return with_defaults(draft, first_round_s=first_s, pace_adapts=True)
+
+
+def check_outer_momentum(draft: Manifest) -> None:
+    """Raise UserError if the organiser has chosen hyperparameters with which a pipeline may overshoot."""
+    sync = draft.sync
+    momentum = {**sync.outer_method.defaults, **sync.outer}.get("momentum", 0.0)
+    if draft.stages and sync.outer and sync.outer_method.short_run and momentum > MAX_PIPELINE_MOMENTUM:
+        raise UserError(
+            f"{sync.outer_optimizer} may overshoot with a momentum of {momentum:g}, which a run with stages cannot undo; "
+            f"remove the settings of sync.outer, or use --set sync.outer.momentum={MAX_PIPELINE_MOMENTUM:g} or less"
+        )
 
 
 def _num_planned_periods(draft: Manifest) -> float:

@@ -25,6 +25,7 @@ from torch import Tensor
 from bootstrap.creation.base_weights import BaseWeights, stored_sizes
 from bootstrap.creation.data_defaults import HELDOUT_TOKENS, LOCAL_CONTEXT_TOKENS
 from bootstrap.creation.defaults import (
+    check_outer_momentum,
     fit_to_length,
     inner_spec,
     snapshot_interval_s,
@@ -187,6 +188,7 @@ def make_run(
             draft = _draft(request, config, weights=weights)
         own = None if data.own is None else data.own.survey(encoder)
         own_tokens = 0 if own is None else max(round(own.usable_tokens(encoder.sequence_tokens)), 1)
+        check_outer_momentum(draft)
         if check_draft:
             check_draft(_drafts(request, config, weights=weights, data_tokens=data.expected_tokens(encoder)))
         if draft.is_fine_tuning:  # first, because preparing the data can take hours
@@ -249,6 +251,7 @@ def planned_run(
         raise _with_model_name(error, model, folder) from None
     except ValidationError as error:
         raise setting_error(error) from None
+    check_outer_momentum(draft)
     draft = with_pace(draft, fixed=overrides or {})
     return draft.model_copy(update={"data": draft.data.model_copy(update={"train_tokens": 10**12})})
 

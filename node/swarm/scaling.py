@@ -40,6 +40,6 @@ def swarm_scaling(
     speeds = [speed for speed in counted_speeds(records, reputations) if speed >= _MIN_TOKENS_PER_S]
     if not (speeds and facts.manifest.shard_index and plan.num_partners):
         return None
-    period_s = plan.num_slices * full_average_s(records, round_s=facts.times.newest_s)
+    period_s = plan.num_slices * full_average_s(facts.manifest, records, round_s=facts.times.newest_s)
     num_peers = max(effective_size(speeds), 1.0)  # rounding must not give an efficiency above 1
     return SwarmScaling(num_peers=num_peers, tokens_per_s=sum(speeds), period_s=period_s)

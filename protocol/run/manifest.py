@@ -273,7 +273,8 @@ class SyncSpec(Section):
     """local-momentum, noloco or diloco (`--outer-optimizer`, docs/methods.md)."""
     outer: dict[Name, float] = {}
     """Hyperparameters of the outer optimizer that differ from its defaults, as in `--set sync.outer.momentum=0.5`.
-    noloco and diloco also have lr, and noloco has pull: the paper's γ divided by lr. `init` sets theirs in a short run."""
+    noloco and diloco also have lr, and noloco has pull: the paper's γ divided by lr. `init` sets theirs in a short run
+    or a pipeline."""
     codec: str = "4bit"
     """How weights are sent: 4bit, or fp32, which is exact and eight times as large."""
     partners: Annotated[int, Field(ge=0, le=MAX_PARTNERS)] | Literal["auto", "all"] = "auto"

@@ -25,7 +25,7 @@ class OuterMethod:
 
     Args:
         hyperparameters: `--set sync.outer.NAME=VALUE` changes one.
-        short_run: the values that `init` sets instead in a short run (bootstrap/creation/defaults.py).
+        short_run: the values that `init` sets instead in a short run or a pipeline (bootstrap/creation/defaults.py).
         state_bytes: the size of its state for each weight.
         partners: what `sync.partners = "auto"` stands for.
         is_adaptive: whether peers raise their inner learning rate in a larger swarm (averaging/rule/swarm_size.py),

@@ -103,10 +103,14 @@ def test_a_papers_method_is_fitted_to_a_short_run_unless_the_organiser_has_chose
 
 
 @pytest.mark.parametrize(("method", "name"), [("diloco", "momentum"), ("noloco", "momentum"), ("diloco", "lr")])
-def test_a_pipeline_refuses_an_outer_momentum_that_may_overshoot(method: str, name: str) -> None:
+def test_a_pipeline_refuses_an_outer_momentum_that_may_overshoot(
+    corpus: Path, store: BlobStore, method: str, name: str
+) -> None:
     settings = {"pipeline.stages": 2, "sync.outer_optimizer": method, f"sync.outer.{name}": 0.6}
     with pytest.raises(UserError, match=r"sync\.outer\.momentum=0\.5 or less"):
         planned_run("1m", overrides=settings)
+    with pytest.raises(UserError, match="may overshoot"):
+        make_run(request(corpus, overrides=TINY | settings | {"model.num_layers": 2}), store)
 
 
 @pytest.mark.parametrize(("given", "path_length"), [({}, 6), ({"skipping": "always"}, 4)])

@@ -41,7 +41,7 @@ def test_a_default_length_gets_the_warning_only_if_it_cannot_grow_enough() -> No
 
 
 @pytest.mark.parametrize(
-    ("num_peers", "payload_s", "round_s"), [(32, 19.5, 60), (32, 39.0, 120), (32, 900.0, 120), (3, 39.0, 120)]
+    ("num_peers", "payload_s", "round_s"), [(32, 19.5, 60), (32, 39.0, 120), (32, 900.0, 120), (8, 39.0, 60)]
 )
 def test_a_round_with_room_for_one_of_two_partners_is_half_an_average(
     num_peers: int, payload_s: float, round_s: int
@@ -49,12 +49,14 @@ def test_a_round_with_room_for_one_of_two_partners_is_half_an_average(
     peers = [record(number, payload_s=payload_s) for number in range(1, num_peers + 1)]
     expected = notices(CROWD[:num_peers], total_tokens=TOKENS // 10, planned_round_s=round_s)
     assert expected
-    assert notices(peers, total_tokens=TOKENS // 10, planned_round_s=60) == expected
+    assert notices(peers, total_tokens=TOKENS // 10, planned_round_s=60, pace_adapts=True) == expected
 
 
-def test_one_partner_is_a_full_average_for_a_pair_whatever_strangers_claim() -> None:
-    peers = [record(1, payload_s=39.0), record(2, payload_s=39.0), public(3, payload_s=900.0)]
-    assert full_average_s(peers, round_s=60.0) == 60.0
+def test_strangers_and_fixed_rounds_halve_no_average() -> None:
+    strangers = [public(number, payload_s=900.0) for number in range(33, 65)]
+    assert full_average_s(manifest(sync={"pace_adapts": True}), CROWD + strangers, round_s=60.0) == 60.0
+    slow = [record(number, payload_s=900.0) for number in range(1, 33)]
+    assert full_average_s(manifest(sync={"pace_adapts": False}), slow, round_s=60.0) == 60.0
 
 
 def test_a_crowd_does_not_shorten_a_run_by_days() -> None:
