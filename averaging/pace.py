@@ -49,6 +49,12 @@ def initial_round_s(
     return min(_round_up(max(serving_s, efficient_s, manifest.sync.shortest_round_s)), manifest.sync.planned_round_s)
 
 
+def search_round_s(manifest: Manifest, *, num_peers: int, config: PaceConfig = DEFAULT_CONFIG.pace) -> float:
+    """The shortest round in which each of this many peers finds its partners. It depends on no measurement."""
+    partner_s = min(manifest.sync.shortest_round_s, config.shortest_s) / MAX_AUTO_PARTNERS
+    return partner_s * _num_partners_among(manifest, num_peers)
+
+
 def target_round_s(
     manifest: Manifest,
     trainers: Iterable[TrainerRecord],
@@ -78,7 +84,7 @@ def target_round_s(
     plan = exchange_plan(manifest)
     speeds = [record.tokens_per_s for record in peers]
     num_partners = _num_served_partners(manifest, speeds, has_public_peers=has_public_peers, config=config)
-    searching_s = min(sync.shortest_round_s, config.shortest_s) * num_partners / MAX_AUTO_PARTNERS
+    searching_s = search_round_s(manifest, num_peers=len(trusted), config=config)
     serving_s = num_partners * usual_s / config.busy_fraction
     including_s = slow_s / (config.busy_fraction * plan.exchange_rounds)
     useful_s = _enough_for(peers, lambda record: record.useful_round_s, fraction=0.5)
@@ -90,11 +96,11 @@ def target_round_s(
 def full_average_s(
     manifest: Manifest, trainers: Iterable[TrainerRecord], *, round_s: float, config: PaceConfig = DEFAULT_CONFIG.pace
 ) -> float:
-    """`round_s`, or up to twice that if the rounds of a large swarm have room for only one of two partners."""
+    """`round_s`, or up to twice that if the automatic pace of a large swarm has room for only one of two partners."""
     peers = [record for record in trainers if record.is_trusted and record.tokens_per_s]
     measured = [record for record in peers if record.payload_s]
     speeds = [record.tokens_per_s for record in peers]
-    if not (manifest.sync.pace_adapts and measured and _prefers_one_partner(manifest, speeds, config)):
+    if not (measured and _prefers_one_partner(manifest, speeds, config)):
         return round_s
     usual_s = _enough_for(measured, lambda record: record.payload_s, fraction=config.served_fraction)
     return max(round_s, MIN_AUTO_PARTNERS * min(usual_s / config.busy_fraction, round_s))
@@ -109,8 +115,12 @@ def _num_served_partners(
     """
     if _prefers_one_partner(manifest, speeds, config) and not has_public_peers:
         return 1
-    # Two partners even in a smaller swarm, so that there is room for a peer that joins.
-    return min(exchange_plan(manifest).num_needed_partners, max(len(speeds) - 1, MIN_AUTO_PARTNERS))
+    return _num_partners_among(manifest, len(speeds))
+
+
+def _num_partners_among(manifest: Manifest, num_peers: int) -> int:
+    """Two partners even in a smaller swarm, so that there is room for a peer that joins."""
+    return min(exchange_plan(manifest).num_needed_partners, max(num_peers - 1, MIN_AUTO_PARTNERS))
 
 
 def _prefers_one_partner(manifest: Manifest, speeds: Sequence[float], config: PaceConfig) -> bool:

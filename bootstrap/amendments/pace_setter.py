@@ -3,7 +3,7 @@
 import asyncio
 
 from averaging.config import DEFAULT_CONFIG, PaceConfig
-from averaging.pace import target_round_s
+from averaging.pace import search_round_s, target_round_s
 from bootstrap.amendments.amending import first_amendable_round
 from node.swarm.census import count_swarm
 from node.swarm.control_file import ControlFile
@@ -30,9 +30,8 @@ class PaceSetter:
             self._node.control_gossip.read_file()
 
     def _may_change(self, control: Control) -> bool:
-        adapts = self._facts.manifest.sync.pace_adapts if control.pace_adapts is None else control.pace_adapts
         is_ending = control.last_round or self._facts.ledger.last_round
-        return adapts and not (is_ending or control.is_paused)
+        return control.has_automatic_pace(self._facts.manifest) and not (is_ending or control.is_paused)
 
     def _next_change(self, control: Control) -> PaceChange | None:
         facts = self._facts
@@ -57,18 +56,24 @@ class PaceSetter:
             has_public_peers=self._node.membership.has_public_peers,
             config=config,
         )
-        if round_s is None or not self._is_worth_it(round_s):
+        searching_s = search_round_s(facts.manifest, num_peers=len(trainers), config=config)
+        if round_s is None or not self._is_worth_it(round_s, searching_s=searching_s):
             return None
         self._too_short_since_s = None
         return PaceChange(from_round=from_round, round_s=round_s)
 
-    def _is_worth_it(self, round_s: float) -> bool:
-        """Small changes are left out. Rounds grow only after a while, because each snapshot fills an uplink briefly."""
+    def _is_worth_it(self, round_s: float, *, searching_s: float) -> bool:
+        """Small changes are left out. Rounds grow only after a while, because each snapshot fills an uplink briefly.
+
+        Rounds that are shorter than `searching_s`, the time to find all partners, grow at once.
+        """
         config = self._config
         times = self._facts.times
         if round_s < config.min_change_factor * times.newest_s:
             self._too_short_since_s = None
             return config.min_change_factor * round_s <= times.newest_s
+        if searching_s >= config.min_change_factor * times.newest_s:
+            return True
         now_s = asyncio.get_running_loop().time()
         if self._too_short_since_s is None:
             self._too_short_since_s = now_s

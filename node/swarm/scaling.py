@@ -40,6 +40,8 @@ def swarm_scaling(
     speeds = [speed for speed in counted_speeds(records, reputations) if speed >= _MIN_TOKENS_PER_S]
     if not (speeds and facts.manifest.shard_index and plan.num_partners):
         return None
-    period_s = plan.num_slices * full_average_s(facts.manifest, records, round_s=facts.times.newest_s)
+    average_s = facts.times.newest_s
+    if facts.control.has_automatic_pace(facts.manifest):
+        average_s = full_average_s(facts.manifest, records, round_s=average_s)
     num_peers = max(effective_size(speeds), 1.0)  # rounding must not give an efficiency above 1
-    return SwarmScaling(num_peers=num_peers, tokens_per_s=sum(speeds), period_s=period_s)
+    return SwarmScaling(num_peers=num_peers, tokens_per_s=sum(speeds), period_s=plan.num_slices * average_s)

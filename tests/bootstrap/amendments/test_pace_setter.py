@@ -1,6 +1,7 @@
 """Complete peers follow amendments of the pace and of the learning rate."""
 
 import asyncio
+from collections import Counter
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -32,6 +33,20 @@ async def test_the_bootstrap_node_shortens_the_rounds_and_the_run_lasts_as_long(
     assert averaged >= set(range(state.total_rounds))
     assert approved_round(swarm) == state.total_rounds > 16
     assert all(summary.agreed for summary in swarm.summaries.values())
+
+
+@pytest.mark.slow
+@virtual
+async def test_diloco_reaches_all_its_partners_within_the_first_minute(run: Run, tmp_path: Path) -> None:
+    pace = {"sync__round_s": 60.0, "sync__first_round_s": 5.0, "sync__min_round_s": 5.0, "sync__pace_adapts": True}
+    swarm = swarm_of(run, tmp_path, sync__outer_optimizer="diloco", sync__partners=5, **pace)
+    async with swarm.organiser(), story() as tasks:
+        swarm.start(tasks, *"abcdef", step_s=4.0)
+        await asyncio.sleep(45.0)
+        swarm.stop()
+    assert swarm.peers["a"].session.run.round_s == 6.3
+    rounds = Counter(event["round"] for event in swarm.events("a", "exchange") if event["outcome"] == "averaged")
+    assert max(rounds.values()) == 5
 
 
 @pytest.mark.slow
@@ -92,7 +107,7 @@ async def test_rounds_grow_only_after_lasting_congestion_and_shrink_at_once() ->
 
     async def is_worth_it(round_s: float, *, after_s: float) -> bool:
         await asyncio.sleep(after_s)
-        return setter._is_worth_it(round_s)
+        return setter._is_worth_it(round_s, searching_s=10.0)
 
     assert not await is_worth_it(25.0, after_s=0.0)
     assert not await is_worth_it(10.0, after_s=200.0)
@@ -100,3 +115,10 @@ async def test_rounds_grow_only_after_lasting_congestion_and_shrink_at_once() ->
     assert not await is_worth_it(25.0, after_s=239.0)
     assert await is_worth_it(25.0, after_s=2.0)
     assert await is_worth_it(5.0, after_s=0.0)
+
+
+@virtual
+async def test_rounds_that_are_too_short_to_find_all_partners_grow_at_once() -> None:
+    setter = PaceSetter(Mock(**{"facts.times": Mock(planned_s=60.0, newest_s=5.0)}), Mock())
+    assert setter._is_worth_it(8.8, searching_s=8.75)
+    assert not setter._is_worth_it(8.8, searching_s=5.0)

@@ -16,9 +16,11 @@ CROWD = [record(number) for number in range(1, 33)]
 TOKENS = 20_000_000
 
 
-def notices(peers: list[TrainerRecord], *, amended_tokens: int = 0, **sync: int) -> list[str]:
+def notices(
+    peers: list[TrainerRecord], *, amended_tokens: int = 0, amended_pace_adapts: bool | None = None, **sync: int
+) -> list[str]:
     run = manifest(sync=sync)
-    control = Control.initial(run)
+    control = Control.initial(run).model_copy(update={"pace_adapts": amended_pace_adapts})
     if amended_tokens:
         control = with_length(control, Length(amended_tokens), manifest=run, reached=Reached(0, LedgerState()))
     with StatusStore(":memory:") as store:
@@ -56,7 +58,9 @@ def test_strangers_and_fixed_rounds_halve_no_average() -> None:
     strangers = [public(number, payload_s=900.0) for number in range(33, 65)]
     assert full_average_s(manifest(sync={"pace_adapts": True}), CROWD + strangers, round_s=60.0) == 60.0
     slow = [record(number, payload_s=900.0) for number in range(1, 33)]
-    assert full_average_s(manifest(sync={"pace_adapts": False}), slow, round_s=60.0) == 60.0
+    expected = notices(CROWD, total_tokens=TOKENS)
+    assert notices(slow, total_tokens=TOKENS, pace_adapts=False) == expected
+    assert notices(slow, total_tokens=TOKENS, pace_adapts=True, amended_pace_adapts=False) == expected
 
 
 def test_a_crowd_does_not_shorten_a_run_by_days() -> None:
