@@ -104,7 +104,8 @@ class Approval:
             pending, self.downloads.pending = self.downloads.pending, {}
             await self._check([parts[stage] for stage in sorted(parts)], pending)
         elif self._is_final_overdue(kept):
-            await self._end_with_best(self.downloads.counted_ledger(self._facts.total_rounds))
+            final_round = self._facts.total_rounds
+            await self._end_with_best(self.downloads.counted_ledger(final_round), final_round=final_round)
         self._delete_unused()
         if self._facts.has_ended and self._facts.control.number != control.number:
             await self._node.control_gossip.poll()  # the peers are waiting, so this is not left to the next heartbeat
@@ -171,7 +172,8 @@ class Approval:
         if problem and is_trusted and all(map(self._facts.is_final, parts)) and current(read_approved(self._folder)):
             if not self._facts.has_ended:
                 local = self._judge.local_losses()
-                await self._end_with_best(parts[0].ledger, last_loss=local.of(parts[0].root) if local else loss)
+                last_loss = local.of(parts[0].root) if local else loss
+                await self._end_with_best(parts[0].ledger, final_round=round, last_loss=last_loss)
             self.downloads.refuse(offers.values())
             return
         is_beaten = not is_trusted and self._judge.loses_to_current(round, loss)
@@ -217,15 +219,15 @@ class Approval:
                 quantized = self._pins.put("approved", encode_quantized(stored))
         return ref.model_copy(update={"quantized": quantized})
 
-    async def _end_with_best(self, reached: LedgerState, *, last_loss: float | None = None) -> None:
+    async def _end_with_best(self, reached: LedgerState, *, final_round: int, last_loss: float | None = None) -> None:
         """Approve the best checkpoint again, in place of final weights that are worse.
 
         Args:
             reached: the ledger of those weights. Their data stays used, because more training on it has not helped.
         """
-        kept, control = read_approved(self._folder), self._facts.control
+        kept = read_approved(self._folder)
         local = self._judge.local_losses()
-        if (lowest := current(kept) if control.data_notes else best(kept, local) or current(kept)) is None:
+        if (lowest := best(self._judge.with_added_data(kept, final_round=final_round), local) or current(kept)) is None:
             return
         node, earlier = self._node, lowest.approved
         ledger = Ledger(self._facts.ledger.units)

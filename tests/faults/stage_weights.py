@@ -32,7 +32,8 @@ MARGIN_S = ROUND_S
 CONTACT_S = 6.0
 """Two heartbeats."""
 RETURN_S = 30.0
-"""A machine has this long to start, to find the others, and to bring its weights into the run."""
+"""A machine has this long to start, to find the others, and to bring its weights into the run.
+So has a replica that has just given up its stage."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -111,7 +112,8 @@ class StageReferee:
             self._report("newest/deleted", f"{text}, and those weights are deleted")
         if known_s > waited_s + MARGIN_S:
             self._report("newest/takeover", f"{text}, after waiting for {waited_s:.0f} s")
-        if (present_s := min(map(world.healthy_s, (saved.name, _own_name())))) > RETURN_S:
+        age_s = world.loop.true_s - last_step.at_s
+        if (present_s := min(age_s, *map(world.healthy_s, (saved.name, _own_name())))) > RETURN_S:
             self._report("newest/ignored", f"{text}, which has been there for {present_s:.0f} s")
 
     def _is_protected(self, saved: _SavedStage) -> bool:

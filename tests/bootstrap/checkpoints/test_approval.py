@@ -227,3 +227,26 @@ def test_added_data_excuses_final_weights_unless_a_checkpoint_has_most_of_its_tr
     )
     final = SnapshotRef(round=total_rounds, root="22" * 32, ledger=LedgerState(start=9, is_final=True))
     assert bool(judge.objection([final], BEST_LOSS + 0.2, source=None)) != is_excused
+
+
+def test_added_data_does_not_excuse_a_loss_that_rises_in_small_steps(tmp_path: Path) -> None:
+    facts = RunFacts(manifest(ORGANISER))
+    amendment = {"data_notes": [DataNote(from_round=2, added_tokens=1000)], "number": 1}
+    facts.update(pack_control(facts.control.model_copy(update=amendment), ORGANISER))
+    judge = CheckpointJudge(
+        Mock(facts=facts), folder=tmp_path, compute=Mock(), machine=Mock(), tokens=np.ones(1000, np.uint16)
+    )
+    checkpoints = [
+        KeptCheckpoint(
+            approved=Approved(parts=[SnapshotRef(round=round, root=str(round) * 64)], loss=loss),
+            approved_at_s=0.0,
+            size_bytes=1,
+            source="",
+            is_from_trusted=True,
+        )
+        for round, loss in ((1, 1.9), (7, 2.0), (9, 2.2))
+    ]
+    write_approved(tmp_path, checkpoints)
+    final = SnapshotRef(round=10, root="22" * 32, ledger=LedgerState(start=9, is_final=True))
+    assert judge.objection([final], 2.2, source=None) == "its loss is 2.200, but an earlier one has 2.000"
+    assert not judge.objection([final], 2.03, source=None)
