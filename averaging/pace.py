@@ -52,7 +52,7 @@ def initial_round_s(
 def search_round_s(manifest: Manifest, *, num_peers: int, config: PaceConfig = DEFAULT_CONFIG.pace) -> float:
     """The shortest round in which each of this many peers finds its partners. It depends on no measurement."""
     partner_s = min(manifest.sync.shortest_round_s, config.shortest_s) / MAX_AUTO_PARTNERS
-    return partner_s * _num_partners_among(manifest, num_peers)
+    return min(_round_up(partner_s * _num_partners_among(manifest, num_peers)), manifest.sync.planned_round_s)
 
 
 def target_round_s(
@@ -96,7 +96,7 @@ def target_round_s(
 def full_average_s(
     manifest: Manifest, trainers: Iterable[TrainerRecord], *, round_s: float, config: PaceConfig = DEFAULT_CONFIG.pace
 ) -> float:
-    """`round_s`, or up to twice that if the automatic pace of a large swarm has room for only one of two partners."""
+    """`round_s`, or up to twice that if a large swarm has room for only one of two partners. Only for an automatic pace."""
     peers = [record for record in trainers if record.is_trusted and record.tokens_per_s]
     measured = [record for record in peers if record.payload_s]
     speeds = [record.tokens_per_s for record in peers]
@@ -119,7 +119,7 @@ def _num_served_partners(
 
 
 def _num_partners_among(manifest: Manifest, num_peers: int) -> int:
-    """Two partners even in a smaller swarm, so that there is room for a peer that joins."""
+    """The needed partners of each peer. Even two peers get room for two, so that a third peer can join."""
     return min(exchange_plan(manifest).num_needed_partners, max(num_peers - 1, MIN_AUTO_PARTNERS))
 
 

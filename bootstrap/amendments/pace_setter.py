@@ -56,24 +56,20 @@ class PaceSetter:
             has_public_peers=self._node.membership.has_public_peers,
             config=config,
         )
+        if round_s is not None and self._is_worth_it(round_s):
+            self._too_short_since_s = None
+            return PaceChange(from_round=from_round, round_s=round_s)
+        # The time to find all partners is no measurement, so it needs no confirmation.
         searching_s = search_round_s(facts.manifest, num_peers=len(trainers), config=config)
-        if round_s is None or not self._is_worth_it(round_s, searching_s=searching_s):
-            return None
-        self._too_short_since_s = None
-        return PaceChange(from_round=from_round, round_s=round_s)
+        return PaceChange(from_round=from_round, round_s=searching_s) if searching_s > times.newest_s else None
 
-    def _is_worth_it(self, round_s: float, *, searching_s: float) -> bool:
-        """Small changes are left out. Rounds grow only after a while, because each snapshot fills an uplink briefly.
-
-        Rounds that are shorter than `searching_s`, the time to find all partners, grow at once.
-        """
+    def _is_worth_it(self, round_s: float) -> bool:
+        """Small changes are left out. Rounds grow only after a while, because each snapshot fills an uplink briefly."""
         config = self._config
         times = self._facts.times
         if round_s < config.min_change_factor * times.newest_s:
             self._too_short_since_s = None
             return config.min_change_factor * round_s <= times.newest_s
-        if searching_s >= config.min_change_factor * times.newest_s:
-            return True
         now_s = asyncio.get_running_loop().time()
         if self._too_short_since_s is None:
             self._too_short_since_s = now_s

@@ -227,7 +227,10 @@ class Approval:
         """
         kept = read_approved(self._folder)
         local = self._judge.local_losses()
-        if (lowest := best(self._judge.with_added_data(kept, final_round=final_round), local) or current(kept)) is None:
+        lowest = best(kept, local)
+        if lowest is None or not self._judge.has_learnt_added_data(lowest, final_round=final_round):
+            lowest = current(kept)
+        if lowest is None:
             return
         node, earlier = self._node, lowest.approved
         ledger = Ledger(self._facts.ledger.units)

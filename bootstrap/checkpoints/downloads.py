@@ -182,7 +182,7 @@ class SnapshotDownloads:
             if self._facts.is_final(ref):
                 if held is not None and self._facts.is_final(held):  # its peer waits until the two are compared
                     return held.root != ref.root
-                # The ledger of a peer that ends with these very weights may still grow, as by a public peer's last tokens.
+                # Ignore peers whose result is this snapshot. Their ledgers still grow when a public peer reports its last tokens.
                 records = [r for r in trusted.values() if r.result != ref]
                 others = [versions.of(r.ledger, round=r.round) for r in records if r.ledger is not None]
                 return has_final_model([self._facts.version_of(ref), *(replace(v, is_final=False) for v in others)])

@@ -90,33 +90,33 @@ class CheckpointJudge:
         new = self._measured_version(parts, loss, noise=self._noise_nats * is_trusted)
         if not is_trusted:  # its round was checked before, and no amendment excuses a higher loss
             new = replace(new, num_units=MAX_TOTAL_TOKENS, is_final=False, amended_limit=-math.inf)
-        learnt = self.with_added_data(kept, final_round=new.round) if new.is_final else []
-        for earlier in filter(None, (best(kept), best(learnt), current(kept))):
+        for earlier in filter(None, (best(kept), current(kept))):
             held = self._measured_version(earlier.approved.parts, earlier.approved.loss, noise=self._noise_nats)
             if earlier is not current(kept):  # it may be the final model of a shorter run
                 held = replace(held, is_final=False)
-            if not wins(replace(new, amended_limit=-math.inf) if earlier in learnt else new, held):
+            is_excused = not (new.is_final and self.has_learnt_added_data(earlier, final_round=new.round))
+            if not wins(new if is_excused else replace(new, amended_limit=-math.inf), held):
                 if loss is None or held.loss is None or loss <= held.loss:
                     return "an earlier one has more training"
                 return f"its loss is {loss:.3f}, but an earlier one has {held.loss:.3f}"
         return ""
 
-    def with_added_data(self, kept: list[KeptCheckpoint], *, final_round: int) -> list[KeptCheckpoint]:
-        """The checkpoints that have had most of the training on added data; all of them if no data was added.
+    def has_learnt_added_data(self, checkpoint: KeptCheckpoint, *, final_round: int) -> bool:
+        """Whether a checkpoint has had most of the training on added data; true if no data was added.
 
-        The held-out text does not measure what added data teaches, so the run may end with no other checkpoint.
+        Added data excuses a higher final loss, but not against such a checkpoint.
         """
+        notes = self._facts.control.data_notes
+        if not notes:
+            return True
+        added_round = max(note.from_round for note in notes)
+        # It may be from before the amendment. A public peer can give such weights any round.
+        if checkpoint.approved.round <= added_round or not checkpoint.is_from_trusted:
+            return False
+        # A snapshot includes the training of its round, but the round of final weights is the number of rounds.
+        num_rounds = checkpoint.approved.round + 1
         times = self._facts.times
-        added_round = max((note.from_round for note in self._facts.control.data_notes), default=None)
-        if added_round is None:
-            return kept
-
-        def has_learnt(round: int) -> bool:
-            # A snapshot includes the training of its round, but the round of final weights is the number of rounds.
-            return times.between_s(added_round, round + 1) >= times.between_s(round + 1, final_round)
-
-        # A checkpoint of the amendment's own round may be from before it.
-        return [old for old in kept if old.approved.round > added_round and has_learnt(old.approved.round)]
+        return times.between_s(added_round, num_rounds) >= times.between_s(num_rounds, final_round)
 
     @property
     def _untrained_loss(self) -> float:

@@ -33,7 +33,7 @@ CONTACT_S = 6.0
 """Two heartbeats."""
 RETURN_S = 30.0
 """A machine has this long to start, to find the others, and to bring its weights into the run.
-So has a replica that has just given up its stage."""
+Weights also get this long after their last step, since a replica may just have given up its stage."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -13,9 +13,11 @@ from bootstrap.amendments.amending import AmendOptions
 from bootstrap.amendments.pace_setter import PaceSetter
 from node.rounds.schedule import Schedule
 from protocol.errors import UserError
+from protocol.run.run_facts import RunFacts
 from tests.bootstrap.stories import approved_round, story, swarm_of
 from tests.node.runs import Run
-from tests.protocol.samples import virtual
+from tests.node.status.samples import record
+from tests.protocol.samples import manifest, virtual
 
 
 @pytest.mark.slow
@@ -107,7 +109,7 @@ async def test_rounds_grow_only_after_lasting_congestion_and_shrink_at_once() ->
 
     async def is_worth_it(round_s: float, *, after_s: float) -> bool:
         await asyncio.sleep(after_s)
-        return setter._is_worth_it(round_s, searching_s=10.0)
+        return setter._is_worth_it(round_s)
 
     assert not await is_worth_it(25.0, after_s=0.0)
     assert not await is_worth_it(10.0, after_s=200.0)
@@ -117,8 +119,15 @@ async def test_rounds_grow_only_after_lasting_congestion_and_shrink_at_once() ->
     assert await is_worth_it(5.0, after_s=0.0)
 
 
+@pytest.mark.parametrize(("num_peers", "round_s"), [(5, None), (8, 8.8), (17, 15.0)])
 @virtual
-async def test_rounds_that_are_too_short_to_find_all_partners_grow_at_once() -> None:
-    setter = PaceSetter(Mock(**{"facts.times": Mock(planned_s=60.0, newest_s=5.0)}), Mock())
-    assert setter._is_worth_it(8.8, searching_s=8.75)
-    assert not setter._is_worth_it(8.8, searching_s=5.0)
+async def test_rounds_grow_at_once_for_the_search_but_not_for_a_busy_uplink(
+    num_peers: int, round_s: float | None
+) -> None:
+    pace = {"planned_round_s": 15.0, "first_round_s": 5.0, "min_round_s": 5.0, "pace_adapts": True}
+    facts = RunFacts(manifest(sync={"outer_optimizer": "diloco", **pace}))
+    node = Mock(facts=facts, run_time=lambda: Mock(position=1.0, round=1, elapsed_s=5.0))
+    trainers = {number: record(number, payload_s=10.0) for number in range(1, num_peers + 1)}
+    node.directory.trainers = node.directory.trusted_trainers = trainers
+    change = PaceSetter(node, Mock())._next_change(facts.control)
+    assert (change and change.round_s) == round_s

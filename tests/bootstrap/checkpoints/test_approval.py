@@ -229,7 +229,17 @@ def test_added_data_excuses_final_weights_unless_a_checkpoint_has_most_of_its_tr
     assert bool(judge.objection([final], BEST_LOSS + 0.2, source=None)) != is_excused
 
 
-def test_added_data_does_not_excuse_a_loss_that_rises_in_small_steps(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("first_loss", "is_from_trusted", "objection"),
+    [
+        pytest.param(3.0, True, "its loss is 2.200, but an earlier one has 2.000", id="an overshoot"),
+        pytest.param(1.9, True, "", id="the added data raises the loss"),
+        pytest.param(3.0, False, "", id="a public peer may have replayed old weights"),
+    ],
+)
+def test_a_loss_that_rises_in_small_steps_is_refused_if_the_best_checkpoint_has_learnt_the_added_data(
+    tmp_path: Path, first_loss: float, is_from_trusted: bool, objection: str
+) -> None:
     facts = RunFacts(manifest(ORGANISER))
     amendment = {"data_notes": [DataNote(from_round=2, added_tokens=1000)], "number": 1}
     facts.update(pack_control(facts.control.model_copy(update=amendment), ORGANISER))
@@ -242,11 +252,10 @@ def test_added_data_does_not_excuse_a_loss_that_rises_in_small_steps(tmp_path: P
             approved_at_s=0.0,
             size_bytes=1,
             source="",
-            is_from_trusted=True,
+            is_from_trusted=is_from_trusted,
         )
-        for round, loss in ((1, 1.9), (7, 2.0), (9, 2.2))
+        for round, loss in ((1, first_loss), (7, 2.0), (9, 2.2))
     ]
     write_approved(tmp_path, checkpoints)
     final = SnapshotRef(round=10, root="22" * 32, ledger=LedgerState(start=9, is_final=True))
-    assert judge.objection([final], 2.2, source=None) == "its loss is 2.200, but an earlier one has 2.000"
-    assert not judge.objection([final], 2.03, source=None)
+    assert judge.objection([final], 2.2, source=None) == objection
