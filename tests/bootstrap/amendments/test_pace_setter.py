@@ -40,7 +40,12 @@ async def test_the_bootstrap_node_shortens_the_rounds_and_the_run_lasts_as_long(
 @pytest.mark.slow
 @virtual
 async def test_diloco_reaches_all_its_partners_within_the_first_minute(run: Run, tmp_path: Path) -> None:
-    pace = {"sync__round_s": 60.0, "sync__first_round_s": 5.0, "sync__min_round_s": 5.0, "sync__pace_adapts": True}
+    pace: dict[str, Any] = {
+        "sync__round_s": 60.0,
+        "sync__first_round_s": 5.0,
+        "sync__min_round_s": 5.0,
+        "sync__pace_adapts": True,
+    }
     swarm = swarm_of(run, tmp_path, sync__outer_optimizer="diloco", sync__partners=5, **pace)
     async with swarm.organiser(), story() as tasks:
         swarm.start(tasks, *"abcdef", step_s=4.0)
