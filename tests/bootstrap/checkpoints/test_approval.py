@@ -209,18 +209,22 @@ async def test_public_weights_are_final_only_from_the_last_round_on(
     assert (facts.is_final(offer.ref), offer.ref.ledger.start) == (is_final, 0)
 
 
+def judge_with_added_data(folder: Path, *, from_round: int) -> CheckpointJudge:
+    facts = RunFacts(manifest(ORGANISER))
+    amendment = {"data_notes": [DataNote(from_round=from_round, added_tokens=1000)], "number": 1}
+    facts.update(pack_control(facts.control.model_copy(update=amendment), ORGANISER))
+    return CheckpointJudge(
+        Mock(facts=facts), folder=folder, compute=Mock(), machine=Mock(), tokens=np.ones(1000, np.uint16)
+    )
+
+
 @pytest.mark.parametrize(
     ("round", "total_rounds", "is_excused"), [(13, 15, True), (14, 18, True), (15, 18, False), (17, 18, False)]
 )
 def test_added_data_excuses_final_weights_unless_a_checkpoint_has_most_of_its_training(
     tmp_path: Path, round: int, total_rounds: int, is_excused: bool
 ) -> None:
-    facts = RunFacts(manifest(ORGANISER))
-    amendment = {"data_notes": [DataNote(from_round=13, added_tokens=1000)], "number": 1}
-    facts.update(pack_control(facts.control.model_copy(update=amendment), ORGANISER))
-    judge = CheckpointJudge(
-        Mock(facts=facts), folder=tmp_path, compute=Mock(), machine=Mock(), tokens=np.ones(1000, np.uint16)
-    )
+    judge = judge_with_added_data(tmp_path, from_round=13)
     approved = Approved(parts=[SnapshotRef(round=round, root="11" * 32)], loss=BEST_LOSS)
     write_approved(
         tmp_path, [KeptCheckpoint(approved=approved, approved_at_s=0.0, size_bytes=1, source="", is_from_trusted=True)]
@@ -240,12 +244,7 @@ def test_added_data_excuses_final_weights_unless_a_checkpoint_has_most_of_its_tr
 def test_a_loss_that_rises_in_small_steps_is_refused_if_the_best_checkpoint_has_learnt_the_added_data(
     tmp_path: Path, first_loss: float, is_from_trusted: bool, objection: str
 ) -> None:
-    facts = RunFacts(manifest(ORGANISER))
-    amendment = {"data_notes": [DataNote(from_round=2, added_tokens=1000)], "number": 1}
-    facts.update(pack_control(facts.control.model_copy(update=amendment), ORGANISER))
-    judge = CheckpointJudge(
-        Mock(facts=facts), folder=tmp_path, compute=Mock(), machine=Mock(), tokens=np.ones(1000, np.uint16)
-    )
+    judge = judge_with_added_data(tmp_path, from_round=2)
     checkpoints = [
         KeptCheckpoint(
             approved=Approved(parts=[SnapshotRef(round=round, root=str(round) * 64)], loss=loss),
