@@ -32,7 +32,7 @@ from tests.benchmarks.delivery_runs.cases import REAL_MODEL, ROWS, DeliveryCase,
 from tests.benchmarks.delivery_runs.checks import MAX_LOSS_GAP, check_case
 from tests.benchmarks.delivery_runs.shifts import check_shifts
 from tests.benchmarks.delivery_runs.sites import SITES_ROWS, check_sites
-from tests.benchmarks.delivery_runs.small_base import small_base
+from tests.benchmarks.delivery_runs.small_base import NUM_LAYERS, small_base
 from tests.benchmarks.harness import arguments_for, finish
 from tests.benchmarks.results import Figures, Results
 from tests.model.formats.real_models import download
@@ -44,12 +44,12 @@ SCENARIOS = *SITES_ROWS, "shifts"
 """The rows that have commands and checks of their own."""
 
 
-def prepare_model(kind: str) -> str:
-    """The value of `--model`."""
+def prepare_model(kind: str, num_layers: int) -> str:
+    """The value of `--model`. `num_layers` is only for the small base."""
     if kind == "real":
         download(REAL_MODEL)
         return REAL_MODEL
-    return str(small_base(kind, FOLDER / "bases"))
+    return str(small_base(kind, FOLDER / "bases", num_layers=num_layers))
 
 
 def measure(name: str, check: Callable[..., Figures]) -> Figures:
@@ -96,12 +96,14 @@ def main() -> None:
     if not shutil.which("llama-server"):
         parser.error("llama-server is not on PATH; .ci/run shows how to install llama.cpp from conda-forge")
     sites = {name: row for name, row in SITES_ROWS.items() if name in arguments.cases}
+    bases = {name: (case.model, case.num_layers) for name, case in cases.items()}
+    bases |= {name: (row.model, NUM_LAYERS) for name, row in sites.items()}
     with ProcessPoolExecutor(arguments.jobs, mp_context=get_context("spawn")) as pool:
-        kinds = sorted({case.model for case in cases.values()} | {row.model for row in sites.values()})
-        models = dict(zip(kinds, pool.map(prepare_model, kinds), strict=True))
+        prepared = {base: pool.submit(prepare_model, *base) for base in sorted({*bases.values()})}
+    models = {name: prepared[base].result() for name, base in bases.items()}
     stored = Results("delivery", parser, arguments)
-    checks = {name: partial(check_sites, row, model=models[row.model]) for name, row in sites.items()}
-    checks |= {name: partial(check_case, case, model=models[case.model]) for name, case in cases.items()}
+    checks = {name: partial(check_sites, row, model=models[name]) for name, row in sites.items()}
+    checks |= {name: partial(check_case, case, model=models[name]) for name, case in cases.items()}
     checks |= {"shifts": partial(check_shifts)} if "shifts" in arguments.cases else {}
     runs = {name: partial(measure, name, check) for name, check in checks.items()}
     stored.measure_in_processes(runs, jobs=arguments.jobs)

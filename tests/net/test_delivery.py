@@ -34,16 +34,17 @@ def test_a_timeout_shows_the_last_lines_of_all_nodes(tmp_path: Path) -> None:
 
 
 @pytest.fixture(scope="module")
-def base(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return small_base("decoder", tmp_path_factory.mktemp("base"))
+def bases(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return tmp_path_factory.mktemp("bases")
 
 
 @pytest.mark.net
 @pytest.mark.slow
 @needs_llama_cpp
 @pytest.mark.parametrize(
-    "case", [ROWS["rounding"], DeliveryCase.parse("4bit,memorized,little"), DeliveryCase.parse("local")], ids=str
+    "case", [ROWS["rounding"], *map(DeliveryCase.parse, ["4bit,memorized,little", "all,little", "local"])], ids=str
 )
-def test_each_export_is_the_trained_model(case: DeliveryCase, base: Path, tmp_path: Path) -> None:
+def test_each_export_is_the_trained_model(case: DeliveryCase, bases: Path, tmp_path: Path) -> None:
+    base = small_base(case.model, bases, num_layers=case.num_layers)
     result = check_case(case, model=str(base), folder=tmp_path)
     assert not result["problems"], result

@@ -8,6 +8,7 @@ import random
 from dataclasses import dataclass
 
 from protocol.run.sync_methods import DEFAULT_OUTER_OPTIMIZER, OUTER_METHODS
+from tests.benchmarks.delivery_runs.small_base import NUM_LAYERS
 
 REAL_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 FACTORS = {
@@ -60,6 +61,11 @@ class DeliveryCase:
     @property
     def levels(self) -> tuple[str, ...]:
         return tuple(vars(self).values())
+
+    @property
+    def num_layers(self) -> int:
+        """Of the small base. With only two, activation checkpointing may save nothing, and `--save-memory` then leaves it off."""
+        return 3 if self.machine == "little" else NUM_LAYERS
 
     @property
     def formats(self) -> tuple[str, ...]:

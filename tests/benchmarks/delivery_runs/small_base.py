@@ -15,10 +15,10 @@ import torch
 from tests.benchmarks.delivery_runs.tasks import Conversation, pretraining_conversations
 
 FAMILIES = {"decoder": "llama", "wrapped": "granite"}
+NUM_LAYERS = 2
 _SETTINGS = {
     "hidden_size": 128,
     "intermediate_size": 256,
-    "num_hidden_layers": 2,
     "num_attention_heads": 4,
     "num_key_value_heads": 2,
     "max_position_embeddings": 128,
@@ -36,18 +36,18 @@ _NUM_STEPS = 400
 _BATCH_SIZE = 24
 
 
-def small_base(kind: str, cache: Path) -> Path:
+def small_base(kind: str, cache: Path, *, num_layers: int) -> Path:
     """The folder of the model for a key of FAMILIES. It is trained again if this file or the data has changed."""
     conversations = pretraining_conversations()
     digest = hashlib.sha256(Path(__file__).read_bytes() + repr(conversations).encode()).hexdigest()
-    folder = cache / f"{kind}-{digest[:8]}"
+    folder = cache / f"{kind}-{num_layers}-{digest[:8]}"
     if not folder.exists():
         cache.mkdir(parents=True, exist_ok=True)
         unfinished = Path(tempfile.mkdtemp(dir=cache))
         tokenizer = _train_tokenizer(conversations)
         tokenizer.save_pretrained(unfinished)
         with torch.random.fork_rng():
-            model = _train_model(FAMILIES[kind], tokenizer, conversations)
+            model = _train_model(FAMILIES[kind], tokenizer, conversations, num_layers=num_layers)
         _add_outliers(model)
         model.bfloat16().save_pretrained(unfinished)
         unfinished.rename(folder)
@@ -64,13 +64,13 @@ def _train_tokenizer(conversations: list[Conversation]) -> Any:
     return PreTrainedTokenizerFast(tokenizer_object=trained, eos_token=_END, pad_token=_END, chat_template=_TEMPLATE)
 
 
-def _train_model(family: str, tokenizer: Any, conversations: list[Conversation]) -> Any:
+def _train_model(family: str, tokenizer: Any, conversations: list[Conversation], *, num_layers: int) -> Any:
     from transformers import AutoConfig, AutoModelForCausalLM, get_linear_schedule_with_warmup
 
     torch.manual_seed(0)
     source = random.Random(0)
     extra = {"attention_multiplier": 0.125} if family == "granite" else {}
-    config = AutoConfig.for_model(family, vocab_size=len(tokenizer), **_SETTINGS, **extra)
+    config = AutoConfig.for_model(family, vocab_size=len(tokenizer), num_hidden_layers=num_layers, **_SETTINGS, **extra)
     model = AutoModelForCausalLM.from_config(config)
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3, betas=(0.9, 0.95))
     schedule = get_linear_schedule_with_warmup(optimizer, 20, _NUM_STEPS)
