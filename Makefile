@@ -6,7 +6,10 @@ ARGS ?=
 # Keep compiled Python files even if the user's environment says otherwise. Without them, each test process starts slowly.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: demo test test-slow test-all test-gpu test-cuda coverage check figures bench clean
+# .ci/install-programs puts llama.cpp, Ollama and others here. They come last, so that they replace no other program.
+export PATH := $(PATH)$(shell for bin in "$${XDG_CACHE_HOME:-$$HOME/.cache}"/llm-node-ci/*/bin; do test -d "$$bin" && printf ':%s' "$$bin"; done)
+
+.PHONY: demo test test-slow test-all test-gpu test-cuda durations coverage check figures bench clean
 
 # pip would compile all Python files, one after the other, which takes as long as the rest of the installation.
 # Python compiles the files that it needs.
@@ -47,14 +50,18 @@ demo: .venv/running              ## three peers on this machine teach one model 
 # More processes than cores on small machines, because many tests wait for other processes. The tests of a file run in one
 # process, since they share what takes long to start. The order of the files is set in tests/conftest.py.
 PARALLEL := --dist=loadfile --no-loadscope-reorder
+SLOW_TESTS := $(BIN)/python -m pytest -n 4 $(PARALLEL) --durations=10 --record=build/slow-tests.json
 test: .venv/extra-test           ## all tests except the slow ones and those for a GPU; some minutes on 2 cores
-	@$(BIN)/python -m pytest -n 3 $(PARALLEL) $(ARGS)
+	@$(BIN)/python -m pytest -n 3 $(PARALLEL) --record=build/fast-tests.json $(ARGS)
 
-test-slow: .venv/extra-test-slow ## the tests marked slow; over 30 minutes on 2 cores
-	@$(BIN)/python -m pytest -n 4 $(PARALLEL) -m 'slow and not (very_slow or gpu)' $(ARGS)
+test-slow: .venv/extra-test-slow ## the tests marked slow; 45 minutes on 2 cores
+	@$(SLOW_TESTS) -m 'slow and not (very_slow or gpu)' $(ARGS)
 
-test-all: .venv/extra-test-slow  ## the slow and the very slow tests too
-	@$(BIN)/python -m pytest -m 'not gpu' $(ARGS)
+test-all: .venv/extra-test-slow  ## the fast, the slow and the very slow tests
+	@$(SLOW_TESTS) -m 'not gpu' $(ARGS)
+
+durations: .venv/extra-test      ## store the durations of the last slow tests; they decide which ones run only nightly
+	@$(BIN)/python -m tests.tiers build/slow-tests.json
 
 # The settings are in pyproject.toml. The report is also printed if tests have failed.
 COVERAGE := $(BIN)/python -m coverage
@@ -68,7 +75,8 @@ test-gpu: .venv/extra-test-slow  ## the tests that need a real GPU; `make test-s
 	@TEST_REAL_GPU=1 $(BIN)/python -m pytest -m gpu $(ARGS)
 
 # The stub in tests/cuda needs a build of torch for CUDA 13. It takes 6 GB, so it gets an environment of its own.
-CUDA_TORCH := torch==2.14.1
+# Three equals signs exclude the build "+cpu".
+CUDA_TORCH := torch===2.14.1
 .venv-cuda/installed: $(SOURCES)
 	@echo "Installing $(CUDA_TORCH) with CUDA into .venv-cuda: about 3 GB of downloads"
 	@test -x $(@D)/bin/pip || $(PYTHON) -m venv $(@D)
@@ -93,10 +101,6 @@ figures: .venv/extra-check       ## write README.md, docs/benchmarks.md and the 
 .venv/docs: $(SOURCES) | .venv/running
 	$(call install,.[docs])
 
-# For CI. Each call of pip resolves all dependencies and compiles the C files again.
-.venv/check-and-docs: .venv/extra-check,docs
-	@touch $@ .venv/extra-check .venv/docs
-
 .PHONY: docs
 docs: .venv/docs                 ## the documentation site, in build/site; a broken link is an error
 	@$(BIN)/python -m mkdocs build --strict --config-file .ci/mkdocs.yml $(ARGS)
@@ -104,6 +108,56 @@ docs: .venv/docs                 ## the documentation site, in build/site; a bro
 NAMES ?= attack churn clock delivery faults joining library methods pipeline scale size skipping sync training
 bench: .venv/extra-bench         ## the benchmarks, or some: make bench NAMES="sync library"
 	@for name in $(NAMES); do $(BIN)/python -m tests.benchmarks.$$name --json $(ARGS) || exit 1; done
+
+# ---- The three tiers of CI. docs/testing.md says what each one checks.
+
+.PHONY: ci-change ci-nightly ci-release ci-checks ci-stranger
+TIMED := .ci/timed
+
+# pip and mypy each use only one core, so the stranger's tests run beside them.
+ci-change:                       ## for each change; budget: 45 minutes on 2 cores
+	@$(MAKE) --jobs=2 --output-sync=target ci-checks ci-stranger
+	@$(TIMED) "the slow tests that fit, and those that the stranger has skipped" \
+	  $(SLOW_TESTS) --skipped-in=build/stranger-tests.json -m 'slow and not (nightly or very_slow or gpu)'
+
+ci-checks:
+	@$(TIMED) "installing Python packages" $(MAKE) .venv/ci
+	@$(TIMED) "make check docs" $(MAKE) check docs
+	@if command -v actionlint >/dev/null; then actionlint .github/workflows/*.yml; \
+	  else echo "The GitHub workflows are not checked: install actionlint or micromamba"; fi
+
+ci-stranger:
+	@$(TIMED) "make test as a stranger, with its installation (beside the packages and checks)" .ci/stranger make test
+
+# One installation for all parts, because each call of pip resolves all dependencies and compiles the C files again.
+.venv/ci: .venv/extra-check,docs,test-slow
+	@touch $@ .venv/extra-check .venv/docs .venv/extra-test-slow
+
+FIRST_SEED ?= $(shell date -u +%y%m%d)000
+FAULTS := $(BIN)/python -m tests.benchmarks.faults --first-seed=$(FIRST_SEED) --minutes=20
+ci-nightly: .venv/extra-test-slow  ## every night; budget: 3 hours on 2 cores; all parts run even if one fails
+	@status=0; \
+	  $(TIMED) "make test-all" $(MAKE) test-all || status=1; \
+	  $(TIMED) "new seeds of the random faults" $(FAULTS) || status=1; \
+	  $(TIMED) "new seeds with stages" $(FAULTS) --kind=stages || status=1; \
+	  $(TIMED) "make test-cuda" $(MAKE) test-cuda || status=1; \
+	  exit $$status
+
+ci-release: .venv/extra-bench build/novels  ## before a release; budget: 6 hours on 2 idle cores; ARGS=clock runs a part
+	@$(TIMED) "the benchmarks that the README quotes" $(BIN)/python -m tests.benchmarks.release --novels=build/novels $(ARGS)
+	@$(BIN)/python -m tests.figures --curves
+
+# The text of `clock` and `methods`: 110 kB of each of 100 novels in the public domain, and a later passage to hold out.
+NOVELS_SOURCE := https://github.com/computationalstylistics/100_english_novels 143e601875d70e195f2cc5ebd8b034609271194d
+NOVELS_GIT := git -C build/novels.git
+build/novels:
+	@git init --quiet --bare build/novels.git
+	@$(NOVELS_GIT) fetch --quiet --depth=1 $(NOVELS_SOURCE)
+	@mkdir -p $@.partial/train $@.partial/heldout
+	@for name in $$($(NOVELS_GIT) ls-tree --name-only FETCH_HEAD:corpus); do \
+	  $(NOVELS_GIT) show FETCH_HEAD:corpus/$$name | tail -c +20000 | head -c 110000 > $@.partial/train/$$name; \
+	  $(NOVELS_GIT) show FETCH_HEAD:corpus/$$name | tail -c +140000 | head -c 800 > $@.partial/heldout/$$name; done
+	@mv $@.partial $@
 
 clean:
 	rm -rf .venv .venv-cuda build *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache demo-run

@@ -44,6 +44,10 @@ nav:
   - Contributor:
       - docs/architecture.md
       - CONTRIBUTING.md
+      - docs/rules.md
+      - docs/testing.md
+      - docs/recipes.md
+      - docs/releasing.md
       - docs/decisions.md
       - docs/protocol.md
 

@@ -35,8 +35,9 @@ class RuleConfig:
     """The mean (rule/slice.py, rule/replica.py). The outer optimizers' hyperparameters are in protocol/run/sync_methods.py."""
 
     max_missed_factor: int = 2
-    """In multiples of `ExchangePlan.planned_period_s`. After a longer absence, each slice reports no tokens until
-    it has averaged once. Measured, but not against other values: "A peer with old weights counts nothing at first"."""
+    """The longest absence that has no effect, in multiples of `ExchangePlan.planned_period_s`. After a
+    longer absence, each slice reports no tokens until it has averaged once. Measured, but not against other
+    values: "A peer with old weights counts nothing at first"."""
     weights_by_tokens: bool = True
     """Otherwise all peers count equally in the mean."""
     rounding: RoundingConfig = RoundingConfig()
@@ -83,7 +84,7 @@ class AdmissionConfig:
     """Updates are clipped at this many times the median distance. Honest partners exceed the median
     mainly while the swarm's steps grow."""
     clip_factor: float = 3.0
-    """That limit is at most this many times our own progress in a period."""
+    """The limit for clipping is at most this many times our own progress in a period."""
     uses_peak_motion: bool = False
     """Whether the limit is `clip_factor` times our largest progress in a period instead. If peers take no step in most
     periods, the medians are near zero, and every step would be clipped."""

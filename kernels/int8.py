@@ -35,7 +35,7 @@ _TILE_ROWS = 6
 _TILE_COLUMNS = 16
 _BLOCK_ROWS = 192
 _BLOCK_COLUMNS = 256
-"""These must equal the constants in kernels/int8.c."""
+"""The sizes of tiles and blocks must equal the constants in kernels/int8.c."""
 _PARITIES = 0x6996966996696996
 """Bit i is 1 if the number i has an odd number of bits set."""
 _GPU_MULTIPLE = 32

@@ -72,7 +72,7 @@ def site_epochs_text(epochs: float) -> str:
 
 
 def epochs_done_text(done: float, planned: float | None) -> str:
-    """Such as "1.25 of 3 epochs"."""
+    """The progress in epochs, such as "1.25 of 3 epochs"."""
     return f"{done:,.2f}{'' if planned is None else f' of {epochs_text(planned)}'} epochs"
 
 
@@ -96,14 +96,16 @@ def loss_text(loss: float | None) -> str:
 def losses_text(
     training: float | None, heldout: float | None, *, heldout_round: int | None, evaluation_set: str
 ) -> str:
-    """Such as "loss 3.250 training, 3.012 held-out in round 4". The latter can be old. A missing loss is left out."""
+    """The losses as text, such as "loss 3.250 training, 3.012 held-out in round 4". The held-out loss can be
+    old. A missing loss is left out."""
     named = (("training", training), (f"{evaluation_set} in round {heldout_round}", heldout))
     parts = [f"{loss_text(loss)} {name}" for name, loss in named if loss is not None]
     return f"loss {', '.join(parts)}" if parts else ""
 
 
 def done_text(fraction: float | None) -> str:
-    """Such as "34 % done"; empty for a run without an end. It is rounded down, so that 100 % means the end."""
+    """The progress as text, such as "34 % done"; empty for a run without an end. It is rounded down, so that
+    100 % means the end."""
     return "" if fraction is None else f"{int(100 * fraction)} % done"
 
 
@@ -118,7 +120,7 @@ def peers_text(number: int) -> str:
 
 
 def format_ranges(noun: str, numbers: Iterable[int]) -> str:
-    """Such as "stage 4", "stages 0–2, 5" or "no stages"."""
+    """Numbers as ranges, such as "stage 4", "stages 0–2, 5" or "no stages"."""
     known = set(numbers)
     firsts = sorted(number for number in known if number - 1 not in known)
     lasts = sorted(number for number in known if number + 1 not in known)

@@ -121,7 +121,7 @@ class Deadlines:
     """The deadlines of one run. `deadlines_of` in protocol/run/sizes.py makes them from the manifest."""
 
     round_s: float
-    """As planned. A faster pace shortens none of these deadlines."""
+    """The planned length of a round. A faster pace shortens none of these deadlines."""
     transfer_s: float
     """The time to send one part of the model in fp32, on the run's typical uplink."""
     num_slices: int
@@ -160,7 +160,7 @@ class Deadlines:
 
     @property
     def final_exchange_s(self) -> float:
-        """For one exchange after the last round."""
+        """The time limit for one exchange after the last round."""
         return max(self.exchange_rounds * self.round_s, 2 * REPLY_S)
 
     @property
@@ -174,7 +174,7 @@ class Deadlines:
         return 3 * LONG_PATIENCE_S + self.transfer_s
 
     @property
-    def hand_over_s(self) -> float:
-        """For the approval of the final weights, after their last progress and besides evaluations. Each part may first
-        need a download from another peer, and a second attempt."""
+    def submission_s(self) -> float:
+        """The wait for the approval of the final weights, after their last progress and besides evaluations. Each part
+        may first need a download from another peer, and a second attempt. A new peer waits as long for a hand-over."""
         return AGREEMENT_S + 2 * self.num_parts * self.download_s + MARGIN_S

@@ -8,7 +8,7 @@ import re
 from typing import Final
 
 VERSION = "0.1.0"
-"""The same as in pyproject.toml."""
+"""The version of llm-node. It must equal the one in pyproject.toml."""
 FORMAT: Final = 22
 """The one number for all messages and files. Manifests and status documents have it, and any other number is refused."""
 VERSION_PATTERN = r"^[0-9]{1,4}\.[0-9]{1,4}\.[0-9]{1,4}$"

@@ -13,7 +13,7 @@ from hypothesis import HealthCheck, settings
 
 from tests.strict.startup import sitecustomize
 
-pytest_plugins = ["tests.repeatable", "tests.run_fixtures", "tests.strict.plugin"]
+pytest_plugins = ["tests.repeatable", "tests.run_fixtures", "tests.strict.plugin", "tests.tiers"]
 collect_ignore = ["cuda"]  # `make test-cuda` names this folder, and runs it with another build of torch
 
 # Computing the small matrices of tests takes longer with several threads. This must be set before torch is imported.

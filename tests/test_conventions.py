@@ -1,10 +1,11 @@
-"""The rules of CONTRIBUTING.md that let tests survive changes to other tests and to the source."""
+"""Rules of docs/testing.md and docs/rules.md that a pattern can check."""
 
 import re
 
 import pytest
 
 from tests import ROOT
+from tests.installing import PACKAGES
 
 RULES = {
     "Move the helper out of the test module or conftest.py": re.compile(
@@ -40,3 +41,10 @@ def test_all_tests_and_benchmarks_follow_the_rules() -> None:
 )
 def test_each_kind_of_violation_is_found(code: str) -> None:
     assert any(pattern.search(code) for pattern in RULES.values())
+
+
+def test_no_docstring_begins_with_a_word_that_points_to_the_line_above() -> None:
+    """An editor's tooltip shows a docstring alone, so it must name its subject."""
+    opening = re.compile(r'^ *"""(?:Those|That|Of|The same)\b.*', re.MULTILINE)
+    files = [path for name in (*PACKAGES, "llm_node", "tests") for path in (ROOT / name).rglob("*.py")]
+    assert not [f"{path.relative_to(ROOT)}: {line}" for path in files for line in opening.findall(path.read_text())]

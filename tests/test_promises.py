@@ -13,7 +13,7 @@ from protocol.run.membership import MIN_AUDITED_SEQUENCES
 from tests import ROOT
 
 MAP = tomllib.loads((ROOT / "tests" / "promises.toml").read_text())
-WITHOUT_PROMISES = "What an organiser should do", "What is not prevented"
+WITHOUT_PROMISES = "Reporting a vulnerability", "What an organiser should do", "What is not prevented"
 
 
 def statements(markdown: str) -> Iterator[str]:
@@ -42,7 +42,7 @@ def test_each_statement_of_the_page_is_in_the_map_exactly_once() -> None:
 def test_each_promise_names_tests_that_exist() -> None:
     sources = (path.read_text() for path in (ROOT / "tests").rglob("test_*.py"))
     existing = {name for source in sources for name in re.findall(r"def test_(\w+)\(", source)}
-    for promise, names in (MAP["promises"] | MAP["faults"]).items():
+    for promise, names in (MAP["promises"] | MAP["faults"] | MAP["jobs"]).items():
         assert names, promise
         assert not set(names) - existing, promise
 

@@ -6,7 +6,7 @@ body:
     attributes:
       value: |
         Issues are public. Remove invitation links (`llmnode1…`), addresses and private data from what you paste.
-        For a security weakness, give no details here, and ask for a private channel (see SECURITY.md).
+        Report a vulnerability privately instead: open the tab "Security", and choose "Report a vulnerability".
   - type: textarea
     id: problem
     attributes:

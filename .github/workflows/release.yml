@@ -1,4 +1,4 @@
-# A tag such as v0.1.0 publishes the package and the documentation site. CONTRIBUTING.md has the procedure.
+# A tag such as v0.1.0 publishes the package and the documentation site. docs/releasing.md has the procedure.
 # Started by hand, this workflow builds and tests everything, but publishes nothing.
 name: Release
 
@@ -12,7 +12,12 @@ permissions:
 
 jobs:
   tests:
-    uses: ./.github/workflows/tests.yml
+    strategy:
+      matrix:
+        target: [ci-change, ci-nightly]
+    uses: ./.github/workflows/tier.yml
+    with:
+      target: ${{ matrix.target }}
 
   sdist:
     runs-on: ubuntu-24.04

@@ -50,7 +50,7 @@ class _SharedVerdict:
     signer: str
     invitation: str
     passed_on_by: tuple[str, ...] = ()
-    """The same two of the census that has brought this verdict. Its author could have invented it."""
+    """The signer and the invitation of the census that brought this verdict. That signer could have invented it."""
 
     def is_revoked(self, revoked: set[str]) -> bool:
         return not revoked.isdisjoint((self.signer, self.invitation, *self.passed_on_by))
@@ -64,14 +64,15 @@ class _Reputation:
     shared: _SharedVerdict | None = None
     own: AuditVerdict | None = None
     about_us: AuditVerdict | None = None
-    """That peer's verdict on this node."""
+    """The public peer's verdict on this node."""
     evidence: float = 0.0
     min_tokens_per_s: float | None = None
-    """Of the claims that gave this evidence. Otherwise small true claims and one lucky false one could prove any speed."""
+    """The lowest speed among the claims that gave the evidence. Otherwise small true claims and one lucky false
+    one could prove any speed."""
     has_missed_proof: bool = False
-    """Since our last verdict. The next pass then holds no longer than a first one."""
+    """Whether the peer has missed a proof since our last verdict. The next pass then holds no longer than a first one."""
     chance: float | None = None
-    """Of being a candidate in a round; None before the first exchange."""
+    """The peer's chance of being a candidate in a round; None before the first exchange."""
 
 
 _TABLE = TypeAdapter(dict[str, _Reputation])
@@ -266,7 +267,7 @@ class Reputations:
                     self._share(shared)
 
     def by_urgency(self, peers: Iterable[str], *, seed: int) -> list[str]:
-        """Those of these peers on which a trusted node has a valid verdict. Verified and harmful ones come first, in a
+        """The given peers on which a trusted node has a valid verdict. Verified and harmful ones come first, in a
         random order, because any number of keys can fail an audit."""
         judged = [peer for peer in peers if self._if_valid(self._shared(peer)) is not None]
         random.Random(seed).shuffle(judged)

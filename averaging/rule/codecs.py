@@ -191,4 +191,4 @@ class LatticeCodec(WeightCodec):
 
 
 CODECS: dict[str, type[WeightCodec]] = {"4bit": LatticeCodec, "fp32": ExactCodec}
-"""By the names in `CODEC_FORMATS` (protocol/run/sync_methods.py)."""
+"""The codecs, by the names in `CODEC_FORMATS` (protocol/run/sync_methods.py)."""

@@ -10,7 +10,7 @@ An outer step has two halves, with the exchange between them:
 
 Each slice of the weights has its own optimizer. `Slice` (slice.py) does everything else: codec, defence, and keeping the inner
 steps that are taken during the exchange.
-docs/methods.md says what differs from the papers, and CONTRIBUTING.md how to add a method.
+docs/methods.md says what differs from the papers, and docs/recipes.md how to add a method.
 """
 
 from collections.abc import Mapping
@@ -148,4 +148,4 @@ OUTER_OPTIMIZERS: dict[str, type[OuterOptimizer]] = {
     "noloco": NoLoCo,
     "diloco": DiLoCo,
 }
-"""By the names in `OUTER_METHODS` (protocol/run/sync_methods.py)."""
+"""The outer optimizers, by the names in `OUTER_METHODS` (protocol/run/sync_methods.py)."""

@@ -199,7 +199,7 @@ class Replica:
         return math.hypot(*(part.admission.limit(0.0) for part in self.slices))
 
     def take_harmful(self, partners: Iterable[PeerId]) -> list[PeerId]:
-        """Those of these partners that have exceeded the bound on steady harm. Their histories begin again."""
+        """The given partners that have exceeded the bound on steady harm. Their histories begin again."""
         limit = self._max_excess * math.sqrt(len(self.slices))
         harmful = [peer for peer in partners if sum(part.harm.excess(peer) for part in self.slices) > limit]
         for part in self.slices:

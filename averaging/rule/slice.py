@@ -362,7 +362,7 @@ class Slice:
                 self.harm.count(update.peer, difference, base=self.base, token_ratio=token_ratio)
 
     def _final_fractions(self, pending: _PendingExchanges, accepted: Sequence[MeasuredUpdate]) -> dict[PeerId, float]:
-        """These partners' fractions of a mean with them, after clipping."""
+        """The accepted partners' fractions of a mean with them, after clipping."""
         fractions = self._fractions(pending.own, accepted, pending.proven)
         return {peer: fraction * pending.verdicts[peer].weight for peer, fraction in fractions.items()}
 

@@ -19,7 +19,7 @@ from protocol.run.run_facts import ledger_under
 
 
 class Length(NamedTuple):
-    """As in `SyncSpec`. All but one are 0."""
+    """The lengths of a run, as in `SyncSpec`. All but one are 0."""
 
     total_tokens: int = 0
     total_s: int = 0

@@ -45,7 +45,7 @@ MAX_TOKENS = 80
 PROMPT_S = 6.0
 """A text ends after this time, because the next checkpoint cannot be checked meanwhile."""
 SHARED_PROMPT_S = 1.5
-"""The same on a machine that also trains."""
+"""The time limit for one text on a machine that also trains."""
 CODE_PROMPTS = ("def __init__(self,", "class Error(", "import os\n")
 QUESTIONS = ("Hello! What can you do?", "Why is the sky blue?", "Tell me a short story.")
 _PARAMETERS_PER_THREAD = 25_000_000

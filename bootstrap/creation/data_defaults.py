@@ -33,7 +33,7 @@ LOCAL_CONTEXT_TOKENS = 1024
 MIN_SAMPLE_TOKENS = 1 << 18
 """A sample of this size still gives both held-out sets their full size."""
 MIN_SOURCE_SAMPLE_TOKENS = 1 << 15
-"""For a source with a low weight. The size of a smaller sample would vary too much."""
+"""The smallest sample of a source with a low weight. The size of a smaller sample would vary too much."""
 _SAMPLE_MARGIN = 1.5
 _LOCAL_LENGTH_MARGIN = 2
 _HARMLESS_PADDING = 0.05

@@ -30,7 +30,8 @@ STEP_TOKENS = {"1m": 2048, "3m": 4096, "10m": 8192, "25m": 8192, "50m": 16_384}
 as much as training on 2 · width tokens."""
 MAX_STEP_TOKENS = 32_768
 FINE_TUNING_STEP_TOKENS = 8192
-"""For runs that continue from pretrained weights. On slow CPUs, a larger batch would take ten minutes and more."""
+"""The batch size of runs that continue from pretrained weights. On slow CPUs, a larger batch would take ten
+minutes and more."""
 BATCH_PER_ROOT = 2.0
 """A run of n tokens has batches of at most about this many times √n tokens: 256 for 16,000, and 8,192 for 16 million."""
 RATE_EXPONENT = 1 / 3

@@ -22,7 +22,8 @@ FIRST_PART_TOKENS = 1 << 26
 _MIN_FIRST_FRACTION = 1 / 256
 _MAX_FIRST_FRACTION = 1 / 4
 _MIN_SOURCE_FRACTION = 1 / 32
-"""Of FIRST_PART_TOKENS. Each source needs enough documents in the first part for its portion of the held-out set."""
+"""A source's smallest fraction of FIRST_PART_TOKENS. Each source needs enough documents in the first part for
+its portion of the held-out set."""
 _MAX_TOKENS = 10**11
 """More might not fit into a data plan."""
 _GROWTH = 4

@@ -292,7 +292,8 @@ def _length(request: RunRequest, draft: Manifest, *, own_tokens: int = 0) -> Run
 
 
 def _expected_length(request: RunRequest, draft: Manifest, own_tokens: int) -> RunLength:
-    """For the size of the held-out set. With local data, only the organiser's part of the run is known."""
+    """The expected length, which decides the size of the held-out set. With local data, only the organiser's
+    part of the run is known."""
     length = _length(request, draft, own_tokens=own_tokens)
     return RunLength(tokens=math.ceil(length.epochs * own_tokens)) if length.epochs and own_tokens else length
 

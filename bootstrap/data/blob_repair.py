@@ -40,7 +40,8 @@ PAUSE_PER_SEARCH = 10.0
 INIT_AGAIN = (
     "repeat the `llm-node init` of this run with the same options and home but another file name, and restart this node"
 )
-"""The same options give the same blobs. The manifest may have been edited since, so it must not be replaced."""
+"""The advice for restoring blobs. Equal options give equal blobs. The manifest may have been edited since, so
+it must not be replaced."""
 
 
 class BlobRepair:
@@ -132,7 +133,7 @@ class BlobRepair:
                     await asyncio.to_thread(target.put, await asyncio.to_thread(source.read, blob))
 
     def _damaged(self, blobs: Iterable[str]) -> list[BlobId]:
-        """Those blobs of which only a part is here. A restored home has never had some of the others."""
+        """The blobs of which only a part is here. A restored home has never had some of the others."""
         return sorted(blob for blob in self._store.files(set(blobs)) if not self._store.has(blob))
 
     async def _download(self, blobs: list[BlobId]) -> None:

@@ -18,7 +18,7 @@ from llm_node.api.errors import SwarmError
 from llm_node.api.weights import MAX_NAME_CHARS, named_tensors
 
 _MAX_VALUES = 1 << 14
-"""Of a larger tensor, only a sample is used."""
+"""The fingerprint of a larger tensor uses only a sample of its values."""
 _NUM_SUMS = 4
 _TOLERANCE = 0.01
 """A fraction of the norm. Rounding to bf16 changes a sum by about 0.002 of it."""
@@ -27,7 +27,7 @@ _ADAPTER_FACTOR = re.compile(r"\b(?:lora_(?:embedding_)?[ABE]|(?:hada|lokr)_[wt]
 
 
 def fingerprints(model: nn.Module, *, shared: Collection[str]) -> str:
-    """Of all tensors that can affect the output, except the `shared` ones, as JSON."""
+    """The fingerprints of all tensors that can affect the output, except the `shared` ones, as JSON."""
     tensors = named_tensors(model)
     seen = {id(tensors[name]) for name in (*shared, *_unused_factors(tensors, shared))}
     found = {}

@@ -14,7 +14,7 @@ import textwrap
 from collections.abc import Iterable
 from typing import Any
 
-from typer.core import TyperCommand, TyperGroup
+from typer.core import TyperArgument, TyperCommand, TyperGroup, TyperOption
 
 MAX_COLUMNS = 100
 """Longer lines are hard to read, also in a wide terminal."""
@@ -51,7 +51,7 @@ def option_sections(context: Any) -> Sections:
     for parameter in context.command.params:
         if parameter.hidden:
             continue
-        if parameter.param_type_name == "argument":
+        if isinstance(parameter, TyperArgument):
             sections["Arguments"].append((_argument_name(parameter), _description(parameter)))
         else:
             row = _option_name(parameter, context), _description(parameter)
@@ -60,10 +60,10 @@ def option_sections(context: Any) -> Sections:
 
 
 def usage(context: Any) -> str:
-    """Such as `llm-node export [OPTIONS] FOLDER`."""
+    """The usage line of a command, such as `llm-node export [OPTIONS] FOLDER`."""
     if isinstance(context.command, TyperGroup):
         return f"{context.command_path} COMMAND [OPTIONS]"
-    arguments = [param for param in context.command.params if param.param_type_name == "argument"]
+    arguments = [param for param in context.command.params if isinstance(param, TyperArgument)]
     names = [_argument_name(param) if param.required else f"[{_argument_name(param)}]" for param in arguments]
     return " ".join([context.command_path, "[OPTIONS]", *names])
 
@@ -73,8 +73,8 @@ def _section(item: Any) -> str | None:
     return item.rich_help_panel if isinstance(item.rich_help_panel, str) else None
 
 
-def _argument_name(argument: Any) -> str:
-    return str(argument.metavar or argument.name.upper())
+def _argument_name(argument: TyperArgument) -> str:
+    return argument.metavar or str(argument.name).upper()
 
 
 def _option_name(option: Any, context: Any) -> str:
@@ -89,7 +89,7 @@ def _option_name(option: Any, context: Any) -> str:
     return f"{flags} {'NUMBER' if kind.startswith(('int', 'float')) else option.opts[0].split('-')[-1].upper()}"
 
 
-def _description(parameter: Any) -> str:
+def _description(parameter: TyperArgument | TyperOption) -> str:
     """The help of an option or argument, and its default."""
     text, default = parameter.help or "", parameter.default
     if parameter.envvar:

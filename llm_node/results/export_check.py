@@ -178,7 +178,7 @@ def read_export(trained: TrainedModel, folder: Path, options: ExportOptions) -> 
 
 
 def _empty_model(trained: TrainedModel) -> LanguageModel:
-    """Without adapters. `export_model` has checked that config.json describes the same model."""
+    """An empty model without adapters. `export_model` has checked that config.json describes the same model."""
     if spec := trained.manifest.transformers:
         return WrappedModel(spec)
     with torch.device("meta"):

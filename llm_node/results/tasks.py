@@ -45,7 +45,7 @@ class TaskScore(NamedTuple):
 
 
 Scores = dict[tuple[str, str], TaskScore]
-"""By task and metric."""
+"""Scores by task and metric."""
 
 
 class HarnessTasks:

@@ -58,7 +58,7 @@ def _layer_matrices(layer: nn.Module) -> dict[str, Tensor]:
 
 
 def _streamed_layers(model: ModelPart, num_streamed: int) -> list[nn.Module]:
-    """They are spread evenly, so that the layers between them give more time for each copy."""
+    """The layers to stream. They are spread evenly, so that the layers between them give more time for each copy."""
     layers = model.layers
     return [layers[number * len(layers) // num_streamed] for number in range(num_streamed)]
 

@@ -15,7 +15,7 @@ from model.data.token_file import TokenChunk, TokenFile
 HELDOUT_FRACTION = 0.08
 """Conversations are held out whole, so this leaves some room below `heldout_limit`."""
 MIN_EXAMPLES_TO_HOLD_OUT = 21
-"""Of fewer, `heldout_limit` allows at most one. Its loss says little, and the model would never learn it."""
+"""With fewer examples, `heldout_limit` allows at most one. Its loss says little, and the model would never learn it."""
 
 
 def heldout_limit(amount: int) -> int:

@@ -51,7 +51,7 @@ def with_end_of_turn(tokenizer: Tokenizer, chat_template: str) -> Tokenizer:
 
 
 def untrained_tokens(head: Tensor, ids: Sequence[int]) -> list[int]:
-    """Those of `ids` whose rows in the output head [V, W] are nearly equal to several other rows."""
+    """The tokens in `ids` whose rows in the output head [V, W] are nearly equal to several other rows."""
     typical = head[:: max(1, len(head) // _CHUNK_ROWS)].float()
     mean = typical.mean(dim=0)
     limit = _NEAR * (typical - mean).norm(dim=1).median()

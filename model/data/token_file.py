@@ -31,7 +31,7 @@ class TokenChunk(NamedTuple):
     is_conversation: bool
 
     def first(self, num_tokens: int) -> "TokenChunk":
-        """Its first tokens."""
+        """The first tokens of this chunk."""
         return self._replace(num_tokens=min(num_tokens, self.num_tokens))
 
     def after(self, num_tokens: int) -> "TokenChunk":

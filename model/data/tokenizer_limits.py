@@ -21,11 +21,11 @@ import tokenizers
 from protocol.errors import DataError
 
 MAX_GROWTH = 256
-"""Of a text on its way to tokens, and of tokens on their way to text."""
+"""The largest factor by which a tokenizer may lengthen a text, when it encodes and when it decodes."""
 MAX_TOKEN_CHARS = 4096
 MAX_PADDED_TOKENS = 1 << 17
 MAX_ADDED_BYTES = 4 << 20
-"""Of all added tokens together. To search for them, the library needs about 70 bytes of memory per byte."""
+"""The largest size of all added tokens together. To search for them, the library needs about 70 bytes of memory per byte."""
 _MAX_STEPS = 64
 _ENCODING = "normalizer", "pre_tokenizer", "post_processor"
 _DECODING = ("decoder",)

@@ -42,8 +42,8 @@ _EXAMPLES = {
         "start+tools user old_reasoning,call result old_reasoning,preamble,call result old_reasoning,answer user",
     ],
 }
-"""By subject. The first word says what precedes the messages. Each other word lists the parts of one message. A preamble
-is text before a tool call. Old reasoning precedes the last question."""
+"""Example conversations, by subject. The first word says what precedes the messages. Each other word lists the
+parts of one message. A preamble is text before a tool call. Old reasoning precedes the last question."""
 _OPTIONAL_KINDS = "preamble", "reasoning", "old_reasoning"
 _ROLES = {"user": "user", "system": "system", "result": "tool"}
 _MARKER = re.compile(r"MARK\d{4}X")
@@ -76,7 +76,8 @@ class ChatLayout:
     inexact: list[str] = field(default_factory=list)
 
     def gaps_before(self, kind: str) -> dict[str, str]:
-        """By the kind of the previous part. Empty if the template does not write this kind."""
+        """The texts before this kind of part, by the kind of the previous part. Empty if the template does not
+        write this kind."""
         return {previous: text for (previous, following), text in self.gaps.items() if following == kind}
 
 

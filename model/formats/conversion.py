@@ -35,7 +35,7 @@ class StoredTensor(NamedTuple):
     shape: tuple[int, ...] = ()
 
     def chunks(self) -> Iterator[Tensor]:
-        """Its values as consecutive vectors."""
+        """The weight's values as consecutive vectors."""
         weight = self.weight
         for chunk in weight.chunks() if isinstance(weight, Nf4Weight) else torch.split(weight.flatten(), CHUNK_VALUES):
             yield self.quantize(chunk) if self.quantize else chunk.to(self.dtype)

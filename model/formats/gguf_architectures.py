@@ -235,4 +235,4 @@ _ARCHITECTURES = {
     "qwen3_moe": GgufArchitecture("qwen3moe", _qwen3_moe),
     "smollm3": GgufArchitecture("smollm3", _smollm3, rotates_neighbours=True),
 }
-"""By the `model_type` of transformers."""
+"""The architectures, by the `model_type` of transformers."""

@@ -123,7 +123,7 @@ def cached_file(name: str, *, content_hash: str, size_bytes: int) -> Path | None
 
 
 def download_span(url: str, span: range, *, name: str) -> Iterator[bytes]:
-    """These bytes of a file of the model `name`, with the user's token and proxy. A broken download is resumed.
+    """A range of bytes from a file of the model `name`, with the user's token and proxy. A broken download is resumed.
 
     Raises:
         DataError: several attempts in a row have brought nothing.

@@ -24,7 +24,8 @@ _DEFAULT_CONTEXT_TOKENS = 4096
 _SYMBOLIC_DATE = "{% macro strftime_now(form) %}{{ form.replace('%', '" + DATE_PREFIX + "') }}{% endmacro %}{{ '' }}"
 _THINKING_ON = "{% set enable_thinking = true %}{% set thinking = true %}{{ '' }}"
 _THINKING_OFF = _THINKING_ON.replace("true", "false")
-"""These three are put before a template. They end with an expression, because Jinja drops a line break after a block."""
+"""`_SYMBOLIC_DATE` and the switches for thinking are put before a template. They end with an expression,
+because Jinja drops a line break after a block."""
 _REMEDY = "if you need this, use llama.cpp, which runs the original chat template"
 
 

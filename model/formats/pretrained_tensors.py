@@ -128,7 +128,7 @@ class PretrainedTensors:
 
     @contextlib.contextmanager
     def open(self, names: Collection[str]) -> Iterator[dict[str, PretrainedWeight]]:
-        """These weights, which must not be changed. Their download is kept only if the block is interrupted."""
+        """The named weights, which must not be changed. Their download is kept only if the block is interrupted."""
         entries = self._parts(names)
         with self._memory_map(entry.span for entry in entries.values()) as views:
             tensors = {name: _as_tensor(views[entry.span], entry) for name, entry in entries.items()}

@@ -132,7 +132,7 @@ class _Origin(NamedTuple):
 
 
 def _origins(whole: Any, pretrained: Collection[str]) -> dict[str, _Origin]:
-    """By the name in `whole`. A converter with several results is listed under the first one."""
+    """The origin of each weight, by its name in `whole`. A converter with several results is listed under the first one."""
     from transformers import core_model_loading as loading
     from transformers.conversion_mapping import get_model_conversion_mapping
 

@@ -23,7 +23,7 @@ from model.architectures.layers.precision import Precision
 logger = logging.getLogger(__name__)
 
 FIRST_SCALE, MIN_SCALE = 2.0**6, 2.0**-8
-"""They multiply the loss summed over tokens, not its mean, so they suit steps of any size."""
+"""The loss scales multiply the loss summed over tokens, not its mean, so they suit steps of any size."""
 GROW_AFTER = 500
 """The scale is doubled after this many gradients without an overflow, up to FIRST_SCALE."""
 

@@ -15,7 +15,7 @@ NEWTON_SCHULZ = (7.2182, -19.5470, 13.7314), (3.7263, -3.0290, 0.6526), (2.5371,
 [0.012, 1] into [0.75, 1.25]. Each is the minimax approximation of 1 on the range that the step before leaves, as in Polar
 Express (arXiv 2505.16932). The ranges have a margin of 2 to 3 % for rounding errors."""
 SHORT_NEWTON_SCHULZ = NEWTON_SCHULZ[0], (2.9030, -2.1061, 0.4425)
-"""These map [0.03, 1] into [0.6, 1.4]. After a small batch, a third step would cost more time than it saves."""
+"""Two steps that map [0.03, 1] into [0.6, 1.4]. After a small batch, a third step would cost more time than it saves."""
 SMALL_BATCH_FACTOR = 8
 """A batch is small if it has fewer tokens than this many times the shorter side of a matrix."""
 _CHEAP_SIDE = 128

@@ -30,7 +30,7 @@ class StepStats:
     loss: float
     tokens: int
     gradient_norm: float = math.nan
-    """That of the previous step, before clipping; NaN if it is unknown."""
+    """The gradient norm of the previous step, before clipping; NaN if it is unknown."""
 
 
 class FullModelTrainer:

@@ -107,7 +107,7 @@ class Auditor:
 
     @property
     def callbacks(self) -> list[HeartbeatCallback]:
-        """To be run after every heartbeat."""
+        """The functions to call after every heartbeat."""
         return [self._claims.poll, self._update, self._audit_due_peers]
 
     async def _update(self) -> None:

@@ -16,7 +16,7 @@ from protocol.run.sizes import exchange_plan
 BURST_AUDITS = 4
 """The time of this many audits may be used at once."""
 BURST_FACTOR = 8
-"""The same for the basic traffic of this much time, in multiples of `ExchangePlan.planned_period_s`."""
+"""The basic traffic of this many periods (`ExchangePlan.planned_period_s`) may be used at once."""
 CHUNK_S = 0.5
 """A rest follows after this much computing. After each rest, the audit must wait for the end of a micro-batch."""
 _EMA_WEIGHT = 0.125
@@ -85,12 +85,12 @@ class AuditBudget:
 
     @property
     def steady_audit_s(self) -> float:
-        """The same with the present budgets, after the bursts."""
+        """The time from one audit to the next with the present budgets, after the bursts."""
         return self._interval_s(self._fraction, self._bytes_per_s)
 
     @property
     def audit_s(self) -> float:
-        """The same at the moment."""
+        """The time from one audit to the next right now, when a burst may be left."""
         has_time = self._time.add(0.0, income_per_s=self._fraction) <= self._burst_s / 2
         has_traffic = self._traffic.add(0.0, income_per_s=self._bytes_per_s) <= self._burst_bytes / 2
         return self._interval_s(

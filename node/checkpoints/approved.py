@@ -35,7 +35,7 @@ class KeptCheckpoint(BaseModel):
     is_discarded: bool = False
     """Whether the run was rolled back to an earlier checkpoint. It is kept, so that the rollback can be undone."""
     pace_changes: list[PaceChange] | None = None
-    """Those of the control record when the checkpoint was discarded."""
+    """The control record's changes of pace when the checkpoint was discarded."""
     is_damaged: bool = False
     """Whether one of its blobs is damaged. It stays in the list, because those of the other stages are intact."""
 
@@ -45,7 +45,7 @@ class KeptCheckpoint(BaseModel):
         return not (self.is_discarded or self.is_damaged)
 
     def loss(self, local: LocalLosses | None) -> float | None:
-        """Its loss among these losses on local data; without them, that on the organiser's text."""
+        """The checkpoint's loss on local data; without `local`, its loss on the organiser's text."""
         return self.approved.loss if local is None else local.of(self.approved.parts[0].root)
 
     def is_in(self, store: BlobStore) -> bool:

@@ -50,7 +50,7 @@ class Checkpoints:
         self._folder, self._compute, self._events = folder, compute, events
         self._generation = 0
         self.saved_ledger: LedgerState | None = None
-        """That of the last checkpoint that this object has saved."""
+        """The ledger of the last checkpoint that this object has saved."""
         self._next_at_s = float("-inf")
         """Loop time before which nothing is saved."""
         self._overdue_at_s: float | None = None

@@ -77,7 +77,7 @@ class BatchSource(ABC):
         self._num_read = 0
         """Sequences of the current work unit that have been used."""
         self._public_order: PublicOrder | None = None
-        """That of the current work unit, on a public peer."""
+        """The order of the current work unit, on a public peer."""
         self._unit_sequences = 1
 
     @property
@@ -233,7 +233,7 @@ class ShardSource(BatchSource):
         self._supply = supply
         supply.on_shortage = self._note_supply
         self._opened: dict[tuple[BlobId, int], Windows] = {}
-        """By shard and epoch; the one that was used last is at the end."""
+        """The open shards, by shard and epoch; the one that was used last is at the end."""
 
     def stop_downloads(self) -> None:
         self._supply.stop_downloads()

@@ -40,7 +40,7 @@ class HubFile:
     cached: Path | None
 
     async def read(self, span: range) -> bytearray:
-        """These bytes of the file. Raises TransportError or OSError."""
+        """A range of bytes from the file. Raises TransportError or OSError."""
         data = bytearray()
         await self.copy(span, write=data.extend)
         return data

@@ -65,7 +65,7 @@ class OwnSite:
         self._awaited: KnownSite | None = None
 
     def note(self) -> SiteNote | None:
-        """For this peer's record."""
+        """The site's note for this peer's record."""
         return None if self._active_round is None else self._as_known().note
 
     def _as_known(self) -> KnownSite:

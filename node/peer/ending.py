@@ -29,8 +29,8 @@ from protocol.run.records import EndingActivity, SnapshotRef
 from protocol.run.sizes import deadlines_of, exchange_plan, max_snapshot_bytes
 
 REMINDER_INTERVAL_S = 600.0
-MIN_CROWD = 12
-"""With this many other trainers, a peer makes no extra heartbeats."""
+MAX_TRAINERS_FOR_EXTRA_BEATS = 11
+"""With more other trainers than this, a peer makes no extra heartbeats."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -43,7 +43,7 @@ class RunOutcome:
     is_common: bool = False
     """Whether another node has the same model, or this peer has trained alone."""
     num_holders: int = 1
-    """Of the peers that have reached the end of the run, `num_holders` have this model. Both include this peer."""
+    """How many of the `num_peers` that have reached the end of the run have this model. Both include this peer."""
     num_peers: int = 1
 
 
@@ -217,21 +217,21 @@ class Ending:
                 self._announce("downloading")
                 await self._compare(facts)
                 self._announce("waiting")
-            case EndingAction.BEGIN_HAND_OVER:
-                self._report_hand_over(facts)
+            case EndingAction.BEGIN_SUBMISSION:
+                self._report_submission(facts)
             case EndingAction.CUT_OFF:
                 self._run.facts.cut_off.note_missed_final_model()
             case _:
                 assert_never(action)
 
     async def _poll(self, facts: EndingFacts) -> None:
-        """Extra heartbeats save a few seconds. That is not worth their traffic in a crowd, or if a transfer takes minutes."""
+        """Extra heartbeats save a few seconds. That is not worth their traffic with many peers, or with slow transfers."""
         if facts.now_s >= self._reported_at_s + REMINDER_INTERVAL_S:
-            self._report_hand_over(facts)
+            self._report_submission(facts)
         node = self._session.node
         if (
             facts.has_buckets
-            or len(facts.trainers) >= MIN_CROWD
+            or len(facts.trainers) > MAX_TRAINERS_FOR_EXTRA_BEATS
             or deadlines_of(facts.manifest).transfer_s > PATIENCE_S
         ):
             await node.beats.wait()
@@ -243,13 +243,13 @@ class Ending:
         if self._was_over:
             self._session.announcement.ending = activity
 
-    def _report_hand_over(self, facts: EndingFacts) -> None:
+    def _report_submission(self, facts: EndingFacts) -> None:
         self._reported_at_s = facts.now_s
         if facts.was_over and facts.may_get_approval and not facts.has_ended:
             text = "The run is over; staying until the bootstrap node has downloaded and checked the final weights"
             if self._evaluation_s >= 60:
                 text += f". The slowest node needs at least {duration(self._evaluation_s)} to measure a loss"
-            self._session.events.info("handing_over", text)
+            self._session.events.info("submitting", text)
 
     async def _beat_if_period_begins(self) -> None:
         """`far_ahead` and the choice of partners need current records."""

@@ -86,7 +86,7 @@ class EndingFacts:
 
     @property
     def partners(self) -> dict[PeerId, TrainerRecord]:
-        """Those for the averaging after the last round. Trusted and public peers do not mix, because without training
+        """The partners for the averaging after the last round. Trusted and public peers do not mix, because without training
         nothing shows whether the update of a public peer is useful."""
         is_trusted = self.member.is_trusted
         return {peer: r for peer, r in self.trainers.items() if r.is_trusted == is_trusted and not has_averaged(r)}
@@ -198,7 +198,8 @@ class EndingFacts:
         return wins_tie if is_tie else wins(own, other)
 
     def _wins_tie(self, ref: SnapshotRef, *, is_approved: bool) -> bool:
-        """Of two equally good results, all peers take the approved one, or else the one with the higher id."""
+        """Whether our result wins against an equally good one. All peers take the approved one, or else the one
+        with the higher id."""
         return not is_approved and self.result is not None and self.result.root > ref.root
 
     def _can_download(self, ref: SnapshotRef) -> bool:

@@ -1,6 +1,6 @@
 """The end of a run for one peer, as a state machine without input and output. All nodes agree on the best model.
 
-    LAST_ROUND_DONE ─► AVERAGING ─┬─► READY ─► CHOOSING ⇄ WAITING ─► HANDING_OVER ─► LEAVING ─► DONE
+    LAST_ROUND_DONE ─► AVERAGING ─┬─► READY ─► CHOOSING ⇄ WAITING ─► SUBMITTING ─► LEAVING ─► DONE
     MIXING ─────► STOPPED_EARLY ──┘
 
 The trusted peer that reports the lowest loss publishes its weights as its *result*. If it does not, the next one does.
@@ -45,7 +45,7 @@ class EndingStep(Enum):
     READY = auto()  # from now on, only another peer's result can change its weights
     CHOOSING = auto()  # it tries to get a result
     WAITING = auto()  # between two such attempts
-    HANDING_OVER = auto()  # it stays for the bootstrap node and the other peers, and still takes a better result
+    SUBMITTING = auto()  # it stays for the bootstrap node and the other peers, and still takes a better result
     LEAVING = auto()
     DONE = auto()
 
@@ -66,7 +66,7 @@ class EndingAction(Enum):
     PUBLISH = auto()
     COMPARE = auto()  # download `next_result`, and adopt it unless this peer's weights win
     SKIP_PUBLISHER = auto()  # give the next peer its turn
-    BEGIN_HAND_OVER = auto()
+    BEGIN_SUBMISSION = auto()
     CUT_OFF = auto()  # ignore the other peers' ledgers, so that this peer trains on the data that its weights lack
 
 
@@ -79,7 +79,7 @@ class EndingState:
     deadline_s: float
     """The end of the averaging, and later of the present publisher's turn."""
     leave_at_s: float = math.inf
-    """The end of the hand-over, without the time for evaluations."""
+    """The end of the submission, without the time for evaluations."""
     mixing_since: int = 0
     """`rounds_done` when a trusted peer last trained."""
     exchanges: range = range(0)
@@ -196,7 +196,7 @@ def _expects_no_result(state: EndingState, facts: EndingFacts) -> bool:
 
 def _is_time_to_leave(state: EndingState, facts: EndingFacts) -> bool:
     """The bootstrap node may first wait for the peers' evaluations, and then make its own."""
-    leave_at_s = max(state.leave_at_s, facts.progress_at_s + deadlines_of(facts.manifest).hand_over_s)
+    leave_at_s = max(state.leave_at_s, facts.progress_at_s + deadlines_of(facts.manifest).submission_s)
     return facts.now_s >= leave_at_s + 2 * facts.patience_s
 
 
@@ -266,21 +266,21 @@ TRANSITIONS: dict[EndingStep, list[_Row]] = {
         (_otherwise, [], EndingStep.WAITING),
     ],
     EndingStep.WAITING: [
-        (_has_result, [EndingAction.BEGIN_HAND_OVER, EndingAction.POLL], EndingStep.HANDING_OVER),
+        (_has_result, [EndingAction.BEGIN_SUBMISSION, EndingAction.POLL], EndingStep.SUBMITTING),
         (_has_time, [EndingAction.POLL], EndingStep.CHOOSING),
         (_is_turn_of_another, [EndingAction.SKIP_PUBLISHER, EndingAction.POLL], EndingStep.CHOOSING),
-        (_otherwise, [EndingAction.BEGIN_HAND_OVER, EndingAction.POLL], EndingStep.HANDING_OVER),
+        (_otherwise, [EndingAction.BEGIN_SUBMISSION, EndingAction.POLL], EndingStep.SUBMITTING),
     ],
-    EndingStep.HANDING_OVER: [
+    EndingStep.SUBMITTING: [
         (_has_run_changed, [], EndingStep.LEAVING),
         (_is_time_to_leave, [], EndingStep.LEAVING),
-        (_should_survey, [EndingAction.SURVEY], EndingStep.HANDING_OVER),
-        (_should_publish, [EndingAction.PUBLISH, EndingAction.POLL], EndingStep.HANDING_OVER),
-        (_sees_other_result, [EndingAction.COMPARE, EndingAction.POLL], EndingStep.HANDING_OVER),
+        (_should_survey, [EndingAction.SURVEY], EndingStep.SUBMITTING),
+        (_should_publish, [EndingAction.PUBLISH, EndingAction.POLL], EndingStep.SUBMITTING),
+        (_sees_other_result, [EndingAction.COMPARE, EndingAction.POLL], EndingStep.SUBMITTING),
         (_expects_no_result, [], EndingStep.LEAVING),
-        (_is_needed_by_peers, [EndingAction.POLL], EndingStep.HANDING_OVER),
+        (_is_needed_by_peers, [EndingAction.POLL], EndingStep.SUBMITTING),
         (_is_result_settled, [], EndingStep.LEAVING),
-        (_otherwise, [EndingAction.POLL], EndingStep.HANDING_OVER),
+        (_otherwise, [EndingAction.POLL], EndingStep.SUBMITTING),
     ],
     EndingStep.LEAVING: [
         (_lacks_final_weights, [EndingAction.CUT_OFF, EndingAction.HEARTBEAT], EndingStep.DONE),
@@ -326,8 +326,8 @@ def _after(action: EndingAction, state: EndingState, facts: EndingFacts) -> Endi
             return replace(state, has_published=True, surveyed_at_s=-math.inf)
         case EndingAction.SKIP_PUBLISHER:
             return replace(_without_publisher(state, facts), deadline_s=facts.now_s + deadlines.turn_s)
-        case EndingAction.BEGIN_HAND_OVER:
-            return replace(state, leave_at_s=max(facts.now_s, state.deadline_s) + deadlines.hand_over_s)
+        case EndingAction.BEGIN_SUBMISSION:
+            return replace(state, leave_at_s=max(facts.now_s, state.deadline_s) + deadlines.submission_s)
     return state
 
 

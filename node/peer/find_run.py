@@ -70,7 +70,7 @@ class JoinRequest:
 
     @property
     def cached_addresses(self) -> tuple[str, ...]:
-        """Those of `addresses` that the owner has never given."""
+        """The `addresses` that the owner has never given."""
         earlier = [] if self.folder is None else read_list(self.folder / "via.json")
         return tuple(address for address in self.addresses if address not in (*self.given, *earlier))
 

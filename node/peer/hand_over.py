@@ -74,7 +74,7 @@ class NewestSnapshot(NewestWeights):
         return is_approved or run.is_in_training(own) or self._is_left_to_another()
 
     def _is_left_to_another(self) -> bool:
-        """Of the peers that stop together, only the one with the most training uploads. The organiser's own peer
+        """If several peers stop together, only the one with the most training uploads. The organiser's own peer
         stays too, because the bootstrap node may end with it."""
         run = self._run
         return not is_organisers_peer(self._session.announcement.certificate) and any(

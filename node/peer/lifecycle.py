@@ -54,7 +54,7 @@ class Trigger(Enum):
     MODEL_COMPLETE = auto()
     LAST_ROUND_DONE = auto()
     WORK_DONE = auto()
-    """The final model is handed over, or the owner's number of rounds is reached."""
+    """The final model is submitted, or the owner's number of rounds is reached."""
     OWNER_STOPPED = auto()
     LIMIT_REACHED = auto()
     PAUSE_ENDED = auto()

@@ -97,7 +97,7 @@ class OwnStanding:
         """A trusted peer keeps this value, so it reports nothing."""
         self._expected_at_s = math.inf
         self._wait_s: float | None = None
-        """Until the result of the next audit; infinite without a trusted auditor, and None unless this peer waits."""
+        """The time until the result of the next audit; infinite without a trusted auditor, and None unless this peer waits."""
         self._reported_at_s = math.inf
         """The value of `_expected_at_s` that the owner was last told."""
 

@@ -70,7 +70,7 @@ class TrainingPhase:
         self.outcome: RunOutcome | None = None
         """How the run has ended for this peer; None if it has not trained until then."""
         self._num_length_changes = 0
-        """That of the control record when the last round was done."""
+        """The control record's number of length changes when the last round was done."""
 
     async def run(self, waiting: Waiting) -> None:
         """Train until the run ends or the lifecycle says so, then save a checkpoint and offer the weights. Call this once.

@@ -54,7 +54,7 @@ class StagePhase(Enum):
     TRAINING = auto()
     FINISHING = auto()
     DONE = auto()
-    """It has handed over its final weights, or done the owner's number of rounds."""
+    """It has submitted its final weights, or done the owner's number of rounds."""
     STOPPED = auto()
 
 

@@ -104,7 +104,8 @@ class PipelineForecast:
         return 86_400 * max(self._sent_per_s(stages, tokens_per_s=self.tokens_per_s) for stages in self.held)
 
     def upload(self, stages: Collection[int], *, num_replicas: int = 1) -> Upload:
-        """For a machine with these stages. Replicas take turns to send snapshots, so their figure for backups is a mean."""
+        """The upload of a machine with these stages. Replicas take turns to send snapshots, so their figure for
+        backups is a mean."""
         manifest = self.manifest
         num_stages = len(manifest.stages)
         num_weights = sum(map(trained_per_stage(manifest).__getitem__, stages))

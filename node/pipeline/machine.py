@@ -129,7 +129,7 @@ class StageMachine(Participant):
         self._tasks: dict[int, asyncio.Task[None]] = {}
         """One for each of `stage_peers`."""
         self._actions: set[tuple[StageAction, int]] = set()
-        """Those in progress."""
+        """The actions in progress, each with its stage."""
         self._retry_at_s: dict[tuple[StageAction, int], float] = {}
         self._move_failed_at_s = -math.inf
         self._hurry_until_s = 0.0

@@ -112,7 +112,7 @@ class StageBackup:
         return {stage: ref for stage, ref in refs.items() if self._node.store.has(BlobId(ref.root))}
 
     def version(self, stage: int) -> int:
-        """That of the stage's copy; 0 without one."""
+        """The version of the stage's copy; 0 without one."""
         return ref.ledger.num_microbatches if (ref := self.kept.get(stage)) else 0
 
     async def _serve(self, stream: Stream) -> None:

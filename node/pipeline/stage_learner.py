@@ -47,7 +47,7 @@ class StageLearner(Learner):
         """`PipelineSteps.batches`. Their data counts as used, so they must survive a stop."""
         self._conditions = StepConditions()
         self.lr_scale = 1.0
-        """That of the iteration in progress."""
+        """The learning rate's factor in the iteration in progress."""
         self._iterations: deque[tuple[float, int]] = deque(maxlen=SPEED_WINDOW)
         """The seconds and micro-batches of recent iterations. Failed iterations are left out, because they may end at once."""
 

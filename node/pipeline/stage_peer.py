@@ -120,7 +120,7 @@ class StageWorkload(Workload):
 
     _source: BatchSource
     _heldout: Tokens
-    """Both are set by `prepare`."""
+    """`prepare` sets `_source` and `_heldout`."""
 
     def __init__(self, session: Session, options: PeerOptions, *, job: StageJob, lifecycle: Lifecycle) -> None:
         super().__init__(session)
@@ -204,7 +204,7 @@ class StagePeer(Peer):
 
     @property
     def saved_version(self) -> int | None:
-        """That of the last checkpoint of this training phase."""
+        """The version of the last checkpoint of this training phase."""
         ledger = None if self._workload.checkpoints is None else self._workload.checkpoints.saved_ledger
         return None if ledger is None else ledger.num_microbatches
 

@@ -194,7 +194,7 @@ class Partners:
         return candidates, {peer: "giver" if peer in gives else "taker" for peer in gives ^ takes}
 
     def _usable(self, updates: Iterable[RemoteUpdate | None]) -> list[RemoteUpdate]:
-        """Those that count. A verified partner's tokens are limited by the speed that its audit has shown.
+        """The updates that count. A verified partner's tokens are limited by the speed that its audit has shown.
 
         A partner that is far behind and has no tokens is left out. Otherwise it would be half of the mean whenever this peer
         has no tokens either.

@@ -217,7 +217,8 @@ class TrainingState:
 
     @spending("evaluation")
     def _checked_loss(self, span: slice, values: Tensor) -> float | None:
-        """Its time does not count in `averaging_s`, because public partners could then slow the pace."""
+        """The loss with other values in `span`. Its time does not count in `averaging_s`, because public
+        partners could then slow the pace."""
         return self._learner.sample_loss(span, values)
 
     @property

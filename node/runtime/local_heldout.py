@@ -53,7 +53,7 @@ def write_local_heldout(folder: Path, heldout: LocalHeldout | None) -> None:
 
 
 def read_local_heldout(folder: Path, manifest: Manifest) -> LocalHeldout | None:
-    """That of this home's peer, which may be the one inside `train`; None if there is none."""
+    """The held-out set of this home's peer, which may be the one inside `train`; None if there is none."""
 
     def parse(content: bytes) -> LocalHeldout:
         name, length, data = content.split(b"\n", 2)

@@ -34,7 +34,7 @@ def count_attendance(records: Iterable[PeerRecord], *, min_peers: int, counts_pa
 
 
 def attendance_text(attendance: Attendance) -> str:
-    """Such as "The run waits for 1 more peer: 2 of 3 ready (anna, ben)"."""
+    """A sentence on the awaited peers, such as "The run waits for 1 more peer: 2 of 3 ready (anna, ben)"."""
     num_ready = attendance.num_ready
     names = ", ".join([*attendance.ready, *["…"] * (num_ready > len(attendance.ready))])
     names = textwrap.shorten(names, _MAX_NAMES_CHARS, placeholder=" …")

@@ -17,7 +17,7 @@ from protocol.run.run_facts import RunFacts
 from protocol.run.sizes import exchange_plan
 
 MIN_LOST_FRACTION = 0.1
-"""Of the peers' time, or of the peers."""
+"""A bottleneck is shown if it costs this fraction of the peers' time, or of the peers."""
 MIN_SLOW_FRACTION = 0.25
 """A peer with slow exchanges still trains, so more of these are needed."""
 MIN_UNVERIFIED = 8
@@ -29,7 +29,7 @@ NO_BOTTLENECK = SwarmBottleneck(kind="none", text="None seen in data, downloads,
 def swarm_bottlenecks(
     live: Sequence[PeerRecord], facts: RunFacts, *, reputations: Reputations
 ) -> list[SwarmBottleneck]:
-    """From the records of all live nodes. Empty if nothing is known."""
+    """The swarm's bottlenecks, from the records of all live nodes. Empty if nothing is known."""
     signs = _Signs(live, facts, reputations)
     found = list(filter(None, (signs.data(), signs.exchanges(), signs.weights(), signs.audits())))
     return found or ([NO_BOTTLENECK] if signs.training else [])

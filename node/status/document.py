@@ -71,7 +71,7 @@ Text = Annotated[str, Field(max_length=256), AfterValidator(printable)]
 ShortText = Annotated[str, Field(max_length=32), AfterValidator(printable)]
 Lines = Annotated[str, Field(max_length=MAX_SAMPLE_CHARS), AfterValidator(_printable_lines)]
 Version = Annotated[str, Field(max_length=256), AfterValidator(checked_version)]
-"""Of llm-node; empty if it is unknown."""
+"""A version of llm-node; empty if it is unknown."""
 Count = Annotated[int, Field(ge=0, lt=2**80)]
 """The limit allows the sum of 63-bit counts over all peers in a store."""
 Seconds = Annotated[float, Field(ge=0.0, le=1e11)]
@@ -156,9 +156,9 @@ class PipelineStatus(Message):
     """How the machines train a model in stages (node/status/pipeline.py)."""
 
     machines: Annotated[list[MachineStatus], Field(max_length=MAX_MACHINES)]
-    """Those that are online and not paused, sorted by their first stage."""
+    """The machines that are online and not paused, sorted by their first stage."""
     paths: Annotated[list[Annotated[list[PathStop], Field(max_length=MAX_STAGES)]], Field(max_length=MAX_PATHS)]
-    """Of some micro-batches that have finished lately."""
+    """The paths of some micro-batches that have finished lately."""
     bottleneck: Bottleneck | None
     """None unless all stages train."""
     why_waiting: Text
@@ -221,7 +221,7 @@ class SwarmStatus(Message):
     train_loss: Loss | None
     """Median over the training peers."""
     gradient_norm: Rate | None = None
-    """Of the whole model and before clipping, from the median of each stage's training peers."""
+    """The gradient norm of the whole model before clipping, from the median of each stage's training peers."""
     heldout_loss: Loss | None
     """Mean over peers at the newest round that at least half of them have measured."""
     heldout_round: Count | None
@@ -306,7 +306,7 @@ class InvitationStatus(Message):
     """Updates that a trusted peer waited for, but that did not arrive."""
     is_harmful: bool
     num_harmful_peers: Count
-    """Its peers with a valid `harmful` verdict. The invitation as a whole may still be useful."""
+    """The invitation's peers with a valid `harmful` verdict. The invitation as a whole may still be useful."""
 
     @property
     def num_updates(self) -> int:
@@ -409,13 +409,13 @@ class StatusDocument(Message):
 
     format: Annotated[int, Field(ge=FORMAT, le=FORMAT)] = FORMAT
     version: Version
-    """Of the node that has built this document."""
+    """The version of llm-node on the node that has built this document."""
     generated_at_s: Seconds
     """Unix time by the collector's clock."""
     run: RunStatus
     swarm: SwarmStatus
     stages: Annotated[list[StageStatus], Field(max_length=MAX_STAGES)]
-    """In order; empty if every peer trains the full model."""
+    """The stages in order; empty if every peer trains the full model."""
     pipeline: PipelineStatus | None
     bottlenecks: list[SwarmBottleneck] = Field(default=[], max_length=4)
     """Empty before and after the rounds, if no peer counts or waits, and for a model in stages."""

@@ -31,7 +31,7 @@ class SeenMachine(SeenRecord):
     record: TrainerRecord
     """Describes it as one peer with the role "trainer". The bootstrap node keeps its role, and its counters are 0."""
     stage_peers: Mapping[int, StageRecord]
-    """Those that it ran when it was last seen, sorted by stage."""
+    """The stage peers that the machine ran when it was last seen, sorted by stage."""
     offer: MachineNote | None = None
     links: Sequence[LinkNote] = ()
 

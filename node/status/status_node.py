@@ -63,7 +63,7 @@ class StatusNode(SwarmNode):
         self.samples: list[SampleSet] = []
         """The samples in the status document."""
         self.join_instructions: JoinInstructions | None = None
-        """They are in the status document while the run is open."""
+        """The instructions for joining. They are in the status document while the run is open."""
         self.awaits_curve = False
         """While True, the status has no curve; `copy_curve` resets it. Otherwise a peer with an open page would take
         the short curve of a restored node, and `copy_curve` would get that one back."""
@@ -106,7 +106,7 @@ class StatusNode(SwarmNode):
         return self._status
 
     def known_sites(self) -> list[KnownSite]:
-        """Those of a run on local data. The history keeps their notes over a restart."""
+        """The sites of a run on local data. The history keeps their notes over a restart."""
         sees_all = self.directory.sees_all
         return known_sites(
             self._history.latest.values(), self.facts, now_s=self.resources.unix_time(), sees_all=sees_all

@@ -66,7 +66,7 @@ class SeenRecord:
 
     @property
     def exchanges(self) -> list[ExchangeNote]:
-        """Those in the record."""
+        """The exchanges in the peer's record."""
         return self.record.recent if isinstance(self.record, TrainerRecord) else []
 
 

@@ -302,7 +302,8 @@ class _DocumentBuilder:
         return median_low(overheads_s) if overheads_s else 0.0
 
     def _tokens_per_s(self) -> float:
-        """Of the peers whose updates are used. In a run without audits, the speeds of public peers are only claims."""
+        """The speed of the peers whose updates are used. In a run without audits, the speeds of public peers
+        are only claims."""
         training = [record for record in self._training if record.ending is None]
         claimed = (record.tokens_per_s for record in training if self._standing(record) == "unaudited")
         return count_swarm(training, self._reputations).tokens_per_s + math.fsum(claimed)

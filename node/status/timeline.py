@@ -119,7 +119,7 @@ class Timeline:
 
 
 def _stride(last_number: int) -> int:
-    """Of this many points, one is kept."""
+    """The distance between the points that are kept."""
     return 1 << (last_number // (MAX_POINTS - 1)).bit_length()
 
 

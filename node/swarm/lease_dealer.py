@@ -88,7 +88,7 @@ class TrustedLeases:
     def __init__(self, ledger: Ledger) -> None:
         self.bounds: dict[PeerId, list[int]] = {}
         self.end = 0
-        """These two are the fields `trusted` and `trusted_end` of `Leases`."""
+        """`bounds` and `end` are the fields `trusted` and `trusted_end` of `Leases`."""
         self._ledger = ledger
         self._holders: dict[int, tuple[PeerId, float]] = {}
         """For each leased work unit, its peer and the time at which that lease expires."""

@@ -37,7 +37,8 @@ def missing_stages_text(records: Iterable[PeerRecord], stages: range) -> str:
 
 
 def machines_text(like: StageMemory, *, present: Sequence[StageMemory] = ()) -> str:
-    """Such as "1 machine with 3.0 GiB of memory, or 2 with 1.8 GiB each". See `machine_bytes` for the arguments."""
+    """The machines that a run needs, such as "1 machine with 3.0 GiB of memory, or 2 with 1.8 GiB each". See
+    `machine_bytes` for the arguments."""
     numbers = sorted({1, 2, 3, num_machines(like, present=present) or 1}, reverse=True)
     fewest = {machine_bytes(like, number, present=present): number for number in numbers}
     (alone, _), *others = sorted(fewest.items(), key=lambda item: item[1])
@@ -72,7 +73,7 @@ def machine_bytes(like: StageMemory, number: int, *, present: Sequence[StageMemo
 
 
 def held_stages_text(manifest: Manifest, stages: Sequence[int]) -> str:
-    """Such as "stages 0–2 of 6 (layers 0–9)"."""
+    """A machine's stages as text, such as "stages 0–2 of 6 (layers 0–9)"."""
     if not stages:
         return "no stages"
     layers = manifest.decoder.stage_layers(len(manifest.stages))

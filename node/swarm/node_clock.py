@@ -41,7 +41,7 @@ NUM_REFERENCES = 5
 """So many trusted peers are asked, and the bootstrap node."""
 INTERVAL_HEARTBEATS = 40
 MAX_REQUESTS = 4
-"""On one stream. A further one is sent only if the last answer has changed the estimate."""
+"""The most requests for the time on one stream. A further one is sent only if the last answer has changed the estimate."""
 MIN_STEP_S = 0.2
 """If the system clock is set by this much, the node measures again at once."""
 MAX_REFINEMENT_S = 24.0

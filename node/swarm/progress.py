@@ -73,7 +73,8 @@ class PartnerCounts:
         self._responsive: set[str] = set()
         """The invitations that have had another result than `silent`. Only the organiser can make this set grow large."""
         self.notes: list[InvitationNote] = []
-        """For the record. Public invitations come first, and then those with the most exchanges."""
+        """The notes on invitations for this peer's record. Public invitations come first, and then those with
+        the most exchanges."""
 
     def count_round(self, notes: Iterable[ExchangeNote], partners: Mapping[PeerId, PeerRecord]) -> None:
         """Count the exchanges of one round. Those with a partner that has no record in `partners` are left out."""

@@ -153,7 +153,7 @@ class RoundClock:
         ]
 
     def _recent_starts(self, trainers: Records) -> tuple[Claims, list[float]]:
-        """Those of the trusted trainers, and those of the public ones."""
+        """When the run began according to the trusted trainers, and according to the public ones."""
         found = recent_starts(trainers.values(), now_s=self._clock.now_s())
         trusted = [(record.invitation, start_s) for record, start_s in found if record.is_trusted]
         return trusted, [start_s for record, start_s in found if not record.is_trusted]

@@ -84,7 +84,7 @@ class RunState:
         return checkpoint.parts[self.stage or 0]
 
     def with_own_part(self, records: Mapping[PeerId, PeerRecord]) -> dict[PeerId, TrainerRecord]:
-        """Those of these peers that have the same part of the model as this one."""
+        """The given peers that have the same part of the model as this one."""
         return {peer: record for peer, record in of_role(TrainerRecord, records).items() if record.stage == self.stage}
 
     @property
@@ -94,7 +94,7 @@ class RunState:
 
     @property
     def trusted_replicas(self) -> dict[PeerId, TrainerRecord]:
-        """Those of `replicas` that may vouch for weights."""
+        """The `replicas` that may vouch for weights."""
         return self.with_own_part(self.directory.trusted_trainers)
 
     @property

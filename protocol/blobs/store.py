@@ -447,7 +447,7 @@ class PartialBlob:
         self.missing = set(range(leaves.num_leaves))
         """Indices of the missing leaves."""
         self.present = 0
-        """The other leaves: bit i stands for leaf i."""
+        """The leaves that are present: bit i stands for leaf i."""
         self._budget = store.budget
         self._lock = threading.Lock()
         self._descriptor = -1

@@ -104,7 +104,7 @@ MAX_WAITING = 12
 TURN_S = 1.0
 """A turn has as many leaves as its peer receives in this time, and at least one."""
 LONE_TURN_S = 8.0
-"""The same if no other peer wants leaves. The uplink is idle between such turns."""
+"""The length of a turn if no other peer wants leaves. The uplink is idle between such turns."""
 WINDOW_LEAVES = 4
 """This many leaves may still be in the network's buffers after they were written."""
 _SPARE_LEAVES = 8

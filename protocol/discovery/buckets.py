@@ -39,7 +39,7 @@ class Bucket(NamedTuple):
         return cls(level, int.from_bytes(digest[:8]) >> (64 - level))
 
     def key(self, run: RunId, group: str = ALL_PEERS) -> str:
-        """Its key in the DHT."""
+        """The bucket's key in the DHT."""
         return f"{run}/{group}/{self.level}/{self.number}"
 
 

@@ -243,12 +243,12 @@ class Directory:
 
     @property
     def trainers(self) -> dict[PeerId, TrainerRecord]:
-        """Those of `peers` that are training now."""
+        """The `peers` that are training now."""
         return dict(self._view.trainers)
 
     @property
     def trusted_trainers(self) -> dict[PeerId, TrainerRecord]:
-        """Those of `trainers` that may vouch for snapshots, the time and the final model."""
+        """The `trainers` that may vouch for snapshots, the time and the final model."""
         return dict(self._view.trusted_trainers)
 
     @property
@@ -273,12 +273,12 @@ class Directory:
 
     @property
     def machines(self) -> dict[PeerId, MachineRecord]:
-        """Those of `peers` that are machines of a pipeline."""
+        """The `peers` that are machines of a pipeline."""
         return of_role(MachineRecord, self.peers)
 
     @property
     def stage_peers(self) -> dict[PeerId, StageRecord]:
-        """Those of `peers` that have a stage, in any state."""
+        """The `peers` that have a stage, in any state."""
         return of_role(StageRecord, self.peers)
 
     @property
@@ -302,7 +302,7 @@ class Directory:
 
     @property
     def candidates(self) -> dict[PeerId, TrainerRecord]:
-        """Those of `trainers` with which this peer may average now. They have our record, and follow the same rule.
+        """The `trainers` with which this peer may average now. They have our record, and follow the same rule.
 
         They are in our bucket or in the visited one. That also holds for surveyors, or all peers would propose to them at once.
         """

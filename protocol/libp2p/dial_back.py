@@ -26,7 +26,7 @@ async def accepts_connections(origin: str, ports: Sequence[int]) -> bool:
 
 
 async def answering(paths: Sequence[str], *, timeout_s: float = PING_S) -> list[str]:
-    """Those of `paths` at which a libp2p host answers. They must be well formed, without a peer id or a relay."""
+    """The `paths` at which a libp2p host answers. They must be well formed, without a peer id or a relay."""
     answers = await asyncio.gather(
         *(_greets(path.split("/")[2], int(path.split("/")[4]), timeout_s=timeout_s) for path in paths)
     )

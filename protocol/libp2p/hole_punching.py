@@ -316,7 +316,7 @@ class HolePunching:
             return await self.punch(stream, peer, paths, listen=listen)
 
     async def _probe(self, peer: PeerId, paths: list[str]) -> list[str]:
-        """Those of a peer's paths that accept a plain connection."""
+        """The peer's paths that accept a plain connection."""
         return await answering(self._permitted(paths), timeout_s=_QUICK_PROBE_S if self._is_awaited(peer) else PING_S)
 
     def _permitted(self, paths: list[str]) -> list[str]:

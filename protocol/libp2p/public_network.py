@@ -60,7 +60,7 @@ _IDENTIFY = "/ipfs/id/1.0.0"
 _PING = "/ipfs/ping/1.0.0"
 _PING_BYTES = 32
 _IP4, _IP6, _TCP = b"\x04", b"\x29", b"\x06"
-"""Their codes in a binary multiaddress."""
+"""The codes of IPv4, IPv6 and TCP in a binary multiaddress."""
 
 Nodes = dict[PeerId, list[str]]
 """The addresses of public nodes, without their peer ids."""

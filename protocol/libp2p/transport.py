@@ -111,7 +111,7 @@ class Libp2pTransport(Transport):
         """Addresses from the records of peers, without the peer id. The peers dialled or updated last are at the
         end."""
         self._relay_server: dict[PeerId, list[str]] = {}
-        """Its addresses are not in `_known`, because it is not part of the DHT."""
+        """The relay server's addresses are not in `_known`, because it is not part of the DHT."""
         self._initial: dict[PeerId, list[str]] = {}
         for address in config.initial_peers:
             path, peer = split_address(address)
@@ -280,7 +280,7 @@ class Libp2pTransport(Transport):
         return "relay" if self._relay.is_on and await can_relay_to(self.daemon, stream.peer) else "none"
 
     def _permitted(self, peer: PeerId, addresses: list[str]) -> dict[str, str]:
-        """Those addresses from another node that belong to `peer` and may be dialled, each with its path."""
+        """The addresses from another node that belong to `peer` and may be dialled, each with its path."""
         paths: dict[str, str] = {}
         for address in addresses[:_MAX_ADDRESSES_PER_PEER]:
             try:

@@ -54,7 +54,7 @@ class LengthChange(Message):
     total_epochs: Annotated[float, Field(ge=0.0, le=MAX_TOTAL_EPOCHS)] = 0.0
     num_steps: Round
     done_fraction: Annotated[float, Field(ge=0.0, le=1.0)]
-    """Of the new length."""
+    """The fraction of the new length that was done."""
     lr_scale: Annotated[float, Field(ge=0.0, le=1.0)]
     """What the decay had left of the peak learning rate."""
     worth: TokenWorth | None = None

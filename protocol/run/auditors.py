@@ -23,7 +23,7 @@ class Auditors:
 
     @property
     def max_audits_per_s(self) -> float:
-        """Of all auditors, with their largest budgets."""
+        """The audits per second of all auditors, with their largest budgets."""
         return sum(1.0 / note.min_audit_s for note in self.notes.values())
 
     @property
@@ -33,13 +33,13 @@ class Auditors:
 
     @property
     def wait_s(self) -> float:
-        """The time to audit all of them, and at least one, with the present budgets; infinite without auditors."""
+        """The time to audit all waiting peers, and at least one, with the present budgets; infinite without auditors."""
         audits_per_s = sum(1.0 / note.audit_s for note in self.notes.values())
         return max(self.num_waiting, 1) / audits_per_s if self.notes else math.inf
 
     @property
     def min_wait_s(self) -> float:
-        """The same with the largest budgets, which a queue of honest peers soon earns."""
+        """Like `wait_s`, with the largest budgets, which a queue of honest peers soon earns."""
         return max(self.num_waiting, 1) / self.max_audits_per_s if self.notes else math.inf
 
     def share_of(self, auditor: str) -> float:

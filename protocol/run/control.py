@@ -53,7 +53,7 @@ class Approved(Message):
 
     @property
     def ledger(self) -> LedgerState:
-        """That of the first stage, which reads the data."""
+        """The ledger of the first stage, which reads the data."""
         return self.parts[0].ledger
 
     def with_ledger(self, **changes: object) -> Self:
@@ -171,7 +171,7 @@ def _revocations_content(run: str, revoked: list[str]) -> bytes:
 
 
 def revocations_in(signed_control: bytes) -> SignedRevocations | None:
-    """That part of a signed control record; None if there is no record."""
+    """The revocations in a signed control record; None if there is no record."""
     try:
         return decode_message(signed_control[SIGNATURE_BYTES:], SignedRevocations)
     except ProtocolError:

@@ -100,7 +100,7 @@ class DataPlan(Message):
 
     @property
     def weights(self) -> list[int]:
-        """Those of the newest mixture."""
+        """The weights of the sources in the newest mixture."""
         return self.mixtures[-1].weights if self.mixtures else [1]
 
     def epoch_units(self, units: WorkUnits) -> int:

@@ -78,7 +78,7 @@ class Certificate(_Signed):
 
     invitation: Invitation
     signature: Signature
-    """Of the machine's id, by the invitation's key."""
+    """The signature of the machine's id, made with the invitation's key."""
     delegation: Delegation | None = None
     """Only a stage peer has one. Any other peer has the id of its machine."""
 
@@ -144,7 +144,7 @@ def is_genuine(certificate: Certificate, *, peer: str, organiser: str) -> bool:
 
 @functools.lru_cache(maxsize=2048)
 def intern_certificate(certificate: Certificate) -> Certificate:
-    """The same object for equal certificates, so that `Membership` recognises one without comparing its fields."""
+    """Returns one object for all equal certificates, so that `Membership` recognises one without comparing its fields."""
     return certificate
 
 

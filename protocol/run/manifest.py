@@ -439,9 +439,9 @@ class PretrainedSpec(Section):
     """The pretrained model that the weights come from."""
 
     name: str = Field(default="", pattern=f"^({HUB_NAME})?$")
-    """Its name on the Hugging Face Hub; empty if it came from a folder."""
+    """The model's name on the Hugging Face Hub; empty if it came from a folder."""
     revision: str = Field(default="", pattern=r"^([0-9a-f]{40})?$")
-    """Its commit on the Hub; empty if it came from a folder."""
+    """The model's commit on the Hub; empty if it came from a folder."""
     ancestor: str = Field(default="", pattern=f"^({HUB_NAME})?$")
     """For a model from a folder, the model on the Hub that its card names as its base; empty if there is none."""
     dtype: Dtype

@@ -65,7 +65,7 @@ class ModelVersion:
         return self.num_units, self.num_microbatches, self.num_steps, self.is_final, self.round
 
     def with_loss(self, loss: float | None, *, noise: float = 0.0) -> Self:
-        """The same version after a measurement."""
+        """A copy of this version with a measured loss."""
         return replace(self, loss=loss, noise=noise)
 
 

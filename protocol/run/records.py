@@ -41,7 +41,7 @@ MAX_MARKS = 2 * BLOCK_UNITS
 MAX_LEASE_RANGES = 4
 MAX_TRUSTED_LEASES = 48
 MAX_PUBLIC_LEASES = 8
-"""These two hold for one bucket. A public lease is listed only until its peer has read it."""
+"""The most public leases in one bucket. A public lease is listed only until its peer has read it."""
 MAX_COMMITTED_LEASES = 2
 MAX_LINKS = 24
 """Maximum number of network links in a record. A record with long addresses has room for fewer."""
@@ -57,7 +57,7 @@ PATH_ID_CHARS = 4
 MAX_VERDICTS = 4
 MAX_CENSUS_VERDICTS = 48
 MAX_LEVEL = 6
-"""Of the directory. It has room for as many peers as a node remembers."""
+"""The directory's highest level. That has room for as many peers as a node remembers."""
 MAX_REJECTED = 4
 MAX_LOCAL_LOSSES = 24
 MAX_LAGGING_SITES = 8
@@ -101,7 +101,7 @@ class LedgerState(Message, ser_json_bytes="hex", val_json_bytes="hex"):
     is_final: bool = False
     """Whether the training of these weights has ended with the run."""
     num_length_changes: Round = 0
-    """That of the control record. `last_round` and `is_final` hold only for this length."""
+    """The control record's number of length changes. `last_round` and `is_final` hold only for this length."""
 
     def with_steps_of(self, other: "LedgerState") -> Self:
         """The stages of a model share their work units, but each has its own steps and their micro-batches."""
@@ -237,7 +237,7 @@ class Commitment(Message):
     plan: Hash | None = None
     """The data plan of that order; None for the data of the manifest."""
     leases: list[PlacedLease] = Field(default=[], max_length=MAX_COMMITTED_LEASES)
-    """Those that have some of these places, oldest first."""
+    """The leases that have some of these places, oldest first."""
     total_tokens: Count = 0
     """All that the peer has trained in this run, up to `end`."""
     proof: Hash
@@ -385,9 +385,9 @@ class MachineNote(Message):
     """What a machine offers to a run with stages."""
 
     memory: StageMemory
-    """With all optimizations."""
+    """The machine's memory, and what stages need there with all memory optimizations."""
     flops: Annotated[float, Field(ge=1.0, le=1e18)]
-    """Its measured operations per second."""
+    """The machine's measured operations per second."""
     efficiency: Annotated[float, Field(ge=MIN_EFFICIENCY, le=1 / MIN_EFFICIENCY)] = 1.0
     """The speed of its real passes, divided by that in its first trial."""
     microbatch_s: Seconds = 0.0
@@ -444,7 +444,7 @@ class PeerRecord(RoleTag):
     name: Annotated[str, Field(max_length=32)] = ""
     """Chosen by the owner. Show it as plain text only."""
     version: Annotated[str, Field(max_length=32)] = ""
-    """Of llm-node. Show it only through `checked_version`."""
+    """The peer's version of llm-node. Show it only through `checked_version`."""
     addresses: list[Annotated[str, Field(max_length=256)]] = Field(default=[], max_length=8)
     """Where the peer says it can be dialled. Unchecked; see `Transport.learn`."""
     pause_reason: PauseReason | None = None
@@ -501,12 +501,12 @@ class CensusRecord(PeerRecord):
     levels: Levels = Levels()
     count: SwarmCount = SwarmCount()
     num_trusted: Round = 0
-    """Of the other trainers."""
+    """The number of trusted trainers, without the author of the census."""
     ledger: LedgerState = LedgerState()
-    """That of the swarm."""
+    """The ledger of the swarm."""
     leases: Leases = Leases()
     verdicts: list[VerdictList] = Field(default=[], max_length=MAX_CENSUS_VERDICTS)
-    """On the peers of this bucket."""
+    """The verdicts on the peers of this bucket."""
 
 
 class WeightsRecord(PeerRecord):
@@ -514,7 +514,7 @@ class WeightsRecord(PeerRecord):
 
     round: Round = 0
     ledger: LedgerState | None = None
-    """That of this peer's weights. Only trusted nodes publish one."""
+    """The ledger of this peer's weights. Only trusted nodes publish one."""
     auditor: AuditorNote | None = None
     wants_state: bool = False
     """This peer has no model to start from, and asks other peers to publish a snapshot now."""
@@ -595,9 +595,9 @@ class FullModelRecord(TrainerRecord):
     """The size that a trusted peer's lease should have; for a public peer, that of its next lease once it needs one."""
     local_losses: LocalLosses | None = None
     site: SiteNote | None = None
-    """Both only in a run on local data."""
+    """`local_losses` and `site` exist only in a run on local data."""
     batches_hash: Annotated[int, Field(ge=0, lt=1 << 32)] = 0
-    """Of the first batches of this peer's script; 0 if unknown. Peers with the same hash train the same batches."""
+    """The hash of the first batches of this peer's script; 0 if unknown. Peers with the same hash train the same batches."""
 
 
 class StageRecord(TrainerRecord):
@@ -610,9 +610,9 @@ class StageRecord(TrainerRecord):
     forward_s: Seconds = 0.0
     """Time of this stage's forward pass for one micro-batch; 0 if not measured yet."""
     backward_s: Seconds = 0.0
-    """The same for the backward pass."""
+    """Time of this stage's backward pass for one micro-batch; 0 if not measured yet."""
     loss_s: Seconds = 0.0
-    """The same for the output head and the loss, at stage 0."""
+    """Time of the output head and the loss for one micro-batch, at stage 0."""
     paths: list[PathNote] = Field(default=[], max_length=MAX_PATHS)
     """At stage 0, the peers that the last finished micro-batches have visited. Only the status page uses them."""
 

@@ -34,7 +34,7 @@ class RunTime:
     position: float
     """The time in rounds: 2.5 is the middle of round 2. It goes on while the peers agree on the final model."""
     elapsed_s: float
-    """The same in seconds."""
+    """The run's time in seconds."""
     is_running: bool
     """False under rule 3."""
     has_trainers: bool

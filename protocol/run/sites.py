@@ -26,7 +26,8 @@ MIN_AVERAGES = 20
 MIN_RELATIVE_PACE = 0.5
 """A site that is ahead keeps at least this fraction of the pace of the site with the fewest epochs."""
 MIN_PACE_WITH_NOISE = 0.01
-"""The same with `--noise`. Such a site may not exceed its epochs, so it spreads them over the rest of the run."""
+"""The lowest relative pace of a site with `--noise`. Such a site may not exceed its epochs, so it spreads them
+over the rest of the run."""
 MAX_LEAD_FRACTION = 1 / 8
 """A site may get ahead of an absent one by this fraction of the run. So sites that never meet can take turns."""
 NOTABLE_SLOWDOWN = 1.5

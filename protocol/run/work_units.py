@@ -62,7 +62,7 @@ class WorkUnits:
         return cls(num_shards=num_shards, num_parts=num_parts, mean_tokens=epoch_tokens / num_per_epoch, total=total)
 
     def with_length(self, total_tokens: int) -> Self:
-        """The same work units and blocks, in a run of another length."""
+        """A copy with equal work units and blocks, for a run of another length."""
         return replace(self, total=math.ceil(total_tokens / self.mean_tokens * (1 - 1e-12)))
 
     def with_epochs(self, total_epochs: float) -> Self:

@@ -144,7 +144,7 @@ class StreamOwner(Protocol):
 
     traffic: Traffic
     streams: dict[MemoryStream, None]
-    """Its open streams. A stream adds and removes itself."""
+    """The transport's open streams. A stream adds and removes itself."""
 
 
 class MemoryStream(Stream):

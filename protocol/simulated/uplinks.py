@@ -22,7 +22,7 @@ class Uplink:
 
     def __init__(self, bytes_per_s: float) -> None:
         self.sent_bytes = Counter[str]()
-        """By the kind of traffic."""
+        """The bytes sent, by the kind of traffic."""
         self._bytes_per_s = bytes_per_s
         self._loop = asyncio.get_running_loop()
         self._booked_until_s = 0.0

@@ -228,7 +228,7 @@ class ReplicatedDht(Dht):
         return reply
 
     def _new_expiry_s(self, ttl_s: float) -> float:
-        """Of two records that are stored within one tick of the clock, the second must expire later."""
+        """If two records are stored within one tick of the clock, the second must expire later."""
         expiry_s = self.unix_time() + ttl_s
         if 0.0 <= self._last_expiry_s - expiry_s < 0.001:
             expiry_s = math.nextafter(self._last_expiry_s, math.inf)

@@ -16,7 +16,7 @@ MAX_BYTES_PER_S = 250_000.0
 """For all public peers together: 2 Mbit/s."""
 _UNVERIFIED_FRACTION = 3 / 4
 _INVITATION_FRACTION = 1 / 2
-"""For the unverified peers of one invitation."""
+"""The part of the budget for the unverified peers of one invitation."""
 _PEER_FRACTION = 1 / 8
 BURST_S = QUICK_REPLY_S
 """The bytes of this much time may be sent at once."""

@@ -24,7 +24,7 @@ _UNVERIFIED_FRACTION = 5 / 8
 _INVITATION_FRACTION = 1 / 4
 """For the unverified peers of one public invitation."""
 _PEER_FRACTION = 1 / 16
-"""For one verified peer."""
+"""The part of the storage for one verified peer."""
 
 
 @dataclass(slots=True)

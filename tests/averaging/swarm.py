@@ -27,7 +27,7 @@ ROUND = 5
 
 
 def identities(num_peers: int) -> list[Identity]:
-    """The same keys in every test run."""
+    """Keys that are equal in every test run."""
     return [Identity.generate(hashlib.sha256(b"peer %d" % number).digest()) for number in range(num_peers)]
 
 

@@ -142,6 +142,7 @@ class TestSeveralPartners:
                 num_met += frozenset({0, 1}) in pairs
         assert num_met >= least
 
+    @pytest.mark.slow_after(4)
     @pytest.mark.parametrize("num_slices", [1, 2, 3, 4])
     @pytest.mark.parametrize(("partners", "payloads_per_round"), [(1, 9.0), (2, 1.5), (2, 0.7), (4, 0.3)])
     @virtual

@@ -38,8 +38,6 @@ from tests.benchmarks.results import Figures, Results
 from tests.model.formats.real_models import download
 
 FOLDER = ROOT / "build" / "delivery"
-CI_LLAMA_CPP = "~/.cache/llm-node-ci/llama.cpp/bin"
-"""Where .ci/run installs it."""
 SCENARIOS = *SITES_ROWS, "shifts"
 """The rows that have commands and checks of their own."""
 
@@ -91,10 +89,9 @@ def main() -> None:
         cases = select_cases(arguments.cases, seed=arguments.seed)
     except ValueError as error:
         parser.error(f"--cases: {error}")
-    os.environ["PATH"] += os.pathsep + os.path.expanduser(CI_LLAMA_CPP)
     os.environ.update(OMP_NUM_THREADS="1", HF_HUB_DISABLE_PROGRESS_BARS="1", HF_HUB_DISABLE_TELEMETRY="1")
     if not shutil.which("llama-server"):
-        parser.error("llama-server is not on PATH; .ci/run shows how to install llama.cpp from conda-forge")
+        parser.error("llama-server is not on PATH; run .ci/install-programs, and then `make bench NAMES=delivery`")
     sites = {name: row for name, row in SITES_ROWS.items() if name in arguments.cases}
     bases = {name: (case.model, case.num_layers) for name, case in cases.items()}
     bases |= {name: (row.model, NUM_LAYERS) for name, row in sites.items()}

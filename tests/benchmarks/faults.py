@@ -55,6 +55,8 @@ def main() -> None:
         results = Results("faults", parser, arguments, published=[f"--first-seed={PUBLISHED_SEED}"])
         results.measure({row: partial(measure, pool, arguments)})
         finish(results[row], arguments)
+        if results[row].get("failures"):
+            raise SystemExit("Some seeds have failed; --replay SEED shows a trace, and --shrink SEED a shorter story")
 
 
 def played_seeds(

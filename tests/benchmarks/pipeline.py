@@ -72,7 +72,7 @@ MEASURED_S = 60.0
 BEFORE_RESTART_S = 90.0
 LATE_S = 60.0
 """Less than the training before the restart, since a takeover is right once waiting has cost more than that."""
-HANDOVER_S = 240.0
+STAGE_MOVE_S = 240.0
 TRAINING_S = 600.0
 
 
@@ -115,7 +115,7 @@ def wait_for_placement(group: MachineGroup, num_stages: int) -> dict[str, list[i
         return placement if all(placement.values()) and held == [*range(num_stages)] else None
 
     group.wait_for("the first step", group.steps, limit_s=STARTING_S)
-    return group.wait_for("stages on all machines", settled, limit_s=HANDOVER_S)
+    return group.wait_for("stages on all machines", settled, limit_s=STAGE_MOVE_S)
 
 
 def final_model(group: MachineGroup, data: Path) -> Figures:
@@ -195,7 +195,7 @@ def takeover(folders: RowFolders) -> Figures:
                 if event["returned"] and event["t"] - event["seconds"] > killed_s
             ]
 
-        first = group.wait_for("the next step", later_iterations, limit_s=HANDOVER_S)[0]
+        first = group.wait_for("the next step", later_iterations, limit_s=STAGE_MOVE_S)[0]
         loaded = [*group.events("resumed"), *group.events("stage_rebuilt")]
         sources = {event["stage"]: event for event in loaded if event["t"] > killed_s}
         return {
@@ -364,7 +364,7 @@ def _cpu_s(group: MachineGroup) -> float:
 
 
 def two_stages(folders: RowFolders) -> Figures:
-    """No machine has a memory limit, so the organiser begins with both stages. The measurement begins after the handover.
+    """No machine has a memory limit, so the organiser begins with both stages. The measurement begins after one has moved.
 
     `cpu_over_single` compares the CPU time per token, of all processes. `stolen_fraction` is the part of both cores that the
     host of a virtual machine has withheld meanwhile.

@@ -1,7 +1,7 @@
 """Stores the results of the benchmarks in docs/results, from where `make figures` publishes them.
 
 A benchmark has named rows. Each row is written as soon as it is measured, with its `source`: the
-command, the commit, the machine, the date and the fingerprint (fingerprint.py).
+command, the commit, the machine and the date.
 """
 
 import argparse
@@ -19,7 +19,6 @@ from pathlib import Path
 from typing import Any
 
 from tests import ROOT
-from tests.benchmarks.fingerprint import Fingerprints
 
 Figures = dict[str, Any]
 Rows = dict[str, Figures]
@@ -58,7 +57,6 @@ class Results(Mapping[str, Figures]):
             "machine": _machine(),
             "date": datetime.now(UTC).date().isoformat(),
         }
-        self._fingerprints = Fingerprints(ROOT, benchmark)
 
     def __getitem__(self, row: str) -> Figures:
         return {name: value for name, value in self._comparable_rows()[row].items() if name != "source"}
@@ -70,12 +68,14 @@ class Results(Mapping[str, Figures]):
         return len(self._comparable_rows())
 
     def missing(self, rows: Iterable[str]) -> list[str]:
-        """Those of the rows that must be measured: all of them, unless `--resume` was given."""
-        return [row for row in rows if not (self._resumes and row in self)]
+        """The rows that must be measured. `--resume` leaves out the rows that were measured at this commit."""
+        stored = self._comparable_rows() if self._resumes else {}
+        done = {row for row, figures in stored.items() if figures["source"]["commit"] == self._source["commit"]}
+        return [row for row in rows if row not in done]
 
     def store(self, row: str, figures: Figures) -> None:
         """Write and print a row that has just been measured."""
-        self._write(row, figures | {"source": self._source | {"fingerprint": self._fingerprints.of(row)}})
+        self._write(row, figures | {"source": self._source})
         print(f"{row}: {json.dumps(figures)}", flush=True)
 
     def derive(self, row: str, figures: Figures) -> None:
@@ -108,11 +108,8 @@ class Results(Mapping[str, Figures]):
             future.result()
 
     def _comparable_rows(self) -> Rows:
-        return {
-            row: figures
-            for row, figures in self._read().items()
-            if figures["source"]["command"] == self._source["command"] and self._fingerprints.is_current(row, figures)
-        }
+        command = self._source["command"]
+        return {row: figures for row, figures in self._read().items() if figures["source"]["command"] == command}
 
     def _read(self) -> Rows:
         return json.loads(self._path.read_text()) if self._path.exists() else {}
@@ -141,7 +138,7 @@ def workload_options(parser: argparse.ArgumentParser, arguments: argparse.Namesp
 
 
 def _commit() -> str:
-    """With "+changes" if the code differs from it. Documents and results do not count."""
+    """The current commit, with "+changes" if the code differs from it. Documents and results do not count."""
 
     def git(*arguments: str) -> str:
         return subprocess.check_output(["git", *arguments], cwd=ROOT, text=True, stderr=subprocess.DEVNULL).strip()

@@ -63,7 +63,7 @@ SHARED_BY_LARGE = {
     "rms_norm_eps": 1e-5,
 }
 FREE_HOST_BYTES = 13 << 30
-"""Of a machine with 16 GiB."""
+"""The free RAM of a machine with 16 GiB."""
 
 
 @dataclass(frozen=True)

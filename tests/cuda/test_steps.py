@@ -37,7 +37,7 @@ CASES = {
     RTX_3060: [Case("70b", "bf16", lora_bits=4)],
 }
 MIN_RATIO = 0.97
-"""Of the estimate to the peak. The peer adds a margin of a tenth, most of which fragmentation needs."""
+"""The lowest ratio of the estimate to the peak. The peer adds a margin of a tenth, most of which fragmentation needs."""
 MAX_RATIO = 1.4
 """Only without compiling. Compiled layers keep less, but the estimate must also hold if compiling fails."""
 

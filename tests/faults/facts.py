@@ -98,7 +98,7 @@ class TrueHistory:
     def __init__(self) -> None:
         self.lives: list[Life] = []
         self.stage_peers: list[StagePeer] = []
-        """Also those that their machines have stopped."""
+        """All stage peers, including those that their machines have stopped."""
         self.saved_losses: list[HeldLoss] = []
         """The losses of weights that have reached a disk which still exists."""
         self.approved: list[Weights] = []
@@ -111,7 +111,7 @@ class TrueHistory:
         self.steps: list[TakenStep] = []
         self.last_steps: dict[TrainingState, TakenStep] = {}
         self._steps: dict[TrainingState, Steps] = {}
-        """Those in the present weights of each learner."""
+        """The steps in the present weights of each learner."""
         self._stored: list[tuple[list[str], Tensor, Steps]] = []
         self._sent: list[tuple[PeerId, int, Steps]] = []
         """All updates in the order of packing. One that found no partner may be exchanged in a later round."""
@@ -130,7 +130,7 @@ class TrueHistory:
         return found
 
     def steps_of(self, state: TrainingState) -> Steps:
-        """Those in the present weights of a learner."""
+        """The steps in the present weights of a learner."""
         return self._steps[state]
 
     def tokens_of(self, steps: Steps) -> int:

@@ -21,11 +21,11 @@ BUCKETS_EVERY = 8
 FIXED_LENGTH_EVERY = 3
 """One in this many seeds keeps its length. In the others, a language model's length in steps may double."""
 EVENTS = ("snapshot_published", "approved", "approved")
-END_EVENTS = ("length_reached", "final_averaging", "handing_over", "finished")
+END_EVENTS = ("length_reached", "final_averaging", "submitting", "finished")
 
 
 def story_of(seed: int, *, kind: RunKind | None = None) -> Story:
-    """The same arguments always give the same story. By default, the seed also chooses the kind of run."""
+    """A random story, which depends only on the arguments. By default, the seed also chooses the kind of run."""
     story = _Author(random.Random(seed), kind, has_tiny_buckets=seed % BUCKETS_EVERY == BUCKETS_EVERY - 1).write()
     run = story.run
     if seed % FIXED_LENGTH_EVERY and run.unit == "steps" and run.kind != "scripts":

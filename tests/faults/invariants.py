@@ -30,9 +30,11 @@ from tests.faults.world import StoryWorld
 LOSS_NOISE = 0.2
 """In nats. On the 160 held-out tokens of these runs, the bootstrap node itself takes a rise of 0.17 for noise."""
 TRAINED_FRACTION = 0.9
-"""Of a length in tokens. Besides, each learner may drop the step that is in progress when it stops."""
+"""The part of a length in tokens that must be trained. Besides, each learner may drop the step that is in
+progress when it stops."""
 TIME_FRACTION = 0.5
-"""Of a length in seconds. The run's clock goes on for a while after the last peer has vanished."""
+"""The part of a length in seconds that must be trained. The run's clock goes on for a while after the last peer
+has vanished."""
 SETTLE_S = 30.0
 """This long after the last fault, nodes must have found each other again."""
 
@@ -76,7 +78,7 @@ class Referee(logging.Handler):
             self._report("tells/missed_end", f"{life.name} says that the organiser has a final model")
         if life.summary.finished and (weights := _weights_of(*life.trainers)):
             self._judge_length(life.name, weights, control=life.peer.session.run.facts.control)
-            self._judge_hand_over(life, weights, is_claimed="The organiser has not confirmed this model" not in words)
+            self._judge_submission(life, weights, is_claimed="The organiser has not confirmed this model" not in words)
             for trainer in life.trainers:
                 self._judge_own_model(life, trainer)
 
@@ -136,19 +138,19 @@ class Referee(logging.Handler):
         elif not min(tokens):
             self._report("trains/nothing", f"the model of {name}, or a stage of it, is untrained")
 
-    def _judge_hand_over(self, life: Life, weights: Weights, *, is_claimed: bool) -> None:
+    def _judge_submission(self, life: Life, weights: Weights, *, is_claimed: bool) -> None:
         world = self._world
         assert life.summary is not None
         was_approved = any(are_same(weights, model) for model in self._history.approved)
         if is_claimed and not (was_approved or life.summary.divergence):
-            self._report("tells/handed_over", f"{life.name} does not say that the organiser lacks its model")
+            self._report("tells/submitted", f"{life.name} does not say that the organiser lacks its model")
         is_calm = world.calm_since_s is not None and world.loop.true_s >= world.calm_since_s + SETTLE_S
         if (is_calm or life.began_s >= (world.calm_since_s or float("inf"))) and ORGANISER_NAME in world.running:
             model = world.organisers_model() if has_ended(world.control) else None
             if model is None or not are_same(weights, model):
                 self._report("ends/two_models", f"{life.name} leaves with a model that the organiser does not have")
             elif not is_claimed:
-                self._report("tells/not_handed_over", f"{life.name} says that the organiser lacks its model")
+                self._report("tells/not_submitted", f"{life.name} says that the organiser lacks its model")
 
     def _judge_own_model(self, life: Life, trainer: Participant) -> None:
         """Check what `export` would write, and the event `finished`."""

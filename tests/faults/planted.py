@@ -46,7 +46,7 @@ def _data_counts_without_weights() -> None:
     patch(TrainingPhase, "run", run_phase)
 
 
-def _hand_over_assumed() -> None:
+def _submission_assumed() -> None:
     """A peer says that the organiser has its model as soon as the run has any approved checkpoint."""
 
     def outcome(original: Callable[..., Any], ending: Ending) -> Any:
@@ -91,7 +91,7 @@ def _leaving_without_hand_over() -> None:
 PLANTED: dict[str, Callable[[], None]] = {
     "weights_by_round": _weights_by_round,
     "data_counts_without_weights": _data_counts_without_weights,
-    "hand_over_assumed": _hand_over_assumed,
+    "submission_assumed": _submission_assumed,
     "adopted_model_not_saved": _adopted_model_not_saved,
     "no_approval_after_rollback": _no_approval_after_rollback,
     "takeover_without_waiting": _takeover_without_waiting,

@@ -65,7 +65,7 @@ class Played:
     trace: list[str] = field(default_factory=list)
     farewells: list[Farewell] = field(default_factory=list)
     final_loss: float | None = None
-    """That of the model which the organiser would export."""
+    """The loss of the model which the organiser would export."""
     calm_since_s: float = 0.0
     virtual_s: float = 0.0
     cpu_s: float = 0.0

@@ -23,19 +23,19 @@ def farewells(played: Played, name: str) -> list[Farewell]:
     return [farewell for farewell in played.farewells if farewell.name == name]
 
 
-def assert_handed_over(played: Played, farewell: Farewell) -> None:
+def assert_submitted(played: Played, farewell: Farewell) -> None:
     assert "The run is complete" in farewell.words
     assert LACKS_MODEL not in farewell.words
     assert played.final_loss == pytest.approx(farewell.loss, abs=1e-3)
 
 
 @pytest.mark.parametrize("name", ["friend_returns", "organiser_sleeps_near_the_end"])
-def test_a_friend_finishes_without_the_organiser_and_hands_the_model_over_later(pool: Players, name: str) -> None:
+def test_a_friend_finishes_without_the_organiser_and_submits_the_model_later(pool: Players, name: str) -> None:
     played = play(pool, STORIES / f"{name}.json")
     alone, back = farewells(played, "b")
     assert "The run is complete" in alone.words
     assert LACKS_MODEL in alone.words
-    assert_handed_over(played, back)
+    assert_submitted(played, back)
     assert back.ended_s - back.began_s < 30.0
     assert played.final_loss is not None
     assert alone.loss is not None
@@ -45,22 +45,22 @@ def test_a_friend_finishes_without_the_organiser_and_hands_the_model_over_later(
 def test_a_peer_gives_the_final_model_back_to_an_organiser_that_has_lost_its_home(pool: Players) -> None:
     played = play(pool, STORIES / "home_lost_after_the_end.json")
     first, back = farewells(played, "a")
-    assert_handed_over(played, first)
-    assert_handed_over(played, back)
+    assert_submitted(played, first)
+    assert_submitted(played, back)
     assert back.ended_s - back.began_s < 30.0
 
 
 def test_the_run_ends_soon_after_a_full_disk_is_freed(pool: Players) -> None:
     played = play(pool, STORIES / "disk_full_at_the_end.json")
     (farewell,) = farewells(played, "a")
-    assert_handed_over(played, farewell)
+    assert_submitted(played, farewell)
     assert 0.0 < farewell.ended_s - played.calm_since_s < 30.0
 
 
 def test_the_run_ends_soon_after_a_slow_uplink_recovers(pool: Players) -> None:
     played = play(pool, STORIES / "slow_uplink_at_the_end.json")
     (farewell,) = farewells(played, "a")
-    assert_handed_over(played, farewell)
+    assert_submitted(played, farewell)
     assert abs(farewell.ended_s - played.calm_since_s) < 30.0
 
 

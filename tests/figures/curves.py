@@ -1,8 +1,7 @@
 """Short deterministic training runs, whose loss curves show whether a change of the code has changed learning.
 
 Real peers train a tiny model in virtual time. The sum of their learning rates is stored with the losses, because in so
-short a run, a limit on the rate hardly changes the loss. tests/benchmarks/fingerprint.py says which results depend on
-which curve.
+short a run, a limit on the rate hardly changes the loss.
 """
 
 import asyncio
@@ -37,9 +36,9 @@ from protocol.run.signed_manifest import SignedManifest
 from protocol.run.sync_methods import OUTER_METHODS
 from protocol.simulated.virtual_time import run_virtual
 from tests import repeatable
-from tests.benchmarks.fingerprint import LossCurve
 from tests.faults.playing import WORKER_ENVIRONMENT
 from tests.faults.shortcuts import save_cpu_time
+from tests.figures.pages import LossCurve
 from tests.model.shapes import spelled
 from tests.node.runs import Run
 from tests.node.virtual_swarm import VirtualSwarm

@@ -1,26 +1,30 @@
 """Fills the Jinja templates in docs/templates with the results in docs/results.
 
 A template sees each benchmark by its name, as in `{{ clock.scratch_two.speedup | fixed(2) }}`. It also has
-`source("clock")`, which says how and where that was measured, and `outdated`, its benchmarks that have outdated rows.
+`source("attack", "audit_*")`, which names the commit, the date and the machine of these rows, or of all rows.
+`commits` is its short form. The README sees only the rows that a release repeats.
 `law_points` and `averages_per_speedup` describe the scaling law.
 """
 
 import difflib
+import fnmatch
 import json
 import math
-from collections.abc import Mapping
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import TypedDict
 
 import jinja2
-import jinja2.meta
 
 from averaging.scaling_law import AVERAGES_PER_SPEEDUP
-from tests.benchmarks.fingerprint import CURVES, Fingerprints, LossCurve, stored_curves
+from tests.benchmarks.release import README_ROWS
 from tests.benchmarks.results import PUBLISHED, Rows, write_rows
 from tests.figures.law import law_points
 from tests.figures.plots import PLOTS, draw, is_drawn_from
 
 PAGES = ("README.md", "docs/benchmarks.md")
+CURVES = PUBLISHED / "curves.json"
 LOSS_TOLERANCE = 0.01
 """In nats per token. Other CPU instructions round differently; docs/log.md has the measurements."""
 STAGES_LOSS_TOLERANCE = 0.04
@@ -29,6 +33,18 @@ LR_SUM_TOLERANCE = 0.003
 """As a fraction of the sum."""
 CHECK_MARGIN = 2.0
 """The check allows this multiple of the tolerances. So a change that is just too small to be stored also passes on another CPU."""
+
+
+class LossCurve(TypedDict):
+    """The training loss in each part of a run, then the final held-out loss; and the sum of all steps' learning rates."""
+
+    losses: list[float]
+    lr_sum: float
+
+
+def stored_curves(root: Path) -> dict[str, LossCurve]:
+    curves: dict[str, LossCurve] = json.loads((root / CURVES).read_text())
+    return curves
 
 
 def publish(root: Path, *, curves: Mapping[str, LossCurve]) -> None:
@@ -47,7 +63,7 @@ def differences(root: Path, *, curves: Mapping[str, LossCurve]) -> list[str]:
     stored = stored_curves(root)
     problems = [
         f"Learning has changed: the curve `{name}` is {curve} instead of {stored.get(name)}. "
-        "If that is intended, run `make figures`, which marks the results that depend on it as outdated."
+        "If that is intended, run `make figures`. Later benchmarks must then repeat their baselines too."
         for name, curve in curves.items()
         if not _is_stored(name, curve, stored, margin=CHECK_MARGIN)
     ]
@@ -75,10 +91,6 @@ def _results(root: Path) -> dict[str, Rows]:
     return {path.stem: json.loads(path.read_text()) for path in paths if path != root / CURVES}
 
 
-def _outdated_rows(rows: Rows, fingerprints: Fingerprints) -> list[str]:
-    return [row for row, figures in rows.items() if not fingerprints.is_current(row, figures)]
-
-
 def _plots_to_draw(root: Path) -> dict[str, Rows]:
     results = _results(root)
     plots = {name: results[benchmark] for name, (benchmark, _) in PLOTS.items() if benchmark in results}
@@ -91,26 +103,43 @@ def _template(page: str) -> str:
 
 def _render(root: Path, page: str) -> str:
     results = _results(root)
+    if page == "README.md":
+        results = {name: _matching(results[name], rows) for name, rows in README_ROWS.items() if name in results}
     environment = jinja2.Environment(undefined=jinja2.StrictUndefined, trim_blocks=True, keep_trailing_newline=True)
     environment.filters["fixed"] = lambda number, digits=0: f"{+number:,.{digits}f}"
     environment.filters["percent"] = lambda fraction, digits=0: f"{100 * fraction:.{digits}f} %"
-    template = environment.parse((root / _template(page)).read_text(encoding="utf-8"))
-    outdated = {name: _outdated_rows(rows, Fingerprints(root, name)) for name, rows in results.items()}
-    used = jinja2.meta.find_undeclared_variables(template)
-    text = environment.from_string(template).render(
+    text = environment.from_string((root / _template(page)).read_text(encoding="utf-8")).render(
         results,
         law_points=law_points,
         averages_per_speedup=AVERAGES_PER_SPEEDUP,
-        outdated=[name for name, rows in outdated.items() if rows and name in used],
-        source=lambda name: _source(results[name], outdated=outdated[name]),
+        source=lambda benchmark, *patterns: _source(_matching(results[benchmark], patterns)),
+        commits=lambda benchmark, *patterns: _commits(_matching(results[benchmark], patterns)),
     )
     return f"{text}\n<!-- `make figures` generates this file from {_template(page)}. -->\n"
 
 
-def _source(rows: Rows, *, outdated: list[str]) -> str:
-    def all_of(field: str) -> str:
-        return " and ".join(sorted({row["source"][field] for row in rows.values()}))
+def _matching(rows: Rows, patterns: Sequence[str]) -> Rows:
+    """The rows whose names match a pattern; all rows without patterns."""
+    found: Rows = {}
+    for pattern in patterns or ["*"]:
+        if not (names := fnmatch.filter(rows, pattern)):
+            raise jinja2.UndefinedError(f"no stored row matches {pattern}")
+        found |= {name: rows[name] for name in names}
+    return found
 
-    which = "all rows" if len(outdated) == len(rows) else ", ".join(f"`{row}`" for row in outdated)
-    warning = f"**Outdated**, because the code has changed since: {which}. " if outdated else ""
-    return f"{warning}`{all_of('command')}` ran at commit {all_of('commit')}, on {all_of('machine')}."
+
+def _source(rows: Rows) -> str:
+    """The command and the versions of a table. Rows are named unless they have the most common version."""
+    versions: defaultdict[str, list[str]] = defaultdict(list)
+    for name, row in rows.items():
+        versions["commit {commit} ({date}), on {machine}".format(**row["source"])].append(f"`{name}`")
+    usual, *others = sorted(versions, key=lambda version: -len(versions[version]))
+    (command,) = {row["source"]["command"] for row in rows.values()}
+    exceptions = [f"{', '.join(versions[version])} ran at {version}." for version in others]
+    return "\n".join([f"`{command}` ran at {usual}.", *exceptions])
+
+
+def _commits(rows: Rows) -> str:
+    """The commits of these rows, the oldest first, and the date of the newest one."""
+    sources = sorted((row["source"]["date"], row["source"]["commit"]) for row in rows.values())
+    return f"{', '.join(dict.fromkeys(commit for _, commit in sources))} ({sources[-1][0]})"

@@ -170,6 +170,7 @@ def test_machines_survive_extreme_values(
     play(two_layers, tmp_path_factory, source)
 
 
+@pytest.mark.slow
 def test_a_pipeline_trains_beyond_the_highest_iteration_of_a_record(
     two_layers: Run, tmp_path_factory: pytest.TempPathFactory
 ) -> None:

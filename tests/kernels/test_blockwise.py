@@ -22,6 +22,7 @@ def results() -> tuple[Tensor, dict[str, Tensor]]:
     return frozen_in(VALUES, 4).dequantize(torch.float32), Moments(CPU, bits=32).convert(state)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("fault", ["missing", "dequantize_4bit", "quantize_blockwise", "dequantize_blockwise"])
 @pytest.mark.expects_warning("bitsandbytes fails on cpu")
 def test_a_faulty_kernel_changes_no_result_and_gets_one_warning(

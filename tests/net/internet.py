@@ -47,7 +47,7 @@ class Internet:
     def __init__(self, kinds: Sequence[HostKind]) -> None:
         self._kinds = kinds
         self._last_bytes: list[int] = []
-        """Of each host's public IPv4 address."""
+        """The last byte of each host's public IPv4 address."""
         self._core = f"llm-{os.getpid()}-internet{next(self._numbers)}"
         self._cleanup = ExitStack()
 

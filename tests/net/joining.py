@@ -53,7 +53,7 @@ class Command:
 
     @property
     def output(self) -> str:
-        """Its standard output so far, and then its standard error."""
+        """The command's standard output so far, and then its standard error."""
         return "".join(self._lines) + (self._errors.read_text() if self._errors.exists() else "")
 
     def read_until(self, pattern: str) -> str:

@@ -14,6 +14,7 @@ from tests.model.formats.llama_cpp import needs_llama_cpp
 from tests.waiting import eventually_blocking
 
 
+@pytest.mark.slow
 def test_the_cases_have_all_valid_pairs_and_no_others() -> None:
     factors = [*FACTORS.values(), ("merged", "adapter", "gguf")]
     invalid = [*INVALID_PAIRS, {"scratch", "adapter"}, {"all", "adapter"}]
@@ -34,8 +35,9 @@ def test_a_timeout_shows_the_last_lines_of_all_nodes(tmp_path: Path) -> None:
 
 
 @pytest.fixture(scope="module")
-def bases(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return tmp_path_factory.mktemp("bases")
+def base(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """One base for all cases, because training it takes as long as a case. Those with `little` need three layers."""
+    return small_base("decoder", tmp_path_factory.mktemp("base"), num_layers=3)
 
 
 @pytest.mark.net
@@ -44,7 +46,6 @@ def bases(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.mark.parametrize(
     "case", [ROWS["rounding"], *map(DeliveryCase.parse, ["4bit,memorized,little", "all,little", "local"])], ids=str
 )
-def test_each_export_is_the_trained_model(case: DeliveryCase, bases: Path, tmp_path: Path) -> None:
-    base = small_base(case.model, bases, num_layers=case.num_layers)
+def test_each_export_is_the_trained_model(case: DeliveryCase, base: Path, tmp_path: Path) -> None:
     result = check_case(case, model=str(base), folder=tmp_path)
     assert not result["problems"], result

@@ -108,7 +108,7 @@ def tiny_run(folder: Path, *, data: Path | None = None, **settings: Any) -> Run:
 
 
 def changed(run: Run, **settings: Any) -> Run:
-    """The same run with other settings, such as `sync__partners=2`. Its blobs and initial weights stay the same."""
+    """A copy of the run with other settings, such as `sync__partners=2`. Its blobs and initial weights stay the same."""
     signed, store = run
     fields = signed.manifest.model_dump(exclude_none=True)
     sync = {f"sync.{field}": value for field, value in fields["sync"].items()}
@@ -121,7 +121,7 @@ def changed(run: Run, **settings: Any) -> Run:
 
 
 def in_slices(run: Run, num_slices: int) -> Run:
-    """The same run, planned for an uplink so slow that it has this many slices."""
+    """A copy of the run, planned for an uplink so slow that it has this many slices."""
     manifest = run[0].manifest
     num_partners = exchange_plan(manifest).num_needed_partners
     round_bytes = num_partners * manifest.sync.bytes_per_weight * num_trained_per_peer(manifest) / (num_slices - 0.01)

@@ -176,6 +176,7 @@ def test_every_event_that_code_waits_for_is_reported_somewhere(code: list[tuple[
     assert [(place, name) for place, name in read if name not in event_names()] == []
 
 
+@pytest.mark.slow
 def test_no_field_hides_a_key_that_every_line_of_json_has(code: list[tuple[str, ast.AST]]) -> None:
     for place, part in code:
         match part:

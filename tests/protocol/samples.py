@@ -102,7 +102,7 @@ def manifest(organiser: Identity | None = None, **changes: Any) -> Manifest:
 
 
 def in_stages(full: Manifest, num_stages: int) -> Manifest:
-    """The same run with stages of one layer each."""
+    """A copy of the run with stages of one layer each."""
     model = full.model.model_copy(update={"num_layers": num_stages})
     changes = {"kind": "stages", "model": model, "pipeline": {"stages": num_stages}}
     return manifest_from_fields(full.model_dump(exclude_none=True) | changes)
@@ -134,7 +134,7 @@ def record(own: Identity, **changes: Any) -> TrainerRecord:
 
 
 def trainer_record(fields: dict[str, Any]) -> TrainerRecord:
-    """That of a stage peer if `fields` has a stage."""
+    """The record of a stage peer if `fields` has a stage."""
     role = FullModelRecord if fields.get("stage") is None else StageRecord
     assert fields.keys() <= role.model_fields.keys()
     return role.model_validate(fields)

@@ -24,9 +24,9 @@ from protocol.run.membership import why_no_audits
 from protocol.run.sizes import initial_files_bytes
 
 DATA_FRACTION = 0.5
-"""Of the organiser's uplink. Weights and the directory need the rest."""
+"""The part of the organiser's uplink that data may use. Weights and the directory need the rest."""
 NEWCOMER_FRACTION = 0.5
-"""Of the audits. Renewals may need the rest."""
+"""The part of the audits that newcomers may use. Renewals may need the rest."""
 QUICK_UPLOAD_S = 600.0
 _AUDIT = DEFAULT_CONFIG.defence.audit
 _GPU = PEER_KINDS["rtx3060"]
@@ -51,7 +51,7 @@ class CrowdLimits:
     uplink_bytes_per_s: float | None = None
 
     def lines(self) -> list[str]:
-        """For a terminal of 80 columns. A command has its own line, because `say` makes it longer."""
+        """The report for a terminal of 80 columns. A command has its own line, because `say` makes it longer."""
         rows = {"Data": self._data(), "Model": self._base_model(), "Audits": self._audits(), "Basis": self._basis()}
         wrapper = textwrap.TextWrapper(80, subsequent_indent=" " * _LABEL_CHARS, break_on_hyphens=False)
         texts = (f"  {label}".ljust(_LABEL_CHARS) + text for label, text in rows.items() if text)

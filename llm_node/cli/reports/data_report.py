@@ -63,7 +63,7 @@ def progress_bar() -> Iterator[Progress]:
 
 @contextmanager
 def export_bar() -> Iterator[Callable[[int, int], None]]:
-    """The same bar for an export. Call it with the bytes that are written, and those of all weights."""
+    """A progress bar for an export. Call it with the bytes that are written, and those of all weights."""
     report = ReadReport()
     with progress_bar() as progress:
 

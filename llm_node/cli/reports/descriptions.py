@@ -189,7 +189,7 @@ def summary_lines(summary: Summary) -> list[str]:
         lines.append(f"{summary.hand_over_problem}.")
     if summary.finished and not (summary.is_approved or summary.divergence):
         lines.append(
-            "The organiser has not confirmed this model, and may lack it. To hand it over, keep this home, and run the "
+            "The organiser has not confirmed this model, and may lack it. To submit it, keep this home, and run the "
             "same command again while the organiser runs llm-node train or llm-node bootstrap."
         )
     if summary.divergence:

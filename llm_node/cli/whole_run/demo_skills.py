@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 NUM_TEST_QUESTIONS = 50
-"""For each skill."""
+"""The test questions of each skill."""
 _MAX_QUESTIONS = 2000
 _SMALL_NUMBERS = (
     *("zero", "one", "two", "three", "four", "five", "six", "seven", "eight", "nine", "ten", "eleven", "twelve"),
@@ -41,7 +41,7 @@ def make_skills() -> list[Skill]:
 
 
 def number_in_words(number: int) -> str:
-    """For a number from 0 to 999."""
+    """The English words for a number from 0 to 999."""
     if number < 20:
         return _SMALL_NUMBERS[number]
     if number < 100:

@@ -283,7 +283,7 @@ def run_training(
                 raise
         else:
             run.say(
-                "The run has ended. If a friend has a model to hand over, or lacks yours, run `llm-node bootstrap` while "
+                "The run has ended. If a friend has a model to submit, or lacks yours, run `llm-node bootstrap` while "
                 "they join. A better model replaces yours, and this command then exports it."
             )
         is_approved = has_ended(home, run.manifest)  # false if the bootstrap node has failed

@@ -196,7 +196,7 @@ def _excel_sheets(content: bytes) -> list[Sheet]:
 
 
 def _merged_ranges(sheet: Any) -> set[bytes]:
-    """Such as B2:B5. openpyxl lists them only if it loads a whole workbook into memory."""
+    """The ranges of merged cells, such as B2:B5. openpyxl lists them only if it loads a whole workbook into memory."""
     ranges: set[bytes] = set()
     text = b""
     with sheet._get_source() as source:

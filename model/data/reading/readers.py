@@ -52,7 +52,7 @@ class InputFile:
 
 
 def format_suffix(name: str) -> str:
-    """For example ".jsonl" for "a.JSONL.gz"."""
+    """The suffix that names a file's format, such as ".jsonl" for "a.JSONL.gz"."""
     path = PurePosixPath(name.lower())
     return PurePosixPath(path.stem).suffix if path.suffix in COMPRESSED_SUFFIXES else path.suffix
 

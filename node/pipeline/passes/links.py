@@ -92,7 +92,7 @@ class NetworkLinks:
         self._uplink = uplink
         self._probe_bytes = min(ActivationCodec.of_run(node.facts.manifest).mean_bytes, MAX_PROBE_BYTES)
         self._results = defaultdict[PeerId, deque[ProbeResult]](lambda: deque(maxlen=MAX_PROBES))
-        """By receiver. Our own id stands for several receivers."""
+        """The latest measurements, by receiver. Our own id stands for several receivers."""
         self._probing = asyncio.Lock()
         self._transport.handle(PROBE_PROTOCOL, self._serve)
 

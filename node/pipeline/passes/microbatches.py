@@ -76,10 +76,10 @@ class Microbatches:
         self._ended: dict[PeerId, int] = {}
         """The last iteration that each origin has ended."""
         self._announced: dict[PeerId, int] = {}
-        """The same, but only from messages, not from records, which arrive later."""
+        """The last iteration whose end each origin has sent in a message. Records arrive later, and do not count."""
         self._num_trained: dict[PeerId, int] = {}
         self.changes = Changes()
-        """Of the micro-batches, the iterations and the stage map."""
+        """Reports changes of the micro-batches, the iterations and the stage map."""
         self._is_open = True
         self._has_left = False
 

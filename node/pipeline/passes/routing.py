@@ -50,7 +50,7 @@ class StageMap:
         self._num_given: Counter[PeerId] = Counter()
         self._usual_s = 1.0
         self.records: Mapping[PeerId, PeerRecord] = {}
-        """Those of all live nodes."""
+        """The records of all live nodes."""
 
     def update(self, holders: Mapping[PeerId, Holder]) -> None:
         """Replace the map's content by the stage peers that are live now, including this peer."""

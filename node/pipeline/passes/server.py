@@ -50,7 +50,7 @@ T = TypeVar("T")
 LATEST_WEIGHT = 0.2
 """Weight of the latest pass in the moving averages of this peer's speed."""
 TASKS_PER_MICROBATCH = 3
-"""Its two passes and a substitute's repetition may overlap. Each task has a payload in memory, and a sender could
+"""A micro-batch's two passes and a substitute's repetition may overlap. Each task has a payload in memory, and a sender could
 otherwise pile them up, by repeating a task or by dropping its micro-batch."""
 
 

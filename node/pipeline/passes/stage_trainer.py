@@ -40,7 +40,7 @@ class StageTrainer:
         """Reset the optimizer."""
         self.optimizer = optimizer_for_run(self.worker.stage, self.manifest.inner, self.recipe)
         self.gradient_norm = math.nan
-        """Of this stage's parameters, as in `StepStats`."""
+        """The gradient norm of this stage's parameters, as in `StepStats`."""
 
     def step(self, conditions: StepConditions) -> int:
         """Take the step of an iteration; returns the number of tokens in its gradient, 0 if there was no step."""

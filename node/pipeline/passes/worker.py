@@ -72,7 +72,7 @@ class StageWorker:
 
     @property
     def mean_loss(self) -> float:
-        """Of the micro-batches that are counted in this iteration, in nats per target; NaN if it is unknown."""
+        """The mean loss of the micro-batches that are counted in this iteration, in nats per target; NaN if it is unknown."""
         return self._summed_loss / self._num_targets if self._num_targets else math.nan
 
     def admit(self, inputs: Tensor, tokens: Tensor | None = None) -> Visit:

@@ -30,9 +30,10 @@ Offers = Mapping[str, MachineNote]
 MOVE_COST = 0.1
 """Moving all stages counts like an iteration that is longer by this fraction."""
 WAITING_COST = 10.0
-"""The same for each avoidable download for which the whole pipeline would wait."""
+"""The cost, in iterations, of each avoidable download for which the whole pipeline would wait."""
 TRAFFIC_COST = 0.5
-"""The same for twice the traffic that the run announces. Interleaved stages have smaller bubbles, but send more."""
+"""The cost, in iterations, of twice the traffic that the run announces. Interleaved stages have smaller
+bubbles, but send more."""
 SPARE_TOLERANCE = 0.02
 """A spare machine gets a stage unless that makes an iteration longer by this fraction."""
 MOVES_PER_CHOICE = 30

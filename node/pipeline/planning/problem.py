@@ -146,9 +146,10 @@ class Costs(BaseModel):
     """The part of `link_s` in which activations occupy the sender's uplink. If left out, transfers do not slow
     each other down."""
     downlink_s: tuple[NonNegativeFloat, ...] = ()
-    """The same for the receiver's downlink."""
+    """The part of `link_s` in which activations occupy the receiver's downlink."""
     connection_s: tuple[tuple[NonNegativeFloat, ...], ...] = ()
-    """The same for the connection from node [row] to node [column], which may be slower than both of its ends."""
+    """The part of `link_s` in which activations occupy the connection from node [row] to node [column], which
+    may be slower than both of its ends."""
 
     @property
     def num_stages(self) -> int:
@@ -218,7 +219,7 @@ class Case(Costs):
         return self
 
     def full_pipeline(self) -> Case:
-        """The same case without skipped stages. `max_visits` is raised where that is necessary."""
+        """A copy of this case without skipped stages. `max_visits` is raised where that is necessary."""
         starts = max(map(self.starts, range(self.num_nodes)))
         needed = max(math.ceil(starts * self.stage_sizes[0] / size) for size in self.stage_sizes)
         visits = tuple(max(own, needed) for own in self.max_visits)

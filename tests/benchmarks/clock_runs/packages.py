@@ -16,7 +16,7 @@ from pathlib import Path
 PACKAGES = ("asyncio", "email", "importlib", "logging", "multiprocessing", "xml")
 NUM_TRAINED = 150
 NUM_UNSEEN = 33
-"""Both are per package."""
+"""NUM_TRAINED and NUM_UNSEEN are per package."""
 MIN_WORDS = 4
 MAX_WORDS = 25
 

@@ -185,7 +185,7 @@ class CaseRun(Commands):
         return [f"--model={self._model}", f"--min-peers={len(self._peers)}", *chosen, *_schedule_options(case)]
 
     def _public_data(self) -> Path:
-        """Its loss rises during fine-tuning, so it must not choose the final model."""
+        """The organiser's public text. Its loss rises during fine-tuning, so it must not choose the final model."""
         if self.case.model == "real":
             return ROOT / "LICENSE"
         return write_conversations(self.folder / "public.jsonl", pretraining_conversations()[:60])

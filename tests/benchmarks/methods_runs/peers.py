@@ -43,13 +43,13 @@ T = TypeVar("T")
 MAX_EXTRA_PERIODS = 200
 """A run that exceeds its planned length by this much is stuck."""
 LATENCY_S = 0.05
-"""Of each link. With a scale model, it shrinks like the planned round."""
+"""The latency of each link. With a scale model, it shrinks like the planned round."""
 BURST_FRACTION = 1 / 16
 """A stream sends this fraction of a payload before the next stream may send."""
 LOSS_CHECK_STEPS = 1 / 48
 """Time of one loss check, as a fraction of a step with the smallest batch size, as with the 300m preset."""
 MAIN_LOSS_CHECK_STEPS = 1 / 3
-"""The same with the 1m preset."""
+"""Time of one loss check, as a fraction of a step, with the 1m preset."""
 GPU_AUDIT_PAIR_S = 0.055 * ROUND_S / 60.0
 CPU_AUDIT_PAIR_S = 25.0 * ROUND_S / 60.0
 """The four forward passes of one pair of an audit with the 300m preset: on an RTX 4090, and with 100 GFLOPS on a CPU."""

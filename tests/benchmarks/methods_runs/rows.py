@@ -19,7 +19,7 @@ from tests.benchmarks.methods_runs.texts import KINDS
 
 NUM_PEERS = 8
 TOKENS = 10_800_000
-"""Of all peers of a main row: a little over ten per parameter."""
+"""The tokens of all peers of a main row: a little over ten per parameter."""
 CORE_TOKENS_PER_S = 6000
 PERIODS = 80
 FAST = 4096

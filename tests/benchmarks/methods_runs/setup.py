@@ -121,7 +121,7 @@ class Setup:
         return round(self._judge.evaluate(weights), 4)
 
     def losses_by_kind(self, weights: Mapping[str, Tensor]) -> dict[str, float]:
-        """The same for each kind of local data."""
+        """The held-out loss on each kind of local data."""
         tokenizer = Tokenizer(self.store.read(self.manifest.tokenizer_blob))
         texts = {kind: np.array(tokenizer.encode(read_heldout(path)), np.uint16) for kind, path in self.kinds.items()}
         losses = self._judge.trainer.heldout_losses(weights, texts=texts)

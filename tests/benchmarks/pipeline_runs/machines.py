@@ -31,7 +31,7 @@ class MachineGroup:
         self.folder = folder
         self.network = network
         self.commands: list[Command] = []
-        """Those that were not killed."""
+        """The commands that were not killed."""
         self._stack = stack
 
     def start(self, name: str, *arguments: str, host: int = 0, core: int | None = None) -> Command:
@@ -81,7 +81,7 @@ class MachineGroup:
         return self.commands[0].wait_for_link()
 
     def events(self, name: str) -> list[Figures]:
-        """Of all commands, the oldest first."""
+        """The events of all commands with this name, the oldest first."""
         return sorted((event for node in self.commands for event in node.events(name)), key=lambda event: event["t"])
 
     def steps(self) -> list[Figures]:

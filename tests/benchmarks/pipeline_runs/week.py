@@ -41,7 +41,7 @@ COMPRESSION = 100.0
 NAMES = "abcd"
 MORNING_HOURS = (0.0, 2.0)
 EVENING_HOURS = (15.0, 17.0)
-"""Both count from 7 o'clock."""
+"""The hours of morning and evening count from 7 o'clock."""
 COMMON_HOURS = 13.8
 """The mean time between the last start and the first stop."""
 PLANNED_FRACTION = 0.75

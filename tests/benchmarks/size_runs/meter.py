@@ -60,7 +60,7 @@ def tokens_per_s(steps: Iterable[Figures]) -> float:
 
 
 def process_trees(pids: Iterable[int]) -> list[psutil.Process]:
-    """These processes and all their children."""
+    """The given processes and all their children."""
     found = []
     for pid in pids:
         with contextlib.suppress(psutil.Error):  # it has ended

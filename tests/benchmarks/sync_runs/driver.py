@@ -41,7 +41,7 @@ def wait_until(at_s: float) -> None:
 
 
 def initial_weights(numel: int) -> Tensor:
-    """The same random weights for all peers, fp32 [numel]."""
+    """Random weights that are equal for all peers, fp32 [numel]."""
     return torch.empty(numel).normal_(std=0.02, generator=torch.Generator().manual_seed(1))
 
 

@@ -97,6 +97,7 @@ async def test_peers_follow_new_data_and_weights_also_after_being_offline_and_af
     assert all(map(swarm.store("b").has, blobs))
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_peer_may_evict_the_data_of_a_plan_that_was_replaced_while_it_was_offline(
     run: Run, tmp_path: Path

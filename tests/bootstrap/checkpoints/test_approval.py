@@ -34,6 +34,7 @@ AMENDMENTS: dict[str, dict[str, object]] = {
 }
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     ("amendment", "fraction_of_margin", "is_approved"),
     [

@@ -37,6 +37,7 @@ async def first_snapshot(swarm: VirtualSwarm) -> tuple[SnapshotRef, list[bool]]:
     return ref, [session.node.store.has(BlobId(blob)) for blob in ref.blobs]
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_newcomer_downloads_only_quantized_weights_and_all_end_with_the_exact_model(
     run: Run, tmp_path: Path

@@ -7,7 +7,7 @@ from typing import Any
 
 _BLOCK_BYTES = 32_768
 _HEADER_BYTES = 7
-"""Of the file, and of each fragment of a record."""
+"""The size of the header of the file, and of each fragment of a record."""
 _WHOLE, _LAST = 1, 4
 
 

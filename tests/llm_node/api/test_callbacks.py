@@ -45,6 +45,7 @@ def ending(first: str, hashes: list[float]) -> Story:
     return story
 
 
+@pytest.mark.slow
 def test_the_callback_answers_during_an_evaluation_even_if_the_loss_evaluates_too() -> None:
     def story(learner: ScriptLearner, channel: ScriptChannel) -> None:
         assert learner.evaluate() == 0.5
@@ -94,7 +95,7 @@ class Regression(nn.Linear):
 
 
 def saved_values(folder: Path) -> set[float]:
-    """Those of the Trainer's last checkpoint."""
+    """The values in the Trainer's last checkpoint."""
     last = max(folder.glob("checkpoint-*"), key=lambda path: int(path.name.partition("-")[2]))
     return {value for tensor in load_file(last / "model.safetensors").values() for value in tensor.flatten().tolist()}
 

@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 SUM_WORDS = [*"012345678", "+", "="]
-"""Those of docs/examples/grpo.py."""
+"""The words of docs/examples/grpo.py."""
 
 
 def save_tiny_model(folder: Path, words: Iterable[str]) -> None:

@@ -47,6 +47,6 @@ def checked(trained: TrainedModel, folder: Path, **options: Any) -> ExportCheck:
 
 
 def with_template(trained: TrainedModel, template: str) -> TrainedModel:
-    """The same model in a run whose manifest has this chat template."""
+    """A copy of the model, in a run whose manifest has this chat template."""
     tokenizer = trained.manifest.tokenizer.model_copy(update={"chat_template": template})
     return replace(trained, manifest=trained.manifest.model_copy(update={"tokenizer": tokenizer}))

@@ -77,6 +77,7 @@ def test_conversations_have_the_loss_of_each_alone(chat_home: Home) -> None:
     )
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("command", [("evaluate",), ("generate", "--max-tokens=5"), ("chat", "Hello")])
 @pytest.mark.expects_warning("too little free memory, so the CPU")
 def test_commands_try_the_gpu_and_fall_back_to_the_cpu(

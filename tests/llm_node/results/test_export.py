@@ -106,6 +106,7 @@ def test_a_gguf_export_keeps_end_tokens_sampling_settings_and_template(tuned: Tr
     assert "PARAMETER temperature 0.6\nPARAMETER top_p 0.9\n" in (tmp_path / "Modelfile").read_text()
 
 
+@pytest.mark.slow
 def test_peft_finds_the_base_of_adapters_on_the_organisers_machine(tuned: TrainedModel, tmp_path: Path) -> None:
     from peft import AutoPeftModelForCausalLM
 
@@ -211,7 +212,7 @@ def test_a_run_from_scratch_claims_neither_base_nor_context_of_the_source(source
 
 
 def with_files(trained: TrainedModel, changes: dict[str, Any]) -> TrainedModel:
-    """The same model, whose organiser has added these settings to the published files, or these texts as files."""
+    """A copy of the model, whose organiser has added these settings to the published files, or these texts as files."""
     source = trained.pretrained_files
     assert source is not None
     texts = {

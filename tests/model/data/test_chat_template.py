@@ -32,6 +32,7 @@ def workers() -> list[psutil.Process]:
     return [child for child in running if "chat_template_worker" in " ".join(child.cmdline())]
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     ("template", "problem"),
     [

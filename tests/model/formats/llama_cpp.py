@@ -20,7 +20,7 @@ from tests.waiting import eventually_blocking
 
 needs_llama_cpp = pytest.mark.skipif(
     shutil.which("llama-server") is None,
-    reason="llama-server is not on PATH; .ci/run shows how to install llama.cpp from conda-forge",
+    reason="llama-server is not on PATH; .ci/install-programs shows how to install llama.cpp from conda-forge",
 )
 SAMPLES = (
     "Chapter 12345. The 3rd swarm isn't here , IT'S gone!\n\n",

@@ -18,7 +18,8 @@ import pytest
 from tests.waiting import eventually_blocking
 
 needs_ollama = pytest.mark.skipif(
-    shutil.which("ollama") is None, reason="ollama is not on PATH; .ci/run shows how to install it from conda-forge"
+    shutil.which("ollama") is None,
+    reason="ollama is not on PATH; .ci/install-programs shows how to install it from conda-forge",
 )
 
 

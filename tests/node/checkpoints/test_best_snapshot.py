@@ -35,8 +35,8 @@ async def test_the_best_snapshot_survives_a_restart_and_replaces_only_worse_weig
     assert [event["round"] for event in swarm.events("a", "earlier_model")] == [best.ref.round] * is_spoilt
     assert not swarm.peers["a"].session.node.pins.pinned_by("best_snapshot")
     async with swarm.organiser():
-        handed_over = await swarm.live("a")
-    assert handed_over.heldout_loss_end == summary.heldout_loss_end
+        submitted = await swarm.live("a")
+    assert submitted.heldout_loss_end == summary.heldout_loss_end
     assert has_weights(swarm, "a", exported(swarm))
 
 

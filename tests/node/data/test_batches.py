@@ -252,7 +252,7 @@ def first_batch(run: Run, folder: Path, *, local_data: Path | None = None, with_
 
 
 def local(run: Run) -> Run:
-    """The same run, but trained on each volunteer's local data."""
+    """A copy of the run that trains on each volunteer's local data."""
     data = run[0].manifest.data.model_copy(update={"kind": "local", "index": None, "train_tokens": 0, "num_shards": 1})
     return SignedManifest(run[0].manifest.model_copy(update={"data": data}), b""), run[1]
 

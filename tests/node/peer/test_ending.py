@@ -308,7 +308,7 @@ def test_the_message_at_the_end_of_a_run_says_whose_model_this_peer_holds(
 @pytest.mark.slow
 @pytest.mark.expects_warning("snapshot_failed")
 @virtual
-async def test_the_final_weights_are_handed_over_once_the_disk_has_room_again(run: Run, tmp_path: Path) -> None:
+async def test_the_final_weights_are_submitted_once_the_disk_has_room_again(run: Run, tmp_path: Path) -> None:
     swarm = swarm_of(run, tmp_path, total_rounds=1)
     async with swarm.organiser(), story() as tasks:
         with mock.patch.object(Snapshots, "_write", side_effect=UserError("the disk is full")):

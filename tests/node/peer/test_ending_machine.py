@@ -148,34 +148,34 @@ CASES: list[tuple[str, Changes, str, str]] = [
     ("CHOOSING", NOT_FINAL, "", "LEAVING"),
     ("CHOOSING", NOT_FINAL | PUBLIC, "", "WAITING"),
     ("CHOOSING", PUBLIC | {"is_over": False, "was_over": False}, "", "LEAVING"),
-    ("WAITING", PUBLISHED, "BEGIN_HAND_OVER POLL", "HANDING_OVER"),
+    ("WAITING", PUBLISHED, "BEGIN_SUBMISSION POLL", "SUBMITTING"),
     ("WAITING", others(1), "POLL", "CHOOSING"),
     ("WAITING", others(1) | LATE, "SKIP_PUBLISHER POLL", "CHOOSING"),
-    ("WAITING", LATE, "BEGIN_HAND_OVER POLL", "HANDING_OVER"),
+    ("WAITING", LATE, "BEGIN_SUBMISSION POLL", "SUBMITTING"),
     ("WAITING", others(1) | PROGRESS, "POLL", "CHOOSING"),
-    ("HANDING_OVER", BUCKETS, "SURVEY", "HANDING_OVER"),
-    ("HANDING_OVER", PUBLISHED | PROGRESS, "POLL", "HANDING_OVER"),
-    ("HANDING_OVER", APPROVED | PROGRESS, "", "LEAVING"),
-    ("HANDING_OVER", APPROVED | PROGRESS | BUCKETS, "POLL", "HANDING_OVER"),
-    ("HANDING_OVER", APPROVED | PROGRESS | others(1), "POLL", "HANDING_OVER"),
-    ("HANDING_OVER", APPROVED | PROGRESS | others(1, is_public=True), "POLL", "HANDING_OVER"),
-    ("HANDING_OVER", {}, "PUBLISH POLL", "HANDING_OVER"),
-    ("HANDING_OVER", NOT_FINAL, "", "LEAVING"),
-    ("HANDING_OVER", PUBLISHED, "POLL", "HANDING_OVER"),
-    ("HANDING_OVER", PUBLISHED | {"is_over": False}, "", "LEAVING"),
-    ("HANDING_OVER", PUBLISHED | {"now_s": 2 * TURN_S}, "", "LEAVING"),
-    ("HANDING_OVER", PUBLISHED | {"bootstrap": None}, "", "LEAVING"),
-    ("HANDING_OVER", PUBLISHED | {"bootstrap": None, "has_whole_model": False}, "POLL", "HANDING_OVER"),
-    ("HANDING_OVER", PUBLISHED | {"has_diverged": True}, "", "LEAVING"),
-    ("HANDING_OVER", APPROVED, "", "LEAVING"),
-    ("HANDING_OVER", APPROVED | others(1), "POLL", "HANDING_OVER"),
-    ("HANDING_OVER", APPROVED | others(1, is_public=True), "", "LEAVING"),
-    ("HANDING_OVER", REJECTED, "", "LEAVING"),
-    ("HANDING_OVER", REJECTED | {"approved": OTHER}, "POLL", "HANDING_OVER"),
-    ("HANDING_OVER", ENDED_WITH_OTHER, "COMPARE POLL", "HANDING_OVER"),
-    ("HANDING_OVER", ENDED_WITH_OTHER | {"offered": frozenset()}, "POLL", "HANDING_OVER"),
-    ("HANDING_OVER", ENDED_WITH_OTHER | {"refused": frozenset({OTHER.root})}, "", "LEAVING"),
-    ("HANDING_OVER", REJECTED | NEWER_CONTROL, "POLL", "HANDING_OVER"),
+    ("SUBMITTING", BUCKETS, "SURVEY", "SUBMITTING"),
+    ("SUBMITTING", PUBLISHED | PROGRESS, "POLL", "SUBMITTING"),
+    ("SUBMITTING", APPROVED | PROGRESS, "", "LEAVING"),
+    ("SUBMITTING", APPROVED | PROGRESS | BUCKETS, "POLL", "SUBMITTING"),
+    ("SUBMITTING", APPROVED | PROGRESS | others(1), "POLL", "SUBMITTING"),
+    ("SUBMITTING", APPROVED | PROGRESS | others(1, is_public=True), "POLL", "SUBMITTING"),
+    ("SUBMITTING", {}, "PUBLISH POLL", "SUBMITTING"),
+    ("SUBMITTING", NOT_FINAL, "", "LEAVING"),
+    ("SUBMITTING", PUBLISHED, "POLL", "SUBMITTING"),
+    ("SUBMITTING", PUBLISHED | {"is_over": False}, "", "LEAVING"),
+    ("SUBMITTING", PUBLISHED | {"now_s": 2 * TURN_S}, "", "LEAVING"),
+    ("SUBMITTING", PUBLISHED | {"bootstrap": None}, "", "LEAVING"),
+    ("SUBMITTING", PUBLISHED | {"bootstrap": None, "has_whole_model": False}, "POLL", "SUBMITTING"),
+    ("SUBMITTING", PUBLISHED | {"has_diverged": True}, "", "LEAVING"),
+    ("SUBMITTING", APPROVED, "", "LEAVING"),
+    ("SUBMITTING", APPROVED | others(1), "POLL", "SUBMITTING"),
+    ("SUBMITTING", APPROVED | others(1, is_public=True), "", "LEAVING"),
+    ("SUBMITTING", REJECTED, "", "LEAVING"),
+    ("SUBMITTING", REJECTED | {"approved": OTHER}, "POLL", "SUBMITTING"),
+    ("SUBMITTING", ENDED_WITH_OTHER, "COMPARE POLL", "SUBMITTING"),
+    ("SUBMITTING", ENDED_WITH_OTHER | {"offered": frozenset()}, "POLL", "SUBMITTING"),
+    ("SUBMITTING", ENDED_WITH_OTHER | {"refused": frozenset({OTHER.root})}, "", "LEAVING"),
+    ("SUBMITTING", REJECTED | NEWER_CONTROL, "POLL", "SUBMITTING"),
     ("LEAVING", {}, "", "DONE"),
     ("LEAVING", NOT_FINAL, "CUT_OFF HEARTBEAT", "DONE"),
 ]
@@ -201,6 +201,7 @@ def test_the_cases_cover_every_row_of_the_table(step: EndingStep) -> None:
     assert taken == set(range(len(rows)))
 
 
+@pytest.mark.slow_after(3)
 @pytest.mark.parametrize("step", EndingStep)
 def test_the_end_comes_in_bounded_time_even_if_no_action_has_an_effect(step: EndingStep) -> None:
     """The facts of each case either stay, or alternate at random with those of another. No other script trains on."""
@@ -211,7 +212,7 @@ def test_the_end_comes_in_bounded_time_even_if_no_action_has_an_effect(step: End
     for choices in [[facts] for facts in cases] + [[facts, dice.choice(cases)] for facts in cases]:
         # One turn for the averaging, and one for each peer.
         num_turns = 1 + len({peer for facts in choices for peer in (facts.peer, *facts.trainers)})
-        limit_s = num_turns * TURN_S + deadlines_of(MANIFEST).hand_over_s + 2 * pause_s
+        limit_s = num_turns * TURN_S + deadlines_of(MANIFEST).submission_s + 2 * pause_s
         limit_s += max(0.0, *(facts.progress_at_s for facts in choices))
         state = state_in(step.name)
         num_pauses = 0

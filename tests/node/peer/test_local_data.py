@@ -52,6 +52,7 @@ async def test_the_last_weights_win_although_they_are_worse_on_public_text(run: 
         assert of_trainer(record).heldout_loss == pytest.approx(approved[-1]["loss"], abs=0.01)
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_peer_that_is_far_behind_catches_up_although_its_own_losses_are_lower(run: Run, tmp_path: Path) -> None:
     swarm = local_swarm(run, tmp_path, rounds=40)

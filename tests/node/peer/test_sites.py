@@ -203,6 +203,7 @@ async def test_sites_that_never_meet_take_turns(run: Run, tmp_path: Path) -> Non
     assert kept(swarm)[-1].approved.ledger.num_steps == num_steps - 1  # the first stop interrupts a step
 
 
+@pytest.mark.slow
 @virtual
 async def test_epochs_can_be_added_and_are_repeated_after_a_rollback(run: Run, tmp_path: Path) -> None:
     swarm = SiteSwarm(run, tmp_path, sync__total_epochs=1.0)

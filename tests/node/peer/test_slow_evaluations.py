@@ -45,7 +45,7 @@ async def test_a_peer_waits_for_checks_that_take_hours(
     async with swarm.organiser():
         assert (await swarm.live("a")).is_approved
     assert asyncio.get_running_loop().time() > started_s + 2 * HOUR_S  # an earlier checkpoint comes first
-    assert "to measure a loss" in swarm.recorded["a"].texts("handing_over")[-1]
+    assert "to measure a loss" in swarm.recorded["a"].texts("submitting")[-1]
 
 
 @pytest.mark.parametrize("fate", ["hangs", "stops"])

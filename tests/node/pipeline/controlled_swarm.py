@@ -45,7 +45,7 @@ class ControlledMachine:
     is_handing_over: bool = False
     skips_hand_over: bool = False
     side: int = 0
-    """Of a partition."""
+    """The machine's side of a network partition."""
     delay: int = 1
     records: deque[MachineView | None] = field(default_factory=lambda: deque([None] * MAX_DELAY, MAX_DELAY))
     knows: dict[tuple[str, int], int] = field(default_factory=dict)

@@ -173,7 +173,7 @@ async def test_a_machine_that_returns_with_less_memory_offers_the_stage_that_no_
 
 
 @virtual
-async def test_a_newcomer_goes_on_if_the_other_machine_leaves_during_the_handover(
+async def test_a_newcomer_goes_on_if_the_other_machine_leaves_while_a_stage_moves(
     without_snapshots: VirtualSwarm,
 ) -> None:
     swarm = without_snapshots

@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+import pytest
+
 from tests.bootstrap.stories import story, swarm_of
 from tests.node.runs import tiny_run
 from tests.node.virtual_swarm import Room
@@ -9,6 +11,7 @@ from tests.protocol.samples import virtual
 from tests.waiting import eventually
 
 
+@pytest.mark.slow
 @virtual
 async def test_two_replicas_that_stop_together_do_not_rely_on_each_other(tmp_path: Path) -> None:
     run = tiny_run(

@@ -89,7 +89,7 @@ async def test_training_that_a_stage_has_missed_is_repeated_even_after_the_other
         await eventually(lambda: num_steps(swarm, "s2") > 0, poll_s=0.1)
         swarm.network.crash(key_of("s2").peer_id)
         crashing.cancel()
-        await swarm.until("s0", "handing_over")
+        await swarm.until("s0", "submitting")
         await asyncio.sleep(30.0)
         assert not swarm.peers["s0"].session.run.facts.has_ended
         swarm.start(tasks, "s2", step_s=STEP_S)

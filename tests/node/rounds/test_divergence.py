@@ -104,6 +104,7 @@ def test_rounds_that_are_all_discarded_have_diverged() -> None:
     assert history.has_diverged
 
 
+@pytest.mark.slow
 def test_a_peer_that_seldom_measures_notices_soon_and_leaves_when_no_model_can_be_approved(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -114,7 +115,7 @@ def test_a_peer_that_seldom_measures_notices_soon_and_leaves_when_no_model_can_b
     swarm = trained(run, tmp_path, has_organiser=True)
     names = swarm.recorded["a"].names()
     assert "step" in names[names.index("run_diverged") :]
-    assert not swarm.events("a", "handing_over")
+    assert not swarm.events("a", "submitting")
     assert "diverged before" in refused("export", tmp_path / "model", f"--home={swarm.folder('organiser')}")
 
 

@@ -56,6 +56,7 @@ def test_users_and_new_peers_get_the_ema_of_the_weights(tmp_path: Path) -> None:
     assert torch.equal(other.state.replica.base, learner.state.result)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     ("optimizer", "num_steps", "factor"),
     [("muon", 0, 2.0), ("muon", 3, 2.0), ("muon", 4, 1.5), ("muon", 20, 1.0), ("adamw", 3, 1.0)],
@@ -176,7 +177,7 @@ def test_the_result_of_a_run_is_the_better_of_the_ema_and_the_last_weights(tmp_p
 
 
 def test_the_seed_of_the_loss_check_changes_even_if_the_first_weights_never_do(learner: FullModelLearner) -> None:
-    """Those are the embeddings of tokens that the data may not have."""
+    """The first weights are the embeddings of tokens that the data may not have."""
     seeds = set()
     for _ in range(3):
         seeds.add(learner.state.secret_seed(slice(None)))

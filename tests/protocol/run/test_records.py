@@ -116,6 +116,7 @@ def test_a_record_with_an_impossible_gradient_norm_is_refused(norm: float) -> No
         unpack_record(data, run=RunId(RUN))
 
 
+@pytest.mark.slow
 def test_old_records_take_little_memory() -> None:
     """A swarm of four machines sends this many records in ten minutes."""
     packed = [pack_record(record(A, sequence=number), A) for number in range(2500)]

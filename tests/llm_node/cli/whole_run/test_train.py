@@ -117,12 +117,12 @@ def test_the_bootstrap_node_stays_after_the_export_while_peers_finish(
     assert "Try it" in capsys.readouterr().out
 
 
-def test_a_finished_run_says_how_a_friend_can_still_hand_over_a_model(
+def test_a_finished_run_says_how_a_friend_can_still_submit_a_model(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(train, "has_ended", Mock(return_value=True))
     train_in(tmp_path)
-    assert "hand over, or lacks yours, run `llm-node bootstrap" in capsys.readouterr().out
+    assert "submit, or lacks yours, run `llm-node bootstrap" in capsys.readouterr().out
 
 
 def test_a_disk_without_room_for_the_model_and_the_checkpoints_is_refused_before_training(

@@ -12,6 +12,7 @@ from protocol.errors import UserError
 from tests.model.architectures.wrapped.families import load, publish, run_of
 
 
+@pytest.mark.slow
 def test_an_adapter_beside_the_weights_is_not_loaded(tmp_path: Path) -> None:
     """Its weights are a link to a file outside the folder."""
     from peft import LoraConfig, get_peft_model

@@ -46,6 +46,7 @@ def test_settings_that_name_code_or_kernels_are_ignored(tmp_path: Path, monkeypa
         check_spec(spec_of(settings_of("phi3", quantization_config={"quant_method": "mxfp4"})))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("changes", [{"num_hidden_layers": 3}, {"intermediate_size": 1 << 16}, {"vocab_size": 300}])
 def test_settings_for_another_size_than_the_manifest_names_are_refused(changes: dict[str, Any]) -> None:
     with pytest.raises(DataError, match="builds another model than the manifest describes"):

@@ -161,7 +161,7 @@ class _Program:
     def _choose_roughly(
         self, order: tuple[int, ...], visit: Numbers, prices: _Prices
     ) -> Iterator[tuple[float, tuple[int, ...]]]:
-        """The same with the shortest times between stages, so that each node can be chosen independently."""
+        """Like `_choose_exactly`, with the shortest times between stages, so that each node can be chosen independently."""
         costs = [
             (visit - prices.slot * rest_s)[self._stages[stage]]
             for stage, rest_s in zip(order, self._min_rest(order), strict=True)

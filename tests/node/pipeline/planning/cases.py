@@ -31,7 +31,7 @@ def case_fields(seed: int, **fields: Any) -> dict[str, Any]:
 
 
 def drawn_case(seed: int, **fields: Any) -> Case:
-    """The same problem as a `Case`."""
+    """The problem of `case_fields`, as a `Case`."""
     return Case.model_validate(case_fields(seed, **fields))
 
 

@@ -11,6 +11,7 @@ from node.pipeline.planning.simulate import simulate
 from tests.node.pipeline.planning.cases import SEEDS, drawn_case, violations
 
 
+@pytest.mark.slow_after(4)
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("is_free", [True, False])
 def test_the_search_returns_a_valid_plan_that_is_not_slower_than_the_first(seed: int, is_free: bool) -> None:

@@ -1,0 +1,19 @@
+# The third tier of checks. Start it by hand before a release, and commit its results (docs/releasing.md).
+name: Benchmarks
+
+on:
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  benchmarks:
+    strategy:
+      fail-fast: false
+      matrix:  # as in tests/benchmarks/release.py; together, they could exceed the time limit of one job
+        name: [clock, delivery, methods, scale, size, sync]
+    uses: ./.github/workflows/tier.yml
+    with:
+      target: ci-release
+      args: ${{ matrix.name }}
