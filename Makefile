@@ -143,7 +143,7 @@ ci-nightly: .venv/extra-test-slow  ## every night; budget: 3 hours on 2 cores; a
 	  $(TIMED) "make test-cuda" $(MAKE) test-cuda || status=1; \
 	  exit $$status
 
-ci-release: .venv/extra-bench build/novels  ## before a release; budget: 6 hours on 2 idle cores; ARGS=clock runs a part
+ci-release: .venv/extra-bench build/novels  ## before a release; budget: 7 hours on 2 idle cores; ARGS=clock runs a part
 	@$(TIMED) "the benchmarks that the README quotes" $(BIN)/python -m tests.benchmarks.release --novels=build/novels $(ARGS)
 	@$(BIN)/python -m tests.figures --curves
 

@@ -39,7 +39,7 @@ class RuleConfig:
     longer absence, each slice reports no tokens until it has averaged once. Measured, but not against other
     values: "A peer with old weights counts nothing at first"."""
     weights_by_tokens: bool = True
-    """Otherwise all peers count equally in the mean."""
+    """Whether peers count by their tokens in the mean, instead of equally."""
     rounding: RoundingConfig = RoundingConfig()
 
 

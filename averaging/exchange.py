@@ -33,7 +33,7 @@ from protocol.wire.messages import Count, Hash, Message, PeerIdText, pack
 
 PROTOCOL = "/llm-node/exchange/4"
 MIXED_PROTOCOL = "/llm-node/mixed-exchange/1"
-"""The stream for an exchange in which only one side uses the other's update (averaging/averager.py)."""
+"""The protocol of an exchange in which only one side uses the other's update (averaging/averager.py)."""
 NONCE_BYTES = 16
 _OFFER_DOMAIN = "exchange-offer"
 _ACK_DOMAIN = "exchange-ack"

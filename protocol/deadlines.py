@@ -19,23 +19,23 @@ DAY_S = 86_400.0
 # ---- requests
 
 REPLY_S = 10.0
-"""For one message or its reply, even if other traffic fills the link."""
+"""The time limit for one message or its reply, even if other traffic fills the link."""
 HANDSHAKE_S = 0.8 * REPLY_S
-"""For a step that a caller's request waits for: showing a certificate, or dialling an address."""
+"""The time limit for a step that a caller's request waits for: showing a certificate, or dialling an address."""
 QUICK_REPLY_S = REPLY_S / 2
-"""For a request that is repeated anyway, or that another node can answer."""
+"""The time limit for a request that is repeated anyway, or that another node can answer."""
 PING_S = 0.3 * REPLY_S
-"""For a node that may well be offline, if other work waits meanwhile."""
+"""The time limit for a node that may well be offline, if other work waits meanwhile."""
 DHT_WAIT_S = REPLY_S / 20
 """A heartbeat waits this long for one answer of the DHT. A later answer serves the next heartbeat."""
 CONNECT_S = 1.5 * REPLY_S
-"""For a new connection, also through a relay."""
+"""The time limit for a new connection, also through a relay."""
 SLOW_REPLY_S = 3 * REPLY_S
-"""For a request with several steps, or a reply that is large or comes from the disk."""
+"""The time limit for a request with several steps, or a reply that is large or comes from the disk."""
 CALL_S = 6 * REPLY_S
-"""For a call through public relays: finding them, connecting, and hole punching."""
+"""The time limit for a call through public relays: finding them, connecting, and hole punching."""
 CLOSE_S = REPLY_S / 5
-"""For the last message of a stream, or of a node that leaves."""
+"""The time limit for the last message of a stream, or of a node that leaves."""
 
 # ---- the directory
 
@@ -80,9 +80,9 @@ MAX_TTL_S = 10 * MINUTE_S
 # ---- waiting for other nodes
 
 PATIENCE_S = 10 * HEARTBEAT_S
-"""For a node that should soon be listed, or be ready."""
+"""The time limit for a node that should soon be listed, or be ready."""
 LONG_PATIENCE_S = 20 * HEARTBEAT_S
-"""For a node that may first have to notice a failure, and connect again."""
+"""The time limit for a node that may first have to notice a failure, and connect again."""
 MARGIN_S = 5 * MINUTE_S
 """Added to a wait for weights, for what is not measured: saving them, a new connection, or a retry."""
 MIN_JOINING_S = 20 * MINUTE_S
@@ -131,7 +131,7 @@ class Deadlines:
 
     @property
     def download_s(self) -> float:
-        """For a download of one part whose progress this node cannot see. The uplink may be slow, or shared."""
+        """The time limit for a download of one part whose progress this node cannot see. The uplink may be slow, or shared."""
         return 5 * self.transfer_s
 
     @property
@@ -141,20 +141,20 @@ class Deadlines:
         return LONG_PATIENCE_S + self.transfer_s
 
     def public_download_s(self, num_bytes: int) -> float:
-        """For weights from or to public peers, which could otherwise keep a node waiting forever."""
+        """The time limit for weights from or to public peers, which could otherwise keep a node waiting forever."""
         return SLOW_REPLY_S + max(num_bytes / PUBLIC_BYTES_PER_S, self.download_s)
 
     @property
     def proof_s(self) -> float:
-        """For the download of a proof in an audit. A proof is no larger than one payload."""
+        """The time limit for the download of a proof in an audit. A proof is no larger than one payload."""
         return max(2 * self.round_s, REPLY_S)
 
     def iteration_s(self, expected_s: float) -> float:
-        """For one step of a pipeline that should take `expected_s`."""
+        """The time limit for one step of a pipeline that should take `expected_s`."""
         return max(2 * self.round_s, 4 * expected_s)
 
     def evaluation_s(self, reported_s: float) -> float:
-        """For a loss from a node that reports this time for one. Two other evaluations may come first.
+        """The time limit for a loss from a node that reports this time for one. Two other evaluations may come first.
         The node may hang or lie, so the model's size sets a limit."""
         return min(3 * reported_s, MAX_PATIENCE_S_PER_PARAMETER * self.num_parameters)
 
@@ -165,7 +165,7 @@ class Deadlines:
 
     @property
     def turn_s(self) -> float:
-        """For all averaging after the last round, and then for each peer's turn to publish the result."""
+        """The time limit for all averaging after the last round, and then for each peer's turn to publish the result."""
         return max(2 * self.num_slices * self.round_s, self.final_exchange_s)
 
     @property
@@ -174,7 +174,7 @@ class Deadlines:
         return 3 * LONG_PATIENCE_S + self.transfer_s
 
     @property
-    def submission_s(self) -> float:
-        """The wait for the approval of the final weights, after their last progress and besides evaluations. Each part
-        may first need a download from another peer, and a second attempt. A new peer waits as long for a hand-over."""
+    def upload_wait_s(self) -> float:
+        """The wait until another node has a peer's weights, in a submission or a hand-over. It counts from their last
+        progress, without evaluations. Each part may first need a download from another peer, and a second attempt."""
         return AGREEMENT_S + 2 * self.num_parts * self.download_s + MARGIN_S

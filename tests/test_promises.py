@@ -1,8 +1,12 @@
 """Each promise of SECURITY.md has a test. promises.toml says which."""
 
 import re
+import subprocess
+import sys
 import tomllib
 from collections.abc import Iterator
+
+import pytest
 
 from averaging.config import DEFAULT_CONFIG
 from model.data.tokenizer_limits import MAX_ADDED_BYTES, MAX_GROWTH
@@ -11,6 +15,7 @@ from protocol.deadlines import MAX_CLOCK_DIFFERENCE_S
 from protocol.discovery import checkup
 from protocol.run.membership import MIN_AUDITED_SEQUENCES
 from tests import ROOT
+from tests.tiers import promised_tests
 
 MAP = tomllib.loads((ROOT / "tests" / "promises.toml").read_text())
 WITHOUT_PROMISES = "Reporting a vulnerability", "What an organiser should do", "What is not prevented"
@@ -45,6 +50,14 @@ def test_each_promise_names_tests_that_exist() -> None:
     for promise, names in (MAP["promises"] | MAP["faults"] | MAP["jobs"]).items():
         assert names, promise
         assert not set(names) - existing, promise
+
+
+@pytest.mark.slow
+def test_each_promise_and_each_saved_story_runs_for_each_change() -> None:
+    command = sys.executable, "-m", "pytest", "--collect-only", "-m", "not (nightly or very_slow or gpu)"
+    selected = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout
+    assert not promised_tests() - set(re.findall(r"::(test_\w+)", selected))
+    assert not [path for path in ROOT.glob("tests/faults/stories/found/*.json") if f"[{path.stem}]" not in selected]
 
 
 def test_the_numbers_on_the_page_are_those_of_the_code() -> None:

@@ -45,7 +45,7 @@ class Recording:
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         if report.skipped:
             self._skipped.append(report.nodeid)
-        if "slow" in report.keywords:
+        if "slow" in report.keywords and "very_slow" not in report.keywords:
             self._seconds[report.nodeid] = self._seconds.get(report.nodeid, 0.0) + report.duration
 
     def pytest_sessionfinish(self) -> None:

@@ -12,12 +12,9 @@ permissions:
 
 jobs:
   tests:
-    strategy:
-      matrix:
-        target: [ci-change, ci-nightly]
     uses: ./.github/workflows/tier.yml
     with:
-      target: ${{ matrix.target }}
+      target: ci-change
 
   sdist:
     runs-on: ubuntu-24.04

@@ -182,7 +182,7 @@ class Joining:
         if is_awaited := bool(self._offers.awaited):
             self._events.info("awaiting_hand_over", "Another peer has just stopped training; waiting for its weights")
             await changes.until(
-                lambda: not self._offers.awaited, timeout_s=deadlines_of(self._run.manifest).submission_s
+                lambda: not self._offers.awaited, timeout_s=deadlines_of(self._run.manifest).upload_wait_s
             )
         if not self._run.trusted_replicas:  # the approval of those weights may still be on its way
             records = self._run.directory.all_records.values()

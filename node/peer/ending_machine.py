@@ -196,7 +196,7 @@ def _expects_no_result(state: EndingState, facts: EndingFacts) -> bool:
 
 def _is_time_to_leave(state: EndingState, facts: EndingFacts) -> bool:
     """The bootstrap node may first wait for the peers' evaluations, and then make its own."""
-    leave_at_s = max(state.leave_at_s, facts.progress_at_s + deadlines_of(facts.manifest).submission_s)
+    leave_at_s = max(state.leave_at_s, facts.progress_at_s + deadlines_of(facts.manifest).upload_wait_s)
     return facts.now_s >= leave_at_s + 2 * facts.patience_s
 
 
@@ -327,7 +327,7 @@ def _after(action: EndingAction, state: EndingState, facts: EndingFacts) -> Endi
         case EndingAction.SKIP_PUBLISHER:
             return replace(_without_publisher(state, facts), deadline_s=facts.now_s + deadlines.turn_s)
         case EndingAction.BEGIN_SUBMISSION:
-            return replace(state, leave_at_s=max(facts.now_s, state.deadline_s) + deadlines.submission_s)
+            return replace(state, leave_at_s=max(facts.now_s, state.deadline_s) + deadlines.upload_wait_s)
     return state
 
 

@@ -22,7 +22,7 @@ MIN_SLOW_FRACTION = 0.25
 """A peer with slow exchanges still trains, so more of these are needed."""
 MIN_UNVERIFIED = 8
 MAX_WAIT_S = 180.0
-"""A newcomer's usual wait for weights or for an audit. These four values are chosen, not measured."""
+"""A newcomer's usual wait for weights or for an audit. The thresholds of this file are chosen, not measured."""
 NO_BOTTLENECK = SwarmBottleneck(kind="none", text="None seen in data, downloads, audits, relays or uplinks.")
 
 

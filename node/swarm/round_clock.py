@@ -21,7 +21,7 @@ from protocol.helpers.steady_clock import SteadyClock
 from protocol.identity import PeerId
 from protocol.run.records import TrainerRecord
 from protocol.run.run_facts import RunFacts
-from protocol.run.run_time import Claims, by_invitation, confirms, median_per_invitation, recent_starts
+from protocol.run.run_time import PublishedValues, by_invitation, confirms, median_per_invitation, recent_starts
 from protocol.wire.slots import Member
 
 MAX_CORRECTION_FACTOR = 8
@@ -125,7 +125,7 @@ class RoundClock:
         self._settled_s = min(self._settled_s + skipped_s, self._clock.slept_s)  # the time may have moved back
         return own_s - skipped_s
 
-    def _agreed_s(self, own_s: float, trusted: Claims) -> float:
+    def _agreed_s(self, own_s: float, trusted: PublishedValues) -> float:
         planned_s = self._facts.times.planned_s
         if not self._is_certain or not self._own.is_trusted:
             start_s = median_per_invitation(trusted)
@@ -152,7 +152,7 @@ class RoundClock:
             if abs(start_s - own_s) <= MAX_CORRECTION_FACTOR * self._facts.times.planned_s
         ]
 
-    def _recent_starts(self, trainers: Records) -> tuple[Claims, list[float]]:
+    def _recent_starts(self, trainers: Records) -> tuple[PublishedValues, list[float]]:
         """When the run began according to the trusted trainers, and according to the public ones."""
         found = recent_starts(trainers.values(), now_s=self._clock.now_s())
         trusted = [(record.invitation, start_s) for record, start_s in found if record.is_trusted]

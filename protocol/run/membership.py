@@ -20,7 +20,7 @@ OTHER_ORGANISER = "the invitation is not from the organiser of this run"
 OTHER_RUN = "the invitation is for another run"
 REVOKED_INVITATION = "the organiser has revoked the invitation"
 REVOKED_PEER = "the organiser has excluded this peer"
-"""The four results of `Membership.problem` are also sent to other nodes, which compare them."""
+"""`Membership.problem` returns the texts `OTHER_*` and `REVOKED_*`. They are also sent to other nodes, which compare them."""
 
 
 class AdmittedPeers(ABC):

@@ -40,6 +40,7 @@ MAX_MARKS = 2 * BLOCK_UNITS
 """A ledger can mark this many work units after its first unmarked one."""
 MAX_LEASE_RANGES = 4
 MAX_TRUSTED_LEASES = 48
+"""The most trusted leases in one bucket."""
 MAX_PUBLIC_LEASES = 8
 """The most public leases in one bucket. A public lease is listed only until its peer has read it."""
 MAX_COMMITTED_LEASES = 2
@@ -57,7 +58,7 @@ PATH_ID_CHARS = 4
 MAX_VERDICTS = 4
 MAX_CENSUS_VERDICTS = 48
 MAX_LEVEL = 6
-"""The directory's highest level. That has room for as many peers as a node remembers."""
+"""The directory's highest level, which has room for as many peers as a node remembers."""
 MAX_REJECTED = 4
 MAX_LOCAL_LOSSES = 24
 MAX_LAGGING_SITES = 8
@@ -564,7 +565,7 @@ class TrainerRecord(WeightsRecord):
     data_wait_fraction: Annotated[float, Field(ge=0.0, le=1.0)] = 0.0
     """The part of the last minutes in which this peer has waited for a shard, or has repeated others instead."""
     joining_s: Seconds = 0.0
-    """For how long its state has been `joining`. Only the status page uses these two."""
+    """For how long the peer's state has been `joining`. Like `data_wait_fraction`, it is only for the status page."""
     is_cut_off: bool = False
     """Whether this peer has not averaged for long, although others train. They then ignore its ledger, and it ignores theirs."""
     exchanges_ok: Count = 0

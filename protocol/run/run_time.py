@@ -21,7 +21,7 @@ from protocol.run.model_version import total_rounds
 from protocol.run.records import PeerRecord, TrainerRecord
 from protocol.run.round_times import RoundTimes
 
-Claims = Sequence[tuple[str, float]]
+PublishedValues = Sequence[tuple[str, float]]
 """Values that peers have published, each after the key of its peer's invitation."""
 
 
@@ -102,19 +102,19 @@ def confirms(start_s: float, control: Control, times: RoundTimes) -> bool:
     return abs(start_s - control.started_at_s) <= times.planned_s
 
 
-def median_per_invitation(claims: Claims) -> float:
+def median_per_invitation(published: PublishedValues) -> float:
     """The lower median of the invitations' lower medians. So many peers of one invitation count as one."""
-    return statistics.median_low(invitation_medians(claims))
+    return statistics.median_low(invitation_medians(published))
 
 
-def invitation_medians(claims: Claims) -> list[float]:
+def invitation_medians(published: PublishedValues) -> list[float]:
     """The lower median of each invitation's values."""
-    return [statistics.median_low(values) for values in by_invitation(claims).values()]
+    return [statistics.median_low(values) for values in by_invitation(published).values()]
 
 
-def by_invitation(claims: Claims) -> dict[str, list[float]]:
+def by_invitation(published: PublishedValues) -> dict[str, list[float]]:
     """The values of each invitation."""
     groups: dict[str, list[float]] = {}
-    for invitation, value in claims:
+    for invitation, value in published:
         groups.setdefault(invitation, []).append(value)
     return groups

@@ -74,7 +74,7 @@ class _KeyState:
     slow: set[PeerId] = field(default_factory=set)
     """The nodes whose last read was late, has failed, or is in progress."""
     paused_until_s: dict[tuple[PeerId, str | None], float] = field(default_factory=dict)
-    """By node and stored subkey, which is None for reads."""
+    """The ends of pauses, by node and stored subkey, which is None for reads."""
 
     def unpaused(self, backups: list[PeerId], *, subkey: str | None) -> list[PeerId]:
         now_s = asyncio.get_running_loop().time()

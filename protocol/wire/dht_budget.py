@@ -13,7 +13,7 @@ from protocol.deadlines import QUICK_REPLY_S, RETRY_LATER_S
 from protocol.identity import PeerId
 
 MAX_BYTES_PER_S = 250_000.0
-"""For all public peers together: 2 Mbit/s."""
+"""The budget of all public peers together: 2 Mbit/s."""
 _UNVERIFIED_FRACTION = 3 / 4
 _INVITATION_FRACTION = 1 / 2
 """The part of the budget for the unverified peers of one invitation."""

@@ -22,7 +22,7 @@ _PUBLIC_FRACTION = 3 / 4
 """The part of each of these limits that all public peers together may use."""
 _UNVERIFIED_FRACTION = 5 / 8
 _INVITATION_FRACTION = 1 / 4
-"""For the unverified peers of one public invitation."""
+"""The part of the storage for the unverified peers of one public invitation."""
 _PEER_FRACTION = 1 / 16
 """The part of the storage for one verified peer."""
 

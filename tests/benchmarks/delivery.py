@@ -109,6 +109,8 @@ def main() -> None:
     print(summary)
     rows = {name: results.pop(name) for name in (*ROWS, *SCENARIOS) if name in results}
     finish({**summary, **rows, "generated": results, "cpu": cpu_description()}, arguments)
+    if summary["failures"]:
+        raise SystemExit("Some cases have failed")
 
 
 if __name__ == "__main__":

@@ -17,7 +17,11 @@ def arguments_for(description: str | None) -> argparse.ArgumentParser:
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # as in llm-node; processes that a benchmark starts inherit it
     parser = argparse.ArgumentParser(description=(description or "").split("\n\n")[0])
     parser.add_argument("--json", action="store_true", help="end with one line of JSON")
-    parser.add_argument("--resume", action="store_true", help="skip the rows that were measured at this commit")
+    parser.add_argument(
+        "--resume",
+        action="store_true",
+        help="skip the rows that were measured at this commit, even with other uncommitted changes",
+    )
     return parser
 
 

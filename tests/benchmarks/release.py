@@ -9,15 +9,18 @@ import argparse
 import subprocess
 import sys
 
+_LONE_RUNS = "ours_1", "ours_1_half", "ours_1_quarter", "ours_1_eighth"
 README_ROWS = {
     "clock": (),
     "delivery": (),
-    "methods": ("ours", "diloco", "noloco", "ours_1", "ours_1_half", "ours_1_quarter", "ours_1_eighth"),
+    "methods": (*_LONE_RUNS, "ours", "diloco", "noloco", "ours_2", "ours_4", "diloco_equal_traffic"),
     "scale": ("public_128",),
     "size": ("real", "rival"),
     "sync": (),
 }
-"""The rows of each benchmark, with their baselines; empty for all rows. The README's template sees no other results."""
+"""The rows of each benchmark; empty for all rows. The README's template sees no other results.
+
+They include the baselines, and all other rows whose speed-ups are calculated from those."""
 _READERS_OF_NOVELS = "clock", "methods"
 
 

@@ -108,7 +108,7 @@ def test_a_public_peer_with_the_typical_uplink_can_deliver_a_snapshot(planned: M
 def test_peers_wait_longer_for_the_approval_than_the_bootstrap_node_waits_for_them(planned: Manifest) -> None:
     deadlines = deadlines_of(planned)
     approval_s = len(planned.parts) * deadlines.download_s + deadlines.local_losses_s + fixed.AGREEMENT_S
-    assert approval_s < deadlines.submission_s
+    assert approval_s < deadlines.upload_wait_s
 
 
 def test_evaluations_on_a_cpu_are_awaited_but_a_false_report_is_not(planned: Manifest) -> None:

@@ -32,6 +32,8 @@ _ALWAYS_ALLOWED = (
     "the script has not called Swarm.step",
     # A test's signal can stop a node just while it starts p2pd, which then ends with the node.
     "^ResourceWarning: unclosed resource <UVProcessTransport",
+    # A signal can also interrupt an import while Python reads the module's file.
+    "^ResourceWarning: unclosed file .*<frozen importlib",
     # The Python API repeats its peer's messages, such as being alone. Failures are recorded in the peer's own process.
     "^llm_node: (?!the last checkpoint)",
     # Other packages call deprecated functions. We cannot change that, and Python does not show it to users.

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 NUM_TEST_QUESTIONS = 50
-"""The test questions of each skill."""
+"""The number of test questions for each skill."""
 _MAX_QUESTIONS = 2000
 _SMALL_NUMBERS = (
     *("zero", "one", "two", "three", "four", "five", "six", "seven", "eight", "nine", "ten", "eleven", "twelve"),

@@ -189,7 +189,7 @@ class PassResult:
         self.tokens = tokens
         self._codec = codec
         self.payloads: dict[bool, memoryview] = {}
-        """By whether the receiver is on this machine."""
+        """The encoded payloads, by whether the receiver is on this machine."""
 
     def encode(self, *, is_local: bool) -> Self:
         """Add a payload. This must run on the compute thread."""

@@ -64,7 +64,7 @@ class DeliveryCase:
 
     @property
     def num_layers(self) -> int:
-        """The layers of the small base. With only two, activation checkpointing may save nothing, and
+        """The number of layers of the small base. With only two, activation checkpointing may save nothing, and
         `--save-memory` then leaves it off."""
         return 3 if self.machine == "little" else NUM_LAYERS
 

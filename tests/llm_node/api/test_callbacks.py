@@ -45,7 +45,6 @@ def ending(first: str, hashes: list[float]) -> Story:
     return story
 
 
-@pytest.mark.slow
 def test_the_callback_answers_during_an_evaluation_even_if_the_loss_evaluates_too() -> None:
     def story(learner: ScriptLearner, channel: ScriptChannel) -> None:
         assert learner.evaluate() == 0.5

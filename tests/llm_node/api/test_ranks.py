@@ -61,7 +61,6 @@ def _train_with_loss(rank: int) -> list[float]:
     return torch.cat([parameter.detach().flatten() for parameter in model.parameters()]).tolist()
 
 
-@pytest.mark.slow
 def test_the_ranks_of_ddp_keep_equal_weights_even_if_the_loss_calls_the_wrapper(tmp_path: Path) -> None:
     first, second = on_two_ranks(_train_with_loss, tmp_path)
     assert first == second == pytest.approx([4.0] * 10, abs=0.1)

@@ -212,7 +212,7 @@ def test_the_end_comes_in_bounded_time_even_if_no_action_has_an_effect(step: End
     for choices in [[facts] for facts in cases] + [[facts, dice.choice(cases)] for facts in cases]:
         # One turn for the averaging, and one for each peer.
         num_turns = 1 + len({peer for facts in choices for peer in (facts.peer, *facts.trainers)})
-        limit_s = num_turns * TURN_S + deadlines_of(MANIFEST).submission_s + 2 * pause_s
+        limit_s = num_turns * TURN_S + deadlines_of(MANIFEST).upload_wait_s + 2 * pause_s
         limit_s += max(0.0, *(facts.progress_at_s for facts in choices))
         state = state_in(step.name)
         num_pauses = 0

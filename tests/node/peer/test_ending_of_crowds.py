@@ -56,7 +56,7 @@ async def test_the_only_holder_stays_during_a_slow_upload(
     async def slowly(self: SnapshotDownloads, offer: OfferedSnapshot) -> bool:
         """A tiny model has only one leaf, so the progress is faked."""
         for num_bytes in range(3 * offer.ref.ledger.is_final):
-            await asyncio.sleep(deadlines_of(swarm.signed.manifest).submission_s / 2)
+            await asyncio.sleep(deadlines_of(swarm.signed.manifest).upload_wait_s / 2)
             for upload in swarm.peers["a"].node.store.uploads.values():
                 upload["organiser"] = 1 + num_bytes
         return await download(self, offer)

@@ -5,7 +5,10 @@ from contextlib import AbstractContextManager
 from typing import Any
 from unittest import mock
 
+import pytest
+
 from node.pipeline.planning.problem import Case, Plan
+from node.pipeline.planning.simulate import _compiled
 from tests.node.pipeline.planning import referee
 
 
@@ -44,5 +47,12 @@ SEEDS = range(8)
 
 
 def without_simulator() -> AbstractContextManager[object]:
-    """Inside the block, the planner behaves as if it was installed without a C compiler."""
+    """Inside the block, the planner behaves as if it was installed without a C compiler.
+
+    If it really was, the test is skipped, because it would compare Python with Python.
+    """
+    if _compiled() is None:
+        pytest.skip(
+            "node/pipeline/planning/simulate.c is not compiled; install a C compiler, then run `make clean test`"
+        )
     return mock.patch("node.pipeline.planning.simulate._compiled", return_value=None)
