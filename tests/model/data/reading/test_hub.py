@@ -1,5 +1,6 @@
 """Streaming with the real `datasets` library from a local imitation of the Hugging Face Hub."""
 
+import hashlib
 import json
 import os
 import subprocess
@@ -57,7 +58,7 @@ def repository(name: str, files: dict[str, bytes], card: dict[str, Any] | None =
         yield f"/api/datasets/{name}{path}", Page(json.dumps(value).encode())
     for path, body in files.items():
         for revision in ("main", COMMIT):
-            headers = {"X-Repo-Commit": COMMIT, "ETag": f'"{path}"'}
+            headers = {"X-Repo-Commit": COMMIT, "ETag": f'"{hashlib.sha256(body).hexdigest()}"'}
             yield f"/datasets/{name}/resolve/{revision}/{path}", Page(body, headers=headers)
 
 
