@@ -1,6 +1,7 @@
 """Complete peers agree on one final model, and the organiser gets it."""
 
 import asyncio
+from collections import Counter
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -18,9 +19,11 @@ from node.learners.full_model_learner import FullModelLearner
 from node.peer.ending import Ending, RunOutcome, report_end
 from node.peer.ending_machine import EndingStep
 from node.rounds.loop import RoundLoop
+from node.rounds.partners import Partners
 from node.rounds.training_state import TrainingState
 from protocol.errors import CheckpointError, UserError, first_leaf
 from protocol.run.model_version import has_ended
+from protocol.run.records import ExchangeNote
 from tests.bootstrap.stories import approved_round, exported, has_weights, kept, public_ticket, story, swarm_of
 from tests.events import recording
 from tests.node.peer.outcomes import NAMES, assert_one_model, swarm_for
@@ -175,6 +178,26 @@ def test_two_peers_exchange_each_slice_once_after_the_last_round(run: Run, tmp_p
     swarm.train("a", "b")
     assert_one_model(swarm, "a", "b")
     assert [event["outcome"] for event in swarm.events("a", "exchange") if event["round"] == 6] == ["averaged"] * 2
+
+
+def test_two_peers_exchange_each_slice_again_after_a_clipped_update(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Two full averages of the first slice do not make up for the second slice."""
+    real_average = Partners.average
+    num_final = Counter[Partners]()
+
+    async def clip_the_second(partners: Partners, *args: Any, round: int, **options: Any) -> list[ExchangeNote]:
+        notes = await real_average(partners, *args, round=round, **options)
+        num_final[partners] += round == 6
+        is_clipped = num_final[partners] == 2
+        return [note.model_copy(update={"outcome": "clipped"}) for note in notes] if is_clipped else notes
+
+    monkeypatch.setattr(Partners, "average", clip_the_second)
+    swarm = VirtualSwarm(in_slices(changed(run, sync__total_rounds=6), 2), tmp_path)
+    swarm.train("a", "b")
+    outcomes = [event["outcome"] for event in swarm.events("a", "exchange") if event["round"] == 6]
+    assert outcomes == ["averaged", "clipped", "averaged", "averaged"]
 
 
 def test_peers_agree_on_a_model_even_if_measuring_its_loss_takes_longer_than_a_round(run: Run, tmp_path: Path) -> None:

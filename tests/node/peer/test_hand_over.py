@@ -4,17 +4,22 @@ import asyncio
 import contextlib
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
 
 from llm_node.cli.reports.descriptions import summary_lines
+from node.learners.full_model_learner import FullModelLearner
 from node.limits import own_pause
 from node.limits.settings import change_limits
+from node.peer.hand_over import NewestSnapshot
 from node.runtime.home import Home
+from protocol.run.records import LedgerState, SnapshotRef
 from protocol.simulated.links import LinkSpec
 from protocol.simulated.network import MemoryNetwork
 from tests.bootstrap.stories import public_ticket, story, swarm_of, write_texts
+from tests.node.checkpoints.scenes import among
 from tests.node.runs import Run, tiny_run
 from tests.node.virtual_swarm import Room, VirtualSwarm
 from tests.protocol.samples import virtual
@@ -128,6 +133,19 @@ async def test_a_slow_upload_takes_as_long_as_it_needs_and_shows_its_progress(tm
     assert len(fractions) > 10
     assert fractions == sorted(fractions)
     assert swarm.events("a", "handed_over")
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+@virtual
+async def test_an_approved_checkpoint_counts_only_while_the_bootstrap_node_has_it(
+    run: Run, learner: FullModelLearner, tmp_path: Path, is_lost: bool
+) -> None:
+    async with among(run, learner, tmp_path, 1) as scene:
+        state = scene.session.run
+        state.facts.trained.merge(LedgerState(start=8, num_steps=100))
+        scene.approve(SnapshotRef(round=1, root="a" * 64, ledger=state.facts.trained.state))
+        with mock.patch.object(type(state), "bootstrap_record", mock.Mock(wants_state=is_lost)):
+            assert NewestSnapshot(scene.session).are_shared() != is_lost
 
 
 @virtual

@@ -13,7 +13,7 @@ from model.formats.checkpoint import load_newest, save_checkpoint
 from model.training.privacy import PrivacyAccount
 from node.learners.full_model_learner import FullModelLearner
 from tests.node.learners.learners import backend_of, batches_of, learner_of, step, weights_of
-from tests.node.runs import in_slices, tiny_run
+from tests.node.runs import Run, in_slices, tiny_run
 
 
 @pytest.mark.parametrize("optimizer", ["adamw", "muon"])
@@ -174,6 +174,13 @@ def test_the_result_of_a_run_is_the_better_of_the_ema_and_the_last_weights(tmp_p
     loss = learner.state.keep_better_result()
     assert torch.equal(learner.state.result, expected)
     assert loss == learner.evaluate()
+
+
+def test_adopted_weights_replace_the_ema_too(run: Run) -> None:
+    learner = learner_of(run[0].manifest, run[1], keeps_ema=True)
+    other = learner.flat.theta + 1.0
+    learner.state.adopt(learner.flat.views(other), 5)
+    assert torch.equal(learner.state.result, other)
 
 
 def test_the_seed_of_the_loss_check_changes_even_if_the_first_weights_never_do(learner: FullModelLearner) -> None:

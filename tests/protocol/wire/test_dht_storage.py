@@ -1,6 +1,6 @@
 """The limits of the records that a DHT node holds."""
 
-from protocol.wire.dht_storage import MAX_ENTRIES_PER_KEY, MAX_KEYS, BoundedStorage
+from protocol.wire.dht_storage import MAX_BYTES_PER_KEY, MAX_ENTRIES_PER_KEY, MAX_KEYS, BoundedStorage
 from protocol.wire.slots import Member
 from protocol.wire.transport import DhtEntry
 
@@ -41,6 +41,13 @@ def test_when_the_storage_is_full_existing_records_can_still_be_updated() -> Non
     )
     assert sum(storage.put(str(number), entry("s"), peer="s", member=TRUSTED) for number in range(2000)) == MAX_KEYS - 1
     assert storage.put("k", entry(0, b"longer", 61.0), peer="s", member=TRUSTED)
+
+
+def test_a_newer_record_that_does_not_fit_leaves_the_old_one() -> None:
+    storage = BoundedStorage(lambda: 0.0)
+    assert storage.put("k", entry("s"), peer="s", member=TRUSTED)
+    assert not storage.put("k", entry("s", bytes(MAX_BYTES_PER_KEY + 1), 61.0), peer="s", member=TRUSTED)
+    assert storage.get("k") == [entry("s")]
 
 
 def test_many_public_invitations_together_leave_room_for_trusted_peers() -> None:
