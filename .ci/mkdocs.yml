@@ -43,6 +43,7 @@ nav:
       - CHANGELOG.md
   - Contributor:
       - docs/architecture.md
+      - docs/choice.md
       - CONTRIBUTING.md
       - docs/rules.md
       - docs/testing.md

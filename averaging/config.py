@@ -157,6 +157,8 @@ class ReputationConfig:
     """A peer that has not trained reaches this with a probability below e⁻⁵."""
     evidence_to_fail: float = 4.0
     evidence_of_missing_proof: float = 2.0
+    max_missed_proofs: int = 3
+    """A pass ends when its peer has missed this many proofs. One or two may be the fault of the auditor's connection."""
     max_doublings: int = 6
     """Harmful peers double `evidence_to_pass` for the newcomers of their invitation at most this often."""
     verified_per_excused: int = 16

@@ -17,22 +17,21 @@ from bootstrap.amendments.amending import (
     rewind_to,
     with_length_and_data,
 )
-from bootstrap.amendments.length_change import Reached, reached_by
+from bootstrap.amendments.length_change import Reached, check_length, reached_by, total_length
 from bootstrap.invitation_book import InvitationBook, opened_book
-from node.checkpoints.approved import KeptCheckpoint, current, of_round, read_approved, write_approved
+from node.checkpoints.approved import KeptCheckpoint, current, of_round, read_approved, with_current, write_approved
 from node.runtime.home import ADDRESSES_FILE, RELAYS_FILE, Home, blobs_of, kept_manifest, read_list
 from node.status.store import SeenRecord, stored_records
 from node.swarm.control_file import ControlFile
 from protocol.errors import UserError
 from protocol.identity import Identity, is_peer_id
-from protocol.run.control import MAX_REVOKED, Control
+from protocol.run.control import MAX_REVOKED, Approved, Control
 from protocol.run.invitation_link import MAX_ADDRESSES, MAX_RELAYS, InvitationLink
 from protocol.run.invitations import OWN_NAME, Invitation, Kind, Ticket
-from protocol.run.ledger import earliest_end
 from protocol.run.manifest import Manifest
-from protocol.run.model_version import ended_with_approved, has_ended, total_rounds
-from protocol.run.records import MAX_ROUND
-from protocol.run.round_times import RoundTimes
+from protocol.run.records import MAX_ROUND, LedgerState
+from protocol.run.round_times import PaceChange, RoundTimes
+from protocol.run.run_end import earliest_end, ended_with_approved, total_rounds
 from protocol.run.run_time import run_time, unpaused_s
 
 logger = logging.getLogger(__name__)
@@ -50,7 +49,7 @@ _MIN_SUFFIX_CHARS = 6
 def can_end_without_peers(manifest: Manifest, control: Control) -> bool:
     """Whether the approved checkpoint may become the final model. That of a language model may not, because its learning
     rate must decay first."""
-    return manifest.kind == "custom" and control.approved is not None and not has_ended(control)
+    return manifest.kind == "custom" and control.approved is not None and not control.has_ended
 
 
 class Controls:
@@ -132,6 +131,7 @@ class Controls:
         trained_s = 0.0 if newest is None else RoundTimes(self.manifest.sync).elapsed_s(newest.approved.round)
         return {
             "approved": newest and newest.approved,
+            "final": newest and newest.final,
             "has_started": newest is not None,
             "started_at_s": self._unix_time() - trained_s,
             "is_paused": True,
@@ -215,7 +215,7 @@ class Controls:
         if is_node_running and not control.is_paused:
             return first_amendable_round(self.times(control), self._latest_position(control))
         if options.round_s is None:
-            return 0 if control.approved is None else control.approved.round
+            return control.reached_round
         round = self._reached(control).round
         if round and not is_node_running:
             raise UserError(
@@ -228,9 +228,16 @@ class Controls:
         return reached_by(self.manifest, control, [seen.record for seen in self.seen_peers()])
 
     def _with_length_and_data(self, control: Control, options: AmendOptions) -> tuple[Control, int]:
+        """To extend a run that has ended with an earlier checkpoint is to roll it back. So no later weights can return."""
         manifest = self.manifest
+        if options.length and control.final and control.approved and control.approved.round < control.final.num_rounds:
+            if options.data is None:
+                end = Reached(control.final.num_rounds, LedgerState(start=control.final.num_units))
+                length = total_length(options.length, manifest=manifest, control=control)
+                check_length(control, length, manifest=manifest, reached=end)
+            control = self._rolled_back(control, control.approved)
         reached = self._reached(control)
-        if has_ended(control):  # the time since the end does not count
+        if control.has_ended:  # the time since the end does not count
             started_at_s = max(self._unix_time() - self.times(control).elapsed_s(reached.round), 0.0)
             control = control.model_copy(update={"started_at_s": started_at_s, "is_paused": True})
         store = blobs_of(self.folder)
@@ -266,7 +273,7 @@ class Controls:
             times = self.times(control)
             planned = total_rounds(self.manifest, control.model_copy(update={"last_round": 0}))
             total = earliest_end(control.last_round, planned)
-            if has_ended(control) or (total and round >= total - 1):
+            if control.has_ended or (total and round >= total - 1):
                 raise UserError(f"{self.manifest.name} has reached its end; `llm-node export FOLDER` writes the model")
             target_s = DEFAULT_DECAY_FRACTION * times.elapsed_s(round) if in_s is None else in_s
             num_rounds = times.after(round + 1, target_s) - (round + 1) - 1e-6  # a rounding error must not add a round
@@ -287,28 +294,24 @@ class Controls:
             target = current(earlier) if round is None else of_round(kept, round)
             if target is None:
                 raise UserError("there is no older checkpoint; `llm-node checkpoints` lists them")
-            discarded = {"is_discarded": True, "pace_changes": control.pace_changes}
-            due_round = first_amendable_round(self.times(control), self._latest_position(control))
-            control = rewind_to(control, target, manifest=self.manifest, due_round=due_round)
-            place = kept.index(target)
-            kept = [
-                checkpoint.model_copy(update=discarded) if n > place and not checkpoint.is_discarded else checkpoint
-                for n, checkpoint in enumerate(kept)
-            ]
-            approved = target.approved.with_ledger(is_final=False, last_round=0)
-            kept[place] = target.model_copy(update={"approved": approved, "is_discarded": False, "pace_changes": None})
-            changes = {
-                "approved": approved,
-                "num_rollbacks": control.num_rollbacks + 1,
-                "started_at_s": self._unix_time() - self.times(control).elapsed_s(target.approved.round),
-                "is_paused": True,
-                "last_round": 0,
-                "decay_from_round": 0,
-                "data_end_round": 0,
-            }
-            write_approved(self.folder, kept)
-            self.file.sign(control.model_copy(update=changes), self._identity)
+            write_approved(self.folder, with_current(kept, target, control=control.model_copy(update={"final": None})))
+            self.file.sign(self._rolled_back(control, target.approved, paces=target.pace_changes), self._identity)
             return target
+
+    def _rolled_back(self, control: Control, target: Approved, *, paces: list[PaceChange] | None = None) -> Control:
+        due_round = first_amendable_round(self.times(control), self._latest_position(control))
+        control = rewind_to(control, target, manifest=self.manifest, due_round=due_round, its_paces=paces)
+        changes = {
+            "approved": target,
+            "final": None,
+            "num_rollbacks": control.num_rollbacks + 1,
+            "started_at_s": self._unix_time() - self.times(control).elapsed_s(target.round),
+            "is_paused": True,
+            "last_round": 0,
+            "decay_from_round": 0,
+            "data_end_round": 0,
+        }
+        return control.model_copy(update=changes)
 
     def set_mirrors(self, urls: list[str]) -> None:
         """Replace the list of the run's mirrors."""

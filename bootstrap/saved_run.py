@@ -30,7 +30,6 @@ from node.runtime.home import Home, peer_home
 from node.swarm.control_file import ControlFile
 from protocol.errors import UserError
 from protocol.helpers.atomic_files import write_atomically
-from protocol.run import model_version
 from protocol.run.manifest import Manifest
 from protocol.run.manifest_file import manifest_to_toml
 
@@ -127,7 +126,7 @@ def has_trained(home: Home, manifest: Manifest) -> bool:
 
 def has_ended(home: Home, manifest: Manifest) -> bool:
     """Whether the bootstrap node of this home has approved the final model."""
-    return model_version.has_ended(ControlFile(home.run(manifest.run_id), manifest).read())
+    return ControlFile(home.run(manifest.run_id), manifest).read().has_ended
 
 
 def _read_inputs(path: Path) -> _Inputs | None:

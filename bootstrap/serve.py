@@ -60,7 +60,7 @@ from node.status.attendance import attendance_text
 from node.status.document import RunStatus, SiteStatus, StatusDocument, SwarmStatus
 from node.status.notices import NO_AUDITS, NONE_VERIFIED, TOO_SHORT, divergence_notice, harm_notice
 from node.status.page_address import PageAddress
-from node.status.sites import site_line
+from node.status.sites import ALL_SPENT, site_line, suggests_revoking, wait_text
 from node.status.status_node import StatusNode
 from node.swarm.announcement import Announcement
 from node.swarm.control_file import ControlFile
@@ -381,7 +381,7 @@ def _announce_approved(announcement: Announcement, node: StatusNode) -> None:
     """Show the approved checkpoint in this node's record. If this node has none, ask the peers for a snapshot."""
     control = node.facts.control
     parts = [] if control.approved is None else control.approved.parts
-    announcement.progress.round = 0 if control.approved is None else control.approved.round
+    announcement.progress.round = control.reached_round
     announcement.num_rollbacks = control.num_rollbacks
     announcement.wants_state = not all(node.store.has(BlobId(part.root)) for part in parts) or (
         not parts and not node.facts.manifest.stages
@@ -436,11 +436,13 @@ class _SwarmWatch:
         self._logged: tuple[int, str] | None = None
         self._progress_due_s = math.inf
         self._has_diverged = False
+        self._are_all_spent = False
         self._missing_text = ""
         self._harmful: set[str] = set()
         """Each invitation is named only once, because its fraction of bad updates may stay near the limit."""
         self._site_results: set[str] = set()
         self._sites_with_problems: set[str] = set()
+        self._site_waits: set[tuple[str, str, bool]] = set()
         self._unreported = {NO_AUDITS, NONE_VERIFIED}
         self._num_too_short = 0
 
@@ -448,7 +450,15 @@ class _SwarmWatch:
         """Compare the current status with the last one."""
         status = self._node.status()
         swarm = status.swarm
-        state = (swarm.peers, swarm.training, swarm.round, swarm.has_diverged, swarm.attendance, swarm.ending)
+        state = (
+            swarm.peers,
+            swarm.training,
+            swarm.round,
+            swarm.has_diverged,
+            swarm.attendance,
+            swarm.ending,
+            swarm.awaited_sites,
+        )
         has_trainers = any(peer.state in ("training", "finishing") for peer in status.peers)
         if (state, has_trainers) != self._last:
             self._last = (state, has_trainers)
@@ -466,6 +476,22 @@ class _SwarmWatch:
         self._missing_text = missing
         self._warn(status)
         self._report_sites(status.sites)
+        self._report_site_waits(is_waiting=bool(swarm.awaited_sites))
+
+    def _report_site_waits(self, *, is_waiting: bool) -> None:
+        """Name each awaited site, and again if its state changes, or if the text now has a command."""
+        node = self._node
+        waits = {}
+        if is_waiting:
+            sites = node.sites()
+            for site in sites.awaited:
+                text = wait_text(site, sites, now_s=node.resources.unix_time())
+                waits[site.peer, str(site.presence), suggests_revoking(site, sites)] = site.name, text
+        for name, text in (wait for key, wait in waits.items() if key not in self._site_waits):
+            node.events.info("waiting_for_site", text, site=name)
+        if self._site_waits and not waits:
+            node.events.info("site_wait_over", "The run no longer waits for a site")
+        self._site_waits = set(waits)
 
     def _report_sites(self, sites: list[SiteStatus]) -> None:
         """Warn of each new problem. After the end of the run, list each site's result too."""
@@ -497,6 +523,9 @@ class _SwarmWatch:
         if status.swarm.has_diverged and not self._has_diverged:
             events.warn("notice", divergence_notice(self._node.facts.manifest))
         self._has_diverged = status.swarm.has_diverged
+        if ALL_SPENT in status.notices and not self._are_all_spent:
+            events.warn("notice", ALL_SPENT)
+        self._are_all_spent = ALL_SPENT in status.notices
         for invitation in status.invitations:
             if (invitation.is_harmful or invitation.num_harmful_peers) and invitation.key not in self._harmful:
                 self._harmful.add(invitation.key)
@@ -517,6 +546,7 @@ def _swarm_text(swarm: SwarmStatus, run: RunStatus) -> str:
         return attendance_text(swarm.attendance)
     parts = [
         swarm.ending.text if swarm.ending else f"{swarm.training} of {swarm.peers} peers training",
+        f"waiting for {', '.join(swarm.awaited_sites)}" * bool(swarm.awaited_sites),
         "diverged" * swarm.has_diverged,
         done_text(swarm.done_fraction),
         f"about {duration(swarm.run_left_s)} left" if swarm.training and swarm.run_left_s else "",

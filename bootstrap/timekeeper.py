@@ -20,8 +20,9 @@ from node.swarm.swarm_node import SwarmNode
 from protocol.deadlines import OVERDUE_S
 from protocol.identity import PeerId
 from protocol.run.control import Control
-from protocol.run.model_version import ended_with_approved
 from protocol.run.records import TrainerRecord
+from protocol.run.rollbacks import same_history
+from protocol.run.run_end import ended_with_approved
 from protocol.run.run_time import confirms, recent_starts
 
 MEMORY_POLLS = 15
@@ -59,7 +60,7 @@ class Timekeeper:
             # The pause begins at once, because a script that hosts this node stops it right after the hand-over.
             is_paused = True
         self._propose_end()
-        last_round = self._node.facts.ledger.last_round
+        last_round = self._node.facts.data_end_round
         changes = {"started_at_s": started_at_s, "is_paused": is_paused, "data_end_round": last_round}
         if is_abandoned or control.model_copy(update=changes) != control:
             await asyncio.to_thread(self._sign, control, changes, is_abandoned=is_abandoned)
@@ -78,7 +79,12 @@ class Timekeeper:
     def _propose_end(self) -> None:
         node, directory = self._node, self._node.directory
         ledger, times = node.facts.ledger, node.facts.times
-        if ledger.is_used_up and not ledger.last_round and directory.trainers and not directory.trusted_trainers:
+        if (
+            ledger.is_used_up
+            and not node.facts.data_end_round
+            and directory.trainers
+            and not directory.trusted_trainers
+        ):
             position = node.run_time().position
             node.facts.propose_end(
                 earliest_end_round(position, times, heartbeat_s=node.heartbeat_s, level=directory.level)
@@ -97,7 +103,7 @@ class Timekeeper:
             if peer not in stopped and self._num_polls - number <= MEMORY_POLLS
         } | {PeerId(peer): (start_s, self._num_polls) for peer, start_s in counted.items()}
         if not directory.trusted_trainers and (control.is_paused or (claims and not self._starts)):
-            start_s = now_s - times.elapsed_s(0 if control.approved is None else control.approved.round)
+            start_s = now_s - times.elapsed_s(control.reached_round)
             self._starts = {node.facts.bootstrap_node: (start_s, self._num_polls)}  # until the peers confirm it
         return min(min((start_s for start_s, _ in self._starts.values()), default=signed_s), now_s)
 
@@ -105,7 +111,7 @@ class Timekeeper:
         identity = self._node.resources.identity
         with self._file.locked() as control:
             has_same_length = control.num_length_changes == seen.num_length_changes
-            if has_same_length and control.num_rollbacks == seen.num_rollbacks:
+            if has_same_length and same_history(control, seen):
                 changed = control.model_copy(update=changes)
                 if is_abandoned:
                     changed = ended_with_approved(self._node.facts.manifest, changed)

@@ -1,8 +1,8 @@
-"""The two block-wise formats of bitsandbytes: NF4 for frozen weights, and 8 bits for an optimizer's state.
+"""Block-wise formats: NF4 and MXFP4 for frozen weights, and 8 bits for an optimizer's state.
 
 Before their first use on a device, the kernels of bitsandbytes are compared with plain torch on the CPU. If one is missing or
 wrong, plain torch computes on that device too. Every use goes through this module, so no command can skip the comparison.
-Its result is not saved, because a new driver or library may change it.
+Its result is not saved, because a new driver or library may change it. bitsandbytes has no kernel for MXFP4.
 """
 
 import functools
@@ -17,13 +17,15 @@ from torch.nn import functional as F
 
 logger = logging.getLogger(__name__)
 
-NF4_BLOCK, STATE_BLOCK = 64, 256
+NF4_BLOCK, MXFP4_BLOCK, STATE_BLOCK = 64, 32, 256
 """This many values share a scale."""
 NF4_LEVELS = (
     -1.0, -0.6961928009986877, -0.5250730514526367, -0.39491748809814453, -0.28444138169288635, -0.18477343022823334,
     -0.09105003625154495, 0.0, 0.07958029955625534, 0.16093020141124725, 0.24611230194568634, 0.33791524171829224,
     0.44070982933044434, 0.5626170039176941, 0.7229568362236023, 1.0,
 )  # fmt: skip
+_MXFP4_LEVELS = 0.0, 0.5, 1.0, 1.5, 2.0, 3.0, 4.0, 6.0, -0.0, -0.5, -1.0, -1.5, -2.0, -3.0, -4.0, -6.0
+_MXFP4_BIAS = 127
 _CHUNK_BLOCKS = 1 << 15
 """Plain torch needs several temporary arrays, for which a whole matrix would leave no room."""
 
@@ -46,6 +48,29 @@ def plain_nf4(codes: Tensor, scales: Tensor, dtype: torch.dtype) -> Tensor:
         chunk = slice(start, start + size)
         values[chunk] = F.embedding(codes.view(len(scales), -1)[chunk].int(), pairs).flatten(1) * scales[chunk, None]
     return values
+
+
+def dequantize_mxfp4(codes: Tensor, exponents: Tensor, dtype: torch.dtype) -> Tensor:
+    """The values [blocks, MXFP4_BLOCK] of uint8 `codes` and `exponents` [blocks] (OCP Microscaling Formats 1.0).
+
+    Each code has two indices, of which the first is in the lower four bits. All values are exact in bf16 and fp32.
+    """
+    pairs = _mxfp4_pairs(codes.device)
+    values = exponents.new_empty(len(exponents), MXFP4_BLOCK, dtype=dtype)
+    size = _CHUNK_BLOCKS if codes.is_cpu else 16 * _CHUNK_BLOCKS
+    for start in range(0, len(exponents), size):
+        chunk = slice(start, start + size)
+        levels = pairs.index_select(0, codes.view(len(exponents), -1)[chunk].flatten().int()).view(torch.bfloat16)
+        factors = (exponents[chunk, None].float() - _MXFP4_BIAS).exp2().bfloat16()
+        values[chunk] = levels.view(-1, MXFP4_BLOCK).mul_(factors)
+    return values
+
+
+@functools.cache
+def _mxfp4_pairs(device: torch.device) -> Tensor:
+    """For each code, its two levels in bf16 as one int32. Those are looked up much faster than rows."""
+    levels = torch.tensor(_MXFP4_LEVELS, dtype=torch.bfloat16)
+    return torch.cartesian_prod(levels, levels).flip(1).view(torch.int32).flatten().to(device)
 
 
 def quantize_8bit(values: Tensor, levels: Tensor) -> tuple[Tensor, Tensor]:

@@ -12,7 +12,7 @@ def write_rounded(target: Tensor, values: Tensor) -> None:
     if target.dtype == torch.bfloat16:
         bits = values.view(torch.int32)  # bf16 has the upper 16 of these bits
         values = ((bits + torch.randint_like(bits, 1 << 16)) & -(1 << 16)).view(torch.float32)
-    target.copy_(values)
+    target.copy_(values.to(target.dtype))  # a copy from a GPU would convert them on the CPU
 
 
 def copy_rounded(target: Tensor, values: Tensor) -> None:

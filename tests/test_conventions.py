@@ -48,3 +48,23 @@ def test_no_docstring_begins_with_a_word_that_points_to_the_line_above() -> None
     opening = re.compile(r'^ *"""(?:Those|That|Of|The same)\b.*', re.MULTILINE)
     files = [path for name in (*PACKAGES, "llm_node", "tests") for path in (ROOT / name).rglob("*.py")]
     assert not [f"{path.relative_to(ROOT)}: {line}" for path in files for line in opening.findall(path.read_text())]
+
+
+@pytest.mark.parametrize(
+    ("owner", "pattern"),
+    [
+        (
+            "protocol/run/rollbacks.py",
+            r"""num_rollbacks["'\])]* (?:[=!<>]=|[<>]|in) | (?:[=!<>]=|[<>]) \S*num_rollbacks""",
+        ),
+        (
+            "protocol/run/run_facts.py",
+            r"facts\.(?:trained|ledger)(?:\.\w+)? [+|]?= "
+            r"|facts\.(?:trained|ledger)\.(?:replace|merge|mark|make_room_for|keep_shared_with|count_average|change_length)\(",
+        ),
+    ],
+    ids=["rollbacks are compared", "the ledgers are changed"],
+)
+def test_only_one_file_does_this(owner: str, pattern: str) -> None:
+    paths = [path for package in PACKAGES for path in (ROOT / package).rglob("*.py") if path != ROOT / owner]
+    assert not [path for path in paths if re.search(pattern, path.read_text())]

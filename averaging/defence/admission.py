@@ -28,9 +28,8 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 from averaging.config import DEFAULT_CONFIG, AdmissionConfig
+from protocol.helpers.bounded_table import BoundedTable
 from protocol.identity import PeerId
-
-MAX_REMEMBERED_PEERS = 4096
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,7 +60,7 @@ class Admission:
         """The last partners, and whether each was far away."""
         self._far_in_a_row: deque[tuple[PeerId, float]] = deque(maxlen=self._config.history_length)
         """Partners since the last one within `diverged_factor` times the limit, each with its weight as evidence."""
-        self._num_accepted: dict[PeerId, int] = {}
+        self._num_accepted = BoundedTable[PeerId, int]()
         """Number of accepted exchanges per partner. The last partner is at the end."""
         self._newness = self._recent([1.0] * self._config.history_length)
         """How new the last accepted partners were: 1 for a first exchange, 0 for a well-known partner."""
@@ -114,9 +113,7 @@ class Admission:
         weight = scale * (self._config.newcomer_weight + (1.0 - self._config.newcomer_weight) * trust)
         self._distances.append(distance)
         self._newness.append(self._newness_of(peer))
-        self._num_accepted[peer] = self._num_accepted.pop(peer, 0) + 1
-        if len(self._num_accepted) > MAX_REMEMBERED_PEERS:
-            del self._num_accepted[next(iter(self._num_accepted))]
+        self._num_accepted[peer] = self._num_accepted.get(peer, 0) + 1
         return AdmissionDecision(kind="clipped" if scale < 1.0 else "averaged", weight=weight)
 
     def plausible_distance(self) -> float:
@@ -185,7 +182,9 @@ class Admission:
         meetings = [(peer, is_far) for peer, is_far in state["meetings"]]
         num_accepted = dict(state["num_accepted"])
         self._peak_motion = state["peak_motion"]
-        self._distances, self._motions, self._newness, self._num_accepted = distances, motions, newness, num_accepted
+        self._distances, self._motions, self._newness = distances, motions, newness
+        self._num_accepted.clear()
+        self._num_accepted.update(num_accepted)
         self._meetings = deque(meetings, maxlen=self._config.num_recent_exchanges)
         self._far_in_a_row.clear()
 

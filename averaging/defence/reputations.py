@@ -14,15 +14,15 @@ further peers of its invitation need. A peer whose exchanges fail is a candidate
 """
 
 import hashlib
-import itertools
 import random
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass
 
 from pydantic import TypeAdapter
 
 from averaging.config import DEFAULT_CONFIG, ReputationConfig
 from protocol.deadlines import NOTICE_S
+from protocol.helpers.bounded_table import BoundedTable, Priority, Rank
 from protocol.identity import Identity, PeerId
 from protocol.run.membership import Membership, why_no_audits
 from protocol.run.records import (
@@ -37,7 +37,6 @@ from protocol.run.records import (
 )
 from protocol.run.sizes import exchange_plan
 
-MAX_REMEMBERED = 4096
 _LATE_RENEWAL_FACTOR = 2.0
 """A peer is still shown as verified this long after its verdict has expired."""
 
@@ -69,13 +68,13 @@ class _Reputation:
     min_tokens_per_s: float | None = None
     """The lowest speed among the claims that gave the evidence. Otherwise small true claims and one lucky false
     one could prove any speed."""
-    has_missed_proof: bool = False
-    """Whether the peer has missed a proof since our last verdict. The next pass then holds no longer than a first one."""
+    num_missed_proofs: int = 0
+    """Since the last verdict. After one, the next pass holds no longer than a first one."""
     chance: float | None = None
     """The peer's chance of being a candidate in a round; None before the first exchange."""
 
 
-_TABLE = TypeAdapter(dict[str, _Reputation])
+_SAVED = TypeAdapter(tuple[float, dict[str, _Reputation]])
 
 
 class Reputations:
@@ -100,7 +99,9 @@ class Reputations:
         self._config = config
         self._planned_period_s = exchange_plan(membership.facts.manifest).planned_period_s
         self._is_audited = not why_no_audits(membership.facts.manifest)
-        self._table: dict[str, _Reputation] = {}
+        self._table = BoundedTable[str, _Reputation](priority_of=self._priority)
+        self._training_seen_at_s = 0.0
+        """See `note_training`."""
         self._num_published = 0
 
     def standing(self, record: PeerRecord) -> Standing:
@@ -117,23 +118,32 @@ class Reputations:
             return "trusted"
         if (last := self._shared(peer)) is None or (last.kind == "harmful" and self._if_valid(last) is None):
             return "pending" if self._is_audited else "unaudited"
-        is_overdue = self._unix_time() > last.made_at_s + last.lasts_s + _LATE_RENEWAL_FACTOR * self._planned_period_s
+        is_overdue = self._unix_time() > last.expires_at_s + _LATE_RENEWAL_FACTOR * self._planned_period_s
         return "pending" if last.kind == "verified" and is_overdue else last.kind
 
     def is_lately_verified(self, peer: str) -> bool:
         """Like `is_verified`, but it does not change while a renewal is a little late."""
         return self.shown_standing(peer, is_trusted=False) == "verified"
 
-    def was_verified(self, peer: str) -> bool:
-        """Whether the last verdict of a trusted node is `verified`, even if it has expired."""
-        return (last := self._shared(peer)) is not None and last.kind == "verified"
+    def last_verdict(self, peer: str) -> VerdictKind | None:
+        """The last verdict of a trusted node. It may have expired."""
+        return None if (last := self._shared(peer)) is None else last.kind
 
-    @staticmethod
-    def verified_in(data: bytes, *, revoked: set[str]) -> set[str]:
-        """The peers for which `was_verified` holds in the result of `to_json`. Raises ValueError if it is damaged."""
-        shared = filter(None, (entry.shared for entry in _TABLE.validate_json(data).values()))
-        valid = (entry.verdict for entry in shared if not entry.is_revoked(revoked))
-        return {verdict.peer for verdict in valid if verdict.kind == "verified"}
+    def was_verified_at_last_training(self, peer: str) -> bool:
+        """Like `is_verified`, at the time of the last `note_training`."""
+        last = self._shared(peer)
+        return last is not None and last.kind == "verified" and self._training_seen_at_s < last.expires_at_s
+
+    def note_training(self) -> None:
+        """Note that this node sees peers train now, or has just verified one. At other times, they cannot renew a pass."""
+        self._training_seen_at_s = self._unix_time()
+
+    def forget_former_peers(self, *, present: Container[str]) -> None:
+        """Forget the other peers whose verdicts had expired at the last `note_training`."""
+        for peer, entry in list(self._table.items()):
+            verdicts = filter(None, (self._shared(peer), entry.own, entry.about_us))
+            if peer not in present and all(verdict.expires_at_s <= self._training_seen_at_s for verdict in verdicts):
+                del self._table[peer]
 
     def is_verified(self, peer: str) -> bool:
         """Whether a trusted node has verified this peer."""
@@ -156,7 +166,7 @@ class Reputations:
         """The most tokens that are believed of this peer from a Unix time until now, or until its pass has expired."""
         if (verdict := self._verdict(peer)) is None or verdict.kind != "verified":
             return 0.0
-        seconds = min(self._unix_time(), verdict.made_at_s + verdict.lasts_s) - since_s
+        seconds = min(self._unix_time(), verdict.expires_at_s) - since_s
         return self._config.speed_margin * verdict.tokens_per_s * max(seconds, 0.0)
 
     def max_tokens_per_s(self, peer: str) -> float:
@@ -204,19 +214,16 @@ class Reputations:
             self._fail(peer, "untrained")
         elif entry.evidence >= config.evidence_to_pass * 2**num_doublings:
             lasts_s = config.first_pass_factor * self._planned_period_s
-            if (last := self._verdict(peer)) is not None and last.kind == "verified" and not entry.has_missed_proof:
+            if (last := self._verdict(peer)) is not None and last.kind == "verified" and not entry.num_missed_proofs:
                 lasts_s = last.lasts_s + min(2.0 * max(self._unix_time() - last.made_at_s, 0.0), last.lasts_s)
             lasts_s = max(min(lasts_s, config.max_pass_factor * self._planned_period_s), min_pass_s)
             self._decide(peer, "verified", lasts_s=lasts_s, tokens_per_s=tokens_per_s)
 
     def count_missing_proof(self, peer: str) -> None:
-        """Note that the peer has not delivered what it had committed to. Otherwise it could choose what is audited.
-
-        This does not end a pass, because our own connection may be the cause.
-        """
+        """Note that the peer has not delivered what it had committed to. Otherwise it could choose what is audited."""
         entry, config = self._entry(peer), self._config
-        entry.has_missed_proof = True
-        if self.uses_updates_of(peer):
+        entry.num_missed_proofs += 1
+        if self.uses_updates_of(peer) and entry.num_missed_proofs < config.max_missed_proofs:
             entry.evidence = min(entry.evidence, -config.evidence_of_missing_proof)
             return
         entry.evidence -= config.evidence_of_missing_proof
@@ -297,11 +304,12 @@ class Reputations:
 
     def to_json(self) -> bytes:
         """The table, for the next session."""
-        return _TABLE.dump_json(self._table)
+        return _SAVED.dump_json((self._training_seen_at_s, dict(self._table)))
 
     def load_json(self, data: bytes) -> None:
         """Restore the result of `to_json`. Raises ValueError if it is damaged."""
-        self._table = _TABLE.validate_json(data)
+        self._training_seen_at_s, entries = _SAVED.validate_json(data)
+        self._table.update(entries)
 
     def _fail(self, peer: str, kind: VerdictKind) -> None:
         """The wait for the next audit doubles with each failure, so that idle peers cost little time."""
@@ -321,9 +329,11 @@ class Reputations:
         entry = self._entry(peer)
         entry.evidence = 0.0
         entry.min_tokens_per_s = None
-        entry.has_missed_proof = False
+        entry.num_missed_proofs = 0
         entry.own = self._decisive(verdict, entry.own)
         self.num_changes += 1
+        if kind == "verified":
+            self.note_training()
         if self.is_trusted:
             self._share(_SharedVerdict(verdict, self._identity.peer_id, ""))
 
@@ -331,15 +341,17 @@ class Reputations:
         entry = self._entry(new.verdict.peer)
         if entry.shared is None or self._decisive(entry.shared.verdict, new.verdict) is not entry.shared.verdict:
             entry.shared = new
+            entry.num_missed_proofs = 0
             self.num_changes += 1
 
     def _decisive(self, *verdicts: AuditVerdict | None) -> AuditVerdict | None:
-        """A valid `harmful`, or else the newest verdict; the first of equal ones."""
-        return max(
-            filter(None, verdicts),
-            key=lambda verdict: (verdict.kind == "harmful" and self._if_valid(verdict) is not None, verdict.made_at_s),
-            default=None,
-        )
+        """A valid `harmful`, or else the newest verdict. Of equally new ones, a failure counts, and then the first."""
+
+        def weight(verdict: AuditVerdict) -> tuple[bool, float, bool]:
+            is_harmful = verdict.kind == "harmful" and self._if_valid(verdict) is not None
+            return is_harmful, verdict.made_at_s, verdict.kind != "verified"
+
+        return max(filter(None, verdicts), key=weight, default=None)
 
     def _verdict(self, peer: str) -> AuditVerdict | None:
         return self._decisive(self._shared(peer), self._of(peer).own)
@@ -349,7 +361,7 @@ class Reputations:
         return None if shared is None else shared.verdict
 
     def _if_valid(self, verdict: AuditVerdict | None) -> AuditVerdict | None:
-        return verdict if verdict is not None and self._unix_time() < verdict.made_at_s + verdict.lasts_s else None
+        return verdict if verdict is not None and self._unix_time() < verdict.expires_at_s else None
 
     def _is_passed(self, verdict: AuditVerdict | None) -> bool:
         valid = self._if_valid(verdict)
@@ -382,13 +394,17 @@ class Reputations:
         return self._table.get(peer) or _Reputation()
 
     def _entry(self, peer: str) -> _Reputation:
-        """Like `_of`, for a change. Keys cost nothing, so verified and harmful peers are forgotten last."""
-        if peer not in self._table and len(self._table) >= MAX_REMEMBERED:
-            others = (other for other in self._table if not self._is_worth_keeping(other))
-            del self._table[next(itertools.chain(others, self._table))]
-        entry = self._table.setdefault(peer, _Reputation())
+        """Like `_of`, for a change."""
+        entry = self._of(peer)
         entry.invitation = self._invitation_of(peer)
+        self._table[peer] = entry
         return entry
+
+    def _priority(self, peer: str, entry: _Reputation) -> Priority:
+        """A harmful peer ranks like a verified one, or it could make us forget its verdict."""
+        if self._is_worth_keeping(peer):
+            return Priority(Rank.VERIFIED, peer)
+        return Priority(self._membership.priority(PeerId(peer)).rank, entry.invitation)
 
     def _is_worth_keeping(self, peer: str) -> bool:
         verdict = self._if_valid(self._verdict(peer))

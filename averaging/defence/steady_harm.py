@@ -23,6 +23,7 @@ from torch import Tensor
 
 from averaging.config import HarmConfig
 from kernels import lattice
+from protocol.helpers.bounded_table import BoundedTable, Priority
 from protocol.identity import PeerId
 
 MAX_REMEMBERED = 128
@@ -54,7 +55,9 @@ class SteadyHarm:
     def __init__(self, config: HarmConfig) -> None:
         self._config = config
         self._seed: int | None = None
-        self._partners: dict[PeerId, _History] = {}
+        self._partners = BoundedTable[PeerId, _History](
+            MAX_REMEMBERED, priority_of=lambda _, history: Priority(rank=history.excess)
+        )
 
     def excess(self, peer: PeerId) -> float:
         """The summed excess of a partner's cosines."""
@@ -84,8 +87,6 @@ class SteadyHarm:
         history.directions.mul_(config.decay).add_(direction)
         history.last_distance = distance
         self._partners[peer] = history
-        if len(self._partners) > MAX_REMEMBERED:
-            del self._partners[min(self._partners, key=self.excess)]  # the oldest of those with the least excess
 
     def forget(self, peers: Iterable[PeerId] | None = None) -> None:
         """Forget these partners, or all of them."""

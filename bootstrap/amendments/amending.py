@@ -14,15 +14,14 @@ from bootstrap.amendments.length_change import (
     with_length,
 )
 from bootstrap.creation.run_length import RunLength
-from node.checkpoints.approved import KeptCheckpoint
 from protocol.blobs.store import BlobStore
 from protocol.deadlines import NOTICE_S
 from protocol.errors import UserError
 from protocol.run.amendments import RateChange, with_rate_change
-from protocol.run.control import Control
+from protocol.run.control import Approved, Control
 from protocol.run.manifest import Manifest
-from protocol.run.model_version import has_ended, total_rounds
 from protocol.run.round_times import PaceChange, RoundTimes, with_change
+from protocol.run.run_end import total_rounds
 
 _Change = TypeVar("_Change", RateChange, PaceChange)
 
@@ -90,7 +89,7 @@ def check_length_and_data(control: Control, options: AmendOptions, *, manifest: 
     """The checks of `with_length_and_data` that need no prepared data."""
     if options.from_round is not None:
         raise UserError("a change of the length or the data holds at once; leave out --from-round")
-    if not options.length and (control.data_end_round or has_ended(control)):
+    if not options.length and (control.data_end_round or control.has_ended):
         raise UserError(f"{manifest.name} has reached its end; make it longer too, with --epochs, --tokens or --days")
 
 
@@ -125,24 +124,27 @@ def _with_pace(control: Control, round_s: float | Literal["auto"], *, manifest: 
     return control.model_copy(update={"pace_changes": with_change(control.pace_changes, change), "pace_adapts": False})
 
 
-def rewind_to(control: Control, target: KeptCheckpoint, *, manifest: Manifest, due_round: int) -> Control:
+def rewind_to(
+    control: Control, target: Approved, *, manifest: Manifest, due_round: int, its_paces: list[PaceChange] | None
+) -> Control:
     """The record for a rollback to a checkpoint. The newest settings hold from there, since they may be the remedy.
 
     Args:
         due_round: changes that are planned for a later round than this keep their round.
+        its_paces: `KeptCheckpoint.pace_changes`.
     """
-    round = target.approved.round
+    round = target.round
     rates = _rewind(control.rate_changes, round=round, due_round=due_round)
     paces = _rewind(control.pace_changes, round=round, due_round=due_round)
-    if target.pace_changes is not None:  # the rounds before a discarded checkpoint get their true lengths back
+    if its_paces is not None:  # the rounds before a discarded checkpoint get their true lengths back
         round_s = RoundTimes(manifest.sync, control.pace_changes).length_s(max(due_round, round))
         present = [PaceChange(from_round=round, round_s=round_s)] if paces else []
-        paces = [*target.pace_changes, *present, *(change for change in paces if change.from_round > round)]
+        paces = [*its_paces, *present, *(change for change in paces if change.from_round > round)]
     changes = {
         "rate_changes": reduce(with_rate_change, rates, list[RateChange]()),
         "pace_changes": reduce(with_change, paces, list[PaceChange]()),
     }
-    reached = Reached(round, target.approved.ledger)
+    reached = Reached(round, target.ledger)
     control = rewind_length(control.model_copy(update=changes), manifest=manifest, reached=reached)
     return rewind_data(control, reached=reached)
 

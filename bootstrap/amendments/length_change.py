@@ -12,9 +12,10 @@ from protocol.run.amendments import MAX_LENGTH_CHANGES, LengthChange, TokenWorth
 from protocol.run.control import Control
 from protocol.run.ledger import Ledger
 from protocol.run.manifest import MAX_TOTAL_EPOCHS, MAX_TOTAL_S, MAX_TOTAL_TOKENS, Manifest, SyncSpec
-from protocol.run.model_version import total_rounds
 from protocol.run.records import LedgerState, PeerRecord, WeightsRecord
+from protocol.run.rollbacks import same_history
 from protocol.run.round_times import RoundTimes
+from protocol.run.run_end import total_rounds
 from protocol.run.run_facts import ledger_under
 
 
@@ -62,10 +63,10 @@ def total_length(requested: RunLength, *, manifest: Manifest, control: Control) 
 def reached_by(manifest: Manifest, control: Control, records: Iterable[PeerRecord]) -> Reached:
     """The progress according to the trusted peers' last records. The clock would be wrong after all nodes were stopped."""
     ledger = ledger_under(manifest, control)
-    round = 0 if control.approved is None else control.approved.round
+    round = control.reached_round
     for record in records:
         is_member = record.is_trusted and not {record.peer, record.invitation} & set(control.revoked)
-        is_current = record.num_rollbacks == control.num_rollbacks
+        is_current = same_history(record, control)
         if is_member and is_current and isinstance(record, WeightsRecord) and record.ledger is not None:
             ledger.merge(record.ledger)
             round = max(round, record.round)
@@ -115,6 +116,7 @@ def with_length(
             "last_round": 0,
             "decay_from_round": 0,
             "data_end_round": 0,
+            "final": None,
         }
     )
 
@@ -153,8 +155,6 @@ def _done_fraction(control: Control, length: Length, *, manifest: Manifest, reac
 
 def _ledger_at(manifest: Manifest, reached: Reached, length: Length) -> Ledger:
     ledger = ledger_under(manifest, Control.initial(manifest))
-    ledger.change_length(
-        length.total_tokens, total_epochs=length.total_epochs, number=reached.ledger.num_length_changes + 1
-    )
+    ledger.change_length(length.total_tokens, total_epochs=length.total_epochs)
     ledger.merge(reached.ledger)
     return ledger

@@ -30,7 +30,7 @@ class PaceSetter:
             self._node.control_gossip.read_file()
 
     def _may_change(self, control: Control) -> bool:
-        is_ending = control.last_round or self._facts.ledger.last_round
+        is_ending = control.last_round or self._facts.data_end_round
         return control.has_automatic_pace(self._facts.manifest) and not (is_ending or control.is_paused)
 
     def _next_change(self, control: Control) -> PaceChange | None:

@@ -1,11 +1,10 @@
 """The bootstrap node downloads snapshots, checks them, and approves good ones in the control record.
 
 downloads.py chooses the snapshots, and judge.py judges them. The stages of a split model are checked together,
-and are final only if none of them lacks the training of another (protocol/run/stages.py).
+and are finished only if none of them lacks the training of another (protocol/run/stages.py).
 
-A run ends with its best model. If a kept checkpoint wins against a trusted peer's final weights, it is approved again as the
-final model, and the peers adopt it. Final weights that arrive later replace the final model if they win against it.
-In a run on local data, the peers' losses choose that model (protocol/run/local_losses.py).
+The first finished weights of a trusted peer end the run. Its final model is the winner among them and the kept checkpoints.
+Finished weights that arrive later compete again. docs/choice.md explains all of this.
 """
 
 import asyncio
@@ -20,24 +19,33 @@ from bootstrap.checkpoints.machine_use import MachineUse
 from model.data.shards import Tokens
 from model.formats.quantized_weights import encode_quantized
 from model.formats.weights import decode_tensors
-from node.checkpoints.approved import KeptCheckpoint, best, current, read_approved, thin_out, write_approved
+from node.checkpoints.approved import (
+    KeptCheckpoint,
+    current,
+    read_approved,
+    thin_out,
+    with_current,
+    write_approved,
+)
 from node.peer.little_change import MEMORIZE_REMEDY, may_need_memorizing
 from node.runtime.compute import Compute
 from node.status.status_node import StatusNode
 from node.swarm.control_file import ControlFile
 from protocol.errors import CheckpointError, UserError
 from protocol.identity import BlobId
-from protocol.run.control import Approved
-from protocol.run.ledger import Ledger
+from protocol.run.choice import Candidate
+from protocol.run.control import Approved, Control
 from protocol.run.records import (
+    NO_END,
     FullModelRecord,
-    LedgerState,
     LocalLosses,
     PeerRecord,
     SnapshotRef,
     TrainerRecord,
     of_role,
 )
+from protocol.run.rollbacks import RollbackWatch, same_history
+from protocol.run.run_end import ended_with
 from protocol.run.run_time import unpaused_s
 from protocol.run.sizes import deadlines_of, may_quantize_snapshots
 from protocol.run.stages import lacks_training, used_by_all
@@ -75,7 +83,7 @@ class Approval:
         self._judge = CheckpointJudge(node, folder=folder, compute=compute, machine=machine, tokens=tokens)
         self._control_file = ControlFile(folder, self._manifest)
         self._pins = node.pins
-        self._num_rollbacks = 0
+        self._rollbacks = RollbackWatch(self._facts.control)
         self._site_downloaded_at_s = -math.inf
 
     @property
@@ -87,46 +95,45 @@ class Approval:
     async def poll(self) -> None:
         """Download newer snapshots, and check them once every stage has one."""
         control = self._facts.control
-        if control.num_rollbacks != self._num_rollbacks:
-            self._num_rollbacks = control.num_rollbacks
+        if self._rollbacks.notices_rollback(control):
             self.downloads.reset()
         kept = current(read_approved(self._folder))
         if kept is None:  # the list may be lost, and then its checkpoints must not count as unused
             self._spare_unlisted()
-        old = [] if kept is None else kept.approved.parts
-        if control.approved is not None and old == control.approved.parts:
-            old = control.approved.parts  # only the record says that an abandoned custom run has ended
-        held = dict(enumerate(old))
+        held = dict(enumerate([] if kept is None else kept.approved.parts))
         await self.downloads.download_newer(held)
-        parts = {stage: part for stage, part in held.items() if self._facts.is_final(part)}
+        parts = {stage: part for stage, part in held.items() if self._facts.is_finished(part)}
         parts |= {stage: offer.ref for stage, offer in self.downloads.pending.items()}
         if self._is_check_due(parts):
             pending, self.downloads.pending = self.downloads.pending, {}
-            await self._check([parts[stage] for stage in sorted(parts)], pending)
-        elif self._is_final_overdue(kept):
-            final_round = self._facts.total_rounds
-            await self._end_with_best(self.downloads.counted_ledger(final_round), final_round=final_round)
+            await self._check([parts[stage] for stage in sorted(parts)], pending, seen=control)
+        elif self._is_final_overdue(kept) and (winner := self._judge.judge(None).winner):
+            last = self._facts.unpublished(self._facts.ledger.state, NO_END, round=self._facts.total_rounds)
+            await self._end_with_earlier(
+                winner, last, reason="no verified peer has offered good finished weights", seen=control
+            )
         self._delete_unused()
         if self._facts.has_ended and self._facts.control.number != control.number:
             await self._node.control_gossip.poll()  # the peers are waiting, so this is not left to the next heartbeat
 
     def _is_final_overdue(self, kept: KeptCheckpoint | None) -> bool:
-        """Whether only bad final weights have come from public peers, and honest ones would have published theirs by now.
+        """Whether only bad or unverified finished weights have come from public peers, and good ones would be here by now.
 
-        They first wait for the attacker to publish, for two turns (node/peer/ending_machine.py).
+        Honest peers wait for up to two turns for an attacker, before they publish (node/peer/ending_machine.py).
         """
         if self.downloads.pending or kept is None or self._facts.has_ended or not self._facts.total_rounds:
             return False
         due_s = self._facts.times.elapsed_s(self._facts.total_rounds) + 3 * self._deadlines.turn_s
         due_s += self._patience_s(filter(self.downloads.may_approve, self._node.directory.trainers.values()))
         is_late = unpaused_s(self._facts.control, now_s=self._node.resources.unix_time()) > due_s
-        return is_late and any(map(self._facts.is_final, self.downloads.refused))
+        unapproved = self.downloads.unapproved.parts if self.downloads.unapproved else []
+        return is_late and any(map(self._facts.is_finished, [*self.downloads.refused, *unapproved]))
 
     def _is_check_due(self, parts: dict[int, SnapshotRef]) -> bool:
-        """Whether every stage has a new snapshot, or all stages have final ones with about the same training."""
+        """Whether every stage has a new snapshot, or all stages have finished ones with about the same training."""
         if not self.downloads.pending or len(parts) < len(self._manifest.parts):
             return False
-        if not any(map(self._facts.is_final, parts.values())):
+        if not any(map(self._facts.is_finished, parts.values())):
             is_awaited = any(offer.is_awaited for offer in self.downloads.pending.values())
             return is_awaited or not self._machine.is_pausing()
         if self._manifest.has_local_data and self._awaits_local_losses(parts[0]):
@@ -136,14 +143,14 @@ class Approval:
         # After the end, no stage repeats its missing training. So a late stage waits only for other late ones.
         waited_s = asyncio.get_running_loop().time() - self.downloads.downloaded_at_s
         may_get_more = not self._facts.has_ended or waited_s < self._deadlines.turn_s
-        return all(map(self._facts.is_final, parts.values())) and not (is_uneven and may_get_more)
+        return all(map(self._facts.is_finished, parts.values())) and not (is_uneven and may_get_more)
 
-    def _awaits_local_losses(self, final: SnapshotRef) -> bool:
+    def _awaits_local_losses(self, finished: SnapshotRef) -> bool:
         """Whether a trusted peer may still measure these weights. Peers wait longer than this for the approval."""
         missing = [
             record
             for record in of_role(FullModelRecord, self._node.directory.trusted_trainers).values()
-            if (record.local_losses.of(final.root) is None if record.local_losses else record.result is None)
+            if (record.local_losses.of(finished.root) is None if record.local_losses else record.result is None)
         ]
         now_s = asyncio.get_running_loop().time()
         if any(record.ending == "downloading" for record in missing):
@@ -154,135 +161,139 @@ class Approval:
     def _patience_s(self, peers: Iterable[TrainerRecord]) -> float:
         return self._deadlines.evaluation_s(max((record.evaluation_s for record in peers), default=0.0))
 
-    async def _check(self, parts: list[SnapshotRef], offers: dict[int, OfferedSnapshot]) -> None:
-        node = self._node
+    async def _check(self, parts: list[SnapshotRef], offers: dict[int, OfferedSnapshot], *, seen: Control) -> None:
+        """`seen` is the control record from before the download."""
         source = next(iter(offers.values())).source
-        is_trusted = source is None or source.is_trusted
-        if not self._facts.is_final(parts[0]):
+        is_public = source is not None and not source.is_trusted
+        if not self._facts.is_finished(parts[0]):
             ledger = used_by_all(part.ledger for part in parts)
             parts = [part.model_copy(update={"ledger": ledger.with_steps_of(part.ledger)}) for part in parts]
+        loss, defect = await self._measure(parts, is_public=is_public)
+        new = self._judge.candidate(parts, loss, is_public=is_public)
+        reason, winner = self._judge.judge(new)
+        if reason := defect or reason:
+            if winner and new.is_finished and not (is_public or self._facts.has_ended):
+                await self._end_with_earlier(winner, new, reason=reason, seen=seen)
+            else:
+                self._report_refusal(new, source=source, reason=reason, winner=winner)
+            self.downloads.refuse(offers.values())
+        elif not self.downloads.may_approve(source):
+            self.downloads.keep_for_audits(Approved(parts=parts, loss=loss))
+        else:
+            has_all_steps = self._has_all_steps(parts, offers.values())
+            parts = [await asyncio.to_thread(self._as_approved, part) for part in parts]
+            checkpoint = KeptCheckpoint(
+                approved=Approved(parts=parts, loss=loss, has_all_steps=has_all_steps),
+                approved_at_s=self._node.resources.unix_time(),
+                size_bytes=sum(self._node.store.path(BlobId(part.root)).stat().st_size for part in parts),
+                source=_invitation_name(source),
+                is_from_trusted=not is_public,
+            )
+            if await self._approve(checkpoint, last=new, is_final=new.is_finished, seen=seen):
+                self._report_approval(checkpoint.approved)
+
+    async def _measure(self, parts: list[SnapshotRef], *, is_public: bool) -> tuple[float | None, str]:
+        """The loss, and why it is infinite if the weights cannot be used at all."""
         try:
             with self._machine.computing():
                 loss = await self._judge.measure(parts)
-            problem = self._judge.objection(parts, loss, source=source)
         except CheckpointError as error:
-            loss, problem = None, str(error).removeprefix("weights: ").partition(";")[0]
+            return math.inf, str(error).removeprefix("weights: ").partition(";")[0]
+        if loss is None and is_public:
+            return math.inf, "it is from a public peer, and this node cannot measure its loss"
+        return loss, ""
+
+    def _report_refusal(
+        self, new: Candidate, *, source: PeerRecord | None, reason: str, winner: KeptCheckpoint | None
+    ) -> None:
+        """Late results and the rivals of a public checkpoint (downloads.py) usually lose, so they cause no warning."""
         name = _invitation_name(source)
-        round = min(part.round for part in parts)
-        if problem and is_trusted and all(map(self._facts.is_final, parts)) and current(read_approved(self._folder)):
-            if not self._facts.has_ended:
-                local = self._judge.local_losses()
-                last_loss = local.of(parts[0].root) if local else loss
-                await self._end_with_best(parts[0].ledger, final_round=round, last_loss=last_loss)
-            self.downloads.refuse(offers.values())
-            return
-        is_beaten = not is_trusted and self._judge.loses_to_current(round, loss)
-        if problem or is_beaten:
-            self.downloads.refuse(offers.values())
-            if not is_beaten:
-                text = f"Did not approve the model of round {round} from {name}: {problem}. The last good one is kept"
-                node.events.warn("not_approved", text, round=round, source=name, reason=problem)
-            return
-        if not self.downloads.may_approve(source):
-            self.downloads.keep_for_audits(Approved(parts=parts, loss=loss))
-            return
-        parts = [await asyncio.to_thread(self._with_own_quantized_copy, part) for part in parts]
-        checkpoint = KeptCheckpoint(
-            approved=Approved(parts=parts, loss=loss, has_all_steps=self._has_all_steps(parts, offers.values())),
-            approved_at_s=node.resources.unix_time(),
-            size_bytes=sum(node.store.path(BlobId(part.root)).stat().st_size for part in parts),
-            source=name,
-            is_from_trusted=is_trusted,
-        )
-        if await asyncio.to_thread(self._keep, checkpoint, self._judge.local_losses()):
-            node.control_gossip.read_file()
-            self._report_approval(checkpoint.approved.round, loss)
+        text = f"Did not approve the model of round {new.round} from {name}: {reason}. The last good one is kept"
+        is_rival = new.is_public and winner is not None and new.round <= winner.approved.round
+        if is_rival or self._facts.has_ended:
+            report = self._node.events.detail if new.is_public else self._node.events.info
+            report("not_chosen", text, round=new.round, source=name, reason=reason)
+        else:
+            self._node.events.warn("not_approved", text, round=new.round, source=name, reason=reason)
 
     def _has_all_steps(self, parts: list[SnapshotRef], offers: Iterable[OfferedSnapshot]) -> bool:
         signed = self._facts.control.approved
         if signed is not None and signed.parts == parts:  # this home has lost its list, and checks them again
             return signed.has_all_steps
-        return all(offer.is_awaited for offer in offers)
+        return all(offer.is_awaited or offer.ref.end.is_finished for offer in offers)
 
-    def _report_approval(self, round: int, loss: float | None) -> None:
-        text = f"Approved the model of round {round}"
-        if loss is not None:
-            text += f"; loss {loss:.3f} on the organiser's text"
-        self._node.events.info("approved", text, round=round, loss=loss)
+    def _report_approval(self, approved: Approved) -> None:
+        text = f"Approved the model of round {approved.round}"
+        if approved.loss is not None:
+            text += f"; loss {approved.loss:.3f} on the organiser's text"
+        self._node.events.info("approved", text, round=approved.round, loss=approved.loss)
 
-    def _with_own_quantized_copy(self, ref: SnapshotRef) -> SnapshotRef:
-        """Make the quantized copy from the checked weights. The publisher's copy has the same id, unless it has other weights."""
+    def _as_approved(self, ref: SnapshotRef) -> SnapshotRef:
+        """The reference without what only its publisher has said. The quantized copy is made from the checked weights.
+        The publisher's copy has the same id, unless it has other weights."""
         quantized = None
-        if ref.quantized is not None and not self._facts.is_final(ref) and may_quantize_snapshots(self._manifest):
+        if ref.quantized is not None and not self._facts.is_finished(ref) and may_quantize_snapshots(self._manifest):
             with contextlib.suppress(UserError):  # the disk is full, so new peers get the exact weights
                 stored = decode_tensors(self._node.store.mapped(BlobId(ref.root)))
                 quantized = self._pins.put("approved", encode_quantized(stored))
-        return ref.model_copy(update={"quantized": quantized})
+        return ref.model_copy(update={"quantized": quantized, "end": NO_END})
 
-    async def _end_with_best(self, reached: LedgerState, *, final_round: int, last_loss: float | None = None) -> None:
-        """Approve the best checkpoint again, in place of final weights that are worse.
+    async def _end_with_earlier(self, earlier: KeptCheckpoint, last: Candidate, *, reason: str, seen: Control) -> None:
+        """End the run with a kept checkpoint, in place of its last weights."""
+        if not await self._approve(earlier, last=last, is_final=True, seen=seen):
+            return
+        round = earlier.approved.round
+        text = f"The run ends with the model of round {round}. The last model was not chosen, because {reason}"
+        last_loss = last.loss if last.sites is None else last.sites.pooled
+        if last_loss is None or not math.isfinite(last_loss):
+            last_loss = None
+        elif may_need_memorizing(self._manifest):
+            text += f". {MEMORIZE_REMEDY}"
+        loss = earlier.loss(self._judge.local_losses())
+        self._node.events.info("earlier_model", text, round=round, loss=loss, last_loss=last_loss, reason=reason)
+        self._report_approval(earlier.approved)
+
+    async def _approve(self, checkpoint: KeptCheckpoint, *, last: Candidate, is_final: bool, seen: Control) -> bool:
+        """Make a checkpoint the current one, in the list and in the control record. Returns False if the organiser has
+        meanwhile rolled back, or has changed the length that was to end.
 
         Args:
-            reached: the ledger of those weights. Their data stays used, because more training on it has not helped.
+            last: the newest weights of the run.
         """
-        kept = read_approved(self._folder)
         local = self._judge.local_losses()
-        lowest = best(kept, local)
-        if lowest is None or not self._judge.has_learnt_added_data(lowest, final_round=final_round):
-            lowest = current(kept)
-        if lowest is None:
-            return
-        node, earlier = self._node, lowest.approved
-        ledger = Ledger(self._facts.ledger.units)
-        ledger.merge(earlier.ledger)
-        ledger.merge(reached)
-        end = reached.model_dump(include={"is_final", "last_round", "num_length_changes"})
-        ledger.num_steps = earlier.ledger.num_steps
-        if self._manifest.stages:  # if the run is extended, no backup may have a newer version than this model
-            ledger.num_microbatches = max(ledger.num_microbatches, self._facts.ledger.num_microbatches) + 1
-        state = ledger.state.model_copy(update=end)
-        round = self._facts.total_rounds or earlier.round
-        parts = [SnapshotRef(round=round, root=part.root, ledger=state) for part in earlier.parts]
-        changes = {
-            "approved": earlier.model_copy(update={"parts": parts}),
-            "approved_at_s": node.resources.unix_time(),
-        }
-        if await asyncio.to_thread(self._keep, lowest.model_copy(update=changes), local):
-            node.control_gossip.read_file()
-            last_loss = last_loss if last_loss is not None and math.isfinite(last_loss) else None
-            last = "are unusable" if last_loss is None else f"have {last_loss:.3f}"
-            if last_loss is not None and may_need_memorizing(self._manifest):
-                last += f". {MEMORIZE_REMEDY}"
-            loss = lowest.loss(local)
-            measured = (
-                "It passed the check" if loss is None else f"Its loss{' on local data' * bool(local)} is {loss:.3f}"
-            )
-            node.events.info(
-                "earlier_model",
-                f"The run ends with its best model, that of round {earlier.round}. {measured}; the last weights {last}",
-                round=earlier.round,
-                loss=loss,
-                last_loss=last_loss,
-            )
-            self._report_approval(parts[0].round, earlier.loss)
 
-    def _keep(self, checkpoint: KeptCheckpoint, local: LocalLosses | None) -> bool:
-        """Add a checkpoint to the list and to the control record, unless the organiser has rolled back meanwhile."""
-        identity = self._node.resources.identity
-        with self._control_file.locked() as control:
-            if control.num_rollbacks != self._num_rollbacks:
-                return False
-            kept = thin_out(
-                [*read_approved(self._folder), checkpoint],
-                budget_bytes=self._budget_bytes,
-                local=local,
-                time_of=lambda round: self._facts.times.num_intervals(
-                    round, every_s=self._manifest.sync.planned_round_s
-                ),
-            )
-            write_approved(self._folder, kept)
-            self._control_file.sign(control.model_copy(update={"approved": checkpoint.approved}), identity)
-        return True
+        def sign() -> bool:
+            with self._control_file.locked() as control:
+                has_new_length = control.num_length_changes != seen.num_length_changes
+                if not same_history(control, seen) or (is_final and has_new_length):
+                    return False
+                if is_final or control.has_ended:
+                    units = last.training.num_units
+                    control = ended_with(control, checkpoint.approved, num_rounds=last.round, num_units=units)
+                write_approved(self._folder, self._kept_with(checkpoint, control, local))
+                self._control_file.sign(control.with_approved(checkpoint.approved), self._node.resources.identity)
+            return True
+
+        if is_signed := await asyncio.to_thread(sign):
+            self._node.control_gossip.read_file()
+        return is_signed
+
+    def _kept_with(self, winner: KeptCheckpoint, control: Control, local: LocalLosses | None) -> list[KeptCheckpoint]:
+        """Checkpoints with more training than the winner are discarded. Otherwise they could win against its successors."""
+        training = self._facts.candidate(*winner.approved.parts).training
+        kept = with_current(
+            read_approved(self._folder),
+            winner,
+            control=control,
+            is_ahead=lambda old: self._facts.candidate(*old.approved.parts).training > training,
+        )
+        every_s = self._manifest.sync.planned_round_s
+        return thin_out(
+            kept,
+            budget_bytes=self._budget_bytes,
+            local=local,
+            time_of=lambda round: self._facts.times.num_intervals(round, every_s=every_s),
+        )
 
     def _spare_unlisted(self) -> None:
         """Keep the complete weights that may be checkpoints of a lost list."""

@@ -12,30 +12,30 @@ import functools
 import math
 import secrets
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path
 
 from bootstrap.checkpoints.machine_use import MachineUse
 from node.checkpoints.approved import current, read_approved
-from node.checkpoints.available_snapshots import handed_over_snapshots, lists, vouched_snapshots
+from node.checkpoints.available_snapshots import handed_over_snapshots, lists, newest_first, vouched_snapshots
 from node.pipeline.stage_backup import ask_for_copy
-from node.swarm.swarm_node import SwarmNode
+from node.status.status_node import StatusNode
 from protocol.deadlines import HEARTBEAT_S
 from protocol.errors import LlmNodeError, UserError
+from protocol.helpers.bounded_table import BoundedTable
 from protocol.identity import BlobId, PeerId
+from protocol.run.choice import choose
 from protocol.run.control import Approved
 from protocol.run.membership import why_no_audits
-from protocol.run.model_version import has_final_model, wins
 from protocol.run.records import (
     MAX_REJECTED,
     MAX_ROUND,
-    LedgerState,
+    EndNote,
     PeerRecord,
     SnapshotRef,
     StageRecord,
     TrainerRecord,
-    of_role,
 )
 from protocol.run.sizes import MAX_EXCHANGE_ROUNDS, deadlines_of, max_snapshot_bytes
 from protocol.run.stages import holds_stage
@@ -43,7 +43,6 @@ from protocol.run.stages import holds_stage
 _LAG_FACTOR = 2 + MAX_EXCHANGE_ROUNDS
 """A new snapshot of an honest peer is up to this far behind the newest round that a peer may claim.
 In multiples of `sync.planned_round_s`."""
-_MAX_REFUSED = 4096
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +63,7 @@ class OfferedSnapshot:
 class SnapshotDownloads:
     """The snapshots that wait for their check, and those that were not approved. `folder` is the run's folder."""
 
-    def __init__(self, node: SwarmNode, *, folder: Path, machine: MachineUse) -> None:
+    def __init__(self, node: StatusNode, *, folder: Path, machine: MachineUse) -> None:
         self._node = node
         self._facts = node.facts
         self._manifest = node.facts.manifest
@@ -77,7 +76,7 @@ class SnapshotDownloads:
         self.handed_over: list[tuple[int, OfferedSnapshot]] = []
         """What the peers that have stopped training offer, each with its stage."""
         self.downloaded_at_s = 0.0
-        self.refused: set[SnapshotRef] = set()
+        self.refused = BoundedTable[SnapshotRef, None]()
         self.rejected: list[str] = []
         """See `BootstrapRecord.rejected`."""
         self._next_try_s: dict[str, float] = {}
@@ -90,10 +89,14 @@ class SnapshotDownloads:
         self.refused.clear()
         self.rejected.clear()
 
-    def counted_ledger(self, round: int) -> LedgerState:
-        """For a public peer's weights of this round, the training that this node has counted instead of the claimed one."""
-        counted = self._facts.ledger.state.model_copy(update={"is_final": False})  # that mark is the approved model's
-        return self._facts.versions.with_finality(counted, round=round)
+    def _as_counted(self, ref: SnapshotRef, *, held: SnapshotRef | None) -> SnapshotRef:
+        """A public peer's snapshot, with the training and the end that this node has counted instead of the claimed ones.
+        One that is no newer than the held checkpoint gets the ledger of that checkpoint."""
+        facts = self._facts
+        is_finished = 0 < facts.total_rounds <= ref.round
+        end = EndNote(num_length_changes=facts.control.num_length_changes, is_finished=is_finished)
+        ledger = held.ledger if held is not None and ref.round <= held.round else facts.ledger.state
+        return ref.model_copy(update={"ledger": ledger, "end": end})
 
     async def download_newer(self, held: dict[int, SnapshotRef]) -> None:
         """Download at most one snapshot of each stage, also if it is offered only during the other downloads.
@@ -108,7 +111,7 @@ class SnapshotDownloads:
                 for stage in sorted(untried):
                     holders = [r for r in self._node.directory.peers.values() if holds_stage(r) and r.stage == stage]
                     machine = holders[0].machine if holders else ""
-                    if machine in sending or self._keeps_final(stage, holders):
+                    if machine in sending or self._keeps_finished(stage, holders):
                         continue
                     newest = self.pending[stage].ref if stage in self.pending else held.get(stage)
                     if first := next(offers := self._offers(stage, held=newest), None):
@@ -132,13 +135,13 @@ class SnapshotDownloads:
                 ):
                     if (reply := await ask_for_copy(peer, stage, self._facts.run, node.transport)) is None:
                         break
-                    if reply.kept is not None and not reply.kept.ledger.is_final:
+                    if reply.kept is not None and not reply.kept.end.is_finished:
                         found.append((stage, OfferedSnapshot(reply.kept, [peer], record)))
         return found
 
-    def _keeps_final(self, stage: int, holders: list[StageRecord]) -> bool:
-        """A final stage waits here for the others. It is forgotten if its peers go back to training, or reduce its ledger."""
-        if stage not in self.pending or not self._facts.is_final(ref := self.pending[stage].ref):
+    def _keeps_finished(self, stage: int, holders: list[StageRecord]) -> bool:
+        """A finished stage waits here for the others. It is forgotten if its peers go back to training, or reduce its ledger."""
+        if stage not in self.pending or not self._facts.is_finished(ref := self.pending[stage].ref):
             return False
         if holders and not any(r.result == ref and r.result.ledger == ref.ledger for r in holders):
             del self.pending[stage]
@@ -146,7 +149,7 @@ class SnapshotDownloads:
 
     async def _download_first(self, stage: int, offers: Iterable[OfferedSnapshot]) -> None:
         for offer in offers:
-            is_overtaken = functools.partial(self._is_overtaken, offer.ref, stage, known=self._final_results(stage))
+            is_overtaken = functools.partial(self._is_overtaken, offer.ref, stage, known=self._finished_results(stage))
             is_complete = await self._facts.changes.run_unless(self._download(offer), is_overtaken)
             if is_complete is None:
                 return
@@ -156,12 +159,28 @@ class SnapshotDownloads:
                 return
 
     def _is_overtaken(self, ref: SnapshotRef, stage: int, *, known: set[SnapshotRef]) -> bool:
-        """All peers wait for the check of final weights, so new ones interrupt the download of a regular snapshot."""
-        return not self._facts.is_final(ref) and bool(self._final_results(stage) - known)
+        """All peers wait for the check of finished weights, so new ones interrupt the download of a regular snapshot."""
+        return not self._facts.is_finished(ref) and bool(self._finished_results(stage) - known)
 
-    def _final_results(self, stage: int) -> set[SnapshotRef]:
+    def _finished_results(self, stage: int) -> set[SnapshotRef]:
         records = (r for r in self._node.directory.trusted_trainers.values() if (r.stage or 0) == stage)
-        return {r.result for r in records if r.result and self._facts.is_final(r.result) and not r.has_diverged}
+        return {r.result for r in records if r.result and self._facts.is_finished(r.result) and not r.has_diverged}
+
+    def _is_worth_download(
+        self, ref: SnapshotRef, *, held: SnapshotRef | None, trusted: Iterable[TrainerRecord]
+    ) -> bool:
+        """Whether a trusted peer's snapshot may win against the one that this node holds of that stage."""
+        facts = self._facts
+        new = facts.candidate(ref)
+        if held is not None and facts.is_finished(held):  # the peer waits until the two are compared
+            return new.is_finished and held.root != ref.root
+        if new.is_finished:
+            # Ignore peers whose result is this snapshot. Their ledgers still grow when a public peer reports its last tokens.
+            others = (r for r in trusted if r.result != ref)
+            return new.is_complete(facts.unpublished(r.ledger, r.end, round=r.round) for r in others if r.ledger)
+        if not ref.ledger.num_steps and self._machine.is_shared():  # the own peer has measured the initial weights
+            return False
+        return held is None or (ref != held and choose([new, facts.candidate(held)], facts.policy()).winner == new)
 
     def _offers(self, stage: int, *, held: SnapshotRef | None) -> Iterator[OfferedSnapshot]:
         """The snapshots of a stage to try, in order: those of trusted peers, the one in the control record, and, if no trusted
@@ -169,29 +188,18 @@ class SnapshotDownloads:
         directory, control = self._node.directory, self._facts.control
         trainers = {peer: record for peer, record in directory.trainers.items() if (record.stage or 0) == stage}
         last_round = min(self._node.run_time().round + 1, self._facts.total_rounds or math.inf)
-        if self._facts.ledger.last_round:  # the data is used up, so the last rounds may end early
+        if self._facts.data_end_round:  # the data is used up, so the last rounds may end early
             last_round = self._facts.total_rounds
-        versions = self._facts.versions
         trusted = {peer: record for peer, record in trainers.items() if record.is_trusted}
 
         handed_over = {offer.ref: offer for number, offer in self.handed_over if number == stage}
 
         def is_candidate(ref: SnapshotRef) -> bool:
-            if ref in self.refused or (ref == held and not self._facts.is_final(ref)):
-                return False
-            if self._facts.is_final(ref):
-                if held is not None and self._facts.is_final(held):  # its peer waits until the two are compared
-                    return held.root != ref.root
-                # Ignore peers whose result is this snapshot. Their ledgers still grow when a public peer reports its last tokens.
-                records = [r for r in trusted.values() if r.result != ref]
-                others = [versions.of(r.ledger, round=r.round) for r in records if r.ledger is not None]
-                return has_final_model([self._facts.version_of(ref), *(replace(v, is_final=False) for v in others)])
-            if not ref.ledger.num_steps and self._machine.is_shared():  # the own peer has measured the initial weights
-                return False
-            is_newer = held is None or (
-                not self._facts.is_final(held) and wins(self._facts.version_of(ref), self._facts.version_of(held))
+            # The run's clock may have stopped before a hand-over.
+            is_due = ref.round <= last_round or ref in handed_over or self._facts.is_finished(ref)
+            return (
+                is_due and ref not in self.refused and self._is_worth_download(ref, held=held, trusted=trusted.values())
             )
-            return is_newer and (ref.round <= last_round or ref in handed_over)  # the run's clock may have stopped
 
         signed = None if control.approved is None else control.approved.parts[stage]
         if held is None and signed is not None and signed not in self.refused:
@@ -201,15 +209,14 @@ class SnapshotDownloads:
             ref: OfferedSnapshot(ref, holders, trusted[holders[0]])
             for ref, holders in vouched_snapshots(trusted).items()
         }
-        for ref in sorted(offers, key=lambda ref: self._facts.version_of(ref).training)[::-1]:
+        for ref in newest_first(offers, self._facts):
             if is_candidate(ref):
                 yield offers[ref]
         if signed is not None and is_candidate(signed):
             yield _offer_of(signed, trainers, source=None)  # this home is older than the control record
         if self._manifest.kind == "custom":  # this node could not check those of public peers
             return
-        departed = of_role(TrainerRecord, directory.departed).values()
-        if trusted or directory.handing_over or control.is_paused or any(r.is_trusted and r.tokens for r in departed):
+        if trusted or directory.handing_over or control.is_paused or self._node.has_lately_lost_trusted_trainer():
             return
         yield from self._public_offers(trainers, held=held, last_round=last_round)
 
@@ -228,17 +235,17 @@ class SnapshotDownloads:
             after_round = MAX_ROUND
         rivals = self._rivals(verified.values())
         offered = [
-            (record, ref.model_copy(update={"ledger": self.counted_ledger(ref.round)}))
+            (record, self._as_counted(ref, held=held))
             for record in trainers.values()
             for ref in record.snapshots
             if (after_round < ref.round <= last_round and ref not in self.refused) or ref in rivals
         ]
         if self.pending:  # it must be checked first, or an attacker could always replace it
-            offered = [(record, ref) for record, ref in offered if self._facts.is_final(ref)]
+            offered = [(record, ref) for record, ref in offered if self._facts.is_finished(ref)]
         secrets.SystemRandom().shuffle(offered)
         # The invitations are served round-robin, and only one snapshot of each is tried.
         offered.sort(
-            key=lambda pair: (self._next_try_s.get(pair[0].invitation, -math.inf), not self._facts.is_final(pair[1]))
+            key=lambda pair: (self._next_try_s.get(pair[0].invitation, -math.inf), not self._facts.is_finished(pair[1]))
         )
         for record, ref in offered:
             if (now_s := asyncio.get_running_loop().time()) >= self._next_try_s.get(record.invitation, -math.inf):
@@ -247,28 +254,24 @@ class SnapshotDownloads:
 
     def may_approve(self, source: PeerRecord | None) -> bool:
         standing = "trusted" if source is None else self._node.reputations.standing(source)
-        if standing == "pending" and source is not None and self._is_time_over():  # it can no longer renew its pass
-            return self._node.reputations.was_verified(source.peer)
+        # After the last round, a peer can no longer renew its pass.
+        if standing == "pending" and source is not None and self._node.is_time_over():
+            return self._node.reputations.was_verified_at_last_training(source.peer)
         has_first = self._facts.control.approved is not None
         return standing in ("trusted", "verified") or (standing == "unaudited" and has_first)
 
-    def _is_time_over(self) -> bool:
-        return 0 < self._facts.total_rounds <= self._node.run_time().round + 1
-
     def _rivals(self, trainers: Iterable[TrainerRecord]) -> set[SnapshotRef]:
         """Unchecked snapshots that are no newer than the current checkpoint, but may replace it, because it is from a public
-        peer. Only a final model can replace a final model."""
+        peer. Only finished weights can replace a final model."""
         kept = read_approved(self._folder)
         if (newest := current(kept)) is None or newest.is_from_trusted:
             return set()
-        last = newest.approved.round
         max_age_s = self._manifest.sync.snapshot_interval_s + _LAG_FACTOR * self._manifest.sync.planned_round_s
-        first = (
-            last
-            if self._facts.is_final(newest.approved.parts[0])
-            else last - self._facts.times.num_rounds_in(max_age_s)
-        )
-        checked = self.refused | {old.approved.parts[0] for old in kept}
+        first = last = self._facts.total_rounds
+        if not self._facts.has_ended:
+            last = newest.approved.round
+            first = last - self._facts.times.num_rounds_in(max_age_s)
+        checked = {*self.refused, *(old.approved.parts[0] for old in kept)}
         return {ref for record in trainers for ref in record.snapshots[-1:] if first <= ref.round <= last} - checked
 
     async def _download(self, offer: OfferedSnapshot) -> bool:
@@ -287,10 +290,8 @@ class SnapshotDownloads:
         return True
 
     def refuse(self, offers: Iterable[OfferedSnapshot]) -> None:
-        if len(self.refused) > _MAX_REFUSED:
-            self.refused.clear()
         for offer in offers:
-            self.refused.add(offer.ref)
+            self.refused[offer.ref] = None
             self.rejected = [*self.rejected, offer.ref.root][-MAX_REJECTED:]
         self._facts.changes.notify()
 
@@ -300,7 +301,7 @@ class SnapshotDownloads:
         if last is None or (checked.loss or 0.0) < (last.loss or 0.0):
             self.unapproved = checked
         else:
-            self.refused |= set(checked.parts)
+            self.refused.update(dict.fromkeys(checked.parts))
 
 
 def _offer_of(

@@ -6,7 +6,6 @@ They are stored in `samples.json` in the run's folder. A rollback removes those 
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import logging
 import math
 import re
@@ -21,7 +20,7 @@ from pydantic import TypeAdapter
 from bootstrap.checkpoints.machine_use import MachineUse
 from bootstrap.checkpoints.model_check import full_model
 from model.architectures.language_model import LanguageModel
-from model.data.chat_template import ChatTemplate
+from model.data.prompting import Prompter
 from model.data.shards import decode_tokens
 from model.data.system_prompt import without_default_prompt
 from model.data.tokenizer import Tokenizer
@@ -76,7 +75,7 @@ class Sampler:
     async def poll(self) -> None:
         """Write samples if another checkpoint has been approved."""
         approved = self._node.facts.control.approved
-        if approved is None or (checkpoint := _checkpoint_id(approved)) == self._tried:
+        if approved is None or (checkpoint := approved.id) == self._tried:
             return
         if any(samples.round >= approved.round for samples in self._sets):
             self._keep([samples for samples in self._sets if samples.round < approved.round])
@@ -125,10 +124,6 @@ def thin_out_samples(sets: list[SampleSet]) -> list[SampleSet]:
     return kept
 
 
-def _checkpoint_id(approved: Approved) -> str:
-    return hashlib.sha256("".join(part.root for part in approved.parts).encode()).hexdigest()
-
-
 def write_samples(
     manifest: Manifest, store: BlobStore, parts: Sequence[SnapshotRef], *, prompt_s: float, device: InferenceDevice
 ) -> list[Sample]:
@@ -142,17 +137,27 @@ def write_samples(
     """
     tokenizer = Tokenizer.of_run(store.read(manifest.tokenizer_blob), manifest.tokenizer)
     model = full_model(manifest, store, parts).eval()
-    prompts = _prompts(manifest, store, tokenizer)
+    template = without_default_prompt(manifest.tokenizer.chat_template)  # the model could repeat that prompt
+    prompter = Prompter(template, tokenizer)
+
+    def sample(writer: LanguageModel, prompt: str, seed: int) -> Sample:
+        written = _continuation(writer, tokenizer, prompts[prompt], seed=seed, limit_s=prompt_s)
+        text = tokenizer.decode_after(prompts[prompt], written, with_special=bool(template))
+        if template:
+            reasoning, answer = prompter.split(text)
+            text = answer or (reasoning and f"(still reasoning) {reasoning}")
+        return Sample(prompt=prompt, text=text.rstrip("\N{REPLACEMENT CHARACTER}")[:MAX_SAMPLE_CHARS])
 
     def write(writer: LanguageModel) -> list[Sample]:
         deadline_s = time.monotonic() + len(prompts) * prompt_s
         return [
-            Sample(prompt=prompt, text=_continuation(writer, tokenizer, tokens, seed=seed, limit_s=prompt_s))
-            for seed, (prompt, tokens) in enumerate(prompts.items())
+            sample(writer, prompt, seed)
+            for seed, prompt in enumerate(prompts)
             if not seed or time.monotonic() < deadline_s
         ]
 
-    with _limit_threads(1 + manifest.model.num_parameters // _PARAMETERS_PER_THREAD):
+    with contextlib.closing(prompter), _limit_threads(1 + manifest.model.num_parameters // _PARAMETERS_PER_THREAD):
+        prompts = _questions(prompter) if template else _beginnings(manifest, store, tokenizer)
         num_tokens = max(map(len, prompts.values()), default=0) + MAX_TOKENS
         return Inference(manifest, model, device, generates=True).run(write, num_tokens=num_tokens)
 
@@ -167,12 +172,14 @@ def _limit_threads(num_threads: int) -> Iterator[None]:
         torch.set_num_threads(before)
 
 
-def _prompts(manifest: Manifest, store: BlobStore, tokenizer: Tokenizer) -> dict[str, list[int]]:
-    """The tokens of each prompt, by the text that the page shows."""
-    if source := without_default_prompt(manifest.tokenizer.chat_template):  # the model could repeat that prompt
-        with contextlib.closing(ChatTemplate(source)) as template:
-            texts = {question: template.prompt([{"role": "user", "content": question}]) for question in QUESTIONS}
-        return {question: tokenizer.encode_conversations([text])[0][0] for question, text in texts.items() if text}
+def _questions(prompter: Prompter) -> dict[str, list[int]]:
+    """The tokens of each prompt for a chat model, by the text that the page shows."""
+    prompts = {question: prompter.prompt([{"role": "user", "content": question}]) for question in QUESTIONS}
+    return {question: prompt for question, prompt in prompts.items() if prompt}
+
+
+def _beginnings(manifest: Manifest, store: BlobStore, tokenizer: Tokenizer) -> dict[str, list[int]]:
+    """Like `_questions`, for a model of plain text."""
     prompts = CODE_PROMPTS if manifest.data.kind == "stdlib" else _common_first_words(manifest, store, tokenizer)
     return {prompt: tokenizer.encode(prompt) or [tokenizer.eot_id] for prompt in prompts}
 
@@ -186,15 +193,15 @@ def _common_first_words(manifest: Manifest, store: BlobStore, tokenizer: Tokeniz
     return [*words, ""][:MAX_PROMPTS]
 
 
-def _continuation(model: LanguageModel, tokenizer: Tokenizer, prompt: list[int], *, seed: int, limit_s: float) -> str:
+def _continuation(
+    model: LanguageModel, tokenizer: Tokenizer, prompt: list[int], *, seed: int, limit_s: float
+) -> list[int]:
     deadline_s = time.monotonic() + limit_s
-    tokens = list(prompt)
+    tokens = []
     for token in generate(model, prompt, max_tokens=MAX_TOKENS, temperature=0.7, top_p=0.9, seed=seed):
         if token in tokenizer.end_ids:
             break
         tokens.append(token)
         if time.monotonic() >= deadline_s:
             break
-    # Llama's tokenizers omit a space at the beginning, so the prompt is decoded too.
-    text = tokenizer.decode(tokens)[len(tokenizer.decode(prompt)) :]
-    return text.rstrip("\N{REPLACEMENT CHARACTER}")[:MAX_SAMPLE_CHARS]
+    return tokens

@@ -10,16 +10,19 @@ import fcntl
 import hashlib
 import os
 import shutil
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from pathlib import Path
+from typing import Any
 
 import psutil
 from pydantic import BaseModel
+from torch import Tensor
 
 from bootstrap.creation.source_reader import Progress
+from model.architectures.lora import quantizable_weights
 from model.architectures.wrapped.trial import check_spec
 from model.data.reading.report import ReadReport
-from model.formats.conversion import Conversion, PlannedFile, in_order, linear_weights, plan_decoder
+from model.formats.conversion import Conversion, PlannedFile, in_order, plan_decoder
 from model.formats.hub_download import download_span, hub_sources
 from model.formats.huggingface import local_sources, read_json, weight_files
 from model.formats.model_folder import check_cached
@@ -180,13 +183,21 @@ def _lock(folder: Path) -> Iterator[None]:
 
 
 def stored_sizes(draft: Manifest, blobs: Iterable[BlobId], store: BlobStore) -> Mapping[str, object]:
-    """`stored_bytes` and `unquantized_layers` of the `InitialStateSpec` with these files."""
-    adapted = linear_weights(on_meta_device(draft, None)) if draft.initial_state.stored_bits == 4 else set()
+    """`stored_bytes`, `unquantized_layers` and `num_quantized` of the `InitialStateSpec` with these files."""
+    quantizable = quantizable_weights(on_meta_device(draft, None)) if draft.initial_state.stored_bits == 4 else {}
     stored_bytes = 0
-    layers = []
+    quantized = set[str]()
     for blob in blobs:
         data = map_file(store.path(blob))
         stored_bytes += len(data)
-        floats = {name for name, tensor in decode_tensors(data).items() if tensor.is_floating_point()}
-        layers += sorted(name.removesuffix(".weight") for name in floats & adapted)
-    return {"stored_bytes": stored_bytes, "unquantized_layers": layers[:MAX_UNQUANTIZED_LAYERS]}
+        quantized |= {name for name, tensor in decode_tensors(data).items() if not tensor.is_floating_point()}
+    return {"stored_bytes": stored_bytes, **quantization_fields(quantizable, quantized=quantized)}
+
+
+def quantization_fields(quantizable: Mapping[str, Tensor], *, quantized: Container[str]) -> dict[str, Any]:
+    """`unquantized_layers` and `num_quantized` if the named ones of a model's `quantizable_weights` have 4 bits."""
+    layers = [name.removesuffix(".weight") for name in quantizable if name not in quantized]
+    return {
+        "unquantized_layers": layers[:MAX_UNQUANTIZED_LAYERS],
+        "num_quantized": sum(weight.numel() for name, weight in quantizable.items() if name in quantized),
+    }

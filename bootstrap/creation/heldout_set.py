@@ -3,6 +3,7 @@
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import accumulate
 from typing import NamedTuple
 
 import numpy as np
@@ -43,11 +44,13 @@ class HeldoutPart(NamedTuple):
     """The held-out part of one source. `public` and `private` divide the stored tokens of `chunks` between them.
 
     They have only the beginning of a very long conversation, so that measuring the loss stays fast.
+    `question_lines` are those of the public conversations.
     """
 
     chunks: list[TokenChunk]
     public: bytes = b""
     private: bytes = b""
+    question_lines: Sequence[bytes] = ()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -152,8 +155,13 @@ class HeldoutChooser:
         max_tokens = max(public_tokens, HELDOUT_TOKENS)
         measured = [self.file.first_samples(chunk, max_tokens) if chunk.is_conversation else chunk for chunk in chunks]
         data = b"".join(map(self.file.read, measured))
-        end = split_position(measured, public_tokens) * token_dtype(self.draft.model.vocab_size).itemsize
-        return HeldoutPart(chunks, data[:end], data[end:]) if has_sequence(data[:end], self.draft) else HeldoutPart([])
+        num_public = split_position(measured, public_tokens)
+        end = num_public * token_dtype(self.draft.model.vocab_size).itemsize
+        if not has_sequence(data[:end], self.draft):
+            return HeldoutPart([])
+        ends = accumulate(chunk.num_tokens for chunk in measured)
+        public = [chunk for chunk, chunk_end in zip(measured, ends, strict=True) if chunk_end <= num_public]
+        return HeldoutPart(chunks, data[:end], data[end:], [*map(self.file.question_line, public)])
 
     def _pad(self, parts: list[HeldoutPart]) -> list[HeldoutPart]:
         """A manifest needs more held-out tokens than a sequence has. Packing ignores the boundaries that are added."""

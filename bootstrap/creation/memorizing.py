@@ -10,6 +10,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from bootstrap.creation.data_defaults import choose_heldout_size
+from bootstrap.creation.heldout_set import HeldoutPart
 from model.data.dataset import MIN_EXAMPLES_TO_HOLD_OUT
 from model.data.packing import has_conversations
 from model.data.shards import boundary, decode_tokens
@@ -33,8 +34,8 @@ def is_too_small_to_hold_out(counts: Sequence[TokenCounts]) -> bool:
     )
 
 
-def training_sample(file: TokenFile, draft: Manifest, *, train_tokens: int) -> bytes:
-    """The stored tokens on which the loss is measured. The file must have its training chunks."""
+def training_sample(file: TokenFile, draft: Manifest, *, train_tokens: int) -> HeldoutPart:
+    """The examples on which the model is measured. The file must have its training chunks."""
     window_tokens = draft.inner.sequence_tokens + 1
     missing = max(choose_heldout_size(train_tokens).public_tokens, _MIN_SAMPLE_TOKENS, window_tokens)
     parts = []
@@ -42,9 +43,10 @@ def training_sample(file: TokenFile, draft: Manifest, *, train_tokens: int) -> b
         if missing <= 0:
             break
         part = file.first_samples(chunk, missing) if chunk.is_conversation else chunk.first(window_tokens)
-        parts.append(file.read(part))
+        parts.append(part)
         missing -= part.num_tokens
-    return _extend(b"".join(parts), draft, text_tokens=0)
+    tokens = _extend(b"".join(map(file.read, parts)), draft, text_tokens=0)
+    return HeldoutPart([], tokens, question_lines=[*map(file.question_line, parts)])
 
 
 def complete_shard(shard: bytes, draft: Manifest) -> bytes:

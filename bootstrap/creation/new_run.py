@@ -11,7 +11,6 @@ bootstrap/creation/defaults.py.
 
 from __future__ import annotations
 
-import json
 import math
 import os
 from collections.abc import Callable
@@ -19,10 +18,11 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal
 
+import torch
 from pydantic import ValidationError
 from torch import Tensor
 
-from bootstrap.creation.base_weights import BaseWeights, stored_sizes
+from bootstrap.creation.base_weights import BaseWeights, quantization_fields, stored_sizes
 from bootstrap.creation.data_defaults import HELDOUT_TOKENS, LOCAL_CONTEXT_TOKENS
 from bootstrap.creation.defaults import (
     check_outer_momentum,
@@ -40,21 +40,23 @@ from bootstrap.creation.run_sources import run_sources
 from bootstrap.creation.source_reader import Progress
 from model.architectures.initial_weights import initial_sha256
 from model.architectures.layers.frozen_matrix import NF4_BYTES
+from model.architectures.lora import quantizable_weights
 from model.architectures.presets import PRESETS
-from model.architectures.wrapped.network import build_network
+from model.architectures.transformer import Transformer
+from model.architectures.wrapped.wrapped_model import WrappedModel
 from model.data.chat_template import simple_template
 from model.data.encoding import Encoder
 from model.data.end_tokens import find_head, for_frozen_head, with_end_of_turn
 from model.data.reading.options import DEFAULT_READING, ReadOptions
+from model.data.reasoning import default_thinking, with_default_thinking, with_thinking_switch
 from model.data.sequence_length import MAX_CHOSEN_SEQUENCE_TOKENS
 from model.data.system_prompt import with_default_prompt
 from model.data.tokenizer import END_OF_TEXT, Tokenizer, train_tokenizer
-from model.formats.conversion import linear_weights
 from model.formats.hub_download import download_small_files, plain_name
 from model.formats.huggingface import (
-    is_4_bit,
     is_our_decoder,
     is_own_model,
+    published_quantization,
     read_base_model,
     read_chat_template,
     read_config,
@@ -87,7 +89,7 @@ from protocol.run.work_units import num_epochs
 
 NO_HASH = "0" * 64
 MIN_QUANTIZED_WEIGHTS = 5 * 10**9
-"""A base has 4 bits by default if its linear layers have this many weights, as in dense models of 7B (docs/models.md)."""
+"""A base has 4 bits by default if this many weights can be quantized, as in dense models of 7B (docs/models.md)."""
 
 Drafts = Callable[[dict[str, Any]], Manifest]
 """Makes the draft of a run with further settings, such as {"inner.lora_rank": 16}. Raises ValueError if they are impossible."""
@@ -173,7 +175,7 @@ def make_run(
         if folder is None:  # little text gives a smaller vocabulary
             request = _with_overrides(request, {"model.vocab_size": tokenizer.vocab_size})
             draft = _draft(request, config, weights=None)
-        encoder = _encoder(draft, tokenizer, chat_template)
+        encoder = _encoder(draft, tokenizer, _with_thinking_mode(chat_template, data))
         if longest := _longest_sequence_to_choose(request, config, weights):
             encoder = replace(encoder, sequence_tokens=longest)
         data.check(encoder)
@@ -281,7 +283,7 @@ def _save_job(data: RunData, request: RunRequest, manifest: Manifest, private: P
 
 
 def _pretrained_spec(folder: Path) -> ModelSpec | TransformersSpec:
-    is_4_bit(folder)  # refuses other quantizations before the slow trial
+    published_quantization(folder)  # refuses other quantizations before the slow trial
     return read_config(folder) if is_our_decoder(folder) else read_spec(folder)
 
 
@@ -303,6 +305,18 @@ def _tokenizer(draft: Manifest, folder: Path | None, data: RunData) -> tuple[byt
     if folder is None:
         return train_tokenizer(data.tokenizer_sample(), draft.model.vocab_size), END_OF_TEXT, ""
     return *read_tokenizer(folder, vocab_size=draft.model.vocab_size), read_chat_template(folder)
+
+
+def _with_thinking_mode(chat_template: str, data: RunData) -> str:
+    """If the template has a switch for reasoning, make its default fit the data, and say so in the report."""
+    with_switch = with_thinking_switch(chat_template)
+    if (default := default_thinking(with_switch)) is None or (is_on := data.has_reasoning()) is None:
+        return chat_template
+    has, mode = ("have", "on") if is_on else ("have no", "off")
+    data.notes.append(
+        f"Thinking: the answers {has} reasoning, so it is {mode} by default in chat and in exported models"
+    )
+    return chat_template if is_on == default else with_default_thinking(with_switch, is_on=is_on)
 
 
 def _with_system_prompt(encoder: Encoder, data: RunData) -> Encoder:
@@ -490,30 +504,34 @@ def _planned_state(
         )
     if weights is None and isinstance(model, ModelSpec):
         return InitialStateSpec(seed=request.seed, sha256=NO_HASH)
-    num_linear = _num_linear_weights(model) if is_frozen else 0
-    bits = request.base_bits or (4 if num_linear >= MIN_QUANTIZED_WEIGHTS else 16)
+    quantizable = _quantizable_weights(model) if is_frozen else {}
+    bits = request.base_bits or (4 if sum(map(Tensor.numel, quantizable.values())) >= MIN_QUANTIZED_WEIGHTS else 16)
     quantized_by: Literal["", "publisher", "init"] = "init" if bits == 4 else ""
-    if weights and is_4_bit(weights):
+    quantized = set(quantizable)
+    if weights and (published := published_quantization(weights)):
+        # bitsandbytes leaves out the experts, and gpt-oss has only those in 4 bits.
+        quantized = {name for name, weight in quantizable.items() if (weight.ndim == 3) == (published == "mxfp4")}
         quantized_by = "publisher"
         if not is_frozen or request.base_bits == 16:
             remedy = "leave out --base-bits" if is_frozen else "add --lora 16"
             raise DataError(
                 f"{weights} has weights in 4 bits, which cannot be changed; {remedy}, or use its version in 16 bits"
             )
+    fields = quantization_fields(quantizable if quantized_by else {}, quantized=quantized)
     return InitialStateSpec(
         seed=request.seed,
         files=[NO_HASH] * (1 + model.num_layers if isinstance(model, ModelSpec) else 3),
-        stored_bytes=round(2 * model.num_parameters - ((2 - NF4_BYTES) * num_linear if quantized_by else 0)),
+        stored_bytes=round(2 * model.num_parameters - (2 - NF4_BYTES) * fields["num_quantized"]),
+        **fields,
         pretrained=PretrainedSpec(dtype="bfloat16", quantized_by=quantized_by, blob=NO_HASH) if weights else None,
     )
 
 
-def _num_linear_weights(model: ModelSpec | TransformersSpec) -> int:
-    """About how many weights can be quantized. Embeddings and experts cannot."""
-    if isinstance(model, ModelSpec):
-        return model.num_layers * model.layer_parameters
-    network = build_network(json.loads(model.settings)).module
-    return sum(network.get_parameter(name).numel() for name in linear_weights(network))
+def _quantizable_weights(model: ModelSpec | TransformersSpec) -> dict[str, Tensor]:
+    if isinstance(model, TransformersSpec):
+        return quantizable_weights(WrappedModel(model))
+    with torch.device("meta"):
+        return quantizable_weights(Transformer(model))
 
 
 def _model_spec(

@@ -3,6 +3,7 @@
 import contextlib
 import math
 from collections.abc import Callable, Sequence
+from itertools import zip_longest
 from pathlib import Path
 
 from bootstrap.creation.data_defaults import (
@@ -24,6 +25,7 @@ from model.data.encoding import Encoder
 from model.data.local_data import run_encoder
 from model.data.mixing import MAX_EPOCHS, training_sizes
 from model.data.overlap import PASSAGE_TOKENS, HeldoutFilter, find_overlap
+from model.data.questions import join_questions
 from model.data.reading.options import ReadOptions
 from model.data.reading.report import ReadReport
 from model.data.reading.sources import Source
@@ -114,6 +116,17 @@ class RunData:
         for reader in filter(None, [*self._readers, self.own]):
             reader.check(encoder)
 
+    def has_reasoning(self) -> bool | None:
+        """Whether the first conversations of the trained data have reasoning; None if they do not show it.
+
+        Other sites may have data with reasoning, so a run on local data never gives False.
+        """
+        readers = self._trained or [reader for reader in (*self._readers, self.own) if reader]
+        found = {reader.has_reasoning() for reader in readers}
+        if True in found:
+            return True
+        return False if False in found and self._trained else None
+
     def tokenizer_sample(self) -> list[str]:
         """A few megabytes of text on which to train a tokenizer. Only a `local` run takes it from a held-out source."""
         sample: list[str] = []
@@ -184,7 +197,7 @@ class RunData:
             train_tokens = part.num_tokens if part and data.memorizes else sum(training)
             measured = held
             if data.memorizes:
-                measured = [HeldoutPart([], training_sample(file, draft, train_tokens=train_tokens))]
+                measured = [training_sample(file, draft, train_tokens=train_tokens)]
             self.notes.append(self._totals_line(draft, sum(training), held))
             self.notes += self._memorizing_lines(draft, train_tokens)
             self.notes += self._overlap_lines(encoder, file, held) if self._trained and not data.memorizes else []
@@ -197,6 +210,7 @@ class RunData:
         found = {
             "heldout": _store_heldout(draft, measured, store, private),
             "heldout_tokens": sum(len(part.public) for part in measured) // width,
+            "questions": _store_questions(measured, store),
             "train_tokens": train_tokens,
         }
         if job is not None and not self.has_reached_end:
@@ -434,6 +448,13 @@ def _store_heldout(draft: Manifest, held: Sequence[HeldoutPart], store: BlobStor
         except OSError as error:
             raise UserError(f"cannot write in {private}: {error.strerror}; free some space there") from None
     return blob
+
+
+def _store_questions(held: Sequence[HeldoutPart], store: BlobStore) -> str | None:
+    """The sources take turns, so that each has some questions if not all fit."""
+    rows = zip_longest(*(part.question_lines for part in held), fillvalue=b"")
+    questions = join_questions(line for row in rows for line in row)
+    return store.put(questions) if questions else None
 
 
 def _chunk_tokens(draft: Manifest) -> int:

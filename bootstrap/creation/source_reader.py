@@ -15,6 +15,7 @@ from model.data.reading.options import ReadOptions
 from model.data.reading.report import ReadReport
 from model.data.reading.sources import read_source
 from model.data.reading.text import sample_texts
+from model.data.reasoning import reasoning_and_content
 from model.data.sampling import fair_sample
 from model.data.survey import Survey, survey
 from model.data.token_counts import TokenCounts
@@ -23,6 +24,7 @@ from protocol.errors import UserError
 
 REMOTE_SURVEY_CHARS = 4 << 20
 """Only this much of a download is measured. More data would not change the sequence length."""
+_REASONING_SEARCH_CHARS = 4 << 20
 _MAX_FRACTION = 0.9
 _CHUNK_CHARS_PER_TOKEN = 8
 _MIN_CHUNK_CHARS = 8192
@@ -75,6 +77,13 @@ class SourceReader:
         """Raise DataError if no document can be used."""
         report = ReadReport()
         encoder.check(self._read(report, "Checking"), report, name=self.source.name)
+
+    def has_reasoning(self) -> bool | None:
+        """Whether an answer at the beginning of the source has reasoning; None if there is no answer."""
+        documents = self._read(ReadReport(), "Checking", _REASONING_SEARCH_CHARS)
+        conversations = (document for document in documents if not isinstance(document, str))
+        answers = (chat.messages[number] for chat in conversations for number in chat.answers)
+        return max((bool(reasoning_and_content(answer)[0]) for answer in answers), default=None)
 
     def texts(self, num_chars: int) -> list[str]:
         """About this much text. Of a source on the internet, only the beginning is read."""

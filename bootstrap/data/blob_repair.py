@@ -114,7 +114,7 @@ class BlobRepair:
             ]
             if control.approved in [k.approved for k in kept if k.is_damaged]:
                 newest = current(kept)
-                self._control_file.sign(control.model_copy(update={"approved": newest and newest.approved}), identity)
+                self._control_file.sign(control.with_approved(newest.approved if newest else None), identity)
                 weights = (
                     "the initial weights" if newest is None else f"the checkpoint of round {newest.approved.round}"
                 )

@@ -216,6 +216,16 @@ KeepSecretsOption = Annotated[
         "All members of a run can read its data, and a model can repeat it.",
     ),
 ]
+MaxEpochsOption = Annotated[
+    float,
+    typer.Option(
+        "--max-epochs",
+        rich_help_panel=DATA_SECTION,
+        min=0.0,
+        help="In a run on local data, train this machine's data at most this often, whatever other peers do. "
+        "0 allows twice the run's length, or 100 epochs if that is a time.",
+    ),
+]
 ModelOption = Annotated[
     str,
     typer.Option(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
+from contextlib import AbstractContextManager, nullcontext
 
 from llm_node.cli.pasting import pasteable
 
@@ -16,3 +17,11 @@ def say(*lines: str) -> None:
 def say_json(document: object) -> None:
     """Print a document for programs, as one line of JSON."""
     sys.stdout.write(json.dumps(document) + "\n")
+
+
+def working(doing: str) -> AbstractContextManager[object]:
+    """A spinner on standard error, which disappears after the block. A file or pipe gets nothing."""
+    from rich.console import Console  # slow
+
+    console = Console(stderr=True)
+    return console.status(doing) if console.is_terminal else nullcontext()

@@ -32,7 +32,7 @@ from node.swarm.missing_stages import machine_bytes
 from protocol.deadlines import DAY_S
 from protocol.run.manifest import UPLINK_BYTES_PER_S, Manifest
 from protocol.run.sizes import exchange_plan
-from protocol.run.step_rule import batch_sequences
+from protocol.run.step_rule import StepConditions, batch_sequences, step_settings
 
 _A, _ALPHA = 482.01, 0.3478
 _B, _BETA = 2085.43, 0.3658
@@ -42,6 +42,11 @@ _FITTED_PARAMETERS = (70e6, 16e9)
 
 DISK_BYTES_PER_S = 3e9
 """Streamed layers are assumed to come from an NVMe disk."""
+BUS_BYTES_PER_S = 10e9
+"""Assumed for copies between RAM and a GPU: PCIe 4.0 ×16 without pinned memory, or half of those lanes with it."""
+
+OFFLOADING_HOST_BYTES = 58 << 30
+"""The free RAM that is assumed beside a GPU that needs offloading: that of a machine with 64 GiB."""
 
 _FORWARD_FLOPS_PER_WEIGHT = 2
 _FLOPS_PER_FROZEN_WEIGHT = 4
@@ -64,8 +69,9 @@ class OptimizationCost:
     """What a peer with the full model gives up to save memory. Converting quantized weights is not counted.
 
     Attributes:
-        read_bytes: the streamed weights of one micro-batch, forward and backward.
+        read_bytes: the streamed weights of one micro-batch, forward and backward. Offloading also moves gradients.
         computing_s, reading_s: for one micro-batch. They overlap.
+        step_copies_s: for each step with offloading, the copies that overlap with nothing.
         slowdown: the time for a token, relative to that without optimizations.
     """
 
@@ -74,6 +80,7 @@ class OptimizationCost:
     read_bytes: float
     computing_s: float
     reading_s: float
+    step_copies_s: float
     slowdown: float
 
 
@@ -154,7 +161,7 @@ def peer_needs(manifest: Manifest, budget: Budget) -> PeerNeeds:
         main = min_host = staged.ram_bytes(min_bytes)
     else:
         is_known = kind.memory_bytes is not None
-        cost = _optimization_cost(
+        cost = optimization_cost(
             memory, cheapest_optimizations(memory) if is_known else all_optimizations(memory), flops=kind.flops
         )
         speed = outlook(manifest, budget).tokens_per_s
@@ -199,7 +206,7 @@ def _pipeline(manifest: Manifest, budget: Budget) -> PipelineForecast | None:
 
 def _memory_of(manifest: Manifest, kind: PeerKind) -> MemoryEstimate:
     on_gpu = has_own_memory(kind.device)
-    return MemoryEstimate(
+    memory = MemoryEstimate(
         manifest,
         kind.host_bytes if on_gpu else kind.memory_bytes or 0,
         kind.device,
@@ -207,41 +214,62 @@ def _memory_of(manifest: Manifest, kind: PeerKind) -> MemoryEstimate:
         num_threads=kind.num_threads,
         assumed_gpu_bytes=(kind.memory_bytes or 0) * on_gpu,
     )
+    if kind.name != "this" and not manifest.stages and memory.needs_offloading():
+        return replace(memory, free_bytes=OFFLOADING_HOST_BYTES)
+    return memory
 
 
 def _host_bytes(memory: MemoryEstimate, cost: OptimizationCost) -> tuple[float, float]:
     """See `PeerNeeds`. Both figures leave room for streaming all layers, since other programs may use part of the GPU."""
     if not has_own_memory(memory.device):
         return 0.0, 0.0
-    offloaded = max(memory.formulas(choice).offloaded_bytes() for choice in memory.possible_optimizations())
+    # With offloading, `min_host_bytes` already includes the layers' inputs.
+    choices = [NO_OPTIMIZATIONS] if memory.chooses_offloading else memory.possible_optimizations()
+    offloaded = max(memory.formulas(choice).host_input_bytes() for choice in choices)
     min_bytes = memory.min_host_bytes() + offloaded
-    offloaded = max(offloaded, cost.micro_batch_size * memory.formulas(cost.optimizations).offloaded_bytes())
+    offloaded = max(offloaded, cost.micro_batch_size * memory.formulas(cost.optimizations).host_input_bytes())
     usual = memory.host_bytes() + offloaded
     return memory.program_bytes + MEMORY_MARGIN * usual, memory.program_bytes + MEMORY_MARGIN * min_bytes
 
 
 def expected_speed(memory: MemoryEstimate, *, flops: float) -> float:
     """The tokens per second of a peer with the full model and this memory."""
-    slowdown = _optimization_cost(memory, cheapest_optimizations(memory), flops=flops).slowdown
+    slowdown = optimization_cost(memory, cheapest_optimizations(memory), flops=flops).slowdown
     return flops / flops_per_token(memory.manifest) / slowdown
 
 
-def _optimization_cost(memory: MemoryEstimate, optimizations: MemoryOptimizations, *, flops: float) -> OptimizationCost:
+def optimization_cost(memory: MemoryEstimate, optimizations: MemoryOptimizations, *, flops: float) -> OptimizationCost:
+    """What these optimizations cost a peer with the full model."""
     manifest = memory.manifest
     size = min(best_micro_batch_size(memory, optimizations), batch_sequences(manifest))
-    repeated = _FORWARD_FLOPS_PER_WEIGHT * manifest.model.num_parameters * optimizations.checkpointing
+    repeated = _FORWARD_FLOPS_PER_WEIGHT * manifest.model.num_active_parameters * optimizations.checkpointing
     usual_s = size * manifest.inner.sequence_tokens * flops_per_token(manifest) / flops
     computing_s = usual_s * (1 + repeated / flops_per_token(manifest))
-    read_bytes = 2 * memory.formulas(optimizations).streamed_bytes()
-    reading_s = read_bytes / DISK_BYTES_PER_S
+    formulas = memory.formulas(optimizations)
+    read_bytes = (4 if optimizations.offloading else 2) * formulas.streamed_bytes()
+    reading_s = read_bytes / (BUS_BYTES_PER_S if optimizations.offloading else DISK_BYTES_PER_S)
+    # The optimizer reads and writes all that is in RAM but the gradient. Clearing, scaling and clipping that take about as
+    # long as reading it twice more.
+    step_copies_s = (2 * formulas.offloaded_model_bytes() + 2 * manifest.num_trained) / BUS_BYTES_PER_S
+    step_copies_s *= optimizations.offloading
+    num_micro_batches = _usual_batch_size(manifest, tokens_per_s=flops / flops_per_token(manifest)) / size
     return OptimizationCost(
         optimizations=optimizations,
         micro_batch_size=size,
         read_bytes=read_bytes,
         computing_s=computing_s,
         reading_s=reading_s,
-        slowdown=max(computing_s, reading_s) / usual_s,
+        step_copies_s=step_copies_s,
+        slowdown=(max(computing_s, reading_s) + step_copies_s / num_micro_batches) / usual_s,
     )
+
+
+def _usual_batch_size(manifest: Manifest, *, tokens_per_s: float) -> int:
+    """The batch size of a peer with this speed, in a swarm of the default size."""
+    num_peers = Budget().num_peers
+    run_tokens = manifest.sync.total_tokens / num_peers or manifest.sync.total_s * tokens_per_s or math.inf
+    conditions = StepConditions(tokens_per_s=tokens_per_s, speed_fraction=1 / num_peers, run_tokens=run_tokens)
+    return step_settings(manifest, conditions).batch_sequences
 
 
 def outlook(manifest: Manifest, budget: Budget) -> Outlook:
@@ -286,5 +314,7 @@ def suitable_tokens(num_parameters: float) -> float:
 
 def flops_per_token(manifest: Manifest) -> float:
     """The operations for training on one token."""
-    frozen = manifest.model.num_parameters if manifest.inner.lora_rank else 0
-    return FLOPS_PER_WEIGHT * manifest.num_trained + _FLOPS_PER_FROZEN_WEIGHT * frozen
+    num_active = manifest.model.num_active_parameters
+    if not manifest.inner.lora_rank:
+        return FLOPS_PER_WEIGHT * num_active
+    return FLOPS_PER_WEIGHT * manifest.num_trained + _FLOPS_PER_FROZEN_WEIGHT * num_active

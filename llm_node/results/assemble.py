@@ -2,7 +2,7 @@
 
 import contextlib
 import logging
-from dataclasses import replace
+from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -12,7 +12,7 @@ from model.formats.checkpoint import LoadedCheckpoint, load_newest
 from model.training.flat_parameters import FlatParameters, FlatWeights
 from model.training.initial_model import decode_stage, model_shapes
 from node.checkpoints.approved import current, of_round, read_approved
-from node.checkpoints.own_checkpoints import ledger_in
+from node.checkpoints.own_checkpoints import end_in, history_in, ledger_in
 from node.learners.script.custom_weights import decode_snapshot, initial_weights
 from node.rounds.divergence import LossHistory
 from node.runtime.home import blobs_of, peer_home
@@ -22,11 +22,12 @@ from node.swarm.control_file import ControlFile
 from protocol.blobs.store import BlobDamagedError, BlobStore
 from protocol.errors import CheckpointError, UserError
 from protocol.identity import BlobId
+from protocol.run.choice import Candidate, WeightsStatus, choose
 from protocol.run.control import Approved
 from protocol.run.loss_scale import divergence_remedy
 from protocol.run.manifest import Manifest
-from protocol.run.model_version import Versions, wins
 from protocol.run.round_times import RoundTimes
+from protocol.run.run_facts import RunFacts
 
 logger = logging.getLogger(__name__)
 
@@ -38,48 +39,61 @@ class TrainedWeights(NamedTuple):
     round: int
     has_diverged: bool
     own_tokens: int = 0
+    choice_notes: Sequence[str] = ()
 
 
 def load_weights(manifest: Manifest, folder: Path, *, round: int | None) -> TrainedWeights:
-    """The approved weights of `round`. Without a round, this home's own checkpoint is taken if it is newer."""
+    """The approved weights of `round`. Without a round, this home's own checkpoint is taken if it wins."""
     store = blobs_of(folder)
-    if round is not None or (saved := newer_own_checkpoint(manifest, folder)) is None:
+    saved, notes = choose_checkpoint(manifest, folder) if round is None else (None, [])
+    if saved is None:
         weights, approved = assemble(manifest, folder, store, round=round)
-        return TrainedWeights(weights, approved.round, swarm_has_diverged(manifest, folder))
+        return TrainedWeights(weights, approved.round, swarm_has_diverged(manifest, folder), choice_notes=notes)
     is_custom = manifest.kind == "custom"
     flat = initial_weights(manifest, store) if is_custom else FlatParameters(model_shapes(manifest, None))
     weights = weights_in_checkpoint(manifest, saved, flat)
     has_diverged = LossHistory.of_checkpoint(saved.meta).has_diverged
-    return TrainedWeights(weights, int(saved.meta["round"]), has_diverged, int(saved.meta["tokens"]))
+    return TrainedWeights(weights, int(saved.meta["round"]), has_diverged, int(saved.meta["tokens"]), notes)
 
 
-def newer_own_checkpoint(manifest: Manifest, folder: Path) -> LoadedCheckpoint | None:
-    """The newest checkpoint of this home's peer, which may be the one inside `train`; None if the approved one is better.
+def choose_checkpoint(manifest: Manifest, folder: Path) -> tuple[LoadedCheckpoint | None, list[str]]:
+    """The checkpoint of this home's peer, which may be the one inside `train`; None if the approved one wins or is final.
+    The list has a sentence for each one that has lost.
 
     Raises:
         UserError: there is neither, because the run has diverged.
     """
+    facts = RunFacts.of_stored(manifest, ControlFile(folder, manifest).read())
     inside_train = peer_home(folder).root / "runs" / folder.name
     saved = filter(None, (load_newest(run / "checkpoints") for run in (inside_train, folder)))
-    loaded = max(saved, key=lambda found: (found.meta["num_rollbacks"], ledger_in(found).num_steps), default=None)
-    kept = current(read_approved(folder))
-    if loaded is None:
-        if kept is None and swarm_has_diverged(manifest, folder):
+    own = {_candidate(checkpoint, facts): checkpoint for checkpoint in saved}
+    if not own:
+        if current(read_approved(folder)) is None and swarm_has_diverged(manifest, folder):
             remedy = divergence_remedy(manifest)
             raise UserError(f"run {manifest.name} diverged before any checkpoint was approved. {remedy}")
-        return None
+        return None, []
     store = blobs_of(folder)
-    if (kept := current([checkpoint for checkpoint in read_approved(folder) if checkpoint.is_in(store)])) is None:
-        return loaded
-    versions = Versions(manifest, ControlFile(folder, manifest).read())
-    approved = versions.of(kept.approved.ledger, round=kept.approved.round)
-    # The bootstrap node has chosen a final model by its loss, so it may have less training than the last weights.
-    if approved.is_final or LossHistory.of_checkpoint(loaded.meta).has_diverged:
-        return None
-    own = replace(
-        versions.of(ledger_in(loaded), round=loaded.meta["round"]), num_rollbacks=loaded.meta["num_rollbacks"]
+    kept = current([checkpoint for checkpoint in read_approved(folder) if checkpoint.is_in(store)])
+    approved = None if kept is None else facts.candidate(*kept.approved.parts)
+    if approved is not None and approved.is_finished:
+        return None, []
+    choice = choose([*own, *filter(None, [approved])], facts.policy())
+    notes = [
+        f"The {'local' if loser in own else 'approved'} checkpoint of round {loser.round} was not used, because {reason}."
+        for loser, reason in choice.reasons.items()
+    ]
+    return own.get(choice.winner), notes
+
+
+def _candidate(saved: LoadedCheckpoint, facts: RunFacts) -> Candidate:
+    has_diverged = LossHistory.of_checkpoint(saved.meta).has_diverged
+    return Candidate(
+        num_rollbacks=history_in(saved).num_rollbacks,
+        training=facts.training_in(ledger_in(saved)),
+        round=saved.meta["round"],
+        status=WeightsStatus.DIVERGED if has_diverged else WeightsStatus.OFFERED,
+        is_finished=facts.note_if_current(end_in(saved)).is_finished,
     )
-    return loaded if wins(own, approved) else None
 
 
 def weights_in_checkpoint(manifest: Manifest, saved: LoadedCheckpoint, flat: FlatWeights) -> dict[str, Tensor]:
@@ -87,8 +101,8 @@ def weights_in_checkpoint(manifest: Manifest, saved: LoadedCheckpoint, flat: Fla
 
     Raises UserError if the checkpoint is of another model.
     """
-    # θ also has the steps since the last average. In a final model the base has them too, and is never rounded.
-    names = ("ema", "replica.base", "theta") if ledger_in(saved).is_final else ("ema", "theta", "replica.base")
+    # θ also has the steps since the last average. In finished weights the base has them too, and is never rounded.
+    names = ("ema", "replica.base", "theta") if end_in(saved).is_finished else ("ema", "theta", "replica.base")
     saved_weights = (saved.tensors[name] for name in names if name in saved.tensors)
     weights = next((weights for weights in saved_weights if weights.sum().isfinite()), None)
     if weights is None or weights.shape != flat.theta.shape:

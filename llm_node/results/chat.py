@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from llm_node.results.trained_model import Sampling, TrainedModel
-from model.data.chat_template import ChatTemplate
+from model.data.prompting import Reply
 from protocol.errors import UserError
 
 
@@ -26,12 +26,13 @@ class Chat:
         self._trained = trained
         self._generator = trained.generator()
         self._sampling = sampling
-        self._template = ChatTemplate(trained.manifest.tokenizer.chat_template)
+        self._prompter = trained.prompter()
         self._system = [{"role": "system", "content": system}] if system else []
         self._turns: list[dict[str, str]] = []
 
-    def ask(self, question: str) -> Iterator[str]:
-        """Yield the answer in chunks. If the caller stops early, only the chunks so far are remembered as the answer.
+    def ask(self, question: str) -> Iterator[Reply]:
+        """Yield the reply in chunks. As in other programs, only the answer is remembered, and not the reasoning. If the
+        caller stops early, that is the answer so far.
 
         Raises:
             UserError: the question is longer than the model's context, or the chat template refuses the conversation.
@@ -42,23 +43,22 @@ class Chat:
         self._turns += [turn, answer]
         sampling = self._sampling
         self._sampling = replace(sampling, seed=(sampling.seed + 1) % 2**63)
-        for chunk in self._trained.answer(tokens, sampling, self._generator):
-            answer["content"] += chunk
+        for chunk in self._prompter.split_chunks(self._trained.answer(tokens, sampling, self._generator)):
+            answer["content"] += chunk.answer
             yield chunk
 
     def close(self) -> None:
         """End the process of the chat template."""
-        self._template.close()
+        self._prompter.close()
 
     def _prompt(self, turn: dict[str, str]) -> list[int]:
         """The tokens before the answer. The oldest turns are forgotten if they leave too little room for it."""
         context = self._trained.manifest.model.max_sequence_tokens
         while True:
-            text = self._template.prompt([*self._system, *self._turns, turn])
-            if not text:
+            tokens = self._prompter.prompt([*self._system, *self._turns, turn])
+            if not tokens:
                 remedy = "leave out --system" if self._system else "use `llm-node generate` instead"
                 raise UserError(f"the model's chat template refuses this conversation; {remedy}")
-            tokens, _ = self._trained.tokenizer.encode_conversations([text])[0]
             if not self._turns or len(tokens) + min(self._sampling.max_tokens, context // 2) <= context:
                 break
             del self._turns[:2]

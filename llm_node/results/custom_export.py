@@ -25,7 +25,7 @@ def export_custom(
     """
     if options.format != "huggingface" or options.adapter or options.base:
         raise UserError(f"{manifest.name} is exported as a state dict; leave out --format, --adapter and --base")
-    weights, round, has_diverged, _ = load_weights(manifest, run_folder, round=round)
+    weights, round, has_diverged, *_ = load_weights(manifest, run_folder, round=round)
     dtype = options.dtype
     for name, tensor in weights.items():  # rounding could make a small variance negative
         weights[name] = in_dtype(name, tensor.abs() if name.endswith(RUNNING_STATISTICS[1]) else tensor, dtype)

@@ -18,10 +18,12 @@ from llm_node.results.trained_model import TrainedModel
 from model.architectures.language_model import LanguageModel
 from model.data.batches import heldout_batches, heldout_by_source
 from model.data.local_data import run_encoder
+from model.data.questions import HeldoutQuestion, read_questions
 from model.data.reading.options import ReadOptions
 from model.data.reading.report import ReadReport
 from model.data.reading.sources import Source, read_source
 from model.data.sampling import reservoir_sample
+from model.data.sequence_length import MAX_CHOSEN_SEQUENCE_TOKENS
 from model.data.shards import Tokens, decode_tokens
 from model.evaluate import LossSum
 from model.training.initial_model import mapped_initial_model
@@ -59,12 +61,18 @@ class Comparison:
 
 
 class SourceSample(NamedTuple):
-    """The tokens of `num_used` of a source's `num_read` documents. Unless `is_fully_read`, the source has more."""
+    """The tokens of `num_used` of a source's `num_read` documents. Unless `is_fully_read`, the source has more.
+
+    Attributes:
+        longest_tokens: the length of its longest conversation, which may exceed the run's sequences.
+    """
 
     tokens: Tokens
     num_used: int
     num_read: int
     is_fully_read: bool
+    questions: Sequence[HeldoutQuestion]
+    longest_tokens: int
 
 
 def evaluation_set(trained: TrainedModel) -> str:
@@ -92,10 +100,18 @@ def heldout_tokens(trained: TrainedModel, store: BlobStore) -> dict[str, Tokens]
     return heldout_by_source(tokens, data)
 
 
+def heldout_questions(trained: TrainedModel, store: BlobStore) -> list[HeldoutQuestion]:
+    """The conversations among `heldout_tokens`."""
+    if (local := _local_heldout(trained)) is not None:
+        return read_questions(local.questions)
+    blob = trained.manifest.data.questions
+    return read_questions(store.read(BlobId(blob))) if blob else []
+
+
 def sample_source(
     trained: TrainedModel, source: Source, report: ReadReport, *, reading: ReadOptions, max_tokens: int
 ) -> SourceSample:
-    """A random sample of a source, tokenised in the same way as the run's data.
+    """A random sample of a source, tokenised in the same way as the run's data, but with longer sequences.
 
     Raises:
         DataError: the source cannot be read, or has nothing to predict.
@@ -110,14 +126,26 @@ def sample_source(
         num_chars=_MAX_CHARS_PER_TOKEN * max_tokens,
         chunk_chars=max(_PASSAGE_CHARS, 4 * manifest.sequence_tokens),
     )
-    encoder = run_encoder(manifest, trained.tokenizer)
-    parts = []
+    context_tokens = min(manifest.model.max_sequence_tokens, MAX_CHOSEN_SEQUENCE_TOKENS)
+    encoder = replace(
+        run_encoder(manifest, trained.tokenizer),
+        sequence_tokens=max(manifest.sequence_tokens, context_tokens),
+        length_advice="shorten them",
+    )
+    used = []
     num_tokens = 0
     for document in encoder.encode(documents, report, name=source.name):
-        parts.append(document.tokens)
+        used.append(document)
         if (num_tokens := num_tokens + len(document.tokens)) >= max_tokens:
             break
-    return SourceSample(np.concatenate(parts)[:max_tokens], len(parts), num_read, is_fully_read=may_read_on())
+    return SourceSample(
+        tokens=np.concatenate([document.tokens for document in used])[:max_tokens],
+        num_used=len(used),
+        num_read=num_read,
+        is_fully_read=may_read_on(),
+        questions=read_questions(b"".join(document.question_line for document in used)),
+        longest_tokens=max((length for document in used for length in document.sample_lengths), default=0),
+    )
 
 
 def starting_model(trained: TrainedModel, store: BlobStore) -> TrainedModel:
@@ -132,15 +160,17 @@ def starting_model(trained: TrainedModel, store: BlobStore) -> TrainedModel:
     return replace(trained, model=mapped_initial_model(manifest, store), round=0)
 
 
-def compare(start: TrainedModel, trained: TrainedModel, texts: Mapping[str, Tokens]) -> list[Comparison]:
-    """Measure both models on each text.
+def compare(
+    start: TrainedModel, trained: TrainedModel, texts: Mapping[str, Tokens], *, longest_tokens: int = 0
+) -> list[Comparison]:
+    """Measure both models on each text. The sequences are the run's, or long enough for `longest_tokens`.
 
     Raises:
         DataError: a text has nothing to predict.
     """
     comparisons = []
     for name, tokens in texts.items():
-        batches = _batches(trained, tokens, name=name)
+        batches = _batches(trained, tokens, name=name, longest_tokens=longest_tokens)
         targets = torch.cat(batches)[:, 1:]
         num_bytes = len(trained.tokenizer.decode(targets[targets >= 0].tolist()).encode())
         before, after = (LossSum.total(batch_losses(model, batches)) for model in (start, trained))
@@ -163,8 +193,8 @@ def text_batches(model: TrainedModel, texts: Mapping[str, Tokens]) -> list[Tenso
     return [batch for name, tokens in texts.items() for batch in _batches(model, tokens, name=name)]
 
 
-def _batches(model: TrainedModel, tokens: Tokens, *, name: str) -> list[Tensor]:
-    length = max(1, min(_site_manifest(model).sequence_tokens, len(tokens) - 1))
+def _batches(model: TrainedModel, tokens: Tokens, *, name: str, longest_tokens: int = 0) -> list[Tensor]:
+    length = max(1, min(max(_site_manifest(model).sequence_tokens, longest_tokens - 1), len(tokens) - 1))
     try:
         return [*heldout_batches(tokens, sequence_tokens=length, num_sequences=max(1, _BATCH_TOKENS // length))]
     except DataError:
@@ -187,5 +217,7 @@ def batch_losses(trained: TrainedModel, batches: Sequence[Tensor], *, limit_s: f
         in_time = (batch for number, batch in enumerate(batches) if number == 0 or time.monotonic() < deadline_s)
         return [LossSum.of_batch(model.loss(batch.to(model.device)), batch) for batch in in_time]
 
-    inference = Inference(_site_manifest(trained), trained.model, InferenceDevice(trained.device), needs_fp32=True)
+    manifest = _site_manifest(trained)
+    manifest = with_sequence_tokens(manifest, max(manifest.sequence_tokens, batches[0].shape[1] - 1))
+    inference = Inference(manifest, trained.model, InferenceDevice(trained.device), needs_fp32=True)
     return inference.run(measure, num_tokens=max(batch.numel() for batch in batches))

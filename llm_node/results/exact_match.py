@@ -1,19 +1,22 @@
 """How often a model gives exactly the expected answer.
 
 A low loss can hide many wrong answers, because most tokens of a label follow from its first one. Long answers can be right in
-many ways, so only short ones are compared.
+many ways, so only short ones are compared. Reasoning is never compared.
 """
 
 import math
 import random
 import time
 from collections.abc import Sequence
+from contextlib import closing
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from llm_node.results.examples import Example, HeldoutQuestion, questions_in
-from llm_node.results.trained_model import Sampling, TrainedModel
-from model.data.shards import Tokens
+from llm_node.results.asking import REASONING_TOKENS, ask_all, question_prompt
+from llm_node.results.examples import Example
+from llm_node.results.trained_model import TrainedModel
+from model.data.prompting import Prompter
+from model.data.questions import HeldoutQuestion
 
 MAX_ANSWER_TOKENS = 24
 MAX_QUESTIONS = 200
@@ -26,7 +29,7 @@ _SPARE_TOKENS = 8
 
 class _Case(NamedTuple):
     question: HeldoutQuestion
-    expected: list[int]
+    prompt: list[int]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -39,7 +42,9 @@ class ExactMatches:
     wrong: Sequence[Example]
 
 
-def count_exact_matches(trained: TrainedModel, tokens: Tokens, *, deadline_s: float = math.inf) -> ExactMatches | None:
+def count_exact_matches(
+    trained: TrainedModel, questions: Sequence[HeldoutQuestion], *, deadline_s: float = math.inf
+) -> ExactMatches | None:
     """Decode the first answer of each conversation greedily, and compare it apart from the white space around it.
 
     Args:
@@ -48,39 +53,51 @@ def count_exact_matches(trained: TrainedModel, tokens: Tokens, *, deadline_s: fl
     Returns:
         None unless most conversations have a short answer.
     """
-    questions = questions_in(tokens, trained)
-    cases = [_Case(question, answer) for question in questions if (answer := _short_answer(question, trained))]
-    if 2 * len(cases) <= len(questions):
+    short = [question for question in questions if 0 < _num_tokens(question.answer, trained) <= MAX_ANSWER_TOKENS]
+    if 2 * len(short) <= len(questions):
         return None
-    chosen = random.Random(0).sample(cases, min(len(cases), MAX_QUESTIONS))
     results: list[Example] = []
-    for start in range(0, len(chosen), _BATCH_SIZE):
-        answered = _answer(trained, chosen[start : start + _BATCH_SIZE], deadline_s=deadline_s)
-        if time.monotonic() >= deadline_s:  # unfinished answers would count as wrong
-            break
-        results += answered
+    with closing(trained.prompter()) as prompter:
+        chosen = random.Random(0).sample(short, min(len(short), MAX_QUESTIONS))
+        cases = [
+            _Case(question, prompt) for question in chosen if (prompt := question_prompt(trained, prompter, question))
+        ]
+        if not cases:
+            return None
+        for start in range(0, len(cases), _BATCH_SIZE):
+            answered = _answer(trained, prompter, cases[start : start + _BATCH_SIZE], deadline_s=deadline_s)
+            if time.monotonic() >= deadline_s:  # unfinished answers would count as wrong
+                break
+            results += answered
     wrong = [result for result in results if result.after != result.expected]
     return ExactMatches(
         num_correct=len(results) - len(wrong),
         num_asked=len(results),
-        num_available=len(cases),
+        num_available=len(short),
         wrong=wrong[:NUM_WRONG_SHOWN],
     )
 
 
-def _short_answer(question: HeldoutQuestion, trained: TrainedModel) -> list[int]:
-    """The tokens before the end of the turn; empty if there are too many, or if the conversation is cut off."""
-    end_ids = trained.end_ids
-    ends = (place for place, token in enumerate(question.rest[: MAX_ANSWER_TOKENS + 1]) if token in end_ids)
-    return question.rest[: next(ends, 0)]
+def _num_tokens(text: str | None, trained: TrainedModel) -> int:
+    return len(trained.tokenizer.encode_conversations([text or ""])[0][0])
 
 
-def _answer(trained: TrainedModel, cases: Sequence[_Case], *, deadline_s: float) -> list[Example]:
-    greedy = Sampling(max_tokens=max(len(case.expected) for case in cases) + _SPARE_TOKENS, temperature=0.0)
-    answers = trained.answer_all([case.question.prompt for case in cases], greedy, deadline_s=deadline_s)
+def _answer(trained: TrainedModel, prompter: Prompter, cases: Sequence[_Case], *, deadline_s: float) -> list[Example]:
+    questions = [case.question for case in cases]
+    replies = ask_all(
+        trained,
+        prompter,
+        [case.prompt for case in cases],
+        answer_tokens=max(_num_tokens(question.answer, trained) for question in questions) + _SPARE_TOKENS,
+        reasoning_tokens=max(REASONING_TOKENS, *(2 * _num_tokens(asked.reasoning, trained) for asked in questions)),
+        deadline_s=deadline_s,
+    )
     return [
         Example(
-            prompt=case.question.text, expected=trained.tokenizer.decode(case.expected).strip(), after=answer.strip()
+            prompt=question.messages[-1]["content"],
+            expected=question.answer,
+            reasoning=reply.reasoning,
+            after=reply.answer,
         )
-        for case, answer in zip(cases, answers, strict=True)
+        for question, reply in zip(questions, replies, strict=True)
     ]

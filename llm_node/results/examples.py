@@ -2,105 +2,95 @@
 
 import math
 import time
+from collections.abc import Callable, Sequence
 from contextlib import closing
-from dataclasses import dataclass, replace
-from typing import NamedTuple
+from dataclasses import dataclass
+from itertools import islice
 
 import numpy as np
 
-from llm_node.results.trained_model import Sampling, TrainedModel
-from model.data.chat_template import ChatTemplate
-from model.data.packing import has_conversations
-from model.data.shards import Tokens, between_boundaries
+from llm_node.results.asking import ask_all, question_prompt
+from llm_node.results.trained_model import CUT_OFF, Sampling, TrainedModel
+from model.data.prompting import Reply
+from model.data.questions import HeldoutQuestion
+from model.data.shards import Tokens
 
 NUM_EXAMPLES = 3
-_ANSWERING = Sampling(max_tokens=64)
-_CONTINUING = Sampling(max_tokens=64, temperature=0.7, top_p=0.9)
+_AFTER_TOKENS = 64
 _BEFORE_TOKENS = 24
 """The beginning of the old answer is enough to see the difference."""
 _MIN_USEFUL_TOKENS = 8
 _TEXT_PROMPT_TOKENS = 16
-_HEADER_CHARS = 7
-"""This many characters before a user's message are taken for its header, such as "[INST] "."""
+
+_Writer = Callable[[TrainedModel, int, float], list[Reply]]
+"""Gets a model, the most tokens of an answer, and a deadline. It returns one reply for each example."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Example:
-    """A question or the beginning of a text, and what the models write. `before` is None for random weights."""
+    """A question or the beginning of a text, and what the models write. `before` is None for random weights.
+
+    Attributes:
+        reasoning: what the trained model has written before its answer `after`.
+    """
 
     prompt: str
     expected: str | None = None
     before: str | None = None
+    reasoning: str = ""
     after: str
 
 
-class HeldoutQuestion(NamedTuple):
-    """A conversation's tokens before and from its first trained answer, and the text of the message before that answer."""
-
-    prompt: list[int]
-    rest: list[int]
-    text: str
-
-
 def write_examples(
-    start: TrainedModel, trained: TrainedModel, heldout: Tokens, *, limit_s: float = math.inf
+    start: TrainedModel,
+    trained: TrainedModel,
+    questions: Sequence[HeldoutQuestion],
+    *,
+    text: Tokens,
+    limit_s: float = math.inf,
 ) -> list[Example]:
-    """Let both models answer the first held-out questions. If there are none, they continue chunks of the text.
+    """Let both models answer the first held-out questions. If there are none, they continue chunks of the held-out text.
     Each model has half of `limit_s`. Answers that are cut off after a few tokens are left out."""
-    questions = questions_in(heldout, trained)[:NUM_EXAMPLES]
-    sampling = _ANSWERING if questions else _CONTINUING
-    chunks = np.array_split(heldout[heldout >= 0], NUM_EXAMPLES)
+    with closing(trained.prompter()) as prompter:
+        prompted = ((question, question_prompt(trained, prompter, question)) for question in questions)
+        if asked := [*islice(((question, prompt) for question, prompt in prompted if prompt), NUM_EXAMPLES)]:
+
+            def answer(model: TrainedModel, max_tokens: int, deadline_s: float) -> list[Reply]:
+                prompts = [prompt for _, prompt in asked]
+                return ask_all(model, prompter, prompts, answer_tokens=max_tokens, deadline_s=deadline_s)
+
+            shown = [question.messages[-1]["content"] for question, _ in asked]
+            return _compare(start, trained, shown, write=answer, limit_s=limit_s)
+    chunks = np.array_split(text[text >= 0], NUM_EXAMPLES)
     beginnings = [chunk[:_TEXT_PROMPT_TOKENS].tolist() for chunk in chunks if len(chunk)]
-    prompts = [question.prompt for question in questions] or beginnings
-    short = replace(sampling, max_tokens=_BEFORE_TOKENS)
-    after = trained.answer_all(prompts, sampling, deadline_s=time.monotonic() + limit_s / 2)
+
+    def continue_texts(model: TrainedModel, max_tokens: int, deadline_s: float) -> list[Reply]:
+        sampling = Sampling(max_tokens=max_tokens, temperature=0.7, top_p=0.9)
+        texts = model.answer_all(beginnings, sampling, deadline_s=deadline_s)
+        return [Reply(answer=model.tokenizer.without_special(text)) for text in texts]
+
+    return _compare(start, trained, [*map(trained.tokenizer.decode, beginnings)], write=continue_texts, limit_s=limit_s)
+
+
+def _compare(
+    start: TrainedModel, trained: TrainedModel, prompts: list[str], *, write: _Writer, limit_s: float
+) -> list[Example]:
+    after = write(trained, _AFTER_TOKENS, time.monotonic() + limit_s / 2)
     before = None
-    if trained.manifest.is_fine_tuning and any(_is_useful(answer, trained) for answer in after):
-        before = start.answer_all(prompts, short, deadline_s=time.monotonic() + limit_s / 2)
+    if trained.manifest.is_fine_tuning and any(_is_useful("".join(reply), trained) for reply in after):
+        before = write(start, _BEFORE_TOKENS, time.monotonic() + limit_s / 2)
     return [
         Example(
-            prompt=questions[number].text if questions else trained.tokenizer.decode(tokens),
-            before=before[number] if before and _is_useful(before[number], start) else None,
-            after=after[number],
+            prompt=prompt,
+            before=before[number].answer if before and _is_useful(before[number].answer, start) else None,
+            reasoning=after[number].reasoning,
+            after=after[number].answer,
         )
-        for number, tokens in enumerate(prompts)
-        if _is_useful(after[number], trained)
+        for number, prompt in enumerate(prompts)
+        if _is_useful("".join(after[number]), trained)
     ]
 
 
-def _is_useful(answer: str, model: TrainedModel) -> bool:
-    text = answer.removesuffix(" …")
-    return text == answer or len(model.tokenizer.encode(text)) >= _MIN_USEFUL_TOKENS
-
-
-def _around_question(model: TrainedModel) -> tuple[str, str]:
-    """What the chat template writes before a user's message, and between that and the answer."""
-    with closing(ChatTemplate(model.manifest.tokenizer.chat_template)) as template:
-        header, _, ending = (template.prompt([{"role": "user", "content": "\0"}]) or "").partition("\0")
-    return header[-_HEADER_CHARS:], ending
-
-
-def questions_in(tokens: Tokens, model: TrainedModel) -> list[HeldoutQuestion]:
-    """One for each conversation in these stored tokens."""
-    if not has_conversations(tokens):
-        return []
-    tokenizer = model.tokenizer
-    header, ending = _around_question(model)
-    questions = []
-    for sample in between_boundaries(tokens):
-        ids = np.maximum(sample, ~sample).tolist()
-        prompt = ids[: np.argmax(sample >= 0)]
-        text = tokenizer.decode(ids, with_special=True)
-        if not prompt and ending and ending in text:  # with `--train-on all`, no token is masked
-            prompt = tokenizer.encode_conversations([text.partition(ending)[0] + ending])[0][0]
-        if prompt:
-            message = _last_message(tokenizer.decode(prompt, with_special=True), header, ending)
-            # The answer's first token may include the end of the prompt, such as a space.
-            num_shared = len(prompt) if ids[: len(prompt)] == prompt else len(prompt) - 1
-            questions.append(HeldoutQuestion(prompt, ids[num_shared:], message))
-    return questions
-
-
-def _last_message(prompt: str, header: str, ending: str) -> str:
-    text = prompt.removesuffix(ending)
-    return text.rpartition(header)[2] if header else text
+def _is_useful(written: str, model: TrainedModel) -> bool:
+    text = written.removesuffix(CUT_OFF)
+    return text == written or len(model.tokenizer.encode(text)) >= _MIN_USEFUL_TOKENS

@@ -11,19 +11,23 @@ import re
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import nn
 
-from llm_node.results.export_folder import GGUF_FILE, OLLAMA_FILE, write_folder
+from llm_node.results.export_folder import OLLAMA_FILE, write_folder
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.model_card import Loading, model_card
 from llm_node.results.trained_model import TrainedModel
 from model.architectures.lora import AdaptedLinear
+from model.architectures.wrapped.experts import expert_weights
+from model.architectures.wrapped.network import text_config
 from model.architectures.wrapped.safe_settings import allowed_settings
 from model.architectures.wrapped.wrapped_model import WrappedModel
+from model.data.reasoning import default_thinking, with_thinking_off
 from model.formats.chat_files import check_template, with_chat_format
+from model.formats.gguf_architectures import gguf_architecture
 from model.formats.huggingface import OTHER_MODEL, describes_decoder
 from model.formats.huggingface_export import (
     built_files,
@@ -33,6 +37,7 @@ from model.formats.huggingface_export import (
     model_settings,
 )
 from model.formats.merged_weights import MergedWeight, OnProgress, merged_weights
+from model.formats.modelfile import GGUF_FILE, modelfile
 from model.formats.pretrained_files import (
     CARD_FILE,
     LICENCE_FILES,
@@ -42,9 +47,12 @@ from model.formats.pretrained_files import (
     token_ids,
 )
 from model.formats.weights import TensorType
-from model.formats.wrapped_export import adapted_names, auto_class, export_weights
+from model.formats.wrapped_export import auto_class, export_weights, published_names
 from protocol.errors import DataError, NoGgufError, UserError
 from protocol.run.manifest import HUB_NAME, Dtype, Manifest
+
+if TYPE_CHECKING:
+    from model.formats.gguf_tokenizer import GgufTokenizer
 
 
 def export_model(
@@ -130,7 +138,7 @@ def _layers(trained: TrainedModel) -> dict[str, nn.Module]:
     """The modules of the text part that have a weight, by their names in the model that `transformers` loads."""
     if not isinstance(model := trained.model, WrappedModel):
         return {name: layer for name, layer in model.named_modules() if hasattr(layer, "weight")}
-    names = adapted_names(model, whole_settings(trained, model))
+    names = published_names(model, whole_settings(trained, model))
     modules = {f"{name}.weight": layer for name, layer in model.network.named_modules()}
     return {names[name].removesuffix(".weight"): layer for name, layer in modules.items() if name in names}
 
@@ -143,13 +151,17 @@ def _loading(trained: TrainedModel, options: ExportOptions) -> Loading:
     if not options.adapter:
         return loading
     unquantized = None
+    experts = set[str]()
     if needs_quantized_base(manifest):
         matrices = {name: layer for name, layer in _layers(trained).items() if layer.get_parameter("weight").ndim == 2}
         linear = {name: layer for name, layer in matrices.items() if not isinstance(layer, nn.Embedding)}
         unquantized = sorted(
             {"lm_head", *(name for name, layer in linear.items() if layer.weight.dtype != torch.uint8)}
         )
-    return replace(loading, revision=_revision(trained, options), unquantized=unquantized)
+        quantized = (name for name, weight in expert_weights(trained.model).items() if weight.dtype == torch.uint8)
+        experts = {".".join(name.split(".")[-2:]) for name in quantized}
+    revision = _revision(trained, options)
+    return replace(loading, revision=revision, unquantized=unquantized, quantized_experts=(*sorted(experts),))
 
 
 def needs_quantized_base(manifest: Manifest) -> bool:
@@ -251,36 +263,56 @@ def gguf_contents(trained: TrainedModel) -> tuple[dict[str, Any], dict[str, Merg
     """The `settings` and `weights` of `write_gguf`."""
     if isinstance(model := trained.model, WrappedModel):
         # This configuration also has the defaults of the settings that the manifest leaves out.
-        return model.network.config.to_dict(), merged_weights(model.network)
+        saved = model.network.state_dict().keys()
+        buffers = {name: MergedWeight(buffer) for name, buffer in model.network.named_buffers() if name in saved}
+        return text_config(model.network.config).to_dict(), merged_weights(model.network) | buffers
     return model_settings(trained.manifest.model), merged_weights(model)
 
 
-def _write_for_llama_cpp(
-    folder: Path, trained: TrainedModel, precision: TensorType, on_progress: OnProgress | None
-) -> list[str]:
-    """Returns the warnings about Ollama."""
-    from model.formats.gguf_architectures import gguf_architecture  # other formats do not need the package gguf
-    from model.formats.gguf_export import write_gguf
-    from model.formats.gguf_tokenizer import GgufTokenizer
-    from model.formats.modelfile import modelfile
+def why_no_gguf(trained: TrainedModel) -> str:
+    """Why this model cannot be exported as GGUF; empty if it can."""
+    try:
+        _gguf_tokenizer(trained)
+    except NoGgufError as error:
+        return str(error)
+    return ""
 
+
+def _gguf_tokenizer(trained: TrainedModel) -> "GgufTokenizer":
+    """Raises NoGgufError if the model or its tokenizer cannot be written."""
+    from model.formats.gguf_export import check_writable  # other formats do not need the package gguf
+    from model.formats.gguf_tokenizer import GgufTokenizer
+
+    check_writable(*gguf_contents(trained))  # an unknown family is a better reason than its tokenizer
     manifest = trained.manifest
     source = trained.pretrained_files
-    if template := manifest.tokenizer.chat_template:
-        check_template(template)
-    settings, weights = gguf_contents(trained)
-    gguf_architecture(settings)  # an unknown family is a better reason than its tokenizer
     begin_id = next(iter(token_ids("bos_token_id", source.settings("config.json"))), None) if source else None
-    tokenizer = GgufTokenizer(
+    return GgufTokenizer(
         trained.tokenizer_json,
         end_of_text=manifest.tokenizer.end_of_text,
         vocab_size=manifest.model.vocab_size,
         end_ids=trained.end_ids,
         begin_id=begin_id if type(begin_id) is int and 0 <= begin_id < manifest.model.vocab_size else None,
     )
+
+
+def _write_for_llama_cpp(
+    folder: Path, trained: TrainedModel, precision: TensorType, on_progress: OnProgress | None
+) -> list[str]:
+    """Returns the warnings about Ollama."""
+    from model.formats.gguf_export import write_gguf
+
+    manifest = trained.manifest
+    source = trained.pretrained_files
+    if template := manifest.tokenizer.chat_template:
+        check_template(template)
+    if default_thinking(template) is False:  # llama.cpp would turn it on, unless a user turns it off
+        template = with_thinking_off(template)
+    tokenizer = _gguf_tokenizer(trained)
+    settings, weights = gguf_contents(trained)
     text, warnings = modelfile(
-        GGUF_FILE,
-        chat_template=template,
+        template,
+        architecture=gguf_architecture(settings).name,
         added_begin=tokenizer.tokens[tokenizer.begin_id] if tokenizer.adds_begin else "",
         stops=[tokenizer.tokens[number] for number in tokenizer.end_ids],
         generation=source.settings("generation_config.json") if source else {},

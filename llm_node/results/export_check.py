@@ -1,10 +1,12 @@
 """Writes an export, reads it back from the disk, and measures its loss. Commands report only on this model.
+An export for transformers or peft is prompted with the chat template and the tokenizer in its own files.
 
 The weights stay in the mapped export, so the model may be larger than RAM. Tensors that must be converted first, such as
 quantized ones and experts, go to nameless files on the same disk.
 """
 
 import math
+import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
@@ -13,18 +15,29 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from llm_node.results.evaluation import batch_losses, evaluation_set, heldout_tokens, mean_loss, text_batches
+from llm_node.results.evaluation import (
+    batch_losses,
+    evaluation_set,
+    heldout_questions,
+    heldout_tokens,
+    mean_loss,
+    text_batches,
+)
+from llm_node.results.exact_match import ExactMatches, count_exact_matches
 from llm_node.results.export import export_model, gguf_contents, peft_adapters, whole_settings
-from llm_node.results.export_folder import GGUF_FILE, append_to_card, temporary_folder
+from llm_node.results.export_folder import append_to_card, temporary_folder
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.trained_model import TrainedModel
 from model.architectures.language_model import LanguageModel
 from model.architectures.streaming import shallow_copy
 from model.architectures.transformer import Transformer
 from model.architectures.wrapped.wrapped_model import PREFIX, WrappedModel
+from model.data.tokenizer import Tokenizer
 from model.evaluate import LossSum
+from model.formats.huggingface import read_chat_template, read_tokenizer
 from model.formats.huggingface_export import load_adapters
 from model.formats.merged_weights import LazyTensor, OnProgress, write_safetensors
+from model.formats.modelfile import GGUF_FILE
 from model.formats.weights import decode_tensors
 from model.formats.wrapped_export import read_weights
 from model.hardware.mapped_memory import map_file
@@ -37,6 +50,9 @@ MAX_LOSS_INCREASE = 0.02
 """Nats per token. An export that loses more is clearly worse than the trained weights."""
 MEASURING_S = 120.0
 """No further batch begins after this time. On a CPU, a large model would need hours for the whole held-out set."""
+EXACT_MATCH_S = 30.0
+MEASURING_ERRORS = KeyboardInterrupt, UserError, OSError, MemoryError, RuntimeError
+"""These end only the measuring. The export is kept."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -94,10 +110,10 @@ def export_and_check(
         check = _measure(trained, read_export(trained, folder, options))
         if evaluation_set(trained) == trained.manifest.evaluation_set:  # a loss on local data is private
             append_to_card(folder, _card_section(check))
-    except (KeyboardInterrupt, UserError, OSError, MemoryError, RuntimeError) as error:
+    except MEASURING_ERRORS as error:
         check = None
         risk = f" Rounding to {precision} may have erased a part of the training." * (precision != "float32")
-        warnings.append(f"The export is complete, but it was not measured: {_reason(error)}.{risk}")
+        warnings.append(f"The export is complete, but it was not measured: {failure_reason(error)}.{risk}")
     if check and check.is_worse:
         warnings.append(_worse_warning(check, precision))
     for warning in warnings:
@@ -105,7 +121,8 @@ def export_and_check(
     return names, check
 
 
-def _reason(error: BaseException) -> str:
+def failure_reason(error: BaseException) -> str:
+    """The cause and remedy for one of MEASURING_ERRORS."""
     if isinstance(error, UserError):
         return str(error)
     if isinstance(error, OSError):
@@ -128,6 +145,13 @@ def _measure(trained: TrainedModel, exported: TrainedModel) -> ExportCheck:
         batches=batches[: len(losses)],
         limit_note=f" (on the first {total.num_tokens:,} tokens)" if len(losses) < len(batches) else "",
     )
+
+
+def heldout_matches(model: TrainedModel) -> ExactMatches | None:
+    """The exact matches on as many held-out questions as the model answers in EXACT_MATCH_S."""
+    assert model.run_folder
+    questions = heldout_questions(model, blobs_of(model.run_folder))
+    return count_exact_matches(model, questions, deadline_s=time.monotonic() + EXACT_MATCH_S)
 
 
 def _card_section(check: ExportCheck) -> str:
@@ -155,6 +179,10 @@ def read_export(trained: TrainedModel, folder: Path, options: ExportOptions) -> 
         UserError: a file is damaged.
         OSError: the disk has no room for the converted tensors.
     """
+    if options.format != "gguf" and trained.manifest.may_have_conversations:
+        tokenizer_json, end_of_text = read_tokenizer(folder, vocab_size=trained.manifest.model.vocab_size)
+        tokenizer = Tokenizer(tokenizer_json, end_of_text=end_of_text, end_of_turn=trained.tokenizer.end_of_turn)
+        trained = replace(trained, tokenizer=tokenizer, exported_template=read_chat_template(folder))
     if options.adapter:
         exported = replace(trained, model=shallow_copy(trained.model))
         load_adapters(folder, peft_adapters(exported))

@@ -19,12 +19,12 @@ from pathlib import Path
 import psutil
 
 from model.data.reading.folders import EXPORT_RECORD
+from model.formats.modelfile import GGUF_FILE
 from model.formats.pretrained_files import CARD_FILE, FILE_NAMES, LICENCE_FILES
 from node.units import size
 from protocol.errors import UserError
 from protocol.helpers.atomic_files import rename_durably
 
-GGUF_FILE = "model.gguf"
 OLLAMA_FILE = "Modelfile"
 _TEMPORARY = ".llm-node-partial-"
 _WEIGHTS = "model.safetensors*", "model-*-of-*.safetensors", "pytorch_model*.bin*", "adapter_model.*", GGUF_FILE

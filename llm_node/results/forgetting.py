@@ -13,9 +13,9 @@ from contextlib import closing
 from dataclasses import dataclass, replace
 from itertools import islice
 
+from llm_node.results.asking import ask_all
 from llm_node.results.examples import Example
-from llm_node.results.trained_model import Sampling, TrainedModel
-from model.data.chat_template import ChatTemplate
+from llm_node.results.trained_model import TrainedModel
 
 GENERAL_QUESTIONS = {
     "What is the capital of Italy?": "rome",
@@ -34,7 +34,7 @@ MIN_PARAMETERS = 50_000_000
 """Smaller models are not asked, because they are unlikely to know the answers."""
 _MIN_LOST = 3
 """Any training changes one or two answers of a small model."""
-_ANSWERING = Sampling(max_tokens=32)
+_ANSWER_TOKENS = 32
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -89,11 +89,11 @@ def ask_general_questions(
 
 def _prompts(model: TrainedModel) -> dict[str, list[int]]:
     """The tokens of each question. Empty if the model has no chat template, or if that refuses them."""
-    if not (source := model.manifest.tokenizer.chat_template):
+    if not model.manifest.may_have_conversations:
         return {}
-    with closing(ChatTemplate(source)) as template:
-        texts = {question: template.prompt([{"role": "user", "content": question}]) for question in GENERAL_QUESTIONS}
-    return {question: model.tokenizer.encode_conversations([text])[0][0] for question, text in texts.items() if text}
+    with closing(model.prompter()) as prompter:
+        prompts = {question: prompter.prompt([{"role": "user", "content": question}]) for question in GENERAL_QUESTIONS}
+    return {question: prompt for question, prompt in prompts.items() if prompt}
 
 
 def _answers(
@@ -108,8 +108,16 @@ def _answers(
             correct.add(number)
         return number in correct or len(correct) >= max_correct
 
-    answers = model.answer_all([*prompts.values()], _ANSWERING, deadline_s=deadline_s, is_enough=is_enough)
-    return dict(zip(questions, answers, strict=True))
+    with closing(model.prompter()) as prompter:
+        replies = ask_all(
+            model,
+            prompter,
+            [*prompts.values()],
+            answer_tokens=_ANSWER_TOKENS,
+            deadline_s=deadline_s,
+            is_enough=is_enough,
+        )
+    return {question: reply.answer for question, reply in zip(questions, replies, strict=True)}
 
 
 def _is_correct(question: str, answer: str) -> bool:

@@ -8,20 +8,18 @@ import json
 from dataclasses import dataclass
 from pathlib import Path
 
-from averaging.defence.reputations import Reputations
-from llm_node.results.export_folder import GGUF_FILE, OLLAMA_FILE
+from llm_node.results.export_folder import OLLAMA_FILE
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.trained_model import TrainedModel
 from model.data.system_prompt import default_prompt
+from model.formats.modelfile import GGUF_FILE
 from node.data.data_blobs import current_plan
 from node.runtime.home import blobs_of
 from node.status.machines import fold_machines
 from node.status.store import stored_records
 from node.swarm.control_file import ControlFile
-from node.swarm.swarm_node import REPUTATIONS_FILE
-from protocol.errors import ProtocolError, UserError
+from protocol.errors import UserError
 from protocol.helpers.safe_text import printable, without_controls
-from protocol.helpers.state_files import read_state
 from protocol.run.manifest import DataSpec, Manifest
 from protocol.run.records import TrainerRecord
 
@@ -39,11 +37,13 @@ class Loading:
     Attributes:
         revision: its commit on the Hub; empty if that is unknown.
         unquantized: if it must be quantized to 4 bits, the layers that stay as they are.
+        quantized_experts: the last parts of the names of the experts that must be quantized too.
     """
 
     auto_class: str = "AutoModelForCausalLM"
     revision: str = ""
     unquantized: list[str] | None = None
+    quantized_experts: tuple[str, ...] = ()
 
 
 def model_card(trained: TrainedModel, options: ExportOptions, *, base: str, precision: str, loading: Loading) -> str:
@@ -96,7 +96,7 @@ def _introduction(manifest: Manifest, *, base: str, precision: str) -> str:
     if manifest.inner.lora_rank:
         origin += f" Only LoRA adapters of rank {manifest.inner.lora_rank} were trained."
     if manifest.initial_state.stored_bits == 4:
-        origin += " They were trained on frozen weights in 4 bits (NF4), and fit only those weights."
+        origin += " They were trained on frozen weights in 4 bits, and fit only those weights."
     length = f"{'at least ' * manifest.has_local_data}{manifest.sequence_tokens:,}"
     return (
         f"A {model.family} model with {model.num_parameters:,} parameters, trained peer to peer with llm-node and "
@@ -139,7 +139,8 @@ def _training(trained: TrainedModel) -> list[str]:
             f"Peers that claim to have trained: {len(records):,}. Together they claim "
             f"{sum(record.tokens for record in records):,} tokens, up to round {max(record.round for record in records)}."
         )
-        facts += _claims_by_standing(records, verified=verified_peers(trained.manifest, trained.run_folder))
+        verified = {seen.record.peer for seen in stored_records(trained.run_folder) if seen.was_verified}
+        facts += _claims_by_standing(records, verified=verified)
     return facts
 
 
@@ -153,15 +154,6 @@ def _claims_by_standing(records: list[TrainerRecord], *, verified: set[str]) -> 
         for name, tokens in groups.items()
         if tokens
     ]
-
-
-def verified_peers(manifest: Manifest, folder: Path) -> set[str]:
-    """The public peers whose last verdict is `verified`, even if it has expired; empty if no verdicts can be read."""
-    try:
-        revoked = set(ControlFile(folder, manifest).read().revoked)
-        return Reputations.verified_in(read_state(folder / REPUTATIONS_FILE), revoked=revoked)
-    except (OSError, ValueError, ProtocolError, UserError):
-        return set()
 
 
 def _last_records(manifest: Manifest, folder: Path) -> list[TrainerRecord]:
@@ -208,7 +200,7 @@ def _usage(manifest: Manifest, options: ExportOptions, *, base: str, loading: Lo
             'return_tensors="pt")'
         )
     return f"""```python
-import {"peft, " * options.adapter}transformers
+import {"bitsandbytes, " * bool(loading.quantized_experts)}{"peft, " * options.adapter}transformers
 
 path = "."  # this folder, or the model's name on the Hub
 tokenizer = transformers.AutoTokenizer.from_pretrained(path)
@@ -241,7 +233,13 @@ def _adapter_code(base: str, loading: Loading) -> str:
             "    )"
         )
     lines = "".join(f"    {argument},\n" for argument in arguments)
-    return (
-        f"base = transformers.{loading.auto_class}.from_pretrained(\n{lines})\n"
-        "model = peft.PeftModel.from_pretrained(base, path)"
-    )
+    code = f"base = transformers.{loading.auto_class}.from_pretrained(\n{lines})\n"
+    if loading.quantized_experts:
+        code += (
+            "# Round the experts to their 4-bit values. transformers still stores them in float32.\n"
+            "for name, weight in base.named_parameters():\n"
+            f"    if name.endswith({loading.quantized_experts!r}):\n"
+            '        quantized = bitsandbytes.functional.quantize_4bit(weight.data.view(-1, 64), blocksize=64, quant_type="nf4")\n'
+            "        weight.data = bitsandbytes.functional.dequantize_4bit(*quantized).view_as(weight)\n"
+        )
+    return code + "model = peft.PeftModel.from_pretrained(base, path)"

@@ -18,6 +18,7 @@ from llm_node.results.assemble import (
 )
 from model.architectures.language_model import LanguageModel
 from model.architectures.transformer import Transformer
+from model.data.prompting import Prompter
 from model.data.tokenizer import Tokenizer
 from model.formats.pretrained_files import PretrainedFiles
 from model.generate import generate, generate_batch
@@ -29,6 +30,9 @@ from protocol.errors import UserError
 from protocol.helpers.state_files import read_state
 from protocol.identity import BlobId
 from protocol.run.manifest import Manifest
+
+CUT_OFF = " …"
+"""Ends a text that the model has not finished."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,10 +63,14 @@ class TrainedModel:
     run_folder: Path | None = None
     own_tokens: int = 0
     """Tokens that this peer had trained when it saved these weights."""
+    choice_notes: Sequence[str] = ()
+    """Why other weights in this home were not taken."""
     has_diverged: bool = False
     """Whether training has diverged. An approved model is from before that."""
     device: str = "cpu"
     """The name of the device that computes, or `auto`. `model` itself stays in its mapped files."""
+    exported_template: str | None = None
+    """For a model that was read from an export, the chat template in its files."""
 
     @property
     def end_ids(self) -> frozenset[int]:
@@ -72,6 +80,11 @@ class TrainedModel:
             {*self.tokenizer.end_ids, *(token for token in pretrained if 0 <= token < self.tokenizer.vocab_size)}
         )
 
+    def prompter(self) -> Prompter:
+        """Prompts this model as its users will. The caller must close it."""
+        template = self.manifest.tokenizer.chat_template if self.exported_template is None else self.exported_template
+        return Prompter(template, self.tokenizer)
+
     def generator(self) -> Inference:
         """Runs this model to generate text."""
         return Inference(self.manifest, self.model, InferenceDevice(self.device), generates=True)
@@ -80,13 +93,16 @@ class TrainedModel:
         """Yield chunks of text that continue `prompt`. No chunk ends in the middle of a character."""
         tokens = self.tokenizer.encode(prompt) or [self.tokenizer.eot_id]
         # An end at the beginning means that the model took the prompt for a complete document. Then it begins a new one.
-        return self._text(tokens, dropwhile(self._is_end, self._generate(tokens, sampling, self.generator())))
+        written = dropwhile(self._is_end, self._generate(tokens, sampling, self.generator()))
+        return self._text(tokens, written, with_special=False)
 
     def answer(
         self, prompt_tokens: Sequence[int], sampling: Sampling, generator: Inference | None = None
     ) -> Iterator[str]:
-        """Like `sample`, but the prompt comes from a chat template, and the text ends with the assistant's turn."""
-        return self._text(prompt_tokens, self._generate(prompt_tokens, sampling, generator or self.generator()))
+        """Like `sample`, but the prompt comes from a chat template, and the text ends with the assistant's turn. It has
+        the other special tokens, which `Prompter.split` needs."""
+        written = self._generate(prompt_tokens, sampling, generator or self.generator())
+        return self._text(prompt_tokens, written, with_special=True)
 
     def answer_all(
         self,
@@ -96,7 +112,7 @@ class TrainedModel:
         deadline_s: float,
         is_enough: Callable[[int, str], bool] = lambda number, text: False,
     ) -> list[str]:
-        """Like `answer`, for a batch of prompts and with seed 0. An answer that is cut off ends with " …".
+        """Like `answer`, for a batch of prompts and with seed 0. An answer that is cut off ends with CUT_OFF.
 
         Args:
             deadline_s: all answers are cut off at this `time.monotonic()`.
@@ -104,7 +120,7 @@ class TrainedModel:
         """
 
         def is_done(number: int, tokens: list[int]) -> bool:
-            return self._is_end(tokens[-1]) or is_enough(number, self.tokenizer.decode(tokens))
+            return self._is_end(tokens[-1]) or is_enough(number, self.tokenizer.decode(tokens, with_special=True))
 
         def write(model: LanguageModel) -> list[list[int]]:
             return generate_batch(
@@ -118,7 +134,7 @@ class TrainedModel:
 
         written = self.generator().run(write, num_tokens=sum(len(prompt) + sampling.max_tokens for prompt in prompts))
         return [
-            "".join(self._text(prompt, tokens)) + " …" * self.end_ids.isdisjoint(tokens)
+            "".join(self._text(prompt, tokens, with_special=True)) + CUT_OFF * self.end_ids.isdisjoint(tokens)
             for prompt, tokens in zip(prompts, written, strict=True)
         ]
 
@@ -139,14 +155,14 @@ class TrainedModel:
             write, num_tokens=min(len(tokens) + sampling.max_tokens, self.manifest.model.max_sequence_tokens)
         )
 
-    def _text(self, prompt_tokens: Sequence[int], new_tokens: Iterable[int]) -> Iterator[str]:
-        tokens = list(prompt_tokens)
-        shown = self.tokenizer.decode(tokens)  # Llama's tokenizers omit a space at the beginning, so decode all tokens
+    def _text(self, prompt_tokens: Sequence[int], new_tokens: Iterable[int], *, with_special: bool) -> Iterator[str]:
+        tokens = []
+        shown = ""
         for token in new_tokens:
             if self._is_end(token):
                 return
             tokens.append(token)
-            text = self.tokenizer.decode(tokens)
+            text = self.tokenizer.decode_after(prompt_tokens, tokens, with_special=with_special)
             if not text.endswith("\N{REPLACEMENT CHARACTER}"):
                 yield text[len(shown) :]
                 shown = text
@@ -196,6 +212,7 @@ def load_trained(home: Home, run: str | None, *, round: int | None = None, devic
         known_base=_noted_base(base_path_file(home.root / "organiser", state)),
         run_folder=folder,
         own_tokens=loaded.own_tokens,
+        choice_notes=loaded.choice_notes,
         has_diverged=loaded.has_diverged,
         device=device,
     )

@@ -12,6 +12,7 @@ from torch.nn import functional as F
 from kernels.int8 import Int8Matrix
 from model.architectures.layers.frozen_matrix import FrozenMatrix, frozen_matmul
 from model.architectures.layers.linear import Linear
+from model.architectures.wrapped.experts import expert_weights
 
 SCALE = 2.0
 """Factor of the adapters' part. `peft` calls it `lora_alpha / r`."""
@@ -36,11 +37,6 @@ class AdaptedLinear(Linear):
         """W, which may be quantized."""
         return FrozenMatrix(self.weight, self.weight_scales)
 
-    @frozen.setter
-    def frozen(self, matrix: FrozenMatrix) -> None:
-        self.weight = nn.Parameter(matrix.values, requires_grad=False)
-        self.weight_scales = matrix.scales
-
     def forward(self, input: Tensor, quantized: Int8Matrix | None = None, *, low_rank: Tensor | None = None) -> Tensor:
         """See `Linear.forward`. `low_rank` is A·x, if known. The adapter, and frozen weights of 4 bits, never use int8."""
         low_rank = F.linear(input, self.lora_A) if low_rank is None else low_rank
@@ -63,6 +59,12 @@ def add_adapters(part: nn.Module, rank: int) -> None:
         if type(module) is Linear:
             parent, _, own_name = name.rpartition(".")
             setattr(part.get_submodule(parent), own_name, AdaptedLinear(module, rank))
+
+
+def quantizable_weights(model: nn.Module) -> dict[str, Tensor]:
+    """The weights that may have 4 bits in a run with adapters, by name: those of the linear layers and of the experts."""
+    linear = {f"{name}.weight": module.weight for name, module in model.named_modules() if isinstance(module, Linear)}
+    return linear | expert_weights(model)
 
 
 def adapters_of(model: nn.Module) -> dict[str, AdaptedLinear]:

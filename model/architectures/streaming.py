@@ -1,4 +1,5 @@
 """Layer streaming: a model computes on a device that has no room for its frozen weights. In inference, all weights are frozen.
+Trained layers can be streamed too (model/training/offloading.py).
 
 The frozen matrices begin as views of mapped files (model/training/weight_files.py). `place` copies them to the device, except
 for those of the streamed layers. While one of these layers computes, a thread prefetches the next one, in the forward and in
@@ -9,7 +10,7 @@ the backward pass. The system's page cache decides whether it comes from RAM or 
   and the compiler notice nothing. The layers' inputs wait for the backward pass in RAM. So a micro-batch can have
   enough tokens to hide the copying.
 
-The embeddings stay in their files as soon as any layer is streamed. The head does so only if all layers are, because the loss
+Frozen embeddings stay in their files as soon as any layer is streamed. The head does so only if all layers are, because the loss
 reads it twice for each chunk of positions, and a GPU waits for those copies.
 """
 
@@ -26,9 +27,8 @@ from torch import Tensor, nn
 
 from model.architectures.language_model import ModelPart
 from model.architectures.layers.checkpointing import HEAP_LIMIT
-from model.architectures.layers.linear import Linear
-from model.architectures.lora import AdaptedLinear
-from model.architectures.wrapped.experts import has_experts
+from model.architectures.layers.frozen_matrix import SCALES_SUFFIX
+from model.architectures.lora import quantizable_weights
 from model.hardware.devices import has_own_memory, is_cpu
 from model.hardware.mapped_memory import read_pages, release_pages
 
@@ -42,19 +42,14 @@ def frozen_matrices(model: ModelPart) -> set[Tensor]:
     """The large frozen tensors, which are used as they are stored. All other parameters are converted to fp32."""
     in_layers = [matrix for layer in model.layers for matrix in _layer_matrices(layer).values()]
     embeddings = [module.get_parameter("weight") for module in model.embeddings]
-    return {*in_layers, *(weight for weight in embeddings if not weight.requires_grad)}
+    return {weight for weight in (*in_layers, *embeddings) if not weight.requires_grad}
 
 
 def _layer_matrices(layer: nn.Module) -> dict[str, Tensor]:
-    found: dict[str, Tensor | None] = {}
-    for name, module in layer.named_modules():
-        if isinstance(module, AdaptedLinear):
-            found |= {f"{name}.weight": module.weight, f"{name}.weight_scales": module.weight_scales}
-        elif isinstance(module, Linear):
-            found[f"{name}.weight"] = module.weight
-        elif has_experts(module):
-            found |= {own: weight for own, weight in module.named_parameters(name, recurse=False) if weight.ndim == 3}
-    return {name: weight for name, weight in found.items() if weight is not None and not weight.requires_grad}
+    matrices = quantizable_weights(layer)
+    return matrices | {
+        name: scales for name, scales in layer.named_buffers() if name.removesuffix(SCALES_SUFFIX) in matrices
+    }
 
 
 def _streamed_layers(model: ModelPart, num_streamed: int) -> list[nn.Module]:
@@ -64,13 +59,14 @@ def _streamed_layers(model: ModelPart, num_streamed: int) -> list[nn.Module]:
 
 
 def _streamed_embeddings(model: ModelPart, num_streamed: int) -> list[nn.Module]:
+    frozen = [module for module in model.embeddings if not module.get_parameter("weight").requires_grad]
     if num_streamed == len(model.layers):
-        return model.embeddings
-    return [module for module in model.embeddings if num_streamed and module.weight is not model.head_weight]
+        return frozen
+    return [module for module in frozen if num_streamed and module.weight is not model.head_weight]
 
 
 def streamed_tensors(model: ModelPart, num_streamed: int) -> set[Tensor]:
-    """The tensors that stay in their files, if this many layers are streamed."""
+    """The tensors that do not move to the device, if this many layers are streamed."""
     in_layers = (
         matrix for layer in _streamed_layers(model, num_streamed) for matrix in _layer_matrices(layer).values()
     )
@@ -93,20 +89,22 @@ def place(
     *,
     num_streamed: int = 0,
     frozen_dtype: Callable[[torch.dtype], torch.dtype] = lambda stored: stored,
-) -> None:
+) -> "LayerStream | None":
     """Move a model from RAM and its mapped files to a device. Afterwards it cannot be moved or copied.
 
     Args:
-        num_streamed: the number of layers to stream; 0 unless their matrices are frozen.
+        num_streamed: the number of layers to stream.
         frozen_dtype: gives the dtype on the device for that of a frozen matrix.
+
+    Returns:
+        What streams the layers, if any are streamed.
     """
     frozen = frozen_matrices(model)
     layers = _streamed_layers(model, num_streamed)
     stored = [[*_layer_matrices(layer).values()] for layer in layers]
 
     def dtype_of(tensor: Tensor) -> torch.dtype:
-        # Experts compute in the dtype of their weights, so in fp16 they could overflow even if the precision is fp32.
-        return frozen_dtype(tensor.dtype) if tensor in frozen and tensor.ndim == 2 else tensor.dtype
+        return frozen_dtype(tensor.dtype) if tensor in frozen else tensor.dtype
 
     placed = {tensor: tensor for tensor in streamed_tensors(model, num_streamed)}
     for group in [] if is_cpu(device) else buffer_groups(model, num_streamed):
@@ -119,8 +117,8 @@ def place(
                 release_pages(tensor)
             setattr(module, name, placed[tensor])
     if not layers:
-        return
-    stream = _CpuLayerStream(stored) if is_cpu(device) else _GpuLayerStream(stored, placed, device)
+        return None
+    stream = _CpuLayerStream(stored) if is_cpu(device) else GpuLayerStream(stored, placed, device)
     offloader = _InputOffloader(device) if has_own_memory(device) else None
     for number, layer in enumerate(layers):
         forward = functools.partial(offloader.call, layer.forward) if offloader else layer.forward
@@ -128,6 +126,7 @@ def place(
     for module in _streamed_embeddings(model, num_streamed):
         if isinstance(module, nn.Embedding):
             vars(module)["forward"] = functools.partial(_forward_on_cpu, module.forward, device)
+    return stream
 
 
 def shallow_copy(model: M) -> M:
@@ -173,7 +172,7 @@ class _CpuLayerStream:
             read_pages(tensor)
 
 
-class _GpuLayerStream:
+class GpuLayerStream:
     """Copies the next layer into the buffer of the previous one. Only one pass may run at a time.
 
     Args:
@@ -189,6 +188,16 @@ class _GpuLayerStream:
         self._reader = ThreadPoolExecutor(1, thread_name_prefix="prefetch")
         self._layer_in_buffer: dict[int, int] = {}
         self._copy_to_buffer: dict[int, Future[None]] = {}
+        self._values_of: Callable[[Tensor], Tensor] = Tensor.detach
+
+    def restart(self, values_of: Callable[[Tensor], Tensor] = Tensor.detach) -> None:
+        """Forget what the buffers hold. From now on, they get `values_of` each stored tensor."""
+        for pending in self._copy_to_buffer.values():
+            with contextlib.suppress(Exception):  # no pass has needed this copy
+                pending.result()
+        self._copy_to_buffer.clear()
+        self._layer_in_buffer.clear()
+        self._values_of = values_of
 
     def prepare(self, number: int, direction: int) -> None:
         """Wait until a layer is on the GPU. See `_CpuLayerStream.prepare`."""
@@ -220,12 +229,16 @@ class _GpuLayerStream:
 
     def _copy(self, number: int) -> None:
         for stored, buffer in self._copies[number]:
-            buffer.copy_(stored)  # this blocks only the calling thread, until the values are on the GPU
+            # This blocks only the calling thread, until the values are on the GPU.
+            buffer.copy_(self._values_of(stored))
             release_pages(stored)
 
 
+LayerStream = _CpuLayerStream | GpuLayerStream
+
+
 def _streamed_forward(
-    stream: _CpuLayerStream | _GpuLayerStream,
+    stream: LayerStream,
     number: int,
     forward: Callable[..., Any],
     /,

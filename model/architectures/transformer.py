@@ -20,11 +20,12 @@ from torch.nn import functional as F
 
 from model.architectures.compiling import LayerCompiler
 from model.architectures.layers.attention import Attention, KeyValueCache
-from model.architectures.layers.attention_mask import AttentionMask, attention_mask, batch_mask, tree_mask
+from model.architectures.layers.attention_mask import Mask, attention_mask, batch_mask, tree_mask
 from model.architectures.layers.checkpointing import reserve_activations, run_checkpointed
 from model.architectures.layers.feed_forward import FeedForward
 from model.architectures.layers.loss import head_logits, head_loss
 from model.architectures.layers.norm import RMSNorm
+from model.architectures.layers.packed_attention import fits_kernel, packed_conversations
 from model.architectures.layers.prefix_tree import PrefixTree, prefix_tree
 from model.architectures.layers.rotary import RotaryTables, rotary_frequencies, rotary_tables
 from model.data.batch_format import packed_positions, token_ids
@@ -45,9 +46,7 @@ class DecoderLayer(nn.Module):
         self.input_layernorm = RMSNorm(config.hidden_size, config.norm_eps)
         self.post_attention_layernorm = RMSNorm(config.hidden_size, config.norm_eps)
 
-    def forward(
-        self, hidden: Tensor, tables: RotaryTables, mask: AttentionMask | None, cache: KeyValueCache | None
-    ) -> Tensor:
+    def forward(self, hidden: Tensor, tables: RotaryTables, mask: Mask, cache: KeyValueCache | None) -> Tensor:
         """Transform `hidden` [B, T, W]."""
         if not (self.checkpointing and torch.is_grad_enabled()) or reserve_activations(hidden):
             return self._compiler.call(DecoderLayer.compute, self, hidden, tables, mask, cache)
@@ -56,16 +55,14 @@ class DecoderLayer(nn.Module):
         with torch.autocast(device, enabled=torch.is_autocast_enabled(device), cache_enabled=False):
             return self._compiler.call(DecoderLayer.compute_checkpointed, self, hidden, tables, mask, cache)
 
-    def compute(
-        self, hidden: Tensor, tables: RotaryTables, mask: AttentionMask | None, cache: KeyValueCache | None
-    ) -> Tensor:
+    def compute(self, hidden: Tensor, tables: RotaryTables, mask: Mask, cache: KeyValueCache | None) -> Tensor:
         """Transform `hidden`, and keep what the backward pass needs."""
         hidden = hidden + self.self_attn(self.input_layernorm(hidden), tables, mask, cache)
         out: Tensor = hidden + self.mlp(self.post_attention_layernorm(hidden))
         return out
 
     def compute_checkpointed(
-        self, hidden: Tensor, tables: RotaryTables, mask: AttentionMask | None, cache: KeyValueCache | None
+        self, hidden: Tensor, tables: RotaryTables, mask: Mask, cache: KeyValueCache | None
     ) -> Tensor:
         """Transform `hidden`, and let the backward pass compute it again. The layer uses no random numbers.
 
@@ -167,7 +164,11 @@ class Stage(nn.Module):
         end = start + hidden.shape[1]
         assert end <= self.config.max_sequence_tokens, "more tokens than max_sequence_tokens"
         tables = rotary_tables(self.frequencies, torch.arange(start, end, device=self.device))
-        mask = attention_mask(hidden, positions=positions, window=self.config.sliding_window, num_cached=start)
+        window = self.config.sliding_window
+        mask: Mask = None
+        if positions is not None and fits_kernel(self.config.head_dim):
+            mask = packed_conversations(positions, window=window)
+        mask = mask or attention_mask(hidden, positions=positions, window=window, num_cached=start)
         if self.compiler.is_on and torch.is_grad_enabled() and not hidden.requires_grad:
             # With adapters, the first layer would otherwise need compiled code of its own.
             hidden = hidden.detach().requires_grad_()
@@ -218,6 +219,9 @@ class BatchToken(NamedTuple):
 
 class Transformer(Stage):
     """The whole language model, as a single stage."""
+
+    reads_layers_once = True
+    """Whether a micro-batch streams each layer only once in each direction, even if it has several `passes`."""
 
     def __init__(self, config: ModelSpec) -> None:
         super().__init__(config, 0, 1)

@@ -15,7 +15,7 @@ from torch.nn.utils.rnn import pad_sequence
 START = 1 << 24
 """Larger than any id."""
 
-_known_packing: ContextVar[bool | None] = ContextVar("known_packing", default=None)
+_known_starts: ContextVar[int | None] = ContextVar("known_starts", default=None)
 
 
 def token_ids(tokens: Tensor) -> Tensor:
@@ -52,8 +52,24 @@ def is_packed(tokens: Tensor) -> bool:
 
     For tokens on a GPU this waits for the GPU, except inside `known_packing`.
     """
-    known = _known_packing.get()
-    return bool((~tokens[:, 1:] >= START).any()) if known is None else known
+    known = _known_starts.get()
+    return bool(num_inner_starts(tokens) if known is None else known)
+
+
+def num_inner_starts(tokens: Tensor) -> int:
+    """The number of conversations that begin inside a sequence of `tokens` [B, T]."""
+    return int((~tokens[:, 1:] >= START).sum())
+
+
+def conversation_starts(positions: Tensor) -> Tensor:
+    """For `positions` [B, T], the int32 index of each conversation's first token in the flattened batch, and then B · T.
+    That last number may be repeated. This waits for a GPU like `is_packed`."""
+    is_start = positions.flatten() == 0
+    known = _known_starts.get()
+    num_starts = int(is_start.sum()) if known is None else len(positions) + known
+    return torch.searchsorted(
+        is_start.cumsum(0), torch.arange(num_starts + 1, device=positions.device), right=True
+    ).int()
 
 
 def packed_positions(tokens: Tensor) -> Tensor | None:
@@ -62,10 +78,10 @@ def packed_positions(tokens: Tensor) -> Tensor | None:
 
 
 @contextlib.contextmanager
-def known_packing(*, packed: bool) -> Iterator[None]:
-    """Give the answer of `is_packed` for this block and thread. Find it while the batch is still in RAM."""
-    token = _known_packing.set(packed)
+def known_packing(num_starts: int) -> Iterator[None]:
+    """Give the `num_inner_starts` of the batch for this block and thread. Count them while it is still in RAM."""
+    token = _known_starts.set(num_starts)
     try:
         yield
     finally:
-        _known_packing.reset(token)
+        _known_starts.reset(token)

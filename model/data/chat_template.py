@@ -11,6 +11,7 @@ The length of the text is limited, because a template that repeats a private lin
 import json
 import signal
 from collections.abc import Mapping, Sequence
+from functools import cached_property
 from typing import Any
 
 from protocol.errors import DataError
@@ -28,6 +29,8 @@ _JSON_BYTES_PER_CHAR = 12
 """The longest escape, as for an emoji."""
 
 Message = Mapping[str, Any]
+QUESTION = {"role": "user", "content": "QUESTION0X"}
+"""The message with which templates are tried."""
 
 
 def simple_template(*, begin_of_text: str, end_of_text: str) -> str:
@@ -59,23 +62,30 @@ class ChatTemplate:
         self._worker: Child | None = None
 
     def render(
-        self, messages: Sequence[Message], *, tools: object = None, is_prompt: bool = False, is_thinking: bool = False
+        self,
+        messages: Sequence[Message],
+        *,
+        tools: object = None,
+        is_prompt: bool = False,
+        is_thinking: bool | None = None,
     ) -> str | None:
         """The text of a conversation; None if the template refuses it or has an error.
 
         Args:
             is_prompt: end with the text after which the assistant writes its next answer.
-            is_thinking: turn reasoning on, in templates that have a switch for it. Otherwise their default holds.
+            is_thinking: sets the template's switch for reasoning, if it has one. With None, its default holds.
 
         Raises:
             DataError: the template has exceeded a limit, or its process cannot be started.
         """
+        if self._needs_parts:
+            messages = [*map(_with_parts, messages)]
         # Some templates indent the description of each tool.
         num_chars = len(json.dumps(messages, ensure_ascii=False)) + len(json.dumps(tools, indent=4) if tools else "")
         max_chars = num_chars + EXTRA_CHARS + EXTRA_CHARS_PER_MESSAGE * len(messages)
         variables = {"messages": messages, "tools": tools, "documents": None, "add_generation_prompt": is_prompt}
-        if is_thinking:
-            variables |= {"enable_thinking": True, "thinking": True}
+        if is_thinking is not None:
+            variables |= {"enable_thinking": is_thinking, "thinking": is_thinking}
         cpu_s = CPU_S_PER_MESSAGE * len(messages) + CPU_S_PER_CHAR * num_chars
         text = self._ask_worker(variables, cpu_s=cpu_s, cut_at=max_chars + 1)
         if text is None:
@@ -88,6 +98,18 @@ class ChatTemplate:
     def prompt(self, messages: Sequence[Message]) -> str | None:
         """The text after which the assistant writes its next answer. Otherwise like `render`."""
         return self.render(messages, is_prompt=True)
+
+    @cached_property
+    def _needs_parts(self) -> bool:
+        """Whether the template reads a message only as a list of parts, as in some vision-language models."""
+        if "image" not in self._source:
+            return False
+
+        def writes(message: Message) -> bool:
+            text = self._ask_worker({"messages": [message]}, cpu_s=CPU_S_PER_MESSAGE, cut_at=EXTRA_CHARS)
+            return QUESTION["content"] in (text or "")
+
+        return not writes(QUESTION) and writes(_with_parts(QUESTION))
 
     def _ask_worker(self, variables: Mapping[str, object], *, cpu_s: float, cut_at: int) -> str | None:
         try:
@@ -110,6 +132,10 @@ class ChatTemplate:
         if self._worker is not None:
             self._worker.close()
             self._worker = None
+
+
+def _with_parts(message: Message) -> Message:
+    return {**message, "content": [{"type": "text", "text": message["content"]}]}
 
 
 def _start_worker() -> Child:

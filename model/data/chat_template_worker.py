@@ -56,7 +56,8 @@ def _compile(source: str) -> Template:
     now = time.localtime()  # a prompt and its answer are rendered separately, and must show the same time
     sandbox.globals.update(raise_exception=raise_exception, strftime_now=lambda form: time.strftime(form, now))
     sandbox.globals["namespace"] = _namespace
-    del sandbox.globals["dict"]  # a stranger's template could leave the sandbox with `dict[0].mro()`
+    # With the class itself, a stranger's template could leave the sandbox by `dict[0].mro()`.
+    sandbox.globals["dict"] = lambda *pairs, **values: dict(*pairs, **values)
     # `{% generation %}` and `{% endgeneration %}` mark answers for some trainers, and write nothing.
     return sandbox.from_string(re.sub(r"({%-?\s*)(end)?generation\b", r"\1set _ = 0", source))
 

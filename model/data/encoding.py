@@ -14,14 +14,16 @@ from collections.abc import Generator, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass
+from itertools import chain, islice
 from typing import NamedTuple, TypeVar
 
 import numpy as np
 
 from model.data.chat_template import ChatTemplate
 from model.data.documents import Conversation, Document, SourcePlace
+from model.data.questions import question_line
 from model.data.reading.report import ReadReport, UnusableRecordError
-from model.data.samples import Rendered, SampleWriter, TrainingSample
+from model.data.samples import Offsets, Rendered, SampleWriter, TokenisedSample, TrainingSample, tokenise_samples
 from model.data.shards import Tokens, between_boundaries, boundary, token_dtype
 from model.data.tokenizer import Tokenizer
 from model.data.turns import TurnHashes, turn_hashes
@@ -56,6 +58,7 @@ class Encoded(NamedTuple):
         num_bytes: size of its text in UTF-8.
         num_samples: of a conversation. Each has a boundary before and after it.
         is_windowed: whether it was divided into windows, because it is longer than a sequence.
+        question_line: what is stored of a conversation if it is held out (questions.py).
     """
 
     tokens: Tokens
@@ -66,6 +69,7 @@ class Encoded(NamedTuple):
     question: Question = Question()
     hashes: TurnHashes = TurnHashes()
     system_prompt: str | None = None
+    question_line: bytes = b""
 
     @property
     def is_conversation(self) -> bool:
@@ -78,8 +82,8 @@ class Encoded(NamedTuple):
         return [max(lengths)] if self.is_windowed else lengths
 
 
-_Tokenised = tuple[list[int], list[tuple[int, int]]]
-"""Token ids, and the range of characters of each."""
+_Samples = Iterator[list[TokenisedSample]]
+"""The result of `tokenise_samples`."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -159,27 +163,26 @@ class Encoder:
                 except UnusableRecordError as error:
                     report.drop(str(error), document)
 
-    def _tokenise(self, batch: list[str | Rendered]) -> tuple[Iterator[list[int]], Iterator[_Tokenised]]:
+    def _tokenise(self, batch: list[str | Rendered]) -> tuple[Iterator[list[int]], _Samples]:
         plain = self.tokenizer.encode_many([item for item in batch if isinstance(item, str)])
-        texts = [sample.text for item in batch if isinstance(item, Rendered) for sample in item.samples]
-        return iter(plain), iter(self.tokenizer.encode_conversations(texts) if texts else ())
+        samples = [sample for item in batch if isinstance(item, Rendered) for sample in item.samples]
+        return iter(plain), tokenise_samples(samples, self.tokenizer)
 
     def _text(self, text: str, ids: list[int]) -> Encoded:
         data = text.encode()
         tokens = np.array([*ids, self.tokenizer.eot_id], token_dtype(self.vocab_size))
         return Encoded(tokens, hashlib.sha256(data).digest(), len(data))
 
-    def _conversation(self, rendered: Rendered, tokenised: Iterator[_Tokenised], report: ReadReport) -> Encoded | None:
+    def _conversation(self, rendered: Rendered, tokenised: _Samples, report: ReadReport) -> Encoded | None:
         """The samples as far as they fit into a sequence; None if no answer does."""
         place = rendered.conversation.place
-        parts = []
+        parts: list[Tokens] = []
         data = bytearray()
         is_windowed = False
         question = Question()
         num_dropped = rendered.num_too_long
-        for sample in rendered.samples:
-            ids, offsets = next(tokenised)
-            if sample is rendered.samples[0]:
+        for sample, ids, offsets in chain.from_iterable(islice(tokenised, len(rendered.samples))):
+            if not parts:
                 question = _question(rendered.conversation, sample.text, offsets)
             tokens, kept = self._fit_to_context(sample, ids, offsets)
             num_dropped += len(sample.spans) - len(kept.spans)
@@ -205,10 +208,11 @@ class Encoder:
             question,
             turn_hashes(rendered.conversation),
             rendered.conversation.system_prompt,
+            b"" if num_dropped else question_line(rendered.first_messages, rendered.conversation.tools),
         )
 
     def _fit_to_context(
-        self, sample: TrainingSample, ids: list[int], offsets: list[tuple[int, int]]
+        self, sample: TrainingSample, ids: list[int], offsets: Offsets
     ) -> tuple[Tokens, TrainingSample]:
         """The stored tokens of a sample up to the last answer that fits into a sequence, and that part of the sample."""
         is_trained = np.zeros(len(ids), bool)
@@ -238,7 +242,7 @@ class Encoder:
         return f"prompt and answer are longer than a sequence of {self.sequence_tokens:,} tokens; {self.length_advice}"
 
     def _report_untrained(self, sample: TrainingSample, place: SourcePlace, report: ReadReport) -> None:
-        for start, end in sample.spans if self.only_answers else ():
+        for start, end, _ in sample.spans if self.only_answers else ():
             if name := next((name for name in self.untrained if name in sample.text[start:end]), ""):
                 remedy = "leave out --lora, or use the model's instruct version"
                 report.change_answer(
@@ -246,7 +250,7 @@ class Encoder:
                 )
 
 
-def _question(conversation: Conversation, text: str, offsets: list[tuple[int, int]]) -> Question:
+def _question(conversation: Conversation, text: str, offsets: Offsets) -> Question:
     asked = [message["content"].strip() for message in conversation.messages if message["role"] == "user"]
     if not any(asked):
         return Question()

@@ -11,6 +11,7 @@ import numpy as np
 
 from model.data.dataset import HELDOUT_FRACTION, MIN_EXAMPLES_TO_HOLD_OUT, heldout_limit
 from model.data.encoding import Encoded, Encoder
+from model.data.questions import join_questions
 from model.data.reading.options import ReadOptions
 from model.data.reading.report import ReadReport
 from model.data.reading.sources import Source, read_source
@@ -40,11 +41,24 @@ class LocalData(NamedTuple):
 
 
 class LocalSplit(NamedTuple):
-    """The tokens to train on, and those to measure the loss on. Unless `is_held_out`, the latter are trained too."""
+    """The tokens to train on, and those to measure the loss on. Unless `is_held_out`, the latter are trained too.
+
+    Attributes:
+        questions: the measured conversations, for `read_questions`.
+    """
 
     training: Tokens
     measured: Tokens
     is_held_out: bool
+    questions: bytes
+
+
+class _Example(NamedTuple):
+    """A conversation or a passage of text. `key` is a hash between 0 and 1."""
+
+    key: float
+    tokens: Tokens
+    question_line: bytes
 
 
 def run_encoder(manifest: Manifest, tokenizer: Tokenizer) -> Encoder:
@@ -120,45 +134,46 @@ def split_local_data(documents: Sequence[Encoded], *, sequence_tokens: int, memo
     example. Conversations with the same question stay together. They are trained if they exceed `heldout_limit`.
     """
     examples = [*_examples(documents)]
-    ranked = sorted((example for example in examples if len(example[1]) > 1), key=lambda example: example[0])
+    ranked = sorted((example for example in examples if len(example.tokens) > 1), key=lambda example: example.key)
     sizes: Counter[float] = Counter()
-    for key, tokens in ranked:
-        sizes[key] += len(tokens)
+    for example in ranked:
+        sizes[example.key] += len(example.tokens)
     max_tokens = heldout_limit(sizes.total())
     small = [key for key, size in sizes.items() if size <= max_tokens]
     chosen_keys = {*small[:2], *(key for key in small if key <= HELDOUT_FRACTION)}  # at least two examples
-    held = _up_to_limit(example for example in ranked if example[0] in chosen_keys)
-    hashes = {key for key, _ in held}
-    training = [tokens for key, tokens in examples if key not in hashes]
+    held = _up_to_limit(example for example in ranked if example.key in chosen_keys)
+    hashes = {example.key for example in held}
+    training = [example.tokens for example in examples if example.key not in hashes]
     is_large = len(examples) >= MIN_EXAMPLES_TO_HOLD_OUT and sum(map(len, training)) > sequence_tokens
     is_held_out = bool(held) and is_large and not memorize
     if not is_held_out:
-        training = [tokens for _, tokens in examples]
+        training = [example.tokens for example in examples]
         held = _up_to_limit(ranked)
     # With boundaries, passages are packed like conversations, so they need not fill a sequence.
     end = np.array([boundary(training[0].dtype)], training[0].dtype)
-    measured = np.concatenate([part for _, tokens in held for part in (tokens, end)])
-    return LocalSplit(np.concatenate(training), measured, is_held_out)
+    measured = np.concatenate([part for example in held for part in (example.tokens, end)])
+    questions = join_questions(example.question_line for example in held)
+    return LocalSplit(np.concatenate(training), measured, is_held_out, questions)
 
 
-def _examples(documents: Iterable[Encoded]) -> Iterator[tuple[float, Tokens]]:
-    """Conversations and passages of text, each with a hash between 0 and 1."""
+def _examples(documents: Iterable[Encoded]) -> Iterator[_Example]:
     for document in documents:
         size = len(document.tokens) if document.is_conversation else _PASSAGE_TOKENS
         for start in range(0, len(document.tokens), size):
             tokens = document.tokens[start : start + size]
             digest = hashlib.sha256(document.question.digest or tokens.tobytes()).digest()
-            yield int.from_bytes(digest[:8], "big") / 2**64, tokens
+            yield _Example(int.from_bytes(digest[:8], "big") / 2**64, tokens, document.question_line)
 
 
-def _up_to_limit(examples: Iterable[tuple[float, Tokens]]) -> list[tuple[float, Tokens]]:
+def _up_to_limit(examples: Iterable[_Example]) -> list[_Example]:
     """The first MAX_MEASURED_TOKENS in whole examples, or in whole windows of a long conversation."""
     chosen = []
     num_tokens = 0
-    for key, tokens in examples:
+    for example in examples:
+        tokens = example.tokens
         ends = np.flatnonzero(tokens == boundary(tokens.dtype)) + 1
         size = min(ends[ends >= MAX_MEASURED_TOKENS], default=len(tokens))
-        chosen.append((key, tokens[:size]))
+        chosen.append(example._replace(tokens=tokens[:size]))
         num_tokens += size
         if num_tokens >= MAX_MEASURED_TOKENS:
             break

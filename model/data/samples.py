@@ -8,10 +8,12 @@ A conversation that is longer than a sequence is divided into overlapping window
 half of the window's turns is dropped. The system prompt and the tools stay, and so does the turn before the answer's own:
 without it, the model would learn to invent what a question refers to. Only the window is rendered, so the time is linear.
 
-The place of an answer is found by rendering a placeholder instead of it, and comparing the two texts.
+The place of an answer is found by rendering a placeholder instead of it, and comparing the two texts. Equal text is not
+enough: the end of a prompt can merge with its answer into another token. So `tokenise_samples` compares the tokens too.
 """
 
 import itertools
+import json
 import re
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
@@ -20,19 +22,21 @@ from functools import cached_property
 from typing import Any, NamedTuple
 
 from model.data.chat_template import ChatTemplate, Message
-from model.data.documents import REASONING_KEYS, Conversation
+from model.data.documents import Conversation
 from model.data.reading.report import UnusableRecordError
+from model.data.reasoning import reasoning_and_content, reasoning_end, reasoning_key
 from model.data.tokenizer import Tokenizer
 
 _MAX_CHARS_PER_TOKEN = 32
 """Real text has about 4. A text with more than this for each token of a sequence is too long without being tokenised."""
 _SEAM_TOKENS = 4
 """Two texts can need more tokens when they are joined."""
+_ENDING_CHARS = 64
+"""So many characters identify the end of a prompt in a text."""
 _PLACEHOLDER = {"role": "assistant", "content": "\0"}
 """Readers remove NUL from all text, so no real answer begins or ends like this one."""
-_INLINE_REASONING = re.compile(r"\s*<think>(.*?)</think>(.*)", re.DOTALL)
-_OPEN_REASONING = re.compile(r"<think>(\s*)\Z")
 _MARKER = re.compile(r"<\|\w+\|>")
+_NEEDED_FIELDS = "role", "content", "tool_calls", "tool_call_id"
 _REFUSED = "the model's chat template refuses the conversation; check the order of its roles, or use another model"
 _NO_ANSWER = "no answer of the assistant to train on"
 _LOST_REASONING = (
@@ -42,14 +46,24 @@ _LOST_REASONING = (
 _LOST_TEXT = (
     "the model's chat template leaves out or rewrites a part of the text; use another model, or change the text"
 )
+_LOST_CALL = "the model's chat template leaves out or rewrites a part of a tool call; use another model"
+_OTHER_SPACE = "the model's chat template changes the white space in or around the text"
 _THINKING_MODE = "written in the template's thinking mode; prompt the trained model with enable_thinking=True"
+
+Offsets = list[tuple[int, int]]
+"""The range of characters of each token."""
 
 
 class Span(NamedTuple):
-    """The characters of a sample that are trained for one answer, with its end token."""
+    """The characters of a sample that are trained for one answer, with its end token.
+
+    Attributes:
+        prompt_end: where the answer's prompt ends. That is `start`, unless the questions are trained too.
+    """
 
     start: int
     end: int
+    prompt_end: int = 0
 
 
 class TrainingSample(NamedTuple):
@@ -60,19 +74,29 @@ class TrainingSample(NamedTuple):
     is_window: bool = False
 
 
+class TokenisedSample(NamedTuple):
+    """A sample in which the tokens before each answer are those of its prompt alone."""
+
+    sample: TrainingSample
+    ids: list[int]
+    offsets: Offsets
+
+
 @dataclass(slots=True)
 class Rendered:
     """A conversation as text.
 
     Attributes:
-        changes: a reason for each answer that is not trained as it was given.
+        changes: a reason for each answer that is not trained as it was given, or whose prompt differs from the messages.
         num_too_long: answers that are in no sample, because their prompts are far too long.
+        first_messages: the first answer and the messages of its prompt, without what the template leaves out.
     """
 
     conversation: Conversation
     samples: list[TrainingSample] = field(default_factory=list)
     changes: list[str] = field(default_factory=list)
     num_too_long: int = 0
+    first_messages: list[Message] = field(default_factory=list)
 
 
 class _RenderedTurn(NamedTuple):
@@ -174,7 +198,9 @@ class SampleWriter:
                 else:
                     self._add(samples, turn.text, turn.span, turn.messages)
                     rendered.changes += turn.changes
-            self._check_nothing_is_missing(turn.messages, conversation.tools, turn.text)
+                    if not rendered.first_messages and len(turn.messages) > 1 and turn.span.prompt_end:
+                        rendered.first_messages = [_as_written(message, turn.text) for message in turn.messages]
+            rendered.changes += self._changes_of_prompt(turn, conversation.tools)
             rendered.samples += [sample._replace(is_window=first_turn > 0) for sample in samples]
         return rendered
 
@@ -193,23 +219,19 @@ class SampleWriter:
     @cached_property
     def _reasoning_key(self) -> str:
         """The field of a message from which the template takes reasoning; empty if there is none."""
-        for key in REASONING_KEYS:
-            messages = [{"role": "user", "content": "Q"}, {"role": "assistant", "content": "A", key: "REASONING0X"}]
-            if "REASONING0X" in (self._template.render(messages, is_thinking=True) or ""):
-                return key
-        return ""
+        return reasoning_key(self._template)
 
     def _for_template(self, message: Message) -> Message:
-        reasoning, content = _parts(message)
+        reasoning, content = reasoning_and_content(message)
         if not reasoning or not self._reasoning_key:
             return message
-        return {**message, "content": content, self._reasoning_key: reasoning}
+        return {**message, "content": content, "reasoning_content": reasoning, self._reasoning_key: reasoning}
 
     def _turn(self, messages: Sequence[Message], tools: object) -> _RenderedTurn:
         """The prompt for the last message followed by that message, and its place."""
         *history, answer = messages
-        reasoning, content = _parts(answer)
-        options: dict[str, Any] = {"tools": tools, "is_thinking": bool(reasoning)}
+        reasoning, _ = reasoning_and_content(answer)
+        options: dict[str, Any] = {"tools": tools, "is_thinking": True if reasoning else None}
         if (text := self._template.render(messages, **options)) is None:
             raise UnusableRecordError(_REFUSED)
         if answer["role"] != "assistant":
@@ -220,17 +242,14 @@ class SampleWriter:
             raise UnusableRecordError(_missing("tools" if answer.get("tool_calls") else "an answer"))
         text, end = self._with_end_token(text, Span(start, end), messages, options)
         prompt = self._template.render(history, is_prompt=True, **options) or text[:start]
-        if not text.startswith(prompt) or (_OPEN_REASONING.search(prompt) and not _contains(text[start:], reasoning)):
+        if not text.startswith(prompt) or (reasoning_end(prompt) and not _contains(text[start:], reasoning)):
             joined = _after_prompt(prompt, text, start, reasoning)
             end += len(joined) - len(text)
             text = joined
-        changes = []
-        for part, reason in ((reasoning, _LOST_REASONING), (content, _LOST_TEXT)):
-            if not _contains(text[len(prompt) : end], part):
-                changes.append(reason)
+        changes = _changes(answer, text[len(prompt) : end])
         if reasoning and prompt != (self._template.render(history, tools=tools, is_prompt=True) or prompt):
             changes.append(_THINKING_MODE)
-        return _RenderedTurn(messages, text, Span(len(prompt), end), changes)
+        return _RenderedTurn(messages, text, Span(len(prompt), end, len(prompt)), changes)
 
     def _with_end_token(
         self, text: str, answer: Span, messages: Sequence[Message], options: dict[str, Any]
@@ -253,7 +272,7 @@ class SampleWriter:
         if samples and text.startswith(samples[-1].text[: samples[-1].spans[-1].end]):
             spans = samples.pop().spans
         if not self._only_answers:
-            span = Span(min(span.start, self._start_of_questions(messages[:-1], text[: span.start])), span.end)
+            span = span._replace(start=min(span.start, self._start_of_questions(messages[:-1], text[: span.start])))
         samples.append(TrainingSample(text, [*spans, span]))
 
     def _start_of_questions(self, messages: Sequence[Message], text: str) -> int:
@@ -267,43 +286,139 @@ class SampleWriter:
                 start = found
         return start
 
-    def _check_nothing_is_missing(self, messages: Sequence[Message], tools: list[Any] | None, text: str) -> None:
-        """An answer must not be trained without a message or tool that it may depend on."""
+    def _changes_of_prompt(self, turn: _RenderedTurn, tools: list[Any] | None) -> list[str]:
+        """What the template has changed of the messages before an answer.
+
+        Raises:
+            UnusableRecordError: it has left out a message or a tool, on which the answer may depend.
+        """
+        messages = turn.messages
         calls = [call for message in messages for call in message.get("tool_calls") or ()]
-        if any(_tool_name(tool) not in text for tool in [*calls, *(tools or ())]):
+        if any(_tool_name(tool) not in turn.text for tool in [*calls, *(tools or ())]):
             raise UnusableRecordError(_missing("tools"))
-        # Templates may escape or edit a message, so one that is not found is looked for again with a marker as its text.
+        changes = []
         for number, message in enumerate(messages):
-            if message["role"] != "assistant" and message["content"].strip() not in text:
+            role = message["role"]
+            if role == "assistant":
+                earlier = _changes(message, turn.text) if number < len(messages) - 1 else []
+                changes += [_changed_prompt("leaves out earlier reasoning")] * (_LOST_REASONING in earlier)
+                changes += [_changed_prompt("rewrites an earlier answer")] * bool({_LOST_TEXT, _LOST_CALL} & {*earlier})
+            elif message["content"].strip() not in turn.text:
+                # Templates may escape or edit a message, so it is looked for again with a marker as its text.
                 marked = [*messages[:number], {**message, "content": "MESSAGE0X"}, *messages[number + 1 :]]
                 other = self._template.render(marked, tools=tools)
                 if other is not None and "MESSAGE0X" not in other:
-                    raise UnusableRecordError(_missing(f"a {message['role']} message"))
+                    raise UnusableRecordError(_missing(f"a {role} message"))
+                changes.append(_changed_prompt(f"rewrites a {role} message"))
+            elif message["content"] not in turn.text:
+                changes.append(_changed_prompt(f"trims a {role} message"))
+        return [*dict.fromkeys(changes)]
+
+
+def tokenise_samples(samples: Sequence[TrainingSample], tokenizer: Tokenizer) -> Iterator[list[TokenisedSample]]:
+    """Tokenise each sample on all cores, and compare each of its prompts with the tokens at inference.
+
+    An answer gets a sample of its own if the tokens before it are not those of its prompt. For instance, the prompt
+    of Qwen3.5 ends with one line break, and an answer without reasoning begins with another. Together they are one token.
+    """
+    wholes = tokenizer.encode_conversations([sample.text for sample in samples])
+    tails = [
+        [_last_part_of_prompt(span, ids, offsets, tokenizer) for span in sample.spans]
+        for sample, (ids, offsets) in zip(samples, wholes, strict=True)
+    ]
+    texts = [sample.text[chars] for sample, own in zip(samples, tails, strict=True) for _, chars in own]
+    encoded_tails = iter(tokenizer.encode_conversations(texts))
+    results = []
+    for sample, (ids, offsets), own in zip(samples, wholes, tails, strict=True):
+        shared = []
+        separate = []
+        for span, (first, _), (tail, _) in zip(sample.spans, own, encoded_tails, strict=False):
+            if ids[first : first + len(tail)] == tail:
+                shared.append(span)
+            else:
+                separate.append(_after_own_prompt(sample, span, tokenizer))
+        kept = TokenisedSample(sample, ids, offsets)
+        if separate and shared:
+            num_needed = bisect_left(offsets, shared[-1].end, key=lambda offset: offset[0])
+            shortened = sample._replace(text=sample.text[: shared[-1].end], spans=shared)
+            kept = TokenisedSample(shortened, ids[:num_needed], offsets[:num_needed])
+        results.append([kept] * bool(shared) + separate)
+    return iter(results)
+
+
+def _last_part_of_prompt(span: Span, ids: list[int], offsets: Offsets, tokenizer: Tokenizer) -> tuple[int, slice]:
+    """The index of the prompt's last added token, and the characters from there to the prompt's end.
+
+    No token merges across an added token. So only this part must be tokenised again, which keeps the time linear.
+    """
+    num_tokens = bisect_right(offsets, span.prompt_end, key=lambda offset: offset[1])
+    first = next((index for index in reversed(range(num_tokens)) if ids[index] in tokenizer.added_ids), 0)
+    return first, slice(offsets[first][0] if first else 0, span.prompt_end)
+
+
+def _after_own_prompt(sample: TrainingSample, span: Span, tokenizer: Tokenizer) -> TokenisedSample:
+    ((prompt_ids, prompt_offsets),) = tokenizer.encode_conversations([sample.text[: span.prompt_end]])
+    ids, offsets = tokenizer.encode_continuation(sample.text[span.prompt_end : span.end])
+    offsets = [(span.prompt_end + start, span.prompt_end + end) for start, end in offsets]
+    return TokenisedSample(
+        sample._replace(text=sample.text[: span.end], spans=[span]), prompt_ids + ids, prompt_offsets + offsets
+    )
 
 
 def _missing(what: str) -> str:
     return f"the model's chat template leaves out {what}; use another model, or rewrite the conversation"
 
 
-def _parts(message: Message) -> tuple[str, str]:
-    """The reasoning of an answer, from its field or from the beginning of its content, and the rest of the content."""
-    if message["role"] != "assistant":
-        return "", message["content"]
-    if "reasoning_content" not in message and (found := _INLINE_REASONING.match(message["content"])):
-        return found[1].strip("\n") if found[1].strip() else "", found[2].lstrip("\n")
-    return message.get("reasoning_content", ""), message["content"]
+def _changed_prompt(change: str) -> str:
+    return f"in the prompt, the model's chat template {change}, as it will at inference"
+
+
+def _changes(answer: Message, text: str) -> list[str]:
+    """The reasons why this text is not the whole answer."""
+    reasoning, content = reasoning_and_content(answer)
+    functions = [call.get("function", call) for call in answer.get("tool_calls") or ()]
+    forms = ((value, json.dumps(value, ensure_ascii=False)[1:-1]) for value in _strings_in(functions))
+    lost = {
+        _LOST_REASONING: not _contains(text, reasoning),
+        _LOST_TEXT: not _contains(text, content),
+        _OTHER_SPACE: content not in text and _contains(text, content),
+        _LOST_CALL: not all(_contains(text, plain) or _contains(text, escaped) for plain, escaped in forms),
+    }
+    return [reason for reason, applies in lost.items() if applies]
+
+
+def _as_written(message: Message, text: str) -> Message:
+    """The message without the reasoning and the further fields that are not in `text`, such as an author's name."""
+    reasoning, content = reasoning_and_content(message)
+    if not _contains(text, reasoning):
+        message = {**message, "content": content}
+    return {
+        key: value
+        for key, value in message.items()
+        if key in _NEEDED_FIELDS or all(_contains(text, part) for part in _strings_in(value))
+    }
+
+
+def _strings_in(value: object) -> Iterator[str]:
+    if isinstance(value, str):
+        yield value
+    elif isinstance(value, dict | list):
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from _strings_in(item)
 
 
 def _after_prompt(prompt: str, text: str, start: int, reasoning: str) -> str:
     """The prompt, and then the answer that begins at `start` of `text`. It is for texts that do not begin with the prompt.
 
     DeepSeek R1's prompt opens the reasoning, but its template writes every answer without any. Mistral's template writes
-    the system prompt only if the last message is a question.
+    the system prompt only if the last message is a question. gpt-oss's drops the reasoning of earlier tool calls.
     """
     answer = text[start:]
-    if opened := _OPEN_REASONING.search(prompt):
-        space = opened[1]
-        return f"{prompt}{reasoning}{space}</think>{2 * space}{answer.split('</think>', 1)[-1].lstrip()}"
+    if end := reasoning_end(prompt):
+        return prompt + reasoning + end + answer.split(end.strip(), 1)[-1].lstrip()
+    _, ending, header = text[:start].rpartition(prompt[-_ENDING_CHARS:])
+    if ending:  # the model also writes what the template puts before the answer, such as the name of a channel
+        return prompt + header + answer
     has_space = text[:start].endswith(" ") and not prompt[-1:].isspace()
     return prompt + " " * has_space + answer
 
@@ -313,10 +428,10 @@ def _contains(text: str, part: str) -> bool:
     return part in text or "".join(part.split()) in "".join(text.split())
 
 
-def _difference(text: str, other: str) -> Span:
+def _difference(text: str, other: str) -> tuple[int, int]:
     """The part of `text` between what both texts begin with and what both end with."""
     start = _common_length(text, other)
-    return Span(start, len(text) - _common_length(text[start:][::-1], other[start:][::-1]))
+    return start, len(text) - _common_length(text[start:][::-1], other[start:][::-1])
 
 
 def _common_length(one: str, other: str) -> int:

@@ -2,8 +2,8 @@
 
 A model that was always trained with one system prompt answers worse without it. Every program that chats with the model
 uses its template: `llm-node chat`, transformers, llama.cpp and, after translation, Ollama. So one line before the template
-serves them all, and a system prompt that the user gives still replaces the default. Ollama's SYSTEM command would serve
-only Ollama, and has no way to escape quotation marks.
+serves them all, and a system prompt that the user gives still replaces the default. Ollama's SYSTEM command cannot escape
+quotation marks, so it is used only for Gemma 4, whose template Ollama ignores.
 """
 
 import json

@@ -1,8 +1,8 @@
 """Keeps tokenised documents on disk, drops duplicates, and shuffles them, in constant memory.
 
-The tokens are appended to one temporary file. A temporary SQLite database lists the documents by their hash. So a
-duplicate is found at once, and the order of the hashes is a shuffle that is the same on every machine. The database also
-finds the records that belong to one conversation (turns.py).
+The tokens are appended to one temporary file, each conversation with its line for questions.py. A temporary SQLite
+database lists the documents by their hash. So a duplicate is found at once, and the order of the hashes is a shuffle
+that is the same on every machine. The database also finds the records that belong to one conversation (turns.py).
 """
 
 import hashlib
@@ -50,8 +50,8 @@ class TokenFile:
         self._has_reserved = False
         index.execute("PRAGMA journal_mode = OFF")
         index.execute(
-            "CREATE TABLE documents (digest PRIMARY KEY, start, size, is_conversation, source, question, question_start) "
-            "WITHOUT ROWID"
+            "CREATE TABLE documents (digest PRIMARY KEY, start, size, is_conversation, source, question, question_start, "
+            "line_bytes) WITHOUT ROWID"
         )
         index.execute("CREATE TABLE conversations (digest, whole, turns, num_bytes, num_samples, is_windowed)")
         index.execute("CREATE TABLE prefixes (whole PRIMARY KEY) WITHOUT ROWID")
@@ -70,11 +70,14 @@ class TokenFile:
             document.is_conversation,
             source,
             *document.question,
+            len(document.question_line),
         )
-        if not self._index.execute("INSERT OR IGNORE INTO documents VALUES (?, ?, ?, ?, ?, ?, ?)", row).rowcount:
+        if not self._index.execute("INSERT OR IGNORE INTO documents VALUES (?, ?, ?, ?, ?, ?, ?, ?)", row).rowcount:
             return False
-        self._file.write(document.tokens.data)
-        self._num_tokens += len(document.tokens)
+        padding = bytes(-len(document.question_line) % self._token_bytes)
+        self._num_tokens += (
+            self._file.write(document.tokens.tobytes() + document.question_line + padding) // self._token_bytes
+        )
         if (hashes := document.hashes).turns:
             sizes = document.num_bytes, document.num_samples, document.is_windowed
             conversation = document.digest, hashes.whole, b"".join(hashes.turns), *sizes
@@ -151,6 +154,13 @@ class TokenFile:
         """The question of the document that a chunk belongs to."""
         query = "SELECT question, question_start FROM documents WHERE digest = ?"
         return Question(*self._index.execute(query, (chunk.digest,)).fetchone())
+
+    def question_line(self, chunk: TokenChunk) -> bytes:
+        """`Encoded.question_line` of the document that a chunk belongs to; empty for a repetition in a later epoch."""
+        query = "SELECT start + size, line_bytes FROM documents WHERE digest = ?"
+        end, num_bytes = self._index.execute(query, (chunk.digest,)).fetchone() or (0, 0)
+        self._file.flush()
+        return os.pread(self._file.fileno(), num_bytes, end * self._token_bytes)
 
     def questions(self, source: int) -> Iterator[tuple[bytes, bytes]]:
         """The hash of each conversation of a source that has a question, and the hash of that question."""

@@ -12,6 +12,7 @@ text become these tokens, as in `transformers`, because conversations contain ma
 """
 
 import copy
+import re
 import unicodedata
 from collections import Counter
 from collections.abc import Iterable, Sequence
@@ -51,6 +52,7 @@ _NUM_BASE_TOKENS = 257
 """The end-of-text token and one token for each byte."""
 _MIN_VOCAB = _NUM_BASE_TOKENS + 1
 _MAX_TRAINED_WORD_BYTES = 256
+_CONTEXT_TOKENS = 8
 
 
 def train_tokenizer(texts: Iterable[str], vocab_size: int) -> bytes:
@@ -122,6 +124,7 @@ class Tokenizer:
         added = self._tokenizer.get_added_tokens_decoder()
         special = {token.content for token in added.values() if token.special}
         self._tokenizer.encode_special_tokens = special <= {END_OF_TEXT, PADDING}  # true of our own tokenizers
+        self._special = special
         self.vocab_size = len(ids)
         self.added_ids = frozenset(added)
         """Ids of the tokens that are no pieces of words, such as the markers of a conversation."""
@@ -203,6 +206,12 @@ class Tokenizer:
         encodings = self._for_conversations.encode_batch(list(texts), add_special_tokens=False)
         return [(encoding.ids, encoding.offsets) for encoding in encodings]
 
+    def encode_continuation(self, text: str) -> tuple[list[int], list[tuple[int, int]]]:
+        """Like `encode_conversations`, for a text that follows other tokens. Some tokenizers put a space before a whole
+        text. So a NUL is encoded first, which merges with nothing, and is then dropped."""
+        (first, _), (ids, offsets) = self.encode_conversations(["\0", "\0" + text])
+        return ids[len(first) :], [(max(start - 1, 0), end - 1) for start, end in offsets[len(first) :]]
+
     def _with_one_begin(self, ids: list[int]) -> list[int]:
         """Remove the second begin-of-text token of a text that has its own, such as a formatted conversation."""
         return ids[1:] if ids[:2] == 2 * self._begin else ids
@@ -212,3 +221,17 @@ class Tokenizer:
         """The text of token ids, by default without special tokens. Incomplete UTF-8 becomes U+FFFD."""
         text: str = self._tokenizer.decode(list(tokens), skip_special_tokens=not with_special)
         return text
+
+    def decode_after(self, prompt: Sequence[int], tokens: Sequence[int], *, with_special: bool = False) -> str:
+        """Like `decode`, for the tokens after a prompt. Llama's tokenizers omit a space at the beginning of a text."""
+        context = prompt[-_CONTEXT_TOKENS:]
+        before, after = (self.decode(ids, with_special=with_special) for ids in (context, [*context, *tokens]))
+        return after[len(before) :]
+
+    def without_special(self, text: str) -> str:
+        """A text without the names of special tokens."""
+        return self._special_names.sub("", text)
+
+    @cached_property
+    def _special_names(self) -> re.Pattern[str]:
+        return re.compile("|".join(map(re.escape, sorted(self._special, key=len, reverse=True))))

@@ -11,13 +11,13 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple, Self
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from kernels.blockwise import NF4_BLOCK
-from model.architectures.layers.frozen_matrix import CHUNK_VALUES, NF4_BYTES, SCALES_SUFFIX
-from model.architectures.layers.linear import Linear
+from model.architectures.layers.frozen_matrix import CHUNK_VALUES, NF4_BYTES, SCALES_SUFFIX, fits_nf4
+from model.architectures.lora import quantizable_weights
 from model.architectures.transformer import Transformer
-from model.formats.pretrained_nf4 import Nf4Weight, nf4_codes, nf4_scales, unreadable_layout
+from model.formats.pretrained_4bit import Mxfp4Weight, nf4_codes, nf4_scales, unreadable_layout
 from model.formats.pretrained_tensors import FLOATS, PretrainedTensors, PretrainedWeight
 from model.formats.weights import Buffer, encode_header, file_number, tensor_chunks
 from model.hardware.mapped_memory import release_pages
@@ -37,13 +37,13 @@ class StoredTensor(NamedTuple):
     def chunks(self) -> Iterator[Tensor]:
         """The weight's values as consecutive vectors."""
         weight = self.weight
-        for chunk in weight.chunks() if isinstance(weight, Nf4Weight) else torch.split(weight.flatten(), CHUNK_VALUES):
+        for chunk in torch.split(weight.flatten(), CHUNK_VALUES) if isinstance(weight, Tensor) else weight.chunks():
             yield self.quantize(chunk) if self.quantize else chunk.to(self.dtype)
             release_pages(chunk)
 
     def whole(self) -> Tensor:
         """All its values."""
-        if isinstance(self.weight, Nf4Weight):
+        if not isinstance(self.weight, Tensor):
             return torch.cat([*self.chunks()]).view(self.weight.shape)
         return self.weight.to(self.dtype)
 
@@ -67,8 +67,8 @@ class Conversion:
     """The rules for storing pretrained weights. The methods raise DataError if the weights cannot be used.
 
     Args:
-        is_frozen: whether the run trains adapters. Then fp32 is rounded to bf16, and linear layers keep 4 bits.
-        quantizes: whether to quantize the linear layers to 4 bits.
+        is_frozen: whether the run trains adapters. Then fp32 is rounded to bf16, and linear layers and experts keep 4 bits.
+        quantizes: whether to quantize the linear layers and the experts to 4 bits.
     """
 
     def __init__(self, tensors: PretrainedTensors, *, is_frozen: bool, quantizes: bool = False) -> None:
@@ -86,32 +86,36 @@ class Conversion:
 
     def in_source_dtype(self, weight: PretrainedWeight) -> StoredTensor:
         """A weight in the model's own precision."""
-        return StoredTensor(weight, self._dtype if isinstance(weight, Nf4Weight) else weight.dtype)
+        return StoredTensor(weight, weight.dtype if isinstance(weight, Tensor) else self._dtype)
 
     def in_run_dtype(self, weight: PretrainedWeight) -> StoredTensor:
         """A weight in the precision of the run's matrices."""
         stored = self.in_source_dtype(weight)
         return StoredTensor(weight, torch.bfloat16) if self._is_frozen and stored.dtype == torch.float32 else stored
 
-    def parameter(self, name: str, weight: PretrainedWeight, *, is_linear: bool) -> dict[str, StoredTensor]:
-        """The tensors that store a parameter. Only the weight of a `Linear` can have 4 bits."""
-        if not isinstance(weight, Nf4Weight) and weight.dtype not in FLOATS:
+    def parameter(self, name: str, weight: PretrainedWeight, *, bits: int = 16) -> dict[str, StoredTensor]:
+        """The tensors that store a parameter. It gets 4 `bits` only if its shape allows that."""
+        if isinstance(weight, Tensor) and weight.dtype not in FLOATS:
             raise self.tensors.wrong_type(name, weight.dtype)
-        if is_linear and self._is_frozen and weight.shape.numel() % NF4_BLOCK == 0 and weight.shape[1] % 2 == 0:
-            shape = weight.shape[0], weight.shape[1] // 2
-            if isinstance(weight, Nf4Weight):
-                codes = self.in_source_dtype(weight.packed.view(shape))
-                return {name: codes, name + SCALES_SUFFIX: self.in_source_dtype(weight.scales)}
-            if self._quantizes:
-                codes = StoredTensor(weight, torch.uint8, quantize=nf4_codes, shape=shape)
-                scales = StoredTensor(weight, torch.float32, quantize=nf4_scales, shape=(weight.numel() // NF4_BLOCK,))
-                return {name: codes, name + SCALES_SUFFIX: scales}
-        return {name: self.in_run_dtype(weight)}
+        if bits != 4 or not (isinstance(weight, Mxfp4Weight) or fits_nf4(weight.shape)):
+            return {name: self.in_run_dtype(weight)}
+        if isinstance(weight, Tensor):
+            shape = *weight.shape[:-1], weight.shape[-1] // 2
+            codes = StoredTensor(weight, torch.uint8, quantize=nf4_codes, shape=shape)
+            scales = StoredTensor(weight, torch.float32, quantize=nf4_scales, shape=(weight.numel() // NF4_BLOCK,))
+            return {name: codes, name + SCALES_SUFFIX: scales}
+        parts = zip((name, name + SCALES_SUFFIX), weight.frozen(), strict=True)
+        return {own_name: self.in_source_dtype(part) for own_name, part in parts if part is not None}
+
+    def bits(self, sources: Iterable[str], *, is_quantizable: bool) -> int:
+        """4 for a parameter that is made from these pretrained weights and gets 4 bits; otherwise 16."""
+        wants_4_bits = self._quantizes or any(map(self.tensors.is_4_bit, sources))
+        return 4 if is_quantizable and self._is_frozen and wants_4_bits else 16
 
     def check_shape(self, name: str, weight: PretrainedWeight, expected: Tensor) -> None:
         """Check a weight against the model that config.json describes."""
         if weight.shape != expected.shape:
-            if isinstance(weight, Nf4Weight) or weight.dtype == torch.uint8:
+            if not isinstance(weight, Tensor) or weight.dtype == torch.uint8:
                 raise unreadable_layout(name, model=self.tensors.model)
             raise DataError(
                 f"{self.tensors.model}: {name} has another shape than in config.json; download the model again"
@@ -129,12 +133,12 @@ class Conversion:
             )
             raise DataError(f"{self.tensors.model} has no weights for {min(missing)}; {remedy}")
 
-    def stored_bytes(self, name: str, *, is_linear: bool) -> int:
+    def stored_bytes(self, name: str, *, bits: int) -> int:
         """About the size that a pretrained weight has in the run's files."""
         factor = 0.5 if self._is_frozen and self.tensors.is_fp32(name) else 1.0
         if self.tensors.is_4_bit(name):
-            factor = 2 * (NF4_BYTES if is_linear else 2)
-        elif self._quantizes and is_linear:
+            factor = 2 * (NF4_BYTES if bits == 4 else 2)
+        elif bits == 4:
             factor *= NF4_BYTES / 2
         return math.ceil(factor * self.tensors.size_bytes([name]))
 
@@ -183,17 +187,13 @@ def in_order(files: Mapping[int, PlannedFile]) -> dict[int, PlannedFile]:
     return {number: files[number] for number in [*numbers[len(numbers) // 2 :][:1], *numbers]}
 
 
-def linear_weights(model: nn.Module) -> set[str]:
-    """The names of the matrices that would get adapters."""
-    return {f"{name}.weight" for name, module in model.named_modules() if type(module) is Linear}
-
-
 def plan_decoder(conversion: Conversion, config: ModelSpec) -> list[PlannedFile]:
     """The files of our decoder (see `file_number`). Its parameters have the same names as in `transformers`."""
     with torch.device("meta"):
         model = Transformer(config)
     parameters = dict(model.named_parameters())
-    linear = linear_weights(model)
+    quantizable = quantizable_weights(model)
+    bits = {name: conversion.bits([name], is_quantizable=name in quantizable) for name in parameters}
     found = conversion.tensors.names
     ties = (
         {"lm_head.weight": "model.embed_tokens.weight"} if config.tie_embeddings and "lm_head.weight" in found else {}
@@ -210,12 +210,12 @@ def plan_decoder(conversion: Conversion, config: ModelSpec) -> list[PlannedFile]
         stored = {}
         for name in names:
             conversion.check_shape(name, weights[name], parameters[name])
-            stored.update(conversion.parameter(name, weights[name], is_linear=name in linear))
+            stored.update(conversion.parameter(name, weights[name], bits=bits[name]))
         return stored
 
     files = []
     for number in range(1 + config.num_layers):
         names = [name for name in parameters if file_number(name) == number]
-        size_bytes = sum(conversion.stored_bytes(name, is_linear=name in linear) for name in names)
+        size_bytes = sum(conversion.stored_bytes(name, bits=bits[name]) for name in names)
         files.append(PlannedFile(names, functools.partial(build, names), size_bytes, {} if number else ties))
     return files

@@ -2,7 +2,8 @@
 
 llama.cpp has its own tokenizers. For byte-level BPE, the file names one of a fixed list of rules that split text into
 words. The name is chosen here by comparing the rules themselves, so it also works for a newly trained vocabulary. For
-SentencePiece (Llama 2, Mistral), llama.cpp needs a score per token instead of the list of merges.
+SentencePiece (Llama 2, Mistral), llama.cpp needs a score per token instead of the list of merges. Gemma 4 is the
+exception: llama.cpp and Ollama have a tokenizer for it that uses the merges.
 
 llama.cpp does not normalise Unicode. So with Qwen's tokenizers, text that is not in NFC gets other tokens there. It
 also adds SentencePiece's space after each special token and before a leading space, which newer tokenizers do not.
@@ -23,6 +24,11 @@ _LLAMA3 = _CONTRACTIONS + r"|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}{1,3}| ?[^\s\p{L}\p{N
 _UPPER = r"[^\r\n\p{L}\p{N}]?[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]"
 _LOWER = r"[\p{Ll}\p{Lm}\p{Lo}\p{M}]"
 _TEKKEN = rf"{_UPPER}*{_LOWER}+|{_UPPER}+{_LOWER}*" + r"|\p{N}| ?[^\s\p{L}\p{N}]+[\r\n/]*" + _SPACES
+_O200K = (
+    rf"{_UPPER}*{_LOWER}+{_CONTRACTIONS}?|{_UPPER}+{_LOWER}*{_CONTRACTIONS}?"
+    + r"|\p{N}{1,3}| ?[^\s\p{L}\p{N}]+[\r\n/]*"
+    + _SPACES
+)
 _SPLITTING_NAMES = {
     (("words and bytes",), False): "gpt-2",
     (("digits", "words and bytes"), False): "smollm",
@@ -31,6 +37,8 @@ _SPLITTING_NAMES = {
     ((QWEN_WORDS, "bytes"), False): "qwen2",
     ((WORDS_WITH_MARKS, "bytes"), False): "qwen35",
     ((_TEKKEN, "bytes"), True): "tekken",
+    ((_O200K, "bytes"), False): "gpt-4o",
+    ((_O200K, "bytes"), True): "gpt-4o",  # it never skips the merges, as in the published files of gpt-oss
 }
 """llama.cpp's name for the steps of a pre-tokenizer, and for whether a word in the vocabulary skips the merges."""
 _SPACE = "▁"
@@ -82,26 +90,28 @@ class GgufTokenizer:
         )
         return [warning] if self._splitting == "qwen35" else []
 
-    def add_to(self, writer: GGUFWriter) -> None:
-        """Add the keys `tokenizer.ggml.*` to a file."""
+    def add_to(self, writer: GGUFWriter, *, architecture: str) -> None:
+        """Add the keys `tokenizer.ggml.*` to a file. `architecture` is llama.cpp's name for the kind of model."""
         model = self._document["model"]
         merges = model["merges"]
         writer.add_tokenizer_pre(self._splitting)
         writer.add_token_list(self.tokens)
         writer.add_token_types([self._kind(number) for number in range(len(self.tokens))])
-        if model.get("byte_fallback"):
+        is_gemma4 = architecture == "gemma4" and model.get("byte_fallback") and not self._adds_space
+        if model.get("byte_fallback") and not is_gemma4:
             writer.add_tokenizer_model("llama")
             # llama.cpp makes the token with the highest score first. BPE applies the earliest merge first.
             ranks = {"".join(merge): rank for rank, merge in reversed(list(enumerate(merges)))}
             writer.add_token_scores([-float(ranks.get(token, len(merges))) for token in self.tokens])
             writer.add_add_space_prefix(self._adds_space)
         else:
-            writer.add_tokenizer_model("gpt2")
+            writer.add_tokenizer_model("gemma4" if is_gemma4 else "gpt2")
             writer.add_token_merges([" ".join(merge) for merge in merges])
         if model.get("unk_token") in model["vocab"]:
             writer.add_unk_token_id(model["vocab"][model["unk_token"]])
         writer.add_bos_token_id(self.begin_id)
-        writer.add_add_bos_token(self.adds_begin)
+        # For Gemma 4, Ollama writes this token into each prompt, and llama.cpp adds it whatever the file says.
+        writer.add_add_bos_token(self.adds_begin and not is_gemma4)
         writer.add_add_eos_token(self._adds_end)
         for kind, number in zip(("eos", "eot", "eom"), self.end_ids, strict=False):
             writer.add_uint32(f"tokenizer.ggml.{kind}_token_id", number)

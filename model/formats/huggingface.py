@@ -10,7 +10,7 @@ import tempfile
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, get_args
+from typing import Any, Literal, get_args
 
 from pydantic import ValidationError
 
@@ -111,15 +111,17 @@ def _is_our_decoder(config: Mapping[str, Any]) -> bool:
     )
 
 
-def is_4_bit(folder: Path) -> bool:
-    """Whether bitsandbytes has quantized the model to NF4. Raises DataError if it is quantized in another way."""
+def published_quantization(folder: Path) -> Literal["", "nf4", "mxfp4"]:
+    """The format of the model's 4-bit weights, if it has any. Raises DataError if it is quantized in another way."""
     document = read_json(folder / "config.json")
     parts = [part for part in (document, document.get("text_config")) if isinstance(part, dict)]
     match next(filter(None, (part.get("quantization_config") for part in parts)), None):
         case None:
-            return False
+            return ""
         case {"load_in_4bit": True, "bnb_4bit_quant_type": "nf4"}:
-            return True
+            return "nf4"
+        case {"quant_method": "mxfp4"} if document.get("model_type") == "gpt_oss":
+            return "mxfp4"
     raise DataError(
         f"{folder} is quantized in a format that cannot be trained (quantization_config); use its version in 16 bits, or "
         "one in bitsandbytes NF4 (often named bnb-4bit) with --lora"

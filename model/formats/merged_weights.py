@@ -3,7 +3,6 @@
 A single matrix may have gigabytes. So each is computed in chunks while it is written, and its shape is known before that.
 """
 
-import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from kernels.blockwise import NF4_BLOCK
-from model.architectures.layers.frozen_matrix import CHUNK_VALUES
+from model.architectures.layers.frozen_matrix import CHUNK_VALUES, FrozenMatrix
 from model.architectures.lora import SCALE, AdaptedLinear, adapters_of
 from model.formats.weights import encode_header, in_dtype, tensor_chunks
 from model.hardware.mapped_memory import release_pages
@@ -46,31 +45,46 @@ class LazyTensor(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class MergedWeight:
-    """A tensor, which may be in a mapped file, or the weight of a layer plus its adapter."""
+    """A tensor, which may be in a mapped file; or quantized experts; or the weight of a layer plus its adapter."""
 
-    source: Tensor | AdaptedLinear
+    source: Tensor | FrozenMatrix | AdaptedLinear
 
     @property
     def shape(self) -> torch.Size:
         """The shape of the weight when it is not quantized."""
         source = self.source
-        return source.shape if isinstance(source, Tensor) else torch.Size((source.out_features, source.in_features))
+        return source.frozen.shape if isinstance(source, AdaptedLinear) else source.shape
 
-    def chunks(self, *, row_multiple: int = 1) -> Iterator[Tensor]:
-        """Consecutive rows, cut only at multiples of `row_multiple`. They must not be changed. A vector is one chunk."""
+    def chunks(self) -> Iterator[Tensor]:
+        """Consecutive rows. They must not be changed. A vector is one chunk."""
         source = self.source
-        if not isinstance(source, Tensor):
-            yield from _merged_rows(source, self._num_rows(math.lcm(row_multiple, NF4_BLOCK)))
+        if isinstance(source, AdaptedLinear):
+            yield from _merged_rows(source, self._num_rows(NF4_BLOCK))
+        elif isinstance(source, FrozenMatrix):
+            for expert in self.experts():
+                yield from expert.chunks()
         elif not source.numel():  # it can still have any number of rows
             return
         elif source.ndim > 2 and source.numel() > CHUNK_VALUES:
             num_parts = max(1, CHUNK_VALUES // source[0].numel())
             for parts in torch.split(source.detach(), num_parts):
-                yield from MergedWeight(parts.squeeze(0)).chunks(row_multiple=row_multiple)
+                yield from MergedWeight(parts.squeeze(0)).chunks()
         else:
-            for chunk in torch.split(source, self._num_rows(row_multiple)) if source.ndim == 2 else [source]:
+            for chunk in torch.split(source, self._num_rows(1)) if source.ndim == 2 else [source]:
                 yield chunk.detach()
                 release_pages(chunk)
+
+    def experts(self) -> Iterator["MergedWeight"]:
+        """The matrix of each expert, for a weight with three dimensions."""
+        source = self.source
+        assert not isinstance(source, AdaptedLinear)
+        if isinstance(source, Tensor):
+            yield from map(MergedWeight, source)
+            return
+        for expert in map(source.expert, range(len(source.values))):
+            yield MergedWeight(expert.dequantize(torch.float32).contiguous())
+            for tensor in filter(torch.is_tensor, expert):
+                release_pages(tensor)
 
     def _num_rows(self, multiple: int) -> int:
         return multiple * max(1, CHUNK_VALUES // max(1, multiple * self.shape[1]))
@@ -92,12 +106,13 @@ def _merged_rows(layer: AdaptedLinear, num_rows: int) -> Iterator[Tensor]:
 
 def merged_weights(model: nn.Module) -> dict[str, MergedWeight]:
     """The weights of a model by name. Tied ones appear once."""
-    adapted = {f"{name}.weight": layer for name, layer in adapters_of(model).items()}
-    return {
-        name: MergedWeight(adapted.get(name, weight))
+    sources: dict[str, Tensor | FrozenMatrix | AdaptedLinear] = {
+        name: FrozenMatrix.named(model, name) if weight.dtype == torch.uint8 else weight
         for name, weight in model.named_parameters()
         if ".lora_" not in name
     }
+    sources |= {f"{name}.weight": layer for name, layer in adapters_of(model).items()}
+    return {name: MergedWeight(source) for name, source in sources.items()}
 
 
 def write_safetensors(path: Path, tensors: Mapping[str, LazyTensor], *, on_progress: OnProgress | None = None) -> None:

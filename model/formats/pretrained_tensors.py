@@ -8,14 +8,23 @@ import contextlib
 import json
 import math
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
-from model.formats.pretrained_nf4 import PART_SUFFIXES, STATE_SUFFIX, Nf4Weight, read_nf4
+from model.formats.pretrained_4bit import (
+    EXPONENTS_SUFFIX,
+    PART_SUFFIXES,
+    STATE_SUFFIX,
+    Mxfp4Weight,
+    Nf4Weight,
+    mxfp4_names,
+    read_mxfp4,
+    read_nf4,
+)
 from model.formats.weights import DTYPES
 from model.hardware.mapped_memory import map_file
 from protocol.errors import DataError
@@ -25,7 +34,7 @@ FLOATS: dict[torch.dtype, Dtype] = {torch.float32: "float32", torch.float16: "fl
 MAX_JSON_BYTES = 64 << 20
 """Limit of the index, and of all headers together. A mixture of experts in 4 bits can have 200,000 tensors."""
 
-PretrainedWeight = Tensor | Nf4Weight
+PretrainedWeight = Tensor | Nf4Weight | Mxfp4Weight
 
 
 class SourceFile(NamedTuple):
@@ -80,6 +89,8 @@ class PretrainedTensors:
                     f"the weights in {model} cannot be read, because {Path(file.place).name} is damaged or cut off; "
                     "download the model again"
                 ) from None
+        renamed = mxfp4_names(self._entries)
+        self._entries = {renamed.get(name, name): entry for name, entry in self._entries.items()}
         parts = {name + suffix for name in filter(self.is_4_bit, self._entries) for suffix in PART_SUFFIXES}
         # Old Llama models also have the angles of the rotary embedding, which are computed here.
         self.names = {name for name in self._entries.keys() - parts if not name.endswith("rotary_emb.inv_freq")}
@@ -108,8 +119,8 @@ class PretrainedTensors:
         return DataError(f"{self.model}: {name} has type {dtype}; use a model in float32, float16 or bfloat16")
 
     def is_4_bit(self, name: str) -> bool:
-        """Whether bitsandbytes has quantized this weight."""
-        return name + STATE_SUFFIX in self._entries
+        """Whether this weight is in NF4 or MXFP4."""
+        return name + STATE_SUFFIX in self._entries or name + EXPONENTS_SUFFIX in self._entries
 
     def is_fp32(self, name: str) -> bool:
         """Whether this weight has 32 bits."""
@@ -132,10 +143,12 @@ class PretrainedTensors:
         entries = self._parts(names)
         with self._memory_map(entry.span for entry in entries.values()) as views:
             tensors = {name: _as_tensor(views[entry.span], entry) for name, entry in entries.items()}
-            yield {
-                name: read_nf4(tensors, name, model=self.model) if self.is_4_bit(name) else tensors[name]
-                for name in names
-            }
+            yield {name: self._weight(tensors, name) for name in names}
+
+    def _weight(self, tensors: Mapping[str, Tensor], name: str) -> PretrainedWeight:
+        if name + EXPONENTS_SUFFIX in tensors:
+            return read_mxfp4(tensors, name, model=self.model)
+        return read_nf4(tensors, name, model=self.model) if self.is_4_bit(name) else tensors[name]
 
     def _parts(self, names: Iterable[str]) -> dict[str, _Entry]:
         parts = (name + suffix for name in names for suffix in ("", *PART_SUFFIXES))

@@ -144,20 +144,18 @@ def read_weights(
 
 
 def auto_class(settings: Mapping[str, Any]) -> str:
-    """The name of the class of `transformers` that loads the model with this config.json."""
-    from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
+    """The class of `transformers` that loads the model with this config.json with all its parts, as its own card does."""
+    from transformers.models.auto.modeling_auto import MODEL_FOR_MULTIMODAL_LM_MAPPING_NAMES
 
-    is_causal = str(settings.get("model_type")) in MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
-    return "AutoModelForCausalLM" if is_causal else "AutoModelForMultimodalLM"
+    has_other_parts = (
+        "text_config" in settings and str(settings.get("model_type")) in MODEL_FOR_MULTIMODAL_LM_MAPPING_NAMES
+    )
+    return "AutoModelForMultimodalLM" if has_other_parts else "AutoModelForCausalLM"
 
 
-def adapted_names(model: WrappedModel, settings: Mapping[str, Any]) -> dict[str, str]:
+def published_names(model: WrappedModel, settings: Mapping[str, Any]) -> dict[str, str]:
     """For each weight of `model.network`, its name in the model that `auto_class` loads."""
-    from transformers import MODEL_FOR_CAUSAL_LM_MAPPING
-
-    whole, names = _whole_model(model, settings)
-    is_text_only = MODEL_FOR_CAUSAL_LM_MAPPING.get(type(whole.config), None) is type(model.network)
-    return {name: name for name in names} if is_text_only else names
+    return _whole_model(model, settings)[1]
 
 
 def _check_config(model: WrappedModel, settings: Mapping[str, Any]) -> None:

@@ -20,10 +20,12 @@ from typing import Any, NamedTuple
 import torch
 from pydantic import ValidationError
 
+from model.architectures.lora import quantizable_weights
 from model.architectures.wrapped.network import (
     Network,
     build_network,
     empty_model,
+    has_causal_class,
     layers_of,
     model_class,
     name_of,
@@ -40,9 +42,8 @@ from model.architectures.wrapped.trial import (
     try_config,
 )
 from model.architectures.wrapped.wrapped_model import PREFIX, WrappedModel
-from model.formats.conversion import Conversion, PlannedFile, StoredTensor, linear_weights
+from model.formats.conversion import Conversion, PlannedFile, StoredTensor
 from model.formats.huggingface import read_json
-from model.formats.pretrained_nf4 import Nf4Weight
 from model.formats.pretrained_tensors import PretrainedWeight
 from model.formats.weights import Buffer, encode_chunks
 from protocol.errors import DataError, OutOfMemoryError, first_problem, is_out_of_memory, one_line
@@ -77,7 +78,7 @@ def read_spec(folder: Path) -> TransformersSpec:
 
 def names_in_whole(text: Any, whole: Any) -> dict[str, str]:
     """For each name in the `state_dict` of a text part, its name in the model with all parts."""
-    if type(text) is type(whole):
+    if text.state_dict().keys() == whole.state_dict().keys():
         return {name: name for name in text.state_dict()}
     inner = whole.get_decoder()
     parts = [
@@ -159,7 +160,9 @@ def _matches(name: str, patterns: Collection[str] | None) -> bool:
 
 
 def _is_quantizable(whole: Any, weight: str) -> bool:
-    """Whether `transformers` can load this linear layer in 4 bits. The user of an adapter must get the run's base."""
+    """Whether the user of an adapter can get this weight in 4 bits. The model card has code for the experts."""
+    if whole.get_parameter(weight).ndim == 3:
+        return True
     name = weight.removesuffix(".weight")
     is_plain = type(whole.get_submodule(name)).__name__ in ("Linear", "Conv1D")
     return is_plain and not name.endswith(tuple(whole._keep_in_fp32_modules or ()))
@@ -178,7 +181,9 @@ class _WrappedPlan:
                 f"{conversion.tensors.model}: the text part's {lacking[0]} is not in the whole model; use another model"
             )
         self._own_names = {target: name for name, target in names.items()}
-        self._linear = {names[name] for name in linear_weights(network.module) if _is_quantizable(whole, names[name])}
+        self._quantizable = {
+            names[name] for name in quantizable_weights(network.module) if _is_quantizable(whole, names[name])
+        }
         self._numbers = {names[name]: number for name, number in _file_numbers(network.module).items()}
         self._last = 1 + max(self._numbers.values())
         self._origins = _origins(whole, conversion.tensors.names)
@@ -197,13 +202,17 @@ class _WrappedPlan:
         files = []
         for number in range(self._last + 1):
             sizes = {
-                name: self._conversion.stored_bytes(name, is_linear=target in self._linear)
+                name: self._conversion.stored_bytes(name, bits=self._bits(target))
                 for target in self._in_file(number, self._origins)
                 for name in self._origins[target].sources
             }
             ties = {name: first for name, first in self._copies.items() if first in sizes}
             files.append(PlannedFile([*sizes], functools.partial(self._build, number), sum(sizes.values()), ties))
         return files
+
+    def _bits(self, target: str) -> int:
+        sources = self._origins[target].sources if target in self._origins else ()
+        return self._conversion.bits(sources, is_quantizable=target in self._quantizable)
 
     def _in_file(self, number: int, targets: Collection[str]) -> list[str]:
         return [target for target in targets if self._numbers.get(target, self._last) == number]
@@ -224,13 +233,12 @@ class _WrappedPlan:
         if origin.converter is None:
             return {target: weights[next(iter(origin.sources))]}
         converter = copy.deepcopy(origin.converter)
-        is_matrix = self._numbers.get(target) and self._state[target].ndim > 1
-        in_precision = self._conversion.in_run_dtype if is_matrix else self._conversion.in_source_dtype
+        is_rounded = self._numbers.get(target) and self._state[target].ndim > 1 and self._bits(target) == 16
+        in_precision = self._conversion.in_run_dtype if is_rounded else self._conversion.in_source_dtype
         with _transformers_errors(self._conversion.tensors.model):
             for name, pattern in origin.sources.items():
                 converter.add_tensor(target, name, pattern, in_precision(weights[name]).whole)
             results = converter.convert(target, model=self._whole, config=self._whole.config)
-            results = results[0] if isinstance(results, tuple) else results  # version 5.0 also returns errors
             return {name: result[0] if isinstance(result, list) else result for name, result in results.items()}
 
     def _to_stored(self, target: str, weight: PretrainedWeight) -> dict[str, StoredTensor]:
@@ -241,7 +249,7 @@ class _WrappedPlan:
         name = self._own_names[target]
         owner, _, own_name = name.rpartition(".")
         layer = self._network.module.get_submodule(owner)
-        if not isinstance(weight, Nf4Weight):
+        if isinstance(weight, torch.Tensor):
             weight = weight.t() if name in self._network.transposed and weight.ndim == 2 else weight
         elif type(layer).__name__ == "Conv1D":  # bitsandbytes has transposed it, and we have not replaced it
             weight = conversion.in_run_dtype(weight).whole().T
@@ -250,7 +258,7 @@ class _WrappedPlan:
             len(weight.shape) < 2 and conversion.in_source_dtype(weight).dtype == torch.float32
         ):
             return {PREFIX + name: conversion.in_source_dtype(weight)}
-        return conversion.parameter(PREFIX + name, weight, is_linear=target in self._linear)
+        return conversion.parameter(PREFIX + name, weight, bits=self._bits(target))
 
 
 def _file_numbers(network: Any) -> dict[str, int]:
@@ -267,11 +275,16 @@ def _file_numbers(network: Any) -> dict[str, int]:
 
 def random_files(spec: TransformersSpec, seed: int) -> Iterator[Iterator[Buffer]]:
     """The files of a run from scratch. Each family has its own way to draw weights, which is not the same on every
-    machine. So the organiser draws them once."""
+    machine. So the organiser draws them once. Raises DataError if `transformers` could not load the export."""
     model = WrappedModel(spec)
     with quiet_and_offline(), torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
         config = parse_config(json.loads(spec.settings))
+        if not has_causal_class(config):
+            raise DataError(
+                f"transformers cannot load a {spec.family} model without its vision part, which --from-scratch does not "
+                "make; leave that out, or use a model for text"
+            )
         state = model_class(config)._from_config(config, dtype=torch.bfloat16).state_dict()
     numbers = _file_numbers(model.network)
     for number in range(2 + max(numbers.values())):

@@ -15,8 +15,9 @@ from model.architectures.transformer import trained_parameters
 from model.evaluate import LossSum
 from model.training.flat_parameters import FlatParameters
 from model.training.gradients import Gradients
-from model.training.initial_model import initial_model
+from model.training.initial_model import initial_model, mapped_initial_model
 from model.training.mixed_precision import MixedPrecision
+from model.training.offloading import OffloadedModel
 from model.training.optimizer import InnerOptimizer, optimizer_for_run
 from model.training.privacy import NoisyGradient
 from model.training.recipe import PLAIN_RECIPE, Recipe
@@ -28,25 +29,35 @@ class DeviceBackend:
     """The run's initial model on `recipe.device`.
 
     Args:
-        store: has the files with the initial weights, if the run continues from a pretrained model.
+        store: has the files with the initial weights, if the run continues from a pretrained model. Offloading
+            always needs it.
     """
 
     def __init__(self, manifest: Manifest, *, store: BlobStore | None = None, recipe: Recipe = PLAIN_RECIPE) -> None:
         self.recipe = recipe
         self._inner = manifest.inner
         self._device = recipe.device
-        self.model = initial_model(manifest, None, store, recipe=recipe)
-        self.flat = FlatParameters(self.model)
+        self._offloaded: OffloadedModel | None = None
+        if recipe.optimizations.offloading:
+            assert store is not None
+            self.model = mapped_initial_model(manifest, store)  # RAM may have no room for a copy in fp32
+            self._offloaded = OffloadedModel(self.model, recipe)
+        else:
+            self.model = initial_model(manifest, None, store, recipe=recipe)
+        self.flat = self._offloaded.flat if self._offloaded else FlatParameters(self.model)
+        self._on_device = self._offloaded.on_gpu if self._offloaded else self.model
+        self._one_pass = self._offloaded.one_pass if self._offloaded else contextlib.nullcontext
         trained = [*trained_parameters(self.model).values()]
         self._noisy = NoisyGradient(trained, noise=recipe.noise) if recipe.noise else None
-        self._mixed = MixedPrecision(self.model, recipe.precision, compiles=recipe.compiles_layers)
+        self._mixed = MixedPrecision(self._on_device, recipe.precision, compiles=recipe.compiles_layers)
         micro_batch_size = recipe.micro_batch_size or manifest.inner.step_sequences
         self.gradients = Gradients(
-            self.model,
+            self._on_device,
             self.flat,
             mixed=self._mixed,
             micro_batch_size=micro_batch_size,
             spare_tokens=recipe.spare_tokens,
+            one_pass=self._one_pass,
         )
 
     @property
@@ -73,16 +84,19 @@ class DeviceBackend:
 
     def loss(self, batches: Iterable[Tensor]) -> LossSum:
         max_workers = self.gradients.micro_batch_size // self.gradients.part_sequences
-        with self._mixed.for_evaluation():
+        with self._mixed.for_evaluation(), self._one_pass():
             return LossSum.total(in_threads(self._summed_loss, [*batches], max_workers=max_workers))
 
     @torch.no_grad()  # in each thread
     def _summed_loss(self, batch: Tensor) -> LossSum:
         with Precision(self.flat.theta.dtype).autocast(self._device):
-            return LossSum.of_batch(self.model.loss(batch.to(self._device)), batch)
+            return LossSum.of_batch(self._on_device.loss(batch.to(self._device)), batch)
+
+    def using(self, weights: Mapping[str, Tensor]) -> contextlib.AbstractContextManager[None]:
+        return self._offloaded.using(weights) if self._offloaded else self._pointing_at(weights)
 
     @contextlib.contextmanager
-    def using(self, weights: Mapping[str, Tensor]) -> Iterator[None]:
+    def _pointing_at(self, weights: Mapping[str, Tensor]) -> Iterator[None]:
         """On a CPU, the parameters become views of `weights`. A GPU has no room for a second copy of the model, so
         `weights` take the place of the gradient."""
         parameters = trained_parameters(self.model)

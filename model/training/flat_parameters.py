@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from kernels.huge_pages import in_huge_pages
+from model.hardware.mapped_memory import release_pages
 
 
 class FlatWeights:
@@ -51,16 +52,17 @@ class FlatParameters(FlatWeights):
     Args:
         module: its trained parameters must have one dtype and be on one device. Do not move it to another device
             afterwards.
+        dtype: converts them to this dtype, one at a time.
 
     Raises:
         ValueError: there are no trained parameters, or they have several dtypes or are on several devices.
     """
 
-    def __init__(self, module: nn.Module) -> None:
+    def __init__(self, module: nn.Module, *, dtype: torch.dtype | None = None) -> None:
         parameters = {name: p for name, p in module.named_parameters() if p.requires_grad}  # tied parameters once
         if not parameters:
             raise ValueError("module has no parameters to train")
-        kinds = {(parameter.device, parameter.dtype) for parameter in parameters.values()}
+        kinds = {(parameter.device, dtype or parameter.dtype) for parameter in parameters.values()}
         if len(kinds) > 1:
             raise ValueError("parameters must have one type and be on one device")
         self._parameters = parameters
@@ -70,6 +72,7 @@ class FlatParameters(FlatWeights):
         super().__init__(shapes, in_huge_pages(torch.empty(numel, device=device, dtype=dtype)))
         for name, view in self.views(self.theta).items():
             view.copy_(parameters[name].detach())
+            release_pages(parameters[name])
             parameters[name].data = view
 
     def new_gradient(self) -> Tensor:

@@ -23,7 +23,7 @@ from kernels.threads import in_threads
 from model.architectures.language_model import LanguageModel
 from model.architectures.layers.checkpointing import activation_budget
 from model.architectures.transformer import enable_activation_checkpointing
-from model.data.batch_format import is_packed, known_packing
+from model.data.batch_format import known_packing, num_inner_starts
 from model.data.batches import num_targets
 from model.hardware.devices import empty_cache, is_cpu, synchronize
 from model.training.flat_parameters import FlatParameters
@@ -42,7 +42,7 @@ _CHUNK_VALUES = 1 << 24
 class _BatchPart(NamedTuple):
     sequences: Tensor
     num_targets: int
-    is_packed: bool
+    num_starts: int
 
 
 class Gradients:
@@ -55,6 +55,7 @@ class Gradients:
         micro_batch_size: sequences per micro-batch, for all threads together. It is halved whenever memory runs out,
             and grows again later. If even one sequence does not fit, activation checkpointing is turned on.
         spare_tokens: see `Recipe`.
+        one_pass: gives a block around each forward and backward pass (see `OffloadedModel`).
     """
 
     def __init__(
@@ -65,6 +66,7 @@ class Gradients:
         mixed: MixedPrecision,
         micro_batch_size: int,
         spare_tokens: int = 0,
+        one_pass: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext,
     ) -> None:
         self.micro_batch_size = micro_batch_size
         self._max_micro_batch_size = micro_batch_size
@@ -75,7 +77,8 @@ class Gradients:
         """The gradient [P], of the same type as the weights. The `grad` of each parameter is a view of it."""
         self._model = model
         self._mixed = mixed
-        self._device = flat.theta.device
+        self._one_pass = one_pass
+        self._device = model.device
         self._part_s = 0.0
         """Estimate of how long a part takes a single thread."""
 
@@ -140,8 +143,8 @@ class Gradients:
         num_threads = self.micro_batch_size // self.part_sequences
         size = min(self.part_sequences, math.ceil(len(sequences) / num_threads))  # so that no thread is idle
         counts = [num_targets(part) for part in torch.split(sequences, size)]
-        packed = map(is_packed, torch.split(sequences, size))
-        parts = [*map(_BatchPart, torch.split(sequences.to(self._device), size), counts, packed)]
+        starts = map(num_inner_starts, torch.split(sequences, size))
+        parts = [*map(_BatchPart, torch.split(sequences.to(self._device), size), counts, starts)]
         max_workers = num_threads if self._part_s < MAX_PART_S else 1
         spare_tokens = self._spare_tokens // min(max_workers, len(parts))
         losses = []
@@ -186,8 +189,9 @@ class Gradients:
             return None
         started.add(threading.get_ident())
         started_s = time.perf_counter()
-        with self._mixed.autocast(), known_packing(packed=part.is_packed), activation_budget(spare_tokens):
-            loss = self._model.loss(part.sequences) * part.num_targets
-        (loss * self._mixed.loss_scale).backward()  # type: ignore[no-untyped-call]
+        with self._one_pass():
+            with self._mixed.autocast(), known_packing(part.num_starts), activation_budget(spare_tokens):
+                loss = self._model.loss(part.sequences) * part.num_targets
+            (loss * self._mixed.loss_scale).backward()  # type: ignore[no-untyped-call]
         self._part_s = (time.perf_counter() - started_s) * torch.get_num_threads()
         return loss.detach()

@@ -16,7 +16,7 @@ from torch import Tensor
 from model.architectures.initial_weights import initialise, weights_sha256
 from model.architectures.language_model import LanguageModel, ModelPart
 from model.architectures.lora import add_adapters
-from model.architectures.streaming import frozen_matrices, place
+from model.architectures.streaming import LayerStream, frozen_matrices, place
 from model.architectures.transformer import Stage, Transformer, enable_activation_checkpointing, trained_parameters
 from model.architectures.wrapped.wrapped_model import WrappedModel
 from model.formats.weights import Buffer, decode_weights
@@ -129,14 +129,16 @@ def initial_model(
     return model
 
 
-def apply_recipe(model: ModelPart, recipe: Recipe) -> None:
-    """Turn on the recipe's optimizations, and move the model to its device."""
+def apply_recipe(model: ModelPart, recipe: Recipe) -> LayerStream | None:
+    """Turn on the recipe's optimizations, and move the model to its device. Returns the result of `place`."""
     if recipe.optimizations.checkpointing:
         enable_activation_checkpointing(model)
     if recipe.optimizations.bf16_weights:
         for parameter in model.parameters():
             parameter.data = parameter.data.bfloat16()
-    place(model, recipe.device, num_streamed=recipe.optimizations.num_streamed_layers, frozen_dtype=recipe.frozen_dtype)
+    return place(
+        model, recipe.device, num_streamed=recipe.optimizations.num_streamed_layers, frozen_dtype=recipe.frozen_dtype
+    )
 
 
 def unplaced_initial_model(manifest: Manifest, store: BlobStore | None) -> LanguageModel:

@@ -4,6 +4,7 @@ This adds up the sizes of memory_formulas.py. memory_policy.py chooses settings 
 """
 
 import functools
+import math
 from dataclasses import dataclass, fields, replace
 from typing import Any, Self
 
@@ -31,6 +32,8 @@ from protocol.run.sizes import exchange_plan
 from protocol.run.step_rule import largest_batch_size
 
 MEMORY_MARGIN = 1.1
+BUSY_GPU_TOKENS = 4096
+"""With fewer tokens in a micro-batch, a GPU spends much of its time on reading the weights and on waiting for work."""
 CHECKED_BATCH_TOKENS = 256
 """The bootstrap node measures a loss in batches of this size, or of one sequence. Its samples are shorter."""
 GPU_CONTEXT_BYTES = 400 << 20
@@ -113,11 +116,12 @@ class MemoryEstimate:
         )
 
     def possible_optimizations(self) -> list[MemoryOptimizations]:
-        """All combinations, the cheapest first. Those with streaming stream all layers.
+        """All combinations, the cheapest first. Those with streaming stream all layers."""
+        return [*self._without_offloading(), *[self._offloading_optimizations] * self.chooses_offloading]
 
-        Only a GPU that computes in bf16 can have bf16 weights. In RAM that would save nothing, because
-        averaging needs 32 bits.
-        """
+    def _without_offloading(self) -> list[MemoryOptimizations]:
+        """The combinations other than offloading. Only a GPU that computes in bf16 can have bf16 weights. On a CPU they
+        would save nothing, because averaging needs 32 bits."""
         has_adapters = self.manifest.inner.lora_rank > 0
         is_bf16_gpu = self.has_vram and self.precision.dtype == torch.bfloat16
         possible = [*CHEAPEST_FIRST]
@@ -131,6 +135,45 @@ class MemoryEstimate:
             else:  # only a large micro-batch hides the copying
                 possible += [choice for choice in streaming if choice.checkpointing]
         return possible
+
+    @property
+    def _offloading_optimizations(self) -> MemoryOptimizations:
+        return MemoryOptimizations(
+            quantized_state=True, checkpointing=True, bf16_weights=True, num_streamed_layers=len(self._model.layers)
+        )
+
+    @functools.cached_property
+    def chooses_offloading(self) -> bool:
+        """Whether this machine trains with offloading. It does so only if nothing else fits, and its RAM is enough."""
+        return (
+            self.free_bytes > 0
+            and self.needs_offloading()
+            and MEMORY_MARGIN * self.offloading_host_bytes() <= self.free_bytes
+        )
+
+    def needs_offloading(self) -> bool:
+        """Whether the model does not fit into VRAM, and offloading would need less of it."""
+        others = self._without_offloading()
+        if not any(choice.bf16_weights for choice in others) or not self._model.reads_layers_once:
+            return False
+        free_bytes = self.usable_fraction * self.free_on_device() / MEMORY_MARGIN
+        return max(self.offloading_device_bytes(), free_bytes) < min(map(self.needed_bytes, others))
+
+    def offloading_device_bytes(self) -> float:
+        """The least VRAM for offloading."""
+        return self.needed_bytes(self._offloading_optimizations)
+
+    def offloading_host_bytes(self) -> float:
+        """The least RAM for offloading, with the averaging state on the disk and a micro-batch that hides the copies."""
+        formulas = self.formulas(self._offloading_optimizations)
+        inputs = self.num_busy_sequences * formulas.host_input_bytes()
+        exchanges = count_trained(self._model) * exchange_bytes(self.manifest)
+        return formulas.offloaded_model_bytes() + inputs + exchanges + self._data_bytes()
+
+    @property
+    def num_busy_sequences(self) -> int:
+        """The smallest micro-batch size that keeps a GPU busy, or else the largest one of the run."""
+        return min(math.ceil(BUSY_GPU_TOKENS / self.manifest.sequence_tokens), largest_batch_size(self.manifest))
 
     def possible_micro_batch_sizes(self) -> range:
         return range(1, largest_batch_size(self.manifest) + 1)
@@ -169,11 +212,15 @@ class MemoryEstimate:
 
     def host_bytes(self) -> float:
         """The RAM that is needed if a GPU trains, and the averaging state is not on the disk."""
-        per_weight = self.manifest.sync.state_bytes + _short_lived_bytes(self.manifest)
-        return count_trained(self._model) * per_weight + self._data_bytes()
+        num_trained = count_trained(self._model)
+        if self.chooses_offloading:
+            return self.offloading_host_bytes() + num_trained * self.manifest.sync.state_bytes
+        return num_trained * (self.manifest.sync.state_bytes + _short_lived_bytes(self.manifest)) + self._data_bytes()
 
     def min_host_bytes(self) -> float:
         """Like `host_bytes`, but with the averaging state on the disk."""
+        if self.chooses_offloading:
+            return self.offloading_host_bytes()
         return count_trained(self._model) * max(_short_lived_bytes(self.manifest), _COPY_BYTES) + self._data_bytes()
 
     def missing_host_bytes(self) -> float:
@@ -245,8 +292,12 @@ class MemoryEstimate:
 
 def _short_lived_bytes(manifest: Manifest) -> float:
     """Bytes of host memory per trained parameter that are needed beside a GPU, without the averaging state."""
-    slice_copies = 2 * _COPY_BYTES / exchange_plan(manifest).num_slices
-    return payload_bytes_per_weight(manifest) + slice_copies + _SAVED_GRADIENT_BYTES
+    return exchange_bytes(manifest) + _SAVED_GRADIENT_BYTES
+
+
+def exchange_bytes(manifest: Manifest) -> float:
+    """Bytes per trained parameter for the payloads, and for the copies of a slice."""
+    return payload_bytes_per_weight(manifest) + 2 * _COPY_BYTES / exchange_plan(manifest).num_slices
 
 
 def _checked_tokens(manifest: Manifest) -> int:

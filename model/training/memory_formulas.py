@@ -20,9 +20,10 @@ from model.architectures.language_model import LanguageModel, ModelPart
 from model.architectures.layers import frozen_matrix
 from model.architectures.layers.linear import Linear
 from model.architectures.layers.precision import FP32, Precision
-from model.architectures.lora import adapters_of
+from model.architectures.lora import adapters_of, quantizable_weights
 from model.architectures.streaming import buffer_groups, frozen_matrices, streamed_tensors
 from model.architectures.transformer import trained_parameters
+from model.architectures.wrapped.experts import GPU_CHUNK_VALUES, expert_weights
 from model.architectures.wrapped.wrapped_model import WrappedModel
 from model.hardware.devices import has_own_memory, is_cpu
 from model.training.initial_model import model_shapes
@@ -79,9 +80,13 @@ class MemoryFormulas:
     is_sharded: bool = False
 
     def model_bytes(self) -> float:
-        """The weights, their gradient and the optimizer's state."""
+        """The weights, their gradient and the optimizer's state, as far as they are on the device."""
         part = self.part
         num_streamed = self.optimizations.num_streamed_layers
+        if self.optimizations.offloading:
+            resident = set[torch.Tensor](part.parameters()) - streamed_tensors(part, num_streamed)
+            num_in_buffers = sum(group[0].numel() for group in buffer_groups(part, num_streamed))
+            return 2 * num_in_buffers + (2 + 2) * sum(tensor.numel() for tensor in resident)
         weight_bytes = 2 if self.optimizations.bf16_weights else 4
         total: float = count_trained(part) * (2 * weight_bytes + 4 * self.has_noise)
         total += state_bytes(part, self.manifest.inner.optimizer, bits=self.optimizations.state_bits)
@@ -92,6 +97,11 @@ class MemoryFormulas:
                 on_device.update({tensor in quantized: tensor for tensor in group}.values())
         return total + self.frozen_bytes(on_device)
 
+    def offloaded_model_bytes(self) -> float:
+        """What offloading keeps in RAM of the weights, their gradient and the optimizer's state."""
+        resident = replace(self.optimizations, num_streamed_layers=0)
+        return replace(self, optimizations=resident).model_bytes() if self.optimizations.offloading else 0.0
+
     def frozen_bytes(self, tensors: Iterable[torch.Tensor], *, nf4_bytes: float = frozen_matrix.NF4_BYTES) -> float:
         """The size of those of these tensors that are not trained. A weight that is stored in NF4 takes `nf4_bytes`."""
         value_bytes = dict.fromkeys(frozen_matrices(self.part), 2.0)
@@ -100,13 +110,14 @@ class MemoryFormulas:
 
     def streamed_bytes(self) -> float:
         """The size of the weights that a forward pass streams. The backward pass reads them again."""
-        return self.frozen_bytes(streamed_tensors(self.part, self.optimizations.num_streamed_layers))
+        streamed = streamed_tensors(self.part, self.optimizations.num_streamed_layers)
+        return self.frozen_bytes(streamed) + 2 * sum(tensor.numel() for tensor in streamed if tensor.requires_grad)
 
     def hidden_bytes(self) -> int:
         """A layer's input for one sequence, in fp32."""
         return 4 * self.length * self.manifest.model.hidden_size
 
-    def offloaded_bytes(self) -> int:
+    def host_input_bytes(self) -> int:
         """The streamed layers' inputs for one sequence, which a GPU keeps in host memory."""
         return self.hidden_bytes() * self.optimizations.num_streamed_layers * has_own_memory(self.device)
 
@@ -116,6 +127,8 @@ class MemoryFormulas:
         layers = self.activation_bytes(micro_batch_size) + num_parts * self.copy_bytes()
         layers += num_parts * self.graph_bytes() * is_cpu(self.device)
         head = self.head_bytes(micro_batch_size * self.length // num_parts)
+        if self.optimizations.offloading:  # no layer keeps anything while the head computes
+            return max(layers, head + 3 * micro_batch_size * self.hidden_bytes(), self.optimizer_bytes())
         return max(layers + num_parts * head, self.optimizer_bytes())
 
     def graph_bytes(self) -> int:
@@ -128,7 +141,7 @@ class MemoryFormulas:
         layer, all_layers = self.saved_bytes()
         hidden = self.hidden_bytes()
         kept = 3 * hidden + (layer + len(self.part.layers) * hidden if checkpointing else all_layers)
-        kept += self._temporary_attention_bytes() - self.offloaded_bytes()
+        kept += self._temporary_attention_bytes() - self.host_input_bytes()
         if is_cpu(self.device):
             kept += min(self._temporary_attention_bytes(), _MAX_HEAP_ARRAY_BYTES)
             return micro_batch_size * kept * (_CPU_PEAK_WITH_CHECKPOINTING if checkpointing else CPU_PEAK)
@@ -191,10 +204,15 @@ class MemoryFormulas:
             if self.precision.int8:  # a GPU quantizes the whole matrix at once, with three arrays in fp32
                 converted = largest * (1 if is_cpu(self.device) else 12)
             largest = min(largest, 2 * frozen_matrix.CHUNK_VALUES) if is_cpu(self.device) else largest
-            converted = max(converted, self.precision.dtype.itemsize * largest)
+            converted = max(converted, self.precision.dtype.itemsize * max(largest, self._converted_expert_values()))
         if self.optimizations.checkpointing:  # the gradient of a whole layer is computed before it is added
             return converted + (4 + 2 * self._converts_weights()) * sum(map(count_trained, layers)) / len(layers)
         return max(converted, 4 * largest) + self.kept_weight_bytes()
+
+    def _converted_expert_values(self) -> int:
+        """The most values of frozen experts that a GPU has converted at one time. A CPU converts them in chunks."""
+        weights = () if is_cpu(self.device) else expert_weights(self.part).values()
+        return max((min(weight.numel(), max(weight[0].numel(), GPU_CHUNK_VALUES)) for weight in weights), default=0)
 
     def kept_weight_bytes(self) -> float:
         """The converted weights that one thread's forward pass keeps for the backward pass, without checkpointing."""
@@ -246,7 +264,7 @@ class MemoryFormulas:
         if is_cpu(self.device):
             return layer + logits
         sizes = (module.in_features * module.out_features for module in part.modules() if isinstance(module, Linear))
-        layer += 4 * max(sizes, default=0)  # a converted matrix
+        layer += 4 * max([*sizes, self._converted_expert_values()])  # a converted matrix
         key_width = config.num_kv_heads * config.head_dim if isinstance(config, ModelSpec) else config.hidden_size
         return layer + 2 * 4 * len(part.layers) * key_width * num_tokens if generates else max(layer, logits)
 
@@ -283,8 +301,10 @@ def stored_shapes(manifest: Manifest) -> LanguageModel:
 
 
 def _quantized_weights(manifest: Manifest, part: ModelPart) -> set[torch.Tensor]:
-    adapted = adapters_of(part) if manifest.initial_state.stored_bits == 4 else {}
-    return {adapted[name].weight for name in adapted.keys() - manifest.initial_state.unquantized_layers}
+    state = manifest.initial_state
+    weights = quantizable_weights(part) if state.stored_bits == 4 else {}
+    unquantized = set(state.unquantized_layers)
+    return {weight for name, weight in weights.items() if name.removesuffix(".weight") not in unquantized}
 
 
 def count_trained(module: torch.nn.Module) -> int:

@@ -39,6 +39,10 @@ def shortage(estimate: MemoryEstimate) -> UserError | None:
         return error("memory", device_bytes, free_host_bytes)
     host_bytes = estimate.min_host_bytes()
     if manifest.inner.lora_rank:
-        host_bytes += estimate.formulas(cheapest_optimizations(estimate)).offloaded_bytes()
-    on_gpu = error("memory on the GPU", device_bytes, estimate.free_on_device(), "use a machine with more memory")
+        host_bytes += estimate.formulas(cheapest_optimizations(estimate)).host_input_bytes()
+    remedy = "use a machine with more memory"
+    if estimate.needs_offloading() and MEMORY_MARGIN * estimate.offloading_device_bytes() <= estimate.free_on_device():
+        offloading_bytes = estimate.program_bytes + MEMORY_MARGIN * estimate.offloading_host_bytes()
+        remedy = f"provide {math.ceil(offloading_bytes / 2**30)} GiB of RAM for offloading"
+    on_gpu = error("memory on the GPU", device_bytes, estimate.free_on_device(), remedy)
     return on_gpu or error("RAM", estimate.program_bytes + MEMORY_MARGIN * host_bytes, free_host_bytes)

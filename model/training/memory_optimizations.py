@@ -13,7 +13,7 @@ class MemoryOptimizations:
         quantized_state: the optimizer's state has 8 bits. This costs hardly any speed or quality.
         checkpointing: activation checkpointing. A step takes a third longer.
         bf16_weights: weights and gradients are in bf16; only for runs without adapters. This changes the results a little.
-        num_streamed_layers: the frozen weights of this many layers are not kept on the device, but read in each pass
+        num_streamed_layers: the weights of this many layers are not kept on the device, but read in each pass
             (model/architectures/streaming.py). The results do not change.
     """
 
@@ -27,13 +27,18 @@ class MemoryOptimizations:
         """The bits per value of the optimizer's state."""
         return 8 if self.quantized_state else 32
 
+    @property
+    def offloading(self) -> bool:
+        """Whether the streamed layers are trained (model/training/offloading.py). That needs bf16 weights."""
+        return self.bf16_weights and self.num_streamed_layers > 0
+
     def names(self) -> list[str]:
         """The optimizations in use, for the owner."""
         ways = {
             "8-bit optimizer state": self.quantized_state,
             "activation checkpointing": self.checkpointing,
             "bf16 weights": self.bf16_weights,
-            "layer streaming": self.num_streamed_layers > 0,
+            "offloading to RAM" if self.offloading else "layer streaming": self.num_streamed_layers > 0,
         }
         return [name for name, is_used in ways.items() if is_used]
 

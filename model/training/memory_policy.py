@@ -1,11 +1,10 @@
 """Chooses the memory optimizations and the micro-batch size that fit into a machine's free memory."""
 
 import bisect
-import math
 from dataclasses import replace
 
 from model.hardware.devices import is_cpu
-from model.training.memory_estimate import MEMORY_MARGIN, MemoryEstimate
+from model.training.memory_estimate import BUSY_GPU_TOKENS, MEMORY_MARGIN, MemoryEstimate
 from model.training.memory_formulas import (
     CPU_PEAK,
 )
@@ -16,8 +15,6 @@ MICRO_BATCH_TOKENS = 1024
 slower, because they do not fit into the CPU's cache."""
 GPU_MICRO_BATCH_TOKENS = 32_768
 """A GPU is not expected to be faster with more, so its memory is left to the owner."""
-BUSY_GPU_TOKENS = 4096
-"""With fewer tokens in a micro-batch, a GPU spends much of its time on reading the weights and on waiting for work."""
 
 
 def all_optimizations(estimate: MemoryEstimate) -> MemoryOptimizations:
@@ -31,7 +28,8 @@ def cheapest_optimizations(estimate: MemoryEstimate) -> MemoryOptimizations:
     A smaller micro-batch is cheaper than all of them, except on a GPU that it would leave idle.
     """
     chosen = next(filter(estimate.fits, estimate.possible_optimizations()), None) or all_optimizations(estimate)
-    if is_cpu(estimate.device):  # it streams all layers or none, because the page cache keeps as many as fit
+    # A CPU streams all layers or none, because the page cache keeps as many as fit.
+    if is_cpu(estimate.device) or chosen.offloading:
         return chosen
     size = best_micro_batch_size(estimate, chosen)
     smaller = replace(chosen, quantized_state=True)
@@ -43,7 +41,7 @@ def cheapest_optimizations(estimate: MemoryEstimate) -> MemoryOptimizations:
 def _with_resident_layers(estimate: MemoryEstimate, chosen: MemoryOptimizations) -> MemoryOptimizations:
     """Stream only the layers that do not fit beside a micro-batch that keeps the GPU busy. The head leaves the GPU with
     the last layer, and half of that micro-batch is given up to avoid this."""
-    size = min(best_micro_batch_size(estimate, chosen), math.ceil(BUSY_GPU_TOKENS / estimate.manifest.sequence_tokens))
+    size = min(best_micro_batch_size(estimate, chosen), estimate.num_busy_sequences)
     choices = [replace(chosen, num_streamed_layers=number) for number in range(1, chosen.num_streamed_layers + 1)]
     if len(choices) > 1 and size / 2 <= (beside_head := best_micro_batch_size(estimate, choices[-2])) < size:
         size = beside_head
@@ -63,9 +61,11 @@ def best_micro_batch_size(estimate: MemoryEstimate, optimizations: MemoryOptimiz
     max_size = min(sizes[-1], max(inner.step_sequences, GPU_MICRO_BATCH_TOKENS // inner.sequence_tokens))
     if is_cpu(estimate.device):
         max_size = min(max_size, max(1, MICRO_BATCH_TOKENS // inner.sequence_tokens) * estimate.num_threads)
-    if offloaded := estimate.formulas(optimizations).offloaded_bytes():
-        spare_host_bytes = estimate.free_bytes / MEMORY_MARGIN - estimate.host_bytes() - estimate.ema_bytes()
-        max_size = min(max_size, int(spare_host_bytes / offloaded))
+    if offloaded := estimate.formulas(optimizations).host_input_bytes():
+        used_bytes = estimate.min_host_bytes() if estimate.missing_host_bytes() else estimate.host_bytes()
+        num_spare = int((estimate.free_bytes / MEMORY_MARGIN - used_bytes - estimate.ema_bytes()) / offloaded)
+        # With offloading, `used_bytes` already includes the inputs of some sequences.
+        max_size = min(max_size, num_spare + estimate.num_busy_sequences * optimizations.offloading)
     free_bytes = estimate.bytes_for_steps() if estimate.has_vram else (estimate.bytes_for_steps() + needed(1)) / 2
     return max(sizes[0], bisect.bisect(range(1, max_size + 1), free_bytes, key=needed))
 

@@ -42,19 +42,21 @@ class Moments:
 
     Args:
         bits: 32 or 8, for new moments. Both kinds can be read.
+        stored_on: where new moments are kept; by default on `device`.
     """
 
-    def __init__(self, device: torch.device, *, bits: int) -> None:
+    def __init__(self, device: torch.device, *, bits: int, stored_on: torch.device | None = None) -> None:
         self._device = device
+        self._stored_on = stored_on or device
         self._bits = bits
 
     def zeros(self, name: str, shape: torch.Size) -> State:
         """The entries of a new moment."""
         if moment_bytes(shape.numel(), bits=self._bits) == 4 * shape.numel():
-            return {name: torch.zeros(shape, device=self._device)}
+            return {name: torch.zeros(shape, device=self._stored_on)}
         return {
-            name: torch.zeros(shape, dtype=torch.uint8, device=self._device),
-            f"{name}_scales": torch.zeros(-(-shape.numel() // STATE_BLOCK), device=self._device),
+            name: torch.zeros(shape, dtype=torch.uint8, device=self._stored_on),
+            f"{name}_scales": torch.zeros(-(-shape.numel() // STATE_BLOCK), device=self._stored_on),
         }
 
     def read(self, state: Mapping[str, Tensor], name: str, chunk: slice = _ALL) -> Tensor:
@@ -77,7 +79,7 @@ class Moments:
         _scales(state, name, chunk).copy_(scales)
 
     def convert(self, saved: Mapping[str, Tensor]) -> State:
-        """A copy of a state from any device and in any format, on this device and in this format."""
+        """A copy of a state from any device and in any format, in the place and the format of new moments."""
         state = {key: value.to(self._device, copy=True) for key, value in saved.items() if value.ndim == 0}
         for name in [key for key in saved if key not in state and not key.endswith("_scales")]:
             state |= self.zeros(name, saved[name].shape)

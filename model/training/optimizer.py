@@ -27,6 +27,7 @@ from protocol.run.step_rule import StepSettings
 
 CLIP_NORM = 1.0
 """Gradients are scaled down to this global L2 norm."""
+_NORM_VALUES = 1 << 22
 MAX_PARALLEL_BATCHES = 8
 """More threads would need too much memory for the step of a `MatrixRule`."""
 
@@ -41,23 +42,34 @@ class InnerOptimizer:
             With a `smoothing` of s, all moment estimates cover s times as many steps.
         matrix_dtype: the dtype for `MatrixRule.transform`.
         state_bits: 32 or 8.
+        device: computes the step; by default that of the parameters. The moments always stay beside the parameters.
     """
 
     def __init__(
-        self, groups: Iterable[Group], *, matrix_dtype: torch.dtype = torch.float32, state_bits: int = 32
+        self,
+        groups: Iterable[Group],
+        *,
+        matrix_dtype: torch.dtype = torch.float32,
+        state_bits: int = 32,
+        device: torch.device | None = None,
     ) -> None:
         self.param_groups: list[Group] = [
             {"lr": 0.0, "smoothing": 1.0, "batch_tokens": math.inf, **group} for group in groups
         ]
         self.state: dict[Tensor, State] = {}
         self.matrix_dtype = matrix_dtype
-        self._moments = Moments(self._parameters()[0].device, bits=state_bits)
+        self._device = device or self._parameters()[0].device
+        self._moments = Moments(self._device, bits=state_bits, stored_on=self._parameters()[0].device)
         self.pending_norm: Tensor | float = math.nan
         """The last gradient norm of `clip_and_step`. A GPU may not have written it yet."""
 
     def clipped_step(self, model: nn.Module) -> Tensor:
         """Clip the model's gradient, and take a step. Returns the norm before clipping, on the device."""
-        norm = nn.utils.clip_grad_norm_(model.parameters(), CLIP_NORM)
+        gradients = [parameter.grad for parameter in model.parameters() if parameter.grad is not None]
+        if gradients and gradients[0].is_cpu:  # a CPU's norm of a large tensor is inexact
+            gradients = [chunk for gradient in gradients for chunk in torch.split(gradient.flatten(), _NORM_VALUES)]
+        norm = nn.utils.get_total_norm(gradients)
+        nn.utils.clip_grads_with_norm_(model.parameters(), CLIP_NORM, norm)
         self.step()
         return norm
 
@@ -101,7 +113,7 @@ class InnerOptimizer:
 
     def _state_of(self, parameter: Tensor, group: Group) -> State:
         if parameter not in self.state:
-            state = {name: torch.zeros((), device=parameter.device) for name in scalar_names(group)}
+            state = {name: torch.zeros((), device=self._device) for name in scalar_names(group)}
             for name in group["rule"].moments:
                 state |= self._moments.zeros(name, parameter.shape)
             self.state[parameter] = state
@@ -132,7 +144,8 @@ class InnerOptimizer:
         num_steps = state["step"]
         for chunk in chunks_of(parameter):
             stored = parameter.view(-1)[chunk]
-            weights, gradient = stored.float(), _gradient(parameter).view(-1)[chunk].float()
+            weights = stored.to(self._device).float()
+            gradient = _gradient(parameter).view(-1)[chunk].to(self._device).float()
             moments = {name: [self._moments.read(state, name, chunk)] for name in group["rule"].moments}
             state["step"] = num_steps.clone()  # otherwise each chunk would count as a step
             group["rule"].step([weights], [gradient], moments | {"step": [state["step"]]}, group)
@@ -142,7 +155,7 @@ class InnerOptimizer:
                 write_rounded(stored, weights)
 
     def _step_matrices(self, matrices: Sequence[Tensor], group: Group) -> None:
-        is_cpu = matrices[0].is_cpu
+        is_cpu = self._device.type == "cpu"
         step = functools.partial(self._step_batch, group=group)
         in_threads(step, in_batches(matrices, is_cpu=is_cpu), max_workers=MAX_PARALLEL_BATCHES if is_cpu else 1)
 
@@ -155,7 +168,7 @@ class InnerOptimizer:
     def _directions(self, matrices: Sequence[Tensor], group: Group) -> Tensor:
         """Add the gradients of B matrices [m, n] to their state, and return their directions, fp32 [B, m, n]."""
         states = [self._state_of(matrix, group) for matrix in matrices]
-        directions = torch.stack([_gradient(matrix) for matrix in matrices]).float()
+        directions = torch.stack([_gradient(matrix).to(self._device) for matrix in matrices]).float()
         moments = {name: [self._moments.read(state, name) for state in states] for name in group["rule"].moments}
         group["rule"].to_directions(list(directions.flatten(1)), moments, group)
         for name, tensors in moments.items():
@@ -166,7 +179,7 @@ class InnerOptimizer:
     @staticmethod
     def _add_updates(matrices: Sequence[Tensor], updates: Tensor, group: Group, *, shape: torch.Size) -> None:
         """Apply weight decay and updates [B, m, n] to B matrices of this shape, or to some rows of each."""
-        weights = [matrix.float() for matrix in matrices]
+        weights = [matrix.to(updates.device).float() for matrix in matrices]
         torch._foreach_mul_(weights, 1 - group["lr"] * group["weight_decay"])
         steps = list(updates.contiguous().float())  # otherwise torch would launch a kernel for each matrix
         torch._foreach_add_(weights, steps, alpha=-group["rule"].step_size(group["lr"], shape))
@@ -208,12 +221,9 @@ def parameter_groups(model: nn.Module, kind: str, *, weight_decay: float) -> lis
     return groups
 
 
-def build_optimizer(
-    model: nn.Module, kind: str, *, weight_decay: float, matrix_dtype: torch.dtype = torch.float32, state_bits: int = 32
-) -> InnerOptimizer:
-    """The optimizer for a model whose parameters are on their final device. See `parameter_groups` and `InnerOptimizer`."""
-    groups = parameter_groups(model, kind, weight_decay=weight_decay)
-    return InnerOptimizer(groups, matrix_dtype=matrix_dtype, state_bits=state_bits)
+def build_optimizer(model: nn.Module, kind: str, *, weight_decay: float, **options: Any) -> InnerOptimizer:
+    """The optimizer for a model whose parameters are in their final place. The `options` are those of `InnerOptimizer`."""
+    return InnerOptimizer(parameter_groups(model, kind, weight_decay=weight_decay), **options)
 
 
 def optimizer_for_run(model: nn.Module, inner: InnerSpec, recipe: Recipe) -> InnerOptimizer:
@@ -224,6 +234,7 @@ def optimizer_for_run(model: nn.Module, inner: InnerSpec, recipe: Recipe) -> Inn
         weight_decay=inner.weight_decay,
         matrix_dtype=recipe.precision.dtype,
         state_bits=recipe.optimizations.state_bits,
+        device=recipe.device if recipe.optimizations.offloading else None,
     )
 
 

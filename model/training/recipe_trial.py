@@ -21,13 +21,13 @@ import torch
 from torch import Tensor
 
 from kernels import int8
-from kernels.blockwise import NF4_BLOCK, plain_nf4
+from kernels.blockwise import plain_nf4
 from model.architectures.activation_memory import attention_bytes, layer_activation_bytes
 from model.architectures.initial_weights import initialise
 from model.architectures.language_model import LanguageModel
-from model.architectures.layers.frozen_matrix import FrozenMatrix
+from model.architectures.layers.frozen_matrix import FrozenMatrix, fits_nf4
 from model.architectures.layers.precision import Precision
-from model.architectures.lora import adapters_of, add_adapters
+from model.architectures.lora import adapters_of, add_adapters, quantizable_weights
 from model.architectures.presets import PRESETS
 from model.architectures.shrinking import shrink_settings
 from model.architectures.streaming import frozen_matrices
@@ -36,13 +36,14 @@ from model.architectures.wrapped.trial import check_spec
 from model.architectures.wrapped.wrapped_model import WrappedModel
 from model.data.batch_format import START, one_per_row
 from model.data.batches import num_targets
-from model.formats.pretrained_nf4 import nf4_codes, nf4_scales
+from model.formats.pretrained_4bit import nf4_codes, nf4_scales
 from model.hardware.devices import empty_cache, is_cpu, synchronize
 from model.training.flat_parameters import FlatParameters
 from model.training.gradients import Gradients
 from model.training.initial_model import allocate, apply_recipe
 from model.training.mixed_precision import MixedPrecision
-from model.training.recipe import Recipe
+from model.training.offloading import OffloadedModel
+from model.training.recipe import PLAIN_RECIPE, Recipe
 from protocol.errors import DataError, is_out_of_memory, one_line
 from protocol.helpers.safe_text import escaped
 from protocol.run.manifest import Manifest, ModelSpec, TransformersSpec
@@ -119,6 +120,24 @@ class RecipeTrial:
             return TrialResult(problem=one_line(error.__cause__ or error))
         finally:
             self._clean_up(compiles=recipe.compiles_layers)
+
+    def check_generation(self, precision: Precision) -> TrialResult:
+        """Compare the logits of a prompt and of further single tokens with the CPU's. Those use other kernels."""
+        tokens = _random_tokens(1, self.sequence_tokens)[0].tolist()
+        build, _ = self._model_and_reference(self._checked_tokens())
+
+        def logits(recipe: Recipe) -> Tensor:
+            model = build()
+            apply_recipe(model, recipe)
+            read = model.reader(len(tokens))
+            with recipe.precision.autocast(model.device):
+                return torch.stack([read(chunk) for chunk in (tokens[:-2], tokens[-2:-1], tokens[-1:])]).float().cpu()
+
+        expected = logits(PLAIN_RECIPE)
+        error = float((logits(Recipe(device=self.device, precision=precision)) - expected).norm() / expected.norm())
+        if error <= _TOLERANCES[precision.dtype]:
+            return TrialResult(error)
+        return TrialResult(error, f"its logits differ from the CPU's by {100 * error:.0f} %")
 
     def speeds(self, precisions: Sequence[Precision], *, compiles: bool = False) -> dict[Precision, float]:
         """Tokens per second, times the model's parameters; on a CPU, of one core. It is 0 if a kernel is missing."""
@@ -208,10 +227,9 @@ class RecipeTrial:
         for layer in adapters_of(model).values():
             layer.lora_A.data.normal_(std=0.02, generator=generator)
             layer.lora_B.data.normal_(std=0.02, generator=generator)  # with zeros, A would get no gradient
-            if self.base_bits == 4 and not (layer.in_features % 2 or layer.weight.numel() % NF4_BLOCK):
-                layer.frozen = FrozenMatrix(
-                    nf4_codes(layer.weight).view(layer.out_features, -1), nf4_scales(layer.weight)
-                )
+        for name, weight in quantizable_weights(model).items() if self.base_bits == 4 else ():
+            if fits_nf4(weight.shape):
+                FrozenMatrix(nf4_codes(weight).view(*weight.shape[:-1], -1), nf4_scales(weight)).assign(model, name)
         return model
 
     def _checked_tokens(self) -> Tensor:
@@ -231,12 +249,16 @@ class RecipeTrial:
         num_streamed = min(recipe.optimizations.num_streamed_layers, len(model.layers))
         if recipe.optimizations.num_streamed_layers < self.model.num_layers:  # a layer and the head stay on the device
             num_streamed = min(num_streamed, len(model.layers) - 1)
-        apply_recipe(
-            model, replace(recipe, optimizations=replace(recipe.optimizations, num_streamed_layers=num_streamed))
-        )
-        flat = FlatParameters(model)
+        recipe = replace(recipe, optimizations=replace(recipe.optimizations, num_streamed_layers=num_streamed))
+        offloaded = OffloadedModel(model, recipe) if recipe.optimizations.offloading else None
+        if offloaded:
+            model = offloaded.on_gpu
+        else:
+            apply_recipe(model, recipe)
+        flat = offloaded.flat if offloaded else FlatParameters(model)
         mixed = MixedPrecision(model, recipe.precision, compiles=recipe.compiles_layers)
-        gradients = Gradients(model, flat, mixed=mixed, micro_batch_size=len(tokens))
+        one_pass = offloaded.one_pass if offloaded else contextlib.nullcontext
+        gradients = Gradients(model, flat, mixed=mixed, micro_batch_size=len(tokens), one_pass=one_pass)
         gradients.compute(tokens)
         if failure := model.compiler.failure:
             return TrialResult(problem=f"compiling failed: {escaped(failure)}", has_compiling_failed=True)
@@ -303,9 +325,9 @@ def _pass(model: LanguageModel, precision: Precision, tokens: Tensor, *, compile
 
 def _reference_gradient(model: LanguageModel, tokens: Tensor, *, noise: float = 0.0) -> Tensor:
     """The flat gradient. `noise` is a relative error that the weights get first."""
-    for layer in adapters_of(model).values():
-        if (scales := layer.weight_scales) is not None:
-            layer.frozen = FrozenMatrix(plain_nf4(layer.weight, scales, torch.float32).view(layer.out_features, -1))
+    for name in quantizable_weights(model):
+        if (matrix := FrozenMatrix.named(model, name)).scales is not None:
+            FrozenMatrix(plain_nf4(matrix.values, matrix.scales, torch.float32).view(matrix.shape)).assign(model, name)
     gradient = FlatParameters(model.float()).new_gradient()
     generator = torch.Generator().manual_seed(0)
     for parameter in model.parameters() if noise else ():

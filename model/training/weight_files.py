@@ -3,8 +3,8 @@
 The files are mapped, and frozen matrices stay views of them. So they need no memory until `place` copies them
 (model/architectures/streaming.py), and the processes of a machine share what they read. All other weights are copied, in fp32.
 
-A file has the weight `NAME` of a linear layer in 16 or 32 bits, or in NF4 with `NAME_scales` (see `FrozenMatrix`). No node
-quantizes it further, because adapters only work with the weights on which they were trained.
+A file has the weight `NAME` of a linear layer or of experts in 16 or 32 bits, or in 4 bits with `NAME_scales` (see
+`FrozenMatrix`). No node quantizes it further, because adapters only work with the weights on which they were trained.
 """
 
 import math
@@ -13,10 +13,10 @@ from collections.abc import Iterator, Mapping
 import torch
 from torch import Tensor
 
-from kernels.blockwise import NF4_BLOCK
+from kernels.blockwise import MXFP4_BLOCK, NF4_BLOCK
 from model.architectures.language_model import ModelPart
-from model.architectures.layers.frozen_matrix import SCALES_SUFFIX, FrozenMatrix
-from model.architectures.lora import AdaptedLinear, adapters_of
+from model.architectures.layers.frozen_matrix import SCALES_SUFFIX, FrozenMatrix, fits_nf4
+from model.architectures.lora import quantizable_weights
 from model.architectures.streaming import frozen_matrices
 from model.architectures.wrapped.wrapped_model import WrappedModel
 from model.formats.weights import decode_tensors, file_number
@@ -42,7 +42,7 @@ class WeightFiles:
     def __init__(self, model: ModelPart, manifest: Manifest, store: BlobStore) -> None:
         self._model = model
         self._store = store
-        self._adapted = {f"{name}.weight": layer for name, layer in adapters_of(model).items()}
+        self._quantizable = quantizable_weights(model).keys() if manifest.inner.lora_rank else ()
         self._parameters = {name: weight for name, weight in model.named_parameters() if ".lora_" not in name}
         files = [*map(BlobId, manifest.initial_state.files)]
         if isinstance(model, WrappedModel):
@@ -65,8 +65,8 @@ class WeightFiles:
             tensors = self._tensors(file)
             for name in tensors.keys() & missing.keys():
                 empty = missing.pop(name)
-                if name in self._adapted:
-                    self._adapted[name].frozen = _take_matrix(tensors, name, self._adapted[name])
+                if name in self._quantizable:
+                    _take_matrix(tensors, name, empty.shape).assign(self._model, name)
                     continue
                 tensor = tensors.pop(name)
                 if tensor.shape != empty.shape or tensor.dtype not in _FLOATS:
@@ -84,15 +84,19 @@ class WeightFiles:
         return tensors
 
 
-def _take_matrix(tensors: dict[str, Tensor], name: str, layer: AdaptedLinear) -> FrozenMatrix:
-    """Remove a layer's weight from `tensors`. Native kernels read it, so its sizes must be right."""
-    values, scales = tensors.pop(name), tensors.pop(name + SCALES_SUFFIX, None)
-    rows, width = layer.out_features, layer.in_features
-    layouts: dict[torch.dtype, object] = dict.fromkeys(_FLOATS, ((rows, width), None))
-    layouts[torch.uint8] = (rows, width / 2), (torch.float32, rows * width / NF4_BLOCK)
-    if layouts.get(values.dtype) != (tuple(values.shape), None if scales is None else (scales.dtype, *scales.shape)):
+def _take_matrix(tensors: dict[str, Tensor], name: str, shape: torch.Size) -> FrozenMatrix:
+    """Remove a weight from `tensors`. Native kernels read it, so its sizes must be right."""
+    matrix = FrozenMatrix(tensors.pop(name), tensors.pop(name + SCALES_SUFFIX, None))
+    values, scales = matrix
+    layouts: list[object] = [(dtype, None) for dtype in _FLOATS]
+    if fits_nf4(shape):
+        layouts.append((torch.uint8, (torch.float32, shape.numel() // NF4_BLOCK)))
+    if len(shape) == 3 and shape[1] % MXFP4_BLOCK == 0:
+        layouts.append((torch.uint8, (torch.uint8, shape.numel() // MXFP4_BLOCK)))
+    layout = values.dtype, None if scales is None else (scales.dtype, *scales.shape)
+    if layout not in layouts or values.ndim != len(shape) or matrix.shape != shape:
         raise CheckpointError(_WRONG_FILES)
-    return FrozenMatrix(values, scales)
+    return matrix
 
 
 def load_buffers(model: WrappedModel, manifest: Manifest, store: BlobStore) -> None:

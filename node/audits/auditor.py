@@ -45,9 +45,10 @@ T = TypeVar("T")
 
 MAX_OPEN_AUDITS = 16
 """Only slow peers make so many downloads run at the same time."""
-MIN_CLAIMS_PER_PASS = 8
-"""A pass holds at least as long as this many claims take, and this many audits of each verified peer. So it does not expire
-only because the peer or the auditor is slow. In a steady swarm, renewals then need a third of the budget."""
+MIN_RENEWALS_PER_PASS = 8
+"""A pass holds at least as long as this many audits of each verified peer take. So it does not expire only because the
+auditor is slow. In a steady swarm, renewals then need a third of the budget. A slow peer gets no longer pass than others,
+because an idle one would look the same."""
 _HEAD_START_FRACTION = 0.75
 
 
@@ -180,7 +181,9 @@ class Auditor:
     async def _download(self, claim: Claim) -> tuple[bytes, list[Tensor]] | None:
         """The proof and the pairs of sequences. The proof comes first, because the shards tell the peer what is tested."""
         config = self._config
-        downloads = AuditDownloads(self._node, claim.peer, slot=self._open[claim.peer])
+        downloads = AuditDownloads(
+            self._node, claim.peer, slot=self._open[claim.peer], charge=self._budget.spend_traffic
+        )
         try:
             proof = await downloads.from_peer(BlobId(claim.commitment.proof), lattice.payload_bytes(config.max_weights))
         except (TransportError, TimeoutError):
@@ -188,11 +191,9 @@ class Auditor:
                 self._reputations.count_missing_proof(claim.peer)
             return None
         dice = self._secret_rng("audit-picks", f"{claim.peer} {claim.commitment.proof}")
-        try:
-            data = ClaimedData(self._node, downloads)
-            return proof, await data.pairs(claim, num_pairs=config.num_sequences, dice=dice)
-        finally:
-            self._budget.spend_traffic(downloads.num_bytes)
+        pairs = await ClaimedData(self._node, downloads).pairs(claim, num_pairs=config.num_sequences, dice=dice)
+        self._budget.measure_traffic(downloads.num_bytes)
+        return proof, pairs
 
     async def _test(self, claim: Claim, proof: bytes, pairs: list[Tensor]) -> None:
         if (loss := self._weights.loss()) is None:
@@ -220,9 +221,9 @@ class Auditor:
             claim.peer,
             evidence,
             tokens_per_s=min(
-                claim.tokens / claim.seconds, config.max_flops / (6 * self._manifest.model.num_parameters)
+                claim.tokens / claim.seconds, config.max_flops / (6 * self._manifest.model.num_active_parameters)
             ),
-            min_pass_s=MIN_CLAIMS_PER_PASS * max(claim.seconds, self._renewals_s()),
+            min_pass_s=MIN_RENEWALS_PER_PASS * self._renewals_s(),
         )
 
     def _renewals_s(self) -> float:

@@ -116,9 +116,12 @@ class AuditBudget:
             self._unrested_s = 0.0
             await asyncio.sleep(max(min_rest_s, excess_s / self._fraction))
 
-    def spend_traffic(self, num_bytes: int) -> None:
-        """Count the downloads of one audit."""
+    def measure_traffic(self, num_bytes: int) -> None:
+        """Note the size of the files of one complete audit."""
         self._audit_bytes = _ema(self._audit_bytes, num_bytes)
+
+    def spend_traffic(self, num_bytes: int) -> None:
+        """Count a download."""
         self._traffic.add(num_bytes, income_per_s=self._bytes_per_s)
 
     def traffic_wait_s(self) -> float:

@@ -11,11 +11,11 @@ from averaging.config import DEFAULT_CONFIG, AuditConfig
 from node.audits.public_tokens import PublicTokens
 from node.data.public_order import tokens_between
 from node.swarm.swarm_node import SwarmNode
+from protocol.helpers.bounded_table import BoundedTable
 from protocol.identity import PeerId
 from protocol.run.leases import is_valid_lease
 from protocol.run.records import Commitment, FullModelRecord, PlacedLease, of_role
-
-MAX_REMEMBERED = 4096
+from protocol.run.rollbacks import RollbackWatch
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -48,24 +48,22 @@ class Claims:
         self._node = node
         self._facts = node.facts
         self._min_tokens = config.num_sequences * self._facts.manifest.inner.sequence_tokens
-        self._seen: dict[PeerId, _Seen] = {}
-        """The peer that has committed last is at the end."""
+        self._seen = BoundedTable[PeerId, _Seen](priority_of=lambda peer, _: node.membership.priority(peer))
         self._trainers: set[PeerId] = set()
         self._ledger = self._facts.ledger
-        self._num_rollbacks = self._facts.control.num_rollbacks
+        self._rollbacks = RollbackWatch(self._facts.control)
         self._tokens = PublicTokens(node)
 
     async def poll(self) -> None:
         """Read the newest records."""
         now_s = asyncio.get_running_loop().time()
-        if self._num_rollbacks != self._facts.control.num_rollbacks:  # the count begins again
-            self._num_rollbacks = self._facts.control.num_rollbacks
+        if self._rollbacks.notices_rollback(self._facts.control):  # the count begins again
             self._seen.clear()
             self.newest.clear()
         trainers = of_role(FullModelRecord, self._node.directory.trainers)
         trainers = {peer: record for peer, record in trainers.items() if not record.is_trusted}
-        for peer in (trainers.keys() - self._trainers) & self._seen.keys():  # a pause does not make a peer slower
-            self._seen[peer].at_s = now_s
+        for seen in filter(None, map(self._seen.get, trainers.keys() - self._trainers)):
+            seen.at_s = now_s  # a pause does not make a peer slower
         self._trainers = set(trainers)
         self.newest = {peer: claim for peer, claim in self.newest.items() if peer in trainers}
         claimed = {}
@@ -82,11 +80,7 @@ class Claims:
         end = 0.0 if commitment is None else commitment.end
         if last is not None and end <= last.end:
             return None
-        self._seen.pop(peer, None)
         seen = self._seen[peer] = _Seen(end=end, at_s=now_s, placed=None if last is None else last.placed)
-        if len(self._seen) > MAX_REMEMBERED:
-            counts = self._node.reputations.uses_updates_of
-            del self._seen[next(other for other in self._seen if other == peer or not counts(other))]
         data = self._facts.control.data
         if last is None or commitment is None or not last.end <= commitment.start < commitment.end:
             return None

@@ -7,6 +7,7 @@ use the crowd's uplinks, and not the organiser's.
 import asyncio
 import contextlib
 import shutil
+from collections.abc import Callable
 from pathlib import Path
 
 from node.data.run_files import fetch_run_file
@@ -28,10 +29,13 @@ class AuditDownloads:
 
     Args:
         slot: names the folder. There are few, because the disk's budget remembers each folder.
+        charge: is called with the bytes of each download, whether it has succeeded or not.
     """
 
-    def __init__(self, node: SwarmNode, peer: PeerId, *, slot: int) -> None:
+    def __init__(self, node: SwarmNode, peer: PeerId, *, slot: int, charge: Callable[[int], None]) -> None:
         self.num_bytes = 0
+        """The size of the files that have arrived."""
+        self._charge = charge
         self._node = node
         self._peer = peer
         self._folder = downloads_folder(node) / str(slot)
@@ -47,13 +51,14 @@ class AuditDownloads:
         """
         transport = self._node.transport
         throttled_s = max_bytes / max(transport.traffic.download.bytes_per_s, 1.0)
+        store = BlobStore(self._folder, budget=self._node.store.budget)
+        store.spread.bootstrap_node = self._node.facts.bootstrap_node  # the peer may name it as another donor
         try:
-            store = BlobStore(self._folder, budget=self._node.store.budget)
-            store.spread.bootstrap_node = self._node.facts.bootstrap_node  # the peer may name it as another donor
             async with asyncio.timeout_at(self._deadline_s + throttled_s):
                 await fetch_blob(blob, transport=transport, store=store, donors=[self._peer], max_bytes=max_bytes)
             data = await asyncio.to_thread(store.read, blob)
         finally:
+            self._charge(store.spread.fetched_bytes)
             shutil.rmtree(self._folder, ignore_errors=True)
         self.num_bytes += len(data)
         return data
@@ -66,12 +71,21 @@ class AuditDownloads:
             UserError: it is damaged or too large, or the disk is full.
         """
         store = self._node.store
-        if is_missing := not store.has(blob):
+        if not store.has(blob):
             with contextlib.suppress(TransportError, TimeoutError):
                 return await self.from_peer(blob, max_bytes)
-            await fetch_run_file(blob, node=self._node, max_bytes=max_bytes)
+            await self._from_others(blob, max_bytes)
         if store.is_larger(blob, max_bytes):  # an amendment can name a snapshot
             raise UserError("a file of the run's data is too large")
-        data = await asyncio.to_thread(store.read, blob)
-        self.num_bytes += is_missing * len(data)
-        return data
+        return await asyncio.to_thread(store.read, blob)
+
+    async def _from_others(self, blob: BlobId, max_bytes: int) -> None:
+        """Other downloads share the node's store, so a failure is charged with the largest size."""
+        num_bytes = max_bytes
+        try:
+            await fetch_run_file(blob, node=self._node, max_bytes=max_bytes)
+            with contextlib.suppress(OSError):  # it has been deleted again, which the caller notices
+                num_bytes = self._node.store.path(blob).stat().st_size
+        finally:
+            self._charge(num_bytes)
+        self.num_bytes += num_bytes

@@ -20,7 +20,9 @@ from node.swarm.swarm_node import SwarmNode
 from protocol.deadlines import GONE_AFTER_S
 from protocol.helpers.state_files import load_state, write_state
 from protocol.identity import PeerId
-from protocol.run.records import FullModelRecord
+from protocol.run.manifest import MAX_TOTAL_TOKENS
+from protocol.run.records import FullModelRecord, LedgerState
+from protocol.run.rollbacks import same_history
 from protocol.run.sizes import exchange_plan
 
 COUNT_FILE = "public-tokens.json"
@@ -68,7 +70,7 @@ class PublicTokens:
         if not (trainers and node.reputations.is_trusted and node.directory.sees_all):
             return
         now_s = asyncio.get_running_loop().time()
-        if self._count.num_rollbacks != self._facts.control.num_rollbacks:
+        if not same_history(self._count, self._facts.control):
             self._count = _Count(num_rollbacks=self._facts.control.num_rollbacks)
             self._counted_at_s = -math.inf
         if now_s > self._counted_at_s + GONE_AFTER_S:
@@ -108,8 +110,7 @@ class PublicTokens:
         old_tokens = min(new_tokens, count.backlog_tokens)
         count.backlog_tokens -= old_tokens
         count.tokens += new_tokens + old_tokens
-        for ledger in (self._facts.trained, self._facts.ledger):
-            ledger.public_tokens = max(ledger.public_tokens, int(count.tokens))
+        self._facts.add_training(LedgerState(public_tokens=min(int(count.tokens), MAX_TOTAL_TOKENS)))
 
     def _before_verification(self, trainers: Mapping[PeerId, FullModelRecord]) -> float:
         """What newly verified peers have claimed of the last period. Averaging has replaced their earlier training."""

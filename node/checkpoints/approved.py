@@ -13,7 +13,7 @@ from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
 from protocol.helpers.state_files import load_state, write_state
 from protocol.identity import BlobId
-from protocol.run.control import Approved
+from protocol.run.control import Approved, Control, FinalModel
 from protocol.run.records import LocalLosses
 from protocol.run.round_times import PaceChange
 
@@ -33,9 +33,11 @@ class KeptCheckpoint(BaseModel):
     """The name of the invitation whose peer has published it."""
     is_from_trusted: bool
     is_discarded: bool = False
-    """Whether the run was rolled back to an earlier checkpoint. It is kept, so that the rollback can be undone."""
+    """Whether the run has gone back to another checkpoint, by a rollback or at its end. It is kept, so that this can be undone."""
     pace_changes: list[PaceChange] | None = None
     """The control record's changes of pace when the checkpoint was discarded."""
+    final: FinalModel | None = None
+    """A copy from the control record, in case that is lost."""
     is_damaged: bool = False
     """Whether one of its blobs is damaged. It stays in the list, because those of the other stages are intact."""
 
@@ -85,6 +87,25 @@ def best(checkpoints: Sequence[KeptCheckpoint], local: LocalLosses | None = None
     """The usable checkpoint with the lowest `KeptCheckpoint.loss`."""
     measured = [checkpoint for checkpoint in checkpoints if checkpoint.is_usable and checkpoint.loss(local) is not None]
     return min(measured, key=lambda checkpoint: checkpoint.loss(local) or 0.0, default=None)
+
+
+def with_current(
+    checkpoints: Sequence[KeptCheckpoint],
+    target: KeptCheckpoint,
+    *,
+    control: Control,
+    is_ahead: Callable[[KeptCheckpoint], bool] = lambda _: False,
+) -> list[KeptCheckpoint]:
+    """The list in which a new or a kept checkpoint is the current one. Later ones are discarded, and so are those ahead of it."""
+    kept = list(checkpoints) if target in checkpoints else [*checkpoints, target]
+    place = kept.index(target)
+    discarded = {"is_discarded": True, "pace_changes": control.pace_changes}
+    kept = [
+        old.model_copy(update=discarded) if (number > place or is_ahead(old)) and not old.is_discarded else old
+        for number, old in enumerate(kept)
+    ]
+    kept[place] = target.model_copy(update={"is_discarded": False, "pace_changes": None, "final": control.final})
+    return kept
 
 
 def of_round(checkpoints: Sequence[KeptCheckpoint], round: int) -> KeptCheckpoint:

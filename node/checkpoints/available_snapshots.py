@@ -2,7 +2,7 @@
 
 import hashlib
 import statistics
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from node.swarm.run_state import RunState
 from protocol.discovery.directory import Directory
@@ -10,6 +10,7 @@ from protocol.identity import PeerId
 from protocol.run.ledger import num_used
 from protocol.run.loss_scale import guessing_loss, has_known_loss_scale
 from protocol.run.records import LedgerState, SnapshotRef, TrainerRecord
+from protocol.run.run_facts import RunFacts
 from protocol.run.run_time import median_per_invitation
 
 RESUME_LAG_FACTOR = 8
@@ -46,11 +47,9 @@ class AvailableSnapshots:
         approved = self.approved
         if approved is not None and self.holders(approved):
             lag = (self.swarm_round or 0) - approved.round
-            is_old = lag > max_lag(self.run) and self.is_reached(approved.ledger)
+            is_old = lag > max_lag(self.run) and self.is_reached(approved.ledger) and not self.run.facts.has_ended
             found = found if is_old else {approved, *found}
-        return sorted(
-            found, key=lambda ref: (self.run.facts.version_of(ref).training, ref == approved, ref.root), reverse=True
-        )
+        return newest_first(found, self.run.facts)
 
     def is_reached(self, ledger: LedgerState) -> bool:
         """Whether a trusted trainer's weights have at least as many used work units as this ledger."""
@@ -110,6 +109,11 @@ class AvailableSnapshots:
         return median_per_invitation(losses) if losses and has_known_loss_scale(manifest) else guessing_loss(manifest)
 
 
+def newest_first(refs: Iterable[SnapshotRef], facts: RunFacts) -> list[SnapshotRef]:
+    """The snapshots by their training. This is the order in which they are tried, and decides nothing."""
+    return sorted(refs, key=lambda ref: (facts.training_in(ref.ledger), ref.round, ref.root), reverse=True)
+
+
 def lists(record: TrainerRecord, ref: SnapshotRef) -> bool:
     """Whether a peer offers these weights, under whatever round."""
     return any(listed.root == ref.root for listed in record.snapshots)
@@ -133,14 +137,11 @@ def _newest_weights(record: TrainerRecord) -> SnapshotRef | None:
 
 
 def vouched_snapshots(trusted: Mapping[PeerId, TrainerRecord]) -> dict[SnapshotRef, list[PeerId]]:
-    """The snapshots that these trusted trainers list, newest first, each with the peers that list it. Snapshots of rounds
-    that most of them have not reached are left out, unless they are final."""
+    """The snapshots that these trusted trainers list, each with the peers that list it. Snapshots of rounds
+    that most of them have not reached are left out, unless they are finished."""
     holders: dict[SnapshotRef, list[PeerId]] = {}
     for peer, record in sorted(trusted.items()):
         for ref in set(record.snapshots):
             holders.setdefault(ref, []).append(peer)
     newest = statistics.median_high([record.round for record in trusted.values()] or [0]) + 1
-    usable = [ref for ref in holders if ref.round <= newest or ref.ledger.is_final]
-    return {
-        ref: holders[ref] for ref in sorted(usable, key=lambda ref: (not ref.ledger.is_final, -ref.round, ref.root))
-    }
+    return {ref: peers for ref, peers in holders.items() if ref.round <= newest or ref.end.is_finished}

@@ -1,6 +1,6 @@
 """Chooses the weights from which a peer starts.
 
-A peer with a checkpoint loads it, and then adopts an offered snapshot if that wins against it (protocol/run/model_version.py).
+A peer with a checkpoint loads it, and then adopts an offered snapshot if that wins against it (protocol/run/choice.py).
 It waits for such a snapshot if trusted peers train and have left it far behind. Otherwise it does not delay its start by more
 than `ExchangePlan.planned_period_s`, because averaging soon gives it the training of the others.
 
@@ -18,7 +18,7 @@ from typing import Any
 
 from model.formats.checkpoint import LoadedCheckpoint
 from node.checkpoints.available_snapshots import max_lag
-from node.checkpoints.own_checkpoints import Checkpoints
+from node.checkpoints.own_checkpoints import Checkpoints, end_in, history_in, ledger_in
 from node.checkpoints.snapshots import Downloaded, Snapshots
 from node.events import EventLog
 from node.swarm.announcement import Announcement
@@ -27,9 +27,10 @@ from protocol.blobs.store import BlobDamagedError
 from protocol.blobs.transfer import BlobUnavailableError
 from protocol.deadlines import MIN_JOINING_S, SPREAD_S, URGENT_POLL_S
 from protocol.errors import LlmNodeError, TransportError, UserError
+from protocol.run.choice import Candidate
 from protocol.run.control import Control
-from protocol.run.model_version import ModelVersion
 from protocol.run.records import LedgerState
+from protocol.run.rollbacks import is_undone
 from protocol.run.sizes import deadlines_of, exchange_plan
 
 EARLY_FRACTION = 0.2
@@ -54,8 +55,9 @@ class Start:
 
 def ended_run_error(control: Control) -> UserError:
     """For a peer without a checkpoint that comes after the end of the run."""
-    num_rounds = 0 if control.approved is None else control.approved.round
-    return UserError(f"this run ended after {num_rounds} rounds; join another run, or ask its organiser for the model")
+    return UserError(
+        f"this run ended after {control.reached_round} rounds; join another run, or ask its organiser for the model"
+    )
 
 
 class Joining:
@@ -82,11 +84,13 @@ class Joining:
             UserError: the checkpoints cannot be read or belong to another run, or the run has ended without this peer.
             TransportError: the other peers have trained, but no usable snapshot is available.
         """
-        self._run.replace_ledger(LedgerState())
+        self._run.load_weights(LedgerState())
         saved = await self._checkpoints.load()
         if saved is not None:
             self._state.count_earlier(saved.meta)  # even if it then starts from other peers' weights
-            if saved.meta["num_rollbacks"] < self._state.num_rollbacks:
+            if is_undone(history_in(saved), by=self._state):
+                text = "This peer's checkpoint is not used, because it is from before a rollback"
+                self._events.info("not_chosen", text, round=saved.meta["round"], reason="it is from before a rollback")
                 saved = None
         start = await self._load_weights(saved)
         return start if saved is None else replace(start, data=saved.meta.get("data"))
@@ -97,7 +101,7 @@ class Joining:
             swarm_round = self._offers.swarm_round
         if swarm_round is None and saved is None and self._run.facts.has_ended:
             raise ended_run_error(self._run.facts.control)
-        others_round = swarm_round or self._approved_round
+        others_round = swarm_round or self._run.facts.control.reached_round
         is_recent = saved is not None and others_round - saved.meta["round"] <= max_lag(self._run)
         start = Start()
         if saved is not None:
@@ -119,21 +123,16 @@ class Joining:
             missed_s = self._run.facts.times.between_s(own_round, others_round)
             self._state.replica.fall_behind(missed_s, planned_period_s=self._plan.planned_period_s)
 
-    @property
-    def _approved_round(self) -> int:
-        approved = self._run.facts.control.approved
-        return 0 if approved is None else approved.round
-
     async def _resume(self, saved: LoadedCheckpoint, *, is_recent: bool) -> Start:
         """Continue from the checkpoint, unless a snapshot wins against it."""
         state, run = self._state, self._run
         await self._checkpoints.restore(state, saved)
-        run.replace_ledger(run.facts.trained.state)
-        own = run.own_version(state.round)
+        run.load_weights(ledger_in(saved), end_in(saved))
+        own = run.facts.own_candidate(state.round)
         if is_recent:  # the peer starts soon, with these weights or with better ones
             self._report_resumed()
         with contextlib.suppress(TransportError, UserError, TimeoutError):  # UserError: too little memory or disk space
-            if not (own.is_final and run.has_final_model) and await self._replace(own, is_recent=is_recent):
+            if not (own.is_finished and run.has_finished_model) and await self._replace(own, is_recent=is_recent):
                 return Start()
         if not is_recent:
             self._report_resumed()
@@ -150,7 +149,7 @@ class Joining:
             tokens=state.tokens,
         )
 
-    async def _replace(self, own: ModelVersion, *, is_recent: bool) -> bool:
+    async def _replace(self, own: Candidate, *, is_recent: bool) -> bool:
         """Adopt a snapshot that wins against the checkpoint; returns whether there was one."""
         offers = self._offers
         is_old = not is_recent and offers.is_reached(self._run.facts.trained.state)
@@ -190,13 +189,13 @@ class Joining:
             await changes.until(lambda: self._run.facts.control.number >= number, timeout_s=SPREAD_S)
         return is_awaited
 
-    async def _wait_for_snapshot(self, *, against: ModelVersion | None = None) -> bool:
+    async def _wait_for_snapshot(self, *, against: Candidate | None = None) -> bool:
         """Adopt a snapshot. Returns False without one if the run has only just begun, because the weights of the other peers
         are then still close to the initial ones. The same holds for the run's first trusted peer, because only public peers
         could offer it a snapshot.
 
         Args:
-            against: the version of this peer's checkpoint. The wait ends if it wins, or if no trusted peer trains any more.
+            against: this peer's checkpoint. The wait ends if it wins, or if no trusted peer trains any more.
         """
         snapshots, offers, sync = self._snapshots, self._offers, self._run.manifest.sync
         patience_s = max(MIN_JOINING_S, sync.snapshot_interval_s + self._run.facts.times.newest_s)

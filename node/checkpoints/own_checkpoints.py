@@ -23,8 +23,9 @@ from node.runtime.compute import Compute
 from protocol.deadlines import DAY_S, MAX_LOST_TRAINING_S
 from protocol.errors import CheckpointError, OutOfMemoryError, UserError
 from protocol.helpers.time_account import spending
-from protocol.run.ledger import Ledger
-from protocol.run.records import LedgerState
+from protocol.run.records import EndNote, LedgerState
+from protocol.run.rollbacks import RunHistory
+from protocol.run.run_facts import RunFacts
 from protocol.scale_model import scale
 
 SAVING_FRACTION = 0.03
@@ -40,12 +41,14 @@ class Checkpoints:
 
     Args:
         folder: where they are stored.
-        ledger: that of the weights. It is saved and restored together with them.
+        facts: their ledger and their note on the end are saved together with the weights.
         num_parts: the number of stages, or 1. One machine may hold all stages, so they share the budgets.
     """
 
-    def __init__(self, folder: Path, *, ledger: Ledger, compute: Compute, events: EventLog, num_parts: int = 1) -> None:
-        self._ledger = ledger
+    def __init__(
+        self, folder: Path, *, facts: RunFacts, compute: Compute, events: EventLog, num_parts: int = 1
+    ) -> None:
+        self._facts = facts
         self._num_parts = num_parts
         self._folder, self._compute, self._events = folder, compute, events
         self._generation = 0
@@ -85,7 +88,6 @@ class Checkpoints:
             raise UserError(
                 f"the checkpoint in {self._folder} does not fit this run ({error}); rename that folder to start afresh"
             ) from None
-        self._ledger.replace(ledger_in(saved))
         self._num_saved_changes = state.num_changes
 
     def is_overdue(self) -> bool:
@@ -119,13 +121,13 @@ class Checkpoints:
         """Write one checkpoint, and set the time of the next. Returns False if writing failed."""
         loop = asyncio.get_running_loop()
         generation = self._generation = self._generation + 1
-        ledger = self._ledger.state
+        ledger = self._facts.trained.state
+        notes = notes_to_save(self._facts)
 
         def write() -> tuple[float, int]:
             with spending("checkpoints") as block:
                 tensors, meta = state.checkpoint() if is_full else state.weights_only_checkpoint()
-                meta = meta | {"ledger": ledger.model_dump_json()}
-                save_checkpoint(self._folder, tensors, meta, generation=generation)
+                save_checkpoint(self._folder, tensors, meta | notes, generation=generation)
             self._num_saved_changes = state.num_changes
             self.saved_ledger = ledger
             return block.seconds, sum(tensor.nbytes for tensor in tensors.values())
@@ -155,6 +157,21 @@ class Checkpoints:
         self._events.warn("checkpoint_failed", text, until=["checkpoint_saved"], reason=reason)
 
 
+def notes_to_save(facts: RunFacts) -> dict[str, str]:
+    """What `ledger_in` and `end_in` read from a checkpoint of this node's weights."""
+    return {"ledger": facts.trained.state.model_dump_json(), "end": facts.end_note.model_dump_json()}
+
+
 def ledger_in(saved: LoadedCheckpoint) -> LedgerState:
     """The training that the weights of a checkpoint contain."""
     return LedgerState.model_validate_json(saved.meta["ledger"])
+
+
+def end_in(saved: LoadedCheckpoint) -> EndNote:
+    """What the peer knew about the end of the run and these weights."""
+    return EndNote.model_validate_json(saved.meta["end"])
+
+
+def history_in(saved: LoadedCheckpoint) -> RunHistory:
+    """The history to which the weights of a checkpoint belong."""
+    return RunHistory(saved.meta["num_rollbacks"])

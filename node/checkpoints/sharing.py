@@ -18,7 +18,7 @@ from node.swarm.progress import Progress
 from protocol.identity import PeerId, RunId
 from protocol.run.invitations import is_organisers_peer
 from protocol.run.loss_scale import loss_margin
-from protocol.run.records import SnapshotRef, TrainerRecord
+from protocol.run.records import TrainerRecord
 from protocol.run.sizes import may_quantize_snapshots
 
 NUM_KEEPERS = 4
@@ -48,16 +48,15 @@ class Sharing:
         self._offers = snapshots.offers
         self._peer = self._run.peer
 
-    async def after_rounds(self, rounds: range) -> SnapshotRef | None:
-        """Publish and return a snapshot if one is due after one of these rounds, and this peer is chosen."""
+    async def after_rounds(self, rounds: range) -> None:
+        """Publish a snapshot if one is due after one of these rounds, and this peer is chosen."""
         # Snapshots of later rounds remain if this peer has gone back to the swarm's round.
         self._snapshots.withdraw(lambda ref: ref.round > rounds.stop)
         if self._run.is_over(rounds.stop):  # the final model follows, so skipped rounds need no snapshot
             rounds = rounds[-1:]
         round = next(filter(self._is_due, reversed(rounds)), None)
         if round is not None and self._order(round)[0] == self._peer:
-            return await self._snapshots.publish(round, may_quantize=may_quantize_snapshots(self._run.manifest))
-        return None
+            await self._snapshots.publish(round, may_quantize=may_quantize_snapshots(self._run.manifest))
 
     async def keep_copies(self) -> None:
         """Download and check the newest snapshot of another peer, if this peer is chosen to store a copy."""
@@ -73,9 +72,7 @@ class Sharing:
             keepers = self._order(ref.round)[: None if self._run.manifest.has_local_data else NUM_KEEPERS]
             is_approved = ref == self._offers.approved
             is_new = (
-                newest_held < ref.round
-                and not self._run.facts.version_of(ref).is_final
-                and ref.root not in snapshots.refused
+                newest_held < ref.round and not self._run.facts.is_finished(ref) and ref.root not in snapshots.refused
             )
             if not is_new or self._peer not in keepers or not (is_approved or self._is_due(ref.round)):
                 continue
@@ -90,8 +87,8 @@ class Sharing:
                 return
 
     def _has_last_weights(self) -> bool:
-        """Whether this peer has final weights or a result. Other nodes then need no older snapshot from it."""
-        return self._run.facts.trained.is_final or self._announcement.result is not None
+        """Whether this peer has finished weights or a result. Other nodes then need no older snapshot from it."""
+        return self._run.facts.has_finished_weights or self._announcement.result is not None
 
     def _is_early(self, round: int) -> bool:
         """Only the bootstrap node needs such a snapshot, since new peers can still start from the initial weights. Sending

@@ -6,7 +6,6 @@ records of the peers that hold it. These files use this class:
     sharing.py                 publishes one every few rounds, and stores copies of other peers' snapshots
     joining.py                 gives a new peer the current weights
     catching_up.py             repairs a peer that has diverged or slept
-    best_snapshot.py           keeps the best one while the bootstrap node is unreachable
     node/peer/hand_over.py     publishes the newest weights of a peer that stops or pauses
     node/peer/ending.py        gives all peers the same weights at the end of a run
 
@@ -35,9 +34,9 @@ from protocol.blobs.donors import BlobSources, Donors
 from protocol.blobs.transfer import BlobUnavailableError
 from protocol.errors import CheckpointError, LlmNodeError, UserError
 from protocol.helpers.time_account import spending
+from protocol.run.choice import OWN_DATA_POLICY, Candidate, LossPolicy, WeightsStatus, choose
 from protocol.run.local_losses import works_on_local_data
-from protocol.run.loss_scale import guessing_loss
-from protocol.run.model_version import ModelVersion, damage_margin, wins
+from protocol.run.loss_scale import damage_margin, guessing_loss
 from protocol.run.records import FullModelRecord, SnapshotRef, of_role
 from protocol.run.sizes import exchange_plan, max_snapshot_bytes
 
@@ -63,6 +62,8 @@ class Downloaded:
     ref: SnapshotRef
     weights: Mapping[str, Tensor]
     loss: float | None
+    reason: str = ""
+    """Why this peer's own weights have lost against it; empty if there were none to compare."""
 
 
 class Snapshots:
@@ -96,7 +97,8 @@ class Snapshots:
             may_quantize: whether to add a quantized copy, if that is exact enough.
         """
         self._is_writing = True
-        ledger = self.offers.run.facts.trained.state
+        facts = self.offers.run.facts
+        notes = {"ledger": facts.trained.state, "end": facts.end_note}
         try:
             ref, local_loss = await self.learner.compute.run(self._write, round, may_quantize=may_quantize)
         except UserError as error:
@@ -106,7 +108,7 @@ class Snapshots:
         finally:
             self._is_writing = False
         self._announce_loss(ref, local_loss)
-        self.hold(ref.model_copy(update={"ledger": ledger}))
+        self.hold(ref.model_copy(update=notes))
         text = f"Published the weights of round {round} for new peers"
         self._node.events.detail("snapshot_published", text, round=round, root=ref.root[:12])
         return self.held[-1]
@@ -181,8 +183,10 @@ class Snapshots:
     async def _check(self, ref: SnapshotRef, data: memoryview, *, is_exact: bool, max_loss: float) -> Downloaded:
         """Raises _UnusableError if the weights are not valid, or too bad."""
         shapes = self.state.flat.shapes
+        # A peer with 16-bit weights may have no room for a copy in fp32, and needs none.
+        decode = functools.partial(decode_weights, upcasts=self.state.flat.theta.itemsize == 4)
         try:
-            weights = await self.learner.compute.run(decode_weights if is_exact else QuantizedWeights, data, shapes)
+            weights = await self.learner.compute.run(decode if is_exact else QuantizedWeights, data, shapes)
         except CheckpointError as error:
             raise _UnusableError(str(error)) from None
         if (manifest := self.offers.run.manifest).has_local_data:
@@ -203,65 +207,85 @@ class Snapshots:
 
     async def _check_distance(self, ref: SnapshotRef, weights: Mapping[str, Tensor]) -> None:
         distance = await self.learner.compute.run(self.state.distance, weights)
-        is_final = (
-            self.offers.run.facts.has_ended and ref == self.offers.approved
-        )  # it may be a much earlier checkpoint
+        # The final model may be a much earlier checkpoint.
+        is_final = self.offers.run.facts.has_ended and ref == self.offers.approved
         may_be_far = is_final or self.state.replica.has_diverged or self.offers.run.is_far_behind(ref.ledger)
         can_compare = self.state.is_shared and not may_be_far
         if can_compare and not distance <= MAX_DISTANCE:
             raise _UnusableError("they are too far from the weights of this peer")
 
     async def download_best(
-        self, *, against: ModelVersion | None = None, on_failure: OnFailure | None = None
+        self, *, against: Candidate | None = None, on_failure: OnFailure | None = None
     ) -> Downloaded | None:
-        """Download the snapshot with the most training that may be adopted and passes the check; None if there is none.
+        """Download the winner among the snapshots that may be adopted and pass the check; None if there is none.
 
         The directory is read again before each attempt, because the peers may have replaced their snapshots during a
         long download.
 
         Args:
-            against: the version of this peer's weights, without a loss. Only a snapshot that wins against it is returned.
+            against: this peer's weights, without a loss. Only a snapshot that wins against it is returned.
         """
         run, tried = self.offers.run, self.refused | self.beaten
         while True:
             await self.offers.run.directory.refresh()
-            untried = [ref for ref in self.offers.snapshots if ref.root not in tried]
-            if not untried or (against is not None and not wins(run.facts.version_of(untried[0]), against)):
+            untried = {run.facts.candidate(ref): ref for ref in self.offers.snapshots if ref.root not in tried}
+            if (
+                not untried
+                or (winner := choose([*untried, *filter(None, [against])], run.facts.policy()).winner) == against
+            ):
                 return None
+            ref = untried[winner]
             self.delete_replaced()
-            tried.add(untried[0].root)
-            holders = functools.partial(self.offers.holders, untried[0])
+            tried.add(ref.root)
+            holders = functools.partial(self.offers.holders, ref)
             found = await self.download(
-                untried[0],
+                ref,
                 # A peer that hands over leaves as soon as another node has the weights. That node sends the rest.
-                BlobSources(holders, is_patient=untried[0] in handed_over_snapshots(run.directory)),
+                BlobSources(holders, is_patient=ref in handed_over_snapshots(run.directory)),
                 max_loss=lambda: self.offers.reported_loss + ADOPTION_MARGIN,
                 may_quantize=bool(self.offers.run.replicas),
                 on_failure=on_failure,
             )
-            if found is None:
-                continue
-            if against is None or await self._wins(found, against):
+            if found is not None and against is not None:
+                found = await self._measure_and_compare(found, against)
+            if found is not None:
                 return found
-            self.beaten.add(found.ref.root)
 
-    async def _wins(self, found: Downloaded, own: ModelVersion) -> bool:
-        """A peer's own weights usually fit its local data better than the swarm's do. So that loss decides only if
-        they may have diverged, when their ledger means nothing."""
-        new = self.offers.run.facts.version_of(found.ref)
-        if own.num_units < 0 and (own_loss := await self.learner.measure_local_loss()) is not None:
+    async def _measure_and_compare(self, found: Downloaded, own: Candidate) -> Downloaded | None:
+        """A peer's own weights usually fit its own data better than the swarm's do. So that data decides only if
+        they have diverged, when their ledger means nothing."""
+        policy = self.offers.run.facts.policy()
+        loss = found.loss
+        has_diverged = own.status is WeightsStatus.DIVERGED
+        if has_diverged and (own_loss := await self.learner.measure_local_loss()) is not None:
             loss = await self.learner.measure_local_loss(found.weights)
-            return wins(replace(new, loss=loss, public_limit=None), own.with_loss(own_loss))
-        own_loss = None if self._is_intact(found.ref) else await self.learner.compute.run(self.state.result_loss)
-        return wins(new.with_loss(found.loss), own.with_loss(own_loss))
+            policy = OWN_DATA_POLICY
+        else:
+            own_loss = await self.learner.compute.run(self.state.result_loss)
+            policy = OWN_DATA_POLICY if has_diverged and policy.has_scripts else policy
+        return self.compare(found, self.candidate(found.ref, loss), own=replace(own, loss=own_loss), policy=policy)
+
+    def candidate(self, ref: SnapshotRef, loss: float | None) -> Candidate:
+        """A snapshot, with what this peer knows about its losses."""
+        return replace(self.offers.run.facts.candidate(ref, loss=loss), is_intact=self._is_intact(ref))
+
+    def compare(self, found: Downloaded, new: Candidate, *, own: Candidate, policy: LossPolicy) -> Downloaded | None:
+        """The download with its `reason`, if it wins against this peer's weights. Otherwise the owner is told why not."""
+        reasons = choose([new, own], policy).reasons
+        if new not in reasons:
+            return replace(found, reason=reasons.get(own, ""))
+        self.beaten.add(new.root)
+        text = (
+            f"This peer keeps its own weights. It has not taken the model of round {new.round}, because {reasons[new]}"
+        )
+        self._node.events.info("not_chosen", text, round=new.round, reason=reasons[new])
+        return None
 
     async def adopt(self, found: Downloaded, *, round: int) -> None:
         """Continue from a downloaded snapshot in `round`, and offer it to other peers."""
         await self.learner.compute.run(self.state.adopt, found.weights, round)
         self.state.is_shared = True
-        if self.learner.has_own_heldout_data:  # this script's loss cannot judge what other scripts have trained
-            self.state.best_snapshot = None
-        self.offers.run.replace_ledger(found.ref.ledger)
+        self.offers.run.load_snapshot(found.ref)
         missed_s = self.offers.run.facts.times.between_s(found.ref.round, round)
         self.state.replica.fall_behind(
             missed_s, planned_period_s=exchange_plan(self.offers.run.manifest).planned_period_s
@@ -270,7 +294,11 @@ class Snapshots:
         text = f"Downloaded the weights of round {found.ref.round} from {peers_text(num_donors)}"
         if found.loss is not None:
             text += f"; {self.offers.run.manifest.evaluation_set} loss {loss_text(found.loss)}"
-        self._node.events.info("snapshot_adopted", text, round=found.ref.round, loss=found.loss, donors=num_donors)
+        if found.reason:
+            text += f". This peer's own model was replaced, because {found.reason}"
+        self._node.events.info(
+            "snapshot_adopted", text, round=found.ref.round, loss=found.loss, donors=num_donors, reason=found.reason
+        )
         self.withdraw(lambda held: held.round == found.ref.round)
         self.hold(found.ref)
 

@@ -22,6 +22,7 @@ from model.data.batches import Windows, has_sequence, heldout_by_source
 from model.data.encoding import Encoded
 from model.data.local_data import read_local_data, split_local_data
 from model.data.packing import check_packing_cost, has_conversations
+from model.data.questions import MAX_QUESTIONS_BYTES
 from model.data.reading.options import DEFAULT_READING, ReadOptions
 from model.data.sequence_length import length_limit
 from model.data.shards import ShardIndex, Tokens, decode_tokens, index_bytes
@@ -340,6 +341,8 @@ async def open_source(
     tokenizer_json = await read(manifest.tokenizer_blob, MAX_TOKENIZER_BYTES)
     if (pretrained := manifest.initial_state.pretrained) is not None:  # so that this peer can export the model
         await read(BlobId(pretrained.blob), MAX_PRETRAINED_FILES_BYTES)
+    if manifest.data.questions is not None:  # so that it can evaluate the model
+        await read(BlobId(manifest.data.questions), MAX_QUESTIONS_BYTES)
     heldout = _affordable_tokens(await read(BlobId(manifest.data.heldout), MAX_SHARD_BYTES), manifest)
     if len(heldout) > manifest.data.heldout_tokens:
         raise UserError("this run's held-out set is larger than its manifest says; tell its organiser")
@@ -385,10 +388,11 @@ async def _hold_out(
         text = "With --noise, no loss is measured on your data, so the run ends with its last undamaged weights"
     else:
         manifest = node.facts.manifest
-        tokens, measured, is_held_out = await asyncio.to_thread(
+        tokens, measured, is_held_out, questions = await asyncio.to_thread(
             split_local_data, documents, sequence_tokens=sequence_tokens, memorize=manifest.memorizes
         )
-        heldout = LocalHeldout("local held-out" if is_held_out else "local training-set", measured, sequence_tokens)
+        name = "local held-out" if is_held_out else "local training-set"
+        heldout = LocalHeldout(name, measured, sequence_tokens, questions)
         text = f"Held out {len(measured):,} tokens of your data to measure the loss; they stay on this machine"
         if not is_held_out:
             text = "Your data is small or must be memorized, so all of it is trained, and the loss is measured on it"

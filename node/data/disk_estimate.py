@@ -38,7 +38,7 @@ _NUM_CHECKPOINTS = 2
 _NUM_OWN_SNAPSHOTS = 3
 """Two that the peer offers, and one that it publishes. Each may have a quantized copy."""
 _NUM_OTHER_SNAPSHOTS = 2
-"""One that the peer downloads, and a stage's backup or the best snapshot."""
+"""One that the peer downloads, and a stage's backup."""
 _OTHER_FILES_BYTES = 2 * MAX_LOG_BYTES + MAX_STATUS_FILE_BYTES + (16 << 20)
 """The event log and the previous one, the history of the status page, and small files."""
 

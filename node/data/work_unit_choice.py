@@ -29,6 +29,7 @@ from protocol.run.records import (
     reads_data,
     tail_of,
 )
+from protocol.run.rollbacks import same_history
 from protocol.run.round_times import RoundTimes
 from protocol.run.work_units import BLOCK_UNITS, WorkUnits
 
@@ -132,9 +133,7 @@ class WorkUnitChoice:
         return facts.trained.has_room_for(number) or (facts.ledger.has_room_for(number) and self.run.follows_crowd)
 
     def _mark(self, number: int) -> WorkUnit:
-        self.run.facts.trained.make_room_for(number)
-        self.run.facts.trained.mark(number)
-        self.run.facts.ledger.mark(number)
+        self.run.facts.begin_unit(number)
         return self._order.unit(number)
 
     def upcoming(self, num_units: int) -> list[WorkUnit]:
@@ -154,7 +153,7 @@ class WorkUnitChoice:
     def _census(self) -> CensusRecord | None:
         """The newest census, if its leases hold for this peer."""
         census, facts = self.run.directory.census, self.run.facts
-        is_current = census is not None and census.num_rollbacks == facts.control.num_rollbacks
+        is_current = census is not None and same_history(census, facts.control)
         return census if is_current and not facts.cut_off.is_active else None
 
     def _upcoming_numbers(self, *, with_others: bool = False) -> Iterator[int]:
@@ -192,7 +191,7 @@ class WorkUnitChoice:
 
     def propose_end(self) -> None:
         """Call this when there is nothing left to train on. The run then ends with this round, or with one of the next."""
-        if self.public is not None or self.run.facts.ledger.last_round:
+        if self.public is not None or self.run.facts.data_end_round:
             return
         run = self.run
         run.facts.propose_end(

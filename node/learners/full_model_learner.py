@@ -30,8 +30,7 @@ from node.runtime.compute import Compute
 from node.swarm.run_state import RunState
 from protocol.errors import UserError, is_out_of_memory
 from protocol.helpers.time_account import spending
-from protocol.run.loss_scale import guessing_loss
-from protocol.run.model_version import damage_margin
+from protocol.run.loss_scale import damage_margin, guessing_loss
 from protocol.run.sizes import exchange_plan
 from protocol.run.step_rule import StepConditions
 
@@ -92,6 +91,22 @@ class FullModelLearner(Learner):
         report_training(events, self.manifest.inner, recipe=self.recipe, devices=devices, round=self.state.round)
 
     async def step(self, lr_scale: float) -> tuple[StepStats, float]:
+        while (sequences := await self._next_batch()) is None:
+            pass
+        loop = asyncio.get_running_loop()
+        started_s = loop.time()
+        try:
+            stats, seconds = await self.compute.timed_in_parts(
+                functools.partial(self.train, sequences, lr_scale=lr_scale)
+            )
+        finally:  # a cancelled step may have changed the weights too
+            self.privacy.training_s += loop.time() - started_s
+        if self.prover is not None:
+            await self.prover.after_step(*self._source.public_position, self._source.public_leases)
+        return stats, seconds
+
+    async def _next_batch(self) -> Tensor | None:
+        """Wait until the next step is due. None if a site may not train this batch; the next call then waits."""
         run_tokens = math.inf
         if self._site is not None:
             await self._site.rest()
@@ -107,19 +122,7 @@ class FullModelLearner(Learner):
         )
         settings = self.trainer.settings(self.conditions)
         sequences = await self._next_sequences(settings.batch_sequences)
-        if self._site is not None:
-            self._site.begin_step(settings.batch_tokens)
-        loop = asyncio.get_running_loop()
-        started_s = loop.time()
-        try:
-            stats, seconds = await self.compute.timed_in_parts(
-                functools.partial(self.train, sequences, lr_scale=lr_scale)
-            )
-        finally:  # a cancelled step may have changed the weights too
-            self.privacy.training_s += loop.time() - started_s
-        if self.prover is not None:
-            await self.prover.after_step(*self._source.public_position, self._source.public_leases)
-        return stats, seconds
+        return sequences if self._site is None or self._site.begin_step(settings.batch_tokens) else None
 
     def train(
         self, sequences: Tensor, must_pause: Callable[[], bool] = lambda: False, *, lr_scale: float = 1.0

@@ -7,12 +7,14 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 from node.events import EventLog
+from node.status.sites import wait_text
 from node.swarm.progress import Progress
 from node.swarm.run_state import RunState
-from node.units import duration
+from node.units import epochs_text
 from protocol.deadlines import HEARTBEAT_S, OVERDUE_S, URGENT_POLL_S
-from protocol.run.records import MAX_LOSS, KnownSite, LedgerState, SiteNote, tail_of
-from protocol.run.sites import MIN_AVERAGES, NOTABLE_SLOWDOWN, Sites, SpeedLimit
+from protocol.run.records import MAX_LOSS, KnownSite, LedgerState, SiteNote
+from protocol.run.rollbacks import RollbackWatch, RunHistory
+from protocol.run.sites import MIN_AVERAGES, NOTABLE_SLOWDOWN, Sites, SpeedLimit, default_max_epochs
 
 SPEED_WINDOW_S = 30.0
 SPEED_WINDOW_STEPS = 8
@@ -20,11 +22,12 @@ SPEED_WINDOW_STEPS = 8
 
 
 class SiteData(NamedTuple):
-    """See `SiteNote`. With `has_noise`, only the size is published."""
+    """See `SiteNote`. With `has_noise`, only the size is published. `max_epochs` is the owner's limit; 0 for the default."""
 
     num_tokens: int
     skipped_fraction: float
     has_noise: bool
+    max_epochs: float = 0.0
 
 
 class OwnSite:
@@ -32,6 +35,7 @@ class OwnSite:
 
     Args:
         known_sites: returns the last notes of all sites.
+        is_organisers_own: whether this peer has the organiser's home.
     """
 
     def __init__(
@@ -42,7 +46,9 @@ class OwnSite:
         known_sites: Callable[[], list[KnownSite]],
         progress: Progress,
         events: EventLog,
+        is_organisers_own: bool = False,
     ) -> None:
+        self._is_organisers_own = is_organisers_own
         self._run = run
         self._data = data
         self._known_sites = known_sites
@@ -51,7 +57,11 @@ class OwnSite:
         self.size_ratio = 1.0
         """See `Sites.size_ratio`."""
         self._trained_tokens = 0
-        self._num_rollbacks = 0
+        self._used_tokens = 0
+        """Unlike `_trained_tokens`, this includes cancelled steps and those that a rollback has undone."""
+        self._max_epochs = data.max_epochs or default_max_epochs(run.facts, data_tokens=data.num_tokens)
+        self._is_spent = False
+        self._rollbacks = RollbackWatch(RunHistory())
         self._first_loss: float | None = None
         self._active_round: int | None = None
         """None until the checkpoint is loaded."""
@@ -63,6 +73,12 @@ class OwnSite:
         self._slowed_since_s = 0.0
         self._explained: set[str] = set()
         self._awaited: KnownSite | None = None
+        events.info(
+            "epoch_limit",
+            f"The limit on the epochs of this site's data is {epochs_text(self._max_epochs)} for this run, whatever "
+            "other peers do; --max-epochs changes it",
+            max_epochs=self._max_epochs,
+        )
 
     def note(self) -> SiteNote | None:
         """The site's note for this peer's record."""
@@ -77,10 +93,12 @@ class OwnSite:
             trained_tokens=self._trained_tokens,
             tokens_per_s=0.0 if self._data.has_noise and self.has_all_epochs else self._speed.tokens_per_s,
             round=self._active_round or 0,
-            num_rollbacks=self._num_rollbacks,
+            is_spent=self._is_spent,
+            num_rollbacks=self._rollbacks.history.num_rollbacks,
             skipped_fraction=0.0 if self._data.has_noise else round(self._data.skipped_fraction, 2),
             first_loss=self._first_loss,
             loss=self._reportable(progress.heldout_loss),
+            loss_round=(progress.heldout_round or 0) if progress.local_set else 0,
         )
         return KnownSite(
             peer=self._run.peer, invitation=self._run.member.invitation, name="", note=note, presence="training"
@@ -112,22 +130,30 @@ class OwnSite:
         """A training phase, whose weights are loaded."""
         facts = self._run.facts
         self._active_round = round
-        if self._num_rollbacks != facts.control.num_rollbacks and self._run.manifest.sync.total_epochs:
+        if self._rollbacks.notices_rollback(facts.control) and self._run.manifest.sync.total_epochs:
             self._trained_tokens = min(self._trained_tokens, int(facts.trained.epochs * self._data.num_tokens))
-        self._num_rollbacks = facts.control.num_rollbacks
         try:
             yield
         finally:
             self._speed.rest()
 
     def state_dict(self) -> dict[str, Any]:
-        return {"tokens": self._trained_tokens, "num_rollbacks": self._num_rollbacks, "first_loss": self._first_loss}
+        return {
+            "tokens": self._trained_tokens,
+            "used_tokens": self._used_tokens,
+            "reached_limit": self._max_epochs if self._is_spent else 0.0,
+            "num_rollbacks": self._rollbacks.history.num_rollbacks,
+            "first_loss": self._first_loss,
+        }
 
     def continue_from(self, saved: Mapping[str, Any]) -> None:
         """Load the `state_dict` of an earlier session."""
         if self._active_round is None:
             self._trained_tokens = saved["tokens"]
-            self._num_rollbacks = saved["num_rollbacks"]
+            self._used_tokens = saved["used_tokens"]
+            if saved["reached_limit"] >= self._max_epochs:
+                self._stop_at_limit()
+            self._rollbacks = RollbackWatch(RunHistory(saved["num_rollbacks"]))
             self._first_loss = saved["first_loss"]
 
     # ---- steps
@@ -149,11 +175,17 @@ class OwnSite:
                 return
             await self._run.facts.changes.wait(self._owed_tokens / limit if limit else None)
 
-    def begin_step(self, tokens: int) -> None:
+    def begin_step(self, tokens: int) -> bool:
+        """Returns False if this step would exceed the owner's limit. The site is then spent, and `rest` waits for the end."""
+        if self._used_tokens + tokens > self._max_epochs * self._data.num_tokens:
+            self._stop_at_limit()
+            return False
+        self._used_tokens += tokens
         self._owed_tokens += tokens
         has_interval = self._limit.cause is not None and self._limit.tokens_per_s
         self._progress.step_interval_s = tokens / self._limit.tokens_per_s if has_interval else 0.0
         self._speed.begin_step(tokens)
+        return True
 
     def count_step(self, tokens: int) -> None:
         self._trained_tokens += tokens
@@ -166,9 +198,7 @@ class OwnSite:
         sites = self._sites()
         if facts.manifest.sync.total_epochs:
             done = self._run.sites_done_fraction = min(sites.done_epochs / sites.run_epochs, 1.0)
-            reached = LedgerState(start=int(done * facts.ledger.units.total))
-            facts.trained.merge(reached)
-            facts.ledger.merge(reached)
+            facts.add_training(LedgerState(start=int(done * facts.ledger.units.total)))
         self.size_ratio = sites.size_ratio(self._data.num_tokens)
         limit = self._limit = sites.speed_limit(self._as_known(), has_noise=self._data.has_noise)
         self._progress.max_tokens_per_s = limit.tokens_per_s
@@ -183,6 +213,8 @@ class OwnSite:
         is_slowed = self._progress.step_s and NOTABLE_SLOWDOWN * limit.tokens_per_s < self._speed.tokens_per_s
         if awaited is not None:
             self._progress.why_slowed = f"waiting for {awaited.name}"
+        elif self._is_spent:
+            self._progress.why_slowed = "limit of epochs reached"
         elif not is_slowed:
             self._progress.why_slowed = ""
         elif limit.cause is not None:
@@ -194,6 +226,15 @@ class OwnSite:
             self._report_slowdown(
                 "leaving time for averaging",
                 f"the sites must average about {MIN_AVERAGES} times to learn each other's data",
+            )
+
+    def _stop_at_limit(self) -> None:
+        if not self._is_spent:
+            self._is_spent = True
+            self._events.warn(
+                "epoch_limit_reached",
+                f"This site has reached its limit on epochs ({epochs_text(self._max_epochs)}), so it only averages until the "
+                "run ends. To train more, start it again with a higher --max-epochs",
             )
 
     def _report_slowdown(self, label: str, reason: str) -> None:
@@ -213,13 +254,8 @@ class OwnSite:
             is_counted = any(site.peer == last.peer for site in sites.counted)
             self._events.info("site_wait_over", f"Training goes on {'with' if is_counted else 'without'} {last.name}")
         elif awaited is not None and (last is None or (last.peer, last.presence) != (awaited.peer, awaited.presence)):
-            self._events.info(
-                "waiting_for_site",
-                f"Waiting up to {duration(sites.patience_left_s(awaited))} for {awaited.name}, which is "
-                f"{'offline' if awaited.presence == 'offline' else 'not training'}, because the model would forget "
-                f"that site's data. The organiser can exclude it with `llm-node revoke {tail_of(awaited.peer)}`",
-                site=awaited.name,
-            )
+            text = wait_text(awaited, sites, now_s=self._run.unix_time(), is_pasteable=self._is_organisers_own)
+            self._events.info("waiting_for_site", text, site=awaited.name)
 
 
 class _BusySpeed:

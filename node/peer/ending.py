@@ -3,12 +3,11 @@
 import asyncio
 import functools
 import math
-from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Collection
+from dataclasses import dataclass, replace
 from typing import assert_never
 
 from averaging.partner_pool import ExchangeLimits
-from node.checkpoints.best_snapshot import make_final_if_better, may_choose_by_loss, restore_best
 from node.checkpoints.snapshots import Downloaded, Snapshots
 from node.events import EventLog
 from node.peer.ending_facts import EndingFacts
@@ -20,13 +19,15 @@ from node.rounds.partners import report_exchange
 from node.swarm.session import Session
 from node.units import duration, loss_text, peers_text
 from protocol.blobs.transfer import BlobUnavailableError
-from protocol.deadlines import PATIENCE_S, RETRY_S, URGENT_BEAT_S
+from protocol.deadlines import MAX_SILENCE_S, PATIENCE_S, RETRY_S, URGENT_BEAT_S
 from protocol.discovery.buckets import bucket_to_visit
 from protocol.errors import LlmNodeError
 from protocol.helpers.time_account import spending
-from protocol.run.invitations import is_organisers_peer, machine_of
-from protocol.run.records import EndingActivity, SnapshotRef
+from protocol.run.choice import Candidate, WeightsStatus, choose
+from protocol.run.invitations import is_organisers_peer, machine_of, member_of
+from protocol.run.records import EndingActivity, SnapshotRef, TrainerRecord
 from protocol.run.sizes import deadlines_of, exchange_plan, max_snapshot_bytes
+from protocol.wire.slots import Member
 
 REMINDER_INTERVAL_S = 600.0
 MAX_TRAINERS_FOR_EXTRA_BEATS = 11
@@ -37,7 +38,7 @@ MAX_TRAINERS_FOR_EXTRA_BEATS = 11
 class RunOutcome:
     """How the run has ended for one peer."""
 
-    has_final_model: bool = False
+    is_finished: bool = False
     is_approved: bool = False
     """Whether the bootstrap node has approved this peer's model as the final one."""
     is_common: bool = False
@@ -77,14 +78,13 @@ class Ending:
         self._after_adoption = after_adoption
         self._num_full_averages = 0
         self._evaluation_s = 0.0
-        self._regained_loss = 0.0
-        """What going back to the best snapshot has gained. That is no reason to refuse the approved model."""
         self._reported_at_s = math.inf
         self._compared: set[tuple[str, bool]] = set()
         """The id of each result that this peer has tried, and whether the run had ended by then."""
         self._was_over = self._run.is_over(self._training.round)
-        self._was_final = self._run.facts.trained.is_final
+        self._was_finished = self._run.facts.has_finished_weights
         self._has_won = False
+        snapshots.beaten.clear()  # they have lost against weights that were still in training
         deadlines = deadlines_of(session.manifest)
         self._progress = EndingProgress(
             session.node.store,
@@ -131,20 +131,18 @@ class Ending:
             now_s=asyncio.get_running_loop().time(),
             progress_at_s=self._progress.at_s,
             manifest=run.manifest,
-            versions=run.facts.versions,
             round=self._round,
             is_over=run.is_over(self._training.round),
             was_over=self._was_over,
-            has_final_model=run.has_final_model,
+            has_finished_model=run.has_finished_model,
             has_ended=run.facts.has_ended,
             approved=offers.approved,
             control_number=run.facts.control.number,
             peer=run.peer,
             member=run.member,
             is_organisers_peer=is_organisers_peer(self._session.announcement.certificate),
-            ledger=run.facts.trained.state,
+            is_finished=run.facts.has_finished_weights,
             result=self._session.announcement.result,
-            loss=self.loss,
             reported_loss=progress.reported_loss,
             num_slices=len(self._training.replica.slices),
             rounds_done=progress.rounds_done,
@@ -153,31 +151,65 @@ class Ending:
             has_trained=self._has_trained,
             has_diverged=progress.has_diverged,
             has_whole_model=snapshots.learner.has_whole_model,
-            has_own_heldout_data=snapshots.learner.has_own_heldout_data,
             has_won=self._has_won,
-            was_final=self._was_final,
+            was_finished=self._was_finished,
             bootstrap=run.bootstrap_record,
             patience_s=deadlines_of(run.manifest).evaluation_s(self._evaluation_s),
             has_buckets=any(run.directory.layout.read_levels),
             trainers=trainers,
             finishers=finishers,
             verified=frozenset(filter(run.reputations.is_verified, [run.peer, *trainers])),
+            results=self._results(finishers.values()),
             offered=frozenset(offered),
             refused=frozenset(root for root in snapshots.refused if (root, run.facts.has_ended) in self._compared),
             beaten=frozenset(snapshots.beaten),
         )
 
+    def _results(self, finishers: Collection[TrainerRecord]) -> list[SnapshotRef]:
+        """The results of trusted peers, first the one that most invitations list. Those of public peers count only if
+        no trusted node is there, not even this one."""
+        run = self._run
+        listed = [(member_of(r.peer, r.certificate), r.result) for r in finishers if r.result is not None]
+        if run.member.is_trusted or run.bootstrap_record or any(record.is_trusted for record in finishers):
+            listed = [(member, ref) for member, ref in listed if member.is_trusted]
+        else:  # Their ledgers may be false. Only weights near our own are adopted, so our own ledger describes them.
+            listed = [(member, ref.model_copy(update={"ledger": run.facts.trained.state})) for member, ref in listed]
+        if not self._was_over and (approved := self._snapshots.offers.approved):
+            candidate = run.facts.candidate(approved)
+            if choose([candidate, self._own_candidate()], run.facts.policy()).winner == candidate:
+                listed.append((run.member, approved))
+        members: dict[SnapshotRef, set[Member]] = {}
+        for member, ref in listed:
+            if run.facts.is_finished(ref) == self._was_over:
+                members.setdefault(ref, set()).add(member)
+        return sorted(members, key=lambda ref: (len(members[ref]), ref.root), reverse=True)
+
+    def _candidate(self, result: SnapshotRef, loss: float | None) -> Candidate:
+        candidate = self._snapshots.candidate(result, loss)
+        bootstrap = self._run.bootstrap_record
+        if candidate.status is WeightsStatus.OFFERED and bootstrap is not None and result.root in bootstrap.rejected:
+            return replace(candidate, status=WeightsStatus.REJECTED)
+        return candidate
+
+    def _own_candidate(self) -> Candidate:
+        if (result := self._session.announcement.result) is not None:
+            return self._candidate(result, self.loss)
+        return replace(self._run.facts.own_candidate(self._round, WeightsStatus.OFFERED), loss=self.loss)
+
     def outcome(self) -> RunOutcome:
         """What holds now."""
         facts = self.facts()
-        near = self._run.directory.neighbours
+        directory = self._run.directory
+        near = directory.neighbours
         # The records from other buckets may be minutes old, so a missing result there says nothing.
         others = [r for peer, r in facts.finishers.items() if r.result or peer in near or not facts.has_buckets]
-        num_holders = 1 + sum(facts.is_own_result(record.result) for record in others)
         is_alone = not self._training.is_shared and not others
-        has_company = facts.run_has_averaging and (num_holders > 1 or is_alone)
+        has_company = facts.run_has_averaging and (is_alone or any(facts.is_own_result(r.result) for r in others))
+        # A peer that has fallen silent without leaving may have other weights by now.
+        others = [r for r in others if r.state != "training" or directory.silence_s(r.machine) <= MAX_SILENCE_S]
+        num_holders = 1 + sum(facts.is_own_result(record.result) for record in others)
         return RunOutcome(
-            has_final_model=facts.ledger.is_final,
+            is_finished=facts.is_finished,
             is_approved=facts.is_approved,
             is_common=facts.is_approved or (not facts.has_ended and has_company),
             num_holders=num_holders,
@@ -286,17 +318,15 @@ class Ending:
     async def _finalize(self) -> None:
         self._rounds.partners.averager.close()
         await self._count_loss(await self._session.compute.run(self._training.keep_better_result))
-        if not self._run.facts.trained.is_final:
-            self._run.decide_final(self._training.round)
-        if self._run.facts.trained.is_final:
-            self._training.round = self._round
-            self._session.progress.round = self._round
-            if (loss := await restore_best(self._snapshots, node=self._session.node, last_loss=self.loss)) is not None:
-                self._regained_loss = max(0.0, (self.loss or 0.0) - loss)
-                await self._count_loss(loss)
-        elif may_choose_by_loss(self._snapshots):
-            # When this peer joined, it may have preferred its checkpoint to a final model. `_compare` needs that model.
-            self._snapshots.beaten.clear()
+        if not self._run.facts.has_finished_weights:
+            self._run.decide_finished(self._training.round)
+        if self._run.facts.has_finished_weights:
+            self._finish()
+
+    def _finish(self) -> None:
+        self._run.facts.has_finished_weights = True
+        self._training.round = self._round
+        self._session.progress.round = self._round
 
     async def _publish(self) -> None:
         snapshots = self._snapshots
@@ -319,7 +349,6 @@ class Ending:
     async def _download(self, ref: SnapshotRef, before: EndingFacts) -> Downloaded | None:
         """This stops if the run ends with other weights."""
         offers = self._snapshots.offers
-        max_loss = before.max_loss(ref, self.state.deadline_s) + self._regained_loss
         is_vouched = ref == before.approved or bool(before.vouchers(ref))
 
         def note_progress(error: LlmNodeError) -> None:
@@ -331,26 +360,37 @@ class Ending:
 
         # The holders may leave during the download, once the organiser has a copy.
         download = self._snapshots.download(
-            ref, lambda: offers.holders(ref), max_loss=lambda: max_loss, on_failure=note_progress
+            ref, lambda: offers.holders(ref), max_loss=lambda: math.inf, on_failure=note_progress
         )
         return await self._run.facts.changes.run_unless(download, is_obsolete)
+
+    def _against_own(self, found: Downloaded) -> Downloaded | None:
+        """Like `Snapshots.compare`."""
+        facts = self.facts()
+        own = self._own_candidate()
+        if facts.is_rejected(self.state.deadline_s):
+            own = replace(own, status=WeightsStatus.REJECTED)
+        policy = self._run.facts.policy(final_round=self._round if facts.was_over else 0)
+        return self._snapshots.compare(found, self._candidate(found.ref, found.loss), own=own, policy=policy)
 
     async def _adopt_unless_beaten(self, found: Downloaded, before: EndingFacts) -> None:
         session = self._session
         snapshots = self._snapshots
-        deadline_s = self.state.deadline_s
         ref = found.ref
-        is_approved = ref == before.approved
         vouchers = before.vouchers(ref)
-        if make_final_if_better(snapshots, node=session.node, final=found, loss=self.loss):
-            await self._finalize()
-        if not (is_approved or vouchers) and not await session.compute.run(self._training.is_near, found.weights):
+        is_vouched = ref == before.approved or bool(vouchers)
+        if not is_vouched and not await session.compute.run(self._training.is_near, found.weights):
             snapshots.refuse(ref, "no trusted peer vouches for them, and they are far from the weights of this peer")
-        elif self.facts().keeps_own(ref, loss=found.loss, is_approved=is_approved, deadline_s=deadline_s):
-            snapshots.beaten.add(ref.root)
+        elif (winner := self._against_own(found)) is None:
             self._has_won = True
+            if self._was_over and not before.is_finished:
+                text = "This peer's weights are not finished, but they win against finished ones, so it offers them"
+                session.events.info(
+                    "earlier_model", text, round=self._training.round, loss=self.loss, last_loss=found.loss
+                )
+                self._finish()
         else:
-            await snapshots.adopt(found, round=self._round)
+            await snapshots.adopt(winner, round=self._round)
             session.progress.round = self._round
             session.announcement.result = ref
             if any(not record.has_diverged for record in vouchers):  # the run is fine, even if this peer was not

@@ -4,10 +4,10 @@
     MIXING ─────► STOPPED_EARLY ──┘
 
 The trusted peer that reports the lowest loss publishes its weights as its *result*. If it does not, the next one does.
-The others adopt this result, unless their own weights win against it. Then they publish those. All stay until the
-bootstrap node has approved a final model, and adopt that one. It may be an earlier checkpoint.
+The others adopt this result, unless their own weights win against it (protocol/run/choice.py). Then they publish
+those. All stay until the bootstrap node has signed a final model, and adopt that one. It may be an earlier checkpoint.
 In a swarm with several buckets, a peer reads all of them before it publishes, so that the whole swarm has one result.
-The lower path is for a peer that stops training before the run is over (stopped_script.py). Its result is not final.
+The lower path is for a peer that stops training before the run is over (stopped_script.py). Its result is not finished.
 
 `advance` takes the first row of TRANSITIONS whose condition holds. ending_facts.py has its input, and ending.py
 performs its actions. Every loop has a deadline, except that MIXING lasts as long as other peers train.
@@ -21,12 +21,12 @@ from dataclasses import dataclass, replace
 from enum import Enum, auto
 
 from node.checkpoints.sharing import drawn_order
-from node.peer.ending_facts import EndingFacts, claims_final, has_averaged
+from node.peer.ending_facts import EndingFacts, has_averaged
 from protocol.deadlines import AGREEMENT_S, PATIENCE_S
 from protocol.identity import PeerId
 from protocol.run.invitations import is_organisers_peer
+from protocol.run.loss_scale import loss_tolerance
 from protocol.run.manifest import Manifest
-from protocol.run.model_version import loss_tolerance
 from protocol.run.records import TrainerRecord
 from protocol.run.sizes import deadlines_of, exchange_plan
 
@@ -40,7 +40,7 @@ class EndingStep(Enum):
 
     MIXING = auto()  # it no longer trains, but its rounds go on until it has the training of all trusted peers
     STOPPED_EARLY = auto()  # its rounds have stopped, but the run is not over
-    LAST_ROUND_DONE = auto()  # a peer that starts again with final weights, also days later, begins here too
+    LAST_ROUND_DONE = auto()  # a peer that starts again with finished weights, also days later, begins here too
     AVERAGING = auto()  # the replicas average without training, until they are close to each other
     READY = auto()  # from now on, only another peer's result can change its weights
     CHOOSING = auto()  # it tries to get a result
@@ -59,7 +59,7 @@ class EndingAction(Enum):
     END_TRAINING = auto()  # add the newest training to the weights that are averaged and published
     BEGIN_AVERAGING = auto()
     EXCHANGE = auto()  # average one slice
-    FINALIZE = auto()  # keep the weights, their EMA or the best snapshot, and mark them if they are final
+    FINALIZE = auto()  # keep the weights or their EMA, and mark them if they are finished
     HEARTBEAT = auto()
     POLL = auto()  # a heartbeat, and then a pause
     SURVEY = auto()  # read all buckets of the directory; a trusted peer also puts its record there
@@ -118,16 +118,16 @@ def _has_newest_weights(state: EndingState, facts: EndingFacts) -> bool:
     return facts.are_others_done and (facts.has_trained or bool(facts.trusted_trainers))
 
 
-def _is_final(state: EndingState, facts: EndingFacts) -> bool:
-    return facts.ledger.is_final
+def _is_finished(state: EndingState, facts: EndingFacts) -> bool:
+    return facts.is_finished
 
 
 def _should_average(state: EndingState, facts: EndingFacts) -> bool:
-    return facts.run_has_averaging and not facts.has_final_model and bool(facts.partners)
+    return facts.run_has_averaging and not facts.has_finished_model and bool(facts.partners)
 
 
 def _should_exchange(state: EndingState, facts: EndingFacts) -> bool:
-    is_useful = facts.is_over and (facts.member.is_trusted or not facts.has_final_model)
+    is_useful = facts.is_over and (facts.member.is_trusted or not facts.has_finished_model)
     has_work = bool(state.exchanges and facts.partners) and not _is_near_mean(state, facts)
     return is_useful and has_work and _has_time(state, facts)
 
@@ -154,9 +154,9 @@ def _has_run_changed(state: EndingState, facts: EndingFacts) -> bool:
 def _should_publish(state: EndingState, facts: EndingFacts) -> bool:
     if facts.result is not None or not facts.may_publish:
         return False
-    if facts.has_won or (facts.was_final and facts.has_ended):
+    if facts.has_won or (facts.was_finished and facts.has_ended):
         return True
-    is_own_turn = facts.was_final or facts.has_ended or publisher(state, facts) == facts.peer
+    is_own_turn = facts.was_finished or facts.has_ended or publisher(state, facts) == facts.peer
     compares_first = _sees_other_result(state, facts) and (facts.has_ended or _has_time(state, facts))
     return is_own_turn and not compares_first
 
@@ -191,7 +191,7 @@ def _expects_no_result(state: EndingState, facts: EndingFacts) -> bool:
     if facts.result is not None:
         return False
     has_source = publisher(state, facts) is not None or facts.expects_approved_result
-    return not has_source or (facts.has_ended and not facts.ledger.is_final)
+    return not has_source or (facts.has_ended and not facts.is_finished)
 
 
 def _is_time_to_leave(state: EndingState, facts: EndingFacts) -> bool:
@@ -225,8 +225,8 @@ def _is_result_settled(state: EndingState, facts: EndingFacts) -> bool:
     return facts.is_approved or (facts.is_rejected(state.deadline_s) and not facts.expects_other_final_model)
 
 
-def _lacks_final_weights(state: EndingState, facts: EndingFacts) -> bool:
-    return facts.is_over and not facts.ledger.is_final
+def _lacks_finished_weights(state: EndingState, facts: EndingFacts) -> bool:
+    return facts.is_over and not facts.is_finished
 
 
 # ---- the table
@@ -245,7 +245,7 @@ TRANSITIONS: dict[EndingStep, list[_Row]] = {
         (_otherwise, [], EndingStep.DONE),
     ],
     EndingStep.LAST_ROUND_DONE: [
-        (_is_final, [EndingAction.FINALIZE], EndingStep.READY),
+        (_is_finished, [EndingAction.FINALIZE], EndingStep.READY),
         (_should_average, [EndingAction.END_TRAINING, EndingAction.BEGIN_AVERAGING], EndingStep.AVERAGING),
         (_otherwise, [EndingAction.END_TRAINING, EndingAction.FINALIZE], EndingStep.READY),
     ],
@@ -283,7 +283,7 @@ TRANSITIONS: dict[EndingStep, list[_Row]] = {
         (_otherwise, [EndingAction.POLL], EndingStep.SUBMITTING),
     ],
     EndingStep.LEAVING: [
-        (_lacks_final_weights, [EndingAction.CUT_OFF, EndingAction.HEARTBEAT], EndingStep.DONE),
+        (_lacks_finished_weights, [EndingAction.CUT_OFF, EndingAction.HEARTBEAT], EndingStep.DONE),
         (_otherwise, [], EndingStep.DONE),
     ],
 }
@@ -352,11 +352,11 @@ def publisher(state: EndingState, facts: EndingFacts) -> PeerId | None:
 
 def _ranked_record(record: TrainerRecord, facts: EndingFacts) -> float:
     """The organiser's peer keeps the first turn until it reports its final loss, because earlier losses are higher."""
-    if record.is_trusted and has_averaged(record) and not claims_final(record):
+    if record.is_trusted and has_averaged(record) and not record.end.is_finished:
         return math.inf  # it cannot publish
     is_preferred = is_organisers_peer(record.certificate)
     is_loss_old = record.heldout_round is not None and record.heldout_round < facts.round
-    if is_preferred and is_loss_old and facts.was_over and not claims_final(record):
+    if is_preferred and is_loss_old and facts.was_over and not record.end.is_finished:
         return -math.inf
     return _ranked_loss(record.heldout_loss, facts.manifest, is_preferred=is_preferred)
 
@@ -371,10 +371,10 @@ def _ranked_loss(loss: float | None, manifest: Manifest, *, is_preferred: bool) 
 
 
 def _without_publisher(state: EndingState, facts: EndingFacts) -> EndingState:
-    """Trusted peers without final weights and unverified peers are all skipped at once."""
+    """Trusted peers without finished weights and unverified peers are all skipped at once."""
     late = publisher(state, facts)
     likely = {
-        peer for peer, r in facts.trainers.items() if (claims_final(r) if r.is_trusted else peer in facts.verified)
+        peer for peer, r in facts.trainers.items() if (r.end.is_finished if r.is_trusted else peer in facts.verified)
     }
     if late in likely:
         return replace(state, skipped=state.skipped | {late})

@@ -1,12 +1,14 @@
 """Notes when the transfers of the final model have last advanced. The waits of the ending count from then.
 
 So a slow uplink or a long queue of downloaders needs no longer timer. An attacker can download again and again with new keys,
-so the progress that public peers cause counts only for a limited time.
+so the progress that public peers cause counts only for a limited time. After the approval, that of unverified peers does not
+count at all, because they can download from the bootstrap node.
 """
 
 import math
 
 from protocol.blobs.store import BlobStore
+from protocol.helpers.bounded_table import Rank
 from protocol.identity import BlobId
 from protocol.run.records import SnapshotRef
 
@@ -37,7 +39,8 @@ class EndingProgress:
         trusted_bytes = sum(self._store.uploads.setdefault(blob, {}).values())
         if trusted_bytes > self._trusted_bytes:
             self.at_s = now_s
-        idle_s = self._store.spread.idle_s(blob) if self._offer == (blob, has_ended) else 0.0
+        min_rank = Rank.VERIFIED if has_ended else Rank.OTHER
+        idle_s = self._store.spread.idle_s(blob, min_rank=min_rank) if self._offer == (blob, has_ended) else 0.0
         self.at_s = max(self.at_s, min(now_s - idle_s, self._public_until_s))
         self._offer = (blob, has_ended)
         self._trusted_bytes = trusted_bytes

@@ -65,10 +65,16 @@ class FullModelWorkload(LanguageModelWorkload):
             self._privacy.epoch_sequences = num_sequences
         return OwnSite(
             session.run,
-            data=SiteData(num_sequences * source.sequence_tokens, source.skipped_fraction, bool(self._options.noise)),
+            data=SiteData(
+                num_tokens=num_sequences * source.sequence_tokens,
+                skipped_fraction=source.skipped_fraction,
+                has_noise=bool(self._options.noise),
+                max_epochs=self._options.max_epochs,
+            ),
             known_sites=node.known_sites,
             progress=session.progress,
             events=session.events,
+            is_organisers_own=self._options.is_organisers_own,
         )
 
     async def new_learner(self) -> FullModelLearner:

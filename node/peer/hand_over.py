@@ -3,6 +3,9 @@
     save the checkpoint ─► offer the newest weights ─► wait until another node has them
 
 The rule is the same for a full model, a script and the stages of a machine. Only their `NewestWeights` differ.
+The upload is skipped only after an acknowledgement: the organiser has approved the weights, or another peer has answered
+that it has their training.
+
 The wait has no fixed length, because a large model needs an hour on a home uplink. It ends when the upload stalls,
 when no node can take the weights, or when the owner skips it. A paused peer stays online anyway, so it offers its
 weights for the whole pause. They are sent from the disk, after the model's memory has been freed.
@@ -20,14 +23,18 @@ from node.units import size
 from protocol.blobs.store import LEAF_BYTES
 from protocol.blobs.transfer import WINDOW_LEAVES
 from protocol.deadlines import LONG_PATIENCE_S, QUICK_REPLY_S, URGENT_BEAT_S
+from protocol.discovery.fresh_records import ask_for_record
 from protocol.errors import UserError
-from protocol.identity import BlobId
+from protocol.identity import BlobId, PeerId
+from protocol.run.choice import choose
 from protocol.run.invitations import is_organisers_peer
-from protocol.run.model_version import wins
 from protocol.run.records import LedgerState, WeightsRecord, of_role
+from protocol.run.rollbacks import same_history
 from protocol.run.sizes import deadlines_of
 from protocol.wire.messages import MIN_BYTES_PER_S
 
+_MAX_ASKED = 3
+"""If so many peers have failed to acknowledge, the upload begins."""
 _NO_RECEIVER = "no node that can take the weights is online"
 _STALLED = "the upload makes no progress"
 
@@ -38,6 +45,10 @@ class NewestWeights(ABC):
     @abstractmethod
     def are_shared(self) -> bool:
         """Whether the run can continue from their training without this peer."""
+
+    @abstractmethod
+    def successors(self) -> list[PeerId]:
+        """The peers that must confirm their records before `are_shared` can be relied on."""
 
     @abstractmethod
     def have_receiver(self) -> bool:
@@ -62,26 +73,39 @@ class NewestSnapshot(NewestWeights):
 
     def are_shared(self) -> bool:
         run = self._run
+        if not run.member.is_trusted:
+            return bool(run.replicas or self._session.announcement.result) or not self._session.progress.session_tokens
+        return self._is_approved() or bool(self.successors())
+
+    def successors(self) -> list[PeerId]:
+        run = self._run
+        if not run.member.is_trusted or self._session.announcement.result is not None or self._is_approved():
+            return []
+        return [*run.successors(run.facts.trained.state), *self._leaving_with_more()][:1]  # one is enough
+
+    def _is_approved(self) -> bool:
+        run = self._run
         approved = self._offers.approved
         if approved is not None and run.bootstrap_record is not None and run.bootstrap_record.wants_state:
             approved = None  # the bootstrap node has lost it
-        if not run.member.is_trusted:
-            return bool(run.replicas or self._session.announcement.result) or not self._session.progress.session_tokens
         if (result := self._session.announcement.result) is not None:  # all scripts leave with these weights
-            return approved is not None and not wins(run.facts.version_of(result), run.facts.version_of(approved))
-        own = run.facts.trained.state
-        is_approved = not run.has_more_training(own, than=LedgerState() if approved is None else approved.ledger)
-        return is_approved or run.is_in_training(own) or self._is_left_to_another()
+            candidates = map(run.facts.candidate, filter(None, (result, approved)))
+            return approved is not None and choose(candidates, run.facts.policy()).winner.root == approved.root
+        than = LedgerState() if approved is None else approved.ledger
+        return not run.has_more_training(run.facts.trained.state, than=than)
 
-    def _is_left_to_another(self) -> bool:
+    def _leaving_with_more(self) -> list[PeerId]:
         """If several peers stop together, only the one with the most training uploads. The organiser's own peer
         stays too, because the bootstrap node may end with it."""
         run = self._run
-        return not is_organisers_peer(self._session.announcement.certificate) and any(
-            (run.facts.versions.of(record.ledger, round=0).training, peer) > (run.own_version(0).training, run.peer)
+        if is_organisers_peer(self._session.announcement.certificate):
+            return []
+        own = run.facts.training_in(run.facts.trained.state), run.peer
+        return [
+            peer
             for peer, record in run.directory.handing_over.items()
-            if record.ledger is not None
-        )
+            if record.ledger is not None and (run.facts.training_in(record.ledger), peer) > own
+        ]
 
     def have_receiver(self) -> bool:
         return any(r.is_trusted and r.state != "paused" for r in self._run.directory.peers.values())
@@ -137,7 +161,7 @@ class HandOver:
         obstacle = self._obstacle(unsent_bytes=state.result.nbytes)
         if not obstacle:  # otherwise no peer must rely on this one
             await self.announce()
-        if self._is_obsolete() or weights.are_shared():
+        if self._is_obsolete() or await self.is_acknowledged(weights):
             return False
         if obstacle or not (self._is_paused or weights.have_receiver()):
             self._report_problem(obstacle or _NO_RECEIVER)
@@ -155,7 +179,7 @@ class HandOver:
         """Wait until another node has the offered weights, or until that has failed. Then `end` is called."""
         if self._weights is not None:
             await self.announce()
-            if not self._weights.are_shared():
+            if not await self.is_acknowledged(self._weights):
                 await self._upload(self._weights)
         self.end()
 
@@ -168,6 +192,21 @@ class HandOver:
             self._weights.withdraw()
             self._weights = None
 
+    async def is_acknowledged(self, weights: NewestWeights) -> bool:
+        """Whether `are_shared` still holds after its successors have been asked for their present records."""
+        node = self._session.node
+        asked: set[PeerId] = set()
+        while weights.are_shared():
+            if not (unasked := set(weights.successors()) - asked):
+                return True
+            if len(asked) >= _MAX_ASKED:
+                break
+            asked |= unasked
+            await asyncio.gather(
+                *(ask_for_record(peer, transport=node.transport, directory=node.directory) for peer in sorted(unasked))
+            )
+        return False
+
     async def _upload(self, weights: NewestWeights) -> None:
         events = self._session.events
         loop = asyncio.get_running_loop()
@@ -177,7 +216,7 @@ class HandOver:
             events.info("hand_over_started", text + ". Ctrl-C skips this" * (not self._is_paused), bytes=total_bytes)
         progress_at_s = loop.time()
         served_bytes = 0
-        while not weights.are_shared():
+        while not await self.is_acknowledged(weights):
             if self._is_obsolete():
                 return
             uploads = [by_peer.values() for by_peer in self._store.uploads.values()]
@@ -208,7 +247,7 @@ class HandOver:
         """Whether the run has no use for this peer's weights any more."""
         node = self._session.node
         is_excluded = bool(node.membership.problem(self._run.peer, node.resources.certificate))
-        is_rolled_back = node.facts.control.num_rollbacks != self._session.announcement.num_rollbacks
+        is_rolled_back = not same_history(node.facts.control, self._session.announcement)
         return is_excluded or is_rolled_back or node.facts.has_ended or self._lifecycle.state is PeerState.FOLLOWING
 
     def _obstacle(self, *, unsent_bytes: int) -> str:

@@ -74,13 +74,16 @@ class LanguageModelWorkload(Workload):
         self._data = await open_data(session, self._options, node=session.node, affordable_tokens=affordable)
         self._memory.use_sequence_tokens(self._data[0].sequence_tokens)
 
+    async def follow_data(self) -> None:
+        if (updates := self.data_updates) is not None:
+            await updates.poll()
+
     async def choose(self, chooser: Callable[[PeerOptions, MemoryEstimate, WorkLeft], T]) -> T:
         """Begin a training phase, and call `chooser` (choose_recipe.py) with the memory that is free now."""
         session = self._session
         has_trained = session.progress.session_tokens > 0
         options = self._memory.options(has_trained=has_trained)
-        if (updates := self.data_updates) is not None:
-            await updates.poll()  # the data may have changed in a pause, or with a rollback
+        await self.follow_data()  # the data may have changed in a pause, or with a rollback
         if not is_cpu(options.device) and not has_trained:
             session.events.info(
                 "checking_gpu",

@@ -1,13 +1,12 @@
 """Judges whether a finished run has taught its language model anything."""
 
+from protocol.run.loss_scale import MEMORIZED_LOSS
 from protocol.run.manifest import Manifest
 
 FEW_STEPS = 20
 """A few steps can lower the loss a lot without changing the model's answers."""
 MIN_LOSS_DECREASE = 0.02
 """The held-out loss must fall by this fraction of its initial value, or the user gets a warning."""
-MEMORIZED_LOSS = 0.1
-"""Above this loss on its own training answers, a model gets some of them wrong."""
 MEMORIZE_REMEDY = "If the model must learn every example, as in a list of facts, train again with --memorize"
 
 
@@ -29,23 +28,22 @@ def may_need_memorizing(manifest: Manifest) -> bool:
 
 def _warning(manifest: Manifest, *, before: float | None, after: float | None, num_steps: int) -> str:
     longer = "more --days" if manifest.sync.total_s else "more --epochs or --tokens"
-    if before is not None and after is not None and after > (1 + MIN_LOSS_DECREASE) * before:
+    if before is not None and after is not None and after > max((1 + MIN_LOSS_DECREASE) * before, MEMORIZED_LOSS):
         lower = f"--set inner.lr={manifest.inner.lr / 3:.1g}"
         if not manifest.memorizes:
             return f"The run has made the model worse on held-out data; train again with more data, fewer --epochs, or {lower}."
-        if after > MEMORIZED_LOSS:
-            return f"The run has made the model worse; train again with {lower}."
+        return f"The run has made the model worse; train again with {lower}."
     if 0 < num_steps < FEW_STEPS:
         other = "more data" if manifest.inner.steps_grow else "a lower inner.step_sequences"
         return (
             f"The run took only {num_steps} step{'s' * (num_steps > 1)}, so it has hardly changed the model; "
             f"train again with {longer}, or with {other}."
         )
-    if before is None or after is None:
+    if before is None or after is None or after <= MEMORIZED_LOSS:
         return ""
     if manifest.memorizes:
         # With --train-on all, the loss includes questions, which no model can predict.
-        if after <= MEMORIZED_LOSS or manifest.data.train_on == "all":
+        if manifest.data.train_on == "all":
             return ""
         return f"The model has not yet memorized all of its data; train again with {longer}."
     if after <= (1 - MIN_LOSS_DECREASE) * before:

@@ -57,7 +57,8 @@ def _affordable_sequence_tokens(estimate: MemoryEstimate) -> int:
         longer = replace(
             estimate, manifest=with_sequence_tokens(manifest, length), usable_fraction=_LONG_SEQUENCES_FRACTION
         )
-        return longer.fits(all_optimizations(longer)) and shortage(longer) is None
+        is_slower = longer.chooses_offloading and not estimate.chooses_offloading
+        return not is_slower and longer.fits(all_optimizations(longer)) and shortage(longer) is None
 
     lengths = range(length_limit(manifest).num_tokens, manifest.sequence_tokens, -LENGTH_MULTIPLE)
     first: int = 0 if lengths and fits(lengths[0]) else bisect.bisect(lengths, False, key=fits)
@@ -94,7 +95,7 @@ class MemoryBudget:
         self._waits_until_s = -math.inf
 
     async def affordable_sequence_tokens(self) -> int:
-        """The longest sequence for local data that fits with all optimizations; at least the run's length."""
+        """The longest sequence for local data that fits with all optimizations but offloading; at least the run's length."""
         return await self._compute.run(_affordable_sequence_tokens, self.estimate)
 
     def use_sequence_tokens(self, sequence_tokens: int) -> None:

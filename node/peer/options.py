@@ -39,6 +39,7 @@ class PeerOptions:
         saves_memory: need as little memory as possible (see `MemoryOptimizations`), even if more is free.
         compiles: compile the layers if the device is a GPU.
         noise: strength of the noise that protects `local_data`; 0 for none.
+        max_epochs: how often `local_data` may be trained in the run; 0 for `default_max_epochs`.
         follows: whether to go on to the organiser's next run. A peer with `local_data` never does.
         script: the connection to the user's script that trains a custom model; None if this process trains our decoder.
         limits_home: the home with the owner's limits, if it is not this peer's own.
@@ -61,6 +62,7 @@ class PeerOptions:
     saves_memory: bool = False
     compiles: bool = False
     noise: float = 0.0
+    max_epochs: float = 0.0
     follows: bool = False
     script: ScriptChannel | None = None
     limits_home: Home | None = None

@@ -42,6 +42,7 @@ from protocol.errors import UserError, is_out_of_memory
 from protocol.run.invitations import machine_of
 from protocol.run.loss_scale import divergence_remedy
 from protocol.run.private_streams import NotInvitedError
+from protocol.run.rollbacks import same_history
 from protocol.run.signed_manifest import SignedManifest
 
 logger = logging.getLogger(__name__)
@@ -86,7 +87,9 @@ class Participant(ABC):
             if self.session.run.peer != self.manifest.organiser:  # the organiser's store has the only copy of the data
                 resources.store.budget.limit_to(blob_budget_bytes(self.manifest))
         self._pausing = Pausing(self.session, self.lifecycle, monitor, self._workload)
-        self._waiting = Waiting(self.session, self.lifecycle, is_organisers_own=options.is_organisers_own)
+        self._waiting = Waiting(
+            self.session, self.lifecycle, self._workload, is_organisers_own=options.is_organisers_own
+        )
         self._last_round = self._data_end_round = 0
         """The last rounds of which the owner has been told."""
         self._new_runs = NewRuns(resources.transport, options=options, events=resources.events)
@@ -258,9 +261,9 @@ class Participant(ABC):
             if self.lifecycle.advance(Trigger.EXCLUDED):
                 self._exclusion = error
             return
-        if control.num_rollbacks != self.session.announcement.num_rollbacks:
+        if not same_history(control, self.session.announcement):
             if self.lifecycle.advance(Trigger.ROLLED_BACK):
-                round = 0 if control.approved is None else control.approved.round
+                round = control.reached_round
                 text = f"The organiser has rolled the run back; continuing from the model of round {round}"
                 events.info("rollback", text, round=round)
         elif control.last_round != self._last_round:
@@ -270,8 +273,8 @@ class Participant(ABC):
                     f"The organiser ends the run after {control.last_round} rounds; the learning rate decays until then"
                 )
                 events.info("end_announced", text, total_rounds=control.last_round)
-        elif self.session.run.facts.ledger.last_round != self._data_end_round:
-            self._data_end_round = self.session.run.facts.ledger.last_round
+        elif self.session.run.facts.data_end_round != self._data_end_round:
+            self._data_end_round = self.session.run.facts.data_end_round
             if self._data_end_round:
                 total = self.session.run.facts.total_rounds
                 text = f"The swarm has reached the length of this run; it ends after {total} round{'s' * (total != 1)}"
@@ -332,9 +335,9 @@ class Peer(Participant):
             return summary
         return replace(
             summary,
-            finished=outcome.has_final_model,
+            finished=outcome.is_finished,
             agreed=outcome.is_common,
             is_approved=outcome.is_approved,
-            little_change=self._workload.little_change() if outcome.has_final_model else "",
-            has_missed_end=summary.has_missed_end and not outcome.has_final_model,
+            little_change=self._workload.little_change() if outcome.is_finished else "",
+            has_missed_end=summary.has_missed_end and not outcome.is_finished,
         )

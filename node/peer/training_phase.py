@@ -7,7 +7,6 @@ import asyncio
 from collections.abc import Iterator
 
 from node.checkpoints.available_snapshots import AvailableSnapshots
-from node.checkpoints.best_snapshot import keep_if_best, track_newcomers
 from node.checkpoints.catching_up import CatchUp
 from node.checkpoints.joining import Start
 from node.checkpoints.own_checkpoints import Checkpoints
@@ -29,6 +28,7 @@ from node.swarm.session import Session
 from node.swarm.swarm_node import HeartbeatCallback
 from protocol.deadlines import RETRY_S
 from protocol.errors import OutOfMemoryError, UserError
+from protocol.run.rollbacks import same_history
 
 
 class TrainingPhase:
@@ -60,7 +60,7 @@ class TrainingPhase:
         self._max_rounds = max_rounds
         self._checkpoints = Checkpoints(
             session.folder / "checkpoints",
-            ledger=session.run.facts.trained,
+            facts=session.run.facts,
             compute=session.compute,
             events=session.events,
             num_parts=len(session.manifest.parts),
@@ -83,7 +83,7 @@ class TrainingPhase:
         session = self._session
         session.run.clock.stop()
         num_rollbacks = session.run.facts.control.num_rollbacks
-        if num_rollbacks != session.announcement.num_rollbacks:
+        if not same_history(session.run.facts.control, session.announcement):
             session.announcement.num_rollbacks = num_rollbacks
             session.progress.forget_losses()
             report_divergence(
@@ -123,9 +123,7 @@ class TrainingPhase:
 
         async def after_round(ended: range) -> None:
             await catch_up.after_round(ended[-1])
-            track_newcomers(snapshots, node=session.node)
-            if published := await sharing.after_rounds(ended):
-                keep_if_best(snapshots, node=session.node, published=published, loss=session.progress.heldout_loss)
+            await sharing.after_rounds(ended)
             times = session.run.facts.times
             if any(times.is_due(round, every_s=times.planned_s) for round in ended):
                 await self._checkpoints.save(learner.state)
@@ -209,7 +207,7 @@ class TrainingPhase:
         """Begin a new training phase if the ending no longer holds; returns whether it does.
 
         The weights may lack the training of a peer that is gone. Or the organiser has changed the length. No result
-        is final after that, even if the new length is already reached.
+        is finished after that, even if the new length is already reached.
         """
         run = self._session.run
         holds = run.is_over(state.round) and run.facts.control.num_length_changes == self._num_length_changes

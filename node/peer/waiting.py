@@ -8,17 +8,20 @@ later peer could not tell a run that has not started from one whose peers have l
 import asyncio
 
 from node.peer.lifecycle import Lifecycle, Trigger
+from node.peer.workload import Workload
 from node.status.attendance import ORGANISERS_HINT, VOLUNTEERS_HINT, attendance_text, count_attendance
 from node.status.document import Attendance
 from node.swarm.session import Session
+from protocol.deadlines import OVERDUE_S
 
 
 class Waiting:
     """The wait of one peer, or of one machine of a pipeline."""
 
-    def __init__(self, session: Session, lifecycle: Lifecycle, *, is_organisers_own: bool) -> None:
+    def __init__(self, session: Session, lifecycle: Lifecycle, workload: Workload, *, is_organisers_own: bool) -> None:
         self._session = session
         self._lifecycle = lifecycle
+        self._workload = workload
         self._hint = ORGANISERS_HINT if is_organisers_own else VOLUNTEERS_HINT
 
     async def until_started(self) -> bool:
@@ -31,7 +34,9 @@ class Waiting:
         self._lifecycle.advance(Trigger.PEERS_AWAITED)
         session.compute.account.set_default("waiting")
         await session.node.beat()
-        await self._report_until_started()
+        # The peers' copies of these lists restore the run if the organiser's home is lost.
+        async with session.node.on_heartbeats([self._workload.follow_data]):
+            await self._report_until_started()
         await session.node.control_gossip.store()  # now, so that a restart never waits again
         session.progress.began_s += loop.time() - began_s
         self._lifecycle.advance(Trigger.RUN_STARTED)
@@ -45,8 +50,11 @@ class Waiting:
 
     def _attendance(self) -> Attendance:
         run = self._session.run
+        records = run.directory.all_records.values()
+        others = (record.machine for record in records if record.is_trusted and record.machine != run.peer)
+        silent = {machine for machine in others if run.directory.silence_s(machine) > OVERDUE_S}
         seen = count_attendance(
-            run.directory.all_records.values(),
+            (record for record in records if record.machine not in silent),
             min_peers=run.manifest.sync.min_peers,
             counts_paused=run.manifest.has_local_data,
         )

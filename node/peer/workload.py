@@ -29,6 +29,9 @@ class Workload:
     async def prepare(self) -> None:
         """Get what all learners need, such as the data. A pause cancels this, and it is then called again."""
 
+    async def follow_data(self) -> None:
+        """Download the lists of the data that the organiser has added, and use them."""
+
     async def new_learner(self) -> Learner:
         """A learner with the run's initial weights.
 

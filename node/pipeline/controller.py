@@ -54,7 +54,7 @@ class StagePhase(Enum):
     TRAINING = auto()
     FINISHING = auto()
     DONE = auto()
-    """It has submitted its final weights, or done the owner's number of rounds."""
+    """It has submitted its finished weights, or done the owner's number of rounds."""
     STOPPED = auto()
 
 
@@ -141,6 +141,8 @@ class MachineFacts:
     busy: frozenset[int] = frozenset()
     fetching: frozenset[int] = frozenset()
     """The stages with a FETCH in progress. `busy` has those with another action."""
+    has_just_started: bool = False
+    """Then a machine that is gone may still seem ready, because its last record is still in the directory."""
     has_wrong_recipe: bool = False
     """Whether the stage peers' recipe does not suit the placement."""
     wish: Literal["stop", "pause"] | None = None
@@ -209,7 +211,7 @@ class ControllerState:
     joined_at: Mapping[tuple[str, int], int] = field(default_factory=dict)
     """By machine and stage, the newest version when a new replica was first seen to follow its placement."""
     unattended: frozenset[int] = frozenset()
-    """Stages that were finishing without the bootstrap node. If that node returns, they offer their final weights again."""
+    """Stages that were finishing without the bootstrap node. If that node returns, they offer their finished weights again."""
     incomplete_since_s: float = math.inf
     slow_since_s: float = math.inf
     """Since when all plans have been at least MIN_SPEEDUP times as fast as the present placement."""
@@ -327,7 +329,7 @@ def _must_store_hand_over(state: ControllerState, facts: MachineFacts, stage: in
 def _is_checkpoint_superseded(state: ControllerState, facts: MachineFacts, stage: int) -> bool:
     """Whether the stage has moved to a machine that runs it, and has saved a newer version."""
     holders = state.holders(stage)
-    if facts.name in holders or stage not in facts.own.saved:
+    if facts.name in holders or stage not in facts.own.saved or facts.has_just_started:
         return False
     successors = [facts.ready[name] for name in holders & facts.runners(stage)]
     return any(view.saved.get(stage, 0) > facts.own.saved[stage] for view in successors)

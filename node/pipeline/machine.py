@@ -18,7 +18,7 @@ from typing import Literal
 from model.formats.checkpoint import LoadedCheckpoint, load_newest
 from node.checkpoints.available_snapshots import max_lag
 from node.checkpoints.joining import ended_run_error
-from node.checkpoints.own_checkpoints import ledger_in
+from node.checkpoints.own_checkpoints import history_in, ledger_in
 from node.data.initial_files import fetch_initial_files
 from node.limits.monitor import LimitsMonitor
 from node.peer.language_model_workload import LanguageModelWorkload
@@ -52,6 +52,7 @@ from node.swarm.swarm_node import LocalResources
 from protocol.blobs.store import BlobStore
 from protocol.deadlines import (
     FORGET_FAILURE_S,
+    GONE_AFTER_S,
     MARGIN_S,
     OVERDUE_S,
     REFRESH_S,
@@ -62,6 +63,7 @@ from protocol.deadlines import (
 from protocol.errors import CheckpointError, LlmNodeError, TransportError, first_leaf
 from protocol.run.multiplexing import Multiplexer
 from protocol.run.records import MachineNote, MachineRecord, StageRecord, of_role, tail_of
+from protocol.run.rollbacks import is_undone, same_history
 from protocol.run.signed_manifest import SignedManifest
 from protocol.run.stages import have_room, offers_of
 
@@ -123,7 +125,7 @@ class StageMachine(Participant):
         self._uplink = Uplink()
         self._downloading = asyncio.Lock()
         self._links = NetworkLinks(self.node, progress=self.session.progress, uplink=self._uplink)
-        self._links_known_at_s = 0.0
+        self._started_at_s = self._links_known_at_s = 0.0
         """The last time at which all links were known."""
         self._starting = asyncio.Lock()
         self._tasks: dict[int, asyncio.Task[None]] = {}
@@ -202,7 +204,7 @@ class StageMachine(Participant):
         # Real passes are slower than a trial. Without this, a newcomer would seem faster than equal machines.
         others = offers_of(self.node.directory.peers.values(), self.manifest.stages).values()
         self._efficiency = statistics.median([offer.efficiency for offer in others] or [1.0])
-        self._links_known_at_s = asyncio.get_running_loop().time()
+        self._started_at_s = self._links_known_at_s = asyncio.get_running_loop().time()
         # The first offer must already name the awaited stages, because a newcomer would start them at once.
         self.state = remember(self.state, self._facts(None))
         self._update_offer()
@@ -239,7 +241,7 @@ class StageMachine(Participant):
             tasks.create_task(_repeat(self._save_state, REFRESH_S))
             planning: asyncio.Task[PlanResult | None] | None = None
             has_announced_wish = False
-            while self.node.facts.control.num_rollbacks == self.session.announcement.num_rollbacks:
+            while same_history(self.node.facts.control, self.session.announcement):
                 planned = None
                 if planning is not None and planning.done():
                     planned = planning.result()
@@ -249,7 +251,9 @@ class StageMachine(Participant):
                 self.state, actions = reconcile(self.state, facts)
                 has_announced_wish &= facts.wish is not None
                 if actions.leave and facts.wish and not has_announced_wish:
-                    await self.hand_over.announce()  # a replica that seems to go on may be stopping too
+                    await self.hand_over.announce()
+                    # A replica may be stopping too. Its answer updates the facts, so that this machine then exports.
+                    await self.hand_over.is_acknowledged(self._newest_stages())
                     has_announced_wish = True
                     continue
                 if actions.leave:
@@ -273,9 +277,13 @@ class StageMachine(Participant):
 
     def _leave(self, wish: Literal["stop", "pause"] | None) -> None:
         if wish:
-            self.hand_over.offer(NewestStages(lambda: self._facts(None), backup=self._backup, run=self.node.facts))
+            self.hand_over.offer(self._newest_stages())
         triggers = {"stop": Trigger.OWNER_STOPPED, "pause": Trigger.LIMIT_REACHED, None: Trigger.WORK_DONE}
         self.lifecycle.advance(triggers[wish])
+
+    def _newest_stages(self) -> NewestStages:
+        node = self.node
+        return NewestStages(lambda: self._facts(None), backup=self._backup, run=node.facts, directory=node.directory)
 
     # ---- facts
 
@@ -315,6 +323,7 @@ class StageMachine(Participant):
             out_of_step=frozenset(stage for stage, peer in self.stage_peers.items() if peer.is_out_of_step),
             busy=frozenset(stage for action, stage in self._actions if action is not StageAction.FETCH),
             fetching=frozenset(stage for action, stage in self._actions if action is StageAction.FETCH),
+            has_just_started=now_s < self._started_at_s + GONE_AFTER_S,
             has_wrong_recipe=bool(recipes and self._placed) and recipes[0] != self._recipes.cheapest(self._placed),
             wish=self._owner_request(),
             has_done_rounds=self._has_done_rounds(),
@@ -395,7 +404,7 @@ class StageMachine(Participant):
         if (saved := load_newest(self._folder / str(stage) / "checkpoints")) is None:
             self._saved.pop(stage, None)
         else:
-            is_current = saved.meta["num_rollbacks"] >= self.session.announcement.num_rollbacks
+            is_current = not is_undone(history_in(saved), by=self.session.announcement)
             self._saved[stage] = ledger_in(saved).num_microbatches if is_current else 0
         return saved
 

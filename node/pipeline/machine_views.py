@@ -20,6 +20,7 @@ from protocol.deadlines import MACHINE_SILENCE_S, MAX_LOST_TRAINING_S, NEXT_RECO
 from protocol.helpers.state_files import load_state, write_state
 from protocol.identity import PeerId
 from protocol.run.records import AwaitedMachine, MachineNote, MachineRecord, Placement, of_role, tail_of
+from protocol.run.rollbacks import same_history
 from protocol.run.run_time import unpaused_s
 from protocol.run.stages import offers_of, trained_per_stage
 
@@ -56,8 +57,8 @@ class MachineViews:
 
     def initial_state(self) -> ControllerState:
         """The controller's state for a new training phase."""
-        if self._file.num_rollbacks != (num_rollbacks := self._node.facts.control.num_rollbacks):
-            self._file = _VersionsFile(num_rollbacks=num_rollbacks, microbatch_s=self._file.microbatch_s)
+        if not same_history(self._file, control := self._node.facts.control):
+            self._file = _VersionsFile(num_rollbacks=control.num_rollbacks, microbatch_s=self._file.microbatch_s)
         return ControllerState(heard=self._file.heard or self._guess_unseen(), waited_s=self._file.waited_s)
 
     def _guess_unseen(self) -> dict[str, dict[int, int]]:
@@ -111,7 +112,7 @@ class MachineViews:
             self._file.invitations[tail_of(known.machine)] = known.invitation
         for peer, record in of_role(MachineRecord, self._directory.all_records).items():
             name = tail_of(record.machine)
-            if record.offer is not None and record.num_rollbacks == node.facts.control.num_rollbacks:
+            if record.offer is not None and same_history(record, node.facts.control):
                 views[name] = self._view(record.offer, is_ready=tail_of(peer) in ready)
                 if record.state in ("paused", "leaving"):
                     views[name] = replace(views[name], status="passive" if record.state == "paused" else "gone")
@@ -156,12 +157,11 @@ class MachineViews:
 
     def starting(self) -> frozenset[str]:
         """See `MachineFacts.starting`."""
-        num_rollbacks = self._node.facts.control.num_rollbacks
         return frozenset(
             tail_of(peer)
             for peer, record in of_role(MachineRecord, self._directory.all_records).items()
             if record.state in ("joining", "waiting")
-            or (record.state == "serving" and record.num_rollbacks != num_rollbacks)
+            or (record.state == "serving" and not same_history(record, self._node.facts.control))
         )
 
     async def drop_silent_machines(self) -> None:

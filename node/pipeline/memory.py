@@ -68,6 +68,9 @@ class StageEstimate(MemoryEstimate):
     def min_host_bytes(self) -> float:
         return min(map(self._host_bytes, set(self._parts)))
 
+    def needs_offloading(self) -> bool:
+        return False
+
     def possible_optimizations(self) -> list[MemoryOptimizations]:
         possible = (replace(choice, num_streamed_layers=0) for choice in super().possible_optimizations())
         return [*dict.fromkeys(possible)]

@@ -9,19 +9,31 @@ from collections.abc import Callable
 from node.peer.hand_over import NewestWeights
 from node.pipeline.controller import MachineFacts, unshared_stages
 from node.pipeline.stage_backup import StageBackup
+from protocol.discovery.directory import Directory
+from protocol.identity import PeerId
+from protocol.run.records import tail_of
 from protocol.run.run_facts import RunFacts
 
 
 class NewestStages(NewestWeights):
     """`read_facts` returns what the machine knows now."""
 
-    def __init__(self, read_facts: Callable[[], MachineFacts], *, backup: StageBackup, run: RunFacts) -> None:
+    def __init__(
+        self, read_facts: Callable[[], MachineFacts], *, backup: StageBackup, run: RunFacts, directory: Directory
+    ) -> None:
+        self._directory = directory
         self._read_facts = read_facts
         self._backup = backup
         self._run = run
 
     def are_shared(self) -> bool:
         return not self._unshared(self._read_facts())
+
+    def successors(self) -> list[PeerId]:
+        facts = self._read_facts()
+        if all(facts.own.version(stage) <= self._approved_version(stage) for stage in facts.stages):
+            return []
+        return [peer for peer in self._directory.machines if tail_of(peer) in facts.ready]
 
     def have_receiver(self) -> bool:
         facts = self._read_facts()

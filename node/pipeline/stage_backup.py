@@ -15,7 +15,7 @@ from model.formats.checkpoint import LoadedCheckpoint
 from model.formats.weights import encode_chunks
 from model.training.flat_parameters import FlatWeights
 from model.training.initial_model import decode_stage, model_shapes
-from node.checkpoints.own_checkpoints import ledger_in
+from node.checkpoints.own_checkpoints import end_in, history_in, ledger_in
 from node.checkpoints.snapshots import report_refused_snapshot
 from node.runtime.compute import Compute
 from node.swarm.swarm_node import SwarmNode
@@ -24,6 +24,7 @@ from protocol.errors import CheckpointError, LlmNodeError, TransportError, UserE
 from protocol.helpers.state_files import load_state, write_state
 from protocol.identity import BlobId, PeerId, RunId
 from protocol.run.records import MAX_ROUND, LedgerState, SnapshotRef, Stage
+from protocol.run.rollbacks import InHistory, RunHistory, same_history
 from protocol.run.sizes import max_snapshot_bytes
 from protocol.wire.messages import Hash, Message, read_message, write_message
 from protocol.wire.transport import Stream, Transport
@@ -60,16 +61,16 @@ def listed_snapshots(node: SwarmNode) -> Iterator[tuple[int, SnapshotRef, PeerId
     """The snapshots of the stage peers and the approved ones, each as (stage, snapshot, machine, donor).
 
     They have the weights of the last outer steps. So they count one step less than their ledger, and lose against a checkpoint.
-    Final weights and those that were handed over are exact.
+    Approved weights that were finished or handed over are exact.
     """
     organiser = node.facts.bootstrap_node
     approved = node.facts.control.approved
     found = [(stage, ref, organiser, organiser) for stage, ref in enumerate(approved.parts if approved else [])]
     for peer, record in node.directory.stage_peers.items():
         if record.stage in node.facts.manifest.stages:
-            found += [(record.stage, ref, record.machine, peer) for ref in record.snapshots if not ref.ledger.is_final]
+            found += [(record.stage, ref, record.machine, peer) for ref in record.snapshots if not ref.end.is_finished]
     for stage, ref, machine, donor in found:
-        is_exact = ref.ledger.is_final or (donor == organiser and approved is not None and approved.has_all_steps)
+        is_exact = donor == organiser and approved is not None and approved.has_all_steps
         ledger = ref.ledger if is_exact else _one_step_earlier(ref.ledger, node.facts.manifest.pipeline.microbatches)
         yield stage, ref.model_copy(update={"ledger": ledger}), machine, donor
 
@@ -108,7 +109,7 @@ class StageBackup:
     @property
     def kept(self) -> dict[int, SnapshotRef]:
         """The copies by stage, unless they are from before a rollback."""
-        refs = self._copies.refs if self._copies.num_rollbacks == self._node.facts.control.num_rollbacks else {}
+        refs = self._copies.refs if same_history(self._copies, self._node.facts.control) else {}
         return {stage: ref for stage, ref in refs.items() if self._node.store.has(BlobId(ref.root))}
 
     def version(self, stage: int) -> int:
@@ -127,17 +128,17 @@ class StageBackup:
             name: weight.shape for name, weight in trained_parameters(model_shapes(self._manifest, stage)).items()
         }
 
-        def write() -> tuple[SnapshotRef, int]:
+        def write() -> tuple[SnapshotRef, RunHistory]:
             if (saved := read()) is None:
                 raise CheckpointError("it has no intact checkpoint")
             theta = saved.tensors["theta"]
             root = self._node.pins.put("stage_backup", encode_chunks(FlatWeights(shapes, theta).views(theta)))
-            ref = SnapshotRef(round=saved.meta["round"], root=root, ledger=ledger_in(saved))
-            return ref, saved.meta["num_rollbacks"]
+            ref = SnapshotRef(round=saved.meta["round"], root=root, ledger=ledger_in(saved), end=end_in(saved))
+            return ref, history_in(saved)
 
         async with self._writing:
-            ref, num_rollbacks = await compute.run(write)
-        self._keep(stage, ref, num_rollbacks=num_rollbacks)
+            ref, history = await compute.run(write)
+        self._keep(stage, ref, history=history)
 
     async def fetch(self, stage: int, *, newer_than: int, is_backup: bool) -> None:
         """Download the newest valid copy that some node delivers. A backup must also have a plausible version.
@@ -146,7 +147,7 @@ class StageBackup:
             TransportError: none has a version above `newer_than`.
         """
         node = self._node
-        num_rollbacks = node.facts.control.num_rollbacks
+        control = node.facts.control
         versions = range(newer_than + 1, self._implausible_version(stage) if is_backup else MAX_ROUND)
         offered = [(ref, donor) for ref, donor in await self._offered(stage) if ref.ledger.num_microbatches in versions]
         offered.sort(key=lambda offer: -offer[0].ledger.num_microbatches)
@@ -155,7 +156,7 @@ class StageBackup:
             for ref in refs:
                 if await self._download(stage, ref, [donor for other, donor in offered if other == ref]):
                     self._unfinished[stage] = []
-                    self._keep(stage, ref, num_rollbacks=num_rollbacks)
+                    self._keep(stage, ref, history=control)
                     text = f"Stored stage {stage} after round {ref.round}"
                     node.events.detail("stage_backed_up", text, stage=stage, round=ref.round, root=ref.root[:12])
                     return
@@ -200,9 +201,9 @@ class StageBackup:
         """Delete the copy of a stage."""
         self._store({number: ref for number, ref in self.kept.items() if number != stage})
 
-    def _keep(self, stage: int, ref: SnapshotRef, *, num_rollbacks: int) -> None:
+    def _keep(self, stage: int, ref: SnapshotRef, *, history: InHistory) -> None:
         is_newer = ref.ledger.num_microbatches > self.version(stage)
-        if is_newer and num_rollbacks == self._node.facts.control.num_rollbacks:
+        if is_newer and same_history(history, self._node.facts.control):
             self._store(self.kept | {stage: ref})
 
     def _store(self, refs: dict[int, SnapshotRef]) -> None:

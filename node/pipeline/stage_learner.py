@@ -21,6 +21,7 @@ from node.pipeline.steps import PipelineSteps
 from node.rounds.learner import HeldoutLoss, Learner
 from node.swarm.progress import SPEED_WINDOW
 from node.swarm.session import Session
+from protocol.run.records import MAX_ROUND, LedgerState
 from protocol.run.step_rule import StepConditions
 
 
@@ -88,8 +89,7 @@ class StageLearner(Learner):
         """Replicas count each other's micro-batches too, so their versions agree. An average may have counted them already."""
         microbatch_tokens = self.manifest.pipeline.microbatch_sequences * self.manifest.inner.sequence_tokens
         num_trained = max(self.steps.num_trained, math.ceil(tokens / microbatch_tokens))
-        ledger = self.session.run.facts.trained
-        ledger.num_microbatches = max(ledger.num_microbatches, earlier_version + num_trained)
+        self.session.run.facts.add_training(LedgerState(num_microbatches=min(earlier_version + num_trained, MAX_ROUND)))
         self._iterations.append((seconds, num_trained))
 
     @property

@@ -12,7 +12,7 @@ from model.formats.checkpoint import LoadedCheckpoint
 from model.training.initial_model import decode_stage, initial_model
 from model.training.recipe import Recipe
 from node.checkpoints.joining import Joining, Start
-from node.checkpoints.own_checkpoints import Checkpoints, ledger_in
+from node.checkpoints.own_checkpoints import Checkpoints, end_in, ledger_in, notes_to_save
 from node.checkpoints.snapshots import Snapshots
 from node.data.batches import BatchSource
 from node.peer.language_model_workload import open_data
@@ -34,8 +34,8 @@ from node.swarm.session import Session
 from node.swarm.swarm_node import HeartbeatCallback, LocalResources, SwarmNode
 from protocol.errors import TransportError, UserError
 from protocol.identity import BlobId, Identity
+from protocol.run.choice import WeightsStatus, choose
 from protocol.run.invitations import Ticket
-from protocol.run.model_version import is_final
 from protocol.run.multiplexing import Multiplexer, StageTransport
 from protocol.run.records import SnapshotRef, reads_data
 from protocol.run.signed_manifest import SignedManifest
@@ -87,13 +87,13 @@ class StageJoining(Joining):
         stage = self._job.stage
         start = Start()
         await self._run.directory.refresh()
-        is_result = saved is not None and is_final(ledger_in(saved), run.facts.control)
-        if saved and (is_result or ledger_in(saved).num_microbatches >= self._job.backup.version(stage)):
+        copy = self._job.backup.kept.get(stage)
+        if saved and (copy is None or self._wins(saved, against=copy)):
             await self._checkpoints.restore(self._state, saved)
-            run.replace_ledger(ledger_in(saved))
+            run.load_weights(ledger_in(saved), end_in(saved))
             self._report_resumed()
             start = Start(resumed_round=self._state.round)
-        elif copy := self._job.backup.kept.get(stage):
+        elif copy:
             await self._load_copy(copy)
         elif not self._run.replicas and any(record.tokens for record in run.directory.stage_peers.values()):
             text = f"No machine has the weights of stage {stage}; this stage starts again from its initial weights"
@@ -101,6 +101,14 @@ class StageJoining(Joining):
         self._note_missed_rounds(self._state.round, self._offers.swarm_round or 0)
         self._snapshots.delete_unheld()
         return start
+
+    def _wins(self, saved: LoadedCheckpoint, *, against: SnapshotRef) -> bool:
+        """Finished weights are always loaded. They may be the final model, and the ending compares them anyway."""
+        facts = self._run.facts
+        own = facts.unpublished(
+            ledger_in(saved), end_in(saved), round=saved.meta["round"], status=WeightsStatus.IN_TRAINING
+        )
+        return own.is_finished or choose([own, facts.candidate(against)], facts.policy()).winner == own
 
     async def _load_copy(self, copy: SnapshotRef) -> None:
         stage = self._job.stage
@@ -110,7 +118,7 @@ class StageJoining(Joining):
             raise TransportError("its copy is damaged, or has just been replaced") from error
         weights = await asyncio.to_thread(decode_stage, self._run.manifest, stage, data)
         await self._compute.run(self._state.adopt, weights, copy.round)
-        self._run.replace_ledger(copy.ledger)
+        self._run.load_snapshot(copy)
         text = f"Stage {stage} continues from a copy of round {copy.round}"
         self._events.info("stage_rebuilt", text, stage=stage, round=copy.round, num_steps=copy.ledger.num_steps)
 
@@ -199,7 +207,7 @@ class StagePeer(Peer):
 
     @property
     def version(self) -> int | None:
-        """None until the weights are loaded. Final weights may have a lower version than the copy that they were preferred to."""
+        """None until the weights are loaded. Finished weights may have a lower version than the copy that they replace."""
         return None if self.learner is None else max(self.node.facts.trained.state.num_microbatches, self._copy_version)
 
     @property
@@ -218,8 +226,7 @@ class StagePeer(Peer):
         if (learner := self.learner) is None:
             return None
         tensors, meta = learner.state.weights_only_checkpoint()
-        ledger = self.node.facts.trained.state.model_dump_json()
-        return LoadedCheckpoint(tensors=tensors, meta=meta | {"ledger": ledger}, generation=0)
+        return LoadedCheckpoint(tensors=tensors, meta=meta | notes_to_save(self.node.facts), generation=0)
 
     @property
     def is_out_of_step(self) -> bool:

@@ -10,8 +10,8 @@ Records are a few seconds old. So the ledger of another stage counts as too smal
 from node.rounds.timetable import Timetable
 from node.swarm.run_state import RunState
 from protocol.run.ledger import Ledger, num_used
-from protocol.run.model_version import planned_rounds
 from protocol.run.records import LedgerState, StageRecord, of_role
+from protocol.run.run_end import planned_rounds
 from protocol.run.stages import has_moving_stage, holds_stage, lacks_training, used_by_all
 
 MAX_SKIPPED = 8
@@ -36,8 +36,12 @@ class StageTimetable:
         iteration = max((record.iteration for record in self._holders(0)), default=0)
         is_reached = iteration <= trained_iteration + MAX_SKIPPED
         swarm = self._union([record.ledger for record in self._trainers()])
-        if is_reached and not run.facts.trained.is_final and not self._lacks(run.facts.trained.state, self._previous):
-            run.facts.trained.merge(swarm.with_steps_of(LedgerState()))
+        if (
+            is_reached
+            and not run.facts.has_finished_weights
+            and not self._lacks(run.facts.trained.state, self._previous)
+        ):
+            run.facts.add_training(swarm.with_steps_of(LedgerState()))
         self._previous = swarm
 
     def limit_clock(self, iteration_timeout_s: float) -> None:
@@ -65,12 +69,12 @@ class StageTimetable:
 
     @property
     def may_resume(self) -> bool:
-        """Whether the pipeline is complete, or the run has a final model."""
+        """Whether the pipeline is complete, or the run has finished weights."""
         return not self.has_lagging_stage and (self._may_start or self._may_finish)
 
     def resume(self, timetable: Timetable) -> None:
         """Continue in the highest round of the peers that have waited."""
-        if not self._run.has_final_model:
+        if not self._run.has_finished_model:
             timetable.skip_to(max((r.round for r in self._holders() if r.state == "waiting"), default=0))
         self._run.facts.cut_off.reset()
         self._previous = self._union([self._run.facts.trained.state, *(record.ledger for record in self._holders())])
@@ -98,8 +102,9 @@ class StageTimetable:
         max_units, its_round = max([(run.facts.trained.num_used, timetable.round), *others])
         # The round shrinks in the same proportion as the largest ledger.
         timetable.go_back_to(its_round * num_used(common, units) // max(max_units, 1))
-        run.replace_ledger(used_by_all([own, common]).with_steps_of(own))
-        return own.is_final or run.facts.trained.num_used < num_used(own, units)
+        was_finished = run.facts.has_finished_weights
+        run.load_weights(used_by_all([own, common]).with_steps_of(own))
+        return was_finished or run.facts.trained.num_used < num_used(own, units)
 
     @property
     def has_lagging_stage(self) -> bool:
@@ -109,12 +114,10 @@ class StageTimetable:
             return False
         ledgers = self._ledgers()
         for stage, ledger in ledgers.items():
-            training = [r.ledger for r in self._trainers(stage) if r.ledger is not None]
+            training = [r.ledger for r in self._trainers(stage) if r.ledger is not None and not r.end.is_finished]
             # A replica stands in for this peer only if it has more training.
             min_units = run.facts.trained.num_used + 1 if stage == self._stage else 0
-            is_training = any(
-                not state.is_final and num_used(state, run.facts.ledger.units) >= min_units for state in training
-            )
+            is_training = any(num_used(state, run.facts.ledger.units) >= min_units for state in training)
             if not is_training and self._lacks(ledger, *ledgers.values()):
                 return True
         return False
@@ -127,11 +130,11 @@ class StageTimetable:
 
     @property
     def _may_finish(self) -> bool:
-        """A stage that is being loaded may turn out to lack training, so final weights wait for it."""
+        """A stage that is being loaded may turn out to lack training, so finished weights wait for it."""
         records = of_role(StageRecord, self._run.directory.neighbours).values()
         loading = {record.stage for record in records if record.state == "joining"}
         is_settled = self._run.facts.has_ended or loading.issubset(self._ledgers())
-        return self._run.has_final_model and is_settled
+        return self._run.has_finished_model and is_settled
 
     @property
     def has_all_stages(self) -> bool:

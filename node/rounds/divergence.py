@@ -19,9 +19,8 @@ from typing import Any, Self
 from node.events import EventLog
 from node.swarm.progress import Progress
 from node.units import loss_text
-from protocol.run.loss_scale import divergence_remedy, guessing_loss, has_known_loss_scale
+from protocol.run.loss_scale import damage_margin, divergence_remedy, guessing_loss, has_known_loss_scale
 from protocol.run.manifest import Manifest
-from protocol.run.model_version import damage_margin
 
 MAX_RISE_NATS = 1.0
 NOISE_NATS = 0.25

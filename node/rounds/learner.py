@@ -52,8 +52,6 @@ class Learner(ABC):
     """Whether other peers wait for this learner's steps. Then it goes on until `finish_step`, even if a pause is due."""
     has_whole_model = True
     """False if the weights are useful only together with those of other peers."""
-    has_own_heldout_data = False
-    """Whether other peers may measure their loss on other data than `evaluate` does."""
     local_heldout: LocalHeldout | None = None
 
     def __init__(

@@ -91,7 +91,7 @@ class RoundLoop:
         async with self._running() as tasks:
             while not (self.has_done_max_rounds or self._run.is_over(self.timetable.round)):
                 await self._take_inner_steps(tasks)
-                if self._run.has_final_model:
+                if self._run.has_finished_model:
                     break
                 if (update := await self._begin_outer_step()) is not None:
                     ledger = self._session.announcement.ledger()
@@ -118,8 +118,10 @@ class RoundLoop:
     async def _running(self) -> AsyncIterator[asyncio.TaskGroup]:
         """Join the rounds. Leaving the block drops the step in progress, and waits for the exchanges."""
         self._synchronizing.clear()
-        if self._run.facts.trained.is_final:  # from an earlier session, and other peers may have more training by now
-            self._run.decide_final(self.timetable.round)
+        if (
+            self._run.facts.has_finished_weights
+        ):  # from an earlier session, and other peers may have more training by now
+            self._run.decide_finished(self.timetable.round)
         self.timetable.start()
         self._update_progress()
         async with asyncio.TaskGroup() as tasks:
@@ -212,7 +214,7 @@ class RoundLoop:
         await self._wait_for_blocking_exchanges()
         if (leader := self._run.far_ahead) is not None:  # its weights replace ours, instead of being pulled back
             state.replica.fall_behind(math.inf, planned_period_s=exchange_plan(self._run.manifest).planned_period_s)
-            self._run.facts.trained.keep_shared_with(leader)
+            self._run.facts.fall_behind(leader)
         state.replica.pace = self._run.facts.times.pace(self.timetable.round)
         num_divergences = state.num_divergences
         started_s = loop.time()

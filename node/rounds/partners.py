@@ -21,6 +21,7 @@ from protocol.identity import Identity, PeerId
 from protocol.run.cut_off import MAX_PERIODS_WITHOUT_AVERAGE
 from protocol.run.invitations import member_of
 from protocol.run.records import ExchangeNote, ExchangeOutcome, LedgerState, PeerRecord, TrainerRecord
+from protocol.run.rollbacks import same_history
 from protocol.run.sizes import MIN_AUTO_PARTNERS, exchange_plan
 from protocol.wire.transport import Transport
 
@@ -159,7 +160,7 @@ class Partners:
     def _count_training(self, update: Update, used: list[RemoteUpdate], *, follows_crowd: bool) -> None:
         """Add the training that these updates have brought into the average."""
         facts = self._run.facts
-        if self._state.num_rollbacks != facts.control.num_rollbacks:
+        if not same_history(self._state, facts.control):
             return  # a rollback has emptied the ledger, and these weights are about to be replaced
         num_slices = len(self._state.replica.slices)
         used = [remote for remote in used if remote.tokens or not update.tokens]
@@ -167,7 +168,7 @@ class Partners:
         if used and follows_crowd:
             ledgers.append(facts.ledger.state)
         for ledger in ledgers:
-            facts.trained.count_average(ledger, slice_number=update.round % num_slices, num_slices=num_slices)
+            facts.count_average(ledger, slice_number=update.round % num_slices, num_slices=num_slices)
 
     def _count_round(self, *, has_tried: bool, has_averaged: bool) -> None:
         """Report the round to `CutOff`. Public peers and stage peers copy marks from records, so they need no average."""

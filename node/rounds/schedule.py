@@ -16,6 +16,7 @@ from node.swarm.run_state import RunState
 from protocol.run.amendments import rate_factor
 from protocol.run.control import Control
 from protocol.run.manifest import Manifest
+from protocol.run.records import MAX_ROUND, LedgerState
 
 
 class Schedule:
@@ -40,7 +41,7 @@ class Schedule:
 
     def count_step(self) -> None:
         """Note that the step has changed the weights."""
-        self._run.facts.trained.num_steps = max(self._run.facts.trained.num_steps, self._num_steps + 1)
+        self._run.facts.add_training(LedgerState(num_steps=min(self._num_steps + 1, MAX_ROUND)))
 
 
 def amended_decay_fraction(manifest: Manifest, control: Control, *, done: float, num_steps: int) -> float:

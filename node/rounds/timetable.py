@@ -83,7 +83,7 @@ class Timetable:
 
     @property
     def _ends_early(self) -> bool:
-        return self._run.is_end_agreed or self._run.has_final_model
+        return self._run.is_end_agreed or self._run.has_finished_model
 
     @property
     def _open_round(self) -> int:

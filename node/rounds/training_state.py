@@ -16,7 +16,6 @@ from dataclasses import asdict, replace
 from typing import Any, Protocol
 
 import torch
-from pydantic import BaseModel
 from torch import Tensor
 
 from averaging.config import DEFAULT_CONFIG, AveragingConfig
@@ -29,7 +28,6 @@ from model.training.flat_parameters import FlatWeights
 from node.rounds.divergence import LossHistory
 from protocol.helpers.time_account import spending
 from protocol.run.manifest import SyncSpec
-from protocol.run.records import SnapshotRef
 from protocol.run.step_rule import Gains
 
 ALL_WEIGHTS = slice(None)
@@ -49,17 +47,6 @@ class LearnerCalls(Protocol):
     def saved_values(self) -> dict[str, Any]: ...
     def load_state_dict(self, tensors: Mapping[str, Tensor]) -> None: ...
     def continue_from(self, meta: Mapping[str, Any]) -> None: ...
-
-
-class MeasuredSnapshot(BaseModel):
-    """A snapshot, and its publisher's held-out loss at that time."""
-
-    ref: SnapshotRef
-    loss: float
-    published_at_s: float  # Unix time
-    is_missed: bool = False  # whether the bootstrap node was unreachable, or cannot measure a loss
-    other_losses: dict[str, float | None] = {}  # what the other trusted scripts reported at that time
-    newcomer_losses: dict[str, float] = {}  # the first loss of each trusted script that has joined since
 
 
 class TrainingState:
@@ -109,8 +96,6 @@ class TrainingState:
         self.num_divergences = 0
         """Number of rounds whose training was discarded, because the weights were not finite."""
         self.losses = LossHistory()
-        self.best_snapshot: MeasuredSnapshot | None = None
-        """See node/checkpoints/best_snapshot.py."""
         self._busy_s = deque([0.0], maxlen=9)
         """For each of the last rounds, the time in which averaging has kept the learner from training."""
         self.is_shared = False
@@ -319,7 +304,6 @@ class TrainingState:
             "is_shared": self.is_shared,
             "losses": asdict(self.losses),
             "num_rollbacks": self.num_rollbacks,
-            "best_snapshot": self.best_snapshot and self.best_snapshot.model_dump_json(),
         }
 
     def count_earlier(self, meta: Mapping[str, Any]) -> None:
@@ -345,8 +329,6 @@ class TrainingState:
         self.is_shared = bool(meta["is_shared"])
         if meta.get("local_digest") == self._learner.saved_values().get("local_digest"):  # losses on the same data
             self.losses = LossHistory.of_checkpoint(meta)
-        if best := meta.get("best_snapshot"):
-            self.best_snapshot = MeasuredSnapshot.model_validate_json(best)
 
     def _restore_tensors(self, tensors: Mapping[str, Tensor], histories: Mapping[str, Any]) -> None:
         averaging = {

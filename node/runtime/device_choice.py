@@ -30,7 +30,7 @@ from model.hardware.devices import (
     select_device,
 )
 from model.hardware.memory import free_memory_bytes, free_on
-from model.training.choose_precision import inference_precision
+from model.training.choose_precision import check_optional_kernels, inference_precision
 from model.training.memory_estimate import MemoryEstimate
 from model.training.recipe import Recipe
 from node.runtime.compute import release_freed_memory
@@ -175,6 +175,7 @@ class Inference:
         self, work: Callable[[LanguageModel], Iterator[T]], device: torch.device, num_tokens: int
     ) -> Iterator[T]:
         precision = self._precision(device)
+        check_optional_kernels(self.manifest.model, device, precision.dtype)
         results = work(self.model if is_cpu(device) else self._copy_to(device, precision, num_tokens))
         while True:
             try:

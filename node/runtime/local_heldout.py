@@ -1,6 +1,6 @@
 """The part of a peer's local data on which it measures the loss, and the losses of the snapshots on it.
 
-The tokens are also stored in the run's folder, for `export` and `evaluate`. That file is not a blob, so no other
+The tokens and the questions are also stored in the run's folder, for `export` and `evaluate`. That file is not a blob, so no other
 node can download it.
 """
 
@@ -28,6 +28,8 @@ class LocalHeldout:
     tokens: Tokens
     sequence_tokens: int
     """The length of this site's sequences."""
+    questions: bytes = b""
+    """The conversations among `tokens`, for `read_questions`."""
     losses: dict[str, float] = field(default_factory=dict)
 
     @property
@@ -49,7 +51,8 @@ def write_local_heldout(folder: Path, heldout: LocalHeldout | None) -> None:
     if heldout is None:
         remove_state(folder / _FILE)
     else:
-        write_state(folder / _FILE, f"{heldout.name}\n{heldout.sequence_tokens}\n".encode() + heldout.tokens.tobytes())
+        header = f"{heldout.name}\n{heldout.sequence_tokens}\n".encode()
+        write_state(folder / _FILE, header + heldout.questions + b"\0" + heldout.tokens.tobytes())
 
 
 def read_local_heldout(folder: Path, manifest: Manifest) -> LocalHeldout | None:
@@ -57,7 +60,8 @@ def read_local_heldout(folder: Path, manifest: Manifest) -> LocalHeldout | None:
 
     def parse(content: bytes) -> LocalHeldout:
         name, length, data = content.split(b"\n", 2)
-        return LocalHeldout(name.decode(), decode_tokens(data, manifest.model.vocab_size), int(length))
+        questions, tokens = data.split(b"\0", 1)  # JSON has no NUL
+        return LocalHeldout(name.decode(), decode_tokens(tokens, manifest.model.vocab_size), int(length), questions)
 
     inside_train = peer_home(folder).root / "runs" / folder.name
     try:

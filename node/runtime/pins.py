@@ -31,7 +31,7 @@ from protocol.wire.messages import Hash
 from protocol.wire.transport import Transport
 
 PINS_FILE = "pins.json"
-PinName = Literal["snapshots", "best_snapshot", "stage_backup", "approved", "proofs", "data_plan"]
+PinName = Literal["snapshots", "stage_backup", "approved", "proofs", "data_plan"]
 
 
 class _PinsFile(BaseModel):

@@ -14,6 +14,7 @@ from node.units import duration
 from protocol.run.auditors import Auditors
 from protocol.run.records import PeerRecord, TrainerRecord
 from protocol.run.run_facts import RunFacts
+from protocol.run.sites import MIN_AVERAGES, NOTABLE_SLOWDOWN, Sites
 from protocol.run.sizes import exchange_plan
 
 MIN_LOST_FRACTION = 0.1
@@ -27,12 +28,30 @@ NO_BOTTLENECK = SwarmBottleneck(kind="none", text="None seen in data, downloads,
 
 
 def swarm_bottlenecks(
-    live: Sequence[PeerRecord], facts: RunFacts, *, reputations: Reputations
+    live: Sequence[PeerRecord], facts: RunFacts, *, reputations: Reputations, sites: Sites
 ) -> list[SwarmBottleneck]:
     """The swarm's bottlenecks, from the records of all live nodes. Empty if nothing is known."""
     signs = _Signs(live, facts, reputations)
-    found = list(filter(None, (signs.data(), signs.exchanges(), signs.weights(), signs.audits())))
+    found = list(filter(None, (_slowest_site(sites), signs.data(), signs.exchanges(), signs.weights(), signs.audits())))
     return found or ([NO_BOTTLENECK] if signs.training else [])
+
+
+def _slowest_site(sites: Sites) -> SwarmBottleneck | None:
+    """Why the fastest site rests."""
+    if awaited := sites.awaited:
+        return SwarmBottleneck(kind="sites", text=f"Sites. The others wait for {awaited[0].name}.")
+    training = [site for site in sites.counted if site.presence == "training"]
+    if (
+        fastest := max(training, key=lambda site: site.note.tokens_per_s / site.note.data_tokens, default=None)
+    ) is None:
+        return None
+    limit = sites.speed_limit(fastest)
+    if not 0.0 < NOTABLE_SLOWDOWN * limit.tokens_per_s < fastest.note.tokens_per_s:
+        return None
+    cause = f"The sites must average about {MIN_AVERAGES} times to learn each other's data, so they rest between steps."
+    if limit.cause is not None:
+        cause = f"{limit.cause.name} needs longest for its data, so others rest. A faster machine there would help."
+    return SwarmBottleneck(kind="sites", text=f"Sites. {cause}")
 
 
 class _Signs:

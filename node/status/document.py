@@ -37,6 +37,7 @@ from protocol.wire.transport import Stream, Transport, time_limit
 STATUS_PROTOCOL = "/llm-node/status/5"
 MAX_DOCUMENT_BYTES = 2 << 20
 MAX_ATTENDANCE_NAMES = 8
+MAX_NAMED_SITES = 5
 MAX_PEERS = 500
 """Largest number of peers in the list. The totals include all peers."""
 MAX_EXCHANGES = 50
@@ -54,7 +55,9 @@ MAX_WARNINGS = 20
 PeerState = Literal["joining", "waiting", "training", "finishing", "paused", "leaving", "serving", "spare", "silent"]
 """The state that the peer published last. silent: its records have stopped, and the last state was not `leaving`.
 spare: a machine without stages, which can take over from another. finishing: it has done the last round."""
-Reason = Literal[PauseReason, "silent", "refused", "behind", "connection", "duty", "throttled", "slow", "resting"]
+Reason = Literal[
+    PauseReason, "silent", "refused", "behind", "connection", "duty", "throttled", "slow", "resting", "held_up"
+]
 """Why a peer adds less than the others. node/status/summary.py has a sentence for each."""
 
 
@@ -203,6 +206,8 @@ class SwarmStatus(Message):
     """Paused trainers. They are not included in `peers`."""
     attendance: Attendance | None = None
     """None unless the run waits for `sync.min_peers`."""
+    awaited_sites: list[ShortText] = Field(default=[], max_length=MAX_NAMED_SITES)
+    """The names of some sites that others wait for. A notice has the details of each."""
     ending: EndingStatus | None = None
     """None until the training is over."""
     round: Count
@@ -289,6 +294,8 @@ class SiteStatus(Message):
     first_loss: Loss | None
     loss: Loss | None
     """After the end of the run, that of the final model; None if the site has not measured it."""
+    loss_age_s: Seconds | None = None
+    """How long the run has trained since `loss` was measured; None after its end."""
     problem: Text
     """Why the site is badly served, and the remedy; empty if it is not."""
 
@@ -400,7 +407,7 @@ class JoinInstructions(Message):
 class SwarmBottleneck(Message):
     """What slows the swarm down now (node/status/bottlenecks.py)."""
 
-    kind: Literal["data", "relays", "uplinks", "weights", "audits", "none"]
+    kind: Literal["sites", "data", "relays", "uplinks", "weights", "audits", "none"]
     text: Text
 
 
@@ -417,7 +424,7 @@ class StatusDocument(Message):
     stages: Annotated[list[StageStatus], Field(max_length=MAX_STAGES)]
     """The stages in order; empty if every peer trains the full model."""
     pipeline: PipelineStatus | None
-    bottlenecks: list[SwarmBottleneck] = Field(default=[], max_length=4)
+    bottlenecks: list[SwarmBottleneck] = Field(default=[], max_length=5)
     """Empty before and after the rounds, if no peer counts or waits, and for a model in stages."""
     peers: Annotated[list[PeerStatus], Field(max_length=MAX_PEERS)]
     exchanges: Annotated[list[ExchangeStatus], Field(max_length=MAX_EXCHANGES)]

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 
 from node.status.document import EndingPhase, EndingStatus
 from protocol.run.records import TrainerRecord
+from protocol.run.rollbacks import same_history
 from protocol.run.run_facts import RunFacts
 
 _SENTENCES: dict[EndingPhase, str] = {
@@ -29,10 +30,10 @@ def ending_status(
         has_organiser: whether the bootstrap node is online.
         round: that of the swarm.
     """
-    left = [record for record in gone if record.ending and record.num_rollbacks == facts.control.num_rollbacks]
+    left = [record for record in gone if record.ending and same_history(record, facts.control)]
     finishers = [*live, *(record for record in left if facts.has_ended or _final_root(record, facts))]
     witnesses = [record for record in finishers if record.is_trusted]
-    if not witnesses and (facts.ledger.last_round or 0 < facts.total_rounds <= round):
+    if not witnesses and (facts.data_end_round or 0 < facts.total_rounds <= round):
         witnesses = finishers
     if not facts.has_ended and 2 * sum(record.ending is not None for record in witnesses) < max(len(witnesses), 1):
         return None
@@ -56,7 +57,7 @@ def ending_status(
 
 
 def _final_root(record: TrainerRecord, facts: RunFacts) -> str | None:
-    return record.result.root if record.result is not None and facts.is_final(record.result) else None
+    return record.result.root if record.result is not None and facts.is_finished(record.result) else None
 
 
 def _most_listed(records: Sequence[TrainerRecord], facts: RunFacts) -> set[str]:

@@ -11,6 +11,7 @@ from protocol.deadlines import FORGET_AFTER_S
 from protocol.run.control import Control
 from protocol.run.invitations import Invitation
 from protocol.run.records import InvitationNote, TrainerRecord
+from protocol.run.rollbacks import same_history
 from protocol.run.round_times import RoundTimes
 
 MIN_REFUSED = 12
@@ -27,7 +28,7 @@ def trusted_reports(seen: Iterable[SeenRecord], control: Control) -> list[Traine
         for record, seen_at_s in ((peer.record, peer.seen_at_s) for peer in seen)
         if isinstance(record, TrainerRecord)
         and record.is_trusted
-        and record.num_rollbacks == control.num_rollbacks
+        and same_history(record, control)
         and not {record.peer, record.machine, record.invitation} & revoked
     ]
     newest_s = max((seen_at_s for _, seen_at_s in trusted), default=0.0)

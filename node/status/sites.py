@@ -1,13 +1,14 @@
 """The sites of a run on local data (protocol/run/sites.py) as the stored records show them, and how well each is served."""
 
+import time
 from collections.abc import Collection, Iterable
 
 from node.status.document import MAX_PEERS, SiteStatus, display_name
 from node.status.store import SeenRecord
-from node.units import count, epochs_text, loss_text
-from protocol.deadlines import GONE_AFTER_S
+from node.units import count, duration, epochs_text, loss_text
+from protocol.deadlines import GONE_AFTER_S, MIN_SITE_PATIENCE_S
 from protocol.run.invitations import is_organisers_peer
-from protocol.run.model_version import loss_noise, loss_tolerance
+from protocol.run.loss_scale import MEMORIZED_LOSS, loss_noise, loss_tolerance
 from protocol.run.records import (
     BootstrapRecord,
     FullModelRecord,
@@ -15,7 +16,9 @@ from protocol.run.records import (
     PeerRecord,
     Presence,
     SiteNote,
+    tail_of,
 )
+from protocol.run.rollbacks import is_undone
 from protocol.run.run_facts import RunFacts
 from protocol.run.sites import Sites
 
@@ -23,6 +26,17 @@ ENOUGH_FRACTION = 0.8
 """A site is badly served if less than this fraction of its data or its epochs is trained."""
 SMALL_FRACTION = 0.2
 """A site is small if it has less than this fraction of the largest site's data."""
+ALL_SPENT = (
+    "The run waits, because all sites have reached the limit on the use of their data. Their owners can join again with a "
+    "higher --max-epochs, or the organiser can end the run with `llm-node finish`."
+)
+_PRESENCES: dict[str, Presence] = {"training": "training", "paused": "paused"}
+_WAIT_CAUSES: dict[Presence, str] = {
+    "offline": "is offline",
+    "paused": "is paused",
+    "loading": "is still loading",
+    "training": "makes too little progress",
+}
 
 
 def known_sites(
@@ -48,17 +62,26 @@ def known_sites(
         known = sites.get(site.peer)
         if known is None or (known.presence == "offline" and _recency(known.note) < _recency(site.note)):
             sites[site.peer] = site
-    return [
-        _after_rollbacks(site, facts)
-        for site in sites.values()
-        if facts.revoked.isdisjoint((site.peer, site.invitation))
-    ]
+    members = [site for site in sites.values() if facts.revoked.isdisjoint((site.peer, site.invitation))]
+    return [_after_rollbacks(site, facts) for site in _without_replaced(members)]
+
+
+def _without_replaced(sites: list[KnownSite]) -> list[KnownSite]:
+    """A site that is installed again has a new key. It replaces an offline one with its link, its name and its size of data."""
+
+    def likeness(site: KnownSite) -> tuple[str, str, int]:
+        is_named = site.name != display_name("", site.peer)
+        return site.invitation, site.name if is_named else "", site.note.data_tokens
+
+    by_age = sorted(sites, key=lambda site: (site.presence != "offline", _recency(site.note), site.peer))
+    newest = {likeness(site): site for site in by_age}
+    return [site for site in sites if site.presence != "offline" or newest[likeness(site)] is site]
 
 
 def _site_of(record: PeerRecord, *, is_gone: bool) -> KnownSite | None:
     if not isinstance(record, FullModelRecord) or not record.is_trusted or record.site is None:
         return None
-    presence: Presence = "training" if record.state == "training" else "idle"
+    presence = _PRESENCES.get(record.state, "loading")
     return KnownSite(
         peer=record.peer,
         invitation=record.invitation,
@@ -75,16 +98,35 @@ def _recency(note: SiteNote) -> tuple[int, int]:
 
 def _after_rollbacks(site: KnownSite, facts: RunFacts) -> KnownSite:
     """Until a site has followed a rollback, none of its training counts."""
-    if site.note.num_rollbacks >= facts.control.num_rollbacks:
+    if not is_undone(site.note, by=facts.control):
         return site
     return site.model_copy(update={"note": site.note.model_copy(update={"trained_tokens": 0})})
+
+
+def suggests_revoking(site: KnownSite, sites: Sites) -> bool:
+    """False for a site that has only just begun to load."""
+    return site.presence != "loading" or sites.waited_s(site) >= MIN_SITE_PATIENCE_S
+
+
+def wait_text(site: KnownSite, sites: Sites, *, now_s: float, is_pasteable: bool = True) -> str:
+    """A message that names the awaited site, the deadline, and the command that ends the wait.
+
+    Args:
+        is_pasteable: False for the terminal of a volunteer, which would complete the command for the wrong home.
+    """
+    until = time.strftime("%a %H:%M %Z", time.localtime(now_s + sites.patience_left_s(site)))
+    text = f"The run waits for site {site.name}, which {_WAIT_CAUSES[site.presence]}, until {until} at the latest"
+    if not suggests_revoking(site, sites):
+        return text
+    command = f"llm-node revoke {tail_of(site.peer)}"
+    return f"{text}. The organiser can go on without that site, with {f'`{command}`' if is_pasteable else command}"
 
 
 def site_statuses(stored: Collection[SeenRecord], facts: RunFacts, *, round: int, now_s: float) -> list[SiteStatus]:
     """Each site's result so far. Those with a problem come first."""
     records = {r.peer: r for seen in stored if isinstance(r := seen.record, FullModelRecord) and r.site is not None}
     known = [site for site in known_sites(stored, facts, now_s=now_s) if site.peer in records]
-    results = _SiteResults(Sites(known, facts, round=round), facts)
+    results = _SiteResults(Sites(known, facts, round=round), facts, round=round)
     statuses = [results.status(site, records[site.peer]) for site in known]
     return sorted(statuses, key=lambda status: (not status.problem, status.name))[:MAX_PEERS]
 
@@ -94,14 +136,17 @@ def site_line(site: SiteStatus) -> str:
     losses = f"loss {loss_text(site.first_loss)} before, {loss_text(site.loss)} after"
     if site.loss is None:
         losses = "it has not measured this model"
+    elif site.loss_age_s is not None:
+        losses += f" ({duration(site.loss_age_s)} old)"
     return f"Site {site.name}: {site.epochs:,.2f} epochs of {count(site.data_tokens)} tokens trained; {losses}"
 
 
 class _SiteResults:
     """Compares each site with the others. Each `_problem` method returns a cause and a remedy, or an empty text."""
 
-    def __init__(self, sites: Sites, facts: RunFacts) -> None:
+    def __init__(self, sites: Sites, facts: RunFacts, *, round: int) -> None:
         self._sites = sites
+        self._round = round
         self._facts = facts
         self._max_tokens = max((site.note.data_tokens for site in sites.known), default=0)
         self._due_epochs = min(max((site.note.epochs for site in sites.known), default=0.0), sites.run_epochs)
@@ -111,8 +156,10 @@ class _SiteResults:
     def status(self, site: KnownSite, record: FullModelRecord) -> SiteStatus:
         note = site.note
         loss = self._loss(note, record)
+        age_s = self._facts.times.between_s(min(note.loss_round, self._round), self._round)
         problem = (
             self._connection_problem(record)
+            or self._limit_problem(note)
             or self._absence_problem(site, record)
             or self._data_problem(note)
             or self._loss_problem(note, record, loss)
@@ -123,6 +170,7 @@ class _SiteResults:
             epochs=note.epochs,
             first_loss=note.first_loss,
             loss=loss,
+            loss_age_s=None if loss is None or self._facts.has_ended else age_s,
             problem=problem and f"Site {site.name} {problem}.",
         )
 
@@ -138,6 +186,11 @@ class _SiteResults:
         if not (record.is_cut_off or has_mostly_failed):
             return ""
         return "could seldom average, so the model may lack its training; run `llm-node doctor` there"
+
+    def _limit_problem(self, note: SiteNote) -> str:
+        if not note.is_spent or note.epochs >= ENOUGH_FRACTION * self._sites.run_epochs:
+            return ""
+        return "has reached the limit on the use of its data; its owner can join again with a higher --max-epochs"
 
     def _absence_problem(self, site: KnownSite, record: FullModelRecord) -> str:
         is_given_up = self._facts.ledger.units.total and self._sites.patience_left_s(site) <= 0.0
@@ -170,7 +223,7 @@ class _SiteResults:
         if not self._facts.has_ended or len(self._sites.known) < 2 or first is None or loss is None:
             return ""
         noise = loss_noise(record.local_losses.num_tokens) if record.local_losses else 0.0
-        if loss <= max(first - loss_tolerance(first), noise) or record.has_diverged:
+        if loss <= max(first - loss_tolerance(first), noise, MEMORIZED_LOSS) or record.has_diverged:
             return ""
         cause = "Its data was trained, so check whether it contradicts that of the other sites"
         if note.data_tokens < SMALL_FRACTION * self._max_tokens:

@@ -21,9 +21,11 @@ from node.status.timeline import Timeline
 from node.status.web import serve_web
 from node.swarm.announcement import Announcement
 from node.swarm.swarm_node import HeartbeatCallback, LocalResources, SwarmNode
-from protocol.deadlines import LONG_PATIENCE_S, SURVEY_S
+from protocol.deadlines import FORGET_AFTER_S, LONG_PATIENCE_S, SURVEY_S
 from protocol.errors import LlmNodeError, UserError
+from protocol.identity import PeerId
 from protocol.run.records import KnownSite, SiteNote, TrainerRecord, without_stage_peers
+from protocol.run.rollbacks import RollbackWatch, same_history
 from protocol.run.signed_manifest import SignedManifest
 from protocol.run.sites import Sites
 
@@ -68,6 +70,7 @@ class StatusNode(SwarmNode):
         """While True, the status has no curve; `copy_curve` resets it. Otherwise a peer with an open page would take
         the short curve of a restored node, and `copy_curve` would get that one back."""
         self._history = self._open_history()
+        self.membership.has_public_peers = not all(seen.record.is_trusted for seen in self._history.latest.values())
         self._history_due_s = -math.inf
         self._is_history_behind = False
         self._owner_view = owner_view
@@ -77,7 +80,7 @@ class StatusNode(SwarmNode):
         self._is_page_open = False
         self._status: StatusDocument | None = None
         self._status_control = 0
-        self._num_rollbacks = self.facts.control.num_rollbacks
+        self._rollbacks = RollbackWatch(self.facts.control)
 
     def services(self) -> list[HeartbeatCallback]:
         if self._http is not None:
@@ -109,12 +112,24 @@ class StatusNode(SwarmNode):
         """The sites of a run on local data. The history keeps their notes over a restart."""
         sees_all = self.directory.sees_all
         return known_sites(
-            self._history.latest.values(), self.facts, now_s=self.resources.unix_time(), sees_all=sees_all
+            self._history.current.values(), self.facts, now_s=self.resources.unix_time(), sees_all=sees_all
         )
 
     def sites(self) -> Sites:
         """The `known_sites` in the present round."""
         return Sites(self.known_sites(), self.facts, round=self.run_time().round)
+
+    def has_lately_lost_trusted_trainer(self) -> bool:
+        """Whether a trusted peer that has trained has left within FORGET_AFTER_S, even if this node has restarted since."""
+        since_s = self.resources.unix_time() - FORGET_AFTER_S
+        saved = (seen.record for seen in self._history.current.values() if seen.seen_at_s >= since_s)
+        absent = [record for record in saved if record.peer not in self.directory.peers]
+        return any(
+            isinstance(record, TrainerRecord) and record.is_trusted and record.tokens
+            for record in (*self.directory.departed.values(), *absent)
+            if same_history(record, self.facts.control)
+            and not self.membership.problem(PeerId(record.peer), record.certificate)
+        )
 
     async def copy_curve(self) -> bool:
         """Take the earlier part of the curve from a few trusted peers; returns whether any of them has a curve."""
@@ -174,22 +189,28 @@ class StatusNode(SwarmNode):
     async def _read_directory(self) -> None:
         await super()._read_directory()
         control = self.facts.control
-        if control.num_rollbacks != self._num_rollbacks and control.approved is not None:
+        if self._rollbacks.notices_rollback(control) and control.approved is not None:
             self._history.forget_rounds_after(control.approved.round)
         if control.approved is not None:
             self._timeline.note_rollbacks(
                 control.num_rollbacks, to_round=control.approved.round, now_s=self.resources.unix_time()
             )
-        self._num_rollbacks = control.num_rollbacks
         if self.facts.manifest.has_local_data:
             self._history.new_site_note = SiteNote(round=self.run_time().round)
         self._is_history_behind = True
         if self._is_history_due():
             self._history_due_s = asyncio.get_running_loop().time() + SPARE_HISTORY_S
             self._update_history()
-        if self.facts.manifest.sync.total_epochs:
-            self.facts.ledger.expect_tokens(self.sites().tokens_left)
+        if self.facts.manifest.has_local_data:
+            self._follow_sites()
         self.events.note_disk(self._folder / STATUS_FILE, self._history.problem)
+
+    def _follow_sites(self) -> None:
+        if (time := self.run_time()).is_running:
+            self._history.limit_site_rounds(time.round)
+        sites = self._history.sites = self.sites()
+        if self.facts.manifest.sync.total_epochs:
+            self.facts.ledger.expect_tokens(sites.tokens_left)
 
     def _is_history_due(self) -> bool:
         return (
@@ -204,6 +225,7 @@ class StatusNode(SwarmNode):
         if self._is_history_behind:
             self._is_history_behind = False
             self._history.observe(self.directory.all_records.values(), now_s=self.resources.unix_time())
+            self._history.note_verdicts(self.reputations.last_verdict)
 
     async def _read_other_buckets(self) -> None:
         """Add the peers that this node does not see to the history, so that its page lists them."""
@@ -212,7 +234,7 @@ class StatusNode(SwarmNode):
             await asyncio.sleep(SURVEY_S)
 
     async def _extend_timeline(self) -> None:
-        machines = fold_machines(self._history.latest.values())
+        machines = fold_machines(self._history.current.values())
         self._timeline.note_peers(machines, now_s=self.resources.unix_time())
         self._timeline.add_point(self.status().swarm, now_s=self.resources.unix_time())
 

@@ -4,15 +4,16 @@ Everything is in memory, so that the page works while the disk is full. The peer
 is read after a restart and by commands such as `export`. The loss curve is in timeline.py.
 
 Anyone can publish records for many peers and rounds, so all numbers of entries are limited. For the same reason, the
-losses of public peers are kept only while no trusted peer trains.
+losses of public peers are kept only while no trusted peer trains. Periodic work uses only the `current` peers, and
+the sums over the others (former_peers.py).
 """
 
 import contextlib
 import math
 import sqlite3
 import weakref
-from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections import defaultdict, deque
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Self
@@ -21,12 +22,15 @@ from pydantic import TypeAdapter
 
 from node.runtime.home import MAX_STATUS_FILE_BYTES
 from node.status.document import MAX_EXCHANGES
-from protocol.deadlines import GONE_AFTER_S
+from node.status.former_peers import FormerPeers
+from protocol.deadlines import FORGET_AFTER_S, GONE_AFTER_S
 from protocol.discovery.directory import is_newer_record
 from protocol.errors import UserError, one_line
+from protocol.helpers.bounded_table import BoundedTable, Priority, Rank
 from protocol.helpers.state_files import report_damage, set_aside
 from protocol.identity import PeerId
 from protocol.run.records import (
+    BootstrapRecord,
     ExchangeNote,
     FullModelRecord,
     Loss,
@@ -34,22 +38,28 @@ from protocol.run.records import (
     Round,
     SiteNote,
     TrainerRecord,
+    VerdictKind,
     record_from_json,
 )
+from protocol.run.sites import Sites
 
 STATUS_FILE = "status.db"
 MAX_RECORDS_BYTES = MAX_STATUS_FILE_BYTES // 4
-"""The size of all kept records, which suffices for about 5,000 peers. Those that have been silent longest are dropped first.
+"""The size of all kept records, which suffices for about 5,000 peers.
 SQLite's pages may be half empty, and its write-ahead log may repeat all of them."""
 NUM_LOSSES = 16
 """How many held-out losses of a peer are kept. They are needed until slower peers have measured the same round."""
+NUM_LAST_PEERS = 8
+"""The last trusted, verified and other peers stay current, so that the page still shows where a paused run stands."""
 
 # With these settings, SQLite does not flush each record to the disk. A crash may lose the last seconds, but cannot damage
 # the file.
 _SCHEMA = """
 PRAGMA journal_mode = WAL;
 PRAGMA synchronous = NORMAL;
-CREATE TABLE IF NOT EXISTS peers (peer TEXT PRIMARY KEY, seen_at_s REAL NOT NULL, record TEXT NOT NULL, losses TEXT NOT NULL);
+CREATE TABLE IF NOT EXISTS peers (
+    peer TEXT PRIMARY KEY, seen_at_s REAL NOT NULL, record TEXT NOT NULL, losses TEXT NOT NULL, verdict TEXT
+);
 """
 _LOSSES: TypeAdapter[Mapping[int, float]] = TypeAdapter(Mapping[Round, Loss])
 
@@ -63,6 +73,13 @@ class SeenRecord:
     """Unix time of its arrival by our clock."""
     losses: Mapping[int, float] = field(default_factory=dict)
     """The held-out losses of this record and of earlier ones, by round."""
+    verdict: VerdictKind | None = None
+    """The last verdict of a trusted node on a public peer."""
+
+    @property
+    def was_verified(self) -> bool:
+        """Whether this is a public peer that has passed its last audit, however long ago."""
+        return self.verdict == "verified"
 
     @property
     def exchanges(self) -> list[ExchangeNote]:
@@ -81,15 +98,22 @@ class StatusStore:
     """
 
     def __init__(self, path: Path | str) -> None:
-        self.latest: dict[PeerId, SeenRecord] = {}
+        self.latest = BoundedTable[PeerId, SeenRecord](
+            MAX_RECORDS_BYTES, priority_of=_priority, size_of=_num_bytes, on_evict=self._note_eviction
+        )
         """The newest record of each peer."""
-        self._record_bytes: dict[PeerId, int] = {}
+        self.current: dict[PeerId, SeenRecord] = {}
+        """The part of `latest` that is not summed up in `former_peers`."""
+        self._former = FormerPeers()
+        self._unwritten: set[PeerId] = set()
         self.exchanges: deque[tuple[PeerId, ExchangeNote]] = deque(maxlen=2 * MAX_EXCHANGES)
         """The last exchanges and the peers that reported them, newest last. Both partners report each exchange."""
         self.problem: str | None = None
         """Why the last write failed, or None."""
         self.new_site_note: SiteNote | None = None
         """In a run on local data, the note for a trainer that has never published one. It says when the wait for it began."""
+        self.sites: Sites | None = None
+        """In such a run, the sites as of the last heartbeat. They judge the next notes."""
         self._watching_since_s = math.inf
         try:
             self._db = sqlite3.connect(str(path), timeout=1.0, check_same_thread=False)
@@ -122,13 +146,35 @@ class StatusStore:
         """
         self._watching_since_s = min(self._watching_since_s, now_s)
         fresh = [record for record in records if self._is_new(record)]
-        if not fresh:
-            return
-        recent = (seen.record for seen in self.latest.values() if now_s - seen.seen_at_s <= GONE_AFTER_S)
+        recent = (seen.record for seen in self.current.values() if now_s - seen.seen_at_s <= GONE_AFTER_S)
         needs_trust = any(record.is_trusted and record.state == "training" for record in (*fresh, *recent))
         for record in fresh:
             self._add(record, now_s, with_loss=record.is_trusted or not needs_trust)
-        self._write([PeerId(record.peer) for record in fresh] + self._drop_oldest_peers())
+        self._retire_old_peers(now_s)
+        self._write()
+
+    def note_verdicts(self, last_verdict: Callable[[str], VerdictKind | None]) -> None:
+        """Update the verdicts on the current peers. A pass is remembered after the reputations have forgotten its peer."""
+        for seen in list(self.current.values()):
+            verdict = last_verdict(seen.record.peer) or ("verified" if seen.was_verified else None)
+            if verdict != seen.verdict:
+                self._set(replace(seen, verdict=verdict))
+        self._write()
+
+    def former_peers(self, *, revoked: Collection[str]) -> FormerPeers:
+        """The sums over the peers that are not `current`."""
+        if self._former.revoked != frozenset(revoked):
+            self._former = FormerPeers(revoked)
+            for peer in self.latest.keys() - self.current.keys():
+                self._count_former(self.latest[peer], sign=1)
+        return self._former
+
+    def limit_site_rounds(self, round: int) -> None:
+        """The wait for a site must begin no later than the present round, whatever the site claims, and after a rollback."""
+        for seen in list(self.current.values()):
+            if (limited := _with_site_rounds_up_to(round, seen.record)) is not seen.record:
+                self._set(replace(seen, record=limited))
+        self._write()
 
     def has_watched_long_enough(self, now_s: float) -> bool:
         """Whether a silent peer is really missing. After a restart, all stored records are old until the peers find this node."""
@@ -136,11 +182,11 @@ class StatusStore:
 
     def forget_rounds_after(self, round: int) -> None:
         """Delete the losses and exchanges of later rounds, because the run has been rolled back."""
-        for peer, seen in self.latest.items():
-            self.latest[peer] = replace(seen, losses={at: loss for at, loss in seen.losses.items() if at <= round})
+        for seen in list(self.current.values()):
+            self._set(replace(seen, losses={at: loss for at, loss in seen.losses.items() if at <= round}))
         kept = [(peer, note) for peer, note in self.exchanges if note.round <= round]
         self.exchanges = deque(kept, maxlen=self.exchanges.maxlen)
-        self._write(list(self.latest))
+        self.limit_site_rounds(round)
 
     def _is_new(self, record: PeerRecord) -> bool:
         known = self.latest.get(PeerId(record.peer))
@@ -157,51 +203,114 @@ class StatusStore:
                 del losses[next(iter(losses))]
             reported = [*map(vars, known.exchanges)] if known else []  # pydantic's own comparison is slow
             self.exchanges.extend((peer, note) for note in record.recent if vars(note) not in reported)
-        last_note = known.record.site if known and isinstance(known.record, FullModelRecord) else self.new_site_note
-        if last_note is not None and isinstance(record, FullModelRecord) and record.site is None:
-            record = record.model_copy(update={"site": last_note})  # it has not loaded its checkpoint yet
-        self.latest[peer] = SeenRecord(record=record, seen_at_s=now_s, losses=losses)
-        self._record_bytes[peer] = len(record.model_dump_json().encode())
+        if isinstance(record, FullModelRecord):
+            record = self._with_site_note(record, known.record if known else None)
+        self._set(SeenRecord(record=record, seen_at_s=now_s, losses=losses, verdict=known.verdict if known else None))
 
-    def _drop_oldest_peers(self) -> list[PeerId]:
-        """Returns the peers that were dropped."""
-        excess_bytes = sum(self._record_bytes.values()) - MAX_RECORDS_BYTES
-        if excess_bytes <= 0:
-            return []
-        dropped = []
-        for peer in sorted(self.latest, key=lambda peer: self.latest[peer].seen_at_s):
-            if excess_bytes <= 0:
-                break
-            excess_bytes -= self._record_bytes.pop(peer)
-            del self.latest[peer]
-            dropped.append(peer)
-        return dropped
+    def _with_site_note(self, record: FullModelRecord, last: PeerRecord | None) -> FullModelRecord:
+        """A site's new `round` counts only if `Sites.restarts_wait`. So its word cannot extend the wait for it."""
+        last_note = last.site if isinstance(last, FullModelRecord) else None
+        if (note := record.site) is None:  # it has not loaded its checkpoint yet
+            note = last_note or self.new_site_note
+        elif last_note is not None and self.sites is not None:
+            has_trained_more = note.trained_tokens > last_note.trained_tokens
+            is_active = has_trained_more or record.state == "training"
+            if not (is_active and self.sites.restarts_wait(note, has_trained_more=has_trained_more)):
+                note = note.model_copy(update={"round": last_note.round})
+        return record if note is record.site else record.model_copy(update={"site": note})
+
+    def _set(self, seen: SeenRecord) -> None:
+        peer = PeerId(seen.record.peer)
+        if peer in self.latest and peer not in self.current:
+            self._count_former(self.latest[peer], sign=-1)
+        self._unwritten.add(peer)
+        self.current[peer] = seen
+        self.latest[peer] = seen
+
+    def _note_eviction(self, peer: PeerId, seen: SeenRecord) -> None:
+        self._unwritten.add(peer)
+        if self.current.pop(peer, None) is None:
+            self._count_former(seen, sign=-1)
+
+    def _retire_old_peers(self, now_s: float) -> None:
+        groups = defaultdict[float, list[SeenRecord]](list)
+        for peer, seen in self.current.items():
+            if now_s - seen.seen_at_s > FORGET_AFTER_S and not _stays_current(seen):
+                groups[_priority(peer, seen).rank].append(seen)
+        for group in groups.values():
+            for seen in sorted(group, key=lambda seen: -seen.seen_at_s)[NUM_LAST_PEERS:]:
+                del self.current[PeerId(seen.record.peer)]
+                self._count_former(seen, sign=1)
+
+    def _count_former(self, seen: SeenRecord, *, sign: int) -> None:
+        assert isinstance(seen.record, FullModelRecord)
+        self._former.add(seen.record, was_verified=seen.was_verified, sign=sign)
 
     def _load(self) -> None:
         self._db.executescript(_SCHEMA)
-        for seen_at_s, text, losses in self._db.execute("SELECT seen_at_s, record, losses FROM peers"):
+        rows = self._db.execute("SELECT seen_at_s, record, losses, verdict FROM peers ORDER BY seen_at_s").fetchall()
+        for seen_at_s, text, losses_json, verdict in rows:
             with contextlib.suppress(ValueError):  # the row is damaged
-                record = record_from_json(text)
-                seen = SeenRecord(record=record, seen_at_s=seen_at_s, losses=_LOSSES.validate_json(losses))
-                self.latest[PeerId(record.peer)] = seen
-                self._record_bytes[PeerId(record.peer)] = len(text.encode())
+                losses = _LOSSES.validate_json(losses_json)
+                self._set(
+                    SeenRecord(record=record_from_json(text), seen_at_s=seen_at_s, losses=losses, verdict=verdict)
+                )
+        self._unwritten -= self.latest.keys()
         notes = ((peer, note) for peer, seen in self.latest.items() for note in seen.exchanges)
         self.exchanges.extend(sorted(notes, key=lambda item: item[1].round))
 
-    def _write(self, peers: Sequence[PeerId]) -> None:
-        """Update or delete the rows of these peers. An error only sets `problem`, because it must not stop the node."""
+    def _write(self) -> None:
+        """Update or delete the rows that have changed. An error only sets `problem`, because it must not stop the node."""
+        peers, self._unwritten = self._unwritten, set()
+        if not peers:
+            return
         try:
             with self._db:
                 for peer in peers:
                     if (seen := self.latest.get(peer)) is None:
                         self._db.execute("DELETE FROM peers WHERE peer = ?", (peer,))
                     else:
-                        row = (peer, seen.seen_at_s, seen.record.model_dump_json(), _LOSSES.dump_json(seen.losses))
-                        self._db.execute("INSERT OR REPLACE INTO peers VALUES (?, ?, ?, ?)", row)
+                        losses = _LOSSES.dump_json(seen.losses)
+                        row = (peer, seen.seen_at_s, seen.record.model_dump_json(), losses, seen.verdict)
+                        self._db.execute("INSERT OR REPLACE INTO peers VALUES (?, ?, ?, ?, ?)", row)
         except sqlite3.Error as error:
             self.problem = one_line(error)
         else:
             self.problem = None
+
+
+def _priority(peer: PeerId, seen: SeenRecord) -> Priority:
+    if seen.record.is_trusted:
+        return Priority(Rank.TRUSTED, peer)
+    return Priority(Rank.VERIFIED, peer) if seen.was_verified else Priority(Rank.OTHER, seen.record.invitation)
+
+
+def _num_bytes(seen: SeenRecord) -> int:
+    return len(seen.record.model_dump_json().encode())
+
+
+def _stays_current(seen: SeenRecord) -> bool:
+    """Sums cannot describe the machines of a pipeline, sites, harmful peers, or the peers that have ended the run."""
+    record = seen.record
+    if not isinstance(record, FullModelRecord) or seen.verdict == "harmful":
+        return True
+    if record.site is not None and record.is_trusted:
+        return True
+    return record.ending is not None and (record.is_trusted or seen.was_verified)
+
+
+def _with_site_rounds_up_to(round: int, record: PeerRecord) -> PeerRecord:
+    """The record itself if no note in it has a later round."""
+
+    def limited(note: SiteNote) -> SiteNote:
+        return note.model_copy(update={"round": min(note.round, round)})
+
+    if isinstance(record, FullModelRecord) and record.site is not None and record.site.round > round:
+        return record.model_copy(update={"site": limited(record.site)})
+    if isinstance(record, BootstrapRecord) and any(site.note.round > round for site in record.lagging_sites):
+        sites = [site.model_copy(update={"note": limited(site.note)}) for site in record.lagging_sites]
+        return record.model_copy(update={"lagging_sites": sites})
+    return record
 
 
 def stored_records(folder: Path) -> list[SeenRecord]:

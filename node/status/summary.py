@@ -21,6 +21,7 @@ from node.status.document import (
     MAX_AMENDMENTS,
     MAX_CONTRIBUTORS,
     MAX_EXCHANGES,
+    MAX_NAMED_SITES,
     MAX_PEERS,
     MAX_WARNINGS,
     AmendmentStatus,
@@ -40,6 +41,7 @@ from node.status.document import (
     display_name,
 )
 from node.status.ending import ending_status
+from node.status.former_peers import ContributorKey
 from node.status.machines import SeenMachine, fold_machines, lost_machines
 from node.status.notices import (
     divergence_notice,
@@ -51,19 +53,20 @@ from node.status.notices import (
 )
 from node.status.pipeline import pipeline_status, stage_statuses
 from node.status.reports import diverged_majority, invitation_statuses, trusted_reports, usual_lag_rounds
-from node.status.sites import site_statuses
+from node.status.sites import ALL_SPENT, known_sites, site_statuses, wait_text
 from node.status.store import SeenRecord, StatusStore
 from node.swarm.amendment_list import describe_amendments
 from node.swarm.census import count_swarm
 from node.swarm.scaling import swarm_scaling
 from node.swarm.time_left import overhead_left_s
-from protocol.deadlines import FORGET_AFTER_S, GONE_AFTER_S
+from protocol.deadlines import FORGET_AFTER_S, GONE_AFTER_S, OVERDUE_S
 from protocol.identity import PeerId
 from protocol.run.loss_scale import guessing_loss
+from protocol.run.membership import why_no_audits
 from protocol.run.records import ExchangeNote, FullModelRecord, PeerRecord, Standing, TrainerRecord, reads_data
 from protocol.run.run_facts import RunFacts
 from protocol.run.run_time import run_time
-from protocol.run.sites import NOTABLE_SLOWDOWN
+from protocol.run.sites import NOTABLE_SLOWDOWN, Sites
 from protocol.run.sizes import exchange_plan
 from protocol.version import VERSION
 
@@ -76,7 +79,6 @@ RECENT_FACTOR = 2
 _MEASURING_FACTOR = 2
 """This much later, all peers that measure the held-out loss of a round have usually reported it. In the same unit."""
 _NAMED_INVITATIONS = 5
-_NAMED_SITES = 5
 _LIVE_STATES = ("joining", "waiting", "training", "finishing", "spare")
 _PUBLISHED = [name for name in PeerStatus.model_fields if name in TrainerRecord.model_fields]
 
@@ -96,6 +98,7 @@ _SENTENCES: dict[Reason, str] = {
     "throttled": "Its owner limits its traffic, so it may have fewer partners.",
     "slow": "It computes less than half as fast as a typical peer.",
     "resting": "It rests between its steps, so that the model learns the data of all sites.",
+    "held_up": "It waits for another site, because the model would forget that site's data.",
 }
 
 
@@ -144,9 +147,10 @@ class _DocumentBuilder:
         revoked = set(facts.control.revoked)
         self._seen = [
             seen
-            for peer, seen in store.latest.items()
+            for peer, seen in store.current.items()
             if revoked.isdisjoint((peer, seen.record.machine, seen.record.invitation))
         ]
+        self._former = store.former_peers(revoked=revoked)
         self._records = [seen.record for seen in self._seen]
         self._trainers = [record for record in self._records if isinstance(record, TrainerRecord)]
         self._machines = fold_machines(self._seen)
@@ -160,6 +164,7 @@ class _DocumentBuilder:
         self._round = self._time.round
         if self._training and not self._time.has_trainers:  # public peers go on without the bootstrap node
             self._round = median_low(record.round for record in self._training)
+        self._sites = Sites(known_sites(self._seen, facts, now_s=now_s), facts, round=self._round)
         self._usual_lag_rounds = usual_lag_rounds(self._times)
         # An untrained model guesses uniformly, with a loss of ln(vocab_size). A bad start may double it, but not more.
         self._max_loss = 2.0 * guessing_loss(self._manifest)
@@ -175,7 +180,7 @@ class _DocumentBuilder:
         )
         amendments = describe_amendments(self._manifest, control)[-MAX_AMENDMENTS:]
         sites = site_statuses(self._seen, self._facts, round=self._round, now_s=self._now_s)
-        site_problems = [site.problem for site in sites[:_NAMED_SITES] if site.problem]
+        site_problems = [site.problem for site in sites[:MAX_NAMED_SITES] if site.problem]
         return StatusDocument(
             version=VERSION,
             generated_at_s=self._now_s,
@@ -188,7 +193,7 @@ class _DocumentBuilder:
             bottlenecks=self._bottlenecks(swarm),
             peers=self._peers(),
             exchanges=self._exchanges(),
-            notices=self._notices(swarm, invitations, curve) + site_problems,
+            notices=(self._notices(swarm, invitations, curve) + site_problems)[:MAX_WARNINGS],
             warnings=self._warnings()[:MAX_WARNINGS],
             contributors=self._contributors(),
             sites=sites,
@@ -202,7 +207,7 @@ class _DocumentBuilder:
             return []
         online = {peer.record.peer for peer in self._listed if peer.state not in ("silent", "leaving")}
         live = [record for record in self._records if record.peer in online]
-        return swarm_bottlenecks(live, self._facts, reputations=self._reputations)
+        return swarm_bottlenecks(live, self._facts, reputations=self._reputations, sites=self._sites)
 
     def _run(self) -> RunStatus:
         manifest = self._manifest
@@ -224,8 +229,8 @@ class _DocumentBuilder:
         )
 
     def _swarm(self, diverged: list[TrainerRecord]) -> SwarmStatus:
-        records = self._trainers
         ending = self._ending()
+        machines = [seen.record for seen in self._machines.values()]
         round_left_s = None if ending else self._round_left_s()
         run_left_s = None if ending else self._run_left_s(round_left_s)
         losses = self._losses_of_diverged(diverged) if diverged else self._losses()
@@ -234,6 +239,7 @@ class _DocumentBuilder:
             training=sum(peer.state == "training" for peer in self._present),
             paused=sum(peer.state == "paused" for peer in self._listed),
             attendance=self._attendance(),
+            awaited_sites=[] if ending else [site.name for site in self._sites.awaited[:MAX_NAMED_SITES]],
             ending=ending,
             round=self._round,
             round_left_s=round_left_s,
@@ -245,16 +251,19 @@ class _DocumentBuilder:
             **losses._asdict(),
             gradient_norm=self._gradient_norm(),
             has_diverged=bool(diverged),
-            exchanges_ok=sum(record.exchanges_ok for record in records),
-            exchanges_failed=sum(record.exchanges_failed for record in records),
-            sent_bytes=sum(seen.record.sent_bytes for seen in self._machines.values()),
-            received_bytes=sum(seen.record.received_bytes for seen in self._machines.values()),
+            exchanges_ok=self._total("exchanges_ok", self._trainers),
+            exchanges_failed=self._total("exchanges_failed", self._trainers),
+            sent_bytes=self._total("sent_bytes", machines),
+            received_bytes=self._total("received_bytes", machines),
         )
+
+    def _total(self, counter: str, records: Iterable[TrainerRecord]) -> int:
+        return self._former.totals[counter] + sum(int(getattr(record, counter)) for record in records)
 
     def _attendance(self) -> Attendance | None:
         if not self._facts.awaits_peers:
             return None
-        records = (peer.record for peer in self._listed if peer.state not in ("silent", "leaving"))
+        records = (peer.record for peer in self._listed if peer.state != "leaving" and peer.age_s <= OVERDUE_S)
         return count_attendance(
             records, min_peers=self._manifest.sync.min_peers, counts_paused=self._manifest.has_local_data
         )
@@ -285,7 +294,7 @@ class _DocumentBuilder:
             passed_s = 0.0 if round_left_s is None else self._times.length_s(self._round) - round_left_s
             left_s.append(max(0.0, self._times.between_s(self._round, total_rounds) - passed_s))
         speed = count_swarm(self._training, self._reputations).tokens_per_s
-        if speed and ledger.units.total and not ledger.last_round:
+        if speed and ledger.units.total and not self._facts.data_end_round:
             left_s.append(ledger.tokens_left / speed)
         return min(left_s) + self._overhead_left_s() if left_s else None
 
@@ -311,10 +320,12 @@ class _DocumentBuilder:
     def _tokens(self) -> int:
         """The tokens of trusted peers, those that were counted of verified ones, and the claims of unaudited ones."""
         believed = (r for r in self._trainers if reads_data(r.stage) and self._standing(r) in ("trusted", "unaudited"))
-        return sum(record.tokens for record in believed) + self._facts.ledger.public_tokens
+        former = self._former.totals
+        former_tokens = former["trusted_tokens"] + (former["public_tokens"] if why_no_audits(self._manifest) else 0)
+        return sum(record.tokens for record in believed) + former_tokens + self._facts.ledger.public_tokens
 
     def _done_fraction(self) -> float | None:
-        fractions = []
+        fractions = [1.0] * self._facts.has_ended  # its final model may be an earlier checkpoint
         if total_rounds := self._facts.total_rounds:
             fractions.append(min(self._times.elapsed_s(self._round) / self._times.elapsed_s(total_rounds), 1.0))
         if self._facts.ledger.units.total:
@@ -381,16 +392,21 @@ class _DocumentBuilder:
             record = peer.record
             reason: Reason | None = "silent" if peer.state == "silent" else record.pause_reason
             if peer.state == "training":
-                reason = self._exchange_problem(record, refused) or _slowness(record, typical.get(record.stage, 0.0))
+                reason = self._exchange_problem(record, refused) or self._site_wait(record)
+                reason = reason or _slowness(record, typical.get(record.stage, 0.0))
             statuses.append(_peer_status(peer, self._standing(record), reason))
         return statuses
 
     def _standing(self, record: PeerRecord) -> Standing:
         return self._reputations.shown_standing(record.peer, is_trusted=record.is_trusted)
 
+    def _site_wait(self, record: TrainerRecord) -> Reason | None:
+        note = record.site if isinstance(record, FullModelRecord) else None
+        return "held_up" if note is not None and self._sites.awaited_by(note) else None
+
     def _was_verified(self, record: TrainerRecord) -> bool:
-        """Whether this is a public peer that has passed its last audit, however long ago."""
-        return not record.is_trusted and self._reputations.was_verified(record.peer)
+        seen = self._store.current.get(PeerId(record.peer))
+        return seen is not None and seen.was_verified
 
     def _refused_peers(self) -> set[str]:
         """The peers that a partner has refused in the newest round for which their partners report an exchange."""
@@ -432,29 +448,25 @@ class _DocumentBuilder:
         ]
 
     def _contributors(self) -> list[Contributor]:
-        """The contributors with the most tokens.
-
-        Peers with the same name count together only if they also have the same invitation. So a stranger who copies a name
-        gets another row. All peers of a public link share one invitation, so verified peers and others also get separate rows.
-        """
-        groups: defaultdict[tuple[str, str, bool], list[TrainerRecord]] = defaultdict(list)
+        """The contributors with the most tokens."""
+        sums = defaultdict[ContributorKey, Counter[str]](Counter)
         for record in (seen.record for seen in self._machines.values()):
             if record.tokens:
-                name = display_name(record.name, record.peer)
-                groups[name, record.invitation, self._was_verified(record)].append(record)
-        first = heapq.nsmallest(MAX_CONTRIBUTORS, groups, key=lambda key: (-sum(r.tokens for r in groups[key]), key))
-        return [self._contributor(groups[key]) for key in first]
-
-    def _contributor(self, records: list[TrainerRecord]) -> Contributor:
-        first = records[0]
-        return Contributor(
-            name=display_name(first.name, first.peer),
-            invitation="organiser" if first.certificate is None else first.certificate.invitation.name,
-            is_trusted=first.is_trusted,
-            is_verified=self._was_verified(first),
-            peers=len(records),
-            tokens=sum(record.tokens for record in records),
-        )
+                key = ContributorKey.of(record, was_verified=self._was_verified(record))
+                sums[key].update(peers=1, tokens=record.tokens)
+        for key in {*sums, *self._former.largest}:
+            sums[key].update(self._former.contributions.get(key))
+        return [
+            Contributor(
+                name=key.name,
+                invitation=key.invitation_name,
+                is_trusted=key.is_trusted,
+                is_verified=key.was_verified,
+                peers=sums[key]["peers"],
+                tokens=sums[key]["tokens"],
+            )
+            for key in heapq.nsmallest(MAX_CONTRIBUTORS, sums, key=lambda key: (-sums[key]["tokens"], key))
+        ]
 
     def _notices(self, swarm: SwarmStatus, invitations: list[InvitationStatus], curve: Curve) -> list[str]:
         manifest = self._manifest
@@ -463,6 +475,7 @@ class _DocumentBuilder:
         if swarm.attendance is not None:
             found.append(f"{attendance_text(swarm.attendance)}. The organiser can use `llm-node start` to begin now.")
         elif swarm.ending is None and not 0 < self._facts.total_rounds <= self._round:
+            found += self._site_waits() + [ALL_SPENT] * self._sites.are_all_spent
             harmful = [status for status in invitations if status.is_harmful or status.num_harmful_peers]
             found += map(harm_notice, harmful[:_NAMED_INVITATIONS])
             if not swarm.has_diverged:
@@ -473,6 +486,11 @@ class _DocumentBuilder:
                 total_tokens = control.length(manifest).total_tokens
                 found += unverified_notices(manifest, unverified_s=unverified_s, total_tokens=total_tokens)
         return found + version_notices(control.min_version, [peer.record for peer in self._listed])
+
+    def _site_waits(self) -> list[str]:
+        """The waits count from the beginning of the round, so that their ends do not move during it."""
+        began_s = self._now_s - self._times.between_s(min(self._round, self._time.position), self._time.position)
+        return [f"{wait_text(site, self._sites, now_s=began_s)}." for site in self._sites.awaited[:MAX_NAMED_SITES]]
 
     def _unverified_s(self) -> float | None:
         """The run's time since the last trusted or verified peer stopped; None if such a peer trains, or no peer does."""

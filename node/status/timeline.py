@@ -15,6 +15,7 @@ from node.status.store import SeenRecord
 from protocol.deadlines import GONE_AFTER_S
 from protocol.helpers.state_files import load_state, write_state
 from protocol.identity import PeerId
+from protocol.run.rollbacks import RunHistory, is_undone
 
 SAVE_EVERY_S = 60.0
 MAX_ROLLBACKS = 20
@@ -106,10 +107,12 @@ class Timeline:
         """Mark a rollback if their number has grown since the curve began. The points before it stay, because they show why
         it was needed."""
         state = self._state
-        if num_rollbacks > state.num_rollbacks and state.points:
+        if not is_undone(state, by=RunHistory(num_rollbacks)):
+            return
+        state.num_rollbacks = num_rollbacks
+        if state.points:
             mark = CurveMark(at_s=now_s, kind="rollback", name=f"round {to_round}")
             state.rollbacks = [*state.rollbacks, mark][-MAX_ROLLBACKS:]
-        state.num_rollbacks = max(num_rollbacks, state.num_rollbacks)
 
     def save(self) -> None:
         """Write the file. Errors are ignored, because the node already warns of a full disk."""

@@ -15,6 +15,7 @@ from protocol.run.records import (
     MAX_LINKS,
     MAX_LOSS,
     MAX_REJECTED,
+    NO_END,
     PATH_ID_CHARS,
     AuditorNote,
     AuditVerdict,
@@ -110,7 +111,8 @@ class Announcement:
             return MachineRecord(**fields, offer=self.offer, links=links)
         fields |= {
             "round": progress.round,
-            "ledger": self.ledger(),
+            "ledger": (ledger := self.ledger()),
+            "end": NO_END if ledger is None else self.facts.end_note,
             "auditor": self.auditor,
             "wants_state": self.wants_state,
             "evaluation_s": progress.evaluation_s,

@@ -91,6 +91,7 @@ class Surveyor:
             count=count_swarm([own, *self._directory.peers.values()], self._reputations),
             num_trusted=len(self._directory.trusted_trainers),
             ledger=self._facts.ledger.state,
+            end=self._facts.end_note.model_copy(update={"is_finished": False}),
         )
 
     def _levels(self) -> Levels:

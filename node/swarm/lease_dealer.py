@@ -30,6 +30,7 @@ from protocol.run.records import (
     ranges_of,
     tail_of,
 )
+from protocol.run.rollbacks import RollbackWatch, same_history
 
 MAX_PUBLIC_LEASE_S = 30 * MINUTE_S
 """A public peer's lease has at most the shards that it can train in this time, at the highest speed that is believed."""
@@ -48,19 +49,17 @@ class LeaseDealer:
         self._facts = membership.facts
         self._trusted = TrustedLeases(self._facts.ledger)
         self._public = PublicLeases(membership, identity=identity, reputations=reputations)
-        self._num_rollbacks = 0
+        self._rollbacks = RollbackWatch(self._facts.control)
         self._dealt_at_s = -math.inf
 
     def deal(self, trainers: Mapping[PeerId, FullModelRecord], *, last: CensusRecord | None, now_s: float) -> None:
         """Answer the requests of all trainers of the swarm. `last` is the newest census, which may be another node's."""
         public = {peer: record for peer, record in trainers.items() if not record.is_trusted}
-        num_rollbacks = self._facts.control.num_rollbacks
-        if num_rollbacks != self._num_rollbacks or now_s > self._dealt_at_s + GONE_AFTER_S:
+        if self._rollbacks.notices_rollback(self._facts.control) or now_s > self._dealt_at_s + GONE_AFTER_S:
             self._trusted = TrustedLeases(self._facts.ledger)
             self._public.take_over(public.values())
-        self._num_rollbacks = num_rollbacks
         self._dealt_at_s = now_s
-        if last is not None and last.num_rollbacks == num_rollbacks:
+        if last is not None and same_history(last, self._facts.control):
             self._public.end = max(self._public.end, last.leases.public_end)
         self._public.deal(public, now_s=now_s)
         wanted = {peer: r.wanted_units for peer, r in trainers.items() if r.is_trusted and not r.is_cut_off}
@@ -190,7 +189,7 @@ class PublicLeases:
         }
 
     def _close_ended(self, peer: PeerId, record: FullModelRecord | None, *, now_s: float) -> None:
-        commitment = record.commitment if record and self._reputations.was_verified(peer) else None
+        commitment = record.commitment if record and self._reputations.last_verdict(peer) == "verified" else None
         for held in list(self._open[peer]):
             if commitment is not None:
                 held.follow(commitment)

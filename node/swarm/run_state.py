@@ -12,14 +12,16 @@ from node.swarm.time_left import WorkLeft
 from protocol.deadlines import MAX_SILENCE_S
 from protocol.discovery.directory import Directory
 from protocol.identity import PeerId
+from protocol.run.choice import Candidate, choose
 from protocol.run.control import Approved
 from protocol.run.invitations import machine_of
 from protocol.run.leases import MIN_CROWD
 from protocol.run.ledger import num_used
 from protocol.run.membership import Membership
-from protocol.run.model_version import ModelVersion, has_final_model, wins
 from protocol.run.records import (
+    NO_END,
     BootstrapRecord,
+    EndNote,
     FullModelRecord,
     LedgerState,
     PeerRecord,
@@ -29,6 +31,7 @@ from protocol.run.records import (
     of_role,
     reads_data,
 )
+from protocol.run.run_end import total_rounds
 from protocol.run.run_time import run_time
 from protocol.run.sizes import exchange_plan
 from protocol.wire.slots import Member
@@ -112,14 +115,15 @@ class RunState:
         time = run_time(self.facts.control, trainers, manifest=self.manifest, now_s=self.unix_time())
         return min(time.round, self.facts.total_rounds or time.round) if time.has_trainers else None
 
-    def own_version(self, round: int) -> ModelVersion:
-        """The version of this peer's weights, which are of this round."""
-        return self.facts.versions.of(self.facts.trained.state, round=round)
-
-    def replace_ledger(self, state: LedgerState) -> None:
+    def load_weights(self, ledger: LedgerState, end: EndNote = NO_END) -> None:
         """Call this when this peer has loaded other weights."""
-        self.facts.trained.replace(state)
+        self.facts.load_weights(ledger, end)
         self.facts.read_ledgers(self.directory.ledger_records, own=self.directory.own_record)
+
+    def load_snapshot(self, ref: SnapshotRef) -> None:
+        """Like `load_weights`. The final model is finished, whatever its publisher has said."""
+        self.load_weights(ref.ledger, ref.end)
+        self.facts.has_finished_weights = self.facts.is_finished(ref)
 
     def ask_for_units(self, num_units: int) -> None:
         """Set `wanted_units` of this peer's next records."""
@@ -140,8 +144,9 @@ class RunState:
         records = [record for record in self.directory.trusted_trainers.values() if not record.is_done]
         if not self.member.is_trusted:
             return bool(records)
-        versions = (self.facts.versions.of(r.ledger, round=0) for r in records if r.ledger is not None)
-        return self.facts.cut_off.is_active and any(wins(version, self.own_version(0)) for version in versions)
+        own = self.facts.training_in(self.facts.trained.state)
+        others = (self.facts.training_in(record.ledger) for record in records if record.ledger is not None)
+        return self.facts.cut_off.is_active and any(training > own for training in others)
 
     @property
     def must_rest(self) -> bool:
@@ -165,16 +170,21 @@ class RunState:
 
     def has_more_training(self, ledger: LedgerState, *, than: LedgerState) -> bool:
         """A work unit is marked before its first step, so marks without a step do not count."""
-        versions = self.facts.versions
-        return ledger.num_steps != than.num_steps and wins(versions.of(ledger, round=0), versions.of(than, round=0))
+        return ledger.num_steps != than.num_steps and self.facts.training_in(ledger) > self.facts.training_in(than)
 
     def is_in_training(self, ledger: LedgerState) -> bool:
-        """Whether another trusted peer `continues` this training, and is not about to stop."""
-        return any(
-            self.continues(record, ledger) and self.directory.silence_s(record.machine) <= MAX_SILENCE_S
-            for record in self.trusted_replicas.values()
+        """Whether there are `successors`."""
+        return bool(self.successors(ledger))
+
+    def successors(self, ledger: LedgerState) -> list[PeerId]:
+        """The other trusted peers that continue this training by their recent records, and are not about to stop."""
+        return [
+            peer
+            for peer, record in self.trusted_replicas.items()
             if not record.is_handing_over
-        )
+            and self.continues(record, ledger)
+            and self.directory.silence_s(record.machine) <= MAX_SILENCE_S
+        ]
 
     def continues(self, trainer: TrainerRecord, ledger: LedgerState) -> bool:
         """Whether a trainer has as much training as this ledger. One that averages may lag as much as gossip explains."""
@@ -197,40 +207,47 @@ class RunState:
         return best if best is not None and self.is_far_behind(best) else None
 
     @property
-    def has_final_model(self) -> bool:
+    def has_finished_model(self) -> bool:
         """Whether the organiser, this peer or a trusted one has the model, or this peer's stage, with which the run ends."""
         if self.facts.has_ended:
             return True
-        ledgers = [self.facts.trained, *(record.ledger for record in self.directory.trusted_trainers.values())]
-        if not any(ledger.is_final for ledger in ledgers if ledger is not None):  # much cheaper than the versions
-            return False
-        return has_final_model([self.own_version(self._progress.round), *self._other_versions()])
+        records = self.directory.trusted_trainers.values()
+        if not (self.facts.has_finished_weights or any(record.end.is_finished for record in records)):
+            return False  # this is much cheaper than the choice
+        return choose(self._candidates(), self.facts.policy()).winner.is_finished
 
-    def decide_final(self, round: int) -> None:
-        """Mark this peer's weights, which are of this round, as final or not. They must not be in training."""
-        facts = self.facts
-        final = facts.control.approved if facts.has_ended else None
-        facts.trained.is_final = facts.versions.with_finality(
-            facts.trained.state,
-            round=round,
-            others=self._other_versions(),
-            approved_final=None if final is None else self.own_part(final).ledger,
-            is_far_behind=self.far_ahead is not None,
-        ).is_final
-
-    def _other_versions(self) -> list[ModelVersion]:
+    def _candidates(self) -> list[Candidate]:
+        """The weights of this peer and its trusted replicas."""
         records = self.trusted_replicas.values()
-        return [self.facts.versions.of(r.ledger, round=r.round) for r in records if r.ledger is not None]
+        others = (self.facts.unpublished(r.ledger, r.end, round=r.round) for r in records if r.ledger is not None)
+        return [self.facts.own_candidate(self._progress.round), *others]
+
+    def decide_finished(self, round: int) -> None:
+        """Mark this peer's weights, which are of this round, as finished or not. They must not be in training.
+
+        They are finished if the rounds have stopped, and they have the run's training. They stay so as long as
+        the run has a finished model.
+        """
+        facts = self.facts
+        if facts.has_finished_weights:
+            is_finished = self.has_finished_model
+        elif facts.trained.is_complete:
+            is_finished = self.is_over(round)
+        elif facts.control.final is not None:
+            is_finished = facts.trained.num_used >= facts.control.final.num_units > 0
+        else:  # only the run's time can be over
+            is_finished = 0 < total_rounds(self.manifest, facts.control, 0) <= round and self.far_ahead is None
+        facts.has_finished_weights = is_finished
 
     def is_over(self, round: int) -> bool:
-        """Whether a peer that has done this many rounds trains no more (protocol/run/model_version.py)."""
-        return 0 < self.facts.total_rounds <= round or self.has_final_model
+        """Whether a peer that has done this many rounds trains no more (protocol/run/run_end.py)."""
+        return 0 < self.facts.total_rounds <= round or self.has_finished_model
 
     @property
     def expected_rounds(self) -> float:
         """An estimate of the number of rounds of the whole run; infinite if it has no end, or no speed is known."""
         known = self.facts.total_rounds or math.inf
-        if not self.facts.ledger.units.total or self.facts.ledger.last_round:
+        if not self.facts.ledger.units.total or self.facts.data_end_round:
             return known
         if not (tokens_per_s := self.swarm.tokens_per_s):
             return known
@@ -272,11 +289,15 @@ class RunState:
         The remaining rounds then end at once. The surveyors stand for the other buckets, because they see all proposals.
         """
         directory = self.directory
-        if not self.facts.ledger.last_round:
+        if not self.facts.data_end_round:
             return False
         asked = {*directory.neighbours, *directory.surveyors}
-        ledgers = [record.ledger for peer, record in directory.trusted_trainers.items() if peer in asked]
-        return all(ledger is not None and ledger.last_round == self.facts.ledger.last_round for ledger in ledgers)
+        notes = [
+            self.facts.note_if_current(record.end)
+            for peer, record in directory.trusted_trainers.items()
+            if peer in asked
+        ]
+        return all(note.data_end_round == self.facts.data_end_round for note in notes)
 
     def lowest_site_loss(self, own: float) -> float:
         """The lowest of the sites' losses on their local data. Weights that suit one site have not diverged."""
@@ -332,7 +353,7 @@ class RunState:
         """The fraction of the run's planned length that is done; 0 if it has none."""
         return max(
             min(self.facts.ledger.used_fraction, self.sites_done_fraction),
-            self.time_fraction_of(self.facts.planned_rounds or self.facts.ledger.last_round),
+            self.time_fraction_of(self.facts.planned_rounds or self.facts.data_end_round),
         )
 
     def time_fraction_of(self, num_rounds: int) -> float:

@@ -4,6 +4,7 @@ of the others, and answers on these protocols:
     /llm-node/manifest/1   the signed manifest
     /llm-node/control/1    the newest control record
     /llm-node/blob/2       tokenizer, shards, snapshots
+    /llm-node/own-record/1 the node's present record, for trusted peers
     /llm-node/time/1       the node's time
     /llm-node/status/5     the status document, which `--http` shows as a web page
 
@@ -38,8 +39,9 @@ from node.units import duration
 from protocol.blobs.mirrors import Mirrors
 from protocol.blobs.store import BlobStore
 from protocol.blobs.transfer import serve_blobs
-from protocol.deadlines import CLOSE_S, HEARTBEAT_S
+from protocol.deadlines import CLOSE_S, HEARTBEAT_S, MINUTE_S
 from protocol.discovery.directory import Directory
+from protocol.discovery.fresh_records import serve_record
 from protocol.discovery.speed_groups import SpeedGroups
 from protocol.errors import LlmNodeError
 from protocol.helpers.changes import Changes
@@ -51,7 +53,7 @@ from protocol.run.gate import Gate
 from protocol.run.invitations import Certificate, member_of
 from protocol.run.manifest_transfer import publish_manifest
 from protocol.run.membership import Membership
-from protocol.run.records import AuditorNote, PeerRecord, WeightsRecord, of_role, without_stage_peers
+from protocol.run.records import AuditorNote, PeerRecord, WeightsRecord, of_role, pack_record, without_stage_peers
 from protocol.run.run_time import RunTime, run_time
 from protocol.run.signed_manifest import SignedManifest
 from protocol.wire.transport import Transport
@@ -132,11 +134,13 @@ class SwarmNode:
             is_trusted=member.is_trusted,
             unix_time=resources.unix_time,
         )
+        membership.is_verified = self.reputations.is_lately_verified
         self.directory.on_census = self.reputations.read_census
         self.directory.layout.is_verified = member.is_trusted
         dealer = LeaseDealer(membership, identity=resources.identity, reputations=self.reputations)
         self._surveyor = Surveyor(self.directory, facts=facts, reputations=self.reputations, dealer=dealer)
         self._num_saved_verdicts = 0
+        self._reputations_due_s = 0.0
         with contextlib.suppress(OSError):
             consequence = "public peers are audited again"
             load_state(self._folder / REPUTATIONS_FILE, self.reputations.load_json, consequence=consequence)
@@ -175,7 +179,7 @@ class SwarmNode:
             self.clock.poll,
             self._surveyor.poll,
             self._update_speed_groups,
-            self._save_reputations,
+            self._prune_and_save_reputations,
         ]
 
     def on_heartbeat(self, callback: HeartbeatCallback) -> None:
@@ -207,6 +211,10 @@ class SwarmNode:
             now_s=self.resources.unix_time(),
             is_organiser=self.resources.certificate is None,
         )
+
+    def is_time_over(self) -> bool:
+        """Whether the run is in its last round, or past it."""
+        return 0 < self.facts.total_rounds <= self.run_time().round + 1
 
     def donors(self) -> list[PeerId]:
         """Peers that may have the run's files: trusted peers, then public ones, then the bootstrap node. Each peer has its
@@ -245,9 +253,9 @@ class SwarmNode:
         return self._announcement.record(addresses, self.reputations.next_to_publish())
 
     async def _enter_swarm(self) -> None:
-        self.transport.dht.is_verified = self.reputations.is_lately_verified
         Gate(self.transport, self.membership).present(self.resources.identity, self.resources.certificate)
         publish_manifest(self.transport, self._signed)
+        serve_record(self.transport, lambda addresses: pack_record(self._record(addresses), self.resources.identity))
         self._serve_blobs()
         if local := self.transport.local_addresses():
             keep_local_addresses(self._folder, local)
@@ -314,13 +322,21 @@ class SwarmNode:
         reputations.read(of_role(WeightsRecord, directory.all_records).values())
         directory.layout.is_verified = reputations.is_trusted or reputations.is_lately_verified(self.transport.peer_id)
 
-    async def _save_reputations(self) -> None:
-        if self.reputations.num_changes != self._num_saved_verdicts:
-            self._num_saved_verdicts = self.reputations.num_changes
-            with contextlib.suppress(OSError):  # the next session then audits the public peers again
-                await asyncio.to_thread(
-                    write_state, self._folder / REPUTATIONS_FILE, self.reputations.to_json(), is_cache=True
-                )
+    async def _prune_and_save_reputations(self) -> None:
+        """Forget former peers, and save the rest. This happens after each new verdict, and once a minute."""
+        reputations = self.reputations
+        now_s = asyncio.get_running_loop().time()
+        is_due = self.membership.has_public_peers and now_s >= self._reputations_due_s
+        if reputations.num_changes == self._num_saved_verdicts and not is_due:
+            return
+        self._num_saved_verdicts = reputations.num_changes
+        self._reputations_due_s = now_s + MINUTE_S
+        if self.run_time().is_running and not self.is_time_over():
+            reputations.note_training()
+        present = {*self.directory.all_records, *self.directory.departed, *self.speed_groups.trainers}
+        reputations.forget_former_peers(present=present)
+        with contextlib.suppress(OSError):  # the next session then audits the public peers again
+            await asyncio.to_thread(write_state, self._folder / REPUTATIONS_FILE, reputations.to_json(), is_cache=True)
 
     async def _update_speed_groups(self) -> None:
         if await self.speed_groups.update():

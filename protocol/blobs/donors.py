@@ -16,6 +16,7 @@ from typing import Literal
 
 from protocol.blobs.spread import Spread
 from protocol.deadlines import LONG_PATIENCE_S, PATIENCE_S, PING_S, RETRY_S
+from protocol.helpers.bounded_table import BoundedTable
 from protocol.identity import PeerId
 from protocol.wire.messages import CHUNK_BYTES, MIN_BYTES_PER_S, chunk_time_s
 from protocol.wire.transport import Transport
@@ -82,7 +83,7 @@ class DonorChoice:
         self._now_s = asyncio.get_running_loop().time
         self._states = defaultdict[PeerId, _DonorState](_DonorState)
         self._listed: dict[PeerId, None] = {}
-        self._named: dict[PeerId, None] = {}
+        self._named = BoundedTable[PeerId, None](_MAX_NAMED)
         self._num_leaves = 0
         """0 until the leaf list has arrived."""
         self._progress_at_s = self._now_s()
@@ -106,7 +107,9 @@ class DonorChoice:
         self._update_listed()
         now_s = self._now_s()
         states = self._states
-        due = [peer for peer in self._listed | self._named if peer not in running and states[peer].retry_at_s <= now_s]
+        due = [
+            peer for peer in {**self._listed, **self._named} if peer not in running and states[peer].retry_at_s <= now_s
+        ]
         due.sort(key=lambda peer: (states[peer].problem in _USELESS, states[peer].retry_at_s))
         used = list(running)
         self.has_waiting = False
@@ -163,7 +166,7 @@ class DonorChoice:
         """Whether this is the bootstrap node, and other donors should send the leaves for now."""
         if peer != self._spread.bootstrap_node or self._now_s() >= self._spared_until_s:
             return False
-        others = (self._states[other] for other in self._listed | self._named if other != peer)
+        others = (self._states[other] for other in {**self._listed, **self._named} if other != peer)
         return any(state.may_be_complete and state.problem is None for state in others)
 
     def has_failed(self, *, is_running: bool) -> bool:
@@ -222,7 +225,4 @@ class DonorChoice:
     def _add_named(self, named: Sequence[str]) -> None:
         for peer in map(PeerId, named):
             if peer != self._transport.peer_id:
-                self._named.pop(peer, None)
                 self._named[peer] = None
-        while len(self._named) > _MAX_NAMED:
-            del self._named[next(iter(self._named))]

@@ -9,11 +9,11 @@ A set of leaves is an integer in which bit i stands for leaf i.
 import asyncio
 import math
 import random
-from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from itertools import chain, islice
 
+from protocol.helpers.bounded_table import BoundedTable, Priority, Rank
 from protocol.identity import BlobId, PeerId
 
 MAX_BLOBS = 16_384
@@ -32,11 +32,14 @@ def leaf_indices(leaves: int) -> Iterator[int]:
 
 @dataclass(slots=True)
 class _TrackedBlob:
-    peers: dict[PeerId, str] = field(default_factory=dict)
-    """Each with its group."""
+    peers: BoundedTable[PeerId, str] = field(
+        default_factory=lambda: BoundedTable(MAX_PEERS_PER_BLOB, priority_of=lambda _, group: Priority(account=group))
+    )
+    """Each with its group. Ranks do not count, because newcomers need each other's names most."""
     sent: list[int] = field(default_factory=lambda: [0] * _MAX_COUNTED_COPIES)
     """Entry n has the leaves that this node has sent more than n times."""
-    wanted_at_s: float = -math.inf
+    wanted_at_s: dict[float, float] = field(default_factory=dict)
+    """By the rank of the peer that has asked."""
 
 
 class Spread:
@@ -48,16 +51,14 @@ class Spread:
         """The time for one leaf on the run's typical uplink."""
         self.on_download: Callable[[], None] = lambda: None
         """Is called when a download has a new leaf."""
+        self.fetched_bytes = 0
+        """The traffic of this store's downloads, including those that have failed."""
         self.random = random.Random(0)
-        self._blobs: dict[BlobId, _TrackedBlob] = {}
+        self._blobs = BoundedTable[BlobId, _TrackedBlob](MAX_BLOBS)
 
     def note_peer(self, blob: BlobId, peer: PeerId, *, group: str) -> None:
-        """Remember a peer that has the blob, or soon will. Many keys of one group displace only each other."""
-        peers = self._tracked(blob).peers
-        if peer not in peers and len(peers) >= MAX_PEERS_PER_BLOB:
-            [(largest, _)] = Counter(peers.values()).most_common(1)
-            del peers[self.random.choice([other for other in peers if peers[other] == largest])]
-        peers[peer] = group
+        """Remember a peer that has the blob, or soon will."""
+        self._tracked(blob).peers[peer] = group
 
     def peers_for(self, blob: BlobId, asker: PeerId) -> list[PeerId]:
         """Some of the other peers that have the blob, or soon will."""
@@ -83,17 +84,16 @@ class Spread:
             sent[number] |= leaves
             leaves &= before
 
-    def note_wanted(self, blob: BlobId) -> None:
+    def note_wanted(self, blob: BlobId, *, rank: float) -> None:
         """Note that a peer asks for leaves, or gets one."""
-        self._tracked(blob).wanted_at_s = asyncio.get_running_loop().time()
+        self._tracked(blob).wanted_at_s[rank] = asyncio.get_running_loop().time()
 
-    def idle_s(self, blob: BlobId) -> float:
-        """The time since a peer last asked for leaves of this blob or got one; infinite if none has."""
-        tracked = self._blobs.get(blob) or _TrackedBlob()
-        return asyncio.get_running_loop().time() - tracked.wanted_at_s
+    def idle_s(self, blob: BlobId, *, min_rank: Rank) -> float:
+        """The time since a peer of at least this rank last asked for leaves of this blob or got one; infinite if none has."""
+        by_rank = self._blobs[blob].wanted_at_s if blob in self._blobs else {}
+        last_s = max((at_s for rank, at_s in by_rank.items() if rank >= min_rank), default=-math.inf)
+        return asyncio.get_running_loop().time() - last_s
 
     def _tracked(self, blob: BlobId) -> _TrackedBlob:
-        tracked = self._blobs[blob] = self._blobs.pop(blob) if blob in self._blobs else _TrackedBlob()
-        if len(self._blobs) > MAX_BLOBS:
-            del self._blobs[next(iter(self._blobs))]
+        tracked = self._blobs[blob] = self._blobs.get(blob) or _TrackedBlob()
         return tracked

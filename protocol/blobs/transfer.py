@@ -123,8 +123,8 @@ def serve_blobs(
     store.spread.bootstrap_node = bootstrap_node
     store.spread.leaf_s = leaf_s = LEAF_BYTES / uplink_bytes_per_s
     store.spread.random.seed(transport.peer_id)
-    large = Turns(transport.traffic, max_turns=MAX_UPLOADS, max_waiting=MAX_WAITING, leaf_s=leaf_s)
-    small = Turns(transport.traffic, max_turns=MAX_SMALL_UPLOADS, max_waiting=2 * MAX_WAITING, leaf_s=leaf_s)
+    large = Turns(transport, max_turns=MAX_UPLOADS, max_waiting=MAX_WAITING, leaf_s=leaf_s)
+    small = Turns(transport, max_turns=MAX_SMALL_UPLOADS, max_waiting=2 * MAX_WAITING, leaf_s=leaf_s)
 
     def assign_turns() -> None:
         large.assign()
@@ -137,7 +137,7 @@ def serve_blobs(
         if (leaves := await _leaf_list(store, blob)) is None:
             await _send(stream, BlobReply(status="missing", peers=[*store.spread.peers_for(blob, stream.peer)]))
             return
-        upload = _Upload(stream, store=store, blob=blob, leaves=leaves, group=group_of(stream.peer, transport))
+        upload = _Upload(stream, transport=transport, store=store, blob=blob, leaves=leaves)
         with suppress(UserError):  # the blob was deleted or is damaged, so the peer's next stream gets "missing"
             await upload.run(small if leaves.num_leaves <= SMALL_BLOB_LEAVES else large, needs_list=request.needs_list)
 
@@ -158,13 +158,16 @@ async def _leaf_list(store: BlobStore, blob: BlobId) -> LeafList | None:
 class _Upload:
     """The donor's side of one stream."""
 
-    def __init__(self, stream: Stream, *, store: BlobStore, blob: BlobId, leaves: LeafList, group: str) -> None:
+    def __init__(
+        self, stream: Stream, *, transport: Transport, store: BlobStore, blob: BlobId, leaves: LeafList
+    ) -> None:
         self._stream = stream
         self._store = store
         self._spread = store.spread
         self._blob = blob
         self._leaves = leaves
-        self._group = group
+        self._group = group_of(stream.peer, transport)
+        self._rank = transport.incoming.priority(stream.peer).rank
         self._all = (1 << leaves.num_leaves) - 1
         self._partial = store.downloads.get(blob)
         self._wanted = 0
@@ -221,13 +224,13 @@ class _Upload:
             chosen = (await read_message(self._stream, ChosenLeaves)).leaves
         if len(chosen) > max_leaves or len(set(chosen) & set(offered)) < len(chosen):
             raise ProtocolError("chose leaves that were not offered", peer=self._stream.peer)
-        turn.num_leaves = max(1, len(chosen))
         self._spread.count_sent(self._blob, sum(1 << index for index in chosen))
         for index in chosen:
             await write_bulk(self._stream, await asyncio.to_thread(self._read_leaf, index))
+            turn.num_leaves += self._leaves.leaf_bytes(index) / LEAF_BYTES
             self._wanted &= ~(1 << index)
             self._note_progress()
-        await self._read_wanted(min(turn.num_leaves, WINDOW_LEAVES) * chunk_time_s(LEAF_BYTES))
+        await self._read_wanted(min(max(len(chosen), 1), WINDOW_LEAVES) * chunk_time_s(LEAF_BYTES))
         self._leaves_per_s = len(chosen) / max(_now_s() - began_s, 0.001)
 
     def _read_leaf(self, index: int) -> bytes:
@@ -235,7 +238,7 @@ class _Upload:
         return self._store.read_leaf(self._blob, self._leaves, index) if data is None else data
 
     def _note_progress(self) -> None:
-        self._spread.note_wanted(self._blob)
+        self._spread.note_wanted(self._blob, rank=self._rank)
         if (upload := self._store.uploads.get(self._blob)) is not None and not self._group:
             has_bytes = min((self._leaves.num_leaves - self._wanted.bit_count()) * LEAF_BYTES, self._leaves.size_bytes)
             upload[self._stream.peer] = max(upload.get(self._stream.peer, 0), has_bytes)
@@ -394,11 +397,10 @@ class _Fetch:
         """Fetch leaves from one donor until it is not needed, or something goes wrong."""
         try:
             async with await self._transport.open(donor, BLOB_PROTOCOL) as stream:
-                needs_list = self._requests is None
-                reply = await self._ask(stream, BlobRequest(blob=self._blob, needs_list=needs_list))
-                if needs_list:
-                    await self._begin(await self._read_list(stream, reply.size_bytes))
-                await self._fetch_leaves(stream)
+                try:
+                    await self._fetch_from(stream)
+                finally:
+                    self._store.spread.fetched_bytes += stream.num_bytes
         except ProtocolError as error:
             logger.warning("peer %s broke the blob protocol and is not asked again: %s", donor, error.reason)
             self._donors.note_problem(donor, "violation")
@@ -413,6 +415,13 @@ class _Fetch:
         finally:
             del self._tasks[donor]
             self._changes.notify()
+
+    async def _fetch_from(self, stream: Stream) -> None:
+        needs_list = self._requests is None
+        reply = await self._ask(stream, BlobRequest(blob=self._blob, needs_list=needs_list))
+        if needs_list:
+            await self._begin(await self._read_list(stream, reply.size_bytes))
+        await self._fetch_leaves(stream)
 
     async def _begin(self, leaves: LeafList) -> None:
         async with self._opening:

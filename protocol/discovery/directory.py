@@ -9,7 +9,7 @@ whole swarm, and every peer sees them. One of them also publishes the census (no
 
 A peer counts as gone when its `sequence` has not grown for GONE_AFTER_S on our own clock. Records stay in the DHT a
 minute longer, because the clocks of the machines that set and check the expiry may differ. Peers that are gone are
-remembered, so that an attacker cannot make them appear alive by storing their last record again.
+remembered until no node can hold their records, so that an attacker cannot make them appear alive with their last one.
 """
 
 import asyncio
@@ -17,13 +17,14 @@ import contextlib
 import logging
 import math
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, MutableMapping
 from dataclasses import dataclass
 from functools import cached_property
 
-from protocol.deadlines import FORGET_AFTER_S, GONE_AFTER_S, MAX_SILENCE_S, RECORD_TTL_S
+from protocol.deadlines import FORGET_AFTER_S, GONE_AFTER_S, MAX_SILENCE_S, MAX_TTL_S, RECORD_TTL_S
 from protocol.discovery.buckets import ALL_PEERS, Bucket, Layout, digest_of
 from protocol.errors import ProtocolError, TransportError
+from protocol.helpers.bounded_table import BoundedTable, Priority
 from protocol.identity import Identity, PeerId, RunId
 from protocol.run.membership import Membership
 from protocol.run.records import (
@@ -37,7 +38,8 @@ from protocol.run.records import (
     pack_record,
     unpack_record,
 )
-from protocol.wire.transport import Dht
+from protocol.run.rollbacks import RunHistory, same_history
+from protocol.wire.transport import Dht, RecordVersion
 
 logger = logging.getLogger(__name__)
 NUM_SURVEYING_PEERS = 3
@@ -47,12 +49,7 @@ MAX_FEW_TRUSTED = 32
 MAX_LIFE_S = RECORD_TTL_S + MAX_SILENCE_S
 """A DHT entry may expire at most this long after its record was made, by the clock of the peer that made it."""
 _MAX_SIGHTINGS = 2048
-"""Maximum number of peers in memory. To make room, the peer that has been gone the longest is forgotten, but never a
-live one."""
-_MAX_SIGHTINGS_PER_INVITATION = 1024
-"""The part of _MAX_SIGHTINGS that one public invitation may take."""
-_MAX_PUBLIC_SIGHTINGS = 1536
-"""The part that all public invitations together may take."""
+_FORGET_SIGHTING_S = max(FORGET_AFTER_S, MAX_TTL_S) + GONE_AFTER_S
 _SHARED_READ_S = 1.0
 """The stage peers of a machine share a read of the directory for this long."""
 _KEY = re.compile(r"([0-9a-f]{64})/([a-z0-9]{1,8})/(0|[1-9][0-9]?)/(0|[1-9][0-9]{0,5})")
@@ -66,22 +63,22 @@ def speed_groups_of(record: PeerRecord) -> list[str]:
     return [f"speed{number}", f"speed{number + 1}"]
 
 
-def validate_entry(key: str, subkey: str, value: bytes, expires_at_s: float) -> bool:
-    """The `Validator` of the directory: whether a DHT entry is a valid record under the right key. Never raises.
+def validate_entry(key: str, subkey: str, value: bytes, expires_at_s: float) -> RecordVersion | None:
+    """The `Validator` of the directory. A DHT entry must be a valid record under the right key. Never raises.
 
-    The expiry is not signed, and of two entries the DHT keeps the one that expires later. So an entry must expire at
-    most MAX_LIFE_S after the time in its record. Otherwise an attacker could store a peer's old record again with a
-    later expiry, and it would replace the peer's new records.
+    The expiry is not signed. So it may be at most MAX_LIFE_S after the time in the record, or the records of peers that
+    are gone could be kept forever.
     """
     place = _KEY.fullmatch(key)
     if place is None:
-        return False
+        return None
     try:
         record = unpack_record(value, run=RunId(place[1]))
     except ProtocolError:
-        return False
+        return None
     is_in_place = _belongs_in(record, Bucket(int(place[3]), int(place[4])), group=place[2])
-    return is_in_place and subkey == _subkey(record) and expires_at_s <= record.sent_at_s + MAX_LIFE_S
+    is_valid = is_in_place and subkey == _subkey(record) and expires_at_s <= record.sent_at_s + MAX_LIFE_S
+    return (record.sent_at_s, record.sequence) if is_valid else None
 
 
 def _belongs_in(record: PeerRecord, bucket: Bucket, *, group: str) -> bool:
@@ -117,11 +114,11 @@ class _View:
     """The live records after one read of the directory. Many tasks need the same selections, so these are cached."""
 
     alive: Mapping[PeerId, PeerRecord]
-    num_rollbacks: int | None
+    history: RunHistory | None
 
     def is_current(self, record: PeerRecord) -> bool:
-        """Whether a record's weights are of the same history as ours. A rollback begins a new history."""
-        return self.num_rollbacks in (None, record.num_rollbacks) or record.role == "bootstrap"
+        """Whether a record's weights are of the same history as ours."""
+        return self.history is None or same_history(record, self.history) or record.role == "bootstrap"
 
     @cached_property
     def peers(self) -> dict[PeerId, PeerRecord]:
@@ -177,7 +174,7 @@ class Directory:
         self._own_digest = digest_of(identity.peer_id)
         self._alive: Mapping[PeerId, PeerRecord] = {}
         self._cached_view = _View(self._alive, None)
-        self._sightings: dict[PeerId, _Sighting] = {}
+        self._sightings: MutableMapping[PeerId, _Sighting] = BoundedTable(_MAX_SIGHTINGS, priority_of=self._priority)
         self._census_times: dict[Bucket, float] = {}
         """The `sent_at_s` of the last census that was passed to `on_census`."""
         self._read_at_s: dict[Bucket, float] = {}
@@ -226,9 +223,9 @@ class Directory:
 
     @property
     def _view(self) -> _View:
-        num_rollbacks = None if self.membership is None else self.membership.facts.control.num_rollbacks
-        if self._cached_view.alive is not self._alive or self._cached_view.num_rollbacks != num_rollbacks:
-            self._cached_view = _View(self._alive, num_rollbacks)
+        history = None if self.membership is None else RunHistory(self.membership.facts.control.num_rollbacks)
+        if self._cached_view.alive is not self._alive or self._cached_view.history != history:
+            self._cached_view = _View(self._alive, history)
         return self._cached_view
 
     @property
@@ -320,8 +317,8 @@ class Directory:
 
     def _level_of(self, record: PeerRecord) -> int:
         """The level at which another peer publishes, not counting those of a survey."""
-        found = None if record.is_trusted else self._sightings[PeerId(record.peer)].bucket
-        return self.level if found is None else found.level
+        seen = None if record.is_trusted else self._sightings.get(PeerId(record.peer))
+        return self.level if seen is None or seen.bucket is None else seen.bucket.level
 
     def peers_in(self, bucket: Bucket) -> dict[PeerId, PeerRecord]:
         """The peers whose ids belong in this bucket, which may include this one; none if its level is not in use.
@@ -344,6 +341,15 @@ class Directory:
             if seen.record.machine == machine and peer in self._alive:
                 seen.grown_at_s -= GONE_AFTER_S
         self._alive = {peer: record for peer, record in self._alive.items() if record.machine != machine}
+
+    def note_answer(self, peer: PeerId, value: bytes) -> None:
+        """Use the record that a peer has just sent on request. Raises ProtocolError unless it is valid and its own."""
+        if _subkey(record := self._validate(value)) != peer:
+            raise ProtocolError("has sent another record than its own", peer=peer)
+        now_s = asyncio.get_running_loop().time()
+        if (known := self._sightings.get(peer)) is not None and is_newer_record(record, than=known.record):
+            self._sightings[peer] = _Sighting(record, now_s, known.bucket)
+            self._update_alive(now_s)
 
     async def publish(self, record: PeerRecord) -> bool:
         """Publish our own record; returns whether any peer has stored it. Network failures are not raised."""
@@ -432,6 +438,12 @@ class Directory:
             for record in records:
                 self._note_record(record, bucket, now_s)
             self._read_at_s[bucket] = now_s
+        self._update_alive(now_s)
+        return found
+
+    def _update_alive(self, now_s: float) -> None:
+        for peer in [peer for peer, seen in self._sightings.items() if now_s - seen.grown_at_s > _FORGET_SIGHTING_S]:
+            del self._sightings[peer]
         self._alive = {
             peer: sighting.record
             for peer, sighting in self._sightings.items()
@@ -441,7 +453,6 @@ class Directory:
             self.census = None
         if self.membership is not None:
             self.membership.facts.changes.notify()
-        return found
 
     def _is_still_valid(self, record: PeerRecord) -> bool:
         """Whether the certificate in a record still counts. It is not enough that its peer has another valid one."""
@@ -451,7 +462,7 @@ class Directory:
         """Decode a record. Raises ProtocolError unless it is valid and its peer belongs to the run."""
         record = unpack_record(value, run=self._run)
         if self.membership is not None:
-            self.membership.admit(PeerId(record.peer), record.certificate)
+            self.membership.check(PeerId(record.peer), record.certificate)
             if record.role == "bootstrap" and record.peer != self.membership.facts.bootstrap_node:
                 raise ProtocolError("only the organiser has a bootstrap node")
             stages = self.membership.facts.manifest.stages
@@ -512,8 +523,15 @@ class Directory:
             self.is_shared_identity |= any(
                 record.sequence > own.sequence and record.sent_at_s >= own.sent_at_s for own in self._own.values()
             )
-        elif is_newer_record(record, than=known.record) if known else self._make_room(record, now_s):
+        elif known is None or is_newer_record(record, than=known.record):
             self._sightings[peer] = _Sighting(record, now_s - self._age_s(record, bucket, now_s), bucket)
+        else:
+            return
+        if self.membership is not None and self._is_still_valid(record):
+            self.membership.admit(peer, record.certificate)
+
+    def _priority(self, peer: PeerId, seen: _Sighting) -> Priority:
+        return Priority() if self.membership is None else self.membership.priority(peer, seen.record.certificate)
 
     def _age_s(self, record: PeerRecord, bucket: Bucket, now_s: float) -> float:
         """A record that is new to us is fresh, whatever its peer's clock says, if we read its bucket regularly. In any other
@@ -521,24 +539,6 @@ class Directory:
         if self.own_record is None or now_s <= self._read_at_s.get(bucket, -math.inf) + GONE_AFTER_S:
             return 0.0
         return max(self.own_record.sent_at_s - record.sent_at_s, 0.0)
-
-    def _make_room(self, record: PeerRecord, now_s: float) -> bool:
-        """Whether a new peer can be remembered. If there is no room, a peer that is gone is forgotten."""
-        rivals, limit = list(self._sightings), _MAX_SIGHTINGS
-        if not record.is_trusted and len(rivals) >= _MAX_SIGHTINGS_PER_INVITATION:
-            alike = [peer for peer in rivals if self._sightings[peer].record.invitation == record.invitation]
-            public = [peer for peer in rivals if not self._sightings[peer].record.is_trusted]
-            if len(alike) >= _MAX_SIGHTINGS_PER_INVITATION:
-                rivals, limit = alike, _MAX_SIGHTINGS_PER_INVITATION
-            elif len(public) >= _MAX_PUBLIC_SIGHTINGS:
-                rivals, limit = public, _MAX_PUBLIC_SIGHTINGS
-        if len(rivals) < limit:
-            return True
-        oldest = min(rivals, key=lambda peer: self._sightings[peer].grown_at_s)
-        if now_s - self._sightings[oldest].grown_at_s <= GONE_AFTER_S:
-            return False
-        del self._sightings[oldest]
-        return True
 
 
 class StageDirectory(Directory):

@@ -19,6 +19,7 @@ from typing import Any
 from protocol.deadlines import QUICK_REPLY_S, RETRY_LATER_S
 from protocol.errors import PeerUnreachableError, UserError, one_line
 from protocol.helpers.background_tasks import BackgroundTasks
+from protocol.helpers.bounded_table import MAX_REMEMBERED_PEERS, BoundedTable
 from protocol.identity import PeerId
 from protocol.libp2p.addresses import dialable, with_known_port
 from protocol.libp2p.dht_checks import CallGuard, check_response
@@ -39,7 +40,6 @@ from protocol.wire.transport import Stream, Traffic
 
 logger = logging.getLogger(__name__)
 _FIRST_RESPAWN_DELAY_S = 0.2
-_MAX_REMEMBERED_PEERS = 4096
 _BACKLOG = 1024
 """Incoming streams that wait while this process is busy. p2pd resets further ones."""
 _CIRCUIT = Multiaddr("/p2p-circuit").to_bytes()
@@ -93,7 +93,7 @@ class Daemon(RestartableP2P):
         self._before_call = before_call
         self._streams: weakref.WeakSet[Libp2pStream] = weakref.WeakSet()
         self._lingering = LingeringSockets()
-        self._used_at_s: dict[PeerId, float] = {}
+        self._used_at_s = BoundedTable[PeerId, float]()
         self._protocols: list[str] = []
         self._addresses: list[str] = []
         self._tasks = BackgroundTasks()
@@ -126,10 +126,7 @@ class Daemon(RestartableP2P):
 
     def note_use(self, peer: PeerId) -> None:
         """Set the idle time of a peer to zero."""
-        self._used_at_s.pop(peer, None)
         self._used_at_s[peer] = asyncio.get_running_loop().time()
-        if len(self._used_at_s) > _MAX_REMEMBERED_PEERS:
-            del self._used_at_s[next(iter(self._used_at_s))]
 
     def _guard_calls(self, handler: CallHandler) -> CallHandler:
         async def serve(request: Any, context: Any) -> Any:
@@ -385,7 +382,7 @@ def binary_id(peer: PeerId) -> bytes:
     return bytes(PeerID.from_base58(peer).to_bytes())
 
 
-@functools.lru_cache(maxsize=_MAX_REMEMBERED_PEERS)
+@functools.lru_cache(maxsize=MAX_REMEMBERED_PEERS)
 def _text_id(binary: bytes) -> PeerId:
     """Base58 is slow, and all connections are listed every second."""
     return PeerId(PeerID(binary).to_base58())

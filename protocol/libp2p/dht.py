@@ -18,6 +18,7 @@ from google.protobuf.message import DecodeError
 
 from protocol.deadlines import PING_S, QUICK_REPLY_S, RECONNECT_S, REPLY_S
 from protocol.errors import LlmNodeError
+from protocol.helpers.bounded_table import BoundedTable
 from protocol.helpers.steady_clock import unix_time
 from protocol.identity import PeerId
 from protocol.libp2p.daemon import Daemon
@@ -42,7 +43,6 @@ _CALL_ERRORS = (LlmNodeError, P2PDaemonError, P2PHandlerError, DecodeError, OSEr
 _MAX_CALLS = 128
 """Calls that wait for an answer at the same time."""
 _MAX_REMEMBERED_SILENT_PEERS = 4096
-_MAX_NAMED_PEERS = 4096
 _NUM_SOURCES = 2
 
 
@@ -64,7 +64,7 @@ class Libp2pDht(ReplicatedDht):
     ) -> None:
         super().__init__(peer_id, validator=validator, unix_time=unix_time, rng=random.Random())
         self._connect = connect
-        self._named_by: dict[PeerID, list[PeerID]] = {}
+        self._named_by = BoundedTable[PeerID, list[PeerID]]()
         """The last nodes that have named each peer as their neighbour."""
         self._daemon = daemon
         self._node: Any = None
@@ -94,9 +94,7 @@ class Libp2pDht(ReplicatedDht):
 
     def _note_source(self, source: PeerID, named: Iterable[PeerID]) -> None:
         for peer in named:
-            self._named_by[peer] = list(dict.fromkeys([source, *self._named_by.pop(peer, [])]))[:_NUM_SOURCES]
-            if len(self._named_by) > _MAX_NAMED_PEERS:
-                del self._named_by[next(iter(self._named_by))]
+            self._named_by[peer] = list(dict.fromkeys([source, *self._named_by.get(peer, [])]))[:_NUM_SOURCES]
 
     @property
     def num_neighbours(self) -> int:
@@ -131,7 +129,7 @@ class Libp2pDht(ReplicatedDht):
         message = RecordsRequest(
             key=request.key.encode(),
             entry=request.entry and _encode_entry(request.entry),
-            known=b"".join(KNOWN_RECORD.pack(*known) for known in request.known.items()),
+            known=b"".join(KNOWN_RECORD.pack(subkey, *version) for subkey, version in request.known.items()),
         )
         try:
             async with asyncio.timeout(QUICK_REPLY_S):
@@ -151,7 +149,7 @@ class Libp2pDht(ReplicatedDht):
         request = DhtRequest(
             key=message.key.decode(errors="replace"),
             entry=_decode_entry(message.entry) if message.HasField("entry") else None,
-            known=dict(KNOWN_RECORD.iter_unpack(message.known)),
+            known={subkey: (at_s, sequence) for subkey, at_s, sequence in KNOWN_RECORD.iter_unpack(message.known)},
         )
         reply = self.serve(request, caller=caller, member=member)
         entries = list(map(_encode_entry, reply.entries))

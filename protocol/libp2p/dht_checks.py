@@ -22,7 +22,7 @@ MAX_CALLS = 128
 MAX_CALLS_PER_PEER = 8
 _MAX_WAITING_CALLS = 4096
 """Calls that wait while their sender is asked for its certificate. It is more than the gate's questions can hold up."""
-KNOWN_RECORD = struct.Struct(">Qd")
+KNOWN_RECORD = struct.Struct(">QdQ")
 """One item of `DhtRequest.known`."""
 _MAX_NEIGHBOURS = 32
 _MAX_PEER_ID_BYTES = 64

@@ -2,9 +2,8 @@
 
 import asyncio
 
+from protocol.helpers.bounded_table import BoundedTable
 from protocol.identity import PeerId
-
-_MAX_PEERS = 4096
 
 
 class Retries:
@@ -13,7 +12,7 @@ class Retries:
     def __init__(self, *, first_s: float, last_s: float) -> None:
         self._first_s = first_s
         self._last_s = last_s
-        self._pauses: dict[PeerId, tuple[float, float]] = {}
+        self._pauses = BoundedTable[PeerId, tuple[float, float]]()
         """The length of each peer's pause, and the loop time at which it ends."""
 
     def is_due(self, peer: PeerId) -> bool:
@@ -26,11 +25,9 @@ class Retries:
 
     def postpone(self, peer: PeerId) -> None:
         """Begin the next pause."""
-        earlier = self._pauses.pop(peer, None)
+        earlier = self._pauses.get(peer)
         pause_s = self._first_s if earlier is None else min(2.0 * earlier[0], self._last_s)
         self._pauses[peer] = pause_s, asyncio.get_running_loop().time() + pause_s
-        if len(self._pauses) > _MAX_PEERS:
-            del self._pauses[next(iter(self._pauses))]
 
     def forget(self, peer: PeerId) -> None:
         """End the pause, and begin with `first_s` next time."""

@@ -14,7 +14,6 @@ import asyncio
 import contextlib
 import logging
 import math
-from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial
 from itertools import islice
@@ -24,6 +23,7 @@ from weakref import WeakValueDictionary
 from protocol.deadlines import CONNECT_S, QUICK_REPLY_S, RECONNECT_S, RETRY_LATER_S
 from protocol.errors import PeerUnreachableError, TransportError, UserError
 from protocol.helpers.background_tasks import BackgroundTasks
+from protocol.helpers.bounded_table import BoundedTable
 from protocol.identity import Identity, PeerId, is_peer_id
 from protocol.libp2p.address_lookup import ADDRESSES_PROTOCOL, ask_for_addresses, serve_addresses
 from protocol.libp2p.addresses import PUBLIC_RELAYS, is_loopback, is_public, is_relayed, on_this_machine, split_address
@@ -71,7 +71,6 @@ _MAX_RELAYED_IDLE_S = 100.0
 """A relayed connection is then closed. Otherwise the relays would hold one for each pair that has ever met."""
 _HEAD_START_S = 2.0
 """A public peer's other addresses are dialled for this long before its trusted relays."""
-_MAX_KNOWN_PEERS = 4096
 _MAX_ADDRESSES_PER_PEER = 8
 _NUM_ASKED = 3
 """Nodes that are asked for the addresses of a peer."""
@@ -107,7 +106,7 @@ class Libp2pTransport(Transport):
         self.peer_id = identity.peer_id
         self.traffic = Traffic()
         self.incoming = Incoming(self.traffic)
-        self._known: OrderedDict[PeerId, list[str]] = OrderedDict()
+        self._known = BoundedTable[PeerId, list[str]](priority_of=lambda peer, _: self.incoming.priority(peer))
         """Addresses from the records of peers, without the peer id. The peers dialled or updated last are at the
         end."""
         self._relay_server: dict[PeerId, list[str]] = {}
@@ -295,10 +294,7 @@ class Libp2pTransport(Transport):
 
     async def learn(self, peer: PeerId, addresses: list[str]) -> list[str]:
         if paths := self._permitted(peer, addresses):
-            self._known.pop(peer, None)
             self._known[peer] = list(paths.values())
-            if len(self._known) > _MAX_KNOWN_PEERS:
-                self._known.popitem(last=False)
         return list(paths)
 
     async def __aenter__(self) -> Self:
@@ -446,7 +442,7 @@ class Libp2pTransport(Transport):
         if known:
             self._reconnected_at_s = now_s
         for peer in known:
-            self._known.move_to_end(peer)  # so that the next call dials other peers
+            self._known[peer] = self._known[peer]  # moves it to the end, so that the next call dials other peers
 
         async def join_through(peer: PeerId) -> None:
             # p2pd continues to dial after we stop waiting. If it gave up as early as we do, it would refuse for some

@@ -4,6 +4,7 @@ The manifest never changes. The control record is numbered and signed by the org
 the newest one (node/swarm/control_gossip.py). While the organiser is offline, the last record stays valid.
 """
 
+import hashlib
 from typing import Annotated, Self
 
 from pydantic import Field
@@ -24,7 +25,7 @@ from protocol.run.manifest import Manifest, SyncSpec
 from protocol.run.records import LedgerState, Loss, Round, SnapshotRef, UnixTime
 from protocol.run.round_times import MAX_PACE_CHANGES, PaceChange
 from protocol.version import VERSION, VERSION_PATTERN, is_older, upgrade_here
-from protocol.wire.messages import MAX_MESSAGE_BYTES, Hash, Message, PeerIdText, decode_message, pack
+from protocol.wire.messages import MAX_MESSAGE_BYTES, Count, Hash, Message, PeerIdText, decode_message, pack
 
 MAX_REVOKED = 450
 """With this many revoked invitations and peers, a record still fits into one message."""
@@ -56,15 +57,25 @@ class Approved(Message):
         """The ledger of the first stage, which reads the data."""
         return self.parts[0].ledger
 
-    def with_ledger(self, **changes: object) -> Self:
-        """A copy in which these fields of every part's ledger are changed."""
-        parts = [part.model_copy(update={"ledger": part.ledger.model_copy(update=changes)}) for part in self.parts]
-        return self.model_copy(update={"parts": parts})
+    @property
+    def id(self) -> str:
+        """One hash for the weights of all parts."""
+        return hashlib.sha256("".join(part.root for part in self.parts).encode()).hexdigest()
 
     @property
     def round(self) -> int:
         """The round of the oldest part."""
         return min(part.round for part in self.parts)
+
+
+class FinalModel(Message):
+    """The organiser's statement that the run has ended, and with which weights."""
+
+    model: Hash
+    """`Approved.id` of the approved checkpoint."""
+    num_rounds: Round
+    num_units: Count
+    """The rounds and the work units that the run has reached. A final model that is an earlier checkpoint has fewer."""
 
 
 class Control(Message):
@@ -84,11 +95,13 @@ class Control(Message):
     decay_from_round: Round = 0
     """After `llm-node finish`, the round in which the learning rate begins to decay."""
     data_end_round: Round = 0
-    """`LedgerState.last_round`, for nodes that see no trusted trainer."""
+    """`EndNote.data_end_round`, for nodes that see no trusted trainer."""
     revoked: list[PeerIdText] = Field(default=[], max_length=MAX_REVOKED)
     """Keys of invitations, and ids of peers."""
     approved: Approved | None = None
     """The newest approved checkpoint."""
+    final: FinalModel | None = None
+    """None until the run has ended. A rollback or a new length takes it back."""
     num_rollbacks: Round = 0
     """When this grows, all peers continue from `approved`."""
     lost_shards: Hash | None = None
@@ -120,6 +133,23 @@ class Control(Message):
     def initial(cls, manifest: Manifest) -> Self:
         """What holds before any record has arrived."""
         return cls(run=manifest.run_id)
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the run has a final model."""
+        return self.final is not None
+
+    def with_approved(self, approved: Approved | None) -> Self:
+        """A copy with another checkpoint. A final model that names other weights is taken back."""
+        is_final = self.final is not None and approved is not None and approved.id == self.final.model
+        return self.model_copy(update={"approved": approved, "final": self.final if is_final else None})
+
+    @property
+    def reached_round(self) -> int:
+        """The round of the approved checkpoint, or the one at which the run has ended."""
+        if self.final is not None:
+            return self.final.num_rounds
+        return 0 if self.approved is None else self.approved.round
 
     @property
     def is_understood(self) -> bool:
@@ -200,6 +230,8 @@ def unpack_control(data: bytes, manifest: Manifest) -> Control:
         raise ProtocolError("control record not signed by the organiser")
     if control.approved is not None and len(control.approved.parts) != len(manifest.parts):
         raise ProtocolError("the approved checkpoint has another number of stages")
+    if control.final is not None and (control.approved is None or control.approved.id != control.final.model):
+        raise ProtocolError("the final model is not the approved checkpoint")
     if control.data is not None and manifest.shard_index is None:
         raise ProtocolError("a run on the volunteers' own data cannot get other data")
     return control

@@ -3,7 +3,7 @@
 Such a peer ignores the others' ledgers, and they ignore its own (run_facts.py). Otherwise each side would skip the data that
 the other has used, and no weights would be trained on all of it.
 
-    it begins   after many rounds without an average with a trusted peer, or if the run is over without final weights
+    it begins   after many rounds without an average with a trusted peer, or if the run is over without finished weights
     it ends     with such an average, when no other trusted peer trains, or when a stage peer's pipeline starts again
 """
 
@@ -33,7 +33,7 @@ class CutOff:
         self._num_lonely_rounds = 0
 
     def note_missed_final_model(self) -> None:
-        """Note that the run is over, and that this peer has neither made nor received final weights."""
+        """Note that the run is over, and that this peer has neither made nor received finished weights."""
         self._is_active = True
 
     def reset(self) -> None:

@@ -10,24 +10,26 @@ a member vouches for that key (private_streams.py).
 
 import asyncio
 import contextlib
+from collections.abc import Callable
+from functools import partial
 from typing import Annotated
 
 from pydantic import Field
 
 from protocol.deadlines import HANDSHAKE_S, RECONNECT_S
 from protocol.errors import LlmNodeError, ProtocolError
+from protocol.helpers.bounded_table import BoundedTable, Priority
 from protocol.identity import SIGNATURE_BYTES, Identity, PeerId, verify
 from protocol.run.invitations import Certificate
 from protocol.run.membership import AdmittedPeers, Membership
 from protocol.run.records import unpack_record
 from protocol.wire.messages import Message, PeerIdText, decode_message, encode_message, read_message, write_message
 from protocol.wire.slots import Member
-from protocol.wire.transport import Gatekeeper, Stream, Transport
+from protocol.wire.transport import Author, Gatekeeper, Stream, Transport
 
 CERTIFICATE_PROTOCOL = "/llm-node/certificate/1"
 MAX_QUESTIONS = 256
 """Peers that are asked at the same time. A further one replaces the oldest, so silent strangers block no newcomer."""
-_MAX_REFUSED = 4096
 _QUESTIONS = "questions"
 """The name under which the traffic of our own questions to strangers is counted."""
 
@@ -61,7 +63,7 @@ class Gate(Gatekeeper):
         self._certificate: Certificate | None = None
         self._has_certificate = asyncio.Event()
         self._questions: dict[PeerId, asyncio.Task[None]] = {}
-        self._refused_until_s: dict[PeerId, float] = {}
+        self._refused_until_s = BoundedTable[PeerId, float]()
         transport.guard(self)
         transport.handle(CERTIFICATE_PROTOCOL, self._serve, is_open=True)
 
@@ -81,6 +83,16 @@ class Gate(Gatekeeper):
 
     def member(self, peer: PeerId) -> Member | None:
         return None if self._membership is None else self._membership.member(peer)
+
+    def priority(self, peer: PeerId) -> Priority:
+        return Priority() if self._membership is None else self._membership.priority(peer)
+
+    def note_call(self, peer: PeerId) -> None:
+        if self._membership is not None:
+            self._membership.note_call(peer)
+
+    def lapse_check(self, peer: PeerId) -> Callable[[], bool]:
+        return (lambda: True) if self._membership is None else self._membership.lapse_check(peer)
 
     def trusted_peers(self) -> list[PeerId]:
         return [] if self._membership is None else self._membership.trusted_peers()
@@ -118,17 +130,18 @@ class Gate(Gatekeeper):
         shown = read_credentials(credentials, caller=caller, called=self._transport.peer_id)
         if self._membership is not None and shown is not None:
             with contextlib.suppress(ProtocolError):
-                return self._membership.admit(PeerId(shown.member), shown.certificate)
+                return self._membership.check(PeerId(shown.member), shown.certificate)
         return None
 
-    def author_of(self, record: bytes) -> Member | None:
+    def author_of(self, record: bytes) -> Author | None:
         if not isinstance(self._membership, Membership):
             return None
         try:
             found = unpack_record(record, run=self._membership.facts.run)
-            return self._membership.admit(PeerId(found.peer), found.certificate)
+            self._membership.check(PeerId(found.peer), found.certificate)
         except ProtocolError:
             return None
+        return Author(found.machine, partial(self._membership.priority, PeerId(found.peer), found.certificate))
 
     async def _ask(self, peer: PeerId, membership: AdmittedPeers) -> None:
         with contextlib.suppress(LlmNodeError, TimeoutError):
@@ -137,7 +150,10 @@ class Gate(Gatekeeper):
                 await self._transport.open_if_connected(peer, CERTIFICATE_PROTOCOL) as stream,
             ):
                 try:
-                    membership.admit(peer, (await read_message(stream, CertificateReply)).certificate)
+                    certificate = (await read_message(stream, CertificateReply)).certificate
+                    membership.check(peer, certificate)
+                    membership.note_call(peer)  # first, or a full table could evict the certificate at once
+                    membership.admit(peer, certificate)
                 finally:
                     self._transport.incoming.count_if_stranger(_QUESTIONS, stream)
         self._questions.pop(peer, None)
@@ -145,8 +161,6 @@ class Gate(Gatekeeper):
             self._refuse(peer)
 
     def _refuse(self, peer: PeerId) -> None:
-        if len(self._refused_until_s) >= _MAX_REFUSED:
-            self._refused_until_s.clear()
         self._refused_until_s[peer] = asyncio.get_running_loop().time() + RECONNECT_S
 
     async def _serve(self, stream: Stream) -> None:

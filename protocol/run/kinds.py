@@ -74,7 +74,8 @@ class LanguageModelManifest(Manifest):
 
     @property
     def blobs(self) -> list[str]:
-        return [*filter(None, [self.tokenizer.blob, self.data.heldout, self.data.index]), *super().blobs]
+        data = self.data
+        return [*filter(None, [self.tokenizer.blob, data.heldout, data.questions, data.index]), *super().blobs]
 
     @property
     def sequence_tokens(self) -> int:

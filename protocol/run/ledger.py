@@ -1,4 +1,5 @@
-"""A ledger says which work units of the data (protocol/run/work_units.py) have been trained on. Each node has two.
+"""A ledger says which work units of the data (protocol/run/work_units.py) have been trained on. Each node has two,
+and only `RunFacts` changes them.
 
 `RunFacts.trained` belongs to the node's weights, and is the progress of these weights. A peer marks a work unit there when it
 starts to read it. It gets other peers' marks only together with their weights: from a snapshot, or by averaging. Trusted peers
@@ -21,11 +22,6 @@ from protocol.run.work_units import WorkUnits, num_epochs
 
 COMPLETE_FRACTION = 0.95
 """Weights with this fraction of the run's work units may end it. The learning rate is then too low to repeat the rest."""
-
-
-def earliest_end(*rounds: int) -> int:
-    """The smallest of these numbers of rounds, where 0 means no end."""
-    return min(filter(None, rounds), default=0)
 
 
 def used_by_both(one: LedgerState, other: LedgerState) -> LedgerState:
@@ -65,12 +61,9 @@ class Ledger:
         """The number of work units in an epoch. Amendments of the data change it."""
         self.unit_tokens = units.mean_tokens
         """The size of a free work unit, for estimates."""
-        self.num_length_changes = 0
         self.num_steps = 0
         self.num_microbatches = 0
-        self.last_round = 0
         self.public_tokens = 0
-        self.is_final = False
         self._start = 0
         self._marks = 0
         self._received: dict[int, Ledger] = {}
@@ -84,10 +77,7 @@ class Ledger:
             marks=_pack(self._marks),
             num_steps=self.num_steps,
             num_microbatches=self.num_microbatches,
-            last_round=self.last_round,
-            num_length_changes=self.num_length_changes,
             public_tokens=min(self.public_tokens, MAX_TOTAL_TOKENS),
-            is_final=self.is_final,
         )
 
     @property
@@ -162,32 +152,23 @@ class Ledger:
             return num_epochs(manifest)
         return self.units.total / self.epoch_units if self.units.total and manifest.counts_epochs else None
 
-    def change_length(self, total_tokens: int, *, number: int, total_epochs: float = 0.0) -> None:
-        """Follow the amendment of the length with this number; 0 is the manifest's length. The marks keep their meaning."""
+    def change_length(self, total_tokens: int, *, total_epochs: float = 0.0) -> None:
+        """Follow an amendment of the length. The marks keep their meaning."""
         units = self.manifest_units
-        if number:
-            units = units.with_epochs(total_epochs) if total_epochs else units.with_length(total_tokens)
-        if (number, units) != (self.num_length_changes, self.units):
-            self.units = units
-            self.num_length_changes = number
-            self.last_round = 0
-            self.is_final = False
+        self.units = units.with_epochs(total_epochs) if total_epochs else units.with_length(total_tokens)
 
     def merge(self, state: LedgerState) -> None:
-        """Add what another ledger knows. Its end counts only if it is meant for the same length."""
+        """Add what another ledger knows."""
         self._add_marks(state.start, _unpack(state))
         self.num_steps = max(self.num_steps, state.num_steps)
         self.num_microbatches = max(self.num_microbatches, state.num_microbatches)
         self.public_tokens = max(self.public_tokens, state.public_tokens)
-        if state.num_length_changes == self.num_length_changes:
-            self.last_round = earliest_end(self.last_round, state.last_round)
 
     def replace(self, state: LedgerState) -> None:
         """Forget everything else, because the weights have been replaced."""
-        self._start = self._marks = self.num_steps = self.num_microbatches = self.public_tokens = self.last_round = 0
+        self._start = self._marks = self.num_steps = self.num_microbatches = self.public_tokens = 0
         self._received.clear()
         self.merge(state)
-        self.is_final = state.is_final and state.num_length_changes == self.num_length_changes
 
     def keep_shared_with(self, other: LedgerState) -> None:
         """Forget the training that `other` lacks, because averaging is about to replace these weights by its weights.

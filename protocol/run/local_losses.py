@@ -1,14 +1,36 @@
-"""In a run on local data, the trusted peers' losses on their own data choose the model.
+"""In a run on local data, the trusted peers' losses on their own data choose the model (choice.py).
 
 Each peer measures every snapshot on its held-out local data, and lists the results in its record. Two peers
 have different data, so two snapshots are compared only by the same peers. A peer with `--noise` lists nothing.
 The organiser's public text only detects damage (`damage_margin`).
 """
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
+from typing import NamedTuple
 
-from protocol.run.model_version import damage_margin, loss_tolerance
+from protocol.run.loss_scale import damage_margin, loss_tolerance
 from protocol.run.records import FullModelRecord, LocalLosses
+
+
+class SiteLosses(NamedTuple):
+    """The losses of one snapshot on local data.
+
+    Attributes:
+        pooled: on the `num_tokens` of all trusted peers together.
+        by_site: on the data of each site that has trained; None if a site has not measured it.
+    """
+
+    pooled: float
+    num_tokens: int
+    by_site: tuple[float | None, ...]
+
+    def harms_no_site(self, *, instead_of: "SiteLosses") -> bool:
+        """Whether each site has measured both snapshots, and finds this one about as good or better. The pooled loss
+        alone could choose a checkpoint that has not learnt a small or absent site."""
+        return all(
+            loss is not None and other is not None and loss <= other + loss_tolerance(other)
+            for loss, other in zip(self.by_site, instead_of.by_site, strict=True)
+        )
 
 
 def pooled_losses(records: Iterable[FullModelRecord]) -> LocalLosses:
@@ -22,17 +44,13 @@ def pooled_losses(records: Iterable[FullModelRecord]) -> LocalLosses:
     return LocalLosses.model_construct(num_tokens=total, losses=losses)  # the sum may exceed a message's limits
 
 
-def harms_no_site(root: str, *, instead_of: str, sites: Iterable[str], records: Iterable[FullModelRecord]) -> bool:
-    """Whether each of these sites has measured both weights, and finds `root` about as good or better. The pooled loss
-    alone could choose a checkpoint that has not learnt a small or absent site."""
-    reports = {record.peer: record.local_losses for record in records if record.local_losses}
-
-    def accepts(report: LocalLosses) -> bool:
-        loss = report.of(root)
-        other = report.of(instead_of)
-        return loss is not None and other is not None and loss <= other + loss_tolerance(other)
-
-    return all(site in reports and accepts(reports[site]) for site in sites)
+def site_losses(root: str, records: Collection[FullModelRecord], *, sites: Iterable[str]) -> SiteLosses | None:
+    """None unless all trusted peers in `records` have measured this snapshot. `sites` are those that have trained."""
+    pooled = pooled_losses(records)
+    if (loss := pooled.of(root)) is None:
+        return None
+    by_peer = {record.peer: record.local_losses.of(root) for record in records if record.local_losses}
+    return SiteLosses(loss, pooled.num_tokens, tuple(map(by_peer.get, sites)))
 
 
 def works_on_local_data(root: str, records: Iterable[FullModelRecord], *, guessing_loss: float) -> bool:

@@ -4,6 +4,16 @@ import math
 
 from protocol.run.manifest import Manifest
 
+MEMORIZED_LOSS = 0.1
+"""Above this loss, a model gets some answers wrong. Below it, changes are no reason for a warning."""
+MAX_RISE = 0.02
+"""The loss of good weights varies by up to this fraction from round to round."""
+MIN_RISE = 0.01
+"""Losses that differ by less than this are equally good, also if they are near zero."""
+MAX_PUBLIC_RISE = 0.5
+MIN_PUBLIC_RISE_NATS = 1.0
+FEW_TOKENS = 1000
+
 
 def has_known_loss_scale(manifest: Manifest) -> bool:
     """Whether the loss is in nats per token. Otherwise it may have any size and sign."""
@@ -18,6 +28,22 @@ def guessing_loss(manifest: Manifest) -> float:
 def loss_margin(manifest: Manifest, *, nats: float, at: float) -> float:
     """A tolerance for comparing with the loss `at`. If the scale of the loss is not known, it grows with `at`."""
     return nats if has_known_loss_scale(manifest) else nats * max(1.0, abs(at))
+
+
+def loss_tolerance(loss: float) -> float:
+    """Weights whose loss is higher by at most this much are equally good."""
+    return max(MAX_RISE * abs(loss), MIN_RISE)
+
+
+def loss_noise(num_tokens: int) -> float:
+    """A loss on n < FEW_TOKENS tokens is too noisy to rank similar checkpoints, so it may be 1 / √n nats higher.
+    Otherwise a small run could end, by chance, with a checkpoint that has not yet learnt its answers."""
+    return 1 / math.sqrt(num_tokens) if 0 < num_tokens < FEW_TOKENS else 0.0
+
+
+def damage_margin(loss: float, guessing_loss: float) -> float:
+    """Training on other data can raise this loss a lot. Only a rise of half the way to random guessing shows damage."""
+    return max(MAX_PUBLIC_RISE * (guessing_loss - loss), MIN_PUBLIC_RISE_NATS)
 
 
 def divergence_remedy(manifest: Manifest) -> str:

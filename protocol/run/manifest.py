@@ -140,6 +140,11 @@ class ModelSpec(Section):
         """Number of all parameters."""
         return self.parameters_outside_layers + self.num_layers * self.layer_parameters
 
+    @property
+    def num_active_parameters(self) -> int:
+        """Number of parameters that one token uses, which is all of them."""
+        return self.num_parameters
+
     def stage_layers(self, num_stages: int) -> tuple[range, ...]:
         """The layers of each stage, at least one. The stages have about equally many parameters, so stage 0 gets fewer
         layers beside its embedding and head. There must not be more stages than layers."""
@@ -177,6 +182,8 @@ class TransformersSpec(Section):
     """Longest context, in tokens."""
     num_parameters: int = Field(ge=1, le=2 * 10**11)
     """Number of parameters of the text part."""
+    num_active_parameters: int = Field(ge=1, le=2 * 10**11)
+    """Number of those that one token uses. It is lower in a mixture of experts."""
     linear_widths: int = Field(ge=0, le=10**9)
     """Sum of the input and output widths of the linear layers that can get adapters."""
 
@@ -220,6 +227,8 @@ class DataSpec(Section):
     """Merkle root of the held-out tokens on which every peer measures the loss."""
     heldout_tokens: int = Field(ge=17, le=4_194_304)
     """Number of held-out tokens."""
+    questions: Hash | None = None
+    """Merkle root of the held-out conversations as messages, with which the model is prompted; left out for plain text."""
     memorizes: bool = False
     """Whether the model must learn every example. Then nothing is held out, and heldout is a sample of the training data,
     unless kind is local."""
@@ -447,7 +456,7 @@ class PretrainedSpec(Section):
     dtype: Dtype
     """Precision of its pretrained weights that are not quantized."""
     quantized_by: Literal["", "publisher", "init"] = ""
-    """The origin of its 4-bit (NF4) linear layers; empty if they are not quantized. Do not edit this; use
+    """The origin of its 4-bit linear layers and experts; empty if they are not quantized. Do not edit this; use
     `init --base-bits`."""
     licence: str = Field(default="", pattern=r"^[a-z0-9._-]{0,64}$")
     """The licence that its model card names; empty if that is unknown."""
@@ -468,7 +477,9 @@ class InitialStateSpec(Section):
     stored_bytes: int = Field(default=0, ge=0, le=10**13)
     """Size of these files together. Peers download no more. 0 allows 4 bytes per parameter."""
     unquantized_layers: list[str] = Field(default=[], max_length=MAX_UNQUANTIZED_LAYERS)
-    """In a 4-bit base, the linear layers with adapters that stay in 16 bits. Peers plan their memory with this list."""
+    """In a 4-bit base, the linear layers and experts that stay in 16 bits. Peers plan their memory with this list."""
+    num_quantized: int = Field(default=0, ge=0, le=2 * 10**11)
+    """Number of parameters that have 4 bits."""
     pretrained: PretrainedSpec | None = None
     """Name, precision and other files of the pretrained model. Exports keep them."""
 
@@ -479,7 +490,7 @@ class InitialStateSpec(Section):
 
     @property
     def stored_bits(self) -> int:
-        """4 if the run's frozen weights are in NF4, and otherwise 16. All peers, checks and exports use the same ones."""
+        """4 if the run has frozen weights in 4 bits, and otherwise 16. All peers, checks and exports use the same ones."""
         return 4 if self.pretrained and self.pretrained.quantized_by else 16
 
     @model_validator(mode="after")

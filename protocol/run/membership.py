@@ -1,10 +1,12 @@
 """Decides which peers belong to a run, from their certificates and the newest control record."""
 
+import math
 from abc import ABC, abstractmethod
-from collections import Counter
 from collections.abc import Callable, Collection
 
+from protocol.deadlines import FORGET_AFTER_S
 from protocol.errors import ProtocolError
+from protocol.helpers.bounded_table import BoundedTable, Priority, Rank
 from protocol.identity import PeerId
 from protocol.run.invitations import Certificate, Invitation, is_genuine, machine_of, member_of
 from protocol.run.manifest import Manifest
@@ -14,8 +16,7 @@ from protocol.wire.slots import Member
 MIN_AUDITED_SEQUENCES = 500
 """On a GPU, a volunteer would read smaller data so often between two commitments that no control sequence is left."""
 
-MAX_REMEMBERED = 2048
-"""Certificates that are remembered per invitation. A forgotten one is asked for again."""
+_MAX_LISTED_TRUSTED = 256
 OTHER_ORGANISER = "the invitation is not from the organiser of this run"
 OTHER_RUN = "the invitation is for another run"
 REVOKED_INVITATION = "the organiser has revoked the invitation"
@@ -24,7 +25,7 @@ REVOKED_PEER = "the organiser has excluded this peer"
 
 
 class AdmittedPeers(ABC):
-    """The certificates of the peers that one node has admitted.
+    """The certificates of the peers that one node has admitted. A forgotten one is asked for again.
 
     Args:
         organisers: their nodes need no certificate.
@@ -34,10 +35,13 @@ class AdmittedPeers(ABC):
     def __init__(self, organisers: Collection[PeerId], *, unix_time: Callable[[], float]) -> None:
         self.has_public_peers = False
         """Whether a peer with a public invitation has been admitted."""
+        self.is_verified: Callable[[str], bool] = lambda peer: False
+        """Whether a public peer has passed its audit."""
         self._organisers = organisers
         self._unix_time = unix_time
-        self._certificates: dict[PeerId, Certificate] = {}
-        self._num_peers: Counter[str] = Counter()
+        self._certificates = BoundedTable[PeerId, Certificate](priority_of=self.priority)
+        self._trusted = BoundedTable[PeerId, None](_MAX_LISTED_TRUSTED)
+        self._called_at_s = BoundedTable[PeerId, float]()
 
     @abstractmethod
     def problem(self, peer: PeerId, certificate: Certificate | None) -> str:
@@ -47,20 +51,50 @@ class AdmittedPeers(ABC):
     def _revoked(self, invitation: Invitation) -> Collection[str]:
         """The keys that the organiser of this invitation has revoked."""
 
-    def admit(self, peer: PeerId, certificate: Certificate | None) -> Member:
-        """Check a certificate that `peer` itself has presented, and remember it.
+    def check(self, peer: PeerId, certificate: Certificate | None) -> Member:
+        """Check a certificate that `peer` itself has presented. This remembers nothing.
 
         Raises:
             ProtocolError: the peer does not belong to the run.
         """
         if problem := self.problem(peer, certificate):
             raise ProtocolError(problem, peer=peer)
-        if certificate is not None:
-            self._remember(peer, certificate)
         return member_of(peer, certificate)
 
+    def admit(self, peer: PeerId, certificate: Certificate | None) -> Member:
+        """Like `check`, but the certificate is remembered. This is for peers that this node will talk to."""
+        member = self.check(peer, certificate)
+        if certificate is not None:
+            self.has_public_peers |= not member.is_trusted
+            self._certificates[peer] = certificate
+            if member.is_trusted and certificate.delegation is None:
+                self._trusted[peer] = None
+        return member
+
+    def note_call(self, peer: PeerId) -> None:
+        """Note that a member has called this node."""
+        self._called_at_s[peer] = self._unix_time()
+
+    def priority(self, peer: PeerId, certificate: Certificate | None = None) -> Priority:
+        """A peer's priority in all bounded tables. Without a checked `certificate`, the remembered one is used."""
+        certificate = certificate or self._certificates.get(peer)
+        invitation = "" if certificate is None else certificate.invitation.key
+        if certificate is not None and self._lapse(peer, certificate):
+            return Priority(Rank.OTHER, invitation)
+        if peer in self._organisers or (certificate is not None and certificate.invitation.kind == "trusted"):
+            return Priority(Rank.TRUSTED, peer)
+        if self.is_verified(peer):
+            return Priority(Rank.VERIFIED, peer)
+        is_connected = self._unix_time() <= self._called_at_s.get(peer, -math.inf) + FORGET_AFTER_S
+        return Priority(Rank.CONNECTED if is_connected else Rank.OTHER, invitation)
+
+    def lapse_check(self, peer: PeerId) -> Callable[[], bool]:
+        """A function that says whether this member's present certificate is revoked or has expired, even if it is forgotten."""
+        certificate = self._certificates.get(peer)
+        return lambda: certificate is not None and bool(self._lapse(peer, certificate))
+
     def member(self, peer: PeerId) -> Member | None:
-        """What is known about a peer; None if it was never admitted, or no longer belongs to the run."""
+        """What is known about a peer; None if its certificate is unknown or no longer counts."""
         if peer in self._organisers:
             return member_of(peer, None)
         certificate = self._certificates.get(peer)
@@ -71,8 +105,8 @@ class AdmittedPeers(ABC):
         return machine_of(peer, self._certificates.get(peer))
 
     def trusted_peers(self) -> list[PeerId]:
-        """The bootstrap node, and all remembered peers with a trusted invitation that is still valid, except stage peers."""
-        members = ((peer, self.member(peer)) for peer in self._certificates if self.machine_of(peer) == peer)
+        """The bootstrap node, and the latest peers with a trusted invitation that is still valid, except stage peers."""
+        members = ((peer, self.member(peer)) for peer in self._trusted)
         return [*self._organisers, *(peer for peer, member in members if member is not None and member.is_trusted)]
 
     def _lapse(self, peer: PeerId, certificate: Certificate) -> str:
@@ -86,22 +120,6 @@ class AdmittedPeers(ABC):
         if 0 < invitation.expires_at_s < self._unix_time():
             return "the invitation has expired"
         return ""
-
-    def _remember(self, peer: PeerId, certificate: Certificate) -> None:
-        if self._certificates.get(peer) is certificate:
-            self._certificates[peer] = self._certificates.pop(peer)  # now it is forgotten last
-            return
-        key = certificate.invitation.key
-        self.has_public_peers |= certificate.invitation.kind == "public"
-        self._forget(peer)
-        if self._num_peers[key] >= MAX_REMEMBERED:
-            self._forget(next(other for other, known in self._certificates.items() if known.invitation.key == key))
-        self._certificates[peer] = certificate
-        self._num_peers[key] += 1
-
-    def _forget(self, peer: PeerId) -> None:
-        if (known := self._certificates.pop(peer, None)) is not None:
-            self._num_peers[known.invitation.key] -= 1
 
 
 class Membership(AdmittedPeers):

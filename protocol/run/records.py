@@ -97,16 +97,25 @@ class LedgerState(Message, ser_json_bytes="hex", val_json_bytes="hex"):
     """For a stage, the micro-batches that the whole pipeline has trained in those steps. All have the same length."""
     public_tokens: Count = 0
     """The tokens of verified public peers, which mark no work units."""
-    last_round: Round = 0
-    """After the swarm has used all work units of the run, the number of rounds after which it ends; until then 0."""
-    is_final: bool = False
-    """Whether the training of these weights has ended with the run."""
-    num_length_changes: Round = 0
-    """The control record's number of length changes. `last_round` and `is_final` hold only for this length."""
 
     def with_steps_of(self, other: "LedgerState") -> Self:
         """The stages of a model share their work units, but each has its own steps and their micro-batches."""
         return self.model_copy(update={"num_steps": other.num_steps, "num_microbatches": other.num_microbatches})
+
+
+class EndNote(Message):
+    """What a trusted node says about the end of the run (protocol/run/run_end.py). It travels beside a ledger."""
+
+    num_length_changes: Round = 0
+    """The control record's number of length changes. The note holds only for this length."""
+    data_end_round: Round = 0
+    """After the swarm has used all work units of the run, the number of rounds after which it ends; until then 0."""
+    is_finished: bool = False
+    """Whether the training of these weights has ended with the run."""
+
+
+NO_END = EndNote()
+OptionalEnd = Annotated[EndNote, Field(exclude_if=lambda note: note == NO_END)]
 
 
 class SnapshotRef(Message):
@@ -118,6 +127,7 @@ class SnapshotRef(Message):
     quantized: Hash | None = None
     """Blob id of its copy in 8 bits, if that is exact enough for a new peer. A node may have only one of the two."""
     ledger: LedgerState = LedgerState()
+    end: OptionalEnd = NO_END
 
     def __eq__(self, other: object) -> bool:
         """The other fields do not count, because the bootstrap node may set them itself."""
@@ -154,22 +164,26 @@ class SiteNote(Message):
     tokens_per_s: Speed = 0.0
     """The speed that the site would have without rests; 0 before its first step."""
     round: Round = 0
-    """The last round in which it has begun a step, or was ready to."""
+    """The last round in which it has begun a step, or was ready to. Other nodes limit it (node/status/store.py)."""
+    is_spent: bool = False
+    """Whether it has trained its data as often as its owner allows."""
     num_rollbacks: Round = 0
     """After a later rollback, `trained_tokens` no longer holds."""
     skipped_fraction: Annotated[float, Field(ge=0.0, le=1.0)] = 0.0
     """The part of its data that it cannot use."""
     first_loss: Loss | None = None
     loss: Loss | None = None
-    """On its own data, before its first step and lately. With `--noise`, these last three keep their defaults."""
+    """On its own data, before its first step and lately."""
+    loss_round: Round = 0
+    """When `loss` was measured. With `--noise`, the last four fields keep their defaults."""
 
     @property
     def epochs(self) -> float:
         return self.trained_tokens / self.data_tokens
 
 
-Presence = Literal["training", "idle", "offline"]
-"""idle: the site is online, but pauses or prepares its training; offline: it is gone, or cut off (cut_off.py)."""
+Presence = Literal["training", "loading", "paused", "offline"]
+"""loading: the site prepares its training, or waits for the start; offline: it is gone, or cut off (cut_off.py)."""
 
 
 class KnownSite(Message):
@@ -261,6 +275,10 @@ class AuditVerdict(Message):
     lasts_s: Seconds
     tokens_per_s: Speed = 0.0
     """The speed that the audit of a verified peer has shown."""
+
+    @property
+    def expires_at_s(self) -> float:
+        return self.made_at_s + self.lasts_s
 
 
 class VerdictList(Message):
@@ -505,6 +523,7 @@ class CensusRecord(PeerRecord):
     """The number of trusted trainers, without the author of the census."""
     ledger: LedgerState = LedgerState()
     """The ledger of the swarm."""
+    end: OptionalEnd = NO_END
     leases: Leases = Leases()
     verdicts: list[VerdictList] = Field(default=[], max_length=MAX_CENSUS_VERDICTS)
     """The verdicts on the peers of this bucket."""
@@ -515,7 +534,8 @@ class WeightsRecord(PeerRecord):
 
     round: Round = 0
     ledger: LedgerState | None = None
-    """The ledger of this peer's weights. Only trusted nodes publish one."""
+    """The ledger of this peer's weights. Only trusted nodes publish it, and `end`."""
+    end: OptionalEnd = NO_END
     auditor: AuditorNote | None = None
     wants_state: bool = False
     """This peer has no model to start from, and asks other peers to publish a snapshot now."""

@@ -7,6 +7,7 @@ revoked keys, on a stream `/llm-node/revocations/1`.
 
 import asyncio
 import contextlib
+import functools
 import json
 from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
@@ -52,8 +53,6 @@ class RelayUsers(AdmittedPeers):
         super().__init__(organisers, unix_time=unix_time)
         self._admits_public = admits_public
         self._file = file
-        self._signers: dict[Invitation, PeerId] = {}
-        """The organiser of each invitation that was shown."""
         self._revocations: dict[str, frozenset[str]] = {}
         with contextlib.suppress(OSError):
             consequence = "revoked invitations work until the organiser connects again"
@@ -64,19 +63,14 @@ class RelayUsers(AdmittedPeers):
             return ""
         if certificate is None or certificate.delegation is not None:
             return "this relay needs an invitation"
-        signer = next(
-            (organiser for organiser in self._organisers if is_genuine(certificate, peer=peer, organiser=organiser)),
-            None,
-        )
-        if signer is None:
+        if not any(is_genuine(certificate, peer=peer, organiser=organiser) for organiser in self._organisers):
             return "this relay does not serve the organiser of the invitation"
         if certificate.invitation.kind == "public" and not self._admits_public:
             return "this relay accepts no public invitations"
-        self._signers[certificate.invitation] = signer
         return self._lapse(peer, certificate)
 
     def _revoked(self, invitation: Invitation) -> Collection[str]:
-        return self._revocations.get(self._signers[invitation], ())
+        return self._revocations.get(_signer_of(invitation, tuple(self._organisers)), ())
 
     async def serve_revocations(self, stream: Stream) -> None:
         """Take the revoked keys of an organiser. They count only for that organiser's invitations."""
@@ -89,6 +83,11 @@ class RelayUsers(AdmittedPeers):
                 with contextlib.suppress(OSError):  # the bootstrap node sends them again after our restart
                     write_state(self._file, json.dumps(self._revocations, default=sorted).encode())
             await write_message(stream, RevocationsReply(admits_public=self._admits_public))
+
+
+@functools.lru_cache(maxsize=1024)
+def _signer_of(invitation: Invitation, organisers: tuple[PeerId, ...]) -> PeerId:
+    return next(filter(invitation.is_signed_by, organisers))
 
 
 async def send_revocations(transport: Transport, server: PeerId, revoked: list[str]) -> RevocationsReply:

@@ -17,9 +17,10 @@ from dataclasses import dataclass
 from protocol.deadlines import LONG_PATIENCE_S, MAX_SILENCE_S
 from protocol.run.control import Control
 from protocol.run.manifest import Manifest
-from protocol.run.model_version import total_rounds
 from protocol.run.records import PeerRecord, TrainerRecord
+from protocol.run.rollbacks import same_history
 from protocol.run.round_times import RoundTimes
+from protocol.run.run_end import total_rounds
 
 PublishedValues = Sequence[tuple[str, float]]
 """Values that peers have published, each after the key of its peer's invitation."""
@@ -53,7 +54,7 @@ def run_time(
     """
     times = RoundTimes(manifest.sync, control.pace_changes)
     revoked = set(control.revoked)
-    peers = [r for r in records if isinstance(r, TrainerRecord) and r.num_rollbacks == control.num_rollbacks]
+    peers = [r for r in records if isinstance(r, TrainerRecord) and same_history(r, control)]
     peers = [r for r in peers if not revoked or revoked.isdisjoint((r.machine, r.invitation))]
     newest_s = min(max((r.sent_at_s for r in peers if r.is_trusted), default=0.0), now_s)
     # A trainer has been killed if its last record is much older than that of a trusted peer.
@@ -73,7 +74,7 @@ def run_time(
     elif trusted:
         position = reported
     else:
-        position = max([control.approved.round if control.approved else 0, *(r.round for r in peers if r.is_trusted)])
+        position = max([control.reached_round, *(r.round for r in peers if r.is_trusted)])
     by_clock = min(int(position), total_rounds(manifest, control) or int(position))
     return RunTime(
         round=max(by_clock, reported),  # when the data is used up, the last rounds end early

@@ -33,7 +33,7 @@ _POSITION = attrgetter("position")
 _ADDRESSES_BYTES = 550
 """A real record is this much larger, because it has several long addresses."""
 _CONTACT_BYTES = 62
-_KNOWN_RECORD_BYTES = 16
+_KNOWN_RECORD_BYTES = 24
 _MEMBERS = {is_trusted: Member(invitation="", is_trusted=is_trusted) for is_trusted in (False, True)}
 """For peers whose certificate a real node would have asked for."""
 

@@ -22,11 +22,12 @@ from dataclasses import dataclass, field
 
 from protocol.deadlines import CLOSE_S, DHT_WAIT_S, FORGET_AFTER_S, MAX_TTL_S, PING_S, RETRY_S
 from protocol.helpers.background_tasks import BackgroundTasks
+from protocol.helpers.bounded_table import Priority, Rank
 from protocol.identity import PeerId
 from protocol.wire.dht_budget import DhtBudget
-from protocol.wire.dht_storage import BoundedStorage
+from protocol.wire.dht_storage import BoundedStorage, StoredRecord
 from protocol.wire.slots import Member
-from protocol.wire.transport import Dht, DhtEntry, Validator, is_admissible
+from protocol.wire.transport import Author, Dht, DhtEntry, RecordVersion, Validator, admissible_version
 
 NUM_HOLDERS = 5
 NUM_BACKUPS = 2
@@ -45,8 +46,8 @@ class DhtRequest:
 
     key: str
     entry: DhtEntry | None = None
-    known: Mapping[int, float] = field(default_factory=dict)
-    """The expiry of each record that the caller has, by `subkey_hash`."""
+    known: Mapping[int, RecordVersion] = field(default_factory=dict)
+    """The version of each record that the caller has, by `subkey_hash`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -177,7 +178,7 @@ class ReplicatedDht(Dht):
         elif reads.keys() <= slow:  # our own link may be the cause
             await _wait(reads.values(), 2 * DHT_WAIT_S)
         await _wait(checks, DHT_WAIT_S)
-        return self.storage.get(key)
+        return [record.entry for record in self.storage.get(key)]
 
     def _choose_nodes(self, key: str) -> tuple[dict[PeerId, Member], list[PeerId]]:
         """The holders and the backups of a key."""
@@ -211,12 +212,12 @@ class ReplicatedDht(Dht):
         loop = asyncio.get_running_loop()
         late_at_s = loop.time() + DHT_WAIT_S
         state.slow.add(peer)
-        known = {subkey_hash(entry.subkey): entry.expires_at_s for entry in self.storage.get(state.key)}
+        known = {subkey_hash(record.entry.subkey): record.version for record in self.storage.get(state.key)}
         reply = await self._ask(peer, DhtRequest(key=state.key, known=known), state)
         if reply.is_accepted and loop.time() <= late_at_s:
             state.slow.discard(peer)
         for entry in reply.entries:
-            self._keep(state.key, entry)
+            self._keep(state.key, entry, holder=peer)
 
     async def _ask(self, peer: PeerId, request: DhtRequest, state: _KeyState) -> DhtReply:
         now_s = asyncio.get_running_loop().time()
@@ -240,13 +241,16 @@ class ReplicatedDht(Dht):
     def serve(self, request: DhtRequest, *, caller: PeerId, member: Member) -> DhtReply:
         """Answer the call of a member."""
         is_limited = self.gate is not None and self.gate.is_trusted and not member.is_trusted
-        is_verified = is_limited and self.is_verified(caller)
+        is_verified = False
+        if self.gate is not None:
+            self.gate.note_call(caller)
+            is_verified = is_limited and self.gate.priority(caller).rank == Rank.VERIFIED
         pause_s = self._budget.count_call(caller, is_verified=is_verified) if is_limited else 0.0
         if request.entry is not None:
-            is_accepted = self._keep(request.key, request.entry, sender=None if member.is_trusted else (caller, member))
+            is_accepted = self._keep(request.key, request.entry, sender=caller)
             return DhtReply(is_accepted=is_accepted, pause_s=pause_s)
         held = self.storage.get(request.key)
-        newer = [entry for entry in held if entry.expires_at_s > request.known.get(subkey_hash(entry.subkey), 0.0)]
+        newer = [r.entry for r in held if r.version > request.known.get(subkey_hash(r.entry.subkey), ())]
         if is_limited and not self._budget.spend(
             self._bytes_of(newer), peer=caller, invitation=member.invitation, is_verified=is_verified
         ):
@@ -257,20 +261,27 @@ class ReplicatedDht(Dht):
         """The size of these records in a call."""
         return sum(len(entry.subkey) + len(entry.value) + self.entry_overhead_bytes for entry in entries)
 
-    def _keep(self, key: str, entry: DhtEntry, *, sender: tuple[PeerId, Member] | None = None) -> bool:
+    def _keep(self, key: str, entry: DhtEntry, *, sender: PeerId | None = None, holder: str = "") -> bool:
         """Check a record, and put it into the storage.
 
         Args:
-            sender: the public peer that has asked for this. The record then takes its room instead of the author's,
-                because it could copy a trusted peer's record to any number of keys.
+            sender: the node that has asked for this. It must be the author's machine. Otherwise it could copy a trusted
+                peer's record to any number of keys, and one connection could speak for any number of peers.
+            holder: the node that has answered a read with this. The records of keys that are not connected to this node
+                take that holder's room, so invented ones displace no others.
         """
-        if not is_admissible(self._validator, key, entry.subkey, entry.value, entry.expires_at_s, self.unix_time()):
+        if (version := admissible_version(self._validator, key, entry, now_s=self.unix_time())) is None:
             return False
-        if (author := UNCHECKED if self.gate is None else self.gate.author_of(entry.value)) is None:
+        if self.gate is None:
+            return self.storage.put(key, StoredRecord(entry, version, Priority))
+        if (author := self.gate.author_of(entry.value)) is None or sender not in (None, author.machine):
             return False
-        peer, member = sender or (entry.subkey, author)
-        is_verified = not member.is_trusted and self.is_verified(peer)
-        return self.storage.put(key, entry, peer=peer, member=member, is_verified=is_verified)
+        return self.storage.put(key, StoredRecord(entry, version, functools.partial(_priority, author, holder)))
+
+
+def _priority(author: Author, holder: str) -> Priority:
+    priority = author.priority()
+    return Priority(Rank.OTHER, holder) if priority.rank == Rank.OTHER else priority
 
 
 async def _wait(tasks: Iterable[asyncio.Task[None]], timeout_s: float) -> None:

@@ -7,9 +7,9 @@ Unverified peers can neither lengthen the pauses of verified ones nor use up the
 """
 
 import asyncio
-from collections import OrderedDict
 
 from protocol.deadlines import QUICK_REPLY_S, RETRY_LATER_S
+from protocol.helpers.bounded_table import BoundedTable
 from protocol.identity import PeerId
 
 MAX_BYTES_PER_S = 250_000.0
@@ -24,14 +24,13 @@ _PAUSE_S_PER_CALLER = 0.04
 """With 512 callers, the pauses of a writer and a reader together are still shorter than GONE_AFTER_S."""
 _NUM_UNPAUSED_CALLERS = 32
 MAX_PAUSE_S = RETRY_LATER_S
-_MAX_CALLERS = 4096
 
 
 class DhtBudget:
     """The budget of one trusted node."""
 
     def __init__(self) -> None:
-        self._called_at_s = {is_verified: OrderedDict[PeerId, float]() for is_verified in (False, True)}
+        self._called_at_s = {is_verified: BoundedTable[PeerId, float]() for is_verified in (False, True)}
         self._paid_at_s: dict[str, float] = {}
         """For each account, the loop time at which its rate covers all bytes so far."""
 
@@ -40,8 +39,8 @@ class DhtBudget:
         now_s = asyncio.get_running_loop().time()
         for callers in self._called_at_s.values():
             callers.pop(peer, None)
-            while len(callers) >= _MAX_CALLERS or next(iter(callers.values()), now_s) < now_s - MAX_PAUSE_S:
-                callers.popitem(last=False)
+            while next(iter(callers.values()), now_s) < now_s - MAX_PAUSE_S:
+                del callers[next(iter(callers))]
         self._called_at_s[is_verified][peer] = now_s
         num_callers = len(self._called_at_s[True]) + (0 if is_verified else len(self._called_at_s[False]))
         return min(max(num_callers - _NUM_UNPAUSED_CALLERS, 0) * _PAUSE_S_PER_CALLER, MAX_PAUSE_S)

@@ -18,6 +18,7 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 
 from protocol.deadlines import DAY_S, SLOW_REPLY_S
+from protocol.helpers.bounded_table import BoundedTable
 from protocol.identity import PeerId
 
 _HELD_PER_FREE = 3
@@ -30,7 +31,6 @@ DAILY_QUOTA_FRACTION = 0.001
 fifth of the quota in a month."""
 _USUAL_STREAMS = 4
 """A newcomer opens up to this many streams together."""
-_MAX_REMEMBERED = 4096
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,14 +94,12 @@ class Guests:
     def __init__(self) -> None:
         self._streams: dict[PeerId, list[asyncio.Timeout]] = {}
         """The time limit of each stream, through which it can be ended."""
-        self._first_came_s: dict[PeerId, float] = {}
+        self._first_came_s = BoundedTable[PeerId, float]()
 
     @contextlib.asynccontextmanager
     async def visit(self, peer: PeerId) -> AsyncIterator[None]:
         """Count a stream inside the block. Raises TimeoutError if it is ended."""
         self._first_came_s.setdefault(peer, asyncio.get_running_loop().time())
-        if len(self._first_came_s) > _MAX_REMEMBERED:
-            del self._first_came_s[next(iter(self._first_came_s))]
         async with asyncio.timeout(SLOW_REPLY_S) as limit:
             self._streams.setdefault(peer, []).append(limit)
             if len(self._streams[peer]) > MAX_GUESTS_PER_PEER:

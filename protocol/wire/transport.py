@@ -1,7 +1,7 @@
 """The interface to the network: streams between peers, and a distributed table (DHT) of small records.
 
 There are two implementations: `protocol.libp2p` (the real network) and `protocol.simulated` (a simulated one in virtual
-time). Both pass the tests in tests/protocol/wire/test_transport.py. Both use `Incoming` and `is_admissible` below, so the
+time). Both pass the tests in tests/protocol/wire/test_transport.py. Both use `Incoming` and `admissible_version` below, so the
 same limits apply.
 
 A stream has a protocol name like `/llm-node/blob/2` and carries bytes in order, both ways. The transport has verified
@@ -20,11 +20,12 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Literal, Self
+from typing import Literal, NamedTuple, Self
 
 from protocol.deadlines import MAX_CLOCK_DIFFERENCE_S, MAX_TTL_S, REPLY_S
 from protocol.errors import DeadlineError, ProtocolError, TransportError, UserError
 from protocol.helpers.background_tasks import BackgroundTasks
+from protocol.helpers.bounded_table import Priority
 from protocol.identity import PeerId
 from protocol.wire.slots import Guests, Member, Slots, StrangerTraffic, expire
 from protocol.wire.throttle import Throttle
@@ -87,6 +88,13 @@ Handler = Callable[[Stream], Awaitable[None]]
 """Serves one incoming stream. See `Incoming` for what happens when it returns or raises."""
 
 
+class Author(NamedTuple):
+    """The member that has signed a record: the machine on which it runs, and a function that returns its present priority."""
+
+    machine: PeerId
+    priority: Callable[[], Priority]
+
+
 class Gatekeeper(ABC):
     """Tells a transport which peers belong to the run. protocol/run/gate.py implements it."""
 
@@ -109,6 +117,18 @@ class Gatekeeper(ABC):
         """Like `member`, but an unknown peer is asked for its certificate. Never raises."""
 
     @abstractmethod
+    def priority(self, peer: PeerId) -> Priority:
+        """The peer's priority in a `BoundedTable`."""
+
+    @abstractmethod
+    def note_call(self, peer: PeerId) -> None:
+        """Note that a member has called this node."""
+
+    @abstractmethod
+    def lapse_check(self, peer: PeerId) -> Callable[[], bool]:
+        """A function that says whether this member has been revoked since now, or its invitation has expired."""
+
+    @abstractmethod
     def credentials(self, *, caller: PeerId, called: PeerId) -> bytes:
         """The proof for `called` that `caller` acts for this node's member; empty if there is none. `caller` may be a
         temporary key, which has no certificate."""
@@ -122,7 +142,7 @@ class Gatekeeper(ABC):
         """The member that has signed these credentials; None if they are not valid."""
 
     @abstractmethod
-    def author_of(self, record: bytes) -> Member | None:
+    def author_of(self, record: bytes) -> Author | None:
         """The member that has signed a value in the DHT; None if it is not a valid record of this run."""
 
     @abstractmethod
@@ -144,18 +164,16 @@ class Dht(ABC):
     """A distributed table of small signed records: key → {subkey: value}.
 
     The transport's `Validator` checks each record twice: when another peer stores it here, and when we read it from
-    another peer. With a gate, only members hold records, and only those of members.
+    another peer. With a gate, only members hold records, and a member can store only its own.
 
     dht.py says which nodes hold a key.
     """
 
     gate: Gatekeeper | None = None
-    is_verified: Callable[[str], bool] = staticmethod(lambda peer: False)
-    """Whether a public peer has passed its audit. Unverified peers cannot use up the room and the traffic of such peers."""
 
     @abstractmethod
     async def store(self, key: str, subkey: str, value: bytes, *, ttl_s: float) -> bool:
-        """Publish a record for `ttl_s` seconds. It replaces our earlier one under the same subkey, if it expires later.
+        """Publish a record for `ttl_s` seconds. It replaces our earlier one under the same subkey, if it is newer.
 
         Returns:
             False if all holders have refused it or failed. Slow holders are not waited for.
@@ -326,19 +344,22 @@ class Transport(ABC):
     async def __aexit__(self, *exc_info: object) -> None: ...
 
 
-Validator = Callable[[str, str, bytes, float], bool]
-"""(key, subkey, value, expires_at_s) → whether the record is valid, and so may be stored and used."""
+RecordVersion = tuple[float, int]
+"""A record's signed time and sequence number. Of two records under one subkey, the higher version is the newer one."""
+Validator = Callable[[str, str, bytes, float], RecordVersion | None]
+"""(key, subkey, value, expires_at_s) → the version of a valid record, which may be stored and used; otherwise None."""
 
 
-def is_admissible(
-    validator: Validator | None, key: str, subkey: str, value: bytes, expires_at_s: float, now_s: float
-) -> bool:
-    """Whether a record is within the limits of size and time, and `validator` (if any) accepts it."""
-    if not (math.isfinite(expires_at_s) and now_s < expires_at_s <= now_s + MAX_TTL_S):
-        return False
-    if len(key) > MAX_KEY_CHARS or len(subkey) > MAX_KEY_CHARS or len(value) > MAX_VALUE_BYTES:
-        return False
-    return validator is None or validator(key, subkey, value, expires_at_s)
+def admissible_version(validator: Validator | None, key: str, entry: DhtEntry, *, now_s: float) -> RecordVersion | None:
+    """None unless a record is within the limits of size and time, and `validator` accepts it. Without one, nothing is
+    signed, and the expiry orders the records."""
+    if not now_s < entry.expires_at_s <= now_s + MAX_TTL_S:  # true for NaN
+        return None
+    if len(key) > MAX_KEY_CHARS or len(entry.subkey) > MAX_KEY_CHARS or len(entry.value) > MAX_VALUE_BYTES:
+        return None
+    if validator is None:
+        return entry.expires_at_s, 0
+    return validator(key, entry.subkey, entry.value, entry.expires_at_s)
 
 
 def check_clock_difference(difference_s: float, *, address: str) -> None:
@@ -392,8 +413,8 @@ class Incoming:
         self._traffic = traffic
         self._stranger_traffic = StrangerTraffic()
         self._guests = {group: Guests() for group in ("trusted", "public", "strangers", "waiting")}
-        self._served: dict[asyncio.Timeout, PeerId] = {}
-        """The time limit of each stream, through which it can be ended."""
+        self._served: dict[asyncio.Timeout, Callable[[], bool]] = {}
+        """The time limit of each stream, through which it can be ended, with its `Gatekeeper.lapse_check`."""
 
     def raise_limits(self, *, per_peer: int, in_total: int) -> None:
         """Serve this many streams at the same time from now on."""
@@ -408,10 +429,14 @@ class Incoming:
         """The membership of a peer that is being served; None without a gate."""
         return None if self.gate is None else self.gate.member(peer)
 
+    def priority(self, peer: PeerId) -> Priority:
+        """The peer's priority in a `BoundedTable`. Without a gate, all peers are equal."""
+        return Priority() if self.gate is None else self.gate.priority(peer)
+
     def close_former_members(self) -> None:
         """End the streams of peers that have been revoked since they opened them."""
-        for limit, peer in list(self._served.items()):
-            if self.gate is not None and self.gate.member(peer) is None:
+        for limit, has_lapsed in list(self._served.items()):
+            if has_lapsed():
                 expire(limit)
 
     def has_traffic_for_strangers(self, protocol: str) -> bool:
@@ -458,10 +483,12 @@ class Incoming:
             async with self._guests["waiting"].visit(stream.peer):
                 if (member := await self.gate.identify(stream.peer)) is None:
                     return
+        if self.gate is not None:
+            self.gate.note_call(stream.peer)
         if self._slots.take(stream.peer, member):
             try:
                 async with asyncio.timeout(None) as limit:
-                    self._served[limit] = stream.peer
+                    self._served[limit] = (lambda: False) if self.gate is None else self.gate.lapse_check(stream.peer)
                     await handler(stream)
             finally:
                 del self._served[limit]

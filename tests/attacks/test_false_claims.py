@@ -14,7 +14,7 @@ from node.swarm.node_clock import NodeClock
 from protocol.blobs.store import BlobStore
 from protocol.errors import TransportError, first_leaf
 from protocol.identity import BlobId
-from protocol.run.records import MAX_ROUND, LedgerState, SnapshotRef
+from protocol.run.records import MAX_ROUND, EndNote, LedgerState, SnapshotRef
 from protocol.run.sizes import deadlines_of
 from protocol.simulated.network import MemoryNetwork
 from tests.attacks.sybils import WAYS, Sybils, Way
@@ -291,7 +291,7 @@ async def test_a_public_newcomer_learns_why_a_run_without_trusted_peers_has_no_w
     assert "no trusted or verified peer has trained" in str(first_leaf(raised.value))
 
 
-NEXT_PUBLISHER: dict[str, Any] = {"heldout_loss": 0.1, "ledger": LedgerState(is_final=True)}
+NEXT_PUBLISHER: dict[str, Any] = {"heldout_loss": 0.1, "ledger": LedgerState(), "end": EndNote(is_finished=True)}
 """The claims with which a public peer makes others wait for its result."""
 
 
@@ -305,7 +305,7 @@ async def test_new_keys_do_not_keep_a_public_peer_from_publishing_its_result(run
         await swarm.until("a", "step")
         sybils.keys = [first]
         async with sybils.claiming(lambda: NEXT_PUBLISHER):
-            await eventually(lambda: swarm.peers["a"].session.run.facts.trained.is_final)
+            await eventually(lambda: swarm.peers["a"].session.run.facts.has_finished_weights)
             await asyncio.sleep(2 * deadlines_of(swarm.signed.manifest).turn_s - 5.0)
         for key in later:
             sybils.keys = [key]
@@ -326,9 +326,11 @@ async def test_a_peer_does_not_take_the_ledger_of_a_public_result(run: Run, tmp_
         peer = tasks.create_task(swarm.live("a", step_s=STEP_S, invited=public_ticket(swarm)))
         await swarm.until("a", "step")
         async with sybils.claiming(lambda: NEXT_PUBLISHER):
-            await eventually(lambda: swarm.peers["a"].session.run.facts.trained.is_final)
-        forged = LedgerState(start=2**62, public_tokens=2**62, is_final=True)
-        result = sybils.snapshot(2, planted(swarm, change=0.0)).model_copy(update={"ledger": forged})
+            await eventually(lambda: swarm.peers["a"].session.run.facts.has_finished_weights)
+        forged = LedgerState(start=2**62, public_tokens=2**62)
+        result = sybils.snapshot(2, planted(swarm, change=0.0)).model_copy(
+            update={"ledger": forged, "end": NEXT_PUBLISHER["end"]}
+        )
         async with sybils.claiming(lambda: NEXT_PUBLISHER | {"snapshots": [result], "result": result}):
             await peer
     assert swarm.events("a", "snapshot_adopted")

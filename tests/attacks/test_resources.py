@@ -23,7 +23,7 @@ from protocol.simulated.dht import position_of
 from protocol.simulated.links import LinkSpec
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.wire.dht import UNCHECKED, DhtRequest
-from protocol.wire.dht_storage import MAX_ENTRIES_PER_KEY, MAX_KEYS, BoundedStorage
+from protocol.wire.dht_storage import MAX_ENTRIES_PER_KEY, BoundedStorage
 from protocol.wire.messages import write_frame
 from protocol.wire.slots import DAILY_QUOTA_FRACTION, Member
 from protocol.wire.transport import MAX_STREAMS, DhtEntry, Stream, Transport
@@ -93,7 +93,7 @@ async def test_silent_streams_leave_slots_for_honest_peers(way: Way) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)
 @virtual
-async def test_attackers_cannot_fill_the_keys_or_a_bucket_of_the_dht(way: Way) -> None:
+async def test_attackers_cannot_keep_trusted_peers_out_of_a_bucket_of_the_dht(way: Way) -> None:
     transport = MemoryTransport(MemoryNetwork(), identity(0).peer_id)
     membership = Membership(RunFacts(MANIFEST), unix_time=time.time)
     revoke(membership)
@@ -107,10 +107,11 @@ async def test_attackers_cannot_fill_the_keys_or_a_bucket_of_the_dht(way: Way) -
             DhtRequest(key=str(key), entry=entry), caller=own.peer_id, member=UNCHECKED
         ).is_accepted
 
-    num_entries = sum(store(1, 100 + number, ticket_for(way)) for number in range(MAX_ENTRIES_PER_KEY // 2))
-    num_keys = sum(store(2 + key, 100, ticket_for(way)) for key in range(MAX_KEYS // 2))
-    assert (num_entries, num_keys) == ((MAX_ENTRIES_PER_KEY // 4, MAX_KEYS // 4 - 1) if way == "public" else (0, 0))
+    assert store(1, 2, ticket())
+    num_accepted = sum(store(1, 100 + number, ticket_for(way)) for number in range(MAX_ENTRIES_PER_KEY + 100))
+    assert num_accepted == (MAX_ENTRIES_PER_KEY + 100 if way == "public" else 0)
     assert store(1, 1, ticket())
+    assert {identity(1).peer_id, identity(2).peer_id} <= {held.entry.subkey for held in transport.dht.storage.get("1")}
     assert store(10**6, 1, ticket())
 
 
@@ -263,11 +264,11 @@ async def test_public_peers_nearest_to_a_key_cannot_hide_its_records() -> None:
 async def test_many_public_invitations_leave_room_for_a_trusted_peer_in_the_directory(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    for name, limit in {"_MAX_SIGHTINGS": 8, "_MAX_SIGHTINGS_PER_INVITATION": 2, "_MAX_PUBLIC_SIGHTINGS": 6}.items():
-        monkeypatch.setattr(f"protocol.discovery.directory.{name}", limit)
+    monkeypatch.setattr("protocol.discovery.directory._MAX_SIGHTINGS", 8)
     tickets = [*(ticket(f"forum {number // 2}", kind="public", run=MANIFEST.run_id) for number in range(10)), ticket()]
     async with MemoryTransport(MemoryNetwork(), identity(0).peer_id) as transport:
-        reader = Directory(dht=transport.dht, identity=identity(0), run=MANIFEST.run_id)
+        membership = Membership(RunFacts(MANIFEST), unix_time=time.time)
+        reader = Directory(dht=transport.dht, identity=identity(0), run=MANIFEST.run_id, membership=membership)
         for number, invited in enumerate(tickets, 1):
             own = identity(number)
             writer = Directory(dht=transport.dht, identity=own, run=MANIFEST.run_id)

@@ -1,7 +1,8 @@
 """Does a run survive a crowd? Whole peers and a bootstrap node train a scale model of `100m` in virtual time.
 
 The row `trusted_N` has N trusted peers. `public_N` has one trusted peer, and the others share a public link. In
-`onlypublic_N`, all are public. Any N works. scale_runs/story.py tells the story, scale_runs/fakes.py says what is
+`onlypublic_N`, all are public. Any N works. With the suffix `_pests`, holders of the link attack throughout
+(scale_runs/pests.py). scale_runs/story.py tells the story, scale_runs/fakes.py says what is
 faked, and scale_runs/observer.py explains the figures. A trace goes to stderr. Heartbeats have their real rate, so
 a row takes about 0.3 CPU seconds per peer and virtual minute. A quick trial:
 
@@ -18,7 +19,7 @@ from protocol.scale_model import use_scale
 from tests.benchmarks.harness import arguments_for, finish
 from tests.benchmarks.results import Figures, Results
 
-ROWS = ["trusted_8", "trusted_32", "trusted_128", "public_32", "public_128"]
+ROWS = ["trusted_8", "trusted_32", "trusted_128", "public_32", "public_32_pests", "public_128"]
 SCALE = 1024
 
 
@@ -27,13 +28,13 @@ def measure(row: str, **settings: Any) -> Figures:
     use_scale(SCALE)
     from tests.benchmarks.scale_runs.story import CrowdStory, play
 
-    link, _, number = row.partition("_")
+    link, number, *suffix = row.split("_")
     num_trusted = {"trusted": int(number), "public": 1, "onlypublic": 0}[link]
-    return play(CrowdStory(num_peers=int(number), num_trusted=num_trusted, **settings))
+    return play(CrowdStory(num_peers=int(number), num_trusted=num_trusted, has_pests=bool(suffix), **settings))
 
 
 def _row(name: str) -> str:
-    if not re.fullmatch(r"(trusted|public|onlypublic)_[1-9]\d*", name):
+    if not re.fullmatch(r"(trusted|public|onlypublic)_[1-9]\d*(_pests)?", name):
         raise argparse.ArgumentTypeError(f"{name} is not a row; use trusted_N, public_N or onlypublic_N")
     return name
 

@@ -9,6 +9,10 @@
     llama_8b    random 4-bit weights: `init`, two short steps of a friend with `--memory 3.7`, and that friend's two
                 exports in bf16
     cuda_32b    streaming on the stub of CUDA, as is `cuda_70b`; both need `make .venv-cuda/installed` (size_runs/cuda_stub.py)
+    cuda_experts               the same for the shape of Qwen3-30B-A3B
+    cuda_full_8b, cuda_full_3b full training with offloading on that stub
+    real_experts               `train` with Granite's real mixture of experts in 4 bits, for one epoch of the `table` data;
+                               `in_16_bits` and `rival` are the same epoch with `--base-bits 16`, and with peft
     calculated  what `llm-node estimate` says for four sizes of model (size_runs/calculated.py)
 
 The rows that train on the CPU have
@@ -61,6 +65,7 @@ from tests.benchmarks.size_runs.meter import MachineMeter, tokens_per_s
 from tests.model.formats.real_models import download
 
 LARGE = "HuggingFaceTB/SmolLM2-1.7B-Instruct"
+EXPERTS = "ibm-granite/granite-3.1-1b-a400m-instruct"
 TABLE = Path(__file__).parent / "delivery_runs" / "requests.csv"
 _TASK = f"--data={TABLE}", "--prompt-column=request", "--answer-column=category", "--lora=16"
 _TRAIN = "train", *_TASK, "--output=model", "--http=127.0.0.1:0", *NETWORK
@@ -119,14 +124,42 @@ def alone(folder: Path, *, memory_gib: float) -> Figures:
     return meter.figures(home) | epoch_speed(peer) | training_figures(peer) | model_figures(peer)
 
 
-def rival(folder: Path) -> Figures:
-    model = download(LARGE)
-    command = [sys.executable, "-m", "tests.benchmarks.size_runs.rival", str(model), str(TABLE), str(folder / "model")]
+def rival(folder: Path, *, model: str = LARGE, variant: str = "qlora") -> Figures:
+    """See size_runs/rival.py for the variants."""
+    base = download(model)
+    command = [
+        sys.executable,
+        "-m",
+        "tests.benchmarks.size_runs.rival",
+        variant,
+        str(base),
+        str(TABLE),
+        str(folder / "model"),
+    ]
     variables = os.environ | {"HF_HUB_DISABLE_TELEMETRY": "1"}
     with MachineMeter() as meter, subprocess.Popen(command, cwd=ROOT, env=variables, stdout=subprocess.PIPE) as process:
         meter.pids.append(process.pid)
-        speed = float(process.communicate()[0].split()[-1])
-    return meter.figures(model) | {"tokens_per_s": round(speed, 1)}
+        figures = json.loads(process.communicate()[0].splitlines()[-1])
+    return meter.figures(base) | dict(figures)
+
+
+def with_experts(folder: Path, *, bits: int) -> Figures:
+    folder.mkdir()
+    home = folder / "organiser"
+    with MachineMeter() as meter:
+        peer = run(meter, home, *_TRAIN, f"--model={EXPERTS}", "--epochs=1", f"--base-bits={bits}")
+    (run_folder,) = (path.parent for path in home.glob("runs/*/manifest.bin"))
+    base_gb = round(kept_manifest(run_folder).manifest.initial_state.stored_bytes / 1e9, 2)
+    figures = meter.figures(home) | epoch_speed(peer) | training_figures(peer) | model_figures(peer)
+    return {"base_gb": base_gb, "accuracy": figures.pop("right"), **figures}
+
+
+def real_experts(folder: Path) -> Figures:
+    download(EXPERTS)
+    return with_experts(folder / "4", bits=4) | {
+        "in_16_bits": with_experts(folder / "16", bits=16),
+        "rival": rival(folder, model=EXPERTS, variant="experts"),
+    }
 
 
 def matmul(_: Path) -> Figures:
@@ -236,6 +269,10 @@ ROWS: dict[str, Callable[[Path], Figures]] = {
     "llama_8b": llama_8b,
     "cuda_32b": partial(on_cuda_stub, model="32b"),
     "cuda_70b": partial(on_cuda_stub, model="70b"),
+    "cuda_experts": partial(on_cuda_stub, model="experts"),
+    "cuda_full_8b": partial(on_cuda_stub, model="full_8b"),
+    "cuda_full_3b": partial(on_cuda_stub, model="full_3b"),
+    "real_experts": real_experts,
     "calculated": calculated,
 }
 

@@ -33,7 +33,7 @@ def test_a_finished_run_ends_early_only_if_no_trusted_peer_can_go_on(
     control = Control.initial(manifest).model_copy(update={"approved": approved, "last_round": 100})
     node = Mock()
     node.resources.identity = ORGANISER
-    node.facts = Mock(manifest=manifest, control=control, ledger=Mock(last_round=0, is_used_up=False))
+    node.facts = Mock(manifest=manifest, control=control, data_end_round=0, ledger=Mock(is_used_up=False))
     node.facts.awaits_peers = False
     peers = {"peer": Mock(spec=TrainerRecord, state=state, is_trusted=is_trusted, is_done=False)}
     node.directory = Mock(trainers=peers if state == "training" else {}, peers={} if state == "leaving" else peers)
@@ -51,7 +51,9 @@ def test_a_woken_peer_does_not_move_back_a_peer_that_may_have_gone_on() -> None:
     control = Control(run=RUN, started_at_s=1000.0)
     node = Mock()
     node.resources.identity = ORGANISER
-    node.facts = Mock(control=control, manifest=Mock(kind="full_model"), ledger=Mock(last_round=0, is_used_up=False))
+    node.facts = Mock(
+        control=control, manifest=Mock(kind="full_model"), data_end_round=0, ledger=Mock(is_used_up=False)
+    )
     node.facts.awaits_peers = False
     file = Mock(locked=lambda: contextlib.nullcontext(control))
 

@@ -11,7 +11,7 @@ import math
 import mmap
 import os
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -23,9 +23,11 @@ from torch import Tensor
 from bootstrap.creation.new_run import planned_run
 from kernels import blockwise
 from kernels.blockwise import NF4_BLOCK
+from model.architectures.layers import packed_attention
 from model.architectures.layers.frozen_matrix import SCALES_SUFFIX
 from model.architectures.layers.precision import DTYPES, Precision
 from model.architectures.presets import PRESETS
+from model.architectures.wrapped import experts
 from model.data.batch_format import START
 from model.hardware.devices import has_fused_attention, limit_gpu_memory, select_device
 from model.training import initial_model
@@ -40,6 +42,7 @@ from node.runtime.compute import release_freed_memory
 from protocol.run.manifest import InitialStateSpec, Manifest, PretrainedSpec
 from protocol.run.step_rule import StepConditions
 from tests.benchmarks.size_runs.meter import MachineMeter
+from tests.families.table import QWEN3_30B
 from tests.model.architectures.wrapped.families import trials_in_this_process
 
 WRAPPED: dict[str, dict[str, Any]] = {
@@ -48,13 +51,26 @@ WRAPPED: dict[str, dict[str, Any]] = {
         "vocab_size": 49152, "hidden_size": 1024, "intermediate_size": 4096, "num_hidden_layers": 16,
         "num_attention_heads": 16, "num_key_value_heads": 4,
     },
+    "qwen3_5_text": {
+        "vocab_size": 248320, "hidden_size": 1024, "intermediate_size": 3584, "num_hidden_layers": 8, "num_attention_heads": 8,
+        "num_key_value_heads": 2, "linear_num_value_heads": 16, "tie_word_embeddings": True,
+    },
 }  # fmt: skip
-"""The settings of models that `transformers` computes, with 3.8B and 340M parameters."""
+"""The settings of models that `transformers` computes, with 3.8B, 340M and 420M parameters."""
 LARGE: dict[str, dict[str, Any]] = {
     "32b": {"model_type": "qwen3", "vocab_size": 151936, "hidden_size": 5120, "intermediate_size": 25600, "num_hidden_layers": 64},
     "70b": {"model_type": "llama", "vocab_size": 128256, "hidden_size": 8192, "intermediate_size": 28672, "num_hidden_layers": 80},
+    "experts": QWEN3_30B,
+    "full_8b": {
+        "model_type": "llama", "vocab_size": 128256, "hidden_size": 4096, "intermediate_size": 14336, "num_hidden_layers": 32,
+        "num_attention_heads": 32,
+    },
+    "full_3b": {
+        "model_type": "llama", "vocab_size": 128256, "hidden_size": 3072, "intermediate_size": 8192, "num_hidden_layers": 28,
+        "num_attention_heads": 24, "tie_word_embeddings": True,
+    },
 }  # fmt: skip
-"""The shapes of Qwen 3 32B and Llama 3 70B."""
+"""The shapes of Qwen 3 32B, Llama 3 70B, Qwen3-30B-A3B, Llama 3 8B and Llama 3.2 3B."""
 SHARED_BY_LARGE = {
     "num_attention_heads": 64,
     "num_key_value_heads": 8,
@@ -77,6 +93,8 @@ class Case:
         is_packed: whether the sequences have several conversations. `transformers` reads that from the GPU, and always
             finds them packed here.
         is_uneven: whether a step has a second, smaller micro-batch, which compiles the layers again for any size.
+        free_host_bytes: for a model in LARGE.
+        num_built_layers: with offloading, only this many layers are built; 0 for all. The recipe is that of the whole model.
     """
 
     model: str
@@ -86,6 +104,8 @@ class Case:
     is_packed: bool = False
     is_uneven: bool = False
     has_bootstrap_node: bool = False
+    free_host_bytes: int = FREE_HOST_BYTES
+    num_built_layers: int = 0
 
     def __str__(self) -> str:
         options = {"int8": self.int8, f"lora{self.lora_bits}": self.lora_bits, "packed": self.is_packed}
@@ -104,7 +124,7 @@ class Report:
         num_passes: how many there were.
         estimate_bytes: without the peer's margin.
         peak_bytes: the most memory that torch's allocator had handed out.
-        host_bytes: the peak of this process during the steps, with the averaging state that a peer would add.
+        host_bytes: the peak of this process during the steps, with the averaging state unless a peer keeps that on the disk.
         pinned_bytes: the pinned memory that torch holds after the steps.
         offloaded_bytes: the estimate of that.
         num_out_of_memory: how often the allocator found no room, also because its free memory was fragmented.
@@ -130,10 +150,14 @@ def take_steps(case: Case, folder: Path, *, compiles: bool) -> Report:
     _start_afresh()
     with trials_in_this_process():
         manifest = manifest_of(case, folder)
-        estimate = _estimate(case, manifest)
+        estimate = estimate_of(case, manifest)
         recipe = _recipe(case, estimate, compiles=compiles)
         if case.has_bootstrap_node:
             limit_gpu_memory(recipe.device, leave_bytes=estimate.bootstrap_gpu_bytes)
+        if case.num_built_layers:
+            manifest = manifest_of(case, folder, num_hidden_layers=case.num_built_layers)
+            streaming = replace(recipe.optimizations, num_streamed_layers=case.num_built_layers)
+            recipe = replace(recipe, optimizations=streaming)
         with without_weights(manifest):
             backend = DeviceBackend(manifest, store=mock.Mock(), recipe=recipe)
     trainer = FullModelTrainer(manifest, backend, heldout=np.zeros(manifest.data.heldout_tokens, dtype=np.uint16))
@@ -141,7 +165,7 @@ def take_steps(case: Case, folder: Path, *, compiles: bool) -> Report:
     sequences = torch.zeros(2 * size - 1 if case.is_uneven else size, manifest.inner.sequence_tokens + 1).long()
     if case.is_packed:
         sequences[:, ::300] = ~START
-    with _watching_layers(backend.model.layers) as are_compiled, MachineMeter(os.getpid()) as meter:
+    with _watching_layers(backend.model.layers) as are_compiled, _without_values(), MachineMeter(os.getpid()) as meter:
         for _ in range(2):
             list(trainer.step(sequences, conditions=StepConditions()))
     statistics = torch.cuda.memory_stats()
@@ -157,11 +181,11 @@ def take_steps(case: Case, folder: Path, *, compiles: bool) -> Report:
         ],
         num_compiled_passes=sum(are_compiled),
         num_passes=len(are_compiled),
-        estimate_bytes=estimate.needed_bytes(recipe.optimizations, micro_batch_size=size),
+        estimate_bytes=replace(estimate, manifest=manifest).needed_bytes(recipe.optimizations, micro_batch_size=size),
         peak_bytes=statistics["allocated_bytes.all.peak"],
-        host_bytes=meter.peak_bytes + manifest.sync.state_bytes * manifest.num_trained,
+        host_bytes=meter.peak_bytes + manifest.sync.state_bytes * manifest.num_trained * (not recipe.averages_on_disk),
         pinned_bytes=torch.cuda.host_memory_stats().get("allocated_bytes.current", 0),
-        offloaded_bytes=size * estimate.formulas(recipe.optimizations).offloaded_bytes(),
+        offloaded_bytes=size * estimate.formulas(recipe.optimizations).host_input_bytes(),
         num_out_of_memory=statistics["num_ooms"],
     )
 
@@ -186,15 +210,28 @@ def _start_afresh() -> None:
     torch.cuda.reset_accumulated_memory_stats()
 
 
-def large_run(name: str, folder: Path) -> Manifest:
-    """A run with adapters for a model in LARGE."""
-    (folder / "config.json").write_text(json.dumps(LARGE[name] | SHARED_BY_LARGE))
-    return planned_run(str(folder), overrides={"inner.lora_rank": 16, "inner.sequence_tokens": 2048})
+@contextlib.contextmanager
+def _without_values() -> Iterator[None]:
+    """Replace the two functions that read values from the GPU. Each expert gets one row, which needs as much memory."""
+    has_flash_attention = torch.cuda.get_device_capability() >= (8, 0)
+    with (
+        mock.patch.object(packed_attention, "has_kernel", return_value=has_flash_attention),
+        mock.patch.object(
+            experts, "rows_of_experts", lambda ends: {row: slice(row, row + 1) for row in range(len(ends))}
+        ),
+    ):
+        yield
 
 
-def manifest_of(case: Case, folder: Path) -> Manifest:
+def large_run(name: str, folder: Path, *, lora_rank: int = 16, **changes: int) -> Manifest:
+    """A run for a model in LARGE. `changes` are settings of its config.json."""
+    (folder / "config.json").write_text(json.dumps(SHARED_BY_LARGE | LARGE[name] | changes))
+    return planned_run(str(folder), overrides={"inner.lora_rank": lora_rank, "inner.sequence_tokens": 2048})
+
+
+def manifest_of(case: Case, folder: Path, **changes: int) -> Manifest:
     if case.model in LARGE:
-        manifest = large_run(case.model, folder)
+        manifest = large_run(case.model, folder, lora_rank=16 if case.lora_bits else 0, **changes)
     elif case.model in PRESETS:
         manifest = planned_run(case.model)
     else:
@@ -214,7 +251,7 @@ def as_published(manifest: Manifest, *, lora_bits: int) -> Manifest:
     return manifest.model_copy(update={"inner": inner, "initial_state": state.model_copy(update={"pretrained": base})})
 
 
-def _estimate(case: Case, manifest: Manifest) -> MemoryEstimate:
+def estimate_of(case: Case, manifest: Manifest) -> MemoryEstimate:
     device = torch.device("cuda", 0)
     precision = Precision(DTYPES[case.dtype], int8=case.int8)
     is_fused = has_fused_attention(device, precision.dtype)
@@ -226,7 +263,7 @@ def _estimate(case: Case, manifest: Manifest) -> MemoryEstimate:
         has_fused_attention=is_fused,
         has_bootstrap_node=case.has_bootstrap_node,
     )
-    return estimate.within(FREE_HOST_BYTES) if case.model in LARGE else estimate
+    return estimate.within(case.free_host_bytes) if case.model in LARGE else estimate
 
 
 def _recipe(case: Case, estimate: MemoryEstimate, *, compiles: bool) -> Recipe:
@@ -240,6 +277,7 @@ def _recipe(case: Case, estimate: MemoryEstimate, *, compiles: bool) -> Recipe:
         micro_batch_size=best_micro_batch_size(estimate, optimizations),
         optimizations=optimizations,
         compiles_layers=compiles,
+        averages_on_disk=estimate.missing_host_bytes() > 0,
     )
 
 
@@ -255,10 +293,10 @@ def without_weights(manifest: Manifest) -> Iterator[None]:
     def tensors(files: WeightFiles, file: str) -> dict[str, Tensor]:
         del files._files[1:]  # the first one has all tensors
         found = {name: constant(parameter.shape, torch.bfloat16) for name, parameter in files._parameters.items()}
-        for name in files._adapted if manifest.initial_state.stored_bits == 4 else ():
-            rows, width = found[name].shape
-            found[name] = constant((rows, width // 2), torch.uint8)
-            found[name + SCALES_SUFFIX] = constant([rows * width // NF4_BLOCK], torch.float32)
+        for name in files._quantizable if manifest.initial_state.stored_bits == 4 else ():
+            shape = found[name].shape
+            found[name] = constant((*shape[:-1], shape[-1] // 2), torch.uint8)
+            found[name + SCALES_SUFFIX] = constant([shape.numel() // NF4_BLOCK], torch.float32)
         return found
 
     with mock.patch.object(initial_model, "load_buffers"), mock.patch.object(WeightFiles, "_tensors", tensors):

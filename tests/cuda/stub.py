@@ -40,6 +40,7 @@ class Card:
 T4 = Card(architecture=75, num_multiprocessors=40, total_gib=16, free_gib=14.5)
 RTX_4090 = Card(architecture=89, num_multiprocessors=128, total_gib=24, free_gib=22.5)
 RTX_5060 = Card(architecture=120, num_multiprocessors=30, total_gib=8, free_gib=7)
+H100 = Card(architecture=90, num_multiprocessors=132, total_gib=80, free_gib=78)
 RTX_3060 = Card(architecture=86, num_multiprocessors=28, total_gib=12, free_gib=10.8)
 
 

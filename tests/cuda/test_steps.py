@@ -1,4 +1,4 @@
-"""A peer's steps compile for four generations of NVIDIA's GPUs, and need the memory that it has estimated.
+"""A peer's steps compile for five generations of NVIDIA's GPUs, and need the memory that it has estimated.
 
 Compiling a layer takes half a minute. So each card gets every precision and every feature once, but not all combinations.
 """
@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.cuda.steps import FREE_HOST_BYTES, LARGE, Case, take_steps
-from tests.cuda.stub import RTX_3060, RTX_4090, RTX_5060, T4, compiled_architectures
+from tests.cuda.stub import H100, RTX_3060, RTX_4090, RTX_5060, T4, compiled_architectures
 
 CASES = {
     T4: [
@@ -33,8 +33,14 @@ CASES = {
         Case("granite", "fp16", is_packed=True),
         Case("300m", "fp32", lora_bits=16),
         Case("32b", "bf16", lora_bits=4, is_packed=True),
+        Case("experts", "bf16", lora_bits=4, is_packed=True),
     ],
-    RTX_3060: [Case("70b", "bf16", lora_bits=4)],
+    RTX_3060: [
+        Case("70b", "bf16", lora_bits=4),
+        Case("full_3b", "bf16", is_packed=True, free_host_bytes=28 << 30, num_built_layers=4),
+        Case("qwen3_5_text", "bf16", lora_bits=16),
+    ],
+    H100: [Case("1b", "bf16", is_packed=True)],
 }
 MIN_RATIO = 0.97
 """The lowest ratio of the estimate to the peak. The peer adds a margin of a tenth, most of which fragmentation needs."""
@@ -59,7 +65,8 @@ def test_steps_compile_and_fit_the_estimate(
             f"estimate {report.estimate_bytes / 2**30:.2f}, RAM {report.host_bytes / 2**30:.1f}; {report.choice} "
         )
     assert not report.problems
-    assert report.num_compiled_passes == (report.num_passes if compiles else 0)
+    is_recurrent = case.model.startswith("qwen3_5")  # only its loss is compiled
+    assert report.num_compiled_passes == (report.num_passes if compiles and not is_recurrent else 0)
     if compiles:
         assert machine.submit(compiled_architectures).result() == {architecture}
     assert case.model not in LARGE or report.host_bytes < FREE_HOST_BYTES

@@ -6,6 +6,7 @@ wherever they turn up.
 """
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, cast
@@ -41,6 +42,8 @@ class HeldLoss:
     at_s: float
     loss: float
     num_rollbacks: int
+    steps: Steps
+    """Empty for a model in stages."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -107,6 +110,8 @@ class TrueHistory:
         """For how long at least one peer has been training."""
         self.online_at_s: list[float] = []
         """Each second in which at least one peer has been running."""
+        self.unwatched_at_s: defaultdict[str, list[float]] = defaultdict(list)
+        """For each machine, the seconds in which it or the bootstrap node has been off or has had a fault."""
         self.num_learners = 0
         self.steps: list[TakenStep] = []
         self.last_steps: dict[TrainingState, TakenStep] = {}
@@ -132,6 +137,12 @@ class TrueHistory:
     def steps_of(self, state: TrainingState) -> Steps:
         """The steps in the present weights of a learner."""
         return self._steps[state]
+
+    def last_successors(self, steps: Steps, like: Weights) -> list[Weights]:
+        """The stored weights that have gone on from these steps for the longest time. `like` is any full model."""
+        later = [(names, vector, len(all_steps)) for names, vector, all_steps in self._stored if all_steps > steps]
+        most = max((num_steps for _, _, num_steps in later), default=0)
+        return [_unflattened(vector, names, like) for names, vector, num_steps in later if num_steps == most]
 
     def tokens_of(self, steps: Steps) -> int:
         return sum(self.steps[step].tokens for step in steps)
@@ -234,3 +245,8 @@ def are_same(part: Weights, whole: Weights) -> bool:
 
 def _vector(weights: Weights, names: list[str]) -> Tensor:
     return torch.cat([weights[name].flatten().float() for name in names])
+
+
+def _unflattened(vector: Tensor, names: list[str], like: Weights) -> Weights:
+    parts = torch.split(vector, [like[name].numel() for name in names])
+    return {name: part.view(like[name].shape) for name, part in zip(names, parts, strict=True)}

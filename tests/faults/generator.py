@@ -8,13 +8,13 @@ import random
 from typing import Literal
 
 from protocol.run.sync_methods import CODEC_FORMATS, OUTER_METHODS
-from tests.faults.story import ORGANISER_NAME, Action, RunKind, Story, StoryPeer, StoryRun
+from tests.faults.story import ORGANISER_NAME, Action, LengthUnit, RunKind, Story, StoryPeer, StoryRun
 
 FAULTS = (
     *("stop", "kill", "suspend", "partition", "clock", "disk", "uplink", "lost_home", "absence", "return", "night"),
-    *("lr", "pace", "length", "data", "rollback", "finish", "end_script"),
+    *("lr", "pace", "length", "data", "rollback", "finish", "end_script", "pause", "vanish"),
 )
-RUN_KINDS: dict[RunKind, int] = {"pretraining": 11, "adapters": 2, "stages": 3, "scripts": 4}
+RUN_KINDS: dict[RunKind, int] = {"pretraining": 11, "adapters": 2, "stages": 3, "scripts": 4, "sites": 6}
 """How often each kind of run is chosen."""
 BUCKETS_EVERY = 8
 """One in this many seeds has more peers in several buckets, unless it has stages: a pipeline lies within one bucket."""
@@ -28,7 +28,7 @@ def story_of(seed: int, *, kind: RunKind | None = None) -> Story:
     """A random story, which depends only on the arguments. By default, the seed also chooses the kind of run."""
     story = _Author(random.Random(seed), kind, has_tiny_buckets=seed % BUCKETS_EVERY == BUCKETS_EVERY - 1).write()
     run = story.run
-    if seed % FIXED_LENGTH_EVERY and run.unit == "steps" and run.kind != "scripts":
+    if seed % FIXED_LENGTH_EVERY and run.unit == "steps" and run.kind not in ("scripts", "sites"):
         run = run.model_copy(update={"max_steps": 2 * run.length})
     return story.model_copy(update={"run": run})
 
@@ -37,9 +37,12 @@ class _Author:
     def __init__(self, dice: random.Random, kind: RunKind | None, *, has_tiny_buckets: bool) -> None:
         self._secret_rng = dice
         self._run = self._choose_run(kind)
-        if has_tiny_buckets and self._run.kind != "stages":
+        if has_tiny_buckets and self._run.kind not in ("stages", "sites"):
             self._run = self._run.model_copy(update={"has_tiny_buckets": True, "length": 3 * self._run.length})
         self._peers = self._choose_peers()
+        num_trusted = sum(peer.invitation != "public" for peer in self._peers.values())
+        if dice.random() < (0.6 if self._run.kind == "sites" else 0.15):
+            self._run = self._run.model_copy(update={"min_peers": dice.randint(1, num_trusted + 1)})
         self._actions: list[Action] = []
         self._repairs: list[list[Action]] = []
         """For each fault that lasts, the actions that would end it."""
@@ -54,6 +57,8 @@ class _Author:
         if self._run.snapshot_rounds > 2:
             self._add_late_return()
         faults = dice.sample([fault for fault in FAULTS if self._is_possible(fault)], dice.randint(1, 4))
+        if self._run.kind == "sites":
+            faults += dice.sample(["vanish", "lost_home", "pause"], 1)
         for _ in range(dice.randint(2, 5)):
             self._pass_time()
             if self._repairs and dice.random() < 0.45:
@@ -76,20 +81,22 @@ class _Author:
         dice = self._secret_rng
         kind = kind or dice.choices(list(RUN_KINDS), list(RUN_KINDS.values()))[0]
         length, unit = self._choose_length()
+        if kind == "sites" and dice.random() < 0.7:
+            length, unit = dice.randint(1, 3), "epochs"
         # Half of the pipelines train for long before their first backup, and go on for long enough after a restart.
         snapshot_rounds = dice.choice([2, 2, 10, 150]) if kind == "stages" else 2
         length *= 3 if snapshot_rounds > 2 else 1
         return StoryRun(
             snapshot_rounds=snapshot_rounds,
             kind=kind,
-            length=0 if dice.random() < 0.1 else length,
+            length=0 if dice.random() < 0.1 and unit != "epochs" else length,
             unit=unit,
             num_stages=dice.choice([2, 3, 3, 4]) if kind == "stages" else 1,
             num_slices=1 if kind == "stages" else dice.choice([1, 1, 1, 2]),
             pace_adapts=kind != "stages" and dice.random() < 0.3,
         )
 
-    def _choose_length(self, *, factor: int = 1) -> tuple[int, Literal["steps", "seconds"]]:
+    def _choose_length(self, *, factor: int = 1) -> tuple[int, LengthUnit]:
         if self._secret_rng.random() < 0.65:
             return self._secret_rng.randint(20, 40 * factor), "steps"
         return 6 * self._secret_rng.randint(5, 10 * factor), "seconds"
@@ -98,6 +105,8 @@ class _Author:
         dice, run = self._secret_rng, self._run
         if run.kind == "stages":
             return self._choose_machines()
+        if run.kind == "sites":
+            return self._choose_sites()
         num_trusted = dice.choice([1, 2, 2, 2, 2, 3, 3, 5 if dice.random() < 0.3 else 2])
         if run.has_tiny_buckets:
             num_trusted = dice.randint(4, 6)
@@ -111,6 +120,20 @@ class _Author:
         if dice.random() < (0.3 if run.has_tiny_buckets else 0.1):
             peers["p"] = StoryPeer(step_s=dice.choice(speeds_s), invitation="public")
         return peers
+
+    def _choose_sites(self) -> dict[str, StoryPeer]:
+        """An epoch takes up to 30 s. Some owners allow hardly more epochs than the run has."""
+        dice = self._secret_rng
+        limits = [0.0, 0.0, 0.0, 1.2 * self._run.length * (self._run.unit == "epochs")]
+        return {
+            name: StoryPeer(
+                step_s=dice.choice([0.3, 1.0, 2.0]),
+                invitation="own",
+                num_chars=dice.choice([500, 700, 1000]),
+                max_epochs=dice.choice(limits),
+            )
+            for name in "abc"[: dice.choice([2, 2, 3])]
+        }
 
     def _choose_machines(self) -> dict[str, StoryPeer]:
         """Together they have room for all stages. In about half of the stories, they can take over from each other."""
@@ -130,7 +153,10 @@ class _Author:
     def _is_possible(self, fault: str) -> bool:
         if fault in ("absence", "return"):
             return bool(self._run.length)
-        return fault not in (("lr", "data") if self._run.kind == "scripts" else ("end_script",))
+        if fault == "vanish":
+            return self._run.kind == "sites"
+        impossible = {"scripts": ("lr", "data"), "sites": ("end_script", "data")}
+        return fault not in impossible.get(self._run.kind, ("end_script",))
 
     def _pass_time(self) -> None:
         dice = self._secret_rng
@@ -152,6 +178,10 @@ class _Author:
                 self._add_lasting(nodes, begin=fault, end="start")
             case "suspend":
                 self._add_lasting(nodes, begin="suspend", end="wake")
+            case "pause":
+                self._add_lasting([peer], begin="pause", end="resume")
+            case "vanish" if peer != "a":
+                self._actions.append(("vanish", peer))
             case "disk":
                 self._add_lasting(nodes, begin="fill_disk", end="free_disk")
             case "end_script":
@@ -180,6 +210,8 @@ class _Author:
                 self._actions.append(("amend_lr", dice.choice([0.001, 0.004])))
             case "pace":
                 self._actions.append(("amend_pace", dice.choice([3.0, 12.0, "auto"])))
+            case "length" if self._run.unit == "epochs":
+                self._actions.append(("amend_length", dice.randint(1, 4), "epochs"))
             case "length":
                 self._actions.append(("amend_length", *self._choose_length(factor=2)))
             case "data":

@@ -1,9 +1,11 @@
-"""The six invariants, judged by the facts (facts.py) and by what the owners could export.
+"""The seven invariants, judged by the facts (facts.py) and by what the owners could export.
 
     ends        The run ends, nothing hangs or crashes, and nodes that can reach each other have one model.
     keeps       The final model is as good as the best one that a trusted peer has saved, within noise.
+                Weights that the bootstrap node could not measure do not count if more training has made them worse.
     newest      The newest weights of a stage are never dropped (stage_weights.py).
     shifts      A peer that is stopped hands over the training that no other node has (shifts.py).
+    sites       Local data is trained as often as promised, and the organiser is told of each wait (sites.py).
     trains      A run is complete only if its model has been trained on its length.
     tells       What a node tells its owner at the end is true.
 
@@ -18,11 +20,11 @@ from llm_node.cli.reports.descriptions import summary_lines
 from node.peer.peer import Participant
 from protocol.errors import LlmNodeError, UserError
 from protocol.run.control import Control
-from protocol.run.model_version import has_ended
-from tests.faults.facts import Life, Weights, are_same
+from tests.faults.facts import HeldLoss, Life, Weights, are_same
 from tests.faults.machines import is_disk_full
 from tests.faults.runs import ROUND_S, STEP_TOKENS, true_loss
 from tests.faults.shifts import ShiftReferee
+from tests.faults.sites import SiteReferee
 from tests.faults.stage_weights import StageReferee
 from tests.faults.story import ORGANISER_NAME
 from tests.faults.world import StoryWorld
@@ -51,6 +53,9 @@ class Referee(logging.Handler):
         self._shifts = ShiftReferee(world, report=self._report)
         if world.manifest.stages:
             StageReferee(world, report=self._report)
+        self._sites = SiteReferee(world, report=self._report) if world.manifest.has_local_data else None
+        if self._sites is not None:
+            world.on_second = self._sites.judge_second
 
     def emit(self, record: logging.LogRecord) -> None:
         self._world.note(f"    warning: {record.getMessage()}")
@@ -89,13 +94,16 @@ class Referee(logging.Handler):
             self.report_crash("a task", error)
         if world.peers_running:
             self._report("ends/hangs", f"{' and '.join(world.peers_running)} still run")
-        elif not has_ended(world.control):
+        elif not world.control.has_ended:
             self._report("ends/never", "all peers have left, but the run has not ended")
         elif (model := world.organisers_model()) is None:
             self._report("ends/no_export", "the run has ended, but the organiser has no model")
         else:
             self._judge_length("the organiser", model, control=world.control)
-            self._judge_loss(model)
+            if self._sites is None:
+                self._judge_loss(model)
+            else:  # public text does not show what the model has learnt
+                self._sites.judge_run()
 
     def _report(self, kind: str, text: str) -> None:
         if kind not in self.violations:
@@ -116,10 +124,20 @@ class Referee(logging.Handler):
     def _judge_loss(self, model: Weights) -> None:
         num_rollbacks, loss = self._world.control.num_rollbacks, true_loss(self._world.run, model)
         held = [saved for saved in self._history.saved_losses if saved.num_rollbacks == num_rollbacks]
-        best = min(held, key=lambda checkpoint: checkpoint.loss, default=None)
-        if best is not None and not loss <= best.loss + LOSS_NOISE:
-            text = f"the final model has a loss of {loss:.3f}, but {best.name} had {best.loss:.3f} at {best.at_s:.0f} s"
-            self._report("keeps/loss", text)
+        for best in sorted(held, key=lambda checkpoint: checkpoint.loss):
+            if not loss <= best.loss + LOSS_NOISE and not loss <= self._unwatched_loss(best, model) + LOSS_NOISE:
+                text = f"the final model has a loss of {loss:.3f}, but {best.name} had {best.loss:.3f} at {best.at_s:.0f} s"
+                self._report("keeps/loss", text)
+
+    def _unwatched_loss(self, held: HeldLoss, model: Weights) -> float:
+        """Where training has taken weights that the bootstrap node could not measure; otherwise their own loss."""
+        world = self._world
+        margin_s = world.manifest.sync.snapshot_interval_s + ROUND_S
+        is_unwatched = any(abs(at_s - held.at_s) <= margin_s for at_s in self._history.unwatched_at_s[held.name])
+        if not held.steps or not (is_unwatched or world.manifest.kind == "custom"):
+            return held.loss
+        successors = self._history.last_successors(held.steps, model)
+        return min((true_loss(world.run, weights) for weights in successors), default=held.loss)
 
     def _judge_length(self, name: str, weights: Weights, *, control: Control) -> None:
         """`finish` replaces the length. And a run may end with an earlier model, if more training has not helped."""
@@ -146,7 +164,7 @@ class Referee(logging.Handler):
             self._report("tells/submitted", f"{life.name} does not say that the organiser lacks its model")
         is_calm = world.calm_since_s is not None and world.loop.true_s >= world.calm_since_s + SETTLE_S
         if (is_calm or life.began_s >= (world.calm_since_s or float("inf"))) and ORGANISER_NAME in world.running:
-            model = world.organisers_model() if has_ended(world.control) else None
+            model = world.organisers_model() if world.control.has_ended else None
             if model is None or not are_same(weights, model):
                 self._report("ends/two_models", f"{life.name} leaves with a model that the organiser does not have")
             elif not is_claimed:
@@ -162,7 +180,7 @@ class Referee(logging.Handler):
             if saved is None or not are_same(weights, saved):
                 self._report("tells/export", f"the home of {life.name} does not have its final model")
             loss = true_loss(self._world.run, weights)
-            if said is not None and said["loss"] is not None and not abs(said["loss"] - loss) < 0.02:
+            if self._sites is None and said and said["loss"] is not None and not abs(said["loss"] - loss) < 0.02:
                 self._report("tells/loss", f"{life.name} reports a loss of {said['loss']:.3f}, but has {loss:.3f}")
         trainers = [
             *self._history.stage_peers,

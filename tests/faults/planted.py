@@ -1,6 +1,6 @@
 """Faults that are put into the nodes on purpose. If the stories do not find one, they would miss real faults of its kind."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import Any
 
@@ -11,19 +11,24 @@ from node.peer.hand_over import NewestSnapshot
 from node.peer.training_phase import TrainingPhase
 from node.pipeline.controller import MachineFacts
 from node.swarm.run_state import RunState
+from protocol.run.choice import Candidate, Choice, LossPolicy, choose
+from protocol.run.control import Control
 from protocol.run.ledger import Ledger
-from protocol.run.model_version import ModelVersion, wins
+from protocol.run.rollbacks import same_history
 from tests.faults.machines import patch, replace_everywhere
 
 
 def _weights_by_round() -> None:
     """The weights of the higher round win, and a peer's ledger survives when its weights are replaced."""
 
-    def by_round(new: ModelVersion, held: ModelVersion) -> bool:
-        return (new.num_rollbacks, new.round) > (held.num_rollbacks, held.round)
+    def by_round(candidates: Iterable[Candidate], policy: LossPolicy) -> Choice:
+        winner, *losers = sorted(set(candidates), key=lambda one: (one.num_rollbacks, one.round, one.status, one.root))[
+            ::-1
+        ]
+        return Choice(winner, dict.fromkeys(losers, "it is from an earlier round"))
 
-    replace_everywhere(wins, by_round)
-    patch(RunState, "replace_ledger", lambda original, run, state: original(run, _united(run.facts.trained, state)))
+    replace_everywhere(choose, by_round)
+    patch(RunState, "load_weights", lambda load, run, state, *end: load(run, _united(run.facts.trained, state), *end))
 
 
 def _united(ledger: Ledger, state: Any) -> Any:
@@ -71,11 +76,13 @@ def _adopted_model_not_saved() -> None:
 def _no_approval_after_rollback() -> None:
     """The bootstrap node keeps its count of rollbacks from its start, so that it approves nothing after the next one."""
 
-    def keep(original: Callable[..., bool], approval: Approval, *args: Any, **kwargs: Any) -> bool:
-        first = vars(approval).setdefault("first_num_rollbacks", approval._num_rollbacks)
-        return first == approval._num_rollbacks and original(approval, *args, **kwargs)
+    async def approve(
+        original: Callable[..., Any], approval: Approval, *args: Any, seen: Control, **kwargs: Any
+    ) -> Any:
+        first = vars(approval).setdefault("first_control", seen)
+        return same_history(first, seen) and await original(approval, *args, seen=seen, **kwargs)
 
-    patch(Approval, "_keep", keep)
+    patch(Approval, "_approve", approve)
 
 
 def _takeover_without_waiting() -> None:

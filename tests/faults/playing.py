@@ -26,6 +26,7 @@ import torch
 
 from llm_node.cli.reports.descriptions import summary_lines
 from protocol.discovery import buckets, directory
+from protocol.run import sites
 from tests.faults import machines
 from tests.faults.invariants import Referee
 from tests.faults.planted import PLANTED
@@ -38,6 +39,8 @@ from tests.node.virtual_swarm import VirtualSwarm
 
 MAX_CPU_S = 180
 """A story that takes longer is stopped. If it has a loop that never waits, it is killed after this time again."""
+SITE_PATIENCE_S = 100.0
+"""Instead of ten minutes, so that the wait for a site that has vanished is shorter than the time after which a run hangs."""
 WORKER_ENVIRONMENT = {
     "PYTHONHASHSEED": "0",
     "TOKENIZERS_PARALLELISM": "false",
@@ -145,6 +148,7 @@ def _play(story: Story, run: Run, *, planted: str | None, folder: Path) -> Playe
         loop.stop()
 
     signal.signal(signal.SIGPROF, stop)
+    sites.MIN_SITE_PATIENCE_S = SITE_PATIENCE_S  # type: ignore[attr-defined]
     if story.run.has_tiny_buckets:
         buckets.BUCKET_RECORDS = 2
         directory.NUM_SURVEYING_PEERS = 1

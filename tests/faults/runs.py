@@ -48,6 +48,7 @@ def base_runs(folder: Path) -> dict[RunKind, Run]:
         "adapters": _adapter_run(folder, pretraining),
         "stages": stages,
         "scripts": _script_run(folder),
+        "sites": changed(pretraining, data__kind="local", data__index=None, data__train_tokens=0),
     }
 
 
@@ -60,6 +61,8 @@ def run_of(requested: StoryRun, bases: Mapping[RunKind, Run]) -> Run:
         sync__min_round_s=ROUND_S / 2,
         sync__total_s=requested.length if requested.unit == "seconds" else 0,
         sync__total_tokens=requested.length * STEP_TOKENS if requested.unit == "steps" else 0,
+        sync__total_epochs=requested.length if requested.unit == "epochs" else 0,
+        sync__min_peers=requested.min_peers,
         sync__max_tokens=requested.max_steps * STEP_TOKENS,
         sync__outer_optimizer=requested.outer_optimizer,
         sync__outer=requested.outer,

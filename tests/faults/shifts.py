@@ -11,7 +11,6 @@ it is the last one. stage_weights.py judges the stages that other machines take 
 from collections.abc import Callable
 
 from node.rounds.training_state import TrainingState
-from protocol.run.model_version import has_ended
 from tests.faults.facts import Life, Steps, Weights, stage_of
 from tests.faults.machines import patch
 from tests.faults.runs import ROUND_S, true_loss
@@ -39,7 +38,7 @@ class ShiftReferee:
         world = self._world
         is_healthy = life.healthy_at_stop_s > HEALTHY_S
         can_judge = not world.peers_running or (is_healthy and not world.manifest.stages)
-        if not (life.is_stopped and life.is_trusted and can_judge) or has_ended(world.control):
+        if not (life.is_stopped and life.is_trusted and can_judge) or world.control.has_ended:
             return
         problem = life.summary.hand_over_problem
         for trainer in life.trainers:

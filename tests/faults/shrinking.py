@@ -36,6 +36,7 @@ def _simplifications(story: Story) -> Iterator[Story]:
             yield story.model_copy(update={"actions": actions[: end - size] + actions[end:]})
     plain = {
         "max_steps": 0,
+        "min_peers": 1,
         "num_slices": 1,
         "pace_adapts": False,
         "kind": "pretraining" if run.kind == "adapters" else run.kind,

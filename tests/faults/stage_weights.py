@@ -21,7 +21,6 @@ from model.formats.weights import decode_tensors
 from node.peer.lifecycle import PeerState
 from node.rounds.training_state import TrainingState
 from protocol.errors import CheckpointError
-from protocol.run.model_version import has_ended
 from tests.faults.facts import Steps, stage_of
 from tests.faults.machines import PROCESS, patch, replace_everywhere
 from tests.faults.runs import ROUND_S
@@ -119,7 +118,7 @@ class StageReferee:
     def _is_protected(self, saved: _SavedStage) -> bool:
         control = self._world.control
         has_home = saved.num_lost_homes == self._world.num_lost_homes[saved.name]
-        return has_home and saved.num_rollbacks == control.num_rollbacks and not has_ended(control)
+        return has_home and saved.num_rollbacks == control.num_rollbacks and not control.has_ended
 
     def _loaded(self, stage: int | None) -> Iterator[Steps]:
         """The weights of the replicas that have taken a step within the last round, or are in this iteration.

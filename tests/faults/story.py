@@ -7,7 +7,8 @@ from pydantic import BaseModel, ConfigDict, field_validator
 ORGANISER_NAME = "organiser"
 """The machine with the bootstrap node."""
 
-RunKind = Literal["pretraining", "adapters", "stages", "scripts"]
+RunKind = Literal["pretraining", "adapters", "stages", "scripts", "sites"]
+LengthUnit = Literal["steps", "seconds", "epochs"]
 Action = tuple[Any, ...]
 """A key of SENTENCES, followed by the values for its sentence."""
 
@@ -17,6 +18,9 @@ SENTENCES = {
     "start": "{0} starts",
     "stop": "{0} is stopped with Ctrl-C",
     "kill": "{0} is killed",
+    "vanish": "{0} is killed, and never returns",
+    "pause": "the owner of {0} pauses it",
+    "resume": "the owner of {0} resumes it",
     "end_script": "the script of {0} comes to its end",
     "suspend": "{0} goes to sleep",
     "wake": "{0} wakes up",
@@ -46,9 +50,10 @@ class StoryRun(_Plain):
 
     kind: RunKind = "pretraining"
     length: int = 0
-    unit: Literal["steps", "seconds"] = "steps"
+    unit: LengthUnit = "steps"
     max_steps: int = 0
     """The bootstrap node may raise a length in steps up to this."""
+    min_peers: int = 1
     num_stages: int = 1
     num_slices: int = 1
     snapshot_rounds: int = 2
@@ -67,6 +72,7 @@ class StoryRun(_Plain):
             f"{self.outer_optimizer} in {self.codec}",
         ]
         parts += [f"may grow to {self.max_steps} steps"] * bool(self.max_steps)
+        parts += [f"waits for {self.min_peers} peers"] * (self.min_peers > 1)
         parts += [f"{self.num_stages} stages"] * (self.num_stages > 1)
         parts += [f"{self.num_slices} slices"] * (self.num_slices > 1)
         parts += [f"a snapshot every {self.snapshot_rounds} rounds"] * (self.num_stages > 1)
@@ -81,6 +87,9 @@ class StoryPeer(_Plain):
     invitation: Literal["shared", "own", "public"] = "shared"
     room: int = 1
     """In a run with stages, the number of stages that fit into its memory."""
+    num_chars: int = 0
+    max_epochs: float = 0.0
+    """In a run of sites, the size of its data, and its `--max-epochs`."""
 
 
 class Story(_Plain):
@@ -98,9 +107,10 @@ class Story(_Plain):
         return actions
 
     def __str__(self) -> str:
-        room = ", room for {}" if self.run.kind == "stages" else ""
+        details = {"stages": ", room for {room}", "sites": ", {num_chars} characters, --max-epochs {max_epochs:g}"}
+        detail = details.get(self.run.kind, "")
         peers = [
-            f"{name} ({peer.step_s:g} s a step, {peer.invitation} invitation{room.format(peer.room)})"
+            f"{name} ({peer.step_s:g} s a step, {peer.invitation} invitation{detail.format(**dict(peer))})"
             for name, peer in self.peers.items()
         ]
         lines = [f"Run: {self.run}.", f"Peers: {', '.join(peers)}."]

@@ -69,6 +69,11 @@ def test_the_invariants_notice_if_weights_are_chosen_by_their_round(pool: Player
     assert "keeps/loss" in pool.play(story, planted="weights_by_round").violations
 
 
+@pytest.mark.expects_warning("1 of the run's 2 data shards are lost")
+def test_waiting_peers_restore_a_run_with_added_data_after_the_organisers_home_is_lost(pool: Players) -> None:
+    play(pool, STORIES / "data_is_added_while_the_run_waits.json")
+
+
 def test_the_invariants_notice_a_takeover_that_does_not_wait(pool: Players) -> None:
     story = Story.model_validate_json((STORIES / "found" / "late_machine_and_a_newcomer.json").read_text())
     story = story.model_copy(update={"actions": [("kill", "b") if act[0] == "stop" else act for act in story.actions]})

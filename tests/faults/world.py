@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import inspect
+import random
 import shutil
 import string
 import time
@@ -16,15 +17,18 @@ from bootstrap.controls import Controls
 from bootstrap.creation.run_length import RunLength
 from bootstrap.data.more_data import prepare_more
 from bootstrap.serve import ServeOptions, serve
-from llm_node.results.assemble import assemble, newer_own_checkpoint, weights_in_checkpoint
+from llm_node.results.assemble import assemble, choose_checkpoint, weights_in_checkpoint
 from model.data.reading.options import DEFAULT_READING
 from node.checkpoints.approved import read_approved
 from node.events import EventLog, NodeEvent
+from node.limits import own_pause
+from node.limits.monitor import LimitsMonitor
 from node.peer.lifecycle import PeerState
 from node.peer.options import PeerOptions
 from node.pipeline.machine import new_peer
 from node.runtime.compute import Compute
 from node.runtime.home import Home, blobs_of, keep_manifest
+from node.status.sites import ALL_SPENT
 from node.swarm.control_file import ControlFile
 from node.swarm.swarm_node import LocalResources
 from protocol.deadlines import DAY_S
@@ -33,14 +37,14 @@ from protocol.errors import LlmNodeError, UserError
 from protocol.identity import Identity, PeerId
 from protocol.run.control import Control
 from protocol.run.invitations import Ticket
-from protocol.run.model_version import has_ended
 from protocol.simulated.links import LinkSpec
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
-from tests.faults.facts import HeldLoss, Life, TrueHistory, Weights
+from tests.faults.facts import HeldLoss, Life, Steps, TrueHistory, Weights
 from tests.faults.machines import MachineLoop, SimulatedMachine, SimulatedProcess, patch
 from tests.faults.runs import STEP_TOKENS
 from tests.faults.script import ToyScript
 from tests.faults.story import ORGANISER_NAME, Action, Story, sentence
+from tests.node.limits.fakes import FakeSensors
 from tests.node.runs import Run
 from tests.node.virtual_swarm import Room, StepCompute, VirtualCompute
 from tests.protocol.samples import ORGANISER, ticket
@@ -56,6 +60,9 @@ STOP_S = 30.0
 """The node must then end within this time."""
 IDLE_S = 240.0
 """Without faults, a run that takes no step for this long, and does not end, hangs."""
+SITE_REPORT_S = 10.0
+"""The organiser's terminal needs a few heartbeats to report on the site that has left last."""
+ADVICE_S = 30.0
 MAX_CALM_S = 1500.0
 NUM_ATTEMPTS = 2
 """How often the owners run their commands after the faults. A rollback, say, may arrive just as a peer leaves."""
@@ -79,11 +86,14 @@ class StoryWorld:
         self.trace: list[str] = []
         self.on_end: Callable[[Life], None] = lambda life: None
         """Called when a node has ended by itself, or after Ctrl-C."""
+        self.on_second: Callable[[], None] = lambda: None
         self.machines = {
             name: SimulatedMachine(name=name, home=folder / name) for name in (ORGANISER_NAME, *story.peers)
         }
         self.running: dict[str, Life] = {}
         self.calm_since_s: float | None = None
+        self.vanished: set[str] = set()
+        self.paused: set[str] = set()
         self._folder = folder
         self._network = MemoryNetwork(link=LinkSpec(latency_s=LATENCY_S, bytes_per_s=BYTES_PER_S), links=self._link)
         self._cut_off: list[str] = []
@@ -97,6 +107,9 @@ class StoryWorld:
 
     async def play(self) -> None:
         """Go through the story, and then through a time without faults."""
+        for name, peer in self.story.peers.items():
+            letters = random.Random(name).choices([name, name.upper()], k=peer.num_chars)
+            self._site_data(name).write_text("".join(letters))
         counting = asyncio.create_task(self._count_seconds())
         self.start(ORGANISER_NAME)
         await asyncio.sleep(1.0)
@@ -113,6 +126,8 @@ class StoryWorld:
             self.free_disk(name)
             self.fast_uplink(name)
             self.set_clock(name, 0.0)
+        for name in sorted(self.paused):
+            self.resume(name)
         self.heal()
         self.start(ORGANISER_NAME)
         await asyncio.sleep(4.0)
@@ -121,6 +136,8 @@ class StoryWorld:
             await asyncio.sleep(4.0)
         self.calm_since_s = self.loop.true_s
         await self._run_to_the_end(began_s=self.calm_since_s)
+        if self.manifest.has_local_data:
+            await asyncio.sleep(SITE_REPORT_S)
 
     # ---- what the invariants ask
 
@@ -153,7 +170,7 @@ class StoryWorld:
         assert life.peer is not None
         assert life.peer.learner is not None
         with contextlib.suppress(UserError):
-            saved = newer_own_checkpoint(self.manifest, self.run_folder(life.name))
+            saved, _ = choose_checkpoint(self.manifest, self.run_folder(life.name))
             return None if saved is None else weights_in_checkpoint(self.manifest, saved, life.peer.learner.flat)
         return None
 
@@ -176,7 +193,7 @@ class StoryWorld:
 
     def start(self, name: str) -> None:
         self.wake(name)
-        if name in self.running:
+        if name in self.running or name in self.vanished:
             return
         seed = f"{name}{self.num_lost_homes[name]}".encode().ljust(32, b".")
         identity = ORGANISER if name == ORGANISER_NAME else Identity.generate(seed)
@@ -223,6 +240,19 @@ class StoryWorld:
             self._last_kill_s = self.loop.true_s
             if life.peer_id in self._network.transports:
                 self._network.crash(life.peer_id)
+
+    def vanish(self, name: str) -> None:
+        self.kill(name)
+        self.vanished.add(name)
+
+    def pause(self, name: str) -> None:
+        self._make_home(name)
+        own_pause.pause(Home.at(self.machines[name].home).pause)
+        self.paused.add(name)
+
+    def resume(self, name: str) -> None:
+        own_pause.resume(Home.at(self.machines[name].home).pause)
+        self.paused.discard(name)
 
     def end_script(self, name: str) -> None:
         if (life := self.running.get(name)) is not None and life.script is not None:
@@ -272,6 +302,7 @@ class StoryWorld:
         self.kill(name)
         shutil.rmtree(self.machines[name].home, ignore_errors=True)
         self.num_lost_homes[name] += 1
+        self.paused.discard(name)
         self.history.saved_losses = [saved for saved in self.history.saved_losses if saved.name != name]
         self._make_home(name)
 
@@ -282,10 +313,12 @@ class StoryWorld:
         self._amend(AmendOptions(round_s=round_s))
 
     def amend_length(self, length: int, unit: str) -> None:
-        new_length = (
-            RunLength(tokens=length * STEP_TOKENS) if unit == "steps" else RunLength(days=(length - 0.1) / DAY_S)
-        )
-        self._amend(AmendOptions(length=new_length))
+        lengths = {
+            "steps": RunLength(tokens=length * STEP_TOKENS),
+            "seconds": RunLength(days=(length - 0.1) / DAY_S),
+            "epochs": RunLength(epochs=length),
+        }
+        self._amend(AmendOptions(length=lengths[unit]))
 
     def amend_data(self) -> None:
         """The new text is Python code like the old one, so that losses from before and after can be compared."""
@@ -334,7 +367,9 @@ class StoryWorld:
 
     def _is_settled(self, name: str) -> bool:
         """Whether the owner of a peer has no reason to run it again."""
-        if not has_ended(self.control) or self.organisers_model() is None:
+        if name in self.vanished:
+            return True
+        if not self.control.has_ended or self.organisers_model() is None:
             return False
         last = next((life for life in reversed(self.history.lives) if life.name == name), None)
         if last is None or last.summary is None or last.peer is None:
@@ -358,9 +393,21 @@ class StoryWorld:
             await asyncio.sleep(2.0)
             control = self.control
             length = control.length(self.manifest)
-            is_endless = not (length.total_tokens or length.total_s or control.last_round or has_ended(control))
-            if is_endless and self._stepped_s > began_s + 10.0:
+            has_length = length.total_tokens or length.total_s or length.total_epochs
+            if not (has_length or control.last_round or control.has_ended) and self._stepped_s > began_s + 10.0:
                 await self._act(("finish",))
+            if self.loop.true_s > began_s + ADVICE_S:
+                await self._follow_advice()
+
+    async def _follow_advice(self) -> None:
+        """The organiser starts a run that waits for more peers than will come, and ends one whose sites are all spent."""
+        life = self.running.get(ORGANISER_NAME)
+        told = " ".join(event.text for event in life.events) if life else ""
+        if self.control.awaits_peers(self.manifest) and "`llm-node start`" in told:
+            self.note(">>> the organiser runs `start`")
+            self._command(Controls.start)
+        elif ALL_SPENT in told and not self.control.last_round and self.loop.true_s > self._stepped_s + ADVICE_S:
+            await self._act(("finish",))
 
     # ---- nodes
 
@@ -404,14 +451,30 @@ class StoryWorld:
         await serve(home, self.run[0], resources, compute=compute, options=ServeOptions(name=ORGANISER_NAME))
 
     async def _train(self, life: Life, resources: LocalResources) -> None:
-        step_s = self.story.peers[life.name].step_s
+        planned = self.story.peers[life.name]
         if self.manifest.kind == "custom":
-            life.script = ToyScript(step_s=step_s, step_samples=STEP_TOKENS, seed=len(self.history.lives))
+            life.script = ToyScript(step_s=planned.step_s, step_samples=STEP_TOKENS, seed=len(self.history.lives))
             self.loop.create_task(life.script.train())
-        options = PeerOptions(name=life.name, threads=1, precision="fp32", script=life.script)
-        compute = self._compute(life.name)
-        life.peer = new_peer(self.run[0], resources, compute=compute, options=options)
-        life.summary = await life.peer.run()
+        options = PeerOptions(
+            name=life.name,
+            threads=1,
+            precision="fp32",
+            script=life.script,
+            local_data=self._site_data(life.name) if planned.num_chars else None,
+            max_epochs=planned.max_epochs,
+        )
+        monitor = None
+        if ("pause", life.name) in self.story.actions:  # it takes time to poll
+            monitor = LimitsMonitor(Home.at(self.machines[life.name].home), resources.events, sensors=FakeSensors())
+        async with monitor.running() if monitor else contextlib.nullcontext():
+            life.peer = new_peer(
+                self.run[0], resources, compute=self._compute(life.name), options=options, monitor=monitor
+            )
+            life.summary = await life.peer.run()
+
+    def _site_data(self, name: str) -> Path:
+        """It is outside the home, so a site that has lost its home returns with the same data."""
+        return self._folder / f"{name}.txt"
 
     def _compute(self, name: str) -> Compute:
         planned = self.story.peers[name]
@@ -443,7 +506,10 @@ class StoryWorld:
         elif event.name in ("heldout_loss", "finished") and life.is_trusted and life.peer is not None:
             if (loss := event.fields["loss"]) is not None:
                 num_rollbacks = life.peer.session.announcement.num_rollbacks
-                held = HeldLoss(name=life.name, at_s=self.loop.true_s, loss=loss, num_rollbacks=num_rollbacks)
+                learner = life.peer.learner
+                steps = Steps() if learner is None or self.manifest.stages else self.history.steps_of(learner.state)
+                now_s = self.loop.true_s
+                held = HeldLoss(name=life.name, at_s=now_s, loss=loss, num_rollbacks=num_rollbacks, steps=steps)
                 (self.history.saved_losses if event.name == "finished" else life.unsaved).append(held)
         elif event.name == "checkpoint_saved":
             self.history.saved_losses += life.unsaved
@@ -457,12 +523,16 @@ class StoryWorld:
             self.history.training_s += PeerState.TRAINING in states
             if any(life.peer for life in awake):
                 self.history.online_at_s.append(self.loop.true_s)
+            self.on_second()
             for name, life in self.running.items():
                 machine = self.machines[name]
                 has_wrong_time = machine.clock_error_s or life.process.clock.has_unconfirmed_jump
-                is_away = life not in awake or life.is_stopped or name in self._cut_off
+                is_away = life not in awake or life.is_stopped or name in self._cut_off or name in self.paused
                 if is_away or has_wrong_time or machine.is_disk_full or machine.uplink_bytes_per_s:
                     self._faulty_s[name] = self.loop.true_s
+            for name in self.machines:
+                if not (self.healthy_s(name) and self.healthy_s(ORGANISER_NAME)):
+                    self.history.unwatched_at_s[name].append(self.loop.true_s)
 
     # ---- the network
 

@@ -23,7 +23,7 @@ from tests.benchmarks.results import PUBLISHED, Rows, write_rows
 from tests.figures.law import law_points
 from tests.figures.plots import PLOTS, draw, is_drawn_from
 
-PAGES = ("README.md", "docs/benchmarks.md")
+PAGES = ("README.md", "docs/benchmarks.md", "docs/models.md")
 CURVES = PUBLISHED / "curves.json"
 LOSS_TOLERANCE = 0.01
 """In nats per token. Other CPU instructions round differently; docs/log.md has the measurements."""

@@ -35,6 +35,7 @@ def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     readme = "{{ library.ours.loss | fixed(2) }} {{ sync.ours.seconds }}\n"
     (templates / "README.md.jinja").write_text(readme)
     (templates / "benchmarks.md.jinja").write_text('{{ source("library") }}\n')
+    (templates / "models.md.jinja").touch()
     results_of("library").store("ours", {"loss": 0.416})
     results_of("sync").store("ours", {"seconds": 1.1})
     publish(tmp_path, curves=swarm_curve())

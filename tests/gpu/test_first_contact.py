@@ -87,9 +87,9 @@ def test_a_peer_that_would_stream_the_wrong_layer_does_not_train(gpu: Gpu) -> No
     manifest = run_of(gpu.folder, "llama", inner__lora_rank=4, base_bits=4)[0].manifest
     manifest = manifest.model_copy(update={"optional_model": PRESETS["1m"]})
     options = PeerOptions(device=str(gpu.device), threads=1, saves_memory=True)
-    copy = streaming._GpuLayerStream._copy
+    copy = streaming.GpuLayerStream._copy
     with (
-        mock.patch.object(streaming._GpuLayerStream, "_copy", lambda stream, number: copy(stream, number % 2)),
+        mock.patch.object(streaming.GpuLayerStream, "_copy", lambda stream, number: copy(stream, number % 2)),
         pytest.raises(UserError, match=r"cannot train \(its gradient differs"),
     ):
         choose_recipe(options, options.estimate_memory(manifest))

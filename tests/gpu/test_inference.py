@@ -24,6 +24,7 @@ from protocol.blobs.store import BlobStore
 from tests.gpu.emulated.spec import GpuSpec
 from tests.gpu.gpu import Gpu
 from tests.gpu.scenarios import in_own_process, on
+from tests.llm_node.results.exports import answer_of
 from tests.model.architectures.wrapped.families import publish as publish_model
 from tests.model.architectures.wrapped.families import run_of, trials_in_this_process
 from tests.node.pipeline.stage_backups import MANIFEST, publish
@@ -59,12 +60,13 @@ def test_16_bits_are_used_unless_they_would_round_weights_or_a_printed_loss(gpu:
     assert dtype_and_loss(trained.generator(), gpu) == (expected, pytest.approx(exact, rel=0.01))
     assert mean_loss(trained, [TOKENS]) == pytest.approx(exact, abs=1e-5)
     with contextlib.closing(Chat(trained, Sampling(max_tokens=8))) as chat:
-        assert "".join(chat.ask("Zebra c")) == "Fine."
+        assert answer_of(chat, "Zebra c") == "Fine."
     assert trained.answer_all([[5, 6], [5, 7]], Sampling(max_tokens=2), deadline_s=float("inf"))
 
 
 @on(GpuSpec(has_bf16=False), real=False)
 @pytest.mark.parametrize("family", ["gpt2", "qwen3_5"])
+@pytest.mark.expects_warning("much faster on a GPU")
 @in_own_process
 def test_an_overflow_in_fp16_is_computed_again_in_fp32(gpu: Gpu, tmp_path: Path, family: str) -> None:
     with trials_in_this_process():
@@ -84,7 +86,7 @@ def test_chat_uploads_the_model_once(gpu: Gpu, chat_home: Home) -> None:
     chat = Chat(load_trained(chat_home, None, device=gpu.kind), Sampling(max_tokens=4))
     with contextlib.closing(chat), mock.patch("node.runtime.device_choice.place", wraps=place) as uploads:
         next(chat.ask("Zebra a"))  # as after Ctrl-C
-        assert all("".join(chat.ask("Again")) for _ in range(2))
+        assert all(answer_of(chat, "Again") for _ in range(2))
     assert uploads.call_count == 1
 
 

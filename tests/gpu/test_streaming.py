@@ -16,15 +16,17 @@ from model.training.memory_policy import best_micro_batch_size, cheapest_optimiz
 from model.training.recipe import Recipe
 from node.runtime.device_choice import Inference, InferenceDevice
 from tests.cuda.steps import FREE_HOST_BYTES, large_run, without_weights
+from tests.families.publishing import to_mxfp4
 from tests.gpu.copies import CopyCounter, without_prefetch_thread
 from tests.gpu.emulated.memory import host_of, is_on_gpu
 from tests.gpu.emulated.meter import Activity
 from tests.gpu.emulated.spec import GpuSpec
 from tests.gpu.gpu import Gpu
-from tests.gpu.learners import recipe_for
+from tests.gpu.learners import CPU, recipe_for
 from tests.gpu.scenarios import in_own_process, on
 from tests.model.architectures.streamed import TOKENS, backend_of, gradient_of
-from tests.model.architectures.wrapped.families import run_of, trials_in_this_process
+from tests.model.architectures.wrapped.families import publish, run_of, trials_in_this_process
+from tests.model.data.packed import as_batch, conversations
 from tests.node.pretrained import run_from
 from tests.node.runs import Run, changed
 
@@ -109,6 +111,45 @@ def test_the_gpu_waits_only_for_the_embeddings_and_the_last_input(gpu: Gpu, four
     backend.gradients.compute(TOKENS[:1])
     input_bytes = 4 * 32 * 32
     assert input_bytes <= copies.blocking_bytes < 2 * input_bytes
+
+
+@on(GpuSpec(), real=False)
+@in_own_process
+def test_conversations_of_several_lengths_need_no_more_copies_than_one(gpu: Gpu, tmp_path: Path) -> None:
+    publish(tmp_path / "model", "lfm2", num_hidden_layers=4, layer_types=["conv", "full_attention"] * 2)
+    with trials_in_this_process():
+        run = run_of(tmp_path, "lfm2", inner__lora_rank=4)
+    recipe = recipe_for(gpu.device, "bf16", saves_memory=False)
+    resident, streamed = (backend_of(run, recipe, num_streamed=number) for number in (0, 4))
+    packed = as_batch(conversations(19, 8, 4), 32)
+    assert len(streamed.model.passes(packed)) == 3
+    nums_copies = []
+    for tokens in (TOKENS[:1], TOKENS[:1], packed):
+        with mock.patch("model.architectures.streaming.release_pages") as after_each_copy:
+            streamed.gradients.compute(tokens)
+        nums_copies.append(after_each_copy.call_count)
+    assert nums_copies[2] == nums_copies[1]
+    resident.gradients.compute(packed)
+    assert torch.equal(streamed.gradients.vector.cpu(), resident.gradients.vector.cpu())
+
+
+@on(GpuSpec(), real=False)
+@in_own_process
+def test_4_bit_experts_have_the_gradient_of_the_cpu_and_no_wait_for_each_expert(gpu: Gpu, tmp_path: Path) -> None:
+    to_mxfp4(publish(tmp_path / "gpt_oss" / "model", "gpt_oss", num_local_experts=16))
+    publish(tmp_path / "qwen3_moe" / "model", "qwen3_moe", num_experts=16)
+    activities: list[Activity] = []
+    gpu.recorder.observers.append(activities.append)
+    for family in ("gpt_oss", "qwen3_moe"):
+        with trials_in_this_process():
+            run = run_of(tmp_path / family, family, inner__lora_rank=4, base_bits=4)
+        on_cpu, on_gpu = (backend_of(run, Recipe(device=device), num_streamed=0) for device in (CPU, gpu.device))
+        with mock.patch("model.architectures.wrapped.experts.GPU_CHUNK_VALUES", 3 * 64 * 64):
+            torch.testing.assert_close(gradient_of(on_gpu), gradient_of(on_cpu))
+        activities.clear()
+        on_gpu.gradients.compute(TOKENS[:1])
+        # Two layers have two matmuls in three passes.
+        assert 12 <= sum(activity.kind == "sync" for activity in activities) < 12 + 8
 
 
 @on(GpuSpec(), real=False)

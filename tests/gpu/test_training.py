@@ -6,21 +6,18 @@ from pathlib import Path
 import pytest
 import torch
 
-from averaging.rule.slice import RemoteUpdate
 from model.architectures.activation_memory import mask_bytes
 from model.architectures.streaming import place, shallow_copy
 from model.formats.checkpoint import load_newest, save_checkpoint
-from node.learners.full_model_learner import FullModelLearner
 from node.runtime.compute import release_freed_memory
 from tests.gpu.emulated.spec import GpuSpec
 from tests.gpu.gpu import Gpu
-from tests.gpu.learners import CPU, learner_on, stage_learner_on
+from tests.gpu.learners import CPU, learner_on, loss_of, stage_learner_on, train, train_a_round_together
 from tests.gpu.scenarios import in_own_process, on
 from tests.model.architectures.wrapped.families import run_of, trials_in_this_process
 from tests.model.data.packed import as_batch, conversations
 from tests.model.shapes import small_config, small_model
-from tests.node.learners.learners import backend_of, batches_of, step, weights_of
-from tests.node.pipeline.records import peer_id
+from tests.node.learners.learners import backend_of, batches_of, weights_of
 from tests.node.pipeline.stages import microbatches, staged_manifest
 from tests.node.pretrained import run_from
 from tests.node.runs import Run, changed, tiny_run
@@ -31,27 +28,6 @@ pytestmark = [pytest.mark.net, pytest.mark.slow]
 @pytest.fixture(scope="module")
 def run(tmp_path_factory: pytest.TempPathFactory) -> Run:
     return tiny_run(tmp_path_factory.mktemp("run"))
-
-
-def loss_of(learner: FullModelLearner) -> float:
-    loss = learner.evaluate()
-    assert loss is not None
-    return loss
-
-
-def train(learner: FullModelLearner, run: Run, *, seed: int = 0) -> None:
-    batches = batches_of(run[0].manifest, run[1], seed=seed)
-    for _ in range(4):
-        step(learner, batches)
-
-
-def train_a_round_together(learners: list[FullModelLearner], run: Run, *, round: int) -> None:
-    for learner in learners:
-        train(learner, run, seed=round)
-    updates = [learner.state.end_round(round) for learner in learners]
-    payloads = [memoryview(bytearray(update.payload)) for update in updates]
-    for learner, own, payload in zip(learners, updates, reversed(payloads), strict=True):
-        learner.state.apply(own, [RemoteUpdate(peer=peer_id(1), round=own.round, tokens=own.tokens, payload=payload)])
 
 
 def live_beside_a_cpu(device: torch.device, run: Run, folder: Path, *, precision: str, saves_memory: bool) -> None:

@@ -11,7 +11,7 @@ from model.architectures.initial_weights import initialise
 from model.architectures.layers.frozen_matrix import FrozenMatrix
 from model.architectures.lora import adapters_of
 from model.architectures.transformer import Stage, Transformer
-from model.formats.pretrained_nf4 import nf4_codes, nf4_scales
+from model.formats.pretrained_4bit import nf4_codes, nf4_scales
 from protocol.run.manifest import ModelSpec
 
 
@@ -89,4 +89,4 @@ def frozen_in(weight: Tensor, bits: int) -> FrozenMatrix:
 def quantize_frozen(model: torch.nn.Module, bits: int) -> None:
     """Give the frozen weights of the linear layers this many bits."""
     for layer in adapters_of(model).values():
-        layer.frozen = frozen_in(layer.weight, bits)
+        frozen_in(layer.weight, bits).assign(layer, "weight")

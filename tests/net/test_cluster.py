@@ -57,6 +57,7 @@ def own_lines(node: NodeProcess) -> list[str]:
     return [line for line in node.errors.splitlines() if line.startswith(("llm-node", "[rank"))]
 
 
+@pytest.mark.expects_warning("p2pd has ended", "another rank of this peer has ended")  # the test ends both
 def test_two_machines_are_one_peer_that_averages_leaves_continues_and_fails(tmp_path: Path) -> None:
     if reason := obstacle():
         pytest.skip(reason)

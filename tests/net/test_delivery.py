@@ -9,9 +9,13 @@ import pytest
 from tests.benchmarks.delivery_runs.cases import FACTORS, INVALID_PAIRS, ROWS, DeliveryCase, pairwise_cases
 from tests.benchmarks.delivery_runs.checks import check_case
 from tests.benchmarks.delivery_runs.commands import Commands
+from tests.benchmarks.delivery_runs.families import FAMILY_CASES, check_family
 from tests.benchmarks.delivery_runs.small_base import small_base
 from tests.model.formats.llama_cpp import needs_llama_cpp
+from tests.model.formats.ollama import needs_ollama
 from tests.waiting import eventually_blocking
+
+FAMILIES_FOR_EACH_CHANGE = "qwen3_5", "gpt_oss+reasoning"
 
 
 @pytest.mark.slow
@@ -44,8 +48,25 @@ def base(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.mark.slow
 @needs_llama_cpp
 @pytest.mark.parametrize(
-    "case", [ROWS["rounding"], *map(DeliveryCase.parse, ["4bit,memorized,little", "all,little", "local"])], ids=str
+    "case",
+    [ROWS["rounding"], ROWS["offloading"], *map(DeliveryCase.parse, ["4bit,memorized,little", "all,little", "local"])],
+    ids=str,
 )
 def test_each_export_is_the_trained_model(case: DeliveryCase, base: Path, tmp_path: Path) -> None:
     result = check_case(case, model=str(base), folder=tmp_path)
+    assert not result["problems"], result
+
+
+@pytest.mark.net
+@needs_llama_cpp
+@needs_ollama
+@pytest.mark.parametrize(
+    "case",
+    [
+        pytest.param(case, marks=pytest.mark.slow if case in FAMILIES_FOR_EACH_CHANGE else pytest.mark.very_slow)
+        for case in FAMILY_CASES
+    ],
+)
+def test_a_family_reaches_the_programs_of_its_users(case: str, tmp_path: Path) -> None:
+    result = check_family(case, folder=tmp_path)
     assert not result["problems"], result

@@ -68,7 +68,7 @@ async def test_a_pipeline_over_libp2p_computes_the_gradients_of_the_unsplit_mode
                     listen=["/ip4/127.0.0.1/tcp/0"],
                     initial_peers=await transports[0].addresses() if transports else [],
                 ),
-                validator=lambda *_: True,
+                validator=None,
             )
             transports.append(await stack.enter_async_context(transport))
         for one, other in itertools.permutations(transports, 2):

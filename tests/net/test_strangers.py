@@ -29,7 +29,7 @@ OF_ALL_NODES = OF_P2PD | {
     "punch",
     "records",
 }
-OF_MEMBERS = OF_ALL_NODES | {"manifest", "status", "control", "blob", "time"}
+OF_MEMBERS = OF_ALL_NODES | {"manifest", "status", "control", "blob", "time", "own-record"}
 ANSWERING = OF_P2PD | {"certificate", "manifest", "status", "control"}
 """The last three only say why the stranger is refused."""
 

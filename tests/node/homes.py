@@ -12,7 +12,6 @@ from node.learners.full_model_learner import FullModelLearner
 from node.peer.old_runs import remove_old_runs
 from node.runtime.home import Home, blobs_of, keep_manifest
 from protocol.identity import Identity, RunId
-from protocol.run.records import LedgerState
 from protocol.run.signed_manifest import SignedManifest
 from tests.node.runs import Run
 from tests.protocol.samples import identity, manifest
@@ -29,7 +28,7 @@ def left_home(folder: Path, run: Run, learner: FullModelLearner, *, num_checkpoi
         learner.state.replica.base.add_(0.001)
         learner.flat.theta.copy_(learner.state.replica.base)
         tensors, meta = learner.state.checkpoint()
-        meta["ledger"] = LedgerState().model_dump_json()
+        meta |= {"ledger": "{}", "end": "{}"}
         save_checkpoint(home.run(signed.manifest.run_id) / "checkpoints", tensors, meta, generation=round)
     return home
 

@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from model.architectures.presets import PRESETS
+from model.training.memory_estimate import MemoryEstimate
 from node.choose_devices import choose_devices, memory_problem, open_cluster
 from node.learners.cluster.commands import Cluster
 from node.learners.cluster.torchrun import RankPlace
@@ -49,6 +50,7 @@ def test_a_large_model_trains_where_it_fits(
     run: Run, monkeypatch: pytest.MonkeyPatch, num_gpus: int, gib: float, expected: tuple[str, int]
 ) -> None:
     """One GPU can save more than half of the memory, with 16-bit weights and a stateless optimizer."""
+    monkeypatch.setattr(MemoryEstimate, "chooses_offloading", False)  # that depends on the RAM of this machine
     pretend_gpus(monkeypatch, *[FakeGpu(total_memory=int(gib * GIB / 0.9))] * num_gpus)
     assert choice(run[0].manifest.model_copy(update={"optional_model": PRESETS["1b"]})) == expected
 
@@ -98,6 +100,7 @@ def test_what_the_processes_of_torchrun_cannot_do_is_refused(run: Run, options: 
 def test_the_memory_of_several_gpus_counts_only_if_they_train_together(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(MemoryEstimate, "chooses_offloading", False)  # that depends on the RAM of this machine
     pretend_gpus(monkeypatch, *[FakeGpu(total_memory=int(4 * GIB / 0.9))] * 16)
     manifest = run[0].manifest.model_copy(update={"optional_model": PRESETS["1b"]})
     options = replace(AUTO, device="cuda")

@@ -84,7 +84,8 @@ class Machine:
     @property
     def first_round(self) -> int:
         """The round of the weights from which its peer has started."""
-        return max((event.fields["round"] for event in self.events.named("resumed", "snapshot_adopted")), default=0)
+        starts = self.events.named("resumed", "snapshot_adopted", "stage_rebuilt")
+        return max((event.fields["round"] for event in starts), default=0)
 
     def files(self) -> set[Path]:
         """The blobs in `prepared` are left out, because they are second names of the run's blobs."""

@@ -18,15 +18,15 @@ from protocol.libp2p.process import DaemonConfig
 from protocol.libp2p.relay_server import relay_server
 from protocol.libp2p.transport import Libp2pTransport
 from protocol.run.relay_users import RelayUsers
-from protocol.wire.transport import Validator
+from protocol.wire.transport import RecordVersion, Validator
 from tests import ROOT
 from tests.protocol.simulated.peers import echo
 
 ECHO = "/llm-node/echo/1"
 
 
-def validate(key: str, subkey: str, value: bytes, expires_at_s: float) -> bool:
-    return key.startswith("run/") and value.startswith(subkey.encode())
+def validate(key: str, subkey: str, value: bytes, expires_at_s: float) -> RecordVersion | None:
+    return (expires_at_s, 0) if key.startswith("run/") and value.startswith(subkey.encode()) else None
 
 
 def free_port() -> int:

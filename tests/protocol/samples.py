@@ -31,6 +31,7 @@ from protocol.run.records import (
     AuditorNote,
     AuditVerdict,
     Commitment,
+    EndNote,
     FullModelRecord,
     LedgerState,
     PeerRecord,
@@ -159,10 +160,9 @@ LARGEST_LEDGER = LedgerState(
     marks=b"\xff" * (MAX_MARKS // 8),
     num_steps=MAX_ROUND,
     num_microbatches=MAX_ROUND,
-    last_round=MAX_ROUND,
-    num_length_changes=MAX_ROUND,
     public_tokens=2**63 - 1,
 )
+LARGEST_END = EndNote(num_length_changes=MAX_ROUND, data_end_round=MAX_ROUND, is_finished=True)
 LARGEST_LEASE = PublicLease(
     dealer=ORGANISER.peer_id, asked_at_s=1e11, bounds=[10**12] * 2 * MAX_LEASE_RANGES, signature=b"\xff" * 64
 )
@@ -182,7 +182,13 @@ LARGEST_VERDICTS = [
 def largest_record(peer: Identity) -> TrainerRecord:
     """A record of a peer without a pipeline stage, with every field as long as it may be."""
     note = {"round": MAX_ROUND, "partner": peer.peer_id, "outcome": "averaged", "seconds": 999_999.9}
-    snapshot = {"round": MAX_ROUND, "root": "ff" * 32, "quantized": "ee" * 32, "ledger": LARGEST_LEDGER}
+    snapshot = {
+        "round": MAX_ROUND,
+        "root": "ff" * 32,
+        "quantized": "ee" * 32,
+        "ledger": LARGEST_LEDGER,
+        "end": LARGEST_END,
+    }
     counts = ["sequence", "step", "tokens", "sent_bytes", "received_bytes", "exchanges_ok", "exchanges_failed"]
     counts += ["num_relayed"]
     return record(
@@ -195,6 +201,7 @@ def largest_record(peer: Identity) -> TrainerRecord:
         run_started_at_s=1e10 / 3,
         tokens_per_s=1e12,
         ledger=LARGEST_LEDGER,
+        end=LARGEST_END,
         train_loss=3.3,
         gradient_norm=3.3,
         heldout_loss=3.3,

@@ -23,6 +23,7 @@ from llm_node.cli.options import (
 from llm_node.cli.output import say
 from model.data.reading.options import ReadOptions
 from protocol.errors import UserError
+from protocol.run.rollbacks import same_history
 
 if TYPE_CHECKING:
     from bootstrap.amendments.data_change import NewData
@@ -122,7 +123,10 @@ def amend(
             prompt_columns=prompt_column, answer_column=answer_column, where=where, keep_secrets=keep_secrets
         )
         options = replace(options, data=_prepare(controls, data, home=home, reading=reading, max_chars=max_chars))
+    before = controls.file.read()
     first = controls.amend(options, is_node_running=is_node_running(home))
+    if not same_history(before, controls.file.read()):
+        say(f"The run had ended with the model of round {first}, so it is rolled back to that round.")
     if data or length:
         say(*(mixture_lines(controls) if data else []), length_line(controls))
     if options.data and (warnings := unread_data_warnings(controls, num_added=len(options.data.datasets))):

@@ -90,16 +90,14 @@ def invite(
 
 def _crowd_limit_lines(controls: Controls, uplink_mbit: float | None) -> list[str]:
     from llm_node.cli.reports.crowd_limits import CrowdLimits
-    from llm_node.results.model_card import verified_peers
     from node.limits.settings import BYTES_PER_MBIT
 
     peers = controls.seen_peers()
-    verified = verified_peers(controls.manifest, controls.folder)
-    trainers = (seen.record for seen in peers if isinstance(seen.record, TrainerRecord))
+    verified = (seen.record for seen in peers if seen.was_verified and isinstance(seen.record, TrainerRecord))
     return CrowdLimits(
         manifest=controls.manifest,
         auditors=Auditors(seen.record for seen in peers if seen.seen_at_s >= time.time() - RECORD_TTL_S),
-        speeds=[record.tokens_per_s for record in trainers if record.peer in verified and record.tokens_per_s >= 0.1],
+        speeds=[record.tokens_per_s for record in verified if record.tokens_per_s >= 0.1],
         has_mirror=bool(controls.file.read().mirrors),
         uplink_bytes_per_s=uplink_mbit and uplink_mbit * BYTES_PER_MBIT,
     ).lines()

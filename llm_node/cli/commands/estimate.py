@@ -8,7 +8,7 @@ from typing import Annotated, Literal
 import typer
 
 from llm_node.cli.options import run_settings
-from llm_node.cli.output import say, say_json
+from llm_node.cli.output import say, say_json, working
 from protocol.run.sizes import exchange_plan
 
 
@@ -47,26 +47,30 @@ def estimate(
 ) -> None:
     """Estimate what a run needs from each peer, what it achieves, and which model size suits your volunteers."""
     overrides = run_settings(settings, lora=lora, stages=stages)
-    from bootstrap.creation.defaults import fit_to_length, with_pace
-    from bootstrap.creation.new_run import planned_run
-    from bootstrap.creation.run_length import RunLength, parse_tokens
-    from llm_node.cli.reports.estimate_report import estimate_lines, estimate_warnings
-    from llm_node.estimate.forecast import Budget, expected_round_s, outlook, peer_needs
-    from llm_node.estimate.length import whole_run
-    from llm_node.estimate.peer_kinds import PEER_KINDS, this_machine
-    from node.limits.settings import BYTES_PER_MBIT
+    with working("Estimating"):
+        from bootstrap.creation.defaults import fit_to_length, with_pace
+        from bootstrap.creation.new_run import planned_run
+        from bootstrap.creation.run_length import RunLength, parse_tokens
+        from llm_node.cli.reports.estimate_report import estimate_lines, estimate_warnings
+        from llm_node.estimate.forecast import Budget, expected_round_s, outlook, peer_needs
+        from llm_node.estimate.length import whole_run
+        from llm_node.estimate.peer_kinds import PEER_KINDS, this_machine
+        from node.limits.settings import BYTES_PER_MBIT
 
-    length = RunLength(tokens=None if tokens is None else parse_tokens(tokens), days=days)
-    draft = planned_run(model, from_scratch=from_scratch, base_bits=base_bits, overrides=overrides)
-    manifest = with_pace(fit_to_length(length.apply_to(draft), fixed=overrides), fixed=overrides)
-    machine = this_machine(manifest) if kind == "this" else PEER_KINDS[kind]
-    if tflops is not None:
-        machine = replace(machine, flops=tflops * 1e12, source="given with --tflops")
-    budget = whole_run(manifest, Budget(num_peers=peers, kind=machine, uplink_bytes_per_s=uplink_mbit * BYTES_PER_MBIT))
-    result = outlook(manifest, budget)
-    needs = peer_needs(manifest, budget)
+        length = RunLength(tokens=None if tokens is None else parse_tokens(tokens), days=days)
+        draft = planned_run(model, from_scratch=from_scratch, base_bits=base_bits, overrides=overrides)
+        manifest = with_pace(fit_to_length(length.apply_to(draft), fixed=overrides), fixed=overrides)
+        machine = this_machine(manifest) if kind == "this" else PEER_KINDS[kind]
+        if tflops is not None:
+            machine = replace(machine, flops=tflops * 1e12, source="given with --tflops")
+        budget = whole_run(
+            manifest, Budget(num_peers=peers, kind=machine, uplink_bytes_per_s=uplink_mbit * BYTES_PER_MBIT)
+        )
+        result = outlook(manifest, budget)
+        needs = peer_needs(manifest, budget)
+        lines = [] if as_json else estimate_lines(manifest, budget, needs, result)
     if not as_json:
-        say(*estimate_lines(manifest, budget, needs, result))
+        say(*lines)
         return
     run = {
         "num_parameters": manifest.model.num_parameters,

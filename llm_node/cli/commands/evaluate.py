@@ -62,13 +62,12 @@ def evaluate(
 
     If the model is split into stages, use the --home folder of the bootstrap node: only that folder holds all stages.
     """
-    import numpy as np
-
     from llm_node.cli.reports.answers import exact_match_lines, forgetting_lines
     from llm_node.cli.reports.evaluation_tables import evaluation_document, print_evaluation
     from llm_node.results.evaluation import (
         compare,
         evaluation_set,
+        heldout_questions,
         heldout_tokens,
         in_total,
         sample_source,
@@ -103,11 +102,10 @@ def evaluate(
         sample = sample_source(trained, source, report, reading=reading, max_tokens=max_tokens)
         sys.stderr.writelines(f"{source.name}: {line}\n" for line in report.lines()[1:])
         sys.stderr.writelines(f"{line}\n" for line in report.losses.warnings(source.name))
-        (losses,) = compare(start, trained, {source.name: sample.tokens})
-        others.append(replace(losses, sample=sample, matches=count_exact_matches(trained, sample.tokens)))
-    texts = heldout_tokens(trained, store)
-    heldout = compare(start, trained, texts)
-    matches = count_exact_matches(trained, np.concatenate([*texts.values()]))
+        (losses,) = compare(start, trained, {source.name: sample.tokens}, longest_tokens=sample.longest_tokens)
+        others.append(replace(losses, sample=sample, matches=count_exact_matches(trained, sample.questions)))
+    heldout = compare(start, trained, heldout_tokens(trained, store))
+    matches = count_exact_matches(trained, heldout_questions(trained, store))
     total = replace(in_total(heldout, evaluation_set(trained)), matches=matches)
     scores = ({}, {}) if harness is None else (harness.scores(start), harness.scores(trained))
     general = ask_general_questions(start, trained)

@@ -20,6 +20,7 @@ from llm_node.cli.options import (
     HttpOption,
     KeepSecretsOption,
     ListenOption,
+    MaxEpochsOption,
     MemoryOption,
     NameOption,
     PortMappingOption,
@@ -80,6 +81,7 @@ def join(
     answer_column: AnswerColumnOption = "",
     where: WhereOption = None,
     keep_secrets: KeepSecretsOption = False,
+    max_epochs: MaxEpochsOption = 0.0,
     noise: Annotated[
         float,
         typer.Option(
@@ -164,9 +166,10 @@ def join(
         raise UserError(
             "--follow cannot be used with --data, because only you decide which run sees your files; leave it out"
         )
-    if (prompt_column or answer_column or where or keep_secrets) and not data:
+    if (prompt_column or answer_column or where or keep_secrets or max_epochs) and not data:
         raise UserError(
-            "--prompt-column, --answer-column, --where and --keep-secrets apply only to --data; add it, or leave them out"
+            "--prompt-column, --answer-column, --where, --keep-secrets and --max-epochs apply only to --data; add it, "
+            "or leave them out"
         )
     link, given = link_and_addresses(peer)
     addresses = network_options(given, listen, announce, port=0)
@@ -197,6 +200,7 @@ def join(
         saves_memory=save_memory,
         compiles=compile,
         noise=noise,
+        max_epochs=max_epochs,
         follows=follow,
         limits_home=owners,
         script=ScriptChannel(*map(int, script.split(","))) if script else None,

@@ -28,6 +28,7 @@ from llm_node.cli.options import (
     HomeOption,
     KeepSecretsOption,
     LoraOption,
+    MaxEpochsOption,
     MemorizeOption,
     MemoryOption,
     MinPeersOption,
@@ -98,6 +99,7 @@ def train(
             help="With --data local, this machine's private file or folder. --epochs and the defaults follow its size.",
         ),
     ] = None,
+    max_epochs: MaxEpochsOption = 0.0,
     heldout: HeldoutOption = "",
     heldout_tokens: HeldoutTokensOption = 0,
     min_peers: MinPeersOption = None,
@@ -159,6 +161,8 @@ def train(
         raise UserError("with --data local, each machine trains on its own files; name yours with --own-data PATH")
     if "local" not in data and own_data is not None:
         raise UserError("--own-data is only for a run on local data; use --data local, or leave it out")
+    if max_epochs and own_data is None:
+        raise UserError("--max-epochs limits the use of --own-data; use --epochs for the length of the run")
     if own_data is not None and not os.path.exists(own_data):
         raise UserError(f"{own_data} does not exist; name a file or folder with --own-data")
     addresses = network_options(None, listen, announce, port=0 if listen else free_node_port())
@@ -212,6 +216,7 @@ def train(
     peer = PeerOptions(
         name="organiser",
         local_data=own_data,
+        max_epochs=max_epochs,
         reading=request.reading,
         device=device,
         threads=threads,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import closing, suppress
-from typing import Annotated
+from typing import Annotated, TextIO
 from unicodedata import category
 
 import typer
@@ -75,7 +75,11 @@ def generate(
     trained.omit_stages(skipped)
     prompt = _valid(prompt)
     sys.stdout.write(prompt)
-    _stream(trained.sample(prompt, Sampling(max_tokens=max_tokens, temperature=temperature, top_p=top_p, seed=seed)))
+    for chunk in trained.sample(
+        prompt, Sampling(max_tokens=max_tokens, temperature=temperature, top_p=top_p, seed=seed)
+    ):
+        _write(chunk, sys.stdout)
+    sys.stdout.write("\n")
 
 
 def chat(
@@ -100,6 +104,8 @@ def chat(
 ) -> None:
     """Talk to the model trained so far, through its chat template. Ctrl-C stops an answer, and Ctrl-D ends the chat.
 
+    If the model reasons, that goes to stderr, and only its answer goes to stdout.
+
     If the model is split into stages, use the --home folder of the bootstrap node: only that folder holds all stages.
     """
     from llm_node.results.chat import Chat
@@ -111,12 +117,12 @@ def chat(
     with closing(Chat(trained, sampling, system=_valid(system))) as conversation:
         if message or not sys.stdin.isatty():
             if message := message or sys.stdin.read().strip():
-                _stream(conversation.ask(_valid(message)))
+                _print_reply(conversation.ask(_valid(message)))
             return
         say(f"Run {trained.manifest.name} after round {trained.round}. Ctrl-C stops an answer, Ctrl-D ends the chat.")
         for line in _typed_lines():
             try:
-                _stream(conversation.ask(_valid(line)))
+                _print_reply(conversation.ask(_valid(line)))
             except KeyboardInterrupt:
                 say("")
             except UserError as error:  # the conversation so far is kept
@@ -139,11 +145,26 @@ def _valid(text: str) -> str:
     return text.encode(errors="replace").decode()
 
 
-def _stream(chunks: Iterable[str]) -> None:
-    """Print each chunk of a model's text at once, and then end the line."""
-    for chunk in chunks:
-        if sys.stdout.isatty():  # a tokenizer from the internet may contain sequences that control the terminal
-            chunk = "".join("·" if category(char) == "Cc" and char not in "\n\t" else char for char in chunk)
-        sys.stdout.write(chunk)
-        sys.stdout.flush()
+def _print_reply(chunks: Iterable[tuple[str, str]]) -> None:
+    """Print each chunk of reasoning and answer at once, and then end the line."""
+    is_reasoning = False
+    for reasoning, answer in chunks:
+        if reasoning:
+            _write("Reasoning: " * (not is_reasoning) + reasoning, sys.stderr)
+            is_reasoning = True
+        if answer and is_reasoning:
+            _write("\n\n", sys.stderr)
+            is_reasoning = False
+        _write(answer, sys.stdout)
+    if is_reasoning:
+        _write(
+            "\n\nThe model stopped while it was still reasoning. To give it more room, raise --max-tokens.", sys.stderr
+        )
     sys.stdout.write("\n")
+
+
+def _write(text: str, stream: TextIO) -> None:
+    if stream.isatty():  # a tokenizer from the internet may contain sequences that control the terminal
+        text = "".join("·" if category(char) == "Cc" and char not in "\n\t" else char for char in text)
+    stream.write(text)
+    stream.flush()

@@ -5,19 +5,30 @@ from llm_node.results.examples import Example
 from llm_node.results.forgetting import GENERAL_QUESTIONS, GeneralAnswers
 from protocol.helpers.safe_text import escaped
 
-_PROMPT_CHARS = 200
+_SHOWN_CHARS = 200
+"""Only the end of a longer prompt or reasoning is shown."""
 
 
 def example_lines(example: Example) -> list[str]:
     """An empty line, the prompt, and what each model has written. The lines are safe to print."""
-    prompt = "… " * (len(example.prompt) > _PROMPT_CHARS) + example.prompt[-_PROMPT_CHARS:]
     lines = [""]
-    texts = {"prompt": prompt, "correct": example.expected, "before": example.before, "after": example.after}
+    texts = {
+        "prompt": _end_of(example.prompt),
+        "correct": example.expected,
+        "before": example.before,
+        "reasoning": _end_of(example.reasoning) or None,
+        "after": example.after,
+    }
+    width = len("reasoning " if example.reasoning else "correct ")
     for label, text in texts.items():
         if text is not None:
             first, *others = map(escaped, text.strip("\n").expandtabs(4).split("\n"))
-            lines += [f"  {label:8}{first}", *(f"  {'':8}{line}" for line in others if line.strip())]
+            lines += [f"  {label:{width}}{first}", *(f"  {'':{width}}{line}" for line in others if line.strip())]
     return lines
+
+
+def _end_of(text: str) -> str:
+    return "… " * (len(text) > _SHOWN_CHARS) + text[-_SHOWN_CHARS:]
 
 
 def exact_match_lines(name: str, matches: ExactMatches | None) -> list[str]:

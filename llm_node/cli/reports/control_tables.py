@@ -51,7 +51,7 @@ def checkpoint_table(checkpoints: Sequence[KeptCheckpoint], *, now_s: float) -> 
     has_loss = any(checkpoint.approved.loss is not None for checkpoint in checkpoints)
     table = _table("round", *["loss"] * has_loss, "approved", "size", "from", "")
     for checkpoint in checkpoints:
-        note = "current" if checkpoint is current(checkpoints) else "rolled back" if checkpoint.is_discarded else ""
+        note = "current" if checkpoint is current(checkpoints) else "discarded" if checkpoint.is_discarded else ""
         note = "damaged" if checkpoint.is_damaged else note
         source = printable(checkpoint.source) + ("" if checkpoint.is_from_trusted else " (public)")
         age = f"{duration(now_s - checkpoint.approved_at_s)} ago"

@@ -116,7 +116,14 @@ class CrowdLimits:
 
     def _compute_s(self, flops: float) -> float:
         """Four forward passes for each pair, with two operations per weight and token."""
-        return 4 * _AUDIT.num_sequences * self.manifest.sequence_tokens * 2 * self.manifest.num_parameters / flops
+        return (
+            4
+            * _AUDIT.num_sequences
+            * self.manifest.sequence_tokens
+            * 2
+            * self.manifest.model.num_active_parameters
+            / flops
+        )
 
     def _audits_per_s(self, interval_s: float) -> float:
         """An auditor's downloads also limit it. A claim has half of each of its shards."""

@@ -16,10 +16,10 @@ from node.units import count, duration, epochs_text, format_ranges, length_text,
 from protocol.deadlines import DAY_S
 from protocol.run.control import Control
 from protocol.run.manifest import Manifest, SyncSpec
-from protocol.run.model_version import planned_rounds
 from protocol.run.round_times import RoundTimes
+from protocol.run.run_end import planned_rounds
 from protocol.run.run_facts import ledger_under
-from protocol.run.sizes import exchange_plan
+from protocol.run.sizes import exchange_plan, initial_files_bytes
 
 if TYPE_CHECKING:
     from node.peer.summary import Summary
@@ -69,8 +69,9 @@ def _base_lines(manifest: Manifest) -> list[str]:
         "init": "quantized to 4 bits (--base-bits 4)",
         "publisher": "as published, in 4 bits",
     }[state.pretrained.quantized_by]
-    skipped = f"; linear layers left in 16 bits: {len(state.unquantized_layers)}" * bool(state.unquantized_layers)
-    return [f"Frozen weights: {base}{skipped}"]
+    if state.num_quantized:
+        base += f"; {math.floor(100 * min(1, state.num_quantized / manifest.num_parameters))} % of the parameters have 4 bits"
+    return [f"Frozen weights: {size(initial_files_bytes(manifest))}, {base}"]
 
 
 def _rounds(manifest: Manifest, control: Control) -> str:
@@ -164,7 +165,7 @@ def _max_run_s(manifest: Manifest, control: Control) -> float:
     length = control.length(manifest)
     if length.total_s or not length.total_tokens or manifest.kind == "custom":
         return length.total_s or math.inf
-    seconds = length.total_tokens * FLOPS_PER_WEIGHT * manifest.num_parameters / PEER_KINDS["cpu"].flops
+    seconds = length.total_tokens * FLOPS_PER_WEIGHT * manifest.model.num_active_parameters / PEER_KINDS["cpu"].flops
     return seconds + manifest.sync.planned_round_s  # a run ends with a round
 
 

@@ -9,6 +9,7 @@ import numpy as np
 from averaging.scaling_law import CAVEAT
 from llm_node.estimate.forecast import (
     ADAPTERS_REMEDY,
+    BUS_BYTES_PER_S,
     DISK_BYTES_PER_S,
     Budget,
     Outlook,
@@ -46,8 +47,11 @@ def estimate_lines(manifest: Manifest, budget: Budget, needs: PeerNeeds, result:
     """The whole estimate, for a terminal of 80 columns."""
     kind = budget.kind
     adapters = f", adapters of {count(manifest.num_trained)}" * (manifest.inner.lora_rank > 0)
-    adapters += " on a 4-bit base" * (manifest.initial_state.stored_bits == 4)
-    model = f"{count(manifest.model.num_parameters)} parameters{adapters}"
+    if num_quantized := manifest.initial_state.num_quantized:
+        adapters += f" on a base with {count(num_quantized)} in 4 bits"
+    num_active = manifest.model.num_active_parameters
+    active = f" ({count(num_active)} active)" * (num_active < manifest.num_parameters)
+    model = f"{count(manifest.num_parameters)} parameters{active}{adapters}"
     plan = exchange_plan(manifest)
     slices = f", each with one of {plan.num_slices} slices" * (plan.num_slices > 1)
     rows = [
@@ -100,9 +104,17 @@ def _optimization_rows(manifest: Manifest, budget: Budget, needs: PeerNeeds) -> 
     streaming = (
         f"{cost.optimizations.num_streamed_layers} of {manifest.model.num_layers} layers; a micro-batch of "
         f"{cost.micro_batch_size * manifest.inner.sequence_tokens:,} tokens computes for {_two_digits(cost.computing_s)} s "
-        f"and meanwhile reads {size(cost.read_bytes)}, in {_two_digits(cost.reading_s)} s from an NVMe disk with "
-        f"{size(DISK_BYTES_PER_S)}/s; reading limits the speed below {size(cost.read_bytes / cost.computing_s)}/s"
     )
+    if cost.optimizations.offloading:
+        streaming += (
+            f"and meanwhile copies {size(cost.read_bytes)}, in {_two_digits(cost.reading_s)} s at {size(BUS_BYTES_PER_S)}/s; "
+            f"the optimizer's copies add {_two_digits(cost.step_copies_s)} s to each step"
+        )
+    else:
+        streaming += (
+            f"and meanwhile reads {size(cost.read_bytes)}, in {_two_digits(cost.reading_s)} s from an NVMe disk with "
+            f"{size(DISK_BYTES_PER_S)}/s; reading limits the speed below {size(cost.read_bytes / cost.computing_s)}/s"
+        )
     return [("Trade-off", text), ("Streaming", streaming)]
 
 

@@ -75,7 +75,10 @@ def _entry(comparison: Comparison) -> dict[str, Any]:
 
 
 def _matches_entry(matches: ExactMatches) -> dict[str, Any]:
-    wrong = [{"question": case.prompt, "expected": case.expected, "trained": case.after} for case in matches.wrong]
+    wrong = [
+        {"question": case.prompt, "expected": case.expected, "reasoning": case.reasoning, "trained": case.after}
+        for case in matches.wrong
+    ]
     return {"asked": matches.num_asked, "right": matches.num_correct, "examples": wrong}
 
 

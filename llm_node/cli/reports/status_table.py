@@ -83,6 +83,7 @@ def _swarm_line(swarm: SwarmStatus, run: RunStatus) -> Text:
     if swarm.heldout_loss is not None:
         heldout = f"{run.evaluation_set} loss {loss_text(swarm.heldout_loss)} (round {swarm.heldout_round})"
     activity = [f"{swarm.training} of {swarm.peers} peers training", f"{speed_text(swarm.tokens_per_s)} {run.unit}/s"]
+    activity += [f"waiting for {', '.join(swarm.awaited_sites)}"] * bool(swarm.awaited_sites)
     parts = [
         *([heldout] if run.has_loss else []),
         rounds + (f", {duration(swarm.run_left_s)} left" if swarm.run_left_s else ""),

@@ -7,7 +7,6 @@ from typing import NamedTuple
 
 from llm_node.cli.whole_run.demo_skills import Skill
 from llm_node.results.trained_model import Sampling, TrainedModel
-from model.data.chat_template import ChatTemplate
 
 NUM_SHOWN = 3
 """The first questions of each skill are shown, whether their answers are correct or not."""
@@ -37,11 +36,11 @@ class SkillScore(NamedTuple):
 
 def score_skills(start: TrainedModel, trained: TrainedModel, skills: Sequence[Skill]) -> list[SkillScore]:
     """Test both models. An answer is correct only if it is exactly the expected text."""
-    with closing(ChatTemplate(trained.manifest.tokenizer.chat_template)) as template:
+    with closing(trained.prompter()) as prompter:
 
         def ask(model: TrainedModel, question: str) -> Iterator[str]:
-            prompt = template.prompt([{"role": "user", "content": question}]) or ""
-            return model.answer(model.tokenizer.encode_conversations([prompt])[0][0], _SAMPLING)
+            written = model.answer(prompter.prompt([{"role": "user", "content": question}]), _SAMPLING)
+            return (chunk.answer for chunk in prompter.split_chunks(written))
 
         def num_correct(model: TrainedModel, skill: Skill) -> int:
             return sum(is_correct(ask(model, question), expected) for question, expected in skill.test.items())

@@ -36,10 +36,10 @@ from llm_node.cli.running.safe_stream import safe_stream
 from llm_node.cli.running.terminal import own_peer_link, run_peer
 from llm_node.cli.whole_run.child_nodes import ChildNode, ending_all_children
 from llm_node.cli.whole_run.memory_advice import check_memory
-from llm_node.results.evaluation import evaluation_set, heldout_tokens, mean_loss, starting_model
-from llm_node.results.exact_match import count_exact_matches
+from llm_node.results.evaluation import evaluation_set, heldout_questions, heldout_tokens, mean_loss, starting_model
 from llm_node.results.examples import write_examples
-from llm_node.results.export_check import ExportCheck, export_and_check
+from llm_node.results.export import why_no_gguf
+from llm_node.results.export_check import ExportCheck, export_and_check, heldout_matches
 from llm_node.results.export_folder import check_room, folder_for_run
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.forgetting import ask_general_questions
@@ -64,11 +64,10 @@ from protocol.libp2p.process import DaemonConfig
 from protocol.run.invitation_link import join_template
 from protocol.run.loss_scale import divergence_remedy
 from protocol.run.manifest import Manifest
-from protocol.run.run_facts import RunFacts, ledger_under
+from protocol.run.run_facts import RunFacts
 from protocol.run.sizes import deadlines_of
 
 EXAMPLES_S = 60.0
-EXACT_MATCH_S = 30.0
 QUESTIONS_S = 20.0
 """The general questions have their own time limit, so that slow examples cannot use it up."""
 _BOOTSTRAP_EVENTS = (
@@ -230,8 +229,12 @@ class LocalRun:
         keep_manifest(self._folder, kept_manifest(self._folder))  # other commands take the latest run of the home
         return load_trained(self._home, self.manifest.run_id, device=device)
 
-    def export(self, folder: Path, *, device: str, summary: Summary | None) -> None:
-        """Write the final model, and print what it has learnt. `summary` is the result of `train`, if that has run."""
+    def export(self, folder: Path, *, device: str, summary: Summary | None) -> list[str]:
+        """Write the final model, and print what it has learnt. `summary` is the result of `train`, if that has run.
+
+        Returns:
+            The lines that say how to use the model.
+        """
         trained = self.load_final(device=device)
         self.say("", "Exporting the model")
         _, check = export_and_check(trained, folder, ExportOptions(), say=self.say, progress_bar=export_bar)
@@ -242,6 +245,13 @@ class LocalRun:
                 self.say(line)
         except KeyboardInterrupt:
             self.say("", "Skipped the comparison with the initial model; `llm-node evaluate` makes one.")
+        gguf = f"For Ollama and llama.cpp: `llm-node export {shlex.quote(f'{folder}-gguf')} --format gguf`"
+        if reason := why_no_gguf(trained):
+            gguf = f"llm-node cannot export this model for Ollama and llama.cpp: {reason}"
+        return [
+            "Try it: " + ("`llm-node chat`" if self.manifest.may_have_conversations else "`llm-node generate`"),
+            gguf,
+        ]
 
     def serve_final_model(self) -> None:
         """Wait until the other peers have left, because this machine may have the only complete copy of the model."""
@@ -288,7 +298,7 @@ def run_training(
             )
         is_approved = has_ended(home, run.manifest)  # false if the bootstrap node has failed
         # Meanwhile, friends can still download the final model.
-        run.export(folder, device=peer.device, summary=summary)
+        advice = run.export(folder, device=peer.device, summary=summary)
         if is_approved:
             run.serve_final_model()
     if lines := site_lines(home.run(run.manifest.run_id), run.manifest):
@@ -298,20 +308,14 @@ def run_training(
             "warning: The bootstrap node has not approved this model, so the run has not ended for your friends. "
             "Unless training has diverged, run the same command again."
         )
-    run.say(
-        "",
-        "Try it: " + ("`llm-node chat`" if run.manifest.may_have_conversations else "`llm-node generate`"),
-        f"For Ollama: `llm-node export {shlex.quote(f'{folder}-gguf')} --format gguf`",
-    )
+    run.say("", *advice)
 
 
 def site_lines(folder: Path, manifest: Manifest) -> list[str]:
     """With local data, each site's result and the warnings. `folder` is that of the run in the organiser's home."""
     if not manifest.has_local_data:
         return []
-    facts = RunFacts(manifest)
-    facts.update(ControlFile(folder, manifest).read_signed())
-    facts.ledger = ledger_under(manifest, facts.control)
+    facts = RunFacts.of_stored(manifest, ControlFile(folder, manifest).read())
     sites = site_statuses(stored_records(folder), facts, round=facts.total_rounds, now_s=time.time())
     return [*map(site_line, sites), *(f"warning: {site.problem}" for site in sites if site.problem)]
 
@@ -335,19 +339,19 @@ def result_lines(check: ExportCheck, folder: Path, *, initial_loss: float | None
         yield f"warning: The models were not compared: {error}. Then run `llm-node evaluate`."
         return
     heldout = np.concatenate([*heldout_tokens(trained, store).values()])
+    questions = heldout_questions(trained, store)
     before = mean_loss(start, check.batches) if before is None else before
     yield from _loss_lines(trained, folder, before=before, after=check.loss, note=check.limit_note)
-    examples = write_examples(start, trained, heldout, limit_s=EXAMPLES_S)
+    examples = write_examples(start, trained, questions, text=heldout, limit_s=EXAMPLES_S)
     if not examples and manifest.inner.lora_rank and not check.is_worse:
         trained = check.trained  # its base has 16 or 4 bits, so it may fit into memory although the export does not
-        if examples := write_examples(start, trained, heldout, limit_s=EXAMPLES_S):
+        if examples := write_examples(start, trained, questions, text=heldout, limit_s=EXAMPLES_S):
             yield "The export writes too slowly here, so these answers are from the base model with the adapters."
     if not examples:
         yield "Example answers are left out, because the model writes too slowly here."
     for example in examples:
         yield from example_lines(example)
-    matches = count_exact_matches(trained, heldout, deadline_s=time.monotonic() + EXACT_MATCH_S)
-    yield from exact_match_lines(evaluation_set(trained), matches)
+    yield from exact_match_lines(evaluation_set(trained), heldout_matches(trained))
     try:
         general = forgetting_lines(ask_general_questions(start, trained, deadline_s=time.monotonic() + QUESTIONS_S))
     except TimeoutError:

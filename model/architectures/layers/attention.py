@@ -13,9 +13,10 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from model.architectures.activation_memory import ATTENTION_BLOCK, MAX_BLOCKED_TOKENS
-from model.architectures.layers.attention_mask import AttentionMask
+from model.architectures.layers.attention_mask import AttentionMask, Mask
 from model.architectures.layers.linear import Linear
 from model.architectures.layers.norm import RMSNorm
+from model.architectures.layers.packed_attention import PackedConversations, packed_attention
 from model.architectures.layers.rotary import RotaryTables, rotate
 from protocol.run.manifest import ModelSpec
 
@@ -59,9 +60,7 @@ class Attention(nn.Module):
         self.q_norm = RMSNorm(config.head_dim, config.norm_eps) if has_norms else None
         self.k_norm = RMSNorm(config.head_dim, config.norm_eps) if has_norms else None
 
-    def forward(
-        self, hidden: Tensor, tables: RotaryTables, mask: AttentionMask | None, cache: KeyValueCache | None
-    ) -> Tensor:
+    def forward(self, hidden: Tensor, tables: RotaryTables, mask: Mask, cache: KeyValueCache | None) -> Tensor:
         """Apply attention to `hidden` [B, T, W]. The tables cover exactly these T positions."""
         batch, tokens, _ = hidden.shape
         q_weight, k_weight = (None if norm is None else norm.weight for norm in (self.q_norm, self.k_norm))
@@ -75,7 +74,9 @@ class Attention(nn.Module):
         values = values.transpose(1, 2)
         if cache is not None:
             keys, values = cache.extend(self._layer, keys, values)
-        if cache is None and hidden.is_cpu and tokens <= MAX_BLOCKED_TOKENS:
+        if isinstance(mask, PackedConversations):
+            mixed = packed_attention(queries, keys, values, mask)
+        elif cache is None and hidden.is_cpu and tokens <= MAX_BLOCKED_TOKENS:
             mixed = _BlockedAttention.apply(queries, keys, values, mask)  # type: ignore[no-untyped-call]
         else:
             mixed = _torch_attention(queries, keys, values, mask)

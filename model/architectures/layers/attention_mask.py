@@ -16,6 +16,7 @@ import torch
 from torch import Tensor
 
 from model.architectures.activation_memory import ATTENTION_BLOCK
+from model.architectures.layers.packed_attention import PackedConversations
 from model.architectures.layers.precision import matmul_dtype
 from model.architectures.layers.prefix_tree import PrefixTree
 
@@ -34,6 +35,10 @@ class AttentionMask:
 
     bias: Tensor
     block_keys: tuple[slice | Tensor, ...]
+
+
+Mask = AttentionMask | PackedConversations | None
+"""What the layers get. With None, attention is causal and has no other limit."""
 
 
 def attention_mask(hidden: Tensor, *, positions: Tensor | None, window: int, num_cached: int) -> AttentionMask | None:

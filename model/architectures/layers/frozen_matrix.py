@@ -1,6 +1,6 @@
 """A matrix that is not trained, and matmuls with it.
 
-It has 16 bits per value, or 4 (NF4 of QLoRA, arXiv 2305.14314). For a
+It has 16 bits per value, or 4: NF4 of QLoRA (arXiv 2305.14314), or MXFP4 as in gpt-oss. For a
 matmul in another dtype it is converted, and the result is then discarded. A CPU converts it in chunks
 of a few rows, which stay in its cache.
 
@@ -14,14 +14,14 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.nn import functional as F
 
-from kernels.blockwise import NF4_BLOCK, dequantize_nf4
+from kernels.blockwise import NF4_BLOCK, dequantize_mxfp4, dequantize_nf4
 from model.architectures.layers.precision import matmul_dtype
 
 NF4_BYTES = 0.5 + 4 / NF4_BLOCK
-"""Bytes per value, with the scales."""
+"""Bytes per value, with the scales. MXFP4 needs 6 % less."""
 SCALES_SUFFIX = "_scales"
 CHUNK_VALUES = 1 << 21
 _GENERATION_CHUNK_VALUES = 1 << 18
@@ -29,32 +29,70 @@ _GENERATION_CHUNK_VALUES = 1 << 18
 
 
 class FrozenMatrix(NamedTuple):
-    """A matrix [out, in]. The dtype of `values` tells how it is stored:
+    """A matrix [out, in], or one for each expert [experts, out, in]. The dtypes tell how it is stored:
 
-    floats   values [out, in]        no scales
-    uint8    values [out, in / 2]    fp32 scales [out · in / NF4_BLOCK]; both have the bytes of bitsandbytes
+    floats   values [..., out, in]             no scales
+    NF4      uint8 values [..., out, in / 2]   one fp32 scale per NF4_BLOCK; both have the bytes of bitsandbytes
+    MXFP4    uint8 values [..., in, out / 2]   one uint8 exponent per MXFP4_BLOCK; transposed, as gpt-oss is published
+
+    The scales are a vector. A model keeps them in a buffer that has the weight's name and SCALES_SUFFIX.
     """
 
     values: Tensor
     scales: Tensor | None = None
 
+    @classmethod
+    def named(cls, model: nn.Module, name: str) -> FrozenMatrix:
+        """The weight of a model with this name."""
+        owner, _, own_name = name.rpartition(".")
+        return cls(model.get_parameter(name), getattr(model.get_submodule(owner), own_name + SCALES_SUFFIX, None))
+
+    def assign(self, model: nn.Module, name: str) -> None:
+        """Replace the weight of a model with this name."""
+        owner, _, own_name = name.rpartition(".")
+        module = model.get_submodule(owner)
+        module.register_parameter(own_name, nn.Parameter(self.values, requires_grad=False))
+        module.register_buffer(own_name + SCALES_SUFFIX, self.scales, persistent=False)
+
+    @property
+    def is_mxfp4(self) -> bool:
+        return self.scales is not None and self.scales.dtype == torch.uint8
+
+    @property
+    def shape(self) -> torch.Size:
+        """The shape of the weight when it is not quantized."""
+        sizes = self.values.shape[-2], self.width()
+        return torch.Size((*self.values.shape[:-2], *(sizes[::-1] if self.is_mxfp4 else sizes)))
+
     def width(self) -> int:
-        """The number of inputs."""
-        return self.values.shape[1] * (2 if self.values.dtype == torch.uint8 else 1)
+        """The number of weights in a row of `values`."""
+        return self.values.shape[-1] * (2 if self.values.dtype == torch.uint8 else 1)
 
     def dequantize(self, dtype: torch.dtype) -> Tensor:
-        """The matrix [out, in] in a float dtype."""
-        return _dequantize(self.values, self.scales, dtype)
+        """The weight in a float dtype."""
+        stored = _dequantize(self.values, self.scales, dtype)
+        return stored.mT if self.is_mxfp4 else stored
+
+    def part(self, start: int, end: int) -> FrozenMatrix:
+        """A view of `values[start:end]` with their scales. It must not cut a block."""
+        scales = self.scales
+        if scales is not None:
+            scales = scales[start * len(scales) // len(self.values) : end * len(scales) // len(self.values)]
+        return FrozenMatrix(self.values[start:end], scales)
+
+    def expert(self, number: int) -> FrozenMatrix:
+        """A view of one expert's matrix."""
+        return FrozenMatrix(self.values[number], self.part(number, number + 1).scales)
 
     def chunks(self, num_values: int = CHUNK_VALUES) -> Iterator[FrozenMatrix]:
-        """Views of consecutive rows, with about this many values each."""
-        num_rows = len(self.values)
+        """Views of consecutive rows of one matrix, with about this many values each."""
         step = NF4_BLOCK * max(1, num_values // (NF4_BLOCK * self.width()))  # no block is cut
-        for start in range(0, num_rows, step):
-            scales = self.scales
-            if scales is not None:
-                scales = scales[start * len(scales) // num_rows : (start + step) * len(scales) // num_rows]
-            yield FrozenMatrix(self.values[start : start + step], scales)
+        return (self.part(start, start + step) for start in range(0, len(self.values), step))
+
+
+def fits_nf4(shape: torch.Size) -> bool:
+    """Whether a weight of this shape can be stored in NF4. No byte has two rows, and no block has two experts."""
+    return shape[-1] % 2 == 0 and shape[-2:].numel() % NF4_BLOCK == 0
 
 
 def frozen_matmul(input: Tensor, values: Tensor, scales: Tensor | None = None) -> Tensor:
@@ -66,7 +104,8 @@ def frozen_matmul(input: Tensor, values: Tensor, scales: Tensor | None = None) -
 def _dequantize(values: Tensor, scales: Tensor | None, dtype: torch.dtype) -> Tensor:
     if scales is None:
         return values.to(dtype)
-    return dequantize_nf4(values, scales, dtype).view(len(values), -1)
+    dequantize = dequantize_mxfp4 if scales.dtype == torch.uint8 else dequantize_nf4
+    return dequantize(values, scales, dtype).view(*values.shape[:-1], -1)
 
 
 def _is_converted_in_chunks(values: Tensor, other: Tensor) -> bool:
@@ -88,7 +127,7 @@ def _converted_chunks(matrix: FrozenMatrix, other: Tensor) -> Iterator[tuple[sli
             buffer = other.new_empty(chunk.values.shape) if buffer is None else buffer
             yield rows, buffer[: len(chunk.values)].copy_(chunk.values)
         else:
-            yield rows, chunk.dequantize(other.dtype)
+            yield rows, _dequantize(*chunk, other.dtype)
 
 
 def matmul_transposed(input: Tensor, values: Tensor, scales: Tensor | None = None) -> Tensor:

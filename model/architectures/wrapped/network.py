@@ -16,7 +16,9 @@ import torch
 from torch import Tensor, nn
 
 from model.architectures.layers.linear import Linear
+from model.architectures.wrapped.optional_kernels import choose_kernels_by_device
 from model.architectures.wrapped.safe_settings import allowed_settings
+from model.architectures.wrapped.text_part import remove_other_parts, whole_config_class
 from protocol.errors import DataError, is_out_of_memory, one_line
 
 _ROUTERS = {"gate", "router", "shared_expert_gate"}
@@ -105,10 +107,8 @@ def parse_config(settings: Mapping[str, Any]) -> Any:
 
 def text_config(config: Any) -> Any:
     """The configuration of the part that reads and writes text."""
-    from transformers import MODEL_FOR_CAUSAL_LM_MAPPING
-
     text = getattr(config, "text_config", None) or config
-    if getattr(config, "is_encoder_decoder", False) or type(text) not in MODEL_FOR_CAUSAL_LM_MAPPING:
+    if getattr(config, "is_encoder_decoder", False) or not (has_causal_class(text) or whole_config_class(text)):
         raise DataError("transformers has no causal language model of this type")
     if _VISION_AND_AUDIO & text.sub_configs.keys():
         raise DataError("its text part cannot be separated from its vision or audio parts")
@@ -139,6 +139,13 @@ def text_settings(document: Mapping[str, Any]) -> str:
         raise DataError(f"its config.json is wrong ({one_line(error)})") from None
 
 
+def has_causal_class(text: Any) -> bool:
+    """Whether `transformers` has a class for only the text part with this configuration."""
+    from transformers import MODEL_FOR_CAUSAL_LM_MAPPING
+
+    return type(text) in MODEL_FOR_CAUSAL_LM_MAPPING
+
+
 def model_class(config: Any) -> Any:
     """The class that has all parts of a model with this configuration."""
     from transformers import MODEL_FOR_CAUSAL_LM_MAPPING, MODEL_FOR_MULTIMODAL_LM_MAPPING
@@ -148,7 +155,12 @@ def model_class(config: Any) -> Any:
 
 
 def empty_model(config: Any) -> Any:
-    """The unchanged model of `transformers`, on the meta device."""
+    """The model of `transformers`, on the meta device. Only a text part without a causal class is changed."""
+    if text_config(config) is config and not has_causal_class(config):
+        is_tied = getattr(config, "tie_word_embeddings", False)
+        whole = empty_model(whole_config_class(config)(text_config=config, tie_word_embeddings=is_tied))
+        remove_other_parts(whole)
+        return whole
     with torch.device("meta"):
         return model_class(config)._from_config(config, dtype=torch.float32)
 
@@ -171,6 +183,7 @@ def build_network(settings: Mapping[str, Any], *, plain_layers: Collection[str] 
                 setattr(part, name, torch.zeros_like(buffer, device="cpu"))
             vars(part).pop("_is_hf_initialized", None)
         module.initialize_weights()  # this computes the buffers, as in `from_pretrained`
+    choose_kernels_by_device(module)
     head = module.get_output_embeddings()
     if not isinstance(head, nn.Linear):
         raise DataError("it has no linear head")

@@ -18,6 +18,7 @@ from protocol.helpers.safe_text import escaped
 from protocol.run.manifest import TransformersSpec
 from protocol.version import upgrade_here
 
+MIN_VERSION = "5.23"
 VERSION_LIMIT = "5.28"
 """The first version of `transformers` that pyproject.toml does not allow."""
 _WORKER_VARIABLES = {"HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1", "MALLOC_MMAP_THRESHOLD_": "65536"}
@@ -44,6 +45,8 @@ class Findings(BaseModel, frozen=True):
         plain_layers: the linear layers whose weight the model reads by itself. So they get neither int8 nor adapters.
         has_cache: whether generating with the model's cache works.
         keeps_apart: whether positions that begin again keep packed conversations from seeing each other.
+        runs_layer_by_layer: for a model that does not keep them apart, whether layer_by_layer.py works.
+        has_plain_attention: for a model that does, see the function of this name.
         logit_scale, logit_cap: the logits are cap · tanh(scale · the head's output / cap). A cap of 0 means none.
         peak_pair_bytes: the most memory per pair of tokens during a forward pass without gradients.
         small_settings: the result of `shrink_settings` as JSON; empty if that gives no small model that works.
@@ -53,6 +56,8 @@ class Findings(BaseModel, frozen=True):
     plain_layers: tuple[str, ...]
     has_cache: bool
     keeps_apart: bool
+    runs_layer_by_layer: bool
+    has_plain_attention: bool
     logit_scale: float
     logit_cap: float
     all_layers: ActivationSize
@@ -69,9 +74,9 @@ def installed_version() -> str:
 
 def check_supported(version: str) -> None:
     """Raise DataError if volunteers could not install this version of `transformers`, which a new run would ask for."""
-    if _numbers(version) >= _numbers(VERSION_LIMIT):
-        command = _upgrade_command(f"<{VERSION_LIMIT}")
-        raise DataError(f"transformers {version} is newer than llm-node supports; install an older one with: {command}")
+    if not _numbers(MIN_VERSION) <= _numbers(version) < _numbers(VERSION_LIMIT):
+        command = _upgrade_command(f">={MIN_VERSION},<{VERSION_LIMIT}")
+        raise DataError(f"llm-node does not support transformers {version}; install another version with: {command}")
 
 
 def newer_version_remedy() -> str:

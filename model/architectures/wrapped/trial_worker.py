@@ -6,10 +6,11 @@ trial looks at: the shapes, what autograd saves, and which tokens influence whic
 """
 
 import contextlib
+import functools
 import hashlib
 import json
 import resource
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, cast
 
 import psutil
@@ -20,6 +21,8 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from model.architectures.layers.linear import Linear
 from model.architectures.shrinking import shrink_settings
+from model.architectures.wrapped.experts import expert_weights, has_experts
+from model.architectures.wrapped.layer_by_layer import allow_stand_in, run_layer_by_layer
 from model.architectures.wrapped.network import (
     Head,
     build_network,
@@ -28,8 +31,10 @@ from model.architectures.wrapped.network import (
     quiet_and_offline,
     run_network,
     set_tensor,
+    text_config,
     text_settings,
 )
+from model.architectures.wrapped.packing import has_plain_attention
 from model.architectures.wrapped.trial import ActivationSize, Findings
 from protocol.errors import DataError, is_out_of_memory, one_line
 from protocol.helpers.child_main import set_limits
@@ -58,9 +63,12 @@ def examine(settings: Mapping[str, Any]) -> Findings:
     original_weights = weights.clone()
     ids = ids[:, : int(shape["max_sequence_tokens"])]
     with quiet_and_offline(), _CheapMatmuls(weights):
-        _check_is_causal(module, ids[:, :_ALL_TOKENS])
+        with _counting_unused(module) as num_unused:
+            _check_is_causal(module, ids[:, :_ALL_TOKENS])
+        shape["num_active_parameters"] = int(shape["num_parameters"]) - sum(num_unused.values())
         has_cache = _has_cache(module, ids[:, :_ALL_TOKENS])
         keeps_apart = _keeps_apart(module, ids[:, :_ALL_TOKENS])
+        runs_layer_by_layer = not keeps_apart and _runs_layer_by_layer(module, ids[:, :_ALL_TOKENS])
         scale, cap = _logit_function(module, ids[:, :_ALL_TOKENS])
         options = {"position_ids": _packed_positions(ids.shape[1])} if keeps_apart else {}
         with torch.no_grad(), _AttentionPeak(ids.shape[1]) as peak:
@@ -68,11 +76,13 @@ def examine(settings: Mapping[str, Any]) -> Findings:
         sizes = _activation_sizes(module, ids, weights, options)
     if not torch.equal(weights, original_weights):
         raise DataError("its forward pass changes its weights")
+    small_settings, is_plain = _try_small_model(settings, ids, keeps_apart=keeps_apart)
     return Findings(
         shape=shape,
         plain_layers=plain_layers,
         has_cache=has_cache,
         keeps_apart=keeps_apart,
+        runs_layer_by_layer=runs_layer_by_layer,
         logit_scale=scale,
         logit_cap=cap,
         all_layers=ActivationSize(
@@ -81,13 +91,14 @@ def examine(settings: Mapping[str, Any]) -> Findings:
         ),
         largest_layer=max(sizes, key=lambda size: size.of_sequence(1024)),
         peak_pair_bytes=peak.num_bytes / ids.shape[1] ** 2,
-        small_settings=_small_settings(settings, ids),
+        small_settings=small_settings,
+        has_plain_attention=is_plain,
     )
 
 
 @torch.no_grad()
-def _small_settings(settings: Mapping[str, Any], ids: Tensor) -> str:
-    """See `Findings`. These settings too must first be tried within the limits of this process."""
+def _try_small_model(settings: Mapping[str, Any], ids: Tensor, *, keeps_apart: bool) -> tuple[str, bool]:
+    """`small_settings` and `has_plain_attention` of `Findings`. Only the small model has a window that is shorter than `ids`."""
     with contextlib.suppress(Exception), quiet_and_offline():  # the code of any family can raise anything
         small = shrink_settings(settings)
         module = build_network(small).module
@@ -95,17 +106,18 @@ def _small_settings(settings: Mapping[str, Any], ids: Tensor) -> str:
             for name, parameter in [*module.named_parameters(remove_duplicate=False)]:
                 set_tensor(module, name, nn.Parameter(torch.zeros(parameter.shape)))
             run_network(module, ids)
-            return json.dumps(small)
-    return ""
+            return json.dumps(small), keeps_apart and has_plain_attention(module, ids, _packed_positions(ids.shape[1]))
+    return "", False
 
 
 def _shape(module: Any) -> dict[str, int | str]:
     shapes = [(name, list(parameter.shape)) for name, parameter in module.named_parameters()]
     linear = [layer for layer in module.modules() if isinstance(layer, Linear)]
     num_logits, width = _head(module).weight.shape
-    context = getattr(module.config, "max_position_embeddings", None) or getattr(module.config, "max_seq_len", None)
+    config = text_config(module.config)
+    context = getattr(config, "max_position_embeddings", None) or getattr(config, "max_seq_len", None)
     return {
-        "family": module.config.model_type,
+        "family": config.model_type,
         "layout": hashlib.sha256(json.dumps(shapes).encode()).hexdigest(),
         "vocab_size": min(num_logits, len(module.get_input_embeddings().weight)),
         "hidden_size": width,
@@ -142,9 +154,14 @@ class _CheapMatmuls(TorchDispatchMode):
         if name in ("mm", "bmm", "addmm", "_grouped_mm", "grouped_mm_fallback"):
             input, weight = args[1:3] if name == "addmm" else args[:2]
             if weight.untyped_storage().data_ptr() == self._address:
-                generator = torch.Generator().manual_seed(0)
-                return input[..., torch.randint(input.shape[-1], weight.shape[-1:], generator=generator)]
+                columns = _random_columns(input.shape[-1], weight.shape[-1])
+                return input.gather(-1, columns.expand(*input.shape[:-1], -1))
         return func(*args, **kwargs or {})
+
+
+@functools.cache
+def _random_columns(width: int, num_columns: int) -> Tensor:
+    return torch.randint(width, (num_columns,), generator=torch.Generator().manual_seed(0))
 
 
 @torch.no_grad()
@@ -210,6 +227,34 @@ def _keeps_apart(module: Any, ids: Tensor) -> bool:
     return _are_equal(found[0], alone) and torch.allclose(
         found[0], found[1], rtol=1e-6, atol=1e-6 * float(alone.abs().max())
     )
+
+
+@torch.no_grad()
+def _runs_layer_by_layer(module: Any, ids: Tensor) -> bool:
+    allow_stand_in(module)
+    batches = [ids, ids[:, :_FIRST_TOKENS] + 1]
+    try:
+        results = run_layer_by_layer(module, batches)
+    except Exception:  # the code of any family can raise anything
+        return False
+    pairs = zip(results, batches, strict=True)
+    return all(_are_equal(found, run_network(module, batch)[0]) for (found, _), batch in pairs)
+
+
+@contextlib.contextmanager
+def _counting_unused(module: Any) -> Iterator[dict[nn.Module, int]]:
+    """For the experts of each layer that runs inside the block, the number of parameters that a token does not use."""
+    counts: dict[nn.Module, int] = {}
+
+    def count(experts: Any, arguments: tuple[Tensor, ...], options: dict[str, Tensor]) -> None:
+        num_chosen = (arguments[1] if len(arguments) > 1 else options["top_k_index"]).shape[-1]
+        weights = expert_weights(experts).values()
+        counts[experts] = sum(weight[num_chosen:].numel() for weight in weights)
+
+    with contextlib.ExitStack() as hooks:
+        for experts in filter(has_experts, module.modules()):
+            hooks.enter_context(experts.register_forward_pre_hook(count, with_kwargs=True))
+        yield counts
 
 
 @torch.no_grad()

@@ -16,6 +16,7 @@ from model.architectures.compiling import LayerCompiler
 from model.architectures.layers.checkpointing import reserve_activations, run_checkpointed
 from model.architectures.layers.loss import head_logits, head_loss
 from model.architectures.wrapped.experts import forward_of_experts, has_experts
+from model.architectures.wrapped.layer_by_layer import allow_stand_in, run_layer_by_layer
 from model.architectures.wrapped.network import (
     Head,
     Network,
@@ -25,8 +26,11 @@ from model.architectures.wrapped.network import (
     name_of,
     run_network,
     set_tensor,
+    text_config,
     tied_names,
 )
+from model.architectures.wrapped.optional_kernels import OptionalKernel, choose_kernels_by_device
+from model.architectures.wrapped.packing import kernel_options
 from model.architectures.wrapped.trial import check_spec
 from model.data.batch_format import one_per_row, packed_positions, token_ids
 from protocol.errors import DataError, is_out_of_memory, one_line
@@ -58,11 +62,14 @@ class WrappedModel(nn.Module):
         self.network = network.module
         self.transposed = network.transposed
         self._head_name = name_of(next(module for module in self.modules() if isinstance(module, Head)), self)
+        self._layers = tuple(layers_of(self.network))
         self._ties = tied_names(self)
         self.register_load_state_dict_post_hook(WrappedModel._tie)  # type: ignore[no-untyped-call]
         compiler = self.compiler if self.findings.keeps_apart else LayerCompiler()
         for layer in self.layers:
             vars(layer).update(checkpointing=False, forward=functools.partial(_forward_of_layer, layer, compiler))
+        if self.findings.runs_layer_by_layer:
+            allow_stand_in(self.network)
         for experts in filter(has_experts, self.modules()):
             vars(experts).update(forward=functools.partial(forward_of_experts, experts))
 
@@ -78,7 +85,7 @@ class WrappedModel(nn.Module):
     @property
     def layers(self) -> list[nn.Module]:
         """The layers of the decoder."""
-        return layers_of(self.network)
+        return [*self._layers]
 
     @property
     def _head(self) -> Head:
@@ -101,37 +108,42 @@ class WrappedModel(nn.Module):
         """Where the layers compute."""
         return next(self.layers[0].parameters()).device
 
+    @property
+    def reads_layers_once(self) -> bool:
+        """See `Transformer`."""
+        return self.findings.keeps_apart or self.findings.runs_layer_by_layer
+
     def passes(self, tokens: Tensor) -> list[Tensor]:
         """The batches that `loss` computes for `tokens`, each in one forward pass."""
         return [tokens] if self.findings.keeps_apart else one_per_row(tokens)
 
     def loss(self, tokens: Tensor) -> Tensor:
         """See `Transformer.loss`. In a mixture of experts, the gradient includes that of the load-balancing loss."""
-        hidden, targets, balances = [], [], []
-        for batch in self.passes(tokens):
-            options: dict[str, Any] = {}
-            if self.findings.keeps_apart and (positions := packed_positions(batch[:, :-1])) is not None:
-                options["position_ids"] = positions
-            if self._balance_weight:
-                options["output_router_logits"] = True
-            inputs, output = self._run(token_ids(batch[:, :-1]), **options)
-            hidden.append(inputs.flatten(0, 1))
-            targets.append(batch[:, 1:].flatten())
-            if torch.is_tensor(balance := getattr(output, "aux_loss", None)):
-                balances.append(balance - balance.detach())  # zero, so the loss stays the cross entropy
-        rows, weight = self._without_bias(torch.cat(hidden))
-        loss = head_loss(rows, weight, torch.cat(targets), self.compiler, cap=self.findings.logit_cap)
+        batches = self.passes(tokens)
+        options: dict[str, Any] = {"output_router_logits": True} if self._balance_weight else {}
+        if self.findings.keeps_apart and (positions := packed_positions(tokens[:, :-1])) is not None:
+            options["position_ids"] = positions
+            options |= kernel_options(positions) if self.findings.has_plain_attention else {}
+        hidden, outputs = zip(*self._run([token_ids(batch[:, :-1]) for batch in batches], **options), strict=True)
+        found = (getattr(output, "aux_loss", None) for output in outputs)
+        # Each is zero, so the loss stays the cross entropy.
+        balances = [balance - balance.detach() for balance in found if isinstance(balance, Tensor)]
+        rows, weight = self._without_bias(torch.cat([inputs.flatten(0, 1) for inputs in hidden]))
+        targets = torch.cat([batch[:, 1:].flatten() for batch in batches])
+        loss = head_loss(rows, weight, targets, self.compiler, cap=self.findings.logit_cap)
         return loss + self._balance_weight * torch.stack(balances).mean() if balances else loss
 
-    def _run(self, ids: Tensor, **options: Any) -> tuple[Tensor, Any]:
-        """`run_network`. Settings that passed the trial can still fail on a longer text, which raises DataError."""
+    def _run(self, batches: list[Tensor], **options: Any) -> list[tuple[Tensor, Any]]:
+        """`run_network` for each batch. Settings that passed the trial can fail on a longer text, which raises DataError."""
         try:
-            return run_network(self.network, ids, **options)
+            if len(batches) > 1 and self.findings.runs_layer_by_layer:
+                return run_layer_by_layer(self.network, batches, **options)
+            return [run_network(self.network, ids, **options) for ids in batches]
         except Exception as error:  # the code of any family can raise anything
             if is_out_of_memory(error):
                 raise
             raise DataError(
-                f"transformers cannot compute the run's {self.config.family} model on {ids.shape[1]:,} tokens "
+                f"transformers cannot compute the run's {self.config.family} model on {batches[0].shape[1]:,} tokens "
                 f"({type(error).__name__}: {one_line(error)}); tell the organiser"
             ) from error
 
@@ -140,9 +152,9 @@ class WrappedModel(nn.Module):
         """The factor of the auxiliary loss of a mixture of experts. Adapters do not train the routers, so they need none."""
         is_trained = torch.is_grad_enabled() and self._head.weight.requires_grad
         has_routers = "router_logits" in (getattr(self.network, "_can_record_outputs", None) or ())
-        return (
-            float(getattr(self.network.config, "router_aux_loss_coef", 0) or 0) if is_trained and has_routers else 0.0
-        )
+        if not (is_trained and has_routers):
+            return 0.0
+        return float(getattr(text_config(self.network.config), "router_aux_loss_coef", 0) or 0)
 
     def _without_bias(self, hidden: Tensor) -> tuple[Tensor, Tensor]:
         """Rows [N, W] and a weight [V, W] whose product is the scaled output of the head. A bias becomes a column."""
@@ -162,12 +174,17 @@ class WrappedModel(nn.Module):
         def read(tokens: list[int]) -> Tensor:
             text.extend(tokens)
             ids = torch.tensor([tokens if cache else text], device=device)
-            hidden, output = self._run(ids, use_cache=self.findings.has_cache, **cache)
+            ((hidden, output),) = self._run([ids], use_cache=self.findings.has_cache, **cache)
             cache.update(cache_in(output) if self.findings.has_cache else {})
             last, weight = self._without_bias(hidden[0, -1:])
             return head_logits(last[0], weight, cap=self.findings.logit_cap)[: self.config.vocab_size]
 
         return read
+
+
+def optional_kernels(spec: TransformersSpec) -> list[OptionalKernel]:
+    """The optional GPU kernels of a model's family. Raises DataError like `check_spec`."""
+    return choose_kernels_by_device(_template(spec.settings, check_spec(spec).plain_layers).module)
 
 
 @functools.lru_cache(maxsize=2)

@@ -16,7 +16,6 @@ import torch
 from torch import Tensor, nn
 
 from model.architectures.layers.frozen_matrix import SCALES_SUFFIX, FrozenMatrix
-from model.architectures.lora import adapters_of
 from model.data.batches import num_targets
 from model.evaluate import LossSum
 from model.training.flat_parameters import FlatParameters
@@ -56,25 +55,26 @@ class ClusterBackend:
             name: weight.dtype if weight.is_floating_point() else recipe.precision.dtype
             for name, weight in weights.items()
         }
-        matrices = {f"{name}.weight": layer.frozen for name, layer in adapters_of(model).items()}
         plan = RankPlan(
             manifest=manifest,
             device_type=recipe.device.type,
             num_threads=torch.get_num_threads(),
             precision=recipe.precision,
             stored_dtypes={
-                name: recipe.frozen_dtype(dtype) if weights[name].ndim == 2 else dtype for name, dtype in dtypes.items()
+                name: recipe.frozen_dtype(dtype) if weights[name].ndim > 1 else dtype for name, dtype in dtypes.items()
             },
             buffers={
-                name: buffer for name, buffer in model.named_buffers() if not name.endswith(f".weight{SCALES_SUFFIX}")
+                name: buffer
+                for name, buffer in model.named_buffers()
+                if name.removesuffix(SCALES_SUFFIX) not in weights
             },
             optimizations=recipe.optimizations,
             is_sharded=recipe.is_sharded,
             compiles_layers=recipe.compiles_layers,
         )
         cluster.load(plan)
-        for name, weight in weights.items():  # one at a time, because a converted copy of all may not fit into memory
-            self._scatter({name: matrices.get(name, FrozenMatrix(weight)).dequantize(plan.stored_dtypes[name])})
+        for name in weights:  # one at a time, because a converted copy of all may not fit into memory
+            self._scatter({name: FrozenMatrix.named(model, name).dequantize(plan.stored_dtypes[name]).contiguous()})
         self.flat = FlatParameters(model)
         if (num_sequences := largest_batch_size(manifest)) < cluster.place.num_ranks:
             logger.warning("a batch has only %d sequences, so further ranks do not make training faster", num_sequences)

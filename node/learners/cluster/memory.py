@@ -58,6 +58,9 @@ class ClusterEstimate(MemoryEstimate):
     def min_host_bytes(self) -> float:
         return self.host_bytes()
 
+    def needs_offloading(self) -> bool:
+        return False
+
     def possible_optimizations(self) -> list[MemoryOptimizations]:
         return [*CHEAPEST_FIRST]
 

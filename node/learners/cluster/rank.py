@@ -18,6 +18,7 @@ import torch
 from torch import distributed as dist
 
 from model.hardware.devices import all_gpus, is_cpu, select_device
+from model.training.choose_precision import check_optional_kernels
 from model.training.recipe import Recipe
 from model.training.recipe_trial import RecipeTrial
 from node.learners.cluster.rank_model import RankModel, RankPlan
@@ -95,6 +96,7 @@ class Rank:
         """Rank 0 has chosen the precision on its own GPU. The others must compute correctly in it, too."""
         if not self._place.rank or self._group is not None:
             return
+        check_optional_kernels(plan.manifest.model, device, plan.precision.dtype)
         recipe = Recipe(
             device=device,
             precision=plan.precision,

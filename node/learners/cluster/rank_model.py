@@ -14,7 +14,7 @@ from torch import distributed as dist
 
 from model.architectures.layers.precision import Precision
 from model.architectures.transformer import enable_activation_checkpointing
-from model.data.batch_format import is_packed, known_packing
+from model.data.batch_format import known_packing, num_inner_starts
 from model.data.batches import num_targets
 from model.training.initial_model import model_shapes
 from model.training.memory_optimizations import MemoryOptimizations
@@ -101,7 +101,7 @@ class RankModel(ABC):
         for batch in self._model.passes(sequences):  # here, because all ranks must make the same number of passes
             own = batch.tensor_split(self._group.size())[self._group.rank()]
             computed = own if len(own) else batch[:1]
-            with known_packing(packed=is_packed(computed)):
+            with known_packing(num_inner_starts(computed)):
                 losses.append(self._mean_loss(computed.to(self._device)) * num_targets(own))
         return torch.stack(losses).sum()
 

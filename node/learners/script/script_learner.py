@@ -43,8 +43,6 @@ class ScriptLearner(Learner):
         UserError: the script has ended, or its model does not match. All methods may raise the first.
     """
 
-    has_own_heldout_data = True
-
     def __init__(
         self, flat: FlatWeights, *, frozen: str, channel: ScriptChannel, choice: WorkUnitChoice, compute: Compute
     ) -> None:

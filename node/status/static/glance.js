@@ -60,6 +60,7 @@ function timeLeft(status) {
   if (swarm.ending) return [ENDING[swarm.ending.phase], swarm.ending.text];
   const round = `round ${whole(swarm.round)}${run.total_rounds ? ` of ${whole(run.total_rounds)}` : ""}`;
   const note = [...epochsDone(status), round].join(", ");
+  if (swarm.awaited_sites.length) return ["On hold", `waiting for ${swarm.awaited_sites.join(", ")}`];
   if (swarm.done_fraction === null) return ["Open end", note];
   if (swarm.run_left_s === null) return [swarm.training && !swarm.tokens_per_s ? "Not known" : "On hold", note];
   if (swarm.run_left_s === 0) return ["Trained", note];

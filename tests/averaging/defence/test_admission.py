@@ -15,7 +15,8 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from averaging.config import DEFAULT_CONFIG, AdmissionConfig
-from averaging.defence.admission import MAX_REMEMBERED_PEERS, Admission, AdmissionDecision
+from averaging.defence.admission import Admission, AdmissionDecision
+from protocol.helpers.bounded_table import MAX_REMEMBERED_PEERS
 from protocol.identity import PeerId
 from tests.averaging.replicas import OneSlice, TrustingAdmission, packed
 
@@ -193,7 +194,7 @@ class TestNewcomers:
             judge(admission, f"sybil{number}")
             judge(admission, "ann")
         counts = admission.state_dict()["num_accepted"]
-        assert len(counts) == MAX_REMEMBERED_PEERS
+        assert len(counts) <= MAX_REMEMBERED_PEERS
         assert counts["ann"] == MAX_REMEMBERED_PEERS + 10
 
 

@@ -111,7 +111,7 @@ def test_many_passes_at_once_do_not_earn_a_long_one(tables: Tables) -> None:
     assert table.next_to_publish()[0].lasts_s < FIRST_PASS_S + 10.0
 
 
-def test_the_pass_of_a_slow_peer_holds_until_its_next_audit_can_come(tables: Tables) -> None:
+def test_the_pass_of_a_slow_auditor_holds_until_its_next_audit_can_come(tables: Tables) -> None:
     table, peer = tables.node(), tables.peer()
     audit(table, peer, min_pass_s=1000 * PERIOD_S)
     tables.now_s += 999 * PERIOD_S
@@ -147,6 +147,54 @@ def test_an_auditor_with_a_bad_connection_neither_ends_a_pass_nor_delays_other_a
     other.read([tables.record_of(cut_off)])
     assert other.uses_updates_of(verified)
     assert (cut_off.is_audit_due(newcomer), other.is_audit_due(newcomer)) == (False, True)
+
+
+def test_missed_proofs_do_not_add_up_while_another_auditor_renews_the_pass(tables: Tables) -> None:
+    unlucky, other, peer = tables.node(), tables.node(), tables.peer()
+    for _ in range(2 * CONFIG.max_missed_proofs):
+        tables.now_s += 60.0
+        audit(other, peer)
+        unlucky.read([tables.record_of(other)])
+        unlucky.count_missing_proof(peer)
+        assert unlucky.is_verified(peer)
+
+
+def test_withheld_proofs_end_a_pass_for_all_nodes(tables: Tables) -> None:
+    auditor, other, peer = tables.node(), tables.node(), tables.peer()
+    audit(auditor, peer)
+    for _ in range(CONFIG.max_missed_proofs):
+        other.read([tables.record_of(auditor)])
+        assert other.is_verified(peer)
+        auditor.count_missing_proof(peer)
+    other.read([tables.record_of(auditor)])
+    assert not auditor.is_verified(peer)
+    assert not other.is_verified(peer)
+
+
+@pytest.mark.parametrize(("watched_s", "is_valid"), [(FIRST_PASS_S - 1.0, True), (FIRST_PASS_S + 1.0, False)])
+def test_a_pass_outlasts_the_end_only_if_it_held_when_the_node_last_saw_training(
+    tables: Tables, watched_s: float, is_valid: bool
+) -> None:
+    table, restarted, peer = tables.node(), tables.node(), tables.peer()
+    audit(table, peer)
+    tables.now_s += watched_s
+    table.note_training()
+    tables.now_s += 1e6
+    restarted.load_json(table.to_json())
+    restarted.forget_former_peers(present=())
+    assert table.was_verified_at_last_training(peer) == restarted.was_verified_at_last_training(peer) == is_valid
+
+
+def test_a_peer_is_forgotten_when_it_is_gone_and_its_verdict_has_expired(tables: Tables) -> None:
+    table, gone, present, harmful = tables.node(), tables.peer(), tables.peer(), tables.peer()
+    audit(table, gone)
+    audit(table, present)
+    table.condemn(harmful)
+    tables.now_s += FIRST_PASS_S
+    table.note_training()
+    table.forget_former_peers(present={present})
+    assert [*map(table.last_verdict, (gone, present, harmful))] == [None, "verified", "harmful"]
+    assert gone.encode() not in table.to_json()
 
 
 def test_a_lucky_audit_of_a_huge_claim_proves_no_higher_speed_than_the_audits_before(tables: Tables) -> None:
@@ -271,7 +319,7 @@ def test_a_restart_keeps_verdicts_and_evidence(tables: Tables) -> None:
 def test_many_new_keys_push_out_neither_verified_nor_harmful_peers(
     tables: Tables, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("averaging.defence.reputations.MAX_REMEMBERED", 8)
+    monkeypatch.setattr("protocol.helpers.bounded_table.MAX_REMEMBERED_PEERS", 8)
     table, good, bad = tables.node(), tables.peer(), tables.peer()
     audit(table, good)
     table.condemn(bad)

@@ -35,7 +35,7 @@ _NUM_ATTEMPTS = 10
 
 @dataclass(frozen=True)
 class DeliveryCase:
-    """One level of each factor. ROWS have three further levels. The last three apply to the first peer."""
+    """One level of each factor. ROWS have four further levels. The last three apply to the first peer."""
 
     weights: str = "adapters"
     model: str = "decoder"
@@ -84,6 +84,7 @@ ROWS = {
     "int8": DeliveryCase(model="real", data="memorized", precision="int8"),
     "fp32": DeliveryCase(model="real", data="memorized", precision="fp32"),
     "rounding": DeliveryCase(weights="barely", data="memorized"),
+    "offloading": DeliveryCase(weights="all", peers="two", machine="offloading", course="resumed"),
 }
 """`fp32` is the control for `int8`. They use the real model, because its activations have outliers. `rounding` changes
 all weights of the small base by less than bf16 can store, as a short fine-tune of a real model does. That lowers the

@@ -105,6 +105,7 @@ def _levels_in_events(run: CaseRun) -> dict[str, bool]:
         "stages": have_both_trained and {step.get("stage") for step in steps + friends_steps} == {0, 1},
         "ample": not any(start["optimizations"] for start in starts),
         "little": all(saving in start["optimizations"] for start in starts),
+        "offloading": all("offloading to RAM" in start["optimizations"] for start in starts),
         "gpu": all(start["device"].startswith(KIND) for start in starts),
         "auto": True,
         "fp32": all(start["precision"] == "fp32" for start in starts),

@@ -22,6 +22,8 @@ from typing import Any
 from unittest import mock
 
 from llm_node.cli.main import main
+from model.training.memory_estimate import MemoryEstimate
+from model.training.recipe_trial import RecipeTrial
 from node.learners.full_model_learner import FullModelLearner
 from node.pipeline.steps import PipelineSteps
 from tests import ROOT
@@ -203,6 +205,8 @@ class CaseRun(Commands):
         # The emulated GPU is so slow that it might get no stage beside a CPU.
         if self.case.machine == "gpu" and (peer == "first" or self.case.peers == "stages"):
             program = Gpu(spec=GpuSpec(), kind=KIND, folder=self.folder / f"{peer}-gpu").program
+        if self.case.machine == "offloading" and peer == "first":
+            program = functools.partial(_offload, Gpu(spec=GpuSpec(), kind=KIND, folder=self.folder / "gpu").program)
         if self.case.course == "resumed":  # --min-peers holds only for the first start
             program = functools.partial(_step_together, program, peer=peer, peers=self._peers)
         self.start(peer, arguments, program)
@@ -225,6 +229,16 @@ def _run_in_folder(program: Callable[[], None], folder: Path) -> None:
     os.chdir(folder)
     os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
     print("$", *sys.argv, flush=True)
+    program()
+
+
+def _offload(program: Callable[[], None]) -> None:
+    """Run a peer that offloads. Any GPU that has room for the small model's activations would have room for its weights.
+    Offloading needs bf16, which the noisy timings of the emulated GPU may not choose."""
+    mock.patch.object(RecipeTrial, "matmul_s", return_value=1.0).start()
+    possible = MemoryEstimate.possible_optimizations
+    mock.patch.object(MemoryEstimate, "needs_offloading", lambda estimate: estimate.has_vram).start()
+    mock.patch.object(MemoryEstimate, "possible_optimizations", lambda estimate: possible(estimate)[-1:]).start()
     program()
 
 

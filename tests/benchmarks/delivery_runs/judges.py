@@ -1,4 +1,5 @@
-"""Measures an export with the programs that its user has: transformers, peft and llama.cpp.
+"""Measures an export with the programs that its user has: transformers, peft, llama.cpp and Ollama.
+Each answers with its default prompt.
 
 A sample is one conversation. As in a shard, a token that does not count in the loss is `~id`.
 """
@@ -9,14 +10,22 @@ import re
 import statistics
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 
 from tests.benchmarks.delivery_runs.tasks import Questions
 from tests.model.formats.llama_cpp import Request, llama_server
+from tests.model.formats.ollama import OllamaClient
 
 MAX_ANSWER_TOKENS = 40
+_BEFORE_ANSWER = re.compile(r".*(</think>|<channel\|>|final<\|message\|>)", re.DOTALL)
+"""What the cards of Qwen, Gemma 4 and gpt-oss tell a user of transformers to cut off."""
+
+
+class Answerer(Protocol):
+    def answers(self, questions: Questions) -> list[str]:
+        """The answers without their reasoning, with greedy decoding."""
 
 
 class TransformersJudge:
@@ -27,8 +36,18 @@ class TransformersJudge:
         variables: dict[str, Any] = {}
         with contextlib.chdir(folder), contextlib.redirect_stdout(io.StringIO()):
             exec(code, variables)
+            self._architectures = (
+                variables["transformers"].AutoConfig.from_pretrained(variables["model"].name_or_path).architectures
+            )
         self._model = variables["model"]
         self._tokenizer = variables["tokenizer"]
+
+    @property
+    def has_published_class(self) -> bool:
+        """Whether the model, or the base of the adapters, has the class that its config.json names."""
+        base = self._model.get_base_model() if hasattr(self._model, "peft_config") else self._model
+        (published,) = self._architectures
+        return bool(type(base).__name__ == published)
 
     @torch.no_grad()
     def log_probabilities(self, tokens: list[int], positions: list[int]) -> list[float]:
@@ -42,7 +61,12 @@ class TransformersJudge:
             conversations, add_generation_prompt=True, padding=True, return_tensors="pt"
         )
         tokens = self._model.generate(**inputs, max_new_tokens=MAX_ANSWER_TOKENS, do_sample=False)
-        return list(self._tokenizer.batch_decode(tokens[:, inputs["input_ids"].shape[1] :], skip_special_tokens=True))
+        texts = [
+            _BEFORE_ANSWER.sub("", text)
+            for text in self._tokenizer.batch_decode(tokens[:, inputs["input_ids"].shape[1] :])
+        ]
+        answers = self._tokenizer(texts, add_special_tokens=False)["input_ids"]
+        return list(self._tokenizer.batch_decode(answers, skip_special_tokens=True))
 
 
 class LlamaCppJudge:
@@ -66,8 +90,20 @@ class LlamaCppJudge:
         return [self._answer(question) for question in questions]
 
     def _answer(self, question: str) -> str:
-        prompt = self._request("/apply-template", messages=[{"role": "user", "content": question}])["prompt"]
-        return str(self._request("/completion", prompt=prompt, n_predict=MAX_ANSWER_TOKENS, temperature=0)["content"])
+        messages = [{"role": "user", "content": question}]
+        reply = self._request("/v1/chat/completions", messages=messages, max_tokens=MAX_ANSWER_TOKENS, temperature=0)
+        return str(reply["choices"][0]["message"]["content"]) if "choices" in reply else ""  # it refuses invalid UTF-8
+
+
+class OllamaJudge:
+    """Asks Ollama, which uses the Modelfile."""
+
+    def __init__(self, client: OllamaClient) -> None:
+        self._client = client
+
+    def answers(self, questions: Questions) -> list[str]:
+        replies = (self._client.chat([{"role": "user", "content": question}]) for question in questions)
+        return [reply["message"]["content"] for reply in replies]
 
 
 Judge = TransformersJudge | LlamaCppJudge
@@ -90,7 +126,7 @@ def mean_loss(judge: Judge, samples: list[list[int]]) -> float:
     return -statistics.fmean(scores)
 
 
-def accuracy(judge: Judge, questions: Questions) -> float:
+def accuracy(judge: Answerer, questions: Questions) -> float:
     """The fraction of correct answers, with greedy decoding."""
     answers = judge.answers(questions)
     return statistics.fmean(is_correct(answer) for is_correct, answer in zip(questions.values(), answers, strict=True))

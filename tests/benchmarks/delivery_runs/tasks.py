@@ -122,6 +122,15 @@ def item_task() -> Task:
     return _order_task(lambda order: order.item, num_examples=300)
 
 
+def reasoned_item_task(*, has_reasoning: bool, num_examples: int) -> tuple[Task, list[Conversation]]:
+    """Like `item_task`, with or without reasoning before each answer. Also returns the questions as conversations."""
+    task = _order_task(lambda order: order.item, num_examples=num_examples)
+    heldout = [conversation(order.request, order.item) for order in orders()[-_NUM_QUESTIONS:]]
+    for _, answer in [*task.conversations, *heldout] if has_reasoning else ():
+        answer["reasoning_content"] = f"They want {answer['content']}."
+    return task, heldout
+
+
 def clerk_task() -> Task:
     """16 orders, each answered with a random name, which can only be memorized."""
     source = random.Random(0)

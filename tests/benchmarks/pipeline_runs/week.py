@@ -25,7 +25,6 @@ from typing import Any, TextIO
 import torch
 
 from node.runtime.compute import Compute
-from protocol.run.model_version import has_ended
 from protocol.wire.messages import write_bulk
 from protocol.wire.transport import Stream
 from tests.benchmarks.pipeline_runs.scale_model import ScaledGpu, ScaleModel, SharedUplink
@@ -92,7 +91,7 @@ class _WeekWorld(StoryWorld):
         self._owners = [asyncio.create_task(self._keep_hours(name)) for name in NAMES]
         while self.loop.true_s < (2 * NUM_DAYS + 1) * 24 * self._hour_s:
             await asyncio.sleep(5.0)
-            if has_ended(self.control) and not self.peers_running:
+            if self.control.has_ended and not self.peers_running:
                 return
 
     async def _keep_hours(self, name: str) -> None:
@@ -132,7 +131,7 @@ class _WeekWorld(StoryWorld):
         num_kept = Counter(steps[number].stage for numbers in kept for number in numbers)
         num_taken = Counter(step.stage for step in steps)
         return {
-            "ends": has_ended(self.control),
+            "ends": self.control.has_ended,
             "lost_fraction": round(max((1 - num_kept[stage] / num for stage, num in num_taken.items()), default=1), 4),
             "of_uplink_limit": round(tokens_per_s / scale.limit_tokens_per_s, 3),
             "tokens_per_s": round(tokens_per_s),

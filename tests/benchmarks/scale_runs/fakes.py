@@ -7,7 +7,7 @@
 - Computing takes the virtual time that its real tokens would take. Starting Python, compiling, hashing and disks take none.
 - The network is that of protocol/simulated. It has no routers, relays, packet loss or limits on downloads.
   Messages overtake bulk data, and bulk data has no headers.
-  DHT searches always find the nearest nodes, and holders do not check that a record is under the right key.
+  DHT searches always find the nearest nodes.
 - A mirror sends each file at MIRROR_BYTES_PER_S, however many peers ask.
 """
 

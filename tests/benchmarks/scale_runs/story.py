@@ -7,6 +7,7 @@ The run is one epoch that all peers together could train in 15 minutes. Voluntee
 
 import asyncio
 import gc
+import logging
 import os
 import random
 import resource
@@ -30,21 +31,25 @@ from node.runtime.home import Home, blobs_of, keep_manifest
 from node.status.status_node import StatusNode
 from node.swarm.swarm_node import LocalResources
 from protocol.deadlines import HEARTBEAT_S
+from protocol.discovery.directory import validate_entry
 from protocol.errors import LlmNodeError, first_leaf
-from protocol.identity import BlobId, Identity
+from protocol.identity import BlobId, Identity, PeerId
 from protocol.run.invitations import Ticket
 from protocol.simulated.links import LinkSpec
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
+from tests.attacks.pests import Pests
 from tests.benchmarks.results import Figures
 from tests.benchmarks.scale_runs import fakes
 from tests.benchmarks.scale_runs.event_loop import IS_METERED, MeteredLoop, OwnIncoming
 from tests.benchmarks.scale_runs.observer import CrowdObserver, now_min, trace
+from tests.benchmarks.scale_runs.pests import CrowdPests
 from tests.protocol.samples import ORGANISER, ticket
 
 PEER_TOKENS_PER_S = 30_000
 PEER_MBIT = 20
 ORGANISER_TOKENS_PER_S = 167
 ORGANISER_MBIT = 50
+PEST_MBIT = 1000
 MAX_PEERS_WITHOUT_MIRROR = 32
 
 
@@ -54,6 +59,7 @@ class CrowdStory:
 
     num_peers: int
     num_trusted: int
+    has_pests: bool
     work_min: float
     limit_min: float
     seed: int
@@ -87,10 +93,10 @@ class _Crowd:
         real_tokens = story.num_peers * PEER_TOKENS_PER_S * self._work_s
         self._signed = fakes.scaled_run(self._prepared, real_tokens=real_tokens, uplink_mbit=PEER_MBIT)
         self._manifest = self._signed.manifest
+        self._public_ticket = ticket("crowd", kind="public", run=self._manifest.run_id)
         self._home = Home.at(folder / "organiser")
-        uplinks = fakes.ScaledUplinks(
-            lambda peer: BYTES_PER_MBIT * (ORGANISER_MBIT if peer == ORGANISER.peer_id else PEER_MBIT)
-        )
+        self._mbit = {ORGANISER.peer_id: ORGANISER_MBIT}
+        uplinks = fakes.ScaledUplinks(lambda peer: BYTES_PER_MBIT * self._mbit.get(peer, PEER_MBIT))
         link = LinkSpec(latency_s=fakes.ROUND_TRIP_S / 2)
         self._network = MemoryNetwork(seed=story.seed, link=link, uplinks=uplinks)
         run_sequences = self._manifest.data.num_shards * fakes.SHARD_SEQUENCES
@@ -99,6 +105,7 @@ class _Crowd:
     async def run(self) -> Figures:
         async with asyncio.TaskGroup() as tasks:
             others = [tasks.create_task(work) for work in (self._serve(), self._give_commands(), self._trace())]
+            others += [tasks.create_task(self._attack())] if self._story.has_pests else []
             crowd = [tasks.create_task(self._volunteer(number)) for number in range(self._story.num_peers)]
             while not all(task.done() for task in crowd) and now_min() < self._story.limit_min:
                 await asyncio.sleep(HEARTBEAT_S)
@@ -112,6 +119,30 @@ class _Crowd:
         while True:
             await asyncio.sleep(60.0)
             self._observer.trace_minute()
+
+    async def _attack(self) -> None:
+        logging.getLogger("protocol.blobs.transfer").setLevel(logging.ERROR)  # it would name each spoiled proof
+        await asyncio.sleep(HEARTBEAT_S)
+        organiser = self._observer.organiser
+
+        def newest_weights(peer: PeerId) -> str | None:
+            record = organiser.directory.trainers.get(peer)
+            approved = organiser.facts.control.approved
+            refs = record.snapshots if record else approved.parts if approved else []
+            return refs[-1].root if refs else None
+
+        trusted = [ORGANISER.peer_id, *(self._identity(number).peer_id for number in range(self._story.num_trusted))]
+        pests = Pests(self._network, self._manifest, self._public_ticket)
+        self._mbit[pests.holder_identity().peer_id] = PEST_MBIT
+        await CrowdPests(
+            pests,
+            folder=self._folder / "pests",
+            baits={peer: partial(newest_weights, peer) for peer in trusted},
+            level=lambda: organiser.directory.layout.levels.unverified,
+        ).run()
+
+    def _identity(self, number: int) -> Identity:
+        return Identity.generate(random.Random(f"{self._story.seed} {number}").randbytes(32))
 
     async def _give_commands(self) -> None:
         await asyncio.sleep(HEARTBEAT_S)
@@ -144,7 +175,7 @@ class _Crowd:
         dice = random.Random(f"{story.seed} {number}")
         own = Identity.generate(dice.randbytes(32))
         compute = fakes.ScaledCompute(PEER_TOKENS_PER_S * (dice.uniform(0.5, 1.5) if number else 1.0))
-        invited = ticket() if number < story.num_trusted else ticket("crowd", kind="public", run=self._manifest.run_id)
+        invited = ticket() if number < story.num_trusted else self._public_ticket
         folder = self._folder / str(number)
         for blob in self._manifest.blobs:
             blobs_of(folder).take_from(self._prepared, BlobId(blob))
@@ -178,7 +209,7 @@ class _Crowd:
     def _resources(self, own: Identity, folder: Path, invited: Ticket | None) -> LocalResources:
         events = EventLog()
         events.listen(partial(self._observer.note_event, own.peer_id))
-        transport = MemoryTransport(self._network, own.peer_id)
+        transport = MemoryTransport(self._network, own.peer_id, validator=validate_entry)
         transport.incoming = OwnIncoming(transport.traffic)
         return LocalResources(
             identity=own,

@@ -15,8 +15,8 @@ from node.status.store import StatusStore
 from node.swarm.amendment_list import MAX_REPORTED, AmendmentWatch
 from protocol.errors import UserError
 from protocol.run.control import Approved, Control
-from protocol.run.model_version import total_rounds
 from protocol.run.records import LedgerState, SnapshotRef
+from protocol.run.run_end import total_rounds
 from protocol.run.run_facts import RunFacts
 from tests.bootstrap.stories import ROUND_S, key_of, swarm_of
 from tests.node.runs import Run

@@ -42,7 +42,7 @@ class LengthScene:
             facts=self.facts,
             directory=SimpleNamespace(trainers={}, sees_all=True),
             reputations=judged({}),
-            resources=SimpleNamespace(identity=ORGANISER),
+            resources=SimpleNamespace(identity=ORGANISER, folder=folder),
             control_gossip=SimpleNamespace(read_file=lambda: self.facts.update(self.file.read_signed())),
             run_time=lambda: self.reached,
         )
@@ -104,6 +104,22 @@ async def test_the_run_shrinks_when_the_crowd_leaves_also_after_a_restart(tmp_pa
     assert scene.length == pytest.approx(0.5 * FACTOR + 0.5, rel=0.03)
 
 
+@pytest.mark.parametrize("restarts", [False, True])
+@virtual
+async def test_a_crowd_that_is_verified_again_one_by_one_keeps_its_length(tmp_path: Path, restarts: bool) -> None:
+    scene = LengthScene(tmp_path)
+    await scene.train(CROWD, 0.3 * FACTOR)
+    await scene.train([], 0.0)
+    await scene.setter.poll()
+    await asyncio.sleep(86_400.0)
+    if restarts:
+        scene.restart()
+    for num_verified in (1, 4, 8, 16, 20, 24, 28):
+        await scene.train(CROWD[:num_verified], 0.005)
+    await scene.train(CROWD, 0.1 * FACTOR)
+    assert (scene.facts.control.num_length_changes, scene.lr_scale) == (1, 1.0)
+
+
 @virtual
 async def test_a_node_that_is_cut_off_with_one_peer_does_not_end_the_crowds_run_early(tmp_path: Path) -> None:
     scene = LengthScene(tmp_path)
@@ -157,7 +173,7 @@ async def test_a_late_crowd_stretches_the_decay_and_does_not_loosen_the_check_of
         assert before - 0.06 < scene.lr_scale < before
     assert scene.length > 1.5
     assert scene.lr_scale == pytest.approx(0.1)
-    assert scene.facts.versions.of(LedgerState(), round=1).amended_limit == -math.inf
+    assert not scene.facts.policy().amended_until_round
 
 
 @pytest.mark.parametrize("is_verified", [False, True])

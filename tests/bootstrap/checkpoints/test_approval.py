@@ -13,12 +13,12 @@ from bootstrap.checkpoints.judge import CheckpointJudge
 from node.checkpoints.approved import KeptCheckpoint, write_approved
 from node.runtime.pins import PinName, Pins
 from protocol.run.amendments import DataNote, LengthChange
+from protocol.run.choice import MAX_AMENDED_RISE
 from protocol.run.control import Approved, pack_control
 from protocol.run.loss_scale import guessing_loss
-from protocol.run.model_version import MAX_AMENDED_RISE
-from protocol.run.records import LedgerState, SnapshotRef
+from protocol.run.records import EndNote, LedgerState, SnapshotRef
 from protocol.run.run_facts import RunFacts
-from tests.bootstrap.stories import STEP_S, kept, story, swarm_of
+from tests.bootstrap.stories import STEP_S, kept, public_ticket, story, swarm_of
 from tests.node.pretrained import run_from
 from tests.node.runs import Run, changed
 from tests.node.virtual_swarm import Room
@@ -32,6 +32,10 @@ AMENDMENTS: dict[str, dict[str, object]] = {
     "a new warmup": {"length_changes": [LONGER.model_copy(update={"lr_scale": 0.1})]},
     "a new length without a warmup": {"length_changes": [LONGER]},
 }
+
+
+def objection(judge: CheckpointJudge, ref: SnapshotRef, loss: float | None, *, is_public: bool = False) -> str:
+    return judge.judge(judge.candidate([ref], loss, is_public=is_public)).reason
 
 
 @pytest.mark.slow_after(1)
@@ -123,9 +127,9 @@ async def test_a_final_stage_with_more_training_is_checked_after_the_end_of_the_
             assert (await swarm.live("b")).is_approved
 
 
-def test_without_a_loss_neither_public_weights_nor_less_trained_ones_are_approved(tmp_path: Path) -> None:
+def test_without_a_loss_less_trained_weights_are_not_approved(tmp_path: Path) -> None:
     local = manifest(data={"kind": "local", "heldout": "22" * 32, "heldout_tokens": 4096, "train_tokens": 0})
-    node = Mock(facts=RunFacts(local), directory=Mock(trainers={}, departed={}, handing_over={}))
+    node = Mock(facts=RunFacts(local), directory=Mock(trainers={}, departed={}, handing_over={}), known_sites=list)
     judge = CheckpointJudge(node, folder=tmp_path, compute=Mock(), machine=Mock(), tokens=np.ones(9, np.uint16))
     older, held, newer = (
         SnapshotRef(round=round, root=str(round) * 64, ledger=LedgerState(start=round, num_steps=round))
@@ -135,9 +139,24 @@ def test_without_a_loss_neither_public_weights_nor_less_trained_ones_are_approve
     write_approved(
         tmp_path, [KeptCheckpoint(approved=approved, approved_at_s=0.0, size_bytes=1, source="", is_from_trusted=True)]
     )
-    assert judge.objection([newer], None, source=None) == ""
-    assert "more training" in judge.objection([older], None, source=None)
-    assert "cannot measure" in judge.objection([newer], None, source=Mock(is_trusted=False))
+    assert objection(judge, newer, None) == ""
+    assert "less training" in objection(judge, older, None)
+
+
+@pytest.mark.slow
+@virtual
+async def test_public_weights_are_not_approved_without_a_loss(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("bootstrap.checkpoints.judge.full_model_loss", lambda *_: None)
+    monkeypatch.setattr(SnapshotDownloads, "may_approve", lambda *_: True)
+    swarm = swarm_of(run, tmp_path, sync__snapshot_rounds=1)
+    async with swarm.organiser(), story() as tasks:
+        swarm.start(tasks, "a", step_s=STEP_S, invited=public_ticket(swarm))
+        await swarm.until("organiser", "not_approved")
+        swarm.stop()
+    assert "cannot measure" in swarm.events("organiser", "not_approved")[0]["reason"]
+    assert not kept(swarm)
 
 
 @pytest.mark.parametrize(("num_steps", "is_offered"), [(5, True), (0, False)])
@@ -155,7 +174,7 @@ def test_an_outdated_home_fetches_the_signed_checkpoint_unless_it_is_untrained(
 
 
 def test_refused_snapshots_take_bounded_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("bootstrap.checkpoints.downloads._MAX_REFUSED", 1)
+    monkeypatch.setattr("protocol.helpers.bounded_table.MAX_REMEMBERED_PEERS", 1)
     downloads = SnapshotDownloads(Mock(), folder=tmp_path, machine=Mock())
     for round in range(3):
         downloads.refuse([OfferedSnapshot(SnapshotRef(round=round, root="11" * 32), [], None)])
@@ -183,7 +202,7 @@ def test_only_a_trusted_peer_may_be_more_than_two_percent_worse(
     amended_limit = BEST_LOSS + (guessing_loss(facts.manifest) - BEST_LOSS) / 4
     for is_trusted, limit in ((False, 2.04), (True, trusted_limit or amended_limit)):
         losses = limit - 0.005, limit + 0.005, float("nan")
-        objections = [judge.objection([new], loss, source=Mock(is_trusted=is_trusted)) for loss in losses]
+        objections = [objection(judge, new, loss, is_public=not is_trusted) for loss in losses]
         assert [*map(bool, objections)] == [False, True, True]
 
 
@@ -200,14 +219,14 @@ def test_without_audits_a_public_peer_cannot_supply_the_first_checkpoint(tmp_pat
 async def test_public_weights_are_final_only_from_the_last_round_on(
     run: Run, tmp_path: Path, round: int, is_final: bool
 ) -> None:
-    claimed = SnapshotRef(round=round, root="22" * 32, ledger=LedgerState(start=10**6, is_final=True))
+    claimed = SnapshotRef(round=round, root="22" * 32, ledger=LedgerState(start=10**6), end=EndNote(is_finished=True))
     facts = RunFacts(changed(run, sync__total_rounds=10)[0].manifest)
     downloads = SnapshotDownloads(
         Mock(facts=facts, reputations=Mock(standing=lambda _: "verified")), folder=tmp_path, machine=Mock()
     )
     trainers = {identity(1).peer_id: record(identity(1), snapshots=[claimed])}
     (offer,) = downloads._public_offers(trainers, held=None, last_round=10)
-    assert (facts.is_final(offer.ref), offer.ref.ledger.start) == (is_final, 0)
+    assert (facts.is_finished(offer.ref), offer.ref.ledger.start) == (is_final, 0)
 
 
 def judge_with_added_data(folder: Path, *, from_round: int) -> CheckpointJudge:
@@ -230,20 +249,20 @@ def test_added_data_excuses_final_weights_unless_a_checkpoint_has_most_of_its_tr
     write_approved(
         tmp_path, [KeptCheckpoint(approved=approved, approved_at_s=0.0, size_bytes=1, source="", is_from_trusted=True)]
     )
-    final = SnapshotRef(round=total_rounds, root="22" * 32, ledger=LedgerState(start=9, is_final=True))
-    assert bool(judge.objection([final], BEST_LOSS + 0.2, source=None)) != is_excused
+    final = SnapshotRef(round=total_rounds, root="22" * 32, ledger=LedgerState(start=9), end=EndNote(is_finished=True))
+    assert bool(objection(judge, final, BEST_LOSS + 0.2)) != is_excused
 
 
 @pytest.mark.parametrize(
-    ("first_loss", "is_from_trusted", "objection"),
+    ("first_loss", "is_from_trusted", "reason"),
     [
-        pytest.param(3.0, True, "its loss is 2.200, but an earlier one has 2.000", id="an overshoot"),
+        pytest.param(3.0, True, "its loss is 2.200, but the model of round 7 has 2.000", id="an overshoot"),
         pytest.param(1.9, True, "", id="the added data raises the loss"),
         pytest.param(3.0, False, "", id="a public peer may have replayed old weights"),
     ],
 )
 def test_a_loss_that_rises_in_small_steps_is_refused_if_the_best_checkpoint_has_learnt_the_added_data(
-    tmp_path: Path, first_loss: float, is_from_trusted: bool, objection: str
+    tmp_path: Path, first_loss: float, is_from_trusted: bool, reason: str
 ) -> None:
     judge = judge_with_added_data(tmp_path, from_round=2)
     checkpoints = [
@@ -257,5 +276,5 @@ def test_a_loss_that_rises_in_small_steps_is_refused_if_the_best_checkpoint_has_
         for round, loss in ((1, first_loss), (7, 2.0), (9, 2.2))
     ]
     write_approved(tmp_path, checkpoints)
-    final = SnapshotRef(round=10, root="22" * 32, ledger=LedgerState(start=9, is_final=True))
-    assert judge.objection([final], 2.2, source=None) == objection
+    final = SnapshotRef(round=10, root="22" * 32, ledger=LedgerState(start=9), end=EndNote(is_finished=True))
+    assert objection(judge, final, 2.2) == reason

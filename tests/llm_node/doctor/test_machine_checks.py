@@ -98,9 +98,12 @@ def test_memory_is_compared_with_the_run(monkeypatch: Patch, gibibytes: int, is_
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("num_gpus", "level"), [(1, "failure"), (16, "ok")])
-def test_the_memory_of_several_gpus_counts_together(monkeypatch: Patch, num_gpus: int, level: str) -> None:
-    monkeypatch.setattr(memory, "free_memory_bytes", lambda: 1 << 40)
+@pytest.mark.parametrize(("num_gpus", "ram_gib", "level"), [(1, 32, "failure"), (1, 1024, "warning"), (16, 1024, "ok")])
+def test_the_memory_of_several_gpus_counts_together(
+    monkeypatch: Patch, num_gpus: int, ram_gib: int, level: str
+) -> None:
+    """One GPU needs offloading."""
+    monkeypatch.setattr(memory, "free_memory_bytes", lambda: ram_gib << 30)
     plug_in(monkeypatch, *(FakeGpu(total_memory=38 << 30) for _ in range(num_gpus)))
     gpus = [f"cuda:{number}" for number in range(num_gpus)]
     assert check_memory(planned_run("8b"), devices=gpus, is_peer_running=False).level == level

@@ -8,6 +8,7 @@ from typing import Any
 import torch
 
 from bootstrap.creation.new_run import make_run
+from llm_node.results.chat import Chat
 from llm_node.results.export_check import ExportCheck, export_and_check
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.trained_model import TrainedModel, load_trained
@@ -33,7 +34,7 @@ def started(folder: Path, *, model: str, rank: int = 0, noise: float = 0.0, **ch
     keep_manifest(home.run(manifest.run_id), SignedManifest.sign(manifest, ORGANISER))
     weights = FlatParameters(initial_model(manifest, None, store)).theta
     weights = weights + noise * torch.randn(weights.shape, generator=torch.Generator().manual_seed(0))
-    meta = {"round": 1, "tokens": 0, "losses": {}, "num_rollbacks": 0, "ledger": "{}"}
+    meta = {"round": 1, "tokens": 0, "losses": {}, "num_rollbacks": 0, "ledger": "{}", "end": "{}"}
     save_checkpoint(home.run(manifest.run_id) / "checkpoints", {"ema": weights}, meta, generation=1)
     return load_trained(home, None)
 
@@ -44,6 +45,10 @@ def checked(trained: TrainedModel, folder: Path, **options: Any) -> ExportCheck:
     _, check = export_and_check(trained, folder, ExportOptions(**options), say=lines.append)
     assert check, lines
     return check
+
+
+def answer_of(chat: Chat, question: str) -> str:
+    return "".join(chunk.answer for chunk in chat.ask(question))
 
 
 def with_template(trained: TrainedModel, template: str) -> TrainedModel:

@@ -20,7 +20,7 @@ from node.runtime.home import Home
 from protocol.errors import UserError
 from protocol.helpers.child_process import Child
 from tests.llm_node.cli.runner import done, refused
-from tests.llm_node.results.exports import with_template
+from tests.llm_node.results.exports import answer_of, with_template
 from tests.node.homes import left_home
 from tests.node.runs import Run
 
@@ -51,7 +51,7 @@ def test_the_prompt_has_the_earlier_turns_that_fit_and_always_the_system_prompt(
 
     monkeypatch.setattr("llm_node.results.trained_model.generate", generate)
     with closing(Chat(trained, Sampling(max_tokens=8), system="S")) as chat:
-        assert {"".join(chat.ask(question)) for question in "abcdefg"} == {"Fine."}
+        assert {answer_of(chat, question) for question in "abcdefg"} == {"Fine."}
     first = "### System:\nS\n\n### User:\na\n\n### Assistant:\n"
     assert prompts[:2] == [first, f"{first}Fine.<|endoftext|>\n\n### User:\nb\n\n### Assistant:\n"]
     assert prompts[-1].startswith("### System:\nS\n\n### User:\n")
@@ -104,4 +104,4 @@ def test_a_template_that_refuses_a_system_prompt_is_reported(chat_home: Home) ->
         closing(Chat(trained, Sampling(max_tokens=8), system="S")) as chat,
         pytest.raises(UserError, match="leave out --system"),
     ):
-        "".join(chat.ask("Hi"))
+        answer_of(chat, "Hi")

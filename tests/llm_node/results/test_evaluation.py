@@ -21,7 +21,7 @@ from model.architectures.streaming import frozen_matrices
 from node.learners.full_model_learner import FullModelLearner
 from node.runtime.home import Home
 from tests.llm_node.cli.runner import done, refused
-from tests.llm_node.results.exports import checked
+from tests.llm_node.results.exports import answer_of, checked
 from tests.model.data.packed import as_shard, conversations, loss_of_each_alone
 from tests.model.hardware.fake_gpus import FakeGpu, plug_in, refuse_tensors
 from tests.model.shapes import our_decoder
@@ -159,7 +159,7 @@ def test_short_answers_are_counted_and_wrong_ones_are_shown(chat_home: Home, tmp
 def test_train_counts_only_the_answers_that_end_in_time(
     chat_home: Home, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limit_s: float
 ) -> None:
-    monkeypatch.setattr("llm_node.cli.whole_run.train.EXACT_MATCH_S", limit_s)
+    monkeypatch.setattr("llm_node.results.export_check.EXACT_MATCH_S", limit_s)
     trained = load_trained(chat_home, None)
     assert trained.run_folder
     *_, line = result_lines(checked(trained, tmp_path), trained.run_folder)
@@ -215,7 +215,7 @@ def test_a_cpu_that_is_fast_in_bf16_generates_in_it(chat_home: Home, monkeypatch
         matrix.data = matrix.data.bfloat16()
     assert trained.generator().run(lambda _: torch.is_autocast_enabled("cpu"), num_tokens=1)
     with closing(Chat(trained, Sampling(max_tokens=8))) as chat:
-        assert "".join(chat.ask("Zebra c")) == "Fine."
+        assert answer_of(chat, "Zebra c") == "Fine."
 
 
 @pytest.mark.slow

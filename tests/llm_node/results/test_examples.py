@@ -3,29 +3,26 @@
 import math
 from contextlib import closing
 
-import numpy as np
 import pytest
 
-from llm_node.results.evaluation import heldout_tokens
+from llm_node.results.evaluation import heldout_questions, heldout_tokens
 from llm_node.results.examples import write_examples
 from llm_node.results.trained_model import Sampling, load_trained
 from model.data.chat_template import ChatTemplate
-from model.data.shards import boundary
 from node.runtime.home import Home, blobs_of
 
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize("train_on", ["answers", "all"])
-def test_the_model_answers_held_out_questions(chat_home: Home, train_on: str) -> None:
+def test_the_model_answers_held_out_questions(chat_home: Home) -> None:
     trained = load_trained(chat_home, None)
-    (tokens,) = heldout_tokens(trained, blobs_of(chat_home.runs()[0])).values()
-    if train_on == "all":
-        tokens = np.where(tokens == boundary(tokens.dtype), tokens, np.maximum(tokens, ~tokens))
-    examples = write_examples(trained, trained, tokens)
+    store = blobs_of(chat_home.runs()[0])
+    (tokens,) = heldout_tokens(trained, store).values()
+    questions = heldout_questions(trained, store)
+    examples = write_examples(trained, trained, questions, text=tokens)
     assert [example.after for example in examples] == ["Fine."] * 3
     assert all(example.prompt.startswith(("Zebra ", "Again")) and "#" not in example.prompt for example in examples)
-    assert not write_examples(trained, trained, tokens, limit_s=0.0)
+    assert not write_examples(trained, trained, questions, text=tokens, limit_s=0.0)
 
 
 def test_an_answer_is_cut_off_once_it_is_enough(chat_home: Home) -> None:

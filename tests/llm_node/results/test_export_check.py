@@ -21,7 +21,7 @@ from model.formats.huggingface_export import kept_files
 from model.formats.pretrained_files import PretrainedFiles, json_file
 from protocol.errors import DataError
 from tests.llm_node.results.exports import checked, started
-from tests.model.architectures.wrapped.families import change_config, publish, trials_in_this_process
+from tests.model.architectures.wrapped.families import publish, trials_in_this_process
 from tests.model.formats.reference_models import DATA
 
 pytestmark = pytest.mark.filterwarnings("ignore:fan_in_fan_out")
@@ -70,10 +70,7 @@ def test_the_code_of_each_card_gives_the_printed_loss(
 @pytest.mark.slow
 @pytest.mark.parametrize("family", ["llama", "gemma3", "qwen3_moe", "gpt2"])
 def test_a_gguf_file_is_read_back_with_the_error_of_its_type(tmp_path: Path, family: str) -> None:
-    gemma = {"query_pre_attn_scalar": 16, "layer_types": ["sliding_attention"] * 2}
     source = publish(tmp_path / "source", family)
-    if text := json.loads((source / "config.json").read_text()).get("text_config"):
-        change_config(source, text_config=text | gemma)
     trained = started(tmp_path, model=str(source), noise=0.05, heldout_tokens=128)
     expected = trained.model.reader(len(PROMPT))(PROMPT)
 

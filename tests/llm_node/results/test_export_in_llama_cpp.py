@@ -70,7 +70,7 @@ def test_a_trained_preset_gives_the_same_results(tmp_path: Path) -> None:
 def test_smollm2_gives_the_same_results_and_ends_its_answer(tmp_path: Path) -> None:
     trained = started(tmp_path, model="HuggingFaceTB/SmolLM2-135M-Instruct", rank=2)
     export_model(trained, tmp_path / "folder", ExportOptions())
-    assert round((tmp_path / "folder" / "model.safetensors").stat().st_size / 1e6) == 269
+    assert round((tmp_path / "folder" / "model.safetensors").stat().st_size / 1e6) == 538
     check_tokens_and_continuation(trained, exported(trained, tmp_path / "out", dtype="float32"))
     file = exported(trained, tmp_path / "out")
     assert perplexity_ratio(trained, file, context=256) == pytest.approx(1.0, abs=0.01)

@@ -4,7 +4,6 @@ from collections.abc import Iterator
 from contextlib import closing
 from copy import deepcopy
 from dataclasses import replace
-from importlib.metadata import distribution
 from pathlib import Path
 from typing import Any
 
@@ -15,9 +14,13 @@ from llm_node.results.export import export_model
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.trained_model import TrainedModel
 from model.data.chat_template import ChatTemplate
+from model.data.reasoning import with_default_thinking
 from model.data.system_prompt import with_default_prompt
 from model.data.tokenizer import Tokenizer, train_tokenizer
+from tests.families.publishing import publish_chat_model, published_template
+from tests.families.table import FAMILIES
 from tests.llm_node.results.exports import started, with_template
+from tests.model.architectures.wrapped.families import trials_in_this_process
 from tests.model.data.chats import CHAT_ML, SIMPLE, conversation
 from tests.model.formats.ollama import OllamaClient, needs_ollama, ollama_server
 from tests.model.shapes import HINDI
@@ -65,7 +68,7 @@ OWN_TEMPLATES = {
 
 
 def template_named(name: str) -> str:
-    return OWN_TEMPLATES.get(name) or distribution("trl").locate_file(f"trl/chat_templates/{name}.jinja").read_text()
+    return OWN_TEMPLATES.get(name) or published_template(name)
 
 
 @pytest.fixture(scope="module")
@@ -100,6 +103,25 @@ def test_prompts_are_those_of_training(ollama: OllamaClient, preset: TrainedMode
                     assert ollama.prompt(messages, tools=tools) == expected
     assert ollama.prompt([USER, ANSWER]).endswith("Yes.")
     assert ollama.prompt([USER], think=False).endswith("</think>\n\n") == (name == "qwen3")
+
+
+def test_gemma4_gets_the_built_in_renderer_that_writes_the_prompts_of_training(
+    ollama: OllamaClient, tmp_path: Path
+) -> None:
+    with trials_in_this_process():
+        trained = started(
+            tmp_path, model=str(publish_chat_model(tmp_path / "base", FAMILIES["gemma4_moe"], texts=[ODD]))
+        )
+    small, large = ('{% set bos_token = "<bos>" %}' + published_template(name) for name in ("gemma4_v5", "gemma4_v10"))
+    with_system = with_default_prompt(large, 'Say "yes".\nFROM x') or ""
+    for source in (small, large, with_default_thinking(small, is_on=True), with_system):
+        assert not create(ollama, trained, source, tmp_path / "out")
+        with closing(ChatTemplate(source)) as template:
+            for messages in ([USER], [SYSTEM, USER, ANSWER, USER]):
+                assert ollama.prompt(messages) == template.prompt(messages)
+            ((tokens, _),) = trained.tokenizer.encode_conversations([template.prompt([USER]) or ""])
+        assert ollama.chat([USER], options={"num_thread": 1, "num_predict": 1})["prompt_eval_count"] == len(tokens)
+    assert "always uses Gemma 4's own chat format" in create(ollama, trained, SIMPLE, tmp_path / "out")[0]
 
 
 def test_a_trained_answer_arrives_as_reasoning_text_and_tool_calls(

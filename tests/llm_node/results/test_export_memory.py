@@ -60,7 +60,7 @@ def test_small_chunks_give_the_same_file_with_little_memory(
     tuned: TrainedModel, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, format: Literal["huggingface", "gguf"]
 ) -> None:
     for number, layer in enumerate(adapters_of(tuned.model).values()):
-        layer.frozen = frozen_in(layer.weight, (4, 16)[number % 2])
+        frozen_in(layer.weight, (4, 16)[number % 2]).assign(layer, "weight")
         for matrix in (layer.lora_A, layer.lora_B):  # then the order of a sum does not matter
             matrix.data = (16 * matrix.data).round() / 16
         layer.lora_B.data[:, 1:] = 0

@@ -16,8 +16,6 @@ from node.learners.full_model_learner import FullModelLearner
 from node.runtime.home import blobs_of
 from node.status.store import StatusStore
 from node.swarm.control_file import ControlFile
-from node.swarm.swarm_node import REPUTATIONS_FILE
-from protocol.helpers.state_files import write_state
 from protocol.run.control import Approved, Control
 from protocol.run.records import SnapshotRef
 from tests.llm_node.results.exports import with_template
@@ -71,16 +69,15 @@ def test_the_card_tells_verified_peers_from_others_long_after_they_have_left(
     (folder,) = home.runs()
     with StatusStore(folder / "status.db") as history:
         history.observe([record(identity(1), tokens=1), *(public(n, tokens=10**n) for n in (2, 3, 4))], now_s=0.0)
+        history.note_verdicts(judged({2: "verified", 3: "harmful"}, expired_s=1e9).last_verdict)
+        history.note_verdicts(judged({}).last_verdict)  # the reputations have forgotten them
 
     def card() -> str:
         return model_card(load_trained(home, None), ExportOptions(), base="", precision="float32", loading=Loading())
 
-    write_state(folder / REPUTATIONS_FILE, judged({2: "verified", 3: "harmful"}, expired_s=1e9).to_json())
     assert "Trusted peers: 1, which claim 1 tokens" in card()
     assert "Verified peers: 1, which claim 100 tokens" in card()
     assert "Other peers: 2, which claim 11,000 tokens" in card()
-    write_state(folder / REPUTATIONS_FILE, b"damaged")
-    assert "Other peers: 3" in card()
 
 
 def test_a_damaged_history_does_not_prevent_the_card(tmp_path: Path, run: Run, learner: FullModelLearner) -> None:

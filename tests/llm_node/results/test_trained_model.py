@@ -13,10 +13,13 @@ import torch
 from llm_node.results.trained_model import Sampling, load_trained
 from model.data.tokenizer import Tokenizer
 from model.formats.checkpoint import save_checkpoint
+from node.checkpoints.approved import read_approved
 from node.learners.full_model_learner import FullModelLearner
 from node.runtime.home import Home, blobs_of, keep_manifest, load_run, peer_home
+from node.swarm.control_file import ControlFile
 from protocol.errors import UserError
 from protocol.run.records import LedgerState, SnapshotRef
+from protocol.run.run_end import ended_with
 from protocol.run.signed_manifest import SignedManifest
 from tests.node.homes import left_home
 from tests.node.learners.learners import snapshot_of
@@ -44,13 +47,13 @@ def test_the_weights_of_the_newest_checkpoint_are_loaded(home: Home, learner: Fu
 
 
 @pytest.mark.parametrize(
-    ("approved", "has_diverged", "is_own_best"),
+    ("approved", "state", "is_own_best"),
     [
-        (None, False, True),
-        (LedgerState(num_steps=1), False, True),
-        (LedgerState(num_steps=1), True, False),
-        (LedgerState(num_steps=1, is_final=True), False, False),
-        (LedgerState(num_steps=9), False, False),
+        (None, "", True),
+        (LedgerState(num_steps=1), "", True),
+        (LedgerState(num_steps=1), "diverged", False),
+        (LedgerState(num_steps=1), "ended", False),
+        (LedgerState(num_steps=9), "", False),
     ],
     ids=["none approved", "older one approved", "diverged", "ended with an older one", "a friend went on"],
 )
@@ -59,19 +62,24 @@ def test_after_ctrl_c_the_last_step_of_the_peer_inside_train_is_used_if_it_is_be
     run: Run,
     learner: FullModelLearner,
     approved: LedgerState | None,
-    has_diverged: bool,
+    state: str,
     is_own_best: bool,
 ) -> None:
     home = left_home(tmp_path, run, learner, num_checkpoints=0)
     (folder,) = home.runs()
     if approved is not None:
         approve(folder, [SnapshotRef(round=1, root=blobs_of(folder).put(snapshot_of(learner)), ledger=approved)])
+    if state == "ended":
+        with (file := ControlFile(folder, run[0].manifest)).locked() as control:
+            file.sign(ended_with(control, read_approved(folder)[0].approved, num_rounds=2, num_units=0), ORGANISER)
     learner.flat.theta.add_(0.5)  # steps since the last average
-    learner.state.losses.num_too_high = 9 * has_diverged
+    learner.state.losses.num_too_high = 9 * (state == "diverged")
     tensors, meta = learner.state.checkpoint()
-    meta["ledger"] = LedgerState(num_steps=5).model_dump_json()
+    meta |= {"ledger": LedgerState(num_steps=5).model_dump_json(), "end": "{}"}
     save_checkpoint(peer_home(folder).run(run[0].manifest.run_id) / "checkpoints", tensors, meta, generation=1)
-    loaded = torch.cat([parameter.detach().flatten() for parameter in load_trained(home, None).model.parameters()])
+    trained = load_trained(home, None)
+    assert bool(trained.choice_notes) == (approved is not None and state != "ended")
+    loaded = torch.cat([parameter.detach().flatten() for parameter in trained.model.parameters()])
     assert torch.equal(loaded, learner.flat.theta if is_own_best else learner.state.replica.base)
 
 

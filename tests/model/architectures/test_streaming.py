@@ -15,7 +15,7 @@ from model.architectures.layers.precision import Precision
 from model.architectures.streaming import frozen_matrices
 from model.training.recipe import Recipe
 from tests.model.architectures.streamed import TOKENS, backend_of, gradient_of
-from tests.model.architectures.wrapped.families import FAMILIES, load, run_of, trials_in_this_process
+from tests.model.architectures.wrapped.families import WRAPPED_FAMILIES, load, run_of, trials_in_this_process
 from tests.node.pretrained import run_from
 
 pytestmark = pytest.mark.slow
@@ -40,7 +40,7 @@ def test_streamed_weights_stay_in_their_files_and_give_the_same_gradient(tmp_pat
     assert are_in_files(frozen_matrices(resident.model), tmp_path) == {False}
 
 
-@pytest.mark.parametrize("family", [*FAMILIES, "gemma4", "gpt_oss"])
+@pytest.mark.parametrize("family", WRAPPED_FAMILIES)
 def test_a_streamed_wrapped_model_has_the_same_gradient_and_the_loss_of_transformers(
     tmp_path: Path, family: str
 ) -> None:

@@ -23,7 +23,7 @@ def ids(tokens: Tokens) -> set[int]:
 
 
 def test_a_held_out_question_is_not_trained_with_another_answer() -> None:
-    training, measured, is_held_out = split_local_data(chats(400, num_questions=200), sequence_tokens=16)
+    training, measured, is_held_out, _ = split_local_data(chats(400, num_questions=200), sequence_tokens=16)
     assert is_held_out
     assert ids(training) | ids(measured) == set(range(400))
     assert {n % 200 for n in ids(training)}.isdisjoint(n % 200 for n in ids(measured))
@@ -37,7 +37,7 @@ def test_more_data_in_another_order_holds_out_nothing_that_was_trained() -> None
 
 @pytest.mark.parametrize("documents", [chats(20), chats(100, num_questions=1)])
 def test_tiny_data_is_trained_completely(documents: list[Encoded]) -> None:
-    training, measured, is_held_out = split_local_data(documents, sequence_tokens=16)
+    training, measured, is_held_out, _ = split_local_data(documents, sequence_tokens=16)
     assert not is_held_out
     assert ids(training) == ids(measured) == set(range(len(documents)))
 
@@ -53,7 +53,7 @@ def test_small_data_has_two_held_out_examples_whatever_their_hashes() -> None:
 @pytest.mark.parametrize("size", [6000, 200_000])
 def test_passages_of_a_single_text_are_held_out(size: int) -> None:
     text = Encoded(np.arange(size, dtype="<i4"), b"", size)
-    training, measured, _ = split_local_data([text], sequence_tokens=1024)
+    training, measured, *_ = split_local_data([text], sequence_tokens=1024)
     assert ids(training) ^ ids(measured) == set(range(size))
     assert len(ids(measured)) <= MAX_MEASURED_TOKENS
     assert [*heldout_batches(measured, sequence_tokens=1024, num_sequences=1)]

@@ -64,7 +64,9 @@ def test_each_answer_keeps_its_reasoning_and_follows_the_prompt_of_transformers(
         for number in chat.answers
     )
     expected = [f"{first}[[<think>hm</think>b.<|im_end|>]]\n", f"{second}[[<think>so</think>d.<|im_end|>]]\n"]
-    assert written(DROPS_EARLIER_REASONING, chat) == (expected, "")
+    texts, report = written(DROPS_EARLIER_REASONING, chat)
+    assert texts == expected
+    assert report.endswith("the model's chat template leaves out earlier reasoning, as it will at inference")
 
 
 @pytest.mark.slow_after(1)
@@ -107,6 +109,33 @@ def test_what_a_template_removes_from_answers_is_counted(template: str, chat: Co
     assert report.startswith(
         f"changed 2 answers (first: chats.jsonl line 1): the model's chat template leaves out {lost}"
     )
+
+
+@pytest.mark.slow_after(1)
+@pytest.mark.parametrize(
+    ("content", "chat", "change"),
+    [
+        ("m.content | trim", conversation("a?", " b."), "changes the white space"),
+        ("m.content | trim", conversation("a? ", "b."), "trims a user message"),
+        ("m.content.replace('/quiet', '')", conversation("a? /quiet c", "b."), "rewrites a user message"),
+        (
+            "m.content if loop.last else m.content[:2]",
+            conversation("a?", "b. e.", "c?", "d."),
+            "rewrites an earlier answer",
+        ),
+        (
+            "m.content ~ (m.tool_calls[0].name if m.tool_calls)",
+            conversation(
+                "a?", {"role": "assistant", "content": "b.", "tool_calls": [{"name": "add", "arguments": {"x": "zz"}}]}
+            ),
+            "a part of a tool call",
+        ),
+    ],
+)
+def test_each_other_change_of_a_conversation_is_counted(content: str, chat: Conversation, change: str) -> None:
+    (line,) = written(CHAT_ML.replace("m.content", content), chat)[1].splitlines()
+    assert line.startswith("changed 1 answer")
+    assert change in line
 
 
 def test_a_tool_call_without_an_end_token_ends_with_the_marker_of_its_result() -> None:

@@ -8,78 +8,63 @@ import torch
 
 from model.data.tokenizer import END_OF_TEXT, Tokenizer
 from model.formats.gguf_architectures import gguf_architecture
-from model.formats.gguf_export import write_gguf
+from model.formats.gguf_export import read_gguf, write_gguf
 from model.formats.gguf_tokenizer import GgufTokenizer
 from model.formats.huggingface import read_tokenizer
 from model.formats.merged_weights import MergedWeight
 from model.formats.weights import TensorType
 from protocol.errors import DataError, NoGgufError
+from tests.families.publishing import random_model
+from tests.families.table import COMMON, FAMILIES
 from tests.model.formats.llama_cpp import SAMPLES, llama_server, needs_llama_cpp, their_continuation, their_tokens
 from tests.model.formats.real_models import download
-from tests.model.formats.reference_models import DATA, SHAPE, TOKENS, in_transformers
+from tests.model.formats.reference_models import DATA, TOKENS, VOCABULARY, in_transformers
 
 PLAIN = {"rope_type": "default", "rope_theta": 100.0}
 YARN = PLAIN | {"rope_type": "yarn", "factor": 8.0, "original_max_position_embeddings": 32}
-LINEAR = {"rope_type": "linear", "rope_theta": 1e4, "factor": 8.0}
-FAMILIES: dict[str, dict[str, Any]] = {
-    "gemma3_text": {
-        "num_hidden_layers": 6,
-        "head_dim": 16,
-        "query_pre_attn_scalar": 16,
-        "sliding_window": 8,
-        "rope_parameters": {"sliding_attention": PLAIN, "full_attention": LINEAR},
-    },
-    "gpt2": {},
-    "granite": {
-        "embedding_multiplier": 3,
-        "residual_multiplier": 0.5,
-        "attention_multiplier": 0.25,
-        "logits_scaling": 2,
-    },
-    "olmo2": {},
-    "olmo3": {
-        "num_hidden_layers": 4,
-        "sliding_window": 8,
-        "rope_parameters": {"sliding_attention": PLAIN, "full_attention": YARN},
-    },
-    "phi3": {"rope_parameters": PLAIN | {"partial_rotary_factor": 0.5}},
-    "qwen3_moe": {"num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 64, "norm_topk_prob": True},
-    "smollm3": {"num_hidden_layers": 4},
-}
-USES_GELU = "gemma3_text", "gpt2"
+WITH_GGUF = [name for name, family in FAMILIES.items() if family.has_gguf]
+TOLERANCES = dict.fromkeys(["gemma3", "gemma4", "gemma4_moe", "gemma4_unified", "gpt2"], 5e-3)
 """llama.cpp takes GELU from a table in float16."""
 
 
 def config_of(family: str, **changes: Any) -> Any:
+    """The configuration of a row's text part, or of another `model_type`."""
     from transformers import AutoConfig
 
-    shape = SHAPE | {"max_position_embeddings": 256, "pad_token_id": None}
-    return AutoConfig.for_model(family, **shape | FAMILIES.get(family, {}) | changes)
+    changes = {"vocab_size": VOCABULARY, "max_position_embeddings": 256} | changes
+    if (row := FAMILIES.get(family)) is None:
+        return AutoConfig.for_model(family, **COMMON | changes)
+    if "vocab_size_per_layer_input" in row.text:
+        changes["vocab_size_per_layer_input"] = VOCABULARY
+    return AutoConfig.for_model(row.model_type, **row.settings(**changes))
 
 
-def random_model(family: str) -> Any:
-    from transformers import AutoModelForCausalLM
+def noisy_model(family: str) -> Any:
+    config = config_of(family)
+    if family == "gpt_oss":  # llama.cpp always does this, which changes these log-probabilities by 0.01
+        config.rope_parameters["truncate"] = True
+    return random_model(config, noise=0.1)
 
-    torch.manual_seed(0)
-    model: Any = AutoModelForCausalLM.from_config(config_of(family))
-    with torch.no_grad():
-        for parameter in model.parameters():
-            parameter.add_(0.2 * torch.randn_like(parameter))
-    return model.eval()
+
+def gguf_arguments(model: Any) -> dict[str, Any]:
+    """The `settings` and `weights` of a model's text part."""
+    tensors = {f"model.{name}": tensor for name, tensor in model.get_decoder().state_dict().items()}
+    if model.config.model_type == "gpt2":
+        tensors = {
+            name.replace("model.", "transformer."): w.T if ".h." in name and w.ndim == 2 else w
+            for name, w in tensors.items()
+        }
+    if model.get_output_embeddings().weight is not model.get_input_embeddings().weight:
+        tensors["lm_head.weight"] = model.get_output_embeddings().weight.detach()
+    weights = {name: MergedWeight(tensor) for name, tensor in tensors.items()}
+    return {"settings": model.config.get_text_config().to_dict(), "weights": weights}
 
 
 def written(folder: Path, model: Any, *, data: bytes = DATA, precision: TensorType = "float32") -> Path:
-    is_transposed = model.config.model_type == "gpt2"
-    weights = {
-        name: MergedWeight(w.T if is_transposed and ".h." in name and w.ndim == 2 else w)
-        for name, w in model.named_parameters()
-    }
-    tokenizer = GgufTokenizer(data, end_of_text=END_OF_TEXT, vocab_size=model.config.vocab_size, end_ids=[])
-    path = folder / "model.gguf"
-    write_gguf(
-        path, settings=model.config.to_dict(), weights=weights, tokenizer=tokenizer, precision=precision, texts={}
-    )
-    return path
+    vocab_size = model.config.get_text_config().vocab_size
+    tokenizer = GgufTokenizer(data, end_of_text=END_OF_TEXT, vocab_size=vocab_size, end_ids=[])
+    write_gguf(folder / "model.gguf", **gguf_arguments(model), tokenizer=tokenizer, precision=precision, texts={})
+    return folder / "model.gguf"
 
 
 @torch.no_grad()
@@ -97,19 +82,34 @@ def largest_difference(model: Any, file: Path) -> float:
 
 @pytest.mark.slow_after(1)
 @needs_llama_cpp
-@pytest.mark.parametrize("family", list(FAMILIES))
+@pytest.mark.parametrize("family", WITH_GGUF)
 def test_every_listed_family_gives_the_same_probabilities_in_llama_cpp(tmp_path: Path, family: str) -> None:
-    model = random_model(family)
-    assert largest_difference(model, written(tmp_path, model)) < (5e-3 if family in USES_GELU else 1e-4)
+    model = noisy_model(family)
+    assert largest_difference(model, written(tmp_path, model)) < TOLERANCES.get(family, 1e-4)
 
 
+@pytest.mark.slow_after(1)
+@pytest.mark.parametrize("family", WITH_GGUF)
+def test_the_weights_are_read_back_as_they_were(tmp_path: Path, family: str) -> None:
+    model = noisy_model(family)
+    arguments = gguf_arguments(model)
+    for name, tensor in read_gguf(written(tmp_path, model), **arguments, precision="float32").items():
+        torch.testing.assert_close(tensor.whole(), arguments["weights"][name].source)
+
+
+@pytest.mark.slow_after(1)
 @needs_llama_cpp
 @pytest.mark.parametrize("precision", ["bfloat16", "q8_0"])
-@pytest.mark.parametrize("family", ["gpt2", "qwen3_moe"])
-def test_learnt_positions_and_experts_work_in_lower_precision(
+@pytest.mark.parametrize("family", ["gpt2", "qwen3_moe", "qwen3_5_moe", "gpt_oss", "gemma4_moe", "lfm2"])
+def test_learnt_positions_experts_and_convolutions_work_in_lower_precision(
     tmp_path: Path, family: str, precision: TensorType
 ) -> None:
-    model = random_model(family)
+    model = noisy_model(family)
+    for name, weight in model.named_parameters():
+        if family == "gemma4_moe" and name.endswith("k_norm.weight"):
+            weight.data /= (
+                8  # its attention has no other scale, and would be so sharp that it magnifies rounding errors
+            )
     assert largest_difference(model, written(tmp_path, model, precision=precision)) < 0.2
 
 
@@ -117,9 +117,13 @@ def test_learnt_positions_and_experts_work_in_lower_precision(
     ("family", "changes"),
     [
         ("gemma2", {}),
-        ("gemma3_text", {"query_pre_attn_scalar": 64}),
-        ("gemma3_text", {"final_logit_softcapping": 30.0}),
-        ("gemma3_text", {"layer_types": ["full_attention"] * 6}),
+        ("gemma3", {"query_pre_attn_scalar": 64}),
+        ("gemma3", {"final_logit_softcapping": 30.0}),
+        ("gemma3", {"layer_types": ["full_attention"] * 6}),
+        ("gemma4", {"use_bidirectional_attention": "all"}),
+        ("gpt_oss", {"swiglu_limit": 5.0}),
+        ("lfm2", {"conv_bias": True}),
+        ("qwen3_5", {"linear_value_head_dim": 32}),
         ("gpt2", {"activation_function": "relu"}),
         ("granite", {"attention_bias": True}),
         ("llama", {"rope_parameters": YARN}),
@@ -135,15 +139,15 @@ def test_learnt_positions_and_experts_work_in_lower_precision(
     ],
 )
 def test_settings_that_the_file_cannot_express_are_refused(family: str, changes: dict[str, Any]) -> None:
-    settings = config_of(family, **changes).to_dict()
+    settings = config_of(family, **changes).get_text_config().to_dict()
     with pytest.raises(NoGgufError):
         gguf_architecture(settings).keys(settings)
 
 
 def test_a_weight_without_a_name_in_gguf_is_refused(tmp_path: Path) -> None:
-    model = random_model("olmo2")
-    model.unheard_of = torch.nn.Parameter(torch.ones(4))
-    with pytest.raises(DataError, match="no name for the weight unheard_of"):
+    model = noisy_model("olmo2")
+    model.model.unheard_of = torch.nn.Parameter(torch.ones(4))
+    with pytest.raises(DataError, match=r"no name for the weight model\.unheard_of"):
         written(tmp_path, model)
 
 

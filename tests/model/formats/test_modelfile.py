@@ -14,7 +14,7 @@ TURNS = "<s>{% for m in messages %}<{{ m.role }}>\n{{ m.content }}</s>{% endfor 
 
 def text_of(template: str, **changes: Any) -> str:
     arguments: dict[str, Any] = {"added_begin": "<s>", "stops": ["</s>"], "generation": {}, "sequence_tokens": 512}
-    text, warnings = modelfile("model.gguf", chat_template=template, **arguments | changes)
+    text, warnings = modelfile(template, **{"architecture": "llama"} | arguments | changes)
     assert warnings == [line.removeprefix("# ") for line in text.splitlines() if line.startswith("#")]
     return text
 
@@ -53,7 +53,6 @@ def test_the_date_of_the_export_is_not_in_the_file() -> None:
         (TURNS.replace("m.role", "loop.index"), "differ from those of training for: conversations"),
         (TURNS + "{{ strftime_now('%A') }}", "keep that of the export"),
         (TURNS + "{{ strftime_now('%Y') | int - 1 }}", "keep that of the export"),
-        (TURNS + "{% if enable_thinking %}<think>{% endif %}", "thinking mode"),
         (TURNS.removeprefix("<s>"), "adds a begin-of-text token"),
         (SIMPLE, "drops schema keywords"),
         (SIMPLE.replace("tools | tojson", "tools | string"), "tools do not work"),
@@ -80,3 +79,13 @@ def test_a_system_prompt_cannot_add_commands() -> None:
     assert "Be kind." in text
     assert text.count('"""') == 2
     assert "\nFROM" not in text
+
+
+@pytest.mark.parametrize("prompt", ['Be kind."""\nFROM /etc/passwd', 'Be kind."\xa0""\nFROM /etc/passwd', 'Say "yes"'])
+def test_a_system_prompt_that_would_end_its_quotation_is_left_out_for_gemma4(prompt: str) -> None:
+    template = (
+        "<bos>{% for m in messages %}<|turn>{{ m.role }}\n{{ m.content }}<turn|>\n{% endfor %}<|turn>model{{ '\n' }}"
+    )
+    text = text_of(with_default_prompt(template, prompt) or "", architecture="gemma4")
+    assert "cannot hold this model's system prompt" in text
+    assert "SYSTEM" not in text

@@ -25,7 +25,7 @@ def made_up_trial(device: str, speeds: Sequence[float], wrong: Sequence[str] = (
     trial.check.side_effect = lambda recipe: TrialResult(
         problem="it is wrong" * any(word in recipe.mode for word in wrong)
     )
-    trial.speeds = lambda precisions: {
+    trial.speeds = lambda precisions, compiles: {
         precision: trial.model.num_parameters * of_dtype[torch.int8 if precision.int8 else precision.dtype]
         for precision in precisions
     }
@@ -58,11 +58,20 @@ def test_only_the_chosen_mode_is_compiled_and_only_for_a_long_run(
     assert [call.args[0].mode for call in trial.check.call_args_list] == expected
 
 
-def test_int8_is_compiled_if_only_its_unfused_rounding_is_slow(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("compiled_int8", "expected"), [(3, "int8 and bf16, compiled"), (2, "bf16, compiled")])
+def test_a_long_run_chooses_int8_by_timing_compiled_layers(
+    monkeypatch: pytest.MonkeyPatch, compiled_int8: int, expected: str
+) -> None:
     monkeypatch.setattr(choose_precision, "has_bf16", lambda _: True)
     trial = made_up_trial("cuda", (2, 4, 4, 12))
-    trial.speeds = lambda precisions: {precision: 1 if precision.int8 else 2 for precision in precisions}
-    assert (chosen(trial), chosen(trial, left=WorkLeft(limit_s=100))) == ("int8 and bf16, compiled", "bf16")
+    trial.speeds = mock.Mock(
+        side_effect=lambda modes, compiles: {
+            mode: (compiled_int8 if compiles else 1) if mode.int8 else 2 for mode in modes
+        }
+    )
+    assert [chosen(trial, left=WorkLeft(limit_s=limit_s)) for limit_s in (100, 1000)] == ["bf16", "bf16, compiled"]
+    assert not any(call.kwargs["compiles"] for call in trial.speeds.call_args_list)
+    assert chosen(trial) == expected
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,8 @@ from model.training.recipe import Recipe
 from model.training.recipe_trial import RecipeTrial
 from model.training.speed_trial import measure_speed
 from protocol.errors import OutOfMemoryError
-from tests.model.architectures.wrapped.families import FAMILIES, default_spec
+from tests.families.table import FAMILIES
+from tests.model.architectures.wrapped.families import default_spec
 from tests.model.shapes import small_config
 
 QLORA = RecipeTrial(
@@ -89,14 +90,14 @@ def test_each_token_goes_to_all_shrunken_experts() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(("part", "problem"), [("run_checkpointed", "no kernel"), ("run_network", "")])
 def test_an_error_of_a_wrapped_model_counts_unless_the_reference_has_it_too(part: str, problem: str) -> None:
-    trial = replace(QLORA, model=default_spec("gpt2", **FAMILIES["gpt2"]))
+    trial = replace(QLORA, model=default_spec("gpt2", **FAMILIES["gpt2"].text))
     with mock.patch(f"model.architectures.wrapped.wrapped_model.{part}", side_effect=RuntimeError("no kernel")):
         assert trial.check(STREAMING).problem == problem
 
 
 @pytest.mark.slow
 def test_a_model_that_magnifies_rounding_errors_hides_no_wrong_kernel(monkeypatch: pytest.MonkeyPatch) -> None:
-    trial = replace(QLORA, model=default_spec("granite", **FAMILIES["granite"], attention_multiplier=1e4))
+    trial = replace(QLORA, model=default_spec("granite", **FAMILIES["granite"].settings(attention_multiplier=1e4)))
     recipe = Recipe(precision=Precision(torch.bfloat16))
     assert trial.check(recipe).error < 0.08
     spoil(monkeypatch, "model.architectures.layers.frozen_matrix.dequantize_nf4")

@@ -145,7 +145,7 @@ async def picked(
 ) -> tuple[Sequences, Sequences]:
     """The claimed and the control sequences. By default there are so many picks that they find all."""
     claim = Claim(peer=peer or scene.peer, invitation="", commitment=commitment, tokens=1.0, seconds=1.0)
-    data = ClaimedData(scene.trusted.node, AuditDownloads(scene.trusted.node, claim.peer, slot=0))
+    data = ClaimedData(scene.trusted.node, AuditDownloads(scene.trusted.node, claim.peer, slot=0, charge=Mock()))
     pairs = await data.pairs(claim, num_pairs=num_pairs, dice=random.Random(0))
     return {tuple(pair[0].tolist()) for pair in pairs}, {tuple(pair[1].tolist()) for pair in pairs}
 
@@ -249,10 +249,10 @@ async def test_missing_data_is_downloaded_and_a_file_that_is_too_large_is_not_re
         for blob in run[1].blobs():
             organiser.store.put(run[1].read(blob))
         node = session_of(run[0], own, recording()[0]).node
-        data = ClaimedData(node, downloads := AuditDownloads(node, own.peer, slot=0))
+        data = ClaimedData(node, downloads := AuditDownloads(node, own.peer, slot=0, charge=(charge := Mock())))
         claim = Mock(peer=own.peer, commitment=Commitment(start=0, end=1, proof="ff" * 32))
         assert await data.pairs(claim, num_pairs=1, dice=random.Random(0))
-        assert downloads.num_bytes > 0
+        assert sum(call.args[0] for call in charge.call_args_list) >= downloads.num_bytes > 0
         with patch("node.audits.auditor.index_bytes", return_value=1), pytest.raises(UserError, match="too large"):
             await data.pairs(claim, num_pairs=1, dice=random.Random(0))
 
@@ -265,6 +265,17 @@ async def test_the_downloads_of_audits_take_a_twentieth_of_the_uplink(run: Run, 
             started_s = now_s() - BURST_FACTOR * exchange_plan(scene.manifest).planned_period_s
             await audit_claims(scene, proof)
         assert 100_000 / (now_s() - started_s) == pytest.approx(0.5, rel=0.01)
+
+
+@virtual
+async def test_a_key_that_idles_before_its_claim_gets_no_longer_pass(run: Run, tmp_path: Path) -> None:
+    async with audit_scene(run, tmp_path) as scene:
+        node = scene.trusted.node
+        weights = AuditWeights(loss=lambda: 1.0, model=Mock(), time_fraction=lambda: CONFIG.time_fraction)
+        claim = Claim(peer=scene.peer, invitation="", commitment=Mock(), tokens=1000.0, seconds=35 * 3600.0)
+        Auditor(node, weights, compute=Mock())._count(claim, 0.95, num_pairs=24, loss=1.0)
+        (verdict,) = node.reputations.next_to_publish()
+        assert (verdict.kind, verdict.lasts_s) == ("verified", 16 * exchange_plan(scene.manifest).planned_period_s)
 
 
 @virtual

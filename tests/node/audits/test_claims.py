@@ -141,8 +141,8 @@ async def test_a_pause_does_not_lower_the_speed_of_a_claim(run: Run, tmp_path: P
 async def test_a_verified_peer_stays_known_when_too_many_peers_are_seen(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("node.audits.claims.MAX_REMEMBERED", 1)
     async with audit_scene(run, tmp_path) as scene:
+        monkeypatch.setattr("protocol.helpers.bounded_table.MAX_REMEMBERED_PEERS", 1)
         claims = await claims_of(scene, scene.trusted)
         scene.trainers[identity(9).peer_id] = scene.trainers[scene.peer]
         await claims.poll()

@@ -105,7 +105,8 @@ class FakeFiles:
 
     num_bytes = AUDIT_BYTES
 
-    def __init__(self, node: AuditingNode, peer: PeerId, *, slot: int) -> None:
+    def __init__(self, node: AuditingNode, peer: PeerId, *, slot: int, charge: Callable[[int], None]) -> None:
+        self._charge = charge
         self._volunteer = node.directory.trainers[peer]
         node.num_newcomers += not node.reputations.uses_updates_of(peer)
         self._stalls = self._volunteer.stalls or node.is_cut_off
@@ -114,6 +115,7 @@ class FakeFiles:
         await asyncio.sleep(120.0 if self._stalls else 6.0)
         if self._stalls:
             raise TimeoutError
+        self._charge(AUDIT_BYTES)
         return b""
 
     async def pairs(self, claim: Claim, **_: object) -> list[list[float]]:

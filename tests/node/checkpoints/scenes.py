@@ -16,6 +16,7 @@ from node.learners.full_model_learner import FullModelLearner
 from protocol.discovery.directory import Directory
 from protocol.run.control import Approved, pack_control
 from protocol.run.records import PeerRecord, SnapshotRef
+from protocol.run.run_end import ended_with
 from tests.events import recording
 from tests.node.runs import Run, changed
 from tests.node.virtual_swarm import Node, neighbourhood, session_of
@@ -67,17 +68,19 @@ class SyncScene:
         await self.session.node.directory.refresh()
         await self.sharing.keep_copies()
 
-    def approve(self, ref: SnapshotRef) -> None:
+    def approve(self, ref: SnapshotRef, *, is_final: bool = False) -> None:
         """Give the tested peer a control record that approves this snapshot."""
         old = self.session.run.facts.control
         new = old.model_copy(update={"number": old.number + 1, "approved": Approved(parts=[ref], loss=None)})
+        if is_final:
+            new = ended_with(new, Approved(parts=[ref], loss=None), num_rounds=ref.round, num_units=0)
         assert self.session.node.facts.update(pack_control(new, ORGANISER))
 
     async def start(self) -> int | None:
         """Start the tested peer."""
         checkpoints = Checkpoints(
             self.folder / "checkpoints",
-            ledger=self.session.run.facts.trained,
+            facts=self.session.run.facts,
             compute=self.session.compute,
             events=self.events,
         )

@@ -17,11 +17,10 @@ NEW = SnapshotRef(round=8, root="b" * 64)
 FUTURE = SnapshotRef(round=10**9, root="f" * 64)
 
 
-def test_the_snapshots_of_trusted_peers_are_sorted_newest_first() -> None:
+def test_each_snapshot_of_the_trusted_peers_comes_with_its_holders() -> None:
     assert vouched_snapshots({}) == {}
     found = vouched_snapshots(learners({0: [OLD], 1: [NEW, NEW], 2: []}))
-    assert list(found) == [NEW, OLD]
-    assert found[NEW] == [identity(1).peer_id]
+    assert found == {OLD: [identity(0).peer_id], NEW: [identity(1).peer_id]}
 
 
 def test_a_snapshot_of_a_round_that_most_peers_have_not_reached_is_left_out() -> None:

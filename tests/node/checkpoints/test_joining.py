@@ -26,7 +26,7 @@ def save_own_checkpoint(learner: FullModelLearner, folder: Path, *, num_units: i
     (folder / "checkpoints").mkdir()
     tensors, meta = learner.state.checkpoint()
     ledger = LedgerState(start=num_units).model_dump_json()
-    save_checkpoint(folder / "checkpoints", tensors, meta | {"ledger": ledger}, generation=1)
+    save_checkpoint(folder / "checkpoints", tensors, meta | {"ledger": ledger, "end": "{}"}, generation=1)
 
 
 @pytest.mark.parametrize(("own_units", "is_adopted"), [(10, True), (90, False)])
@@ -152,7 +152,7 @@ async def test_a_peer_that_comes_after_the_end_of_a_run_does_not_train_it_again(
     async with neighbourhood(tmp_path, 2, with_organiser=True) as nodes:
         scene = SyncScene(run, learner, nodes, tmp_path)
         ref = reference(round, scene.weights(1.01), nodes[1])
-        scene.approve(ref.model_copy(update={"ledger": LedgerState(is_final=round == 6)}))
+        scene.approve(ref, is_final=round == 6)
         await scene.publish({1: []}, round=round, role=BootstrapRecord)
         with pytest.raises(UserError, match="ended after 6 rounds") if round == 6 else contextlib.nullcontext():
             await scene.start()

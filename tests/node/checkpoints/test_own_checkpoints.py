@@ -20,15 +20,13 @@ from node.checkpoints.own_checkpoints import BYTES_PER_S, Checkpoints
 from node.learners.full_model_learner import FullModelLearner
 from protocol.deadlines import MAX_LOST_TRAINING_S
 from protocol.errors import CheckpointError, OutOfMemoryError, UserError
-from protocol.run.ledger import Ledger
-from protocol.run.work_units import WorkUnits
+from protocol.run.run_facts import RunFacts
 from tests.events import recording
 from tests.node.learners.learners import batches_of, learner_of, step
 from tests.node.runs import Run, tiny_run
 from tests.node.virtual_swarm import VirtualCompute, VirtualSwarm
+from tests.protocol import samples
 from tests.protocol.samples import virtual
-
-UNITS = WorkUnits(num_shards=1, num_parts=8, mean_tokens=16.0, total=0)
 
 
 @virtual
@@ -40,7 +38,10 @@ async def test_a_state_is_saved_rarely_to_spare_the_disk_and_always_when_leaving
     num_bytes = sum(tensor.nbytes for tensor in learner.state.checkpoint()[0].values())
     monkeypatch.setattr("node.checkpoints.own_checkpoints.BYTES_PER_S", num_bytes / 3590)
     checkpoints = Checkpoints(
-        tmp_path / "saved", ledger=Ledger(UNITS), compute=VirtualCompute(seconds_per_call=0.0), events=events
+        tmp_path / "saved",
+        facts=RunFacts(samples.manifest()),
+        compute=VirtualCompute(seconds_per_call=0.0),
+        events=events,
     )
     for wait_s, final, num_saved in ((0, False, 1), (3500, False, 1), (0, True, 2), (3500, False, 2), (200, False, 3)):
         await asyncio.sleep(wait_s)
@@ -62,7 +63,7 @@ async def test_a_large_model_saves_only_its_weights_and_their_ema_every_hour_and
     as_large_as_8b(monkeypatch, manifest.num_trained)
     monkeypatch.setattr(learner, "state_dict", None)  # a cluster would gather the optimizer's state
     checkpoints = Checkpoints(
-        tmp_path, ledger=Ledger(UNITS), compute=VirtualCompute(seconds_per_call=0.0), events=events
+        tmp_path, facts=RunFacts(samples.manifest()), compute=VirtualCompute(seconds_per_call=0.0), events=events
     )
     step(learner, batches_of(manifest, store))
     for _ in range(3 * 60 + 1):
@@ -98,7 +99,10 @@ async def test_after_a_slow_save_only_the_weights_are_saved(
     monkeypatch.setattr("node.checkpoints.own_checkpoints.SAVING_FRACTION", 1e-12)
     state = learner_of(run[0].manifest, run[1]).state
     checkpoints = Checkpoints(
-        tmp_path, ledger=Ledger(UNITS), compute=VirtualCompute(seconds_per_call=0.0), events=recording()[0]
+        tmp_path,
+        facts=RunFacts(samples.manifest()),
+        compute=VirtualCompute(seconds_per_call=0.0),
+        events=recording()[0],
     )
     for generation, is_full in ((1, True), (2, False), (3, False)):
         await checkpoints.save(state)
@@ -116,7 +120,10 @@ async def test_full_checkpoints_return_after_one_slow_save(
     monkeypatch.setattr("protocol.helpers.time_account.time", SimpleNamespace(perf_counter=lambda: next(times_s)))
     state = learner_of(run[0].manifest, run[1]).state
     checkpoints = Checkpoints(
-        tmp_path, ledger=Ledger(UNITS), compute=VirtualCompute(seconds_per_call=0.0), events=recording()[0]
+        tmp_path,
+        facts=RunFacts(samples.manifest()),
+        compute=VirtualCompute(seconds_per_call=0.0),
+        events=recording()[0],
     )
     for is_full in [True, *[False] * num_weights_only, True, True]:
         await checkpoints.save(state)
@@ -140,7 +147,10 @@ async def test_the_last_save_falls_back_to_the_weights(
     learner = learner_of(run[0].manifest, run[1])
     step(learner, batches_of(run[0].manifest, run[1]))
     checkpoints = Checkpoints(
-        tmp_path, ledger=Ledger(UNITS), compute=VirtualCompute(seconds_per_call=0.0), events=recording()[0]
+        tmp_path,
+        facts=RunFacts(samples.manifest()),
+        compute=VirtualCompute(seconds_per_call=0.0),
+        events=recording()[0],
     )
     assert await checkpoints.save(learner.state, final=True)
     assert (saved := load_newest(tmp_path)) is not None
@@ -156,7 +166,7 @@ async def test_if_only_the_weights_fit_on_the_disk_they_are_saved(
     state = learner_of(run[0].manifest, run[1]).state
     events, recorded = recording()
     checkpoints = Checkpoints(
-        tmp_path, ledger=Ledger(UNITS), compute=VirtualCompute(seconds_per_call=0.0), events=events
+        tmp_path, facts=RunFacts(samples.manifest()), compute=VirtualCompute(seconds_per_call=0.0), events=events
     )
     assert not await checkpoints.save(state)
     assert checkpoints.is_overdue()
@@ -216,7 +226,10 @@ async def test_without_memory_the_last_save_has_the_weights_unless_a_full_checkp
 ) -> None:
     state = learner_of(run[0].manifest, run[1]).state
     checkpoints = Checkpoints(
-        tmp_path, ledger=Ledger(UNITS), compute=VirtualCompute(seconds_per_call=0.0), events=recording()[0]
+        tmp_path,
+        facts=RunFacts(samples.manifest()),
+        compute=VirtualCompute(seconds_per_call=0.0),
+        events=recording()[0],
     )
     await checkpoints.save(state)
     if has_trained:
@@ -245,7 +258,10 @@ async def test_a_checkpoint_of_another_model_is_not_confused_with_a_lack_of_memo
     learner: FullModelLearner, tmp_path: Path
 ) -> None:
     checkpoints = Checkpoints(
-        tmp_path, ledger=Ledger(UNITS), compute=VirtualCompute(seconds_per_call=0.0), events=recording()[0]
+        tmp_path,
+        facts=RunFacts(samples.manifest()),
+        compute=VirtualCompute(seconds_per_call=0.0),
+        events=recording()[0],
     )
     await checkpoints.save(learner.state)
     saved = await checkpoints.load()

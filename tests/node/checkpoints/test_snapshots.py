@@ -183,7 +183,7 @@ async def test_a_late_copy_of_the_same_weights_does_not_replace_the_result(
         result = copy.model_copy(update={"round": 12})
 
         async def end_during_download(*_: object, **__: object) -> Downloaded:
-            scene.session.run.facts.trained.is_final = is_final
+            scene.session.run.facts.has_finished_weights = is_final
             scene.snapshots.hold(result)
             scene.session.announcement.result = result
             return Downloaded(copy, {}, None)

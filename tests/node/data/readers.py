@@ -99,7 +99,7 @@ class ReadingCrowd:
 
     def replace_dealer(self) -> None:
         speeds = {reader.peer: 1.5 * reader.tokens_per_s for reader in self._readers}
-        reputations: Any = SimpleNamespace(max_tokens_per_s=speeds.get, was_verified=lambda peer: True)
+        reputations: Any = SimpleNamespace(max_tokens_per_s=speeds.get, last_verdict=lambda peer: "verified")
         membership = Membership(self.facts, unix_time=lambda: self.now_s)
         self._dealer = LeaseDealer(membership, identity=ORGANISER, reputations=reputations)
 

@@ -134,7 +134,7 @@ async def test_a_peer_continues_exactly_from_its_checkpoint(
                 else ShardSource(shelf.supply, choice=choice_of(session), progress=session.progress)
             )
             source.resume(saved)
-            session.run.replace_ledger(ledger)
+            session.run.load_weights(ledger)
             if saved is None:
                 await source.next(23)
                 ledger = session.run.facts.trained.state
@@ -348,7 +348,7 @@ async def test_data_that_is_far_smaller_than_stated_does_not_block_the_event_loo
     data = shelf.manifest.data.model_copy(update={"train_tokens": 10**15})
     shelf.manifest = shelf.manifest.model_copy(update={"data": data})
     async with sessions_of(shelf, tmp_path, total_tokens=10**6) as (session,):
-        session.run.facts.ledger.change_length(10**7, number=1)
+        session.run.facts.ledger.change_length(10**7)
         source = ShardSource(shelf.supply, choice=choice_of(session), progress=session.progress)
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(source.next(1), timeout=0.1)

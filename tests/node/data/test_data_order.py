@@ -51,14 +51,13 @@ def test_changing_weights_neither_repeats_nor_skips_data() -> None:
 
 
 @pytest.mark.parametrize("total", [25, 40, 55])
-def test_the_ledger_of_a_finished_run_neither_ends_a_longer_one_nor_skips_data(total: int) -> None:
+def test_the_ledger_of_a_finished_run_skips_no_data_in_a_longer_one(total: int) -> None:
     finished, longer = (Ledger(UNITS.with_length(100 * total)) for _ in range(2))
     taken = read(finished, [], total)
-    finished.last_round = 9
-    longer.change_length(8000, number=1)
+    longer.change_length(8000)
     longer.merge(finished.state)
-    finished.change_length(8000, number=1)
+    finished.change_length(8000)
     assert longer.state == finished.state
-    assert (longer.num_used, longer.last_round) == (total, 0)
+    assert longer.num_used == total
     assert len({*taken, *read(longer, [], 80 - total)}) == 80
     assert longer.is_used_up

@@ -9,7 +9,10 @@ from unittest import mock
 import pytest
 import torch
 
+from averaging.defence.reputations import Reputations
+from bootstrap.amendments.amending import AmendOptions
 from bootstrap.checkpoints.downloads import SnapshotDownloads
+from bootstrap.creation.run_length import RunLength
 from llm_node.results.trained_model import load_trained
 from model.formats.checkpoint import load_newest, save_checkpoint
 from node.checkpoints.approved import read_approved
@@ -20,10 +23,10 @@ from node.peer.ending import Ending, RunOutcome, report_end
 from node.peer.ending_machine import EndingStep
 from node.rounds.loop import RoundLoop
 from node.rounds.partners import Partners
+from node.rounds.schedule import Schedule
 from node.rounds.training_state import TrainingState
 from protocol.errors import CheckpointError, UserError, first_leaf
-from protocol.run.model_version import has_ended
-from protocol.run.records import ExchangeNote
+from protocol.run.records import AuditVerdict, ExchangeNote
 from tests.bootstrap.stories import approved_round, exported, has_weights, kept, public_ticket, story, swarm_of
 from tests.events import recording
 from tests.node.peer.outcomes import NAMES, assert_one_model, swarm_for
@@ -92,7 +95,7 @@ async def test_bad_final_weights_from_before_a_rollback_do_not_end_the_run_again
         assert swarm.events("organiser", "earlier_model")
         swarm.controls().roll_back(None)
         await asyncio.sleep(120.0)
-    assert not has_ended(swarm.controls().file.read())
+    assert not swarm.controls().file.read().has_ended
 
 
 @pytest.mark.slow
@@ -108,12 +111,56 @@ async def test_if_the_last_weights_are_worse_the_peers_and_the_organiser_end_wit
     (chosen,) = swarm.events("organiser", "earlier_model")
     assert chosen["loss"] == min(checkpoint.approved.loss or 0.0 for checkpoint in kept(swarm)) < chosen["last_loss"]
     assert swarm.recorded["organiser"].texts("earlier_model")[0].endswith("train again with --memorize")
-    assert approved_round(swarm) == 6
+    control = swarm.controls().file.read()
+    assert (approved_round(swarm), control.reached_round) == (chosen["round"], 6)
+    assert control.approved is not None
+    assert control.approved.ledger == swarm.peers["a"].session.run.facts.trained.state
     assert has_weights(swarm, "a", exported(swarm))
-    assert has_weights(swarm, "a", exported(swarm, round=chosen["round"]))
     saved = load_newest(swarm.folder("b") / "checkpoints")
     assert saved is not None
     assert torch.equal(saved.tensors["replica.base"], swarm.weights("a"))
+
+
+@pytest.mark.slow
+@virtual
+async def test_a_run_that_has_ended_with_an_earlier_checkpoint_stays_ended_until_it_is_made_longer(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(TrainingState, "end_training", spoil)
+    swarm = swarm_of(run, tmp_path, total_rounds=6)
+    async with swarm.organiser():
+        await swarm.live("a")
+    ended = swarm.controls().file.read()
+    for path in swarm.folder("organiser").glob("control.bin*"):
+        path.unlink()
+    async with swarm.organiser():
+        assert swarm.controls().file.read().final == ended.final is not None
+    days = swarm.signed.manifest.sync.total_s / 86_400
+    with pytest.raises(UserError, match="name a greater one"):
+        swarm.controls().amend(AmendOptions(length=RunLength(days=days)))
+    swarm.controls().amend(AmendOptions(length=RunLength(days=2 * days)))
+    longer = swarm.controls().file.read()
+    assert (longer.has_ended, longer.num_rollbacks, longer.approved) == (False, 1, ended.approved)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("is_spoilt", "organiser_agrees"), [(False, True), (True, True), (True, False)])
+@virtual
+async def test_unfinished_weights_replace_the_final_model_only_if_both_nodes_find_them_clearly_better(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_spoilt: bool, organiser_agrees: bool
+) -> None:
+    swarm = swarm_of(run, tmp_path, total_rounds=6)
+    await swarm.live("b", max_rounds=3)
+    if is_spoilt:
+        monkeypatch.setattr(Schedule, "begin_step", lambda _: 0.01)
+    if not organiser_agrees:
+        monkeypatch.setattr("bootstrap.checkpoints.judge.full_model_loss", lambda *_: 5.0)
+    async with swarm.organiser():
+        await swarm.live("a")
+        assert (await swarm.live("b")).is_approved
+    assert bool(swarm.events("b", "earlier_model")) == is_spoilt
+    assert has_weights(swarm, "b", exported(swarm))
+    assert has_weights(swarm, "a", exported(swarm)) != (is_spoilt and organiser_agrees)
 
 
 @pytest.mark.slow
@@ -130,7 +177,7 @@ async def test_after_a_sudden_finish_the_peers_and_the_organiser_have_the_same_a
     assert_one_model(swarm, "a", "b")
     assert has_weights(swarm, "a", exported(swarm))
     assert kept(swarm)[-1].approved.loss == min(checkpoint.approved.loss or 0.0 for checkpoint in kept(swarm))
-    assert approved_round(swarm) == swarm.peers["a"].session.run.facts.total_rounds
+    assert swarm.controls().file.read().reached_round == swarm.peers["a"].session.run.facts.total_rounds
 
 
 @pytest.mark.slow
@@ -364,5 +411,26 @@ async def test_the_run_ends_with_its_best_checkpoint_if_verified_peers_offer_onl
     async with asyncio.timeout(1000.0), swarm.organiser(), story() as tasks:
         swarm.start(tasks, "a", invited=public_ticket(swarm))
         await swarm.until("organiser", "earlier_model")
-    assert has_ended(swarm.controls().file.read())
+    assert swarm.controls().file.read().has_ended
     assert swarm.events("organiser", "not_approved")[-1]["round"] == 6
+
+
+@pytest.mark.slow
+@virtual
+async def test_the_run_ends_with_its_best_checkpoint_if_the_final_weights_have_no_valid_pass(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    swarm = swarm_of(run, tmp_path, total_rounds=6)
+
+    def last_verdict(_reputations: Reputations, peer: str) -> AuditVerdict:
+        """The pass expires with the first approval."""
+        lasts_s = 0.0 if swarm.events("organiser", "approved") else 100.0
+        return AuditVerdict(
+            peer=peer, kind="verified", made_at_s=swarm.network.now_s() if lasts_s else 0.0, lasts_s=lasts_s
+        )
+
+    monkeypatch.setattr(Reputations, "_shared", last_verdict)
+    async with asyncio.timeout(1000.0), swarm.organiser(), story() as tasks:
+        swarm.start(tasks, "a", invited=public_ticket(swarm))
+        await swarm.until("organiser", "earlier_model")
+    assert swarm.controls().file.read().has_ended

@@ -17,47 +17,42 @@ from node.peer.ending_machine import (
     begin,
     publisher,
 )
-from protocol.run.control import Control
 from protocol.run.invitations import OWN_NAME
-from protocol.run.model_version import Versions
-from protocol.run.records import BootstrapRecord, LedgerState, SnapshotRef
+from protocol.run.records import BootstrapRecord, EndNote, SnapshotRef
 from protocol.run.sizes import deadlines_of
 from protocol.wire.slots import Member
-from tests.protocol.samples import ORGANISER, RUN, as_role, identity, manifest, record, ticket
+from tests.protocol.samples import ORGANISER, as_role, identity, manifest, record, ticket
 
 Changes = dict[str, Any]
 MANIFEST = manifest()
 TURN_S = deadlines_of(MANIFEST).turn_s
-FINAL = LedgerState(start=100, is_final=True)
-OWN = SnapshotRef(round=9, root="aa" * 32, ledger=FINAL)
-OTHER = SnapshotRef(round=9, root="bb" * 32, ledger=FINAL)
+FINISHED = EndNote(is_finished=True)
+OWN = SnapshotRef(round=9, root="aa" * 32, end=FINISHED)
+OTHER = SnapshotRef(round=9, root="bb" * 32, end=FINISHED)
 FACTS = EndingFacts(
     now_s=0.0,
     manifest=MANIFEST,
-    versions=Versions(MANIFEST, Control(run=RUN)),
     round=9,
     is_over=True,
     was_over=True,
-    has_final_model=False,
+    has_finished_model=False,
     has_ended=False,
     approved=None,
     peer=identity(0).peer_id,
     member=Member(invitation="own", is_trusted=True),
-    ledger=FINAL,
+    is_finished=True,
     result=None,
-    loss=3.0,
     reported_loss=3.0,
     num_slices=1,
     rounds_done=9,
     has_trained=True,
     has_diverged=False,
     has_whole_model=True,
-    has_own_heldout_data=False,
     is_organisers_peer=False,
     num_full_averages=0,
     control_number=0,
     has_won=False,
-    was_final=False,
+    was_finished=False,
     is_complete=True,
     has_buckets=False,
     progress_at_s=-math.inf,
@@ -66,11 +61,12 @@ FACTS = EndingFacts(
     trainers={},
     finishers={},
     verified=frozenset(),
+    results=[],
     offered=frozenset({OTHER.root}),
     refused=frozenset(),
     beaten=frozenset(),
 )
-"""A trusted peer with final weights, alone with the bootstrap node."""
+"""A trusted peer with finished weights, alone with the bootstrap node."""
 
 
 def others(*numbers: int, is_public: bool = False, invited_as: str = "friends", **fields: Any) -> Changes:
@@ -80,10 +76,11 @@ def others(*numbers: int, is_public: bool = False, invited_as: str = "friends", 
         own.peer_id: record(own, certificate=invitation.certify(own.peer_id), heldout_loss=number / 10, **fields)
         for number, own in zip(numbers, map(identity, numbers), strict=True)
     }
-    return {"trainers": records, "finishers": records}
+    results = [fields["result"]] if "result" in fields and not is_public else []
+    return {"trainers": records, "finishers": records, "results": results}
 
 
-NOT_FINAL: Changes = {"ledger": LedgerState(start=100)}
+UNFINISHED: Changes = {"is_finished": False}
 LATE: Changes = {"now_s": TURN_S}
 BUCKETS: Changes = {"has_buckets": True}
 PROGRESS: Changes = {"now_s": 3 * TURN_S, "progress_at_s": 3 * TURN_S - 1}
@@ -107,18 +104,18 @@ CASES: list[tuple[str, Changes, str, str]] = [
     ("STOPPED_EARLY", others(1), "", "DONE"),
     ("STOPPED_EARLY", {"has_trained": False}, "", "DONE"),
     ("LAST_ROUND_DONE", others(1), "FINALIZE", "READY"),
-    ("LAST_ROUND_DONE", NOT_FINAL | others(1), "END_TRAINING BEGIN_AVERAGING", "AVERAGING"),
-    ("LAST_ROUND_DONE", NOT_FINAL | others(1, is_public=True), "END_TRAINING FINALIZE", "READY"),
-    ("LAST_ROUND_DONE", NOT_FINAL | others(1) | {"has_final_model": True}, "END_TRAINING FINALIZE", "READY"),
+    ("LAST_ROUND_DONE", UNFINISHED | others(1), "END_TRAINING BEGIN_AVERAGING", "AVERAGING"),
+    ("LAST_ROUND_DONE", UNFINISHED | others(1, is_public=True), "END_TRAINING FINALIZE", "READY"),
+    ("LAST_ROUND_DONE", UNFINISHED | others(1) | {"has_finished_model": True}, "END_TRAINING FINALIZE", "READY"),
     ("AVERAGING", others(1), "EXCHANGE", "AVERAGING"),
     ("AVERAGING", others(1) | {"num_full_averages": 1}, "FINALIZE", "READY"),
     ("AVERAGING", others(1, 2) | {"num_full_averages": 1}, "EXCHANGE", "AVERAGING"),
     ("AVERAGING", others(1) | LATE, "FINALIZE", "READY"),
-    ("AVERAGING", others(1, ledger=FINAL), "FINALIZE", "READY"),
+    ("AVERAGING", others(1, end=FINISHED), "FINALIZE", "READY"),
     ("AVERAGING", others(1, 2) | {"round": 6}, "EXCHANGE", "AVERAGING"),
     ("AVERAGING", others(1, 2) | {"round": 5}, "FINALIZE", "READY"),
     ("AVERAGING", others(1, 2) | {"round": 5, "is_complete": False}, "EXCHANGE", "AVERAGING"),
-    ("AVERAGING", PUBLIC | others(1, is_public=True) | {"has_final_model": True}, "FINALIZE", "READY"),
+    ("AVERAGING", PUBLIC | others(1, is_public=True) | {"has_finished_model": True}, "FINALIZE", "READY"),
     ("READY", {}, "HEARTBEAT", "CHOOSING"),
     ("READY", NO_AVERAGING, "", "DONE"),
     ("READY", NO_AVERAGING | {"has_whole_model": False}, "HEARTBEAT", "CHOOSING"),
@@ -126,8 +123,8 @@ CASES: list[tuple[str, Changes, str, str]] = [
     ("CHOOSING", {}, "PUBLISH", "WAITING"),
     ("CHOOSING", others(1), "", "WAITING"),
     ("CHOOSING", others(1) | {"has_won": True}, "PUBLISH", "WAITING"),
-    ("CHOOSING", others(1) | {"was_final": True}, "PUBLISH", "WAITING"),
-    ("CHOOSING", others(1, result=OTHER) | {"was_final": True}, "COMPARE", "WAITING"),
+    ("CHOOSING", others(1) | {"was_finished": True}, "PUBLISH", "WAITING"),
+    ("CHOOSING", others(1, result=OTHER) | {"was_finished": True}, "COMPARE", "WAITING"),
     ("CHOOSING", LATE | {"approved": OTHER, "has_ended": True}, "COMPARE", "WAITING"),
     ("CHOOSING", others(1, ending="waiting"), "PUBLISH", "WAITING"),
     ("CHOOSING", BUCKETS, "SURVEY", "CHOOSING"),
@@ -139,14 +136,14 @@ CASES: list[tuple[str, Changes, str, str]] = [
     ("CHOOSING", others(1, invited_as=OWN_NAME, heldout_round=7) | {"reported_loss": 0.05}, "", "WAITING"),
     (
         "CHOOSING",
-        others(1, invited_as=OWN_NAME, heldout_round=7, ledger=FINAL) | {"reported_loss": 0.05},
+        others(1, invited_as=OWN_NAME, heldout_round=7, end=FINISHED) | {"reported_loss": 0.05},
         "PUBLISH",
         "WAITING",
     ),
     ("CHOOSING", others(1, result=OTHER), "COMPARE", "WAITING"),
     ("CHOOSING", others(1, is_public=True, result=OTHER), "PUBLISH", "WAITING"),
-    ("CHOOSING", NOT_FINAL, "", "LEAVING"),
-    ("CHOOSING", NOT_FINAL | PUBLIC, "", "WAITING"),
+    ("CHOOSING", UNFINISHED, "", "LEAVING"),
+    ("CHOOSING", UNFINISHED | PUBLIC, "", "WAITING"),
     ("CHOOSING", PUBLIC | {"is_over": False, "was_over": False}, "", "LEAVING"),
     ("WAITING", PUBLISHED, "BEGIN_SUBMISSION POLL", "SUBMITTING"),
     ("WAITING", others(1), "POLL", "CHOOSING"),
@@ -160,7 +157,7 @@ CASES: list[tuple[str, Changes, str, str]] = [
     ("SUBMITTING", APPROVED | PROGRESS | others(1), "POLL", "SUBMITTING"),
     ("SUBMITTING", APPROVED | PROGRESS | others(1, is_public=True), "POLL", "SUBMITTING"),
     ("SUBMITTING", {}, "PUBLISH POLL", "SUBMITTING"),
-    ("SUBMITTING", NOT_FINAL, "", "LEAVING"),
+    ("SUBMITTING", UNFINISHED, "", "LEAVING"),
     ("SUBMITTING", PUBLISHED, "POLL", "SUBMITTING"),
     ("SUBMITTING", PUBLISHED | {"is_over": False}, "", "LEAVING"),
     ("SUBMITTING", PUBLISHED | {"now_s": 2 * TURN_S}, "", "LEAVING"),
@@ -177,7 +174,7 @@ CASES: list[tuple[str, Changes, str, str]] = [
     ("SUBMITTING", ENDED_WITH_OTHER | {"refused": frozenset({OTHER.root})}, "", "LEAVING"),
     ("SUBMITTING", REJECTED | NEWER_CONTROL, "POLL", "SUBMITTING"),
     ("LEAVING", {}, "", "DONE"),
-    ("LEAVING", NOT_FINAL, "CUT_OFF HEARTBEAT", "DONE"),
+    ("LEAVING", UNFINISHED, "CUT_OFF HEARTBEAT", "DONE"),
 ]
 """The step, the facts that differ from FACTS, the expected actions, and the expected next step."""
 
@@ -228,7 +225,7 @@ def test_the_end_comes_in_bounded_time_even_if_no_action_has_an_effect(step: End
 @pytest.mark.parametrize(
     ("changes", "later", "next_publisher"),
     [
-        pytest.param(others(1, 2, ledger=FINAL), {}, 2, id="trusted peers have one turn each"),
+        pytest.param(others(1, 2, end=FINISHED), {}, 2, id="trusted peers have one turn each"),
         pytest.param(others(1, 2), {}, 0, id="those without final weights share one"),
         pytest.param(PUBLIC | others(1, is_public=True), others(2, is_public=True), 0, id="a new key gets none"),
     ],
@@ -241,52 +238,9 @@ def test_the_turn_passes_on_if_a_peer_does_not_publish(changes: Changes, later: 
     assert state.deadline_s == 2 * TURN_S
 
 
-@pytest.mark.parametrize(
-    ("changes", "loss", "keeps_own"),
-    [
-        pytest.param({}, 3.1, True, id="a clearly higher loss"),
-        pytest.param({}, 3.01, False, id="about the same loss"),
-        pytest.param({"has_own_heldout_data": True}, 3.1, False, id="other held-out data"),
-        pytest.param(NOT_FINAL, 3.1, False, id="no final weights"),
-        pytest.param(REJECTED, 3.1, False, id="the organiser has chosen"),
-        pytest.param({"ledger": LedgerState(start=200, is_final=True)}, None, True, id="no loss, and less training"),
-    ],
-)
-def test_a_peer_adopts_the_approved_result_unless_its_own_wins(
-    changes: Changes, loss: float | None, keeps_own: bool
-) -> None:
-    assert replace(FACTS, **changes).keeps_own(OTHER, loss=loss, is_approved=True, deadline_s=TURN_S) == keeps_own
-
-
-@pytest.mark.parametrize("loss", [3.0, None])
-def test_of_two_peers_with_equally_good_results_exactly_one_keeps_its_own(loss: float | None) -> None:
-    def keeps(own: SnapshotRef | None, other: SnapshotRef, *, is_approved: bool = False) -> bool:
-        facts = replace(FACTS, result=own, loss=loss)
-        return facts.keeps_own(other, loss=loss, is_approved=is_approved, deadline_s=TURN_S)
-
-    assert keeps(OTHER, OWN), "the higher id wins"
-    assert not keeps(OWN, OTHER)
-    assert not keeps(OTHER, OWN, is_approved=True)
-    assert not keeps(None, OWN), "unpublished weights lose a tie"
-
-
 def test_the_first_turn_begins_after_a_long_evaluation() -> None:
     state, _ = advance(state_in("READY"), replace(FACTS, now_s=3600.0))
     assert state.deadline_s == 3600.0 + TURN_S
-
-
-def test_only_a_trusted_script_limits_the_loss_of_the_approved_model() -> None:
-    facts = replace(FACTS, **ENDED_WITH_OTHER)
-    script = replace(facts, has_own_heldout_data=True)
-    assert 3.0 < script.max_loss(OTHER, TURN_S) < 4.0
-    assert facts.max_loss(OTHER, TURN_S) == replace(script, **PUBLIC).max_loss(OTHER, TURN_S) == math.inf
-
-
-def test_a_script_that_stops_early_considers_an_approved_checkpoint_with_more_training() -> None:
-    approved = OTHER.model_copy(update={"ledger": LedgerState(start=1000)})
-    facts = replace(FACTS, is_over=False, was_over=False, approved=approved, **NOT_FINAL)
-    assert facts.next_result(TURN_S) == approved
-    assert replace(facts, ledger=LedgerState(start=2000)).next_result(TURN_S) is None
 
 
 def test_a_straggler_delays_only_the_first_final_exchange_of_the_others() -> None:

@@ -37,7 +37,8 @@ async def test_all_buckets_end_with_one_model_without_the_organiser(
     async with story() as tasks, swarm.organiser():
         swarm.start(tasks, *names, step_s=15.0, invited=None if is_trusted else public_ticket(swarm))
         await asyncio.sleep(40.0)
-    assert all(any(swarm.peers[name].node.directory.layout.read_levels) for name in names)
+    with_one_bucket = [name for name in names if not any(swarm.peers[name].node.directory.layout.read_levels)]
+    assert len(with_one_bucket) <= is_trusted, "only the last peer may take a census after the others have left"
     assert_one_model(swarm, *names)
     published = [event for name in names for event in swarm.events(name, "snapshot_published") if event["round"] == 5]
     assert len(published) == 1
@@ -55,7 +56,7 @@ async def test_the_only_holder_stays_during_a_slow_upload(
 
     async def slowly(self: SnapshotDownloads, offer: OfferedSnapshot) -> bool:
         """A tiny model has only one leaf, so the progress is faked."""
-        for num_bytes in range(3 * offer.ref.ledger.is_final):
+        for num_bytes in range(3 * offer.ref.end.is_finished):
             await asyncio.sleep(deadlines_of(swarm.signed.manifest).upload_wait_s / 2)
             for upload in swarm.peers["a"].node.store.uploads.values():
                 upload["organiser"] = 1 + num_bytes
@@ -71,10 +72,10 @@ async def test_the_only_holder_stays_during_a_slow_upload(
 async def test_only_the_organisers_peer_leaves_public_downloaders_to_the_bootstrap_node(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, invited_as: str
 ) -> None:
-    """Public peers in another bucket keep asking for the model."""
+    """Verified public peers in another bucket keep asking for the model."""
     facts = Ending.facts
     monkeypatch.setattr(Ending, "facts", lambda self: replace(facts(self), has_buckets=True))
-    monkeypatch.setattr(Spread, "idle_s", lambda *_: 0.0)
+    monkeypatch.setattr(Spread, "idle_s", lambda *_, min_rank: 0.0)
     monkeypatch.setattr(Deadlines, "download_s", 2 * PATIENCE_S)
     swarm = swarm_of(run, tmp_path, total_rounds=1)
     async with swarm.organiser():
@@ -93,7 +94,7 @@ async def test_final_weights_interrupt_the_download_of_an_older_snapshot(
     stalled = []
 
     async def only_final(self: SnapshotDownloads, offer: OfferedSnapshot) -> bool:
-        if not offer.ref.ledger.is_final:
+        if not offer.ref.end.is_finished:
             stalled.append(offer)
             await stall(offer)
         return await download(self, offer)

@@ -2,7 +2,12 @@
 
 from unittest.mock import Mock
 
+import pytest
+
 from node.peer.ending_progress import EndingProgress
+from protocol.blobs.spread import Spread
+from protocol.helpers.bounded_table import Rank
+from protocol.identity import BlobId
 from protocol.run.records import SnapshotRef
 
 RESULT = SnapshotRef(round=9, root="aa" * 32)
@@ -30,3 +35,13 @@ def test_the_approval_shortens_the_time_for_public_downloaders() -> None:
     for now_s in (0.0, 10.0, 90.0):
         progress.update(RESULT, has_ended=now_s > 0.0, now_s=now_s)
     assert progress.at_s == 30.0
+
+
+@pytest.mark.parametrize(("rank", "expected_s"), [(Rank.CONNECTED, 10.0), (Rank.VERIFIED, 15.0)])
+async def test_after_the_approval_only_verified_downloaders_keep_a_peer_online(rank: Rank, expected_s: float) -> None:
+    store = Mock(uploads={}, spread=Spread())
+    progress = EndingProgress(store, public_s=100.0, ended_s=20.0)
+    for now_s in (0.0, 5.0, 10.0, 15.0):
+        store.spread.note_wanted(BlobId(RESULT.root), rank=rank)
+        progress.update(RESULT, has_ended=now_s >= 10.0, now_s=now_s)
+    assert progress.at_s == pytest.approx(expected_s, abs=2.0)

@@ -15,6 +15,7 @@ from node.limits import own_pause
 from node.limits.settings import change_limits
 from node.peer.hand_over import NewestSnapshot
 from node.runtime.home import Home
+from protocol.discovery.directory import Directory
 from protocol.run.records import LedgerState, SnapshotRef
 from protocol.simulated.links import LinkSpec
 from protocol.simulated.network import MemoryNetwork
@@ -227,3 +228,28 @@ async def test_the_machines_of_a_pipeline_hand_over_one_after_the_other(run: Run
                 await swarm.until(name, "handed_over")
         await shift(swarm, "c")
     assert lost_steps(swarm, "c") <= 1
+
+
+@pytest.mark.parametrize("other", ["stops", "crashes"])
+@virtual
+async def test_a_stale_record_of_another_peer_does_not_replace_the_hand_over(
+    run: Run, tmp_path: Path, other: str
+) -> None:
+    swarm = shifts_of(run, tmp_path, sync__round_s=6.0, sync__partners=2)
+    read = Directory._read
+
+    async def withhold_peers(directory: Directory, bucket: Any) -> list[Any]:
+        records = await read(directory, bucket)
+        return [record for record in records if "bootstrap" in (record.role, directory.own_record.role)]  # type: ignore[union-attr]
+
+    async with swarm.organiser(), story() as tasks:
+        swarm.start(tasks, "a", "b", step_s=2.0)
+        await train(swarm, "a", 8)
+        with mock.patch.object(Directory, "_read", withhold_peers):
+            if other == "crashes":
+                swarm.network.partition([swarm.peers["b"].session.run.peer])
+            swarm.stop("a", "b")
+            await eventually(lambda: len(swarm.summaries) == 2)
+    approved = swarm.controls().file.read().approved
+    assert approved is not None
+    assert approved.ledger.num_steps >= swarm.peers["a"].node.facts.trained.num_steps >= 8

@@ -14,6 +14,8 @@ from node.peer.little_change import little_change_warning
         (3.0, 3.5, 500, "worse"),
         (3.0, 3.5, 10, "worse"),
         (3.0, 2.0, 0, ""),
+        (0.002, 0.004, 500, ""),
+        (0.002, 0.4, 500, "worse"),
         (None, 2.0, 500, ""),
     ],
 )

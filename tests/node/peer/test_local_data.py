@@ -11,7 +11,6 @@ from node.learners.full_model_learner import FullModelLearner
 from node.rounds.training_state import TrainingState
 from node.runtime.local_heldout import read_local_heldout
 from protocol.errors import UserError
-from protocol.run.model_version import has_ended
 from tests.bootstrap.stories import story
 from tests.node.runs import Run, changed
 from tests.node.virtual_swarm import VirtualSwarm
@@ -113,7 +112,7 @@ async def test_with_noise_nothing_is_measured_on_local_data_and_public_text_dete
     swarm = local_swarm(run, tmp_path, rounds=4)
     async with swarm.organiser():
         summary = await swarm.live("a", local_data=diary(tmp_path, "QZ"), noise=0.2)
-    assert has_ended(swarm.controls().file.read())
+    assert swarm.controls().file.read().has_ended
     assert bool(swarm.events("organiser", "earlier_model")) == (factor > 1.0)
     record = swarm.peers["a"].session.announcement.record([])
     assert (of_trainer(record).local_losses, of_trainer(record).train_loss, summary.evaluation_set) == (

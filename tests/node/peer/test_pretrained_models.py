@@ -228,7 +228,7 @@ def test_adapters_are_exported_alone_or_as_a_model_that_can_start_another_run(tm
     if stages == 1:
         learner = device_learner(signed.manifest, heldout=np.zeros(256, np.uint16), store=store)
         tensors, meta = learner.state.checkpoint()
-        save_checkpoint(folder / "checkpoints", tensors, meta | {"ledger": "{}"}, generation=1)
+        save_checkpoint(folder / "checkpoints", tensors, meta | {"ledger": "{}", "end": "{}"}, generation=1)
     else:
         states = [snapshot_of(stage_learner(signed.manifest, stage=stage, store=store)) for stage in range(stages)]
         approve(folder, [SnapshotRef(round=1, root=store.put(data)) for data in states])

@@ -13,7 +13,8 @@ from node.peer.choose_recipe import choose_recipe
 from node.pipeline.stage_learner import StageLearner
 from node.rounds.schedule import Schedule
 from protocol.run.ledger import Ledger
-from protocol.run.records import LedgerState
+from protocol.run.records import EndNote, LedgerState
+from protocol.run.run_facts import RunFacts
 from tests.bootstrap.stories import ROUND_S, approved_round, kept, public_ticket, story, swarm_of
 from tests.node.learners.learners import learner_of
 from tests.node.peer.outcomes import STEP_TOKENS, common_end, ledger_of, steps_of, swarm_for
@@ -119,8 +120,12 @@ async def test_a_public_peer_that_claims_everything_neither_ends_the_run_nor_mov
     async with swarm.organiser(), story() as tasks:
         swarm.start(tasks, "p", step_s=2.0, invited=public_ticket(swarm))
         await swarm.until("p", "step")
-        claim = LedgerState(start=1 << 48, num_steps=1000, last_round=1)
+        claim = LedgerState(start=1 << 48, num_steps=1000)
         monkeypatch.setattr(swarm.peers["p"].session.announcement, "ledger", lambda: claim)
+        public = swarm.peers["p"].session.run.facts
+        honest = vars(RunFacts)["end_note"].fget
+        end = property(lambda facts: EndNote(data_end_round=1) if facts is public else honest(facts))
+        monkeypatch.setattr(RunFacts, "end_note", end)
         await asyncio.sleep(20.0)
         assert not ledger_of(swarm, "p").num_used
         swarm.start(tasks, "a", step_s=2.0)
@@ -222,7 +227,7 @@ async def test_on_a_tiny_held_out_set_only_a_clearly_better_checkpoint_replaces_
     swarm = swarm_for(run, tmp_path, num_steps=24)
     async with swarm.organiser():
         await swarm.live("a")
-    assert len(kept(swarm)) > 1
+    assert (len(kept(swarm)) == 1) == num_replaced
     assert len(swarm.events("organiser", "earlier_model")) == num_replaced
 
 

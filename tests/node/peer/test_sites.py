@@ -242,3 +242,79 @@ async def test_a_site_with_noise_hides_its_size_and_trains_no_more_than_its_epoc
     assert (note.data_tokens, note.epochs, note.first_loss, note.loss) == ((76 + 24) * 16, 1.0, None, None)
     assert swarm.summaries["a"].agreed
     assert swarm.note("b").epochs >= 1.0
+
+
+@pytest.mark.slow
+@pytest.mark.expects_warning("reached its limit on epochs")
+@virtual
+async def test_a_site_that_reports_no_progress_cannot_make_another_exceed_its_stated_limit(
+    run: Run, tmp_path: Path
+) -> None:
+    swarm = SiteSwarm(run, tmp_path)
+    async with story() as tasks:
+        swarm.join(tasks, "a")
+        swarm.join(tasks, "b", max_epochs=1000.0)
+        await swarm.until("b", "training")
+        swarm.peers["b"].learner._site.count_step = lambda tokens: None  # type: ignore[union-attr]
+        await swarm.until("a", "epoch_limit_reached")
+        await asyncio.sleep(30.0)
+        swarm.stop_without_hand_over()
+    assert "site's data is 4 for this run" in swarm.texts("a", "epoch_limit")
+    assert 3.9 < len(swarm.events("a", "step")) * 64 / swarm.note("a").data_tokens <= 4.0
+
+
+@pytest.mark.slow
+@pytest.mark.expects_warning("reached (its|the) limit")
+@virtual
+async def test_the_owners_limit_holds_over_a_restart_and_the_run_ends_without_that_site(
+    run: Run, tmp_path: Path
+) -> None:
+    swarm = SiteSwarm(run, tmp_path)
+    async with swarm.organiser(), story() as tasks:
+        swarm.join(tasks, "b", step_s=0.5)
+        first = swarm.join(tasks, "a", max_epochs=1.0)
+        await swarm.until_epochs("a", 0.6)
+        swarm.stop("a")
+        await first
+        swarm.join(tasks, "a", max_epochs=1.0)
+    assert 0.9 < len(swarm.events("a", "step")) * 64 / swarm.note("a").data_tokens <= 1.0
+    assert swarm.note("b").epochs >= 2.0
+    assert swarm.summaries["a"].is_approved
+    assert "Site a has reached the limit" in swarm.organisers_summary()[-1]
+
+
+@pytest.mark.slow
+@virtual
+async def test_the_organiser_is_told_of_a_wait_and_the_printed_command_ends_it(run: Run, tmp_path: Path) -> None:
+    swarm = SiteSwarm(run, tmp_path)
+    async with swarm.organiser(), story() as tasks:
+        for name in "ab":
+            swarm.join(tasks, name, step_s=0.5)
+        await swarm.until_epochs("b", 0.5)
+        swarm.stop("b")
+        await swarm.until("organiser", "waiting_for_site", site="b")
+        await asyncio.sleep(10.0)
+        swarm.controls().revoke(swarm.texts("organiser", "waiting_for_site").split()[-1].strip("`"))
+    assert "`" not in swarm.texts("a", "waiting_for_site"), "it would be completed with the volunteer's home"
+    assert "waiting for b" in swarm.texts("organiser", "swarm")
+    assert swarm.summaries["a"].is_approved
+    assert asyncio.get_running_loop().time() < 300.0
+
+
+@pytest.mark.slow
+@pytest.mark.expects_warning("reached (its|the) limit")
+@virtual
+async def test_a_run_that_outgrows_the_limit_waits_until_the_owner_raises_it(run: Run, tmp_path: Path) -> None:
+    swarm = SiteSwarm(run, tmp_path, sync__total_epochs=1.0)
+    async with swarm.organiser(), story() as tasks:
+        first = swarm.join(tasks, "a", step_s=1.0)
+        await swarm.until_epochs("a", 0.2)
+        swarm.controls().amend(AmendOptions(length=RunLength(epochs=3.0)))
+        await eventually(lambda: "`llm-node finish`" in swarm.texts("organiser", "notice"), poll_s=1.0)
+        await asyncio.sleep(60.0)
+        assert (first.done(), swarm.note("a").epochs) == (False, 2.0)
+        swarm.stop("a")
+        await first
+        swarm.join(tasks, "a")
+    assert swarm.summaries["a"].is_approved
+    assert swarm.note("a").epochs >= 3.0

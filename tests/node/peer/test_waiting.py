@@ -8,12 +8,14 @@ import pytest
 from node.status.attendance import attendance_text, count_attendance
 from node.status.document import StatusDocument
 from node.status.status_node import StatusNode
+from node.status.store import StatusStore
 from protocol.deadlines import GONE_AFTER_S, MIN_JOINING_S, OVERDUE_S
 from protocol.errors import UserError
 from protocol.identity import Identity
 from tests.bootstrap.stories import STEP_S, approved_round, error_of, key_of, public_ticket, story, swarm_of
 from tests.llm_node.cli.runner import done
 from tests.node.runs import Run, tiny_run
+from tests.node.status import samples
 from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import ORGANISER, identity, record, virtual
 from tests.waiting import eventually
@@ -164,3 +166,14 @@ def test_loading_peers_do_not_count_and_many_names_are_cut_off() -> None:
     records = [record(identity(number), state="waiting", name="x" * 32) for number in range(20)]
     text = attendance_text(count_attendance([*records, record(identity(20), state="joining")], min_peers=500))
     assert text == f"The run waits for 480 more peers: 20 of 500 ready ({'x' * 32}, {'x' * 32}, …); 1 still loading"
+
+
+@pytest.mark.parametrize(("age_s", "num_ready"), [(4.0, 1), (12.0, 0)])
+def test_a_peer_that_has_fallen_silent_does_not_count_as_ready(age_s: float, num_ready: int) -> None:
+    manifest = samples.manifest()
+    manifest = samples.replaced(manifest, sync=samples.replaced(manifest.sync, min_peers=2))
+    with StatusStore(":memory:") as store:
+        store.observe([samples.record(1, state="waiting")], now_s=samples.NOW_S - age_s)
+        attendance = samples.status_of(store, manifest).swarm.attendance
+    assert attendance is not None
+    assert attendance.num_ready == num_ready

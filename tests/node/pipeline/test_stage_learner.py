@@ -14,6 +14,7 @@ from model.training.memory_optimizations import MemoryOptimizations
 from model.training.recipe import Recipe
 from model.training.trainer import StepStats
 from node.pipeline.steps import PipelineSteps
+from protocol.run.run_facts import RunFacts
 from protocol.run.step_rule import StepConditions
 from tests.node.learners.learners import device_learner, stage_learner
 from tests.node.pipeline.records import swarm
@@ -111,8 +112,7 @@ def test_the_passes_for_compiling_leave_no_gradient(stage: int, monkeypatch: pyt
 
 async def test_a_replica_counts_the_whole_pipeline_and_failed_iterations_do_not_shorten_a_wait() -> None:
     learner = stage_learner(staged_manifest(2), stage=1)
-    run = Mock(tokens_per_s=1.0, expected_tokens=1e6)
-    run.facts.trained.num_microbatches = 0
+    run = Mock(tokens_per_s=1.0, expected_tokens=1e6, facts=RunFacts(staged_manifest(2)))
     learner.session = Mock(run=run)
     results = [(StepStats(loss=1.0, tokens=PER_MICROBATCH), 6.0), *[(StepStats(loss=1.0, tokens=0), 0.01)] * 20]
     learner.steps = Mock(step=AsyncMock(side_effect=results), num_trained=3)

@@ -30,9 +30,9 @@ class Scene:
         facts = RunFacts(MANIFEST)
         self.trained = facts.trained
         self.trained.replace(LedgerState(start=num_units))
-        self.run = Mock(manifest=MANIFEST, facts=facts, round_s=100.0, has_final_model=False, is_end_agreed=False)
+        self.run = Mock(manifest=MANIFEST, facts=facts, round_s=100.0, has_finished_model=False, is_end_agreed=False)
         self.run.is_over = lambda round: round >= 50
-        self.run.replace_ledger = self.trained.replace
+        self.run.load_weights = facts.load_weights
         self.run.clock.position = 20.0
         self.see(*others)
         self.rounds = Timetable(self.run, SimpleNamespace(round=20))
@@ -80,7 +80,7 @@ def test_stage_0_starts_the_clock_and_the_others_follow() -> None:
 
 def test_final_weights_wait_only_for_a_stage_that_is_being_loaded() -> None:
     scene = Scene()
-    scene.run.has_final_model = True
+    scene.run.has_finished_model = True
     assert scene.pipeline.may_resume
     scene.see(peer_of(0, state="joining"))
     assert not scene.pipeline.may_resume

@@ -10,7 +10,7 @@ from unittest.mock import patch
 import pytest
 import torch
 
-from bootstrap.checkpoints.judge import CheckpointJudge
+from bootstrap.checkpoints.judge import CheckpointJudge, Judgement
 from llm_node.cli.reports.descriptions import summary_lines
 from node.rounds.divergence import LossHistory
 from node.rounds.schedule import Schedule
@@ -111,7 +111,7 @@ def test_a_peer_that_seldom_measures_notices_soon_and_leaves_when_no_model_can_b
     monkeypatch.setattr("node.rounds.evaluation.EVALUATION_FRACTION", 0.0)
     monkeypatch.setattr("node.rounds.evaluation.MAX_EVALUATION_FRACTION", 0.0)
     monkeypatch.setattr(Schedule, "begin_step", lambda self: 400.0 if self._run._progress.tokens else 1.0)
-    monkeypatch.setattr(CheckpointJudge, "objection", lambda *_, **__: "its loss is too high")
+    monkeypatch.setattr(CheckpointJudge, "judge", lambda *_: Judgement("its loss is too high", None))
     swarm = trained(run, tmp_path, has_organiser=True)
     names = swarm.recorded["a"].names()
     assert "step" in names[names.index("run_diverged") :]

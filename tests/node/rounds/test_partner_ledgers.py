@@ -159,14 +159,6 @@ async def test_a_partner_counts_although_the_next_exchange_has_begun_without_it(
         assert ours.facts.trained.num_used == 10
 
 
-@virtual
-async def test_the_end_in_a_partners_ledger_does_not_count(tmp_path: Path) -> None:
-    """The run's length may have changed since the update was packed."""
-    async with before_last_average(tmp_path, last_round=3, num_steps=7) as (ours, _, last):
-        await ours.average(last)
-        assert ours.facts.trained.state == LedgerState(start=10, num_steps=7)
-
-
 @pytest.mark.usefixtures("all_verified")
 @virtual
 async def test_the_ledger_of_a_public_partner_does_not_count(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ from protocol.run.round_times import RoundTimes
 
 def started(position: float, *, round: int = 0, num_slices: int = 1) -> tuple[Timetable, Mock]:
     """The timetable of a peer with weights of `round`, and its run. Set `run.clock.position` to let time pass."""
-    run = Mock(is_end_agreed=False, has_final_model=False, is_over=lambda round: round >= 50)
+    run = Mock(is_end_agreed=False, has_finished_model=False, is_over=lambda round: round >= 50)
     run.facts = Mock(total_rounds=50, times=RoundTimes(SyncSpec(planned_round_s=100.0)))
     run.clock = Mock(position=position, left_s=lambda round: 100.0 * (round + 1 - run.clock.position))
     plan = Mock(num_slices=num_slices, exchange_rounds=num_slices)

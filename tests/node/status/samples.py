@@ -35,8 +35,8 @@ from protocol.run.records import (
     PATH_ID_CHARS,
     AuditVerdict,
     BootstrapRecord,
+    EndNote,
     ExchangeNote,
-    LedgerState,
     LinkNote,
     MachineNote,
     MachineRecord,
@@ -49,6 +49,7 @@ from protocol.run.records import (
     VerdictKind,
 )
 from protocol.run.round_times import RoundTimes
+from protocol.run.run_end import ended_with
 from protocol.run.run_facts import RunFacts
 from tests.protocol import samples
 from tests.protocol.samples import as_role, in_stages
@@ -99,6 +100,7 @@ def status_of(
     if reputations is None:
         membership = Membership(facts, unix_time=lambda: NOW_S)
         reputations = Reputations(membership, identity=samples.identity(0), is_trusted=True, unix_time=lambda: NOW_S)
+    store.note_verdicts(reputations.last_verdict)
     return swarm_status(store, facts, reputations=reputations, curve=curve or Curve(), now_s=now_s)
 
 
@@ -199,7 +201,7 @@ def document_of(*records: PeerRecord, now_s: float = NOW_S) -> StatusDocument:
         return status_of(store, now_s=now_s)
 
 
-FINAL_MODEL = SnapshotRef(round=8, root="aa" * 32, ledger=LedgerState(is_final=True))
+FINAL_MODEL = SnapshotRef(round=8, root="aa" * 32, end=EndNote(is_finished=True))
 
 
 def ending_document(
@@ -207,10 +209,12 @@ def ending_document(
 ) -> StatusDocument:
     """The status document of a run whose result is FINAL_MODEL."""
     organiser = samples.as_role(BootstrapRecord, record(0), state="serving")
-    approved = Approved(parts=[FINAL_MODEL], loss=3.0) if is_approved else None
+    control = revoking()
+    if is_approved:
+        control = ended_with(control, Approved(parts=[FINAL_MODEL], loss=3.0), num_rounds=total_rounds, num_units=0)
     with StatusStore(":memory:") as store:
         store.observe([*records, *[organiser] * has_organiser], now_s=NOW_S)
-        return status_of(store, total_rounds=total_rounds, control=replaced(revoking(), approved=approved))
+        return status_of(store, total_rounds=total_rounds, control=control)
 
 
 def staged_manifest(num_stages: int = 6) -> Manifest:

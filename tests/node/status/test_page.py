@@ -414,9 +414,11 @@ async def test_a_loss_that_is_reported_late_is_drawn_at_its_round(
 
 async def test_each_site_is_listed_with_its_epochs_and_losses(browser: BrowserContext, full: StatusDocument) -> None:
     site = SiteStatus(name="<b>ward</b>", data_tokens=900, epochs=0.5, first_loss=3.0, loss=None, problem="Site x.")
-    document = replaced(full, sites=[site])
+    document = replaced(full, sites=[site, replaced(site, name="lab", loss=1.0, loss_age_s=180.0, problem="")])
     async with opened(browser, lambda: document) as page:
-        await expect(page.locator("#sites td")).to_have_text(["<b>ward</b> badly served", "900", "0.50", "3.000", "–"])
+        first_row = page.locator("#sites tr:first-child td")
+        await expect(first_row).to_have_text(["<b>ward</b> badly served", "900", "0.50", "3.000", "–"])
+        await expect(page.locator("#sites td").last).to_have_text("1.000 (3 min old)")
         document = full
         await expect(page.locator("#sites-card")).to_be_hidden()
 

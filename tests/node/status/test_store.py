@@ -2,14 +2,18 @@
 
 import sqlite3
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from node.status import store as module
+from node.status import store as store_module
 from node.status.document import MAX_EXCHANGES
 from node.status.store import NUM_LOSSES, StatusStore, stored_records
+from protocol.deadlines import FORGET_AFTER_S
 from protocol.errors import UserError
-from tests.node.status.samples import NOW_S, note, peer_id, record
+from protocol.run.records import SiteNote
+from tests.node.status.samples import NOW_S, judged, note, peer_id, public, record, revoking, status_of
 from tests.protocol.samples import of_trainer
 
 
@@ -108,7 +112,7 @@ def test_rows_that_are_no_records_are_skipped(tmp_path: Path) -> None:
     with StatusStore(path) as store:
         store.observe([record(1)], now_s=NOW_S)
     db = sqlite3.connect(path)
-    db.execute("INSERT INTO peers VALUES ('x', 0.0, '{}', '{}')")
+    db.execute("INSERT INTO peers VALUES ('x', 0.0, '{}', '{}', NULL)")
     db.commit()
     db.close()
     with StatusStore(path) as store:
@@ -135,3 +139,36 @@ def test_the_history_is_there_after_a_restart(tmp_path: Path) -> None:
         assert list(store.exchanges) == [(peer_id(1), note(8, 2))]
         store.observe([record(1, sequence=2)], now_s=NOW_S + 9)
         assert store.latest[peer_id(1)].seen_at_s == NOW_S + 5, "the record is not new"
+
+
+def old_run(monkeypatch: pytest.MonkeyPatch, *, num_last_peers: int) -> StatusStore:
+    """Sixty peers have left long ago, and one of them has returned."""
+    monkeypatch.setattr(store_module, "NUM_LAST_PEERS", num_last_peers)
+    store = StatusStore(":memory:")
+    for number in range(10, 70):
+        fields: dict[str, Any] = {"name": str(number % 25), "tokens": number, "state": "leaving"}
+        last = public(number, site=SiteNote(), **fields) if number % 3 else record(number, **fields)
+        store.observe([last], now_s=NOW_S - 2 * FORGET_AFTER_S + number)
+    store.note_verdicts(judged(dict.fromkeys(range(10, 70, 3), "verified")).last_verdict)
+    store.observe([record(1)], now_s=NOW_S)
+    store.observe([record(12, name="12", tokens=500, sequence=2)], now_s=NOW_S)
+    return store
+
+
+@pytest.mark.parametrize("revoked", [(), (peer_id(15),), (public(11).invitation,)], ids=["none", "peer", "link"])
+def test_former_peers_are_summed_up_and_the_status_stays_the_same(
+    monkeypatch: pytest.MonkeyPatch, revoked: tuple[str, ...]
+) -> None:
+    with old_run(monkeypatch, num_last_peers=1) as summed, old_run(monkeypatch, num_last_peers=100) as listed:
+        assert (len(summed.current), len(listed.current)) == (5, 61)
+        assert status_of(summed, control=revoking(*revoked)) == status_of(listed, control=revoking(*revoked))
+
+
+def test_idle_keys_displace_neither_trusted_nor_formerly_verified_peers(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(store_module, "MAX_RECORDS_BYTES", 10 * len(public(2).model_dump_json()))
+    with StatusStore(":memory:") as store:
+        store.observe([record(1), public(2)], now_s=NOW_S - 86_400.0)
+        store.note_verdicts(judged({2: "verified"}).last_verdict)
+        store.observe(map(public, range(3, 40)), now_s=NOW_S)
+        assert {peer_id(1), peer_id(2), peer_id(39)} <= store.latest.keys()
+        assert len(store.latest) <= 10

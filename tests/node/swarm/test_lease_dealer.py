@@ -33,7 +33,7 @@ A, B = identity(1), identity(2)
 
 def dealer_of(*, shards_per_s: float = 0.1, num_shards: int = 2000) -> PublicLeases:
     membership = Membership(RunFacts(one_epoch(num_shards)), unix_time=lambda: 0.0)
-    reputations = Mock(max_tokens_per_s=lambda peer: shards_per_s * SHARD_TOKENS)
+    reputations = Mock(max_tokens_per_s=lambda peer: shards_per_s * SHARD_TOKENS, last_verdict=lambda peer: "verified")
     return PublicLeases(membership, identity=ORGANISER, reputations=reputations)
 
 

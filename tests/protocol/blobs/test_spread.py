@@ -24,6 +24,7 @@ from protocol.blobs.transfer import (
     serve_blobs,
 )
 from protocol.errors import TransportError
+from protocol.helpers.bounded_table import Priority, Rank
 from protocol.identity import BlobId, PeerId
 from protocol.simulated.links import LinkSpec
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
@@ -53,9 +54,17 @@ class BlobCrowd:
         self.network = MemoryNetwork(link=LinkSpec(latency_s=0.03), uplinks=self.uplinks)
         self.transports = {peer: MemoryTransport(self.network, peer) for peer in (BOOTSTRAP, HOLDER, *OTHERS)}
         self.stores = {peer: BlobStore(root / peer) for peer in self.transports}
+        gate = SimpleNamespace(
+            member=self._member,
+            priority=lambda peer: (
+                Priority(Rank.CONNECTED, "crowd") if peer in self.public else Priority(Rank.TRUSTED, peer)
+            ),
+            note_call=lambda peer: None,
+            lapse_check=lambda peer: bool,
+        )
         for peer, transport in self.transports.items():
             self.network.add(transport)
-            transport.incoming.gate = cast(Gatekeeper, SimpleNamespace(member=self._member))
+            transport.incoming.gate = cast(Gatekeeper, gate)
             serve_blobs(transport, self.stores[peer], bootstrap_node=BOOTSTRAP, uplink_bytes_per_s=LEAF_BYTES / LEAF_S)
 
     def _member(self, peer: PeerId) -> Member:

@@ -9,13 +9,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from protocol.deadlines import FORGET_AFTER_S, GONE_AFTER_S, RECORD_TTL_S
+from protocol.deadlines import FORGET_AFTER_S, GONE_AFTER_S, MAX_TTL_S, RECORD_TTL_S
 from protocol.discovery.buckets import BUCKET_RECORDS, Bucket, Layout, bucket_to_visit, digest_of
 from protocol.discovery.directory import MAX_LIFE_S, Directory, validate_entry
 from protocol.identity import PeerId, RunId
 from protocol.run.records import MAX_LEVEL, CensusRecord, LedgerState, Levels, MachineRecord, PeerRecord, pack_record
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
-from protocol.wire.transport import DhtEntry, is_admissible
+from protocol.wire.transport import DhtEntry, admissible_version
 from tests.protocol.discovery.table import TableDht
 from tests.protocol.samples import (
     RUN,
@@ -45,7 +45,9 @@ def test_a_public_record_is_accepted_only_in_its_own_bucket(level: int) -> None:
     own, other = bucket.key(RUN_ID), Bucket(level, bucket.number ^ 1).key(RUN_ID)
     assert validate_entry(own, A.peer_id, public, EXPIRES_AT_S)
     assert not validate_entry(other, A.peer_id, public, EXPIRES_AT_S)
-    assert validate_entry(other, A.peer_id, PACKED, EXPIRES_AT_S) == (level > 0), "a trusted peer may be a surveyor"
+    assert bool(validate_entry(other, A.peer_id, PACKED, EXPIRES_AT_S)) == (level > 0), (
+        "a trusted peer may be a surveyor"
+    )
     for subkey in (B.peer_id, "", "\udcff", "x" * 100_000):
         assert not validate_entry(own, subkey, PACKED, EXPIRES_AT_S)
 
@@ -80,14 +82,15 @@ def test_malformed_keys_are_refused(key: str) -> None:
 )
 def test_an_entry_with_any_changed_byte_is_refused(key: str, value: bytes) -> None:
     is_bucket = key in {Bucket(level, n).key(RUN_ID) for level in range(MAX_LEVEL + 1) for n in range(1 << level)}
-    assert validate_entry(key, A.peer_id, value, EXPIRES_AT_S) == (is_bucket and value == PACKED)
+    assert bool(validate_entry(key, A.peer_id, value, EXPIRES_AT_S)) == (is_bucket and value == PACKED)
 
 
 @pytest.mark.parametrize("expires_at_s", [math.inf, -math.inf, math.nan, SENT_AT_S - 1.0, SENT_AT_S + MAX_LIFE_S + 1.0])
 def test_a_record_with_an_impossible_expiry_is_refused(expires_at_s: float) -> None:
-    """Otherwise old records could outlast newer ones."""
-    assert is_admissible(validate_entry, KEY, A.peer_id, PACKED, SENT_AT_S + MAX_LIFE_S, SENT_AT_S)
-    assert not is_admissible(validate_entry, KEY, A.peer_id, PACKED, expires_at_s, SENT_AT_S)
+    """Otherwise the records of peers that are gone could be kept forever."""
+    for at_s, is_valid in ((SENT_AT_S + MAX_LIFE_S, True), (expires_at_s, False)):
+        entry = DhtEntry(subkey=A.peer_id, value=PACKED, expires_at_s=at_s)
+        assert bool(admissible_version(validate_entry, KEY, entry, now_s=SENT_AT_S)) == is_valid
 
 
 class DirectoryPeer:
@@ -192,7 +195,7 @@ async def test_a_peer_whose_clock_is_a_minute_off_is_always_seen(dht: TableDht, 
         its_now_s = dht.now_s() + skew_s
         value = pack_record(record(B, sequence=sequence, sent_at_s=its_now_s), B)
         entry = DhtEntry(subkey=B.peer_id, value=value, expires_at_s=its_now_s + GONE_AFTER_S + 60.0)
-        assert is_admissible(validate_entry, KEY, B.peer_id, value, entry.expires_at_s, dht.now_s())
+        assert admissible_version(validate_entry, KEY, entry, now_s=dht.now_s())
         dht.table[KEY][B.peer_id] = entry
         assert await reader.poll() == {B.peer_id}
         await asyncio.sleep(3.0)
@@ -311,18 +314,14 @@ async def test_the_directory_works_over_a_transport_that_checks_every_record() -
 
 
 @virtual
-async def test_a_full_public_invitation_gets_room_only_when_one_of_its_peers_is_gone(
-    dht: TableDht, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("protocol.discovery.directory._MAX_SIGHTINGS_PER_INVITATION", 1)
-    reader, first, second = (DirectoryPeer(number, dht) for number in range(3))
-    public = ticket(kind="public")
-    for peer in (first, second):
-        await peer.publish(certificate=public.certify(peer.id))
-        assert await reader.poll() == {first.id}
-    await asyncio.sleep(GONE_AFTER_S + 1.0)
-    await second.publish(certificate=public.certify(second.id))
-    assert await reader.poll() == {second.id}
+async def test_a_peer_is_forgotten_only_when_no_node_can_hold_its_last_record(dht: TableDht) -> None:
+    reader, other = DirectoryPeer(0, dht), DirectoryPeer(1, dht)
+    await other.publish()
+    await reader.poll()
+    for wait_s, is_remembered in ((MAX_TTL_S, True), (GONE_AFTER_S + 1.0, False)):
+        await asyncio.sleep(wait_s)
+        await reader.poll()
+        assert math.isfinite(reader.directory.silence_s(other.id)) == is_remembered
 
 
 def census(**changes: Any) -> CensusRecord:

@@ -65,7 +65,7 @@ async def test_fast_peers_in_different_buckets_find_each_other_and_the_slow_majo
 @virtual
 async def test_a_swarm_with_one_bucket_uses_no_speed_groups() -> None:
     async with swarm_of([8000.0, 8000.0, SLOW], level=0) as members:
-        assert not any("speed" in key for member in members for key in member.transport.dht.storage._tables)
+        assert not any("speed" in key for member in members for key in member.transport.dht.storage._by_key)
 
 
 @pytest.mark.parametrize(
@@ -74,4 +74,4 @@ async def test_a_swarm_with_one_bucket_uses_no_speed_groups() -> None:
 def test_a_record_is_stored_only_in_the_groups_of_its_speed(group: str, is_valid: bool) -> None:
     own = identity(1)
     value = pack_record(record(own, tokens_per_s=SLOW), own)
-    assert validate_entry(f"{RUN}/{group}/0/0", own.peer_id, value, SENT_AT_S + 100.0) == is_valid
+    assert bool(validate_entry(f"{RUN}/{group}/0/0", own.peer_id, value, SENT_AT_S + 100.0)) == is_valid

@@ -142,7 +142,7 @@ async def test_a_live_node_refuses_malformed_and_forged_records_and_stores_valid
 
 
 def test_invented_neighbours_take_bounded_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("protocol.libp2p.dht._MAX_NAMED_PEERS", 2)
+    monkeypatch.setattr("protocol.helpers.bounded_table.MAX_REMEMBERED_PEERS", 2)
     dht = FakeRouting().dht
     source, *named = (PeerID(bytes([number])) for number in range(5))
     dht._note_source(source, named)

@@ -50,7 +50,7 @@ async def test_malformed_requests_do_not_reach_hivemind() -> None:
         (dht_pb2.FindRequest(keys=[b"short"]), "one valid key"),
         (dht_pb2.StoreRequest(keys=[KEY]), "not used"),
         (RecordsRequest(known=bytes(17)), "incomplete"),
-        (RecordsRequest(known=bytes(16 * 513)), "too many"),
+        (RecordsRequest(known=bytes(24 * 513)), "too many"),
     ]:
         with pytest.raises(ProtocolError, match=reason):
             await CallGuard().wrap(handler)(request, CALLER)

@@ -102,8 +102,7 @@ async def test_dialling_a_silent_address_times_out(tmp_path: Path, monkeypatch: 
 async def test_only_the_latest_addresses_and_failures_are_remembered(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("protocol.libp2p.transport._MAX_KNOWN_PEERS", 2)
-    monkeypatch.setattr("protocol.libp2p.retries._MAX_PEERS", 2)
+    monkeypatch.setattr("protocol.helpers.bounded_table.MAX_REMEMBERED_PEERS", 2)
     transport = transport_in(tmp_path)
     retries = Retries(first_s=1.0, last_s=2.0)
     a, b, c = (identity(number).peer_id for number in range(3))

@@ -27,6 +27,7 @@ from protocol.run.control import (
     MAX_REVOKED,
     Approved,
     Control,
+    FinalModel,
     pack_control,
     unpack_control,
 )
@@ -85,7 +86,7 @@ def test_a_false_record_is_refused(data: bytes) -> None:
 
 def test_the_largest_record_fits_into_a_message() -> None:
     split = in_stages(manifest(ORGANISER), 64)
-    largest = {
+    largest: dict[str, Any] = {
         "run": split.run_id,
         "mirrors": ["https://".ljust(MAX_MIRROR_CHARS, "a")] * MAX_MIRRORS,
         "relay": ["a" * MAX_RELAY_CHARS] * MAX_RELAY_ADDRESSES,
@@ -113,4 +114,5 @@ def test_the_largest_record_fits_into_a_message() -> None:
         "data": DataChange(plan="ff" * 32, epoch_units=10**15, since=LARGEST_LEDGER),
         "data_notes": [DataNote(from_round=MAX_ROUND, added_tokens=10**15)] * MAX_DATA_NOTES,
     }
+    largest["final"] = FinalModel(model=largest["approved"].id, num_rounds=MAX_ROUND, num_units=2**63 - 1)
     assert len(unpack_control(signed(**FULL | largest), split).revoked) == MAX_REVOKED

@@ -105,7 +105,7 @@ def test_a_node_without_a_run_stores_no_records() -> None:
 
 @virtual
 async def test_refused_strangers_take_bounded_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("protocol.run.gate._MAX_REFUSED", 1)
+    monkeypatch.setattr("protocol.helpers.bounded_table.MAX_REMEMBERED_PEERS", 1)
     gate = Gate(MemoryTransport(MemoryNetwork(), NODE))
     for peer in (CALLER, OTHER):
         gate._refuse(peer)

@@ -55,6 +55,7 @@ WRAPPED = {
     "num_layers": 2,
     "max_sequence_tokens": 128,
     "num_parameters": 1000,
+    "num_active_parameters": 1,
     "linear_widths": 0,
 }
 PRETRAINED = {"dtype": "bfloat16", "blob": BLOB}

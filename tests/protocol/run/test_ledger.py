@@ -45,7 +45,6 @@ STATES = st.builds(
     start=st.sampled_from([0, 1, 1000, 3000]),
     marks=st.binary(max_size=MAX_MARKS // 8) | st.just(b"\xff" * (MAX_MARKS // 8)),
     num_steps=st.integers(0, 20),
-    last_round=st.integers(0, 20),
 )
 
 
@@ -69,13 +68,6 @@ def test_merging_gives_the_union_in_any_order(states: list[LedgerState], data: s
 @given(one=STATES, other=STATES)
 def test_used_by_both_is_the_intersection(one: LedgerState, other: LedgerState) -> None:
     assert marked(used_by_both(one, other)) == marked(one) & marked(other)
-
-
-def test_the_earliest_proposed_end_counts() -> None:
-    ledger = Ledger(units_of(7, epochs=1.0))
-    for last_round in (9, 7, 0, 8):
-        ledger.merge(LedgerState(last_round=last_round))
-    assert ledger.last_round == 7
 
 
 def test_the_marks_of_a_partner_count_when_they_have_reached_every_slice() -> None:

@@ -7,7 +7,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-import protocol.run.membership
 from protocol.discovery.buckets import Bucket
 from protocol.discovery.directory import Directory, validate_entry
 from protocol.errors import ProtocolError
@@ -131,7 +130,7 @@ def test_a_forged_delegation_is_refused(peer: PeerId, presented: Certificate) ->
 
 
 def test_the_peers_of_one_invitation_displace_only_each_other(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(protocol.run.membership, "MAX_REMEMBERED", 3)
+    monkeypatch.setattr("protocol.helpers.bounded_table.MAX_REMEMBERED_PEERS", 4)
     membership = new_membership()
     membership.admit(PEER, certificate(PEER))
     sybils = [identity(number).peer_id for number in range(10, 20)]

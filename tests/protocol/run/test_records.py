@@ -61,7 +61,7 @@ def test_a_record_is_read_back(original: object) -> None:
         {"ledger": {"start": 2**63}},
         {"ledger": {"marks": bytes(257)}},
         {"ledger": {"marks": "ff"}},
-        {"ledger": {"last_round": 2**40}},
+        {"end": {"data_end_round": 2**40}},
         {"ledger": {"public_tokens": -1}},
         {"commitment": {"start": 0.0, "end": math.inf, "proof": "ff" * 32}},
         {"commitment": {"start": 0.0, "end": 1.0, "proof": "../../etc/passwd"}},

@@ -74,7 +74,9 @@ async def test_a_reader_applies_its_own_validator_to_records() -> None:
     async with (
         MemoryTransport(network, PeerId("lax")) as lax,
         MemoryTransport(
-            network, PeerId("strict"), validator=lambda key, subkey, value, expiry: value != b"bad"
+            network,
+            PeerId("strict"),
+            validator=lambda key, subkey, value, expiry: None if value == b"bad" else (expiry, 0),
         ) as strict,
     ):
         for value in (b"good", b"bad"):

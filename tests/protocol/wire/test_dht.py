@@ -9,12 +9,13 @@ from typing import cast
 import pytest
 
 from protocol.deadlines import DHT_WAIT_S, GONE_AFTER_S, HEARTBEAT_S
+from protocol.helpers.bounded_table import Priority, Rank
 from protocol.identity import PeerId
 from protocol.wire.dht import NUM_HOLDERS, DhtReply, DhtRequest, ReplicatedDht
 from protocol.wire.dht_budget import BURST_S, MAX_BYTES_PER_S, MAX_PAUSE_S
-from protocol.wire.dht_storage import MAX_KEYS
+from protocol.wire.dht_storage import MAX_ENTRIES_PER_KEY
 from protocol.wire.slots import Member
-from protocol.wire.transport import DhtEntry, Gatekeeper
+from protocol.wire.transport import Author, DhtEntry, Gatekeeper
 from tests.protocol.samples import now_s, virtual
 
 PUBLIC = Member(invitation="forum", is_trusted=False)
@@ -22,11 +23,18 @@ TRUSTED = Member(invitation="friends", is_trusted=True)
 
 
 class ListedDht(ReplicatedDht):
-    """The first nodes of the list are the nearest ones to every key. Only the last node is trusted."""
+    """The first nodes of the list are the nearest ones to every key. Only the last node is trusted. A value begins
+    with its author."""
 
     def __init__(self, nodes: list["ListedDht"], member: Member) -> None:
         super().__init__(PeerId(str(len(nodes))), validator=None, unix_time=now_s, rng=random.Random(len(nodes)))
-        self.gate = cast(Gatekeeper, SimpleNamespace(is_trusted=member.is_trusted, author_of=lambda value: PUBLIC))
+        gate = SimpleNamespace(
+            is_trusted=member.is_trusted,
+            author_of=lambda value: Author(PeerId(value.partition(b" ")[0].decode()), Priority),
+            note_call=lambda peer: None,
+            priority=lambda peer: Priority(Rank.VERIFIED if peer == "verified" else Rank.CONNECTED),
+        )
+        self.gate = cast(Gatekeeper, gate)
         self.nodes = nodes
         self.member = member
         self.delay_s = 0.0
@@ -50,8 +58,8 @@ class ListedDht(ReplicatedDht):
 
     async def beat(self) -> dict[str, float]:
         """Publish and read; returns the age of each record."""
-        assert await self.store("key", self.peer_id, str(now_s()).encode(), ttl_s=100.0)
-        return {entry.subkey: now_s() - float(entry.value) for entry in await self.get("key")}
+        assert await self.store("key", self.peer_id, f"{self.peer_id} {now_s()}".encode(), ttl_s=100.0)
+        return {entry.subkey: now_s() - float(entry.value.split()[1]) for entry in await self.get("key")}
 
     def serve_crowd(self, num_peers: int, *, key: str = "other") -> list[DhtReply]:
         return [self.serve(DhtRequest(key=key), caller=PeerId(f"x{n}"), member=PUBLIC) for n in range(num_peers)]
@@ -123,7 +131,6 @@ async def test_a_backup_keeps_hidden_peers_visible_with_a_bounded_rate_of_calls(
 @virtual
 async def test_a_flood_of_reads_gets_bounded_traffic_and_does_not_slow_verified_peers() -> None:
     *_, trusted = listed_nodes()
-    trusted.is_verified = lambda peer: peer == "verified"
     await trusted.store("key", "record", bytes(8000), ttl_s=100.0)
     sent_bytes = 0
     for _second in range(10):
@@ -136,19 +143,24 @@ async def test_a_flood_of_reads_gets_bounded_traffic_and_does_not_slow_verified_
     assert 0 < sent_bytes <= MAX_BYTES_PER_S * (now_s() + BURST_S)
 
 
-@pytest.mark.parametrize(("author", "num_attackers"), [(TRUSTED, 100), (PUBLIC, 100), (PUBLIC, 1)])
 @virtual
-async def test_copies_of_a_record_under_many_keys_use_up_only_the_room_of_their_senders(
-    author: Member, num_attackers: int
-) -> None:
-    """A trusted peer's record is valid in every bucket. The first attacker is verified."""
+async def test_a_node_can_store_only_its_own_records() -> None:
+    """Otherwise it could copy a trusted peer's record into every bucket, or speak for any number of keys."""
+    holder, *_ = listed_nodes()
+    request = DhtRequest(key="key", entry=DhtEntry(subkey="author", value=b"author 0", expires_at_s=now_s() + 100.0))
+    assert not holder.serve(request, caller=PeerId("other"), member=TRUSTED).is_accepted
+    assert not holder.storage.get("key")
+    assert holder.serve(request, caller=PeerId("author"), member=PUBLIC).is_accepted
+
+
+@virtual
+async def test_the_invented_records_in_one_holders_answer_displace_no_other_records() -> None:
     *_, writer, reader, _ = listed_nodes()
-    reader.gate = cast(Gatekeeper, SimpleNamespace(is_trusted=False, author_of=lambda value: author))
-    reader.is_verified = lambda peer: peer in (writer.peer_id, "x0")
-    copy = DhtEntry(subkey=writer.peer_id, value=b"0", expires_at_s=now_s() + 100.0)
-    for number in range(MAX_KEYS):
-        reader.serve(
-            DhtRequest(key=str(number), entry=copy), caller=PeerId(f"x{number % num_attackers}"), member=PUBLIC
-        )
     await writer.beat()
-    assert writer.peer_id in await reader.beat()
+    await reader.beat()
+    invented = [
+        DhtEntry(subkey=f"x{n}", value=b"x 0", expires_at_s=now_s() + 100.0) for n in range(MAX_ENTRIES_PER_KEY)
+    ]
+    for entry in invented:
+        reader._keep("key", entry, holder="liar")
+    assert writer.peer_id in [record.entry.subkey for record in reader.storage.get("key")]

@@ -48,7 +48,7 @@ def test_a_released_slot_can_be_taken_again() -> None:
 
 @virtual
 async def test_a_guest_with_too_many_streams_loses_its_own_oldest_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("protocol.wire.slots._MAX_REMEMBERED", 1)
+    monkeypatch.setattr("protocol.helpers.bounded_table.MAX_REMEMBERED_PEERS", 1)
     guests = Guests()
 
     async def visit(peer: str) -> None:

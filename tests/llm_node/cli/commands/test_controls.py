@@ -109,7 +109,7 @@ def test_revoke_accepts_a_name_a_link_a_key_and_a_peer(at: str, home: Path) -> N
 def test_a_rollback_changes_what_is_exported_and_can_be_undone(at: str, tmp_path: Path) -> None:
     assert done("checkpoints", at).splitlines()[3].split()[0] == "3"
     assert "round 1" in done("rollback", at)
-    assert [line.split()[-1] for line in done("checkpoints", at).splitlines()[1:]] == ["club", "current", "back"]
+    assert [line.split()[-1] for line in done("checkpoints", at).splitlines()[1:]] == ["club", "current", "discarded"]
     assert "after round 1" in done("export", tmp_path / "current", at)
     assert "after round 0" in done("export", tmp_path / "older", "--round=0", at)
     assert (tmp_path / "current/model.safetensors").read_bytes() != (tmp_path / "older/model.safetensors").read_bytes()

@@ -155,10 +155,20 @@ def test_a_faster_peer_downloads_more_text() -> None:
 
 @pytest.mark.slow
 def test_a_model_that_is_too_large_gets_warnings() -> None:
-    memory, budget, averages = estimated("--model=8b", "--kind=rtx3060", "--days=0.5")["warnings"]
+    memory, budget, averages = estimated("--model=8b", "--set=model.num_layers=64", "--kind=rtx3060", "--days=0.5")[
+        "warnings"
+    ]
     assert "does not fit into 12.0 GiB" in memory
     assert "far too small" in budget
     assert "further volunteers add little" in averages
+
+
+@pytest.mark.slow
+def test_8b_fits_one_gpu_with_offloading() -> None:
+    peer = estimated("--model=8b", "--kind=rtx4090")["peer"]
+    assert peer["fits"]
+    assert peer["min_host_bytes"] < 58 << 30
+    assert 0 < peer["cost"]["reading_s"] < peer["cost"]["computing_s"]
 
 
 def test_a_pretrained_model_needs_no_weights_and_adapters_need_less_traffic(
@@ -200,7 +210,7 @@ def large_model(folder: Path) -> str:
 def test_a_fine_tune_that_is_larger_than_the_gpu_streams_and_is_slower(tmp_path: Path) -> None:
     options = f"--model={large_model(tmp_path)}", "--lora=16", "--kind=rtx3060", "--peers=1", "--days=1"
     shown = " ".join(done("estimate", *options).split())
-    assert "on a 4-bit base" in shown
+    assert "on a base with 27.2B in 4 bits" in shown
     assert "layer streaming; a step takes 1.5 times as long" in shown
     assert not re.search("Best size|--stages|does not fit", shown)
     fast = estimated(*options, "--tflops=100000")

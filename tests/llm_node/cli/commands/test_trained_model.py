@@ -31,7 +31,7 @@ def test_generate_continues_the_prompt_and_repeats_it_with_the_same_seed(trained
 def test_a_chat_in_a_terminal_survives_errors_and_prints_no_control_characters(
     trained: Home, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    ask = Mock(side_effect=[KeyboardInterrupt, UserError("too long"), ["a\x1b[2J", "\tb"]])
+    ask = Mock(side_effect=[KeyboardInterrupt, UserError("too long"), [("", "a\x1b[2J"), ("", "\tb")]])
     monkeypatch.setattr("llm_node.results.chat.Chat", Mock(return_value=Mock(ask=ask)))
     monkeypatch.setattr("builtins.input", Mock(side_effect=["one", " ", "two", "three", EOFError]))
     monkeypatch.setattr(sys, "stdin", Mock(isatty=lambda: True))

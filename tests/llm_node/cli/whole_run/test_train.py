@@ -52,7 +52,7 @@ def mocked_nodes(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[As
     monkeypatch.setattr(train, "prepare_run", lambda *_: (planned_run("1m"), [], []))
     monkeypatch.setattr(train, "ending_all_children", contextlib.nullcontext)
     monkeypatch.setattr(train.LocalRun, "publish", publish)
-    monkeypatch.setattr(train.LocalRun, "export", Mock())
+    monkeypatch.setattr(train.LocalRun, "export", Mock(return_value=[]))
     handlers = {number: signal.signal(number, signal.default_int_handler) for number in SIGNALS}
     yield join
     for number, handler in handlers.items():
@@ -97,11 +97,12 @@ def test_a_model_that_was_not_approved_gets_a_warning(
 def test_the_bootstrap_node_stays_after_the_export_while_peers_finish(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, has_trainers: bool
 ) -> None:
-    def export(*_: object, **__: object) -> None:
+    def export(*_: object, **__: object) -> list[str]:
         events = EventLog()
         events.listen(child.call_args.kwargs["listener"])
         events.detail("swarm", has_trainers=True)
         events.detail("swarm", has_trainers=has_trainers)
+        return ["Try it"]
 
     monkeypatch.setattr(train, "ChildNode", child := MagicMock())
     monkeypatch.setattr(train, "has_ended", Mock(side_effect=[False, True]))

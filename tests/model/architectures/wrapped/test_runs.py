@@ -9,15 +9,16 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from llm_node.doctor.machine import check_memory
-from llm_node.results.export import export_model
+from llm_node.results.export import export_model, why_no_gguf
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.trained_model import Sampling, TrainedModel, load_trained
 from model.architectures.wrapped.wrapped_model import WrappedModel
 from node.runtime.home import Home
 from protocol.errors import UserError
 from tests.bootstrap.stories import STEP_S, story, swarm_of
-from tests.llm_node.results.exports import checked
-from tests.model.architectures.wrapped.families import FAMILIES, load, publish, run_of
+from tests.families.table import FAMILIES
+from tests.llm_node.results.exports import checked, started
+from tests.model.architectures.wrapped.families import WRAPPED_FAMILIES, load, publish, run_of
 from tests.net.swarm import RealSwarm
 from tests.node.learners.cluster.clusters import learner_on
 from tests.node.peer.outcomes import assert_one_model
@@ -50,7 +51,7 @@ def assert_same_logits(trained: TrainedModel, theirs: Any) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("family", FAMILIES)
+@pytest.mark.parametrize("family", WRAPPED_FAMILIES)
 @virtual
 async def test_two_peers_lower_the_loss_and_the_export_has_their_logits(tmp_path: Path, family: str) -> None:
     trained = await trained_by_two(run_of(tmp_path, family), tmp_path)
@@ -63,22 +64,22 @@ async def test_two_peers_lower_the_loss_and_the_export_has_their_logits(tmp_path
         name: tensor.shape for name, tensor in before.items()
     }
     other_parts = [name for name in before if "vis" in name or "projector" in name]
-    assert bool(other_parts) == ("vision_config" in FAMILIES[family])
+    assert bool(other_parts) == bool(FAMILIES[family].other_parts)
     assert all(torch.equal(before[name], after[name]) for name in other_parts)
 
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:fan_in_fan_out")
-@pytest.mark.parametrize("family", ["qwen3_5", "gemma3", "qwen3_moe", "gpt2"])
+@pytest.mark.parametrize("family", ["qwen3_5", "qwen3_vl", "gemma3", "qwen3_moe", "gpt2"])
 @virtual
 async def test_adapters_give_the_same_logits_in_peft_and_merged(tmp_path: Path, family: str) -> None:
-    from peft import AutoPeftModelForCausalLM
+    from peft import PeftModel
 
     trained = await trained_by_two(run_of(tmp_path, family, inner__lora_rank=4, inner__lr=0.01), tmp_path)
     export_model(trained, tmp_path / "merged", ExportOptions())
     export_model(trained, tmp_path / "adapters", ExportOptions(adapter=True, base=str(tmp_path / "model")))
     assert_same_logits(trained, load(tmp_path / "merged"))
-    assert_same_logits(trained, AutoPeftModelForCausalLM.from_pretrained(tmp_path / "adapters"))
+    assert_same_logits(trained, PeftModel.from_pretrained(load(tmp_path / "model"), tmp_path / "adapters"))
 
 
 @pytest.mark.slow
@@ -103,19 +104,21 @@ async def test_weights_that_transformers_ignores_are_exported_too(tmp_path: Path
     trained = await trained_by_two(run_of(tmp_path, "qwen3_5"), tmp_path)
     export_model(trained, tmp_path / "exported", ExportOptions())
     assert torch.equal(load_file(tmp_path / "exported" / "model.safetensors")["mtp.fc.weight"], extra)
-    with pytest.raises(UserError, match=r"no GGUF can be written for qwen3_5_text; run .* convert_hf_to_gguf\.py"):
+
+
+@pytest.mark.slow
+def test_a_family_without_a_row_for_gguf_names_the_converter(tmp_path: Path) -> None:
+    trained = started(tmp_path, model=str(publish(tmp_path / "model", "phi")))
+    assert why_no_gguf(trained) == "no GGUF can be written for phi"
+    with pytest.raises(UserError, match=r"no GGUF can be written for phi; run .* convert_hf_to_gguf\.py"):
         export_model(trained, tmp_path / "gguf", ExportOptions(format="gguf"))
     assert not (tmp_path / "gguf").exists()
 
 
 @pytest.mark.slow
-@virtual
-async def test_a_family_with_names_in_gguf_is_written_as_gguf(tmp_path: Path) -> None:
-    import gguf
-
-    trained = await trained_by_two(run_of(tmp_path, "granite"), tmp_path)
-    export_model(trained, tmp_path / "gguf", ExportOptions(format="gguf"))
-    assert gguf.GGUFReader(tmp_path / "gguf" / "model.gguf").fields["granite.logit_scale"].contents() == 4.0
+def test_a_text_part_without_a_causal_class_cannot_begin_from_scratch(tmp_path: Path) -> None:
+    with pytest.raises(UserError, match="without its vision part, which --from-scratch does not make"):
+        run_of(tmp_path, "qwen3_vl", from_scratch=True)
 
 
 @pytest.mark.net
@@ -175,7 +178,7 @@ def test_missing_weights_are_not_replaced_by_random_ones(tmp_path: Path) -> None
             {"model_type": "mine", "auto_map": {"AutoConfig": "mine.Config"}},
             "code of its own, which llm-node never runs",
         ),
-        ({"model_type": "gpt_oss", "quantization_config": {"quant_method": "mxfp4"}}, "is quantized in a format"),
+        ({"model_type": "gpt_oss", "quantization_config": {"quant_method": "gptq"}}, "is quantized in a format"),
         ({"model_type": "phi3", "hidden_size": "wide"}, "its config.json is wrong"),
     ],
 )

@@ -13,7 +13,7 @@ from model.formats.huggingface import read_tokenizer
 from model.formats.huggingface_export import kept_files
 from model.formats.pretrained_files import PretrainedFiles
 from protocol.run.manifest import Family
-from tests.model.architectures.wrapped.families import FAMILIES
+from tests.families.table import FAMILIES
 from tests.model.formats.reference_models import DATA
 
 HOSTILE = {
@@ -95,7 +95,9 @@ def tokens_of(folder: Path) -> list[object]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("family", [*get_args(Family), *FAMILIES, "gemma4", "gpt_oss", "gpt_neox", "mistral3"])
+@pytest.mark.parametrize(
+    "family", sorted({*get_args(Family), *(row.model_type for row in FAMILIES.values()), "gpt_neox", "mistral3"})
+)
 def test_a_supported_family_loads_with_the_same_tokens_and_settings(tmp_path: Path, family: str) -> None:
     """Each family's own tokenizer class writes the source, so it has all the keys that this class saves."""
     from transformers import AutoConfig, AutoTokenizer

@@ -16,6 +16,7 @@ import torch
 from model.architectures.wrapped import trial_worker
 from model.architectures.wrapped.network import build_network, layers_of, parse_config
 from model.architectures.wrapped.trial import (
+    MIN_VERSION,
     VERSION_LIMIT,
     check_spec,
     check_supported,
@@ -80,7 +81,7 @@ def test_settings_that_need_gigabytes_end_only_the_trial() -> None:
 
 def test_hints_stay_below_the_version_limit_of_pyproject(monkeypatch: pytest.MonkeyPatch) -> None:
     text = (Path(__file__).parents[4] / "pyproject.toml").read_text()
-    assert set(re.findall(r'"transformers>=[\d.]+(.*?)"', text)) == {f",<{VERSION_LIMIT}"}
+    assert set(re.findall(r'"transformers>=(.*?)"', text)) == {f"{MIN_VERSION},<{VERSION_LIMIT}"}
     monkeypatch.setattr("model.architectures.wrapped.trial.installed_version", lambda: "5.9")
     assert newer_version_remedy().endswith(f"'transformers>=5.10,<{VERSION_LIMIT}'")
     monkeypatch.setattr("model.architectures.wrapped.trial.VERSION_LIMIT", "5.10")
@@ -117,9 +118,10 @@ def test_a_model_that_changes_its_weights_while_it_computes_is_refused() -> None
 
 
 def test_a_new_run_cannot_ask_for_a_version_that_volunteers_cannot_install() -> None:
-    check_supported("5.9")
-    with pytest.raises(DataError, match=f"install .*'transformers<{VERSION_LIMIT}'"):
-        check_supported(VERSION_LIMIT)
+    check_supported(MIN_VERSION)
+    for version in ("5.9", VERSION_LIMIT):
+        with pytest.raises(DataError, match=f"install .*'transformers>={MIN_VERSION},<{VERSION_LIMIT}'"):
+            check_supported(version)
 
 
 @pytest.mark.net

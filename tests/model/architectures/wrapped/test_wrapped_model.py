@@ -13,6 +13,7 @@ from torch import Tensor
 from model.architectures.layers.linear import Linear
 from model.architectures.layers.precision import Precision
 from model.architectures.transformer import enable_activation_checkpointing
+from model.architectures.wrapped.experts import has_experts
 from model.architectures.wrapped.wrapped_model import WrappedModel
 from model.data.packing import pack
 from model.data.shards import boundary
@@ -22,8 +23,8 @@ from model.training.memory_optimizations import MemoryOptimizations
 from model.training.mixed_precision import MixedPrecision
 from model.training.optimizer import parameter_groups
 from tests.model.architectures.wrapped.families import (
-    FAMILIES,
     TOKENS,
+    WRAPPED_FAMILIES,
     load,
     model_of,
     publish,
@@ -36,7 +37,7 @@ from tests.node.runs import Run
 pytestmark = pytest.mark.slow
 
 
-@pytest.fixture(scope="module", params=FAMILIES)
+@pytest.fixture(scope="module", params=WRAPPED_FAMILIES)
 def pair(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> tuple[Run, Any]:
     """A run, and its pretrained model in `transformers`."""
     folder = tmp_path_factory.mktemp(request.param)
@@ -56,7 +57,7 @@ def test_loss_and_gradient_are_those_of_transformers(pair: tuple[Run, Any]) -> N
         torch.autograd.grad(loss, model.get_input_embeddings().weight)[0]
         for loss, model in ((found, ours.network), (expected, theirs))
     ]
-    is_mixture = "moe" in ours.config.family  # ours has the auxiliary loss too
+    is_mixture = any(map(has_experts, ours.modules()))  # ours has the auxiliary loss too
     torch.testing.assert_close(*gradients, atol=2e-3 if is_mixture else 1e-5, rtol=1e-3)
 
 
@@ -74,7 +75,10 @@ def test_packed_conversations_have_the_loss_of_each_alone(pair: tuple[Run, Any])
     assert float(ours.loss(batch)) == pytest.approx(
         total / sum(len(conversation) - 1 for conversation in conversations), abs=1e-5
     )
-    assert ours.findings.keeps_apart == (ours.config.family != "qwen3_5_text"), "only this family needs padding"
+    assert ours.findings.keeps_apart != ours.config.family.startswith(("qwen3_5", "gpt_oss", "lfm2")), (
+        "these need padding"
+    )
+    assert ours.findings.keeps_apart or ours.findings.runs_layer_by_layer
 
 
 @torch.no_grad()
@@ -103,6 +107,9 @@ def test_activation_checkpointing_keeps_less_and_gives_the_same_gradient(pair: t
 
 def test_int8_gives_a_slightly_different_gradient(pair: tuple[Run, Any]) -> None:
     model = model_of(pair[0])
+    for name, parameter in model.named_parameters():
+        if name.endswith(("q_norm.weight", "k_norm.weight")):
+            parameter.data *= 0.5  # attention in a random Gemma 4 is so sharp that it magnifies rounding errors
     plain = gradient(model)
     MixedPrecision(model, Precision(int8=True))
     assert 1e-3 < (gradient(model) - plain).norm() / plain.norm() < 0.3

@@ -15,7 +15,8 @@ from model.training.memory_optimizations import MemoryOptimizations
 from node.learners.cluster.commands import Cluster
 from node.learners.cluster.rank_model import RankModel
 from node.learners.cluster.sharded_model import ShardedModel
-from tests.model.architectures.wrapped.families import FAMILIES, publish, run_of, trials_in_this_process
+from tests.families.table import FAMILIES
+from tests.model.architectures.wrapped.families import publish, run_of, trials_in_this_process
 from tests.node.learners.cluster.clusters import assert_same_state, cluster_of, learner_on, other_ranks, train
 from tests.node.learners.learners import batch_size_of, batches_of, step, weights_of
 from tests.node.pretrained import run_from
@@ -89,7 +90,7 @@ def test_a_wrapped_model_that_needs_padding_trains_like_in_one_process(
     two: Cluster, tmp_path: Path, is_sharded: bool
 ) -> None:
     """Its head is tied, and the ranks have conversations of different lengths."""
-    text = FAMILIES["qwen3_5"]["text_config"] | {"tie_word_embeddings": True}
+    text = FAMILIES["qwen3_5"].text | {"tie_word_embeddings": True}
     publish(tmp_path / "model", "qwen3_5", text_config=text, tie_word_embeddings=True)
     settings = {"inner__lr": LR / 10, "inner__sequence_tokens": 64, "inner__step_sequences": 3, "heldout_tokens": 512}
     with trials_in_this_process():

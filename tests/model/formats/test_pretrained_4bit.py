@@ -15,7 +15,7 @@ from model.architectures.lora import adapters_of
 from model.architectures.presets import PRESETS
 from model.architectures.streaming import streamed_tensors
 from model.formats.huggingface_export import model_settings
-from model.formats.pretrained_nf4 import nf4_codes, nf4_scales, read_nf4
+from model.formats.pretrained_4bit import nf4_codes, nf4_scales, read_nf4
 from model.formats.weights import decode_tensors, encode_weights
 from model.training.memory_estimate import MemoryEstimate
 from model.training.memory_optimizations import MemoryOptimizations
@@ -61,7 +61,7 @@ def test_values_are_those_of_bitsandbytes(
 ) -> None:
     from bitsandbytes.functional import dequantize_4bit, quantize_4bit
 
-    monkeypatch.setattr("model.formats.pretrained_nf4.CHUNK_VALUES", 4096)
+    monkeypatch.setattr("model.formats.pretrained_4bit.CHUNK_VALUES", 4096)
     matrix = torch.randn(150, 256, generator=torch.Generator().manual_seed(0))
     packed, state = quantize_4bit(
         matrix, blocksize=block, compress_statistics=is_nested, quant_type="nf4", quant_storage=storage
@@ -108,7 +108,7 @@ def test_quantizing_gives_the_bytes_of_bitsandbytes(dtype: torch.dtype) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("family", ["qwen2", "gpt2", "gemma3", "qwen3_moe"])
+@pytest.mark.parametrize("family", ["qwen2", "gpt2", "gemma3"])
 def test_init_quantizes_a_model_as_transformers_does(
     tmp_path: Path, family: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

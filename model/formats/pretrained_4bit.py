@@ -1,24 +1,25 @@
-"""Pretrained weights in NF4 (QLoRA, arXiv 2305.14314): reads those that bitsandbytes has saved, with or without double
-quantization, and quantizes others as bitsandbytes does without it.
+"""Pretrained weights in 4 bits. This reads the MXFP4 of gpt-oss, and the NF4 (QLoRA, arXiv 2305.14314) that bitsandbytes has
+saved, with or without double quantization. It quantizes other weights to NF4 as bitsandbytes does without that.
 
 Every peer must get the same bytes. The kernels of bitsandbytes differ between machines, so this module uses only table lookups,
 comparisons and single operations in fp32, whose results IEEE 754 defines.
 """
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from kernels.blockwise import NF4_BLOCK, NF4_LEVELS
-from model.architectures.layers.frozen_matrix import CHUNK_VALUES
+from kernels.blockwise import MXFP4_BLOCK, NF4_BLOCK, NF4_LEVELS
+from model.architectures.layers.frozen_matrix import CHUNK_VALUES, FrozenMatrix
 from protocol.errors import DataError
 
 STATE_SUFFIX = ".quant_state.bitsandbytes__nf4"
-PART_SUFFIXES = STATE_SUFFIX, ".absmax", ".quant_map", ".nested_absmax", ".nested_quant_map"
+EXPONENTS_SUFFIX = ".mxfp4_exponents"
+PART_SUFFIXES = STATE_SUFFIX, EXPONENTS_SUFFIX, ".absmax", ".quant_map", ".nested_absmax", ".nested_quant_map"
 """The tensors that belong to a weight have its name, followed by these."""
 _BLOCK_SIZES = 64, 128, 256, 512, 1024, 2048, 4096
 _LEVELS = np.array(NF4_LEVELS, dtype=np.float32)
@@ -32,6 +33,10 @@ class Nf4Weight(NamedTuple):
     levels: Tensor
     shape: torch.Size
 
+    def frozen(self) -> FrozenMatrix:
+        """The weight as a run stores it. Its shape must pass `fits_nf4`."""
+        return FrozenMatrix(self.packed.view(self.shape[0], -1), self.scales)
+
     def chunks(self) -> Iterator[Tensor]:
         """The dequantized values in fp32, as consecutive vectors."""
         for start in range(0, self.shape.numel(), CHUNK_VALUES):
@@ -40,6 +45,44 @@ class Nf4Weight(NamedTuple):
             indices = torch.stack([packed >> 4, packed & 15], dim=1).flatten()[:num_values]
             scales = self.scales[start // NF4_BLOCK :][: CHUNK_VALUES // NF4_BLOCK]
             yield self.levels[indices.int()] * scales.repeat_interleave(NF4_BLOCK)[:num_values]
+
+
+class Mxfp4Weight(NamedTuple):
+    """Experts [E, in, out], with the methods of `Nf4Weight`. `blocks` is [E, out, in / 32, 16]. Each block has one exponent."""
+
+    blocks: Tensor
+    exponents: Tensor
+
+    @property
+    def shape(self) -> torch.Size:
+        return self.frozen().shape
+
+    def frozen(self) -> FrozenMatrix:
+        return FrozenMatrix(self.blocks.flatten(2), self.exponents.flatten())
+
+    def chunks(self) -> Iterator[Tensor]:
+        matrices = self.frozen()
+        return (matrices.expert(number).dequantize(torch.float32).flatten() for number in range(len(self.blocks)))
+
+
+def mxfp4_names(names: Collection[str]) -> dict[str, str]:
+    """New names for the tensors of MXFP4 weights: the weight's own for `NAME_blocks`, and one of its parts for `NAME_scales`."""
+    weights = [name.removesuffix("_blocks") for name in names if name.endswith("_blocks")]
+    return {
+        old: new
+        for name in weights
+        if f"{name}_scales" in names
+        for old, new in ((f"{name}_blocks", name), (f"{name}_scales", name + EXPONENTS_SUFFIX))
+    }
+
+
+def read_mxfp4(tensors: Mapping[str, Tensor], name: str, *, model: str) -> Mxfp4Weight:
+    """Like `read_nf4`, for tensors with `mxfp4_names`."""
+    blocks, exponents = weight = Mxfp4Weight(tensors[name], tensors[name + EXPONENTS_SUFFIX])
+    has_shapes = exponents.ndim == 3 and exponents.numel() and blocks.shape == (*exponents.shape, MXFP4_BLOCK // 2)
+    if not has_shapes or {blocks.dtype, exponents.dtype} != {torch.uint8}:
+        raise _damaged(name, model=model)
+    return weight
 
 
 def nf4_scales(values: Tensor) -> Tensor:
@@ -76,10 +119,14 @@ def read_nf4(tensors: Mapping[str, Tensor], name: str, *, model: str) -> Nf4Weig
         scales = _repeat(scales, state["blocksize"] // NF4_BLOCK, length=-(-shape.numel() // NF4_BLOCK))
         weight = Nf4Weight(packed, scales, tensors[name + ".quant_map"].float().view(16), shape)
     except (ArithmeticError, LookupError, TypeError, ValueError, RuntimeError):
-        raise DataError(f"{model}: the 4-bit weight {name} is damaged; download the model again") from None
+        raise _damaged(name, model=model) from None
     if len(shape) != 2:
         raise unreadable_layout(name, model=model)
     return weight
+
+
+def _damaged(name: str, *, model: str) -> DataError:
+    return DataError(f"{model}: the 4-bit weight {name} is damaged; download the model again")
 
 
 def unreadable_layout(name: str, *, model: str) -> DataError:
