@@ -81,7 +81,8 @@ class NewestSnapshot(NewestWeights):
         run = self._run
         if not run.member.is_trusted or self._session.announcement.result is not None or self._is_approved():
             return []
-        return [*run.successors(run.facts.trained.state), *self._leaving_with_more()][:1]  # one is enough
+        # One is enough, but it must be the same one after its answer has changed the directory's order.
+        return sorted(run.successors(run.facts.trained.state) or self._leaving_with_more())[:1]
 
     def _is_approved(self) -> bool:
         run = self._run

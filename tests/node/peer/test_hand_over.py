@@ -230,6 +230,20 @@ async def test_the_machines_of_a_pipeline_hand_over_one_after_the_other(run: Run
     assert lost_steps(swarm, "c") <= 1
 
 
+@pytest.mark.slow
+@virtual
+async def test_a_peer_that_leaves_many_trainers_uploads_nothing(run: Run, tmp_path: Path) -> None:
+    swarm = shifts_of(run, tmp_path, sync__round_s=6.0, sync__partners=2)
+    async with swarm.organiser(), story() as tasks:
+        swarm.start(tasks, *"abcde", step_s=2.0)
+        await train(swarm, "a", 12)
+        swarm.stop("a")
+        await eventually(lambda: "a" in swarm.summaries)
+        swarm.stop()
+    assert not swarm.events("a", "hand_over_started")
+    assert "only on this machine" not in farewell(swarm, "a")
+
+
 @pytest.mark.parametrize("other", ["stops", "crashes"])
 @virtual
 async def test_a_stale_record_of_another_peer_does_not_replace_the_hand_over(
