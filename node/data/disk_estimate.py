@@ -37,8 +37,6 @@ _OPTIMIZER_BYTES = {name: 4 * len(entry.rule.moments) for name, entry in INNER_O
 _NUM_CHECKPOINTS = 2
 _NUM_OWN_SNAPSHOTS = 3
 """Two that the peer offers, and one that it publishes. Each may have a quantized copy."""
-_NUM_OTHER_SNAPSHOTS = 2
-"""One that the peer downloads, and a stage's backup."""
 _OTHER_FILES_BYTES = 2 * MAX_LOG_BYTES + MAX_STATUS_FILE_BYTES + (16 << 20)
 """The event log and the previous one, the history of the status page, and small files."""
 
@@ -84,7 +82,8 @@ def blob_budget_bytes(manifest: Manifest) -> float:
     copy_fraction = may_quantize_snapshots(manifest) * quantized_weights.BYTES_PER_WEIGHT / 4
     if manifest.kind == "custom":  # it may have only tensors that are not quantized
         copy_fraction = 1.0
-    num_snapshots = _NUM_OWN_SNAPSHOTS * (1 + copy_fraction) + _NUM_OTHER_SNAPSHOTS
+    num_others = 2 if manifest.stages else 1  # one that the peer downloads, and a stage's backup
+    num_snapshots = _NUM_OWN_SNAPSHOTS * (1 + copy_fraction) + num_others
     return data + initial_files_bytes(manifest) + num_snapshots * max_snapshot_bytes(manifest)
 
 

@@ -34,7 +34,7 @@ def test_the_estimates_agree_with_the_files_of_a_real_peer(tmp_path: Path) -> No
         two_layers.num_trained - manifest.num_trained
     )
     measured = (
-        2 * checkpoint_bytes + 5 * snapshot_bytes + 3 * quantized_bytes
+        2 * checkpoint_bytes + 4 * snapshot_bytes + 3 * quantized_bytes
     ) / manifest.num_trained + manifest.sync.state_bytes
     assert measured <= per_parameter < 1.05 * measured
 
