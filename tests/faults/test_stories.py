@@ -64,9 +64,21 @@ def test_the_run_ends_soon_after_a_slow_uplink_recovers(pool: Players) -> None:
     assert abs(farewell.ended_s - played.calm_since_s) < 30.0
 
 
-def test_the_invariants_notice_if_weights_are_chosen_by_their_round(pool: Players) -> None:
-    story = Story.model_validate_json((STORIES / "friend_returns.json").read_text())
-    assert "keeps/loss" in pool.play(story, planted="weights_by_round").violations
+def test_the_training_of_a_peer_that_vanishes_before_its_first_average_does_not_count(pool: Players) -> None:
+    play(pool, STORIES / "peer_vanishes_before_its_first_average.json")
+
+
+@pytest.mark.parametrize(
+    ("planted", "name", "violation"),
+    [
+        ("weights_by_round", "friend_returns", "keeps/loss"),
+        ("data_counts_without_weights", "peer_vanishes_before_its_first_average", "trains/tokens"),
+        ("leaving_without_hand_over", "found/peers_train_in_shifts", "shifts/silent"),
+    ],
+)
+def test_the_invariants_notice_a_planted_fault(pool: Players, planted: str, name: str, violation: str) -> None:
+    story = Story.model_validate_json((STORIES / f"{name}.json").read_text())
+    assert violation in pool.play(story, planted=planted).violations
 
 
 @pytest.mark.expects_warning("1 of the run's 2 data shards are lost")
