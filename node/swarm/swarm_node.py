@@ -298,8 +298,8 @@ class SwarmNode:
         records = without_stage_peers(self.directory.peers)
         self._contact.note(problem, num_peers=len(records), now_s=asyncio.get_running_loop().time())
         addresses: list[str] = []
-        for peer, record in sorted(records.items(), key=lambda item: not item[1].is_trusted):  # only some are cached
-            addresses += await self.transport.learn(peer, record.addresses)
+        for peer in sorted(records, key=lambda peer: (not records[peer].is_trusted, peer)):  # only some are cached
+            addresses += await self.transport.learn(peer, records[peer].addresses)
         self._cache(addresses)
         preferred = preferred_relays(records, own=self.resources.certificate, is_verified=self.reputations.is_verified)
         self.transport.use_relays(ranked_relays(records), server=self.facts.control.relay, preferred=preferred)

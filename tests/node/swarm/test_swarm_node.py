@@ -135,6 +135,20 @@ async def test_the_addresses_of_the_others_are_cached_and_a_write_error_is_repor
 
 
 @virtual
+async def test_the_cache_of_addresses_does_not_change_while_the_peers_stay(run: Run, tmp_path: Path) -> None:
+    folder = tmp_path / "run"
+    folder.mkdir()
+    async with scene(run, tmp_path, 3, folder=folder) as here:
+        await asyncio.sleep(3 * HEARTBEAT_S)
+        cached = (folder / "peers.json").read_text()
+        own, *others = here.swarm_nodes
+        for other in others:
+            await other.beat()
+            await own.beat()
+            assert (folder / "peers.json").read_text() == cached
+
+
+@virtual
 async def test_only_valid_addresses_are_cached(run: Run, tmp_path: Path) -> None:
     """The addresses in a record can be any text, and p2pd does not start if one in the cache is malformed."""
     folder = tmp_path / "run"
