@@ -18,7 +18,7 @@ from protocol.run.sizes import exchange_plan, num_trained_per_peer
 from protocol.run.step_rule import STEPS_PER_PERIOD, batch_for_enough_steps, batch_sequences, largest_batch_size
 
 MAX_PIPELINE_MOMENTUM = 0.5
-"""With a higher outer momentum, DiLoCo and NoLoCo may overshoot. Unlike a whole model, a stage cannot keep its best weights."""
+"""With a higher outer momentum, DiLoCo and NoLoCo may overshoot. Stages are backed up too rarely to undo that."""
 NARROWEST_WIDTH = 96
 """Narrower models get the learning rate of this width. docs/decisions.md says where each rate comes from."""
 CONTINUED_TRAINING_FACTOR = 1 / 5

@@ -200,6 +200,10 @@ def _higher_loss(left: Collection[Candidate], policy: LossPolicy) -> Reasons:
         for one, loss in usable.items():
             if loss > policy.limit(one, rival=rival):
                 losers[one] = f"its {name} is {loss:.3f}, but {_name(rival)} has {usable[rival]:.3f}"
+    if not policy.has_local_data:  # the later rules do not see the training of these losers
+        for one, loss in usable.items():
+            if one.is_finished and not one.is_complete(other for other in usable if usable[other] < loss):
+                losers.setdefault(one, "a model with clearly more training has a lower loss")
     return losers
 
 

@@ -111,6 +111,13 @@ def test_a_checkpoint_that_has_learnt_added_data_limits_the_final_loss_although_
     assert choose([weights(10, 2.0), approved, finished(100, 2.8)], policy).winner == approved
 
 
+def test_finished_weights_do_not_win_because_better_ones_with_much_more_training_have_lost() -> None:
+    candidates = [weights(50, 3.0), weights(99, 3.001, status=WeightsStatus.APPROVED), finished(55, 3.05)]
+    choice = choose(candidates, AT_END)
+    assert choice.winner == choose(candidates[:2], AT_END).winner == candidates[0]
+    assert "clearly more training" in choice.reasons[candidates[2]]
+
+
 LOSSES = st.sampled_from([2.9, 3.0, 3.01, 3.05, 3.1, 3.5, 5.0])
 CANDIDATES = st.builds(
     Candidate,
