@@ -82,7 +82,7 @@ class Row:
         return replace(self, tokens=round(factor * self.tokens), periods=factor * self.periods)
 
 
-def alone(swarm: Row, rates: Mapping[int, float]) -> dict[str, Row]:
+def alone(swarm: Row, rates: Mapping[float, float]) -> dict[str, Row]:
     """One fast peer that trains 1, 2, 4, … times as long as `swarm`, each time with the best learning rate that was tried."""
     lone = replace(swarm, speeds=swarm.speeds[:1], finds_pace=False).with_settings({"inner.steps_grow": False})
     return {
@@ -115,7 +115,29 @@ _LORA8 = Row(
     settings=_BATCHES | {"inner.lora_rank": 16, "inner.lr": 1e-2},
     baseline="lora_single",
 )
-_CROWD = Row(speeds=(FAST,) * 2 + (FAST / 4,) * 8 + (FAST / 8,) * 8, periods=PERIODS / 2)
+MIXES = {
+    "crowd_fast": (1, 1),
+    "crowd_six": (1, 1) + (1 / 4,) * 4,
+    "crowd_all": (1, 1) + (1 / 4,) * 8 + (1 / 8,) * 8,
+    "tail": (1,) + (1 / 6,) * 9,
+    "spread": tuple(20 ** (-number / 11) for number in range(12)),
+    "trio": (1, 1 / 2, 1 / 10),
+}
+"""The speeds of unequal swarms, as fractions of FAST."""
+
+
+def _unequal(mix: str, *, periods: float = PERIODS / 2, seed: int = 0) -> Row:
+    row = Row(speeds=tuple(FAST * speed for speed in MIXES[mix]), periods=periods, seed=seed)
+    return row.with_settings({"inner.step_sequences": 1, "inner.lr": _RATE / 8**0.5})
+
+
+GRID = {
+    f"{mix}{length}{suffix}": _unequal(mix, periods=periods, seed=seed)
+    for length, periods in {"": PERIODS / 2, "_long": 1.5 * PERIODS}.items()
+    for seed, suffix in enumerate(("", "_seed1"))
+    for mix in ("crowd_fast", "crowd_six", "crowd_all")
+}
+"""Three mixes, two lengths and two seeds."""
 
 BASELINES = {
     "1m": {
@@ -124,7 +146,7 @@ BASELINES = {
         "ours_1_half": _main_row(1).with_length(1 / 2),
         "ours_1": _main_row(1),
     },
-    "single": alone(EQUAL8, {1: 1e-2, 2: 1e-2, 4: 7e-3, 8: 5.6e-3}),
+    "single": alone(EQUAL8, {0.5: 1e-2, 1: 1e-2, 2: 1e-2, 4: 7e-3, 8: 5.6e-3}),
     "lora_single": alone(_LORA8, {1: 1e-2, 2: 7e-3, 4: 4e-3, 8: 2.8e-3}),
 }
 """Lone runs, the shortest first. Each has a complete learning-rate schedule."""
@@ -135,7 +157,11 @@ ROWS = {
     "ours_4": _main_row(4),
     "ours_2": _main_row(2),
     **{name: row for rows in BASELINES.values() for name, row in rows.items()},
-    "crowd": _CROWD.with_settings({"inner.step_sequences": 1, "inner.lr": _RATE / 8**0.5}),
+    "crowd": _unequal("crowd_all"),
+    **GRID,
+    "tail": _unequal("tail", seed=2),
+    "spread": _unequal("spread", periods=0.75 * PERIODS, seed=3),
+    "trio": _unequal("trio", periods=PERIODS, seed=4),
     "equal8": EQUAL8,
     **{f"fixed{size}": Row(speeds=(FAST,) * size).with_length(NUM_PEERS / size) for size in (2, 4, 16, 32)},
     "equal32": Row(speeds=(FAST,) * 32, tokens=NUM_PEERS * PERIODS * FAST, grows=True),
