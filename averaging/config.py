@@ -290,9 +290,13 @@ class PaceConfig:
     """Packing and averaging may take this fraction of a peer's time."""
     max_periods: int = 2000
     """Rounds are not shortened to give a run more periods than this. 400 were measured to help."""
-    shortest_s: float = 5.0
-    """Finding partners takes about ten round trips, which must fit into half a round.
-    Measured against 3: "A round lasts at least five seconds"."""
+    shortest_s: float = 1.5
+    """The limit on any network. Peers on busy machines are not punctual enough for shorter rounds."""
+    num_round_trips: int = 25
+    """A round with two partners lasts this many round trips. Finding them takes about ten, which must fit into half a round.
+    Measured against 15: "A round lasts at least five seconds"."""
+    assumed_round_trip_s: float = 0.2
+    """The latency before any measurement. It is also assumed for public peers, whose claims must not move the pace."""
     fast_uplink_factor: float = 5.0
     """The shortest round of a run suits an uplink that is this many times as fast as `sync.uplink_mbit`."""
     longest_factor: float = 4.0

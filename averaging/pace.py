@@ -4,11 +4,11 @@ A round must be long enough for
 
 - the uplinks of the peers that do most of the training to serve their partners,
 - nearly all others to finish one exchange, since they would otherwise drop out of the average,
-- the search for the partners, which are found one after another,
+- the search for the partners, which are found one after another, and so depends on the latency,
 - a step between two exchanges of the same slice, and for averaging to take little of a peer's time,
 - the run not to have far more periods than were measured to help.
 
-Only the first can make a round longer than `sync.planned_round_s`. `init` assumes `sync.uplink_mbit`. Later the
+Only the first can make a round longer than `sync.planned_round_s`. `init` assumes `sync.uplink_mbit` and 200 ms. Later the
 bootstrap node uses what trusted peers have measured (bootstrap/amendments/pace_setter.py). A peer that trains alone
 gets the planned length, because packing more often would only cost it time.
 """
@@ -21,7 +21,7 @@ from averaging.config import DEFAULT_CONFIG, PaceConfig
 from averaging.scaling_law import effective_size
 from protocol.run.manifest import Manifest
 from protocol.run.records import TrainerRecord
-from protocol.run.sizes import MAX_AUTO_PARTNERS, MIN_AUTO_PARTNERS, exchange_plan
+from protocol.run.sizes import MIN_AUTO_PARTNERS, exchange_plan
 
 
 def useful_round_s(
@@ -46,13 +46,30 @@ def initial_round_s(
     plan = exchange_plan(manifest)
     serving_s = plan.num_needed_partners * plan.payload_bytes / uplink_bytes_per_s / config.busy_fraction
     efficient_s = run_s / (config.max_periods * plan.num_slices)
-    return min(_round_up(max(serving_s, efficient_s, manifest.sync.shortest_round_s)), manifest.sync.planned_round_s)
+    searching_s = config.num_round_trips * config.assumed_round_trip_s
+    round_s = max(serving_s, efficient_s, searching_s, manifest.sync.shortest_round_s)
+    return min(_round_up(round_s), manifest.sync.planned_round_s)
 
 
-def search_round_s(manifest: Manifest, *, num_peers: int, config: PaceConfig = DEFAULT_CONFIG.pace) -> float:
-    """The shortest round in which each of this many peers finds its partners. It depends on no measurement."""
-    partner_s = min(manifest.sync.shortest_round_s, config.shortest_s) / MAX_AUTO_PARTNERS
-    return min(_round_up(partner_s * _num_partners_among(manifest, num_peers)), manifest.sync.planned_round_s)
+def swarm_round_trip_s(
+    trusted: Sequence[TrainerRecord], *, has_public_peers: bool, config: PaceConfig = DEFAULT_CONFIG.pace
+) -> float:
+    """The latency that rounds must allow for. A few distant peers do not raise it above the assumed one."""
+    assumed_s = config.assumed_round_trip_s
+    if not (measured := [record for record in trusted if record.round_trip_s]):
+        return assumed_s
+    usual_s = _enough_for(measured, lambda record: record.round_trip_s, fraction=config.served_fraction)
+    far_s = math.inf if has_public_peers else max(record.round_trip_s for record in measured)
+    return max(usual_s, min(far_s, assumed_s))
+
+
+def search_round_s(
+    manifest: Manifest, *, num_peers: int, round_trip_s: float, config: PaceConfig = DEFAULT_CONFIG.pace
+) -> float:
+    """The shortest round in which each of this many peers finds its partners."""
+    usual_s = max(config.num_round_trips * round_trip_s, min(manifest.sync.shortest_round_s, config.shortest_s))
+    factor = max(_num_partners_among(manifest, num_peers) / MIN_AUTO_PARTNERS, 1.0)
+    return min(_round_up(factor * usual_s), manifest.sync.planned_round_s)
 
 
 def target_round_s(
@@ -84,26 +101,14 @@ def target_round_s(
     plan = exchange_plan(manifest)
     speeds = [record.tokens_per_s for record in peers]
     num_partners = _num_served_partners(manifest, speeds, has_public_peers=has_public_peers, config=config)
-    searching_s = search_round_s(manifest, num_peers=len(trusted), config=config)
+    round_trip_s = swarm_round_trip_s(trusted, has_public_peers=has_public_peers, config=config)
+    searching_s = search_round_s(manifest, num_peers=len(trusted), round_trip_s=round_trip_s, config=config)
     serving_s = num_partners * usual_s / config.busy_fraction
     including_s = slow_s / (config.busy_fraction * plan.exchange_rounds)
     useful_s = _enough_for(peers, lambda record: record.useful_round_s, fraction=0.5)
     efficient_s = run_s / (config.max_periods * plan.num_slices)
     round_s = _round_up(max(serving_s, min(max(including_s, searching_s, useful_s, efficient_s), sync.planned_round_s)))
     return min(max(round_s, sync.shortest_round_s), config.longest_factor * sync.planned_round_s, 86_400.0)
-
-
-def full_average_s(
-    manifest: Manifest, trainers: Iterable[TrainerRecord], *, round_s: float, config: PaceConfig = DEFAULT_CONFIG.pace
-) -> float:
-    """`round_s`, or up to twice that if a large swarm has room for only one of two partners. Only for an automatic pace."""
-    peers = [record for record in trainers if record.is_trusted and record.tokens_per_s]
-    measured = [record for record in peers if record.payload_s]
-    speeds = [record.tokens_per_s for record in peers]
-    if not (measured and _prefers_one_partner(manifest, speeds, config)):
-        return round_s
-    usual_s = _enough_for(measured, lambda record: record.payload_s, fraction=config.served_fraction)
-    return max(round_s, MIN_AUTO_PARTNERS * min(usual_s / config.busy_fraction, round_s))
 
 
 def _num_served_partners(
@@ -113,7 +118,8 @@ def _num_served_partners(
 
     A large swarm learns more from one partner twice as often. But such rounds leave no room for an unverified peer.
     """
-    if _prefers_one_partner(manifest, speeds, config) and not has_public_peers:
+    is_large = effective_size(speeds) >= config.min_peers_for_pairs
+    if is_large and manifest.sync.requested_partners == "auto" and not has_public_peers:
         return 1
     return _num_partners_among(manifest, len(speeds))
 
@@ -121,10 +127,6 @@ def _num_served_partners(
 def _num_partners_among(manifest: Manifest, num_peers: int) -> int:
     """The needed partners of each peer. Even two peers get room for two, so that a third peer can join."""
     return min(exchange_plan(manifest).num_needed_partners, max(num_peers - 1, MIN_AUTO_PARTNERS))
-
-
-def _prefers_one_partner(manifest: Manifest, speeds: Sequence[float], config: PaceConfig) -> bool:
-    return manifest.sync.requested_partners == "auto" and effective_size(speeds) >= config.min_peers_for_pairs
 
 
 def _enough_for(peers: Sequence[TrainerRecord], need: Callable[[TrainerRecord], float], *, fraction: float) -> float:

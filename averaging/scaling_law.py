@@ -1,13 +1,15 @@
-"""A scaling law for local SGD: how much faster than one peer a swarm reaches a loss.
+"""A scaling law for local SGD: how much faster than its fastest peer a swarm reaches a loss.
 
-Replicas drift apart between two averages, so the number of averages limits what a swarm gains.
-With N equal peers, and P averages of each weight in the whole run, the speed-up S follows Amdahl's law:
+Replicas drift apart between two averages, so the number of averages limits what a swarm gains. Its
+*efficiency* is what its tokens are worth, relative to those of one peer. With N peers, and P averages
+of each weight in the whole run:
 
-    S = N / (1 + (N − 1) / L),   where the limit is L = 1 + P / AVERAGES_PER_SPEEDUP
+    efficiency = 1 / (1 + 1 / L² + (N − 2) / L),   where L = 1 + P / AVERAGES_PER_SPEEDUP
+    speed-up   = efficiency × the speed of all peers / the speed of the fastest
 
-So S is exactly 1 for one peer, and for peers that never average. S / N is the swarm's *efficiency*:
-what its tokens are worth, relative to those of one peer. Where rounds have room for only one of two
-partners, two of them count as one average (`full_average_s` in pace.py).
+The second peer costs little, because two peers agree after each exchange. Each further one costs 1 / L.
+Unless it is very slow, a slow peer costs almost as much as a fast one (`drifting_size`), but it adds less
+speed. So it can lower the speed-up (standby.py). P counts the exchanges that succeed (`average_fraction`).
 
 The law was fitted to models of up to 1M parameters and the default outer optimizer
 (docs/benchmarks.md). Larger models probably lose less (arXiv 2505.23725).
@@ -16,8 +18,9 @@ The law was fitted to models of up to 1M parameters and the default outer optimi
 import math
 from collections.abc import Sequence
 
-AVERAGES_PER_SPEEDUP = 12.0
+AVERAGES_PER_SPEEDUP = 10.9
 """`python -m tests.figures.law` fits this to the stored results."""
+PARTNERS_PER_AVERAGE = 2
 MIN_EFFICIENCY = 0.5
 """Below this, twice as many peers gain at most about a third in the same time."""
 CAVEAT = "by a scaling law that was measured on tiny models"
@@ -30,22 +33,46 @@ def effective_size(weights: Sequence[float]) -> float:
     return sum(relative) ** 2 / sum(weight**2 for weight in relative)
 
 
-def speedup(num_peers: float, *, num_averages: float, averages_per_speedup: float = AVERAGES_PER_SPEEDUP) -> float:
-    """How many times longer one peer needs to reach the swarm's loss."""
+def drifting_size(speeds: Sequence[float]) -> float:
+    """N for peers with these speeds. A replica's random drift grows with the square root of its training."""
+    return max(effective_size([math.sqrt(speed) for speed in speeds]), 1.0)  # also after rounding
+
+
+def average_fraction(num_exchanges: float, *, num_peers: int) -> float:
+    """The part of one average that a round gives a peer, if this many of its exchanges succeed. There are at least two peers."""
+    return min(num_exchanges / min(PARTNERS_PER_AVERAGE, num_peers - 1), 1.0)
+
+
+def efficiency(num_peers: float, *, num_averages: float, averages_per_speedup: float = AVERAGES_PER_SPEEDUP) -> float:
+    """What a token of this swarm is worth, relative to that of a lone peer; 1 / N for peers that never average."""
     limit = 1.0 + num_averages / averages_per_speedup
-    return num_peers / (1.0 + (num_peers - 1.0) / limit)
+    second = min(num_peers - 1.0, 1.0)
+    return 1.0 / (1.0 + (second / limit + num_peers - 1.0 - second) / limit)
+
+
+def speedup(
+    speeds: Sequence[float], *, num_averages: float, averages_per_speedup: float = AVERAGES_PER_SPEEDUP
+) -> float:
+    """How many times longer the fastest of these peers alone needs to reach their loss."""
+    worth = efficiency(drifting_size(speeds), num_averages=num_averages, averages_per_speedup=averages_per_speedup)
+    return worth * sum(speeds) / max(speeds)
 
 
 def is_saturated(num_peers: float, *, num_averages: float) -> bool:
     """Whether further peers add little."""
-    return speedup(num_peers, num_averages=num_averages) < MIN_EFFICIENCY * num_peers
+    return efficiency(num_peers, num_averages=num_averages) < MIN_EFFICIENCY
 
 
 def length_factor(num_peers: float, *, num_averages: float) -> float:
     """How many times the tokens of one peer a swarm needs for the same loss; from 1 to `num_peers`.
 
-    `num_averages` is for the tokens of one peer. The longer run has more, so this solves factor · S(N, factor · P) = N.
+    `num_averages` is for the tokens of one peer. The longer run has more, so this solves factor · efficiency(factor · P) = 1.
     """
-    gain = num_averages / AVERAGES_PER_SPEEDUP
-    others = num_peers - 1.0
-    return 1.0 + 2.0 * others / (1.0 + gain + math.sqrt((1.0 + gain) ** 2 + 4.0 * gain * others))
+    low, high = 1.0, num_peers
+    while high > low * (1.0 + 1e-9):
+        middle = math.sqrt(low * high)
+        if middle * efficiency(num_peers, num_averages=middle * num_averages) < 1.0:
+            low = middle
+        else:
+            high = middle
+    return float(high)

@@ -57,8 +57,8 @@ from node.runtime.home import (
     read_list,
 )
 from node.status.attendance import attendance_text
-from node.status.document import RunStatus, SiteStatus, StatusDocument, SwarmStatus
-from node.status.notices import NO_AUDITS, NONE_VERIFIED, TOO_SHORT, divergence_notice, harm_notice
+from node.status.document import PeerStatus, RunStatus, SiteStatus, StatusDocument, SwarmStatus
+from node.status.notices import NO_AUDITS, NONE_VERIFIED, SLOW_PEERS_HARM, TOO_SHORT, divergence_notice, harm_notice
 from node.status.page_address import PageAddress
 from node.status.sites import ALL_SPENT, site_line, suggests_revoking, wait_text
 from node.status.status_node import StatusNode
@@ -445,6 +445,7 @@ class _SwarmWatch:
         self._site_waits: set[tuple[str, str, bool]] = set()
         self._unreported = {NO_AUDITS, NONE_VERIFIED}
         self._num_too_short = 0
+        self._num_standby = 0
 
     async def poll(self) -> None:
         """Compare the current status with the last one."""
@@ -459,7 +460,7 @@ class _SwarmWatch:
             swarm.ending,
             swarm.awaited_sites,
         )
-        has_trainers = any(peer.state in ("training", "finishing") for peer in status.peers)
+        has_trainers = any(map(_needs_final_model, status.peers))
         if (state, has_trainers) != self._last:
             self._last = (state, has_trainers)
             self._report_swarm(swarm, status.run, has_trainers=has_trainers)
@@ -533,11 +534,21 @@ class _SwarmWatch:
         for text in self._unreported.intersection(status.notices):
             self._unreported.remove(text)
             events.warn("notice", text)
+        standby = [text for text in status.notices if text.startswith(SLOW_PEERS_HARM)]
+        self._num_standby = self._num_standby + 1 if standby else 0
+        if self._num_standby == NUM_POLLS:  # by then, all these peers have paused
+            events.warn("notice", standby[0])
         for text in status.notices:
             if text.startswith(TOO_SHORT):
                 self._num_too_short += 1
                 if self._num_too_short == NUM_POLLS:  # once, and only after the pace has adapted to new peers
                     events.warn("run_too_short", text)
+
+
+def _needs_final_model(peer: PeerStatus) -> bool:
+    """A peer that stands by joins again after the end of the run."""
+    is_returning = peer.state == "joining" and peer.tokens > 0
+    return peer.state in ("training", "finishing") or peer.reason == "standby" or is_returning
 
 
 def _swarm_text(swarm: SwarmStatus, run: RunStatus) -> str:

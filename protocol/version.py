@@ -9,7 +9,7 @@ from typing import Final
 
 VERSION = "0.1.0"
 """The version of llm-node. It must equal the one in pyproject.toml."""
-FORMAT: Final = 25
+FORMAT: Final = 26
 """The one number for all messages and files. Manifests and status documents have it, and any other number is refused."""
 VERSION_PATTERN = r"^[0-9]{1,4}\.[0-9]{1,4}\.[0-9]{1,4}$"
 

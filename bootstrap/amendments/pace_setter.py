@@ -3,7 +3,7 @@
 import asyncio
 
 from averaging.config import DEFAULT_CONFIG, PaceConfig
-from averaging.pace import search_round_s, target_round_s
+from averaging.pace import search_round_s, swarm_round_trip_s, target_round_s
 from bootstrap.amendments.amending import first_amendable_round
 from node.swarm.census import count_swarm
 from node.swarm.control_file import ControlFile
@@ -37,7 +37,7 @@ class PaceSetter:
         facts = self._facts
         times = facts.times
         config = self._config
-        trainers = self._node.directory.trusted_trainers.values()
+        trainers = list(self._node.directory.trusted_trainers.values())
         time = self._node.run_time()
         position = time.position
         if not trainers or not time.is_running:
@@ -49,19 +49,20 @@ class PaceSetter:
         from_round = first_amendable_round(times, max(position, time.round))
         if 0 < facts.total_rounds < from_round + config.num_settling_rounds:
             return None
+        has_public_peers = self._node.membership.has_public_peers
+        run_s = self._run_s(time.elapsed_s)
         round_s = target_round_s(
-            facts.manifest,
-            trainers,
-            run_s=self._run_s(time.elapsed_s),
-            has_public_peers=self._node.membership.has_public_peers,
-            config=config,
+            facts.manifest, trainers, run_s=run_s, has_public_peers=has_public_peers, config=config
         )
         if round_s is not None and self._is_worth_it(round_s):
             self._too_short_since_s = None
             return PaceChange(from_round=from_round, round_s=round_s)
-        # The time to find all partners is no measurement, so it needs no confirmation.
-        searching_s = search_round_s(facts.manifest, num_peers=len(trainers), config=config)
-        return PaceChange(from_round=from_round, round_s=searching_s) if searching_s > times.newest_s else None
+        # The time to find all partners needs no confirmation, unless the latency is so high that it may be congestion.
+        round_trip_s = swarm_round_trip_s(trainers, has_public_peers=has_public_peers, config=config)
+        round_trip_s = min(round_trip_s, config.assumed_round_trip_s)
+        searching_s = search_round_s(facts.manifest, num_peers=len(trainers), round_trip_s=round_trip_s, config=config)
+        is_too_short = searching_s >= config.min_change_factor * times.newest_s
+        return PaceChange(from_round=from_round, round_s=searching_s) if is_too_short else None
 
     def _is_worth_it(self, round_s: float) -> bool:
         """Small changes are left out. Rounds grow only after a while, because each snapshot fills an uplink briefly."""

@@ -285,8 +285,11 @@ def outlook(manifest: Manifest, budget: Budget) -> Outlook:
         tokens_per_s = expected_speed(_memory_of(manifest, budget.kind), flops=flops)
     plan = exchange_plan(manifest)
     period_s = plan.num_slices * expected_round_s(manifest, budget)
-    num_averages = budget.days * DAY_S / period_s if plan.num_partners and num_replicas > 1 else 0.0
-    speedup = scaling_law.speedup(num_replicas, num_averages=num_averages)
+    num_averages = 0.0
+    if num_replicas > 1:
+        fraction = scaling_law.average_fraction(plan.num_partners, num_peers=num_replicas)
+        num_averages = fraction * budget.days * DAY_S / period_s
+    speedup = num_replicas * scaling_law.efficiency(num_replicas, num_averages=num_averages)
     best = best_num_parameters(speedup * flops * budget.days * DAY_S)
     return Outlook(
         tokens=num_replicas * tokens_per_s * budget.days * DAY_S,

@@ -8,7 +8,7 @@ import asyncio
 from dataclasses import dataclass
 
 from averaging.config import DEFAULT_CONFIG, AuditConfig
-from node.audits.public_tokens import PublicTokens
+from node.audits.public_tokens import ClaimedTokens, PublicTokens
 from node.data.public_order import tokens_between
 from node.swarm.swarm_node import SwarmNode
 from protocol.helpers.bounded_table import BoundedTable
@@ -71,9 +71,23 @@ class Claims:
             last = self._seen.get(peer)
             if (claim := self._new_claim(peer, record, now_s=now_s)) is not None:
                 self.newest[peer] = claim
+                if not _is_auditable(claim.commitment):
+                    del self.newest[peer]  # the proof of an older claim may soon be deleted
                 if last is not None:  # with `claim.seconds`, many commitments per round would multiply a peer's limit
-                    claimed[peer] = (claim.tokens, now_s - last.at_s)
+                    claimed[peer] = self._tokens_of(claim, seconds=now_s - last.at_s)
         await self._tokens.add(claimed, trainers=trainers)
+
+    def _tokens_of(self, claim: Claim, *, seconds: float) -> ClaimedTokens:
+        leased = repeated = 0.0
+        start = claim.commitment.start
+        for placed in claim.commitment.leases:  # a position counts once, even if a peer places two leases on it
+            start = max(start, placed.start)
+            if (end := min(claim.commitment.end, placed.end)) > start:
+                tokens = tokens_between(start, end, self._ledger.units)
+                leased += tokens
+                repeated += tokens * min(placed.lease.num_repeated / placed.lease.num_units, 1.0)
+                start = end
+        return ClaimedTokens(new=leased - repeated, unleased=claim.tokens - leased, seconds=seconds)
 
     def _new_claim(self, peer: PeerId, record: FullModelRecord, *, now_s: float) -> Claim | None:
         commitment, last = record.commitment, self._seen.get(peer)
@@ -103,3 +117,11 @@ class Claims:
         """Each lease can be used once."""
         is_new = after is None or placed.lease.asked_at_s > after.lease.asked_at_s
         return is_new and is_valid_lease(placed.lease, holder=record, membership=self._node.membership)
+
+
+def _is_auditable(commitment: Commitment) -> bool:
+    """In the second half of a short lease, the control sequences were trained too recently."""
+    return not any(
+        placed.lease.is_short and commitment.start < placed.end and placed.middle < commitment.end
+        for placed in commitment.leases
+    )

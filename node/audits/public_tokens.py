@@ -1,4 +1,7 @@
-"""Counts the tokens of verified public peers, up to their audited speed.
+"""Counts the new data that verified public peers have trained on, up to their audited speed.
+
+A lease says how much of it is new. Without a lease, a peer reads random shards. If the run reads a quarter of
+the data, other peers will read a quarter of those shards too, so three quarters of such tokens count (`_new_fraction`).
 
 Each trusted node that sees the whole swarm adds up all claims by itself, and the ledger keeps the highest sum. So no claim
 counts twice, and the count goes on when one of these nodes leaves.
@@ -16,6 +19,7 @@ from dataclasses import dataclass, field
 
 from pydantic import TypeAdapter
 
+from node.swarm.lease_dealer import is_leasable
 from node.swarm.swarm_node import SwarmNode
 from protocol.deadlines import GONE_AFTER_S
 from protocol.helpers.state_files import load_state, write_state
@@ -26,6 +30,15 @@ from protocol.run.rollbacks import same_history
 from protocol.run.sizes import exchange_plan
 
 COUNT_FILE = "public-tokens.json"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ClaimedTokens:
+    """One claim: the new tokens in its leases, those outside any lease, and the seconds since its peer's last claim."""
+
+    new: float
+    unleased: float
+    seconds: float
 
 
 @dataclass(slots=True, kw_only=True)
@@ -54,16 +67,14 @@ class PublicTokens:
         with contextlib.suppress(OSError):
             consequence = "some tokens of public peers may not be counted"
             self._count = load_state(self._path, _COUNT.validate_json, consequence=consequence) or _Count()
-        self._unverified: dict[PeerId, tuple[float, float, float]] = {}
-        """The tokens, the seconds and the Unix time of each unverified trainer's last claim."""
+        self._unverified: dict[PeerId, tuple[ClaimedTokens, float]] = {}
+        """Each unverified trainer's last claim, and its Unix time."""
 
-    async def add(
-        self, claimed: Mapping[PeerId, tuple[float, float]], *, trainers: Mapping[PeerId, FullModelRecord]
-    ) -> None:
+    async def add(self, claimed: Mapping[PeerId, ClaimedTokens], *, trainers: Mapping[PeerId, FullModelRecord]) -> None:
         """Call this after each heartbeat.
 
         Args:
-            claimed: the tokens of each new claim, and the seconds since its peer's last one.
+            claimed: the claims since the last call.
             trainers: all public ones. Without any, this node may be offline.
         """
         node = self._node
@@ -87,43 +98,61 @@ class PublicTokens:
     def _resume(self, trainers: Mapping[PeerId, FullModelRecord]) -> None:
         """Other nodes may have counted meanwhile, also the claims that we see now."""
         count = self._count
-        own_sum = count.tokens + count.backlog_tokens
+        ledger = self._facts.ledger
+        all_missed = new_missed = 0.0
         for peer, record in trainers.items():
             if peer in count.totals:
                 tokens, at_s = count.totals[peer]
-                own_sum += min(max(_total(record) - tokens, 0), self._node.reputations.max_tokens_since(peer, at_s))
-        count.tokens = self._facts.ledger.public_tokens
+                missed = min(max(_total(record) - tokens, 0), self._node.reputations.max_tokens_since(peer, at_s))
+                all_missed += missed
+                new_missed += self._new_fraction(record) * missed
+        after_first_epoch = all_missed - max(ledger.epoch_units - ledger.num_used, 0) * ledger.units.mean_tokens
+        own_sum = count.tokens + count.backlog_tokens + max(new_missed, after_first_epoch)
+        count.tokens = ledger.public_tokens
         count.backlog_tokens = max(own_sum - count.tokens, 0.0)
         count.totals.clear()
         self._unverified.clear()
 
-    def _add_claims(
-        self, claimed: Mapping[PeerId, tuple[float, float]], trainers: Mapping[PeerId, FullModelRecord]
-    ) -> None:
+    def _add_claims(self, claimed: Mapping[PeerId, ClaimedTokens], trainers: Mapping[PeerId, FullModelRecord]) -> None:
         count = self._count
         new_tokens = self._before_verification(trainers)
-        for peer, (tokens, seconds) in claimed.items():
-            if max_tokens_per_s := self._node.reputations.max_tokens_per_s(peer):
-                new_tokens += min(tokens, max_tokens_per_s * seconds)
+        for peer, claim in claimed.items():
+            if self._node.reputations.max_tokens_per_s(peer):
+                new_tokens += self._new_tokens(claim, trainers[peer])
             else:
-                self._unverified[peer] = (tokens, seconds, self._node.resources.unix_time())
+                self._unverified[peer] = (claim, self._node.resources.unix_time())
         old_tokens = min(new_tokens, count.backlog_tokens)
         count.backlog_tokens -= old_tokens
         count.tokens += new_tokens + old_tokens
         self._facts.add_training(LedgerState(public_tokens=min(int(count.tokens), MAX_TOTAL_TOKENS)))
 
+    def _new_tokens(self, claim: ClaimedTokens, record: FullModelRecord) -> float:
+        tokens = claim.new + self._new_fraction(record) * claim.unleased
+        return min(tokens, self._node.reputations.max_tokens_per_s(record.peer) * claim.seconds)
+
+    def _new_fraction(self, record: FullModelRecord) -> float:
+        """The fraction of a peer's unleased tokens that counts as progress.
+
+        All count if repeats cannot be avoided: after the first epoch, or if the peer can never get its lease.
+        """
+        ledger = self._facts.ledger
+        tokens_per_s = self._node.reputations.max_tokens_per_s(record.peer)
+        if ledger.epochs >= 1.0 or not is_leasable(record.wanted_units, tokens_per_s=tokens_per_s, ledger=ledger):
+            return 1.0
+        return max(1.0 - ledger.units.total / ledger.epoch_units, 0.0)
+
     def _before_verification(self, trainers: Mapping[PeerId, FullModelRecord]) -> float:
         """What newly verified peers have claimed of the last period. Averaging has replaced their earlier training."""
         total = 0.0
-        for peer, (tokens, seconds, at_s) in list(self._unverified.items()):
+        for peer, (claim, at_s) in list(self._unverified.items()):
             if peer not in trainers:
                 del self._unverified[peer]
-            elif max_tokens_per_s := self._node.reputations.max_tokens_per_s(peer):
+            elif self._node.reputations.max_tokens_per_s(peer):
                 del self._unverified[peer]
                 round_s = self._facts.times.length_s(self._node.run_time().round)
                 since_s = self._node.resources.unix_time() - exchange_plan(self._facts.manifest).num_slices * round_s
-                if (recent_s := min(at_s - since_s, seconds)) > 0.0:
-                    total += min(tokens / seconds, max_tokens_per_s) * recent_s
+                if (recent_s := min(at_s - since_s, claim.seconds)) > 0.0:
+                    total += self._new_tokens(claim, trainers[peer]) * recent_s / claim.seconds
         return total
 
     def _note_totals(self, claimed: Mapping[PeerId, object], trainers: Mapping[PeerId, FullModelRecord]) -> None:

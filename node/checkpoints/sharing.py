@@ -13,6 +13,7 @@ from collections.abc import Iterable
 
 from node.checkpoints.snapshots import Snapshots
 from node.events import EventLog
+from node.rounds.evaluation import MAX_EVALUATION_FRACTION
 from node.swarm.announcement import Announcement
 from node.swarm.progress import Progress
 from protocol.identity import PeerId, RunId
@@ -47,6 +48,8 @@ class Sharing:
         self._events = events
         self._offers = snapshots.offers
         self._peer = self._run.peer
+        self._computed_s = 0.0
+        """The computing time when this peer last stored a copy."""
 
     async def after_rounds(self, rounds: range) -> None:
         """Publish a snapshot if one is due after one of these rounds, and this peer is chosen."""
@@ -63,7 +66,7 @@ class Sharing:
         snapshots = self._snapshots
         newest_held = max((ref.round for ref in snapshots.held), default=-1)
         snapshots.delete_replaced()
-        if self._has_last_weights():
+        if self._has_last_weights() or self._would_delay_sites():
             return
         for ref in self._offers.snapshots:
             if self._run.member.is_trusted and self._is_early(ref.round):
@@ -79,12 +82,20 @@ class Sharing:
             donors = [peer for peer in self._offers.holders(ref) if peer in keepers or is_approved]
             max_loss = functools.partial(self._max_loss, ref.round)
             if donors and await snapshots.download(ref, donors, max_loss=max_loss, may_quantize=True):
+                self._computed_s = self._progress.evaluation_budget.computed_s
                 if self._has_last_weights():  # a copy with the same weights would replace the result in our record
                     return
                 snapshots.hold(ref)
                 text = f"Stored a copy of the weights of round {ref.round} for new peers"
                 self._events.detail("snapshot_kept", text, round=ref.round, root=ref.root[:12])
                 return
+
+    def _would_delay_sites(self) -> bool:
+        """A site that hardly rests sets the pace of all sites. So it measures only the snapshots that it can afford."""
+        sets_pace = self._run.manifest.has_local_data and not self._progress.why_slowed
+        return sets_pace and not self._progress.evaluation_budget.allows(
+            MAX_EVALUATION_FRACTION, since_s=self._computed_s
+        )
 
     def _has_last_weights(self) -> bool:
         """Whether this peer has finished weights or a result. Other nodes then need no older snapshot from it."""

@@ -1,9 +1,9 @@
-"""Applies the owner's limits to a peer, and lets it wait while it is paused.
+"""Decides when a peer must pause, usually for its owner's limits, and lets it wait meanwhile.
 
 A peer that must pause first ends its exchange, so that its partners lose nothing. Then it saves a checkpoint, deletes its
 model, and hands over (hand_over.py). A peer that is still joining just stops.
 After the pause it gets weights in the same way as after a restart.
-A peer for which too little memory is free waits in the same way.
+A peer waits in the same way if too little memory is free, or if it must stand by (averaging/standby.py).
 """
 
 from averaging.config import DEFAULT_CONFIG
@@ -16,6 +16,12 @@ from node.swarm.session import Session
 from protocol.deadlines import SPREAD_S
 from protocol.run.manifest import Manifest
 from protocol.run.sizes import exchange_plan
+
+STANDBY = Pause(
+    "standby",
+    "the run is too short for so many slow peers, and this one would make the model worse. It still serves downloads, and "
+    "trains again if faster peers leave or the organiser makes the run longer. A restart measures its speed again",
+)
 
 
 def run_needs(manifest: Manifest, *, round_s: float | None = None) -> RunNeeds:
@@ -59,7 +65,8 @@ class Pausing:
     @property
     def requested(self) -> Pause | None:
         """Why the peer must pause now; None if it may train."""
-        return None if self._monitor is None else self._monitor.pause
+        owners = None if self._monitor is None else self._monitor.pause
+        return owners or (STANDBY if self._session.run.must_stand_by else None)
 
     async def wait(self) -> bool:
         """Wait while a pause is wanted or too little memory is free. Call this between two trainings; returns False if the

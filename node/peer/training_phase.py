@@ -151,7 +151,7 @@ class TrainingPhase:
             await self._try_to_save(self.learner.state, final=False)
 
     async def _pause_if_asked(self) -> None:
-        """End this phase if the owner's limits ask for a pause."""
+        """End this phase if the owner's limits ask for a pause, or the peer must stand by."""
         if self._pausing.requested is not None and self._lifecycle.state is PeerState.TRAINING:
             await self._rounds.wind_down()
             self._lifecycle.advance(Trigger.LIMIT_REACHED)

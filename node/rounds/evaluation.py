@@ -16,10 +16,10 @@ from node.swarm.time_left import curve_part
 from node.units import loss_text
 
 EVALUATION_FRACTION = 0.02
-"""Measuring the held-out loss may take this fraction of the time. So slow machines measure it only after every second, fourth
-or eighth round, and so on. Faster ones measure in these rounds, too, so the status page can show a mean over all peers."""
+"""Measuring the held-out loss may take this fraction of a peer's computing time. So slow machines measure it only after every
+second, fourth or eighth round, and so on. Faster ones measure in these rounds too, so the status page can show a mean."""
 MAX_EVALUATION_FRACTION = 0.25
-"""The measurements after each fifth of a run may take this fraction of the time. A slower peer postpones them."""
+"""The measurements after each fifth of a run may take this fraction of that time. A slower peer postpones them."""
 NUM_EARLY_LOSSES = 8
 """With short rounds, the loss is measured at most twice in `sync.planned_round_s`, so that a brief spike does not
 count as divergence. A young run is measured more often: this many times whenever its age doubles."""
@@ -34,12 +34,10 @@ class HeldoutEvaluation:
         self._run = run
         self._progress = progress
         self._events = events
-        self._evaluation_s = 0.0
-        """About how long a measurement takes."""
-        self._measured_at_s = 0.0
-        self._measured_round = 0
+        self._budget = progress.evaluation_budget
+        self._computed_s = 0.0
         self._measured_part = 0
-        """The loop time, the round and the `curve_part` of the last measurement."""
+        """The computing time and the `curve_part` at the last measurement."""
 
     async def measure_if_due(self, rounds: range) -> None:
         """Measure the held-out loss, if that is due after one of these rounds."""
@@ -47,8 +45,9 @@ class HeldoutEvaluation:
         if 0 < self._run.facts.total_rounds <= round:
             is_needed = not self._learner.has_whole_model  # the ending cannot measure a pipeline
         else:
-            since_s = asyncio.get_running_loop().time() - self._measured_at_s
-            is_needed = self._part() != self._measured_part and self._evaluation_s <= MAX_EVALUATION_FRACTION * since_s
+            is_needed = self._part() != self._measured_part and self._budget.allows(
+                MAX_EVALUATION_FRACTION, since_s=self._computed_s
+            )
         if is_needed or any(self._is_regular(number + 1) for number in rounds):
             await self.measure(round)
 
@@ -60,8 +59,8 @@ class HeldoutEvaluation:
         num_rounds = max(round & -round, 1)  # the largest power of two that divides the round's number
         if 2 * num_rounds <= min(self._run.facts.times.pace(round), round / NUM_EARLY_LOSSES):
             return False
-        num_rounds = min(num_rounds, abs(round - self._measured_round))  # a fifth of the run may just have ended
-        is_affordable = self._evaluation_s <= EVALUATION_FRACTION * num_rounds * self._run.round_s
+        is_aligned = self._budget.cost_s <= EVALUATION_FRACTION * num_rounds * self._run.round_s
+        is_affordable = is_aligned and self._budget.allows(EVALUATION_FRACTION, since_s=self._computed_s)
         return is_affordable or self._state.losses.is_suspect(self._progress.train_loss, self._run.manifest)
 
     async def measure_first(self) -> None:
@@ -76,12 +75,12 @@ class HeldoutEvaluation:
         loop = asyncio.get_running_loop()
         manifest = self._run.manifest
         progress = self._progress
-        self._measured_at_s = started_s = loop.time()
-        self._measured_round = round
+        started_s = loop.time()
+        self._computed_s = self._budget.computed_s
         self._measured_part = self._part()
         with progress.evaluating():
             loss = await self._learner.heldout_loss()
-        self._evaluation_s = max(loop.time() - started_s, self._evaluation_s / 2)  # a cached loss takes no time
+        self._budget.cost_s = max(loop.time() - started_s, self._budget.cost_s / 2)  # a cached loss takes no time
         if loss is not None:
             progress.count_heldout_loss(loss.mean, round, local_loss=loss.local)
             sources = ", ".join(f"{name} {value:.3f}" for name, value in (loss.sources or {}).items())

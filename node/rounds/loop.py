@@ -19,6 +19,7 @@ from dataclasses import replace
 
 from averaging.pace import useful_round_s
 from averaging.rule.slice import Update
+from averaging.scaling_law import average_fraction
 from averaging.transfer import ExchangeResult
 from model.training.trainer import StepStats
 from node.rounds.divergence import report_divergence
@@ -31,6 +32,7 @@ from node.rounds.uplink_warning import UplinkWarning
 from node.swarm.session import Session
 from protocol.deadlines import SPREAD_S, URGENT_POLL_S
 from protocol.discovery.buckets import bucket_to_visit
+from protocol.identity import PeerId
 from protocol.run.invitations import machine_of
 from protocol.run.records import ExchangeNote, LedgerState
 from protocol.run.sizes import exchange_plan
@@ -109,6 +111,7 @@ class RoundLoop:
         if earlier:
             await asyncio.wait(earlier)
         rounds = self.timetable.finish(update.round)
+        self._count_averages(notes, num_rounds=len(rounds))
         await self._evaluation.measure_if_due(rounds)
         await self._after_round(rounds)
 
@@ -193,6 +196,8 @@ class RoundLoop:
         progress.count_step(
             loss=stats.loss, tokens=stats.tokens, seconds=seconds, now_s=now_s, gradient_norm=stats.gradient_norm
         )
+        progress.evaluation_budget.computed_s += self._session.compute.duty * seconds  # without the owner's rests
+        progress.useful_round_s = self._useful_round_s()  # the pace is chosen as soon as a record has a speed
         loss = round(stats.loss, 4) if math.isfinite(stats.loss) else None
         self._session.events.detail(
             "step", round=self.timetable.round, step=progress.step, loss=loss, tokens=stats.tokens
@@ -326,12 +331,22 @@ class RoundLoop:
             results, payload_bytes=update.payload.nbytes, is_measured_slow=self.partners.averager.is_uplink_too_slow
         )
 
+    def _count_averages(self, notes: list[ExchangeNote], *, num_rounds: int) -> None:
+        """Measure what the scaling law needs. Only trusted and verified partners count, and a skipped round has none."""
+        run = self._run
+        if (num_peers := run.swarm.num_trainers) < 2:
+            return
+        partners = [PeerId(note.partner) for note in notes if note.partner and note.outcome in ("averaged", "clipped")]
+        num_counted = sum(run.is_trusted(peer) or run.reputations.is_verified(peer) for peer in partners)
+        for num_exchanges in [0] * (num_rounds - 1) + [num_counted]:
+            self._session.progress.count_average(average_fraction(num_exchanges, num_peers=num_peers))
+
     def _useful_round_s(self) -> float:
         """The shortest round whose overhead is acceptable for this peer, and in which it usually packs on time."""
         step_s = self._session.progress.step_s
         num_slices = exchange_plan(self._session.manifest).num_slices
         # Not the median, because a peer with long micro-batches alternates between a long delay and none.
-        usual_delay_s = sorted(self._delays_s)[2 * len(self._delays_s) // 3]
+        usual_delay_s = sorted(self._delays_s or [0.0])[2 * len(self._delays_s) // 3]
         delay_s = min(usual_delay_s, step_s)  # public partners could cause longer waits
         interval_s = max(step_s, self._session.progress.step_interval_s)
         return max(

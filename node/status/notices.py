@@ -6,9 +6,11 @@ from statistics import median
 from typing import NamedTuple
 
 from averaging.scaling_law import CAVEAT, is_saturated, speedup
+from averaging.standby import FixedLength
 from node.status.document import Curve, InvitationStatus
 from node.swarm.scaling import SwarmScaling
 from node.units import count
+from protocol.deadlines import DAY_S
 from protocol.run.control import Control
 from protocol.run.loss_scale import divergence_remedy
 from protocol.run.manifest import Manifest
@@ -28,6 +30,7 @@ MIN_LENGTH_FRACTION = 0.8
 """A run with this fraction of the tokens that its swarm needs is long enough. The scaling law has errors of this size."""
 
 TOO_SHORT = "The run is too short for this many peers, so its model will probably be worse than that of one peer."
+SLOW_PEERS_HARM = "In a run of this length, so many slow peers would make the model worse"
 NONE_VERIFIED = (
     "Only public peers are training, and none of them is verified. Their tokens do not count until one passes an audit "
     "by a trusted node. The organiser should start a trusted peer."
@@ -73,15 +76,29 @@ def scaling_notices(swarm: SwarmScaling, *, manifest: Manifest, control: Control
     if control.last_round or not num_averages or not is_saturated(swarm.num_peers, num_averages=num_averages):
         return []
     text = (
-        f"Further volunteers add little: the swarm learns about {speedup(swarm.num_peers, num_averages=num_averages):.1f} "
-        f"times as fast as one peer, {CAVEAT}."
+        f"Further volunteers add little: the swarm learns about {speedup(swarm.speeds, num_averages=num_averages):.1f} "
+        f"times as fast as its fastest peer, {CAVEAT}."
     )
     if not 0 < tokens < MIN_LENGTH_FRACTION * needed:
         return [text]
     epochs = needed / max(manifest.train_tokens, 1)
     repeats = f", which reads the data {epochs:,.0f} times" if epochs >= 2.0 and not control.data_notes else ""
-    option = count(float(f"{needed:.2g}")).replace(",", "")
-    return [text, f"{TOO_SHORT} The organiser can use `llm-node amend --tokens {option}`{repeats}."]
+    return [text, f"{TOO_SHORT} The organiser can use `llm-node amend {_tokens_option(needed)}`{repeats}."]
+
+
+def standby_notice(num_peers: int, *, enough: FixedLength) -> str:
+    """The notice of a run in which this many peers stand by. With the length `enough`, all would train."""
+    option = (
+        _tokens_option(enough.total_tokens)
+        if enough.total_tokens
+        else f"--days {float(f'{enough.total_s / DAY_S:.2g}'):g}"
+    )
+    peers = "One of them stands by" if num_peers == 1 else f"{num_peers:,} of them stand by"
+    return f"{SLOW_PEERS_HARM}, {CAVEAT}. {peers}. To let all peers train, the organiser can use `llm-node amend {option}`."
+
+
+def _tokens_option(tokens: float) -> str:
+    return "--tokens " + count(float(f"{tokens:.2g}")).replace(",", "")
 
 
 def divergence_notice(manifest: Manifest) -> str:

@@ -15,6 +15,7 @@ from statistics import fmean, median, median_low
 from typing import NamedTuple
 
 from averaging.defence.reputations import Reputations
+from averaging.standby import RETURN_FRACTION, length_for_all
 from node.status.attendance import attendance_text, count_attendance
 from node.status.bottlenecks import swarm_bottlenecks
 from node.status.document import (
@@ -48,6 +49,7 @@ from node.status.notices import (
     harm_notice,
     overfitting_notices,
     scaling_notices,
+    standby_notice,
     unverified_notices,
     version_notices,
 )
@@ -57,7 +59,7 @@ from node.status.sites import ALL_SPENT, known_sites, site_statuses, wait_text
 from node.status.store import SeenRecord, StatusStore
 from node.swarm.amendment_list import describe_amendments
 from node.swarm.census import count_swarm
-from node.swarm.scaling import swarm_scaling
+from node.swarm.scaling import SwarmScaling, counted_speed, counted_trainers, fixed_length, swarm_scaling
 from node.swarm.time_left import overhead_left_s
 from protocol.deadlines import FORGET_AFTER_S, GONE_AFTER_S, OVERDUE_S
 from protocol.identity import PeerId
@@ -90,6 +92,7 @@ _SENTENCES: dict[Reason, str] = {
     "quota": "It has used the traffic that its owner allows in a month.",
     "disk": "The run needs more disk space than its owner allows.",
     "rate": "The run needs a faster connection than its owner allows.",
+    "standby": "It stands by, because the run is too short for so many slow peers.",
     "silent": "It has stopped reporting. It may have lost its network connection or its power.",
     "refused": "A partner reports that it refused this peer's weights, because they differ too much or raise the loss.",
     "behind": "It is several rounds behind, and trains alone until it has caught up.",
@@ -481,11 +484,24 @@ class _DocumentBuilder:
             if not swarm.has_diverged:
                 found += overfitting_notices(manifest, curve, max_round=self._round + 2)
             if scaling := swarm_scaling(self._training, self._facts, reputations=self._reputations):
-                found += scaling_notices(scaling, manifest=manifest, control=control)
+                found += self._standby_notices(scaling) + scaling_notices(scaling, manifest=manifest, control=control)
             if (unverified_s := self._unverified_s()) is not None:
                 total_tokens = control.length(manifest).total_tokens
                 found += unverified_notices(manifest, unverified_s=unverified_s, total_tokens=total_tokens)
         return found + version_notices(control.min_version, [peer.record for peer in self._listed])
+
+    def _standby_notices(self, swarm: SwarmScaling) -> list[str]:
+        paused = [
+            peer.record for peer in self._listed if peer.state == "paused" and peer.record.pause_reason == "standby"
+        ]
+        slow = [record for record in paused if record.tokens_per_s < RETURN_FRACTION * max(swarm.speeds)]
+        standing_by = {PeerId(r.peer): r.tokens_per_s for r in slow if r.is_trusted or self._was_verified(r)}
+        if not standing_by or (length := fixed_length(self._facts, swarm)) is None:
+            return []
+        trainers = counted_trainers(self._training, self._reputations)
+        speeds = standing_by | {PeerId(r.peer): counted_speed(r, self._reputations) for r in trainers}
+        enough = length_for_all(speeds, standing_by=standing_by, length=length)
+        return [standby_notice(len(standing_by), enough=enough)]
 
     def _site_waits(self) -> list[str]:
         """The waits count from the beginning of the round, so that their ends do not move during it."""

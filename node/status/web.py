@@ -61,7 +61,7 @@ _CSV_COLUMNS = ("round", "tokens", "tokens_per_s", "training", "train_loss", "he
 _SWARM_GAUGES = {
     "peers": "Trainers with a recent record",
     "training": "Trainers that are training",
-    "paused": "Trainers that their owners' limits have paused",
+    "paused": "Trainers that stand by, or that their owners' limits have paused",
     "epochs": "How often the trusted and verified peers have used the data",
     "run_left_s": "Seconds until the run has its final model",
     "train_loss": "Median training loss{loss_unit}",

@@ -14,21 +14,23 @@ from collections.abc import Iterable
 
 from averaging.defence.reputations import Reputations
 from node.swarm.lease_dealer import LeaseDealer
+from node.swarm.scaling import counted_speed, counted_trainers
+from node.swarm.standby_setter import StandbySetter
 from protocol.deadlines import SURVEY_S
 from protocol.discovery.buckets import Bucket, next_levels
 from protocol.discovery.directory import Directory
 from protocol.identity import PeerId
 from protocol.run.records import (
     MAX_CENSUS_VERDICTS,
+    MAX_STANDBY,
     CensusRecord,
     FullModelRecord,
     Levels,
     PeerRecord,
     SwarmCount,
-    TrainerRecord,
     fits_into_dht,
     of_role,
-    reads_data,
+    tail_of,
     without_stage_peers,
 )
 from protocol.run.run_facts import RunFacts
@@ -36,20 +38,8 @@ from protocol.run.run_facts import RunFacts
 
 def count_swarm(records: Iterable[PeerRecord], reputations: Reputations) -> SwarmCount:
     """Count the trusted and verified peers that train."""
-    speeds = counted_speeds(records, reputations)
+    speeds = [counted_speed(record, reputations) for record in counted_trainers(records, reputations)]
     return SwarmCount(num_trainers=len(speeds), tokens_per_s=math.fsum(speeds))
-
-
-def counted_speeds(records: Iterable[PeerRecord], reputations: Reputations) -> list[float]:
-    """The tokens per second of each trusted or verified peer that trains. A verified peer's are limited by its audit."""
-    return [
-        record.tokens_per_s
-        if record.is_trusted
-        else min(record.tokens_per_s, reputations.max_tokens_per_s(record.peer))
-        for record in records
-        if isinstance(record, TrainerRecord) and record.state == "training" and reads_data(record.stage)
-        if record.is_trusted or reputations.is_verified(record.peer)
-    ]
 
 
 class Surveyor:
@@ -60,6 +50,7 @@ class Surveyor:
         self._directory = directory
         self._facts = facts
         self._reputations = reputations
+        self._standby = StandbySetter(facts, reputations=reputations)
         self._due_s = -math.inf
 
     async def poll(self) -> None:
@@ -75,6 +66,7 @@ class Surveyor:
             records = of_role(FullModelRecord, {PeerId(own.peer): own, **directory.trainers})
             trainers = {peer: record for peer, record in records.items() if record.state == "training"}
             self._dealer.deal(trainers, last=directory.census, now_s=now_s)
+            self._standby.update([own, *directory.peers.values()], now_s=now_s)
             await directory.publish_census(self._census(own), for_bucket=self._for_bucket)
 
     def _census(self, own: PeerRecord) -> CensusRecord:
@@ -103,9 +95,10 @@ class Surveyor:
         return next_levels(self._directory.layout.levels, num_verified=num_verified, num_peers=len(machines))
 
     def _for_bucket(self, census: CensusRecord, bucket: Bucket) -> CensusRecord:
-        """Add the leases of the peers of this bucket, and as many verdicts on them as fit. The next census has others."""
+        """Add what concerns the peers of this bucket, with as many verdicts on them as fit. The next census has others."""
         listed = self._directory.peers_in(bucket)
-        census = census.model_copy(update={"leases": self._dealer.leases_of(listed)})
+        standby = sorted(tail_of(peer) for peer in self._standby.chosen if peer in listed)[:MAX_STANDBY]
+        census = census.model_copy(update={"leases": self._dealer.leases_of(listed), "standby": standby})
         peers = self._reputations.by_urgency(listed, seed=census.sequence)
         for num_verdicts in range(min(len(peers), MAX_CENSUS_VERDICTS), 0, -1):
             filled = census.model_copy(update={"verdicts": self._reputations.verdicts_on(peers[:num_verdicts])})

@@ -10,13 +10,14 @@ are never used for this, because they are seconds old, and records with a wrong 
    results, so corrections never add up and the swarm cannot drift.
 
 A node measures before it publishes its first record, then about every two minutes, and after any sign of a wrong clock.
+The same requests show its latency, which limits the length of a round (averaging/pace.py).
 """
 
 import asyncio
 import contextlib
 import math
 import statistics
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Annotated
@@ -49,6 +50,8 @@ MAX_REFINEMENT_S = 24.0
 MAX_CLOCK_ERROR_S = 7200.0
 """Only the bootstrap node can move a node further ahead of its system clock."""
 AWAKE_POLL_S = 1.0
+NUM_ROUND_TRIPS = 8
+"""The shortest of this many round trips to a node counts. The others may have waited behind an upload."""
 
 
 class TimeRequest(Message):
@@ -98,6 +101,7 @@ class NodeClock:
         stays here until others confirm our time without it. The bootstrap node always stays."""
         self._suspects: set[PeerId] = set()
         self._readings: dict[PeerId, _Reading] = {}
+        self._round_trips_s: dict[PeerId, deque[float]] = {}
         self._refined_s = 0.0
         """The last result of `_refinement_s`."""
         self._is_unsure = True
@@ -133,6 +137,7 @@ class NodeClock:
         offset_s = self._clock.offset_s
         base_s = self._base_s
         others = self._nodes_to_ask()
+        self._round_trips_s = {peer: samples_s for peer, samples_s in self._round_trips_s.items() if peer in others}
         readings = await asyncio.gather(*(self._measure(peer, base_s=base_s) for peer in others))
         self._clock.now_s()
         if self._clock.offset_s != offset_s:  # a jump has spoilt the readings
@@ -144,6 +149,12 @@ class NodeClock:
         is_calm = len(answers) == len(others) and abs(self._clock.offset_s - offset_s) < MIN_STEP_S
         self._num_polls_left = longest if is_calm and not self._suspects and not self._warning else self._interval
         self._interval = min(2 * self._interval, longest)
+
+    @property
+    def round_trip_s(self) -> float:
+        """The median over the nodes that are asked for the time; 0 until one has answered."""
+        shortest_s = [min(samples_s) for samples_s in self._round_trips_s.values()]
+        return max(statistics.median_high(shortest_s), 1e-6) if shortest_s else 0.0
 
     @property
     def _base_s(self) -> float:
@@ -240,14 +251,21 @@ class NodeClock:
                 async with await self._transport.open(peer, TIME_PROTOCOL) as stream:
                     for _ in range(MAX_REQUESTS):
                         sent_s = self._system_s()
-                        await write_message(stream, TimeRequest())
-                        reply = await read_message(stream, TimeReply)
+                        reply = await self._ask(peer, stream)
                         ahead_s = _clamp(known_s, reply.base_s - self._system_s(), reply.base_s - sent_s)
                         reading = _Reading(ahead_s=ahead_s, refinement_s=reply.refinement_s)
                         if ahead_s == known_s:
                             break
                         known_s = ahead_s
         return reading
+
+    async def _ask(self, peer: PeerId, stream: Stream) -> TimeReply:
+        loop = asyncio.get_running_loop()
+        sent_s = loop.time()
+        await write_message(stream, TimeRequest())
+        reply = await read_message(stream, TimeReply)
+        self._round_trips_s.setdefault(peer, deque(maxlen=NUM_ROUND_TRIPS)).append(loop.time() - sent_s)
+        return reply
 
     # ---- the correction
 

@@ -25,6 +25,8 @@ HELDOUT_WINDOW = 64
 """Measurements of the held-out loss that are remembered."""
 SPEED_WINDOW = 16
 """Steps over which the speed is averaged."""
+AVERAGE_WINDOW = 16
+"""Rounds over which the success of the exchanges is averaged."""
 TRAIN_LOSS_LAG = 1 / 16
 MAX_TRAIN_LOSS_LAG_STEPS = 9
 """The training loss is an EMA, because it varies much from batch to batch. It lags by at most this fraction of the steps
@@ -121,6 +123,23 @@ class RecentFraction:
 
 
 @dataclass(kw_only=True)
+class EvaluationBudget:
+    """Limits the held-out measurements of a peer by the time that it has computed for its steps.
+
+    Wall-clock time would be no limit for a peer that mostly rests or waits.
+    """
+
+    cost_s: float = 0.0
+    """About how long a measurement takes."""
+    computed_s: float = 0.0
+    """In all steps of this session."""
+
+    def allows(self, fraction: float, *, since_s: float) -> bool:
+        """Whether a measurement would take at most this fraction of the computing since `computed_s` was `since_s`."""
+        return self.cost_s <= fraction * (self.computed_s - since_s)
+
+
+@dataclass(kw_only=True)
 class Progress:
     """Counters and latest measurements. They are changed only on the event loop. protocol/run/records.py has the units."""
 
@@ -132,7 +151,9 @@ class Progress:
     links: Sequence[LinkNote] = ()
     paths: Sequence[Sequence[str]] = ()
     payload_s: float = 0.0
+    round_trip_s: float = 0.0
     useful_round_s: float = 0.0
+    average_fraction: float | None = None
     round: int = 0
     step: int = 0
     tokens: int = 0
@@ -159,6 +180,7 @@ class Progress:
     """The time from step to step, if another site sets that limit. Shorter rounds would have nothing to average."""
     why_slowed: str = ""
     """A few words for the owner, if that limit matters."""
+    evaluation_budget: EvaluationBudget = field(default_factory=EvaluationBudget)
     partners: PartnerCounts = field(default_factory=PartnerCounts)
     exchanges_ok: int = 0
     exchanges_failed: int = 0
@@ -213,6 +235,11 @@ class Progress:
             self.exchanges_ok += 1
         elif note.outcome != "alone":
             self.exchanges_failed += 1
+
+    def count_average(self, fraction: float) -> None:
+        """Count a round in the EMA `average_fraction`. It begins at 1, because a peer's first exchanges often fail."""
+        before = 1.0 if self.average_fraction is None else self.average_fraction
+        self.average_fraction = before + (fraction - before) / AVERAGE_WINDOW
 
     def count_heldout_loss(self, loss: float, round: int, *, local_loss: float | None = None) -> None:
         """Note the losses on the run's held-out set and on `local_set` that were measured after `round` rounds."""

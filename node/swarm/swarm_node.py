@@ -250,6 +250,7 @@ class SwarmNode:
         self._announcement.auditor = note
 
     def _record(self, addresses: Sequence[str]) -> PeerRecord:
+        self._announcement.progress.round_trip_s = self.clock.round_trip_s
         return self._announcement.record(addresses, self.reputations.next_to_publish())
 
     async def _enter_swarm(self) -> None:

@@ -1,9 +1,9 @@
 """A lease gives some work units to one peer, so that no other peer reads them (node/swarm/lease_dealer.py).
 
     an epoch   │ used │ leased │ →          free          ← │ leased │ used │
-                trusted peers                                 verified peers
+                trusted peers                                 public peers
 
-Trusted peers get the first free work units of the ledger. Verified peers get theirs from the end of each epoch, with numbers
+Trusted peers get the first free work units of the ledger. Public peers get theirs from the end of each epoch, with numbers
 of their own. So nothing that a public peer does can set a mark in the ledger, or keep a work unit from a trusted peer.
 
 A public peer's lease is signed, because auditors must know that the peer has not chosen the data. Otherwise it could compute
@@ -37,10 +37,26 @@ def split_ranges(ranges: Sequence[range], num_first: int) -> tuple[list[range], 
     return [*filter(None, first)], [*filter(None, others)]
 
 
-def sign_lease(ranges: Sequence[range], *, holder: PeerRecord, dealer: Identity) -> PublicLease:
+def merge_ranges(ranges: Iterable[range]) -> list[range]:
+    """Ranges that do not overlap, in ascending order, with neighbours joined."""
+    merged: list[range] = []
+    for numbers in sorted(ranges, key=lambda numbers: numbers.start):
+        start = merged.pop().start if merged and merged[-1].stop == numbers.start else numbers.start
+        merged.append(range(start, numbers.stop))
+    return merged
+
+
+def sign_lease(
+    ranges: Sequence[range], *, holder: PeerRecord, dealer: Identity, num_repeated: int = 0, is_short: bool = False
+) -> PublicLease:
     """The answer to the request in a public peer's record."""
     lease = PublicLease(
-        dealer=dealer.peer_id, asked_at_s=holder.sent_at_s, bounds=bounds_of(ranges), signature=bytes(SIGNATURE_BYTES)
+        dealer=dealer.peer_id,
+        asked_at_s=holder.sent_at_s,
+        bounds=bounds_of(ranges),
+        num_repeated=num_repeated,
+        is_short=is_short,
+        signature=bytes(SIGNATURE_BYTES),
     )
     return lease.model_copy(update={"signature": dealer.sign(_DOMAIN, _statement(lease, holder))})
 
@@ -54,4 +70,5 @@ def is_valid_lease(lease: PublicLease, *, holder: PeerRecord, membership: Member
 
 
 def _statement(lease: PublicLease, holder: PeerRecord) -> bytes:
-    return pack([holder.run, holder.peer, holder.num_rollbacks, lease.asked_at_s, *lease.bounds])
+    terms = lease.asked_at_s, lease.num_repeated, lease.is_short, *lease.bounds
+    return pack([holder.run, holder.peer, holder.num_rollbacks, *terms])

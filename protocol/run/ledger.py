@@ -86,9 +86,13 @@ class Ledger:
         return self.units.block_of(self._start)
 
     @property
+    def num_marked(self) -> int:
+        return self._start + self._marks.bit_count()
+
+    @property
     def num_used(self) -> int:
         """The number of marked work units, and as many more as the public tokens would fill."""
-        return self._start + self._marks.bit_count() + int(self.public_tokens / self.units.mean_tokens)
+        return self.num_marked + int(self.public_tokens / self.units.mean_tokens)
 
     @property
     def used_tokens(self) -> float:

@@ -1,6 +1,6 @@
 """In a run on local data, the trusted peers' losses on their own data choose the model (choice.py).
 
-Each peer measures every snapshot on its held-out local data, and lists the results in its record. Two peers
+Each peer measures the snapshots on its held-out local data, and lists the results in its record. Two peers
 have different data, so two snapshots are compared only by the same peers. A peer with `--noise` lists nothing.
 The organiser's public text only detects damage (`damage_margin`).
 """

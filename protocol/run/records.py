@@ -43,7 +43,11 @@ MAX_TRUSTED_LEASES = 48
 """The most trusted leases in one bucket."""
 MAX_PUBLIC_LEASES = 8
 """The most public leases in one bucket. A public lease is listed only until its peer has read it."""
+MAX_STANDBY = 64
+"""The most peers of one bucket that stand by."""
 MAX_COMMITTED_LEASES = 2
+MAX_REPEATED_UNITS = 65_535
+"""The limit of `PublicLease.num_repeated`, which keeps a record short."""
 MAX_LINKS = 24
 """Maximum number of network links in a record. A record with long addresses has room for fewer."""
 MAX_INVITATION_NOTES = 16
@@ -204,12 +208,16 @@ def ranges_of(bounds: list[int]) -> list[range]:
 
 
 class PublicLease(Message, ser_json_bytes="hex", val_json_bytes="hex"):
-    """Work units that a trusted node has given to one verified peer (leases.py)."""
+    """Work units that a trusted node has given to one public peer (leases.py)."""
 
     dealer: PeerIdText
     asked_at_s: UnixTime
     """`sent_at_s` of the record that has asked for it."""
     bounds: list[Annotated[int, Field(ge=0, le=10**12)]] = Field(min_length=2, max_length=2 * MAX_LEASE_RANGES)
+    num_repeated: Annotated[int, Field(ge=0, le=MAX_REPEATED_UNITS, exclude_if=lambda number: not number)] = 0
+    """This many work units are no progress, because they were counted for peers that did not finish their leases."""
+    is_short: bool = Field(default=False, exclude_if=lambda is_short: not is_short)
+    """Whether it is shorter than requested, because the run ends soon. Its second half cannot be audited."""
     signature: Annotated[bytes, Field(min_length=SIGNATURE_BYTES, max_length=SIGNATURE_BYTES)]
 
     @property
@@ -222,6 +230,11 @@ class PlacedLease(Message):
 
     lease: PublicLease
     start: Annotated[int, Field(ge=0, le=10**12)]
+
+    @property
+    def middle(self) -> int:
+        """The position at which the second halves of its work units begin."""
+        return self.start + self.lease.num_units
 
     @property
     def end(self) -> int:
@@ -320,9 +333,10 @@ from ours, or failed the loss check; alone: no partner was free; timeout: the de
 or the partner broke the protocol."""
 
 
-PauseReason = Literal["owner", "schedule", "battery", "load", "quota", "disk", "rate"]
+PauseReason = Literal["owner", "schedule", "battery", "load", "quota", "disk", "rate", "standby"]
 """owner: the owner asked for it; schedule: outside the owner's hours; battery: the machine is not plugged in; load: other
-programs need the CPU; quota: the month's traffic is used; disk, rate: the run needs more than the owner allows."""
+programs need the CPU; quota: the month's traffic is used; disk, rate: the run needs more than the owner allows;
+standby: the run is too short for so many slow peers (averaging/standby.py)."""
 
 
 EndingActivity = Literal["averaging", "waiting", "downloading"]
@@ -525,6 +539,8 @@ class CensusRecord(PeerRecord):
     """The ledger of the swarm."""
     end: OptionalEnd = NO_END
     leases: Leases = Leases()
+    standby: list[IdTail] = Field(default=[], max_length=MAX_STANDBY)
+    """The peers of this bucket that must stand by (node/swarm/standby_setter.py)."""
     verdicts: list[VerdictList] = Field(default=[], max_length=MAX_CENSUS_VERDICTS)
     """The verdicts on the peers of this bucket."""
 
@@ -580,8 +596,12 @@ class TrainerRecord(WeightsRecord):
 
     payload_s: Seconds = 0.0
     """How long this peer's uplink needs for one payload, under its owner's limits; 0 if not measured yet."""
+    round_trip_s: Seconds = 0.0
+    """To a typical trusted node, without queues (node/swarm/node_clock.py); 0 if not measured yet."""
     useful_round_s: Seconds = 0.0
     """Shorter rounds would have too much overhead for this peer, even on a fast uplink (averaging/pace.py)."""
+    average_fraction: Annotated[float, Field(ge=0.0, le=1.0)] | None = None
+    """The mean `average_fraction` (averaging/scaling_law.py) of the last rounds; None until this peer could have a partner."""
     data_wait_fraction: Annotated[float, Field(ge=0.0, le=1.0)] = 0.0
     """The part of the last minutes in which this peer has waited for a shard, or has repeated others instead."""
     joining_s: Seconds = 0.0

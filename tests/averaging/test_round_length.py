@@ -96,10 +96,29 @@ def test_a_large_swarm_keeps_room_for_unverified_peers_and_for_the_partners_that
     assert target_s(crowd, run=planned_run("300m", overrides={"sync.partners": 2})) == two_partners_s
 
 
+@pytest.mark.parametrize(
+    ("round_trips_s", "has_public_peers", "round_s"),
+    [
+        pytest.param([0.0] * 3, False, 5.0, id="not measured"),
+        pytest.param([0.001] * 3, False, 1.5, id="one room"),
+        pytest.param([0.1] * 3, False, 2.5, id="one continent"),
+        pytest.param([0.4] * 3, False, 10.0, id="all far"),
+        pytest.param([0.001] * 7 + [2.0], False, 5.0, id="one far"),
+        pytest.param([0.001] * 3, True, 5.0, id="public peers"),
+    ],
+)
+def test_the_shortest_round_follows_the_latency(
+    round_trips_s: list[float], has_public_peers: bool, round_s: float
+) -> None:
+    run = planned_run("1m")
+    records = [peers(1, mbit=1000, run=run, round_trip_s=seconds)[0] for seconds in round_trips_s]
+    assert target_round_s(run, records, run_s=600.0, has_public_peers=has_public_peers) == round_s
+
+
 def test_diloco_has_time_to_find_all_its_partners() -> None:
     run = planned_run("1m", overrides={"sync.outer_optimizer": "diloco", "sync.total_s": 600})
-    lengths_s = [target_s(peers(number, mbit=1000, run=run), run=run) for number in (2, 8, 17)]
-    assert lengths_s == [5.0, 8.8, 20.0]
+    lengths_s = [target_s(peers(number, mbit=1000, run=run, round_trip_s=0.1), run=run) for number in (2, 8, 17)]
+    assert lengths_s == [2.5, 8.8, 20.0]
 
 
 def moved_with_momentum(*, num_steps: int, num_averages: int, pace: float = 1.0) -> float:

@@ -2,7 +2,7 @@
 
     python -m tests.benchmarks.methods [--json] [--data FOLDER] [--rows NAME …] [--resume] [--jobs 2]
 
-All rows take about nine hours of CPU time. tests/benchmarks/methods_runs/rows.py has their speeds and links.
+All rows take about ten hours of CPU time. tests/benchmarks/methods_runs/rows.py has their speeds and links.
 The main rows train the `1m` preset on equal tokens, with the defaults.
 
     ours, noloco, diloco                 eight peers
@@ -15,7 +15,10 @@ The other rows train a scale model on slow links. Their lone runs are `single…
     equal8, churn        eight peers; in `churn`, each is offline for a third of the time
     fixed2 … fixed32     the task and the tokens of `equal8`, with other numbers of peers
     equal32              32 peers for which those tokens are a default length, so that the run grows
-    crowd                18 unequal peers, which together are five times as fast as the fastest
+    crowd                18 unequal peers, which together are five times as fast as the fastest; the slow ones may stand by
+    crowd_all            the same peers, and all train; `crowd_six` has the fastest six, and `crowd_fast` the fastest two
+    …_long, …_seed1      three times as long; with another seed
+    tail, spread, trio, halves, dust     other unequal swarms in which all peers train
     lora8                eight peers train adapters
     kinds                three peers with different kinds of local data; `losses` has the loss on each kind,
                          `with_it` that of the lone peer with this kind, and `without_it` the best of the others
@@ -30,7 +33,7 @@ The last line is one JSON object. Each row has
     speedup_in_tokens    the same for the tokens of a mean peer
     is_extrapolated      whether the loss is outside those of the lone runs
     mb_per_peer          all that a mean peer has sent; in `synchronous`, calculated for a ring all-reduce in bf16
-    peers, tokens, parameters (trained), steps (of a mean peer), rounds, exchanges (by outcome), cpu_s
+    peers, tokens, parameters (trained), steps (of a mean peer), rounds, exchanges (by outcome), pauses (of all peers), cpu_s
 """
 
 from dataclasses import replace

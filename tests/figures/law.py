@@ -7,13 +7,13 @@ import json
 import math
 from typing import NamedTuple
 
-from averaging.config import DEFAULT_CONFIG
-from averaging.scaling_law import AVERAGES_PER_SPEEDUP, speedup
+from averaging.scaling_law import AVERAGES_PER_SPEEDUP, average_fraction, speedup
 from tests import ROOT
+from tests.benchmarks.methods_runs.rows import GRID, ROWS
 from tests.benchmarks.results import PUBLISHED, Rows
 
-FITTED = ("ours_2", "ours", "lora8", "fixed2", "equal8", "fixed32")
-LEFT_OUT = ("ours_4", "fixed4", "fixed16", "equal32")
+FITTED = ("ours_2", "ours", "lora8", "fixed2", "equal8", "fixed32", *GRID)
+LEFT_OUT = ("ours_4", "fixed4", "fixed16", "equal32", "tail", "spread", "trio", "halves", "dust")
 
 
 class LawPoint(NamedTuple):
@@ -36,9 +36,10 @@ def law_points(rows: Rows, constant: float = AVERAGES_PER_SPEEDUP) -> list[LawPo
     for name in FITTED + LEFT_OUT:
         row = rows.get(name, {})
         if row.get("speedup") and row.get("averages"):
-            has_one_partner = row["peers"] >= DEFAULT_CONFIG.pace.min_peers_for_pairs
-            num_averages = row["averages"] / 2 if has_one_partner else row["averages"]
-            predicted = speedup(row["peers"], num_averages=num_averages, averages_per_speedup=constant)
+            num_exchanges = sum(row["exchanges"].get(outcome, 0) for outcome in ("averaged", "clipped"))
+            per_round = num_exchanges / row["peers"] / row["rounds"]
+            num_averages = row["averages"] * average_fraction(per_round, num_peers=row["peers"])
+            predicted = speedup(ROWS[name].speeds, num_averages=num_averages, averages_per_speedup=constant)
             points.append(LawPoint(name, name in FITTED, num_averages, row["speedup"], predicted))
     return points
 
@@ -59,11 +60,11 @@ def main() -> None:
     points = {point.name: point for point in law_points(rows, constant)}
     print(f"AVERAGES_PER_SPEEDUP = {constant} fits best; averaging/scaling_law.py has {AVERAGES_PER_SPEEDUP}")
     for title, names in (("Fitted", FITTED), ("Left out", LEFT_OUT)):
-        print(f"\n{title:10}{'measured':>10}{'law':>8}{'error':>8}")
+        print(f"\n{title:24}{'measured':>10}{'law':>8}{'error':>8}")
         for name in names:
             point = points.get(name)
             figures = f"{point.measured:10.2f}{point.predicted:8.2f}{point.error:8.0%}" if point else "not stored"
-            print(f"{name:10}{figures}")
+            print(f"{name:24}{figures}")
 
 
 if __name__ == "__main__":

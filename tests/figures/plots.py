@@ -10,7 +10,7 @@ import json
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from averaging.scaling_law import length_factor, speedup
+from averaging.scaling_law import efficiency, length_factor
 from tests.benchmarks.results import Rows
 from tests.figures.law import law_points
 
@@ -54,8 +54,8 @@ def _speedup(figure: Figure, rows: Rows) -> None:
     axes.plot(sizes, sizes, ":", color="grey", label="linear")
     points = {point.name: point for point in law_points(rows)}
     if "equal8" in points:
-        total = rows["equal8"]["peers"] * rows["equal8"]["averages"]
-        given = [speedup(size, num_averages=total / size) for size in sizes]
+        total = rows["equal8"]["peers"] * points["equal8"].num_averages
+        given = [size * efficiency(size, num_averages=total / size) for size in sizes]
         grown = [size / length_factor(size, num_averages=total / size) for size in sizes]
         axes.plot(sizes, given, color="C0", label="law, given length")
         axes.plot(sizes, grown, color="C1", label="law, default length")

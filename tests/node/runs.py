@@ -34,6 +34,7 @@ TINY: dict[str, Any] = {
     "inner.step_sequences": 4,
     "sync.total_s": 18,
     "sync.planned_round_s": 3.0,
+    "sync.min_round_s": 0.0,
     "sync.snapshot_interval_s": 6.0,
 }
 FOR_CHATS: dict[str, Any] = {"inner.sequence_tokens": 64}

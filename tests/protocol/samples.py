@@ -26,6 +26,7 @@ from protocol.run.records import (
     MAX_COMMITTED_LEASES,
     MAX_LEASE_RANGES,
     MAX_MARKS,
+    MAX_REPEATED_UNITS,
     MAX_ROUND,
     MAX_VERDICTS,
     AuditorNote,
@@ -164,7 +165,12 @@ LARGEST_LEDGER = LedgerState(
 )
 LARGEST_END = EndNote(num_length_changes=MAX_ROUND, data_end_round=MAX_ROUND, is_finished=True)
 LARGEST_LEASE = PublicLease(
-    dealer=ORGANISER.peer_id, asked_at_s=1e11, bounds=[10**12] * 2 * MAX_LEASE_RANGES, signature=b"\xff" * 64
+    dealer=ORGANISER.peer_id,
+    asked_at_s=1e11,
+    bounds=[10**12] * 2 * MAX_LEASE_RANGES,
+    num_repeated=MAX_REPEATED_UNITS,
+    is_short=True,
+    signature=b"\xff" * 64,
 )
 LARGEST_COMMITMENT = Commitment(
     leases=[PlacedLease(lease=LARGEST_LEASE, start=10**12)] * MAX_COMMITTED_LEASES,
@@ -206,6 +212,7 @@ def largest_record(peer: Identity) -> TrainerRecord:
         gradient_norm=3.3,
         heldout_loss=3.3,
         heldout_round=MAX_ROUND,
+        average_fraction=0.3,
         recent=[note] * 4,
         snapshots=[snapshot] * 2,
         commitment=LARGEST_COMMITMENT,

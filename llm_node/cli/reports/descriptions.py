@@ -81,7 +81,7 @@ def _rounds(manifest: Manifest, control: Control) -> str:
     when = (" at first" if control.has_automatic_pace(manifest) else " unless amended") * (shortest_s < round_s)
     if control.pace_changes:
         when = f" from round {control.pace_changes[-1].from_round:,}"
-    return f"rounds of {duration(round_s)}{when}" + f", never below {duration(shortest_s)}" * (shortest_s < round_s)
+    return f"rounds of {duration(round_s)}{when}" + f", never below {shortest_s:g} s" * (shortest_s < round_s)
 
 
 def _method_lines(sync: SyncSpec) -> list[str]:

@@ -2,6 +2,7 @@
 
 The speeds come from `--duty`. The slowest site joins late. `worst_accuracy` is that of the export on new requests with the
 labels of the worst site. `pooled_worst_accuracy` is the same for one peer that has trained all the data.
+`slow_time_s` says where the time of the slowest site has gone.
 """
 
 import time
@@ -51,6 +52,7 @@ def check_sites(row: SitesRow, *, model: str, folder: Path) -> Figures:
         with Commands(folder, patience_s=7200.0) as commands:
             summary = _train_apart(commands, tasks, train=train)
             seconds = round(time.monotonic() - started_s)
+            slow_time_s = commands.events_in("slow", "summary")[-1]["time_s"]
             write_conversations(folder / "all.jsonl", (example for task in tasks for example in task.conversations))
             commands.start("pooled", [*train, "--data=all.jsonl", "--home=alone", "--output=pooled"])
             commands.finish("pooled")
@@ -70,6 +72,7 @@ def check_sites(row: SitesRow, *, model: str, folder: Path) -> Figures:
         "pooled_accuracies": pooled,
         "problems": [problem for problem, has_passed in passed.items() if not has_passed],
         "seconds": seconds,
+        "slow_time_s": slow_time_s,
     }
 
 

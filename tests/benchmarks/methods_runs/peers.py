@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import functools
+import math
 import random
 from collections import Counter
 from collections.abc import Callable
@@ -12,6 +13,7 @@ from unittest import mock
 import torch
 from torch import Tensor
 
+from averaging.standby import MIN_GAIN
 from bootstrap.serve import ServeOptions, serve
 from model.training.trainer import StepStats
 from node.checkpoints.own_checkpoints import Checkpoints
@@ -60,10 +62,12 @@ def train_swarm(swarm: "RowSwarm") -> Figures:
     # In virtual time, peers would measure the held-out loss after every round. That takes longer than the training.
     # The slowest transfer that peers tolerate is scaled like the links.
     slowest = MIN_BYTES_PER_S * swarm.assumed_bytes_per_s / UPLINK_BYTES_PER_S
-    # Only peers that go offline need checkpoints.
-    save = Checkpoints.save if swarm._row.offline_fraction else _save_nothing
+    # Only peers that go offline or stand by need checkpoints.
+    has_absences = swarm._row.offline_fraction or (swarm._row.may_stand_by and len({*swarm._row.speeds}) > 1)
+    save = Checkpoints.save if has_absences else _save_nothing
     with (
         mock.patch.object(Checkpoints, "save", save),
+        mock.patch("averaging.standby.MIN_GAIN", MIN_GAIN if swarm._row.may_stand_by else math.inf),
         mock.patch.multiple("node.rounds.evaluation", EVALUATION_FRACTION=0.0, MAX_EVALUATION_FRACTION=0.0),
         mock.patch("bootstrap.serve.Sampler.poll", mock.AsyncMock()),  # texts for the status page
         mock.patch("protocol.wire.messages.MIN_BYTES_PER_S", slowest),
@@ -138,6 +142,7 @@ class RowSwarm:
         self._peers: dict[int, Peer] = {}
         self._exchanges: Counter[str] = Counter()
         self._sent_bytes = 0
+        self._num_pauses = 0
         self._tokens = 0
         self._step_times_s: list[float] = []
         self._online: set[int] = set()
@@ -175,6 +180,7 @@ class RowSwarm:
             "rounds": num_rounds,
             "averages": round(num_rounds / exchange_plan(self._setup.manifest).num_slices, 1),
             "exchanges": dict(self._exchanges),
+            "pauses": self._num_pauses,
             "measure": self._setup.measure,
         } | ({"losses": self._setup.losses_by_kind(weights)} if self._row.local_data else {})
 
@@ -267,6 +273,9 @@ class RowSwarm:
             if self._due_tokens and self._tokens >= self._due_tokens[0]:
                 del self._due_tokens[0]
                 self._curve.append((self._tokens, self._setup.loss(self._mean_weights())))
+        elif event.name == "paused":
+            self._online.discard(number)
+            self._num_pauses += 1
         elif event.name == "exchange":
             is_final = 0 < self._peers[number].session.run.facts.total_rounds <= event.fields["round"]
             if not is_final:

@@ -56,6 +56,7 @@ class Row:
         seed: of the initial weights and the order of the data. Defaults are tuned with 0.
         offline_fraction: the fraction of the run in which each peer is offline.
         home_weights: the number of trained weights that a scale model stands for; 0 for those of the 300M model.
+        may_stand_by: False keeps all peers training, as the measurements of the scaling law need.
         finds_pace: whether a bootstrap node runs, and chooses the pace.
         baseline: the key in BASELINES of the lone runs from which the speed-up is read; empty for none.
     """
@@ -72,6 +73,7 @@ class Row:
     offline_fraction: float = 0.0
     is_scale_model: bool = True
     home_weights: int = 0
+    may_stand_by: bool = True
     finds_pace: bool = True
     baseline: str = "single"
 
@@ -122,12 +124,14 @@ MIXES = {
     "tail": (1,) + (1 / 6,) * 9,
     "spread": tuple(20 ** (-number / 11) for number in range(12)),
     "trio": (1, 1 / 2, 1 / 10),
+    "halves": (1,) * 4 + (1 / 5,) * 4,
+    "dust": (1, 1, 1) + (1 / 30,) * 7,
 }
 """The speeds of unequal swarms, as fractions of FAST."""
 
 
 def _unequal(mix: str, *, periods: float = PERIODS / 2, seed: int = 0) -> Row:
-    row = Row(speeds=tuple(FAST * speed for speed in MIXES[mix]), periods=periods, seed=seed)
+    row = Row(speeds=tuple(FAST * speed for speed in MIXES[mix]), periods=periods, seed=seed, may_stand_by=False)
     return row.with_settings({"inner.step_sequences": 1, "inner.lr": _RATE / 8**0.5})
 
 
@@ -157,11 +161,14 @@ ROWS = {
     "ours_4": _main_row(4),
     "ours_2": _main_row(2),
     **{name: row for rows in BASELINES.values() for name, row in rows.items()},
-    "crowd": _unequal("crowd_all"),
+    "crowd": replace(GRID["crowd_all"], may_stand_by=True),
+    "crowd_seed1": replace(GRID["crowd_all_seed1"], may_stand_by=True),
     **GRID,
     "tail": _unequal("tail", seed=2),
     "spread": _unequal("spread", periods=0.75 * PERIODS, seed=3),
     "trio": _unequal("trio", periods=PERIODS, seed=4),
+    "halves": _unequal("halves", seed=5),
+    "dust": _unequal("dust", periods=0.75 * PERIODS, seed=6),
     "equal8": EQUAL8,
     **{f"fixed{size}": Row(speeds=(FAST,) * size).with_length(NUM_PEERS / size) for size in (2, 4, 16, 32)},
     "equal32": Row(speeds=(FAST,) * 32, tokens=NUM_PEERS * PERIODS * FAST, grows=True),

@@ -38,7 +38,11 @@ ROUND_S = 12.0
 """For scale models: instead of a minute, with uplinks that are five times as fast.
 The results are the same, but there are fewer heartbeats."""
 HOME_MODEL = "300m"
-_PACE = replace(DEFAULT_CONFIG.pace, shortest_s=max(DEFAULT_CONFIG.pace.shortest_s * ROUND_S / 60.0, MIN_ROUND_S))
+_PACE = replace(
+    DEFAULT_CONFIG.pace,
+    shortest_s=MIN_ROUND_S,
+    assumed_round_trip_s=DEFAULT_CONFIG.pace.assumed_round_trip_s * ROUND_S / 60.0,
+)
 
 
 def _at_home(model: str, row: Row) -> dict[str, Any]:

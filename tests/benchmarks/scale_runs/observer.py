@@ -4,8 +4,7 @@ first_step_min      from a peer's arrival to the end of its first step; the medi
 verified_min        from a public peer's arrival until the bootstrap node counts it as verified; likewise
 trained             the trained tokens, divided by the run's length
 duplicates          the fraction of the trained sequences that had been trained before
-counted             the progress on the status page divided by `trained`, at the end or before `finish`;
-                    that progress includes the duplicates of verified public peers
+counted             the progress on the status page divided by `trained`, at the end or before `finish`
 ending_min          from the last step of any peer until the final model is approved
 with_final_model    the fraction of the peers that end with the approved model
 organiser_sent_gb   by the kind of traffic; `peer_sent_gb` is the mean of the peers

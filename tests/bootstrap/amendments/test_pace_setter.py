@@ -14,6 +14,7 @@ from bootstrap.amendments.pace_setter import PaceSetter
 from node.rounds.schedule import Schedule
 from protocol.errors import UserError
 from protocol.run.run_facts import RunFacts
+from protocol.simulated.links import LinkSpec
 from tests.bootstrap.stories import approved_round, story, swarm_of
 from tests.node.runs import Run
 from tests.node.status.samples import record
@@ -37,6 +38,22 @@ async def test_the_bootstrap_node_shortens_the_rounds_and_the_run_lasts_as_long(
     assert all(summary.agreed for summary in swarm.summaries.values())
 
 
+@pytest.mark.parametrize(("latency_s", "round_s"), [(0.001, 1.5), pytest.param(0.159, 8.0, marks=pytest.mark.slow)])
+@virtual
+async def test_rounds_follow_the_measured_latency_and_their_exchanges_succeed(
+    run: Run, tmp_path: Path, latency_s: float, round_s: float
+) -> None:
+    pace: dict[str, Any] = {"sync__first_round_s": 5.0, "sync__min_round_s": 1.5, "sync__pace_adapts": True}
+    swarm = swarm_of(run, tmp_path, sync__round_s=60.0, **pace)
+    swarm.network.default_link = LinkSpec(latency_s=latency_s, bytes_per_s=1e7)
+    async with swarm.organiser(), story() as tasks:
+        swarm.start(tasks, *"abc", step_s=1.0, call_s=0.01)
+        await asyncio.sleep(60.0 if round_s < 5.0 else 300.0)
+        swarm.stop()
+    assert swarm.peers["a"].session.run.round_s == round_s
+    assert (swarm.peers["a"].progress.average_fraction or 0.0) > 2 / 3
+
+
 @pytest.mark.slow
 @virtual
 async def test_diloco_reaches_all_its_partners_within_the_first_minute(run: Run, tmp_path: Path) -> None:
@@ -47,6 +64,7 @@ async def test_diloco_reaches_all_its_partners_within_the_first_minute(run: Run,
         "sync__pace_adapts": True,
     }
     swarm = swarm_of(run, tmp_path, sync__outer_optimizer="diloco", sync__partners=5, **pace)
+    swarm.network.default_link = LinkSpec(latency_s=0.05, bytes_per_s=1e7)
     async with swarm.organiser(), story() as tasks:
         swarm.start(tasks, *"abcdef", step_s=4.0)
         await asyncio.sleep(45.0)
@@ -124,15 +142,18 @@ async def test_rounds_grow_only_after_lasting_congestion_and_shrink_at_once() ->
     assert await is_worth_it(5.0, after_s=0.0)
 
 
-@pytest.mark.parametrize(("num_peers", "round_s"), [(5, None), (8, 8.8), (17, 15.0)])
+@pytest.mark.parametrize(
+    ("num_peers", "round_trip_s", "round_s"), [(5, 0.1, None), (8, 0.1, 8.8), (17, 0.1, 15.0), (3, 1.5, None)]
+)
 @virtual
 async def test_rounds_grow_at_once_for_the_search_but_not_for_a_busy_uplink(
-    num_peers: int, round_s: float | None
+    num_peers: int, round_trip_s: float, round_s: float | None
 ) -> None:
     pace = {"planned_round_s": 15.0, "first_round_s": 5.0, "min_round_s": 5.0, "pace_adapts": True}
     facts = RunFacts(manifest(sync={"outer_optimizer": "diloco", **pace}))
     node = Mock(facts=facts, run_time=lambda: Mock(position=1.0, round=1, elapsed_s=5.0))
-    trainers = {number: record(number, payload_s=10.0) for number in range(1, num_peers + 1)}
+    trainers = {number: record(number, payload_s=10.0, round_trip_s=round_trip_s) for number in range(1, num_peers + 1)}
+    node.membership.has_public_peers = False
     node.directory.trainers = node.directory.trusted_trainers = trainers
     change = PaceSetter(node, Mock())._next_change(facts.control)
     assert (change and change.round_s) == round_s

@@ -2,6 +2,7 @@
 
 import asyncio
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -11,9 +12,9 @@ from node.data.public_order import tokens_between
 from node.swarm.session import Session
 from protocol.deadlines import GONE_AFTER_S
 from protocol.run.leases import sign_lease
-from protocol.run.records import PlacedLease
+from protocol.run.records import LedgerState, PlacedLease
 from tests.node.audits.scenes import AuditScene, audit_scene
-from tests.node.runs import Run
+from tests.node.runs import Run, changed
 from tests.protocol.samples import ORGANISER, identity, virtual
 
 MARGIN = DEFAULT_CONFIG.defence.reputation.speed_margin
@@ -151,7 +152,7 @@ async def test_a_verified_peer_stays_known_when_too_many_peers_are_seen(
         assert [*claims.newest] == [scene.peer]
 
 
-@pytest.mark.parametrize("fault", [None, "own signature", "other holder", "other data", "used again"])
+@pytest.mark.parametrize("fault", [None, "own signature", "other holder", "other data", "other terms", "used again"])
 @virtual
 async def test_a_claim_may_name_only_an_unused_lease_of_its_own_peer(
     run: Run, tmp_path: Path, fault: str | None
@@ -164,12 +165,62 @@ async def test_a_claim_may_name_only_an_unused_lease_of_its_own_peer(
         lease = sign_lease([range(10)], holder=holder, dealer=dealer)
         if fault == "other data":
             lease = lease.model_copy(update={"bounds": [10, 20]})
+        if fault == "other terms":
+            lease = lease.model_copy(update={"is_short": True})
         for start in (0, 10):
             claims.newest.clear()
             placed = PlacedLease(lease=lease, start=start if fault == "used again" else 0)
             scene.publish(start=start, end=start + 10, leases=[placed])
             await claims.poll()
         assert bool(claims.newest) == (fault is None)
+
+
+def leased(scene: AuditScene, *, start: int, **terms: Any) -> PlacedLease:
+    """A lease of ten work units."""
+    scene.trusted.node.membership.admit(scene.peer, scene.volunteer.announcement.certificate)
+    lease = sign_lease([range(10)], holder=scene.volunteer.announcement.record([]), dealer=ORGANISER, **terms)
+    return PlacedLease(lease=lease, start=start)
+
+
+@pytest.mark.parametrize(
+    ("run_epochs", "used_epochs", "wanted_epochs", "unleased_fraction"),
+    [
+        pytest.param(1.0, 0.0, 0.0, 0.0, id="the run reads all data"),
+        pytest.param(0.25, 0.0, 0.0, 0.75, id="the run reads a quarter"),
+        pytest.param(3.0, 1.0, 0.0, 1.0, id="second epoch"),
+        pytest.param(1.0, 0.0, 0.5, 1.0, id="too little data for leases"),
+    ],
+)
+@virtual
+async def test_only_new_data_counts(
+    run: Run, tmp_path: Path, run_epochs: float, used_epochs: float, wanted_epochs: float, unleased_fraction: float
+) -> None:
+    tokens = int(run_epochs * run[0].manifest.train_tokens)
+    async with audit_scene(changed(run, sync__total_rounds=0, sync__total_tokens=tokens), tmp_path) as scene:
+        ledger = scene.trusted.run.facts.ledger
+        ledger.merge(LedgerState(start=int(used_epochs * ledger.epoch_units)))
+        scene.volunteer.announcement.wanted_units = int(wanted_epochs * ledger.epoch_units)
+        claims = await claims_of(scene, scene.trusted)
+        await asyncio.sleep(3.0)
+        scene.publish(start=0, end=30, leases=[leased(scene, start=20, num_repeated=2)] * 2)
+        await claims.poll()
+        assert counted_positions(scene.trusted) == pytest.approx(20 * unleased_fraction + 8, abs=0.2)
+
+
+@pytest.mark.parametrize("is_short", [False, True])
+@virtual
+async def test_the_second_half_of_a_short_lease_counts_but_is_not_audited(
+    run: Run, tmp_path: Path, is_short: bool
+) -> None:
+    async with audit_scene(run, tmp_path) as scene:
+        claims = await claims_of(scene, scene.trusted)
+        placed = leased(scene, start=0, is_short=is_short)
+        for start, is_audited in ((0, True), (10, not is_short)):
+            await asyncio.sleep(3.0)
+            scene.publish(start=start, end=start + 10, leases=[placed])
+            await claims.poll()
+            assert bool(claims.newest) == is_audited
+        assert counted_positions(scene.trusted) == 20
 
 
 @pytest.mark.parametrize(("wait_s", "is_counted"), [(0.0, True), (40.0, False)])
@@ -212,3 +263,15 @@ async def test_unseen_training_counts_only_at_the_audited_speed_and_until_the_pa
         await commit(scene, 1e9, 1e9 + 1e6, claims)
         ledger = scene.trusted.run.facts.ledger
         assert ledger.public_tokens - tokens_between(0, 1e6, ledger.units) == pytest.approx(MARGIN * 1e5, abs=2.0)
+
+
+@virtual
+async def test_unseen_training_without_leases_counts_from_the_second_epoch_on(run: Run, tmp_path: Path) -> None:
+    run = changed(run, sync__total_rounds=0, sync__total_tokens=3 * run[0].manifest.train_tokens)
+    async with audit_scene(run, tmp_path) as scene:
+        claims = await claims_of(scene, scene.trusted)
+        epoch = 2 * scene.trusted.run.facts.ledger.epoch_units
+        await commit(scene, 0, 1.5 * epoch, claims, after_s=2 * GONE_AFTER_S)
+        scene.volunteer.announcement.wanted_units = epoch  # so that its next claim counts in full
+        await commit(scene, 1.5 * epoch, 2.5 * epoch, claims)
+        assert counted_positions(scene.trusted) == pytest.approx(1.5 * epoch, rel=0.01)

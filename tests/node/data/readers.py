@@ -12,7 +12,7 @@ from protocol.deadlines import GONE_AFTER_S, HEARTBEAT_S
 from protocol.identity import Identity, PeerId
 from protocol.run.manifest import Manifest
 from protocol.run.membership import Membership
-from protocol.run.records import Commitment, Levels
+from protocol.run.records import Commitment, Levels, SwarmCount
 from protocol.run.run_facts import RunFacts
 from tests.protocol.samples import ORGANISER, manifest
 
@@ -75,6 +75,7 @@ class DataReader:
             is_trusted=self.member.is_trusted,
             is_cut_off=False,
             ledger=self.facts.trained.state,
+            tokens_per_s=self.tokens_per_s,
             wanted_units=self._wanted_units,
             commitment=self._commitment,
         )
@@ -99,7 +100,12 @@ class ReadingCrowd:
 
     def replace_dealer(self) -> None:
         speeds = {reader.peer: 1.5 * reader.tokens_per_s for reader in self._readers}
-        reputations: Any = SimpleNamespace(max_tokens_per_s=speeds.get, last_verdict=lambda peer: "verified")
+        reputations: Any = SimpleNamespace(
+            max_tokens_per_s=speeds.get,
+            audited_tokens_per_s=lambda peer: speeds[peer] / 1.5,
+            last_verdict=lambda peer: "verified",
+            is_verified=lambda peer: True,
+        )
         membership = Membership(self.facts, unix_time=lambda: self.now_s)
         self._dealer = LeaseDealer(membership, identity=ORGANISER, reputations=reputations)
 
@@ -132,6 +138,7 @@ class ReadingCrowd:
             census = SimpleNamespace(
                 num_rollbacks=0,
                 levels=Levels(verified=1),
+                count=SwarmCount(tokens_per_s=sum(record.tokens_per_s for record in alive.values())),
                 ledger=self.facts.ledger.state,
                 leases=self._dealer.leases_of(bucket),
             )

@@ -49,6 +49,23 @@ class SiteSwarm(VirtualSwarm):
 
 
 @pytest.mark.slow
+@virtual
+async def test_the_slowest_site_measures_only_the_snapshots_that_it_can_afford(run: Run, tmp_path: Path) -> None:
+    swarm = SiteSwarm(run, tmp_path, sync__total_epochs=4.0)
+    async with swarm.organiser(), story() as tasks:
+        swarm.join(tasks, "a")
+        swarm.join(tasks, "b", step_s=2.0, call_s=0.2)
+        await swarm.until_epochs("b", 0.5)
+        swarm.peers["b"].session.compute.duty = 0.01
+        await asyncio.sleep(10.0)
+        num_before = {name: len(swarm.events(name, "snapshot_kept")) for name in "ab"}
+    assert len(swarm.events("b", "snapshot_kept")) <= num_before["b"] + 1
+    assert len(swarm.events("a", "snapshot_published")) >= 3
+    assert len(swarm.events("a", "snapshot_kept")) > num_before["a"]
+    assert swarm.summaries["b"].agreed
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("length", [{}, pytest.param({"sync__total_tokens": 5200}, marks=pytest.mark.slow)])
 @virtual
 async def test_a_slow_site_is_learnt_as_well_as_a_fast_one(run: Run, tmp_path: Path, length: dict[str, int]) -> None:

@@ -12,7 +12,7 @@ from protocol.simulated.links import LinkSpec
 from tests.bootstrap.stories import ROUND_S, key_of, public_ticket, story, swarm_of
 from tests.node.peer.outcomes import steps_of, swarm_for
 from tests.node.runs import Run, changed
-from tests.node.virtual_swarm import VirtualSwarm
+from tests.node.virtual_swarm import StepCompute, VirtualSwarm
 from tests.protocol.samples import virtual
 from tests.waiting import eventually
 
@@ -29,6 +29,15 @@ def test_a_short_run_is_measured_after_each_fifth(run: Run, tmp_path: Path) -> N
     swarm = VirtualSwarm(changed(run, sync__round_s=10.0, sync__total_rounds=10), tmp_path)
     swarm.train("a", call_s=1.0, step_s=5.0)
     assert [event["round"] for event in swarm.events("a", "heldout_loss")] == [0, 2, 4, 6, 8]
+
+
+def test_the_rests_of_a_duty_cycle_earn_no_measurements(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(StepCompute, "duty", 0.1)
+    swarm = VirtualSwarm(changed(run, sync__round_s=10.0, sync__total_rounds=10), tmp_path)
+    swarm.train("a", call_s=1.0, step_s=5.0)
+    assert [event["round"] for event in swarm.events("a", "heldout_loss")] == [0, 4, 8]
 
 
 def test_training_goes_on_during_slow_exchanges(run: Run, tmp_path: Path) -> None:

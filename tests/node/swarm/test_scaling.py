@@ -2,25 +2,24 @@
 
 import pytest
 
-from averaging.pace import full_average_s
 from bootstrap.amendments.length_change import Length, Reached, with_length
 from bootstrap.creation.run_length import parse_tokens
 from node.status.notices import TOO_SHORT
 from node.status.store import StatusStore
+from node.swarm.scaling import swarm_scaling
 from protocol.run.control import Control
 from protocol.run.records import LedgerState, TrainerRecord
-from tests.node.status.samples import NOW_S, public, record, status_of
+from protocol.run.run_facts import RunFacts
+from tests.node.status.samples import NOW_S, judged, public, record, status_of
 from tests.protocol.samples import manifest
 
 CROWD = [record(number) for number in range(1, 33)]
 TOKENS = 20_000_000
 
 
-def notices(
-    peers: list[TrainerRecord], *, amended_tokens: int = 0, amended_pace_adapts: bool | None = None, **sync: int
-) -> list[str]:
+def notices(peers: list[TrainerRecord], *, amended_tokens: int = 0, **sync: int) -> list[str]:
     run = manifest(sync=sync)
-    control = Control.initial(run).model_copy(update={"pace_adapts": amended_pace_adapts})
+    control = Control.initial(run)
     if amended_tokens:
         control = with_length(control, Length(amended_tokens), manifest=run, reached=Reached(0, LedgerState()))
     with StatusStore(":memory:") as store:
@@ -42,25 +41,19 @@ def test_a_default_length_gets_the_warning_only_if_it_cannot_grow_enough() -> No
     assert TOO_SHORT in "".join(notices(CROWD, total_tokens=TOKENS, max_tokens=2 * TOKENS))
 
 
-@pytest.mark.parametrize(
-    ("num_peers", "payload_s", "round_s"), [(32, 19.5, 60), (32, 39.0, 120), (32, 900.0, 120), (8, 39.0, 60)]
-)
-def test_a_round_with_room_for_one_of_two_partners_is_half_an_average(
-    num_peers: int, payload_s: float, round_s: int
-) -> None:
-    peers = [record(number, payload_s=payload_s) for number in range(1, num_peers + 1)]
-    expected = notices(CROWD[:num_peers], total_tokens=TOKENS // 10, planned_round_s=round_s)
+@pytest.mark.parametrize(("fraction", "round_s"), [(1.0, 60), (0.5, 120), (0.0, 240)])
+def test_only_the_exchanges_that_succeed_count(fraction: float, round_s: int) -> None:
+    peers = [record(number, average_fraction=fraction) for number in range(1, 33)]
+    expected = notices(CROWD, total_tokens=TOKENS, planned_round_s=round_s)
     assert expected
-    assert notices(peers, total_tokens=TOKENS // 10, planned_round_s=60, pace_adapts=True) == expected
+    assert notices(peers, total_tokens=TOKENS, planned_round_s=60) == expected
 
 
-def test_strangers_and_fixed_rounds_halve_no_average() -> None:
-    strangers = [public(number, payload_s=900.0) for number in range(33, 65)]
-    assert full_average_s(manifest(sync={"pace_adapts": True}), CROWD + strangers, round_s=60.0) == 60.0
-    slow = [record(number, payload_s=900.0) for number in range(1, 33)]
-    expected = notices(CROWD, total_tokens=TOKENS)
-    assert notices(slow, total_tokens=TOKENS, pace_adapts=False) == expected
-    assert notices(slow, total_tokens=TOKENS, pace_adapts=True, amended_pace_adapts=False) == expected
+def test_what_public_peers_say_about_their_exchanges_does_not_count() -> None:
+    records = [record(1, average_fraction=1.0), public(2, average_fraction=0.0)]
+    swarm = swarm_scaling(records, RunFacts(manifest()), reputations=judged({2: "verified"}))
+    assert swarm is not None
+    assert (len(swarm.speeds), swarm.period_s) == (2, 60.0)
 
 
 def test_a_crowd_does_not_shorten_a_run_by_days() -> None:

@@ -224,7 +224,7 @@ def test_the_organiser_sees_the_choices_for_a_short_run(custom_init: tuple[objec
     line = "Outer optimizer: diloco (lr 1, momentum 0.4, for short runs and pipelines); codec: 4bit"
     assert line in done(*custom_init, "--outer-optimizer=diloco", "--set=sync.total_tokens=1000")
     manifest = manifest_from_toml((tmp_path / "run.toml").read_text())
-    assert f"{line}; rounds of 5 s" in host_lines(manifest, Control.initial(manifest))
+    assert f"{line}; rounds of 5 s at first, never below 1.5 s" in host_lines(manifest, Control.initial(manifest))
 
 
 def test_the_outer_optimizer_and_its_hyperparameters_can_be_chosen(

@@ -1,0 +1,96 @@
+"""Chooses the slow peers that stand by, because a run of fixed length is too short for them.
+
+A peer *helps* if the swarm reaches a loss sooner with it, by the scaling law (scaling_law.py). In a short run, many slow
+peers do not: their drift costs more than their tokens add. If the length is in tokens, they also use up data and time.
+
+The choice changes only for a clear gain, but all peers return as soon as they do hardly any harm. So noise in the measured
+speeds does not make it alternate. All functions are pure; node/swarm/standby_setter.py applies them.
+"""
+
+import math
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Self
+
+from averaging.scaling_law import speedup
+from protocol.identity import PeerId
+
+MIN_GAIN = 1.15
+"""Another choice must raise the speed-up by this factor. That is a little more than the law's usual error."""
+NEGLIGIBLE_GAIN = 1.03
+"""All peers return when standing by gains less than this."""
+MIN_TRAINERS = 2
+"""A lone peer has long rounds and no exchanges, so it would not show how often a swarm can average."""
+SLOW_FRACTION = 1 / 3
+"""Only a peer below this fraction of the highest speed begins to stand by. The harm was measured at 1/4 and below."""
+RETURN_FRACTION = 1 / 2
+"""From this fraction on, it trains again in any case."""
+_SIZE_STEP = 1.25
+"""The numbers of trainers that are compared grow by this factor."""
+_MAX_LENGTH_FACTOR = 1e6
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FixedLength:
+    """A run's length, and the time of one average of each weight. The limit that does not apply is 0."""
+
+    total_tokens: float
+    total_s: float
+    period_s: float
+
+    def num_averages(self, tokens_per_s: float) -> float:
+        return min(self.total_tokens / tokens_per_s or math.inf, self.total_s or math.inf) / self.period_s
+
+    def longer(self, factor: float) -> Self:
+        return replace(self, total_tokens=factor * self.total_tokens, total_s=factor * self.total_s)
+
+
+def choose_standby(
+    speeds: Mapping[PeerId, float], *, standing_by: Collection[PeerId], needed: Collection[PeerId], length: FixedLength
+) -> set[PeerId]:
+    """The peers that should stand by from now on.
+
+    Args:
+        speeds: the tokens per second of all trusted and verified peers, each above 0, also of those that stand by.
+        standing_by: the last choice.
+        needed: the peers that must train at any speed.
+    """
+    fastest = max(speeds.values(), default=0.0)
+
+    def may_stand_by(peer: PeerId) -> bool:
+        fraction = RETURN_FRACTION if peer in standing_by else SLOW_FRACTION
+        return peer not in needed and speeds[peer] < fraction * fastest
+
+    def speedup_without(peers: Collection[PeerId]) -> float:
+        others = [speed for peer, speed in speeds.items() if peer not in peers]
+        return speedup(others, num_averages=length.num_averages(sum(others)))
+
+    slow = sorted(filter(may_stand_by, speeds), key=lambda peer: (speeds[peer], peer))
+    if not (slow := slow[: max(len(speeds) - MIN_TRAINERS, 0)]):
+        return set()
+    present = {peer for peer in slow if peer in standing_by}
+    if NEGLIGIBLE_GAIN * speedup_without(()) >= speedup_without(present):
+        present = set()
+    best = max(_choices(slow, num_peers=len(speeds)), key=speedup_without)
+    return best if speedup_without(best) > MIN_GAIN * speedup_without(present) else present
+
+
+def _choices(slowest_first: Sequence[PeerId], *, num_peers: int) -> list[set[PeerId]]:
+    choices = []
+    num_trainers = num_peers - len(slowest_first)
+    while num_trainers < num_peers:
+        choices.append(set(slowest_first[: num_peers - num_trainers]))
+        num_trainers = math.ceil(_SIZE_STEP * num_trainers)
+    return choices
+
+
+def length_for_all(
+    speeds: Mapping[PeerId, float], *, standing_by: Collection[PeerId], length: FixedLength
+) -> FixedLength:
+    """A length at which all these peers train, with a margin for changes of their speeds."""
+    factor = 1.0
+    while factor < _MAX_LENGTH_FACTOR and choose_standby(
+        speeds, standing_by=standing_by, needed=(), length=length.longer(factor)
+    ):
+        factor *= _SIZE_STEP
+    return length.longer(_SIZE_STEP * factor)
