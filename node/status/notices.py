@@ -83,22 +83,20 @@ def scaling_notices(swarm: SwarmScaling, *, manifest: Manifest, control: Control
         return [text]
     epochs = needed / max(manifest.train_tokens, 1)
     repeats = f", which reads the data {epochs:,.0f} times" if epochs >= 2.0 and not control.data_notes else ""
-    return [text, f"{TOO_SHORT} The organiser can use `llm-node amend {_tokens_option(needed)}`{repeats}."]
+    return [text, f"{TOO_SHORT} The organiser can use {_amend_tokens(needed)}{repeats}."]
 
 
 def standby_notice(num_peers: int, *, enough: FixedLength) -> str:
     """The notice of a run in which this many peers stand by. With the length `enough`, all would train."""
-    option = (
-        _tokens_option(enough.total_tokens)
-        if enough.total_tokens
-        else f"--days {float(f'{enough.total_s / DAY_S:.2g}'):g}"
-    )
+    days = float(f"{enough.total_s / DAY_S:.2g}")
+    command = _amend_tokens(enough.total_tokens) if enough.total_tokens else f"`llm-node amend --days {days:g}`"
     peers = "One of them stands by" if num_peers == 1 else f"{num_peers:,} of them stand by"
-    return f"{SLOW_PEERS_HARM}, {CAVEAT}. {peers}. To let all peers train, the organiser can use `llm-node amend {option}`."
+    return f"{SLOW_PEERS_HARM}, {CAVEAT}. {peers}. To let all peers train, the organiser can use {command}."
 
 
-def _tokens_option(tokens: float) -> str:
-    return "--tokens " + count(float(f"{tokens:.2g}")).replace(",", "")
+def _amend_tokens(tokens: float) -> str:
+    rounded = count(float(f"{tokens:.2g}")).replace(",", "")
+    return f"`llm-node amend --tokens {rounded}`"
 
 
 def divergence_notice(manifest: Manifest) -> str:

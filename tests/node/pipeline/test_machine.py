@@ -126,8 +126,8 @@ async def test_a_newcomer_that_gets_stage_0_during_an_iteration_does_not_stall_t
         swarm.start(tasks, "a", "b", step_s=0.8)
         await swarm.until("a", "iteration", number=2)
         swarm.start(tasks, "c", step_s=0.25)
-        await swarm.until("c", "stages")
-        await asyncio.sleep(45.0)
+        await eventually(lambda: any(0 in event["stages"] for event in swarm.events("c", "stages")), poll_s=0.1)
+        await asyncio.sleep(29.0)
         swarm.stop()
     assert sum(event["returned"] > 0 for event in swarm.events("c", "iteration")) >= 2
 

@@ -62,7 +62,10 @@ def test_the_gradient_through_frozen_experts_is_that_of_transformers(tmp_path: P
 
 
 @pytest.mark.parametrize(("family", "storage"), [("qwen3_moe", "nf4"), ("gpt_oss", "nf4"), ("gpt_oss", "mxfp4")])
-def test_experts_have_4_bits_and_every_export_has_their_values(tmp_path: Path, family: str, storage: str) -> None:
+def test_experts_have_4_bits_and_every_export_has_their_values(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, family: str, storage: str
+) -> None:
+    monkeypatch.setattr("bitsandbytes.nn.modules.has_avx512bf16", lambda: False)  # that kernel rounds to bf16
     base = publish(tmp_path / "base", family)
     if storage == "mxfp4":
         to_mxfp4(base)
