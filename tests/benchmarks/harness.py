@@ -20,7 +20,7 @@ def arguments_for(description: str | None) -> argparse.ArgumentParser:
     parser.add_argument(
         "--resume",
         action="store_true",
-        help="skip the rows that were measured at this commit, even with other uncommitted changes",
+        help="skip the rows of the last commit that changed the code, even with other uncommitted changes",
     )
     return parser
 

@@ -6,7 +6,7 @@ All rows take about ten hours of CPU time. tests/benchmarks/methods_runs/rows.py
 The main rows train the `1m` preset on equal tokens, with the defaults.
 
     ours, noloco, diloco                 eight peers
-    diloco_equal_traffic                 with rounds so long that it sends about as much as `ours`
+    ours_less_traffic                    with rounds so long that it sends less than `diloco`
     synchronous                          eight peers that average their gradients in every step; calculated from `ours_1`
     ours_4, ours_2, ours_1               fewer peers; `ours_1_…` are shorter
 

@@ -2,7 +2,7 @@
 
 python -m tests.benchmarks.release --novels FOLDER [NAME …]
 
-Rows that were measured at this commit are skipped, so an interrupted run goes on.
+Rows that were measured with this code are skipped, so an interrupted run goes on.
 """
 
 import argparse
@@ -13,7 +13,7 @@ _LONE_RUNS = "ours_1", "ours_1_half", "ours_1_quarter", "ours_1_eighth"
 README_ROWS = {
     "clock": (),
     "delivery": (),
-    "methods": (*_LONE_RUNS, "ours", "diloco", "noloco", "ours_2", "ours_4", "diloco_equal_traffic"),
+    "methods": (*_LONE_RUNS, "ours", "diloco", "noloco", "ours_2", "ours_4", "ours_less_traffic"),
     "scale": ("public_128",),
     "size": ("real", "rival"),
     "sync": (),

@@ -26,6 +26,7 @@ Rows = dict[str, Figures]
 PUBLISHED = Path("docs/results")
 TRIALS = Path("build/results")
 
+_CODE = "*.py", "*.c", "constraints.txt"
 _ROW_SELECTORS = {"rows", "cases", "kind", "plant"}
 _NO_EFFECT_ON_FIGURES = {"json", "resume", "jobs", *_ROW_SELECTORS}
 
@@ -68,7 +69,7 @@ class Results(Mapping[str, Figures]):
         return len(self._comparable_rows())
 
     def missing(self, rows: Iterable[str]) -> list[str]:
-        """The rows that must be measured. `--resume` leaves out the rows that were measured at this commit."""
+        """The rows that must be measured. `--resume` leaves out the rows that were measured with this code."""
         stored = self._comparable_rows() if self._resumes else {}
         done = {row for row, figures in stored.items() if figures["source"]["commit"] == self._source["commit"]}
         return [row for row in rows if row not in done]
@@ -138,14 +139,14 @@ def workload_options(parser: argparse.ArgumentParser, arguments: argparse.Namesp
 
 
 def _commit() -> str:
-    """The current commit, with "+changes" if the code differs from it. Documents and results do not count."""
+    """The last commit that changed the code, with "+changes" if the code differs from it."""
 
     def git(*arguments: str) -> str:
         return subprocess.check_output(["git", *arguments], cwd=ROOT, text=True, stderr=subprocess.DEVNULL).strip()
 
     try:
-        changes = git("status", "--porcelain", "--", "*.py", "*.c")
-        return git("rev-parse", "--short=8", "HEAD") + ("+changes" if changes else "")
+        changes = git("status", "--porcelain", "--", *_CODE)
+        return git("log", "-1", "--format=%h", "--abbrev=8", "--", *_CODE) + ("+changes" if changes else "")
     except (OSError, subprocess.CalledProcessError):
         return "unknown"
 

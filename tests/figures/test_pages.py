@@ -3,6 +3,8 @@
 import json
 import math
 import re
+import shutil
+import subprocess
 from pathlib import Path
 
 import jinja2
@@ -102,11 +104,20 @@ def test_a_table_names_the_commit_and_the_date_of_its_own_rows(root: Path, monke
     )
 
 
-@pytest.mark.usefixtures("root")
-def test_a_resumed_benchmark_skips_only_the_rows_of_this_commit(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.skipif(not shutil.which("git"), reason="needs git")
+def test_a_resumed_benchmark_skips_only_the_rows_of_this_code(root: Path) -> None:
+    def commit(name: str) -> None:
+        (root / name).touch()
+        git = "git", "-c", "user.name=Tester", "-c", "user.email=tester@example.org", "-c", "commit.gpgsign=false"
+        for arguments in (["init"], ["add", "."], ["commit", "--message", name]):
+            subprocess.run([*git, *arguments], cwd=root, check=True, capture_output=True)
+
+    commit("first.py")
+    results_of("library").store("ours", {"loss": 0.416})
+    commit("notes.md")
     assert results_of("library").missing(["ours", "rival"]) == ["ours", "rival"]
     assert results_of("library", "--resume").missing(["ours", "rival"]) == ["rival"]
-    monkeypatch.setattr("tests.benchmarks.results._commit", lambda: "later")
+    commit("second.py")
     assert results_of("library", "--resume").missing(["ours", "rival"]) == ["ours", "rival"]
 
 

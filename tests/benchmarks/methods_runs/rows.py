@@ -37,8 +37,8 @@ _BATCHES = {"inner.sequence_tokens": 64, "inner.step_sequences": 8, "inner.steps
 """No preset is this small, so the smallest batch size is given. A fast peer can take 8 such steps in a period."""
 _RATE = 7e-3
 """For Muon and 8 sequences. A single peer does as well with it as with 1e-2, and worse with 5e-3."""
-_EQUAL_TRAFFIC_ROUND_S = 12.0
-"""Seven partners in such a round cause about the traffic of `ours`, which has three in five seconds."""
+_LESS_TRAFFIC_ROUND_S = 5.0
+"""Three partners in such a round cause less traffic than `diloco`, which has seven in about nine seconds."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -157,7 +157,7 @@ BASELINES = {
 ROWS = {
     "ours": _main_row(),
     **_RIVALS,
-    "diloco_equal_traffic": _RIVALS["diloco"].with_settings({"sync.min_round_s": _EQUAL_TRAFFIC_ROUND_S}),
+    "ours_less_traffic": _main_row().with_settings({"sync.min_round_s": _LESS_TRAFFIC_ROUND_S}),
     "ours_4": _main_row(4),
     "ours_2": _main_row(2),
     **{name: row for rows in BASELINES.values() for name, row in rows.items()},
