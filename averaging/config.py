@@ -294,7 +294,7 @@ class PaceConfig:
     """The limit on any network. Peers on busy machines are not punctual enough for shorter rounds."""
     num_round_trips: int = 25
     """A round with two partners lasts this many round trips. Finding them takes about ten, which must fit into half a round.
-    Measured against 15: "A round lasts at least five seconds"."""
+    With 15, half of the exchanges failed (docs/log.md, "A round lasts at least five seconds")."""
     assumed_round_trip_s: float = 0.2
     """The latency before any measurement. It is also assumed for public peers, whose claims must not move the pace."""
     fast_uplink_factor: float = 5.0

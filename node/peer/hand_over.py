@@ -109,7 +109,9 @@ class NewestSnapshot(NewestWeights):
         ]
 
     def have_receiver(self) -> bool:
-        return any(r.is_trusted and r.state != "paused" for r in self._run.directory.peers.values())
+        """A peer that stands by comes back when the faster ones stop."""
+        records = self._run.directory.peers.values()
+        return any(r.is_trusted and (r.state != "paused" or r.pause_reason == "standby") for r in records)
 
     def blobs(self) -> list[str]:
         return [ref.root for ref in self._session.announcement.snapshots]

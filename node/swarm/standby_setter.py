@@ -18,7 +18,9 @@ from protocol.run.records import FullModelRecord, PeerRecord
 from protocol.run.run_facts import RunFacts
 
 CONFIRMATION_S = MINUTE_S
-"""Further peers stand by only after the choice has asked for that this long. Meanwhile the pace adapts to new peers."""
+"""A peer stands by only after it was chosen for this long without a break. Meanwhile the pace adapts to new peers."""
+PERIOD_MEMORY_S = 60 * MINUTE_S
+"""How long the period of the whole swarm is remembered. It may have been measured during a fault."""
 
 
 class StandbySetter:
@@ -28,13 +30,15 @@ class StandbySetter:
         self.chosen: dict[PeerId, float] = {}
         """The peers that stand by, with their last speeds. A public peer's audit expires meanwhile."""
         self._duties: dict[PeerId, int] = {}
-        """Their duty cycles at that time. If an owner raises one, the peer trains again, and so is measured again."""
+        """Their duty cycles at that time. If an owner raises one, the peer trains again, and so is measured again.
+        The same holds after a restart, when its record has no speed."""
         self._facts = facts
         self._reputations = reputations
         self._polled_at_s = -math.inf
-        self._grows_at_s = math.inf
+        self._wanted_since_s: dict[PeerId, float] = {}
         self._period_s = 0.0
         """The time of an average while all peers trained."""
+        self._period_expires_at_s = -math.inf
         self._num_length_changes = 0
 
     def update(self, records: Iterable[PeerRecord], *, now_s: float) -> None:
@@ -42,19 +46,19 @@ class StandbySetter:
         peers = {PeerId(r.peer): r for r in records if isinstance(r, FullModelRecord)}
         if now_s > self._polled_at_s + GONE_AFTER_S:  # another node has made the last census
             self.chosen = {peer: self._speed(r) for peer, r in peers.items() if r.pause_reason == "standby"}
-            self._grows_at_s = math.inf
+            self._wanted_since_s = {}
         self._polled_at_s = now_s
         self.chosen = {
             peer: speed
             for peer, speed in self.chosen.items()
             if speed and peer in peers and peers[peer].state in ("training", "paused")
-            if peers[peer].duty <= self._duties.get(peer, 100)
+            if peers[peer].tokens_per_s and peers[peer].duty <= self._duties.get(peer, 100)
         }
         self._duties = {peer: self._duties.get(peer, peers[peer].duty) for peer in self.chosen}
         training = {peer: self._speed(record) for peer, record in peers.items() if record.state == "training"}
-        speeds = {peer: speed for peer, speed in training.items() if speed} | self.chosen
+        speeds = self.chosen | {peer: speed for peer, speed in training.items() if speed}
         wanted = set()
-        if (length := self._length(peers.values())) is not None:
+        if (length := self._length(peers.values(), now_s=now_s)) is not None:
             needed = _needed([peers[peer] for peer in speeds])
             wanted = choose_standby(speeds, standing_by=self.chosen, needed=needed, length=length)
         self.chosen = {peer: speeds[peer] for peer in self._confirmed(wanted, now_s=now_s)}
@@ -62,14 +66,15 @@ class StandbySetter:
     def _speed(self, record: FullModelRecord) -> float:
         return counted_speed(record, self._reputations)
 
-    def _length(self, records: Iterable[FullModelRecord]) -> FixedLength | None:
+    def _length(self, records: Iterable[FullModelRecord], *, now_s: float) -> FixedLength | None:
         """The remaining peers may average more often than all did. That must not bring the others back."""
         swarm = swarm_scaling(list(records), self._facts, reputations=self._reputations)
         if swarm is None or (length := fixed_length(self._facts, swarm)) is None:
             return None
         num_length_changes = self._facts.control.num_length_changes
-        if not self.chosen or num_length_changes != self._num_length_changes:
+        if not self.chosen or num_length_changes != self._num_length_changes or now_s >= self._period_expires_at_s:
             self._period_s = length.period_s
+            self._period_expires_at_s = now_s + PERIOD_MEMORY_S
         self._num_length_changes = num_length_changes
         return replace(length, period_s=max(length.period_s, self._period_s))
 
@@ -77,11 +82,8 @@ class StandbySetter:
         """Peers return at once. When the run is ending, no further peer stands by."""
         if self._facts.control.last_round or self._facts.data_end_round:
             wanted &= self.chosen.keys()
-        self._grows_at_s = math.inf if wanted <= self.chosen.keys() else min(self._grows_at_s, now_s + CONFIRMATION_S)
-        if now_s < self._grows_at_s:
-            return wanted & self.chosen.keys()
-        self._grows_at_s = math.inf
-        return wanted
+        since_s = self._wanted_since_s = {peer: self._wanted_since_s.get(peer, now_s) for peer in wanted}
+        return {peer for peer in wanted if peer in self.chosen or now_s >= since_s[peer] + CONFIRMATION_S}
 
 
 def _needed(records: list[FullModelRecord]) -> set[PeerId]:

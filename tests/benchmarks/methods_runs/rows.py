@@ -38,7 +38,7 @@ _BATCHES = {"inner.sequence_tokens": 64, "inner.step_sequences": 8, "inner.steps
 _RATE = 7e-3
 """For Muon and 8 sequences. A single peer does as well with it as with 1e-2, and worse with 5e-3."""
 _LESS_TRAFFIC_ROUND_S = 5.0
-"""Three partners in such a round cause less traffic than `diloco`, which has seven in about nine seconds."""
+"""Three partners in such a round cause less traffic than `diloco`, which has seven in about eight seconds."""
 
 
 @dataclass(frozen=True, kw_only=True)

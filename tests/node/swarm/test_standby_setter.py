@@ -9,7 +9,7 @@ import pytest
 from bootstrap.amendments.amending import AmendOptions
 from bootstrap.creation.run_length import RunLength
 from node.status.notices import SLOW_PEERS_HARM
-from node.swarm.standby_setter import CONFIRMATION_S, StandbySetter
+from node.swarm.standby_setter import CONFIRMATION_S, PERIOD_MEMORY_S, StandbySetter
 from protocol.deadlines import GONE_AFTER_S, SURVEY_S
 from protocol.run.records import TrainerRecord
 from protocol.run.run_facts import RunFacts
@@ -98,6 +98,32 @@ def test_the_better_exchanges_of_the_remaining_peers_bring_no_peer_back() -> Non
     assert not Surveys(sync={"total_s": 25_000}).chosen(FAST + SLOW)
 
 
+def test_a_short_fault_does_not_keep_peers_out_for_ever() -> None:
+    surveys = Surveys(sync={"total_s": 25_000})
+    assert surveys.chosen([replaced(peer, average_fraction=0.25) for peer in FAST + SLOW]) == ids(SLOW)
+    assert not surveys.chosen(FAST + paused(SLOW), after_s=PERIOD_MEMORY_S)
+
+
+def test_a_peer_that_is_slow_in_one_survey_trains_on() -> None:
+    surveys = Surveys()
+    assert not surveys.chosen([*FAST, record(20, tokens_per_s=4000.0), *SLOW], after_s=CONFIRMATION_S + SURVEY_S)
+    assert surveys.chosen([*FAST, record(20, tokens_per_s=200.0), *SLOW], after_s=SURVEY_S) == ids(SLOW)
+
+
+def test_a_peer_that_is_fast_again_before_its_pause_trains_on() -> None:
+    surveys = Surveys()
+    assert surveys.chosen(FAST + SLOW) == ids(SLOW)
+    recovered = replaced(SLOW[0], tokens_per_s=4000.0)
+    assert surveys.chosen([*FAST, recovered, *paused(SLOW[1:])], after_s=SURVEY_S) == ids(SLOW[1:])
+
+
+def test_a_peer_is_measured_again_after_a_restart_between_two_surveys() -> None:
+    surveys = Surveys()
+    assert surveys.chosen(FAST + SLOW) == ids(SLOW)
+    restarted = replaced(SLOW[0], tokens_per_s=0.0)
+    assert surveys.chosen(FAST + paused([restarted, *SLOW[1:]]), after_s=SURVEY_S) == ids(SLOW[1:])
+
+
 def test_peers_return_if_the_fast_ones_leave_during_the_last_rounds() -> None:
     surveys = Surveys()
     assert surveys.chosen(FAST + SLOW)
@@ -158,3 +184,20 @@ async def test_peers_train_again_when_the_run_or_the_swarm_changes(run: Run, tmp
             await eventually(lambda: all(steps_of(swarm, name) > num_steps[name] for name in "cde"), poll_s=1.0)
         swarm.stop()
     assert [len(swarm.events(name, "paused")) for name in "cde"] == [1, 1, 1]
+
+
+@pytest.mark.slow
+@virtual
+async def test_the_last_trainers_hand_over_to_peers_that_stand_by(run: Run, tmp_path: Path) -> None:
+    swarm = swarm_of(run, tmp_path, total_rounds=40, sync__snapshot_rounds=100)
+    async with story() as tasks:
+        async with swarm.organiser():
+            await start_crowd(swarm, tasks)
+        await asyncio.sleep(2 * GONE_AFTER_S)
+        num_steps = steps_of(swarm, "c")
+        swarm.stop("a", "b")
+        await eventually(lambda: steps_of(swarm, "c") > num_steps, poll_s=1.0)
+        trained = {name: swarm.peers[name].shown.node.facts.trained.num_used for name in "abc"}
+        assert trained["c"] >= max(trained["a"], trained["b"])
+        assert not swarm.events("a", "not_handed_over") + swarm.events("b", "not_handed_over")
+        swarm.stop()
