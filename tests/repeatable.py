@@ -7,7 +7,7 @@
 - `os.fsync` does not wait for the disk.
 - Sets of strings have a fixed order in the workers of xdist. To get the same without `-n`, set PYTHONHASHSEED=0.
 
-torch's global generator is seeded for every test.
+For every test, torch's global generator is seeded, and the recursion limit is reset, because `torch.compile` raises it.
 """
 
 import asyncio
@@ -25,6 +25,7 @@ from protocol.simulated.virtual_time import VirtualTimeLoop
 
 TICK_S = 2.0**-10
 """A power of two, so that differences have no rounding errors."""
+_RECURSION_LIMIT = sys.getrecursionlimit()
 _secret_rng = random.Random(0)
 
 
@@ -76,5 +77,6 @@ def pytest_xdist_setupnodes() -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """The draws of a test do not depend on the tests before it."""
+    """A test does not depend on the tests before it."""
     reseed(item.nodeid)
+    sys.setrecursionlimit(_RECURSION_LIMIT)
