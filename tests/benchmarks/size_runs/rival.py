@@ -1,15 +1,16 @@
 """LoRA with transformers and peft: `python -m tests.benchmarks.size_runs.rival VARIANT MODEL TABLE FOLDER`.
 
     qlora       their settings for little memory: NF4 with double quantization, and activation checkpointing
-    experts     for a mixture of experts, whose experts bitsandbytes cannot quantize: fp32, without checkpointing
+    experts     for a mixture of experts, whose experts bitsandbytes cannot quantize: no quantization and no checkpointing
 
-It computes in fp32, because most CPUs are slow in bf16. It measures no held-out loss, and writes only the adapters.
+It computes in fp32 or bf16, whichever is faster on this CPU. It measures no held-out loss, and writes only the adapters.
 The last line is a JSON object. For a mixture of experts, that has the accuracy on new requests.
 """
 
 import csv
 import json
 import sys
+import timeit
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +24,7 @@ from tests.benchmarks.delivery_runs.tasks import TABLE_QUESTIONS
 
 _ATTENTION = ["q_proj", "k_proj", "v_proj", "o_proj"]
 _MAX_ANSWER_TOKENS = 8
+_PRECISIONS = {torch.float32: "fp32", torch.bfloat16: "bf16"}
 
 
 def main(variant: str, model: str, table: str, folder: str) -> None:
@@ -33,17 +35,20 @@ def main(variant: str, model: str, table: str, folder: str) -> None:
         for request, category in rows
     ]
     is_qlora = variant == "qlora"
-    in_4_bits = BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_use_double_quant=True)
+    dtype = min(_PRECISIONS, key=_matmul_s)
+    in_4_bits = BitsAndBytesConfig(
+        load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_use_double_quant=True, bnb_4bit_compute_dtype=dtype
+    )
     trainer = SFTTrainer(
         AutoModelForCausalLM.from_pretrained(
-            model, dtype=torch.float32, quantization_config=in_4_bits if is_qlora else None, device_map="cpu"
+            model, dtype=dtype, quantization_config=in_4_bits if is_qlora else None, device_map="cpu"
         ),
         args=SFTConfig(
             output_dir=folder,
             num_train_epochs=1,
             per_device_train_batch_size=4,
             learning_rate=2e-4 if is_qlora else 1e-3,
-            bf16=False,
+            bf16=dtype is torch.bfloat16,
             activation_checkpointing=is_qlora,
             use_cpu=True,
             save_strategy="no",
@@ -66,10 +71,17 @@ def main(variant: str, model: str, table: str, folder: str) -> None:
     figures = {
         "tokens_per_s": round(sum(map(len, trainer.train_dataset["input_ids"])) / seconds, 1),
         "adapter_parameters": sum(adapter.numel() for adapter in adapters),
+        "precision": _PRECISIONS[dtype],
     }
     if not is_qlora:
         figures["accuracy"] = _accuracy(trainer.model.merge_and_unload().eval(), trainer.processing_class)
     print(json.dumps(figures))
+
+
+def _matmul_s(dtype: torch.dtype) -> float:
+    """The time of a matmul that is about as large as those of one batch."""
+    inputs, weight = torch.randn(160, 2048, dtype=dtype), torch.randn(2048, 2048, dtype=dtype)
+    return min(timeit.repeat(lambda: inputs @ weight.T, number=1, repeat=5))
 
 
 def _accuracy(model: Any, tokenizer: Any) -> float:
