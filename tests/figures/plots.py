@@ -27,7 +27,7 @@ def _clock(figure: Figure, rows: Rows) -> None:
         minutes = [run["seconds"] / 60 for run in lone]
         axes.plot(minutes, [run["loss"] for run in lone], "o-", color="grey", label="1 peer")
         axes.plot(pair["seconds"] / 60, pair["loss"], "s", markersize=8, label="2 peers")
-        axes.margins(0.15)
+        axes.margins(0.15, 0.35)  # leaves room for the legend
         axes.set(title=title, xlabel="minutes to the exported model", ylabel=f"loss ({unit})", xlim=(0, None))
 
 
