@@ -21,7 +21,7 @@ from pydantic import BaseModel, ValidationError
 from bootstrap.creation.large_data import job_file, move_sources
 from bootstrap.creation.new_run import RunRequest
 from bootstrap.restarting.edited_manifest import is_draft, note_draft
-from bootstrap.serve import read_manifest
+from bootstrap.restarting.run_opening import read_manifest
 from model.data.reading.folders import iter_paths
 from model.data.reading.local import data_paths
 from model.data.reading.readers import format_suffix

@@ -34,7 +34,9 @@ async def served_store(home: Home, path: Path, monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(
         "bootstrap.serve.Libp2pTransport", lambda identity, **_: MemoryTransport(MemoryNetwork(), identity.peer_id)
     )
-    monkeypatch.setattr("bootstrap.serve._for_links", lambda _: [f"/ip4/8.8.8.8/tcp/1/p2p/{ORGANISER.peer_id}"])
+    monkeypatch.setattr(
+        "bootstrap.link_addresses._for_links", lambda _: [f"/ip4/8.8.8.8/tcp/1/p2p/{ORGANISER.peer_id}"]
+    )
     config = DaemonConfig(announce=["/ip4/8.8.8.8/tcp/1"])
     with contextlib.suppress(TimeoutError):
         await asyncio.wait_for(serve_run(home, path, config, ServeOptions(), events=Mock()), timeout=1)

@@ -8,9 +8,12 @@ from unittest.mock import AsyncMock, Mock, create_autospec
 
 import pytest
 
+from bootstrap.checkpoints.private_text import private_tokens
 from bootstrap.creation.run_data import private_text_file
-from bootstrap.serve import ServeOptions, _private_tokens, _SwarmWatch, read_manifest, serve_run
+from bootstrap.restarting.run_opening import read_manifest
+from bootstrap.serve import ServeOptions, serve_run
 from bootstrap.status.join_instructions import JoinInstructionsKeeper
+from bootstrap.status.swarm_watch import SwarmWatch
 from bootstrap.status.wandb_log import WandbLog
 from node.runtime.home import Home
 from node.status.document import EndingStatus
@@ -81,7 +84,7 @@ def offline(monkeypatch: pytest.MonkeyPatch) -> DaemonConfig:
     monkeypatch.setattr(
         "bootstrap.serve.Libp2pTransport", lambda identity, **_: MemoryTransport(MemoryNetwork(), identity.peer_id)
     )
-    monkeypatch.setattr("bootstrap.serve._for_links", lambda _: [address])
+    monkeypatch.setattr("bootstrap.link_addresses._for_links", lambda _: [address])
     return DaemonConfig(initial_peers=[address], port_mapping=False)
 
 
@@ -104,7 +107,7 @@ async def test_a_new_home_publishes_its_file_neither_against_nor_without_the_nam
 async def test_a_node_that_starts_from_a_signed_manifest_sends_its_curves(
     tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch, offline: DaemonConfig
 ) -> None:
-    monkeypatch.setattr("bootstrap.serve.WandbLog", wandb := create_autospec(WandbLog))
+    monkeypatch.setattr("bootstrap.status.curve_logs.WandbLog", wandb := create_autospec(WandbLog))
     home, path = home_and_manifest(tmp_path, run)
     signed = SignedManifest.sign(read_manifest(path), Identity.load(home.identity))
     options = ServeOptions(wandb="project", is_new_run=True)
@@ -125,14 +128,14 @@ def test_empty_private_text_is_replaced_by_the_public_text(tmp_path: Path, run: 
     home = Home.at(tmp_path)
     manifest = run[0].manifest
     write_state(private_text_file(home.organiser_folder(), manifest.data.heldout), b"")
-    assert len(_private_tokens(home, manifest, run[1])) == manifest.data.heldout_tokens
+    assert len(private_tokens(home, manifest, run[1])) == manifest.data.heldout_tokens
 
 
 @virtual
 async def test_the_organiser_is_warned_once_that_no_node_audits() -> None:
     events, recorded = recording()
     status = document_of().model_copy(update={"notices": [NO_AUDITS]})
-    watch = _SwarmWatch(Mock(events=events, status=lambda: status, heartbeat_s=1.0))
+    watch = SwarmWatch(Mock(events=events, status=lambda: status, heartbeat_s=1.0))
     await watch.poll()
     await watch.poll()
     assert recorded.texts("notice") == [NO_AUDITS]
@@ -142,7 +145,7 @@ async def test_the_organiser_is_warned_once_that_no_node_audits() -> None:
 async def test_the_organiser_is_warned_once_of_a_run_that_stays_too_short() -> None:
     events, recorded = recording()
     status = document_of().model_copy(update={"notices": [TOO_SHORT]})
-    watch = _SwarmWatch(Mock(events=events, status=lambda: status, heartbeat_s=1.0))
+    watch = SwarmWatch(Mock(events=events, status=lambda: status, heartbeat_s=1.0))
     await watch.poll()
     assert not recorded.texts("run_too_short")
     for _ in range(20):
@@ -154,7 +157,7 @@ async def test_the_organiser_is_warned_once_of_a_run_that_stays_too_short() -> N
 async def test_the_log_names_each_phase_of_the_ending_once() -> None:
     events, recorded = recording()
     node = Mock(events=events, heartbeat_s=1.0)
-    watch = _SwarmWatch(node)
+    watch = SwarmWatch(node)
     status = document_of()
     for phase in ("averaging", "averaging", "approving", "approved"):
         ending = EndingStatus(phase=phase, num_holders=0, num_peers=2, text=phase)

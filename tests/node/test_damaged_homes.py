@@ -19,7 +19,8 @@ import pytest
 
 from bootstrap.controls import Controls
 from bootstrap.creation.new_run import RunRequest, make_run
-from bootstrap.serve import ServeOptions, read_manifest, serve_run
+from bootstrap.restarting.run_opening import read_manifest
+from bootstrap.serve import ServeOptions, serve_run
 from llm_node.results.trained_model import load_trained
 from model.data.shards import ShardIndex
 from node.checkpoints.approved import read_approved

@@ -63,7 +63,7 @@ from protocol.run.manifest_file import manifest_to_toml
 from protocol.run.sync_methods import DEFAULT_OUTER_OPTIMIZER
 
 if TYPE_CHECKING:
-    from bootstrap.serve import RunSource
+    from bootstrap.restarting.run_opening import ManifestSource
     from node.runtime.home import Home
     from protocol.run.invitation_link import InvitationLink
 
@@ -320,7 +320,7 @@ def bootstrap(
     terminal.run_bootstrap(place, source, config, options, as_json=events, script=script)
 
 
-def _own_run(home: Home, run: str | None, link: InvitationLink | None, *, has_peers: bool) -> RunSource:
+def _own_run(home: Home, run: str | None, link: InvitationLink | None, *, has_peers: bool) -> ManifestSource:
     """The run that `bootstrap` continues without a manifest: the latest fitting one of this home, or else that of the peers."""
     from bootstrap.restarting.edited_manifest import published_runs
     from node.runtime.home import kept_manifest, load_run

@@ -28,7 +28,8 @@ from rich.live import Live
 from rich.text import Text
 
 from bootstrap.controls import Controls
-from bootstrap.serve import RunSource, ServeOptions, serve_run
+from bootstrap.restarting.run_opening import ManifestSource
+from bootstrap.serve import ServeOptions, serve_run
 from llm_node.cli.options import IS_RESTART
 from llm_node.cli.pasting import has_command, pasteable
 from llm_node.cli.printing import RoundFilter, print_for_script, print_json, print_message
@@ -63,7 +64,7 @@ _POLL_S = 1.0
 
 
 def run_bootstrap(
-    home: Home, source: RunSource, config: DaemonConfig, options: ServeOptions, *, as_json: bool, script: int = 0
+    home: Home, source: ManifestSource, config: DaemonConfig, options: ServeOptions, *, as_json: bool, script: int = 0
 ) -> None:
     """Run a bootstrap node until a signal arrives. `script` is the process id of a user's script that has started it."""
     console = Console(file=safe_stream(sys.stdout))

@@ -45,7 +45,7 @@ async def test_the_final_model_is_evaluated_unless_the_own_peer_has_done_so_on_t
     tokens = decode_tokens(run[1].read(BlobId(manifest.data.heldout)), manifest.model.vocab_size)
     if case == "private text":
         tokens = tokens[1:]
-        monkeypatch.setattr("bootstrap.serve._private_tokens", lambda *_: tokens)
+        monkeypatch.setattr("bootstrap.serve.private_tokens", lambda *_: tokens)
     async with swarm.organiser() as home, story():
         keep_key_of_own_peer(swarm, home, monkeypatch)
         summary = await swarm.live("friend" if case == "friend" else "own", step_s=STEP_S)

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from bootstrap.restarting.edited_manifest import check_unedited, note_draft
-from bootstrap.serve import read_manifest
+from bootstrap.restarting.run_opening import read_manifest
 from node.runtime.home import Home
 from protocol.errors import UserError
 from protocol.simulated.virtual_time import run_virtual

@@ -10,7 +10,7 @@ import pytest
 from bootstrap.amendments.amending import AmendOptions
 from bootstrap.controls import Controls
 from bootstrap.restarting.recovery import manifest_of_peers, restore_from_peers
-from bootstrap.serve import read_manifest
+from bootstrap.restarting.run_opening import read_manifest
 from node.data.shard_supply import listed_shards
 from node.runtime.home import Home, blobs_of
 from protocol.errors import UserError
