@@ -109,7 +109,7 @@ NAMES ?= attack churn clock delivery faults joining library methods pipeline sca
 bench: .venv/extra-bench         ## the benchmarks, or some: make bench NAMES="sync library"
 	@for name in $(NAMES); do $(BIN)/python -m tests.benchmarks.$$name --json $(ARGS) || exit 1; done
 
-# ---- The three tiers of CI. docs/testing.md says what each one checks.
+# ---- The three tiers of CI. docs/contributors/testing.md says what each one checks.
 
 .PHONY: ci-change ci-nightly ci-release ci-checks ci-stranger
 TIMED := .ci/timed

@@ -11,46 +11,46 @@ watch: [../README.md, ../SECURITY.md, ../CHANGELOG.md, ../CONTRIBUTING.md, ../ll
 
 nav:
   - Home: README.md
-  - How it works: docs/overview.md
-  - docs/limits.md
+  - How it works: docs/start/concepts.md
+  - docs/guides/limits.md
   - All pages: docs/index.md
   - Volunteer:
-      - Install: docs/install.md
-      - docs/volunteering.md
-      - docs/always-on.md
-      - docs/clusters.md
-      - docs/privacy.md
-      - docs/troubleshooting.md
+      - Install: docs/start/install.md
+      - docs/guides/volunteering.md
+      - docs/guides/always-on.md
+      - docs/guides/clusters.md
+      - docs/guides/privacy.md
+      - docs/guides/troubleshooting.md
   - Organiser:
-      - Fine-tuning: docs/fine-tuning.md
-      - docs/large-models.md
-      - docs/organising.md
-      - docs/models.md
-      - docs/data.md
-      - docs/mirrors.md
-      - docs/network.md
-      - docs/status-page.md
-      - docs/pipeline.md
+      - Fine-tuning: docs/start/fine-tuning.md
+      - docs/guides/large-models.md
+      - docs/guides/organising.md
+      - docs/guides/models.md
+      - docs/guides/data.md
+      - docs/guides/mirrors.md
+      - docs/guides/network.md
+      - docs/guides/status-page.md
+      - docs/guides/pipeline.md
       - SECURITY.md
   - Researcher:
-      - docs/methods.md
-      - docs/library.md
+      - docs/guides/methods.md
+      - docs/guides/library.md
       - docs/examples/README.md
-      - docs/benchmarks.md
+      - docs/reference/benchmarks.md
   - Reference:
-      - docs/commands.md
-      - docs/api.md
+      - docs/reference/commands.md
+      - docs/reference/api.md
       - CHANGELOG.md
   - Contributor:
-      - docs/architecture.md
-      - docs/choice.md
+      - docs/contributors/architecture.md
+      - docs/contributors/choice.md
       - CONTRIBUTING.md
-      - docs/rules.md
-      - docs/testing.md
-      - docs/recipes.md
-      - docs/releasing.md
-      - docs/decisions.md
-      - docs/protocol.md
+      - docs/contributors/rules.md
+      - docs/contributors/testing.md
+      - docs/contributors/recipes.md
+      - docs/contributors/releasing.md
+      - docs/contributors/decisions.md
+      - docs/reference/protocol.md
 
 validation:  # with --strict, each warning is an error
   omitted_files: warn

@@ -32,8 +32,8 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 
 
 def on_page_markdown(markdown: str, page: Page, **_: Any) -> str:
-    """Append the help of all commands to docs/commands.md."""
-    if page.file.src_uri != "docs/commands.md":
+    """Append the help of all commands to docs/reference/commands.md."""
+    if page.file.src_uri != "docs/reference/commands.md":
         return markdown
     sys.path.insert(0, str(_ROOT))
     from llm_node.cli.app import app

@@ -5,9 +5,9 @@ A test or benchmark passes other values:
 
     Replica(theta, config=AveragingConfig(rule=RuleConfig(max_missed_factor=4)))
 
-A source in quotes is an entry of docs/log.md. "Measured" means that the entry has figures for
-this value, mostly from a small model and one seed. "Chosen, not measured" means that no comparison
-with other values is recorded. A *period* is the time in which each slice is exchanged once.
+Most figures are from a small model and one seed. "Chosen, not measured" means that the value was
+not compared with others. docs/contributors/decisions.md explains the rules.
+A *period* is the time in which each slice is exchanged once.
 """
 
 import math
@@ -36,8 +36,8 @@ class RuleConfig:
 
     max_missed_factor: int = 2
     """The longest absence that has no effect, in multiples of `ExchangePlan.planned_period_s`. After a
-    longer absence, each slice reports no tokens until it has averaged once. Measured, but not against other
-    values: "A peer with old weights counts nothing at first"."""
+    longer absence, each slice reports no tokens until it has averaged once, so that old weights do not pull
+    the partners back. With churn, that raises the speed-up from 2.6 to 3.2. Other values were not measured."""
     weights_by_tokens: bool = True
     """Whether peers count by their tokens in the mean, instead of equally."""
     rounding: RoundingConfig = RoundingConfig()
@@ -48,8 +48,8 @@ class SwarmSizeConfig:
     """The effective size of the swarm (rule/swarm_size.py)."""
 
     max_size: float = 32.0
-    """The largest size, whatever partners claim. Chosen so that false claims do little harm; a
-    single peer was measured at this limit: "Outer momentum, and steps that grow with the swarm"."""
+    """The largest size, whatever partners claim. Chosen so that false claims do little harm: a
+    single peer at this limit ends with a loss of 2.94 instead of 2.90."""
     max_slowness: float = MAX_SLOWNESS
     """A partner counts as at most this many times as fast as we are. Source: as `max_size`."""
     max_change_per_round: float = math.sqrt(2.0)
@@ -65,7 +65,7 @@ class EmaConfig:
 
     fraction_of_run: float = 1 / 8
     """The EMA covers about this fraction of all rounds so far.
-    Measured, but not against other values: "Peers publish an EMA of their weights"."""
+    At a constant learning rate, `1m` has a loss of 2.55 with it, and 2.72 without. Other values were not measured."""
     max_span_factor: int = 16
     """The longest time that it covers, in multiples of `ExchangePlan.planned_period_s`. Chosen, not measured."""
 
@@ -74,8 +74,8 @@ class EmaConfig:
 class AdmissionConfig:
     """Limits on a partner's distance and weight (defence/admission.py).
 
-    All values are chosen, not measured. The rules are explained in "Outlier updates are clipped,
-    unless they pass a loss check" and "Distant partners are refused only while most others are near".
+    All values are chosen, not measured. A limit that follows only our own progress refuses most fast partners.
+    One that follows only the partners' distances lets an attacker raise the loss tenfold or more.
     """
 
     history_length: int = 16
@@ -91,7 +91,8 @@ class AdmissionConfig:
     refuse_factor: float = 3.0
     """A partner beyond this many times the limit is far away."""
     near_majority: float = 2 / 3
-    """A far partner is refused if more than this fraction of the other recent partners was near."""
+    """A far partner is refused if more than this fraction of the other recent partners was near.
+    With a fixed limit, honest peers with a high learning rate refuse each other."""
     num_recent_exchanges: int = 8
     """Number of exchanges that `near_majority` refers to. Older partners may have left. If they
     still counted, the only remaining partner could be refused forever."""
@@ -125,7 +126,7 @@ class LossCheckConfig:
     honest weights noisier too. Chosen, not measured."""
     max_public_loss_rise: float = 0.005
     """With a public partner, or an outlier after the last step, the loss may rise by this fraction.
-    Set between measured honest and reversed updates: "Outlier updates are clipped, unless they pass a loss check"."""
+    Set between measured honest and reversed updates. Honest ones lower the loss in 98 % of the checks."""
     max_relative_distance: float = 8.0
     """Partners beyond this many times the norm of our weights get no check. At first, a fast
     peer's weights become several times as large as a slow one's. Chosen, not measured."""
@@ -135,7 +136,9 @@ class LossCheckConfig:
 class HarmConfig:
     """The bound on steady harm (defence/steady_harm.py).
 
-    The values are set between measured honest partners and attackers: "Steady harm is found by its direction".
+    The values are set between measured honest partners and attackers, with equal peers and tiny models. The cosine with a
+    partner's earlier differences is 0.1 to 0.5 if it is honest, and 0.4 if it drifts. The cosine with the weights is 0.05,
+    and 0.2 to 0.45. So the second cosine finds most attackers, and a drift that keeps the norm can stay below the bound.
     """
 
     decay: float = 0.85
@@ -144,7 +147,7 @@ class HarmConfig:
     max_growth: float = 0.2
     """Honest partners stay below these two cosines. Only the excess over them is added up."""
     max_excess: float = 1.0
-    """A partner is harmful if the sum of its excess in all n slices is more than √n times this."""
+    """A partner is harmful if the sum of its excess in all n slices is more than √n times this. Honest ones reach 0.57."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -181,12 +184,13 @@ class ReputationConfig:
     min_chance: float = 1 / 16
     success_factor: float = 2.0
     failure_factor: float = 1 / 4
-    """An exchange multiplies the chance by one of these. So a peer that fails half of the time is seldom drawn."""
+    """An exchange multiplies the chance by one of these. So a peer that fails half of the time is seldom drawn.
+    If one success restored the full chance, such attackers would leave 47 % of the honest peers' gain, instead of 87 %."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class AuditConfig:
-    """Audits of public peers (node/audits/). The measurements are in "Audits test a volunteer's own progress"."""
+    """Audits of public peers (node/audits/). The benchmark `attack` measures them."""
 
     num_sequences: int = 24
     """The claimed sequences in an audit, each with one control sequence. Smaller claims are ignored."""
@@ -265,10 +269,10 @@ class MatchmakingConfig:
     Chosen, not measured."""
     head_start_fraction: float = 0.6
     """Unverified partners wait for our other exchanges for at most this fraction of that time.
-    Set above the half round that those need on the expected uplink: "Each round exchanges one slice"."""
+    Set above the half round that those need on the expected uplink."""
     coarser_payload_ratio: float = 1.5
     """A partner that expects this many times our distance might not be able to read our payload, so it
-    gets a coarser one. Only a ratio of 2 has figures: "Partners agree on the coarser rounding"."""
+    gets a coarser one. With a ratio of 2, very unequal peers refuse 11 of 1,376 updates instead of 89."""
     uplink: UplinkConfig = UplinkConfig()
 
 
@@ -285,7 +289,7 @@ class PaceConfig:
     """The peers that do this fraction of the training can still finish one exchange in time."""
     min_peers_for_pairs: float = 12.0
     """From this effective size, rounds have room for one partner instead of two, and so are half as long.
-    Set between a tie at 8 peers and a gain at 32: "Outer momentum counts averages"."""
+    Set between a tie at 8 peers and a gain of 0.03 in loss at 32."""
     max_averaging_fraction: float = 0.1
     """Packing and averaging may take this fraction of a peer's time."""
     max_periods: int = 2000
@@ -294,7 +298,7 @@ class PaceConfig:
     """The limit on any network. Peers on busy machines are not punctual enough for shorter rounds."""
     num_round_trips: int = 25
     """A round with two partners lasts this many round trips. Finding them takes about ten, which must fit into half a round.
-    With 15, half of the exchanges failed (docs/log.md, "A round lasts at least five seconds")."""
+    With 15, half of the exchanges fail."""
     assumed_round_trip_s: float = 0.2
     """The latency before any measurement. It is also assumed for public peers, whose claims must not move the pace."""
     fast_uplink_factor: float = 5.0
@@ -305,7 +309,7 @@ class PaceConfig:
     """A smaller change is not worth an amendment."""
     congestion_factor: int = 4
     """Rounds become longer only if they were too short for this long, in multiples of `sync.planned_round_s`.
-    Measured against 0 and 2: "The pace changes only the length of a round"."""
+    With 0 or 2, each upload of a snapshot makes the length of the rounds swing."""
     num_settling_rounds: int = 6
     """Rounds after a change in which the peers measure again."""
 
@@ -326,4 +330,5 @@ DEFAULT_CONFIG = AveragingConfig()
 SITES_CONFIG = AveragingConfig(
     rule=RuleConfig(weights_by_tokens=False), defence=DefenceConfig(admission=AdmissionConfig(uses_peak_motion=True))
 )
-"""Sites rest between their steps (protocol/run/sites.py), and are all trusted. Measured: "Unequal sites"."""
+"""Sites rest between their steps (protocol/run/sites.py), and are all trusted. With a mean that is weighted by tokens,
+the model learns none of the smallest site's answers."""

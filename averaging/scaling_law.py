@@ -12,7 +12,7 @@ Unless it is very slow, a slow peer costs almost as much as a fast one (`driftin
 speed. So it can lower the speed-up (standby.py). P counts the exchanges that succeed (`average_fraction`).
 
 The law was fitted to models of up to 1M parameters and the default outer optimizer
-(docs/benchmarks.md). Larger models probably lose less (arXiv 2505.23725).
+(docs/reference/benchmarks.md). Larger models probably lose less (arXiv 2505.23725).
 """
 
 import math

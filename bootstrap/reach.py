@@ -22,7 +22,7 @@ _WORKS: dict[Way, str] = {
     "relay": "Friends can reach this machine through a relay of this run.",
     "hole": "Friends can reach this machine, although it has no open port: public relays introduce them, and they then "
     "connect directly. Some routers, firewalls and guest Wi-Fi networks prevent that; such friends need a relay of this "
-    "run (docs/network.md).",
+    "run (docs/guides/network.md).",
 }
 
 
@@ -71,7 +71,7 @@ def unreachable_text(way: Way | None, *, port: str, uses_public_relays: bool, or
         *easiest,
         "Put all machines into one VPN, such as Tailscale.",
         f"Forward TCP port {port} to this machine in the router, and add --announce /ip4/PUBLIC_IP/tcp/{port}.",
-        f"Start a relay on a small server (docs/network.md), and add the option that it prints: {relay_command(organiser)}",
+        f"Start a relay on a small server (docs/guides/network.md), and add the option that it prints: {relay_command(organiser)}",
     ]
     numbered = (f"({number}) {remedy}" for number, remedy in enumerate(remedies, 1))
     return " ".join([f"Friends in other networks cannot reach this machine, because {cause}. {REMEDIES}", *numbered])

@@ -1,4 +1,4 @@
-"""Train any PyTorch model together with other machines, over the internet. docs/library.md is the tutorial.
+"""Train any PyTorch model together with other machines, over the internet. docs/guides/library.md is the tutorial.
 
     with llm_node.Swarm(link or llm_node.Host(), model, optimizer, loss=held_out_loss) as swarm:
         for batch in loader:

@@ -1,7 +1,7 @@
 """The version of llm-node, the number of its format, and what to say if two nodes cannot work together.
 
 The version is in the code, because the metadata of an editable installation stays the same after `git pull`.
-docs/protocol.md says which changes need a new format.
+docs/reference/protocol.md says which changes need a new format.
 """
 
 import re
@@ -30,6 +30,4 @@ def _numbers(version: str) -> list[int]:
 
 def upgrade_here(cause: str) -> str:
     """The error message if this installation is too old."""
-    return (
-        f"{cause}, but this machine has llm-node {VERSION} and must upgrade; install the new version (docs/install.md)"
-    )
+    return f"{cause}, but this machine has llm-node {VERSION} and must upgrade; install the new version (docs/start/install.md)"

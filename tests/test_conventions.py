@@ -1,4 +1,4 @@
-"""Rules of docs/testing.md and docs/rules.md that a pattern can check."""
+"""Rules of docs/contributors/testing.md and docs/contributors/rules.md that a pattern can check."""
 
 import re
 

@@ -19,7 +19,7 @@ OUTSIDE_THE_REPOSITORY = {
     "coverage.py",  # the name of a package
     "llm_node/_program",  # a folder of the wheel
     "llm_node.frozen",  # a key in the metadata of a file of weights
-    "files/",  # the user's folder in docs/mirrors.md
+    "files/",  # the user's folder in docs/guides/mirrors.md
 }
 
 _STRING = '""".*?"""'

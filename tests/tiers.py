@@ -4,7 +4,7 @@ durations.json has the seconds of the slow tests. This plugin marks a slow test 
 fit into BUDGET_S. The tests of promises.toml, the saved fault stories, and tests without a recorded
 duration are never marked. Cheap tests come first, and each further case of one test counts as more costly.
 
-`make durations` updates durations.json from the last run of the slow tests. docs/testing.md describes the tiers.
+`make durations` updates durations.json from the last run of the slow tests. docs/contributors/testing.md describes the tiers.
 """
 
 import json

@@ -13,4 +13,4 @@ body:
     id: proposal
     attributes:
       label: How could it work?
-      description: For example, the command that you would like to type. docs/log.md lists what has been tried.
+      description: For example, the command that you would like to type. docs/contributors/decisions.md lists alternatives that gain nothing.

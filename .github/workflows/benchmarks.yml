@@ -1,4 +1,4 @@
-# The third tier of checks. Start it by hand before a release, and commit its results (docs/releasing.md).
+# The third tier of checks. Start it by hand before a release, and commit its results (docs/contributors/releasing.md).
 name: Benchmarks
 
 on:

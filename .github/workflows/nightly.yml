@@ -1,4 +1,4 @@
-# The second tier of checks (docs/testing.md).
+# The second tier of checks (docs/contributors/testing.md).
 name: Nightly
 
 on:

@@ -1,4 +1,4 @@
-# A tag such as v0.1.0 publishes the package and the documentation site. docs/releasing.md has the procedure.
+# A tag such as v0.1.0 publishes the package and the documentation site. docs/contributors/releasing.md has the procedure.
 # Started by hand, this workflow builds and tests everything, but publishes nothing.
 name: Release
 

@@ -1,4 +1,4 @@
-# The first tier of checks (docs/testing.md).
+# The first tier of checks (docs/contributors/testing.md).
 name: Tests
 
 on:

@@ -1,4 +1,4 @@
-# Runs one tier of checks (docs/testing.md). The other workflows call this one.
+# Runs one tier of checks (docs/contributors/testing.md). The other workflows call this one.
 name: Tier
 
 on:

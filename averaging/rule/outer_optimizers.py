@@ -10,7 +10,7 @@ An outer step has two halves, with the exchange between them:
 
 Each slice of the weights has its own optimizer. `Slice` (slice.py) does everything else: codec, defence, and keeping the inner
 steps that are taken during the exchange.
-docs/methods.md says what differs from the papers, and docs/recipes.md how to add a method.
+docs/guides/methods.md says what differs from the papers, and docs/contributors/recipes.md how to add a method.
 """
 
 from collections.abc import Mapping

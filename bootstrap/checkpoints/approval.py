@@ -4,7 +4,7 @@ downloads.py chooses the snapshots, and judge.py judges them. The stages of a sp
 and are finished only if none of them lacks the training of another (protocol/run/stages.py).
 
 The first finished weights of a trusted peer end the run. Its final model is the winner among them and the kept checkpoints.
-Finished weights that arrive later compete again. docs/choice.md explains all of this.
+Finished weights that arrive later compete again. docs/contributors/choice.md explains all of this.
 """
 
 import asyncio

@@ -1,6 +1,6 @@
 """The defaults of a new run that follow from its data: the held-out size, the sequence length and the sample size.
 
-All functions are pure. docs/log.md has the reasons for the numbers.
+All functions are pure. Fixed sizes would refuse a file of 91 conversations, and hold out half of one with 300.
 """
 
 import math

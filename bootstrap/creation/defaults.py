@@ -20,7 +20,7 @@ from protocol.run.step_rule import STEPS_PER_PERIOD, batch_for_enough_steps, bat
 MAX_PIPELINE_MOMENTUM = 0.5
 """With a higher outer momentum, DiLoCo and NoLoCo may overshoot. Stages are backed up too rarely to undo that."""
 NARROWEST_WIDTH = 96
-"""Narrower models get the learning rate of this width. docs/decisions.md says where each rate comes from."""
+"""Narrower models get the learning rate of this width. docs/contributors/decisions.md says where each rate comes from."""
 CONTINUED_TRAINING_FACTOR = 1 / 5
 """Factor of the learning rate, if a run continues from the export of one of our runs from scratch."""
 FINE_TUNING_RATE, MEASURED_WIDTH = 1e-4, 576

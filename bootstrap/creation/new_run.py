@@ -89,7 +89,7 @@ from protocol.run.work_units import num_epochs
 
 NO_HASH = "0" * 64
 MIN_QUANTIZED_WEIGHTS = 5 * 10**9
-"""A base has 4 bits by default if this many weights can be quantized, as in dense models of 7B (docs/models.md)."""
+"""A base has 4 bits by default if this many weights can be quantized, as in dense models of 7B (docs/guides/models.md)."""
 
 Drafts = Callable[[dict[str, Any]], Manifest]
 """Makes the draft of a run with further settings, such as {"inner.lora_rank": 16}. Raises ValueError if they are impossible."""

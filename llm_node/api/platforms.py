@@ -11,7 +11,7 @@ _WINDOWS = """Windows is supported only through WSL, the Linux inside Windows. T
   1. In PowerShell as administrator, run `wsl --install`. Then restart the computer.
   2. Open Ubuntu from the Start menu. A GPU uses the driver of Windows, so install none in Ubuntu.
   3. In Ubuntu, run `sudo apt update && sudo apt install -y build-essential git pipx && pipx install uv && pipx ensurepath`.
-  4. In a new Ubuntu window, install llm-node again (docs/install.md), and run `llm-node doctor`."""
+  4. In a new Ubuntu window, install llm-node again (docs/start/install.md), and run `llm-node doctor`."""
 
 
 def platform_problem() -> str | None:

@@ -48,7 +48,7 @@ def create_run(
         unit: what `Swarm.step` counts, in the plural, for the status page.
         has_loss: whether every script gives `Swarm` a `loss`. Without it, only trusted invitation links are possible.
         buffers: the names of further buffers to average.
-        outer_optimizer: "local-momentum", which is the default, "noloco" or "diloco" (docs/methods.md).
+        outer_optimizer: "local-momentum", which is the default, "noloco" or "diloco" (docs/guides/methods.md).
         settings: fields of the manifest's section `sync`, such as `{"sync.planned_round_s": 30}`.
         home: the folder for the organiser's key and for these weights. `llm-node bootstrap` needs the same.
 

@@ -309,7 +309,7 @@ OuterOptimizerOption = Annotated[
         rich_help_panel=RUN_SECTION,
         metavar="NAME",
         help=f"How peers combine their training: {', '.join(OUTER_METHODS)}. It also sets the number of partners. Only the "
-        "default allows public invitation links (docs/methods.md).",
+        "default allows public invitation links (docs/guides/methods.md).",
     ),
 ]
 SettingsOption = Annotated[

@@ -20,4 +20,4 @@ class Finding:
     def of_problem(cls, check: str, level: Level, problem: object) -> Self:
         """The finding for a `UserError` or a sentence of the same form: the cause, a semicolon, the remedy."""
         cause, _, remedy = str(problem).partition("; ")
-        return cls(check, level, cause, remedy or "see docs/troubleshooting.md")
+        return cls(check, level, cause, remedy or "see docs/guides/troubleshooting.md")

@@ -9,7 +9,7 @@ from pathlib import Path
 from llm_node.service.manager import RESTART_S, STOP_S, DeleteFile, Job, RunProgram, Step, WriteFile, service_name
 from protocol.errors import UserError
 
-_REMEDY = "this user must be logged in at the Mac's screen (docs/always-on.md)"
+_REMEDY = "this user must be logged in at the Mac's screen (docs/guides/always-on.md)"
 
 
 class Launchd:

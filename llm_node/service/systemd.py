@@ -78,7 +78,7 @@ class Systemd:
 
 
 def _systemctl(*arguments: str) -> RunProgram:
-    remedy = "this needs systemd, and a login as this user without su or sudo (docs/always-on.md)"
+    remedy = "this needs systemd, and a login as this user without su or sudo (docs/guides/always-on.md)"
     return RunProgram(["systemctl", "--user", *arguments], remedy)
 
 

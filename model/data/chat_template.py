@@ -5,7 +5,7 @@ from files and the network, but limits neither loops nor the size of strings. Ma
 of time or memory, so checking each of them would not be reliable. Instead, the template runs in a process that the system
 limits (chat_template_worker.py).
 
-The length of the text is limited, because a template that repeats a private line defeats `--noise` (docs/privacy.md).
+The length of the text is limited, because a template that repeats a private line defeats `--noise` (docs/guides/privacy.md).
 """
 
 import json

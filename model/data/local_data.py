@@ -24,7 +24,7 @@ from protocol.run.manifest import Manifest
 
 MAX_TOKENS_PER_BYTE = 2
 """Real tokenizers make at most about one token of a byte. A hostile one could repeat the volunteer's text, which would
-defeat `--noise` (docs/privacy.md)."""
+defeat `--noise` (docs/guides/privacy.md)."""
 _MAX_ADDED_TOKENS = 16
 MAX_MEASURED_TOKENS = 4096
 """Every snapshot is measured. So no example is added to the held-out set once it has this size."""

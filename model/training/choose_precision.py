@@ -36,7 +36,7 @@ CLEAR_SPEEDUP = 1.5
 """A GPU prefers bf16, which needs no loss scaling, and then fp16, which needs less memory than fp32. Another dtype
 must multiply this much faster."""
 MIN_COMPILED_S = 300.0
-"""Compiling takes about a minute (docs/log.md). If it saves a fifth of each step, it breaks even after this much training."""
+"""Compiling takes about a minute. If it saves a fifth of each step, it breaks even after this much training."""
 MIN_COMPILED_TIMING_S = 3600.0
 """Timing two compiled layers takes about two minutes. This much training repays that if the faster one saves 3 %."""
 _KERNEL_CHECK_TOKENS = 160

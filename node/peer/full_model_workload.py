@@ -182,4 +182,4 @@ class FullModelWorkload(LanguageModelWorkload):
         )
         if math.isinf(found):
             return "Your text is not protected, because part of the training was without --noise."
-        return f"Your text is protected with ε = {found:.2f} and δ = {delta:.1g} per sequence (docs/privacy.md)."
+        return f"Your text is protected with ε = {found:.2f} and δ = {delta:.1g} per sequence (docs/guides/privacy.md)."

@@ -84,7 +84,7 @@ class _Signs:
         problem = f"Exchanges are too slow for {len(slow)} of {_peers(len(self.training))}"
         num_relayed = sum(record.num_relayed > 0 for record in slow)
         if 2 * num_relayed > len(slow):
-            remedy = "An open port would help, or a relay on a fast server (docs/network.md)."
+            remedy = "An open port would help, or a relay on a fast server (docs/guides/network.md)."
             return SwarmBottleneck(kind="relays", text=f"Relays. {problem}, mostly for relayed ones. {remedy}")
         remedy = "They train on, but average less often. `llm-node doctor LINK` measures a connection."
         return SwarmBottleneck(kind="uplinks", text=f"Uplinks. {problem}. {remedy}")

@@ -347,7 +347,7 @@ class NodeClock:
         self._events.warn(
             "clock_wrong",
             f"The system clock is {difference} the other nodes, so this node {effect}; turn on network time (NTP) "
-            "on the machine whose clock is wrong (docs/troubleshooting.md)",
+            "on the machine whose clock is wrong (docs/guides/troubleshooting.md)",
             until=["clock_right"],
             behind_s=warning.behind_s,
             is_corrected=warning.is_corrected,

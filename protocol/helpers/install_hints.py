@@ -46,10 +46,10 @@ def repair_remedy() -> str:
     if _is_from_pipx():
         return f"run: {shlex.join(['pipx', 'reinstall', Path(sys.prefix).name])}"
     if _is_from_uv_tool():  # `uv tool upgrade` would forget the choice of torch's build
-        return "repeat your `uv tool install` command with --reinstall (docs/install.md)"
+        return "repeat your `uv tool install` command with --reinstall (docs/start/install.md)"
     if _runs_from_source():
         return f"run: {shlex.join([*_pip_install(), '--force-reinstall', '--editable', str(_SOURCE)])}"
-    return "install llm-node again (docs/install.md)"
+    return "install llm-node again (docs/start/install.md)"
 
 
 def _runs_from_source() -> bool:

@@ -78,7 +78,7 @@ _MAX_REQUEST_BYTES = 4096
 _WAYS_IN = (
     "check that this machine is online and may open TCP connections to any port, ask the organiser for a new link, set "
     f"{BOOTSTRAP_VARIABLE} to the address of any running IPFS node, or ask for a VPN or a small server with llm-node relay "
-    "(docs/network.md)"
+    "(docs/guides/network.md)"
 )
 _STRANGER = Member(invitation="", is_trusted=False)
 """In an open run, all callers without an invitation share the limits of one public invitation."""
@@ -467,6 +467,6 @@ def _no_hole(*, is_here: bool, is_there: bool) -> NoWayError:
     return NoWayError(
         f"that machine is online, but cannot be reached, because {_cause(is_here=is_here, is_there=is_there)}; "
         f"{own * (is_here and not is_there)}ask the organiser for a way through: a member with an open port, a VPN, or a "
-        "small server with llm-node relay (docs/network.md)",
+        "small server with llm-node relay (docs/guides/network.md)",
         may_pass=not (is_here or is_there),
     )

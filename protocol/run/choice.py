@@ -1,4 +1,6 @@
-"""Which weights win. Every node calls `choose`: to join, catch up, approve, end and export. docs/choice.md has an example.
+"""Which weights win. Every node calls `choose`: to join, catch up, approve, end and export.
+
+docs/contributors/choice.md has an example.
 
 `choose` applies the rules at the end of this file in order. A rule that would remove every candidate is skipped.
 All rules look at the whole set that is left. Comparing in pairs would have cycles, because each pair may differ by the margin.
@@ -178,7 +180,7 @@ def choose(candidates: Iterable[Candidate], policy: LossPolicy) -> Choice:
     return Choice(left.pop(), reasons)
 
 
-# ---- the rules, in the order of docs/choice.md
+# ---- the rules, in the order of docs/contributors/choice.md
 
 
 def _rolled_back(left: Collection[Candidate], policy: LossPolicy) -> Reasons:

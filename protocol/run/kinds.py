@@ -135,7 +135,7 @@ class FullModelManifest(LanguageModelManifest):
 
 
 class StagedManifest(LanguageModelManifest):
-    """A run in which our decoder is split into the stages of a pipeline (docs/pipeline.md)."""
+    """A run in which our decoder is split into the stages of a pipeline (docs/guides/pipeline.md)."""
 
     kind: Literal["stages"]
     """Each machine trains some stages of the model."""
@@ -165,7 +165,7 @@ class StagedManifest(LanguageModelManifest):
 
 
 class CustomManifest(Manifest):
-    """A run in which the peers' scripts train any model (docs/library.md).
+    """A run in which the peers' scripts train any model (docs/guides/library.md).
 
     Reading a section of a language model raises UserError. So a command that needs one ends with advice.
     """

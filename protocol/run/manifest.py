@@ -279,7 +279,7 @@ class SyncSpec(Section):
     """How peers average their weights (averaging/rule/replica.py)."""
 
     outer_optimizer: str = DEFAULT_OUTER_OPTIMIZER
-    """local-momentum, noloco or diloco (`--outer-optimizer`, docs/methods.md)."""
+    """local-momentum, noloco or diloco (`--outer-optimizer`, docs/guides/methods.md)."""
     outer: dict[Name, float] = {}
     """Hyperparameters of the outer optimizer that differ from its defaults, as in `--set sync.outer.momentum=0.5`.
     noloco and diloco also have lr, and noloco has pull: the paper's γ divided by lr. `init` sets theirs in a short run
@@ -393,7 +393,7 @@ PathPattern = Sequence[Sequence[int]]
 
 
 class PipelineSpec(Section):
-    """How a model that is too large for one peer is split (docs/pipeline.md)."""
+    """How a model that is too large for one peer is split (docs/guides/pipeline.md)."""
 
     stages: int = Field(ge=2, le=64)
     """Number of pipeline stages."""
@@ -503,7 +503,7 @@ class InitialStateSpec(Section):
 
 
 class CustomSpec(Section):
-    """The organiser's own model, which the peers train in their own scripts (docs/library.md)."""
+    """The organiser's own model, which the peers train in their own scripts (docs/guides/library.md)."""
 
     num_values: int = Field(ge=1, le=10**11)
     """Number of values in the tensors of initial_state.files, which the peers average."""

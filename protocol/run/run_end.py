@@ -1,4 +1,4 @@
-"""When a run ends. That has three steps, and only the last one needs the organiser (docs/choice.md).
+"""When a run ends. That has three steps, and only the last one needs the organiser (docs/contributors/choice.md).
 
 the rounds stop           after `total_rounds`, or as soon as a trusted peer has finished weights
 weights are finished      if they then have the run's training: `RunState.decide_finished`

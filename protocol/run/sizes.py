@@ -21,7 +21,7 @@ MIN_AUTO_PARTNERS, MAX_AUTO_PARTNERS = 2, 4
 """Range of `sync.partners = "auto"`. With one partner, a peer in a swarm of three is left out. More than four gain little."""
 OPTIONAL_PARTNERS_FRACTION = 0.25
 """With "auto", a peer takes more than two partners only if all transfers fit into this fraction of a round. Otherwise the delay of
-the average raises the loss more than the further partners lower it (docs/log.md)."""
+the average raises the loss more than the further partners lower it: 2.622 with four partners, and 2.604 with two."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -12,7 +12,7 @@ therefore exceeds the critical batch size.
     learning rate = inner.lr × schedule × peer factor × swarm factor × loss factor
 
 The rule is applied to each step, so it follows the peers that join and leave.
-docs/decisions.md has its sources, and docs/log.md the measurements.
+docs/contributors/decisions.md has its sources, and docs/log.md the measurements.
 """
 
 import math

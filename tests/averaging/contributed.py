@@ -1,4 +1,4 @@
-"""The outer optimizer that docs/recipes.md adds as an example."""
+"""The outer optimizer that docs/contributors/recipes.md adds as an example."""
 
 import contextlib
 import re
@@ -15,7 +15,12 @@ EXAMPLE = "outer-sgd"
 @contextlib.contextmanager
 def example_pasted_in() -> Iterator[None]:
     """Run each block of the example as if it were at the end of the file that it names."""
-    recipe = (ROOT / "docs" / "recipes.md").read_text().partition("## Add an outer optimizer")[2].partition("\n## ")[0]
+    recipe = (
+        (ROOT / "docs/contributors/recipes.md")
+        .read_text()
+        .partition("## Add an outer optimizer")[2]
+        .partition("\n## ")[0]
+    )
     blocks = re.findall(r"```python\n(.*?)```", recipe, re.DOTALL)
     with mock.patch.dict(outer_optimizers.OUTER_OPTIMIZERS), mock.patch.dict(sync_methods.OUTER_METHODS):
         for module, code in zip((outer_optimizers, sync_methods), blocks, strict=True):

@@ -23,14 +23,14 @@ from tests.benchmarks.results import PUBLISHED, Rows, write_rows
 from tests.figures.law import law_points
 from tests.figures.plots import PLOTS, draw, is_drawn_from
 
-PAGES = ("README.md", "docs/benchmarks.md", "docs/models.md")
+PAGES = ("README.md", "docs/reference/benchmarks.md", "docs/guides/models.md")
 CURVES = PUBLISHED / "curves.json"
 LOSS_TOLERANCE = 0.01
-"""In nats per token. Other CPU instructions round differently; docs/log.md has the measurements."""
+"""In nats per token. Other CPU instructions round differently: SSE instead of AVX-512 changes a loss by up to 0.003."""
 STAGES_LOSS_TOLERANCE = 0.04
-"""The curve `stages`, whose activations are quantized, differs more between CPUs."""
+"""The curve `stages`, whose activations are quantized, differs by up to 0.016 between CPUs."""
 LR_SUM_TOLERANCE = 0.003
-"""As a fraction of the sum."""
+"""As a fraction of the sum. The losses alone would miss most changes to the limits of the step rule."""
 CHECK_MARGIN = 2.0
 """The check allows this multiple of the tolerances. So a change that is just too small to be stored also passes on another CPU."""
 

@@ -96,7 +96,7 @@ def is_drawn_from(root: Path, name: str, rows: Rows) -> bool:
 
 
 def _path(root: Path, name: str) -> Path:
-    return root / "docs" / f"{name}.png"
+    return root / "docs" / "images" / f"{name}.png"
 
 
 def _hash(name: str, rows: Rows) -> str:

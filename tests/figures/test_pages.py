@@ -33,6 +33,8 @@ def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setattr("tests.figures.pages.README_ROWS", {"library": ["ours"], "sync": []})
     (tmp_path / PUBLISHED).mkdir(parents=True)
     (tmp_path / CURVES).write_text(json.dumps(swarm_curve()))
+    for folder in ("guides", "reference", "images"):
+        (tmp_path / "docs" / folder).mkdir()
     (templates := tmp_path / "docs" / "templates").mkdir()
     readme = "{{ library.ours.loss | fixed(2) }} {{ sync.ours.seconds }}\n"
     (templates / "README.md.jinja").write_text(readme)
@@ -100,7 +102,7 @@ def test_a_table_names_the_commit_and_the_date_of_its_own_rows(root: Path, monke
     assert re.match(
         r"`python -m tests.benchmarks.attack` ran at commit new \(\d{4}-\d\d-\d\d\), on a laptop.\n"
         r"`clean` ran at commit old \(\d{4}-\d\d-\d\d\), on a laptop.\n\n",
-        (root / "docs" / "benchmarks.md").read_text(),
+        (root / "docs/reference/benchmarks.md").read_text(),
     )
 
 

@@ -77,7 +77,7 @@ def test_a_value_that_is_not_finite_is_not_hidden(bad: float) -> None:
 
 
 def test_the_bytes_are_read_as_documented() -> None:
-    """The formulas are those of docs/protocol.md, for one token of width 6 = 2 · 3."""
+    """The formulas are those of docs/reference/protocol.md, for one token of width 6 = 2 · 3."""
     means, channel_scales, token_scale = [0, 1, 2, 3, 4, 5], [1, -1, 2, -2, 0.5, 4], 3
     codes = [0, 7, 3, 4, 1, 6]
     statistics = torch.tensor([*means, *channel_scales, token_scale]).bfloat16().view(torch.uint8)

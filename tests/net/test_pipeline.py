@@ -83,7 +83,7 @@ async def test_a_pipeline_over_libp2p_computes_the_gradients_of_the_unsplit_mode
 
 @pytest.mark.slow
 def test_the_commands_of_the_tutorial_train_a_model_that_fits_on_none_of_the_machines(tmp_path: Path) -> None:
-    block = (ROOT / "docs/pipeline.md").read_text().split("```sh\n")[1].split("```")[0]
+    block = (ROOT / "docs/guides/pipeline.md").read_text().split("```sh\n")[1].split("```")[0]
     train, *joins = (shlex.split(line, comments=True)[1:] for line in block.splitlines())
     (tmp_path / "docs").symlink_to(ROOT / "docs")
     with tempfile.TemporaryDirectory() as temporary, contextlib.ExitStack() as stack:

@@ -1,4 +1,4 @@
-"""The shortest rounds, between real processes with latency. `pytest -s` shows the figures of docs/benchmarks.md."""
+"""The shortest rounds, between real processes with latency. `pytest -s` shows the figures of docs/reference/benchmarks.md."""
 
 import statistics
 import sys

@@ -1,4 +1,4 @@
-"""The stream names, limits and test vectors in docs/protocol.md must agree with the code."""
+"""The stream names, limits and test vectors in docs/reference/protocol.md must agree with the code."""
 
 import hashlib
 import re
@@ -21,7 +21,7 @@ from protocol.wire.transport import MAX_VALUE_BYTES
 from tests import ROOT
 from tests.protocol.samples import RUN
 
-TEXT = (ROOT / "docs" / "protocol.md").read_text()
+TEXT = (ROOT / "docs/reference/protocol.md").read_text()
 
 
 def test_the_document_names_every_stream_and_the_right_limits() -> None:

@@ -102,4 +102,4 @@ def _render(finding: Finding, *, width: int) -> Text:
 def _verdict(found: list[Finding]) -> str:
     counts = {level: sum(finding.level == level for finding in found) for level in ("failure", "warning")}
     problems = ", ".join(f"{number} {level}{'s' * (number > 1)}" for level, number in counts.items() if number)
-    return f"{problems}. See also docs/troubleshooting.md." if problems else "No problems found."
+    return f"{problems}. See also docs/guides/troubleshooting.md." if problems else "No problems found."

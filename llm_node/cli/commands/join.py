@@ -88,7 +88,7 @@ def join(
             "--noise",
             rich_help_panel=DATA_SECTION,
             min=0.0,
-            help="Protect the text of --data with noise of this strength, such as 1 (docs/privacy.md); 0 means no noise. "
+            help="Protect the text of --data with noise of this strength, such as 1 (docs/guides/privacy.md); 0 means no noise. "
             "The model learns less from noisy training.",
         ),
     ] = 0.0,
@@ -158,7 +158,7 @@ def join(
 
     If the model is split into stages, this machine trains as many of them as suit its memory and speed.
 
-    Started by torchrun, all processes together are one peer (docs/clusters.md).
+    Started by torchrun, all processes together are one peer (docs/guides/clusters.md).
 
     Each option can also be an environment variable, such as LLM_NODE_PEER or LLM_NODE_UPLOAD_MBIT.
     """

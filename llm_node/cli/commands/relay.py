@@ -45,7 +45,7 @@ def relay(
 ) -> None:
     """Connect the peers of a run in which no machine has an open port. Run this on a small server with TCP port 4001 open.
 
-    The relay needs no invitation and no PyTorch, and cannot read the data or the weights (docs/network.md).
+    The relay needs no invitation and no PyTorch, and cannot read the data or the weights (docs/guides/network.md).
     """
     organisers = organiser_ids(organiser)
     addresses = network_options(None, listen, announce, port=NODE_PORT)

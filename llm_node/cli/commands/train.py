@@ -67,7 +67,7 @@ def train(
             "--data",
             metavar="SOURCE[:WEIGHT]",
             help="Text or conversations: a file, a folder, a dataset on the Hugging Face Hub, or an https address. May be "
-            "repeated (docs/data.md). With `local`, each machine trains on files that never leave it.",
+            "repeated (docs/guides/data.md). With `local`, each machine trains on files that never leave it.",
         ),
     ],
     lora: LoraOption = 0,

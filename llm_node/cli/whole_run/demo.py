@@ -82,7 +82,7 @@ def run_demo(folder: Path, *, tokens: int | None, seed: int) -> dict[str, Any]:
         *answer_lines(scores),
         f"That took {count(result['tokens'])} tokens, {result['rounds']} rounds and {duration(result['seconds'])}.",
         f"Ask it: `llm-node chat 'Spell 512' --home {shlex.quote(str(folder / 'organiser'))}`",
-        "To train on your own data, see docs/fine-tuning.md.",
+        "To train on your own data, see docs/start/fine-tuning.md.",
     )
     return result
 

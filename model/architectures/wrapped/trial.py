@@ -83,7 +83,9 @@ def newer_version_remedy() -> str:
     """What to try if the installed `transformers` does not know a model."""
     major, minor = _numbers(installed_version())
     if [major, minor + 1] >= _numbers(VERSION_LIMIT):
-        return "try a newer version of llm-node (docs/install.md), because this one supports no newer transformers"
+        return (
+            "try a newer version of llm-node (docs/start/install.md), because this one supports no newer transformers"
+        )
     return f"try a newer version: {_upgrade_command(f'>={major}.{minor + 1},<{VERSION_LIMIT}')}"
 
 

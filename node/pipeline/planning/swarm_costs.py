@@ -22,7 +22,7 @@ MIN_SKIPPING_SPEEDUP = 1.5
 """Skipping around slow machines must shorten an iteration by this factor. The run then needs about 1.4 times the steps for the
 same loss (tests/benchmarks/skipping.py)."""
 SUSTAINED_FRACTION = 0.7
-"""Payloads reach this fraction of a link's probed speed (docs/log.md). A probe is the best of several short bursts on an idle
+"""In a measurement, payloads reach this fraction of a link's probed speed. A probe is the best of several short bursts on an idle
 link, whereas a pipeline keeps both directions busy."""
 MIN_MICROBATCHES = 24
 """Iterations are simulated until their paths repeat, or until they have this many micro-batches together."""

@@ -100,7 +100,7 @@ def _main_row(num_peers: int = NUM_PEERS) -> Row:
 
 
 def _rival(name: str) -> Row:
-    """As docs/methods.md advises, the manifest names the number of other peers instead of "all"."""
+    """As docs/guides/methods.md advises, the manifest names the number of other peers instead of "all"."""
     partners = NUM_PEERS - 1 if OUTER_METHODS[name].partners == "all" else "auto"
     return _main_row().with_settings({"sync.outer_optimizer": name, "sync.partners": partners})
 

@@ -1,4 +1,4 @@
-"""Whole runs with each outer optimizer, and with the one that docs/recipes.md adds."""
+"""Whole runs with each outer optimizer, and with the one that docs/contributors/recipes.md adds."""
 
 from pathlib import Path
 from unittest import mock
