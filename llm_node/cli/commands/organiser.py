@@ -100,7 +100,7 @@ def init(
             rich_help_panel=_CUSTOM_SECTION,
             metavar="FILE",
             help="Instead of --model: a safetensors file with the initial weights of your own model, which the peers train "
-            "in their own scripts (docs/library.md). They average all its float tensors.",
+            "in their own scripts (docs/guides/library.md). They average all its float tensors.",
         ),
     ] = None,
     unit: Annotated[
