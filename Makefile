@@ -159,5 +159,11 @@ build/novels:
 	  $(NOVELS_GIT) show FETCH_HEAD:corpus/$$name | tail -c +140000 | head -c 800 > $@.partial/heldout/$$name; done
 	@mv $@.partial $@
 
+# The tasks of `finetune`, from public datasets.
+build/tasks: | .venv/running
+	@rm -rf $@.partial
+	@$(BIN)/python -m tests.benchmarks.finetune_runs.tasks $@.partial
+	@mv $@.partial $@
+
 clean:
 	rm -rf .venv .venv-cuda build *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache demo-run
