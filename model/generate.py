@@ -3,6 +3,7 @@
 import math
 import time
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 
 import torch
 from torch import Tensor
@@ -10,6 +11,7 @@ from torch import Tensor
 from model.architectures.language_model import LanguageModel
 from model.architectures.layers.loss import head_logits
 from model.architectures.transformer import BatchToken, Transformer
+from model.architectures.wrapped.wrapped_model import WrappedModel
 from protocol.errors import DataError
 
 _PREFILL_TOKENS = 128
@@ -83,39 +85,79 @@ def generate_batch(
     is_done: Callable[[int, list[int]], bool],
     deadline_s: float = math.inf,
 ) -> list[list[int]]:
-    """The tokens that `generate` yields for each prompt. Most of a step's time goes into reading the weights, so our decoder
-    continues all prompts in one pass. A wrapped model, or texts that outgrow the context, take one pass for each.
+    """The tokens that `generate` yields for each prompt. Most of a step's time goes into reading the weights, so all prompts
+    are continued in one pass. Texts that outgrow the context, and the few wrapped models that cannot ignore padding,
+    take one pass for each.
 
     Args:
         sampling: the temperature and `top_p`.
         is_done: gets the number of a prompt and its new tokens, and says whether they are enough.
         deadline_s: no pass begins after this `time.monotonic()`.
     """
-    written: list[list[int]] = [[] for _ in prompts]
-    sources = [torch.Generator().manual_seed(0) for _ in prompts]
+    batch = _Batch(prompts, max_tokens=max_tokens, sampling=sampling, is_done=is_done, deadline_s=deadline_s)
+    fits_context = max(map(len, prompts), default=math.inf) + max_tokens <= model.config.max_sequence_tokens
+    if fits_context and isinstance(model, Transformer):
+        batch.write_packed(model)
+    elif fits_context and isinstance(model, WrappedModel) and model.findings.ignores_padding:
+        batch.write_padded(model)
+    else:
+        batch.write_one_by_one(model)
+    return batch.written
 
-    def is_unfinished(text: int) -> bool:
-        return not written[text] or (len(written[text]) < max_tokens and not is_done(text, written[text]))
 
-    longest = max(map(len, prompts), default=math.inf) + max_tokens
-    if not isinstance(model, Transformer) or longest > model.config.max_sequence_tokens:
-        for text, prompt in enumerate(prompts):
-            tokens = _continue(model, list(prompt), max_tokens, sampling, sources[text])
-            while is_unfinished(text) and time.monotonic() < deadline_s:
-                written[text].append(next(tokens))
-        return written
-    pending = _with_common_prefix(prompts)
-    read = model.batch_reader(len(pending) + max_tokens * len(prompts))
-    while pending and time.monotonic() < deadline_s:
-        chunk, pending = pending[:_PREFILL_TOKENS], pending[_PREFILL_TOKENS:]
-        hidden = read(chunk)
-        rows = [row for row, token in enumerate(chunk) if token.position >= len(prompts[token.text]) - 1]
-        for row, logits in zip(rows, head_logits(hidden[rows], model.head_weight) if rows else [], strict=True):
-            _, text, position = chunk[row]
-            written[text].append(_sample(logits, sampling, sources[text]))
-            if is_unfinished(text):
-                pending.append(BatchToken(written[text][-1], text, position + 1))
-    return written
+@dataclass
+class _Batch:
+    """The arguments of `generate_batch`, and the new tokens of each text."""
+
+    prompts: Sequence[Sequence[int]]
+    max_tokens: int
+    sampling: tuple[float, float]
+    is_done: Callable[[int, list[int]], bool]
+    deadline_s: float
+
+    def __post_init__(self) -> None:
+        self.written: list[list[int]] = [[] for _ in self.prompts]
+        self._sources = [torch.Generator().manual_seed(0) for _ in self.prompts]
+
+    def write_packed(self, model: Transformer) -> None:
+        """All texts share one row, so a finished text costs nothing."""
+        pending = _with_common_prefix(self.prompts)
+        read = model.batch_reader(len(pending) + self.max_tokens * len(self.prompts))
+        while pending and self._has_time():
+            chunk, pending = pending[:_PREFILL_TOKENS], pending[_PREFILL_TOKENS:]
+            hidden = read(chunk)
+            rows = [row for row, token in enumerate(chunk) if token.position >= len(self.prompts[token.text]) - 1]
+            for row, logits in zip(rows, head_logits(hidden[rows], model.head_weight) if rows else [], strict=True):
+                _, text, position = chunk[row]
+                if self._add_sampled(text, logits):
+                    pending.append(BatchToken(self.written[text][-1], text, position + 1))
+
+    def write_padded(self, model: WrappedModel) -> None:
+        """Each text has a row. A finished one repeats its last token, because not every kind of cache can drop a row."""
+        read = model.padded_reader()
+        rows = self.prompts
+        unfinished = [*range(len(rows))]
+        while unfinished and self._has_time():
+            logits = read(rows)
+            unfinished = [text for text in unfinished if self._add_sampled(text, logits[text])]
+            rows = [tokens[-1:] for tokens in self.written]
+
+    def write_one_by_one(self, model: LanguageModel) -> None:
+        for text, prompt in enumerate(self.prompts):
+            tokens = _continue(model, list(prompt), self.max_tokens, self.sampling, self._sources[text])
+            while self._has_time() and self._add(text, next(tokens)):
+                pass
+
+    def _add_sampled(self, text: int, logits: Tensor) -> bool:
+        return self._add(text, _sample(logits, self.sampling, self._sources[text]))
+
+    def _add(self, text: int, token: int) -> bool:
+        """Append a token, and return whether the text goes on."""
+        self.written[text].append(token)
+        return len(self.written[text]) < self.max_tokens and not self.is_done(text, self.written[text])
+
+    def _has_time(self) -> bool:
+        return time.monotonic() < self.deadline_s
 
 
 def _with_common_prefix(prompts: Sequence[Sequence[int]]) -> list[BatchToken]:

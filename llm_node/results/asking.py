@@ -1,7 +1,9 @@
 """Asks a model several questions at once, with greedy decoding. Its reasoning does not count as its answer."""
 
+import math
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 
 from llm_node.results.trained_model import CUT_OFF, Sampling, TrainedModel
 from model.data.prompting import Prompter, Reply
@@ -9,6 +11,33 @@ from model.data.questions import HeldoutQuestion
 from model.data.sequence_length import MAX_CHOSEN_SEQUENCE_TOKENS
 
 REASONING_TOKENS = 512
+MAX_BATCH_SIZE = 48
+MAX_BATCH_TOKENS = 8192
+"""Of all prompts and answers in a batch with their padding, which limits the size of its KV cache."""
+
+
+@dataclass(eq=False, kw_only=True)
+class Query:
+    """A prompt, and the limits for its reply. `ask` fills in the last two fields.
+
+    Attributes:
+        answer_tokens: the most tokens of the answer. `reasoning_tokens` is the same for the reasoning before it.
+        is_enough: gets the answer so far, and says whether to cut it off.
+        reply: if it is cut off, even in its reasoning, its answer ends with CUT_OFF.
+        is_late: whether the deadline has cut it off.
+    """
+
+    prompt: Sequence[int]
+    answer_tokens: int
+    reasoning_tokens: int = REASONING_TOKENS
+    is_enough: Callable[[str], bool] = lambda answer: False
+    reply: Reply | None = None
+    is_late: bool = False
+
+    @property
+    def answer(self) -> str:
+        """Empty until the model has been asked."""
+        return self.reply.answer if self.reply else ""
 
 
 def question_prompt(model: TrainedModel, prompter: Prompter, question: HeldoutQuestion) -> list[int]:
@@ -23,50 +52,53 @@ def max_asked_tokens(model: TrainedModel) -> int:
     return min(manifest.model.max_sequence_tokens, max(manifest.inner.sequence_tokens, MAX_CHOSEN_SEQUENCE_TOKENS))
 
 
-def ask_all(
-    model: TrainedModel,
-    prompter: Prompter,
-    prompts: Sequence[Sequence[int]],
-    *,
-    answer_tokens: int,
-    reasoning_tokens: int = REASONING_TOKENS,
-    deadline_s: float,
-    is_enough: Callable[[int, str], bool] = lambda number, answer: False,
-) -> list[Reply]:
-    """The reply to each prompt. If a reply is cut off, even in its reasoning, its answer ends with CUT_OFF.
+def batches(queries: Sequence[Query]) -> Iterator[list[Query]]:
+    """Consecutive queries, as many as are generated together."""
+    batch: list[Query] = []
+    for query in queries:
+        larger = [*batch, query]
+        width = max(len(member.prompt) for member in larger) + max(member.answer_tokens for member in larger)
+        if batch and (len(larger) > MAX_BATCH_SIZE or len(larger) * width > MAX_BATCH_TOKENS):
+            yield batch
+            larger = [query]
+        batch = larger
+    if batch:
+        yield batch
+
+
+def ask(model: TrainedModel, prompter: Prompter, queries: Sequence[Query], *, deadline_s: float = math.inf) -> None:
+    """Give each query its reply. All replies are cut off at the `time.monotonic()` `deadline_s`.
 
     The KV cache grows with the limit of tokens. So the first pass allows only `answer_tokens`. A reply that is still
     reasoning then is generated again, with the higher limit.
-
-    Args:
-        answer_tokens: the most tokens of an answer. `reasoning_tokens` is the same for the reasoning before it.
-        deadline_s: all replies are cut off at this `time.monotonic()`.
-        is_enough: gets the number of a prompt and its answer so far, and says whether to cut that off.
     """
 
-    def is_done(number: int, text: str) -> bool:
+    def is_done(query: Query, text: str) -> bool:
         answer = prompter.split(text, is_complete=False).answer
-        return is_enough(number, answer) or len(model.tokenizer.encode(answer)) > answer_tokens
+        return query.is_enough(answer) or len(model.tokenizer.encode(answer)) > query.answer_tokens
 
-    def write(numbers: Sequence[int], num_tokens: int) -> dict[int, str]:
+    def write(batch: Sequence[Query], max_tokens: int) -> list[Query]:
+        """Returns the queries that need more tokens for their reasoning."""
         texts = model.answer_all(
-            [prompts[number] for number in numbers],
-            Sampling(max_tokens=num_tokens),
+            [query.prompt for query in batch],
+            Sampling(max_tokens=max_tokens),
             deadline_s=deadline_s,
-            is_enough=lambda row, text: is_done(numbers[row], text),
+            is_enough=lambda row, text: is_done(batch[row], text),
         )
-        return dict(zip(numbers, texts, strict=True))
+        unfinished = []
+        for query, text in zip(batch, texts, strict=True):
+            is_cut_off = text.endswith(CUT_OFF)
+            reasoning, answer = prompter.split(text.removesuffix(CUT_OFF), is_complete=not is_cut_off)
+            query.reply = Reply(reasoning, answer.strip() + CUT_OFF * is_cut_off)
+            needs_more = is_cut_off and not is_done(query, text.removesuffix(CUT_OFF))
+            query.is_late = needs_more and time.monotonic() >= deadline_s
+            unfinished += [query] if needs_more and reasoning and not query.is_late else []
+        return unfinished
 
-    def reply(text: str) -> Reply:
-        reasoning, answer = prompter.split(text.removesuffix(CUT_OFF), is_complete=not text.endswith(CUT_OFF))
-        return Reply(reasoning, answer.strip() + CUT_OFF * text.endswith(CUT_OFF))
-
-    written = write(range(len(prompts)), answer_tokens)
-    unfinished = [
-        number
-        for number, text in written.items()
-        if text.endswith(CUT_OFF) and reply(text).reasoning and not is_done(number, text.removesuffix(CUT_OFF))
-    ]
-    if unfinished and time.monotonic() < deadline_s:
-        written |= write(unfinished, min(reasoning_tokens, max_asked_tokens(model)) + answer_tokens)
-    return [*map(reply, written.values())]
+    for batch in batches(queries):
+        answer_tokens = max(query.answer_tokens for query in batch)
+        unfinished = write(batch, answer_tokens)
+        reasoning_tokens = min(max(query.reasoning_tokens for query in batch), max_asked_tokens(model))
+        size = max(1, MAX_BATCH_TOKENS // (reasoning_tokens + answer_tokens))
+        for first in range(0, len(unfinished), size):
+            write(unfinished[first : first + size], reasoning_tokens + answer_tokens)

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from llm_node.results.exact_match import ExactMatches
+from llm_node.results.scores import AnswerScore
 from llm_node.results.trained_model import TrainedModel
 from model.architectures.language_model import LanguageModel
 from model.data.batches import heldout_batches, heldout_by_source
@@ -56,7 +56,7 @@ class Comparison:
     num_bytes: int
     start: LossSum
     trained: LossSum
-    matches: ExactMatches | None = None
+    score: AnswerScore | None = None
     sample: SourceSample | None = None
 
 

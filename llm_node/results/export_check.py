@@ -6,7 +6,6 @@ quantized ones and experts, go to nameless files on the same disk.
 """
 
 import math
-import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
@@ -18,12 +17,10 @@ from torch import Tensor
 from llm_node.results.evaluation import (
     batch_losses,
     evaluation_set,
-    heldout_questions,
     heldout_tokens,
     mean_loss,
     text_batches,
 )
-from llm_node.results.exact_match import ExactMatches, count_exact_matches
 from llm_node.results.export import export_model, gguf_contents, peft_adapters, whole_settings
 from llm_node.results.export_folder import append_to_card, temporary_folder
 from llm_node.results.export_options import ExportOptions
@@ -50,7 +47,8 @@ MAX_LOSS_INCREASE = 0.02
 """Nats per token. An export that loses more is clearly worse than the trained weights."""
 MEASURING_S = 120.0
 """No further batch begins after this time. On a CPU, a large model would need hours for the whole held-out set."""
-EXACT_MATCH_S = 30.0
+_SAME_LOSS = 1e-4
+"""Nats per token. Summing in another order changes a loss by less."""
 MEASURING_ERRORS = KeyboardInterrupt, UserError, OSError, MemoryError, RuntimeError
 """These end only the measuring. The export is kept."""
 
@@ -62,6 +60,7 @@ class ExportCheck:
     Attributes:
         batches: the held-out batches on which both losses were measured.
         limit_note: says how many tokens those have; empty if they are the whole held-out set.
+        is_float32: whether the export has the trained weights without rounding.
     """
 
     exported: TrainedModel
@@ -70,6 +69,19 @@ class ExportCheck:
     trained_loss: float
     batches: Sequence[Tensor]
     limit_note: str
+    is_float32: bool
+
+    @property
+    def answering(self) -> TrainedModel:
+        """The exported model, in the form that generates fastest.
+
+        Merged weights must be computed in fp32. If the losses show that they equal the base with its adapters, those
+        take their place. They have at most half the bytes, and may be computed in 16 bits, as in `llm-node chat`.
+        """
+        is_same = self.is_float32 and abs(self.loss - self.trained_loss) <= _SAME_LOSS
+        if is_same and self.trained.manifest.inner.lora_rank:
+            return replace(self.exported, model=self.trained.model)
+        return self.exported
 
     @property
     def loss_line(self) -> str:
@@ -107,7 +119,7 @@ def export_and_check(
     precision = options.quantize or options.dtype
     try:
         say("Measuring the written model; Ctrl-C skips this")
-        check = _measure(trained, read_export(trained, folder, options))
+        check = _measure(trained, read_export(trained, folder, options), is_float32=precision == "float32")
         if evaluation_set(trained) == trained.manifest.evaluation_set:  # a loss on local data is private
             append_to_card(folder, _card_section(check))
     except MEASURING_ERRORS as error:
@@ -132,7 +144,7 @@ def failure_reason(error: BaseException) -> str:
     return one_line(error) if isinstance(error, Exception) else "you pressed Ctrl-C"
 
 
-def _measure(trained: TrainedModel, exported: TrainedModel) -> ExportCheck:
+def _measure(trained: TrainedModel, exported: TrainedModel, *, is_float32: bool) -> ExportCheck:
     assert trained.run_folder
     batches = text_batches(trained, heldout_tokens(trained, blobs_of(trained.run_folder)))
     losses = batch_losses(exported, batches, limit_s=MEASURING_S)
@@ -144,14 +156,8 @@ def _measure(trained: TrainedModel, exported: TrainedModel) -> ExportCheck:
         trained_loss=mean_loss(trained, batches[: len(losses)]),
         batches=batches[: len(losses)],
         limit_note=f" (on the first {total.num_tokens:,} tokens)" if len(losses) < len(batches) else "",
+        is_float32=is_float32,
     )
-
-
-def heldout_matches(model: TrainedModel) -> ExactMatches | None:
-    """The exact matches on as many held-out questions as the model answers in EXACT_MATCH_S."""
-    assert model.run_folder
-    questions = heldout_questions(model, blobs_of(model.run_folder))
-    return count_exact_matches(model, questions, deadline_s=time.monotonic() + EXACT_MATCH_S)
 
 
 def _card_section(check: ExportCheck) -> str:

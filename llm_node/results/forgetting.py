@@ -5,17 +5,16 @@ because it is measured on the same task. So the model gets a few easy questions,
 on a CPU, so the initial model is asked only if most answers are wrong, and only until it is clear that it did better.
 """
 
-import math
+import functools
 import re
-import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import closing
-from dataclasses import dataclass, replace
-from itertools import islice
+from dataclasses import dataclass
 
-from llm_node.results.asking import ask_all
+from llm_node.results.asking import Query, ask
 from llm_node.results.examples import Example
 from llm_node.results.trained_model import TrainedModel
+from model.data.prompting import Prompter
 
 GENERAL_QUESTIONS = {
     "What is the capital of Italy?": "rome",
@@ -42,11 +41,13 @@ class GeneralAnswers:
     """How the trained model answers GENERAL_QUESTIONS.
 
     Attributes:
+        is_complete: false if it ran out of time. Then the other fields mean nothing.
         lost: the first questions that only the initial model answers correctly. Empty unless `are_mostly_wrong`.
         has_timed_out: whether the initial model ran out of time, so that `lost` may be incomplete.
     """
 
     num_correct: int
+    is_complete: bool = True
     lost: Sequence[Example] = ()
     has_timed_out: bool = False
 
@@ -60,64 +61,67 @@ class GeneralAnswers:
         return len(self.lost) >= _MIN_LOST
 
 
-def ask_general_questions(
-    start: TrainedModel, trained: TrainedModel, *, deadline_s: float = math.inf
-) -> GeneralAnswers | None:
-    """None if the run did not begin with a model that could answer them, or has diverged.
+class GeneralQuiz:
+    """Ask `for_trained`, then `for_start()`, and then take the `result()`. An answer is cut off as soon as it is correct.
 
-    Raises:
-        TimeoutError: `time.monotonic()` has reached `deadline_s` before the trained model has answered.
+    There are no queries if the run did not begin with a model that could answer them, or has diverged.
     """
-    manifest = trained.manifest
-    could_answer = manifest.is_fine_tuning and manifest.num_parameters >= MIN_PARAMETERS
-    if not could_answer or trained.has_diverged or not (prompts := _prompts(trained)):
-        return None
-    answers = _answers(trained, prompts, deadline_s=deadline_s)
-    if time.monotonic() >= deadline_s:  # unfinished answers would count as wrong
-        raise TimeoutError
-    wrong = {question: prompts[question] for question, answer in answers.items() if not _is_correct(question, answer)}
-    result = GeneralAnswers(num_correct=len(answers) - len(wrong))
-    if not result.are_mostly_wrong:
-        return result
-    lost = (
-        Example(prompt=question, before=before, after=answers[question])
-        for question, before in _answers(start, wrong, deadline_s=deadline_s, max_correct=_MIN_LOST).items()
-        if _is_correct(question, before)
-    )
-    return replace(result, lost=[*islice(lost, _MIN_LOST)], has_timed_out=time.monotonic() >= deadline_s)
 
+    def __init__(self, trained: TrainedModel, prompter: Prompter) -> None:
+        manifest = trained.manifest
+        could_answer = manifest.is_fine_tuning and manifest.num_parameters >= MIN_PARAMETERS
+        is_asked = could_answer and manifest.may_have_conversations and not trained.has_diverged
+        self._after = {
+            question: Query(
+                prompt=prompt, answer_tokens=_ANSWER_TOKENS, is_enough=functools.partial(_is_correct, question)
+            )
+            for question in (GENERAL_QUESTIONS if is_asked else ())
+            if (prompt := prompter.prompt([{"role": "user", "content": question}]))
+        }
+        self._before: dict[str, Query] = {}
+        self._known_before: set[str] = set()
+        self.for_trained = [*self._after.values()]
 
-def _prompts(model: TrainedModel) -> dict[str, list[int]]:
-    """The tokens of each question. Empty if the model has no chat template, or if that refuses them."""
-    if not model.manifest.may_have_conversations:
-        return {}
-    with closing(model.prompter()) as prompter:
-        prompts = {question: prompter.prompt([{"role": "user", "content": question}]) for question in GENERAL_QUESTIONS}
-    return {question: prompt for question, prompt in prompts.items() if prompt}
+    def for_start(self) -> list[Query]:
+        """The queries for the initial model: those that the trained one has failed, if these are most."""
+        if (answers := self.result()) and answers.is_complete and answers.are_mostly_wrong:
+            for question, after in self._after.items():
+                if not _is_correct(question, after.answer):
+                    is_enough = functools.partial(self._is_enough_before, question)
+                    self._before[question] = Query(
+                        prompt=after.prompt, answer_tokens=_ANSWER_TOKENS, is_enough=is_enough
+                    )
+        return [*self._before.values()]
 
+    def _is_enough_before(self, question: str, answer: str) -> bool:
+        if _is_correct(question, answer):
+            self._known_before.add(question)
+        return question in self._known_before or len(self._known_before) >= _MIN_LOST
 
-def _answers(
-    model: TrainedModel, prompts: Mapping[str, list[int]], *, deadline_s: float, max_correct: float = math.inf
-) -> dict[str, str]:
-    """To save time, an answer is cut off as soon as it is correct. Generation stops after `max_correct` correct answers."""
-    questions = [*prompts]
-    correct: set[int] = set()
-
-    def is_enough(number: int, answer: str) -> bool:
-        if _is_correct(questions[number], answer):
-            correct.add(number)
-        return number in correct or len(correct) >= max_correct
-
-    with closing(model.prompter()) as prompter:
-        replies = ask_all(
-            model,
-            prompter,
-            [*prompts.values()],
-            answer_tokens=_ANSWER_TOKENS,
-            deadline_s=deadline_s,
-            is_enough=is_enough,
+    def result(self) -> GeneralAnswers | None:
+        """None if there were no queries."""
+        if not self._after:
+            return None
+        lost = [
+            Example(prompt=question, before=before.answer, after=self._after[question].answer)
+            for question, before in self._before.items()
+            if _is_correct(question, before.answer)
+        ]
+        return GeneralAnswers(
+            num_correct=sum(_is_correct(question, after.answer) for question, after in self._after.items()),
+            is_complete=not any(after.is_late for after in self.for_trained),
+            lost=lost[:_MIN_LOST],
+            has_timed_out=any(before.is_late for before in self._before.values()),
         )
-    return {question: reply.answer for question, reply in zip(questions, replies, strict=True)}
+
+
+def ask_general_questions(start: TrainedModel, trained: TrainedModel) -> GeneralAnswers | None:
+    """The result of a `GeneralQuiz` without a time limit."""
+    with closing(trained.prompter()) as prompter:
+        quiz = GeneralQuiz(trained, prompter)
+        ask(trained, prompter, quiz.for_trained)
+        ask(start, prompter, quiz.for_start())
+    return quiz.result()
 
 
 def _is_correct(question: str, answer: str) -> bool:

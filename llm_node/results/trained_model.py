@@ -132,7 +132,8 @@ class TrainedModel:
                 deadline_s=deadline_s,
             )
 
-        written = self.generator().run(write, num_tokens=sum(len(prompt) + sampling.max_tokens for prompt in prompts))
+        width = max(map(len, prompts), default=0) + sampling.max_tokens
+        written = self.generator().run(write, num_tokens=len(prompts) * width)
         return [
             "".join(self._text(prompt, tokens, with_special=True)) + CUT_OFF * self.end_ids.isdisjoint(tokens)
             for prompt, tokens in zip(prompts, written, strict=True)

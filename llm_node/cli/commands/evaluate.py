@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from dataclasses import replace
+from pathlib import Path
 from typing import Annotated
 
 import typer
@@ -16,6 +17,7 @@ from llm_node.cli.options import (
     PromptColumnOption,
     RunOption,
     WhereOption,
+    folder_option,
 )
 from llm_node.cli.output import say, say_json
 from model.data.reading.options import ReadOptions
@@ -39,6 +41,15 @@ def evaluate(
     max_tokens: Annotated[
         int, typer.Option("--max-tokens", min=16, help="Use a random sample of this many tokens of each --data.")
     ] = 1 << 15,
+    predictions: Annotated[
+        Path | None,
+        typer.Option(
+            "--predictions",
+            parser=folder_option,
+            metavar="FILE",
+            help="Write each prompt, expected answer and prediction to this file, as JSON Lines.",
+        ),
+    ] = None,
     tasks: Annotated[
         str,
         typer.Option(
@@ -57,12 +68,12 @@ def evaluate(
 ) -> None:
     """Compare the loss and the bits per byte of the trained and the initial model.
 
-    For conversations with short answers, this also counts the exact matches, and shows a few wrong answers.
+    For conversations, this also scores the model's answers: JSON by value and by field, and labels by class.
     A fine-tuned chat model also gets ten general questions, which show what it has forgotten.
 
     If the model is split into stages, use the --home folder of the bootstrap node: only that folder holds all stages.
     """
-    from llm_node.cli.reports.answers import exact_match_lines, forgetting_lines
+    from llm_node.cli.reports.answers import forgetting_lines, score_lines
     from llm_node.cli.reports.evaluation_tables import evaluation_document, print_evaluation
     from llm_node.results.evaluation import (
         compare,
@@ -73,8 +84,9 @@ def evaluate(
         sample_source,
         starting_model,
     )
-    from llm_node.results.exact_match import count_exact_matches
+    from llm_node.results.exact_match import score_answers
     from llm_node.results.forgetting import ask_general_questions
+    from llm_node.results.predictions_file import check_predictions_file, write_predictions
     from llm_node.results.tasks import HarnessTasks, check_memory_for_tasks
     from llm_node.results.trained_model import load_trained
     from model.data.reading.report import ReadReport
@@ -85,6 +97,8 @@ def evaluate(
         raise UserError(
             "--prompt-column, --answer-column, --where and --keep-secrets apply only to --data; add it, or leave them out"
         )
+    if predictions:
+        check_predictions_file(predictions)
     reading = ReadOptions.parse(
         prompt_columns=prompt_column, answer_column=answer_column, where=where, keep_secrets=keep_secrets
     )
@@ -103,10 +117,14 @@ def evaluate(
         sys.stderr.writelines(f"{source.name}: {line}\n" for line in report.lines()[1:])
         sys.stderr.writelines(f"{line}\n" for line in report.losses.warnings(source.name))
         (losses,) = compare(start, trained, {source.name: sample.tokens}, longest_tokens=sample.longest_tokens)
-        others.append(replace(losses, sample=sample, matches=count_exact_matches(trained, sample.questions)))
+        score = score_answers(trained, sample.questions, writes_all=bool(predictions))
+        others.append(replace(losses, sample=sample, score=score))
     heldout = compare(start, trained, heldout_tokens(trained, store))
-    matches = count_exact_matches(trained, heldout_questions(trained, store))
-    total = replace(in_total(heldout, evaluation_set(trained)), matches=matches)
+    score = score_answers(trained, heldout_questions(trained, store), writes_all=bool(predictions))
+    total = replace(in_total(heldout, evaluation_set(trained)), score=score)
+    scored = [(trained.manifest.run_id, result.name, result.score) for result in (total, *others) if result.score]
+    if predictions:
+        write_predictions(predictions, scored)
     scores = ({}, {}) if harness is None else (harness.scores(start), harness.scores(trained))
     general = ask_general_questions(start, trained)
     document = evaluation_document(trained, total, sources=heldout, others=others, scores=scores, general=general)
@@ -114,8 +132,8 @@ def evaluate(
         say_json(document)
     else:
         print_evaluation(document)
-        for result in (total, *others):
-            if lines := exact_match_lines(result.name, result.matches):
+        for _, name, score in scored:
+            if lines := score_lines(name, score):
                 say(*lines)
         if lines := forgetting_lines(general):
             say("\n".join(["", *lines]))

@@ -59,18 +59,19 @@ def export(
 ) -> None:
     """Write the trained model for transformers, llama.cpp or Ollama.
 
-    This also measures the written files: their loss, and the exact matches of short answers.
+    This also measures the written files: their loss, and the accuracy of labels and JSON answers.
     A custom model becomes a state dict in a safetensors file.
 
     If the model is split into stages, use the --home folder of the bootstrap node: only that folder holds all stages.
     """
-    from llm_node.cli.reports.answers import exact_match_lines
+    from llm_node.cli.reports.answers import score_lines
     from llm_node.cli.reports.data_report import export_bar
     from llm_node.results.custom_export import WEIGHTS_FILE, export_custom
     from llm_node.results.evaluation import evaluation_set
     from llm_node.results.export import needs_quantized_base, public_base
-    from llm_node.results.export_check import MEASURING_ERRORS, export_and_check, failure_reason, heldout_matches
+    from llm_node.results.export_check import MEASURING_ERRORS, export_and_check, failure_reason
     from llm_node.results.export_options import ExportOptions
+    from llm_node.results.final_answers import quick_score
     from llm_node.results.trained_model import load_trained
     from model.formats.hub_download import plain_name
     from node.runtime.home import Home, load_run
@@ -115,7 +116,7 @@ def export(
     if check:
         say(check.loss_line)
         try:
-            for line in exact_match_lines(evaluation_set(trained), heldout_matches(check.exported))[1:]:
+            for line in score_lines(evaluation_set(trained), quick_score(check.answering), is_brief=True)[1:]:
                 say(line)
         except MEASURING_ERRORS as error:
             say(f"warning: The export is complete, but its answers were not counted: {failure_reason(error)}.")

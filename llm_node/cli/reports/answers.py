@@ -1,12 +1,15 @@
 """What `train` and `evaluate` show of the answers of the initial and the trained model."""
 
-from llm_node.results.exact_match import ExactMatches
 from llm_node.results.examples import Example
 from llm_node.results.forgetting import GENERAL_QUESTIONS, GeneralAnswers
+from llm_node.results.scores import AnswerScore, Proportion
 from protocol.helpers.safe_text import escaped
 
 _SHOWN_CHARS = 200
 """Only the end of a longer prompt or reasoning is shown."""
+_NAME_CHARS = 40
+NUM_WRONG_SHOWN = 3
+NUM_WEAKEST_SHOWN = 5
 
 
 def example_lines(example: Example) -> list[str]:
@@ -31,25 +34,81 @@ def _end_of(text: str) -> str:
     return "… " * (len(text) > _SHOWN_CHARS) + text[-_SHOWN_CHARS:]
 
 
-def exact_match_lines(name: str, matches: ExactMatches | None) -> list[str]:
-    """An empty line, the accuracy on the data with this name, and a few wrong answers."""
-    if matches is None:
+def score_lines(name: str, score: AnswerScore, *, is_brief: bool = False) -> list[str]:
+    """An empty line, the scores on the data with this name, and a few wrong answers. Empty if it has no conversations.
+
+    Args:
+        is_brief: show only the weakest fields and classes.
+    """
+    skipped = [f"Not scored ({escaped(name)}): {note}." for note in skipped_notes(score)]
+    if not score.predictions:
+        return ["", *skipped] if skipped else []
+    lines = ["", f"Exact match ({escaped(name)}): {accuracy_text(score.accuracy)}", *skipped, *_baseline_lines(score)]
+    if score.num_invalid_json:
+        lines.append(f"Answers that are not valid JSON: {score.num_invalid_json:,}")
+    fields = {name: [accuracy] for name, accuracy in score.fields.items()}
+    classes = {name: [*label] for name, label in score.classes.items()}
+    lines += _table_lines(["field", "accuracy"], fields, is_brief=is_brief)
+    lines += _table_lines(["class", "recall", "precision"], classes, is_brief=is_brief)
+    if score.wrong:
+        lines += ["", "Examples of wrong answers:"]
+    for wrong in score.wrong[:NUM_WRONG_SHOWN]:
+        prompt = wrong.question.messages[-1]["content"]
+        lines += example_lines(
+            Example(prompt=prompt, expected=wrong.expected, reasoning=wrong.reasoning, after=wrong.answer)
+        )
+    return lines
+
+
+def skipped_notes(score: AnswerScore) -> list[str]:
+    """How many conversations were not scored, for each reason."""
+    return [f"{count:,} conversation{'s' * (count > 1)}, because {reason}" for reason, count in score.skipped.items()]
+
+
+def accuracy_text(accuracy: Proportion) -> str:
+    """The accuracy with its uncertainty."""
+    low, high = (round(100 * end) for end in accuracy.interval)
+    return f"{proportion_text(accuracy)}; 95 % confidence interval: {low} to {high} %"
+
+
+def proportion_text(proportion: Proportion) -> str:
+    """It is rounded down, so that 100 % means all."""
+    num_correct, num_asked = proportion
+    return f"{100 * num_correct // num_asked} % ({num_correct}/{num_asked})" if num_asked else "–"
+
+
+def _baseline_lines(score: AnswerScore) -> list[str]:
+    if score.baseline is None:
         return []
-    if not matches.num_asked:
-        return ["", "Counting the correct answers takes too long here; `llm-node evaluate` does it."]
-    percent = 100 * matches.num_correct // matches.num_asked
-    line = f"Exact match ({escaped(name)}): {percent} % ({matches.num_correct}/{matches.num_asked} short answers)"
-    if matches.num_asked < matches.num_available:
-        line += f", sampled from {matches.num_available:,}"
-    if matches.wrong:
-        line += ". Examples of wrong answers:"
-    return ["", line, *(text for example in matches.wrong for text in example_lines(example))]
+    label, accuracy = score.baseline
+    fact = f"the commonest answer, {escaped(label, _NAME_CHARS)}, which scores {proportion_text(accuracy)}."
+    if score.is_at_baseline:
+        return [
+            f"warning: The model is no better than always giving {fact} Add examples of the other answers, or train longer."
+        ]
+    return [f"The baseline is to always give {fact}"]
+
+
+def _table_lines(header: list[str], scores: dict[str, list[Proportion]], *, is_brief: bool) -> list[str]:
+    """The weakest rows come first."""
+    names = sorted(scores, key=lambda name: scores[name][0].value)
+    if is_brief:
+        names = [name for name in names if scores[name][0].value < 1][:NUM_WEAKEST_SHOWN]
+    if not names:
+        return []
+    rows = [header, *([escaped(name, _NAME_CHARS), *map(proportion_text, scores[name])] for name in names)]
+    first, *widths = (max(map(len, column)) for column in zip(*rows, strict=True))
+    lines = ["  ".join(["", name.ljust(first), *map(str.rjust, cells, widths)]) for name, *cells in rows]
+    others = [f"  `llm-node evaluate` shows all {len(scores):,}."] * (len(names) < len(scores))
+    return ["", *lines, *others]
 
 
 def forgetting_lines(answers: GeneralAnswers | None) -> list[str]:
     """The number of correct answers to general questions. If many are lost, an example and a warning follow."""
     if answers is None:
         return []
+    if not answers.is_complete:
+        return ["General questions take too long here. To see what the model has forgotten, run `llm-node evaluate`."]
     count = f"General questions: {answers.num_correct}/{len(GENERAL_QUESTIONS)} correct"
     if answers.has_timed_out and not answers.has_forgotten:
         return [

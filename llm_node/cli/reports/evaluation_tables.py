@@ -7,9 +7,10 @@ from rich import box
 from rich.console import Console
 from rich.table import Column, Table
 
+from llm_node.cli.reports.answers import NUM_WRONG_SHOWN, skipped_notes
 from llm_node.results.evaluation import Comparison
-from llm_node.results.exact_match import ExactMatches
 from llm_node.results.forgetting import GENERAL_QUESTIONS, GeneralAnswers
+from llm_node.results.scores import AnswerScore, Proportion
 from llm_node.results.tasks import Scores
 from llm_node.results.trained_model import TrainedModel
 
@@ -69,17 +70,41 @@ def _entry(comparison: Comparison) -> dict[str, Any]:
         "tokens": comparison.trained.num_tokens,
         "loss": {model: loss.mean for model, loss in losses.items()},
         "bits_per_byte": {model: loss.bits_per_byte(comparison.num_bytes) for model, loss in losses.items()},
-        "exact_match": comparison.matches and _matches_entry(comparison.matches),
+        **score_entries(comparison.score),
         "documents": sample and {"used": sample.num_used, "read": sample.num_read, "read_all": sample.is_fully_read},
     }
 
 
-def _matches_entry(matches: ExactMatches) -> dict[str, Any]:
-    wrong = [
-        {"question": case.prompt, "expected": case.expected, "reasoning": case.reasoning, "trained": case.after}
-        for case in matches.wrong
-    ]
-    return {"asked": matches.num_asked, "right": matches.num_correct, "examples": wrong}
+def score_entries(score: AnswerScore | None) -> dict[str, Any]:
+    """The fields `exact_match` and `not_scored`. `score` is None for a part of the held-out set."""
+    if score is None:
+        return {"exact_match": None, "not_scored": ["the held-out set is scored as a whole"]}
+    if not score.predictions:
+        return {"exact_match": None, "not_scored": skipped_notes(score) or ["the data has no conversations"]}
+    baseline = score.baseline
+    details = {
+        "baseline": baseline and {"answer": baseline[0], **_counts(baseline[1]), "is_beaten": not score.is_at_baseline},
+        "invalid_json": score.num_invalid_json,
+        "fields": {name: _counts(accuracy) for name, accuracy in score.fields.items()},
+        "classes": {
+            name: {"recall": _counts(label.recall), "precision": _counts(label.precision)}
+            for name, label in score.classes.items()
+        },
+        "examples": [
+            {
+                "question": wrong.question.messages[-1]["content"],
+                "expected": wrong.expected,
+                "reasoning": wrong.reasoning,
+                "trained": wrong.answer,
+            }
+            for wrong in score.wrong[:NUM_WRONG_SHOWN]
+        ],
+    }
+    return {"exact_match": _counts(score.accuracy) | details, "not_scored": skipped_notes(score)}
+
+
+def _counts(proportion: Proportion) -> dict[str, Any]:
+    return {"asked": proportion.num_asked, "right": proportion.num_correct, "interval": proportion.interval}
 
 
 def print_evaluation(document: Mapping[str, Any]) -> None:

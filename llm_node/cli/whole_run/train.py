@@ -3,8 +3,7 @@
     prepare (`init`) ─► publish (`bootstrap`) ─► train (`join`) ─► `export`, and compare with the initial model
 
 The peer runs in this process and shows its live panel. The bootstrap node is a child process, so that its checks and its
-status page do not hold up training. `result_lines` describes the written model: its loss, a few answers,
-and what a chat model has forgotten. Ctrl-C skips that.
+status page do not hold up training. run_result.py describes the written model. Ctrl-C skips that.
 """
 
 from __future__ import annotations
@@ -16,11 +15,10 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-import numpy as np
 from rich.console import Console
 
 from bootstrap.controls import Controls
@@ -29,24 +27,20 @@ from bootstrap.saved_run import IfChanged, SavedRun, has_ended, has_trained
 from llm_node.cli.pasting import pasteable
 from llm_node.cli.preparing import prepare_run
 from llm_node.cli.printing import print_event
-from llm_node.cli.reports.answers import exact_match_lines, example_lines, forgetting_lines
 from llm_node.cli.reports.data_report import export_bar
 from llm_node.cli.reports.descriptions import summary_lines
 from llm_node.cli.running.safe_stream import safe_stream
 from llm_node.cli.running.terminal import own_peer_link, run_peer
 from llm_node.cli.whole_run.child_nodes import ChildNode, ending_all_children
 from llm_node.cli.whole_run.memory_advice import check_memory
-from llm_node.results.evaluation import evaluation_set, heldout_questions, heldout_tokens, mean_loss, starting_model
-from llm_node.results.examples import write_examples
+from llm_node.cli.whole_run.run_result import result_lines
 from llm_node.results.export import why_no_gguf
-from llm_node.results.export_check import ExportCheck, export_and_check, heldout_matches
+from llm_node.results.export_check import export_and_check
 from llm_node.results.export_folder import check_room, folder_for_run
 from llm_node.results.export_options import ExportOptions
-from llm_node.results.forgetting import ask_general_questions
 from llm_node.results.trained_model import TrainedModel, load_trained
 from node.data.disk_estimate import checkpoints_bytes
 from node.events import NodeEvent
-from node.peer.little_change import little_change_warning
 from node.peer.options import PeerOptions
 from node.peer.summary import Summary
 from node.runtime.compute import release_freed_memory
@@ -57,19 +51,14 @@ from node.status.store import stored_records
 from node.swarm.control_file import ControlFile
 from node.units import duration
 from protocol.blobs.store import BlobDamagedError
-from protocol.errors import UserError
 from protocol.identity import BlobId, Identity, hold_identity
 from protocol.libp2p.addresses import on_this_machine
 from protocol.libp2p.process import DaemonConfig
 from protocol.run.invitation_link import join_template
-from protocol.run.loss_scale import divergence_remedy
 from protocol.run.manifest import Manifest
 from protocol.run.run_facts import RunFacts
 from protocol.run.sizes import deadlines_of
 
-EXAMPLES_S = 60.0
-QUESTIONS_S = 20.0
-"""The general questions have their own time limit, so that slow examples cannot use it up."""
 _BOOTSTRAP_EVENTS = (
     "web_page",
     "public_relays",
@@ -318,60 +307,3 @@ def site_lines(folder: Path, manifest: Manifest) -> list[str]:
     facts = RunFacts.of_stored(manifest, ControlFile(folder, manifest).read())
     sites = site_statuses(stored_records(folder), facts, round=facts.total_rounds, now_s=time.time())
     return [*map(site_line, sites), *(f"warning: {site.problem}" for site in sites if site.problem)]
-
-
-def result_lines(check: ExportCheck, folder: Path, *, initial_loss: float | None = None) -> Iterator[str]:
-    """Compare the exported model with the initial one.
-
-    Args:
-        folder: that of the run in the organiser's home.
-        initial_loss: the peer's measurement before its first step, if it has one.
-    """
-    trained = check.exported
-    manifest = trained.manifest
-    store = blobs_of(folder)
-    before = None if check.limit_note else initial_loss
-    try:
-        # Random weights are needed only for their loss, and making them takes time and disk space.
-        start = starting_model(trained, store) if manifest.is_fine_tuning or before is None else trained
-    except UserError as error:
-        yield check.loss_line
-        yield f"warning: The models were not compared: {error}. Then run `llm-node evaluate`."
-        return
-    heldout = np.concatenate([*heldout_tokens(trained, store).values()])
-    questions = heldout_questions(trained, store)
-    before = mean_loss(start, check.batches) if before is None else before
-    yield from _loss_lines(trained, folder, before=before, after=check.loss, note=check.limit_note)
-    examples = write_examples(start, trained, questions, text=heldout, limit_s=EXAMPLES_S)
-    if not examples and manifest.inner.lora_rank and not check.is_worse:
-        trained = check.trained  # its base has 16 or 4 bits, so it may fit into memory although the export does not
-        if examples := write_examples(start, trained, questions, text=heldout, limit_s=EXAMPLES_S):
-            yield "The export writes too slowly here, so these answers are from the base model with the adapters."
-    if not examples:
-        yield "Example answers are left out, because the model writes too slowly here."
-    for example in examples:
-        yield from example_lines(example)
-    yield from exact_match_lines(evaluation_set(trained), heldout_matches(trained))
-    try:
-        general = forgetting_lines(ask_general_questions(start, trained, deadline_s=time.monotonic() + QUESTIONS_S))
-    except TimeoutError:
-        general = [
-            "General questions take too long here. To see what the model has forgotten, run `llm-node evaluate`."
-        ]
-    if general:
-        yield from ("", *general)
-
-
-def _loss_lines(trained: TrainedModel, folder: Path, *, before: float, after: float, note: str) -> list[str]:
-    manifest = trained.manifest
-    approved = ControlFile(folder, manifest).read().approved
-    num_steps = approved.ledger.num_steps if approved is not None and approved.round == trained.round else 0
-    steps = f" {num_steps:,} step{'s' * (num_steps > 1)}" if num_steps else ""
-    is_public = evaluation_set(trained) == "public-text"
-    warning = little_change_warning(manifest, before=None if is_public else before, after=after, num_steps=num_steps)
-    if trained.has_diverged:
-        warning = f"Training has diverged. {divergence_remedy(manifest)}."
-    return [
-        f"{evaluation_set(trained).capitalize()} loss: {before:.3f} before, {after:.3f} after{steps}{note}",
-        *([f"warning: {warning}"] if warning else []),
-    ]

@@ -17,16 +17,18 @@ from model.architectures.layers.attention_mask import AttentionMask, Mask
 from model.architectures.layers.linear import Linear
 from model.architectures.layers.norm import RMSNorm
 from model.architectures.layers.packed_attention import PackedConversations, packed_attention
+from model.architectures.layers.precision import matmul_dtype
 from model.architectures.layers.rotary import RotaryTables, rotate
 from protocol.run.manifest import ModelSpec
 
 
 class KeyValueCache:
-    """Rotated keys and values of one sequence. The memory is allocated once, for `max_tokens` tokens."""
+    """Rotated keys and values of one sequence. The memory is allocated once, for `max_tokens` tokens. Under autocast
+    it has 16 bits, because attention would otherwise convert the whole cache in every step."""
 
     def __init__(self, config: ModelSpec, *, max_tokens: int, device: torch.device) -> None:
         shape = (config.num_layers, 2, 1, config.num_kv_heads, max_tokens, config.head_dim)
-        self._buffer = torch.empty(shape, device=device)
+        self._buffer = torch.empty(shape, device=device, dtype=matmul_dtype(torch.empty(0, device=device)))
         self.num_tokens = 0
         """Number of tokens that have passed all layers."""
 

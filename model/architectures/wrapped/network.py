@@ -200,6 +200,16 @@ def cache_in(output: Any) -> dict[str, Any]:
     return {name: value for name, value in output.items() if name in ("cache", "past_key_values", "cache_params")}
 
 
+def padding_options(is_token: Tensor, *, num_new: int) -> dict[str, Any]:
+    """The options of `run_network` that generate from texts with padding on their left.
+
+    Args:
+        is_token: bool [B, S] for the cached tokens and the `num_new` new ones; false for padding.
+    """
+    positions = (is_token.cumsum(dim=1) - 1).clamp(min=0)
+    return {"attention_mask": is_token.long(), "position_ids": positions[:, -num_new:], "use_cache": True}
+
+
 def name_of(part: nn.Module, module: nn.Module) -> str:
     """The name of a part in the module that contains it."""
     return str(next(name for name, child in module.named_modules() if child is part))

@@ -44,6 +44,7 @@ class Findings(BaseModel, frozen=True):
         shape: the fields of `TransformersSpec` that follow from the settings.
         plain_layers: the linear layers whose weight the model reads by itself. So they get neither int8 nor adapters.
         has_cache: whether generating with the model's cache works.
+        ignores_padding: whether that also works for a batch of texts with padding on their left.
         keeps_apart: whether positions that begin again keep packed conversations from seeing each other.
         runs_layer_by_layer: for a model that does not keep them apart, whether layer_by_layer.py works.
         has_plain_attention: for a model that does, see the function of this name.
@@ -55,6 +56,7 @@ class Findings(BaseModel, frozen=True):
     shape: dict[str, int | str]
     plain_layers: tuple[str, ...]
     has_cache: bool
+    ignores_padding: bool
     keeps_apart: bool
     runs_layer_by_layer: bool
     has_plain_attention: bool

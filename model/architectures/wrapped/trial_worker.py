@@ -28,6 +28,7 @@ from model.architectures.wrapped.network import (
     build_network,
     cache_in,
     layers_of,
+    padding_options,
     quiet_and_offline,
     run_network,
     set_tensor,
@@ -67,6 +68,7 @@ def examine(settings: Mapping[str, Any]) -> Findings:
             _check_is_causal(module, ids[:, :_ALL_TOKENS])
         shape["num_active_parameters"] = int(shape["num_parameters"]) - sum(num_unused.values())
         has_cache = _has_cache(module, ids[:, :_ALL_TOKENS])
+        ignores_padding = has_cache and _ignores_padding(module, ids[:, :_ALL_TOKENS])
         keeps_apart = _keeps_apart(module, ids[:, :_ALL_TOKENS])
         runs_layer_by_layer = not keeps_apart and _runs_layer_by_layer(module, ids[:, :_ALL_TOKENS])
         scale, cap = _logit_function(module, ids[:, :_ALL_TOKENS])
@@ -81,6 +83,7 @@ def examine(settings: Mapping[str, Any]) -> Findings:
         shape=shape,
         plain_layers=plain_layers,
         has_cache=has_cache,
+        ignores_padding=ignores_padding,
         keeps_apart=keeps_apart,
         runs_layer_by_layer=runs_layer_by_layer,
         logit_scale=scale,
@@ -197,6 +200,25 @@ def _has_cache(module: Any, ids: Tensor) -> bool:
         return False
 
 
+@torch.no_grad()
+def _ignores_padding(module: Any, ids: Tensor) -> bool:
+    """Whether a padded text is continued as it is alone, whatever tokens its padding has."""
+    alone = run_network(module, ids[:, _FIRST_TOKENS:])[0][0, -1]
+    rows = torch.cat([ids, torch.cat([ids[:, :_FIRST_TOKENS] + 1, ids[:, _FIRST_TOKENS:]], dim=1)])
+    is_token = (torch.arange(ids.shape[1]) >= _FIRST_TOKENS).expand_as(rows)
+    try:
+        output = run_network(module, rows[:, :-1], **padding_options(is_token[:, :-1], num_new=ids.shape[1] - 1))[1]
+        found = run_network(module, rows[:, -1:], **padding_options(is_token, num_new=1), **cache_in(output))[0][:, -1]
+    except Exception:  # the code of any family can raise anything
+        return False
+    return _are_equal(found[0], alone) and _are_identical(found[0], found[1])
+
+
+def _are_identical(one: Tensor, other: Tensor) -> bool:
+    """The influence of other tokens may be weak with these weights, so only the last bits may differ."""
+    return torch.allclose(one, other, rtol=1e-6, atol=1e-6 * float(one.abs().max()))
+
+
 def _are_equal(found: Tensor, expected: Tensor) -> bool:
     return bool((found - expected).abs().max() <= _TOLERANCE * expected.abs().max())
 
@@ -223,10 +245,7 @@ def _keeps_apart(module: Any, ids: Tensor) -> bool:
         found = [run_network(module, tokens, position_ids=positions)[0][:, _FIRST_TOKENS:] for tokens in (ids, changed)]
     except (TypeError, ValueError):  # it takes no positions
         return False
-    # The first text's influence may be weak with these weights, so only the last bits may differ.
-    return _are_equal(found[0], alone) and torch.allclose(
-        found[0], found[1], rtol=1e-6, atol=1e-6 * float(alone.abs().max())
-    )
+    return _are_equal(found[0], alone) and _are_identical(found[0], found[1])
 
 
 @torch.no_grad()

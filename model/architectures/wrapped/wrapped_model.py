@@ -6,11 +6,12 @@ B sequences, T tokens, V vocabulary, W width.
 import copy
 import functools
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Self
 
 import torch
 from torch import Tensor, nn
+from torch.nn.utils.rnn import pad_sequence
 
 from model.architectures.compiling import LayerCompiler
 from model.architectures.layers.checkpointing import reserve_activations, run_checkpointed
@@ -24,6 +25,7 @@ from model.architectures.wrapped.network import (
     cache_in,
     layers_of,
     name_of,
+    padding_options,
     run_network,
     set_tensor,
     text_config,
@@ -178,6 +180,26 @@ class WrappedModel(nn.Module):
             cache.update(cache_in(output) if self.findings.has_cache else {})
             last, weight = self._without_bias(hidden[0, -1:])
             return head_logits(last[0], weight, cap=self.findings.logit_cap)[: self.config.vocab_size]
+
+        return read
+
+    def padded_reader(self) -> Callable[[Sequence[Sequence[int]]], Tensor]:
+        """Like `reader`, for B texts at once, if the model `ignores_padding`. The function returns the logits [B, V]. Its
+        first call takes the prompts, and each later one takes one token of each text."""
+        cache: dict[str, Any] = {}
+        masks: list[Tensor] = []
+        device = self.device
+
+        @torch.no_grad()
+        def read(rows: Sequence[Sequence[int]]) -> Tensor:
+            padded = pad_sequence([*map(torch.tensor, rows)], batch_first=True, padding_value=-1, padding_side="left")
+            ids = padded.to(device)
+            masks.append(ids >= 0)
+            options = padding_options(torch.cat(masks, dim=1), num_new=ids.shape[1])
+            ((hidden, output),) = self._run([ids.clamp(min=0)], **options, **cache)
+            cache.update(cache_in(output))
+            last, weight = self._without_bias(hidden[:, -1])
+            return head_logits(last, weight, cap=self.findings.logit_cap)[:, : self.config.vocab_size]
 
         return read
 

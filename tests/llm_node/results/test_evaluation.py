@@ -12,7 +12,7 @@ from unittest.mock import Mock
 import pytest
 import torch
 
-from llm_node.cli.whole_run.train import result_lines
+from llm_node.cli.whole_run.run_result import result_lines
 from llm_node.results.chat import Chat
 from llm_node.results.evaluation import compare
 from llm_node.results.trained_model import Sampling, load_trained
@@ -145,27 +145,58 @@ def test_only_the_beginning_of_a_large_download_is_sampled(
 
 
 @pytest.mark.slow
-def test_short_answers_are_counted_and_wrong_ones_are_shown(chat_home: Home, tmp_path: Path) -> None:
+def test_answers_of_any_length_are_scored_and_wrong_ones_are_shown(chat_home: Home, tmp_path: Path) -> None:
     data = write_answers(tmp_path / "a.jsonl", ["Fine.", "Fine.", "Fine", "?" * 26])
     shown = done("evaluate", f"--home={chat_home.root}", f"--data={data}")
     assert "Exact match (held-out): 100 %" in shown
-    assert "Exact match (a.jsonl): 66 % (2/3 short answers)" in shown
+    assert "Exact match (a.jsonl): 50 % (2/4); 95 % confidence interval: 15 to 85 %" in shown
     assert "prompt  Zebra c\n  correct Fine\n  after   Fine.\n" in shown
-    write_answers(data, ["Fine.", "?" * 26, "!" * 26])
-    assert evaluate(chat_home, f"--data={data}")["data"][0]["exact_match"] is None
+
+
+@pytest.mark.slow
+def test_a_model_that_always_gives_the_commonest_answer_is_called_that(chat_home: Home, tmp_path: Path) -> None:
+    data = write_answers(tmp_path / "a.jsonl", ["Fine."] * 9 + ["Fraud"])
+    shown = done("evaluate", f"--home={chat_home.root}", f"--data={data}")
+    assert "warning: The model is no better than always giving the commonest answer, Fine., which scores 90 %" in shown
+    assert "class recall precision Fraud 0 % (0/1) – Fine. 100 % (9/9) 90 % (9/10)" in " ".join(shown.split())
+    entry = evaluate(chat_home, f"--data={data}")["data"][0]["exact_match"]
+    assert (entry["baseline"]["is_beaten"], entry["classes"]["Fraud"]["recall"]["right"]) == (False, 0)
+
+
+def test_a_missing_score_has_its_reason(chat_home: Home, tmp_path: Path) -> None:
+    (tmp_path / "a.txt").write_text("Plain text.")
+    (result,) = evaluate(chat_home, f"--data={tmp_path / 'a.txt'}")["data"]
+    assert (result["exact_match"], result["not_scored"]) == (None, ["the data has no conversations"])
+
+
+@pytest.mark.slow
+def test_predictions_are_written_and_replace_only_earlier_ones(chat_home: Home, tmp_path: Path) -> None:
+    data = write_answers(tmp_path / "a.jsonl", ["Fine.", "Grüße"])
+    command = "evaluate", f"--home={chat_home.root}", f"--data={data}"
+    for _ in range(2):
+        done(*command, f"--predictions={tmp_path / 'out.jsonl'}")
+    rows = [
+        row for row in map(json.loads, (tmp_path / "out.jsonl").read_bytes().splitlines()) if row["data"] == "a.jsonl"
+    ]
+    assert sorted((row["prompt"], row["expected"], row["prediction"], row["is_correct"]) for row in rows) == [
+        ("Zebra c", "Fine.", "Fine.", True),
+        ("Zebra c", "Grüße", "Fine.", False),
+    ]
+    before = data.read_bytes()
+    assert "has no earlier predictions" in refused(*command, f"--predictions={data}")
+    assert data.read_bytes() == before
+    assert "cannot write" in refused(*command, f"--predictions={tmp_path / 'missing' / 'out.jsonl'}")
 
 
 @pytest.mark.parametrize("limit_s", [math.inf, 0.0])
 def test_train_counts_only_the_answers_that_end_in_time(
     chat_home: Home, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limit_s: float
 ) -> None:
-    monkeypatch.setattr("llm_node.results.export_check.EXACT_MATCH_S", limit_s)
+    monkeypatch.setattr("llm_node.results.final_answers.TRAINED_S", limit_s)
     trained = load_trained(chat_home, None)
     assert trained.run_folder
     *_, line = result_lines(checked(trained, tmp_path), trained.run_folder)
-    assert line.startswith(
-        "Exact match (held-out): 100 %" if limit_s else "Counting the correct answers takes too long"
-    )
+    assert line.startswith("Exact match (held-out): 100 %" if limit_s else "Not scored (held-out): ")
 
 
 def test_the_table_shows_that_the_model_has_learnt(chat_home: Home) -> None:

@@ -5,24 +5,21 @@ from contextlib import closing
 
 import pytest
 
-from llm_node.results.evaluation import heldout_questions, heldout_tokens
-from llm_node.results.examples import write_examples
+from llm_node.results.final_answers import final_answers
 from llm_node.results.trained_model import Sampling, load_trained
 from model.data.chat_template import ChatTemplate
-from node.runtime.home import Home, blobs_of
+from node.runtime.home import Home
 
 pytestmark = pytest.mark.slow
 
 
-def test_the_model_answers_held_out_questions(chat_home: Home) -> None:
+def test_the_model_answers_held_out_questions(chat_home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
     trained = load_trained(chat_home, None)
-    store = blobs_of(chat_home.runs()[0])
-    (tokens,) = heldout_tokens(trained, store).values()
-    questions = heldout_questions(trained, store)
-    examples = write_examples(trained, trained, questions, text=tokens)
+    examples = final_answers(trained, trained).examples
     assert [example.after for example in examples] == ["Fine."] * 3
     assert all(example.prompt.startswith(("Zebra ", "Again")) and "#" not in example.prompt for example in examples)
-    assert not write_examples(trained, trained, questions, text=tokens, limit_s=0.0)
+    monkeypatch.setattr("llm_node.results.final_answers.TRAINED_S", 0.0)
+    assert not final_answers(trained, trained).examples
 
 
 def test_an_answer_is_cut_off_once_it_is_enough(chat_home: Home) -> None:

@@ -1,22 +1,26 @@
 """`train` and `evaluate` report the general questions that a fine-tuned model no longer answers."""
 
 import json
-import math
 from collections.abc import Callable, Collection, Sequence
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
 from llm_node.cli.reports.answers import forgetting_lines
-from llm_node.cli.whole_run.train import LocalRun, result_lines
+from llm_node.cli.whole_run.run_result import result_lines
+from llm_node.cli.whole_run.train import LocalRun
 from llm_node.results import forgetting
+from llm_node.results.asking import ask
 from llm_node.results.evaluation import mean_loss, starting_model
 from llm_node.results.export import export_model
 from llm_node.results.export_options import ExportOptions
-from llm_node.results.forgetting import GENERAL_QUESTIONS, ask_general_questions
+from llm_node.results.final_answers import final_answers
+from llm_node.results.forgetting import GENERAL_QUESTIONS, GeneralQuiz, ask_general_questions
 from llm_node.results.trained_model import TrainedModel, load_trained
+from model.data.questions import HeldoutQuestion
 from node.runtime.home import Home
 from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
@@ -54,7 +58,7 @@ def knowing(monkeypatch: pytest.MonkeyPatch) -> Knowing:
                 if number in (after if model.round else before)
             ]
             right = (f"It is {GENERAL_QUESTIONS[question].title()} …" for question in known if question in prompt)
-            return next(right, "card_expired\x1b")
+            return next(right, "card_expired\x1b" if model.round else "I think …")
 
         def answer_all(model: TrainedModel, prompts: Sequence[list[int]], *_: object, **__: object) -> list[str]:
             return [answer(model, model.tokenizer.decode(prompt)) for prompt in prompts]
@@ -118,7 +122,7 @@ def test_answers_that_run_out_of_time_do_not_count_as_forgotten(
     folder: Path, trained: TrainedModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("llm_node.results.forgetting.MIN_PARAMETERS", 0)
-    monkeypatch.setattr("llm_node.cli.whole_run.train.QUESTIONS_S", 0.0)
+    monkeypatch.setattr("llm_node.results.final_answers.TRAINED_S", 0.0)
     assert trained.run_folder
     assert [*result_lines(checked(trained, folder / "out"), trained.run_folder)][-1].startswith(
         "General questions take too long"
@@ -134,7 +138,7 @@ def test_train_takes_only_the_initial_loss_from_its_peer(
     note: str,
     num_losses: int,
 ) -> None:
-    monkeypatch.setattr("llm_node.cli.whole_run.train.mean_loss", counted := Mock(wraps=mean_loss))
+    monkeypatch.setattr("llm_node.cli.whole_run.run_result.mean_loss", counted := Mock(wraps=mean_loss))
     check = replace(checked(trained, tmp_path), loss=10.0, limit_note=note)
     assert trained.run_folder
     line = next(result_lines(check, trained.run_folder, initial_loss=initial_loss))
@@ -143,24 +147,28 @@ def test_train_takes_only_the_initial_loss_from_its_peer(
     assert ("20.000 before" in line) == (num_losses == 0)
 
 
-@pytest.mark.parametrize("rank", [0, 4])
-def test_examples_of_one_token_are_left_out_or_come_from_the_adapters(
-    trained: TrainedModel, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rank: int
+def test_the_adapters_answer_only_for_an_export_that_is_equal_to_them(trained: TrainedModel, tmp_path: Path) -> None:
+    check = checked(trained, tmp_path / "exact")
+    assert check.answering.model is trained.model
+    assert check.answering.tokenizer is check.exported.tokenizer is not trained.tokenizer
+    for other in (replace(check, loss=check.loss + 0.001), checked(trained, tmp_path / "rounded", dtype="float16")):
+        assert other.answering is other.exported
+
+
+def test_each_model_writes_its_final_answers_in_one_batch(
+    trained: TrainedModel, knowing: Knowing, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    check = checked(trained, tmp_path)
-    inner = trained.manifest.inner.model_copy(update={"lora_rank": rank})
-    exported = replace(check.exported, manifest=trained.manifest.model_copy(update={"inner": inner}))
-    monkeypatch.setattr("llm_node.cli.whole_run.train.starting_model", lambda *_: trained)
-    monkeypatch.setattr(
-        TrainedModel,
-        "answer_all",
-        lambda model, prompts, *_, **__: ["I …" if model is exported else "Yes."] * len(prompts),
-    )
-    assert trained.run_folder
-    text = "\n".join(result_lines(replace(check, exported=exported), trained.run_folder))
-    assert "I …" not in text
-    assert ("with the adapters" if rank else "left out") in text
-    assert ("Yes." in text) == bool(rank)
+    knowing(range(10), [1])
+    monkeypatch.setattr("llm_node.results.exact_match.QUICK_S", 0.0)
+    questions = [
+        HeldoutQuestion([{"role": "user", "content": f"Is it {number}?"}], None, "", "Yes.") for number in range(30)
+    ]
+    monkeypatch.setattr("llm_node.results.final_answers.heldout_questions", lambda *_: questions)
+    with patch.object(TrainedModel, "answer_all", autospec=True, side_effect=TrainedModel.answer_all) as answer_all:
+        answers = final_answers(replace(trained, round=0), trained)
+    assert [len(call.args[1]) for call in answer_all.call_args_list] == [3 + 10 + 24, 3 + 9]
+    assert answers.score.accuracy == (0, 24)
+    assert answers.score.skipped == {"the time is limited; `llm-node evaluate` scores all": 6}
 
 
 def test_ctrl_c_skips_the_questions_and_keeps_the_export(
@@ -178,7 +186,7 @@ def test_ctrl_c_skips_the_questions_and_keeps_the_export(
 def test_the_loss_of_the_export_needs_no_initial_model(
     folder: Path, trained: TrainedModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("llm_node.cli.whole_run.train.starting_model", Mock(side_effect=UserError("no memory")))
+    monkeypatch.setattr("llm_node.cli.whole_run.run_result.starting_model", Mock(side_effect=UserError("no memory")))
     assert trained.run_folder
     loss, warning = result_lines(checked(trained, folder / "out"), trained.run_folder)
     assert loss.startswith("Held-out loss of the export: ")
@@ -190,19 +198,21 @@ def test_the_result_is_kept_if_only_the_initial_model_runs_out_of_time(
     trained: TrainedModel, knowing: Knowing, monkeypatch: pytest.MonkeyPatch, before: list[int], warning: str
 ) -> None:
     knowing(before, [1])
-    monkeypatch.setattr("llm_node.results.forgetting.time", Mock(monotonic=Mock(side_effect=[15.0, 21.0])))
-    lines = forgetting_lines(ask_general_questions(replace(trained, round=0), trained, deadline_s=20.0))
+    monkeypatch.setattr("llm_node.results.final_answers.START_S", 0.0)
+    lines = forgetting_lines(final_answers(replace(trained, round=0), trained).general)
     assert lines[0] == "General questions: 1/10 correct"
     assert warning in lines[-1]
 
 
 def test_an_answer_is_cut_off_as_soon_as_it_is_correct(chat_home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(forgetting, "GENERAL_QUESTIONS", {"Zebra c": "fine", "Again": "never"})
+    monkeypatch.setattr(forgetting, "MIN_PARAMETERS", 0)
     model = load_trained(chat_home, None)
-    assert forgetting._answers(model, forgetting._prompts(model), deadline_s=math.inf) == {
-        "Zebra c": "Fine …",
-        "Again": "Fine.",
-    }
+    monkeypatch.setattr(type(model.manifest), "is_fine_tuning", True)
+    with closing(model.prompter()) as prompter:
+        queries = GeneralQuiz(model, prompter).for_trained
+        ask(model, prompter, queries)
+    assert [query.answer for query in queries] == ["Fine …", "Fine."]
 
 
 def test_the_comparison_needs_the_pretrained_weights(trained: TrainedModel, store: BlobStore) -> None:

@@ -13,7 +13,7 @@ import pytest
 from bootstrap.checkpoints.model_check import full_model_loss
 from bootstrap.checkpoints.sampler import write_samples
 from bootstrap.creation.new_run import make_run
-from llm_node.cli.whole_run import train
+from llm_node.cli.whole_run.run_result import result_lines
 from llm_node.results.trained_model import load_trained
 from model.formats.weights import encode_chunks
 from model.training.initial_model import initial_model
@@ -83,10 +83,10 @@ def use_run(folder: Path, *, model: str) -> None:
     command("generate", "--max-tokens=2", "--skip-stages=5", "--device=cpu")
     assert "loss of the export" in command("export", folder / "gguf", "--format=gguf", "--dtype=bfloat16")
     check = in_little_memory(lambda: checked(load_trained(home, None), folder / "export", dtype="bfloat16"))
-    assert " before, " in in_little_memory(lambda: "".join(train.result_lines(check, run_folder)))
+    assert " before, " in in_little_memory(lambda: "".join(result_lines(check, run_folder)))
 
 
 def test_no_command_holds_the_whole_model(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(train, "EXAMPLES_S", 0.0)
+    monkeypatch.setattr("llm_node.results.final_answers.TRAINED_S", 0.0)
     use_run(folder / "from-scratch", model="100m")
     use_run(folder / "published", model=str(folder / "from-scratch" / "export"))

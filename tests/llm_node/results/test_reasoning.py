@@ -12,7 +12,7 @@ from typer.testing import CliRunner
 
 from llm_node.cli.app import app
 from llm_node.results.evaluation import heldout_questions
-from llm_node.results.exact_match import count_exact_matches
+from llm_node.results.exact_match import score_answers
 from llm_node.results.export import export_model
 from llm_node.results.export_check import read_export
 from llm_node.results.export_options import ExportOptions
@@ -96,20 +96,32 @@ def test_only_the_answer_is_compared_however_long_the_reasoning_is(
     assert thinking.run_folder
     questions = heldout_questions(thinking, blobs_of(thinking.run_folder))
     reply_with(monkeypatch, thinking, f"<think>\n{'Other words. ' * 9}\n</think>\n\nYes.")
-    matches = count_exact_matches(thinking, questions)
-    assert matches
-    assert matches.num_correct == len(questions) > 0
+    assert score_answers(thinking, questions).accuracy.num_correct == len(questions) > 0
     reply_with(monkeypatch, thinking, "<think>\nYes.\n</think>\n\nNo.")
-    matches = count_exact_matches(thinking, questions)
-    assert matches
-    assert (matches.num_correct, matches.wrong[0].reasoning, matches.wrong[0].after) == (0, "Yes.", "No.")
+    score = score_answers(thinking, questions)
+    assert (score.accuracy.num_correct, score.wrong[0].reasoning, score.wrong[0].answer) == (0, "Yes.", "No.")
+
+
+def test_a_long_answer_is_written_to_its_end_unless_it_is_wrong(
+    thinking: TrainedModel, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("llm_node.results.exact_match._WRONG_CHARS", 8)
+    text = "Is it? Yes. Is it? Yes."
+    reply_with(monkeypatch, thinking, text)
+    questions = [HeldoutQuestion([QUESTION], None, "", answer) for answer in (text, "No. " * 5)]
+    score = score_answers(thinking, questions)
+    assert score.accuracy == (1, 2)
+    assert score.wrong[0].answer.endswith(" …")
+    assert score_answers(thinking, questions, writes_all=True).wrong[0].answer == text
 
 
 def test_a_question_is_not_asked_if_it_is_far_longer_than_the_run_needs(thinking: TrainedModel) -> None:
     shape = thinking.manifest.model.model_copy(update={"max_sequence_tokens": 1 << 20})
     trained = replace(thinking, manifest=thinking.manifest.model_copy(update={"optional_model": shape}))
     question = HeldoutQuestion([{"role": "user", "content": "Is it? " * 4096}], None, "", "Yes.")
-    assert count_exact_matches(trained, [question]) is None
+    score = score_answers(trained, [question])
+    assert not score.predictions
+    assert score.skipped == {"the prompt is too long, or the chat template refuses it": 1}
 
 
 def test_chat_prints_the_reasoning_apart(thinking: TrainedModel, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -17,7 +17,7 @@ from model.architectures.wrapped.experts import has_experts
 from model.architectures.wrapped.wrapped_model import WrappedModel
 from model.data.packing import pack
 from model.data.shards import boundary
-from model.generate import generate
+from model.generate import generate, generate_batch
 from model.training.memory_estimate import MemoryEstimate
 from model.training.memory_optimizations import MemoryOptimizations
 from model.training.mixed_precision import MixedPrecision
@@ -59,6 +59,19 @@ def test_loss_and_gradient_are_those_of_transformers(pair: tuple[Run, Any]) -> N
     ]
     is_mixture = any(map(has_experts, ours.modules()))  # ours has the auxiliary loss too
     torch.testing.assert_close(*gradients, atol=2e-3 if is_mixture else 1e-5, rtol=1e-3)
+
+
+def test_a_batch_writes_the_same_as_single_prompts(pair: tuple[Run, Any]) -> None:
+    model = model_of(pair[0])
+    prompts = [TOKENS[0, :14].tolist(), TOKENS[0, 3:5].tolist(), TOKENS[0, 5:12].tolist()]
+    expected = [[*generate(model, prompt, max_tokens=4, temperature=1.0, top_p=1.0)] for prompt in prompts]
+    found = generate_batch(model, prompts, max_tokens=4, sampling=(1.0, 1.0), is_done=lambda text, _: text == 2)
+    assert found == [*expected[:2], expected[2][:1]]
+    assert model.findings.ignores_padding
+    read = model.padded_reader()
+    read(prompts)
+    alone = torch.stack([model.reader(32)([*prompt, 7]) for prompt in prompts])
+    torch.testing.assert_close(read([[7]] * 3), alone, atol=1e-4, rtol=1e-4)
 
 
 @torch.no_grad()

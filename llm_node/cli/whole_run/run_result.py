@@ -1,0 +1,59 @@
+"""What `llm-node train` says about the written model: its loss, a few answers, their score, and what it has forgotten."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+from llm_node.cli.reports.answers import example_lines, forgetting_lines, score_lines
+from llm_node.results.evaluation import evaluation_set, mean_loss, starting_model
+from llm_node.results.export_check import ExportCheck
+from llm_node.results.final_answers import final_answers
+from llm_node.results.trained_model import TrainedModel
+from node.peer.little_change import little_change_warning
+from node.runtime.home import blobs_of
+from node.swarm.control_file import ControlFile
+from protocol.errors import UserError
+from protocol.run.loss_scale import divergence_remedy
+
+
+def result_lines(check: ExportCheck, folder: Path, *, initial_loss: float | None = None) -> Iterator[str]:
+    """Compare the exported model with the initial one.
+
+    Args:
+        folder: that of the run in the organiser's home.
+        initial_loss: the peer's measurement before its first step, if it has one.
+    """
+    trained = check.answering
+    before = None if check.limit_note else initial_loss
+    try:
+        # Random weights are needed only for their loss, and making them takes time and disk space.
+        needs_start = trained.manifest.is_fine_tuning or before is None
+        start = starting_model(trained, blobs_of(folder)) if needs_start else trained
+    except UserError as error:
+        yield check.loss_line
+        yield f"warning: The models were not compared: {error}. Then run `llm-node evaluate`."
+        return
+    before = mean_loss(start, check.batches) if before is None else before
+    yield from _loss_lines(trained, folder, before=before, after=check.loss, note=check.limit_note)
+    answers = final_answers(start, trained)
+    if not answers.examples:
+        yield "Example answers are left out, because the model writes too slowly here."
+    for example in answers.examples:
+        yield from example_lines(example)
+    yield from score_lines(evaluation_set(trained), answers.score, is_brief=True)
+    if general := forgetting_lines(answers.general):
+        yield from ("", *general)
+
+
+def _loss_lines(trained: TrainedModel, folder: Path, *, before: float, after: float, note: str) -> list[str]:
+    manifest = trained.manifest
+    approved = ControlFile(folder, manifest).read().approved
+    num_steps = approved.ledger.num_steps if approved is not None and approved.round == trained.round else 0
+    steps = f" {num_steps:,} step{'s' * (num_steps > 1)}" if num_steps else ""
+    is_public = evaluation_set(trained) == "public-text"
+    warning = little_change_warning(manifest, before=None if is_public else before, after=after, num_steps=num_steps)
+    if trained.has_diverged:
+        warning = f"Training has diverged. {divergence_remedy(manifest)}."
+    return [
+        f"{evaluation_set(trained).capitalize()} loss: {before:.3f} before, {after:.3f} after{steps}{note}",
+        *([f"warning: {warning}"] if warning else []),
+    ]
