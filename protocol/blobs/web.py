@@ -88,6 +88,7 @@ class WebClient:
             timeout=aiohttp.ClientTimeout(),
             auto_decompress=False,
             trust_env=False,
+            requote_redirect_url=False,  # a signed address is valid only with its exact bytes
         )
         return self
 
