@@ -2,10 +2,13 @@
 
 import contextlib
 import os
+import sys
 import time
 from pathlib import Path
 
 import psutil
+
+POWER_SUPPLIES = Path("/sys/class/power_supply")
 
 
 class Sensors:
@@ -19,10 +22,9 @@ class Sensors:
         return time.monotonic()
 
     def is_on_battery(self) -> bool:
-        try:
-            battery = psutil.sensors_battery()
-        except (OSError, ValueError):  # some drivers have unreadable files
-            return False
+        if sys.platform == "linux":
+            return _is_linux_on_battery()
+        battery = psutil.sensors_battery()
         return battery is not None and battery.power_plugged is False
 
     def cpu_s(self) -> tuple[float, float]:
@@ -46,3 +48,23 @@ class Sensors:
                     status = os.lstat(os.path.join(parent, name))
                     sizes[status.st_dev, status.st_ino] = status.st_size
         return sum(sizes.values())
+
+
+def _is_linux_on_battery() -> bool:
+    """Reads the attributes of the kernel's sysfs-class-power. psutil chooses a battery by its name instead, so it takes that
+    of a mouse and misses those of some laptops."""
+    supplies = [supply for supply in POWER_SUPPLIES.glob("*") if _attribute(supply, "scope") != "Device"]
+    batteries = [supply for supply in supplies if _attribute(supply, "type") == "Battery"]
+    chargers = [supply for supply in supplies if supply not in batteries]
+    if any(_attribute(charger, "online") in ("1", "2") for charger in chargers):
+        return False
+    states = {_attribute(battery, "status") for battery in batteries if _attribute(battery, "present") != "0"}
+    has_mains = any(_attribute(charger, "type") == "Mains" for charger in chargers)
+    return "Discharging" in states or (has_mains and bool(states) and "Charging" not in states)
+
+
+def _attribute(supply: Path, name: str) -> str:
+    try:
+        return (supply / name).read_text(errors="replace").strip()
+    except OSError:  # most attributes are optional, and some drivers have unreadable ones
+        return ""

@@ -1,7 +1,8 @@
 """What the real machine reports."""
 
 from pathlib import Path
-from unittest.mock import patch
+
+import pytest
 
 from node.limits.sensors import Sensors
 
@@ -13,6 +14,32 @@ def test_hard_links_to_one_file_count_once(tmp_path: Path) -> None:
     assert Sensors().folder_bytes(tmp_path) == 110
 
 
-def test_a_battery_that_cannot_be_read_does_not_pause_the_peer() -> None:
-    with patch("psutil.sensors_battery", side_effect=OSError):
-        assert not Sensors().is_on_battery()
+MOUSE = "type=Battery scope=Device status=Discharging capacity=55 online=1"
+DISCHARGING = "type=Battery status=Discharging capacity=70"
+
+
+@pytest.mark.parametrize(
+    ("supplies", "is_on_battery"),
+    [
+        ({}, False),
+        ({"hidpp_battery_0": MOUSE}, False),
+        ({"hidpp_battery_0": MOUSE, "CMB0": DISCHARGING}, True),
+        ({"BAT0": DISCHARGING, "AC": "type=Mains online=0"}, True),
+        ({"BAT0": "type=Battery status=Unknown", "ADP1": "type=Mains online=0"}, True),
+        ({"BAT0": "type=Battery status=Full", "BAT1": DISCHARGING}, True),
+        ({"BAT0": DISCHARGING, "ucsi-source-psy-1": "type=USB online=1"}, False),
+        ({"BAT0": "type=Battery status=Charging", "AC": "type=Mains online=0"}, False),
+        ({"BAT0": "type=Battery present=0", "AC": "type=Mains online=0"}, False),
+        ({"BAT0": "type=Battery"}, False),
+    ],
+)
+def test_only_a_battery_that_powers_the_machine_counts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, supplies: dict[str, str], is_on_battery: bool
+) -> None:
+    for supply, attributes in supplies.items():
+        (tmp_path / supply).mkdir()
+        for name, value in (attribute.split("=") for attribute in attributes.split()):
+            (tmp_path / supply / name).write_text(f"{value}\n")
+    monkeypatch.setattr("sys.platform", "linux")
+    monkeypatch.setattr("node.limits.sensors.POWER_SUPPLIES", tmp_path)
+    assert Sensors().is_on_battery() == is_on_battery
