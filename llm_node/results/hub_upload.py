@@ -16,7 +16,6 @@ from protocol.helpers.safe_text import escaped
 _PROBLEMS = {
     401: "the Hub does not accept your token; run `hf auth login`",
     403: "your token may not write there; check the owner in the name, or run `hf auth login` with a token for writing",
-    409: "it exists already; choose another name, or add --force to replace its model",
 }
 
 
@@ -34,6 +33,8 @@ def push_to_hub(folder: Path, *, names: Sequence[str], repository: str, force: b
         if get_token():
             return _upload(folder, names=names, repository=repository, force=force)
         problem = "you are not logged in; run `hf auth login`, or set HF_TOKEN"
+    except FileExistsError:
+        problem = "it exists already; choose another name, or add --force to replace its model"
     except HFValidationError:
         problem = "this is not a valid name; write it as OWNER/MODEL"
     except Exception as error:  # errors of the HTTP library, which differs between versions of huggingface_hub
@@ -45,8 +46,11 @@ def push_to_hub(folder: Path, *, names: Sequence[str], repository: str, force: b
 
 def _upload(folder: Path, *, names: Sequence[str], repository: str, force: bool) -> str:
     api = HfApi()
-    created = api.create_repo(repository, private=True, exist_ok=force)
-    present = api.list_repo_files(created.repo_id) if force else []
+    created = api.create_repo(repository, private=True, exist_ok=True)
+    present = api.list_repo_files(created.repo_id)
+    # A failed upload leaves a private repository with only the Hub's own file.
+    if not force and (set(present) - {".gitattributes"} or not api.model_info(created.repo_id).private):
+        raise FileExistsError
     stale = [name for name in present if is_model_file(name.partition("/")[0]) and name not in names]
     api.create_commit(
         created.repo_id,

@@ -21,11 +21,18 @@ class LocalHub(HTTPServer):
         self.is_private: bool | None = None
         """None until the repository exists."""
         self.files: dict[str, bytes] = {}
+        self.fails_commits = False
         self._large: dict[str, bytes] = {}
 
     def answer(self, path: str, body: bytes) -> tuple[int, object]:
         if path == "/api/repos/create":
             return self._create(json.loads(body))
+        if path.startswith("/api/models/other/"):
+            return 404, {"error": "not found"}
+        if path == "/api/models/me/model":
+            return 200, {"id": "me/model", "private": self.is_private}
+        if "/commit/" in path and self.fails_commits:
+            return 400, {"error": "broken off"}
         if "/preupload/" in path:
             modes = {file["path"]: "lfs" if file["size"] > 30_000 else "regular" for file in json.loads(body)["files"]}
             return 200, {"files": [{"path": name, "uploadMode": modes[name], "shouldIgnore": False} for name in modes]}
@@ -35,7 +42,9 @@ class LocalHub(HTTPServer):
         if path == "/large":
             self._large[hashlib.sha256(body).hexdigest()] = body
         elif "/tree/" in path:
-            return 200, [{"type": "file", "path": name, "size": 0, "oid": ""} for name in self.files]
+            return 200, [
+                {"type": "file", "path": name, "size": 0, "oid": ""} for name in [".gitattributes", *self.files]
+            ]
         elif "/commit/" in path:
             for line in map(json.loads, body.splitlines()):
                 self._commit(line["key"], line["value"])

@@ -97,6 +97,20 @@ def test_an_export_is_uploaded_only_when_asked(command: tuple[object, ...], hub:
 
 
 @pytest.mark.net
+def test_a_failed_upload_can_be_repeated_unless_the_repository_has_become_public(
+    command: tuple[object, ...], hub: LocalHub, tmp_path: Path
+) -> None:
+    hub.fails_commits = True
+    assert "try again" in str(invoke(*command, "--push-to-hub=me/model").exception)
+    hub.fails_commits = False
+    hub.is_private = False
+    assert "add --force" in str(invoke(*command, "--push-to-hub=me/model").exception)
+    hub.is_private = True
+    done(*command, "--push-to-hub=me/model")
+    assert hub.files == files(tmp_path / "model")
+
+
+@pytest.mark.net
 def test_a_model_on_the_hub_is_replaced_only_with_force(
     command: tuple[object, ...], hub: LocalHub, tmp_path: Path
 ) -> None:
