@@ -325,9 +325,13 @@ class Daemon(RestartableP2P):
     async def host_addresses(self) -> list[str]:
         """The addresses at which others can dial us. If p2pd has just died, these are the last known addresses."""
         with contextlib.suppress(*_CONTROL_ERRORS):
-            identify = (await self._ask(Request(type=Request.IDENTIFY))).identify
-            self._addresses = [str(Multiaddr(raw)) for raw in identify.addrs]
+            self._addresses = self._process.without_observed(await self.listed_addresses())
         return dialable(self._addresses, self.own_id)
+
+    async def listed_addresses(self) -> list[str]:
+        """All addresses that p2pd takes for its own."""
+        identify = (await self._ask(Request(type=Request.IDENTIFY))).identify
+        return [str(Multiaddr(raw)) for raw in identify.addrs]
 
     # ---- incoming streams ----
 

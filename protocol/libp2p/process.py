@@ -21,7 +21,7 @@ import psutil
 
 from protocol.deadlines import CONNECT_S
 from protocol.errors import UserError
-from protocol.libp2p.addresses import check_port_is_free, is_loopback
+from protocol.libp2p.addresses import check_port_is_free, ip_and_port, is_loopback, is_public
 from protocol.libp2p.hivemind import P2PD_PATH
 
 logger = logging.getLogger(__name__)
@@ -42,6 +42,8 @@ _SMALL_GO_SETTINGS = {"GOMEMLIMIT": "64MiB", "GOGC": "25"}
 _MAX_MEMORY_BYTES = 1 << 30
 _SMALL_MAX_MEMORY_BYTES = 256 << 20
 _MEMORY_POLL_S = 1.0
+_MAPPING_LOG = b'"msg":"NAT Mapping: '
+"""go-libp2p logs this whenever the router has opened or renewed a port. p2pd has no request that tells it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -88,6 +90,7 @@ class DaemonProcess:
         self._cleanup = contextlib.ExitStack()
         self._child: asyncio.subprocess.Process | None = None
         self._drain: asyncio.Task[None] | None = None
+        self._has_mapping = False
 
     def make_directory(self) -> None:
         """Create and lock the directory, and remove those that crashed nodes have left.
@@ -127,7 +130,7 @@ class DaemonProcess:
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.STDOUT,
             start_new_session=True,  # so Ctrl-C does not end p2pd before this node has announced that it leaves
-            env=os.environ | {"GOLOG_LOG_LEVEL": "error", "GOLOG_LOG_FMT": "json", **go_settings},
+            env=os.environ | {"GOLOG_LOG_LEVEL": "error,nat=debug", "GOLOG_LOG_FMT": "json", **go_settings},
         )
         self._child = child
         with contextlib.suppress(OSError, psutil.Error):  # the file is only needed after a crash
@@ -138,7 +141,28 @@ class DaemonProcess:
                 await _wait_until_up(child.stdout)
         except TimeoutError:
             raise UserError(f"p2pd did not start within {CONNECT_S:g} s; close other programs and try again") from None
-        self._drain = asyncio.get_running_loop().create_task(_drain(child.stdout))
+        self._drain = asyncio.get_running_loop().create_task(self._read_output(child.stdout))
+
+    async def _read_output(self, output: asyncio.StreamReader) -> None:
+        """Read and log p2pd's output. Otherwise the pipe would fill up and block p2pd."""
+        self._has_mapping = False
+        while text := await output.read(1 << 16):
+            self._has_mapping |= _MAPPING_LOG in text
+            logger.debug("p2pd: %s", text.decode(errors="replace").rstrip())
+
+    def without_observed(self, addresses: Sequence[str]) -> list[str]:
+        """p2pd's list of its addresses, without the public ones that it knows only from its peers.
+
+        go-libp2p lists every address at which four peers see it, and does not test it (identify/obsaddr.go). Behind a
+        router, that address accepts no connection.
+        """
+        if self._config.announce:
+            return list(addresses)
+        own = {entry.address for interface in psutil.net_if_addrs().values() for entry in interface}
+        foreign = [address for address in addresses if (place := ip_and_port(address)) and place[0] not in own]
+        if self._has_mapping and all(map(is_public, foreign)):  # a private one means that there is a second router
+            return list(addresses)
+        return [address for address in addresses if not (address in foreign and is_public(address))]
 
     def _arguments(self) -> list[str]:
         config = self._config
@@ -245,9 +269,3 @@ async def _wait_until_up(output: asyncio.StreamReader) -> None:
         last_line = line or last_line
     problem = f"p2pd, the program for connections, did not start: {last_line[:200]}"
     raise UserError(f"{problem}; check --listen, --announce and the identity file")
-
-
-async def _drain(output: asyncio.StreamReader) -> None:
-    """Read and log p2pd's output. Otherwise the pipe would fill up and block p2pd."""
-    while text := await output.read(1 << 16):
-        logger.debug("p2pd: %s", text.decode(errors="replace").rstrip())

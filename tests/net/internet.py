@@ -13,11 +13,13 @@ import json
 import os
 import re
 import shutil
+import subprocess
+import sys
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from typing import Literal, Self
 
-from tests.net import namespaces
+from tests.net import namespaces, nat_pmp
 from tests.net.namespaces import main_inside, run, start_delay
 
 HostKind = Literal["public", "ipv4", "ipv6", "home", "strict", "double"]
@@ -28,6 +30,7 @@ double: behind two routers in a row that keep the source port, as with a carrier
 _ROUTER_RULES = """
 table ip home {{
     chain out {{ type nat hook postrouting priority 100; oifname "up" masquerade {ports}; }}
+    chain forwarded {{ type nat hook prerouting priority -100; }}
     chain in {{ type filter hook input priority 0; iifname "up" ct state new drop; }}
 }}
 """
@@ -46,6 +49,7 @@ class Internet:
 
     def __init__(self, kinds: Sequence[HostKind]) -> None:
         self._kinds = kinds
+        self._kinds_by_host: list[HostKind] = []
         self._last_bytes: list[int] = []
         """The last byte of each host's public IPv4 address."""
         self._core = f"llm-{os.getpid()}-internet{next(self._numbers)}"
@@ -90,6 +94,7 @@ class Internet:
         """Add a host, and return its index."""
         index = len(self._last_bytes)
         self._last_bytes.append(2)
+        self._kinds_by_host.append(kind)
         host, router = f"{self._core}-{index}", self._router(index)
         ipv4, ipv6 = f"11.{index}.0.{{}}/24", f"2a00:177:{index}::{{}}/64"
         self._make(host)
@@ -120,6 +125,17 @@ class Internet:
         """Make the router of a host answer an unexpected SYN with a reset, instead of dropping it."""
         rule = 'insert rule ip home in iifname "up" ct state new meta l4proto tcp reject with tcp reset'
         run("ip", "netns", "exec", self._router(index), "nft", rule)
+
+    def allow_port_mapping(self, index: int) -> None:
+        """Let the router next to a host open ports on request."""
+        is_double = self._kinds_by_host[index] == "double"
+        router = self._router(index) + "-inner" * is_double
+        addresses = f"192.168.{index}.1", f"100.64.{index}.2" if is_double else self.public_ipv4(index)
+        line = ["ip", "netns", "exec", router, sys.executable, "-I", nat_pmp.__file__, *addresses]
+        service = self._cleanup.enter_context(subprocess.Popen(line, stdout=subprocess.PIPE))
+        self._cleanup.callback(service.kill)
+        assert service.stdout is not None
+        assert service.stdout.readline() == b"ready\n"
 
     def add_latency(self, one_way_s: float) -> None:
         """Delay the IPv4 packets between all present hosts."""
