@@ -6,10 +6,12 @@ import os
 import plistlib
 from pathlib import Path
 
-from llm_node.service.manager import RESTART_S, STOP_S, DeleteFile, Job, RunProgram, Step, WriteFile, service_name
+from llm_node.service.manager import RESTART_S, DeleteFile, Job, RunProgram, Step, StopNode, WriteFile, service_name
 from protocol.errors import UserError
 
 _REMEDY = "this user must be logged in at the Mac's screen (docs/guides/always-on.md)"
+_MAX_EXIT_S = 60
+"""launchd lowers a longer `ExitTimeOut` to this. That is too short for a hand-over, so `remove_steps` stops the node itself."""
 
 
 class Launchd:
@@ -18,6 +20,7 @@ class Launchd:
     def __init__(self, home: Path) -> None:
         self._name = service_name(home)
         self._domain = f"gui/{os.getuid()}"
+        self._show = RunProgram(["launchctl", "print", f"{self._domain}/{self._name}"], _REMEDY)
         self._log = home / "service.log"
         self.file = Path(os.path.expanduser("~/Library/LaunchAgents")) / f"{self._name}.plist"
         self.log_command = ["tail", "-f", str(self._log)]
@@ -26,11 +29,11 @@ class Launchd:
         agent = {
             "Label": self._name,
             "ProgramArguments": job.arguments,
-            "EnvironmentVariables": job.secrets,
+            "EnvironmentVariables": job.variables,
             "RunAtLoad": True,
             "KeepAlive": {"SuccessfulExit": False},
             "ThrottleInterval": RESTART_S,
-            "ExitTimeOut": STOP_S,
+            "ExitTimeOut": _MAX_EXIT_S,
             "StandardOutPath": str(self._log),
             "StandardErrorPath": str(self._log),
         }
@@ -40,12 +43,16 @@ class Launchd:
         ]
 
     def remove_steps(self) -> list[Step]:
-        stop = ["launchctl", "bootout", f"{self._domain}/{self._name}"]
-        return [RunProgram(stop, "the node was probably not running", is_optional=True), DeleteFile(self.file)]
+        unload = ["launchctl", "bootout", f"{self._domain}/{self._name}"]
+        return [
+            StopNode(self._show),
+            RunProgram(unload, "the node was probably not running", is_optional=True),
+            DeleteFile(self.file),
+        ]
 
     def state(self) -> tuple[bool, str]:
         try:
-            shown = RunProgram(["launchctl", "print", f"{self._domain}/{self._name}"], _REMEDY).apply()
+            shown = self._show.apply()
         except UserError:
             return False, "not loaded; it starts at your next login"
         if "state = running" in shown:

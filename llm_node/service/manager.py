@@ -5,8 +5,10 @@ A home can have only one node, so it has at most one service. The steps are data
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import os
+import re
 import shlex
 import subprocess
 import textwrap
@@ -14,12 +16,20 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol
 
+import psutil
+
 from protocol.errors import UserError
 
 RESTART_S = 300
 """Pause after a failure. A revoked invitation link fails at every start, and each start takes several seconds of CPU time."""
 STOP_S = 7200
 """Time that a node has before it is killed. It is enough to hand over a billion weights at 5 Mbit/s."""
+_INHERITED = re.compile(
+    r"(CUDA|HIP|HSA|ROCR|ROCM|ZE|ONEAPI|SYCL|NCCL|GLOO|PYTORCH|TORCHINDUCTOR|TRITON|HF|WANDB|LIBP2P|SSL_CERT)_\w+"
+    r"|PATH|LD_LIBRARY_PATH|CC|CXX|OMP_NUM_THREADS|TMPDIR|XDG_CACHE_HOME"
+)
+"""Those of `join`, which begin with LLM_NODE_, are missing because they become options."""
+_PATH_ENDINGS = "_HOME", "_CACHE", "DIR", "_FILE"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -28,8 +38,17 @@ class Job:
 
     arguments: list[str]
     """The program and its arguments. All users of the machine can see them with `ps`."""
-    secrets: dict[str, str] = field(default_factory=dict)
-    """Environment variables, which only the owner can read."""
+    variables: dict[str, str] = field(default_factory=dict)
+    """Its environment. Only the owner can read it, because it has the invitation link and may have tokens."""
+
+
+def inherited_variables() -> dict[str, str]:
+    """The variables of this process that change what a node does. A service inherits none, and starts in another folder."""
+    return {
+        name: os.path.abspath(os.path.expanduser(value)) if value and name.endswith(_PATH_ENDINGS) else value
+        for name, value in sorted(os.environ.items())
+        if _INHERITED.fullmatch(name)
+    }
 
 
 @dataclass(frozen=True)
@@ -95,7 +114,24 @@ class RunProgram:
         return done.stdout
 
 
-Step = WriteFile | DeleteFile | RunProgram
+@dataclass(frozen=True)
+class StopNode:
+    """Sends SIGTERM to the process whose `pid = N` a program prints, and waits until it has ended."""
+
+    show: RunProgram
+
+    def describe(self) -> str:
+        return f"stop the node, and wait up to {STOP_S // 3600} hours while it hands over its training"
+
+    def apply(self) -> None:
+        with contextlib.suppress(UserError, psutil.Error):  # it is not running, or the next step kills it
+            if found := re.search(r"^\s*pid = (\d+)$", self.show.apply(), re.MULTILINE):
+                node = psutil.Process(int(found[1]))
+                node.terminate()
+                node.wait(STOP_S)
+
+
+Step = WriteFile | DeleteFile | RunProgram | StopNode
 
 
 class ServiceManager(Protocol):

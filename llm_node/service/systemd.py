@@ -44,7 +44,7 @@ class Systemd:
         program, *arguments = job.arguments
         command = " ".join(map(_quote, [f":{program}", *arguments]))  # after a colon, $ is a normal character
         unit = _UNIT.format(command=command, name=self._name, restart_s=RESTART_S, stop_s=STOP_S)
-        secrets = "".join(f"{name}={shlex.quote(value)}\n" for name, value in job.secrets.items())
+        secrets = "".join(f"{name}={shlex.quote(value)}\n" for name, value in job.variables.items())
         return [
             WriteFile(self._secrets, secrets, is_private=True),
             WriteFile(self.file, unit),

@@ -17,7 +17,7 @@ from llm_node.cli.commands.relay import organiser_ids
 from llm_node.cli.options import HomeOption, link_and_addresses, network_options, page_address, relay_addresses
 from llm_node.cli.output import say
 from llm_node.service.launchd import Launchd
-from llm_node.service.manager import Job, ServiceManager, Step, apply_steps
+from llm_node.service.manager import Job, ServiceManager, Step, apply_steps, inherited_variables
 from llm_node.service.systemd import Systemd
 from node.limits.settings import Limits
 from protocol.errors import UserError
@@ -48,7 +48,7 @@ def service_install(
     manager = _manager(place)
     job = _job(parsed, place)
     if dry_run:
-        hidden = replace(job, secrets=dict.fromkeys(job.secrets, "HIDDEN"))
+        hidden = replace(job, variables=dict.fromkeys(job.variables, "HIDDEN"))
         _show(manager.install_steps(hidden))
         return
     if manager.file.exists():
@@ -57,7 +57,8 @@ def service_install(
         if parsed.info_name == "join":
             save_limit_options(parsed, place)
     _apply(manager.install_steps(job))
-    say(f"Installed and started {manager.file}", "`llm-node service status` shows whether it runs.", _log_line(manager))
+    say(f"Installed and started {manager.file}, with these variables: {', '.join(job.variables)}")
+    say("`llm-node service status` shows whether it runs.", _log_line(manager))
 
 
 def service_status(home: HomeOption = None) -> None:
@@ -122,9 +123,12 @@ def _job(parsed: Any, home: Home) -> Job:
     for parameter in parsed.command.params:
         if parameter.name not in left_out and parsed.get_parameter_source(parameter.name).name != "DEFAULT":
             arguments += _words(parameter, values[parameter.name])
-    if not all(word.isprintable() for word in arguments):
-        raise UserError("the options and paths of a service must be printable text; choose others")
-    return Job(arguments=arguments, secrets={f"{ENVIRONMENT_PREFIX}_PEER": " ".join(peers)} if peers else {})
+    variables = inherited_variables() | ({f"{ENVIRONMENT_PREFIX}_PEER": " ".join(peers)} if peers else {})
+    if not all(word.isprintable() for word in (*arguments, *variables.values())):
+        raise UserError(
+            "the options, paths and environment variables of a service must be printable text; choose others"
+        )
+    return Job(arguments=arguments, variables=variables)
 
 
 def _words(parameter: Any, value: Any) -> list[str]:

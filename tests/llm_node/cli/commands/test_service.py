@@ -2,6 +2,7 @@
 
 import os
 import plistlib
+import shlex
 import shutil
 import stat
 import subprocess
@@ -88,7 +89,7 @@ def test_only_the_owner_can_read_the_link(machine: Machine) -> None:
     assert ADDRESS not in machine.install("--dry-run") + machine.install()
     files = machine.files()
     assert ADDRESS not in files[".service"].read_text() + "".join(machine.calls())
-    assert files[".env"].read_text() == f"LLM_NODE_PEER={ADDRESS}\n"
+    assert files[".env"].read_text().endswith(f"\nLLM_NODE_PEER={ADDRESS}\n")
     assert stat.S_IMODE(files[".env"].stat().st_mode) == 0o600
 
 
@@ -168,13 +169,47 @@ def test_macos_gets_a_private_launch_agent(machine: Machine, monkeypatch: pytest
     path = machine.files()[".plist"]
     agent = plistlib.loads(path.read_bytes())
     assert agent["ProgramArguments"][4:] == ["join", machine.option, f"--data={machine.folder}/a&b"]
-    assert agent["EnvironmentVariables"] == {"LLM_NODE_PEER": ADDRESS}
+    assert agent["EnvironmentVariables"]["LLM_NODE_PEER"] == ADDRESS
     assert (agent["KeepAlive"], agent["ThrottleInterval"]) == ({"SuccessfulExit": False}, 300)
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     done("service", "remove", machine.option)
     domain = f"gui/{os.getuid()}"
-    assert machine.calls() == [f"launchctl bootstrap {domain} {path}", f"launchctl bootout {domain}/{agent['Label']}"]
+    assert machine.calls()[::2] == [
+        f"launchctl bootstrap {domain} {path}",
+        f"launchctl bootout {domain}/{agent['Label']}",
+    ]
     assert machine.files() == {}
+
+
+def test_on_macos_a_node_has_ended_before_launchd_could_kill_it(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sys, "platform", "darwin")
+    machine.install()
+    node = "trap 'sleep 0.1; echo handed over >> calls; exit' TERM; echo; while :; do sleep 0.02; done"
+    with subprocess.Popen(["sh", "-c", node], stdout=subprocess.PIPE) as process:
+        assert process.stdout is not None
+        process.stdout.readline()
+        machine.answer("launchctl", f"printf 'state = running\\n\\tpid = {process.pid}\\n'")
+        done("service", "remove", machine.option)
+        process.kill()
+    assert machine.calls()[-2] == "handed over"
+    assert "bootout" in machine.calls()[-1]
+
+
+def test_a_service_gets_the_variables_that_change_what_a_node_does(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    kept = {"CUDA_VISIBLE_DEVICES": "", "HSA_OVERRIDE_GFX_VERSION": "11.0.0", "WANDB_API_KEY": "it's secret"}
+    for name, value in (kept | {"HF_HOME": "disk", "LLM_NODE_NAME": "attic", "AWS_SECRET_ACCESS_KEY": "x"}).items():
+        monkeypatch.setenv(name, value)
+    printed = machine.install("--dry-run") + machine.install()
+    assert "WANDB_API_KEY" in printed
+    assert "secret" not in printed.replace(str(machine.folder), "")
+    variables = dict(word.split("=", 1) for word in shlex.split(machine.files()[".env"].read_text()))
+    assert variables.items() >= (kept | {"HF_HOME": str(machine.folder / "disk")}).items()
+    assert "AWS_SECRET_ACCESS_KEY" not in variables
+    assert '"--name=attic"' in machine.files()[".service"].read_text()
 
 
 def test_a_dry_run_makes_no_home(machine: Machine) -> None:
