@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 from collections.abc import Sequence
 from pathlib import Path
@@ -15,7 +16,7 @@ from typing import Any
 from torch import distributed as dist
 
 from node.learners.cluster.commands import Cluster
-from node.learners.cluster.rank import RankLostError, follow, ignore_stop_signals
+from node.learners.cluster.rank import Rank, RankLostError, follow, ignore_stop_signals
 from node.learners.cluster.rank_model import RankPlan
 from node.learners.cluster.torchrun import RankPlace
 from protocol.deadlines import CLOSE_S
@@ -32,6 +33,7 @@ class LocalCluster(Cluster):
     Unlike those of torchrun, these ranks find each other through a file and listen only on the loopback interface,
     because a volunteer's machine may have no firewall.
 
+    A thread waits for the end of each of these processes, because NCCL does not notice it.
     After memory has run out on any rank, `unload` ends the other processes, and `load` starts them again.
 
     Args:
@@ -43,6 +45,7 @@ class LocalCluster(Cluster):
         super().__init__(RankPlace(0, len(gpus), gpus[0], len(gpus), f"file://{self._folder.name}/meeting"))
         self._gpus = gpus
         self._children: list[Child] = []
+        self._watchers: list[threading.Thread] = []
 
     def connect(self) -> None:
         if sys.platform == "linux":
@@ -59,6 +62,9 @@ class LocalCluster(Cluster):
                 "the process for another GPU ended at its start; choose a single GPU with --device"
             ) from None
         super().connect()
+        for child in self._children:
+            self._watchers.append(threading.Thread(target=_abort_after_failure, args=(child, self._own), daemon=True))
+            self._watchers[-1].start()
 
     def load(self, plan: RankPlan) -> None:
         self._recover()
@@ -94,10 +100,17 @@ class LocalCluster(Cluster):
         for child in self._children:
             child.close()
         self._children.clear()
+        while self._watchers:  # without their abort, destroying the group would wait for the other ranks
+            self._watchers.pop().join()
         if dist.is_initialized():  # a command has failed
             dist.destroy_process_group()
         self._own = None
         Path(self._folder.name, "meeting").unlink(missing_ok=True)  # it has the addresses of the old processes
+
+
+def _abort_after_failure(child: Child, own: Rank) -> None:
+    if child.process.wait():
+        own.abort()
 
 
 def _main(*place: Any) -> None:

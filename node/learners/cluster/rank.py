@@ -3,12 +3,14 @@
 The ranks are connected twice. Commands travel through gloo. Ranks wait for them without a time limit and without using
 a GPU, because rank 0 may download, average or pause for any time. Tensors travel through the GPUs' own
 library, such as NCCL, and through gloo between CPUs. That happens only within a command, so it has a time limit.
+gloo raises an error at once if another rank has ended. NCCL waits until that limit, unless `Rank.abort` is called.
 """
 
 from __future__ import annotations
 
 import signal
 import sys
+import threading
 from collections.abc import Callable
 from dataclasses import replace
 from datetime import timedelta
@@ -49,6 +51,8 @@ class Rank:
         self._place = place
         self._group: dist.ProcessGroup | None = None
         self._model: RankModel | None = None
+        self._is_aborted = False
+        self._aborting = threading.Lock()
         try:
             dist.init_process_group(
                 "gloo", init_method=place.address, rank=place.rank, world_size=place.num_ranks, timeout=PATIENCE
@@ -82,7 +86,7 @@ class Rank:
             self._check_device(plan, device)
         torch.set_num_threads(plan.num_threads)
         if self._group is None:
-            self._group = dist.new_group(backend=dist.get_default_backend_for_device(device), timeout=PATIENCE)
+            self._connect_devices(device)
         kind: type[RankModel] = ReplicatedModel
         if plan.is_sharded:
             from node.learners.cluster.sharded_model import (
@@ -91,6 +95,12 @@ class Rank:
 
             kind = ShardedModel
         self._model = kind(plan, device=device, group=self._group)
+
+    def _connect_devices(self, device: torch.device) -> None:
+        """NCCL connects in its first collective, which cannot be aborted. So that comes before memory can run out."""
+        dist.barrier()  # through gloo, which notices a rank whose GPU has failed its check
+        self._group = dist.new_group(backend=dist.get_default_backend_for_device(device), timeout=PATIENCE)
+        dist.all_reduce(torch.zeros(1, device=device), group=self._group)
 
     def _check_device(self, plan: RankPlan, device: torch.device) -> None:
         """Rank 0 has chosen the precision on its own GPU. The others must compute correctly in it, too."""
@@ -112,7 +122,18 @@ class Rank:
 
     def call(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Call a method of `RankModel` as the loaded model's class defines it, or another function with that model."""
-        return getattr(type(self._model), method.__name__, method)(self._model, *args, **kwargs)
+        result = getattr(type(self._model), method.__name__, method)(self._model, *args, **kwargs)
+        if self._is_aborted:  # an aborted collective of NCCL raises nothing, and leaves wrong values
+            raise dist.DistError("the transfer between the GPUs was aborted")
+        return result
+
+    def abort(self) -> None:
+        """End the transfers between the GPUs, because another rank has ended. Any thread may call this."""
+        with self._aborting:
+            if not self._is_aborted:
+                self._is_aborted = True
+                if (group := self._group) is not None:
+                    group.abort()
 
     def unload(self) -> None:
         """Delete the model, and give its memory back."""
@@ -131,7 +152,8 @@ class Rank:
                 f"memory ran out on rank {self._place.rank} ({_first_sentence(error)}); join again with a smaller "
                 "--micro-batch-size, with --save-memory, or with more GPUs (with torchrun, --max-restarts starts it again)"
             )
-        if isinstance(error, dist.DistError) or (isinstance(error, RuntimeError) and "gloo" in str(error).lower()):
+        is_from_gloo = isinstance(error, RuntimeError) and "gloo" in str(error).lower()
+        if self._is_aborted or is_from_gloo or isinstance(error, dist.DistError):
             return RankLostError(
                 f"another rank of this peer has ended or does not answer ({_first_sentence(error)}); start all ranks again, and "
                 "the peer continues from its last checkpoint"

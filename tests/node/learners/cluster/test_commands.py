@@ -1,6 +1,7 @@
 """Clusters that change their size, pause, or lose a rank."""
 
 import multiprocessing
+import threading
 from datetime import timedelta
 from pathlib import Path
 from unittest import mock
@@ -11,7 +12,7 @@ from torch import distributed as dist
 
 from model.training.recipe import PLAIN_RECIPE
 from model.training.recipe_trial import RecipeTrial
-from node.learners.cluster.rank import Rank
+from node.learners.cluster.rank import PATIENCE, Rank
 from node.learners.cluster.torchrun import RankPlace
 from node.learners.full_model_learner import FullModelLearner
 from protocol.errors import OutOfMemoryError, UserError
@@ -53,13 +54,31 @@ def test_a_checkpoint_fits_any_number_of_ranks_and_a_lost_rank_ends_the_peer(tmp
     assert not other_ranks()
 
 
+ABORTED = threading.Event()
+
+
 def allocate_too_much(model: object, rank: int) -> None:
+    """The other rank waits as in a collective of NCCL, which notices no exit, and returns without an error if it is aborted."""
     if dist.get_rank() == rank:
         torch.empty(1 << 60)
-    dist.barrier()
+    assert ABORTED.wait(PATIENCE.total_seconds())
+
+
+@pytest.fixture
+def _like_nccl(monkeypatch: pytest.MonkeyPatch) -> None:
+    destroy = dist.destroy_process_group
+
+    def destroy_unless_it_hangs() -> None:
+        assert ABORTED.is_set() or other_ranks(), "NCCL would wait for the rank that has ended"
+        ABORTED.clear()
+        destroy()
+
+    monkeypatch.setattr(dist.ProcessGroup, "abort", lambda group: ABORTED.set())
+    monkeypatch.setattr(dist, "destroy_process_group", destroy_unless_it_hangs)
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("_like_nccl")
 def test_the_ranks_of_one_machine_start_again_after_memory_ran_out_on_any_of_them(tmp_path: Path) -> None:
     run = tiny_run(tmp_path)
     expected = train(learner_on(None, run), run, range(2))
