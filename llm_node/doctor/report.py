@@ -21,6 +21,7 @@ from model.hardware.devices import (
     all_gpus,
     cpu_description,
     gpu_model,
+    gpu_remedy,
     gpu_software,
     has_bf16,
     has_fused_attention,
@@ -53,7 +54,7 @@ def report() -> Iterator[Finding]:
         try:
             yield from _of_device(device)
         except (RuntimeError, AssertionError) as error:
-            remedy = "close the programs that use it" if is_out_of_memory(error) else "update its driver"
+            remedy = "close the programs that use it" if is_out_of_memory(error) else gpu_remedy(device)
             yield Finding("gpu", "warning", _without_paths(f"{device} fails: {one_line(error)}"), remedy)
 
 

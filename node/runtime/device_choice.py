@@ -24,6 +24,7 @@ from model.architectures.streaming import frozen_matrices, gpu_bytes, place, sha
 from model.hardware.devices import (
     all_devices,
     best_device,
+    gpu_remedy,
     has_fused_attention,
     is_cpu,
     limit_gpu_memory,
@@ -59,11 +60,10 @@ def usable_device(requested: str) -> str:
         if is_out_of_memory(error):
             return device
         reason = one_line(error)
+        remedy = gpu_remedy(device)
         if requested != "auto":
-            raise UserError(
-                f"cannot use --device {device!r} ({reason}); use cpu, or install a PyTorch build for this device"
-            ) from None
-        _warn_once(f"torch cannot use the GPU ({reason}), so the CPU computes; see `llm-node doctor`")
+            raise UserError(f"cannot use --device {device!r} ({reason}); {remedy}, or use cpu") from None
+        _warn_once(f"torch cannot use the GPU ({reason}), so the CPU computes; {remedy}")
         return "cpu"
     return device
 

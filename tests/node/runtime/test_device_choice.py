@@ -34,6 +34,22 @@ def test_a_gpu_that_torch_cannot_use_is_reported_once(
     assert "torch cannot use the GPU (no kernel image is available)" in message
 
 
+@pytest.mark.parametrize(
+    ("capability", "remedy"), [((6, 1), "cu126"), ((7, 0), "cu126"), ((7, 5), "update its driver")]
+)
+def test_a_gpu_that_is_too_old_for_the_build_of_torch_is_told_the_right_build(
+    monkeypatch: pytest.MonkeyPatch, capability: tuple[int, int], remedy: str
+) -> None:
+    plug_in(monkeypatch, FakeGpu())
+    monkeypatch.setattr(torch, "zeros", Mock(side_effect=RuntimeError("no kernel image is available")))
+    monkeypatch.setattr(torch.version, "cuda", "13.0")
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
+    monkeypatch.setattr(torch.cuda, "get_device_capability", lambda number: capability)
+    monkeypatch.setattr(torch.cuda, "get_arch_list", lambda: ["sm_75", "sm_90a", "sm_120", "compute_120"])
+    with pytest.raises(UserError, match=remedy):
+        usable_device("cuda")
+
+
 def test_inference_uses_a_gpu_with_enough_free_memory_and_gives_it_back(monkeypatch: pytest.MonkeyPatch) -> None:
     gpus = plug_in(monkeypatch, FakeGpu(taken_bytes=70 * GIB))
     refuse_tensors(monkeypatch)
