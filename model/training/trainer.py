@@ -18,6 +18,7 @@ from model.data.shards import Tokens
 from model.evaluate import LossSum
 from model.training.backend import Backend
 from model.training.optimizer import clip_and_step
+from protocol.errors import is_out_of_memory
 from protocol.helpers.time_account import spending
 from protocol.run.manifest import Manifest
 from protocol.run.step_rule import StepConditions, StepSettings, step_settings
@@ -95,12 +96,19 @@ class FullModelTrainer:
     ) -> dict[str, LossSum]:
         """The loss of each held-out source, or of each local text, by its name, with these weights or the current ones."""
         split = functools.partial(
-            heldout_batches,
-            sequence_tokens=self.sequence_tokens if texts else self.manifest.sequence_tokens,
-            num_sequences=self.backend.loss_batch_size,
+            heldout_batches, sequence_tokens=self.sequence_tokens if texts else self.manifest.sequence_tokens
         )
+
+        def loss(tokens: Tokens) -> LossSum:
+            try:
+                return self.backend.loss(split(tokens, num_sequences=self.backend.loss_batch_size))
+            except RuntimeError as error:
+                if not is_out_of_memory(error):
+                    raise
+            return self.backend.loss(split(tokens, num_sequences=1))  # the error above has kept tensors alive
+
         with contextlib.nullcontext() if weights is None else self.backend.using(weights):
-            return {name: self.backend.loss(split(tokens)) for name, tokens in (texts or self._heldout).items()}
+            return {name: loss(tokens) for name, tokens in (texts or self._heldout).items()}
 
     @spending("evaluation")
     def loss_with(self, sequences: Tensor, *, span: slice, values: Tensor) -> float:
