@@ -13,7 +13,7 @@ from model.data.sequence_length import MAX_CHOSEN_SEQUENCE_TOKENS
 REASONING_TOKENS = 512
 MAX_BATCH_SIZE = 48
 MAX_BATCH_TOKENS = 8192
-"""Of all prompts and answers in a batch with their padding, which limits the size of its KV cache."""
+"""The tokens of all prompts and answers in a batch, with their padding. This limits the size of its KV cache."""
 
 
 @dataclass(eq=False, kw_only=True)

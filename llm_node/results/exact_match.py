@@ -64,7 +64,7 @@ class Scoring:
 
     @property
     def first_queries(self) -> list[Query]:
-        """Those that a caller may ask together with its own, before it calls `finish`."""
+        """The queries that a caller may ask together with its own, before it calls `finish`."""
         return next(batches([*self._questions][:FIRST_QUESTIONS]), [])
 
     def finish(self, *, deadline_s: float = math.inf) -> AnswerScore:

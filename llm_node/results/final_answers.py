@@ -23,7 +23,7 @@ from node.runtime.home import blobs_of
 TRAINED_S = 60.0
 """The trained model's answers are cut off after this time."""
 START_S = 30.0
-"""The same for the initial model."""
+"""The initial model's answers are cut off after this time."""
 
 
 class FinalAnswers(NamedTuple):
