@@ -41,7 +41,7 @@ _SIGNED_FIELDS = {
     *("kind", "run", "attempt", "sender", "receiver"),
     *("sender_nonce", "receiver_nonce", "tokens", "ledger", "num_bytes", "digest"),
 }
-"""The fields that the signature of an Offer covers. Changing them, or those of `LedgerState`, needs a new FORMAT
+"""The fields that the signature of an Offer covers. Changing them, or those of `LedgerState`, needs a new WIRE_FORMAT
 (protocol/version.py)."""
 
 Nonce = Annotated[bytes, Field(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]

@@ -20,7 +20,8 @@ from bootstrap.amendments.amending import (
 from bootstrap.amendments.length_change import Reached, check_length, reached_by, total_length
 from bootstrap.invitation_book import InvitationBook, opened_book
 from node.checkpoints.approved import KeptCheckpoint, current, of_round, read_approved, with_current, write_approved
-from node.runtime.home import ADDRESSES_FILE, RELAYS_FILE, Home, blobs_of, kept_manifest, read_list
+from node.runtime.home import Home, blobs_of, kept_manifest, read_list
+from node.runtime.layout import RunFile
 from node.status.store import SeenRecord, stored_records
 from node.swarm.control_file import ControlFile
 from protocol.errors import UserError
@@ -33,6 +34,7 @@ from protocol.run.records import MAX_ROUND, LedgerState
 from protocol.run.round_times import PaceChange, RoundTimes
 from protocol.run.run_end import earliest_end, ended_with_approved, total_rounds
 from protocol.run.run_time import run_time, unpaused_s
+from protocol.version import WIRE_FORMAT_SINCE, is_older
 
 logger = logging.getLogger(__name__)
 
@@ -104,6 +106,8 @@ class Controls:
             self.check_may_sign(control)
             default = self._valid_ticket(book, name=DEFAULT_NAME)
             changed = control.model_copy(update={"revoked": self._revoked(book, control), "relay": list(relay)})
+            if is_older(control.min_version, WIRE_FORMAT_SINCE):
+                changed = changed.model_copy(update={"min_version": WIRE_FORMAT_SINCE})
             if control.started_at_s is None:
                 changed = changed.model_copy(update=self._beginning())
             if self.manifest.is_open and control.open_ticket is None:
@@ -143,10 +147,10 @@ class Controls:
         Raises:
             UserError: the bootstrap node has never run, so its address is unknown.
         """
-        addresses = read_list(self.folder / ADDRESSES_FILE)[:MAX_ADDRESSES]
+        addresses = read_list(self.folder / RunFile.LINK_ADDRESSES)[:MAX_ADDRESSES]
         if not addresses:
             raise UserError("the run has no address yet; start `llm-node bootstrap MANIFEST` first")
-        relays = read_list(self.folder / RELAYS_FILE)[:MAX_RELAYS]
+        relays = read_list(self.folder / RunFile.LINK_RELAYS)[:MAX_RELAYS]
         return InvitationLink(run=self.manifest.run_id, addresses=addresses, ticket=ticket, relays=relays).encode()
 
     def invite(self, *, kind: Kind, name: str = "", lasts_s: float | None = None) -> Ticket:

@@ -5,10 +5,9 @@ import json
 
 from bootstrap.controls import Controls
 from node.runtime.home import (
-    ADDRESSES_FILE,
-    RELAYS_FILE,
     read_list,
 )
+from node.runtime.layout import RunFile
 from node.status.status_node import StatusNode
 from protocol.helpers.state_files import write_state
 from protocol.libp2p.addresses import PUBLIC_RELAYS, is_behind_router, is_public, is_relayed, one_per_ip_version
@@ -50,7 +49,7 @@ async def store_link_addresses(node: StatusNode, controls: Controls) -> None:
         usable = await node.transport.learn(peer, records[peer].addresses)
         addresses += [address for address in usable if _is_on_internet(address) == is_on_internet][:1]
     relays = await node.transport.public_relays()
-    for name, content in {ADDRESSES_FILE: addresses[:MAX_ADDRESSES], RELAYS_FILE: relays}.items():
+    for name, content in {RunFile.LINK_ADDRESSES: addresses[:MAX_ADDRESSES], RunFile.LINK_RELAYS: relays}.items():
         if content != read_list(controls.folder / name):
             with contextlib.suppress(OSError):  # `llm-node invite` then uses the earlier ones
                 write_state(controls.folder / name, json.dumps(content).encode(), is_cache=True)

@@ -25,6 +25,7 @@ from node.peer.summary import Summary
 from node.pipeline.machine import new_peer
 from node.runtime.compute import ThreadCompute
 from node.runtime.home import Home, blobs_of, keep_manifest, read_list
+from node.runtime.layout import RunFile
 from node.swarm.swarm_node import LocalResources
 from protocol.discovery.directory import validate_entry
 from protocol.helpers.state_files import write_state
@@ -85,7 +86,7 @@ async def join(
             signed, certificate = await enter_run(transport, request, events=events)
             gate.present(identity, certificate)
             folder = _remember_run(home, signed, given)
-            events.write_to(folder / "events.jsonl")
+            events.write_to(folder / RunFile.EVENTS)
             addresses = await transport.addresses()
             text = f"This peer's address is {addresses[0]}" if addresses else "Listening for other peers"
             events.info("listening", text, addresses=addresses)
@@ -121,8 +122,8 @@ async def join(
 def _remember_run(home: Home, signed: SignedManifest, via: tuple[str, ...]) -> Path:
     folder = home.run(signed.manifest.run_id)
     keep_manifest(folder, signed)
-    known = read_list(folder / "via.json")
+    known = read_list(folder / RunFile.VIA)
     if not set(via) <= set(known):
         with contextlib.suppress(OSError):  # without this file, joining again needs --peer
-            write_state(folder / "via.json", json.dumps([*dict.fromkeys([*via, *known])][:32]).encode())
+            write_state(folder / RunFile.VIA, json.dumps([*dict.fromkeys([*via, *known])][:32]).encode())
     return folder

@@ -1,4 +1,4 @@
-"""The version of llm-node, the number of its format, and what to say if two nodes cannot work together.
+"""The version of llm-node, the numbers of its formats, and what to say if two nodes cannot work together.
 
 The version is in the code, because the metadata of an editable installation stays the same after `git pull`.
 docs/reference/protocol.md says which changes need a new format.
@@ -7,10 +7,17 @@ docs/reference/protocol.md says which changes need a new format.
 import re
 from typing import Final
 
-VERSION = "0.1.0"
+VERSION = "0.2.0"
 """The version of llm-node. It must equal the one in pyproject.toml."""
-FORMAT: Final = 26
-"""The one number for all messages and files. Manifests and status documents have it, and any other number is refused."""
+STORED_FORMAT: Final = 27
+"""The format of manifests, checkpoints and all other files in a home. A run keeps the number in its manifest for ever."""
+OLDEST_STORED_FORMAT: Final = 22
+"""From this format on, all runs can be opened (node/runtime/migrations.py). This number never rises."""
+WIRE_FORMAT: Final = 27
+"""The format of the messages between nodes. Nodes with different numbers do not work together."""
+FORMAT: Final = WIRE_FORMAT
+WIRE_FORMAT_SINCE = "0.2.0"
+"""The first version with this WIRE_FORMAT. A bootstrap node demands it, so older nodes leave and ask for an upgrade."""
 VERSION_PATTERN = r"^[0-9]{1,4}\.[0-9]{1,4}\.[0-9]{1,4}$"
 
 

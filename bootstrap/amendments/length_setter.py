@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from pydantic import TypeAdapter
 
 from bootstrap.amendments.length_change import Length, Reached, signed_worth, with_length
+from node.runtime.layout import RunFile
 from node.swarm.control_file import ControlFile
 from node.swarm.scaling import SwarmScaling, swarm_scaling
 from node.swarm.swarm_node import SwarmNode
@@ -28,7 +29,6 @@ from protocol.run.amendments import MAX_LENGTH_CHANGES, TokenWorth
 from protocol.run.control import Control
 from protocol.run.ledger import COMPLETE_FRACTION
 
-STATE_FILE = "length.json"
 NUM_POLLS = 5
 """The efficiency is the median of this many heartbeats. Meanwhile the pace adapts to new peers."""
 MIN_CHANGE = 0.1
@@ -64,12 +64,14 @@ class LengthSetter:
         self._file = file
         self._efficiencies: deque[float] = deque(maxlen=NUM_POLLS)
         self._sizes: deque[float] = deque(maxlen=NUM_POLLS)
-        self._path = node.resources.folder / STATE_FILE
+        self._path = node.resources.folder / RunFile.LENGTH
         control = node.facts.control
         self._state = _Measured(version=_length_version(control), worth=signed_worth(self._manifest, control))
         with contextlib.suppress(OSError):
             consequence = "the run's length may change once more"
-            self._state = load_state(self._path, _MEASURED.validate_json, consequence=consequence) or self._state
+            self._state = (
+                load_state(self._path, _MEASURED.validate_json, consequence=consequence, is_cache=True) or self._state
+            )
         self._watched_at_s: float | None = None
         self._may_be_cut_off = False
 

@@ -36,7 +36,7 @@ from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
 from protocol.identity import BlobId
 from protocol.run.manifest import MAX_UNQUANTIZED_LAYERS, Dtype, Manifest
-from protocol.version import FORMAT
+from protocol.version import STORED_FORMAT
 
 
 class _Note(BaseModel):
@@ -83,7 +83,7 @@ class BaseWeights:
         if os.path.isdir(self._model):
             version = local_sources(self._folder), [path.stat().st_ctime_ns for path in weight_files(self._folder)]
         facts = (
-            FORMAT,
+            STORED_FORMAT,
             version,
             read_json(self._folder / "config.json"),
             self._draft.transformers,

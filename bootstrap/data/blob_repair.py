@@ -23,6 +23,7 @@ from node.data.batches import MAX_SHARD_BYTES
 from node.data.data_blobs import data_blobs, list_blobs
 from node.data.lost_shards import pack_lost
 from node.data.run_files import fetch_run_file
+from node.runtime.layout import RunFile
 from node.swarm.control_file import ControlFile
 from node.swarm.swarm_node import SwarmNode
 from protocol.blobs.store import MAX_BLOB_BYTES, BlobStore
@@ -124,7 +125,7 @@ class BlobRepair:
     async def _use_spares(self) -> None:
         """Restore small blobs from their spare copies, and make the copies that are missing."""
         with contextlib.suppress(UserError):  # on a full disk the node works without them
-            spares = BlobStore(self._folder / "spares")
+            spares = BlobStore(self._folder / RunFile.SPARES)
             await check_blobs(spares, self._small)
             for blob in map(BlobId, self._small):
                 source, target = (self._store, spares) if self._store.has(blob) else (spares, self._store)

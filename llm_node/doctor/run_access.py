@@ -7,7 +7,8 @@ from dataclasses import dataclass, field
 
 from llm_node.doctor.finding import Finding
 from node.peer.find_run import JoinRequest, choose_certificate
-from node.runtime.home import ADDRESSES_FILE, read_list
+from node.runtime.home import read_list
+from node.runtime.layout import RunFile
 from node.swarm.control_file import ControlFile
 from node.swarm.control_gossip import exchange_control
 from node.units import duration
@@ -68,7 +69,9 @@ async def check_run(
     Returns:
         The finding `run`, or `invitation` if the nodes refuse it. Also the bootstrap node, or else another node that has answered.
     """
-    own = [] if request.folder is None else read_list(request.folder / ADDRESSES_FILE)  # in the organiser's home
+    own = (
+        [] if request.folder is None else read_list(request.folder / RunFile.LINK_ADDRESSES)
+    )  # in the organiser's home
     known = dict.fromkeys([*request.addresses, *filter(None, map(relay_of, request.given)), *own])
     addresses = [address for address in known if address != f"{PUBLIC_RELAYS}/p2p/{member}"]
     later = [path for path in addresses if path.startswith(PUBLIC_RELAYS) and not _is_organisers(path, request)]

@@ -4,7 +4,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from node.runtime.home import ADDRESSES_FILE, LOCAL_FILE, Home, load_run, read_certificate, read_list
+from node.runtime.home import Home, load_run, read_certificate, read_list
+from node.runtime.layout import RunFile
 from protocol.errors import UserError
 from protocol.identity import Identity, is_identity_held
 from protocol.libp2p.addresses import PUBLIC_RELAYS
@@ -62,7 +63,12 @@ def inquiry_of(
         if addresses and run is None:
             return stranger  # enough for an open run
         raise
-    files = [*([LOCAL_FILE] if is_identity_held(home.identity) else []), ADDRESSES_FILE, "via.json", "peers.json"]
+    files = [
+        *([RunFile.LOCAL_ADDRESSES] if is_identity_held(home.identity) else []),
+        RunFile.LINK_ADDRESSES,
+        RunFile.VIA,
+        RunFile.PEERS,
+    ]
     own_call = f"{PUBLIC_RELAYS}/p2p/{member.peer_id}"  # a node on this machine needs no third party
     known = [address for name in files for address in read_list(folder / name) if address != own_call]
     return replace(stranger, addresses=addresses or known, member=member, certificate=read_certificate(folder))

@@ -23,14 +23,17 @@ import torch
 from torch import Tensor
 
 from model.formats.weights import decode_tensors, encode_chunks
-from protocol.errors import CheckpointError
+from protocol.errors import CheckpointError, VersionError
 from protocol.helpers.atomic_files import HASH, write_atomically
 from protocol.helpers.state_files import report_damage, set_aside
+from protocol.run.upgrades import upgrade_checkpoint
+from protocol.version import STORED_FORMAT, upgrade_here
 
 _LOG = logging.getLogger(__name__)
 _NAME = re.compile(r"\d{8}-[0-9a-f]{64}\.checkpoint")
 _META = "~meta"
 """Name of the tensor that contains the caller's values in JSON. It comes last, so that all others stay aligned."""
+_FORMAT = "~format"
 
 
 class _DamagedError(Exception):
@@ -66,7 +69,7 @@ def save_checkpoint(folder: Path, tensors: Mapping[str, Tensor], meta: Mapping[s
     """
     assert 0 <= generation < 10**8
     assert _META not in tensors
-    values = bytearray(json.dumps(dict(meta), allow_nan=False).encode())
+    values = bytearray(json.dumps({**meta, _FORMAT: STORED_FORMAT}, allow_nan=False).encode())
     contents = {**tensors, _META: torch.frombuffer(values, dtype=torch.uint8)}
     try:
         folder.mkdir(parents=True, exist_ok=True)
@@ -108,6 +111,7 @@ def load_newest(folder: Path) -> LoadedCheckpoint | None:
 
     Raises:
         CheckpointError: the folder or all its checkpoints cannot be read.
+        VersionError: a newer version has written it.
     """
     found: list[Path] | None = None
     problems: list[str] = []
@@ -146,7 +150,7 @@ def check_older(folder: Path) -> None:
             _load(path)
         except _DamagedError:
             _set_aside(path, "a newer checkpoint is used")
-        except CheckpointError:  # a save has removed it
+        except (CheckpointError, VersionError):  # a save has removed it, or it is not this version's to judge
             continue
 
 
@@ -170,7 +174,9 @@ def _load(path: Path) -> LoadedCheckpoint:
         raise CheckpointError(f"checkpoint {generation} cannot be read: {error.strerror}") from None
     except ValueError:
         raise _DamagedError from None
-    return LoadedCheckpoint(tensors=tensors, meta=meta, generation=generation)
+    if (number := meta.pop(_FORMAT, 0)) > STORED_FORMAT:
+        raise VersionError(upgrade_here(f"{path} has format {number}"))
+    return LoadedCheckpoint(tensors=tensors, meta=upgrade_checkpoint(meta), generation=generation)
 
 
 def _tensors_in(path: Path, sha256: str) -> dict[str, Tensor]:

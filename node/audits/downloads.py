@@ -11,6 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from node.data.run_files import fetch_run_file
+from node.runtime.layout import RunFile
 from node.swarm.swarm_node import SwarmNode
 from protocol.blobs.store import BlobStore
 from protocol.blobs.transfer import fetch_blob
@@ -21,7 +22,7 @@ from protocol.run.sizes import deadlines_of
 
 def downloads_folder(node: SwarmNode) -> Path:
     """It has a folder for each download from an audited peer that is in progress."""
-    return node.store.root.with_name(f"{node.store.root.name}-audited")
+    return node.store.root.with_name(RunFile.AUDIT_DOWNLOADS)
 
 
 class AuditDownloads:

@@ -19,6 +19,7 @@ from dataclasses import dataclass, field
 
 from pydantic import TypeAdapter
 
+from node.runtime.layout import RunFile
 from node.swarm.lease_dealer import is_leasable
 from node.swarm.swarm_node import SwarmNode
 from protocol.deadlines import GONE_AFTER_S
@@ -28,8 +29,6 @@ from protocol.run.manifest import MAX_TOTAL_TOKENS
 from protocol.run.records import FullModelRecord, LedgerState
 from protocol.run.rollbacks import same_history
 from protocol.run.sizes import exchange_plan
-
-COUNT_FILE = "public-tokens.json"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,7 +60,7 @@ class PublicTokens:
     def __init__(self, node: SwarmNode) -> None:
         self._node = node
         self._facts = node.facts
-        self._path = node.resources.folder / COUNT_FILE
+        self._path = node.resources.folder / RunFile.PUBLIC_TOKENS
         self._count = _Count()
         self._counted_at_s = self._saved_at_s = -math.inf
         with contextlib.suppress(OSError):

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from pydantic import BaseModel, ConfigDict, TypeAdapter
 
+from node.runtime.layout import RunFile
 from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
 from protocol.helpers.state_files import load_state, write_state
@@ -18,7 +19,6 @@ from protocol.run.records import LocalLosses
 from protocol.run.round_times import PaceChange
 
 MAX_KEPT = 32
-_FILE = "approved.json"
 
 
 class KeptCheckpoint(BaseModel):
@@ -66,16 +66,16 @@ def read_approved(folder: Path) -> list[KeptCheckpoint]:
     """
     consequence = "the bootstrap node begins a new list with the current checkpoint; it deletes none of the older ones"
     try:
-        return load_state(folder / _FILE, _LIST.validate_json, consequence=consequence) or []
+        return load_state(folder / RunFile.APPROVED, _LIST.validate_json, consequence=consequence) or []
     except OSError as error:
-        raise UserError(f"cannot read {folder / _FILE}: {error.strerror}; check its permissions") from None
+        raise UserError(f"cannot read {folder / RunFile.APPROVED}: {error.strerror}; check its permissions") from None
 
 
 def write_approved(folder: Path, checkpoints: Sequence[KeptCheckpoint]) -> None:
     """Replace the list. Raises OSError if that fails."""
     # Only the checkpoint in the control record has a quantized copy. After a rollback, all peers get exact weights.
     copies = {"__all__": {"approved": {"parts": {"__all__": {"quantized"}}}}}
-    write_state(folder / _FILE, _LIST.dump_json(list(checkpoints), indent=1, exclude=copies))
+    write_state(folder / RunFile.APPROVED, _LIST.dump_json(list(checkpoints), indent=1, exclude=copies))
 
 
 def current(checkpoints: Sequence[KeptCheckpoint]) -> KeptCheckpoint | None:

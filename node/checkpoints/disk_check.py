@@ -12,7 +12,9 @@ from pathlib import Path
 
 from model.formats.checkpoint import check_older
 from node.limits.settings import repair_limits
-from node.runtime.home import Home, checkpoint_files
+from node.runtime.home import Home
+from node.runtime.layout import HomeFile, RunFile, checkpoint_files
+from node.runtime.migrations import is_other_format
 from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
 from protocol.helpers.state_files import COPY_SUFFIX, repair_state
@@ -24,7 +26,9 @@ logger = logging.getLogger(__name__)
 def repair_small_files(home: Home) -> None:
     """Repair all files of the home that have a copy. Call this while holding the home's identity."""
     repair_limits(home.limits)
-    copies = [copy for folder in ("", "organiser/", "runs/*/") for copy in home.root.glob(f"{folder}*{COPY_SUFFIX}")]
+    runs = [folder for folder in home.runs() if not is_other_format(folder)]
+    folders = [home.root, home.root / HomeFile.ORGANISER, *runs, *(run / RunFile.PRIVATE for run in runs)]
+    copies = [copy for folder in folders for copy in folder.glob(f"*{COPY_SUFFIX}")]
     # The owner may replace the key and edit the limits, so their own modules decide which version counts.
     for path in sorted({copy.with_suffix("") for copy in copies} - {home.identity, home.limits}):
         try:

@@ -12,6 +12,7 @@ from model.training.initial_model import on_meta_device
 from node.data.hub_conversion import convert_from_hub, missing_initial_bytes
 from node.data.hub_files import hub_size_factor, public_weight_files
 from node.data.run_files import fetch_run_file
+from node.runtime.layout import RunFile
 from node.swarm.swarm_node import SwarmNode
 from node.units import size
 from protocol.blobs.web import NotServedError, WebClient
@@ -22,9 +23,6 @@ from protocol.run.sizes import FILE_HEADER_BYTES, initial_files_bytes
 
 _PROGRESS_S = 1.0
 _DOWNLOADING = "Downloading the weights"
-HUB_SCRATCH = "hub-download"
-HUB_DIFFERS = "hub-differs"
-"""This file in the run's folder keeps a restarted peer from downloading the wrong weights again."""
 
 
 async def fetch_initial_files(manifest: Manifest, node: SwarmNode, stage: int | None, *, memory_bytes: int = 0) -> None:
@@ -71,7 +69,7 @@ def _size_limits(manifest: Manifest, stage: int | None) -> dict[int, int]:
 
 async def _remove_scratch(node: SwarmNode) -> None:
     """It stays after Ctrl-C or a pause, so that the download continues."""
-    if (scratch := node.resources.folder / HUB_SCRATCH).exists():
+    if (scratch := node.resources.folder / RunFile.HUB_DOWNLOAD).exists():
         await asyncio.to_thread(shutil.rmtree, scratch, ignore_errors=True)
 
 
@@ -84,7 +82,7 @@ async def _report_progress(manifest: Manifest, node: SwarmNode, blobs: set[str],
                 status.st_size if node.store.has(blob) else 512 * status.st_blocks  # a partial blob is a sparse file
                 for blob, status in node.store.files(blobs).items()
             )
-            downloads = (node.resources.folder / HUB_SCRATCH).glob("*.download")
+            downloads = (node.resources.folder / RunFile.HUB_DOWNLOAD).glob("*.download")
             done_bytes += int(sum(path.stat().st_size for path in downloads) / hub_size_factor(manifest))
             if (fraction := min(round(done_bytes / max(total_bytes, 1), 3), 0.999)) > reported:
                 reported = fraction
@@ -97,7 +95,7 @@ async def _try_hub(manifest: Manifest, node: SwarmNode, numbers: list[int], *, m
     pretrained = manifest.initial_state.pretrained
     folder = node.resources.folder
     permits = node.transport.permits_web
-    if not (pretrained and pretrained.name and permits) or (folder / HUB_DIFFERS).exists():
+    if not (pretrained and pretrained.name and permits) or (folder / RunFile.HUB_DIFFERS).exists():
         return
     try:
         async with WebClient(node.transport.traffic, permits=permits) as client:
@@ -112,7 +110,7 @@ async def _try_hub(manifest: Manifest, node: SwarmNode, numbers: list[int], *, m
                 manifest=manifest,
                 numbers=numbers,
                 store=node.store,
-                scratch=folder / HUB_SCRATCH,
+                scratch=folder / RunFile.HUB_DOWNLOAD,
                 memory_bytes=memory_bytes,
             )
     except (LlmNodeError, OSError) as error:
@@ -121,4 +119,4 @@ async def _try_hub(manifest: Manifest, node: SwarmNode, numbers: list[int], *, m
         node.events.info("hub_failed", text, model=pretrained.name, reason=reason)
         if isinstance(error, DataError):
             with contextlib.suppress(OSError):
-                (folder / HUB_DIFFERS).touch()
+                (folder / RunFile.HUB_DIFFERS).touch()

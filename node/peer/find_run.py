@@ -15,6 +15,8 @@ from pathlib import Path
 from node.events import EventLog
 from node.peer.options import PeerOptions
 from node.runtime.home import Home, keep_certificate, kept_manifest, read_certificate, read_list
+from node.runtime.layout import HomeFile, RunFile
+from node.runtime.migrations import migrate_run
 from node.swarm.control_file import ControlFile
 from node.swarm.control_gossip import exchange_control
 from protocol.deadlines import LONG_PATIENCE_S, PING_S, RETRY_SOON_S
@@ -51,6 +53,8 @@ class JoinRequest:
         self.options = options
         self.folder = self._find_folder()
         """The folder of the run, if this home has joined it before."""
+        if self.folder is not None:
+            migrate_run(self.folder)
         self.run = self.folder.name if self.folder is not None else None if link is None else link.run
         """The id of the run; None if any run at the given addresses will do."""
 
@@ -65,13 +69,13 @@ class JoinRequest:
     def addresses(self) -> tuple[str, ...]:
         """The given addresses, then the cached ones of the run."""
         folder = self.folder
-        cached = [] if folder is None else [*read_list(folder / "peers.json"), *read_list(folder / "via.json")]
+        cached = [] if folder is None else [*read_list(folder / RunFile.PEERS), *read_list(folder / RunFile.VIA)]
         return tuple(dict.fromkeys([*self.given, *filter(_is_address, cached)]))
 
     @property
     def cached_addresses(self) -> tuple[str, ...]:
         """The `addresses` that the owner has never given."""
-        earlier = [] if self.folder is None else read_list(self.folder / "via.json")
+        earlier = [] if self.folder is None else read_list(self.folder / RunFile.VIA)
         return tuple(address for address in self.addresses if address not in (*self.given, *earlier))
 
     def certificates(self, peer: PeerId) -> list[Certificate]:
@@ -95,7 +99,7 @@ class JoinRequest:
         folders = self.home.runs()[::-1]
         if self.link is None:
             return next(
-                (f for f in folders if not self.given or set(read_list(f / "via.json")) & set(self.given)), None
+                (f for f in folders if not self.given or set(read_list(f / RunFile.VIA)) & set(self.given)), None
             )
         if self.options.follows:  # this peer may have followed the organiser since, with the same invitation
             invitation = self.link.ticket.invitation
@@ -119,7 +123,7 @@ async def enter_run(
             if newer := await NewRuns(transport, options=request.options, events=events).find(signed.manifest):
                 signed, source = newer, PeerId(newer.manifest.organiser)
     membership = Membership(RunFacts(signed.manifest), unix_time=time.time)
-    file = ControlFile(request.home.root / "runs" / signed.manifest.run_id, signed.manifest)
+    file = ControlFile(request.home.root / HomeFile.RUNS / signed.manifest.run_id, signed.manifest)
     with contextlib.suppress(ProtocolError):
         membership.facts.update(file.read_signed())
     if source is not None:
@@ -171,7 +175,7 @@ class NewRuns:
             found = await fetch_manifest(self._transport, PeerId(current.organiser))
         except UnreadableRunError as error:
             if error.organiser == current.organiser and self._is_news(error.run):
-                logger.warning("the organiser has started a new run; %s", error)
+                logger.warning("%s%s", "the organiser has started a new run; " * (error.run != current.run_id), error)
         except NotInvitedError as error:
             if error.problem == OTHER_RUN and self._is_news(OTHER_RUN):  # the run's id is not known
                 self._events.warn(

@@ -47,6 +47,7 @@ from node.pipeline.planning.swarm_costs import measured_flops
 from node.pipeline.stage_backup import StageBackup
 from node.pipeline.stage_peer import StageJob, StagePeer
 from node.runtime.compute import Compute, release_freed_memory
+from node.runtime.layout import RunFile
 from node.swarm.missing_stages import held_stages_text, missing_stages_text
 from node.swarm.swarm_node import LocalResources
 from protocol.blobs.store import BlobStore
@@ -117,8 +118,8 @@ class StageMachine(Participant):
         self._name = tail_of(self.session.run.peer)
         self._views = MachineViews(self.node, resources.folder)
         self._signed = signed
-        self._folder = resources.folder / "stages"
-        for earlier in self._folder.glob("*/blobs"):  # they count even if their stages do not start again
+        self._folder = resources.folder / RunFile.STAGES
+        for earlier in self._folder.glob(f"*/{RunFile.BLOBS}"):  # they count even if their stages do not start again
             resources.store.budget.add(BlobStore(earlier))
         self._multiplexer = Multiplexer(self.node.transport, self.node.membership)
         self._backup = StageBackup(self.node)
@@ -401,7 +402,7 @@ class StageMachine(Participant):
 
     def _read_checkpoint(self, stage: int) -> LoadedCheckpoint | None:
         """This also corrects `_saved`, because the newest file may be damaged."""
-        if (saved := load_newest(self._folder / str(stage) / "checkpoints")) is None:
+        if (saved := load_newest(self._folder / str(stage) / RunFile.CHECKPOINTS)) is None:
             self._saved.pop(stage, None)
         else:
             is_current = not is_undone(history_in(saved), by=self.session.announcement)

@@ -15,6 +15,7 @@ from pydantic import BaseModel
 from node.events import peer_name
 from node.pipeline.controller import ControllerState, MachineView
 from node.pipeline.stage_backup import ask_for_copy, listed_snapshots
+from node.runtime.layout import RunFile
 from node.swarm.swarm_node import SwarmNode
 from protocol.deadlines import MACHINE_SILENCE_S, MAX_LOST_TRAINING_S, NEXT_RECORD_S
 from protocol.helpers.state_files import load_state, write_state
@@ -25,7 +26,6 @@ from protocol.run.run_time import unpaused_s
 from protocol.run.stages import offers_of, trained_per_stage
 
 MIN_MICROBATCH_S = 1e-4
-VERSIONS_FILE = "versions.json"
 UNSEEN = "unseen"
 """In place of an `IdTail`: the machines that have trained before a newcomer came."""
 
@@ -48,11 +48,11 @@ class MachineViews:
         self._stages = node.facts.manifest.stages
         self._sizes = trained_per_stage(node.facts.manifest)
         self._lost_at_s = -math.inf
-        self._path = folder / VERSIONS_FILE
+        self._path = folder / RunFile.STAGE_VERSIONS
         self._file = _VersionsFile()
         with contextlib.suppress(OSError):
             consequence = "this machine does not know which others have newer weights"
-            found = load_state(self._path, _VersionsFile.model_validate_json, consequence=consequence)
+            found = load_state(self._path, _VersionsFile.model_validate_json, consequence=consequence, is_cache=True)
             self._file = found or self._file
 
     def initial_state(self) -> ControllerState:

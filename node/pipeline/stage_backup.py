@@ -18,6 +18,7 @@ from model.training.initial_model import decode_stage, model_shapes
 from node.checkpoints.own_checkpoints import end_in, history_in, ledger_in
 from node.checkpoints.snapshots import report_refused_snapshot
 from node.runtime.compute import Compute
+from node.runtime.layout import RunFile
 from node.swarm.swarm_node import SwarmNode
 from protocol.deadlines import QUICK_REPLY_S
 from protocol.errors import CheckpointError, LlmNodeError, TransportError, UserError
@@ -30,7 +31,6 @@ from protocol.wire.messages import Hash, Message, read_message, write_message
 from protocol.wire.transport import Stream, Transport
 
 STATE_PROTOCOL = "/llm-node/stage-state/1"
-COPIES_FILE = "copies.json"
 MAX_EXTRA_STEPS = 1000
 """A stage may be this far ahead of stages that have been taken over from old weights."""
 
@@ -93,7 +93,7 @@ class StageBackup:
     def __init__(self, node: SwarmNode) -> None:
         self._node = node
         self._manifest = node.facts.manifest
-        self._file = node.resources.folder / COPIES_FILE
+        self._file = node.resources.folder / RunFile.STAGE_COPIES
         self._copies = _Copies()
         with contextlib.suppress(OSError):
             found = load_state(self._file, _Copies.model_validate_json, consequence="the stages are copied again")

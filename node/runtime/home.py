@@ -1,53 +1,41 @@
-"""The folder in which a node stores its files.
+"""The folder in which a node stores its files, and the runs in it. layout.py names all files.
 
-    <home>/identity.key            the peer's Ed25519 key, 0600 (see `llm-node identity`)
-    <home>/limits.toml             the owner's limits; beside it `pause` and traffic.json (node/limits/)
-    <home>/prepared/               the blobs that `llm-node init` has made; never served from here
-    <home>/public_nodes.txt        public IPFS nodes that have answered; a cache without a copy
-    <home>/train/                  the manifests that `llm-node train` has made (bootstrap/saved_run.py)
-    <home>/wandb/                  the files of the library `wandb`, with `--wandb`
-    <home>/runs/<run id>/          manifest.bin, blobs/, checkpoints/, peers.json, reputations.json, events.jsonl, status.db
-    <home>/runs/<run id>/stages/   for each stage that this machine holds, a folder with blobs/ and checkpoints/
-    <home>/runs/<run id>/peer/     the home of the peer inside `llm-node train`
-
-Small files have a second copy, `<name>.copy` (protocol/helpers/state_files.py).
 The home is `--home`, else $LLM_NODE_HOME, else ~/.llm-node.
 """
 
 from __future__ import annotations
 
 import contextlib
-import hashlib
+import json
 import logging
 import os
-import shlex
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from pydantic import TypeAdapter
 
+from node.runtime.layout import HomeFile, OrganiserFile, RunFile
+from node.runtime.layout import base_path_file as base_path_file
+from node.runtime.layout import checkpoint_files as checkpoint_files
+from node.runtime.migrations import migrate_files, migrate_home, migrate_run
 from protocol.blobs.budget import BlobBudget
 from protocol.blobs.store import BlobStore
 from protocol.errors import UserError, VersionError
 from protocol.helpers.private_folders import make_private
-from protocol.helpers.state_files import load_state, read_state, write_state
-from protocol.identity import RunId
+from protocol.helpers.state_files import copy_of, load_state, read_state, write_state
+from protocol.identity import SIGNATURE_BYTES, RunId
 from protocol.run.invitations import Certificate
-from protocol.run.manifest import InitialStateSpec, Manifest
-from protocol.run.signed_manifest import SignedManifest, format_of
-from protocol.version import FORMAT, upgrade_here
+from protocol.run.manifest import Manifest
+from protocol.run.signed_manifest import SignedManifest
 from protocol.wire.messages import decode_message, encode_message
 
 logger = logging.getLogger(__name__)
 
-ADDRESSES_FILE = "addresses.json"
-"""In the organiser's folder of a run: the addresses for new invitation links."""
-RELAYS_FILE = "relays.json"
-"""Beside it: the public relays for new invitation links."""
-LOCAL_FILE = "local.json"
-"""In the folder of a run: where programs on this machine reach the home's node."""
 MAX_STATUS_FILE_BYTES = 48 << 20
 """The room for status.db in the folder of a run."""
+MIN_ID_CHARS = 6
+"""A shorter beginning of an id could be meant as the name of a run that is gone."""
 OTHER_HOME = "choose a new folder of your own with --home"
 _STRINGS = TypeAdapter(list[str])
 
@@ -75,88 +63,61 @@ class Home:
 
     @classmethod
     def at(cls, root: Path | None, *, any_format: bool = False) -> Home:
-        """Like `named`, but the folder is created if it is missing, and closed to other users.
+        """Like `named`, but the folder is created if it is missing, closed to other users, and migrated.
 
         Args:
-            any_format: skip `check_format`. This is for commands that read no file of the home but the key.
+            any_format: skip the migration. This is for commands that read no file of the home but the key.
 
         Raises:
-            UserError: the folder cannot be created, closed or written, or it has another format.
+            UserError: the folder cannot be created, closed or written, or it has a newer format.
         """
         home = cls.named(root)
         path = home.root
         try:
             if make_private(path) and home._had_another_use():
                 logger.warning("only you can open %s from now on, because a home contains secrets", path)
-            (path / "runs").mkdir(exist_ok=True)
+            (path / HomeFile.RUNS).mkdir(exist_ok=True)
         except OSError as error:
             raise UserError(f"cannot use {path} as home: {error.strerror}; {OTHER_HOME}") from None
         if not os.access(path, os.W_OK):
             raise UserError(f"home {path} is not writable; choose another with --home")
         if not any_format:
-            home.check_format()
+            migrate_home(path)
         return home
 
     def _had_another_use(self) -> bool:
         names = {path.name for path in self.root.iterdir()}
-        return bool(names) and names.isdisjoint({"runs", self.identity.name, self.limits.name, self.prepared.name})
-
-    def check_format(self) -> None:
-        """Raise VersionError if a run in this home has another format. Its other files could be mistaken for damaged ones.
-
-        Only a manifest with a valid signature counts, so damage cannot look like another format.
-        """
-        for path in self.root.glob("runs/*/manifest.bin"):
-            found = FORMAT
-            with contextlib.suppress(OSError, UserError):  # `kept_manifest` reports these
-                found = format_of(read_state(path))
-            if found > FORMAT:
-                raise VersionError(upgrade_here(f"the home {self.root} has a newer format"))
-            if found < FORMAT:
-                raise VersionError(
-                    f"the home {self.root} has an older format, which this version cannot read; {self._renewal_remedy()}"
-                )
-
-    def _renewal_remedy(self) -> str:
-        """How to get a new home with the same key. Trusted invitations stay valid with it, so their revocations must stay too."""
-        old = Path(f"{self.root}.old")
-        command = shlex.join(
-            ["llm-node", "identity", "restore", str(old / self.identity.name), "--home", str(self.root)]
-        )
-        if (self.root / "organiser").exists():
-            command += f" && {shlex.join(['cp', '-a', str(old / 'organiser'), str(self.root)])}"
-        losing_limits = " (you must set your limits again)" if self.limits.exists() else ""
-        return f"rename it to {old}{losing_limits}, and then keep your key with: {command}"
+        return bool(names) and names.isdisjoint({HomeFile.RUNS, HomeFile.IDENTITY, HomeFile.LIMITS, HomeFile.PREPARED})
 
     @property
     def identity(self) -> Path:
         """The key file."""
-        return self.root / "identity.key"
+        return self.root / HomeFile.IDENTITY
 
     @property
     def prepared(self) -> Path:
         """The folder of the blobs that `init` makes. The run's id is not known until its manifest is published."""
-        return self.root / "prepared"
+        return self.root / HomeFile.PREPARED
 
     @property
     def limits(self) -> Path:
         """The file with the owner's limits."""
-        return self.root / "limits.toml"
+        return self.root / HomeFile.LIMITS
 
     @property
     def pause(self) -> Path:
         """The file that exists while the owner has paused the peer."""
-        return self.root / "pause"
+        return self.root / HomeFile.PAUSE
 
     @property
     def traffic(self) -> Path:
         """The file with the traffic of each month."""
-        return self.root / "traffic.json"
+        return self.root / HomeFile.TRAFFIC
 
     @property
     def public_nodes(self) -> Path:
         """The file with the public IPFS nodes that have answered last."""
-        return self.root / "public_nodes.txt"
+        return self.root / HomeFile.PUBLIC_NODES
 
     def organiser_folder(self) -> Path:
         """The folder for an organiser's secrets, created if missing.
@@ -164,7 +125,7 @@ class Home:
         Raises:
             UserError: the folder cannot be created.
         """
-        path = self.root / "organiser"
+        path = self.root / HomeFile.ORGANISER
         try:
             path.mkdir(mode=0o700, exist_ok=True)
         except OSError as error:
@@ -173,25 +134,61 @@ class Home:
 
     def draft_notes(self) -> list[Path]:
         """One file for each manifest that `init` has written and that is not published yet. It lists the manifest's blobs."""
-        return [*self.root.glob("organiser/*.draft")]
+        return [*(self.root / HomeFile.ORGANISER).glob(OrganiserFile.DRAFT)]
 
     def run(self, run: RunId) -> Path:
         """The folder of one run, created if missing.
 
         Raises:
-            UserError: the folder cannot be created.
+            UserError: the folder cannot be created, or the run cannot be migrated.
         """
-        path = self.root / "runs" / run
+        path = self.root / HomeFile.RUNS / run
         try:
             path.mkdir(parents=True, exist_ok=True)
         except OSError as error:
             raise _unwritable(path, error) from None
+        migrate_run(path)
         return path
 
     def runs(self) -> list[Path]:
-        """Folders of all runs in this home, the most recently used last."""
-        found = [path for path in self.root.glob("runs/*") if (path / "manifest.bin").is_file()]
-        return sorted(found, key=lambda path: (path / "manifest.bin").stat().st_mtime)
+        """Folders of all runs in this home, the most recently used last. They may be damaged, or have any format."""
+        return sorted((f for f in self.root.glob(f"{HomeFile.RUNS}/*") if last_start_s(f) >= 0), key=last_start_s)
+
+    def find_run(self, query: str | None) -> Path:
+        """The folder of the run that the user means: its name, the beginning of its id, or None for the latest one.
+
+        Raises:
+            UserError: no run fits, or several do.
+        """
+        folders = self.runs()
+        if query is None:
+            fitting = folders[-1:]
+        else:
+            fitting = [folder for folder in folders if manifest_fields(folder).get("name") == query]
+            fitting = fitting or [f for f in folders if len(query) >= MIN_ID_CHARS and f.name.startswith(query)]
+        if len(fitting) > 1:
+            ids = ", ".join(folder.name[:12] for folder in fitting)
+            raise UserError(f"several runs fit {query!r}; choose one of {ids}, which `llm-node runs` describes")
+        if fitting:
+            return fitting[0]
+        named = "" if query is None else f" {query[:64]!a}"
+        remedy = "use a name or an id from `llm-node runs`" if folders else "join one first"
+        raise UserError(f"no run{named} in {self.root}; {remedy}, or choose another home with --home")
+
+
+def last_start_s(folder: Path) -> float:
+    """The Unix time at which a node has last started the run in this folder; -1 if it has no manifest."""
+    for path in (folder / RunFile.MANIFEST, copy_of(folder / RunFile.MANIFEST)):
+        with contextlib.suppress(OSError):
+            return path.stat().st_mtime
+    return -1.0
+
+
+def manifest_fields(folder: Path) -> dict[str, Any]:
+    """The unchecked `name`, `organiser` and other fields of a manifest of any format; empty if it cannot be read."""
+    with contextlib.suppress(OSError, ValueError, TypeError):
+        return dict(json.loads(read_state(folder / RunFile.MANIFEST)[SIGNATURE_BYTES:]))
+    return {}
 
 
 def blobs_of(folder: Path, *, budget: BlobBudget | None = None) -> BlobStore:
@@ -200,26 +197,12 @@ def blobs_of(folder: Path, *, budget: BlobBudget | None = None) -> BlobStore:
     Runs never share a store. A member can ask for any blob, and an organiser can name any blob in a manifest, so either
     could get the files of another run.
     """
-    return BlobStore(folder / "blobs", budget=budget)
-
-
-def checkpoint_files(folder: Path) -> list[Path]:
-    """The checkpoints of the run in this folder, with those of its stages."""
-    return [*folder.glob("checkpoints/*.checkpoint"), *folder.glob("stages/*/checkpoints/*.checkpoint")]
+    return BlobStore(folder / RunFile.BLOBS, budget=budget)
 
 
 def peer_home(folder: Path) -> Home:
-    """The home of the peer that `train` starts for the run in this folder. That peer needs a key of its own."""
-    return Home(folder / "peer")
-
-
-def base_path_file(folder: Path, state: InitialStateSpec) -> Path:
-    """The file in the organiser's `folder` that has the absolute path or the Hub name of the model with these weights.
-
-    Another organiser can use the same weights and claim another origin for them. That gives another file.
-    """
-    origin = (state.pretrained.name, state.pretrained.revision) if state.pretrained else ()
-    return folder / f"{hashlib.sha256(' '.join([*state.blobs, *origin]).encode()).hexdigest()}.path"
+    """The home of the peer that `train` or `Host` starts for the run in this folder. That peer needs a key of its own."""
+    return Home(folder / RunFile.PEER)
 
 
 def keep_manifest(folder: Path, signed: SignedManifest) -> None:
@@ -230,10 +213,11 @@ def keep_manifest(folder: Path, signed: SignedManifest) -> None:
     Raises:
         UserError: the file cannot be written.
     """
-    path = folder / "manifest.bin"
+    path = folder / RunFile.MANIFEST
     try:
         write_state(path, signed.pack())
         os.utime(path)
+        migrate_files(folder)
     except OSError as error:
         raise _unwritable(folder, error) from None
 
@@ -244,7 +228,7 @@ def kept_manifest(folder: Path) -> SignedManifest:
     Raises:
         UserError: the file is damaged, cannot be read, or is of a version that this one does not understand.
     """
-    path = folder / "manifest.bin"
+    path = folder / RunFile.MANIFEST
     remedy = "join the run again with --peer LINK to repair it"
     try:
         return SignedManifest.unpack(read_state(path))
@@ -263,7 +247,7 @@ def keep_certificate(folder: Path, certificate: Certificate) -> None:
         UserError: the file cannot be written.
     """
     try:
-        write_state(folder / "certificate.bin", encode_message(certificate))
+        write_state(folder / RunFile.CERTIFICATE, encode_message(certificate))
     except OSError as error:
         raise _unwritable(folder, error) from None
 
@@ -272,7 +256,7 @@ def read_certificate(folder: Path) -> Certificate | None:
     """This node's certificate for a run; None if the file is missing or damaged."""
     try:
         return load_state(
-            folder / "certificate.bin",
+            folder / RunFile.CERTIFICATE,
             lambda data: decode_message(data, Certificate),
             consequence="this peer needs its invitation link again",
         )
@@ -281,15 +265,17 @@ def read_certificate(folder: Path) -> Certificate | None:
 
 
 def keep_local_addresses(folder: Path, addresses: list[str]) -> None:
-    """Write LOCAL_FILE. If that fails, `llm-node status` asks other nodes."""
+    """Note where programs on this machine reach the node. If that fails, `llm-node status` asks other nodes."""
     with contextlib.suppress(OSError):
-        write_state(folder / LOCAL_FILE, _STRINGS.dump_json(addresses), is_cache=True)
+        write_state(folder / RunFile.LOCAL_ADDRESSES, _STRINGS.dump_json(addresses), is_cache=True)
 
 
 def read_list(path: Path) -> list[str]:
     """The addresses in a file; empty if the file is missing or damaged."""
     try:
-        return load_state(path, _STRINGS.validate_json, consequence="these addresses are forgotten") or []
+        return (
+            load_state(path, _STRINGS.validate_json, consequence="these addresses are forgotten", is_cache=True) or []
+        )
     except OSError:
         return []
 
@@ -299,30 +285,10 @@ def _unwritable(path: Path, error: OSError) -> UserError:
 
 
 def load_run(home: Home, run: str | None) -> tuple[Manifest, Path]:
-    """The manifest and folder of a run in this home.
-
-    Args:
-        run: name of the run or beginning of its id; None for the latest run.
+    """The manifest and folder of the run that `Home.find_run` finds.
 
     Raises:
-        UserError: no run fits, or several do.
+        UserError: no run fits, several do, or it is damaged or cannot be migrated.
     """
-    fitting: list[tuple[Manifest, Path]] = []
-    damaged: list[UserError] = []
-    for folder in home.runs():
-        try:
-            manifest = kept_manifest(folder).manifest
-        except UserError as error:
-            damaged.append(error)
-            continue
-        if run is None or manifest.name == run or manifest.run_id.startswith(run):
-            fitting.append((manifest, folder))
-    if len({manifest.run_id for manifest, _ in fitting}) > 1 and run is not None:
-        ids = ", ".join(manifest.run_id[:12] for manifest, _ in fitting)
-        raise UserError(f"several runs fit {run!r}; choose one of {ids} with --run")
-    if fitting:
-        return fitting[-1]
-    if damaged:
-        raise damaged[-1]
-    named = "" if run is None else f" {run!r}"
-    raise UserError(f"no run{named} in {home.root}; join one first, or choose another home with --home")
+    folder = home.run(RunId(home.find_run(run).name))
+    return kept_manifest(folder).manifest, folder

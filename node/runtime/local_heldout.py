@@ -9,13 +9,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from model.data.shards import Tokens, decode_tokens
-from node.runtime.home import peer_home
+from node.runtime.layout import RunFile, peer_folder
 from protocol.errors import DataError
 from protocol.helpers.state_files import load_state, remove_state, write_state
 from protocol.run.manifest import Manifest
 from protocol.run.records import MAX_LOCAL_LOSSES, MAX_LOSS, ROOT_PREFIX_CHARS, LocalLosses
 
-_FILE = "local_heldout.bin"
 _NUM_NEWEST = 8
 """If a record has no room for all losses, these stay, and of the others the lowest ones."""
 
@@ -49,10 +48,10 @@ class LocalHeldout:
 def write_local_heldout(folder: Path, heldout: LocalHeldout | None) -> None:
     """Replace or delete the file in the folder of a run. Raises OSError if that fails."""
     if heldout is None:
-        remove_state(folder / _FILE)
+        remove_state(folder / RunFile.LOCAL_HELDOUT)
     else:
         header = f"{heldout.name}\n{heldout.sequence_tokens}\n".encode()
-        write_state(folder / _FILE, header + heldout.questions + b"\0" + heldout.tokens.tobytes())
+        write_state(folder / RunFile.LOCAL_HELDOUT, header + heldout.questions + b"\0" + heldout.tokens.tobytes())
 
 
 def read_local_heldout(folder: Path, manifest: Manifest) -> LocalHeldout | None:
@@ -63,9 +62,9 @@ def read_local_heldout(folder: Path, manifest: Manifest) -> LocalHeldout | None:
         questions, tokens = data.split(b"\0", 1)  # JSON has no NUL
         return LocalHeldout(name.decode(), decode_tokens(tokens, manifest.model.vocab_size), int(length), questions)
 
-    inside_train = peer_home(folder).root / "runs" / folder.name
+    inside_train = peer_folder(folder)
     try:
-        path = (inside_train if inside_train.exists() else folder) / _FILE
+        path = (inside_train if inside_train.exists() else folder) / RunFile.LOCAL_HELDOUT
         return load_state(path, parse, consequence="the loss is measured on public text")
     except (OSError, DataError):
         return None

@@ -21,6 +21,7 @@ from typing import Literal
 
 from pydantic import BaseModel
 
+from node.runtime.layout import RunFile
 from protocol.blobs.donors import Donors
 from protocol.blobs.store import BlobDamagedError, BlobStore
 from protocol.blobs.transfer import fetch_blob
@@ -30,7 +31,6 @@ from protocol.identity import BlobId
 from protocol.wire.messages import Hash
 from protocol.wire.transport import Transport
 
-PINS_FILE = "pins.json"
 PinName = Literal["snapshots", "stage_backup", "approved", "proofs", "data_plan"]
 
 
@@ -49,13 +49,14 @@ class Pins:
     def __init__(self, store: BlobStore, *, transport: Transport, folder: Path | None) -> None:
         self.store = store
         self._transport = transport
-        self._file = None if folder is None else folder / PINS_FILE
+        self._file = None if folder is None else folder / RunFile.PINS
         self._saved = _PinsFile()
         if self._file is not None:
             with contextlib.suppress(OSError):
                 consequence = "some old snapshots stay on the disk"
                 self._saved = (
-                    load_state(self._file, _PinsFile.model_validate_json, consequence=consequence) or self._saved
+                    load_state(self._file, _PinsFile.model_validate_json, consequence=consequence, is_cache=True)
+                    or self._saved
                 )
         self._pins = {name: set(blobs) for name, blobs in self._saved.pins.items()}
         self._deletable = set(self._saved.deletable)

@@ -9,6 +9,7 @@ import fcntl
 from collections.abc import Iterator
 from pathlib import Path
 
+from node.runtime.layout import RunFile
 from protocol.errors import UserError
 from protocol.helpers.state_files import load_state, read_state, write_state
 from protocol.identity import Identity
@@ -20,7 +21,7 @@ class ControlFile:
     """The file `control.bin` in the folder of a run."""
 
     def __init__(self, folder: Path, manifest: Manifest) -> None:
-        self.path = folder / "control.bin"
+        self.path = folder / RunFile.CONTROL
         self._manifest = manifest
 
     @property

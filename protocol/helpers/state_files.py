@@ -6,6 +6,7 @@ damaged or missing, the file counts. The file itself has no checksum, so that pe
 Reading repairs nothing, because commands read these files while a node writes them. `repair_state` runs when a node
 starts, and before each write. It reports damage when it repairs it, so the damage is reported once. A damaged file is
 renamed to `<name>.damaged` and not deleted, because its owner may have edited it.
+Content that has its checksum is never damaged, even if this version cannot parse it.
 """
 
 import contextlib
@@ -16,7 +17,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
-from protocol.errors import ProtocolError
+from protocol.errors import ProtocolError, VersionError
 from protocol.helpers.atomic_files import rename_durably, write_atomically
 
 logger = logging.getLogger(__name__)
@@ -24,6 +25,8 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 COPY_SUFFIX = ".copy"
+_UNCHECKED = b"?"
+"""Follows the checksum in a copy that was made from the file, which may have been damaged too."""
 _MODE = 0o600
 """Some of these files contain secrets."""
 
@@ -55,21 +58,29 @@ def read_state(path: Path) -> bytes:
     return path.read_bytes() if content is None else content
 
 
-def load_state(path: Path, parse: Callable[[bytes], T], *, consequence: str) -> T | None:
+def load_state(path: Path, parse: Callable[[bytes], T], *, consequence: str, is_cache: bool = False) -> T | None:
     """The parsed content of a file; None if it is missing, or if both the file and its copy are damaged.
 
     Args:
         parse: raises ValueError or ProtocolError for damaged content. Both files are then set aside.
         consequence: tells the owner what that means.
+        is_cache: intact content that cannot be parsed is ignored.
 
     Raises:
         OSError: the file cannot be read.
+        VersionError: the content is intact, but cannot be parsed. The files stay as they are.
     """
     try:
         return parse(read_state(path))
     except FileNotFoundError:
         return None
     except (ValueError, ProtocolError):
+        if read_copy(path, only_checked=True) is not None:
+            problem = f"{path} is intact, but another version of llm-node has written it"
+            if not is_cache:
+                raise VersionError(f"{problem}; install the newest version") from None
+            logger.warning("%s, so %s", problem, consequence)
+            return None
         set_aside(path)
         set_aside(copy_of(path))
         report_damage(path, f"it has no intact copy, so {consequence}")
@@ -96,7 +107,7 @@ def repair_state(path: Path) -> None:
         else:
             restore_from_copy(path, copied)
     elif copied is None and content is not None and copy_of(path).exists():
-        keep_copy(path, content)
+        keep_copy(path, content, is_checked=False)
 
 
 def restore_from_copy(path: Path, content: bytes, *, advice: str = "") -> None:
@@ -111,23 +122,25 @@ def restore_from_copy(path: Path, content: bytes, *, advice: str = "") -> None:
     report_damage(path, f"it was restored from its copy{advice}")
 
 
-def keep_copy(path: Path, content: bytes, *, is_cache: bool = False) -> None:
+def keep_copy(path: Path, content: bytes, *, is_cache: bool = False, is_checked: bool = True) -> None:
     """Write only the copy, unless it is up to date. A damaged copy is reported. Raises OSError if writing fails."""
     copied = read_copy(path)
     if copied == content:
         return
     is_damaged = copied is None and copy_of(path).exists()
-    write_atomically(copy_of(path), [_checksum(content), b"\n", content], is_cache=is_cache, mode=_MODE)
+    first_line = _checksum(content) + _UNCHECKED * (not is_checked)
+    write_atomically(copy_of(path), [first_line, b"\n", content], is_cache=is_cache, mode=_MODE)
     if is_damaged:
         report_damage(copy_of(path), "it was written again")
 
 
-def read_copy(path: Path) -> bytes | None:
+def read_copy(path: Path, *, only_checked: bool = False) -> bytes | None:
     """The content of `path` according to its copy; None if that is missing, damaged or cannot be read."""
     try:
         checksum, line_end, content = copy_of(path).read_bytes().partition(b"\n")
     except OSError:
         return None
+    checksum = checksum if only_checked else checksum.removesuffix(_UNCHECKED)
     return content if line_end and checksum == _checksum(content) else None
 
 

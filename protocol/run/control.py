@@ -4,8 +4,9 @@ The manifest never changes. The control record is numbered and signed by the org
 the newest one (node/swarm/control_gossip.py). While the organiser is offline, the last record stays valid.
 """
 
+import contextlib
 import hashlib
-from typing import Annotated, Self
+from typing import Annotated, Self, cast
 
 from pydantic import Field
 
@@ -24,8 +25,19 @@ from protocol.run.invitations import Signature, Ticket
 from protocol.run.manifest import Manifest, SyncSpec
 from protocol.run.records import LedgerState, Loss, Round, SnapshotRef, UnixTime
 from protocol.run.round_times import MAX_PACE_CHANGES, PaceChange
-from protocol.version import VERSION, VERSION_PATTERN, is_older, upgrade_here
-from protocol.wire.messages import MAX_MESSAGE_BYTES, Count, Hash, Message, PeerIdText, decode_message, pack
+from protocol.run.upgrades import Fields, upgrade_control
+from protocol.version import STORED_FORMAT, VERSION, VERSION_PATTERN, is_older, upgrade_here
+from protocol.wire.messages import (
+    MAX_MESSAGE_BYTES,
+    Count,
+    Hash,
+    Message,
+    PeerIdText,
+    check_message,
+    decode_message,
+    pack,
+    unpack,
+)
 
 MAX_REVOKED = 450
 """With this many revoked invitations and peers, a record still fits into one message."""
@@ -127,7 +139,7 @@ class Control(Message):
     pace_adapts: bool | None = None
     """Replaces `sync.pace_adapts`, unless it is None."""
     min_version: Annotated[str, Field(pattern=VERSION_PATTERN)] = "0.0.0"
-    """Nodes with an older llm-node leave the run. A later version raises this when it uses a field that must not be ignored."""
+    """Nodes with an older llm-node leave the run. A bootstrap node raises this to its WIRE_FORMAT_SINCE."""
 
     @classmethod
     def initial(cls, manifest: Manifest) -> Self:
@@ -228,6 +240,9 @@ def unpack_control(data: bytes, manifest: Manifest) -> Control:
         raise ProtocolError("control record of another run")
     if not verify(PeerId(manifest.organiser), _DOMAIN, body, signature):
         raise ProtocolError("control record not signed by the organiser")
+    if manifest.format < STORED_FORMAT:
+        with contextlib.suppress(LookupError, TypeError):  # no version has written such a record
+            control = check_message(upgrade_control(cast(Fields, unpack(body))), Control)
     if control.approved is not None and len(control.approved.parts) != len(manifest.parts):
         raise ProtocolError("the approved checkpoint has another number of stages")
     if control.final is not None and (control.approved is None or control.approved.id != control.final.model):

@@ -10,6 +10,7 @@ the members that these classes override. What a peer does for each kind is in it
 """
 
 import itertools
+import json
 import re
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Literal, NoReturn, Self
@@ -28,8 +29,10 @@ from protocol.run.manifest import (
     PipelineSpec,
     TokenizerSpec,
     TransformersSpec,
+    canonical_json,
 )
-from protocol.version import FORMAT, upgrade_here
+from protocol.run.upgrades import upgrade_manifest
+from protocol.version import OLDEST_STORED_FORMAT, STORED_FORMAT, upgrade_here
 
 OLDER_FORMAT = "the run has an older format; its organiser must upgrade, and create the run again with llm-node init"
 
@@ -223,17 +226,26 @@ class _ManifestTag(BaseModel):
     @model_validator(mode="before")
     @classmethod
     def _format_is_known(cls, data: Any) -> Any:
-        found = data.get("format", FORMAT) if isinstance(data, dict) else FORMAT
-        if isinstance(found, int) and found < FORMAT:
+        found = data.get("format") if isinstance(data, dict) else None
+        if isinstance(found, int) and found < OLDEST_STORED_FORMAT:
             raise ValueError(OLDER_FORMAT)
-        if isinstance(found, int) and found > FORMAT:
+        if isinstance(found, int) and found > STORED_FORMAT:
             raise ValueError(upgrade_here("the run has a newer format"))
         return data
 
 
 def manifest_from_fields(fields: dict[str, Any]) -> Manifest:
     """Check fields such as those of `Manifest.model_dump`. Raises pydantic's ValidationError."""
-    return KINDS[_ManifestTag.model_validate(fields).kind].model_validate(fields)
+    manifest = KINDS[_ManifestTag.model_validate(fields).kind].model_validate(upgrade_manifest(fields))
+    if manifest.format < STORED_FORMAT:  # the fields that the upgrade has added are no part of the run's id
+        manifest._received = canonical_json(_only_given(json.loads(manifest.canonical()), fields))
+    return manifest
+
+
+def _only_given(value: Any, given: Any) -> Any:
+    if not (isinstance(value, dict) and isinstance(given, dict)):
+        return value
+    return {name: _only_given(item, given[name]) for name, item in value.items() if name in given}
 
 
 def manifest_from_canonical(data: bytes) -> Manifest:
@@ -243,7 +255,8 @@ def manifest_from_canonical(data: bytes) -> Manifest:
         UserError: this version does not understand a field or its value.
     """
     try:
-        manifest = KINDS[_ManifestTag.model_validate_json(data).kind].model_validate_json(data)
+        kind = KINDS[_ManifestTag.model_validate_json(data).kind]
+        manifest = kind.model_validate_json(json.dumps(upgrade_manifest(json.loads(data))))
     except ValidationError as error:
         raise UserError(f"unknown {_setting_of(error)}") from None
     if manifest.canonical() != data:

@@ -5,7 +5,7 @@ canonical form: JSON with sorted keys and no spaces. The run id is the SHA-256 o
 them (protocol/run/signed_manifest.py). The manifest never changes.
 
 Fields that have their default are left out. So a new field changes no run's id, and older versions can join all runs that do
-not use it. A changed default changes what existing manifests mean, so it needs a new FORMAT (protocol/version.py).
+not use it. A changed default would change what existing manifests mean, so defaults never change (upgrades.py).
 
 This file has the sections, and what all runs share. protocol/run/kinds.py has the three kinds of run.
 `llm-node init --help` and the TOML file show the description of each field (protocol/run/manifest_file.py).
@@ -29,7 +29,7 @@ from protocol.run.sync_methods import (
     OuterMethod,
     check_hyperparameters,
 )
-from protocol.version import FORMAT
+from protocol.version import STORED_FORMAT
 from protocol.wire.messages import Hash, PeerIdText
 
 MAX_SOURCES = 32
@@ -520,8 +520,8 @@ class Manifest(Section):
     and the other kinds override them. What is calculated or decided from the fields belongs to the code that uses it.
     """
 
-    format: int = FORMAT
-    """The format of the run's messages and files. Nodes with another one cannot take part."""
+    format: int = STORED_FORMAT
+    """The stored format of the version that has created the run. Do not edit this."""
     kind: Kind
     """full_model: each peer trains a whole language model; stages: each peer trains one stage of it, see [pipeline];
     custom: the peers' scripts train any model, see [custom]."""
@@ -671,7 +671,7 @@ class Manifest(Section):
     def canonical(self) -> bytes:
         """The canonical form: the bytes that are hashed and signed."""
         return self._received or canonical_json(
-            self.model_dump(mode="json", exclude_defaults=True) | {"format": FORMAT}
+            self.model_dump(mode="json", exclude_defaults=True) | {"format": self.format}
         )
 
     def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:

@@ -15,7 +15,7 @@ from protocol.errors import UserError, VersionError
 from protocol.identity import SIGNATURE_BYTES, Identity, PeerId, verify
 from protocol.run.kinds import OLDER_FORMAT, manifest_from_canonical
 from protocol.run.manifest import Manifest, canonical_json
-from protocol.version import FORMAT, upgrade_here
+from protocol.version import OLDEST_STORED_FORMAT, STORED_FORMAT, upgrade_here
 from protocol.wire.messages import MAX_MESSAGE_BYTES
 
 _DOMAIN = "manifest"
@@ -98,7 +98,7 @@ def _fields_of(canonical: bytes) -> dict[str, Any]:
 
 
 def _why_unreadable(found_format: int, error: UserError) -> str:
-    if found_format < FORMAT:
+    if found_format < OLDEST_STORED_FORMAT:
         return OLDER_FORMAT
-    detail = f" ({error})" if found_format == FORMAT else ""
+    detail = f" ({error})" if found_format <= STORED_FORMAT else ""
     return upgrade_here(f"the run needs a newer version{detail}")

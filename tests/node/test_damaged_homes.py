@@ -31,9 +31,8 @@ from node.limits.own_pause import pause
 from node.limits.settings import change_limits
 from node.peer.options import PeerOptions
 from node.peer.peer import Participant
-from node.pipeline.stage_backup import COPIES_FILE
 from node.runtime.home import Home, load_run
-from node.runtime.pins import PINS_FILE
+from node.runtime.layout import RunFile
 from node.swarm.swarm_node import LocalResources
 from protocol.blobs.store import BlobStore
 from protocol.discovery.directory import validate_entry
@@ -354,7 +353,7 @@ def test_a_damaged_file_of_a_stage_costs_no_more_than_itself(corpus: Path, tmp_p
     chosen = [
         (file, damage)
         for file, damage in files_and_damages(first, variant=0)
-        if file.name in (COPIES_FILE, PINS_FILE)
+        if file.name in (RunFile.STAGE_COPIES, RunFile.PINS)
         or file.suffix == ".checkpoint"
         or (file.parent.name == "blobs" and not file.suffix and file.name not in inputs)
     ]

@@ -15,7 +15,6 @@ from protocol.run.invitation_link import InvitationLink
 from protocol.run.invitations import Certificate, Delegation, Invitation, Ticket
 from protocol.run.multiplexing import Envelope
 from protocol.run.records import LedgerState, MachineNote, Placement, StageMemory
-from protocol.version import FORMAT
 from protocol.wire.messages import MAX_MESSAGE_BYTES, encode_message, pack
 from protocol.wire.transport import MAX_VALUE_BYTES
 from tests import ROOT
@@ -35,7 +34,6 @@ def test_the_document_names_every_stream_and_the_right_limits() -> None:
     assert names <= set(re.findall(r"`(/llm-node/[a-z-]+/\d)`", TEXT))
     for limit in (MAX_MESSAGE_BYTES, MAX_DOCUMENT_BYTES, MAX_CONTROL_BYTES, MAX_VALUE_BYTES):
         assert f"{limit:,}" in TEXT
-    assert f"The field `format` is {FORMAT}," in TEXT
 
 
 def test_the_document_names_every_field_of_invitations_control_records_and_offers() -> None:

@@ -55,18 +55,19 @@ def relay(
     import uvloop
 
     from node.runtime.home import Home
+    from node.runtime.layout import HomeFile
     from protocol.helpers.steady_clock import unix_time
     from protocol.libp2p.process import DaemonConfig
     from protocol.libp2p.relay_server import relay_server
     from protocol.run.relay_users import RelayUsers
 
-    place = Home.at(Home.at(home, any_format=True).root / "relay")  # the home's own key may be that of a member
+    place = Home.at(Home.at(home, any_format=True).root / HomeFile.RELAY)  # the home's own key may be that of a member
     config = DaemonConfig(relay_service=True, port_mapping=False, saves_memory=True, **addresses)
     with hold_identity(place.identity):
         users = RelayUsers(
             organisers,
             admits_public=public,
-            file=place.root / "revocations.json",
+            file=place.root / HomeFile.RELAY_REVOCATIONS,
             unix_time=unix_time,
         )
         uvloop.run(_serve(relay_server(Identity.load_or_create(place.identity), config, users)))

@@ -24,7 +24,8 @@ from model.formats.huggingface import WEIGHT_INDEX
 from model.formats.weights import decode_tensors, encode_weights
 from node.data import hub_conversion
 from node.data.hub_files import HubFile, hub_size_factor, public_weight_files
-from node.data.initial_files import HUB_SCRATCH, fetch_initial_files
+from node.data.initial_files import fetch_initial_files
+from node.runtime.layout import RunFile
 from protocol.blobs.store import BlobStore
 from protocol.blobs.web import NotServedError, WebClient
 from protocol.errors import DataError, TransportError
@@ -81,7 +82,7 @@ class HubRun:
             session = session_of(SignedManifest.sign(self.manifest, ORGANISER), peer, self.events, folder=self._folder)
             await fetch_initial_files(self.manifest, session.node, stage, memory_bytes=memory_bytes)
             assert stage is not None or set(peer.store.blobs()) == set(state.blobs)
-            assert not (self._folder / HUB_SCRATCH).exists()
+            assert not (self._folder / RunFile.HUB_DOWNLOAD).exists()
             shutil.rmtree(peer.store.root)
             return self._hub.sent_bytes, organiser.transport.traffic.sent_bytes
 

@@ -8,7 +8,8 @@ from unittest import mock
 
 import pytest
 
-from node.runtime.pins import PINS_FILE, Pins
+from node.runtime.layout import RunFile
+from node.runtime.pins import Pins
 from protocol.blobs.store import BlobStore
 from protocol.blobs.transfer import BlobUnavailableError, serve_blobs
 from protocol.errors import UserError
@@ -101,10 +102,10 @@ def test_a_snapshot_that_equals_a_file_of_the_run_does_not_take_that_file_with_i
 @pytest.mark.expects_warning("pins.json was damaged")
 def test_nothing_is_deleted_if_the_file_is_lost(own: BlobStore, tmp_path: Path, content: str | None) -> None:
     blob = pins_of(own, tmp_path).put("approved", [b"weights"])
-    for path in tmp_path.glob(f"{PINS_FILE}*"):
+    for path in tmp_path.glob(f"{RunFile.PINS}*"):
         path.unlink()
     if content is not None:
-        (tmp_path / PINS_FILE).write_text(content)
+        (tmp_path / RunFile.PINS).write_text(content)
     pins_of(own, tmp_path).replace("approved", [])
     assert own.has(blob)
 

@@ -13,7 +13,7 @@ from protocol.run.invitation_link import PREFIX, InvitationLink
 from protocol.run.kinds import FullModelManifest
 from protocol.run.manifest_file import manifest_to_toml
 from protocol.run.signed_manifest import SignedManifest
-from protocol.version import FORMAT
+from protocol.version import OLDEST_STORED_FORMAT, STORED_FORMAT
 from protocol.wire.messages import pack, unpack
 from tests.protocol.other_versions import SIGNED, assert_asks_to_upgrade, id_of, signed_with
 from tests.protocol.samples import ORGANISER, RUN, manifest, ticket
@@ -48,7 +48,7 @@ def test_a_new_field_changes_a_manifest_only_if_it_is_used() -> None:
         {"kind": "experts"},
         {"kind": "stages", "pipeline": {"stages": 2, "codec": "q2"}},
         {"sync": {"partners": 99}},
-        {"format": FORMAT + 1},
+        {"format": STORED_FORMAT + 1},
     ],
 )
 def test_a_run_that_is_not_understood_is_refused_with_a_request_to_upgrade(changes: dict[str, Any]) -> None:
@@ -67,7 +67,7 @@ def test_the_author_of_a_manifest_cannot_add_words_to_the_request_to_upgrade(key
 
 def test_the_organiser_of_a_run_in_an_older_format_must_upgrade() -> None:
     with pytest.raises(VersionError, match="its organiser must upgrade"):
-        SignedManifest.unpack(signed_with(format=FORMAT - 1))
+        SignedManifest.unpack(signed_with(format=OLDEST_STORED_FORMAT - 1))
 
 
 def test_a_manifest_without_a_valid_signature_never_asks_to_upgrade() -> None:

@@ -12,7 +12,8 @@ from llm_node.cli.commands.controls import controls_of
 from llm_node.cli.reports.amend_report import length_line, new_data_lines
 from node.checkpoints.approved import write_approved
 from node.data.shard_supply import listed_shards
-from node.runtime.home import ADDRESSES_FILE, Home, blobs_of, load_run
+from node.runtime.home import Home, blobs_of, load_run
+from node.runtime.layout import RunFile
 from node.swarm.control_file import ControlFile
 from protocol.identity import BlobId, Identity, hold_identity
 from protocol.run.control import Control
@@ -40,7 +41,7 @@ def trained(run: Run, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
     run_virtual(train())
     address = f"/ip4/203.0.113.7/tcp/4001/p2p/{ORGANISER.peer_id}"
-    (swarm.controls().folder / ADDRESSES_FILE).write_text(json.dumps([address]))
+    (swarm.controls().folder / RunFile.LINK_ADDRESSES).write_text(json.dumps([address]))
     return swarm.folder("organiser")
 
 

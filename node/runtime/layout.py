@@ -1,0 +1,142 @@
+"""The name of every file in a home. No other module makes up such a name, and a test fails for a file that is not here.
+
+    <home>/                  `HomeFile`: the key and the owner's limits
+    <home>/runs/<run id>/    `RunFile`: everything of one run, whichever command has made it
+    <home>/organiser/        `OrganiserFile`: the invitations, which hold for all runs, and the notes on drafts
+
+A *draft* is a run that `init` has prepared, and whose id is not final yet. Its blobs wait in the folder `prepared`, and its
+`private_files` in the folder `organiser`. They go to the run's folder when it is published.
+
+Small files have a second copy, `<name>.copy` (protocol/helpers/state_files.py). If you rename a file or change the
+meaning of its content, add a step to migrations.py.
+"""
+
+import hashlib
+from pathlib import Path
+
+from protocol.run.manifest import InitialStateSpec, Manifest
+
+
+class HomeFile:
+    """The files and folders at the top of a home."""
+
+    FORMAT = "format"  # the stored format of the files outside the runs
+    MIGRATION_LOCK = "format.lock"
+    IDENTITY = "identity.key"
+    LIMITS = "limits.toml"
+    PAUSE = "pause"
+    TRAFFIC = "traffic.json"
+    PUBLIC_NODES = "public_nodes.txt"
+    RUNS = "runs"
+    ORGANISER = "organiser"
+    PREPARED = "prepared"  # the blobs of drafts, and second names for those of runs, so that a base is converted once
+    RELAY = "relay"  # the home of `llm-node relay`
+    RELAY_REVOCATIONS = "revocations.json"
+
+
+class OrganiserFile:
+    """The files in the folder `organiser`. A `*` stands for a hash."""
+
+    INVITATIONS = "invitations.json"
+    DRAFT = "*.draft"
+    PRIVATE_TEXT = "*.tokens"
+    PARTS_JOB = "*.parts.json"
+    BASE_PATH = "*.path"
+
+
+class RunFile:
+    """The files and folders of a run. The folder of a stage has some of them too."""
+
+    MANIFEST = "manifest.bin"  # its time says when the run was last started
+    FORMAT = "format"  # the stored format after a migration; without this file, the manifest's format holds
+    ORIGIN = "origin.json"  # the options with which `train` or `Host` has made the run
+    EXPORTS = "exports.json"
+    PRIVATE = "private"  # the organiser's `private_files`
+    PEER = "peer"  # the home of the peer inside `train` or `Host`, which needs a key of its own
+    BLOBS = "blobs"
+    PINS = "pins.json"
+    CHECKPOINTS = "checkpoints"
+    EVENTS = "events.jsonl"
+    CONTROL = "control.bin"
+    CERTIFICATE = "certificate.bin"
+    REPUTATIONS = "reputations.json"
+    PUBLIC_TOKENS = "public-tokens.json"
+    AUDIT_DOWNLOADS = "blobs-audited"
+    HUB_DOWNLOAD = "hub-download"
+    HUB_DIFFERS = "hub-differs"
+
+    # Addresses
+    PEERS = "peers.json"  # of the peers that this node has met
+    VIA = "via.json"  # those that the owner has joined through
+    LOCAL_ADDRESSES = "local.json"  # where programs on this machine reach the node
+    LINK_ADDRESSES = "addresses.json"  # for new invitation links
+    LINK_RELAYS = "relays.json"
+
+    # A bootstrap node
+    APPROVED = "approved.json"
+    LENGTH = "length.json"
+    SAMPLES = "samples.json"
+    SPARES = "spares"
+    STATUS = "status.db"
+    TIMELINE = "timeline.json"
+    WANDB = "wandb"
+
+    # Local data
+    LOCAL_HELDOUT = "local_heldout.bin"
+    NOISY_SIZE = "noisy_size.txt"
+
+    # A pipeline
+    STAGES = "stages"  # a folder for each stage that this machine holds
+    STAGE_COPIES = "copies.json"
+    STAGE_VERSIONS = "versions.json"
+
+
+def peer_folder(folder: Path) -> Path:
+    """The folder that the peer inside `train` or `Host` has for the run in `folder`."""
+    return folder / RunFile.PEER / HomeFile.RUNS / folder.name
+
+
+def checkpoint_files(folder: Path) -> list[Path]:
+    """The checkpoints of the run in this folder, with those of its stages."""
+    pattern = f"{RunFile.CHECKPOINTS}/*.checkpoint"
+    return [*folder.glob(pattern), *folder.glob(f"{RunFile.STAGES}/*/{pattern}")]
+
+
+def private_text_file(folder: Path, heldout: str) -> Path:
+    """The file with the tokens on which checkpoints are checked, for the run whose public held-out set is the blob `heldout`.
+
+    An attacker could train on the public set, so that bad weights seem good.
+    """
+    return folder / OrganiserFile.PRIVATE_TEXT.replace("*", heldout)
+
+
+def job_file(folder: Path, manifest: Manifest) -> Path:
+    """The file that says how to prepare the rest of a large dataset."""
+    return folder / OrganiserFile.PARTS_JOB.replace(
+        "*", f"{str(manifest.data.index)[:16]}-{manifest.data.expected_tokens}"
+    )
+
+
+def base_path_file(folder: Path, state: InitialStateSpec) -> Path:
+    """The file that has the absolute path or the Hub name of the model with these weights.
+
+    Another organiser can use the same weights and claim another origin for them. That gives another file.
+    """
+    origin = (state.pretrained.name, state.pretrained.revision) if state.pretrained else ()
+    return folder / OrganiserFile.BASE_PATH.replace(
+        "*", hashlib.sha256(" ".join([*state.blobs, *origin]).encode()).hexdigest()
+    )
+
+
+def private_files(folder: Path, manifest: Manifest) -> list[Path]:
+    """The files that `init` may write into `folder` for a run, and that no other node gets.
+
+    They are not named by the run's id, because the manifest may still be edited.
+    """
+    if manifest.kind == "custom":
+        return []
+    return [
+        private_text_file(folder, manifest.data.heldout),
+        job_file(folder, manifest),
+        base_path_file(folder, manifest.initial_state),
+    ]
