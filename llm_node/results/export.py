@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import nn
 
-from llm_node.results.export_folder import OLLAMA_FILE, write_folder
+from llm_node.results.export_folder import OLLAMA_FILE, weights_fingerprint, write_folder
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.model_card import Loading, model_card
 from llm_node.results.trained_model import TrainedModel
@@ -26,6 +26,7 @@ from model.architectures.wrapped.network import text_config
 from model.architectures.wrapped.safe_settings import allowed_settings
 from model.architectures.wrapped.wrapped_model import WrappedModel
 from model.data.reasoning import default_thinking, with_thinking_off
+from model.formats.base_files import has_base_of
 from model.formats.chat_files import check_template, with_chat_format
 from model.formats.gguf_architectures import gguf_architecture
 from model.formats.huggingface import OTHER_MODEL, describes_decoder
@@ -48,6 +49,7 @@ from model.formats.pretrained_files import (
 )
 from model.formats.weights import TensorType
 from model.formats.wrapped_export import auto_class, export_weights, published_names
+from node.swarm.control_file import ControlFile
 from protocol.errors import DataError, NoGgufError, UserError
 from protocol.run.manifest import HUB_NAME, Dtype, Manifest
 
@@ -79,10 +81,9 @@ def export_model(
         raise UserError(f"{manifest.name} began with random weights, so it has no base model; leave out --base")
     base = _base_for_adapters(trained, options) if options.adapter else ""
     revision = _revision(trained, options)
-    if base and (base, revision) not in (_claimed_base(manifest), (trained.known_base, "")):
+    if base and (doubt := _base_doubt(trained, options, base=base)):
         warn(
-            f"The loss is measured with the run's frozen weights, and {base} was not compared with them. On other "
-            "weights, the adapters can be much worse."
+            f"The loss is measured with the run's frozen weights, and {doubt}. On other weights, the adapters can be much worse."
         )
     trained.tokenizer.check_fits(manifest.model.vocab_size)
     if trained.pretrained_files:
@@ -111,7 +112,32 @@ def export_model(
 
     kind = "adapter" if options.adapter else options.format
     identity = f"{manifest.run_id} {kind} {precision}"
-    return write_folder(folder, write, identity=identity, force=options.force)
+    return write_folder(folder, write, identity=identity, force=options.force, final=final_fingerprint(trained))
+
+
+def final_fingerprint(trained: TrainedModel) -> str:
+    """`ExportRecord.final` for this model."""
+    has_ended = trained.run_folder and ControlFile(trained.run_folder, trained.manifest).read().has_ended
+    return weights_fingerprint(trained.model.parameters()) if has_ended else ""
+
+
+def _base_doubt(trained: TrainedModel, options: ExportOptions, *, base: str) -> str:
+    """Why `base` may not have the weights on which the adapters were trained; empty if it has them.
+
+    Raises:
+        UserError: the folder that the run began with has other weights now.
+    """
+    if not os.path.isdir(base):
+        is_known = (base, _revision(trained, options)) in (_claimed_base(trained.manifest), (trained.known_base, ""))
+        return "" if is_known else f"{base} was not compared with them"
+    if has_base_of(Path(base), trained.manifest):
+        return ""
+    if options.base:
+        return f"{base} has other weights"
+    raise UserError(
+        f"{base} no longer has the weights on which {trained.manifest.name} trained its adapters; name a copy of the "
+        "original model with --base, or export without --adapter"
+    )
 
 
 def _notes(trained: TrainedModel) -> tuple[str, ...]:

@@ -223,6 +223,7 @@ def _memory_map(tensors: Mapping[str, Tensor | LazyTensor], folder: Path) -> dic
     """Write the lazy tensors to a file in `folder`, which has no name afterwards."""
     with temporary_folder(folder) as temporary:
         path = Path(temporary, "converted")
-        write_safetensors(path, {name: tensor for name, tensor in tensors.items() if isinstance(tensor, LazyTensor)})
+        lazy = {name: tensor for name, tensor in tensors.items() if isinstance(tensor, LazyTensor)}
+        write_safetensors(path, lazy, is_temporary=True)
         ready = {name: tensor for name, tensor in tensors.items() if isinstance(tensor, Tensor)}
         return decode_tensors(map_file(path)) | ready

@@ -5,27 +5,33 @@ be the current one or hold the user's files, so it is not replaced. Instead, the
 new ones in, which is undone if it fails or is interrupted.
 
 A hidden record lists the files of the export. With it, a run can replace its own unchanged export without `--force`.
+The export of a finished run is replaced only by the same weights, because other models may have been trained from it.
 """
 
 import contextlib
+import hashlib
 import json
 import os
 import shutil
 import tempfile
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from fnmatch import fnmatchcase
 from pathlib import Path
+from typing import NamedTuple
 
 import psutil
+from torch import Tensor
 
 from model.data.reading.folders import EXPORT_RECORD
 from model.formats.modelfile import GGUF_FILE
 from model.formats.pretrained_files import CARD_FILE, FILE_NAMES, LICENCE_FILES
+from model.formats.weights import tensor_chunks
 from node.units import size
 from protocol.errors import UserError
 from protocol.helpers.atomic_files import rename_durably
 
 OLLAMA_FILE = "Modelfile"
+_FINGERPRINT_VALUES = 1 << 14
 _TEMPORARY = ".llm-node-partial-"
 _WEIGHTS = "model.safetensors*", "model-*-of-*.safetensors", "pytorch_model*.bin*", "adapter_model.*", GGUF_FILE
 _DESCRIPTIONS = "adapter_config.json", "additional_chat_templates", OLLAMA_FILE, CARD_FILE
@@ -33,25 +39,50 @@ _COMMON_NAMES = {CARD_FILE, OLLAMA_FILE, "config.json", "vocab.json", "merges.tx
 """Files with these names also occur in folders that hold no model."""
 
 
+class ExportRecord(NamedTuple):
+    """What an export is.
+
+    Attributes:
+        identity: its run, format and precision.
+        final: if that run has ended, the result of `weights_fingerprint`; otherwise empty.
+    """
+
+    identity: str
+    final: str = ""
+
+    def may_replace(self, old: "ExportRecord") -> bool:
+        """Whether it takes the place of an unchanged export without `--force`."""
+        return old.identity == self.identity and old.final in ("", self.final)
+
+
+def weights_fingerprint(weights: Iterable[Tensor]) -> str:
+    """A hash of the first values of each tensor. Training changes those too, and all values may have many gigabytes."""
+    digest = hashlib.sha256()
+    for weight in weights:
+        digest.update(b"".join(tensor_chunks(weight.flatten()[:_FINGERPRINT_VALUES])))
+    return digest.hexdigest()
+
+
 def is_model_file(name: str) -> bool:
     """Whether models have a file of this name."""
     return any(fnmatchcase(name, pattern) for pattern in (*_WEIGHTS, *_DESCRIPTIONS, *FILE_NAMES))
 
 
-def folder_for_run(requested: Path, run: str | None, *, may_rename: bool) -> Path:
-    """Check a folder before training begins. It must be new or empty, or hold an unchanged export of this run.
+def folder_for_run(requested: Path, run: str | None, *, may_rename: bool, final: str = "") -> Path:
+    """Check a folder before training begins. It must be new or empty, or hold an export that this run may replace.
     Hidden files do not count.
 
     Args:
         run: the run's id; None while that is not known, and then an export of any run passes.
         may_rename: if it is taken, append -2, -3 and so on to its name.
+        final: see `ExportRecord`.
 
     Raises:
         UserError: it is taken, or cannot be written.
     """
     folder = requested
     number = 1
-    while problem := _why_taken(folder, run):
+    while problem := _why_taken(folder, run, final=final):
         if not may_rename:
             raise UserError(f"{folder} {problem}; name a new or empty folder with --output")
         number += 1
@@ -84,45 +115,50 @@ def _nearest_existing(path: Path) -> Path:
     return next(folder for folder in (path, *path.parents) if os.path.exists(folder))
 
 
-def _why_taken(folder: Path, run: str | None) -> str:
+def _why_taken(folder: Path, run: str | None, *, final: str) -> str:
     try:
         present = set(os.listdir(folder))
-        identity, recorded = _read_record(folder)
+        old, recorded = _read_record(folder)
         versions = _versions(folder, _model_files(folder, present, recorded))
     except OSError:
         return "exists, and is not a folder that can be read" if os.path.lexists(folder) else ""
     if all(name.startswith(".") for name in present):  # such as .ipynb_checkpoints, or what a killed export has left
         return ""
-    if not identity:
+    if not old.identity:
         return "has other files"
-    if run is not None and not identity.startswith(f"{run} huggingface "):
+    if run is not None and not old.identity.startswith(f"{run} huggingface "):
         return "has another model"
+    if run is not None and old.final not in ("", final):
+        return "has an earlier finished model of this run, which is kept"
     return "" if versions.items() <= recorded.items() else "has a model that was changed after its export"
 
 
-def write_folder(folder: Path, write: Callable[[Path], None], *, identity: str, force: bool) -> list[str]:
+def write_folder(
+    folder: Path, write: Callable[[Path], None], *, identity: str, force: bool, final: str = ""
+) -> list[str]:
     """Write an export, and return the names of its files.
 
     Args:
         write: writes the files into the empty folder that it is given.
-        identity: an unchanged export with the same identity is replaced without `force`.
+        identity, final: see `ExportRecord`.
         force: replace another model.
 
     Raises:
         UserError: the folder holds another model or a file that would be overwritten, or it cannot be written.
     """
+    record = ExportRecord(identity, final)
     try:
         folder = Path(os.path.realpath(folder))
-        _replaceable(folder, identity=identity, force=force)  # before the slow part
+        _replaceable(folder, record, force=force)  # before the slow part
         nearest = _nearest_existing(folder)
         _remove_leftovers(nearest)
         with temporary_folder(nearest) as temporary:
             new = Path(temporary) / "new"
             new.mkdir()
             write(new)
-            names = _finish(new, identity)
+            names = _finish(new, record)
             if folder.exists():
-                _swap(folder, new=new, old_names=_replaceable(folder, identity=identity, force=force))
+                _swap(folder, new=new, old_names=_replaceable(folder, record, force=force))
             else:
                 folder.parent.mkdir(parents=True, exist_ok=True)
                 rename_durably(new, folder)
@@ -145,10 +181,10 @@ def append_to_card(folder: Path, text: str) -> None:
     os.utime(folder / CARD_FILE, ns=(before.st_atime_ns, before.st_mtime_ns))
 
 
-def _finish(new: Path, identity: str) -> list[str]:
+def _finish(new: Path, record: ExportRecord) -> list[str]:
     """Flush the files to the disk, and add the record."""
     names = sorted(os.listdir(new))
-    (new / EXPORT_RECORD).write_text(json.dumps({"identity": identity, "files": _versions(new, names)}))
+    (new / EXPORT_RECORD).write_text(json.dumps({**record._asdict(), "files": _versions(new, names)}))
     for path in new.iterdir():
         with path.open("rb") as file:
             os.fsync(file.fileno())
@@ -159,26 +195,27 @@ def _versions(folder: Path, names: Collection[str]) -> dict[str, int]:
     return {name: (folder / name).lstat().st_mtime_ns for name in names}
 
 
-def _replaceable(folder: Path, *, identity: str, force: bool) -> set[str]:
+def _replaceable(folder: Path, record: ExportRecord, *, force: bool) -> set[str]:
     """The files of the model in `folder`. Raises UserError if they may not be replaced."""
     if not folder.exists():
         return set()
     present = set(os.listdir(folder))
-    old_identity, recorded = _read_record(folder)
+    old, recorded = _read_record(folder)
     names = _model_files(folder, present, recorded)
-    is_own = old_identity == identity and _versions(folder, names).items() <= recorded.items()
+    is_own = record.may_replace(old) and _versions(folder, names).items() <= recorded.items()
     if not force and not is_own and (found := names or {name for name in present if name.endswith(".gguf")}):
-        raise UserError(
-            f"{folder} holds another model or a changed export ({min(found)}); name another folder, or add --force"
-        )
+        is_finished = old.identity == record.identity and not record.may_replace(old)
+        what = "an earlier finished model of this run" if is_finished else "another model or a changed export"
+        raise UserError(f"{folder} holds {what} ({min(found)}); name another folder, or add --force")
     return names | (present & {EXPORT_RECORD})
 
 
-def _read_record(folder: Path) -> tuple[str, dict[str, int]]:
+def _read_record(folder: Path) -> tuple[ExportRecord, dict[str, int]]:
+    """The record, and the version of each file. A record that does not say whether its run had ended counts as finished."""
     with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
         record = json.loads((folder / EXPORT_RECORD).read_bytes())
-        return record["identity"], dict(record["files"])
-    return "", {}
+        return ExportRecord(record["identity"], record.get("final", "unknown")), dict(record["files"])
+    return ExportRecord(""), {}
 
 
 def _model_files(folder: Path, present: set[str], recorded: Collection[str]) -> set[str]:

@@ -10,6 +10,7 @@ tokens, which runs none of them, and the factors are computed from what it write
 
 import base64
 import contextlib
+import hashlib
 import itertools
 import json
 import math
@@ -40,6 +41,8 @@ _GROWTH = dict.fromkeys(_NEUTRAL_STEPS, 1) | {
     "BertProcessing": 3, "RobertaProcessing": 3, "WordPiece": 2, "BPEDecoder": 3, "CTC": 3,
 }  # fmt: skip
 """The largest factor of each step whose settings do not affect it. Those of NFC to NFKD are from the Unicode standard."""
+_checked: set[bytes] = set()
+"""The hashes of the files that have passed. A command loads its tokenizer several times, and a check takes up to a second."""
 
 
 def load_within_limits(data: bytes) -> Any:
@@ -58,14 +61,16 @@ def checked_document(data: bytes) -> dict[str, Any]:
     Raises:
         DataError: the file is damaged, or could need much memory for a short text.
     """
+    digest = hashlib.sha256(data).digest()
     try:
         document: dict[str, Any] = json.loads(data)
         with library_errors():
-            problem = _problem(document)
+            problem = "" if digest in _checked else _problem(document)
     except (ValueError, TypeError, LookupError, AttributeError, RecursionError):
         raise DataError(_UNREADABLE) from None
     if problem:
         raise DataError(f"tokenizer.json {problem}, which could use up the memory; use another model or run")
+    _checked.add(digest)
     return document
 
 

@@ -3,7 +3,10 @@
 A single matrix may have gigabytes. So each is computed in chunks while it is written, and its shape is known before that.
 """
 
+import os
+import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
@@ -17,6 +20,8 @@ from model.architectures.lora import SCALE, AdaptedLinear, adapters_of
 from model.formats.weights import encode_header, in_dtype, tensor_chunks
 from model.hardware.mapped_memory import release_pages
 from protocol.run.manifest import Dtype
+
+_FLUSH_BYTES = 64 << 20
 
 OnProgress = Callable[[int, int], None]
 """Called with the bytes that are written, and those of all weights."""
@@ -115,15 +120,33 @@ def merged_weights(model: nn.Module) -> dict[str, MergedWeight]:
     return {name: MergedWeight(source) for name, source in sources.items()}
 
 
-def write_safetensors(path: Path, tensors: Mapping[str, LazyTensor], *, on_progress: OnProgress | None = None) -> None:
-    """Write a file for `transformers`. Tensors of one dtype are read in the given order. Raises OSError."""
+def write_safetensors(
+    path: Path, tensors: Mapping[str, LazyTensor], *, on_progress: OnProgress | None = None, is_temporary: bool = False
+) -> None:
+    """Write a file for `transformers`. Tensors of one dtype are read in the given order. Raises OSError.
+
+    Unless it `is_temporary`, another thread flushes the file meanwhile, so the disk works while the next chunks are computed.
+    """
     aligned = dict(sorted(tensors.items(), key=lambda item: -item[1].meta.element_size()))
     total_bytes = sum(tensor.meta.nbytes for tensor in aligned.values())
-    with path.open("wb") as file:
-        start = file.write(
+    with path.open("wb") as file, ThreadPoolExecutor(1) as thread:
+        start = flushed_bytes = file.write(
             encode_header({name: tensor.meta for name, tensor in aligned.items()}, metadata={"format": "pt"})
         )
+        flushing = thread.submit(lambda: None)
         for chunk in (chunk for tensor in aligned.values() for chunk in tensor.chunks):
             file.writelines(tensor_chunks(chunk))
+            if not is_temporary and file.tell() >= flushed_bytes + _FLUSH_BYTES:
+                flushing.result()
+                flushing = thread.submit(_flush, file.fileno())
+                flushed_bytes = file.tell()
             if on_progress:
                 on_progress(file.tell() - start, total_bytes)
+        flushing.result()
+
+
+def _flush(descriptor: int) -> None:
+    """The pages then leave the cache. So an export does not push the model out of memory, and its check reads the disk."""
+    os.fsync(descriptor)
+    if sys.platform == "linux":
+        os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)

@@ -15,12 +15,12 @@ from typing import Any
 import psutil
 
 from model.architectures.wrapped.trial import check_spec
-from model.formats.conversion import Conversion, PlannedFile, in_order, plan_decoder
+from model.formats.base_files import plan_files
+from model.formats.conversion import Conversion, PlannedFile, in_order
 from model.formats.model_folder import check_cached
 from model.formats.pretrained_files import PretrainedFiles
 from model.formats.pretrained_tensors import Downloader, PretrainedTensors, SourceFile
 from model.formats.weights import Buffer
-from model.formats.wrapped_import import plan_wrapped
 from model.hardware.memory import memory_for_training
 from node.data.hub_files import HubFile, hub_size_factor
 from protocol.blobs.store import BlobStore
@@ -132,12 +132,11 @@ def _convert(
             [SourceFile(*source) for source in sources], model="the model", downloader=downloader
         )
         conversion = Conversion.for_run(tensors, manifest)
+        config: dict[str, Any] = {}
         if manifest.transformers:
             small_files = PretrainedFiles.unpack(store.read(BlobId(manifest.initial_state.pretrained.blob)))
             config = small_files.settings("config.json")
-            plan = plan_wrapped(conversion, manifest.transformers, config=config, plain_layers=plain_layers)
-        else:
-            plan = plan_decoder(conversion, manifest.decoder)
+        plan = plan_files(conversion, manifest, config=config, plain_layers=plain_layers)
         if len(plan) != len(manifest.initial_state.files):
             raise DataError(_DIFFERENT)
         files = in_order({number: plan[number]._replace(ties={}) for number in numbers})  # `init` has checked the ties

@@ -51,6 +51,7 @@ HASH_BYTES = 32
 CHECK_VALID_S = 3600.0
 """A check expires, because a failing disk changes a file without changing its `_file_stamp`."""
 
+_LEAF_PREFIX = b"\x00"
 _BLOB_ID = re.compile(r"[0-9a-f]{64}")
 
 
@@ -72,7 +73,7 @@ def num_leaves(size_bytes: int) -> int:
 
 def leaf_hash(data: bytes | bytearray | memoryview) -> bytes:
     """The hash of one leaf, 32 bytes."""
-    digest = hashlib.sha256(b"\x00")
+    digest = hashlib.sha256(_LEAF_PREFIX)
     digest.update(data)
     return digest.digest()
 
@@ -93,15 +94,22 @@ class LeafList:
         assert len(self.hashes) == HASH_BYTES * num_leaves(self.size_bytes)
 
     @classmethod
-    def of_leaves(cls, leaves: Iterable[bytes | memoryview]) -> Self:
-        """Hash the leaves of a blob. All except the last must have LEAF_BYTES."""
+    def of_leaves(cls, chunks: Iterable[bytes | bytearray | memoryview]) -> Self:
+        """Hash a blob that comes in chunks of any size. They are not copied."""
         hashes = bytearray()
         size_bytes = 0
-        for leaf in leaves:
-            assert size_bytes % LEAF_BYTES == 0, "only the last leaf may be short"
-            hashes += leaf_hash(leaf)
-            size_bytes += len(leaf)
-        return cls(size_bytes=size_bytes, hashes=bytes(hashes) or leaf_hash(b""))
+        leaf = hashlib.sha256(_LEAF_PREFIX)
+        for chunk in chunks:
+            rest = memoryview(chunk).cast("B") if len(chunk) else memoryview(b"")
+            while part := rest[: LEAF_BYTES - size_bytes % LEAF_BYTES]:
+                leaf.update(part)
+                rest = rest[len(part) :]
+                if (size_bytes := size_bytes + len(part)) % LEAF_BYTES == 0:
+                    hashes += leaf.digest()
+                    leaf = hashlib.sha256(_LEAF_PREFIX)
+        if size_bytes % LEAF_BYTES or not size_bytes:
+            hashes += leaf.digest()
+        return cls(size_bytes=size_bytes, hashes=bytes(hashes))
 
     @classmethod
     def checked(cls, blob: BlobId, *, size_bytes: int, hashes: bytes) -> Self:
@@ -247,7 +255,7 @@ class BlobStore:
         """
         if len(data) > MAX_BLOB_BYTES:
             raise UserError(f"a blob has at most {MAX_BLOB_BYTES} bytes; split the data")
-        leaves = LeafList.of_leaves(_slices(data))
+        leaves = LeafList.of_leaves([data])
         if not self._is_intact(leaves.blob):
             temporary = self.root / f"{secrets.token_hex(8)}.tmp"  # another thread may store the same blob
             with _disk_errors("keep a blob", self.root), self.budget.room_for(len(data), is_new_file=True):
@@ -263,7 +271,7 @@ class BlobStore:
                 with self.budget.room_for(0, is_new_file=True):
                     temporary.touch()
                 with temporary.open("wb") as file:
-                    leaves = LeafList.of_leaves(_written_leaves(chunks, file, self.budget))
+                    leaves = LeafList.of_leaves(_written(chunks, file, self.budget))
                     os.fsync(file.fileno())
                 if not self._is_intact(leaves.blob):  # replacing it would separate it from its hard links
                     rename_durably(temporary, self.path(leaves.blob))
@@ -336,7 +344,7 @@ class BlobStore:
         """
         with self._reading(blob) as file:
             data = file.read()
-        if LeafList.of_leaves(_slices(data)).blob != blob:
+        if LeafList.of_leaves([data]).blob != blob:
             raise self._damaged(blob)
         return data
 
@@ -531,24 +539,12 @@ def _disk_errors(action: str, where: Path) -> Iterator[None]:
         raise UserError(f"cannot {action} in {where}: {reason}; free space there or choose another folder") from error
 
 
-def _written_leaves(
+def _written(
     chunks: Iterable[bytes | bytearray | memoryview], file: BinaryIO, budget: BlobBudget
-) -> Iterator[bytes]:
-    """Write the chunks to `file`, and yield the same bytes as leaves."""
-    waiting = bytearray()
+) -> Iterator[bytes | bytearray | memoryview]:
+    """Write each chunk to `file`, and then yield it."""
     for chunk in chunks:
         with budget.room_for(memoryview(chunk).nbytes):
             file.write(chunk)
             file.flush()
-        waiting += chunk
-        while len(waiting) >= LEAF_BYTES:
-            yield bytes(waiting[:LEAF_BYTES])
-            del waiting[:LEAF_BYTES]
-    if waiting:
-        yield bytes(waiting)
-
-
-def _slices(data: bytes | memoryview) -> Iterator[memoryview]:
-    view = memoryview(data)
-    for start in range(0, len(view), LEAF_BYTES):
-        yield view[start : start + LEAF_BYTES]
+        yield chunk

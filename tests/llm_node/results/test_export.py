@@ -10,7 +10,7 @@ import gguf
 import pytest
 import tokenizers
 import torch
-from safetensors.torch import load_file
+from safetensors.torch import load_file, save_file
 
 from bootstrap.creation.new_run import make_run, run_data
 from llm_node.results.export import export_model
@@ -137,6 +137,36 @@ def test_a_volunteer_names_the_base_of_adapters_if_it_was_a_folder(tuned: Traine
         export_model(volunteers, tmp_path, ExportOptions(adapter=True, base=str(tmp_path / "missing")))
     export_model(volunteers, tmp_path, ExportOptions(adapter=True, base="owner/base"))
     assert json.loads((tmp_path / "adapter_config.json").read_text())["base_model_name_or_path"] == "owner/base"
+
+
+@pytest.mark.parametrize("base_bits", [16, 4])
+def test_adapters_know_their_base_by_its_content(source: Path, tmp_path: Path, base_bits: int) -> None:
+    base = Path(shutil.copytree(source, tmp_path / "base"))
+    trained = started(tmp_path, model=str(base), rank=2, base_bits=base_bits)
+    export_model(trained, tmp_path / "before", ExportOptions(adapter=True), warn=pytest.fail)
+    weights = load_file(source / "model.safetensors")
+    weights["model.layers.1.mlp.down_proj.weight"][-1] *= -1
+    save_file(weights, base / "model.safetensors")
+    with pytest.raises(UserError, match=r"no longer has the weights .* --base"):
+        export_model(trained, tmp_path / "after", ExportOptions(adapter=True))
+    export_model(trained, tmp_path / "after", ExportOptions(adapter=True, base=str(source)), warn=pytest.fail)
+    warnings: list[str] = []
+    export_model(trained, tmp_path / "named", ExportOptions(adapter=True, base=str(base)), warn=warnings.append)
+    assert "has other weights" in warnings[0]
+
+
+def test_a_finished_export_is_known_by_its_weights(
+    tmp_path: Path, source: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    trained = started(tmp_path, model=str(source), rank=2)
+    monkeypatch.setattr("protocol.run.control.Control.has_ended", True)
+    for _ in range(2):
+        export_model(trained, tmp_path / "out", ExportOptions())
+    trained.model.get_parameter("model.layers.0.mlp.up_proj.lora_B").data = torch.ones_like(
+        trained.model.get_parameter("model.layers.0.mlp.up_proj.lora_B")
+    )
+    with pytest.raises(UserError, match="earlier finished model"):
+        export_model(trained, tmp_path / "out", ExportOptions())
 
 
 @pytest.fixture(scope="module")

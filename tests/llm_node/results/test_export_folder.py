@@ -1,12 +1,13 @@
 """An export arrives completely or not at all, and replaces only the files of a model."""
 
 import errno
+import json
 import os
 from pathlib import Path
 
 import pytest
 
-from llm_node.results.export_folder import write_folder
+from llm_node.results.export_folder import folder_for_run, write_folder
 from protocol.errors import UserError
 
 NEW = {"config.json": '{"model_type": "new"}', "model.safetensors": "new", "README.md": "---\nnew"}
@@ -31,8 +32,10 @@ def content(folder: Path) -> dict[str, str]:
     return {path.name: path.read_text() for path in folder.iterdir() if path.name != ".llm-node-export.json"}
 
 
-def export(folder: Path, files: dict[str, str] = NEW, *, identity: str = "a", force: bool = False) -> None:
-    write_folder(folder, lambda new: fill(new, files), identity=identity, force=force)
+def export(
+    folder: Path, files: dict[str, str] = NEW, *, identity: str = "a", force: bool = False, final: str = ""
+) -> None:
+    write_folder(folder, lambda new: fill(new, files), identity=identity, force=force, final=final)
 
 
 def test_another_model_is_replaced_only_with_force_and_leaves_no_file(tmp_path: Path) -> None:
@@ -55,6 +58,29 @@ def test_a_run_replaces_its_own_export_unless_that_was_changed(tmp_path: Path) -
     os.utime(tmp_path / "a" / "b" / "README.md", (0, 0))
     with pytest.raises(UserError, match="--force"):
         export(tmp_path / "a" / "b")
+
+
+@pytest.mark.parametrize("later", ["", "other weights"])
+def test_the_export_of_a_finished_run_is_replaced_only_by_the_same_weights(tmp_path: Path, later: str) -> None:
+    folder = tmp_path / "model"
+    identity = "run huggingface float32"
+    for final in ("", "weights", "weights"):
+        assert folder_for_run(folder, "run", may_rename=False, final=final) == folder
+        export(folder, identity=identity, final=final)
+    assert folder_for_run(folder, "run", may_rename=True, final=later) == tmp_path / "model-2"
+    with pytest.raises(UserError, match=r"earlier finished model .* --output"):
+        folder_for_run(folder, "run", may_rename=False, final=later)
+    with pytest.raises(UserError, match=r"earlier finished model .* --force"):
+        export(folder, NEW | {"model.safetensors": "newer"}, identity=identity, final=later)
+    assert content(folder) == NEW
+
+
+def test_an_export_whose_record_does_not_tell_counts_as_finished(tmp_path: Path) -> None:
+    export(tmp_path)
+    record = tmp_path / ".llm-node-export.json"
+    record.write_text(json.dumps({"identity": "a", "files": json.loads(record.read_text())["files"]}))
+    with pytest.raises(UserError, match="earlier finished model"):
+        export(tmp_path)
 
 
 @pytest.mark.parametrize("name", ["README.md", "config.json"])

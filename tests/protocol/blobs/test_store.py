@@ -41,6 +41,8 @@ def test_a_blob_id_is_the_documented_tree_hash() -> None:
     a, b, c = (sha(b"\0" + part) for part in parts)
     top = sha(b"\1" + sha(b"\1" + a + b) + c)
     assert LeafList.of_leaves(parts).blob == sha(b"\2" + (2 * LEAF_BYTES + 7).to_bytes(8) + top).hex()
+    whole = b"".join(parts)
+    assert LeafList.of_leaves([whole[:5], b"", whole[5:-9], whole[-9:]]) == LeafList.of_leaves(parts)
     assert leaves_of(b"").blob == sha(b"\2" + bytes(8) + sha(b"\0")).hex()
     assert [num_leaves(size) for size in (0, 1, LEAF_BYTES, LEAF_BYTES + 1)] == [1, 1, 1, 2]
 
@@ -246,12 +248,13 @@ def test_the_nodes_of_one_machine_hash_a_large_file_once(
     store: BlobStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("protocol.blobs.store.leaf_hash", counted := Mock(wraps=leaf_hash))
+    monkeypatch.setattr(LeafList, "of_leaves", whole := Mock(wraps=LeafList.of_leaves))
     blob = store.put_chunks([some_bytes(2 * LEAF_BYTES)])
     for name in ("bootstrap", "peer"):
         BlobStore(tmp_path / name).take_from(store, blob)
         store = BlobStore(tmp_path / name)
         store.checked_path(blob)
-    assert counted.call_count == 2
+    assert (whole.call_count, counted.call_count) == (1, 0)
     store.remove(blob)
     assert not [*store.root.iterdir()]
 
