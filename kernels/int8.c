@@ -124,23 +124,38 @@ void round_columns(const void *x, const float *factors, int8_t *values, float *s
     }
 }
 
-/* Turns int32 sums [rows, width] into fp32, in place. They are multiplied by the scale of their row. Then they are
-   multiplied by the scale of their column, or rotated if `column_scales` is NULL. */
-void rescale(void *sums, const float *row_scales, const float *column_scales, int64_t rows, int64_t width,
-             int64_t threads) {
+/* Writes eight values, each rounded to the nearest one of `dtype`. */
+INLINE void store(void *out, int64_t at, int64_t dtype, __m256 x) {
+    if (dtype == FP32) return _mm256_storeu_ps((float *)out + at, x);
+    __m128i *to = (__m128i *)((uint16_t *)out + at);
+    if (dtype == FP16) return _mm_storeu_si128(to, _mm256_cvtps_ph(x, _MM_FROUND_TO_NEAREST_INT));
+    __m256i is_odd = _mm256_srli_epi32((__m256i)x, 16) & _mm256_set1_epi32(1);
+    __m256i bits = _mm256_add_epi32((__m256i)x, _mm256_add_epi32(is_odd, _mm256_set1_epi32(0x7FFF)));
+    bits = _mm256_srli_epi32(bits | (__m256i)_mm256_cmp_ps(x, x, _CMP_UNORD_Q), 16); /* NaN stays NaN */
+    _mm_storeu_si128(to, _mm_packus_epi32(_mm256_castsi256_si128(bits), _mm256_extracti128_si256(bits, 1)));
+}
+
+/* Turns int32 sums [rows, width] into floats. They are multiplied by the scale of their row. Then they are multiplied by
+   the scale of their column, or rotated if `column_scales` is NULL. Unless it is NULL, `addend` is added before the
+   result is rounded. It has the dtype of `out`. */
+void rescale(const int32_t *sums, const float *row_scales, const float *column_scales, const void *addend, void *out,
+             int64_t rows, int64_t width, int64_t dtype, int64_t threads) {
 #pragma omp parallel for num_threads(threads)
     for (int64_t r = 0; r < rows; r++)
         for (int64_t at = 0; at < width; at += BLOCK) {
-            float *block = (float *)sums + r * width + at;
+            const int64_t first = r * width + at;
             __m256 v[8];
             UNROLLED for (int i = 0; i < 8; i++)
-                v[i] = _mm256_cvtepi32_ps((__m256i)_mm256_loadu_ps(block + 8 * i)) * row_scales[r];
+                v[i] = _mm256_cvtepi32_ps(_mm256_loadu_si256((const __m256i *)(sums + first) + i)) * row_scales[r];
             if (column_scales) {
                 UNROLLED for (int i = 0; i < 8; i++) v[i] *= _mm256_loadu_ps(column_scales + at + 8 * i);
             } else {
                 rotate(v);
             }
-            UNROLLED for (int i = 0; i < 8; i++) _mm256_storeu_ps(block + 8 * i, v[i]);
+            if (addend) {
+                UNROLLED for (int i = 0; i < 8; i++) v[i] += load(addend, first + 8 * i, dtype);
+            }
+            UNROLLED for (int i = 0; i < 8; i++) store(out, first + 8 * i, dtype, v[i]);
         }
 }
 

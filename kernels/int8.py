@@ -63,19 +63,20 @@ def quantize(x: Tensor) -> Int8Matrix:
     return result
 
 
-def matmul_transposed(a: Int8Matrix, b: Int8Matrix, *, dtype: torch.dtype) -> Tensor:
-    """a [M, K] · b [N, K]ᵀ → [M, N] of the given dtype."""
+def matmul_transposed(a: Int8Matrix, b: Int8Matrix, *, dtype: torch.dtype, addend: Tensor | None = None) -> Tensor:
+    """a [M, K] · b [N, K]ᵀ + addend → [M, N] of the given dtype. The sum is rounded once."""
     sums = integer_matmul(a.values, b.values.T)
     if _is_native(sums, sums.shape[1]):
-        return _native_rescale(sums, a.scales, b.scales).to(dtype)
-    return (sums * a.scales[:, None] * b.scales).to(dtype)
+        return _native_rescale(sums, a.scales, b.scales, dtype=dtype, addend=addend)
+    product = sums * a.scales[:, None] * b.scales
+    return (product if addend is None else product + addend).to(dtype)
 
 
 def matmul(a: Tensor, b: Int8Matrix) -> Tensor:
     """a [M, N] · b [N, K] → [M, K], in the dtype of `a`. That may be the transpose of a contiguous matrix."""
     if _is_native(a, a.shape[1] if a.is_contiguous() else a.shape[0], b.values.shape[1]):
         values, scales = _native_quantize(a, b.scales)
-        return _native_rescale(integer_matmul(values, b.values), scales, None).to(a.dtype)
+        return _native_rescale(integer_matmul(values, b.values), scales, None, dtype=a.dtype)
     values, scales = _quantize_rows(a * b.scales)
     return _rotate((integer_matmul(values, b.values) * scales[:, None]).to(a.dtype))
 
@@ -152,10 +153,14 @@ def _native_quantize(x: Tensor, factors: Tensor | None) -> tuple[Tensor, Tensor]
     return values.T if is_transposed else values, scales
 
 
-def _native_rescale(sums: Tensor, row_scales: Tensor, column_scales: Tensor | None) -> Tensor:
+def _native_rescale(
+    sums: Tensor, row_scales: Tensor, column_scales: Tensor | None, *, dtype: torch.dtype, addend: Tensor | None = None
+) -> Tensor:
     sums = sums.contiguous()
-    _call("rescale", sums, row_scales, column_scales, *sums.shape)
-    return sums.view(torch.float32)
+    out = sums.view(dtype) if dtype == torch.float32 else torch.empty(sums.shape, dtype=dtype)
+    addend = None if addend is None else addend.to(dtype).view_as(out).contiguous()
+    _call("rescale", sums, row_scales, column_scales, addend, out, *sums.shape, _DTYPES.index(dtype))
+    return out
 
 
 def _native_matmul(a: Tensor, b: Tensor) -> Tensor:

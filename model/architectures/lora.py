@@ -3,16 +3,20 @@
 Each linear layer of the decoder computes W·x + SCALE·B·(A·x). W is not trained. A and B have a small common dimension,
 the rank. B starts at zero, so the model's first outputs are those of the pretrained model.
 layers/frozen_matrix.py says how W is stored.
+
+The adapter's part is added to W·x before that is rounded to 16 bits. It is often smaller than half a unit in the last place, so
+adding it to the rounded product, or to the bias, would change nothing.
 """
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from kernels.int8 import Int8Matrix
+from kernels.int8 import Int8Matrix, quantize
 from model.architectures.layers.frozen_matrix import FrozenMatrix, frozen_matmul
 from model.architectures.layers.linear import Linear
-from model.architectures.wrapped.experts import expert_weights
+from model.architectures.wrapped.experts import expert_weights, prepare_int8_experts
+from model.hardware.mapped_memory import release_pages
 
 SCALE = 2.0
 """Factor of the adapters' part. `peft` calls it `lora_alpha / r`."""
@@ -40,10 +44,10 @@ class AdaptedLinear(Linear):
     def forward(self, input: Tensor, quantized: Int8Matrix | None = None, *, low_rank: Tensor | None = None) -> Tensor:
         """See `Linear.forward`. `low_rank` is A·x, if known. The adapter, and frozen weights of 4 bits, never use int8."""
         low_rank = F.linear(input, self.lora_A) if low_rank is None else low_rank
-        adapted = F.linear(low_rank, SCALE * self.lora_B, self.bias)
+        adapted = F.linear(SCALE * low_rank, self.lora_B)
         if self.uses_int8 and self.weight.dtype != torch.uint8:
-            return adapted + self._int8_matmul(input, quantized)
-        return adapted + frozen_matmul(input, self.weight, self.weight_scales)
+            return self._with_bias(self._int8_matmul(input, quantized, adapted))
+        return self._with_bias(frozen_matmul(input, self.weight, self.weight_scales, adapted))
 
 
 def add_adapters(part: nn.Module, rank: int) -> None:
@@ -65,6 +69,15 @@ def quantizable_weights(model: nn.Module) -> dict[str, Tensor]:
     """The weights that may have 4 bits in a run with adapters, by name: those of the linear layers and of the experts."""
     linear = {f"{name}.weight": module.weight for name, module in model.named_modules() if isinstance(module, Linear)}
     return linear | expert_weights(model)
+
+
+def prepare_int8(model: nn.Module) -> list[Tensor]:
+    """Quantize the frozen weights of adapted layers and experts for all passes in int8. Returns those that were read."""
+    layers = [layer for layer in adapters_of(model).values() if layer.weight.dtype != torch.uint8]
+    for layer in layers:
+        layer.int8_weight = quantize(layer.weight)
+        release_pages(layer.weight)
+    return [*(layer.weight for layer in layers), *prepare_int8_experts(model)]
 
 
 def adapters_of(model: nn.Module) -> dict[str, AdaptedLinear]:

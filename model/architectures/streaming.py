@@ -89,12 +89,14 @@ def place(
     *,
     num_streamed: int = 0,
     frozen_dtype: Callable[[torch.dtype], torch.dtype] = lambda stored: stored,
+    unmoved: Iterable[Tensor] = (),
 ) -> "LayerStream | None":
     """Move a model from RAM and its mapped files to a device. Afterwards it cannot be moved or copied.
 
     Args:
         num_streamed: the number of layers to stream.
         frozen_dtype: gives the dtype on the device for that of a frozen matrix.
+        unmoved: further tensors that stay in their files.
 
     Returns:
         What streams the layers, if any are streamed.
@@ -106,7 +108,7 @@ def place(
     def dtype_of(tensor: Tensor) -> torch.dtype:
         return frozen_dtype(tensor.dtype) if tensor in frozen else tensor.dtype
 
-    placed = {tensor: tensor for tensor in streamed_tensors(model, num_streamed)}
+    placed = {tensor: tensor for tensor in (*streamed_tensors(model, num_streamed), *unmoved)}
     for group in [] if is_cpu(device) else buffer_groups(model, num_streamed):
         buffer = torch.empty(group[0].shape, dtype=dtype_of(group[0]), device=device)
         placed |= {tensor: _like(tensor, buffer.detach()) for tensor in group}

@@ -1,7 +1,8 @@
 """Computes the gradient of a step on one device, within its memory.
 
 A step is split into micro-batches. On a CPU, each thread computes the gradient of different
-sequences, so threads do not wait for each other. If memory runs out, the micro-batch size is halved.
+sequences, so threads do not wait for each other. Only a small batch of conversations is computed by all threads together,
+because each thread would otherwise repeat their common prompt. If memory runs out, the micro-batch size is halved.
 A GPU gets all sequences at once, and the loss is read only at the end, so that the GPU never waits for this thread.
 """
 
@@ -20,10 +21,11 @@ import torch
 from torch import Tensor
 
 from kernels.threads import in_threads
+from model.architectures.activation_memory import MAX_BLOCKED_TOKENS
 from model.architectures.language_model import LanguageModel
 from model.architectures.layers.checkpointing import activation_budget
 from model.architectures.transformer import enable_activation_checkpointing
-from model.data.batch_format import known_packing, num_inner_starts
+from model.data.batch_format import is_packed, known_packing, num_inner_starts
 from model.data.batches import num_targets
 from model.hardware.devices import empty_cache, is_cpu, synchronize
 from model.training.flat_parameters import FlatParameters
@@ -142,6 +144,8 @@ class Gradients:
         self.vector.zero_()
         num_threads = self.micro_batch_size // self.part_sequences
         size = min(self.part_sequences, math.ceil(len(sequences) / num_threads))  # so that no thread is idle
+        if self._is_one_tree(sequences):
+            size = len(sequences)
         counts = [num_targets(part) for part in torch.split(sequences, size)]
         starts = map(num_inner_starts, torch.split(sequences, size))
         parts = [*map(_BatchPart, torch.split(sequences.to(self._device), size), counts, starts)]
@@ -158,6 +162,11 @@ class Gradients:
                 yield
         self.vector.mul_(1.0 / (sum(counts) * self._mixed.loss_scale))
         return float(torch.stack(losses).sum()) / sum(counts)
+
+    def _is_one_tree(self, sequences: Tensor) -> bool:
+        """Whether the whole batch should become one prefix tree (model/architectures/layers/prefix_tree.py)."""
+        fits = len(sequences) <= self.micro_batch_size and sequences[:, 1:].numel() <= MAX_BLOCKED_TOKENS
+        return fits and is_cpu(self._device) and is_packed(sequences)
 
     def _use_less_memory(self, problem: str) -> None:
         empty_cache(self._device)  # some libraries cannot use the memory that torch keeps

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from model.architectures.initial_weights import initialise, weights_sha256
 from model.architectures.language_model import LanguageModel, ModelPart
-from model.architectures.lora import add_adapters
+from model.architectures.lora import add_adapters, prepare_int8
 from model.architectures.streaming import LayerStream, frozen_matrices, place
 from model.architectures.transformer import Stage, Transformer, enable_activation_checkpointing, trained_parameters
 from model.architectures.wrapped.wrapped_model import WrappedModel
@@ -137,7 +137,11 @@ def apply_recipe(model: ModelPart, recipe: Recipe) -> LayerStream | None:
         for parameter in model.parameters():
             parameter.data = parameter.data.bfloat16()
     return place(
-        model, recipe.device, num_streamed=recipe.optimizations.num_streamed_layers, frozen_dtype=recipe.frozen_dtype
+        model,
+        recipe.device,
+        num_streamed=recipe.optimizations.num_streamed_layers,
+        frozen_dtype=recipe.frozen_dtype,
+        unmoved=prepare_int8(model) if recipe.prepares_int8 else (),
     )
 
 

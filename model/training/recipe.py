@@ -49,6 +49,14 @@ class Recipe:
         """What a check of this recipe covers, for messages."""
         return ", ".join([str(self.precision), *["compiled"] * self.compiles_layers, *self.optimizations.names()])
 
+    @property
+    def prepares_int8(self) -> bool:
+        """Whether frozen weights are quantized once. The exact ones then stay in their files, so this saves memory.
+
+        A GPU would need both in its memory, and streaming has room for neither.
+        """
+        return self.precision.int8 and is_cpu(self.device) and not self.optimizations.num_streamed_layers
+
     def frozen_dtype(self, stored: torch.dtype) -> torch.dtype:
         """The dtype in which the device keeps frozen weights that were published in `stored`.
 

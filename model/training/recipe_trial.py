@@ -27,7 +27,7 @@ from model.architectures.initial_weights import initialise
 from model.architectures.language_model import LanguageModel
 from model.architectures.layers.frozen_matrix import FrozenMatrix, fits_nf4
 from model.architectures.layers.precision import Precision
-from model.architectures.lora import adapters_of, add_adapters, quantizable_weights
+from model.architectures.lora import adapters_of, add_adapters, prepare_int8, quantizable_weights
 from model.architectures.presets import PRESETS
 from model.architectures.shrinking import shrink_settings
 from model.architectures.streaming import frozen_matrices
@@ -38,6 +38,7 @@ from model.data.batch_format import START, one_per_row
 from model.data.batches import num_targets
 from model.formats.pretrained_4bit import nf4_codes, nf4_scales
 from model.hardware.devices import empty_cache, is_cpu, synchronize
+from model.training.adapter_check import MIN_FRACTION, small_layer, surviving_fraction
 from model.training.flat_parameters import FlatParameters
 from model.training.gradients import Gradients
 from model.training.initial_model import allocate, apply_recipe
@@ -95,6 +96,7 @@ class RecipeTrial:
     lora_rank: int = 0
     base_bits: int = 16
     is_packed: bool = False
+    streams_on_cpu: bool = False
 
     @classmethod
     def of_run(cls, manifest: Manifest, device: torch.device) -> RecipeTrial:
@@ -144,6 +146,8 @@ class RecipeTrial:
         shape = self._timed_shape
         model = self._with_weights(Transformer(shape))
         apply_recipe(model, Recipe(device=self.device, precision=precisions[0]))
+        if is_cpu(self.device) and not self.streams_on_cpu:  # see `Recipe.prepares_int8`
+            prepare_int8(model)
         tokens = _random_tokens(self._num_sequences, shape.max_sequence_tokens).to(self.device)
         while True:
             try:
@@ -173,8 +177,8 @@ class RecipeTrial:
 
     @functools.cached_property
     def _num_sequences(self) -> int:
-        if is_cpu(self.device):  # with few tokens, rounding the weights hides much of the gain from int8
-            return 2 if 2 * self.sequence_tokens <= _MAX_TIMED_TOKENS else 1
+        if is_cpu(self.device):  # streaming has little memory for a micro-batch, and quantizes the weights for each
+            return 2 if 2 * self.sequence_tokens <= _MAX_TIMED_TOKENS and not self.streams_on_cpu else 1
         is_slow = self.matmul_s(torch.float32, num_sequences=1) > _SLOW_MATMUL_S
         return 1 if is_slow else _GPU_SEQUENCES
 
@@ -271,9 +275,11 @@ class RecipeTrial:
             tolerance += _largest_error(flat, noisy, expected)
             if tolerance > _MAX_TOLERANCE:
                 return replace(self, model=self._decoder)._check(recipe)
-        if error <= tolerance:
-            return TrialResult(error)
-        return TrialResult(error, f"its gradient differs from the CPU's by {100 * error:.0f} %")
+        if not error <= tolerance:
+            return TrialResult(error, f"its gradient differs from the CPU's by {100 * error:.0f} %")
+        if self.lora_rank and surviving_fraction(small_layer(self.device), recipe.precision) < MIN_FRACTION:
+            return TrialResult(error, "it rounds small adapters away")
+        return TrialResult(error)
 
     def _clean_up(self, *, compiles: bool) -> None:
         if compiles:

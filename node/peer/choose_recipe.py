@@ -65,6 +65,9 @@ def measure_precision(
 ) -> tuple[RecipeTrial, PrecisionChoice]:
     """Configure torch, and find the fastest precision."""
     trial = RecipeTrial.of_run(estimate.manifest, torch.device(estimate.device))
+    if is_cpu(trial.device) and trial.lora_rank:
+        optimizations = all_optimizations(estimate) if options.saves_memory else cheapest_optimizations(estimate)
+        trial = replace(trial, streams_on_cpu=optimizations.num_streamed_layers > 0)
     torch.set_num_threads(estimate.num_threads)
     select_device(trial.device)
     num_devices = estimate.num_ranks if isinstance(estimate, ClusterEstimate) else 1

@@ -15,9 +15,10 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
-from torch.nn import functional as F
 
+from kernels import int8
 from kernels.blockwise import NF4_BLOCK, dequantize_mxfp4, dequantize_nf4
+from kernels.float_matmul import linear
 from model.architectures.layers.precision import matmul_dtype
 
 NF4_BYTES = 0.5 + 4 / NF4_BLOCK
@@ -34,6 +35,7 @@ class FrozenMatrix(NamedTuple):
     floats   values [..., out, in]             no scales
     NF4      uint8 values [..., out, in / 2]   one fp32 scale per NF4_BLOCK; both have the bytes of bitsandbytes
     MXFP4    uint8 values [..., in, out / 2]   one uint8 exponent per MXFP4_BLOCK; transposed, as gpt-oss is published
+    int8     int8 values [..., out, in]        one fp32 scale per row (kernels/int8.py); only for matmuls, and never stored
 
     The scales are a vector. A model keeps them in a buffer that has the weight's name and SCALES_SUFFIX.
     """
@@ -95,9 +97,9 @@ def fits_nf4(shape: torch.Size) -> bool:
     return shape[-1] % 2 == 0 and shape[-2:].numel() % NF4_BLOCK == 0
 
 
-def frozen_matmul(input: Tensor, values: Tensor, scales: Tensor | None = None) -> Tensor:
-    """`input` [..., in] times the transpose of a `FrozenMatrix`. The backward pass keeps no converted weights."""
-    product: Tensor = _FrozenMatmul.apply(input, values, scales)  # type: ignore[no-untyped-call]
+def frozen_matmul(input: Tensor, values: Tensor, scales: Tensor | None = None, addend: Tensor | None = None) -> Tensor:
+    """`matmul_transposed` with autograd and autocast. The backward pass keeps no converted weights."""
+    product: Tensor = _FrozenMatmul.apply(input, values, scales, addend)  # type: ignore[no-untyped-call]
     return product
 
 
@@ -130,32 +132,44 @@ def _converted_chunks(matrix: FrozenMatrix, other: Tensor) -> Iterator[tuple[sli
             yield rows, _dequantize(*chunk, other.dtype)
 
 
-def matmul_transposed(input: Tensor, values: Tensor, scales: Tensor | None = None) -> Tensor:
-    """`input` [..., in] times the transpose of a `FrozenMatrix`, in the dtype of `input` and without autograd."""
+def matmul_transposed(
+    input: Tensor, values: Tensor, scales: Tensor | None = None, addend: Tensor | None = None
+) -> Tensor:
+    """`input` [..., in] times the transpose of a `FrozenMatrix`, in the dtype of `input` and without autograd.
+
+    `addend` [..., out] is added before the product is rounded.
+    """
+    if values.dtype == torch.int8 and scales is not None:
+        return int8.matmul_transposed(
+            int8.quantize(input), int8.Int8Matrix(values, scales), dtype=input.dtype, addend=addend
+        )
     if not _is_converted_in_chunks(values, input):
-        return F.linear(input, _dequantize(values, scales, input.dtype))
+        return linear(input, _dequantize(values, scales, input.dtype), addend)
     if (
-        input.is_cpu
+        input.dtype == torch.float32
         and _is_one_token(input)
         and values.dtype == torch.bfloat16
         and values.numel() > _GENERATION_CHUNK_VALUES
     ):
         # This matmul is fast also on CPUs without bf16 instructions, and sums in fp32.
-        return torch.mv(values, input.flatten().bfloat16()).to(input.dtype).view(*input.shape[:-1], -1)
+        product = torch.mv(values, input.flatten().bfloat16()).float().view(*input.shape[:-1], -1)
+        return product if addend is None else product + addend
     product = input.new_empty(*input.shape[:-1], len(values))
     for rows, chunk in _converted_chunks(FrozenMatrix(values, scales), input):
-        product[..., rows] = F.linear(input, chunk)
+        product[..., rows] = linear(input, chunk, None if addend is None else addend[..., rows])
     return product
 
 
 def matmul(grad: Tensor, values: Tensor, scales: Tensor | None = None) -> Tensor:
     """Like `matmul_transposed`, for `grad` [..., out] times the matrix."""
+    if values.dtype == torch.int8 and scales is not None:
+        return int8.matmul(grad, int8.Int8Matrix(values, scales))
     if not _is_converted_in_chunks(values, grad):
         return grad @ _dequantize(values, scales, grad.dtype)
     matrix = FrozenMatrix(values, scales)
     total = grad.new_zeros(*grad.shape[:-1], matrix.width(), dtype=torch.float32)
     for rows, chunk in _converted_chunks(matrix, grad):
-        total += grad[..., rows] @ chunk
+        total += linear(grad[..., rows], chunk.T)
     return total.to(grad.dtype)
 
 
@@ -168,13 +182,14 @@ _opaque_input_gradient.register_fake(
 
 class _FrozenMatmul(torch.autograd.Function):
     @staticmethod
-    def forward(ctx: Any, input: Tensor, values: Tensor, scales: Tensor | None) -> Tensor:
+    def forward(ctx: Any, input: Tensor, values: Tensor, scales: Tensor | None, addend: Tensor | None) -> Tensor:
         # With `save_for_backward`, activation checkpointing would repeat a layer's last matmul, which no gradient needs.
         ctx.values = values
         ctx.scales = scales
-        return matmul_transposed(input.to(matmul_dtype(input)), values, scales)
+        return matmul_transposed(input.to(matmul_dtype(input)), values, scales, addend)
 
     @staticmethod
-    def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor, None, None]:
+    def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
         compute = _opaque_input_gradient if torch.compiler.is_compiling() else matmul
-        return compute(grads[0], ctx.values, ctx.scales), None, None
+        grad_input = compute(grads[0], ctx.values, ctx.scales) if ctx.needs_input_grad[0] else None
+        return grad_input, None, None, grads[0] if ctx.needs_input_grad[3] else None

@@ -16,9 +16,11 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from kernels.int8 import quantize
 from kernels.threads import in_threads
 from model.architectures.layers.frozen_matrix import SCALES_SUFFIX, FrozenMatrix, matmul, matmul_transposed
 from model.architectures.layers.precision import matmul_dtype
+from model.hardware.mapped_memory import release_pages
 
 GPU_CHUNK_VALUES = 1 << 26
 """A GPU converts consecutive experts together, up to this many values. A call for each would keep it waiting for Python."""
@@ -40,6 +42,21 @@ def expert_weights(model: nn.Module) -> dict[str, Tensor]:
     }
 
 
+def prepare_int8_experts(model: nn.Module) -> list[Tensor]:
+    """Quantize the frozen float experts for passes in int8, which they use only after this. Returns the weights that were read."""
+    read = []
+    for experts in filter(has_experts, model.modules()):
+        prepared = {}
+        for name, weight in expert_weights(experts).items():
+            if weight.is_floating_point() and not weight.requires_grad:
+                values, scales = quantize(weight.flatten(0, 1))
+                prepared[name] = FrozenMatrix(values.view(weight.shape), scales)
+                release_pages(weight)
+                read.append(weight)
+        vars(experts).update(int8_weights=prepared, uses_int8=False)
+    return read
+
+
 def forward_of_experts(experts: Any, /, *arguments: Tensor, **named: Tensor) -> Any:
     """Replaces the forward pass of a module that `has_experts`."""
     forward = type(experts).forward if experts.down_proj.requires_grad else _mix_experts
@@ -53,6 +70,8 @@ def _mix_experts(experts: Any, hidden_states: Tensor, top_k_index: Tensor, top_k
 
     def project(name: str, rows: Tensor) -> Tensor:
         matrices = getattr(experts, name), getattr(experts, name + SCALES_SUFFIX, None)
+        if getattr(experts, "uses_int8", False):
+            matrices = experts.int8_weights.get(name, matrices)
         product: Tensor = _ExpertMatmul.apply(rows, ends, *matrices, experts.is_transposed)  # type: ignore[no-untyped-call]
         return product + getattr(experts, f"{name}_bias").to(product.dtype)[numbers] if experts.has_bias else product
 

@@ -48,6 +48,7 @@ class Findings(BaseModel, frozen=True):
         keeps_apart: whether positions that begin again keep packed conversations from seeing each other.
         runs_layer_by_layer: for a model that does not keep them apart, whether layer_by_layer.py works.
         has_plain_attention: for a model that does, see the function of this name.
+        takes_tree: whether it also computes a prefix tree correctly, from positions and a mask.
         logit_scale, logit_cap: the logits are cap · tanh(scale · the head's output / cap). A cap of 0 means none.
         peak_pair_bytes: the most memory per pair of tokens during a forward pass without gradients.
         small_settings: the result of `shrink_settings` as JSON; empty if that gives no small model that works.
@@ -60,6 +61,7 @@ class Findings(BaseModel, frozen=True):
     keeps_apart: bool
     runs_layer_by_layer: bool
     has_plain_attention: bool
+    takes_tree: bool
     logit_scale: float
     logit_cap: float
     all_layers: ActivationSize

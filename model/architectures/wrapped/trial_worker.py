@@ -47,7 +47,7 @@ _MEASURED_TOKENS = 250
 """Hardly any model has this width, so an array that is this long in two dimensions has a value for each pair of tokens."""
 _MAX_EXTRA_KEYS = 5
 """Attention weights may have further columns, such as the sink of gpt-oss."""
-_FIRST_TOKENS, _ALL_TOKENS = 7, 16
+_PREFIX_TOKENS, _FIRST_TOKENS, _ALL_TOKENS = 3, 7, 16
 _TOLERANCE = 1e-3
 _PROBES = 1e-3, 1e9, 7.0, -40.0
 _DEFAULT_CONTEXT = 2048
@@ -71,6 +71,7 @@ def examine(settings: Mapping[str, Any]) -> Findings:
         ignores_padding = has_cache and _ignores_padding(module, ids[:, :_ALL_TOKENS])
         keeps_apart = _keeps_apart(module, ids[:, :_ALL_TOKENS])
         runs_layer_by_layer = not keeps_apart and _runs_layer_by_layer(module, ids[:, :_ALL_TOKENS])
+        takes_tree = keeps_apart and _takes_tree(module, ids[:, : _FIRST_TOKENS + _PREFIX_TOKENS])
         scale, cap = _logit_function(module, ids[:, :_ALL_TOKENS])
         options = {"position_ids": _packed_positions(ids.shape[1])} if keeps_apart else {}
         with torch.no_grad(), _AttentionPeak(ids.shape[1]) as peak:
@@ -96,6 +97,7 @@ def examine(settings: Mapping[str, Any]) -> Findings:
         peak_pair_bytes=peak.num_bytes / ids.shape[1] ** 2,
         small_settings=small_settings,
         has_plain_attention=is_plain,
+        takes_tree=takes_tree and is_plain,
     )
 
 
@@ -246,6 +248,24 @@ def _keeps_apart(module: Any, ids: Tensor) -> bool:
     except (TypeError, ValueError):  # it takes no positions
         return False
     return _are_equal(found[0], alone) and _are_identical(found[0], found[1])
+
+
+@torch.no_grad()
+def _takes_tree(module: Any, ids: Tensor) -> bool:
+    """Whether the second of two branches gets the same result as alone, and one that is independent of the first."""
+    places = torch.arange(ids.shape[1])
+    in_first = (places >= _PREFIX_TOKENS) & (places < _FIRST_TOKENS)
+    in_second = places >= _FIRST_TOKENS
+    is_hidden = (places > places[:, None]) | (in_second[:, None] & in_first)
+    options = {
+        "position_ids": (places - in_second * int(in_first.sum()))[None],
+        "attention_mask": torch.zeros(is_hidden.shape).masked_fill(is_hidden, -torch.inf)[None, None],
+    }
+    try:
+        found = [run_network(module, tokens, **options)[0][:, ~in_first] for tokens in (ids, ids + in_first)]
+    except (TypeError, ValueError, RuntimeError):  # it takes no such mask
+        return False
+    return _are_equal(found[0], run_network(module, ids[:, ~in_first])[0]) and _are_identical(*found)
 
 
 @torch.no_grad()

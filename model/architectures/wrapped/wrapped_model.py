@@ -14,8 +14,10 @@ from torch import Tensor, nn
 from torch.nn.utils.rnn import pad_sequence
 
 from model.architectures.compiling import LayerCompiler
+from model.architectures.layers.attention_mask import tree_mask
 from model.architectures.layers.checkpointing import reserve_activations, run_checkpointed
 from model.architectures.layers.loss import head_logits, head_loss
+from model.architectures.layers.prefix_tree import PrefixTree, prefix_tree
 from model.architectures.wrapped.experts import forward_of_experts, has_experts
 from model.architectures.wrapped.layer_by_layer import allow_stand_in, run_layer_by_layer
 from model.architectures.wrapped.network import (
@@ -121,6 +123,8 @@ class WrappedModel(nn.Module):
 
     def loss(self, tokens: Tensor) -> Tensor:
         """See `Transformer.loss`. In a mixture of experts, the gradient includes that of the load-balancing loss."""
+        if (tree := self._prefix_tree(tokens)) is not None:
+            return self._head_loss(tree.expand(self._through_tree(tree))[0], tokens[:, 1:].flatten())
         batches = self.passes(tokens)
         options: dict[str, Any] = {"output_router_logits": True} if self._balance_weight else {}
         if self.findings.keeps_apart and (positions := packed_positions(tokens[:, :-1])) is not None:
@@ -130,10 +134,26 @@ class WrappedModel(nn.Module):
         found = (getattr(output, "aux_loss", None) for output in outputs)
         # Each is zero, so the loss stays the cross entropy.
         balances = [balance - balance.detach() for balance in found if isinstance(balance, Tensor)]
-        rows, weight = self._without_bias(torch.cat([inputs.flatten(0, 1) for inputs in hidden]))
         targets = torch.cat([batch[:, 1:].flatten() for batch in batches])
-        loss = head_loss(rows, weight, targets, self.compiler, cap=self.findings.logit_cap)
+        loss = self._head_loss(torch.cat([inputs.flatten(0, 1) for inputs in hidden]), targets)
         return loss + self._balance_weight * torch.stack(balances).mean() if balances else loss
+
+    def _head_loss(self, hidden: Tensor, targets: Tensor) -> Tensor:
+        return head_loss(*self._without_bias(hidden), targets, self.compiler, cap=self.findings.logit_cap)
+
+    def _prefix_tree(self, tokens: Tensor) -> PrefixTree | None:
+        """The batch's tree, if it gives the same loss. The load-balancing loss counts every copy of a token, and one mask for
+        all layers cannot have the sliding window of some."""
+        if not self.findings.takes_tree or self.compiler.is_on or self._balance_weight:
+            return None
+        tree = prefix_tree(tokens)
+        window = getattr(text_config(self.network.config), "sliding_window", None)
+        return None if tree is None or (window and tree.positions.max() >= window) else tree
+
+    def _through_tree(self, tree: PrefixTree) -> Tensor:
+        """The input [1, U, W] of the head for the U tokens of `tree`."""
+        mask = tree_mask(torch.empty(0), tree, window=0).bias
+        return self._run([tree.ids[None]], position_ids=tree.positions[None], attention_mask=mask)[0][0]
 
     def _run(self, batches: list[Tensor], **options: Any) -> list[tuple[Tensor, Any]]:
         """`run_network` for each batch. Settings that passed the trial can fail on a longer text, which raises DataError."""

@@ -12,6 +12,7 @@ from torch import Tensor
 
 from model.architectures.layers import checkpointing
 from model.architectures.layers.precision import Precision
+from model.architectures.lora import quantizable_weights
 from model.architectures.streaming import frozen_matrices
 from model.training.recipe import Recipe
 from tests.model.architectures.streamed import TOKENS, backend_of, gradient_of
@@ -37,7 +38,9 @@ def test_streamed_weights_stay_in_their_files_and_give_the_same_gradient(tmp_pat
     resident, streamed = (backend_of(run, recipe, num_streamed=number, recomputes=not number) for number in (0, 4))
     assert torch.equal(gradient_of(streamed), gradient_of(resident))
     assert are_in_files(frozen_matrices(streamed.model), tmp_path) == {True}
-    assert are_in_files(frozen_matrices(resident.model), tmp_path) == {False}
+    linear = {*quantizable_weights(resident.model).values()}
+    assert are_in_files(linear, tmp_path) == {int8}, "with int8, only the quantized copies are in RAM"
+    assert are_in_files(frozen_matrices(resident.model) - linear, tmp_path) == {False}
 
 
 @pytest.mark.parametrize("family", WRAPPED_FAMILIES)

@@ -12,8 +12,9 @@ from bootstrap.creation.new_run import planned_run
 from llm_node.cli.reports.descriptions import run_lines
 from llm_node.estimate.forecast import flops_per_token
 from model.architectures.layers.frozen_matrix import FrozenMatrix
+from model.architectures.layers.linear import set_int8
 from model.architectures.streaming import streamed_tensors
-from model.architectures.wrapped.experts import expert_weights, has_experts
+from model.architectures.wrapped.experts import expert_weights, has_experts, prepare_int8_experts
 from model.formats.weights import decode_tensors, encode_weights
 from model.training.memory_estimate import MemoryEstimate
 from model.training.memory_optimizations import MemoryOptimizations
@@ -58,7 +59,13 @@ def test_the_gradient_through_frozen_experts_is_that_of_transformers(tmp_path: P
         output = experts.requires_grad_(is_trained)(hidden, chosen, weights)
         return [output, *torch.autograd.grad(output.square().sum(), (hidden, weights))]
 
-    torch.testing.assert_close(results(is_trained=False), results(is_trained=True))
+    exact = results(is_trained=True)
+    torch.testing.assert_close(results(is_trained=False), exact)
+    prepare_int8_experts(experts)
+    torch.testing.assert_close(results(is_trained=False), exact)
+    set_int8(experts, enabled=True)
+    for found, expected in zip(results(is_trained=False), exact, strict=True):
+        assert 1e-4 < (found - expected).norm() / expected.norm() < 0.05
 
 
 @pytest.mark.parametrize(("family", "storage"), [("qwen3_moe", "nf4"), ("gpt_oss", "nf4"), ("gpt_oss", "mxfp4")])

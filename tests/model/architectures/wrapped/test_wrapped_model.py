@@ -199,3 +199,21 @@ def test_the_estimate_covers_eager_attention_on_a_long_sequence(tmp_path: Path, 
     assert 1.5 <= peer.needed_bytes() / peak_bytes(model, tokens, trains=True) < 4
     enable_activation_checkpointing(model)
     assert 3 <= peer.needed_bytes(MemoryOptimizations(checkpointing=True)) / peak_bytes(model, tokens, trains=True) < 4
+
+
+def test_a_common_prompt_is_computed_once_with_the_same_loss_and_gradient(pair: tuple[Run, Any]) -> None:
+    conversations = [torch.cat([TOKENS[0, :4], TOKENS[0, 4:7] + number]) for number in range(8)]
+    edge = boundary(np.dtype("<i4"))
+    stored = np.array([token for tokens in conversations for token in (edge, *tokens.tolist(), edge)], "<i4")
+    batch = torch.from_numpy(pack(stored, 33).astype(np.int64))
+    ours = model_of(pair[0])
+    ours.head_weight.requires_grad_(requires_grad=False)  # as with adapters, so that experts have no auxiliary loss
+    norm = next(weight for weight in ours.layers[0].parameters() if weight.ndim == 1)
+    lengths = []
+    ours.network.get_input_embeddings().register_forward_hook(lambda _, ids, __: lengths.append(ids[0].numel()))
+    found = ours.loss(batch)
+    assert (lengths == [24]) == ours.findings.takes_tree
+    assert ours.findings.takes_tree == ours.findings.has_plain_attention
+    expected = torch.stack([ours.loss(conversation[None]) for conversation in conversations]).mean()
+    torch.testing.assert_close(found, expected)
+    torch.testing.assert_close(*(torch.autograd.grad(loss, norm)[0] for loss in (found, expected)))
