@@ -95,7 +95,7 @@ check: .venv/extra-check         ## code style, types, imports between packages,
 	@$(BIN)/lint-imports
 	@$(BIN)/python -m tests.figures --check
 
-figures: .venv/extra-check       ## write README.md, two pages of docs and the plots from docs/templates and docs/results
+figures: .venv/extra-check       ## write the generated pages and the plots, from docs/templates, docs/results and the program
 	@$(BIN)/python -m tests.figures $(ARGS)
 
 .venv/docs: $(SOURCES) | .venv/running

@@ -4,53 +4,68 @@ site_description: Volunteers train one language model together over the internet
 docs_dir: ../docs
 site_dir: ../build/site
 exclude_docs: |
-  log.md
   templates/
 hooks: [mkdocs_hooks.py]
-watch: [../README.md, ../SECURITY.md, ../CHANGELOG.md, ../CONTRIBUTING.md, ../llm_node/api]
+watch: [../README.md, ../SECURITY.md, ../CHANGELOG.md, ../CONTRIBUTING.md]
 
 nav:
   - Home: README.md
-  - How it works: docs/start/concepts.md
-  - docs/guides/limits.md
   - All pages: docs/index.md
-  - Volunteer:
-      - Install: docs/start/install.md
+  - Start:
+      - docs/start/install.md
+      - docs/start/fine-tuning.md
+      - docs/start/pretraining.md
+      - docs/start/join.md
+      - docs/start/concepts.md
+  - Guides:
+      - docs/guides/data.md
+      - docs/guides/conversations.md
+      - docs/guides/held-out.md
+      - docs/guides/local-data.md
+      - docs/guides/models.md
+      - docs/guides/large-models.md
+      - docs/guides/pipeline.md
+      - docs/guides/organising.md
+      - docs/guides/invitations.md
+      - docs/guides/many-volunteers.md
+      - docs/guides/status-page.md
+      - docs/guides/recovery.md
+      - docs/guides/network.md
+      - docs/guides/mirrors.md
+      - docs/guides/evaluation.md
+      - docs/guides/export.md
+      - docs/guides/ollama.md
       - docs/guides/volunteering.md
+      - docs/guides/hardware.md
       - docs/guides/always-on.md
       - docs/guides/clusters.md
-      - docs/guides/privacy.md
-      - docs/guides/troubleshooting.md
-  - Organiser:
-      - Fine-tuning: docs/start/fine-tuning.md
-      - docs/guides/large-models.md
-      - docs/guides/organising.md
-      - docs/guides/models.md
-      - docs/guides/data.md
-      - docs/guides/mirrors.md
-      - docs/guides/network.md
-      - docs/guides/status-page.md
-      - docs/guides/pipeline.md
-      - SECURITY.md
-  - Researcher:
-      - docs/guides/methods.md
       - docs/guides/library.md
       - docs/examples/README.md
-      - docs/reference/benchmarks.md
+      - docs/guides/methods.md
+      - docs/guides/limits.md
+      - docs/guides/privacy.md
+      - SECURITY.md
+      - docs/guides/troubleshooting.md
   - Reference:
       - docs/reference/commands.md
+      - docs/reference/settings.md
+      - docs/reference/variables.md
       - docs/reference/api.md
+      - docs/reference/plan-files.md
+      - docs/reference/benchmarks.md
+      - docs/reference/threat-model.md
+      - docs/reference/protocol.md
       - CHANGELOG.md
-  - Contributor:
-      - docs/contributors/architecture.md
-      - docs/contributors/choice.md
+  - Contributors:
       - CONTRIBUTING.md
+      - docs/contributors/architecture.md
+      - docs/contributors/decisions.md
+      - docs/contributors/choice.md
+      - docs/contributors/pipeline-internals.md
       - docs/contributors/rules.md
       - docs/contributors/testing.md
       - docs/contributors/recipes.md
       - docs/contributors/releasing.md
-      - docs/contributors/decisions.md
-      - docs/reference/protocol.md
 
 validation:  # with --strict, each warning is an error
   omitted_files: warn
@@ -77,14 +92,3 @@ markdown_extensions:
 
 plugins:
   - search
-  - mkdocstrings:
-      handlers:
-        python:
-          paths: [..]
-          options:
-            filters: ["!^_"]
-            members_order: source
-            merge_init_into_class: true
-            show_bases: false
-            show_root_heading: true
-            show_source: false

@@ -13,8 +13,6 @@ from tests import ROOT
 
 PACKAGES = ("averaging", "bootstrap", "kernels", "llm_node", "model", "node", "protocol", "tests")
 FOLDERS = (*PACKAGES, "docs", ".ci", ".github")
-LOG = "docs/log.md"
-"""It is not checked, because its entries describe the code of their day."""
 OUTSIDE_THE_REPOSITORY = {
     "coverage.py",  # the name of a package
     "llm_node/_program",  # a folder of the wheel
@@ -71,7 +69,7 @@ def test_documents_docstrings_and_comments_have_no_dead_names() -> None:
     found = [
         f"{file}: {name}"
         for file in project_files()
-        if file.suffix in (".py", ".md", ".yml") and str(file) != LOG
+        if file.suffix in (".py", ".md", ".yml")
         for name in dead_names((ROOT / file).read_text(), is_python=file.suffix == ".py")
     ]
     assert not found, "Correct these names:\n" + "\n".join(found)

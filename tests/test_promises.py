@@ -1,4 +1,4 @@
-"""Each promise of SECURITY.md has a test. promises.toml says which."""
+"""Each promise of the threat model has a test. promises.toml says which."""
 
 import re
 import subprocess
@@ -18,24 +18,24 @@ from tests import ROOT
 from tests.tiers import promised_tests
 
 MAP = tomllib.loads((ROOT / "tests" / "promises.toml").read_text())
-WITHOUT_PROMISES = "Reporting a vulnerability", "What an organiser should do", "What is not prevented"
+PAGE = (ROOT / "docs/reference/threat-model.md").read_text()
 
 
 def statements(markdown: str) -> Iterator[str]:
     """The sentences and table rows of all sections with promises, without markup. A bold title is a part of its sentence."""
     for section in markdown.split("\n## ")[1:]:
         title, _, text = section.partition("\n")
-        if title in WITHOUT_PROMISES:
+        if title == "What is not prevented":
             continue
         text = re.sub(r"\[([^]]*)\]\([^)]*\)", r"\1", text)
-        text = re.sub(r"\|.*\n\|---.*", "", text)  # the head of a table
+        text = re.sub(r"\|.*\n\|---.*|### .*", "", text)  # the head of a table, or a heading
         for part in re.split(r"\n\n|\n- |\n\| |(?<=\.)\s", text):
             if words := re.sub(r"^\s*[-|] |[*`]", "", part).split():
                 yield " ".join(words)
 
 
 def test_each_statement_of_the_page_is_in_the_map_exactly_once() -> None:
-    found = [*statements((ROOT / "SECURITY.md").read_text())]
+    found = [*statements(PAGE)]
     starts = (*MAP["promises"], *MAP["no_promises"])
     problems = [f"not in promises.toml: {text}" for text in found if not text.startswith(starts)]
     for start in starts:
@@ -62,7 +62,7 @@ def test_each_promise_and_each_saved_story_runs_for_each_change() -> None:
 
 def test_the_numbers_on_the_page_are_those_of_the_code() -> None:
     """The tests of these limits import the constants, so they would pass with any value."""
-    page = " ".join((ROOT / "SECURITY.md").read_text().split())
+    page = " ".join(PAGE.split())
     reputation = DEFAULT_CONFIG.defence.reputation
     phrases = [
         f"yes; {checkup.MAX_CHECKUPS} speed tests in {checkup.WINDOW_S / 60:g} minutes",

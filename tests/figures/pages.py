@@ -2,8 +2,8 @@
 
 A template sees each benchmark by its name, as in `{{ clock.scratch_two.speedup | fixed(2) }}`. It also has
 `source("attack", "audit_*")`, which names the commit, the date and the machine of these rows, or of all rows.
-`commits` is its short form. The README sees only the rows that a release repeats.
-`law_points` and `averages_per_speedup` describe the scaling law.
+The README sees only the rows that a release repeats.
+`law_points` and `averages_per_speedup` describe the scaling law. `reference` is the module reference.py.
 """
 
 import difflib
@@ -20,10 +20,15 @@ import jinja2
 from averaging.scaling_law import AVERAGES_PER_SPEEDUP
 from tests.benchmarks.release import README_ROWS
 from tests.benchmarks.results import PUBLISHED, Rows, write_rows
+from tests.figures import reference
 from tests.figures.law import law_points
 from tests.figures.plots import PLOTS, draw, is_drawn_from
 
-PAGES = ("README.md", "docs/reference/benchmarks.md", "docs/guides/models.md")
+PAGES = (
+    "README.md",
+    "docs/guides/models.md",
+    *(f"docs/reference/{name}.md" for name in ("benchmarks", "commands", "settings", "variables", "api")),
+)
 CURVES = PUBLISHED / "curves.json"
 LOSS_TOLERANCE = 0.01
 """In nats per token. Other CPU instructions round differently: SSE instead of AVX-512 changes a loss by up to 0.003."""
@@ -70,7 +75,7 @@ def differences(root: Path, *, curves: Mapping[str, LossCurve]) -> list[str]:
     for page in PAGES:
         written = (root / page).read_text(encoding="utf-8").splitlines()
         if diff := list(difflib.unified_diff(written, _render(root, page).splitlines(), n=0, lineterm="")):
-            advice = f"{page} differs from its sources, {_template(page)} and {PUBLISHED}; `make figures` would change:"
+            advice = f"{page} differs from its sources, such as {_template(page)}; `make figures` would change:"
             problems.append("\n".join([advice, *diff[2:]]))
     return problems + [f"The plot of `{name}` shows other results; run `make figures`" for name in _plots_to_draw(root)]
 
@@ -110,10 +115,10 @@ def _render(root: Path, page: str) -> str:
     environment.filters["percent"] = lambda fraction, digits=0: f"{100 * fraction:.{digits}f} %"
     text = environment.from_string((root / _template(page)).read_text(encoding="utf-8")).render(
         results,
+        reference=reference,
         law_points=law_points,
         averages_per_speedup=AVERAGES_PER_SPEEDUP,
         source=lambda benchmark, *patterns: _source(_matching(results[benchmark], patterns)),
-        commits=lambda benchmark, *patterns: _commits(_matching(results[benchmark], patterns)),
     )
     return f"{text}\n<!-- `make figures` generates this file from {_template(page)}. -->\n"
 
@@ -137,9 +142,3 @@ def _source(rows: Rows) -> str:
     (command,) = {row["source"]["command"] for row in rows.values()}
     exceptions = [f"{', '.join(versions[version])} ran at {version}." for version in others]
     return "\n".join([f"`{command}` ran at {usual}.", *exceptions])
-
-
-def _commits(rows: Rows) -> str:
-    """The commits of these rows, the oldest first, and the date of the newest one."""
-    sources = sorted((row["source"]["date"], row["source"]["commit"]) for row in rows.values())
-    return f"{', '.join(dict.fromkeys(commit for _, commit in sources))} ({sources[-1][0]})"

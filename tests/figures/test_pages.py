@@ -12,7 +12,7 @@ import pytest
 
 from tests.benchmarks.harness import arguments_for
 from tests.benchmarks.results import PUBLISHED, Results
-from tests.figures.pages import CURVES, LOSS_TOLERANCE, LossCurve, differences, publish, stored_curves
+from tests.figures.pages import CURVES, LOSS_TOLERANCE, PAGES, LossCurve, differences, publish, stored_curves
 
 
 def swarm_curve(*, loss: float = 3.0, lr_sum: float = 1.0) -> dict[str, LossCurve]:
@@ -39,7 +39,8 @@ def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     readme = "{{ library.ours.loss | fixed(2) }} {{ sync.ours.seconds }}\n"
     (templates / "README.md.jinja").write_text(readme)
     (templates / "benchmarks.md.jinja").write_text('{{ source("library") }}\n')
-    (templates / "models.md.jinja").touch()
+    for page in PAGES:
+        (templates / f"{Path(page).name}.jinja").touch()
     results_of("library").store("ours", {"loss": 0.416})
     results_of("sync").store("ours", {"seconds": 1.1})
     publish(tmp_path, curves=swarm_curve())
@@ -62,6 +63,14 @@ def test_a_new_result_must_be_published_but_a_trial_is_not(root: Path) -> None:
     assert differences(root, curves=swarm_curve())
     publish(root, curves=swarm_curve())
     assert (root / "README.md").read_text().startswith("0.30 ")
+
+
+def test_a_changed_help_text_fails_the_check(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (root / "docs" / "templates" / "commands.md.jinja").write_text("{{ reference.commands() }}")
+    publish(root, curves=swarm_curve())
+    monkeypatch.setattr("llm_node.cli.commands.limits.resume.__doc__", "Train again.")
+    (problem,) = differences(root, curves=swarm_curve())
+    assert "+Train again." in problem
 
 
 def test_a_missing_figure_is_an_error(root: Path) -> None:

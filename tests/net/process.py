@@ -44,6 +44,10 @@ def environment(temporary: Path) -> dict[str, str]:
     return dict(os.environ) | {"OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1", "TMPDIR": str(temporary)}
 
 
+AT_NORMAL_PRIORITY = (
+    "from node.runtime import compute; compute.NICENESS = 0; from llm_node.__main__ import main; main()"
+)
+"""At its usual low priority, a trainer gets only a tenth as much CPU time as each of the other test processes."""
 PAUSE_S = 0.2
 
 

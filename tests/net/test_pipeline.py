@@ -28,7 +28,7 @@ from protocol.libp2p.transport import Libp2pTransport
 from tests import ROOT
 from tests.events import check_names
 from tests.net.faulty import faulty_main, give_order
-from tests.net.process import Event, NodeProcess, environment
+from tests.net.process import AT_NORMAL_PRIORITY, Event, NodeProcess, environment
 from tests.net.swarm import LISTEN, RealSwarm
 from tests.node.pipeline.stages import Pipeline, whole_gradients
 from tests.node.runs import TINY
@@ -50,10 +50,6 @@ SETTINGS: dict[str, Any] = TINY | {
     "sync.snapshot_interval_s": 20.0,
 }
 """Rounds are long, since peers count as failed if they do not answer within half of a round."""
-AT_NORMAL_PRIORITY = (
-    "from node.runtime import compute; compute.NICENESS = 0; from llm_node.__main__ import main; main()"
-)
-"""At its usual low priority, a trainer gets only a tenth as much CPU time as each of the other test processes."""
 
 
 @pytest.mark.slow

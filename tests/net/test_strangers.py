@@ -1,4 +1,4 @@
-"""Every protocol that a stranger can open at each kind of node. Before you add one, check it against SECURITY.md."""
+"""Every protocol that a stranger can open at each kind of node. Before you add one, check it against the threat model."""
 
 import asyncio
 import contextlib

@@ -19,7 +19,7 @@ from protocol.helpers.install_hints import require_package
 
 def plan(
     case: Annotated[
-        Path | None, typer.Argument(help="Case file; docs/guides/pipeline.md has the format.", metavar="CASE.json")
+        Path | None, typer.Argument(help="Case file; docs/reference/plan-files.md has the format.", metavar="CASE.json")
     ] = None,
     peer: Annotated[
         str | None,

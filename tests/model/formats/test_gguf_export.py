@@ -211,7 +211,7 @@ def test_a_model_with_a_sliding_window_keeps_its_context(tmp_path: Path) -> None
 
 @needs_llama_cpp
 def test_llama_cpp_ignores_the_sliding_window(tmp_path: Path) -> None:
-    """docs/start/fine-tuning.md says so. If this test fails, llama.cpp may have changed, and that warning can go."""
+    """docs/guides/ollama.md says so. If this test fails, llama.cpp may have changed, and that warning can go."""
     model = random_model(family="mistral", sliding_window=16)
     prompt = TOKENS[0].tolist()
     letter = [[Tokenizer(DATA).encode("a")[0], 100.0]]
