@@ -86,11 +86,18 @@ class Attention(nn.Module):
         return out
 
 
+def takes_shared_keys(device: torch.device, dtype: torch.dtype, *, has_mask: bool) -> bool:
+    """Whether a fused kernel of torch takes fewer key heads than query heads. If not, they must be repeated, or each
+    layer's memory would grow with T².
+
+    On a GPU, only FlashAttention does. It has no fp32 and takes no mask, and GPUs that need fp16 lack it.
+    """
+    return device.type == "cpu" or (dtype == torch.bfloat16 and not has_mask)
+
+
 def _torch_attention(queries: Tensor, keys: Tensor, values: Tensor, mask: AttentionMask | None) -> Tensor:
     """Causal attention of queries [B, H, T, D] to keys and values [B, K, past + T, D], with torch's kernels."""
-    if not queries.is_cpu and (queries.dtype != torch.bfloat16 or mask is not None):
-        # Only FlashAttention takes shared keys. It has no fp32 and takes no mask, and GPUs that need fp16 lack it.
-        # With torch's slow kernel, each layer's memory would grow with T².
+    if not takes_shared_keys(queries.device, queries.dtype, has_mask=mask is not None):
         keys, values = (heads.repeat_interleave(queries.shape[1] // heads.shape[1], dim=1) for heads in (keys, values))
     bias = None if mask is None else mask.bias
     is_causal = mask is None and queries.shape[2] > 1

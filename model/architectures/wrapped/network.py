@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from model.architectures.layers.linear import Linear
 from model.architectures.wrapped.optional_kernels import choose_kernels_by_device
 from model.architectures.wrapped.safe_settings import allowed_settings
+from model.architectures.wrapped.shared_keys import repeat_keys_where_needed
 from model.architectures.wrapped.text_part import remove_other_parts, whole_config_class
 from protocol.errors import DataError, is_out_of_memory, one_line
 
@@ -184,6 +185,7 @@ def build_network(settings: Mapping[str, Any], *, plain_layers: Collection[str] 
             vars(part).pop("_is_hf_initialized", None)
         module.initialize_weights()  # this computes the buffers, as in `from_pretrained`
     choose_kernels_by_device(module)
+    repeat_keys_where_needed()
     head = module.get_output_embeddings()
     if not isinstance(head, nn.Linear):
         raise DataError("it has no linear head")

@@ -20,9 +20,10 @@ def attention(spec: GpuSpec, query: Tensor, key: Tensor, value: Tensor, *args: A
     mask, *options = args or (None,)
     if mask is not None and mask.dtype == torch.bool:
         mask = torch.zeros_like(mask, dtype=query.dtype).masked_fill_(~mask, -torch.inf)
-    may_fuse = TORCH_C._get_flash_sdp_enabled() or TORCH_C._get_mem_efficient_sdp_enabled()
-    if mask is not None:  # only the memory-efficient kernel takes one
-        may_fuse = TORCH_C._get_mem_efficient_sdp_enabled() and query.shape[-3] == key.shape[-3]
+    # FlashAttention needs 16 bits and a GPU of the generations with bf16, and takes no mask. Only it takes shared keys.
+    has_flash = TORCH_C._get_flash_sdp_enabled() and spec.has_bf16 and query.dtype.itemsize == 2 and mask is None
+    may_fuse = has_flash or (TORCH_C._get_mem_efficient_sdp_enabled() and query.shape[-3] == key.shape[-3])
+    if mask is not None:
         mask = mask.clone() if any(stride % 8 for stride in mask.stride()[:-1]) else mask  # torch aligns its rows
     has_one_width = query.shape[-1] == value.shape[-1]  # the CPU's fused kernel needs this, unlike CUDA's
     output: Tensor

@@ -62,6 +62,23 @@ async def test_the_same_weights_are_evaluated_once(tmp_path: Path, monkeypatch: 
     assert learner.evaluate(learner.flat.views(downloaded)) != loss
 
 
+def test_a_heldout_loss_that_does_not_fit_is_measured_one_sequence_at_a_time(
+    learner: FullModelLearner, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    expected = learner.evaluate()
+    backend = learner.trainer.backend
+    compute = backend.model.loss
+
+    def loss(tokens: torch.Tensor) -> torch.Tensor:
+        if len(tokens) > 1:
+            raise RuntimeError("CUDA out of memory. Tried to allocate 8000 bytes.")
+        return compute(tokens)
+
+    monkeypatch.setattr(type(backend), "loss_batch_size", 4)
+    monkeypatch.setattr(backend.model, "loss", loss)
+    assert learner.evaluate() == pytest.approx(expected)
+
+
 @virtual
 async def test_without_enough_memory_the_heldout_loss_is_not_measured(learner: FullModelLearner) -> None:
     learner.compute = Mock(run=AsyncMock(side_effect=OutOfMemoryError("full")))
