@@ -23,6 +23,7 @@ def report_training(events: EventLog, inner: InnerSpec, *, recipe: Recipe, devic
         device=devices,
         precision=str(recipe.precision),
         optimizer=inner.optimizer,
+        lr=inner.lr,
         micro_batch_size=recipe.micro_batch_size,
         optimizations=optimizations,
         compiles=recipe.compiles_layers,

@@ -28,7 +28,7 @@ TRIALS = Path("build/results")
 
 _CODE = "*.py", "*.c", "constraints.txt"
 _ROW_SELECTORS = {"rows", "cases", "kind", "plant"}
-_NO_EFFECT_ON_FIGURES = {"json", "resume", "jobs", *_ROW_SELECTORS}
+_NO_EFFECT_ON_FIGURES = {"json", "resume", "jobs", "repeats", *_ROW_SELECTORS}
 
 
 class Results(Mapping[str, Figures]):

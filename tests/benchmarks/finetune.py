@@ -1,0 +1,117 @@
+"""Is a fine-tune with the defaults of `train` as good as a plain peft script, and how fast is it?
+
+    python -m tests.benchmarks.finetune --data build/tasks [--json] [--rows NAME …] [--repeats N]
+
+`make build/tasks` builds the tasks. Both contenders train LoRA of rank 16 for the same epochs, one after the other on an idle
+machine, and transformers judges their exports on the test set. The rival takes its best of three rates, by the test loss.
+That search is stored as the row `rates_NAME`, and is not repeated, because it does not depend on our code.
+
+Each row of COMPARISONS has `ours` and `rival`, with these means over `seeds` runs:
+
+    accuracy, loss         exact answers, and nats per token of the answers
+    training_s             from the first step to the last
+    export_s, end_s        from Enter until the model is written, and until the command has ended
+    peak_gb                anonymous memory of all processes, so without the page cache
+
+`training_speedup` and `export_speedup` are the rival's time divided by ours. The other rows are
+
+    long_run               over 1,000 steps with half our rate, our rate and twice that; `excess` is how much the default's loss
+                           exceeds the best one
+    precisions             the last training losses at a low rate, at which an adapter is small; fp32 has two seeds
+"""
+
+import statistics
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+
+from tests.benchmarks.finetune_runs.contenders import FineTune, ours, rival
+from tests.benchmarks.harness import arguments_for, finish
+from tests.benchmarks.results import Figures, Results
+
+SMALL, MEDIUM, LARGE = (f"HuggingFaceTB/SmolLM2-{size}-Instruct" for size in ("135M", "360M", "1.7B"))
+EXPERTS = "ibm-granite/granite-3.1-1b-a400m-instruct"
+COMPARISONS = {
+    "135m_bank": FineTune(SMALL, "bank"),
+    "135m_extract": FineTune(SMALL, "extract"),
+    "135m_slots": FineTune(SMALL, "slots"),
+    "360m_bank": FineTune(MEDIUM, "bank"),
+    "360m_extract": FineTune(MEDIUM, "extract"),
+    "1700m_bank6": FineTune(LARGE, "bank6"),
+    "1700m_one_epoch": FineTune(LARGE, "bank6", epochs=1),
+    "1700m_little_memory": FineTune(LARGE, "bank6", epochs=1, has_little_memory=True),
+    "granite_bank6": FineTune(EXPERTS, "bank6"),
+}
+RIVAL_RATES = 5e-4, 1e-3, 2e-3
+_MAX_REPEATED_S = 300
+"""A longer run has only one seed."""
+_LOW_RATE = 2e-4
+
+
+def search_rates(run: FineTune, tasks: Path) -> Figures:
+    found = [rival(run, tasks, rate=rate, seed=0) for rate in RIVAL_RATES]
+    return {"tried": [{name: figures[name] for name in ("rate", "accuracy", "loss")} for figures in found]}
+
+
+def compare(name: str, tasks: Path, results: Results, *, num_seeds: int) -> Figures:
+    run = COMPARISONS[name]
+    if f"rates_{name}" not in results:
+        results.store(f"rates_{name}", search_rates(run, tasks))
+    rate = min(results[f"rates_{name}"]["tried"], key=lambda figures: figures["loss"])["rate"]
+    pairs = []
+    for seed in range(num_seeds):
+        pairs.append((ours(run, tasks, f"--seed={seed}"), rival(run, tasks, rate=rate, seed=seed)))
+        if max(figures["export_s"] for figures in pairs[-1]) > _MAX_REPEATED_S:
+            break
+    own, theirs = map(_means, zip(*pairs, strict=True))
+    speedups = {f"{part}_speedup": round(theirs[f"{part}_s"] / own[f"{part}_s"], 2) for part in ("training", "export")}
+    return {"seeds": len(pairs), "ours": own, "rival": theirs, **speedups}
+
+
+def _means(runs: Sequence[Figures]) -> Figures:
+    return {
+        name: value if isinstance(value, str) else round(statistics.fmean(run[name] for run in runs), 5)
+        for name, value in runs[0].items()
+    }
+
+
+def long_run(tasks: Path) -> Figures:
+    train = partial(ours, FineTune(SMALL, "bank77"), tasks, "--seed=0", "--epochs=2", "--set=inner.step_sequences=1")
+    default = train()
+    runs = {"default": default} | {
+        name: train(f"--set=inner.lr={factor * default['rate']:g}") for name, factor in (("half", 0.5), ("twice", 2))
+    }
+    return runs | {"excess": round(default["loss"] / min(run["loss"] for run in runs.values()) - 1, 3)}
+
+
+def precisions(tasks: Path) -> Figures:
+    def training_loss(precision: str, seed: int = 0) -> float:
+        options = f"--precision={precision}", f"--seed={seed}", f"--set=inner.lr={_LOW_RATE}"
+        return float(ours(COMPARISONS["1700m_one_epoch"], tasks, *options)["training_loss"])
+
+    return {name: training_loss(name) for name in ("fp32", "bf16", "int8")} | {"other_seed": training_loss("fp32", 1)}
+
+
+def main() -> None:
+    parser = arguments_for(__doc__)
+    usual = [*COMPARISONS, "long_run", "precisions"]
+    parser.add_argument("--data", type=Path, required=True, help="a folder with one folder for each task")
+    parser.add_argument(
+        "--rows", nargs="+", choices=[*usual, *(f"rates_{name}" for name in COMPARISONS)], default=usual
+    )
+    parser.add_argument("--repeats", type=int, default=3, help="the seeds for each run of less than five minutes")
+    arguments = parser.parse_args()
+    tasks = arguments.data.resolve()
+    results = Results("finetune", parser, arguments, published=["--data=tasks"])
+    rows: dict[str, Callable[[], Figures]] = {
+        **{f"rates_{name}": partial(search_rates, run, tasks) for name, run in COMPARISONS.items()},
+        **{name: partial(compare, name, tasks, results, num_seeds=arguments.repeats) for name in COMPARISONS},
+        "long_run": partial(long_run, tasks),
+        "precisions": partial(precisions, tasks),
+    }
+    results.measure({name: rows[name] for name in arguments.rows})
+    finish({"rows": dict(results)}, arguments)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,96 @@
+"""Trains one task with the real `train` or with the rival, and lets the judge score the exported model."""
+
+import json
+import os
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from dataclasses import dataclass
+from pathlib import Path
+
+from tests import ROOT
+from tests.benchmarks.clock_runs.commands import NETWORK, Command
+from tests.benchmarks.results import Figures
+from tests.benchmarks.size_runs.meter import MachineMeter
+from tests.model.formats.real_models import download
+
+LITTLE_MEMORY_GIB = 2
+_LAST_STEPS = 5
+
+
+@dataclass(frozen=True)
+class FineTune:
+    """What both contenders train. `epochs` of None is our default, and 3 for the rival."""
+
+    model: str
+    task: str
+    epochs: int | None = None
+    has_little_memory: bool = False
+
+    def options(self, tasks: Path) -> list[str]:
+        """The options of `train`."""
+        options = [f"--model={self.model}", "--lora=16", f"--data={tasks / self.task / 'train.jsonl'}"]
+        options += [f"--epochs={self.epochs}"] if self.epochs else []
+        return options + [f"--memory={LITTLE_MEMORY_GIB}"] * self.has_little_memory
+
+
+def ours(run: FineTune, tasks: Path, *options: str) -> Figures:
+    """`train` with its defaults, but for these options."""
+    download(run.model)
+    with tempfile.TemporaryDirectory(prefix="finetune-") as place:
+        folder = Path(place)
+        arguments = ["train", *run.options(tasks), *options, "--output=model", "--http=127.0.0.1:0", *NETWORK]
+        with MachineMeter() as meter, Command("organiser", arguments, folder=folder, one_thread=False) as train:
+            meter.pids.append(train.process.pid)
+            print(train.finish(), flush=True)
+            ended_s = time.time()
+        started, steps = train.events("training")[0], train.events("step")
+        time_s = train.events("summary")[-1]["time_s"]
+        return {
+            "training_s": round(steps[-1]["t"] - started["t"], 1),
+            "export_s": round(train.time_of("The model is in ") - train.started_s, 1),
+            "end_s": round(ended_s - train.started_s, 1),
+            "peak_gb": round(meter.peak_bytes / 1e9, 2),
+            "steps": len(steps),
+            "rate": started["lr"],
+            "precision": started["precision"],
+            "evaluation_fraction": round(time_s["evaluation"] / sum(time_s.values()), 3),
+            "training_loss": round(statistics.fmean(step["loss"] for step in steps[-_LAST_STEPS:]), 4),
+            **judged(folder / "model", tasks / run.task),
+        }
+
+
+def rival(run: FineTune, tasks: Path, *, rate: float, seed: int) -> Figures:
+    """The plain peft script."""
+    with tempfile.TemporaryDirectory(prefix="finetune-") as output, MachineMeter() as meter:
+        arguments = [download(run.model), tasks / run.task, output, f"--rate={rate}", f"--seed={seed}"]
+        arguments += [f"--epochs={run.epochs or 3}", *["--in-4-bits"] * run.has_little_memory]
+        started_s = time.time()
+        figures = _last_line_of("rival", arguments, meter)
+        return {
+            "training_s": figures["training_s"],
+            "export_s": round(figures["exported_at_s"] - started_s, 1),
+            "peak_gb": round(meter.peak_bytes / 1e9, 2),
+            "steps": figures["steps"],
+            "rate": rate,
+            **judged(Path(output), tasks / run.task),
+        }
+
+
+def judged(model: Path, task: Path) -> Figures:
+    """The accuracy and the loss on the task's test set."""
+    return _last_line_of("judge", [model, task], MachineMeter())
+
+
+def _last_line_of(module: str, arguments: list[Path | str], meter: MachineMeter) -> Figures:
+    command = [sys.executable, "-m", f"{__package__}.{module}", *map(str, arguments)]
+    variables = os.environ | {"HF_HUB_OFFLINE": "1"}
+    with subprocess.Popen(command, cwd=ROOT, env=variables, stdout=subprocess.PIPE) as process:
+        meter.pids.append(process.pid)
+        output = process.communicate()[0]
+        meter.pids.remove(process.pid)
+    if process.returncode:
+        raise subprocess.CalledProcessError(process.returncode, command)
+    return dict(json.loads(output.splitlines()[-1]))
