@@ -51,6 +51,7 @@ nav:
       - docs/reference/settings.md
       - docs/reference/variables.md
       - docs/reference/api.md
+      - docs/reference/home.md
       - docs/reference/plan-files.md
       - docs/reference/benchmarks.md
       - docs/reference/threat-model.md

@@ -8,7 +8,7 @@ A *draft* is a run that `init` has prepared, and whose id is not final yet. Its 
 `private_files` in the folder `organiser`. They go to the run's folder when it is published.
 
 Small files have a second copy, `<name>.copy` (protocol/helpers/state_files.py). If you rename a file or change the
-meaning of its content, add a step to migrations.py.
+meaning of its content, add a step to migrations.py. The comment beside each name goes into docs/reference/home.md.
 """
 
 import hashlib
@@ -21,74 +21,74 @@ class HomeFile:
     """The files and folders at the top of a home."""
 
     FORMAT = "format"  # the stored format of the files outside the runs
-    MIGRATION_LOCK = "format.lock"
-    IDENTITY = "identity.key"
-    LIMITS = "limits.toml"
-    PAUSE = "pause"
-    TRAFFIC = "traffic.json"
-    PUBLIC_NODES = "public_nodes.txt"
-    RUNS = "runs"
-    ORGANISER = "organiser"
+    MIGRATION_LOCK = "format.lock"  # held during a migration
+    IDENTITY = "identity.key"  # the node's secret key
+    LIMITS = "limits.toml"  # the owner's limits; you may edit it
+    PAUSE = "pause"  # the pause that the owner has asked for
+    TRAFFIC = "traffic.json"  # this month's traffic
+    PUBLIC_NODES = "public_nodes.txt"  # the IPFS nodes that have answered
+    RUNS = "runs"  # a folder for each run
+    ORGANISER = "organiser"  # the organiser's invitations and drafts
     PREPARED = "prepared"  # the blobs of drafts, and second names for those of runs, so that a base is converted once
     RELAY = "relay"  # the home of `llm-node relay`
-    RELAY_REVOCATIONS = "revocations.json"
+    RELAY_REVOCATIONS = "revocations.json"  # the keys that a relay server refuses
 
 
 class OrganiserFile:
     """The files in the folder `organiser`. A `*` stands for a hash."""
 
-    INVITATIONS = "invitations.json"
-    DRAFT = "*.draft"
-    PRIVATE_TEXT = "*.tokens"
-    PARTS_JOB = "*.parts.json"
-    BASE_PATH = "*.path"
+    INVITATIONS = "invitations.json"  # the invitations and their revocations
+    DRAFT = "*.draft"  # a note on a run that `init` has prepared
+    PRIVATE_TEXT = "*.tokens"  # the private held-out set
+    PARTS_JOB = "*.parts.json"  # how to prepare the rest of a large dataset
+    BASE_PATH = "*.path"  # where the base model came from
 
 
 class RunFile:
     """The files and folders of a run. The folder of a stage has some of them too."""
 
-    MANIFEST = "manifest.bin"  # its time says when the run was last started
+    MANIFEST = "manifest.bin"  # the signed manifest; its time says when the run was last started
     FORMAT = "format"  # the stored format after a migration; without this file, the manifest's format holds
     ORIGIN = "origin.json"  # the options with which `train` or `Host` has made the run
-    EXPORTS = "exports.json"
-    PRIVATE = "private"  # the organiser's `private_files`
+    EXPORTS = "exports.json"  # where the model was exported
+    PRIVATE = "private"  # the organiser's private held-out set and notes
     PEER = "peer"  # the home of the peer inside `train` or `Host`, which needs a key of its own
-    BLOBS = "blobs"
-    PINS = "pins.json"
-    CHECKPOINTS = "checkpoints"
-    EVENTS = "events.jsonl"
-    CONTROL = "control.bin"
-    CERTIFICATE = "certificate.bin"
-    REPUTATIONS = "reputations.json"
-    PUBLIC_TOKENS = "public-tokens.json"
-    AUDIT_DOWNLOADS = "blobs-audited"
-    HUB_DOWNLOAD = "hub-download"
-    HUB_DIFFERS = "hub-differs"
+    BLOBS = "blobs"  # data, base weights and snapshots, named by their hashes
+    PINS = "pins.json"  # which blobs must not be deleted
+    CHECKPOINTS = "checkpoints"  # this peer's training state
+    EVENTS = "events.jsonl"  # the log
+    CONTROL = "control.bin"  # the newest control record
+    CERTIFICATE = "certificate.bin"  # this peer's proof of its invitation
+    REPUTATIONS = "reputations.json"  # the verdicts on public peers
+    PUBLIC_TOKENS = "public-tokens.json"  # the counted tokens of verified peers
+    AUDIT_DOWNLOADS = "blobs-audited"  # blobs that were downloaded for audits
+    HUB_DOWNLOAD = "hub-download"  # unfinished downloads from the Hugging Face Hub
+    HUB_DIFFERS = "hub-differs"  # a mark that the Hub's weights do not match the manifest
 
     # Addresses
-    PEERS = "peers.json"  # of the peers that this node has met
-    VIA = "via.json"  # those that the owner has joined through
+    PEERS = "peers.json"  # the addresses of the peers that this node has met
+    VIA = "via.json"  # the addresses that the owner has joined through
     LOCAL_ADDRESSES = "local.json"  # where programs on this machine reach the node
-    LINK_ADDRESSES = "addresses.json"  # for new invitation links
-    LINK_RELAYS = "relays.json"
+    LINK_ADDRESSES = "addresses.json"  # the addresses for new invitation links
+    LINK_RELAYS = "relays.json"  # the public relays for new invitation links
 
     # A bootstrap node
-    APPROVED = "approved.json"
-    LENGTH = "length.json"
-    SAMPLES = "samples.json"
-    SPARES = "spares"
-    STATUS = "status.db"
-    TIMELINE = "timeline.json"
-    WANDB = "wandb"
+    APPROVED = "approved.json"  # the list of approved checkpoints
+    LENGTH = "length.json"  # the state of a default length that grows
+    SAMPLES = "samples.json"  # the texts that the model has written for the status page
+    SPARES = "spares"  # second copies of the small blobs that every peer needs
+    STATUS = "status.db"  # the peers' history, for the status page
+    TIMELINE = "timeline.json"  # the loss curve
+    WANDB = "wandb"  # the files of `--wandb`
 
     # Local data
-    LOCAL_HELDOUT = "local_heldout.bin"
-    NOISY_SIZE = "noisy_size.txt"
+    LOCAL_HELDOUT = "local_heldout.bin"  # this site's held-out data
+    NOISY_SIZE = "noisy_size.txt"  # the size of this site's data, with the noise of `--noise`
 
     # A pipeline
     STAGES = "stages"  # a folder for each stage that this machine holds
-    STAGE_COPIES = "copies.json"
-    STAGE_VERSIONS = "versions.json"
+    STAGE_COPIES = "copies.json"  # this machine's backups of stages
+    STAGE_VERSIONS = "versions.json"  # the newest known version of each stage
 
 
 def peer_folder(folder: Path) -> Path:

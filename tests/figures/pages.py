@@ -27,7 +27,7 @@ from tests.figures.plots import PLOTS, draw, is_drawn_from
 PAGES = (
     "README.md",
     "docs/guides/models.md",
-    *(f"docs/reference/{name}.md" for name in ("benchmarks", "commands", "settings", "variables", "api")),
+    *(f"docs/reference/{name}.md" for name in ("benchmarks", "commands", "settings", "variables", "api", "home")),
 )
 CURVES = PUBLISHED / "curves.json"
 LOSS_TOLERANCE = 0.01

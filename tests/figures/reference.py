@@ -1,7 +1,8 @@
-"""The parts of the reference pages that come from the program: its help texts, its settings and its docstrings."""
+"""The parts of the reference pages that come from the program: its help texts, its settings, its files and its docstrings."""
 
 import html
 import inspect
+import re
 from collections.abc import Iterable, Iterator
 from typing import Any, Literal, get_args, get_origin
 
@@ -12,6 +13,7 @@ import llm_node
 from llm_node.cli.app import app
 from llm_node.cli.commands.join import ENVIRONMENT_PREFIX
 from llm_node.cli.help import option_sections, usage
+from node.runtime import layout
 from protocol.run.manifest import InnerSpec, ModelSpec, PipelineSpec, Section, SyncSpec
 from tests import ROOT
 
@@ -88,6 +90,13 @@ def settings() -> str:
 def variables() -> str:
     """The table of the variables that stand for options of `join`."""
     return _table(("variable", "option"), ((f"`{name}`", f"`{option}`") for name, option in join_variables().items()))
+
+
+def files(class_name: str) -> str:
+    """The table of the names in one class of layout.py, each with the comment beside it."""
+    source = inspect.getsource(getattr(layout, class_name))
+    rows = re.findall(r'^    [A-Z_]+ = "(.+?)"(?:  # (.*))?$', source, re.MULTILINE)
+    return _table(("name", "content"), ((f"`{name}`", _inline(comment)) for name, comment in rows))
 
 
 def api() -> str:
