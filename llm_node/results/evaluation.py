@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import sys
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -17,6 +18,7 @@ from llm_node.results.scores import AnswerScore
 from llm_node.results.trained_model import TrainedModel
 from model.architectures.language_model import LanguageModel
 from model.data.batches import heldout_batches, heldout_by_source
+from model.data.documents import Document
 from model.data.local_data import run_encoder
 from model.data.questions import HeldoutQuestion, read_questions
 from model.data.reading.options import ReadOptions
@@ -38,7 +40,8 @@ from protocol.run.step_rule import with_sequence_tokens
 _BATCH_TOKENS = 1024
 MAX_DOWNLOAD_BYTES = 100 * 10**6
 """A dataset on the Hub can have terabytes, so a download is sampled only up to here."""
-_MAX_CHARS_PER_TOKEN = 16
+MAX_CHARS_PER_TOKEN = 16
+USUAL_CHARS_PER_TOKEN = 4
 _PASSAGE_CHARS = 4096
 """A long text is sampled in passages of at least this size."""
 
@@ -58,6 +61,26 @@ class Comparison:
     trained: LossSum
     score: AnswerScore | None = None
     sample: SourceSample | None = None
+
+
+class TextLoss(NamedTuple):
+    """The loss of one model. See `Comparison` for `num_bytes`."""
+
+    total: LossSum
+    num_bytes: int
+
+    @property
+    def bits_per_byte(self) -> float:
+        return self.total.bits_per_byte(self.num_bytes)
+
+
+class DocumentSample(NamedTuple):
+    """Some of the `num_read` documents of the source with this name. Unless `is_fully_read`, it has more."""
+
+    name: str
+    documents: Sequence[Document]
+    num_read: int
+    is_fully_read: bool
 
 
 class SourceSample(NamedTuple):
@@ -108,41 +131,58 @@ def heldout_questions(trained: TrainedModel, store: BlobStore) -> list[HeldoutQu
     return read_questions(store.read(BlobId(blob))) if blob else []
 
 
-def sample_source(
-    trained: TrainedModel, source: Source, report: ReadReport, *, reading: ReadOptions, max_tokens: int
-) -> SourceSample:
-    """A random sample of a source, tokenised in the same way as the run's data, but with longer sequences.
-
-    Raises:
-        DataError: the source cannot be read, or has nothing to predict.
-    """
+def sample_documents(
+    trained: TrainedModel, source: Source, report: ReadReport, *, reading: ReadOptions, num_chars: int
+) -> DocumentSample:
+    """A random sample of a source. Raises DataError if it cannot be read."""
 
     def may_read_on(_: object = None) -> bool:
         return not source.is_remote or report.num_bytes <= MAX_DOWNLOAD_BYTES
 
-    manifest = _site_manifest(trained)
     documents, num_read = reservoir_sample(
         takewhile(may_read_on, read_source(source, report, reading=reading)),
-        num_chars=_MAX_CHARS_PER_TOKEN * max_tokens,
-        chunk_chars=max(_PASSAGE_CHARS, 4 * manifest.sequence_tokens),
+        num_chars=num_chars,
+        chunk_chars=max(_PASSAGE_CHARS, 4 * _site_manifest(trained).sequence_tokens),
     )
+    return DocumentSample(source.name, documents, num_read=num_read, is_fully_read=may_read_on())
+
+
+def encode_sample(
+    trained: TrainedModel,
+    sample: DocumentSample,
+    report: ReadReport,
+    *,
+    max_tokens: int = sys.maxsize,
+    only_answers: bool = False,
+) -> SourceSample:
+    """Tokenise a sample in the same way as the run's data, but with longer sequences.
+
+    Args:
+        only_answers: whether only the answers of conversations count, even if the run has trained all their tokens.
+
+    Raises:
+        DataError: it has nothing to predict.
+    """
+    manifest = _site_manifest(trained)
     context_tokens = min(manifest.model.max_sequence_tokens, MAX_CHOSEN_SEQUENCE_TOKENS)
+    encoder = run_encoder(manifest, trained.tokenizer)
     encoder = replace(
-        run_encoder(manifest, trained.tokenizer),
+        encoder,
+        only_answers=only_answers or encoder.only_answers,
         sequence_tokens=max(manifest.sequence_tokens, context_tokens),
         length_advice="shorten them",
     )
     used = []
     num_tokens = 0
-    for document in encoder.encode(documents, report, name=source.name):
+    for document in encoder.encode(sample.documents, report, name=sample.name):
         used.append(document)
         if (num_tokens := num_tokens + len(document.tokens)) >= max_tokens:
             break
     return SourceSample(
         tokens=np.concatenate([document.tokens for document in used])[:max_tokens],
         num_used=len(used),
-        num_read=num_read,
-        is_fully_read=may_read_on(),
+        num_read=sample.num_read,
+        is_fully_read=sample.is_fully_read,
         questions=read_questions(b"".join(document.question_line for document in used)),
         longest_tokens=max((length for document in used for length in document.sample_lengths), default=0),
     )
@@ -170,12 +210,17 @@ def compare(
     """
     comparisons = []
     for name, tokens in texts.items():
-        batches = _batches(trained, tokens, name=name, longest_tokens=longest_tokens)
-        targets = torch.cat(batches)[:, 1:]
-        num_bytes = len(trained.tokenizer.decode(targets[targets >= 0].tolist()).encode())
-        before, after = (LossSum.total(batch_losses(model, batches)) for model in (start, trained))
-        comparisons.append(Comparison(name=name, num_bytes=num_bytes, start=before, trained=after))
+        before, after = (text_loss(model, {name: tokens}, longest_tokens=longest_tokens) for model in (start, trained))
+        comparisons.append(Comparison(name=name, num_bytes=after.num_bytes, start=before.total, trained=after.total))
     return comparisons
+
+
+def text_loss(model: TrainedModel, texts: Mapping[str, Tokens], *, longest_tokens: int = 0) -> TextLoss:
+    """The loss on all texts together. See `compare` for the arguments and errors."""
+    batches = text_batches(model, texts, longest_tokens=longest_tokens)
+    targets = torch.cat([batch[:, 1:].flatten() for batch in batches])
+    num_bytes = len(model.tokenizer.decode(targets[targets >= 0].tolist()).encode())
+    return TextLoss(LossSum.total(batch_losses(model, batches)), num_bytes)
 
 
 def in_total(comparisons: Sequence[Comparison], name: str) -> Comparison:
@@ -188,9 +233,13 @@ def in_total(comparisons: Sequence[Comparison], name: str) -> Comparison:
     )
 
 
-def text_batches(model: TrainedModel, texts: Mapping[str, Tokens]) -> list[Tensor]:
+def text_batches(model: TrainedModel, texts: Mapping[str, Tokens], *, longest_tokens: int = 0) -> list[Tensor]:
     """The batches [B, T + 1] of all texts. Raises DataError if a text has nothing to predict."""
-    return [batch for name, tokens in texts.items() for batch in _batches(model, tokens, name=name)]
+    return [
+        batch
+        for name, tokens in texts.items()
+        for batch in _batches(model, tokens, name=name, longest_tokens=longest_tokens)
+    ]
 
 
 def _batches(model: TrainedModel, tokens: Tokens, *, name: str, longest_tokens: int = 0) -> list[Tensor]:

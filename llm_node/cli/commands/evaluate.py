@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import sys
-from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
 
@@ -19,7 +17,6 @@ from llm_node.cli.options import (
     WhereOption,
     folder_option,
 )
-from llm_node.cli.output import say, say_json
 from model.data.reading.options import ReadOptions
 from protocol.errors import UserError
 
@@ -41,6 +38,14 @@ def evaluate(
     max_tokens: Annotated[
         int, typer.Option("--max-tokens", min=16, help="Use a random sample of this many tokens of each --data.")
     ] = 1 << 15,
+    compare: Annotated[
+        str | None,
+        typer.Option(
+            "--compare",
+            metavar="RUN",
+            help="Compare with the trained model of the run with this name or id, instead of the initial model.",
+        ),
+    ] = None,
     predictions: Annotated[
         Path | None,
         typer.Option(
@@ -73,67 +78,34 @@ def evaluate(
 
     If the model is split into stages, use the --home folder of the bootstrap node: only that folder holds all stages.
     """
-    from llm_node.cli.reports.answers import forgetting_lines, score_lines
-    from llm_node.cli.reports.evaluation_tables import evaluation_document, print_evaluation
-    from llm_node.results.evaluation import (
-        compare,
-        evaluation_set,
-        heldout_questions,
-        heldout_tokens,
-        in_total,
-        sample_source,
-        starting_model,
-    )
-    from llm_node.results.exact_match import score_answers
-    from llm_node.results.forgetting import ask_general_questions
-    from llm_node.results.predictions_file import check_predictions_file, write_predictions
-    from llm_node.results.tasks import HarnessTasks, check_memory_for_tasks
-    from llm_node.results.trained_model import load_trained
-    from model.data.reading.report import ReadReport
-    from model.data.reading.sources import parse_sources
-    from node.runtime.home import Home, blobs_of
-
     if (prompt_column or answer_column or where or keep_secrets) and not data:
         raise UserError(
             "--prompt-column, --answer-column, --where and --keep-secrets apply only to --data; add it, or leave them out"
         )
+    names = [name.strip() for name in tasks.split(",") if name.strip()]
+    if compare and names:
+        raise UserError("--compare does not run --tasks; run them for each run with --run")
+    from llm_node.cli.evaluating import EvaluationRequest, compare_runs, evaluate_run
+    from llm_node.results.predictions_file import check_predictions_file
+    from llm_node.results.tasks import HarnessTasks
+    from llm_node.results.trained_model import load_trained
+    from model.data.reading.sources import parse_sources
+    from node.runtime.home import Home
+
     if predictions:
         check_predictions_file(predictions)
-    reading = ReadOptions.parse(
-        prompt_columns=prompt_column, answer_column=answer_column, where=where, keep_secrets=keep_secrets
+    request = EvaluationRequest(
+        reading=ReadOptions.parse(
+            prompt_columns=prompt_column, answer_column=answer_column, where=where, keep_secrets=keep_secrets
+        ),
+        sources=[source.preferring("test", "validation") for source in parse_sources(data or [])],
+        max_tokens=max_tokens,
+        predictions=predictions,
+        as_json=as_json,
     )
-    sources = [source.preferring("test", "validation") for source in parse_sources(data or [])]
-    names = [name.strip() for name in tasks.split(",") if name.strip()]
     harness = HarnessTasks(names, limit=limit) if names else None
     trained = load_trained(Home.at(home), run, device=device)
-    if harness is not None:
-        check_memory_for_tasks(trained)
-    store = blobs_of(Home.at(home).run(trained.manifest.run_id))
-    start = starting_model(trained, store)
-    others = []
-    for source in sources:
-        report = ReadReport()
-        sample = sample_source(trained, source, report, reading=reading, max_tokens=max_tokens)
-        sys.stderr.writelines(f"{source.name}: {line}\n" for line in report.lines()[1:])
-        sys.stderr.writelines(f"{line}\n" for line in report.losses.warnings(source.name))
-        (losses,) = compare(start, trained, {source.name: sample.tokens}, longest_tokens=sample.longest_tokens)
-        score = score_answers(trained, sample.questions, writes_all=bool(predictions))
-        others.append(replace(losses, sample=sample, score=score))
-    heldout = compare(start, trained, heldout_tokens(trained, store))
-    score = score_answers(trained, heldout_questions(trained, store), writes_all=bool(predictions))
-    total = replace(in_total(heldout, evaluation_set(trained)), score=score)
-    scored = [(trained.manifest.run_id, result.name, result.score) for result in (total, *others) if result.score]
-    if predictions:
-        write_predictions(predictions, scored)
-    scores = ({}, {}) if harness is None else (harness.scores(start), harness.scores(trained))
-    general = ask_general_questions(start, trained)
-    document = evaluation_document(trained, total, sources=heldout, others=others, scores=scores, general=general)
-    if as_json:
-        say_json(document)
+    if compare:
+        compare_runs([trained, load_trained(Home.at(home), compare, device=device)], request)
     else:
-        print_evaluation(document)
-        for _, name, score in scored:
-            if lines := score_lines(name, score):
-                say(*lines)
-        if lines := forgetting_lines(general):
-            say("\n".join(["", *lines]))
+        evaluate_run(trained, request, harness=harness)

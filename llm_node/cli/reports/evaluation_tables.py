@@ -115,7 +115,7 @@ def print_evaluation(document: Mapping[str, Any]) -> None:
     )
     heldout = document["heldout"]
     parts = [source | {"name": f"  {source['name']}"} for source in heldout["sources"] if len(heldout["sources"]) > 1]
-    table = _table("text", "tokens", "loss\nstart", "loss\nnow", "bits/byte\nstart", "bits/byte\nnow")
+    table = plain_table("text", "tokens", "loss\nstart", "loss\nnow", "bits/byte\nstart", "bits/byte\nnow")
     for entry in (heldout, *parts, *document["data"]):
         numbers = [f"{entry[kind][model]:.3f}" for kind in ("loss", "bits_per_byte") for model in ("start", "trained")]
         table.add_row(entry["name"], f"{entry['tokens']:,}", *numbers)
@@ -125,7 +125,7 @@ def print_evaluation(document: Mapping[str, Any]) -> None:
             whole = f"{'its' if documents['read_all'] else 'its first'} {documents['read']:,} records or passages"
             console.print(f"{entry['name']}: a random sample of {documents['used']:,} of {whole}; see --max-tokens.")
     if document["tasks"]:
-        table = _table("task", "metric", "start", "now", "standard error")
+        table = plain_table("task", "metric", "start", "now", "standard error")
         for task in document["tasks"]:
             error = "–" if task["stderr"] is None else f"{task['stderr']:.3f}"
             table.add_row(task["task"], task["metric"], f"{task['start']:.3f}", f"{task['trained']:.3f}", error)
@@ -134,6 +134,7 @@ def print_evaluation(document: Mapping[str, Any]) -> None:
             console.print(f"With the model's chat template: {', '.join(names)}")
 
 
-def _table(first: str, *others: str) -> Table:
+def plain_table(first: str, *others: str) -> Table:
+    """A table with these columns, of which all but the first are aligned on the right."""
     columns = [Column(name, justify="right") for name in others]
     return Table(Column(first, overflow="fold"), *columns, box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False)

@@ -1,0 +1,123 @@
+"""Does the work of `llm-node evaluate`, and prints its results."""
+
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from llm_node.cli.output import say, say_json
+from llm_node.cli.reports.answers import forgetting_lines, score_lines
+from llm_node.cli.reports.comparison_tables import comparison_document, print_comparison
+from llm_node.cli.reports.evaluation_tables import evaluation_document, print_evaluation
+from llm_node.results.evaluation import (
+    MAX_CHARS_PER_TOKEN,
+    USUAL_CHARS_PER_TOKEN,
+    Comparison,
+    compare,
+    encode_sample,
+    evaluation_set,
+    heldout_questions,
+    heldout_tokens,
+    in_total,
+    sample_documents,
+    starting_model,
+)
+from llm_node.results.exact_match import score_answers
+from llm_node.results.forgetting import ask_general_questions
+from llm_node.results.predictions_file import write_predictions
+from llm_node.results.run_comparison import compare_on_heldout, compare_on_sample, share_heldout_set
+from llm_node.results.tasks import HarnessTasks, check_memory_for_tasks
+from llm_node.results.trained_model import TrainedModel
+from model.data.reading.options import ReadOptions
+from model.data.reading.report import ReadReport
+from model.data.reading.sources import Source
+from node.runtime.home import blobs_of
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EvaluationRequest:
+    """The options of `llm-node evaluate`."""
+
+    sources: Sequence[Source]
+    reading: ReadOptions
+    max_tokens: int
+    predictions: Path | None
+    as_json: bool
+
+    @property
+    def writes_all(self) -> bool:
+        """See `Scoring`."""
+        return self.predictions is not None
+
+
+def evaluate_run(trained: TrainedModel, request: EvaluationRequest, *, harness: HarnessTasks | None) -> None:
+    """Compare a run's model with the one that it began with."""
+    if harness is not None:
+        check_memory_for_tasks(trained)
+    assert trained.run_folder
+    store = blobs_of(trained.run_folder)
+    start = starting_model(trained, store)
+    others = [_measure_source(start, trained, source, request) for source in request.sources]
+    heldout = compare(start, trained, heldout_tokens(trained, store))
+    score = score_answers(trained, heldout_questions(trained, store), writes_all=request.writes_all)
+    total = replace(in_total(heldout, evaluation_set(trained)), score=score)
+    scored = [(trained.manifest.run_id, result.name, result.score) for result in (total, *others) if result.score]
+    if request.predictions:
+        write_predictions(request.predictions, scored)
+    scores = ({}, {}) if harness is None else (harness.scores(start), harness.scores(trained))
+    general = ask_general_questions(start, trained)
+    document = evaluation_document(trained, total, sources=heldout, others=others, scores=scores, general=general)
+    if request.as_json:
+        say_json(document)
+        return
+    print_evaluation(document)
+    for _, name, score in scored:
+        if lines := score_lines(name, score):
+            say(*lines)
+    if lines := forgetting_lines(general):
+        say("\n".join(["", *lines]))
+
+
+def _measure_source(
+    start: TrainedModel, trained: TrainedModel, source: Source, request: EvaluationRequest
+) -> Comparison:
+    report = ReadReport()
+    num_chars = MAX_CHARS_PER_TOKEN * request.max_tokens
+    documents = sample_documents(trained, source, report, reading=request.reading, num_chars=num_chars)
+    sample = encode_sample(trained, documents, report, max_tokens=request.max_tokens)
+    _print_report(source, report)
+    (losses,) = compare(start, trained, {source.name: sample.tokens}, longest_tokens=sample.longest_tokens)
+    return replace(losses, sample=sample, score=score_answers(trained, sample.questions, writes_all=request.writes_all))
+
+
+def compare_runs(runs: Sequence[TrainedModel], request: EvaluationRequest) -> None:
+    """Compare the models of two runs. The sample of a source is counted in characters, so it does not depend on a tokenizer."""
+    is_shared = share_heldout_set(runs, has_other_data=bool(request.sources))
+    compared = []
+    for source in request.sources:
+        report = ReadReport()
+        num_chars = USUAL_CHARS_PER_TOKEN * request.max_tokens
+        sample = sample_documents(runs[0], source, report, reading=request.reading, num_chars=num_chars)
+        compared.append(compare_on_sample(runs, sample, report, writes_all=request.writes_all))
+        _print_report(source, report)
+        if len(sample.documents) < sample.num_read:
+            counts = f"{len(sample.documents):,} of {sample.num_read:,} records or passages"
+            sys.stderr.write(f"{source.name}: a random sample of {counts}; see --max-tokens.\n")
+    if is_shared:
+        compared.insert(0, compare_on_heldout(runs, writes_all=request.writes_all))
+    if request.predictions:
+        scored = (
+            (run.manifest.run_id, pair.name, result.score)
+            for pair in compared
+            for run, result in zip(runs, pair.results, strict=True)
+        )
+        write_predictions(request.predictions, scored)
+    if request.as_json:
+        say_json(comparison_document(runs, compared))
+    else:
+        print_comparison(runs, compared)
+
+
+def _print_report(source: Source, report: ReadReport) -> None:
+    sys.stderr.writelines(f"{source.name}: {line}\n" for line in report.lines()[1:])
+    sys.stderr.writelines(f"{line}\n" for line in report.losses.warnings(source.name))

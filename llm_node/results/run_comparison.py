@@ -1,0 +1,96 @@
+"""Compares the trained models of two runs on the same data."""
+
+import json
+import math
+from collections import Counter
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from llm_node.results.evaluation import (
+    DocumentSample,
+    TextLoss,
+    encode_sample,
+    heldout_questions,
+    heldout_tokens,
+    text_loss,
+)
+from llm_node.results.exact_match import score_answers
+from llm_node.results.scores import AnswerScore, Prediction
+from llm_node.results.trained_model import TrainedModel
+from model.data.reading.report import ReadReport
+from node.runtime.home import blobs_of
+from protocol.errors import UserError
+
+
+class RunResult(NamedTuple):
+    """The result of one run on some data."""
+
+    loss: TextLoss
+    score: AnswerScore
+
+
+class PairedResults(NamedTuple):
+    """The results of both runs on the data with this name."""
+
+    name: str
+    results: Sequence[RunResult]
+
+    @property
+    def num_only_correct(self) -> tuple[int, int]:
+        """For each run, the questions that it answers correctly, and the other one wrongly."""
+        first, second = (result.score.predictions for result in self.results)
+        return _num_only_correct(first, second), _num_only_correct(second, first)
+
+    @property
+    def p_value(self) -> float:
+        """How often two equally good models would differ this much, by McNemar's exact test."""
+        counts = self.num_only_correct
+        tail = sum(math.comb(sum(counts), count) for count in range(min(counts) + 1))
+        return min(2 * tail / (1 << sum(counts)), 1.0)
+
+
+def _num_only_correct(own: Sequence[Prediction], others: Sequence[Prediction]) -> int:
+    correct = Counter(json.dumps(prediction.question) for prediction in own if prediction.is_correct)
+    wrong = Counter(json.dumps(prediction.question) for prediction in others if not prediction.is_correct)
+    return (correct & wrong).total()
+
+
+def share_heldout_set(runs: Sequence[TrainedModel], *, has_other_data: bool) -> bool:
+    """Whether both runs have held out the same data. Otherwise one may have trained on the other's.
+
+    Raises:
+        UserError: they are the same run, or there is no data to compare them on.
+    """
+    first, second = (run.manifest for run in runs)
+    if first.run_id == second.run_id:
+        raise UserError(f"--compare names the run that is evaluated, {first.name}; name the other one with --run")
+    is_shared = first.data.heldout == second.data.heldout and not (first.has_local_data or second.has_local_data)
+    if not is_shared and not has_other_data:
+        raise UserError("the two runs do not hold out the same data; name data that neither has trained on with --data")
+    return is_shared
+
+
+def compare_on_heldout(runs: Sequence[TrainedModel], *, writes_all: bool) -> PairedResults:
+    """The results of two runs that `share_heldout_set`. See `Scoring` for `writes_all`."""
+    assert runs[0].run_folder
+    store = blobs_of(runs[0].run_folder)
+    texts = heldout_tokens(runs[0], store)
+    questions = heldout_questions(runs[0], store)
+    results = [RunResult(text_loss(run, texts), score_answers(run, questions, writes_all=writes_all)) for run in runs]
+    return PairedResults(runs[0].manifest.evaluation_set, results)
+
+
+def compare_on_sample(
+    runs: Sequence[TrainedModel], sample: DocumentSample, report: ReadReport, *, writes_all: bool
+) -> PairedResults:
+    """Each run tokenises all documents of the sample in its own way, and is measured only on their answers.
+
+    Args:
+        report: is told what the first run cannot use.
+    """
+    results = []
+    for run, own_report in zip(runs, (report, ReadReport()), strict=True):
+        encoded = encode_sample(run, sample, own_report, only_answers=True)
+        loss = text_loss(run, {sample.name: encoded.tokens}, longest_tokens=encoded.longest_tokens)
+        results.append(RunResult(loss, score_answers(run, encoded.questions, writes_all=writes_all)))
+    return PairedResults(sample.name, results)

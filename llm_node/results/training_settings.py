@@ -1,0 +1,65 @@
+"""The settings of a run for people, and a command that repeats it.
+
+Both come from the manifest, which is public. So they have no path of the organiser's machine.
+"""
+
+import shlex
+
+from protocol.run.manifest import Manifest
+from protocol.run.work_units import num_epochs
+
+
+def training_settings(manifest: Manifest) -> dict[str, str]:
+    """The settings with which the run began, by name."""
+    inner = manifest.inner
+    pretrained = manifest.initial_state.pretrained
+    model = f"{manifest.model.family} with {manifest.num_parameters:,} parameters"
+    method = "full fine-tuning" if pretrained else "from scratch"
+    if inner.lora_rank:
+        method = f"LoRA of rank {inner.lora_rank} on a base in {manifest.initial_state.stored_bits} bits"
+    return {
+        "model": (pretrained and pretrained.name) or model,
+        "method": method,
+        "length": _length(manifest),
+        "optimizer": inner.optimizer,
+        "learning rate": f"{inner.lr:.3g}",
+        "warmup steps": str(inner.warmup_steps),
+        "weight decay": f"{inner.weight_decay:g}",
+        "batch size": f"{inner.step_sequences:,} × {inner.sequence_tokens:,} tokens",
+        "seed": str(manifest.initial_state.seed),
+    }
+
+
+def _length(manifest: Manifest) -> str:
+    sync = manifest.sync
+    if epochs := num_epochs(manifest):
+        return f"{epochs:.3g} epoch{'s' * (f'{epochs:.3g}' != '1')}"
+    if sync.total_tokens:
+        return f"{sync.total_tokens:,} tokens"
+    return f"{sync.total_s:,} s" if sync.total_s else "no end"
+
+
+def training_command(manifest: Manifest, *, base: str) -> str:
+    """The `llm-node train` with these settings. Capitals stand for what is not public.
+
+    Args:
+        base: the name on the Hub of the model that the run began with; empty if it has none.
+    """
+    inner = manifest.inner
+    sync = manifest.sync
+    data = manifest.data
+    options: list[tuple[object, ...]] = [("--model", base or "MODEL")]
+    if data.kind == "files":
+        options += [("--data", source.name) for source in data.sources if source.train_tokens] or [("--data", "DATA")]
+    else:
+        options += [("--data", data.kind), *[("--own-data", "DATA")] * manifest.has_local_data]
+    if inner.lora_rank:
+        options += [("--lora", inner.lora_rank), ("--base-bits", manifest.initial_state.stored_bits)]
+    options += [("--stages", len(manifest.stages))] * bool(manifest.stages)
+    options += [("--memorize",)] * data.memorizes + [("--train-on", "all")] * (data.train_on == "all")
+    lengths = {"--tokens": sync.total_tokens, "--epochs": sync.total_epochs, "--days": round(sync.total_s / 86_400, 6)}
+    options += [(option, length) for option, length in lengths.items() if length]
+    options += [("--seed", manifest.initial_state.seed)]
+    names = "optimizer", "lr", "warmup_steps", "weight_decay", "sequence_tokens", "step_sequences", "steps_grow"
+    options += [("--set", f"inner.{name}={str(getattr(inner, name)).lower()}") for name in names]
+    return " \\\n  ".join(["llm-node train", *(shlex.join(map(str, option)) for option in options)])

@@ -1,0 +1,78 @@
+"""`llm-node evaluate --compare`."""
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+from llm_node.results.evaluation import TextLoss
+from llm_node.results.export import export_model
+from llm_node.results.export_options import ExportOptions
+from llm_node.results.run_comparison import PairedResults, RunResult
+from llm_node.results.scores import AnswerScore, Prediction
+from llm_node.results.trained_model import load_trained
+from model.data.questions import HeldoutQuestion
+from model.evaluate import LossSum
+from node.runtime.home import Home
+from tests.llm_node.cli.runner import done, refused
+from tests.llm_node.results.exports import started
+from tests.node.runs import write_conversations
+
+
+@pytest.fixture(scope="module")
+def folder(chat_home: Home, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Has a home with three runs from a model that answers "Fine.". Only `other` holds out other data."""
+    folder = tmp_path_factory.mktemp("compared")
+    export_model(load_trained(chat_home, None), folder / "base", ExportOptions())
+    data = [str(write_conversations(folder / "chats.jsonl", num=60))]
+    started(folder, name="good", model=str(folder / "base"), rank=2, data=data)
+    started(folder / "bad", name="bad", model=str(folder / "base"), rank=4, data=data, noise=1.0)
+    started(folder / "other", name="other", model=str(folder / "base"), rank=2)
+    for name in ("bad", "other"):
+        shutil.copytree(folder / name / "home" / "runs", folder / "home" / "runs", dirs_exist_ok=True)
+    return folder
+
+
+@pytest.mark.slow
+def test_two_runs_are_compared_on_the_same_questions(folder: Path, tmp_path: Path) -> None:
+    data = tmp_path / "test.jsonl"
+    data.write_text(
+        "".join(json.dumps({"question": f"Zebra {letter}", "answer": "Fine."}) + "\n" for letter in "abcdefgh")
+    )
+    command = "evaluate", f"--home={folder / 'home'}", f"--data={data}"
+    document = json.loads(done(*command, "--run=bad", "--compare=good", "--json", f"--predictions={tmp_path / 'out'}"))
+    heldout, test = document["data"]
+    assert (heldout["name"], test["only_right"], test["p_value"]) == ("held-out", [0, 8], 2 / 2**8)
+    (alone,) = json.loads(done(*command, "--run=good", "--json"))["data"]
+    assert test["results"][1]["loss"] == pytest.approx(alone["loss"]["trained"])
+    rows = map(json.loads, (tmp_path / "out").read_text().splitlines())
+    assert {row["run"] for row in rows if row["is_correct"]} == {document["runs"][1]["id"]}
+    shown = " ".join(done(*command, "--run=bad", "--compare=good").split())
+    assert "exact match 0 % (0/8) 100 % (8/8)" in shown
+    assert f"So good {document['runs'][1]['id'][:8]} is more accurate (p = 0.008)" in shown
+    assert "rank 4" in shown
+    assert "optimizer" not in shown
+
+
+@pytest.mark.slow
+def test_a_held_out_set_that_the_other_run_may_have_trained_on_is_not_used(folder: Path) -> None:
+    command = "evaluate", f"--home={folder / 'home'}", "--run=good"
+    assert "do not hold out the same data" in refused(*command, "--compare=other")
+    assert "name the other one with --run" in refused(*command, "--compare=good")
+    document = json.loads(done(*command, "--compare=other", f"--data={folder / 'chats.jsonl'}", "--json"))
+    assert [entry["name"] for entry in document["data"]] == ["chats.jsonl"]
+
+
+def test_only_questions_that_both_runs_were_asked_count_for_the_difference() -> None:
+    def result(answers: str) -> RunResult:
+        predictions = [
+            Prediction(
+                question=HeldoutQuestion([{"role": "user", "content": str(number)}], None, "", "y"), answer=answer
+            )
+            for number, answer in enumerate(answers)
+        ]
+        return RunResult(TextLoss(LossSum(1.0, 1), 1), AnswerScore(predictions=predictions))
+
+    pair = PairedResults("data", [result("yyyynnyy"), result("ynnnyn")])
+    assert (pair.num_only_correct, pair.p_value) == ((3, 1), 0.625)
