@@ -29,7 +29,7 @@ _DELEGATION_DOMAIN = "delegation"
 _CONSENT_DOMAIN = "consent"
 
 Kind = Literal["trusted", "public"]
-"""trusted: for people that the organiser knows. public: may be posted anywhere. SECURITY.md lists their rights."""
+"""trusted: for people that the organiser knows. public: may be posted anywhere. The threat model lists their rights."""
 Signature = Annotated[bytes, Field(min_length=SIGNATURE_BYTES, max_length=SIGNATURE_BYTES)]
 
 
