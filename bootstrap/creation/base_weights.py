@@ -10,7 +10,9 @@ import fcntl
 import hashlib
 import os
 import shutil
+import threading
 from collections.abc import Container, Iterable, Iterator, Mapping
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -20,15 +22,14 @@ from torch import Tensor
 
 from bootstrap.creation.source_reader import Progress
 from model.architectures.lora import quantizable_weights
-from model.architectures.wrapped.trial import check_spec
 from model.data.reading.report import ReadReport
-from model.formats.conversion import Conversion, PlannedFile, in_order, plan_decoder
+from model.formats.base_files import plan_files
+from model.formats.conversion import Conversion, in_order
 from model.formats.hub_download import download_span, hub_sources
 from model.formats.huggingface import local_sources, read_json, weight_files
 from model.formats.model_folder import check_cached
 from model.formats.pretrained_tensors import Downloader, PretrainedTensors, SourceFile
 from model.formats.weights import Buffer, decode_tensors
-from model.formats.wrapped_import import plan_wrapped
 from model.hardware.mapped_memory import map_file
 from model.training.initial_model import on_meta_device
 from node.units import size
@@ -59,6 +60,7 @@ class BaseWeights:
         self._is_frozen = draft.inner.lora_rank > 0
         self._report = ReadReport()
         self._blobs: dict[int, BlobId] = {}
+        self._has_stopped = threading.Event()
 
     def store(self) -> tuple[list[BlobId], Dtype]:
         """Make the files that are not here yet; returns all files, and the model's precision.
@@ -100,7 +102,7 @@ class BaseWeights:
             with contextlib.suppress(ValueError):  # the note or its blob is damaged, so the file is made again
                 note = _Note.model_validate_json(path.read_bytes())
                 if note.is_frozen in (None, self._is_frozen):
-                    report.done_bytes += len(self._store.mapped(BlobId(path.stem)))
+                    report.done_bytes += self._store.checked_path(BlobId(path.stem)).stat().st_size
                     self._blobs[note.number] = BlobId(path.stem)
         return note
 
@@ -112,10 +114,25 @@ class BaseWeights:
             ):  # a power cut can leave holes, and parts of files have no hash
                 path.unlink()
         sources = local_sources(self._folder) if os.path.isdir(self._model) else hub_sources(self._model, self._folder)
-        self._check_cached([file for file in sources if file.is_local])
+        with ThreadPoolExecutor(1) as thread:
+            # This reads the same pages as the conversion, so the disk reads them once.
+            checking = thread.submit(self._check_cached, [file for file in sources if file.is_local])
+            try:
+                dtype = self._store_files(sources, key=key, scratch=scratch, checking=checking)
+            except UserError:
+                checking.result()  # a damaged file is the better explanation
+                raise
+            finally:
+                self._has_stopped.set()
+        for folder in self._store.root.glob("download-*"):  # also those of models that the organiser has given up
+            shutil.rmtree(folder)
+        return dtype
+
+    def _store_files(self, sources: list[SourceFile], *, key: str, scratch: Path, checking: Future[None]) -> Dtype:
+        """A file gets its note only after `checking` has passed, so that damaged weights are never used again."""
         tensors = PretrainedTensors(sources, model=self._model, downloader=Downloader(self._append, scratch))
         conversion = Conversion.for_run(tensors, self._draft)
-        plan = self._plan(conversion)
+        plan = plan_files(conversion, self._draft, config=read_json(self._folder / "config.json"))
         missing = in_order({number: file for number, file in enumerate(plan) if number not in self._blobs})
         downloaded_bytes = sum(path.stat().st_size for path in scratch.glob("*"))
         self._check_disk(conversion.peak_disk_bytes(missing.values()) - downloaded_bytes)
@@ -124,32 +141,27 @@ class BaseWeights:
         done_bytes = downloaded_bytes + sum(sizes[number] for number in self._blobs)
         self._report = ReadReport(done_bytes=done_bytes, total_bytes=sum(sizes))
         dtype = tensors.dtype()
+        notes: list[_Note] = []
         for number, file in missing.items():
             chunks = conversion.chunks(file)
             blob = self._store.put_chunks(chunks if any(remote_bytes) else self._count_progress(chunks, "Converting"))
             self._store.partial_path(blob).unlink(missing_ok=True)  # a damaged copy
-            differs = any(tensors.is_fp32(name) or tensors.is_4_bit(name) for name in file.sources)
-            note = _Note(
-                number=number, num_files=len(plan), dtype=dtype, is_frozen=self._is_frozen if differs else None
-            )
-            (self._store.root / f"{blob}.{key}-{number}").write_text(note.model_dump_json())
             self._blobs[number] = blob
-        for folder in self._store.root.glob("download-*"):  # also those of models that the organiser has given up
-            shutil.rmtree(folder)
+            differs = any(tensors.is_fp32(name) or tensors.is_4_bit(name) for name in file.sources)
+            is_frozen = self._is_frozen if differs else None
+            notes.append(_Note(number=number, num_files=len(plan), dtype=dtype, is_frozen=is_frozen))
+            if checking.done() or any(remote_bytes) or len(self._blobs) == len(plan):
+                checking.result()
+                for note in notes:
+                    path = self._store.root / f"{self._blobs[note.number]}.{key}-{note.number}"
+                    path.write_text(note.model_dump_json())
+                notes.clear()
         return dtype
 
     def _check_cached(self, files: list[SourceFile]) -> None:
-        report = ReadReport(total_bytes=sum(file.size_bytes for file in files))
         for file in files:
-            self._progress("Checking the weights", report)
-            check_cached([Path(file.place)])
-            report.done_bytes += file.size_bytes
-
-    def _plan(self, conversion: Conversion) -> list[PlannedFile]:
-        if (spec := self._draft.transformers) is None:
-            return plan_decoder(conversion, self._draft.decoder)
-        config = read_json(self._folder / "config.json")
-        return plan_wrapped(conversion, spec, config=config, plain_layers=check_spec(spec).plain_layers)
+            if not self._has_stopped.is_set():
+                check_cached([Path(file.place)])
 
     def _check_disk(self, needed_bytes: int) -> None:
         disk = shutil.disk_usage(self._store.root)

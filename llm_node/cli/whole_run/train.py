@@ -34,7 +34,7 @@ from llm_node.cli.running.terminal import own_peer_link, run_peer
 from llm_node.cli.whole_run.child_nodes import ChildNode, ending_all_children
 from llm_node.cli.whole_run.memory_advice import check_memory
 from llm_node.cli.whole_run.run_result import result_lines
-from llm_node.results.export import why_no_gguf
+from llm_node.results.export import final_fingerprint, why_no_gguf
 from llm_node.results.export_check import export_and_check
 from llm_node.results.export_folder import check_room, folder_for_run
 from llm_node.results.export_options import ExportOptions
@@ -262,7 +262,8 @@ def run_training(
     check = functools.partial(check_memory, options=replace(peer, is_organisers_own=True))
     run = LocalRun(home, request, hosting=hosting, if_changed=if_changed, check_draft=check)
     run.say(*run.report, "")
-    folder = folder_for_run(requested, run.manifest.run_id, may_rename=output is None)
+    final = final_fingerprint(run.load_final(device=peer.device)) if has_ended(home, run.manifest) else ""
+    folder = folder_for_run(requested, run.manifest.run_id, may_rename=output is None, final=final)
     home_bytes = 0 if has_trained(home, run.manifest) else checkpoints_bytes(run.manifest)
     check_room(folder, 4 * run.manifest.num_parameters, home=home.root, home_bytes=home_bytes)
     summary = None
