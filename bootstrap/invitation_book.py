@@ -11,11 +11,11 @@ from pathlib import Path
 
 from pydantic import BaseModel
 
+from node.runtime.layout import OrganiserFile
 from protocol.errors import UserError
 from protocol.helpers.state_files import load_state, write_state
 from protocol.run.invitations import Invitation, Ticket
 
-_FILE = "invitations.json"
 _IF_LOST = (
     "earlier links stay valid, but only used ones are listed; the revocations were taken from the runs in this home"
 )
@@ -63,7 +63,7 @@ def opened_book(folder: Path, *, published_revocations: Callable[[], list[str]])
     Raises:
         UserError: the file cannot be read or written.
     """
-    path = folder / _FILE
+    path = folder / OrganiserFile.INVITATIONS
     try:
         with path.with_suffix(".lock").open("a") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)

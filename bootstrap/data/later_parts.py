@@ -14,10 +14,11 @@ from pydantic import ValidationError
 from bootstrap.amendments.data_change import with_plan
 from bootstrap.amendments.length_change import reached_by, total_length, with_length
 from bootstrap.controls import Controls
-from bootstrap.creation.large_data import PartsJob, job_file
+from bootstrap.creation.large_data import PartsJob
 from bootstrap.creation.run_data import RunData
 from bootstrap.creation.run_length import RunLength
 from node.data.data_blobs import current_plan
+from node.runtime.layout import job_file
 from node.swarm.swarm_node import SwarmNode
 from protocol.deadlines import RETRY_RARELY_S
 from protocol.errors import UserError

@@ -6,13 +6,13 @@ from pathlib import Path
 
 from bootstrap.amendments.data_change import NewData, check_mixture
 from bootstrap.controls import Controls
-from bootstrap.creation.large_data import job_file
 from bootstrap.creation.run_data import RunData
 from bootstrap.creation.run_sources import run_sources
 from bootstrap.creation.source_reader import Progress, SourceResult
 from model.data.reading.options import ReadOptions
 from node.data.data_blobs import current_plan
 from node.runtime.home import blobs_of
+from node.runtime.layout import job_file
 from protocol.errors import UserError
 from protocol.run.data_plan import DataPlan, Dataset
 from protocol.run.manifest import Manifest

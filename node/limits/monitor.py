@@ -206,7 +206,9 @@ class LimitsMonitor:
             return Pause("disk", f"{needed}; raise the limit with `llm-node limits --disk-gb GB`")
         if 0 < 1e9 * limits.disk_gb < self._home_bytes:
             used = f"the home folder has {size(self._home_bytes)}, more than your limit"
-            return Pause("disk", f"{used}; remove old runs with `llm-node runs`, or use `llm-node limits --disk-gb GB`")
+            return Pause(
+                "disk", f"{used}; remove runs with `llm-node runs --remove ID`, or use `llm-node limits --disk-gb GB`"
+            )
         for direction, mbit in (("upload", limits.upload_mbit), ("download", limits.download_mbit)):
             if _bytes_per_s(mbit) < self.needs.bytes_per_s:
                 min_mbit = math.ceil(10 * WIRE_OVERHEAD * self.needs.bytes_per_s / BYTES_PER_MBIT) / 10

@@ -1,11 +1,12 @@
-"""Decides which runs may be deleted: old ones automatically, so that they cannot fill the disk, and others on request."""
+"""Decides which runs may be deleted: old ones without training automatically, and others only on request."""
 
 import contextlib
 import logging
 
 from node.events import EventLog
-from node.peer.stored_runs import StoredRun, stored_runs
+from node.peer.stored_runs import StoredRun, stored_run, stored_runs
 from node.runtime.home import Home
+from node.runtime.migrations import is_other_format
 from node.units import size
 from protocol.errors import UserError
 from protocol.identity import Identity, PeerId, RunId, hold_identity
@@ -17,17 +18,19 @@ NUM_OTHER_RUNS = 2
 
 
 def remove_old_runs(home: Home, *, current: RunId, own: PeerId, events: EventLog) -> None:
-    """Delete all runs except the current one and the two others that were used last. Errors are only logged.
+    """Delete the runs without training, except the current one and the two others that were used last. Errors are only logged.
 
-    Runs that `own` organises are never deleted. Neither is a symbolic link, which shows that the user
-    has moved the folder to keep it.
+    Runs that `own` organises, or that have another format, are never deleted. Neither is a symbolic link, which shows
+    that the user has moved the folder to keep it.
 
     Call this while holding the home's identity, and after `keep_manifest` for the current run.
     """
     try:
         old = [folder for folder in home.runs() if folder.name != current][:-NUM_OTHER_RUNS]
         for run in stored_runs(home):
-            if run.folder in old and not run.is_organised_by(own) and not run.folder.is_symlink():
+            if run.folder not in old or run.folder.is_symlink() or is_other_format(run.folder):
+                continue
+            if not _what_would_be_lost(run, own):
                 _remove(run, events)
     except (OSError, UserError) as error:
         logger.warning("could not remove old runs from %s: %s", home.root, error)
@@ -50,14 +53,13 @@ def remove_run(home: Home, query: str, *, force: bool, events: EventLog) -> None
             is_running = False
         except UserError:
             is_running = True
-        runs = stored_runs(home)
-        run = _find(runs, query)
-        if is_running and run is runs[-1]:
+        run = stored_run(home, home.find_run(query))
+        if is_running and run.folder == home.find_run(None):
             raise UserError(f"a node is using the run {run.folder.name[:12]}; stop it first")
         if run.folder.is_symlink():
             raise UserError(f"{run.folder} is a symbolic link to another folder; move that folder back first")
-        if not force:
-            _check_nothing_is_lost(run, own_id(home))
+        if not force and (loss := _what_would_be_lost(run, own_id(home))):
+            raise UserError(loss)
         _remove(run, events)
 
 
@@ -72,22 +74,16 @@ def own_id(home: Home) -> PeerId | None:
     return Identity.load(home.identity).peer_id if home.identity.exists() else None
 
 
-def _find(runs: list[StoredRun], query: str) -> StoredRun:
-    fitting = [run for run in runs if query and (run.name == query or run.folder.name.startswith(query))]
-    if len(fitting) != 1:
-        problem = "several runs fit" if fitting else "no run fits"
-        raise UserError(f"{problem} {query[:60]!a}; use an id from `llm-node runs`")
-    return fitting[0]
-
-
-def _check_nothing_is_lost(run: StoredRun, own: PeerId | None) -> None:
+def _what_would_be_lost(run: StoredRun, own: PeerId | None) -> str:
+    """Why the run is deleted only with --force; empty if nothing would be lost."""
     short = run.folder.name[:12]
     if run.has_model():
-        raise UserError(
+        return (
             f"the run {short} has a trained model, perhaps its only copy; save it with "
             f"`llm-node export FOLDER --run {short}` if you want it, then add --force"
         )
+    if run.has_privacy_account():
+        return f"the run {short} has the privacy account of your data, which joining it again needs; add --force to remove it"
     if run.is_organised_by(own):
-        raise UserError(
-            f"this home may organise the run {short}, whose revocations would be lost; add --force to remove it"
-        )
+        return f"this home may organise the run {short}, whose revocations would be lost; add --force to remove it"
+    return ""

@@ -1,11 +1,10 @@
 """The runs in a home: what each holds, and how it is deleted.
 
 All files of a run are in its folder. Those that `init` has made have a second name in the folder `prepared`, which goes with the
-last run or draft that uses them. Manifests are read as plain JSON, because a run may use settings that this version refuses.
+last run or draft that uses them. A run of any format can be listed and removed.
 """
 
 import contextlib
-import json
 import re
 import shutil
 from collections import Counter
@@ -14,9 +13,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
-from node.runtime.home import Home, blobs_of
+from node.runtime.home import Home, blobs_of, manifest_fields
+from node.runtime.layout import RunFile
+from node.runtime.private_files import keys_of_drafts
 from protocol.helpers.state_files import read_state
-from protocol.identity import SIGNATURE_BYTES, PeerId
+from protocol.identity import PeerId
 
 _HASH = re.compile(rb'"([0-9a-f]{64})"')
 
@@ -47,10 +48,14 @@ class StoredRun:
         return sum(file.size_bytes for file, num_names in names.items() if num_names == file.num_links)
 
     def has_model(self) -> bool:
-        """Whether trained weights of this run are here."""
+        """Whether trained weights of this run are here. A peer's privacy account is a part of its checkpoint."""
         # The JSON files list pinned and approved weights. They may also contain other hashes, which name no blob.
         listed = {found.decode() for path in self.folder.glob("*.json") for found in _HASH.findall(read_state(path))}
         return any(self.folder.rglob("*.checkpoint")) or bool(blobs_of(self.folder).files(listed))
+
+    def has_privacy_account(self) -> bool:
+        """Whether a peer has published something about its local data with --noise."""
+        return (self.folder / RunFile.NOISY_SIZE).exists()
 
     def remove(self) -> int:
         """Delete the run, and return the freed bytes. The large folders go before the manifest, so the next call continues if
@@ -68,7 +73,7 @@ class StoredRun:
         if not self.home.prepared.is_dir():
             return []
         others = [folder for folder in self.home.runs() if folder != self.folder]
-        own = _blobs_in([self.folder]) - _blobs_in(others) - _blobs_of_drafts(self.home)
+        own = _blobs_in([self.folder]) - _blobs_in(others) - keys_of_drafts(self.home.root)
         return [path for path in self.home.prepared.iterdir() if path.stem in own]
 
 
@@ -90,11 +95,7 @@ def _count_names(paths: Iterable[Path]) -> Counter[_File]:
 
 
 def _blobs_in(folders: Iterable[Path]) -> set[str]:
-    return {path.stem for folder in folders for path in folder.glob("blobs/*")}
-
-
-def _blobs_of_drafts(home: Home) -> set[str]:
-    return {blob for note in home.draft_notes() for blob in note.read_text(errors="replace").split()}
+    return {path.stem for folder in folders for path in folder.glob(f"{RunFile.BLOBS}/*")}
 
 
 def unpublished_bytes(home: Home) -> int:
@@ -105,11 +106,10 @@ def unpublished_bytes(home: Home) -> int:
 
 def stored_runs(home: Home) -> list[StoredRun]:
     """All runs of a home, the most recently used last."""
-    return [_read_run(home, folder) for folder in home.runs()]
+    return [stored_run(home, folder) for folder in home.runs()]
 
 
-def _read_run(home: Home, folder: Path) -> StoredRun:
-    with contextlib.suppress(ValueError, LookupError, TypeError):
-        manifest = json.loads(read_state(folder / "manifest.bin")[SIGNATURE_BYTES:])
-        return StoredRun(home=home, folder=folder, name=manifest["name"], organiser=manifest["organiser"])
-    return StoredRun(home=home, folder=folder)
+def stored_run(home: Home, folder: Path) -> StoredRun:
+    """The run in one folder of `Home.runs`."""
+    fields = manifest_fields(folder)
+    return StoredRun(home=home, folder=folder, name=str(fields.get("name", "")), organiser=fields.get("organiser"))

@@ -19,6 +19,7 @@ from node.runtime.layout import HomeFile, OrganiserFile, RunFile
 from node.runtime.layout import base_path_file as base_path_file
 from node.runtime.layout import checkpoint_files as checkpoint_files
 from node.runtime.migrations import migrate_files, migrate_home, migrate_run
+from node.runtime.private_files import take_private_files
 from protocol.blobs.budget import BlobBudget
 from protocol.blobs.store import BlobStore
 from protocol.errors import UserError, VersionError
@@ -131,6 +132,17 @@ class Home:
         except OSError as error:
             raise _unwritable(path, error) from None
         return path
+
+    def private_folder(self, manifest: Manifest) -> Path:
+        """The folder with the `private_files` of a run that this home organises.
+
+        Raises:
+            UserError: they cannot be moved there.
+        """
+        try:
+            return take_private_files(self.root, manifest)
+        except OSError as error:
+            raise _unwritable(self.run(manifest.run_id), error) from None
 
     def draft_notes(self) -> list[Path]:
         """One file for each manifest that `init` has written and that is not published yet. It lists the manifest's blobs."""
@@ -270,8 +282,16 @@ def keep_local_addresses(folder: Path, addresses: list[str]) -> None:
         write_state(folder / RunFile.LOCAL_ADDRESSES, _STRINGS.dump_json(addresses), is_cache=True)
 
 
+def note_export(folder: Path, export: Path) -> None:
+    """Remember for `llm-node runs` where the run in `folder` was exported."""
+    path = folder / RunFile.EXPORTS
+    earlier = [name for name in read_list(path) if name != str(export.absolute())]
+    with contextlib.suppress(OSError):
+        write_state(path, json.dumps([*earlier, str(export.absolute())]).encode(), is_cache=True)
+
+
 def read_list(path: Path) -> list[str]:
-    """The addresses in a file; empty if the file is missing or damaged."""
+    """The addresses or paths in a file; empty if the file is missing or damaged."""
     try:
         return (
             load_state(path, _STRINGS.validate_json, consequence="these addresses are forgotten", is_cache=True) or []

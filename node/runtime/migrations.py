@@ -47,6 +47,11 @@ def is_other_format(folder: Path) -> bool:
     return run_format(folder) not in (None, STORED_FORMAT)
 
 
+def awaits_migration(folder: Path) -> bool:
+    """Whether the run in this folder has an older format that can be migrated."""
+    return OLDEST_STORED_FORMAT <= (run_format(folder) or 0) < STORED_FORMAT
+
+
 def migrate_home(root: Path) -> None:
     """Migrate all runs for which that is possible now. `migrate_run` says why it is not.
 
@@ -60,7 +65,7 @@ def migrate_home(root: Path) -> None:
     for folder in folders:
         with contextlib.suppress(UserError):
             migrate_run(folder)
-    if found < STORED_FORMAT and not any(_is_due(run_format(folder)) for folder in folders):
+    if found < STORED_FORMAT and not any(map(awaits_migration, folders)):
         with contextlib.suppress(OSError):
             if all(run_format(folder) == STORED_FORMAT for folder in folders):
                 pass
@@ -89,7 +94,7 @@ def migrate_run(folder: Path) -> None:
     try:
         with (root / HomeFile.MIGRATION_LOCK).open("a") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
-            if _is_due(run_format(folder)) and is_identity_held(root / HomeFile.IDENTITY):
+            if awaits_migration(folder) and is_identity_held(root / HomeFile.IDENTITY):
                 raise VersionError(f"{run}, and could not be upgraded yet; stop the node in {root}, and check the disk")
             migrate_files(folder)
     except (OSError, sqlite3.Error) as error:
@@ -99,18 +104,15 @@ def migrate_run(folder: Path) -> None:
 
 def migrate_files(folder: Path) -> None:
     """Like `migrate_run`, for a node that has just stored the manifest of an older run. Raises OSError or sqlite3.Error."""
-    if (found := run_format(folder)) is None or not _is_due(found):
+    if not awaits_migration(folder):
         return
+    found = run_format(folder) or 0
     manifest = SignedManifest.unpack(read_state(folder / RunFile.MANIFEST)).manifest
     for number, step in _STEPS.items():
         if found < number:
             step(folder, manifest)
     migrate_files(peer_folder(folder))
     _note_format(folder / RunFile.FORMAT)
-
-
-def _is_due(number: int | None) -> bool:
-    return number is not None and OLDEST_STORED_FORMAT <= number < STORED_FORMAT
 
 
 def _noted_format(path: Path) -> int:

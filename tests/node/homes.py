@@ -56,13 +56,15 @@ class History:
         self.home = Home.at(root)
         self.folders: dict[str, Path] = {}
 
-    def add(self, *names: str, organiser: Identity = STRANGER) -> None:
+    def add(self, *names: str, organiser: Identity = STRANGER, has_snapshot: bool = False) -> None:
         for name in names:
             made = manifest(organiser, name=name)
             folder = self.folders[name] = self.home.run(made.run_id)
             keep_manifest(folder, SignedManifest.sign(made, organiser))
             os.utime(folder / "manifest.bin", (0, len(self.folders)))
-            (folder / "pins.json").write_text(json.dumps({"deletable": [blobs_of(folder).put(bytes(50_000))]}))
+            blob = blobs_of(folder).put(bytes(50_000))
+            if has_snapshot:
+                (folder / "pins.json").write_text(json.dumps({"deletable": [blob]}))
             (folder / "checkpoints").mkdir()
 
     def clean(self, current: str, events: EventLog | None = None) -> set[str]:

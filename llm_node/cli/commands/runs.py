@@ -1,18 +1,14 @@
-"""`llm-node runs`: lists the runs of a home with their disk use, and removes them."""
+"""`llm-node runs`: lists the runs of a home with their settings, results and disk use, and removes them."""
 
 from __future__ import annotations
 
-import time
 from typing import TYPE_CHECKING, Annotated
 
 import typer
-from rich.console import Console
-from rich.table import Table
-from rich.text import Text
 
 from llm_node.cli.options import HomeOption
 from llm_node.cli.output import say
-from node.units import duration, size
+from node.units import size
 from protocol.errors import UserError
 
 if TYPE_CHECKING:
@@ -28,7 +24,7 @@ def runs(
     ] = False,
     home: HomeOption = None,
 ) -> None:
-    """List the runs on this machine with their disk use, or remove one."""
+    """List the runs on this machine with their settings, results and disk use, or remove one."""
     from node.events import EventLog
     from node.peer.old_runs import remove_run
     from node.peer.stored_runs import unpublished_bytes
@@ -52,26 +48,14 @@ def runs(
 
 
 def _list_runs(home: Home) -> None:
+    from llm_node.cli.reports.stored_run_report import stored_run_lines
     from node.peer.old_runs import own_id
     from node.peer.stored_runs import stored_runs
-    from protocol.helpers.safe_text import printable
 
     stored = stored_runs(home)
     if not stored:
         say(f"There are no runs in {home.root}.")
         return
-    own = own_id(home)
-    table = Table(
-        "id", "name", "last start", "size", "removing frees", "", box=None, pad_edge=False, header_style="dim"
-    )
-    table.columns[0].no_wrap = True
     for run in reversed(stored):
-        age_s = time.time() - (run.folder / "manifest.bin").stat().st_mtime
-        role = "damaged" if run.organiser is None else "yours" * run.is_organised_by(own)
-        note = ", ".join(filter(None, [role, "model" * run.has_model()]))
-        sizes = size(run.size_bytes()), size(run.freed_bytes())
-        table.add_row(
-            *map(Text, [run.folder.name[:12], printable(str(run.name)), f"{duration(age_s)} ago", *sizes, note])
-        )
-    Console().print(table)
+        say(*stored_run_lines(run, own=own_id(home)), "")
     say("`llm-node runs --remove ID` deletes a run.")

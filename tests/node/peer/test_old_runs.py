@@ -1,4 +1,4 @@
-"""Old runs are deleted, but not those that this home organises."""
+"""Old runs are deleted, but only if nothing is lost with them."""
 
 import os
 from pathlib import Path
@@ -25,6 +25,15 @@ def test_the_current_run_and_the_last_two_others_stay(history: History) -> None:
     ]
     assert all(50_000 < fields["freed_bytes"] < 55_000 for fields in recorded.fields("old_run_removed"))
     assert history.clean("current") == {"current", "c", "d"}
+
+
+@pytest.mark.parametrize("file", ["checkpoints/1.checkpoint", "last/0.checkpoint", "noisy_size.txt"])
+def test_a_trained_model_and_a_privacy_account_stay_however_many_runs_follow(history: History, file: str) -> None:
+    history.add("snapshot", has_snapshot=True)
+    history.add("trained", "untrained", "a", "b", "current")
+    (history.folders["trained"] / file).parent.mkdir(exist_ok=True)
+    (history.folders["trained"] / file).touch()
+    assert history.clean("current") == {"snapshot", "trained", "a", "b", "current"}
 
 
 def test_runs_that_this_identity_organises_stay(history: History) -> None:

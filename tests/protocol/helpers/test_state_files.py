@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from protocol.errors import VersionError
 from protocol.helpers.state_files import copy_of, keep_copy, load_state, read_state, repair_state, write_state
 from tests.protocol.full_disk import largest_file
 
@@ -67,3 +68,12 @@ def test_the_loss_of_both_is_reported_once(path: Path, caplog: pytest.LogCapture
         file.write_bytes(b"")
     assert [load_state(path, int, consequence="the count is lost") for _ in range(2)] == [None, None]
     assert caplog.messages == [f"{path} was damaged; it has no intact copy, so the count is lost"]
+
+
+@pytest.mark.expects_warning("another version")
+def test_intact_content_of_another_version_is_not_called_damaged(tmp_path: Path) -> None:
+    write_state(path := tmp_path / "count", b"many")
+    with pytest.raises(VersionError, match="is intact, but another version"):
+        load_state(path, int, consequence="it is lost")
+    assert load_state(path, int, consequence="it is lost", is_cache=True) is None
+    assert sorted(tmp_path.iterdir()) == [path, copy_of(path)]

@@ -6,7 +6,8 @@ from unittest.mock import Mock
 import pytest
 
 from bootstrap.restarting.edited_manifest import note_draft
-from node.runtime.home import blobs_of, peer_home
+from node.runtime.home import blobs_of, load_run, note_export, peer_home
+from node.runtime.origin import RunOrigin, write_origin
 from node.units import size
 from protocol.blobs.store import BlobStore
 from protocol.identity import BlobId, Identity, hold_identity
@@ -20,7 +21,7 @@ from tests.protocol.samples import manifest
 def history(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> History:
     monkeypatch.setenv("LLM_NODE_HOME", str(tmp_path))
     made = History(tmp_path)
-    made.add("old", "latest")
+    made.add("old", "latest", has_snapshot=True)
     return made
 
 
@@ -41,9 +42,9 @@ def prepared_for(history: History, *names: str) -> BlobId:
 
 def test_what_init_has_made_is_freed_with_the_last_run_that_uses_it(history: History) -> None:
     prepared_for(history, "old", "latest")
-    latest, old = done("runs").splitlines()[1:3]
+    latest, old, _ = (block.splitlines()[0] for block in done("runs").split("\n\n"))
     assert latest.split()[:2] == [history.folders["latest"].name[:12], "latest"]
-    total, freed = " ".join(old.split()[5:7]), " ".join(old.split()[7:9])
+    total, freed = old.rpartition(" · ")[2].split(", removing frees ")
     assert total == size(2_051_000)
     assert freed.endswith("kB")
     assert done("runs", "--remove", "old", "--force").endswith(f"frees {freed}\n")
@@ -80,7 +81,6 @@ def test_while_a_node_runs_only_other_runs_can_be_removed(history: History) -> N
 
 def test_an_organiser_needs_force(history: History) -> None:
     history.add("own", organiser=Identity.load_or_create(history.home.identity))
-    forget_snapshots(history.folders["own"])
     assert "add --force" in refused("runs", "--remove", "own")
     done("runs", "--remove", "own", "--force")
     assert not history.folders["own"].exists()
@@ -94,8 +94,40 @@ def test_a_folder_that_was_moved_away_is_never_removed(history: History, tmp_pat
 
 @pytest.mark.parametrize("name", ["", "unknown", ".."])
 def test_a_name_that_fits_no_run_removes_nothing(history: History, name: str) -> None:
-    assert "no run fits" in refused("runs", "--remove", name, "--force")
+    assert "no run" in refused("runs", "--remove", name, "--force")
     assert len(history.home.runs()) == 2
+
+
+def test_the_first_characters_of_an_id_are_not_taken_for_a_name(history: History) -> None:
+    short = history.folders["old"].name[:2]
+    assert f"no run '{short}'" in refused("export", "out", f"--run={short}")
+    history.add(short)
+    done("runs", "--remove", short, "--force")
+    assert history.home.runs() == [history.folders["old"], history.folders["latest"]]
+
+
+def test_if_the_latest_run_is_damaged_no_other_is_taken_in_its_place(history: History) -> None:
+    for path in history.folders["latest"].glob("manifest.bin*"):
+        path.write_bytes(b"")
+    assert f"{history.folders['latest'].name}/manifest.bin is damaged" in refused("export", "out")
+    assert load_run(history.home, "old")[1] == history.folders["old"]
+    assert "It cannot be opened" in done("runs")
+
+
+def test_runs_of_one_name_show_how_they_differ(history: History, tmp_path: Path) -> None:
+    history.add("latest", organiser=Identity.load_or_create(history.home.identity))
+    folder = history.folders["latest"]
+    write_origin(folder, RunOrigin(command="train", options={"overrides.inner.weight_decay": 0.5}))
+    for export in (tmp_path, tmp_path / "deleted"):
+        note_export(folder, export)
+    assert "several runs fit" in refused("export", "out", "--run=latest")
+    heading, model, _, settings, result, export_line = done("runs").split("\n\n")[0].splitlines()
+    assert heading.startswith(f"{folder.name[:12]} latest · yours")
+    assert model.startswith("  Model: from scratch, ")
+    assert f"learning rate {manifest().inner.lr:g}" in settings
+    assert settings.endswith("inner.weight_decay=0.5")
+    assert result == "  Result: unfinished; no trained model in this home"
+    assert export_line == f"  Export: {tmp_path}"
 
 
 def test_a_run_that_may_not_be_deleted_is_reported(history: History, monkeypatch: pytest.MonkeyPatch) -> None:

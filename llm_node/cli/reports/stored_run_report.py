@@ -1,0 +1,107 @@
+"""Describes a run of a home for `llm-node runs`, so that its owner can tell experiments apart."""
+
+import contextlib
+import json
+import os
+import time
+from pathlib import Path
+
+from llm_node.cli.reports.descriptions import _length as describe_length
+from node.peer.stored_runs import StoredRun
+from node.runtime.home import kept_manifest, last_start_s, read_list
+from node.runtime.layout import RunFile, base_path_file
+from node.runtime.migrations import is_other_format, run_format
+from node.runtime.origin import read_origin
+from node.swarm.control_file import ControlFile
+from node.units import count, duration, size
+from protocol.errors import UserError
+from protocol.helpers.safe_text import printable
+from protocol.helpers.state_files import read_state
+from protocol.identity import PeerId
+from protocol.run.control import Control
+from protocol.run.manifest import Manifest
+
+_SHOWN_ELSEWHERE = {"model", "data", "own_data", "heldout", "inner.lr", "inner.lora_rank", "seed"}
+
+
+def stored_run_lines(run: StoredRun, *, own: PeerId | None) -> list[str]:
+    """A heading with the id, the name and the disk use, and indented lines with the details. `own` is the home's id."""
+    heading = [
+        f"{run.folder.name[:12]} {run.name}".strip(),
+        "yours" * (run.organiser is not None and run.is_organised_by(own)),
+        f"last start {duration(time.time() - last_start_s(run.folder))} ago",
+        f"{size(run.size_bytes())}, removing frees {size(run.freed_bytes())}",
+    ]
+    return [printable(" · ".join(filter(None, heading))), *(f"  {printable(line)}" for line in _details(run))]
+
+
+def _details(run: StoredRun) -> list[str]:
+    if is_other_format(run.folder):
+        return [f"It has format {run_format(run.folder)}, and cannot be opened; `llm-node export` says why"]
+    try:
+        manifest = kept_manifest(run.folder).manifest
+        control = ControlFile(run.folder, manifest).read()
+        given = _given_options(run.folder)
+    except (OSError, UserError) as error:
+        return [f"It cannot be opened: {error}"]
+    exports = [path for path in read_list(run.folder / RunFile.EXPORTS) if os.path.isdir(path)]
+    return [
+        f"Model: {_model(manifest, run.folder)}",
+        *([] if manifest.kind == "custom" else [f"Data: {_data(manifest, control)}"]),
+        f"Settings: {'; '.join([*_settings(manifest, control), *given])}",
+        f"Result: {_result(control, has_model=run.has_model())}",
+        *(f"Export: {path}" for path in exports),
+    ]
+
+
+def _model(manifest: Manifest, folder: Path) -> str:
+    if manifest.kind == "custom":
+        return f"{count(manifest.num_trained)} values of a script's model"
+    state = manifest.initial_state
+    name = (state.pretrained.name or "a pretrained model") if state.pretrained else "from scratch"
+    with contextlib.suppress(OSError):
+        name = os.fsdecode(read_state(base_path_file(folder / RunFile.PRIVATE, state)))
+    parts = [name, f"{count(manifest.model.num_parameters)} parameters"]
+    if rank := manifest.inner.lora_rank:
+        parts.append(f"LoRA rank {rank} on a {state.stored_bits}-bit base")
+    if manifest.stages:
+        parts.append(f"{len(manifest.stages)} stages")
+    return ", ".join(parts)
+
+
+def _data(manifest: Manifest, control: Control) -> str:
+    if manifest.has_local_data:
+        return "each peer's local data"
+    names = ", ".join(source.name for source in manifest.data.sources if source.train_tokens)
+    return f"{names or manifest.data.kind} ({count(manifest.train_tokens)} tokens)" + ", amended" * bool(
+        control.data_notes
+    )
+
+
+def _settings(manifest: Manifest, control: Control) -> list[str]:
+    length = f"length: {describe_length(manifest, control)}"
+    if manifest.kind == "custom":
+        return [length]
+    inner = manifest.inner
+    return [
+        length,
+        f"{inner.optimizer}, learning rate {inner.lr:g}" + " at first" * bool(control.rate_changes),
+        f"batch {inner.step_sequences} × {inner.sequence_tokens} tokens",
+        f"seed {manifest.initial_state.seed}",
+    ]
+
+
+def _given_options(folder: Path) -> list[str]:
+    """Two runs may differ in any option, so the others that `train` or `Host` was given are shown too."""
+    origin = read_origin(folder)
+    options = {name.removeprefix("overrides."): value for name, value in (origin.options if origin else {}).items()}
+    shown = [name for name in options if name not in _SHOWN_ELSEWHERE and not name.startswith("length.")]
+    return [f"{name.removeprefix('reading.')}={json.dumps(options[name], ensure_ascii=False)}" for name in shown]
+
+
+def _result(control: Control, *, has_model: bool) -> str:
+    state = "ended" if control.has_ended else "unfinished"
+    if (approved := control.approved) is not None:
+        loss = "" if approved.loss is None else f" with a loss of {approved.loss:.3f}"
+        state += f"; the organiser has approved the weights of round {approved.round:,}{loss}"
+    return state + ("; this home has a trained model" if has_model else "; no trained model in this home")
