@@ -9,7 +9,6 @@ import torch
 from torch import Tensor
 
 from model.architectures.language_model import LanguageModel
-from model.architectures.layers.loss import head_logits
 from model.architectures.transformer import BatchToken, Transformer
 from model.architectures.wrapped.wrapped_model import WrappedModel
 from protocol.errors import DataError
@@ -127,7 +126,7 @@ class _Batch:
             chunk, pending = pending[:_PREFILL_TOKENS], pending[_PREFILL_TOKENS:]
             hidden = read(chunk)
             rows = [row for row, token in enumerate(chunk) if token.position >= len(self.prompts[token.text]) - 1]
-            for row, logits in zip(rows, head_logits(hidden[rows], model.head_weight) if rows else [], strict=True):
+            for row, logits in zip(rows, model.head_logits(hidden[rows]) if rows else [], strict=True):
                 _, text, position = chunk[row]
                 if self._add_sampled(text, logits):
                     pending.append(BatchToken(self.written[text][-1], text, position + 1))

@@ -22,6 +22,7 @@ import torch
 from pydantic import ValidationError
 from torch import Tensor
 
+from bootstrap.creation.added_tokens import can_train_tokens, tokens_to_train
 from bootstrap.creation.base_weights import BaseWeights, quantization_fields, stored_sizes
 from bootstrap.creation.data_defaults import HELDOUT_TOKENS, LOCAL_CONTEXT_TOKENS
 from bootstrap.creation.defaults import (
@@ -33,6 +34,7 @@ from bootstrap.creation.defaults import (
     with_microbatches,
     with_pace,
 )
+from bootstrap.creation.initial_adapters import check_base, find_adapters, on_base_of, store_adapters
 from bootstrap.creation.large_data import job_file
 from bootstrap.creation.run_data import RunData
 from bootstrap.creation.run_length import RunLength, default_epochs, with_automatic_length
@@ -64,6 +66,7 @@ from model.formats.huggingface import (
     read_tokenizer,
 )
 from model.formats.model_folder import check_folder
+from model.formats.peft_adapters import AdapterFolder
 from model.formats.pretrained_files import PretrainedFiles
 from model.formats.wrapped_import import random_files, read_spec
 from model.training.weight_files import stored_tensors
@@ -100,7 +103,7 @@ class RunRequest:
     """The organiser's choices. Everything else has a default, which the manifest file shows and explains.
 
     Attributes:
-        model: a preset, the folder of a pretrained model, or its name or address on the Hugging Face Hub.
+        model: a preset, the folder of a pretrained model or of adapters, or a model's name or address on the Hugging Face Hub.
         from_scratch: whether to take only shape and tokenizer of a pretrained model, and start from random weights.
         base_bits: of the frozen weights of a run with adapters, 4 or 16; None chooses by the model's size.
         data: `local` alone, or sources with their weights (model/data/reading/sources.py).
@@ -162,6 +165,8 @@ def make_run(
     """
     data = data or run_data(request)
     request = replace(request, model=plain_name(request.model))
+    if adapters := find_adapters(request.model):
+        request = on_base_of(adapters, request)
     folder = None
     try:
         if request.model not in PRESETS:
@@ -171,6 +176,8 @@ def make_run(
         draft = _draft(request, config, weights=weights)
         request.length.check(draft)
         tokenizer_json, end_of_text, chat_template = _tokenizer(draft, folder, data)
+        if adapters:  # their run may have changed it
+            chat_template = read_chat_template(adapters.path) or chat_template
         tokenizer = Tokenizer(tokenizer_json, end_of_text=end_of_text)
         if folder is None:  # little text gives a smaller vocabulary
             request = _with_overrides(request, {"model.vocab_size": tokenizer.vocab_size})
@@ -203,21 +210,28 @@ def make_run(
             draft = _with_pretrained_files(
                 draft, files=files, model=request.model, folder=weights, store=store, private=private
             )
+            data.notes += check_base(adapters, draft) if adapters else []
         elif draft.transformers:
             draft = _with_files(draft, [*map(store.put_chunks, random_files(draft.transformers, request.seed))], store)
         if draft.inner.lora_rank and (head := _stored_head(draft, store)) is not None:
             encoder, notes = for_frozen_head(encoder, head)
             data.notes += notes
             del head
+        if can_train_tokens(draft):
+            encoder = replace(encoder, untrained=())
         stored = data.store(
             draft, encoder, store, private=private, length=lambda sized: _expected_length(request, sized, own_tokens)
         )
+        stored = stored.model_copy(update={"order_seed": request.seed})
         if draft.has_local_data:  # `store` has seen only the public text
             stored = stored.model_copy(update={"memorizes": request.memorize})
         has_chat = bool(chat_template) or any(result.counts.num_conversations for result in data.results)
         has_chat = has_chat or bool(own and own.conversation_tokens)
         spec = _tokenizer_spec(_with_system_prompt(encoder, data), blob=store.put(tokenizer_json), has_chat=has_chat)
         draft = manifest_from_fields(draft.model_dump() | {"tokenizer": spec, "data": stored})
+        draft = _with_trained_tokens(draft, encoder=encoder, adapters=adapters, store=store, notes=data.notes)
+        if adapters and weights:
+            draft = _with_state(draft, adapters=store_adapters(adapters, draft, store, base=weights))
         draft = _length(request, draft, own_tokens=own_tokens).apply_to(draft)
         if not request.has_length and "sync.max_tokens" not in (request.overrides or {}):
             draft = with_automatic_length(draft, source_epochs=data.source_epochs)
@@ -379,6 +393,18 @@ def _with_files(draft: Manifest, blobs: list[BlobId], store: BlobStore) -> Manif
 
 def _with_state(draft: Manifest, **changes: object) -> Manifest:
     return draft.model_copy(update={"initial_state": draft.initial_state.model_copy(update=changes)})
+
+
+def _with_trained_tokens(
+    draft: Manifest, *, encoder: Encoder, adapters: AdapterFolder | None, store: BlobStore, notes: list[str]
+) -> Manifest:
+    """Add the tokens whose rows the adapters have, and those that the data needs, unless the organiser has named them."""
+    ids = draft.inner.trained_tokens
+    if not ids and can_train_tokens(draft) and (head := _stored_head(draft, store)) is not None:
+        ids, found = tokens_to_train(encoder, head, draft.data, store)
+        notes += found
+    ids = sorted({*ids, *(adapters.token_ids if adapters else ())})
+    return manifest_from_fields(draft.model_dump() | {"inner": draft.inner.model_dump() | {"trained_tokens": ids}})
 
 
 def _stored_head(draft: Manifest, store: BlobStore) -> Tensor | None:

@@ -20,25 +20,24 @@ from llm_node.results.export_folder import OLLAMA_FILE, weights_fingerprint, wri
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.model_card import Loading, model_card
 from llm_node.results.trained_model import TrainedModel
-from model.architectures.lora import AdaptedLinear
 from model.architectures.wrapped.experts import expert_weights
 from model.architectures.wrapped.network import text_config
 from model.architectures.wrapped.safe_settings import allowed_settings
 from model.architectures.wrapped.wrapped_model import WrappedModel
 from model.data.reasoning import default_thinking, with_thinking_off
-from model.formats.base_files import has_base_of
+from model.formats.base_files import base_digest, has_base_of
 from model.formats.chat_files import check_template, with_chat_format
 from model.formats.gguf_architectures import gguf_architecture
 from model.formats.huggingface import OTHER_MODEL, describes_decoder
 from model.formats.huggingface_export import (
     built_files,
-    export_adapters,
     export_huggingface,
     kept_files,
     model_settings,
 )
 from model.formats.merged_weights import MergedWeight, OnProgress, merged_weights
 from model.formats.modelfile import GGUF_FILE, modelfile
+from model.formats.peft_adapters import AdapterBase, export_adapters
 from model.formats.pretrained_files import (
     CARD_FILE,
     LICENCE_FILES,
@@ -48,7 +47,7 @@ from model.formats.pretrained_files import (
     token_ids,
 )
 from model.formats.weights import TensorType
-from model.formats.wrapped_export import auto_class, export_weights, published_names
+from model.formats.wrapped_export import auto_class, export_weights, published_layers
 from node.swarm.control_file import ControlFile
 from protocol.errors import DataError, NoGgufError, UserError
 from protocol.run.manifest import HUB_NAME, Dtype, Manifest
@@ -100,7 +99,8 @@ def export_model(
                     warn(warning)
         elif options.adapter:
             files = {name: data for name, data in _files(trained, dtype).items() if name not in MODEL_SETTINGS}
-            export_adapters(new, peft_adapters(trained), base=base, revision=revision, files=files, dtype=dtype)
+            identified = AdapterBase(base, revision, base_digest(manifest), manifest.initial_state.stored_bits)
+            export_adapters(new, peft_layers(trained), base=identified, files=files, dtype=dtype)
         elif isinstance(trained.model, WrappedModel):
             _write_wrapped(new, trained, trained.model, dtype, on_progress)
         else:
@@ -155,18 +155,10 @@ def whole_settings(trained: TrainedModel, model: WrappedModel) -> dict[str, Any]
     return dict(json.loads(model.config.settings))
 
 
-def peft_adapters(trained: TrainedModel) -> dict[str, AdaptedLinear]:
-    """The layers that have adapters, by their names in the model that `transformers` loads."""
-    return {name: layer for name, layer in _layers(trained).items() if isinstance(layer, AdaptedLinear)}
-
-
-def _layers(trained: TrainedModel) -> dict[str, nn.Module]:
-    """The modules of the text part that have a weight, by their names in the model that `transformers` loads."""
-    if not isinstance(model := trained.model, WrappedModel):
-        return {name: layer for name, layer in model.named_modules() if hasattr(layer, "weight")}
-    names = published_names(model, whole_settings(trained, model))
-    modules = {f"{name}.weight": layer for name, layer in model.network.named_modules()}
-    return {names[name].removesuffix(".weight"): layer for name, layer in modules.items() if name in names}
+def peft_layers(trained: TrainedModel) -> dict[str, nn.Module]:
+    """See `published_layers`."""
+    model = trained.model
+    return published_layers(model, whole_settings(trained, model) if isinstance(model, WrappedModel) else {})
 
 
 def _loading(trained: TrainedModel, options: ExportOptions) -> Loading:
@@ -179,7 +171,9 @@ def _loading(trained: TrainedModel, options: ExportOptions) -> Loading:
     unquantized = None
     experts = set[str]()
     if needs_quantized_base(manifest):
-        matrices = {name: layer for name, layer in _layers(trained).items() if layer.get_parameter("weight").ndim == 2}
+        matrices = {
+            name: layer for name, layer in peft_layers(trained).items() if layer.get_parameter("weight").ndim == 2
+        }
         linear = {name: layer for name, layer in matrices.items() if not isinstance(layer, nn.Embedding)}
         unquantized = sorted(
             {"lm_head", *(name for name, layer in linear.items() if layer.weight.dtype != torch.uint8)}

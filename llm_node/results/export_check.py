@@ -21,7 +21,7 @@ from llm_node.results.evaluation import (
     mean_loss,
     text_batches,
 )
-from llm_node.results.export import export_model, gguf_contents, peft_adapters, whole_settings
+from llm_node.results.export import export_model, gguf_contents, peft_layers, whole_settings
 from llm_node.results.export_folder import append_to_card, temporary_folder
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.trained_model import TrainedModel
@@ -32,9 +32,9 @@ from model.architectures.wrapped.wrapped_model import PREFIX, WrappedModel
 from model.data.tokenizer import Tokenizer
 from model.evaluate import LossSum
 from model.formats.huggingface import read_chat_template, read_tokenizer
-from model.formats.huggingface_export import load_adapters
 from model.formats.merged_weights import LazyTensor, OnProgress, write_safetensors
 from model.formats.modelfile import GGUF_FILE
+from model.formats.peft_adapters import AdapterFolder
 from model.formats.weights import decode_tensors
 from model.formats.wrapped_export import read_weights
 from model.hardware.mapped_memory import map_file
@@ -191,7 +191,7 @@ def read_export(trained: TrainedModel, folder: Path, options: ExportOptions) -> 
         trained = replace(trained, tokenizer=tokenizer, exported_template=read_chat_template(folder))
     if options.adapter:
         exported = replace(trained, model=shallow_copy(trained.model))
-        load_adapters(folder, peft_adapters(exported))
+        AdapterFolder.read(folder).load_into(peft_layers(exported))
         return exported
     model = _empty_model(trained)
     if options.format == "gguf":

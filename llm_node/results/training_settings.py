@@ -48,7 +48,9 @@ def training_command(manifest: Manifest, *, base: str) -> str:
     inner = manifest.inner
     sync = manifest.sync
     data = manifest.data
-    options: list[tuple[object, ...]] = [("--model", base or "MODEL")]
+    options: list[tuple[object, ...]] = [
+        ("--model", "ADAPTERS" if manifest.initial_state.adapters else base or "MODEL")
+    ]
     if data.kind == "files":
         options += [("--data", source.name) for source in data.sources if source.train_tokens] or [("--data", "DATA")]
     else:

@@ -54,7 +54,7 @@ def _chunks(tensor: Tensor) -> Iterable[Tensor]:
 
 def _initial(name: str, shape: torch.Size, *, seed: int, num_layers: int) -> Iterable[Tensor]:
     """The values of a parameter, divided like `_chunks`."""
-    if name.endswith((".bias", ".lora_B")):
+    if name.endswith((".bias", ".lora_B", ".lora_rows.delta")):
         return _chunks(torch.zeros(shape))
     if len(shape) == 1:
         return _chunks(torch.ones(shape))

@@ -11,7 +11,7 @@ B sequences, T tokens, V vocabulary, W width.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import torch
@@ -28,6 +28,7 @@ from model.architectures.layers.norm import RMSNorm
 from model.architectures.layers.packed_attention import fits_kernel, packed_conversations
 from model.architectures.layers.prefix_tree import PrefixTree, prefix_tree
 from model.architectures.layers.rotary import RotaryTables, rotary_frequencies, rotary_tables
+from model.architectures.layers.token_rows import TokenRows, add_token_rows
 from model.data.batch_format import packed_positions, token_ids
 from protocol.run.manifest import ModelSpec
 
@@ -115,6 +116,8 @@ class Stage(nn.Module):
     """
 
     frequencies: Tensor
+    head_rows: TokenRows | None = None
+    """The trained rows of a frozen head."""
 
     def __init__(self, config: ModelSpec, number: int, num_stages: int) -> None:
         super().__init__()
@@ -147,6 +150,15 @@ class Stage(nn.Module):
     def head_weight(self) -> Tensor:
         """The matrix [V, W] that turns hidden states into logits. Stage 0 only."""
         return self.model.embed_tokens.weight if self.config.tie_embeddings else self.lm_head.weight
+
+    def train_token_rows(self, ids: Sequence[int]) -> None:
+        """Train these tokens' rows of the frozen embedding and head. Stage 0 only."""
+        embeddings = self.embeddings
+        vars(self)["head_rows"] = add_token_rows(embeddings[0], embeddings[-1], ids)  # it is no child of this module
+
+    def head_logits(self, normed: Tensor) -> Tensor:
+        """The logits [..., V] for a few inputs [..., W] of the head, in fp32 and in RAM. Stage 0 only."""
+        return head_logits(normed, self.head_weight, token_rows=self.head_rows)
 
     def embed(self, tokens: Tensor) -> Tensor:
         """Hidden states [B, T, W] of int64 `tokens` [B, T], which may be marked (model/data/batch_format.py). Stage 0 only."""
@@ -206,7 +218,8 @@ class Stage(nn.Module):
             hidden: output of the last stage of the path, [B, T, W].
             targets: int64 [B, T]. Negative ones do not count.
         """
-        return head_loss(self.model.norm(hidden).flatten(0, 1), self.head_weight, targets.reshape(-1), self.compiler)
+        normed = self.model.norm(hidden).flatten(0, 1)
+        return head_loss(normed, self.head_weight, targets.reshape(-1), self.compiler, token_rows=self.head_rows)
 
 
 class BatchToken(NamedTuple):
@@ -228,7 +241,10 @@ class Transformer(Stage):
 
     def logits(self, tokens: Tensor, cache: KeyValueCache | None = None) -> Tensor:
         """Logits [B, T, V] of int64 `tokens` [B, T] that are not packed, fp32 outside autocast."""
-        return F.linear(self.model.norm(self(self.embed(tokens), cache)), self.head_weight.float())
+        weight = self.head_weight.float()
+        if self.head_rows is not None:
+            weight = weight.index_copy(0, *self.head_rows.added_to(weight))
+        return F.linear(self.model.norm(self(self.embed(tokens), cache)), weight)
 
     def reader(self, max_tokens: int) -> Callable[[list[int]], Tensor]:
         """A function that reads the next tokens of one text, and returns the logits [V] of the token after them. The text
@@ -239,7 +255,7 @@ class Transformer(Stage):
         @torch.no_grad()
         def read(tokens: list[int]) -> Tensor:
             hidden = self(self.embed(torch.tensor([tokens], device=device)), cache)
-            return head_logits(self.model.norm(hidden[0, -1]), self.head_weight)
+            return self.head_logits(self.model.norm(hidden[0, -1]))
 
         return read
 

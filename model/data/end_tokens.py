@@ -2,8 +2,8 @@
 
 A base model often has the tokens of a chat template, but has never seen them. Their rows in the output head are then nearly
 equal to those of other unused tokens. LoRA does not change the head, so all these tokens stay equally likely, and the model
-does not stop. Such an end token is replaced by a trained one. Training its row instead would add a tensor to the adapters,
-the stages and the exports.
+does not stop. Such an end token is replaced by a trained one. Training its row instead (`new_tokens`) would give adapters
+that some servers cannot load.
 """
 
 from collections.abc import Mapping, Sequence
@@ -22,6 +22,8 @@ from protocol.errors import DataError
 _NEAR = 0.1
 """Rows are nearly equal if their distance is below this fraction of a typical row's distance from the mean row."""
 _MIN_NEAR_ROWS = 3
+_SMALL = 0.25
+"""A new row is closer to the mean row, or to zero, than this fraction of a typical row's distance."""
 _CHUNK_ROWS = 1024
 _HEAD_NAMES = (
     "lm_head.weight", "embed_out.weight", "embed_tokens.weight", "wte.weight", "word_embeddings.weight", "embeddings.weight"
@@ -62,6 +64,17 @@ def untrained_tokens(head: Tensor, ids: Sequence[int]) -> list[int]:
     return [
         token for token, count in zip(ids, torch.as_tensor(num_near).tolist(), strict=True) if count > _MIN_NEAR_ROWS
     ]
+
+
+def new_tokens(head: Tensor, ids: Sequence[int]) -> list[int]:
+    """The `untrained_tokens`, and those whose rows are as `resize_token_embeddings` makes them: the mean, or small noise."""
+    typical = head[:: max(1, len(head) // _CHUNK_ROWS)].float()
+    rows = head[list(ids)].float()
+    is_new = torch.zeros(len(ids), dtype=torch.bool)
+    for centre in (typical.mean(dim=0), 0.0):
+        is_new |= (rows - centre).norm(dim=1) < _SMALL * (typical - centre).norm(dim=1).median()
+    others = [token for token, found in zip(ids, is_new.tolist(), strict=True) if not found]
+    return sorted({*ids} - {*others} | {*(untrained_tokens(head, others) if others else ())})
 
 
 def for_frozen_head(encoder: Encoder, head: Tensor) -> tuple[Encoder, list[str]]:

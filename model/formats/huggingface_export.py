@@ -6,19 +6,16 @@ that a run began with (`kept_files`), or are made from the manifest (`built_file
 """
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, get_args
 
-from model.architectures.lora import SCALE, AdaptedLinear
 from model.architectures.wrapped.safe_settings import OWN_MODEL_KEY, allowed_settings
 from model.data.tokenizer import END_TOKENS, PADDING, Tokenizer
 from model.data.tokenizer_limits import check_added_tokens
 from model.formats.huggingface import LLAMA3_ROPE
 from model.formats.merged_weights import MergedWeight, OnProgress, write_safetensors
 from model.formats.pretrained_files import PretrainedFiles, json_file
-from model.formats.weights import decode_tensors
-from model.hardware.mapped_memory import map_file
 from protocol.run.manifest import Dtype, ModelSpec, TransformersSpec
 
 _FILES_WITH_ADDED_TOKENS = (
@@ -38,7 +35,6 @@ def export_huggingface(
     files: Mapping[str, bytes],
     dtype: Dtype = "float32",
     on_progress: OnProgress | None = None,
-    file_name: str = "model.safetensors",
 ) -> None:
     """Write the weights and `files` into a new or empty folder.
 
@@ -48,7 +44,7 @@ def export_huggingface(
     """
     folder.mkdir(parents=True, exist_ok=True)
     tensors = {name: weights[name].convert(name, dtype) for name in sorted(weights)}
-    write_safetensors(folder / file_name, tensors, on_progress=on_progress)
+    write_safetensors(folder / "model.safetensors", tensors, on_progress=on_progress)
     for name, data in files.items():
         (folder / name).write_bytes(data)
 
@@ -118,55 +114,6 @@ def built_files(
         "tokenizer_config.json": _tokenizer_config(config) | token_names | template,
     }
     return {name: json_file(document) for name, document in documents.items()}
-
-
-def export_adapters(
-    folder: Path,
-    adapters: Mapping[str, AdaptedLinear],
-    *,
-    base: str,
-    revision: str = "",
-    files: Mapping[str, bytes],
-    dtype: Dtype = "float32",
-) -> None:
-    """Write the adapters into a new or empty folder, which `peft` can load on top of the pretrained model.
-
-    Args:
-        adapters: by the names of their layers in that model.
-        base: that model's name on the Hub, or its folder.
-        revision: its commit on the Hub; empty if that is unknown.
-        files: further files, such as those of the tokenizer.
-
-    Raises:
-        OSError: the folder cannot be written.
-    """
-    weights = {key: MergedWeight(layer.get_parameter(matrix)) for key, layer, matrix in _adapter_matrices(adapters)}
-    rank = next(iter(adapters.values())).lora_A.shape[0]
-    settings = {
-        "peft_type": "LORA",
-        "base_model_name_or_path": base,
-        "revision": revision or None,
-        "task_type": "CAUSAL_LM",
-        "r": rank,
-        "lora_alpha": SCALE * rank,
-        "target_modules": [*adapters],  # whole names, since a vision part may have layers of the same last name
-    }
-    files = {**files, "adapter_config.json": json_file(settings)}
-    export_huggingface(folder, weights=weights, files=files, dtype=dtype, file_name="adapter_model.safetensors")
-
-
-def load_adapters(folder: Path, adapters: Mapping[str, AdaptedLinear]) -> None:
-    """Give these layers the matrices that `export_adapters` has written. Raises OSError or CheckpointError."""
-    tensors = decode_tensors(map_file(folder / "adapter_model.safetensors"))
-    for key, layer, matrix in _adapter_matrices(adapters):
-        layer.load_state_dict({matrix: tensors[key].float()}, strict=False, assign=True)
-
-
-def _adapter_matrices(adapters: Mapping[str, AdaptedLinear]) -> Iterator[tuple[str, AdaptedLinear, str]]:
-    """For each matrix its name in the file, its layer, and its name in that layer."""
-    for name, layer in adapters.items():
-        for matrix in ("lora_A", "lora_B"):
-            yield f"base_model.model.{name}.{matrix}.weight", layer, matrix
 
 
 def _padding_id(tokenizer: dict[str, Any], *, begin_id: int, end_id: int, chat_template: str) -> int:

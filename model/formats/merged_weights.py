@@ -16,6 +16,7 @@ from torch import Tensor, nn
 
 from kernels.blockwise import NF4_BLOCK
 from model.architectures.layers.frozen_matrix import CHUNK_VALUES, FrozenMatrix
+from model.architectures.layers.token_rows import TokenRows, token_rows_of
 from model.architectures.lora import SCALE, AdaptedLinear, adapters_of
 from model.formats.weights import encode_header, in_dtype, tensor_chunks
 from model.hardware.mapped_memory import release_pages
@@ -49,10 +50,30 @@ class LazyTensor(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class MergedWeight:
-    """A tensor, which may be in a mapped file; or quantized experts; or the weight of a layer plus its adapter."""
+class _WithRows:
+    """A frozen embedding or head, of which some rows are trained."""
 
-    source: Tensor | FrozenMatrix | AdaptedLinear
+    weight: Tensor
+    rows: TokenRows
+
+    @property
+    def shape(self) -> torch.Size:
+        return self.weight.shape
+
+    def chunks(self) -> Iterator[Tensor]:
+        ids, values = self.rows.added_to(self.weight)
+        start = 0
+        for chunk in MergedWeight(self.weight).chunks():
+            is_inside = (start <= ids) & (ids < start + len(chunk))
+            yield chunk.float().index_copy(0, ids[is_inside] - start, values[is_inside].detach())
+            start += len(chunk)
+
+
+@dataclass(frozen=True, slots=True)
+class MergedWeight:
+    """A tensor, which may be in a mapped file; or quantized experts; or a weight plus what was trained on it."""
+
+    source: Tensor | FrozenMatrix | AdaptedLinear | _WithRows
 
     @property
     def shape(self) -> torch.Size:
@@ -65,6 +86,8 @@ class MergedWeight:
         source = self.source
         if isinstance(source, AdaptedLinear):
             yield from _merged_rows(source, self._num_rows(NF4_BLOCK))
+        elif isinstance(source, _WithRows):
+            yield from source.chunks()
         elif isinstance(source, FrozenMatrix):
             for expert in self.experts():
                 yield from expert.chunks()
@@ -82,7 +105,7 @@ class MergedWeight:
     def experts(self) -> Iterator["MergedWeight"]:
         """The matrix of each expert, for a weight with three dimensions."""
         source = self.source
-        assert not isinstance(source, AdaptedLinear)
+        assert isinstance(source, Tensor | FrozenMatrix)
         if isinstance(source, Tensor):
             yield from map(MergedWeight, source)
             return
@@ -111,17 +134,26 @@ def _merged_rows(layer: AdaptedLinear, num_rows: int) -> Iterator[Tensor]:
 
 def merged_weights(model: nn.Module) -> dict[str, MergedWeight]:
     """The weights of a model by name. Tied ones appear once."""
-    sources: dict[str, Tensor | FrozenMatrix | AdaptedLinear] = {
+    sources: dict[str, Tensor | FrozenMatrix | AdaptedLinear | _WithRows] = {
         name: FrozenMatrix.named(model, name) if weight.dtype == torch.uint8 else weight
         for name, weight in model.named_parameters()
         if ".lora_" not in name
     }
     sources |= {f"{name}.weight": layer for name, layer in adapters_of(model).items()}
+    names = {weight: name for name, weight in model.named_parameters()}  # a tied weight may have the head's name
+    for owner, rows in token_rows_of(model).items():
+        weight = model.get_parameter(f"{owner}.weight")
+        sources[names[weight]] = _WithRows(weight, rows)
     return {name: MergedWeight(source) for name, source in sources.items()}
 
 
 def write_safetensors(
-    path: Path, tensors: Mapping[str, LazyTensor], *, on_progress: OnProgress | None = None, is_temporary: bool = False
+    path: Path,
+    tensors: Mapping[str, LazyTensor],
+    *,
+    on_progress: OnProgress | None = None,
+    is_temporary: bool = False,
+    metadata: Mapping[str, str] | None = None,
 ) -> None:
     """Write a file for `transformers`. Tensors of one dtype are read in the given order. Raises OSError.
 
@@ -131,7 +163,9 @@ def write_safetensors(
     total_bytes = sum(tensor.meta.nbytes for tensor in aligned.values())
     with path.open("wb") as file, ThreadPoolExecutor(1) as thread:
         start = flushed_bytes = file.write(
-            encode_header({name: tensor.meta for name, tensor in aligned.items()}, metadata={"format": "pt"})
+            encode_header(
+                {name: tensor.meta for name, tensor in aligned.items()}, metadata={"format": "pt", **(metadata or {})}
+            )
         )
         flushing = thread.submit(lambda: None)
         for chunk in (chunk for tensor in aligned.values() for chunk in tensor.chunks):

@@ -25,7 +25,7 @@ def check_folder(folder: Path, *, with_weights: bool) -> None:
     """Raise UserError if the folder has an adapter, weights in another format, Git LFS pointers instead of files,
     symbolic links that lead out of it, or damaged small files of the Hugging Face cache."""
     try:
-        _check_is_inside([folder / name for name in SMALL_FILES], folder)
+        check_links(folder)
         check_cached(folder / name for name in SMALL_FILES)
         _check_is_inside(weight_files(folder), folder)
         check_file_names(os.listdir(folder), model=str(folder), folder=folder, with_weights=with_weights)
@@ -33,6 +33,11 @@ def check_folder(folder: Path, *, with_weights: bool) -> None:
         _check_is_no_pointer(weight_files(folder) if with_weights else [])
     except OSError as error:
         raise DataError(f"cannot read {error.filename}: {error.strerror}; check its permissions") from None
+
+
+def check_links(folder: Path, *names: str) -> None:
+    """Raise DataError if one of the small files, or of these, is a symbolic link that leads out of the folder."""
+    _check_is_inside([folder / name for name in (*SMALL_FILES, *names)], folder)
 
 
 def check_cached(paths: Iterable[Path]) -> None:
@@ -74,8 +79,8 @@ def check_file_names(names: Collection[str], *, model: str, folder: Path, with_w
         base = optional_json(folder / ADAPTER_SETTINGS).get("base_model_name_or_path")
         base = base if isinstance(base, str) and base.isprintable() and base else "its base model"
         raise DataError(
-            f"{model} is an adapter, not a full model; merge it into {base} first, with peft's merge_and_unload or "
-            "with `llm-node export FOLDER` without --adapter"
+            f"{model} is an adapter, not a full model; to train it further, download it and name its folder, or "
+            f"merge it into {base} with peft's merge_and_unload"
         )
     if matching(names, "pytorch_model*.bin") and with_weights:
         raise DataError(

@@ -12,8 +12,9 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from torch import Tensor
+from torch import Tensor, nn
 
+from model.architectures.language_model import LanguageModel
 from model.architectures.wrapped.network import empty_model, parse_config, quiet_and_offline, text_settings
 from model.architectures.wrapped.trial import try_config
 from model.architectures.wrapped.wrapped_model import WrappedModel
@@ -153,9 +154,17 @@ def auto_class(settings: Mapping[str, Any]) -> str:
     return "AutoModelForMultimodalLM" if has_other_parts else "AutoModelForCausalLM"
 
 
-def published_names(model: WrappedModel, settings: Mapping[str, Any]) -> dict[str, str]:
-    """For each weight of `model.network`, its name in the model that `auto_class` loads."""
-    return _whole_model(model, settings)[1]
+def published_layers(model: LanguageModel, settings: Mapping[str, Any]) -> dict[str, nn.Module]:
+    """The modules of the text part that have a weight, by their names in the model that `transformers` loads.
+
+    Args:
+        settings: the config.json of a wrapped model with all its parts.
+    """
+    if not isinstance(model, WrappedModel):
+        return {name: layer for name, layer in model.named_modules() if hasattr(layer, "weight")}
+    names = _whole_model(model, settings)[1]
+    modules = {f"{name}.weight": layer for name, layer in model.network.named_modules()}
+    return {names[name].removesuffix(".weight"): layer for name, layer in modules.items() if name in names}
 
 
 def _check_config(model: WrappedModel, settings: Mapping[str, Any]) -> None:

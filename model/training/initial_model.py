@@ -26,6 +26,7 @@ from model.training.recipe import PLAIN_RECIPE, Recipe
 from model.training.weight_files import WeightFiles, load_buffers
 from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
+from protocol.identity import BlobId
 from protocol.run.manifest import Manifest
 
 
@@ -42,6 +43,8 @@ def model_shapes(manifest: Manifest, stage: int | None) -> ModelPart:
     model = on_meta_device(manifest, stage)
     if manifest.inner.lora_rank:
         add_adapters(model, manifest.inner.lora_rank)
+    if manifest.inner.trained_tokens:
+        model.train_token_rows(manifest.inner.trained_tokens)
     return model
 
 
@@ -158,6 +161,15 @@ def allocate(model: ModelPart) -> None:
     model.load_state_dict(empty, strict=False, assign=True)
 
 
+@torch.no_grad()
+def _load_adapters(model: ModelPart, manifest: Manifest, data: bytes) -> None:
+    """`data` has the adapters of the full model, also for a stage."""
+    shapes = {name: tuple(weight.shape) for name, weight in trained_parameters(model_shapes(manifest, None)).items()}
+    weights = decode_weights(data, shapes)
+    for name, parameter in trained_parameters(model).items():
+        parameter.copy_(weights[name])
+
+
 def _set_initial_weights(model: ModelPart, manifest: Manifest, store: BlobStore | None) -> None:
     state = manifest.initial_state
     if state.files:
@@ -166,7 +178,10 @@ def _set_initial_weights(model: ModelPart, manifest: Manifest, store: BlobStore 
             load_buffers(model, manifest, store)
         WeightFiles(model, manifest, store).load()
     allocate(model)
-    if manifest.inner.lora_rank or not state.files:
+    if state.adapters:
+        assert store is not None
+        _load_adapters(model, manifest, store.read(BlobId(state.adapters)))
+    elif manifest.inner.lora_rank or not state.files:
         initialise(model, state.seed)
     if (
         isinstance(model, Transformer)

@@ -19,7 +19,7 @@ from protocol.blobs.web import NotServedError, WebClient
 from protocol.errors import DataError, LlmNodeError, UserError, one_line
 from protocol.identity import BlobId
 from protocol.run.manifest import Manifest
-from protocol.run.sizes import FILE_HEADER_BYTES, initial_files_bytes
+from protocol.run.sizes import FILE_HEADER_BYTES, initial_files_bytes, max_snapshot_bytes
 
 _PROGRESS_S = 1.0
 _DOWNLOADING = "Downloading the weights"
@@ -36,6 +36,8 @@ async def fetch_initial_files(manifest: Manifest, node: SwarmNode, stage: int | 
     """
     if not (files := manifest.initial_state.files):
         return
+    if (adapters := manifest.initial_state.adapters) and not node.store.has(BlobId(adapters)):
+        await fetch_run_file(BlobId(adapters), node=node, max_bytes=max_snapshot_bytes(manifest))
     max_bytes = _size_limits(manifest, stage)
     missing = [number for number in sorted(max_bytes) if not node.store.has(BlobId(files[number]))]
     if not missing:

@@ -57,7 +57,10 @@ class LanguageModelManifest(Manifest):
 
     @property
     def num_trained(self) -> int:
-        return self.inner.lora_rank * self.model.linear_widths or self.num_parameters
+        model = self.model
+        num_matrices = 1 if isinstance(model, ModelSpec) and model.tie_embeddings else 2  # at most, for a wrapped model
+        num_in_rows = num_matrices * len(self.inner.trained_tokens) * model.hidden_size
+        return self.inner.lora_rank * model.linear_widths + num_in_rows or self.num_parameters
 
     @property
     def train_tokens(self) -> int:
@@ -66,6 +69,10 @@ class LanguageModelManifest(Manifest):
     @property
     def shard_index(self) -> BlobId | None:
         return None if self.data.index is None else BlobId(self.data.index)
+
+    @property
+    def order_seed(self) -> str:
+        return self.run_id if self.data.order_seed is None else str(self.data.order_seed)
 
     @property
     def memorizes(self) -> bool:
@@ -104,6 +111,13 @@ class LanguageModelManifest(Manifest):
             raise ValueError(
                 "inner.lora_rank needs the weights of a pretrained model; name one with --model, without --from-scratch"
             )
+        if (self.initial_state.adapters or self.inner.trained_tokens) and not self.inner.lora_rank:
+            raise ValueError("initial_state.adapters and inner.trained_tokens need inner.lora_rank")
+        tokens = self.inner.trained_tokens
+        if tokens != sorted({token for token in tokens if 0 <= token < self.model.vocab_size}):
+            raise ValueError("inner.trained_tokens must be different ids of the vocabulary, in ascending order")
+        if tokens and self.stages:
+            raise ValueError("a model in stages cannot train the rows of added tokens; leave out --stages or --lora")
         if self.inner.sequence_tokens > self.model.max_sequence_tokens:
             raise ValueError("inner.sequence_tokens must not exceed model.max_sequence_tokens")
         if self.data.heldout_tokens <= self.inner.sequence_tokens:

@@ -33,6 +33,7 @@ from protocol.version import STORED_FORMAT
 from protocol.wire.messages import Hash, PeerIdText
 
 MAX_SOURCES = 32
+MAX_TRAINED_TOKENS = 2048
 MAX_SEQUENCE_TOKENS = 131_072
 MAX_TEMPLATE_CHARS = 32_768
 MAX_SETTINGS_CHARS = 32_768
@@ -243,6 +244,8 @@ class DataSpec(Section):
     """Which tokens of a conversation count in the loss: those of the assistant's answers, or all."""
     sources: list[SourceSpec] = Field(default=[], max_length=MAX_SOURCES)
     """Where the tokens come from. For kind local, this is the source of the held-out set."""
+    order_seed: int | None = Field(default=None, ge=0, lt=2**63)
+    """Seed of the order in which trusted peers read the data. If it is left out, the run's id takes its place."""
 
     @model_validator(mode="after")
     def _index_fits_kind(self) -> Self:
@@ -266,6 +269,9 @@ class InnerSpec(Section):
     """Weight decay, applied to matrices and not to norms. Peers lower it by themselves when others join."""
     lora_rank: int = Field(default=0, ge=0, le=1024)
     """Train only adapters of this rank (LoRA) instead of a pretrained model's own weights; 0 trains the full model."""
+    trained_tokens: list[int] = Field(default=[], max_length=MAX_TRAINED_TOKENS)
+    """With adapters, the ids of the tokens whose rows of embedding and head are trained too, in ascending order. `init`
+    chooses the added tokens that the data uses and the model has never learnt."""
     sequence_tokens: int = Field(ge=16, le=MAX_SEQUENCE_TOKENS)
     """Tokens per training sequence. With local data, a site without --noise raises it to fit its conversations."""
     step_sequences: int = Field(ge=1, le=65_536)
@@ -273,6 +279,8 @@ class InnerSpec(Section):
     steps_grow: bool = True
     """Whether each peer fits the batch size to its speed and its fraction of the run. `init` turns this off if
     step_sequences is set."""
+    is_repeatable: bool = False
+    """Whether a peer that trains alone ignores its speed when it chooses its batch size. `train --seed` turns this on."""
 
 
 class SyncSpec(Section):
@@ -482,6 +490,8 @@ class InitialStateSpec(Section):
     """Number of parameters that have 4 bits."""
     pretrained: PretrainedSpec | None = None
     """Name, precision and other files of the pretrained model. Exports keep them."""
+    adapters: Hash | None = None
+    """Merkle root of the adapters that the run trains further; left out if it begins with new ones."""
 
     @property
     def blobs(self) -> list[str]:
@@ -626,6 +636,11 @@ class Manifest(Section):
         return bool(self.tokenizer.chat_template)
 
     @property
+    def order_seed(self) -> str:
+        """Determines the order in which trusted peers read the data."""
+        return self.run_id
+
+    @property
     def memorizes(self) -> bool:
         """See `DataSpec.memorizes`."""
         return False
@@ -650,7 +665,7 @@ class Manifest(Section):
     @property
     def blobs(self) -> list[str]:
         """All blobs that the manifest names."""
-        return self.initial_state.blobs
+        return [*self.initial_state.blobs, *filter(None, [self.initial_state.adapters])]
 
     @property
     def why_only_trusted(self) -> str:

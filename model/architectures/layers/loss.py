@@ -20,6 +20,7 @@ from model.architectures.activation_memory import chunk_positions
 from model.architectures.compiling import LayerCompiler
 from model.architectures.layers.frozen_matrix import matmul, matmul_transposed
 from model.architectures.layers.precision import matmul_dtype
+from model.architectures.layers.token_rows import TokenRows
 
 _CHUNK_ROWS = 1024
 """Rows of a 16-bit gradient that a CPU converts to fp32 at once. With 8192, it takes a quarter longer."""
@@ -28,16 +29,25 @@ _FP16_SHRINK = 256.0
 """The weight's gradient is a sum over a whole chunk, which could exceed the range of fp16."""
 
 
-def head_logits(hidden: Tensor, weight: Tensor, *, cap: float = 0.0) -> Tensor:
+def head_logits(hidden: Tensor, weight: Tensor, *, cap: float = 0.0, token_rows: TokenRows | None = None) -> Tensor:
     """The logits [..., V] of a few positions' `hidden` [..., W], in fp32 and in RAM. See `head_loss` for the arguments."""
     rows = hidden.to(weight.device, torch.float32).reshape(-1, hidden.shape[-1])
     dtype = matmul_dtype(rows)
-    logits = _logits(rows.to(dtype), _row_blocks(weight, dtype)).float().cpu().reshape(*hidden.shape[:-1], -1)
+    logits = _logits(rows.to(dtype), _row_blocks(weight, dtype)).float().cpu()
+    if token_rows is not None:
+        logits[:, token_rows.ids] = (rows.cpu() @ token_rows.added_to(weight).values.cpu().T).float()
+    logits = logits.reshape(*hidden.shape[:-1], -1)
     return cap * torch.tanh(logits / cap) if cap else logits
 
 
 def head_loss(
-    hidden: Tensor, weight: Tensor, targets: Tensor, compiler: LayerCompiler | None = None, *, cap: float = 0.0
+    hidden: Tensor,
+    weight: Tensor,
+    targets: Tensor,
+    compiler: LayerCompiler | None = None,
+    *,
+    cap: float = 0.0,
+    token_rows: TokenRows | None = None,
 ) -> Tensor:
     """Mean cross entropy of `hidden @ weight.T` against the targets.
 
@@ -46,6 +56,7 @@ def head_loss(
         weight: [V, W], fp32 or 16 bits. A frozen one may be in RAM, and is then copied to the GPU in blocks.
         targets: int64 [N]. Negative ones do not count, and at least one must not be negative.
         cap: if it is not 0, each logit x becomes cap · tanh(x / cap), as in Gemma.
+        token_rows: the trained rows of a frozen `weight`.
 
     Returns:
         fp32 scalar.
@@ -56,7 +67,8 @@ def head_loss(
     if targets.is_cpu and not bool((is_counted := targets >= 0).all()):
         hidden = hidden[is_counted]
         targets = targets[is_counted]
-    loss: Tensor = _ChunkedLoss.apply(hidden, weight, targets, compiler or LayerCompiler(), cap)  # type: ignore[no-untyped-call]
+    ids, trained = (None, None) if token_rows is None else token_rows.added_to(weight)
+    loss: Tensor = _ChunkedLoss.apply(hidden, weight, trained, ids, targets, compiler or LayerCompiler(), cap)  # type: ignore[no-untyped-call]
     return loss
 
 
@@ -65,10 +77,18 @@ class _ChunkedLoss(torch.autograd.Function):
 
     @staticmethod
     def forward(
-        ctx: Any, hidden: Tensor, weight: Tensor, targets: Tensor, compiler: LayerCompiler, cap: float
+        ctx: Any,
+        hidden: Tensor,
+        weight: Tensor,
+        trained: Tensor | None,
+        ids: Tensor | None,
+        targets: Tensor,
+        compiler: LayerCompiler,
+        cap: float,
     ) -> Tensor:
         grad_hidden = torch.empty_like(hidden) if ctx.needs_input_grad[0] else None
         grad_weight = torch.zeros_like(weight, dtype=torch.float32) if ctx.needs_input_grad[1] else None
+        grad_trained = torch.zeros_like(trained) if trained is not None and ctx.needs_input_grad[2] else None
         total = torch.zeros((), dtype=torch.float32, device=hidden.device)
         dtype = matmul_dtype(hidden)
         size = chunk_positions(len(weight), is_cpu=hidden.is_cpu, is_training=any(ctx.needs_input_grad))
@@ -77,19 +97,28 @@ class _ChunkedLoss(torch.autograd.Function):
             for start in range(0, len(hidden), size):
                 chunk = slice(start, start + size)
                 rows = hidden[chunk].to(dtype)
+                logits = _logits(rows, blocks)
+                if trained is not None:
+                    logits[:, ids] = (hidden[chunk].float() @ trained.T).to(dtype)
                 if cap:
-                    loss, grad_logits = compiler.call(
-                        _softcapped_loss, _logits(rows, blocks), targets[chunk, None], cap
-                    )
+                    loss, grad_logits = compiler.call(_softcapped_loss, logits, targets[chunk, None], cap)
                 else:
-                    loss, grad_logits = compiler.call(_loss_and_gradient, _logits(rows, blocks), targets[chunk, None])
+                    loss, grad_logits = compiler.call(_loss_and_gradient, logits, targets[chunk, None])
+                del logits
                 total += loss
+                if trained is not None:
+                    of_trained = grad_logits[:, ids].float()
+                    grad_logits[:, ids] = 0.0
+                    if grad_trained is not None:
+                        grad_trained.addmm_(of_trained.T, hidden[chunk].float())
                 if grad_hidden is not None:
                     grad_hidden[chunk] = _matmul_blocks(grad_logits, blocks)
+                    if trained is not None:
+                        grad_hidden[chunk] += of_trained @ trained
                 if grad_weight is not None:
                     _add_matmul(grad_weight, grad_logits.t(), rows)
                 del grad_logits  # before the next chunk needs as much memory
-        ctx.save_for_backward(grad_hidden, None if grad_weight is None else grad_weight.to(weight.dtype))
+        ctx.save_for_backward(grad_hidden, None if grad_weight is None else grad_weight.to(weight.dtype), grad_trained)
         ctx.num_positions = (targets >= 0).sum()
         mean: Tensor = total / ctx.num_positions
         return mean
@@ -98,7 +127,7 @@ class _ChunkedLoss(torch.autograd.Function):
     def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
         # In place, because the gradient of the weight is large.
         scale = grads[0] / ctx.num_positions
-        return *(None if grad is None else grad.mul_(scale) for grad in ctx.saved_tensors), None, None, None
+        return *(None if grad is None else grad.mul_(scale) for grad in ctx.saved_tensors), None, None, None, None
 
 
 def _row_blocks(weight: Tensor, dtype: torch.dtype) -> Sequence[Tensor]:

@@ -18,6 +18,7 @@ from model.architectures.layers.attention_mask import tree_mask
 from model.architectures.layers.checkpointing import reserve_activations, run_checkpointed
 from model.architectures.layers.loss import head_logits, head_loss
 from model.architectures.layers.prefix_tree import PrefixTree, prefix_tree
+from model.architectures.layers.token_rows import TokenRows, add_token_rows
 from model.architectures.wrapped.experts import forward_of_experts, has_experts
 from model.architectures.wrapped.layer_by_layer import allow_stand_in, run_layer_by_layer
 from model.architectures.wrapped.network import (
@@ -53,6 +54,9 @@ class WrappedModel(nn.Module):
     Raises:
         DataError: see `check_spec`.
     """
+
+    head_rows: TokenRows | None = None
+    """See `Stage`."""
 
     def __init__(self, config: TransformersSpec, *, is_shrunken: bool = False) -> None:
         super().__init__()
@@ -117,6 +121,10 @@ class WrappedModel(nn.Module):
         """See `Transformer`."""
         return self.findings.keeps_apart or self.findings.runs_layer_by_layer
 
+    def train_token_rows(self, ids: Sequence[int]) -> None:
+        """See `Stage.train_token_rows`."""
+        vars(self)["head_rows"] = add_token_rows(self.network.get_input_embeddings(), self._head, ids)
+
     def passes(self, tokens: Tensor) -> list[Tensor]:
         """The batches that `loss` computes for `tokens`, each in one forward pass."""
         return [tokens] if self.findings.keeps_apart else one_per_row(tokens)
@@ -139,7 +147,9 @@ class WrappedModel(nn.Module):
         return loss + self._balance_weight * torch.stack(balances).mean() if balances else loss
 
     def _head_loss(self, hidden: Tensor, targets: Tensor) -> Tensor:
-        return head_loss(*self._without_bias(hidden), targets, self.compiler, cap=self.findings.logit_cap)
+        return head_loss(
+            *self._without_bias(hidden), targets, self.compiler, cap=self.findings.logit_cap, token_rows=self.head_rows
+        )
 
     def _prefix_tree(self, tokens: Tensor) -> PrefixTree | None:
         """The batch's tree, if it gives the same loss. The load-balancing loss counts every copy of a token, and one mask for
@@ -186,6 +196,12 @@ class WrappedModel(nn.Module):
             weight = torch.cat([weight, bias[:, None]], dim=1)
         return hidden.float() * self.findings.logit_scale, weight
 
+    def _last_logits(self, hidden: Tensor) -> Tensor:
+        """The logits [B, V] after the last tokens of the head's input [B, T, W]."""
+        last, weight = self._without_bias(hidden[:, -1])
+        logits = head_logits(last, weight, cap=self.findings.logit_cap, token_rows=self.head_rows)
+        return logits[:, : self.config.vocab_size]
+
     def reader(self, max_tokens: int) -> Callable[[list[int]], Tensor]:
         """See `Transformer.reader`. If the model has no cache, the whole text is computed in each call."""
         text: list[int] = []
@@ -198,8 +214,7 @@ class WrappedModel(nn.Module):
             ids = torch.tensor([tokens if cache else text], device=device)
             ((hidden, output),) = self._run([ids], use_cache=self.findings.has_cache, **cache)
             cache.update(cache_in(output) if self.findings.has_cache else {})
-            last, weight = self._without_bias(hidden[0, -1:])
-            return head_logits(last[0], weight, cap=self.findings.logit_cap)[: self.config.vocab_size]
+            return self._last_logits(hidden)[0]
 
         return read
 
@@ -218,8 +233,7 @@ class WrappedModel(nn.Module):
             options = padding_options(torch.cat(masks, dim=1), num_new=ids.shape[1])
             ((hidden, output),) = self._run([ids.clamp(min=0)], **options, **cache)
             cache.update(cache_in(output))
-            last, weight = self._without_bias(hidden[:, -1])
-            return head_logits(last, weight, cap=self.findings.logit_cap)[:, : self.config.vocab_size]
+            return self._last_logits(hidden)
 
         return read
 

@@ -53,8 +53,8 @@ def test_the_address_of_a_models_page_works_like_its_name(
         ({"tokenizer.json": POINTER}, r"tokenizer\.json is a Git LFS pointer"),
         ({"model.safetensors": None, "pytorch_model.bin": b""}, r"only in \.bin files"),
         ({"model.safetensors": None, "config.json": None, "model.gguf": b""}, "only as GGUF"),
-        ({"model.safetensors": None, "config.json": None, "adapter_config.json": b"{}"}, "is an adapter"),
-        ({"model.safetensors": None, "adapter_config.json": b"{}"}, "is an adapter"),
+        ({"model.safetensors": None, "config.json": None, "adapter_config.json": b"{}"}, "has adapters whose"),
+        ({"model.safetensors": None, "adapter_config.json": b"{}"}, "has adapters whose"),
     ],
 )
 def test_a_folder_without_a_usable_model_is_named_for_what_it_is(

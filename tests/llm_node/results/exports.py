@@ -23,11 +23,15 @@ from tests.node.runs import write_corpus
 from tests.protocol.samples import ORGANISER
 
 
-def started(folder: Path, *, model: str, rank: int = 0, noise: float = 0.0, **changes: Any) -> TrainedModel:
+def started(folder: Path, *, model: str, rank: int | None = 0, noise: float = 0.0, **changes: Any) -> TrainedModel:
     """Create a run in `folder`/home, and load a checkpoint with its initial weights plus noise."""
     home = Home.at(folder / "home")
     store = BlobStore(home.prepared)
-    overrides = {"inner.sequence_tokens": 32, "inner.lora_rank": rank} | changes.pop("settings", {})
+    overrides = (
+        {"inner.sequence_tokens": 32}
+        | ({} if rank is None else {"inner.lora_rank": rank})
+        | changes.pop("settings", {})
+    )
     run_request = request(write_corpus(folder / "corpus"), model=model, overrides=overrides, **changes)
     manifest = make_run(run_request, store, private=home.organiser_folder())
     shutil.copytree(store.root, home.run(manifest.run_id) / "blobs", dirs_exist_ok=True)

@@ -10,8 +10,8 @@ from model.architectures.layers.linear import set_int8
 from model.architectures.lora import adapters_of, add_adapters
 from model.architectures.transformer import Transformer
 from model.formats.huggingface import read_config
-from model.formats.huggingface_export import export_adapters
 from model.formats.merged_weights import merged_weights
+from model.formats.peft_adapters import AdapterBase, export_adapters
 from tests.model.formats.reference_models import TOKENS, difference, loaded, published
 from tests.model.shapes import quantize_frozen
 
@@ -39,7 +39,8 @@ def test_adapters_change_the_model_as_in_peft(tmp_path: Path) -> None:
     changed = {name for name, parameter in ours.named_parameters() if not torch.equal(parameter, before[name])}
     assert changed == {name for name in before if name.endswith("lora_B")}
 
-    export_adapters(tmp_path / "adapters", adapters_of(ours), base=str(tmp_path), files={})
+    (tmp_path / "adapters").mkdir()
+    export_adapters(tmp_path / "adapters", adapters_of(ours), base=AdapterBase(str(tmp_path)), files={})
     adapted = peft.PeftModel.from_pretrained(theirs, tmp_path / "adapters")
     assert difference(ours, adapted) < 1e-4
     merged = Transformer(config)
