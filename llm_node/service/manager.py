@@ -28,7 +28,7 @@ _INHERITED = re.compile(
     r"(CUDA|HIP|HSA|ROCR|ROCM|ZE|ONEAPI|SYCL|NCCL|GLOO|PYTORCH|TORCHINDUCTOR|TRITON|HF|WANDB|LIBP2P|SSL_CERT)_\w+"
     r"|PATH|LD_LIBRARY_PATH|CC|CXX|OMP_NUM_THREADS|TMPDIR|XDG_CACHE_HOME"
 )
-"""Those of `join`, which begin with LLM_NODE_, are missing because they become options."""
+"""The variables that begin with LLM_NODE_ are missing, because they become options."""
 _PATH_ENDINGS = "_HOME", "_CACHE", "DIR", "_FILE"
 
 

@@ -21,7 +21,7 @@ from model.architectures.layers.precision import DTYPES, FP32, Precision
 from model.architectures.presets import PRESETS
 from model.architectures.wrapped.optional_kernels import OptionalKernel, has_kernels, missing_packages
 from model.architectures.wrapped.wrapped_model import optional_kernels
-from model.hardware.devices import has_bf16, is_cpu
+from model.hardware.devices import gpu_remedy, has_bf16, is_cpu
 from model.training.recipe import PLAIN_RECIPE, Recipe
 from model.training.recipe_trial import RecipeTrial
 from protocol.errors import UserError, is_out_of_memory, one_line
@@ -183,10 +183,7 @@ def _training_or_generation_problem(trial: RecipeTrial, precision: Precision) ->
 
 def cannot_train(device: torch.device, reason: str) -> UserError:
     """The error for a device that fails even in fp32."""
-    return UserError(
-        f"{device} cannot train ({reason}); update its driver, install a torch build for this device, or join with "
-        "another --device"
-    )
+    return UserError(f"{device} cannot train ({reason}); {gpu_remedy(device)}, or join with another --device")
 
 
 @functools.cache

@@ -173,7 +173,11 @@ class MemoryFormulas:
             all_layers = fraction * part.findings.all_layers.of_sequence(length)
             if has_adapters and value_bytes == 2:  # LayerNorm never keeps them, which only `fraction` leaves room for
                 all_layers -= len(part.layers) * scaled_inputs
-            return fraction * part.findings.largest_layer.of_sequence(length), all_layers
+            largest = fraction * part.findings.largest_layer.of_sequence(length)
+            if not self.has_fused_attention:
+                largest += part.findings.largest_layer.unfused_bytes(length)
+                all_layers += part.findings.all_layers.unfused_bytes(length)
+            return largest, all_layers
         on_cpu = is_cpu(self.device)
         # In RAM, the short-lived arrays of int8 take as much as its smaller activations save. Adapters
         # keep their inputs in `dtype`.

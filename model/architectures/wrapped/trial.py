@@ -31,10 +31,16 @@ class ActivationSize(BaseModel, frozen=True):
     per_token_bytes: float = 0.0
     per_pair_bytes: float = 0.0
     """Attention weights and masks have a value for each pair of tokens."""
+    num_fused_heads: int = 0
+    """The attention heads that torch computes, and whose weights its fused kernel does not keep."""
 
     def of_sequence(self, num_tokens: int) -> float:
         """The bytes for a sequence of this length."""
         return num_tokens * (self.per_token_bytes + num_tokens * self.per_pair_bytes)
+
+    def unfused_bytes(self, num_tokens: int) -> int:
+        """The further bytes on a device without a fused kernel. They are in fp32, whatever the precision."""
+        return 4 * self.num_fused_heads * num_tokens**2
 
 
 class Findings(BaseModel, frozen=True):

@@ -10,7 +10,8 @@ import functools
 import hashlib
 import json
 import resource
-from collections.abc import Iterator, Mapping
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, cast
 
 import psutil
@@ -92,8 +93,11 @@ def examine(settings: Mapping[str, Any]) -> Findings:
         all_layers=ActivationSize(
             per_token_bytes=sum(size.per_token_bytes for size in sizes),
             per_pair_bytes=sum(size.per_pair_bytes for size in sizes),
+            num_fused_heads=sum(size.num_fused_heads for size in sizes),
         ),
-        largest_layer=max(sizes, key=lambda size: size.of_sequence(1024)),
+        largest_layer=max(sizes, key=lambda size: size.of_sequence(1024)).model_copy(
+            update={"num_fused_heads": max(size.num_fused_heads for size in sizes)}
+        ),
         peak_pair_bytes=peak.num_bytes / ids.shape[1] ** 2,
         small_settings=small_settings,
         has_plain_attention=is_plain,
@@ -315,6 +319,7 @@ def _activation_sizes(module: Any, ids: Tensor, weights: Tensor, options: dict[s
     num_tokens = ids.shape[1]
     seen = {_identity(weights)}
     sizes = [[0.0, 0.0]]
+    num_heads = Counter[int]()
 
     def count(tensor: Tensor) -> None:
         if (key := _identity(tensor)) not in seen:
@@ -324,9 +329,28 @@ def _activation_sizes(module: Any, ids: Tensor, weights: Tensor, options: dict[s
 
     for layer in layers_of(module):
         layer.register_forward_pre_hook(lambda layer, inputs: sizes.append([0.0, 0.0]))
-    with torch.autograd.graph.saved_tensors_hooks(count, lambda nothing: weights):
+    with (
+        torch.autograd.graph.saved_tensors_hooks(count, lambda nothing: weights),
+        _FusedAttentionCalls(lambda heads: num_heads.update({len(sizes) - 1: heads})),
+    ):
         run_network(module, ids, **options)
-    return [ActivationSize(per_token_bytes=size[0], per_pair_bytes=size[1]) for size in sizes]
+    return [
+        ActivationSize(per_token_bytes=size[0], per_pair_bytes=size[1], num_fused_heads=num_heads[number])
+        for number, size in enumerate(sizes)
+    ]
+
+
+class _FusedAttentionCalls(TorchDispatchMode):
+    """Calls `note` with the number of query heads whenever torch uses its fused attention kernel."""
+
+    def __init__(self, note: Callable[[int], None]) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self._note = note
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func is torch.ops.aten._scaled_dot_product_flash_attention_for_cpu.default:
+            self._note(args[0].shape[1])
+        return func(*args, **kwargs or {})
 
 
 class _AttentionPeak(TorchDispatchMode):
