@@ -126,10 +126,11 @@ class PartnerChecks:
         checked = [update for update in checked if 0.0 < update.distance <= self.config.max_relative_distance * norm]
         if not checked:
             return {}
-        # A pipeline stage has no loss. If it has never trained, it accepts any distance.
-        if self._own_loss is None:
-            return {} if limit else {update.peer: update.distance for update in checked if update.is_trusted}
         max_distance = min(self.admission.plausible_distance(), norm)  # because a short text does not show all damage
+        # A pipeline stage has no loss. It follows a trusted replica that trains much more, or it would stay behind forever.
+        if self._own_loss is None:
+            ahead = [update for update in checked if update.is_trusted and (update.tokens > many or not limit)]
+            return {update.peer: min(update.distance, max_distance) if limit else update.distance for update in ahead}
 
         def pass_together(group: Sequence[MeasuredUpdate]) -> bool:
             fractions = self.fractions(group, {update.peer for update in group})

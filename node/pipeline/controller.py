@@ -490,7 +490,7 @@ def _held(state: ControllerState, facts: MachineFacts) -> dict[str, frozenset[in
         (stage in state.awaited, facts.newest(stage) - view.version(stage), stage, name)
         for name, view in ready.items()
         for stage in {*view.saved, *view.running}
-        if name not in placed
+        if name not in placed or (facts.is_run_over and not placed[name])
     ]
     for *_, stage, name in sorted(claims):
         holders = [holder for holder in held if stage in held[holder]]
@@ -565,4 +565,8 @@ def _may_leave(state: ControllerState, facts: MachineFacts) -> bool:
         return True
     if facts.name not in state.placement.stages or any(_is_due(state, facts, stage) for stage in facts.stages):
         return False
-    return phases == {StagePhase.DONE} if phases else facts.is_run_over or facts.has_done_rounds
+    if phases:
+        return phases == {StagePhase.DONE}
+    # Its checkpoint may be better than the final stage, so it waits until the stage's holder has left.
+    awaits_turn = any(state.holders(stage) for stage in facts.own.saved)
+    return not awaits_turn if facts.is_run_over else facts.has_done_rounds

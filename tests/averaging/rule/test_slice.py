@@ -129,6 +129,10 @@ class TestFarPartners:
         assert exchange([idle, busy])[0].kind == "averaged"
         assert (busy.theta - idle.theta).norm() < 0.6 * distance
 
+    def test_a_slow_stage_follows_a_replica_that_trains_much_more(self) -> None:
+        _, after, _ = self._meet(noise(0, 0.002), measures=False)
+        assert after.norm() < 0.5 * noise(0, 0.02).norm()
+
     def test_a_partner_with_the_same_weights_and_more_tokens_changes_nothing(self) -> None:
         one, other = (OneSlice(noise(0, 0.02), admission=Admission(), loss=lambda weights: 1.0) for _ in range(2))
         assert [outcome.kind for outcome in exchange([one, other], tokens=[1, 100])] == ["averaged"] * 2
@@ -140,8 +144,8 @@ class TestFarPartners:
         assert kind in ("clipped", "refused")
         assert (after - before).norm() <= 3.01 * noise(1, 1e-4).norm()
 
-    def test_a_stage_which_cannot_measure_a_loss_keeps_to_the_limits(self) -> None:
-        before, after, kind = self._meet(noise(0, 0.002), measures=False)
+    def test_a_stage_which_cannot_measure_a_loss_keeps_to_the_limits_with_an_equal_replica(self) -> None:
+        before, after, kind = self._meet(noise(0, 0.002), tokens=100, measures=False)
         assert kind == "clipped"
         assert (after - before).norm() <= 3.01 * noise(1, 1e-4).norm()
 

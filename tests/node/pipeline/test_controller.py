@@ -258,6 +258,28 @@ def test_a_new_replica_lacks_only_the_steps_during_its_download(transfer_s: floa
     assert before <= replica.copies[0] <= swarm.num_steps <= before + transfer_s + 15
 
 
+def test_after_the_end_a_machine_with_a_checkpoint_waits_until_it_can_submit_its_stage() -> None:
+    memory = StageMemory(stage_bytes=[1], room_bytes=1, overhead_bytes=0)
+    placement = Placement(number=1, stages={"a": [0], "b": []})
+    holder = MachineView(status="ready", memory=memory, running={0: 9}, saved={0: 9}, placement=placement)
+    own = replace(holder, running={})
+    facts = MachineFacts(
+        now_s=0.0,
+        name="b",
+        machines={"a": holder, "b": own},
+        has_room=True,
+        transfer_s={0: 1.0},
+        microbatch_s=1.0,
+        backup_interval_s=60.0,
+        is_run_over=True,
+    )
+    state, actions = reconcile(ControllerState(placement=placement), facts)
+    assert not actions.leave
+    alone = replace(facts, machines={"b": own})
+    state, _ = reconcile(state, alone)
+    assert reconcile(state, alone)[1].stages == ((StageAction.START, 0),)
+
+
 def test_ctrl_c_hands_over_to_a_replica_that_has_not_averaged_yet() -> None:
     swarm = trained(room=1, transfer_s=2.0)
     swarm.has_replicas = True
