@@ -20,6 +20,7 @@ from torch import Tensor
 
 from averaging.config import DEFAULT_CONFIG, AuditConfig
 from kernels import lattice
+from model.data.batches import Windows
 from model.data.shards import ShardIndex, index_bytes
 from node.audits.audit_queue import AuditQueue
 from node.audits.budget import AuditBudget
@@ -287,25 +288,42 @@ class ClaimedData:
             packed = await self._read(BlobId(part.index), index_bytes(part.num_shards))
             index = await asyncio.to_thread(ShardIndex.unpack, packed)
             shards += usable_shards(index.entries, self._manifest)
-        picks: dict[tuple[BlobId, int], list[_Pick]] = defaultdict(list)
+        leased = {shard % len(shards) for shard in await asyncio.to_thread(order.shards_of_short_leases)}
+        picks: dict[tuple[BlobId, BlobId, int], list[_Pick]] = defaultdict(list)
         for number in range(num_pairs):
             position = commitment.start + (commitment.end - commitment.start) * (number + dice.random()) / num_pairs
             unit = order.unit(int(position))
-            picks[shards[unit.shard % len(shards)], unit.epoch].append(_Pick(unit, position % 1.0))
+            shard = control_shard = unit.shard % len(shards)
+            if order.has_recent_control(int(position)):
+                control_shard = _nearest_shard(shard, outside=leased, num_shards=len(shards))
+            picks[shards[shard], shards[control_shard], unit.epoch].append(_Pick(unit, position % 1.0))
         pairs = []
-        for (blob, epoch), picked in picks.items():
+        for (blob, control_blob, epoch), picked in picks.items():
             data = await self._read(blob, MAX_SHARD_BYTES)
-            pairs += await asyncio.to_thread(self._pairs_in, data, picked, seed=f"{order.seed}/{epoch}/{blob}")
+            controls = data if control_blob == blob else await self._read(control_blob, MAX_SHARD_BYTES)
+            seed = f"{order.seed}/{epoch}/{blob}"
+            pairs += await asyncio.to_thread(self._pairs_in, data, controls, picked, seed=seed)
         return pairs
 
-    def _pairs_in(self, data: bytes, picks: list[_Pick], *, seed: str) -> list[Tensor]:
+    def _pairs_in(self, data: bytes, controls: bytes, picks: list[_Pick], *, seed: str) -> list[Tensor]:
         windows = shard_windows(data, self._manifest, seed=seed)
+        control_windows = windows if controls is data else shard_windows(controls, self._manifest, seed=seed)
         size = windows.num_sequences
         ranges = [(pick.unit.places(size, self._node.facts.ledger.units), pick.fraction) for pick in picks]
 
-        def sequence_at(place: int) -> Tensor:
-            windows.cursor = place % size
-            return windows.next(1)
-
         places = sorted({places.start + int(fraction * len(places)) for places, fraction in ranges})
-        return [torch.cat((sequence_at(place), sequence_at(control_place(place, size)))) for place in places]
+        return [
+            torch.cat((_sequence_at(windows, place), _sequence_at(control_windows, control_place(place, size))))
+            for place in places
+        ]
+
+
+def _sequence_at(windows: Windows, place: int) -> Tensor:
+    windows.cursor = place % windows.num_sequences
+    return windows.next(1)
+
+
+def _nearest_shard(shard: int, *, outside: set[int], num_shards: int) -> int:
+    """Neighbours usually have text of the same source. A lease has only a part of the data, so there is one."""
+    nearby = (shard + sign * distance for distance in range(1, num_shards) for sign in (1, -1))
+    return next((other for other in nearby if 0 <= other < num_shards and other not in outside), shard)

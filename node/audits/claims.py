@@ -71,8 +71,6 @@ class Claims:
             last = self._seen.get(peer)
             if (claim := self._new_claim(peer, record, now_s=now_s)) is not None:
                 self.newest[peer] = claim
-                if not _is_auditable(claim.commitment):
-                    del self.newest[peer]  # the proof of an older claim may soon be deleted
                 if last is not None:  # with `claim.seconds`, many commitments per round would multiply a peer's limit
                     claimed[peer] = self._tokens_of(claim, seconds=now_s - last.at_s)
         await self._tokens.add(claimed, trainers=trainers)
@@ -117,11 +115,3 @@ class Claims:
         """Each lease can be used once."""
         is_new = after is None or placed.lease.asked_at_s > after.lease.asked_at_s
         return is_new and is_valid_lease(placed.lease, holder=record, membership=self._node.membership)
-
-
-def _is_auditable(commitment: Commitment) -> bool:
-    """In the second half of a short lease, the control sequences were trained too recently."""
-    return not any(
-        placed.lease.is_short and commitment.start < placed.end and placed.middle < commitment.end
-        for placed in commitment.leases
-    )

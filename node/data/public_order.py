@@ -8,7 +8,8 @@ sequences of a shard are in which half. So each claimed sequence has a *control 
 read at that time, and training under one key proves nothing for another.
 
 Each lease (protocol/run/leases.py) is one group. At all other positions, the key chooses the work units too, so other peers
-may read them as well.
+may read them as well. In the second half of a short lease, the first halves were trained too recently to be controls. There
+a control comes from the nearest shard outside the lease, so every claim can be audited.
 """
 
 from collections.abc import Sequence
@@ -59,14 +60,27 @@ class PublicOrder:
         half, whole = self._locate(position)
         return whole._replace(part=half * whole.num_parts + whole.part, num_parts=2 * whole.num_parts)
 
+    def has_recent_control(self, position: int) -> bool:
+        """Whether the other half of this work unit was read just before: in the second half of a short lease."""
+        placed = self._lease_at(position)
+        return placed is not None and placed.lease.is_short and position >= placed.middle
+
+    def shards_of_short_leases(self) -> set[int]:
+        """The numbers of the shards that the peer reads in its short leases."""
+        short = (placed.lease for placed in self.leases if placed.lease.is_short)
+        units = (number for lease in short for numbers in ranges_of(lease.bounds) for number in numbers)
+        return {self._leased_order.unit(number).shard for number in units}
+
+    def _lease_at(self, position: int) -> PlacedLease | None:
+        return next((placed for placed in self.leases if placed.start <= position < placed.end), None)
+
     def _locate(self, position: int) -> tuple[int, WorkUnit]:
-        for placed in self.leases:
-            if placed.start <= position < placed.end:
-                half, number = divmod(position - placed.start, placed.lease.num_units)
-                _, rest = split_ranges(ranges_of(placed.lease.bounds), number)
-                whole = self._leased_order.unit(rest[0].start)
-                # The epoch is a part of the seed of the halves. So a proof is worthless at another position.
-                return half, whole._replace(epoch=whole.epoch + placed.start)
+        if (placed := self._lease_at(position)) is not None:
+            half, number = divmod(position - placed.start, placed.lease.num_units)
+            _, rest = split_ranges(ranges_of(placed.lease.bounds), number)
+            whole = self._leased_order.unit(rest[0].start)
+            # The epoch is a part of the seed of the halves. So a proof is worthless at another position.
+            return half, whole._replace(epoch=whole.epoch + placed.start)
         group, place = divmod(position, 2 * self._group_units)
         half, number = divmod(place, self._group_units)
         return half, self._order.unit(group * self._group_units + number)

@@ -194,6 +194,32 @@ async def test_a_lease_has_control_sequences_and_proves_nothing_for_another_key(
 
 
 @virtual
+async def test_no_control_sequence_of_a_short_lease_was_trained_before_its_claim(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("bootstrap.creation.run_data.SHARD_TOKENS", 4096)
+    run = tiny_run(tmp_path)
+    async with audit_scene(run, tmp_path) as scene:
+        own = scene.volunteer
+        own.progress.count_step(loss=1.0, tokens=100, seconds=1.0, now_s=0.0)
+        source = await source_of(scene)
+        await source.next(1)
+        whole_shard = range(own.run.facts.ledger.units.num_parts)
+        lease = sign_lease([whole_shard], holder=own.announcement.record([]), dealer=own.identity, is_short=True)
+        own.run.directory.census = Mock(num_rollbacks=0, leases=Leases(public={tail_of(scene.peer): lease}))
+        commitment, trained = await read(source, 30)
+        (placed,) = commitment.leases
+        while source.public_position[1] < placed.middle:
+            trained |= as_set(await source.next(5))
+        commitment, sequences = await read(source, 20)
+        assert commitment.end < placed.end
+        claimed, controls = await picked(scene, commitment)
+        assert claimed == sequences
+        assert len(controls) == len(claimed)
+        assert not controls & (trained | sequences)
+
+
+@virtual
 async def test_both_sides_follow_an_amendment_of_the_data(run: Run, tmp_path: Path) -> None:
     swarm = swarm_of(run, tmp_path)
     amend(swarm, f"{write_texts(tmp_path / 'new.jsonl', num=1500)}:0.5")

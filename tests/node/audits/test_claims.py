@@ -207,19 +207,16 @@ async def test_only_new_data_counts(
         assert counted_positions(scene.trusted) == pytest.approx(20 * unleased_fraction + 8, abs=0.2)
 
 
-@pytest.mark.parametrize("is_short", [False, True])
 @virtual
-async def test_the_second_half_of_a_short_lease_counts_but_is_not_audited(
-    run: Run, tmp_path: Path, is_short: bool
-) -> None:
+async def test_every_claim_in_a_short_lease_can_be_audited(run: Run, tmp_path: Path) -> None:
     async with audit_scene(run, tmp_path) as scene:
         claims = await claims_of(scene, scene.trusted)
-        placed = leased(scene, start=0, is_short=is_short)
-        for start, is_audited in ((0, True), (10, not is_short)):
+        placed = leased(scene, start=0, is_short=True)
+        for start in (0, 10):
             await asyncio.sleep(3.0)
             scene.publish(start=start, end=start + 10, leases=[placed])
             await claims.poll()
-            assert bool(claims.newest) == is_audited
+            assert claims.newest[scene.peer].commitment.start == start
         assert counted_positions(scene.trusted) == 20
 
 
