@@ -35,6 +35,7 @@ from protocol.errors import CheckpointError, UserError
 from protocol.identity import BlobId
 from protocol.run.choice import Candidate
 from protocol.run.control import Approved, Control
+from protocol.run.invitations import is_organisers_peer
 from protocol.run.records import (
     NO_END,
     FullModelRecord,
@@ -180,7 +181,8 @@ class Approval:
         elif not self.downloads.may_approve(source):
             self.downloads.keep_for_audits(Approved(parts=parts, loss=loss))
         else:
-            has_all_steps = self._has_all_steps(parts, offers.values())
+            earlier = parts[0].end.earlier
+            has_all_steps = earlier is None and self._has_all_steps(parts, offers.values())
             parts = [await asyncio.to_thread(self._as_approved, part) for part in parts]
             checkpoint = KeptCheckpoint(
                 approved=Approved(parts=parts, loss=loss, has_all_steps=has_all_steps),
@@ -190,6 +192,8 @@ class Approval:
                 is_from_trusted=not is_public,
             )
             if await self._approve(checkpoint, last=new, is_final=new.is_finished, seen=seen):
+                if earlier is not None and not (source and is_organisers_peer(source.certificate)):  # that one says it
+                    self._report_earlier(checkpoint, reason="its held-out loss was higher", last_loss=None)
                 self._report_approval(checkpoint.approved)
 
     async def _measure(self, parts: list[SnapshotRef], *, is_public: bool) -> tuple[float | None, str]:
@@ -230,7 +234,9 @@ class Approval:
 
     def _as_approved(self, ref: SnapshotRef) -> SnapshotRef:
         """The reference without what only its publisher has said. The quantized copy is made from the checked weights.
-        The publisher's copy has the same id, unless it has other weights."""
+        The publisher's copy has the same id, unless it has other weights. Earlier weights get their own round and ledger."""
+        if (earlier := ref.end.earlier) is not None:
+            return SnapshotRef(round=earlier.round, root=ref.root, ledger=earlier.ledger)
         quantized = None
         if ref.quantized is not None and not self._facts.is_finished(ref) and may_quantize_snapshots(self._manifest):
             with contextlib.suppress(UserError):  # the disk is full, so new peers get the exact weights
@@ -242,16 +248,18 @@ class Approval:
         """End the run with a kept checkpoint, in place of its last weights."""
         if not await self._approve(earlier, last=last, is_final=True, seen=seen):
             return
+        self._report_earlier(earlier, reason=reason, last_loss=last.loss if last.sites is None else last.sites.pooled)
+        self._report_approval(earlier.approved)
+
+    def _report_earlier(self, earlier: KeptCheckpoint, *, reason: str, last_loss: float | None) -> None:
         round = earlier.approved.round
         text = f"The run ends with the model of round {round}. The last model was not chosen, because {reason}"
-        last_loss = last.loss if last.sites is None else last.sites.pooled
         if last_loss is None or not math.isfinite(last_loss):
             last_loss = None
         elif may_need_memorizing(self._manifest):
             text += f". {MEMORIZE_REMEDY}"
         loss = earlier.loss(self._judge.local_losses())
         self._node.events.info("earlier_model", text, round=round, loss=loss, last_loss=last_loss, reason=reason)
-        self._report_approval(earlier.approved)
 
     async def _approve(self, checkpoint: KeptCheckpoint, *, last: Candidate, is_final: bool, seen: Control) -> bool:
         """Make a checkpoint the current one, in the list and in the control record. Returns False if the organiser has

@@ -4,7 +4,7 @@ import contextlib
 import logging
 from collections.abc import Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from torch import Tensor
 
@@ -13,6 +13,7 @@ from model.training.flat_parameters import FlatParameters, FlatWeights
 from model.training.initial_model import decode_stage, model_shapes
 from node.checkpoints.approved import current, of_round, read_approved
 from node.checkpoints.own_checkpoints import end_in, history_in, ledger_in
+from node.checkpoints.spare_weights import LAST_FOLDER
 from node.learners.script.custom_weights import decode_snapshot, initial_weights
 from node.rounds.divergence import LossHistory
 from node.runtime.home import blobs_of, peer_home
@@ -31,6 +32,9 @@ from protocol.run.run_facts import RunFacts
 
 logger = logging.getLogger(__name__)
 
+WhichWeights = int | Literal["last"] | None
+"""The round of an approved checkpoint; this home's last weights, which the end of the run has replaced; or the run's model."""
+
 
 class TrainedWeights(NamedTuple):
     """The weights of the full model by name. See `TrainedModel` for the other fields."""
@@ -42,18 +46,38 @@ class TrainedWeights(NamedTuple):
     choice_notes: Sequence[str] = ()
 
 
-def load_weights(manifest: Manifest, folder: Path, *, round: int | None) -> TrainedWeights:
+def load_weights(manifest: Manifest, folder: Path, *, round: WhichWeights) -> TrainedWeights:
     """The approved weights of `round`. Without a round, this home's own checkpoint is taken if it wins."""
     store = blobs_of(folder)
+    if round == "last":
+        return _own_weights(manifest, store, _last_weights(manifest, folder), notes=[])
     saved, notes = choose_checkpoint(manifest, folder) if round is None else (None, [])
+    if saved is not None:
+        return _own_weights(manifest, store, saved, notes=notes)
+    weights, approved = assemble(manifest, folder, store, round=round)
+    return TrainedWeights(weights, approved.round, swarm_has_diverged(manifest, folder), choice_notes=notes)
+
+
+def _peer_folders(folder: Path) -> list[Path]:
+    """The run's folders of the peer inside `train`, and of this home's peer."""
+    return [peer_home(folder).root / "runs" / folder.name, folder]
+
+
+def _last_weights(manifest: Manifest, folder: Path) -> LoadedCheckpoint:
+    saved = next(filter(None, (load_newest(run / LAST_FOLDER) for run in _peer_folders(folder))), None)
     if saved is None:
-        weights, approved = assemble(manifest, folder, store, round=round)
-        return TrainedWeights(weights, approved.round, swarm_has_diverged(manifest, folder), choice_notes=notes)
+        raise UserError(f"the end of run {manifest.name} has replaced no weights of this home; leave out --last")
+    return saved
+
+
+def _own_weights(manifest: Manifest, store: BlobStore, saved: LoadedCheckpoint, *, notes: list[str]) -> TrainedWeights:
     is_custom = manifest.kind == "custom"
     flat = initial_weights(manifest, store) if is_custom else FlatParameters(model_shapes(manifest, None))
     weights = weights_in_checkpoint(manifest, saved, flat)
     has_diverged = LossHistory.of_checkpoint(saved.meta).has_diverged
-    return TrainedWeights(weights, int(saved.meta["round"]), has_diverged, int(saved.meta["tokens"]), notes)
+    earlier = end_in(saved).earlier
+    round = int(saved.meta["round"]) if earlier is None else earlier.round
+    return TrainedWeights(weights, round, has_diverged, int(saved.meta["tokens"]), notes)
 
 
 def choose_checkpoint(manifest: Manifest, folder: Path) -> tuple[LoadedCheckpoint | None, list[str]]:
@@ -64,8 +88,7 @@ def choose_checkpoint(manifest: Manifest, folder: Path) -> tuple[LoadedCheckpoin
         UserError: there is neither, because the run has diverged.
     """
     facts = RunFacts.of_stored(manifest, ControlFile(folder, manifest).read())
-    inside_train = peer_home(folder).root / "runs" / folder.name
-    saved = filter(None, (load_newest(run / "checkpoints") for run in (inside_train, folder)))
+    saved = filter(None, (load_newest(run / "checkpoints") for run in _peer_folders(folder)))
     own = {_candidate(checkpoint, facts): checkpoint for checkpoint in saved}
     if not own:
         if current(read_approved(folder)) is None and swarm_has_diverged(manifest, folder):

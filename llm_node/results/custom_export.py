@@ -2,9 +2,7 @@
 
 from pathlib import Path
 
-from llm_node.results.assemble import (
-    load_weights,
-)
+from llm_node.results.assemble import WhichWeights, load_weights
 from llm_node.results.export_folder import write_folder
 from llm_node.results.export_options import ExportOptions
 from model.formats.weights import encode_weights, in_dtype
@@ -16,16 +14,16 @@ WEIGHTS_FILE = "model.safetensors"
 
 
 def export_custom(
-    manifest: Manifest, run_folder: Path, *, folder: Path, options: ExportOptions, round: int | None
+    manifest: Manifest, run_folder: Path, *, folder: Path, options: ExportOptions, round: WhichWeights
 ) -> tuple[int, bool]:
-    """Write the newest weights, or the approved ones of `round`, and return their round and whether training has diverged.
+    """Write the newest weights, or those that `round` names, and return their round and whether training has diverged.
 
     Raises:
         UserError: the options are for a language model, there are no weights yet, or the folder cannot be written.
     """
     if options.format != "huggingface" or options.adapter or options.base:
         raise UserError(f"{manifest.name} is exported as a state dict; leave out --format, --adapter and --base")
-    weights, round, has_diverged, *_ = load_weights(manifest, run_folder, round=round)
+    weights, found_round, has_diverged, *_ = load_weights(manifest, run_folder, round=round)
     dtype = options.dtype
     for name, tensor in weights.items():  # rounding could make a small variance negative
         weights[name] = in_dtype(name, tensor.abs() if name.endswith(RUNNING_STATISTICS[1]) else tensor, dtype)
@@ -34,4 +32,4 @@ def export_custom(
         (new / WEIGHTS_FILE).write_bytes(encode_weights(weights))
 
     write_folder(folder, write, identity=f"{manifest.run_id} state dict {dtype}", force=options.force)
-    return round, has_diverged
+    return found_round, has_diverged

@@ -35,6 +35,8 @@ _OTHER_STATE_BYTES = 0.1
 _OPTIMIZER_BYTES = {name: 4 * len(entry.rule.moments) for name, entry in INNER_OPTIMIZERS.items()}
 """The state of each inner optimizer, per trained parameter."""
 _NUM_CHECKPOINTS = 2
+_NUM_SPARE_WEIGHTS = 3
+"""The best and the last weights (node/checkpoints/spare_weights.py), and a file that replaces one of them."""
 _NUM_OWN_SNAPSHOTS = 3
 """Two that the peer offers, and one that it publishes. Each may have a quantized copy."""
 _OTHER_FILES_BYTES = 2 * MAX_LOG_BYTES + MAX_STATUS_FILE_BYTES + (16 << 20)
@@ -88,14 +90,15 @@ def blob_budget_bytes(manifest: Manifest) -> float:
 
 
 def _max_state_bytes(manifest: Manifest) -> float:
-    """The checkpoints, and the averaging state if there is too little RAM for it."""
+    """The checkpoints, the spare weights, and the averaging state if there is too little RAM for it."""
     per_checkpoint = (
         _checkpoint_bytes(manifest, optimizer_bytes=max(_OPTIMIZER_BYTES.values()))
         + _OTHER_STATE_BYTES
         + (0 if manifest.sync.has_end else _EMA_BYTES)
     )
     averaging = 0 if manifest.kind == "custom" else manifest.sync.state_bytes
-    return (_NUM_CHECKPOINTS * per_checkpoint + averaging) * manifest.num_trained
+    spare = 0 if manifest.stages else 4 * _NUM_SPARE_WEIGHTS
+    return (_NUM_CHECKPOINTS * per_checkpoint + averaging + spare) * manifest.num_trained
 
 
 def _checkpoint_bytes(manifest: Manifest, *, optimizer_bytes: int) -> float:
@@ -114,10 +117,11 @@ def min_disk_bytes(manifest: Manifest, *, stored_bytes: int = 0) -> float:
 
 
 def checkpoints_bytes(manifest: Manifest) -> float:
-    """The space for the two checkpoints that a peer keeps."""
+    """The space for the two checkpoints that a peer keeps, and for its best weights."""
     optimizer_bytes = 0 if manifest.kind == "custom" else _OPTIMIZER_BYTES[manifest.inner.optimizer]
     per_weight = _checkpoint_bytes(manifest, optimizer_bytes=optimizer_bytes)
-    return _NUM_CHECKPOINTS * per_weight * manifest.num_trained / len(manifest.parts)
+    best = 4 * (manifest.kind == "full_model")
+    return (_NUM_CHECKPOINTS * per_weight + best) * manifest.num_trained / len(manifest.parts)
 
 
 def check_free_disk(manifest: Manifest, store: BlobStore, folder: Path) -> None:

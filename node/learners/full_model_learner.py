@@ -25,7 +25,7 @@ from node.data.batches import BatchSource
 from node.events import EventLog
 from node.learners.own_site import OwnSite
 from node.learners.training_started import report_training
-from node.rounds.learner import HeldoutLoss, Learner
+from node.rounds.learner import HeldoutLoss, Learner, OnLoss
 from node.runtime.compute import Compute
 from node.swarm.run_state import RunState
 from protocol.errors import UserError, is_out_of_memory
@@ -36,9 +36,9 @@ from protocol.run.step_rule import StepConditions
 
 NUM_KNOWN_LOSSES = 16
 MIN_SAMPLE_TOKENS, MAX_SAMPLE_TOKENS = 256, 2048
-SAMPLE_FRACTION = 0.1
+SAMPLE_FRACTION = 0.05
 """Within those limits, a loss check uses this fraction of the tokens that the peer trains on in a round. Three checks then take
-about a tenth of a round."""
+about a twentieth of a round."""
 
 
 class FullModelLearner(Learner):
@@ -165,14 +165,21 @@ class FullModelLearner(Learner):
             return None
         return self._heldout_losses(weights, {"local": self.local_heldout.tokens})["local"].mean
 
-    async def heldout_loss(self) -> HeldoutLoss | None:
+    async def heldout_loss(self, on_loss: OnLoss | None = None) -> HeldoutLoss | None:
         try:
-            losses = await self.compute.run(self._heldout_losses, self.flat.views(self.state.result))
+            losses = await self.compute.run(self._measure_result, on_loss)
             local = await self.measure_local_loss()
         except UserError:  # another program has taken the memory
             return None
         sources = {name: round(loss.mean, 4) for name, loss in losses.items()}
         return HeldoutLoss(LossSum.total(losses.values()).mean, sources if len(sources) > 1 else None, local)
+
+    def _measure_result(self, on_loss: OnLoss | None) -> dict[str, LossSum]:
+        losses = self._heldout_losses(self.flat.views(self.state.result))
+        if on_loss is not None:
+            total = LossSum.total(losses.values())
+            on_loss(total.mean, total.num_tokens)
+        return losses
 
     @spending("evaluation")
     def _heldout_losses(
@@ -196,6 +203,7 @@ class FullModelLearner(Learner):
             return None
         num_sequences = max(1, self._sample_tokens // self.trainer.sequence_tokens)
         sample = self.text.sample(num_sequences, seed=self.state.secret_seed(span))
+        self.num_checked_tokens += num_sequences * self.trainer.sequence_tokens
         try:
             loss = self.trainer.loss_with(sample, span=span, values=values)
         except RuntimeError as error:

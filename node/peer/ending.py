@@ -9,10 +9,12 @@ from typing import assert_never
 
 from averaging.partner_pool import ExchangeLimits
 from node.checkpoints.snapshots import Downloaded, Snapshots
+from node.checkpoints.spare_weights import SpareWeights
 from node.events import EventLog
 from node.peer.ending_facts import EndingFacts
 from node.peer.ending_machine import EndingAction, EndingStep, advance, begin
 from node.peer.ending_progress import EndingProgress
+from node.peer.little_change import LAST_WEIGHTS_HINT, earlier_model_text
 from node.rounds.divergence import LossHistory, report_divergence
 from node.rounds.loop import RoundLoop
 from node.rounds.partners import report_exchange
@@ -48,6 +50,15 @@ class RunOutcome:
     num_peers: int = 1
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EndingStorage:
+    """What the ending of a finished run reads from the disk, and writes to it."""
+
+    spare: SpareWeights
+    save: Callable[[], Awaitable[None]]
+    """Saves a checkpoint. It is called after the weights were replaced."""
+
+
 class Ending:
     """Runs the state machine for one peer.
 
@@ -65,7 +76,7 @@ class Ending:
         rounds: RoundLoop,
         start: EndingStep,
         has_trained: bool = True,
-        after_adoption: Callable[[], Awaitable[None]] | None = None,
+        storage: EndingStorage | None = None,
     ) -> None:
         self.loss: float | None = None
         """The held-out loss of this peer's weights; None if it is not measured."""
@@ -75,7 +86,8 @@ class Ending:
         self._training = snapshots.state
         self._rounds = rounds
         self._has_trained = has_trained
-        self._after_adoption = after_adoption
+        self._storage = storage
+        self._has_tried_best = False
         self._num_full_averages = 0
         self._evaluation_s = 0.0
         self._reported_at_s = math.inf
@@ -149,7 +161,7 @@ class Ending:
             num_full_averages=self._num_full_averages,
             is_complete=run.facts.trained.is_complete or not run.facts.ledger.is_complete,
             has_trained=self._has_trained,
-            has_diverged=progress.has_diverged,
+            has_diverged=progress.has_diverged and run.facts.earlier_weights is None,
             has_whole_model=snapshots.learner.has_whole_model,
             has_won=self._has_won,
             was_finished=self._was_finished,
@@ -322,6 +334,41 @@ class Ending:
             self._run.decide_finished(self._training.round)
         if self._run.facts.has_finished_weights:
             self._finish()
+            await self._return_to_best()
+
+    async def _return_to_best(self) -> bool:
+        """Replace finished weights by the best ones that this peer has measured, if those win. Returns whether they do.
+
+        This happens once, because the bootstrap node may reject them.
+        """
+        if self._storage is None or self._has_tried_best:
+            return False
+        session = self._session
+        spare = self._storage.spare
+        best = await session.compute.run(spare.best_against, self._own_candidate(), final_round=self._round)
+        if best is None:
+            return False
+        self._has_tried_best = True
+        last_loss = self.loss if self.loss is not None and math.isfinite(self.loss) else None
+        loss = best.candidate.loss
+        text = earlier_model_text(
+            session.manifest,
+            best.origin,
+            loss=loss,
+            last_loss=last_loss,
+            is_overfit=last_loss is not None and self._training.losses.fits_training_data(session.progress.train_loss),
+        )
+        session.events.info("earlier_model", text, round=best.origin.round, loss=loss, last_loss=last_loss)
+        await self._keep_last()
+        await session.compute.run(self._training.adopt, best.weights, self._round)
+        self._run.facts.earlier_weights = best.origin
+        session.announcement.result = None
+        await self._count_loss(loss)
+        return True
+
+    async def _keep_last(self) -> None:
+        if self._storage is not None and await self._session.compute.run(self._storage.spare.keep_last):
+            self._session.events.info("last_weights_kept", LAST_WEIGHTS_HINT)
 
     def _finish(self) -> None:
         self._run.facts.has_finished_weights = True
@@ -390,14 +437,23 @@ class Ending:
                 )
                 self._finish()
         else:
+            if self._has_trained_further(found):
+                await self._keep_last()
             await snapshots.adopt(winner, round=self._round)
             session.progress.round = self._round
             session.announcement.result = ref
             if any(not record.has_diverged for record in vouchers):  # the run is fine, even if this peer was not
                 self._training.losses = LossHistory()
             await self._count_loss(found.loss)
-            if self._after_adoption is not None:
-                await self._after_adoption()
+            if self._storage is not None:
+                self._has_won = await self._return_to_best() or self._has_won
+                await self._storage.save()
+
+    def _has_trained_further(self, found: Downloaded) -> bool:
+        """Whether the run has gone back from this peer's finished weights. Their owner may still want them."""
+        is_earlier = found.ref.round < self._round or found.ref.end.earlier is not None
+        is_last = self._run.facts.has_finished_weights and self._run.facts.earlier_weights is None
+        return is_earlier and is_last and self._snapshots.learner.has_whole_model
 
     async def _count_loss(self, loss: float | None) -> None:
         self.loss = loss

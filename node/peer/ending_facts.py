@@ -141,10 +141,18 @@ class EndingFacts:
 
     def next_result(self, deadline_s: float) -> SnapshotRef | None:
         """The next result to compare this peer's weights with. After the end of the run, only the final model counts."""
+        if self._awaits_verdict(deadline_s):
+            return None
         refs = [self.approved] if self.has_ended and self.approved is not None else self.results
         beaten = () if self.has_ended and self.is_rejected(deadline_s) else self.beaten
         untried = (ref for ref in refs if ref.root not in self.refused and ref.root not in beaten)
         return next((ref for ref in untried if ref.root in self.offered and not self.is_own_result(ref)), None)
+
+    def _awaits_verdict(self, deadline_s: float) -> bool:
+        """A stage has no loss. So one that returns after the end keeps its result until the bootstrap node has measured it."""
+        is_late_stage = self.has_ended and self.was_finished and not self.has_whole_model and self.result is not None
+        is_open = self.bootstrap is not None and not self.is_rejected(deadline_s) and self.now_s < deadline_s
+        return is_late_stage and is_open
 
     def vouchers(self, ref: SnapshotRef) -> list[TrainerRecord]:
         """The trusted peers that list these weights."""

@@ -15,7 +15,7 @@ from node.data.batches import BatchSource, open_source
 from node.data.data_updates import DataUpdates, report_waiting_for_data
 from node.limits.monitor import Pause
 from node.peer.lifecycle import Lifecycle, Trigger
-from node.peer.little_change import little_change_warning
+from node.peer.little_change import little_change_warning, worse_model_warning
 from node.peer.memory_budget import MemoryBudget
 from node.peer.options import PeerOptions
 from node.peer.workload import Workload
@@ -110,6 +110,8 @@ class LanguageModelWorkload(Workload):
 
     def little_change(self) -> str:
         session = self._session
+        if session.run.facts.ends_with_base:
+            return worse_model_warning(session.manifest)
         is_public = session.manifest.has_local_data and not session.progress.local_set
         return little_change_warning(
             session.manifest,

@@ -12,7 +12,8 @@ from node.checkpoints.joining import Start
 from node.checkpoints.own_checkpoints import Checkpoints
 from node.checkpoints.sharing import Sharing
 from node.checkpoints.snapshots import Snapshots
-from node.peer.ending import Ending, RunOutcome, report_end
+from node.checkpoints.spare_weights import SpareWeights
+from node.peer.ending import Ending, EndingStorage, RunOutcome, report_end
 from node.peer.ending_machine import EndingStep
 from node.peer.hand_over import HandOver
 from node.peer.lifecycle import Lifecycle, PeerState, Trigger
@@ -128,14 +129,15 @@ class TrainingPhase:
             if any(times.is_due(round, every_s=times.planned_s) for round in ended):
                 await self._checkpoints.save(learner.state)
 
+        spare = SpareWeights(session.folder, learner=learner, run=session.run)
         self._rounds = rounds = RoundLoop(
-            session, learner=learner, after_round=after_round, max_rounds=self._max_rounds
+            session, learner=learner, after_round=after_round, on_loss=spare.keep_if_best, max_rounds=self._max_rounds
         )
         async with session.node.on_heartbeats(self._heartbeat_tasks(learner, sharing)):
             self._lifecycle.advance(Trigger.WEIGHTS_LOADED)
             session.compute.account.set_default("waiting")
             learner.report_start(session.events)
-            await self._lifecycle.work(lambda: self._train(rounds, snapshots))
+            await self._lifecycle.work(lambda: self._train(rounds, snapshots, spare))
 
     def _heartbeat_tasks(self, learner: Learner, sharing: Sharing) -> Iterator[HeartbeatCallback]:
         """What a peer does besides its rounds and `SwarmNode.services`. Each heartbeat starts those that are not running."""
@@ -174,7 +176,7 @@ class TrainingPhase:
         except UserError as error:  # a user's script has been killed
             self._checkpoints.report_failure(str(error))
 
-    async def _train(self, rounds: RoundLoop, snapshots: Snapshots) -> None:
+    async def _train(self, rounds: RoundLoop, snapshots: Snapshots, spare: SpareWeights) -> None:
         state = snapshots.state
         async with rounds.partners.averager:
             if not await self._workload.run_rounds(rounds, snapshots):
@@ -191,7 +193,7 @@ class TrainingPhase:
                 snapshots=snapshots,
                 rounds=rounds,
                 start=EndingStep.LAST_ROUND_DONE,
-                after_adoption=lambda: self._save_final_model(state),
+                storage=EndingStorage(spare=spare, save=lambda: self._save_final_model(state)),
             )
             await ending.run(until=EndingStep.READY)
         await self._save_final_model(state)
@@ -199,6 +201,8 @@ class TrainingPhase:
         if self._goes_on(state):
             return
         self.outcome = ending.outcome()
+        if self.outcome.is_approved:
+            await self._session.compute.run(spare.delete_best)
         progress = self._session.progress
         loss = progress.heldout_loss if progress.local_set else ending.loss
         report_end(self._session.events, self.outcome, loss=loss, sees_all=not ending.facts().has_buckets)

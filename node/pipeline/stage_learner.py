@@ -18,7 +18,7 @@ from node.learners.training_started import report_training
 from node.pipeline.passes.forwarder import Uplink
 from node.pipeline.passes.stage_trainer import StageTrainer
 from node.pipeline.steps import PipelineSteps
-from node.rounds.learner import HeldoutLoss, Learner
+from node.rounds.learner import HeldoutLoss, Learner, OnLoss
 from node.swarm.progress import SPEED_WINDOW
 from node.swarm.session import Session
 from protocol.run.records import MAX_ROUND, LedgerState
@@ -106,7 +106,7 @@ class StageLearner(Learner):
     async def finish_step(self) -> None:
         await self.steps.end_of_iteration()
 
-    async def heldout_loss(self) -> HeldoutLoss | None:
+    async def heldout_loss(self, on_loss: OnLoss | None = None) -> HeldoutLoss | None:
         loss = await self.steps.evaluate(self.state.round)
         return None if loss is None else HeldoutLoss(loss)
 

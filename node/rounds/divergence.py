@@ -6,7 +6,7 @@
     any model        it is not finite, or the rounds are discarded because the weights are not finite
 
 One such measurement may be a spike, so NUM_IN_A_ROW are needed, except at the end of a run. A held-out loss that rises
-while the training loss stays low is overfitting, which has another remedy (node/status/notices.py).
+while the training loss stays low is overfitting, also above random guessing. It has another remedy (node/status/notices.py).
 
 Slow peers measure the held-out loss seldom. So a jump of the training loss, which costs nothing, asks for a measurement.
 """
@@ -98,6 +98,15 @@ class LossHistory:
             self.num_too_high = NUM_IN_A_ROW
             self.too_high = loss if math.isfinite(loss) else None
 
+    def fits_training_data(self, train_loss: float | None) -> bool:
+        """Whether a high held-out loss is due to overfitting: the training loss has stayed low, and is below all held-out ones."""
+        train_loss = self.last_train if train_loss is None else train_loss
+        if train_loss is None or self.best is None or self.lowest_train is None:
+            return False
+        return train_loss < min(
+            self.best, self.lowest_train + max(MAX_TRAIN_RISE_NATS, (self.best - self.lowest_train) / 2)
+        )
+
     def _has_improved(self, loss: float) -> bool:
         """Whether this loss is below the first one, and near the best one."""
         return (
@@ -113,7 +122,13 @@ class LossHistory:
         return loss < min(self.best + NOISE_NATS, guessing_loss(manifest))
 
     def _is_too_high(self, loss: float, train_loss: float | None, manifest: Manifest) -> bool:
-        if not math.isfinite(loss) or loss > guessing_loss(manifest) + MAX_RISE_NATS:
+        if not math.isfinite(loss):
+            return True
+        # A site's training loss is on other data than its held-out loss may be, and a script's may be another function.
+        is_comparable = has_known_loss_scale(manifest) and not manifest.has_local_data and train_loss is not None
+        if is_comparable and self.fits_training_data(train_loss):
+            return False
+        if loss > guessing_loss(manifest) + MAX_RISE_NATS:
             return True
         if self.first is None or self.best is None:
             return False

@@ -1,25 +1,26 @@
 """Decides when a peer measures the held-out loss, and reports the result.
 
 A peer measures at regular intervals, as often as EVALUATION_FRACTION allows. In a short run that
-may be never, so it also measures after each fifth of the run. Such a run has a small held-out set
-(bootstrap/creation/data_defaults.py). The ending measures the final model (node/peer/ending.py).
+may be never, so it also measures after each fifth of the run, within MAX_EVALUATION_FRACTION. Such a run has a small
+held-out set (bootstrap/creation/data_defaults.py). The ending measures the final model (node/peer/ending.py).
 """
 
 import asyncio
 
 from node.events import EventLog
 from node.rounds.divergence import report_divergence
-from node.rounds.learner import Learner
+from node.rounds.learner import Learner, OnLoss
 from node.swarm.progress import Progress
 from node.swarm.run_state import RunState
-from node.swarm.time_left import curve_part
+from node.swarm.time_left import FORWARD_FRACTION, curve_part
 from node.units import loss_text
 
 EVALUATION_FRACTION = 0.02
 """Measuring the held-out loss may take this fraction of a peer's computing time. So slow machines measure it only after every
 second, fourth or eighth round, and so on. Faster ones measure in these rounds too, so the status page can show a mean."""
-MAX_EVALUATION_FRACTION = 0.25
-"""The measurements after each fifth of a run may take this fraction of that time. A slower peer postpones them."""
+MAX_EVALUATION_FRACTION = 0.08
+"""All measurements and loss checks together may take this fraction of that time. A peer postpones those after each fifth of
+a run until they fit. With the checks of a bootstrap node on the same machine, that is a tenth of a run."""
 NUM_EARLY_LOSSES = 8
 """With short rounds, the loss is measured at most twice in `sync.planned_round_s`, so that a brief spike does not
 count as divergence. A young run is measured more often: this many times whenever its age doubles."""
@@ -28,7 +29,11 @@ count as divergence. A young run is measured more often: this many times wheneve
 class HeldoutEvaluation:
     """The measurements of one learner's held-out loss."""
 
-    def __init__(self, learner: Learner, *, run: RunState, progress: Progress, events: EventLog) -> None:
+    def __init__(
+        self, learner: Learner, *, run: RunState, progress: Progress, events: EventLog, on_loss: OnLoss | None = None
+    ) -> None:
+        self._on_loss = on_loss
+        self._num_checked_tokens = 0
         self._learner = learner
         self._state = learner.state
         self._run = run
@@ -42,14 +47,22 @@ class HeldoutEvaluation:
     async def measure_if_due(self, rounds: range) -> None:
         """Measure the held-out loss, if that is due after one of these rounds."""
         round = rounds.stop
+        self._count_loss_checks()
         if 0 < self._run.facts.total_rounds <= round:
             is_needed = not self._learner.has_whole_model  # the ending cannot measure a pipeline
         else:
-            is_needed = self._part() != self._measured_part and self._budget.allows(
-                MAX_EVALUATION_FRACTION, since_s=self._computed_s
+            is_needed = self._part() != self._measured_part and self._budget.has_room(
+                MAX_EVALUATION_FRACTION, done_fraction=self._run.done_fraction or 0.0
             )
         if is_needed or any(self._is_regular(number + 1) for number in rounds):
             await self.measure(round)
+
+    def _count_loss_checks(self) -> None:
+        """The defence needs them, so the measurements get only the time that they leave."""
+        num_new = self._learner.num_checked_tokens - self._num_checked_tokens
+        if self._progress.tokens_per_s:
+            self._num_checked_tokens += num_new
+            self._budget.spent_s += FORWARD_FRACTION * num_new / self._progress.tokens_per_s
 
     def _part(self) -> int:
         return curve_part(self._run.done_fraction or 0.0)
@@ -79,7 +92,8 @@ class HeldoutEvaluation:
         self._computed_s = self._budget.computed_s
         self._measured_part = self._part()
         with progress.evaluating():
-            loss = await self._learner.heldout_loss()
+            loss = await self._learner.heldout_loss(self._on_loss)
+        self._budget.spent_s += loop.time() - started_s
         self._budget.cost_s = max(loop.time() - started_s, self._budget.cost_s / 2)  # a cached loss takes no time
         if loss is not None:
             progress.count_heldout_loss(loss.mean, round, local_loss=loss.local)

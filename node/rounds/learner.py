@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import contextlib
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -29,6 +29,9 @@ from node.runtime.local_heldout import LocalHeldout
 from protocol.errors import UserError
 from protocol.run.manifest import Manifest
 from protocol.run.sizes import exchange_plan
+
+OnLoss = Callable[[float, int], None]
+"""Gets the held-out loss of `state.result` and its number of tokens, on the compute thread and before the weights change."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +56,8 @@ class Learner(ABC):
     has_whole_model = True
     """False if the weights are useful only together with those of other peers."""
     local_heldout: LocalHeldout | None = None
+    num_checked_tokens = 0
+    """The tokens of all loss checks so far, if the learner knows them."""
 
     def __init__(
         self,
@@ -141,8 +146,11 @@ class Learner(ABC):
         """A quick loss with other values for θ[span], for the loss check of a partner; None if there is none."""
         return None
 
-    async def heldout_loss(self) -> HeldoutLoss | None:
-        """The loss that this peer reports after a round; None if it does not measure it now."""
+    async def heldout_loss(self, on_loss: OnLoss | None = None) -> HeldoutLoss | None:
+        """The loss that this peer reports after a round; None if it does not measure it now.
+
+        Only a full language model calls `on_loss`.
+        """
         try:
             loss = await self.compute.run(self.evaluate, self.flat.views(self.state.result))
         except UserError:  # another program has taken the memory

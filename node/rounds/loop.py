@@ -24,7 +24,7 @@ from averaging.transfer import ExchangeResult
 from model.training.trainer import StepStats
 from node.rounds.divergence import report_divergence
 from node.rounds.evaluation import HeldoutEvaluation
-from node.rounds.learner import Learner
+from node.rounds.learner import Learner, OnLoss
 from node.rounds.partners import Partners, report_exchange
 from node.rounds.schedule import Schedule
 from node.rounds.timetable import Timetable
@@ -45,6 +45,7 @@ class RoundLoop:
         session: the objects that all parts of the peer use.
         after_round: called after each exchange, to save checkpoints and publish snapshots. It gets the rounds since its
             last call, which are several if this peer has skipped some.
+        on_loss: called after each measurement of the held-out loss.
         max_rounds: end after this many rounds; 0 for no limit.
     """
 
@@ -54,6 +55,7 @@ class RoundLoop:
         *,
         learner: Learner,
         after_round: Callable[[range], Awaitable[None]],
+        on_loss: OnLoss | None = None,
         max_rounds: int = 0,
     ) -> None:
         self._session = session
@@ -73,7 +75,9 @@ class RoundLoop:
         )
         self._step: asyncio.Task[tuple[StepStats, float]] | None = None
         """The step in progress."""
-        self._evaluation = HeldoutEvaluation(learner, run=session.run, progress=session.progress, events=session.events)
+        self._evaluation = HeldoutEvaluation(
+            learner, run=session.run, progress=session.progress, events=session.events, on_loss=on_loss
+        )
         self._takes_steps = True
         self._begins_exchanges = True
         self._synchronizing: dict[int, asyncio.Task[None]] = {}

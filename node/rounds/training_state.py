@@ -285,7 +285,7 @@ class TrainingState:
         tensors["theta"] = self.flat.theta
         if self._ema is not None:
             tensors["ema"] = self._ema
-        return tensors | self._learner.state_dict(), self._saved_values() | {"replica": histories}
+        return tensors | self._learner.state_dict(), self.saved_values() | {"replica": histories}
 
     def weights_only_checkpoint(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         """Like `checkpoint`, but only with θ and the EMA. A peer continues from it as from another peer's snapshot."""
@@ -294,9 +294,10 @@ class TrainingState:
         tensors = {"theta": theta if theta.sum().isfinite() else self.replica.base}
         if self._ema is not None:
             tensors["ema"] = self._ema
-        return tensors, self._saved_values()
+        return tensors, self.saved_values()
 
-    def _saved_values(self) -> dict[str, Any]:
+    def saved_values(self) -> dict[str, Any]:
+        """The values of every checkpoint, in types that JSON can represent."""
         return self._learner.saved_values() | {
             "round": self.round,
             "steps_in_round": self.steps_in_round,

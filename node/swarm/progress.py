@@ -133,10 +133,19 @@ class EvaluationBudget:
     """About how long a measurement takes."""
     computed_s: float = 0.0
     """In all steps of this session."""
+    spent_s: float = 0.0
+    """In all its held-out measurements and loss checks."""
 
     def allows(self, fraction: float, *, since_s: float) -> bool:
         """Whether a measurement would take at most this fraction of the computing since `computed_s` was `since_s`."""
         return self.cost_s <= fraction * (self.computed_s - since_s)
+
+    def has_room(self, fraction: float, *, done_fraction: float) -> bool:
+        """Whether all measurements of a run stay within this fraction of its computing, if one is made now.
+
+        The first and the last measurement are always made. Their cost is spread over the run, and so are the others.
+        """
+        return self.spent_s + 2 * done_fraction * self.cost_s <= fraction * self.computed_s
 
 
 @dataclass(kw_only=True)

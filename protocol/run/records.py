@@ -107,6 +107,19 @@ class LedgerState(Message, ser_json_bytes="hex", val_json_bytes="hex"):
         return self.model_copy(update={"num_steps": other.num_steps, "num_microbatches": other.num_microbatches})
 
 
+class EarlierWeights(Message):
+    """The place in a run at which its best weights were measured. The base model has only zeros."""
+
+    round: Round = 0
+    num_units: Count = 0
+    num_steps: Round = 0
+
+    @property
+    def ledger(self) -> LedgerState:
+        """It has the right amount of training. A record has no room for another list of work units."""
+        return LedgerState(start=self.num_units, num_steps=self.num_steps)
+
+
 class EndNote(Message):
     """What a trusted node says about the end of the run (protocol/run/run_end.py). It travels beside a ledger."""
 
@@ -116,6 +129,9 @@ class EndNote(Message):
     """After the swarm has used all work units of the run, the number of rounds after which it ends; until then 0."""
     is_finished: bool = False
     """Whether the training of these weights has ended with the run."""
+    earlier: EarlierWeights | None = Field(default=None, exclude_if=lambda earlier: earlier is None)
+    """Set if finished weights have gone back to better, earlier ones. They keep the round and the ledger of the last
+    weights until they are approved, so that no peer trains again."""
 
 
 NO_END = EndNote()
@@ -217,7 +233,7 @@ class PublicLease(Message, ser_json_bytes="hex", val_json_bytes="hex"):
     num_repeated: Annotated[int, Field(ge=0, le=MAX_REPEATED_UNITS, exclude_if=lambda number: not number)] = 0
     """This many work units are no progress, because they were counted for peers that did not finish their leases."""
     is_short: bool = Field(default=False, exclude_if=lambda is_short: not is_short)
-    """Whether it is shorter than requested, because the run ends soon. Its second half cannot be audited."""
+    """Whether it is shorter than requested, because the run ends soon. Audits of its second half need other controls."""
     signature: Annotated[bytes, Field(min_length=SIGNATURE_BYTES, max_length=SIGNATURE_BYTES)]
 
     @property

@@ -17,6 +17,7 @@ from protocol.run.manifest import Manifest
 from protocol.run.records import (
     NO_END,
     CensusRecord,
+    EarlierWeights,
     EndNote,
     LedgerState,
     PeerRecord,
@@ -45,7 +46,8 @@ class RunFacts:
         """The training of all trusted peers that train now; see `read_ledgers`."""
         self.data_end_round = 0
         self.has_finished_weights = False
-        """`data_end_round` and `is_finished` of this node's `end_note`."""
+        self.earlier_weights: EarlierWeights | None = None
+        """`data_end_round`, `is_finished` and `earlier` of this node's `end_note`."""
         self.cut_off = CutOff()
         self.times = RoundTimes(manifest.sync)
         """Each control record replaces this object."""
@@ -107,6 +109,7 @@ class RunFacts:
         if is_rollback or control.num_length_changes != self.control.num_length_changes:
             self.data_end_round = 0
             self.has_finished_weights = False
+            self.earlier_weights = None
         for ledger in (self.trained, self.ledger):
             if is_rollback:
                 ledger.replace(LedgerState())
@@ -131,7 +134,15 @@ class RunFacts:
             num_length_changes=self.control.num_length_changes,
             data_end_round=self.data_end_round,
             is_finished=self.has_finished_weights,
+            earlier=self.earlier_weights if self.has_finished_weights else None,
         )
+
+    @property
+    def ends_with_base(self) -> bool:
+        """Whether the final model, or else this node's finished weights, are those that the run began with."""
+        if self.has_ended and self.control.approved is not None:
+            return self.control.approved.round == 0 and self.control.approved.ledger == LedgerState()
+        return self.end_note.earlier == EarlierWeights()
 
     def note_if_current(self, note: EndNote) -> EndNote:
         """The note if it is meant for the run's present length; otherwise an empty one."""
@@ -199,6 +210,7 @@ class RunFacts:
         self.trained.replace(ledger)
         self.data_end_round = self.note_if_current(end).data_end_round
         self.has_finished_weights = self.note_if_current(end).is_finished
+        self.earlier_weights = self.note_if_current(end).earlier
 
     def begin_unit(self, number: int) -> None:
         """This node begins to read a work unit."""

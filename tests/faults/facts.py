@@ -16,6 +16,7 @@ from torch import Tensor
 
 from averaging.rule.slice import Outcome, RemoteUpdate, Slice, Update
 from node.checkpoints.snapshots import Snapshots
+from node.checkpoints.spare_weights import SpareWeights
 from node.events import NodeEvent
 from node.peer.peer import Participant
 from node.peer.summary import Summary
@@ -164,6 +165,7 @@ class TrueHistory:
         for name in ("checkpoint", "weights_only_checkpoint"):
             patch(TrainingState, name, self._checkpoint)
         patch(Snapshots, "_write", self._write_snapshot)
+        patch(SpareWeights, "_save", self._save_spare)
         patch(StagePeer, "__init__", self._begin_stage_peer)
 
     @property
@@ -227,6 +229,10 @@ class TrueHistory:
         self.last_saved = state
         self._remember(state, tensors["theta"], state.result)
         return tensors, meta
+
+    def _save_spare(self, original: Callable[..., bool], spare: SpareWeights, *args: Any) -> bool:
+        self._remember(spare._state, spare._state.result)
+        return original(spare, *args)
 
     def _write_snapshot(self, original: Callable[..., Any], snapshots: Snapshots, *args: Any, **kwargs: Any) -> Any:
         self._remember(snapshots.state, snapshots.state.result)

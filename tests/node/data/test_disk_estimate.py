@@ -34,7 +34,7 @@ def test_the_estimates_agree_with_the_files_of_a_real_peer(tmp_path: Path) -> No
         two_layers.num_trained - manifest.num_trained
     )
     measured = (
-        2 * checkpoint_bytes + 4 * snapshot_bytes + 3 * quantized_bytes
+        2 * checkpoint_bytes + (4 + 3) * snapshot_bytes + 3 * quantized_bytes
     ) / manifest.num_trained + manifest.sync.state_bytes
     assert measured <= per_parameter < 1.05 * measured
 
@@ -65,7 +65,7 @@ def test_data_that_is_here_already_needs_no_more_space(
 ) -> None:
     manifest = run[0].manifest
     set_free_bytes(
-        monkeypatch, 2 * 18 * manifest.num_trained + first_download_bytes(manifest) - manifest.data.train_tokens
+        monkeypatch, (2 * 18 + 4) * manifest.num_trained + first_download_bytes(manifest) - manifest.data.train_tokens
     )
     check_free_disk(manifest, run[1], tmp_path)
     with pytest.raises(UserError, match="free some space or choose another --home"):

@@ -18,6 +18,7 @@ from model.formats.checkpoint import load_newest, save_checkpoint
 from node.checkpoints.approved import read_approved
 from node.checkpoints.available_snapshots import AvailableSnapshots
 from node.checkpoints.snapshots import Snapshots
+from node.checkpoints.spare_weights import SpareWeights
 from node.learners.full_model_learner import FullModelLearner
 from node.peer.ending import Ending, RunOutcome, report_end
 from node.peer.ending_machine import EndingStep
@@ -104,6 +105,7 @@ async def test_if_the_last_weights_are_worse_the_peers_and_the_organiser_end_wit
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(TrainingState, "end_training", spoil)
+    monkeypatch.setattr(SpareWeights, "keep_if_best", lambda *_: None)  # as if the peers' disks were full
     swarm = swarm_of(run, tmp_path, total_rounds=6)
     async with swarm.organiser(), story() as tasks:
         swarm.start(tasks, "a", "b")
