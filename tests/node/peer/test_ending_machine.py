@@ -90,6 +90,7 @@ PUBLISHED: Changes = {"result": OWN}
 APPROVED: Changes = PUBLISHED | {"approved": OWN, "has_ended": True}
 REJECTED: Changes = PUBLISHED | {"bootstrap": as_role(BootstrapRecord, record(ORGANISER), rejected=[OWN.root])}
 ENDED_WITH_OTHER: Changes = REJECTED | {"approved": OTHER, "has_ended": True}
+LATE_STAGE: Changes = PUBLISHED | {"approved": OTHER, "has_ended": True, "was_finished": True, "has_whole_model": False}
 NEWER_CONTROL: Changes = {
     "bootstrap": as_role(BootstrapRecord, record(ORGANISER), rejected=[OWN.root], control_number=1)
 }
@@ -173,6 +174,8 @@ CASES: list[tuple[str, Changes, str, str]] = [
     ("SUBMITTING", ENDED_WITH_OTHER | {"offered": frozenset()}, "POLL", "SUBMITTING"),
     ("SUBMITTING", ENDED_WITH_OTHER | {"refused": frozenset({OTHER.root})}, "", "LEAVING"),
     ("SUBMITTING", REJECTED | NEWER_CONTROL, "POLL", "SUBMITTING"),
+    ("SUBMITTING", LATE_STAGE, "POLL", "SUBMITTING"),
+    ("SUBMITTING", LATE_STAGE | REJECTED, "COMPARE POLL", "SUBMITTING"),
     ("LEAVING", {}, "", "DONE"),
     ("LEAVING", UNFINISHED, "CUT_OFF HEARTBEAT", "DONE"),
 ]

@@ -260,13 +260,14 @@ def test_a_new_replica_lacks_only_the_steps_during_its_download(transfer_s: floa
 
 def test_after_the_end_a_machine_with_a_checkpoint_waits_until_it_can_submit_its_stage() -> None:
     memory = StageMemory(stage_bytes=[1], room_bytes=1, overhead_bytes=0)
-    placement = Placement(number=1, stages={"a": [0], "b": []})
+    first, late = "a" * 8, "b" * 8
+    placement = Placement(number=1, stages={first: [0], late: []})
     holder = MachineView(status="ready", memory=memory, running={0: 9}, saved={0: 9}, placement=placement)
     own = replace(holder, running={})
     facts = MachineFacts(
         now_s=0.0,
-        name="b",
-        machines={"a": holder, "b": own},
+        name=late,
+        machines={first: holder, late: own},
         has_room=True,
         transfer_s={0: 1.0},
         microbatch_s=1.0,
@@ -275,7 +276,7 @@ def test_after_the_end_a_machine_with_a_checkpoint_waits_until_it_can_submit_its
     )
     state, actions = reconcile(ControllerState(placement=placement), facts)
     assert not actions.leave
-    alone = replace(facts, machines={"b": own})
+    alone = replace(facts, machines={late: own})
     state, _ = reconcile(state, alone)
     assert reconcile(state, alone)[1].stages == ((StageAction.START, 0),)
 
