@@ -43,11 +43,11 @@ from protocol.run.records import (
     PeerRecord,
     SnapshotRef,
     TrainerRecord,
-    of_role,
 )
 from protocol.run.rollbacks import RollbackWatch, same_history
 from protocol.run.run_end import ended_with
 from protocol.run.run_time import unpaused_s
+from protocol.run.script_losses import listed_loss
 from protocol.run.sizes import deadlines_of, may_quantize_snapshots
 from protocol.run.stages import lacks_training, used_by_all
 
@@ -137,7 +137,7 @@ class Approval:
         if not any(map(self._facts.is_finished, parts.values())):
             is_awaited = any(offer.is_awaited for offer in self.downloads.pending.values())
             return is_awaited or not self._machine.is_pausing()
-        if self._manifest.has_local_data and self._awaits_local_losses(parts[0]):
+        if self._awaits_losses(parts[0]):
             return False
         ledgers = [part.ledger for part in parts.values()]
         is_uneven = any(lacks_training(ledger, ledgers, self._facts.ledger.units) for ledger in ledgers)
@@ -146,13 +146,9 @@ class Approval:
         may_get_more = not self._facts.has_ended or waited_s < self._deadlines.turn_s
         return all(map(self._facts.is_finished, parts.values())) and not (is_uneven and may_get_more)
 
-    def _awaits_local_losses(self, finished: SnapshotRef) -> bool:
-        """Whether a trusted peer may still measure these weights. Peers wait longer than this for the approval."""
-        missing = [
-            record
-            for record in of_role(FullModelRecord, self._node.directory.trusted_trainers).values()
-            if (record.local_losses.of(finished.root) is None if record.local_losses else record.result is None)
-        ]
+    def _awaits_losses(self, finished: SnapshotRef) -> bool:
+        """Whether a site or a script may still measure these weights. Peers wait longer than this for the approval."""
+        missing = self._judge.awaited_peers(finished)
         now_s = asyncio.get_running_loop().time()
         if any(record.ending == "downloading" for record in missing):
             self._site_downloaded_at_s = now_s
@@ -183,6 +179,8 @@ class Approval:
         else:
             earlier = parts[0].end.earlier
             has_all_steps = earlier is None and self._has_all_steps(parts, offers.values())
+            if self._manifest.kind == "custom" and isinstance(source, FullModelRecord):
+                loss = listed_loss(source, parts[0].root)  # by which other scripts see whether they have the same data
             parts = [await asyncio.to_thread(self._as_approved, part) for part in parts]
             checkpoint = KeptCheckpoint(
                 approved=Approved(parts=parts, loss=loss, has_all_steps=has_all_steps),
@@ -229,7 +227,8 @@ class Approval:
     def _report_approval(self, approved: Approved) -> None:
         text = f"Approved the model of round {approved.round}"
         if approved.loss is not None:
-            text += f"; loss {approved.loss:.3f} on the organiser's text"
+            where = "in its script" if self._manifest.kind == "custom" else "on the organiser's text"
+            text += f"; loss {approved.loss:.3f} {where}"
         self._node.events.info("approved", text, round=approved.round, loss=approved.loss)
 
     def _as_approved(self, ref: SnapshotRef) -> SnapshotRef:

@@ -6,6 +6,7 @@ approval, an untrained model competes in their place. protocol/run/choice.py has
 The check finds damage, but not a backdoor that keeps the loss low (SECURITY.md).
 """
 
+import math
 from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
@@ -16,10 +17,12 @@ from model.data.shards import Tokens
 from node.checkpoints.approved import KeptCheckpoint, read_approved
 from node.runtime.compute import Compute
 from node.status.status_node import StatusNode
-from protocol.run.choice import Candidate, choose
+from protocol.run.choice import OWN_DATA_POLICY, Candidate, choose
+from protocol.run.invitations import is_organisers_peer
 from protocol.run.local_losses import pooled_losses, site_losses, works_on_local_data
 from protocol.run.loss_scale import guessing_loss, has_known_loss_scale
 from protocol.run.records import NO_END, FullModelRecord, LedgerState, LocalLosses, SnapshotRef, of_role
+from protocol.run.script_losses import judged_losses, listed_loss
 
 
 class Judgement(NamedTuple):
@@ -76,6 +79,8 @@ class CheckpointJudge:
     def candidate(self, parts: list[SnapshotRef], loss: float | None, *, is_public: bool) -> Candidate:
         """All that this node knows about these weights."""
         candidate = replace(self._facts.candidate(*parts, loss=loss), is_public=is_public)
+        if self._manifest.kind == "custom":  # a stored loss is that of one script's data
+            return replace(candidate, loss=None if loss is None or math.isfinite(loss) else loss)
         if not self._manifest.has_local_data:
             return candidate
         peers = self._measuring_peers()
@@ -94,12 +99,41 @@ class CheckpointJudge:
             for old in read_approved(self._folder)
             if old.is_usable
         }
+        if new is not None and (judgement := self._scripts_judgement(new, kept)) is not None:
+            return judgement
         final_round = 0
         if new is None or new.is_finished:
             final_round = max(self._facts.total_rounds, 1 if new is None else new.round, 1)
         policy = self._facts.policy(final_round=final_round, num_tokens=int((self._tokens >= 0).sum()))
         choice = choose([*(kept or [self._untrained()]), *filter(None, [new])], policy)
         return Judgement("" if new is None else choice.reasons.get(new, ""), kept.get(choice.winner))
+
+    def _scripts_judgement(self, new: Candidate, kept: dict[Candidate, KeptCheckpoint]) -> Judgement | None:
+        """The choice between finished weights and the final model by a script's losses; None if no script can judge."""
+        final = next((old for old in kept if old.is_finished), None)
+        if self._manifest.kind != "custom" or final is None or not new.is_finished:
+            return None
+        trusted = (record for record in self._measuring_peers() if record.is_trusted)
+        losses = judged_losses(trusted, new_root=new.root, final_root=final.root, final_loss=kept[final].approved.loss)
+        if losses is None:
+            return None
+        new = replace(new, loss=losses[0])
+        reason = choose([new, replace(final, loss=losses[1])], OWN_DATA_POLICY).reasons.get(new, "")
+        return Judgement(reason, kept[final] if reason else None)
+
+    def awaited_peers(self, new: SnapshotRef) -> list[FullModelRecord]:
+        """The peers whose losses are still missing for a choice about these finished weights.
+
+        With local data, these are all sites. With scripts, the host's and those that offer the weights measure the final model too.
+        """
+        trusted = of_role(FullModelRecord, self._node.directory.trusted_trainers).values()
+        if self._manifest.has_local_data:
+            return [r for r in trusted if (r.local_losses.of(new.root) is None if r.local_losses else r.result is None)]
+        final = self._facts.control.approved
+        if self._manifest.kind != "custom" or not (self._manifest.has_loss and self._facts.has_ended and final):
+            return []
+        judges = (r for r in trusted if r.result == new or is_organisers_peer(r.certificate))
+        return [r for r in judges if None in (listed_loss(r, new.root), listed_loss(r, final.parts[0].root))]
 
     def _untrained(self) -> Candidate:
         loss = max(guessing_loss(self._manifest), self._initial_loss)

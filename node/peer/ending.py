@@ -27,7 +27,9 @@ from protocol.errors import LlmNodeError
 from protocol.helpers.time_account import spending
 from protocol.run.choice import Candidate, WeightsStatus, choose
 from protocol.run.invitations import is_organisers_peer, machine_of, member_of
-from protocol.run.records import EndingActivity, SnapshotRef, TrainerRecord
+from protocol.run.loss_scale import loss_tolerance
+from protocol.run.records import EndingActivity, FullModelRecord, SnapshotRef, TrainerRecord
+from protocol.run.script_losses import is_same_loss, listed_loss, with_loss
 from protocol.run.sizes import deadlines_of, exchange_plan, max_snapshot_bytes
 from protocol.wire.slots import Member
 
@@ -366,9 +368,11 @@ class Ending:
         await self._count_loss(loss)
         return True
 
-    async def _keep_last(self) -> None:
-        if self._storage is not None and await self._session.compute.run(self._storage.spare.keep_last):
+    async def _keep_last(self) -> bool:
+        is_kept = self._storage is not None and await self._session.compute.run(self._storage.spare.keep_last)
+        if is_kept:
             self._session.events.info("last_weights_kept", LAST_WEIGHTS_HINT)
+        return is_kept
 
     def _finish(self) -> None:
         self._run.facts.has_finished_weights = True
@@ -382,6 +386,14 @@ class Ending:
         self._session.announcement.result = next((ref for ref in snapshots.held if ref.round == self._round), None)
         if self._session.announcement.result is None:  # the disk is full
             await asyncio.sleep(RETRY_S)
+        else:
+            self._list_loss(self._session.announcement.result, self.loss)
+
+    def _list_loss(self, ref: SnapshotRef, loss: float | None) -> None:
+        """A script tells the other nodes its losses of finished weights."""
+        announcement = self._session.announcement
+        if self._session.manifest.kind == "custom" and self._was_over and loss is not None:
+            announcement.local_losses = with_loss(announcement.local_losses, ref.root, loss)
 
     async def _compare(self, before: EndingFacts) -> None:
         ref = before.next_result(self.state.deadline_s)
@@ -390,6 +402,7 @@ class Ending:
         self._snapshots.refused.discard(ref.root)
         self._compared.add((ref.root, before.has_ended))
         if (found := await self._download(ref, before)) is not None:
+            self._list_loss(ref, found.loss)
             with self._session.progress.evaluating():
                 await self._adopt_unless_beaten(found, before)
 
@@ -403,7 +416,8 @@ class Ending:
                 self._progress.at_s = asyncio.get_running_loop().time()
 
         def is_obsolete() -> bool:
-            return self._run.facts.has_ended and offers.approved is not None and offers.approved.root != ref.root
+            is_other = offers.approved is not None and offers.approved.root != ref.root
+            return self._run.facts.has_ended and is_other and not before.is_judge
 
         # The holders may leave during the download, once the organiser has a copy.
         download = self._snapshots.download(
@@ -418,7 +432,20 @@ class Ending:
         if facts.is_rejected(self.state.deadline_s):
             own = replace(own, status=WeightsStatus.REJECTED)
         policy = self._run.facts.policy(final_round=self._round if facts.was_over else 0)
+        if policy.has_scripts and facts.was_over and facts.member.is_trusted:
+            has_host = any(is_organisers_peer(record.certificate) for record in facts.trusted_trainers)
+            has_judge = facts.is_judge or (has_host and facts.bootstrap is not None)
+            policy = replace(policy, has_scripts=not self._has_same_data(found, facts), has_judge=has_judge)
         return self._snapshots.compare(found, self._candidate(found.ref, found.loss), own=own, policy=policy)
+
+    def _has_same_data(self, found: Downloaded, facts: EndingFacts) -> bool:
+        """Whether this script measures the same loss for a result as its publisher. For the final model, that is signed."""
+        approved = self._run.facts.control.approved
+        if facts.has_ended and approved is not None and self._run.facts.is_approved(found.ref):
+            return is_same_loss(found.loss, approved.loss)
+        holders = (record for record in facts.vouchers(found.ref) if isinstance(record, FullModelRecord))
+        losses = [loss for record in holders if (loss := listed_loss(record, found.ref.root)) is not None]
+        return bool(losses) and all(is_same_loss(found.loss, loss) for loss in losses)
 
     async def _adopt_unless_beaten(self, found: Downloaded, before: EndingFacts) -> None:
         session = self._session
@@ -437,8 +464,7 @@ class Ending:
                 )
                 self._finish()
         else:
-            if self._has_trained_further(found):
-                await self._keep_last()
+            await self._keep_if_valuable(found)
             await snapshots.adopt(winner, round=self._round)
             session.progress.round = self._round
             session.announcement.result = ref
@@ -449,11 +475,19 @@ class Ending:
                 self._has_won = await self._return_to_best() or self._has_won
                 await self._storage.save()
 
-    def _has_trained_further(self, found: Downloaded) -> bool:
-        """Whether the run has gone back from this peer's finished weights. Their owner may still want them."""
+    async def _keep_if_valuable(self, found: Downloaded) -> None:
+        """Keep this peer's weights before a result replaces them, if they have trained further or have a clearly lower loss."""
+        facts = self._run.facts
+        if facts.earlier_weights is not None or not self._snapshots.learner.has_whole_model:
+            return
+        own = None if facts.manifest.has_local_data else self.loss  # public text does not rank a site's weights
         is_earlier = found.ref.round < self._round or found.ref.end.earlier is not None
-        is_last = self._run.facts.has_finished_weights and self._run.facts.earlier_weights is None
-        return is_earlier and is_last and self._snapshots.learner.has_whole_model
+        if own is not None and found.loss is not None and own + loss_tolerance(own) < found.loss:
+            text = f"This peer's own weights have a loss of {loss_text(own)} here, and the run's model has {loss_text(found.loss)}"
+            if await self._keep_last() and facts.manifest.kind == "custom":  # a script shows only warnings
+                self._session.events.warn("own_weights_better", f"{text}. {LAST_WEIGHTS_HINT}")
+        elif facts.has_finished_weights and is_earlier:
+            await self._keep_last()
 
     async def _count_loss(self, loss: float | None) -> None:
         self.loss = loss

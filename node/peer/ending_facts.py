@@ -91,6 +91,11 @@ class EndingFacts:
     def may_publish(self) -> bool:
         return self.is_finished if self.was_over else self.member.is_trusted
 
+    @property
+    def is_judge(self) -> bool:
+        """Whether this is the host's script, and has a loss (protocol/run/script_losses.py)."""
+        return self.is_organisers_peer and self.manifest.kind == "custom" and self.manifest.has_loss
+
     def is_own_result(self, ref: SnapshotRef | None) -> bool:
         """Whether these weights are this peer's result."""
         return ref is not None and self.result is not None and ref.root == self.result.root
@@ -140,10 +145,15 @@ class EndingFacts:
     # ---- the other results
 
     def next_result(self, deadline_s: float) -> SnapshotRef | None:
-        """The next result to compare this peer's weights with. After the end of the run, only the final model counts."""
+        """The next result to compare this peer's weights with. After the end of the run, only the final model counts.
+
+        The host's script goes on to measure the other results, because the bootstrap node cannot.
+        """
         if self._awaits_verdict(deadline_s):
             return None
-        refs = [self.approved] if self.has_ended and self.approved is not None else self.results
+        refs = self.results
+        if self.has_ended and self.approved is not None:
+            refs = [self.approved, *(self.results if self.is_judge else ())]
         beaten = () if self.has_ended and self.is_rejected(deadline_s) else self.beaten
         untried = (ref for ref in refs if ref.root not in self.refused and ref.root not in beaten)
         return next((ref for ref in untried if ref.root in self.offered and not self.is_own_result(ref)), None)

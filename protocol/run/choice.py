@@ -97,6 +97,8 @@ class LossPolicy:
     noise: float = 0.0
     """The uncertainty of a loss that was measured on few tokens."""
     has_scripts: bool = False
+    has_judge: bool = False
+    """Whether the host's script decides between finished weights (script_losses.py). They then need no wider margin."""
     has_local_data: bool = False
     """Then the measured text is public, and shows only damage. The sites' losses choose the final model."""
     guessing_loss: float = math.inf
@@ -132,7 +134,7 @@ class LossPolicy:
             return math.inf
         if candidate.is_public:  # an attacker gets no benefit of the doubt
             return loss + self.margin(candidate, loss, extra=0.0)
-        extra = SCRIPT_RISE * max(1.0, abs(loss)) if self.has_scripts else self.noise
+        extra = SCRIPT_RISE * max(1.0, abs(loss)) if self.has_scripts and not self.has_judge else self.noise
         rise = self.margin(candidate, loss, extra=extra)
         round = 0 if rival.is_public else rival.round  # its round may be false
         if round < self.amended_until_round and not rival.is_finished:

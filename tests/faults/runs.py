@@ -47,7 +47,7 @@ def base_runs(folder: Path) -> dict[RunKind, Run]:
         "pretraining": pretraining,
         "adapters": _adapter_run(folder, pretraining),
         "stages": stages,
-        "scripts": _script_run(folder),
+        "scripts": script_run(folder),
         "sites": changed(pretraining, data__kind="local", data__index=None, data__train_tokens=0),
     }
 
@@ -115,7 +115,8 @@ def _adapter_run(folder: Path, source: Run) -> Run:
     return SignedManifest.sign(make_run(request, blobs), ORGANISER), blobs
 
 
-def _script_run(folder: Path) -> Run:
+def script_run(folder: Path) -> Run:
+    """A run for `ToyScript`."""
     path = folder / "vector.safetensors"
     path.write_bytes(encode_weights({"vector": torch.zeros(NUM_VALUES)}))
     settings = {name: value for name, value in TINY.items() if name.startswith("sync.")}

@@ -23,7 +23,8 @@ def script_loss(weights: Tensor) -> float:
 class ToyScript(ScriptChannel):
     """Answers the peer's requests at once (node/learners/script/shared_memory.py)."""
 
-    def __init__(self, *, step_s: float, step_samples: int, seed: int) -> None:
+    def __init__(self, *, step_s: float, step_samples: int, seed: int, lr: float = _LEARNING_RATE) -> None:
+        self._lr = lr
         self.counters = Counters()
         self._weights = torch.zeros(NUM_VALUES)
         self._step_s = step_s
@@ -39,7 +40,7 @@ class ToyScript(ScriptChannel):
                 return
             if self.counters.may_train:
                 noise = _GRADIENT_NOISE * torch.randn(NUM_VALUES, generator=self._generator)
-                self._weights.lerp_(_TARGET + noise, _LEARNING_RATE)
+                self._weights.lerp_(_TARGET + noise, self._lr)
                 self.counters.loss = script_loss(self._weights)
                 self.counters.num_steps += 1
                 self.counters.num_samples += self._step_samples
