@@ -7,7 +7,7 @@ the missing worth. So it grows when a crowd arrives, and shrinks when the crowd 
 Peers that vanish may still train, behind a network partition or with expired passes. A shorter length could
 then end their run without a decay. So the run shrinks only after the time in which that crowd would finish it.
 
-This node saves what it has measured, so a restart changes no decision. While it is offline, the last
+This node saves what it has measured, so a restart changes no decision, also during a partition. While it is offline, the last
 length holds, and the wait for a crowd stands still. Each amendment also has the missing worth, for a lost home.
 """
 
@@ -74,6 +74,7 @@ class LengthSetter:
             )
         self._watched_at_s: float | None = None
         self._may_be_cut_off = False
+        self._has_watched = False
 
     async def poll(self) -> None:
         """Sign a new length if the present one is clearly too short or too long."""
@@ -112,9 +113,24 @@ class LengthSetter:
             self._efficiencies.clear()
             self._watched_at_s = None
             return None
+        efficiency = 1.0 / swarm.length_factor(self._manifest.sync.total_tokens)
+        if not self._has_watched:
+            self._has_watched = True
+            self._assume_signed_crowd(swarm, efficiency=efficiency)
         self._watch_size(swarm)
-        self._efficiencies.append(1.0 / swarm.length_factor(self._manifest.sync.total_tokens))
+        self._efficiencies.append(efficiency)
         return statistics.median(self._efficiencies) if len(self._efficiencies) == NUM_POLLS else None
+
+    def _assume_signed_crowd(self, swarm: SwarmScaling, *, efficiency: float) -> None:
+        """A node may start during a partition, and its file may be old or lost. So the crowd for which the length was
+        signed may still train, and may have trained all tokens since the last poll."""
+        state = self._state
+        signed = signed_worth(self._manifest, self._facts.control).efficiency
+        state.worth = state.worth.model_copy(update={"efficiency": min(state.worth.efficiency, signed)})
+        ratio = efficiency / signed  # that crowd was at least so many times as large
+        if ratio > 1.0 and ratio * swarm.num_peers > state.peak_size:
+            state.peak_size = ratio * swarm.num_peers
+            state.peak_left_s = self._facts.ledger.tokens_left / (ratio * swarm.tokens_per_s)
 
     def _watch_size(self, swarm: SwarmScaling) -> None:
         now_s = asyncio.get_running_loop().time()

@@ -12,6 +12,7 @@ from averaging.scaling_law import AVERAGES_PER_SPEEDUP, length_factor
 from bootstrap.amendments.length_change import Length, Reached, rewind_length, with_length
 from bootstrap.amendments.length_setter import NUM_POLLS, LengthSetter
 from node.rounds.schedule import amended_decay_fraction
+from node.runtime.layout import RunFile
 from node.swarm.control_file import ControlFile
 from protocol.run.amendments import MAX_LENGTH_CHANGES, DataChange, DataNote
 from protocol.run.control import Control
@@ -128,6 +129,24 @@ async def test_a_node_that_is_cut_off_with_one_peer_does_not_end_the_crowds_run_
     await scene.train(CROWD, 2.0, is_online=False)  # the other side has trained this meanwhile
     await scene.train(CROWD)
     assert scene.length == pytest.approx(FACTOR, rel=0.05)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_lost_file", [False, True])
+@virtual
+async def test_a_restart_during_a_partition_does_not_shorten_the_run(tmp_path: Path, has_lost_file: bool) -> None:
+    scene = LengthScene(tmp_path)
+    await scene.train(CROWD, 0.2)
+    await scene.train(ALONE, 1.0 / len(CROWD))
+    await scene.train(CROWD, 0.5, is_online=False)  # the one peer has averaged with the crowd meanwhile
+    if has_lost_file:
+        (tmp_path / RunFile.LENGTH).unlink()
+        (tmp_path / f"{RunFile.LENGTH}.copy").unlink()
+    scene.restart()
+    await scene.train(ALONE, 1.0 / len(CROWD))
+    await scene.train(CROWD)
+    assert scene.length == pytest.approx(FACTOR, rel=0.05)
+    assert scene.facts.control.num_length_changes == 1
 
 
 @virtual
