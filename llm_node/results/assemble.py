@@ -13,10 +13,10 @@ from model.training.flat_parameters import FlatParameters, FlatWeights
 from model.training.initial_model import decode_stage, model_shapes
 from node.checkpoints.approved import current, of_round, read_approved
 from node.checkpoints.own_checkpoints import end_in, history_in, ledger_in
-from node.checkpoints.spare_weights import LAST_FOLDER
 from node.learners.script.custom_weights import decode_snapshot, initial_weights
 from node.rounds.divergence import LossHistory
 from node.runtime.home import blobs_of, peer_home
+from node.runtime.layout import RunFile
 from node.status.reports import diverged_majority, trusted_reports
 from node.status.store import stored_records
 from node.swarm.control_file import ControlFile
@@ -64,7 +64,7 @@ def _peer_folders(folder: Path) -> list[Path]:
 
 
 def _last_weights(manifest: Manifest, folder: Path) -> LoadedCheckpoint:
-    saved = next(filter(None, (load_newest(run / LAST_FOLDER) for run in _peer_folders(folder))), None)
+    saved = next(filter(None, (load_newest(run / RunFile.LAST_WEIGHTS) for run in _peer_folders(folder))), None)
     if saved is None:
         raise UserError(f"the end of run {manifest.name} has replaced no weights of this home; leave out --last")
     return saved

@@ -13,9 +13,7 @@ from pathlib import Path
 
 from torch import Tensor
 
-from llm_node.results.assemble import (
-    load_weights,
-)
+from llm_node.results.assemble import WhichWeights, load_weights
 from model.architectures.language_model import LanguageModel
 from model.architectures.transformer import Transformer
 from model.data.prompting import Prompter
@@ -186,8 +184,8 @@ class TrainedModel:
             del self.model.model.layers[str(layer)]
 
 
-def load_trained(home: Home, run: str | None, *, round: int | None = None, device: str = "cpu") -> TrainedModel:
-    """The newest model of a run, or the approved one of `round`.
+def load_trained(home: Home, run: str | None, *, round: WhichWeights = None, device: str = "cpu") -> TrainedModel:
+    """The newest model of a run, or the one that `round` names.
 
     Raises:
         UserError: there is no such run, no checkpoint yet, all checkpoints are damaged, or torch cannot use the device.

@@ -19,6 +19,7 @@ from torch import Tensor
 from model.formats.checkpoint import LoadedCheckpoint, load_newest, save_checkpoint
 from node.checkpoints.own_checkpoints import history_in, ledger_in, notes_to_save
 from node.rounds.learner import Learner
+from node.runtime.layout import RunFile
 from node.swarm.run_state import RunState
 from protocol.errors import CheckpointError
 from protocol.helpers.time_account import spending
@@ -28,8 +29,6 @@ from protocol.run.loss_scale import loss_tolerance
 from protocol.run.records import NO_END, EarlierWeights, LedgerState
 from protocol.run.rollbacks import same_history
 
-BEST_FOLDER = "best"
-LAST_FOLDER = "last"
 MIN_GAIN_FRACTION = 0.5
 """The best weights are replaced only if the loss falls by this fraction of `loss_tolerance`. So a run of any length writes
 them at most about a hundred times."""
@@ -68,11 +67,11 @@ class SpareWeights:
         if not self._keeps_best or facts.has_finished_weights or not (is_trained or facts.manifest.is_fine_tuning):
             return
         if self._lowest_loss is None:
-            saved = self._load(BEST_FOLDER)
+            saved = self._load(RunFile.BEST_WEIGHTS)
             self._lowest_loss = math.inf if saved is None else saved.meta["loss"]
         if loss + MIN_GAIN_FRACTION * loss_tolerance(loss) < self._lowest_loss:
             untrained = {} if is_trained else {"round": 0, "ledger": LedgerState().model_dump_json()}
-            if self._save(BEST_FOLDER, {"loss": loss, "num_measured": num_tokens} | untrained):
+            if self._save(RunFile.BEST_WEIGHTS, {"loss": loss, "num_measured": num_tokens} | untrained):
                 self._lowest_loss = loss
 
     @spending("checkpoints")
@@ -80,7 +79,7 @@ class SpareWeights:
         """The best weights, if they win against finished ones. Their loss must be lower by more than its noise."""
         if self._lowest_loss is not None and own.loss is not None and own.loss <= self._lowest_loss:
             return None  # as usual, so the file is not read
-        if (saved := self._load(BEST_FOLDER)) is None:
+        if (saved := self._load(RunFile.BEST_WEIGHTS)) is None:
             return None
         facts = self._facts
         ledger = ledger_in(saved)
@@ -97,7 +96,7 @@ class SpareWeights:
 
     def delete_best(self) -> None:
         """Call this when the bootstrap node has decided, so that they do not compete again."""
-        shutil.rmtree(self._folder / BEST_FOLDER, ignore_errors=True)
+        shutil.rmtree(self._folder / RunFile.BEST_WEIGHTS, ignore_errors=True)
         self._lowest_loss = math.inf
 
     @spending("checkpoints")
@@ -106,8 +105,10 @@ class SpareWeights:
 
         Without new training, the earlier file stays, because the present weights have already replaced the last ones.
         """
-        saved = self._load(LAST_FOLDER)
-        return (saved is not None and saved.meta["tokens"] == self._state.tokens) or self._save(LAST_FOLDER, {})
+        saved = self._load(RunFile.LAST_WEIGHTS)
+        return (saved is not None and saved.meta["tokens"] == self._state.tokens) or self._save(
+            RunFile.LAST_WEIGHTS, {}
+        )
 
     def _load(self, name: str) -> LoadedCheckpoint | None:
         with contextlib.suppress(CheckpointError):

@@ -56,6 +56,8 @@ class RunFile:
     BLOBS = "blobs"  # data, base weights and snapshots, named by their hashes
     PINS = "pins.json"  # which blobs must not be deleted
     CHECKPOINTS = "checkpoints"  # this peer's training state
+    BEST_WEIGHTS = "best"  # this peer's weights with the lowest held-out loss, until the run has ended
+    LAST_WEIGHTS = "last"  # this peer's last weights, if the run has ended with others
     EVENTS = "events.jsonl"  # the log
     CONTROL = "control.bin"  # the newest control record
     CERTIFICATE = "certificate.bin"  # this peer's proof of its invitation

@@ -53,6 +53,9 @@ def export(
             "--round", min=0, help="Write this one of the organiser's `llm-node checkpoints` [default: the newest]"
         ),
     ] = None,
+    last: Annotated[
+        bool, typer.Option("--last", help="Write this machine's last weights, if the run has ended with other ones.")
+    ] = False,
     device: DeviceOption = "auto",
     run: RunOption = None,
     home: HomeOption = None,
@@ -66,6 +69,7 @@ def export(
     """
     from llm_node.cli.reports.answers import score_lines
     from llm_node.cli.reports.data_report import export_bar
+    from llm_node.results.assemble import WhichWeights
     from llm_node.results.custom_export import WEIGHTS_FILE, export_custom
     from llm_node.results.evaluation import evaluation_set
     from llm_node.results.export import needs_quantized_base, public_base
@@ -76,6 +80,9 @@ def export(
     from model.formats.hub_download import plain_name
     from node.runtime.home import Home, load_run
 
+    if last and round is not None:
+        raise UserError("--last and --round name different weights; leave out one of them")
+    which: WhichWeights = "last" if last else round
     pinned = re.fullmatch("(.+)@([0-9a-f]{40})", base)
     base, revision = pinned.groups() if pinned else (base, "")
     options = ExportOptions(
@@ -92,12 +99,12 @@ def export(
     if manifest.kind == "custom":
         if push_to_hub is not None:
             raise UserError(f"{manifest.name} is exported as a state dict; leave out --push-to-hub")
-        round, has_diverged = export_custom(manifest, run_folder, folder=folder, options=options, round=round)
+        round, has_diverged = export_custom(manifest, run_folder, folder=folder, options=options, round=which)
         say(f"Wrote {folder / WEIGHTS_FILE}: the state dict of run {manifest.name} after round {round}.")
         if has_diverged:
             _warn_of_divergence(divergence_remedy(manifest))
         return
-    trained = load_trained(place, run, round=round, device=device)
+    trained = load_trained(place, run, round=which, device=device)
     if push_to_hub is not None and adapter and trained.manifest.inner.lora_rank and not public_base(trained, options):
         raise UserError("adapters on the Hub need a base model there; name it with --base, or leave out --adapter")
     names, check = export_and_check(trained, folder, options, say=say, progress_bar=export_bar)

@@ -46,11 +46,13 @@ def result_lines(check: ExportCheck, folder: Path, *, initial_loss: float | None
 
 def _loss_lines(trained: TrainedModel, folder: Path, *, before: float, after: float, note: str) -> list[str]:
     manifest = trained.manifest
-    approved = ControlFile(folder, manifest).read().approved
+    control = ControlFile(folder, manifest).read()
+    approved = control.approved
     num_steps = approved.ledger.num_steps if approved is not None and approved.round == trained.round else 0
     steps = f" {num_steps:,} step{'s' * (num_steps > 1)}" if num_steps else ""
     is_public = evaluation_set(trained) == "public-text"
-    warning = little_change_warning(manifest, before=None if is_public else before, after=after, num_steps=num_steps)
+    run_steps = 0 if trained.round < control.reached_round else num_steps  # more steps have not helped an earlier model
+    warning = little_change_warning(manifest, before=None if is_public else before, after=after, num_steps=run_steps)
     if trained.has_diverged:
         warning = f"Training has diverged. {divergence_remedy(manifest)}."
     return [

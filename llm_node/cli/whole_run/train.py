@@ -41,6 +41,7 @@ from llm_node.results.export_options import ExportOptions
 from llm_node.results.trained_model import TrainedModel, load_trained
 from node.data.disk_estimate import checkpoints_bytes
 from node.events import NodeEvent
+from node.peer.little_change import LAST_WEIGHTS_HINT, worse_model_warning
 from node.peer.options import PeerOptions
 from node.peer.summary import Summary
 from node.runtime.compute import release_freed_memory
@@ -51,6 +52,7 @@ from node.status.store import stored_records
 from node.swarm.control_file import ControlFile
 from node.units import duration
 from protocol.blobs.store import BlobDamagedError
+from protocol.errors import UserError
 from protocol.identity import BlobId, Identity, hold_identity
 from protocol.libp2p.addresses import on_this_machine
 from protocol.libp2p.process import DaemonConfig
@@ -213,6 +215,11 @@ class LocalRun:
         release_freed_memory()
         return summary
 
+    @property
+    def ends_with_base(self) -> bool:
+        """Whether no trained weights have won against those that the run began with."""
+        return RunFacts.of_stored(self.manifest, ControlFile(self._folder, self.manifest).read()).ends_with_base
+
     def load_final(self, *, device: str) -> TrainedModel:
         """The best model in the home."""
         keep_manifest(self._folder, kept_manifest(self._folder))  # other commands take the latest run of the home
@@ -287,6 +294,9 @@ def run_training(
                 "they join. A better model replaces yours, and this command then exports it."
             )
         is_approved = has_ended(home, run.manifest)  # false if the bootstrap node has failed
+        if run.ends_with_base:
+            run.serve_final_model()
+            raise UserError(f"nothing was exported. {worse_model_warning(run.manifest)} {LAST_WEIGHTS_HINT}")
         # Meanwhile, friends can still download the final model.
         advice = run.export(folder, device=peer.device, summary=summary)
         if is_approved:

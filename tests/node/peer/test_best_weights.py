@@ -11,11 +11,11 @@ from llm_node.cli.reports.descriptions import summary_lines
 from llm_node.results.assemble import load_weights
 from model.evaluate import LossSum
 from model.training.trainer import FullModelTrainer
-from node.checkpoints import spare_weights
 from node.learners.full_model_learner import FullModelLearner
 from node.rounds.learner import HeldoutLoss
 from node.rounds.schedule import Schedule
 from node.rounds.training_state import TrainingState
+from node.runtime.layout import RunFile
 from tests.bootstrap.stories import exported, has_weights, story, swarm_of
 from tests.node.peer.outcomes import assert_one_model
 from tests.node.pretrained import run_from
@@ -70,7 +70,7 @@ async def test_a_run_that_overfits_ends_with_its_best_weights_and_keeps_its_last
     learner = swarm.peers["a"].learner
     assert learner is not None
     assert learner.evaluate(last.weights) == pytest.approx(earlier["last_loss"])
-    assert not (swarm.folder("a") / spare_weights.BEST_FOLDER).exists()
+    assert not (swarm.folder("a") / RunFile.BEST_WEIGHTS).exists()
 
 
 @virtual
