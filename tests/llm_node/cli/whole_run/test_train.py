@@ -23,6 +23,7 @@ from node.runtime.home import Home, keep_manifest
 from protocol.errors import UserError
 from protocol.identity import Identity
 from protocol.run.invitation_link import InvitationLink
+from protocol.run.run_facts import RunFacts
 from protocol.run.signed_manifest import SignedManifest
 from tests.bootstrap.creation.requests import request
 from tests.node.peer.samples import summary
@@ -81,6 +82,16 @@ def test_revoking_the_printed_link_does_not_exclude_the_own_peer(tmp_path: Path,
     controls.revoke("default")
     assert link.ticket.invitation.key not in controls.file.read().revoked
     assert link.ticket.invitation.kind == "trusted"
+
+
+def test_a_run_that_ends_with_its_base_fails_and_exports_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(RunFacts, "ends_with_base", True)
+    monkeypatch.setattr(train.LocalRun, "export", export := Mock())
+    with pytest.raises(UserError, match=r"made the model worse.*--last"):
+        train_in(tmp_path)
+    export.assert_not_called()
 
 
 def test_a_model_that_was_not_approved_gets_a_warning(
