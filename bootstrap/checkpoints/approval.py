@@ -31,6 +31,7 @@ from node.peer.little_change import MEMORIZE_REMEDY, may_need_memorizing
 from node.runtime.compute import Compute
 from node.status.status_node import StatusNode
 from node.swarm.control_file import ControlFile
+from protocol.deadlines import URGENT_POLL_S
 from protocol.errors import CheckpointError, UserError
 from protocol.identity import BlobId
 from protocol.run.choice import Candidate
@@ -95,6 +96,15 @@ class Approval:
 
     async def poll(self) -> None:
         """Download newer snapshots, and check them once every stage has one."""
+        await self._poll_once()
+        while (
+            not self._facts.has_ended and self._machine.has_lone_peer_at_end()
+        ):  # a heartbeat would keep `train` waiting
+            await asyncio.sleep(URGENT_POLL_S)
+            await self._node.beat()
+            await self._poll_once()
+
+    async def _poll_once(self) -> None:
         control = self._facts.control
         if self._rollbacks.notices_rollback(control):
             self.downloads.reset()
@@ -116,6 +126,7 @@ class Approval:
         self._delete_unused()
         if self._facts.has_ended and self._facts.control.number != control.number:
             await self._node.control_gossip.poll()  # the peers are waiting, so this is not left to the next heartbeat
+            await self._node.beat()  # they also wait until this node's record says that it has the model
 
     def _is_final_overdue(self, kept: KeptCheckpoint | None) -> bool:
         """Whether only bad or unverified finished weights have come from public peers, and good ones would be here by now.

@@ -68,6 +68,13 @@ class MachineUse:
         finally:
             self._pause_until_s = max(self._pause_until_s, started_s) + (loop.time() - started_s) / fraction
 
+    def has_lone_peer_at_end(self) -> bool:
+        """Whether only the organiser's own peer trains, and it has taken its last step."""
+        record = self._own_record()
+        if not isinstance(record, TrainerRecord) or [*self._node.directory.trainers] != [record.peer]:
+            return False
+        return bool(record.ending or record.end.data_end_round)
+
     def measured_loss(self, result: SnapshotRef) -> float | None:
         """The held-out loss of a final model, if the organiser's own peer has measured it."""
         record = self._own_record()

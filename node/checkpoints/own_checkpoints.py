@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 from pathlib import Path
 
 from model.formats.checkpoint import LoadedCheckpoint, load_newest, save_checkpoint
@@ -60,6 +61,8 @@ class Checkpoints:
         """Loop time at which a checkpoint is saved even within a round."""
         self._num_saved_changes = -1
         """`TrainingState.num_changes` of the newest checkpoint."""
+        self._saved_in_full: str | None = None
+        """The `_version` of that checkpoint, if it is a full one."""
         self._weights_only_until_s = float("-inf")
         """Loop time until which checkpoints are weights-only, because a full one has failed or was slow."""
 
@@ -100,7 +103,7 @@ class Checkpoints:
     async def save(self, state: TrainingState, *, final: bool = False) -> bool:
         """Save the learner's state, unless the last save was too short a time ago.
 
-        A `final` save is never skipped. It is full if the model is small enough, and weights-only if that fails.
+        A `final` save is skipped only if nothing has changed. It is full if the model is small enough, and weights-only if that fails.
 
         Returns:
             False if saving failed.
@@ -111,6 +114,8 @@ class Checkpoints:
         is_small = len(state.flat.theta) <= MAX_FULL_CHECKPOINT_WEIGHTS
         if not final:
             return await self._write(state, is_full=is_small and loop.time() >= self._weights_only_until_s)
+        if self._saved_in_full == _version(state, notes_to_save(self._facts)):
+            return True
         with contextlib.suppress(OutOfMemoryError):  # the weights alone need less
             if is_small and await self._write(state, is_full=True):
                 return True
@@ -129,6 +134,7 @@ class Checkpoints:
                 tensors, meta = state.checkpoint() if is_full else state.weights_only_checkpoint()
                 save_checkpoint(self._folder, tensors, meta | notes, generation=generation)
             self._num_saved_changes = state.num_changes
+            self._saved_in_full = _version(state, notes) if is_full else None
             self.saved_ledger = ledger
             return block.seconds, sum(tensor.nbytes for tensor in tensors.values())
 
@@ -155,6 +161,11 @@ class Checkpoints:
         """Warn the owner that a checkpoint could not be saved."""
         text = f"Could not save a checkpoint: {reason}"
         self._events.warn("checkpoint_failed", text, until=["checkpoint_saved"], reason=reason)
+
+
+def _version(state: TrainingState, notes: dict[str, str]) -> str:
+    """A text that changes whenever the content of a checkpoint would."""
+    return json.dumps([state.num_changes, state.saved_values(), notes])
 
 
 def notes_to_save(facts: RunFacts) -> dict[str, str]:

@@ -56,6 +56,8 @@ class Sharing:
         # Snapshots of later rounds remain if this peer has gone back to the swarm's round.
         self._snapshots.withdraw(lambda ref: ref.round > rounds.stop)
         if self._run.is_over(rounds.stop):  # the final model follows, so skipped rounds need no snapshot
+            if is_organisers_peer(self._announcement.certificate) and not self._run.replicas:
+                return  # the check of a snapshot would only delay that of the final model
             rounds = rounds[-1:]
         round = next(filter(self._is_due, reversed(rounds)), None)
         if round is not None and self._order(round)[0] == self._peer:

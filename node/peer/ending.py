@@ -21,7 +21,7 @@ from node.rounds.partners import report_exchange
 from node.swarm.session import Session
 from node.units import duration, loss_text, peers_text
 from protocol.blobs.transfer import BlobUnavailableError
-from protocol.deadlines import MAX_SILENCE_S, PATIENCE_S, RETRY_S, URGENT_BEAT_S
+from protocol.deadlines import MAX_SILENCE_S, PATIENCE_S, RETRY_S, URGENT_BEAT_S, URGENT_POLL_S
 from protocol.discovery.buckets import bucket_to_visit
 from protocol.errors import LlmNodeError
 from protocol.helpers.time_account import spending
@@ -275,7 +275,10 @@ class Ending:
         if facts.now_s >= self._reported_at_s + REMINDER_INTERVAL_S:
             self._report_submission(facts)
         node = self._session.node
-        if (
+        if facts.is_organisers_peer and not facts.trainers:  # the owner waits, and all traffic stays on this machine
+            await asyncio.sleep(URGENT_POLL_S)
+            await node.beat()
+        elif (
             facts.has_buckets
             or len(facts.trainers) > MAX_TRAINERS_FOR_EXTRA_BEATS
             or deadlines_of(facts.manifest).transfer_s > PATIENCE_S

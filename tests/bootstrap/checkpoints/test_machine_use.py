@@ -12,10 +12,12 @@ from model.data.shards import decode_tokens
 from node.runtime.device_choice import InferenceDevice
 from node.runtime.home import Home, peer_home
 from protocol.identity import BlobId
+from protocol.run.invitations import OWN_NAME
 from tests.bootstrap.stories import STEP_S, kept, key_of, story, swarm_of
 from tests.node.runs import Run
 from tests.node.virtual_swarm import VirtualCompute, VirtualSwarm
-from tests.protocol.samples import virtual
+from tests.protocol.samples import ticket, virtual
+from tests.waiting import eventually
 
 
 @pytest.fixture
@@ -56,6 +58,28 @@ async def test_the_final_model_is_evaluated_unless_the_own_peer_has_done_so_on_t
     assert final.loss == pytest.approx(
         full_model_loss(manifest, swarm.store("organiser"), final.parts, tokens, InferenceDevice("cpu")), rel=1e-4
     )
+
+
+@virtual
+async def test_a_lone_run_ends_without_needless_waits_checks_or_checkpoints(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, evaluations: Mock
+) -> None:
+    """The last step comes before the first round ends, and the final loss takes longer than a heartbeat."""
+    swarm = swarm_of(run, tmp_path, sync__total_tokens=4 * 64, sync__round_s=60.0)
+    loop = asyncio.get_running_loop()
+    async with swarm.organiser() as home, story() as tasks:
+        keep_key_of_own_peer(swarm, home, monkeypatch)
+        own = tasks.create_task(swarm.live("own", step_s=STEP_S, call_s=4.0, invited=ticket(OWN_NAME)))
+        await swarm.until("own", "submitting")
+        submitted_s = loop.time()
+        await eventually(lambda: swarm.peers["own"].node.facts.has_ended, poll_s=0.1)
+        assert loop.time() - submitted_s < 1.5
+        assert (await own).is_approved
+        assert loop.time() - submitted_s < 2.5 + 4.0  # with one more call, which deletes the best weights
+    assert not evaluations.called
+    names = swarm.recorded["own"].names()
+    assert names.count("snapshot_published") == 1
+    assert "checkpoint_saved" not in names[names.index("submitting") :]
 
 
 @pytest.mark.slow

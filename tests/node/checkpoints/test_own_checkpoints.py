@@ -45,6 +45,7 @@ async def test_a_state_is_saved_rarely_to_spare_the_disk_and_always_when_leaving
     )
     for wait_s, final, num_saved in ((0, False, 1), (3500, False, 1), (0, True, 2), (3500, False, 2), (200, False, 3)):
         await asyncio.sleep(wait_s)
+        learner.state.count_step(1)
         await checkpoints.save(learner.state, final=final)
         assert recorded.names() == ["checkpoint_saved"] * num_saved
 
