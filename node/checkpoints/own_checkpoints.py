@@ -103,7 +103,8 @@ class Checkpoints:
     async def save(self, state: TrainingState, *, final: bool = False) -> bool:
         """Save the learner's state, unless the last save was too short a time ago.
 
-        A `final` save is skipped only if nothing has changed. It is full if the model is small enough, and weights-only if that fails.
+        A `final` save is skipped only if nothing has changed.
+        It is full if the model is small enough, and weights-only if that fails.
 
         Returns:
             False if saving failed.

@@ -432,14 +432,19 @@ class Ending:
         """Like `Snapshots.compare`."""
         facts = self.facts()
         own = self._own_candidate()
+        new = self._candidate(found.ref, found.loss)
         if facts.is_rejected(self.state.deadline_s):
             own = replace(own, status=WeightsStatus.REJECTED)
         policy = self._run.facts.policy(final_round=self._round if facts.was_over else 0)
         if policy.has_scripts and facts.was_over and facts.member.is_trusted:
             has_host = any(is_organisers_peer(record.certificate) for record in facts.trusted_trainers)
             has_judge = facts.is_judge or (has_host and facts.bootstrap is not None)
-            policy = replace(policy, has_scripts=not self._has_same_data(found, facts), has_judge=has_judge)
-        return self._snapshots.compare(found, self._candidate(found.ref, found.loss), own=own, policy=policy)
+            # A script's loss need not fall with training, so it cannot excuse weights that lack most of it.
+            may_rank = self._has_same_data(found, facts) and (
+                own.is_finished or own.training.nearly_reaches(new.training, fraction=0.5)
+            )
+            policy = replace(policy, has_scripts=not may_rank, has_judge=has_judge)
+        return self._snapshots.compare(found, new, own=own, policy=policy)
 
     def _has_same_data(self, found: Downloaded, facts: EndingFacts) -> bool:
         """Whether this script measures the same loss for a result as its publisher. For the final model, that is signed."""

@@ -33,11 +33,11 @@ class Training(NamedTuple):
     num_units: int
     num_steps: int
 
-    def nearly_reaches(self, most: "Training") -> bool:
+    def nearly_reaches(self, most: "Training", *, fraction: float = COMPLETE_FRACTION) -> bool:
         """Whether this is nearly as much as `most`. The steps count only if a script counts no samples."""
         if most.num_units:
-            return self.num_units >= COMPLETE_FRACTION * most.num_units
-        return self.num_steps >= COMPLETE_FRACTION * most.num_steps
+            return self.num_units >= fraction * most.num_units
+        return self.num_steps >= fraction * most.num_steps
 
 
 class WeightsStatus(IntEnum):
