@@ -35,9 +35,9 @@ them at most about a hundred times."""
 
 
 class Best(NamedTuple):
-    """The weights with the lowest loss, as a candidate that is not finished."""
+    """The weights with the lowest loss, and their place in the run."""
 
-    candidate: Candidate
+    loss: float
     origin: EarlierWeights
     weights: dict[str, Tensor]
 
@@ -92,7 +92,7 @@ class SpareWeights:
             num_units=num_used(ledger, facts.ledger.units),
             num_steps=ledger.num_steps,
         )
-        return Best(best, origin, self._state.flat.views(saved.tensors["theta"]))
+        return Best(saved.meta["loss"], origin, self._state.flat.views(saved.tensors["theta"]))
 
     def delete_best(self) -> None:
         """Call this when the bootstrap node has decided, so that they do not compete again."""

@@ -3,18 +3,17 @@
 import asyncio
 import functools
 import math
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Collection
 from dataclasses import dataclass, replace
 from typing import assert_never
 
 from averaging.partner_pool import ExchangeLimits
 from node.checkpoints.snapshots import Downloaded, Snapshots
-from node.checkpoints.spare_weights import SpareWeights
 from node.events import EventLog
 from node.peer.ending_facts import EndingFacts
 from node.peer.ending_machine import EndingAction, EndingStep, advance, begin
 from node.peer.ending_progress import EndingProgress
-from node.peer.little_change import LAST_WEIGHTS_HINT, earlier_model_text
+from node.peer.ending_storage import EndingStorage
 from node.rounds.divergence import LossHistory, report_divergence
 from node.rounds.loop import RoundLoop
 from node.rounds.partners import report_exchange
@@ -27,7 +26,6 @@ from protocol.errors import LlmNodeError
 from protocol.helpers.time_account import spending
 from protocol.run.choice import Candidate, WeightsStatus, choose
 from protocol.run.invitations import is_organisers_peer, machine_of, member_of
-from protocol.run.loss_scale import loss_tolerance
 from protocol.run.records import EndingActivity, FullModelRecord, SnapshotRef, TrainerRecord
 from protocol.run.script_losses import is_same_loss, listed_loss, with_loss
 from protocol.run.sizes import deadlines_of, exchange_plan, max_snapshot_bytes
@@ -50,15 +48,6 @@ class RunOutcome:
     num_holders: int = 1
     """How many of the `num_peers` that have reached the end of the run have this model. Both include this peer."""
     num_peers: int = 1
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class EndingStorage:
-    """What the ending of a finished run reads from the disk, and writes to it."""
-
-    spare: SpareWeights
-    save: Callable[[], Awaitable[None]]
-    """Saves a checkpoint. It is called after the weights were replaced."""
 
 
 class Ending:
@@ -89,7 +78,6 @@ class Ending:
         self._rounds = rounds
         self._has_trained = has_trained
         self._storage = storage
-        self._has_tried_best = False
         self._num_full_averages = 0
         self._evaluation_s = 0.0
         self._reported_at_s = math.inf
@@ -342,40 +330,12 @@ class Ending:
             await self._return_to_best()
 
     async def _return_to_best(self) -> bool:
-        """Replace finished weights by the best ones that this peer has measured, if those win. Returns whether they do.
-
-        This happens once, because the bootstrap node may reject them.
-        """
-        if self._storage is None or self._has_tried_best:
+        """See `EndingStorage.return_to_best`. Returns whether the weights were replaced."""
+        if self._storage is None:
             return False
-        session = self._session
-        spare = self._storage.spare
-        best = await session.compute.run(spare.best_against, self._own_candidate(), final_round=self._round)
-        if best is None:
-            return False
-        self._has_tried_best = True
-        last_loss = self.loss if self.loss is not None and math.isfinite(self.loss) else None
-        loss = best.candidate.loss
-        text = earlier_model_text(
-            session.manifest,
-            best.origin,
-            loss=loss,
-            last_loss=last_loss,
-            is_overfit=last_loss is not None and self._training.losses.fits_training_data(session.progress.train_loss),
-        )
-        session.events.info("earlier_model", text, round=best.origin.round, loss=loss, last_loss=last_loss)
-        await self._keep_last()
-        await session.compute.run(self._training.adopt, best.weights, self._round)
-        self._run.facts.earlier_weights = best.origin
-        session.announcement.result = None
-        await self._count_loss(loss)
-        return True
-
-    async def _keep_last(self) -> bool:
-        is_kept = self._storage is not None and await self._session.compute.run(self._storage.spare.keep_last)
-        if is_kept:
-            self._session.events.info("last_weights_kept", LAST_WEIGHTS_HINT)
-        return is_kept
+        if (loss := await self._storage.return_to_best(self._own_candidate(), final_round=self._round)) is not None:
+            await self._count_loss(loss)
+        return loss is not None
 
     def _finish(self) -> None:
         self._run.facts.has_finished_weights = True
@@ -472,7 +432,8 @@ class Ending:
                 )
                 self._finish()
         else:
-            await self._keep_if_valuable(found)
+            if self._storage is not None:
+                await self._storage.keep_if_valuable(self._own_candidate(), result=found, final_round=self._round)
             await snapshots.adopt(winner, round=self._round)
             session.progress.round = self._round
             session.announcement.result = ref
@@ -482,20 +443,6 @@ class Ending:
             if self._storage is not None:
                 self._has_won = await self._return_to_best() or self._has_won
                 await self._storage.save()
-
-    async def _keep_if_valuable(self, found: Downloaded) -> None:
-        """Keep this peer's weights before a result replaces them, if they have trained further or have a clearly lower loss."""
-        facts = self._run.facts
-        if facts.earlier_weights is not None or not self._snapshots.learner.has_whole_model:
-            return
-        own = None if facts.manifest.has_local_data else self.loss  # public text does not rank a site's weights
-        is_earlier = found.ref.round < self._round or found.ref.end.earlier is not None
-        if own is not None and found.loss is not None and own + loss_tolerance(own) < found.loss:
-            text = f"This peer's own weights have a loss of {loss_text(own)} here, and the run's model has {loss_text(found.loss)}"
-            if await self._keep_last() and facts.manifest.kind == "custom":  # a script shows only warnings
-                self._session.events.warn("own_weights_better", f"{text}. {LAST_WEIGHTS_HINT}")
-        elif facts.has_finished_weights and is_earlier:
-            await self._keep_last()
 
     async def _count_loss(self, loss: float | None) -> None:
         self.loss = loss

@@ -13,8 +13,9 @@ from node.checkpoints.own_checkpoints import Checkpoints
 from node.checkpoints.sharing import Sharing
 from node.checkpoints.snapshots import Snapshots
 from node.checkpoints.spare_weights import SpareWeights
-from node.peer.ending import Ending, EndingStorage, RunOutcome, report_end
+from node.peer.ending import Ending, RunOutcome, report_end
 from node.peer.ending_machine import EndingStep
+from node.peer.ending_storage import EndingStorage
 from node.peer.hand_over import HandOver
 from node.peer.lifecycle import Lifecycle, PeerState, Trigger
 from node.peer.pausing import Pausing
@@ -193,7 +194,9 @@ class TrainingPhase:
                 snapshots=snapshots,
                 rounds=rounds,
                 start=EndingStep.LAST_ROUND_DONE,
-                storage=EndingStorage(spare=spare, save=lambda: self._save_final_model(state)),
+                storage=EndingStorage(
+                    self._session, learner=snapshots.learner, spare=spare, save=lambda: self._save_final_model(state)
+                ),
             )
             await ending.run(until=EndingStep.READY)
         await self._save_final_model(state)
