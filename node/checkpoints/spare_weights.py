@@ -57,7 +57,7 @@ class SpareWeights:
         is_shared = run.manifest.kind == "full_model" and not run.manifest.has_local_data
         self._keeps_best = is_shared and run.member.is_trusted
         self._lowest_loss: float | None = None
-        """That of the best weights; None until their file has been read."""
+        """The loss of the best weights; None until their file has been read."""
 
     @spending("checkpoints")
     def keep_if_best(self, loss: float, num_tokens: int) -> None:

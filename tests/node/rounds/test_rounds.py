@@ -37,7 +37,7 @@ def test_the_rests_of_a_duty_cycle_earn_no_measurements(
     monkeypatch.setattr(StepCompute, "duty", 0.1)
     swarm = VirtualSwarm(changed(run, sync__round_s=10.0, sync__total_rounds=10), tmp_path)
     swarm.train("a", call_s=1.0, step_s=5.0)
-    assert [event["round"] for event in swarm.events("a", "heldout_loss")] == [0, 4, 8]
+    assert [event["round"] for event in swarm.events("a", "heldout_loss")] == [0]
 
 
 def test_training_goes_on_during_slow_exchanges(run: Run, tmp_path: Path) -> None:
