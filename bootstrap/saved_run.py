@@ -18,7 +18,7 @@ from typing import Literal
 from blake3 import blake3
 from pydantic import BaseModel, ValidationError
 
-from bootstrap.creation.large_data import job_file, move_sources
+from bootstrap.creation.large_data import move_sources
 from bootstrap.creation.new_run import RunRequest
 from bootstrap.restarting.edited_manifest import is_draft, note_draft
 from bootstrap.restarting.run_opening import read_manifest
@@ -27,6 +27,7 @@ from model.data.reading.local import data_paths
 from model.data.reading.readers import format_suffix
 from model.data.reading.report import ReadReport
 from node.runtime.home import Home, peer_home
+from node.runtime.layout import job_file
 from node.swarm.control_file import ControlFile
 from protocol.errors import UserError
 from protocol.helpers.atomic_files import write_atomically

@@ -16,7 +16,6 @@ from bootstrap.creation.run_sources import RunSource
 from model.data.reading.options import ReadOptions
 from protocol.errors import UserError
 from protocol.helpers.atomic_files import write_atomically
-from protocol.run.manifest import Manifest
 
 FIRST_PART_TOKENS = 1 << 26
 _MIN_FIRST_FRACTION = 1 / 256
@@ -66,11 +65,6 @@ def first_fraction(source_tokens: Sequence[float]) -> float:
         FIRST_PART_TOKENS / total, _MIN_SOURCE_FRACTION * FIRST_PART_TOKENS / min(source_tokens), _MIN_FIRST_FRACTION
     )
     return fraction if fraction <= _MAX_FIRST_FRACTION and total <= _MAX_TOKENS else 1.0
-
-
-def job_file(private: Path, manifest: Manifest) -> Path:
-    """The file with the `PartsJob` of a run. It is not named by the run's id, because the manifest may still be edited."""
-    return private / f"{str(manifest.data.index)[:16]}-{manifest.data.expected_tokens}.parts.json"
 
 
 def move_sources(path: Path, moves: Mapping[str, str]) -> None:

@@ -35,7 +35,6 @@ from bootstrap.creation.defaults import (
     with_pace,
 )
 from bootstrap.creation.initial_adapters import check_base, find_adapters, on_base_of, store_adapters
-from bootstrap.creation.large_data import job_file
 from bootstrap.creation.run_data import RunData
 from bootstrap.creation.run_length import RunLength, default_epochs, with_automatic_length
 from bootstrap.creation.run_sources import run_sources
@@ -70,7 +69,7 @@ from model.formats.peft_adapters import AdapterFolder
 from model.formats.pretrained_files import PretrainedFiles
 from model.formats.wrapped_import import random_files, read_spec
 from model.training.weight_files import stored_tensors
-from node.runtime.home import base_path_file
+from node.runtime.layout import base_path_file, job_file
 from protocol.blobs.store import BlobStore
 from protocol.errors import DataError, UserError
 from protocol.helpers.safe_text import has_controls

@@ -12,6 +12,7 @@ from typing import Any
 
 from node.data.data_blobs import blobs_of_plan
 from node.runtime.home import Home, kept_manifest
+from node.runtime.layout import OrganiserFile, private_files
 from node.swarm.control_file import ControlFile
 from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
@@ -22,10 +23,12 @@ _MAX_VALUE_CHARS = 20
 
 
 def note_draft(home: Home, path: Path, manifest: Manifest) -> None:
-    """Remember that this file describes a new run, and which blobs must be kept for it."""
+    """Remember that this file describes a new run, and which blobs and private files must be kept for it."""
     blobs = [*manifest.blobs, *blobs_of_plan(manifest, None, BlobStore(home.prepared))]
+    names = [file.name for file in private_files(home.root, manifest)]
+    note = OrganiserFile.DRAFT.replace("*", f"{_path_hash(path)}-{manifest.run_id}")
     with contextlib.suppress(OSError):  # `bootstrap` then asks for --new-run
-        (home.organiser_folder() / f"{_path_hash(path)}-{manifest.run_id}.draft").write_text("\n".join(blobs))
+        (home.organiser_folder() / note).write_text("\n".join([*blobs, *names]))
 
 
 def is_draft(home: Home, path: Path, manifest: Manifest) -> bool:

@@ -541,6 +541,8 @@ class Manifest(Section):
     """Peer id of the organiser, whose key signs the manifest."""
     is_open: bool = False
     """Whether anyone who knows an address of the run can join it, with the rights of a public invitation."""
+    repetition: int = Field(default=0, ge=0)
+    """Gives a run an id of its own if an earlier one has the same settings. It has no other effect."""
     sync: SyncSpec = SyncSpec()
     initial_state: InitialStateSpec
     _received: bytes = PrivateAttr(default=b"")

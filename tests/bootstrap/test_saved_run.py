@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from bootstrap.creation.large_data import PartsJob, job_file
+from bootstrap.creation.large_data import PartsJob
 from bootstrap.creation.new_run import planned_run
 from bootstrap.creation.run_length import RunLength
 from bootstrap.creation.run_sources import run_sources
@@ -16,6 +16,7 @@ from bootstrap.saved_run import SavedRun, earlier_name
 from llm_node.results.export_folder import write_folder
 from model.data.reading.options import ReadOptions
 from node.runtime.home import Home, peer_home
+from node.runtime.layout import job_file
 from protocol.errors import UserError
 from tests.bootstrap.creation.requests import request
 from tests.protocol.full_disk import largest_file

@@ -11,7 +11,6 @@ from typer.testing import CliRunner
 
 from bootstrap.amendments.amending import AmendOptions
 from bootstrap.amendments.data_change import token_fractions, with_plan
-from bootstrap.creation.large_data import job_file
 from bootstrap.creation.new_run import RunRequest, make_run
 from bootstrap.creation.run_length import RunLength
 from bootstrap.data.later_parts import LaterParts
@@ -24,6 +23,7 @@ from node.data.data_order import WorkUnit
 from node.data.shard_supply import listed_shards
 from node.data.work_unit_choice import WorkUnitChoice
 from node.runtime.home import Home
+from node.runtime.layout import job_file
 from protocol.blobs.store import BlobStore
 from protocol.errors import ProtocolError, UserError
 from protocol.identity import BlobId
