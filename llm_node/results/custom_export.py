@@ -3,10 +3,12 @@
 from pathlib import Path
 
 from llm_node.results.assemble import WhichWeights, load_weights
-from llm_node.results.export_folder import write_folder
+from llm_node.results.export_folder import weights_fingerprint, write_folder
 from llm_node.results.export_options import ExportOptions
 from model.formats.weights import encode_weights, in_dtype
 from node.learners.script.shared_memory import RUNNING_STATISTICS
+from node.runtime.home import note_export
+from node.swarm.control_file import ControlFile
 from protocol.errors import UserError
 from protocol.run.manifest import Manifest
 
@@ -31,5 +33,7 @@ def export_custom(
     def write(new: Path) -> None:
         (new / WEIGHTS_FILE).write_bytes(encode_weights(weights))
 
-    write_folder(folder, write, identity=f"{manifest.run_id} state dict {dtype}", force=options.force)
+    final = weights_fingerprint(weights.values()) if ControlFile(run_folder, manifest).read().has_ended else ""
+    write_folder(folder, write, identity=f"{manifest.run_id} state dict {dtype}", force=options.force, final=final)
+    note_export(run_folder, folder)
     return found_round, has_diverged

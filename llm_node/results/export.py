@@ -48,6 +48,7 @@ from model.formats.pretrained_files import (
 )
 from model.formats.weights import TensorType
 from model.formats.wrapped_export import auto_class, export_weights, published_layers
+from node.runtime.home import note_export
 from node.swarm.control_file import ControlFile
 from protocol.errors import DataError, NoGgufError, UserError
 from protocol.run.manifest import HUB_NAME, Dtype, Manifest
@@ -112,7 +113,10 @@ def export_model(
 
     kind = "adapter" if options.adapter else options.format
     identity = f"{manifest.run_id} {kind} {precision}"
-    return write_folder(folder, write, identity=identity, force=options.force, final=final_fingerprint(trained))
+    names = write_folder(folder, write, identity=identity, force=options.force, final=final_fingerprint(trained))
+    if trained.run_folder:
+        note_export(trained.run_folder, folder)
+    return names
 
 
 def final_fingerprint(trained: TrainedModel) -> str:

@@ -52,7 +52,7 @@ class PublicOrder:
         elif manifest.train_tokens:
             plan = DataPlan.initial(manifest)
         self._order = DataOrder(units, plan, seed=self.seed)
-        self._leased_order = DataOrder(units, plan, seed=manifest.run_id, is_reversed=True)
+        self._leased_order = DataOrder(units, plan, seed=manifest.order_seed, is_reversed=True)
         self._group_units = min(units.num_per_epoch, GROUP_SHARDS * units.num_parts)
 
     def unit(self, position: int) -> WorkUnit:

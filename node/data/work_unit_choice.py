@@ -40,18 +40,20 @@ MOMENTUM_STEPS = 40
 
 
 class WorkUnitChoice:
-    """One peer's choice of work units."""
+    """One peer's choice of work units. The order of the organiser's own peer does not follow its key, so that a lone run
+    can be repeated in another home."""
 
-    def __init__(self, run: RunState, *, heartbeat_s: float) -> None:
+    def __init__(self, run: RunState, *, heartbeat_s: float, is_organisers_own: bool = False) -> None:
         self.run = run
         self._heartbeat_s = heartbeat_s
         self._peer = self.run.peer
-        self._order = DataOrder(self.units, seed=run.manifest.run_id)
+        self._order = DataOrder(self.units, seed=run.manifest.order_seed)
+        self._own_seed = run.manifest.order_seed if is_organisers_own else self._peer
         self.public = None if run.member.is_trusted else PublicOrder(run.manifest, peer=self._peer)
         """The order of a public peer."""
         self.public_position = 0
         """The next position in that order."""
-        self.seed = run.manifest.run_id if self.public is None else self.public.seed
+        self.seed = run.manifest.order_seed if self.public is None else self.public.seed
         """Determines the order of the data. It is the same on all trusted peers."""
         self._window_order: list[int] = permutation(self._peer, MAX_MARKS).tolist()
         """A work unit keeps its rank while the ledger's window moves, so prefetched shards stay useful."""
@@ -212,7 +214,7 @@ class WorkUnitChoice:
         size = len(self._prepared(block))
         number = readers.index(self._peer)
         own_share = range(number * size // len(readers), (number + 1) * size // len(readers))
-        return _own_share_first(f"{self._peer}/{block}", size, own_share)
+        return _own_share_first(f"{self._own_seed}/{block}", size, own_share)
 
     def _prepared(self, block: int) -> range:
         """The work units of a block that have data."""

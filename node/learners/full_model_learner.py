@@ -114,8 +114,9 @@ class FullModelLearner(Learner):
         tokens_per_s = self._run.tokens_per_s
         affordable = int(SAMPLE_FRACTION * tokens_per_s * self._run.round_s)
         self._sample_tokens = min(max(affordable, MIN_SAMPLE_TOKENS), MAX_SAMPLE_TOKENS)
+        ignores_speed = self.manifest.inner.is_repeatable and self._run.speed_fraction == 1.0
         self.conditions = StepConditions(
-            tokens_per_s=tokens_per_s,
+            tokens_per_s=0.0 if ignores_speed else tokens_per_s,
             speed_fraction=self._run.speed_fraction,
             run_tokens=run_tokens if run_tokens < math.inf else self._run.expected_tokens,
             local_sequences=self._source.num_local_sequences,

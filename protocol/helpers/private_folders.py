@@ -60,11 +60,16 @@ def use_private_compile_cache() -> None:
     torch's default is /tmp/torchinductor_USER, whoever owns that. A folder from the environment is checked too, because torch
     writes its default there, for example in a script that starts a peer.
     """
-    usual = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
-    cache = _cache_in(os.environ.get("TORCHINDUCTOR_CACHE_DIR")) or _cache_in(usual) or _temporary_cache()
+    cache = private_cache()
     os.environ["TORCHINDUCTOR_CACHE_DIR"] = cache
     os.environ["TRITON_CACHE_DIR"] = _cache_in(os.environ.get("TRITON_CACHE_DIR")) or cache
     os.environ["TORCHINDUCTOR_CPP_CACHE_PRECOMPILE_HEADERS"] = "0"  # torch keeps these only in its default folder
+
+
+def private_cache() -> str:
+    """The folder for compiled code, and for other results that can be computed again."""
+    usual = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
+    return _cache_in(os.environ.get("TORCHINDUCTOR_CACHE_DIR")) or _cache_in(usual) or _temporary_cache()
 
 
 def _cache_in(parent: str | None) -> str | None:

@@ -4,16 +4,23 @@ The settings come from the organiser, and a single number in them can make `tran
 ever. So no other code builds a model before `run_trial` has accepted its settings. trial_worker.py does the work.
 """
 
+import contextlib
 import functools
+import hashlib
 import importlib.metadata
+import json
+import os
 import re
+from pathlib import Path
 from typing import Any
 
 from pydantic import BaseModel
 
 from protocol.errors import DataError
+from protocol.helpers.atomic_files import write_atomically
 from protocol.helpers.child_process import Child, ChildEndedError
 from protocol.helpers.install_hints import install_command, require_package
+from protocol.helpers.private_folders import private_cache
 from protocol.helpers.safe_text import escaped
 from protocol.run.manifest import TransformersSpec
 from protocol.version import upgrade_here
@@ -152,6 +159,27 @@ def try_config(config: str) -> str:
 
 
 def _ask_worker(task: str, settings: str) -> Any:
+    """A trial takes up to half a minute, and every command and node needs one. So those that have passed are kept."""
+    facts = json.dumps([task, settings, _code_version()])
+    path = Path(private_cache(), f"trial-{hashlib.sha256(facts.encode()).hexdigest()}.json")
+    with contextlib.suppress(OSError, ValueError):
+        return json.loads(path.read_bytes())
+    reply = _run_worker(task, settings)
+    with contextlib.suppress(OSError):
+        temporary = path.with_suffix(f".{os.getpid()}.tmp")
+        write_atomically(path, [json.dumps(reply).encode()], temporary=temporary)
+    return reply
+
+
+@functools.cache
+def _code_version() -> list[str]:
+    """Changes with the code that a trial runs."""
+    files = sorted(Path(__file__).parents[1].rglob("*.py"))
+    own = hashlib.sha256(b"".join(file.read_bytes() for file in files)).hexdigest()
+    return [own, *map(importlib.metadata.version, ("torch", "transformers"))]
+
+
+def _run_worker(task: str, settings: str) -> Any:
     function = "model.architectures.wrapped.trial_worker:reply_within_limits"
     try:
         with Child(function, variables=_WORKER_VARIABLES, is_silent=True) as worker:

@@ -22,6 +22,7 @@ from model.architectures.wrapped.trial import (
     check_supported,
     newer_version_remedy,
     run_trial,
+    try_config,
 )
 from model.architectures.wrapped.trial_worker import reply_to
 from model.architectures.wrapped.wrapped_model import WrappedModel
@@ -134,6 +135,25 @@ def test_a_trial_whose_process_fails_names_the_cause(error: OSError, problem: st
         pytest.raises(DataError, match=problem),
     ):
         run_trial("{}")
+
+
+@pytest.mark.net
+def test_a_trial_that_has_passed_is_repeated_only_for_other_settings_or_code(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TORCHINDUCTOR_CACHE_DIR", str(tmp_path))
+    monkeypatch.setattr("model.architectures.wrapped.trial.Child", child := mock.MagicMock())
+    call = child.return_value.__enter__.return_value.call
+    call.side_effect = [{"problem": "it fails"}, *({"settings": name} for name in "abcd")]
+    in_new_process = try_config.__wrapped__
+    with pytest.raises(DataError, match="it fails"):
+        in_new_process("one")
+    assert [*map(in_new_process, ("one", "one", "two"))] == ["a", "a", "b"]
+    for file in tmp_path.rglob("trial-*"):
+        file.write_text("{")
+    assert in_new_process("one") == "c"
+    monkeypatch.setattr("model.architectures.wrapped.trial._code_version", lambda: ["newer"])
+    assert in_new_process("one") == "d"
 
 
 @pytest.mark.slow
