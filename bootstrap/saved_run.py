@@ -1,128 +1,189 @@
-"""Remembers which run a `llm-node train` command has prepared, so that the same command continues it.
+"""The rule by which `llm-node train` and `Host` continue a run, or begin a new one.
 
-Preparing again would usually give the same run, but it can take hours, and a chat template may write the date. So the home
-keeps the manifest in `train/<name>.toml`, and beside it a hash of the options and of the contents of the input files.
-So a file may be uploaded again, or moved. The contents are hashed again only if a path, a size or a time has changed.
+1. A run with the same name, options and file contents continues. A file may be uploaded again, or moved.
+2. Otherwise, if the latest run of that name has training and has not ended, `if_changed` decides.
+3. Otherwise a new run begins, with an id of its own. No earlier run is changed.
+
+A script's code and data are unknown here. So its run continues only until it has ended, and the next start begins a new one.
+Preparing again and comparing the manifests would be simpler, but it can take hours, and a chat template may write the date.
 """
 
 import contextlib
 import functools
 import hashlib
+import itertools
 import json
 import os
-from collections.abc import Callable, Iterator
-from dataclasses import asdict, replace
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 from blake3 import blake3
-from pydantic import BaseModel, ValidationError
 
 from bootstrap.creation.large_data import move_sources
 from bootstrap.creation.new_run import RunRequest
-from bootstrap.restarting.edited_manifest import is_draft, note_draft
-from bootstrap.restarting.run_opening import read_manifest
+from bootstrap.restarting.run_opening import open_run
 from model.data.reading.folders import iter_paths
 from model.data.reading.local import data_paths
 from model.data.reading.readers import format_suffix
 from model.data.reading.report import ReadReport
-from node.runtime.home import Home, peer_home
-from node.runtime.layout import job_file
+from node.runtime.home import Home, keep_manifest, kept_manifest, manifest_fields
+from node.runtime.layout import checkpoint_files, job_file, peer_folder
+from node.runtime.migrations import awaits_migration, is_other_format, request_hash
+from node.runtime.origin import RunOrigin, read_origin, write_origin
 from node.swarm.control_file import ControlFile
 from protocol.errors import UserError
-from protocol.helpers.atomic_files import write_atomically
+from protocol.identity import Identity, RunId, hold_identity
 from protocol.run.manifest import Manifest
-from protocol.run.manifest_file import manifest_to_toml
+from protocol.run.signed_manifest import SignedManifest
+from protocol.run.sync_methods import DEFAULT_OUTER_OPTIMIZER
 
 IfChanged = Literal["stop", "resume", "new"]
 """What to do with an unfinished run if the options or the files have changed."""
+_CHOICE = {"train": "--if-changed {}", "host": 'Host(if_changed="{}")'}
 
 
-class _Inputs(BaseModel):
-    """What a run was prepared from.
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WantedRun:
+    """What a command or a script asks for. `older_hash` computes `RunOrigin.request_hash` for the same options."""
 
-    Attributes:
-        contents: a hash of the options and of the files' contents.
-        stamp: a hash of the options and of the files' paths, sizes and times.
-        paths: the absolute paths of the local data.
+    name: str
+    origin: RunOrigin
+    older_hash: Callable[[], str] = str
+
+    def is_same(self, saved: RunOrigin) -> bool:
+        """Whether a run was prepared from these options and contents."""
+        if saved.request_hash:
+            return saved.request_hash == self.older_hash()
+        return saved.options == self.origin.options
+
+
+def continue_or_begin(
+    home: Home,
+    wanted: WantedRun,
+    *,
+    if_changed: IfChanged,
+    prepare: Callable[[], Manifest],
+    say: Callable[[str], None],
+) -> Manifest:
+    """Find or `prepare` the run, and `say` which. Its folder then has all that the bootstrap node needs.
+
+    Raises:
+        UserError: the inputs of an unfinished run have changed, a node runs in this home, or the disk has failed.
     """
+    try:
+        with hold_identity(home.identity):
+            if (manifest := _find(home, wanted, if_changed=if_changed, say=say)) is not None:
+                return manifest
+            say(f"Preparing the run {wanted.name}")
+            return _begin(home, prepare(), wanted.origin)
+    except OSError as error:
+        raise UserError(f"cannot use {error.filename or home.root}: {error.strerror}; free some space there") from None
 
-    contents: str
-    stamp: str
-    paths: list[str]
 
-
-class SavedRun:
-    """The run that was last prepared under the name in `request`."""
-
-    def __init__(self, home: Home, request: RunRequest) -> None:
-        self.manifest_file = home.root / "train" / f"{request.name}.toml"
-        self._hash_file = self.manifest_file.with_suffix(".inputs")
-        self._home = home
-        self._inputs = _inputs(home, request)
-
-    @property
-    def has_changed(self) -> bool:
-        """Whether a run of this name was prepared from other options or files."""
-        if saved := _read_inputs(self._hash_file):
-            return saved.contents != self._inputs.contents
-        return os.path.exists(self.manifest_file)
-
-    def find(self, if_changed: IfChanged) -> Manifest | None:
-        """The run to continue; None if a new one must be prepared.
-
-        Raises:
-            UserError: the inputs of an unfinished run have changed, or its manifest cannot be read.
-        """
-        if not os.path.exists(self.manifest_file):
-            return None
-        manifest = read_manifest(self.manifest_file)
-        is_published = manifest.run_id in [folder.name for folder in self._home.runs()]
-        if not (is_published or is_draft(self._home, self.manifest_file, manifest)):  # the run was removed
-            return None
-        if not self.has_changed:
-            self._follow_files(manifest)
-            return manifest
-        if if_changed == "resume":
-            return manifest
-        if if_changed == "stop" and has_trained(self._home, manifest) and not has_ended(self._home, manifest):
-            raise UserError(
-                f"the options or files have changed since the unfinished run {manifest.name} began; add --if-changed resume "
-                "to go on with the old ones, which `llm-node amend` can change, or --if-changed new to train from the beginning"
-            )
+def _find(home: Home, wanted: WantedRun, *, if_changed: IfChanged, say: Callable[[str], None]) -> Manifest | None:
+    if not (named := _runs_named(home, wanted)):
         return None
+    same = [folder for folder, saved in named.items() if wanted.is_same(saved)]
+    folder = (same or [*named])[-1]
+    manifest = _manifest_in(folder)
+    run = f"run {manifest.name} ({manifest.run_id[:12]})"
+    is_over = has_ended(home, manifest)
+    if is_over and wanted.origin.command == "host" and if_changed != "resume":
+        say(f"The {run} has ended, so a new run begins at round 0. Its model stays in this home.")
+        return None
+    if same or if_changed == "resume":
+        if same:
+            _follow_files(home, manifest, saved=named[folder], origin=wanted.origin)
+        say(
+            f"Continuing the {run}{'' if same else ' without the changed options and files'}{_amended(folder, manifest)}"
+        )
+        return manifest
+    changed = f"the options or files have changed{_changes(named[folder], wanted.origin)}"
+    if if_changed == "stop" and has_trained(home, manifest) and not is_over:
+        choice = _CHOICE[wanted.origin.command].format
+        raise UserError(
+            f"{changed} since the unfinished {run} began; use {choice('resume')} to go on with the old ones, which "
+            f"`llm-node amend` can change, or {choice('new')} to train from the beginning"
+        )
+    say(f"A new run begins at round 0, because {changed}. The earlier {run} stays in this home.")
+    return None
 
-    def save(self, manifest: Manifest) -> None:
-        """Remember a newly prepared run. Raises UserError if the home cannot be written."""
-        try:
-            self.manifest_file.parent.mkdir(exist_ok=True)
-            self._hash_file.unlink(missing_ok=True)  # a crash must not leave the old hash with the new manifest
-            write_atomically(self.manifest_file, [manifest_to_toml(manifest).encode()])
-            write_atomically(self._hash_file, [self._inputs.model_dump_json().encode()])
-            note_draft(self._home, self.manifest_file, manifest)
-        except OSError as error:
-            raise UserError(f"cannot write {self.manifest_file}: {error.strerror}; free some space there") from None
 
-    def _follow_files(self, manifest: Manifest) -> None:
-        """Remember the new paths and times of the same files. The rest of a large dataset is read from there."""
-        saved = _read_inputs(self._hash_file)
-        if saved and saved != self._inputs:
-            moves = dict(zip(saved.paths, self._inputs.paths, strict=True))
-            move_sources(job_file(self._home.organiser_folder(), manifest), moves)
-            with contextlib.suppress(OSError):  # the files are hashed again next time
-                write_atomically(self._hash_file, [self._inputs.model_dump_json().encode()])
+def _runs_named(home: Home, wanted: WantedRun) -> dict[Path, RunOrigin]:
+    """The runs of that command with that name, the latest last. One with a damaged manifest counts if its options fit."""
+    for folder in filter(awaits_migration, home.runs()):
+        if manifest_fields(folder).get("name") == wanted.name:
+            home.run(RunId(folder.name))  # says why it cannot be opened
+    return {
+        folder: saved
+        for folder, saved in _origins(home).items()
+        if saved.command == wanted.origin.command
+        and manifest_fields(folder).get("name", wanted.is_same(saved) and wanted.name) == wanted.name
+    }
 
 
-def earlier_name(home: Home, request: RunRequest) -> str:
-    """The name of the run with the same options and contents, since a file may be renamed; by default that in `request`."""
-    contents = _inputs(home, request).contents
-    names = [name for name, saved in _saved_inputs(home).items() if saved.contents == contents]
-    return request.name if request.name in names or not names else names[0]
+def _origins(home: Home) -> dict[Path, RunOrigin]:
+    found = {}
+    for folder in itertools.filterfalse(is_other_format, home.runs()):
+        with contextlib.suppress(OSError, UserError):  # one unreadable run must not stop the others
+            if saved := read_origin(folder):
+                found[folder] = saved
+    return found
+
+
+def _manifest_in(folder: Path) -> Manifest:
+    """The run's own peer has a copy of the manifest, which replaces a damaged one."""
+    try:
+        return kept_manifest(folder).manifest
+    except UserError:
+        if not peer_folder(folder).exists():
+            raise
+    keep_manifest(folder, signed := kept_manifest(peer_folder(folder)))
+    return signed.manifest
+
+
+def _changes(saved: RunOrigin, origin: RunOrigin) -> str:
+    names = [name for name in saved.options | origin.options if saved.options.get(name) != origin.options.get(name)]
+    short = [name.partition(".")[2] or name for name in names]
+    return "" if saved.request_hash else f" ({', '.join(short)})"
+
+
+def _amended(folder: Path, manifest: Manifest) -> str:
+    """What the run has that is not on the command line."""
+    control = ControlFile(folder, manifest).read()
+    changes = {
+        "data": control.data_notes,
+        "length": any(change.worth is None for change in control.length_changes),
+        "learning rate": control.rate_changes,
+    }
+    names = " and ".join(name for name, is_changed in changes.items() if is_changed)
+    return names and f", with the {names} that `llm-node amend` has given it"
+
+
+def _follow_files(home: Home, manifest: Manifest, *, saved: RunOrigin, origin: RunOrigin) -> None:
+    """Remember the new paths and times of the same files. The rest of a large dataset is read from there."""
+    if saved != origin:
+        moves = dict(zip(saved.paths, origin.paths, strict=True))
+        move_sources(job_file(home.private_folder(manifest), manifest), moves)
+        with contextlib.suppress(OSError):  # the files are hashed again next time
+            write_origin(home.run(manifest.run_id), origin)
+
+
+def _begin(home: Home, prepared: Manifest, origin: RunOrigin) -> Manifest:
+    taken = {folder.name for folder in home.runs()}
+    manifests = (prepared.model_copy(update={"repetition": number}) for number in itertools.count())
+    manifest = next(manifest for manifest in manifests if manifest.run_id not in taken)
+    write_origin(home.run(manifest.run_id), origin)
+    open_run(home, SignedManifest.sign(manifest, Identity.load(home.identity)), None, asks_peers=False)
+    home.private_folder(manifest)
+    return manifest
 
 
 def has_trained(home: Home, manifest: Manifest) -> bool:
-    """Whether the peer inside `train` has saved a checkpoint."""
-    return any(peer_home(home.run(manifest.run_id)).root.rglob("*.checkpoint"))
+    """Whether the peer inside `train` or `Host` has saved a checkpoint."""
+    return bool(checkpoint_files(peer_folder(home.run(manifest.run_id))))
 
 
 def has_ended(home: Home, manifest: Manifest) -> bool:
@@ -130,30 +191,47 @@ def has_ended(home: Home, manifest: Manifest) -> bool:
     return ControlFile(home.run(manifest.run_id), manifest).read().has_ended
 
 
-def _read_inputs(path: Path) -> _Inputs | None:
-    try:
-        return _Inputs.model_validate_json(path.read_bytes())
-    except (OSError, ValidationError):
-        return None
+# ---- the inputs of `train`
 
 
-def _saved_inputs(home: Home) -> dict[str, _Inputs]:
-    files = sorted((home.root / "train").glob("*.inputs"))
-    return {file.stem: saved for file in files if (saved := _read_inputs(file))}
-
-
-def _inputs(home: Home, request: RunRequest) -> _Inputs:
-    stamp = _request_hash(request, lambda file, _: _stamp(file))
-    known = (saved.contents for saved in _saved_inputs(home).values() if saved.stamp == stamp)
-    contents = next(known, "") or _request_hash(request, lambda file, name: (name, _content_hash(_stamp(file))))
+def wanted_by_train(home: Home, request: RunRequest) -> WantedRun:
+    """This reads all files of the request, unless a run has seen them with the same paths, sizes and times."""
+    stamp = _digest(_given_options(request, lambda file, _: _stamp(file)))
+    options = next((saved.options for saved in _origins(home).values() if saved.stamp == stamp), None)
     locations = filter(None, map(_local_part, [*request.data, request.heldout or ""]))
-    return _Inputs(
-        contents=contents, stamp=stamp, paths=[os.path.abspath(os.path.expanduser(location)) for location in locations]
+    origin = RunOrigin(
+        command="train",
+        options=options or _given_options(request, _name_and_hash, summarise=lambda files: f"files-{_digest(files)}"),
+        stamp=stamp,
+        paths=[os.path.abspath(os.path.expanduser(location)) for location in locations],
+    )
+    return WantedRun(
+        name=request.name,
+        origin=origin,
+        older_hash=lambda: request_hash(_given_options(request, _name_and_hash), organiser=request.organiser),
     )
 
 
-def _request_hash(request: RunRequest, describe_file: Callable[[Path, str], object]) -> str:
-    """A hash of all options but the name. `describe_file` gets each file, and the part of its name that affects reading."""
+def earlier_name(home: Home, request: RunRequest) -> str:
+    """The name of the run with the same options and contents, since a file may be renamed; by default that in `request`."""
+    wanted = wanted_by_train(home, request)
+    same = [folder for folder, saved in _origins(home).items() if wanted.is_same(saved)]
+    names = [name for folder in same if (name := manifest_fields(folder).get("name"))]
+    return request.name if request.name in names or not names else str(names[-1])
+
+
+def _given_options(
+    request: RunRequest,
+    describe_file: Callable[[Path, str], object],
+    *,
+    summarise: Callable[[list[object]], str] = json.dumps,
+) -> dict[str, Any]:
+    """The options that do not have their defaults, without the name.
+
+    Args:
+        describe_file: gets each file, and the part of its name that affects reading.
+        summarise: turns the descriptions of the files of one path into the text that replaces it.
+    """
 
     def describe(argument: str, find: Callable[[Path, ReadReport], Iterator[Path]] = data_paths) -> str:
         if not (location := _local_part(argument)):
@@ -164,18 +242,36 @@ def _request_hash(request: RunRequest, describe_file: Callable[[Path, str], obje
                 files = [describe_file(file, str(file.relative_to(path))) for file in find(path, ReadReport())]
             else:
                 files = [describe_file(path, format_suffix(path.name))]
-            return json.dumps(files) + argument.removeprefix(location)
+            return summarise(files) + argument.removeprefix(location)
         return argument
 
     described = replace(
         request,
-        name="",
         model=describe(request.model, iter_paths),
         data=[*map(describe, request.data)],
         own_data=request.own_data and describe(request.own_data),
         heldout=request.heldout and describe(request.heldout),
     )
-    return hashlib.sha256(json.dumps(asdict(described), sort_keys=True).encode()).hexdigest()
+    overrides = {"sync.outer_optimizer": DEFAULT_OUTER_OPTIMIZER}
+    plain = RunRequest(name=request.name, organiser=request.organiser, model="", data=[], overrides=overrides)
+    defaults = _flatten(asdict(replace(plain, must_end=request.must_end)))
+    return {name: value for name, value in _flatten(asdict(described)).items() if value != defaults.get(name)}
+
+
+def _flatten(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """JSON values, in which the members of a group have dotted names, such as `length.epochs`."""
+    flat = {}
+    for name, value in json.loads(json.dumps(fields)).items():
+        flat |= {f"{name}.{key}": item for key, item in value.items()} if isinstance(value, dict) else {name: value}
+    return flat
+
+
+def _digest(value: object) -> str:
+    return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()
+
+
+def _name_and_hash(file: Path, name: str) -> tuple[str, str]:
+    return name, _content_hash(_stamp(file))
 
 
 def _local_part(argument: str) -> str:

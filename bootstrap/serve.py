@@ -45,6 +45,7 @@ from node.runtime.home import (
     blobs_of,
     read_list,
 )
+from node.runtime.layout import RunFile
 from node.status.page_address import PageAddress
 from node.status.status_node import StatusNode
 from node.swarm.announcement import Announcement
@@ -113,7 +114,7 @@ async def serve_run(
         )
         Gate(transport).present(identity, None)  # refuses all peers until the node has its own gate
         # If this node has moved, its peers do not know the new address. The transport dials them in the background.
-        cached = [] if signed is None else read_list(home.run(signed.manifest.run_id) / "peers.json")
+        cached = [] if signed is None else read_list(home.run(signed.manifest.run_id) / RunFile.PEERS)
         for peer, known in groupby(cached, lambda address: address.rpartition("/")[2]):
             await transport.learn(PeerId(peer), list(known))
         async with transport:
@@ -125,7 +126,7 @@ async def serve_run(
             elif asks_peers and isinstance(source, Path):
                 await compare_with_peers(source, signed.manifest, ask())
             folder = open_run(home, signed, source, asks_peers=asks_peers)
-            events.write_to(folder / "events.jsonl")
+            events.write_to(folder / RunFile.EVENTS)
             for _ in range(ROUTER_S if config.port_mapping and not (config.announce or options.relay) else 0):
                 if not is_behind_router(await transport.addresses()):
                     break
@@ -215,7 +216,9 @@ async def serve(
                     "Only the key in this home can control the run. Copy it to a safe place with "
                     "`llm-node identity backup FILE`",
                 )
-            async with writing_curves(node, tensorboard=options.tensorboard, wandb=options.wandb, folder=home.root):
+            async with writing_curves(
+                node, tensorboard=options.tensorboard, wandb=options.wandb, folder=controls.folder
+            ):
                 while True:
                     node.facts.control.check_understood()
                     _announce_approved(announcement, node)
@@ -249,7 +252,7 @@ def _start_callbacks(
     node.on_heartbeat(ReachWatch(node).poll)
     node.on_heartbeat(lambda: store_link_addresses(node, controls))
     if manifest.shard_index and manifest.data.expected_tokens:
-        node.on_heartbeat(LaterParts(node, controls, private=home.organiser_folder()).poll)
+        node.on_heartbeat(LaterParts(node, controls, private=home.private_folder(manifest)).poll)
     if manifest.is_open:
         node.on_heartbeat(JoinInstructionsKeeper(node, controls).poll)
     return approval

@@ -4,11 +4,11 @@ import contextlib
 
 import numpy as np
 
-from bootstrap.creation.run_data import private_text_file
 from model.data.shards import Tokens, decode_tokens
 from node.runtime.home import (
     Home,
 )
+from node.runtime.layout import private_text_file
 from protocol.blobs.store import BlobStore
 from protocol.helpers.state_files import load_state
 from protocol.identity import BlobId
@@ -25,7 +25,7 @@ def private_tokens(home: Home, manifest: Manifest, store: BlobStore) -> Tokens:
             raise ValueError("no tokens")
         return decode_tokens(text, manifest.model.vocab_size)
 
-    path = private_text_file(home.organiser_folder(), manifest.data.heldout)
+    path = private_text_file(home.private_folder(manifest), manifest.data.heldout)
     with contextlib.suppress(OSError):
         if (tokens := load_state(path, decode, consequence="checkpoints are checked on public text")) is not None:
             return tokens

@@ -1,7 +1,7 @@
 """`Host`: lets the first script create the run and start its bootstrap node, as `llm-node train` does.
 
-The organiser's key is in the script's home, so `llm-node finish` and `export` work with that home. The run's manifest and
-the files of the script's own peer, which needs another key, are in `<home>/hosted/<name>/`.
+The organiser's key is in the script's home, so `llm-node finish` and `export` work with that home. bootstrap/saved_run.py
+decides whether a start continues a run.
 """
 
 import contextlib
@@ -14,14 +14,14 @@ import sys
 import threading
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from torch import nn
 
-from llm_node.api.command import BackgroundCommand, logger
+from llm_node.api.command import BackgroundCommand
 from llm_node.api.errors import SwarmError
 from llm_node.api.peer_interface import private_folders
-from llm_node.api.runs import create_run
+from llm_node.api.runs import create_run, run_init
 
 _POLL_S = 0.1
 _MAX_LEAVING_S = 10.0
@@ -30,16 +30,28 @@ _MAX_LEAVING_S = 10.0
 class Host:
     """Give this to `Swarm` or a callback instead of an invitation link. The script then hosts the run, and prints its link.
 
-    The first start creates the run from the model's weights. Later starts with the same name and home continue it.
+    The first start creates the run from the model's weights. Later starts with the same name and home continue it until
+    it has ended. The next start then begins a new run, and `llm-node runs` still lists the old one.
 
     Args:
         name: of the run: lower-case letters, digits, - and _.
+        if_changed: if `run` differs from that of an unfinished run: "stop" with an error, "resume" it with the old
+            arguments, or begin a "new" run. "resume" also gives the model the weights of a run that has ended.
         options: further options of `llm-node bootstrap`, such as `["--announce=/ip4/203.0.113.7/tcp/4001"]`.
         run: `days`, `samples`, `min_peers`, `unit`, `has_loss`, `buffers`, `outer_optimizer` and `settings` of `create_run`.
             By default, `has_loss` says whether this script gives a `loss`.
     """
 
-    def __init__(self, name: str = "my-run", *, options: Sequence[str] = (), **run: Any) -> None:
+    def __init__(
+        self,
+        name: str = "my-run",
+        *,
+        if_changed: Literal["stop", "resume", "new"] = "stop",
+        options: Sequence[str] = (),
+        **run: Any,
+    ) -> None:
+        if if_changed not in ("stop", "resume", "new"):
+            raise SwarmError(f'if_changed cannot be {if_changed!r}; choose "stop", "resume" or "new"')
         if not re.fullmatch(r"[a-z0-9_-]{1,64}", name):
             raise SwarmError(
                 f"{name!r} cannot be the name of a run; use at most 64 lower-case letters, digits, - and _"
@@ -48,6 +60,7 @@ class Host:
         if unknown := sorted(run.keys() - known):
             raise SwarmError(f"Host has no argument {unknown[0]}; choose from {', '.join(sorted(known))}")
         self.name = name
+        self.if_changed = if_changed
         self.options = options
         self.run = run
 
@@ -61,14 +74,20 @@ class HostedRun(BackgroundCommand):
 
     def __init__(self, host: Host, model: nn.Module, *, has_loss: bool, home: str | os.PathLike[str] | None) -> None:
         root = Path(home or os.environ.get("LLM_NODE_HOME") or "~/.llm-node").expanduser().absolute()
-        folder = root / "hosted" / host.name
-        manifest = _find_or_create(host, model, has_loss=has_loss, root=root, folder=folder)
-        self.peer_options = [f"--home={folder / 'peer'}", f"--limits-home={root}"]
+        try:
+            private_folders.make_private(root)  # before the weights are copied, which can take long
+        except OSError as error:
+            raise SwarmError(f"cannot use {error.filename or root}: {error.strerror}; choose another home") from None
+        arguments = {"name": host.name, "home": root, "has_loss": has_loss} | host.run
+        given = json.dumps(host.run | {"if_changed": host.if_changed}, default=sorted)
+        run = json.loads(run_init(model, arguments, f"--host={given}"))
+        sys.stdout.writelines(f"{line}\n" for line in run["lines"])
+        self.peer_options = [f"--home={run['peer_home']}", f"--limits-home={root}"]
         self._name = host.name
         self._lines: dict[str, str] = {}
         self._is_published = threading.Event()
-        arguments = "bootstrap", str(manifest), f"--home={root}", f"--script={os.getpid()}", *host.options
-        super().__init__(arguments, variables={"LLM_NODE_PEER": ""})
+        command = "bootstrap", run["manifest"], f"--home={root}", f"--script={os.getpid()}", *host.options
+        super().__init__(command, variables={"LLM_NODE_PEER": ""})
 
     def _take_line(self, kind: str, text: str) -> None:
         if kind not in ("page", "published"):  # see llm_node/cli/running/terminal.py
@@ -100,24 +119,3 @@ class HostedRun(BackgroundCommand):
                 self._process.wait(_MAX_LEAVING_S)
         finally:
             super().close()
-
-
-def _find_or_create(host: Host, model: nn.Module, *, has_loss: bool, root: Path, folder: Path) -> Path:
-    manifest = folder / "run.toml"
-    note = folder / "arguments.json"
-    arguments = json.dumps(host.run, sort_keys=True, default=sorted)
-    try:
-        private_folders.make_private(root)
-        if not manifest.exists():
-            folder.mkdir(parents=True, exist_ok=True)
-            note.write_text(arguments)
-            create_run(model, manifest, name=host.name, home=root, **{"has_loss": has_loss} | host.run)
-        elif note.exists() and note.read_text() != arguments:
-            logger.warning(
-                "the run %s exists, and continues without the changed arguments of Host; change it with `llm-node amend`, "
-                "or choose another name for a new run",
-                host.name,
-            )
-    except OSError as error:
-        raise SwarmError(f"cannot use {error.filename or root}: {error.strerror}; choose another home") from None
-    return manifest

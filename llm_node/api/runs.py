@@ -6,6 +6,7 @@ import subprocess
 import tempfile
 from collections.abc import Collection, Mapping
 from pathlib import Path
+from typing import Any
 
 import torch
 from safetensors.torch import save_file
@@ -55,26 +56,37 @@ def create_run(
     Raises:
         SwarmError: a setting is wrong, or the model has nothing to train.
     """
-    given = {
+    arguments = {
         "name": name,
         "days": days,
         "samples": samples,
-        "min-peers": min_peers,
+        "min_peers": min_peers,
         "unit": unit,
-        "outer-optimizer": outer_optimizer,
+        "has_loss": has_loss,
+        "buffers": buffers,
+        "outer_optimizer": outer_optimizer,
+        "settings": settings,
         "home": home and os.fspath(home),
     }
-    options = [f"--{option}={value}" for option, value in given.items() if value is not None]
-    options += [f"--set={key}={json.dumps(value)}" for key, value in (settings or {}).items()]
+    run_init(model, arguments, os.fspath(path))
+    return Path(path)
+
+
+def run_init(model: nn.Module, arguments: Mapping[str, Any], *further: str) -> str:
+    """Run `llm-node init` with some of the `arguments` of `create_run`, and return its output. Raises SwarmError."""
+    given = {name: value for name, value in arguments.items() if value is not None}
+    options = [f"--set={key}={json.dumps(value)}" for key, value in given.pop("settings", {}).items()]
+    options.append("--loss" if given.pop("has_loss") else "--no-loss")
+    tensors = _shared_tensors(model, given.pop("buffers", ()))
+    options += [f"--{name.replace('_', '-')}={value}" for name, value in given.items()]
     with tempfile.TemporaryDirectory(prefix="llm-node-") as folder:
         weights = Path(folder, "weights.safetensors")
-        tensors = _shared_tensors(model, buffers)
         save_file(tensors, weights, {shared_memory.FROZEN_KEY: fingerprints(model, shared=tensors)})
-        arguments = os.fspath(path), f"--weights={weights}", "--loss" if has_loss else "--no-loss", *options
-        done = subprocess.run(command_line("init", *arguments), capture_output=True, text=True, check=False)
+        command = command_line("init", *further, f"--weights={weights}", *options)
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode:
         raise failure(done.stderr, done.returncode)
-    return Path(path)
+    return done.stdout
 
 
 def _shared_tensors(model: nn.Module, buffers: Collection[str]) -> dict[str, Tensor]:

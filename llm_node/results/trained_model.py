@@ -23,7 +23,9 @@ from model.generate import generate, generate_batch
 from model.training.initial_model import mapped_model
 from model.training.weight_files import other_parts
 from node.runtime.device_choice import Inference, InferenceDevice, usable_device
-from node.runtime.home import Home, base_path_file, blobs_of, load_run
+from node.runtime.home import Home, blobs_of, load_run
+from node.runtime.layout import base_path_file
+from node.runtime.private_files import find_private_file
 from protocol.errors import UserError
 from protocol.helpers.state_files import read_state
 from protocol.identity import BlobId
@@ -208,7 +210,7 @@ def load_trained(home: Home, run: str | None, *, round: WhichWeights = None, dev
         round=loaded.round,
         pretrained_files=files,
         read_other_parts=functools.partial(other_parts, manifest, store),
-        known_base=_noted_base(base_path_file(home.root / "organiser", state)),
+        known_base=_noted_base(find_private_file(home.root, base_path_file(folder, state).name)),
         run_folder=folder,
         own_tokens=loaded.own_tokens,
         choice_notes=loaded.choice_notes,
@@ -217,8 +219,8 @@ def load_trained(home: Home, run: str | None, *, round: WhichWeights = None, dev
     )
 
 
-def _noted_base(file: Path) -> str:
+def _noted_base(file: Path | None) -> str:
     try:
-        return os.fsdecode(read_state(file))
+        return os.fsdecode(read_state(file)) if file else ""
     except OSError:
         return ""

@@ -16,8 +16,6 @@ from typing import Any
 from pydantic import TypeAdapter
 
 from node.runtime.layout import HomeFile, OrganiserFile, RunFile
-from node.runtime.layout import base_path_file as base_path_file
-from node.runtime.layout import checkpoint_files as checkpoint_files
 from node.runtime.migrations import migrate_files, migrate_home, migrate_run
 from node.runtime.private_files import take_private_files
 from protocol.blobs.budget import BlobBudget

@@ -68,7 +68,7 @@ def migrate_home(root: Path) -> None:
     if found < STORED_FORMAT and not any(map(awaits_migration, folders)):
         with contextlib.suppress(OSError):
             if all(run_format(folder) == STORED_FORMAT for folder in folders):
-                pass
+                _remove_parts_of_removed_runs(root)
             _note_format(root / HomeFile.FORMAT)
 
 
@@ -299,5 +299,5 @@ def _remove_parts_of_removed_runs(root: Path) -> None:
             discard_private_files(root, [*(root / HomeFile.ORGANISER).glob(kind)])
 
 
-_STEPS: Mapping[int, Callable[[Path, Manifest], None]] = {26: _to_26}
+_STEPS: Mapping[int, Callable[[Path, Manifest], None]] = {26: _to_26, 27: _to_27}
 """Each step brings a run's folder to the format with its number."""

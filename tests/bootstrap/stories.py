@@ -103,6 +103,6 @@ def write_texts(path: Path, num: int = 150) -> Path:
 
 def amend(swarm: VirtualSwarm, *arguments: object) -> None:
     swarm.store("organiser")
-    private = Home.at(swarm.folder("organiser")).organiser_folder()
+    private = swarm.controls().home.private_folder(swarm.signed.manifest)
     new, _ = prepare_more(swarm.controls(), [*map(str, arguments)], private=private, reading=DEFAULT_READING)
     swarm.controls().amend(AmendOptions(data=new))

@@ -1,50 +1,152 @@
-"""Which run `llm-node train` continues."""
+"""Which run `llm-node train` and `Host` continue, and what they say about it."""
 
 import os
-from dataclasses import replace
+from dataclasses import make_dataclass, replace
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
 from bootstrap.creation.large_data import PartsJob
-from bootstrap.creation.new_run import planned_run
+from bootstrap.creation.new_run import RunRequest, planned_run
 from bootstrap.creation.run_length import RunLength
 from bootstrap.creation.run_sources import run_sources
-from bootstrap.restarting.edited_manifest import forget_draft
-from bootstrap.saved_run import SavedRun, earlier_name
+from bootstrap.saved_run import IfChanged, WantedRun, continue_or_begin, earlier_name, wanted_by_train
 from llm_node.results.export_folder import write_folder
 from model.data.reading.options import ReadOptions
-from node.runtime.home import Home, peer_home
-from node.runtime.layout import job_file
+from node.runtime.home import Home
+from node.runtime.layout import RunFile, job_file, peer_folder
+from node.runtime.origin import RunOrigin
+from node.swarm.control_file import ControlFile
 from protocol.errors import UserError
+from protocol.identity import Identity
+from protocol.run.amendments import RateChange
+from protocol.run.control import Approved, Control
+from protocol.run.manifest import Manifest
+from protocol.run.records import SnapshotRef
+from protocol.run.run_end import ended_with
 from tests.bootstrap.creation.requests import request
+from tests.llm_node.cli.runner import done
 from tests.protocol.full_disk import largest_file
 
 
-@pytest.mark.parametrize("change", ["file", "filter", "option"])
-def test_training_is_neither_dropped_nor_continued_silently_after_a_change(tmp_path: Path, change: str) -> None:
-    home = Home.at(tmp_path / "home")
+class User:
+    """Starts runs in one home. All requests give the same manifest, so only the rule can tell them apart."""
+
+    def __init__(self, root: Path) -> None:
+        self.home = Home.at(root)
+        self.identity = Identity.load_or_create(self.home.identity)
+        self.said: list[str] = []
+
+    def start(self, asked: RunRequest | WantedRun, if_changed: IfChanged = "stop") -> Manifest:
+        wanted = asked if isinstance(asked, WantedRun) else wanted_by_train(self.home, asked)
+        made = planned_run("1m").model_copy(update={"name": wanted.name, "organiser": self.identity.peer_id})
+        self.said.clear()
+        return continue_or_begin(self.home, wanted, if_changed=if_changed, prepare=lambda: made, say=self.said.append)
+
+    def train(self, run: Manifest) -> None:
+        (folder := peer_folder(self.home.run(run.run_id)) / RunFile.CHECKPOINTS).mkdir(parents=True)
+        (folder / "1.checkpoint").touch()
+
+    def sign(self, run: Manifest, control: Control) -> None:
+        file = ControlFile(self.home.run(run.run_id), run)
+        file.set_awaited(False)
+        file.sign(control, self.identity)
+
+    def finish(self, run: Manifest) -> None:
+        self.train(run)
+        approved = Approved(parts=[SnapshotRef(round=1, root="0" * 64)], loss=1.0)
+        self.sign(run, ended_with(Control.initial(run), approved, num_rounds=1, num_units=1))
+
+
+@pytest.fixture
+def user(tmp_path: Path) -> User:
+    return User(tmp_path / "home")
+
+
+@pytest.fixture
+def asked(tmp_path: Path) -> RunRequest:
     (data := tmp_path / "books").mkdir()
     (data / "a.txt").write_text("first")
-    asked = request(data, data=[f"{data}:0.5"])
-    manifest = planned_run("1m")
-    assert SavedRun(home, asked).find("stop") is None
-    SavedRun(home, asked).save(manifest)
-    assert SavedRun(home, replace(asked, data=[f"{data}/.:0.5"])).find("new") == manifest
-    if change == "file":
-        (data / "a.txt").write_text("second")
-    elif change == "filter":
+    return request(data, data=[f"{data}:0.5"])
+
+
+def script(**options: object) -> WantedRun:
+    return WantedRun(name="my-run", origin=RunOrigin(command="host", options=options))
+
+
+@pytest.mark.parametrize("change", ["data", "where", "epochs"])
+def test_training_is_neither_dropped_nor_continued_silently_after_a_change(
+    user: User, asked: RunRequest, tmp_path: Path, change: str
+) -> None:
+    first = user.start(asked)
+    assert user.start(replace(asked, data=[f"{tmp_path}/books/.:0.5"]), "new") == first
+    user.train(first)
+    if change == "data":
+        (tmp_path / "books" / "a.txt").write_text("second")
+    elif change == "where":
         asked = replace(asked, reading=ReadOptions.parse(where=["rating>=4"]))
     else:
         asked = replace(asked, length=RunLength(epochs=9))
-    changed = SavedRun(home, asked)
-    assert changed.find("stop") is None, "no training would be lost"
-    (Home.at(peer_home(home.run(manifest.run_id)).root).run(manifest.run_id) / "1.checkpoint").touch()
-    with pytest.raises(UserError, match=r"--if-changed resume .* --if-changed new"):
-        changed.find("stop")
-    assert changed.find("resume") == manifest
-    assert changed.find("new") is None
+    with pytest.raises(UserError, match=rf"changed \({change}\) .* --if-changed resume .* --if-changed new"):
+        user.start(asked)
+    assert user.start(asked, "resume") == first
+    assert "without the changed options" in user.said[0]
+    assert user.start(asked, "new").run_id != first.run_id
+    assert user.said[0].startswith("A new run begins at round 0")
+
+
+def test_an_earlier_command_continues_its_own_run_and_names_the_amendments(user: User, asked: RunRequest) -> None:
+    first = user.start(asked)
+    change = RateChange(from_round=1, lr=0.001)
+    user.sign(first, Control.initial(first).model_copy(update={"rate_changes": [change]}))
+    assert user.start(replace(asked, memorize=True)).run_id != first.run_id, "no training would be lost"
+    assert user.start(asked) == first
+    assert user.said == [
+        f"Continuing the run {first.name} ({first.run_id[:12]}), with the learning rate that `llm-node amend` has given it"
+    ]
+
+
+def test_an_option_that_a_later_version_adds_is_no_change(
+    user: User, asked: RunRequest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first = user.start(asked)
+    later = make_dataclass("Later", [("colour", str, "red")], bases=(RunRequest,), frozen=True, kw_only=True)
+    monkeypatch.setattr("bootstrap.saved_run.RunRequest", later)
+    fields = {name: getattr(asked, name) for name in RunRequest.__dataclass_fields__}
+    assert user.start(later(**fields), "new") == first
+    assert user.start(later(**fields, colour="blue"), "new") != first
+
+
+def test_a_script_continues_its_run_until_it_has_ended_and_then_begins_a_new_one(user: User) -> None:
+    first = user.start(script(samples=100))
+    assert user.start(script(samples=100)) == first
+    user.finish(first)
+    assert user.start(script(samples=100), "resume") == first
+    second = user.start(script(samples=100))
+    assert second.run_id != first.run_id
+    assert "has ended, so a new run begins" in user.said[0]
+    user.train(second)
+    with pytest.raises(UserError, match=r'changed \(samples\) .* Host\(if_changed="resume"\)'):
+        user.start(script(samples=200))
+
+
+def test_a_removed_run_is_prepared_again(user: User, asked: RunRequest) -> None:
+    for wanted in (asked, script()):
+        user.finish(run := user.start(wanted))
+        done("runs", f"--remove={run.name}", "--force", f"--home={user.home.root}")
+        user.start(wanted)
+        assert user.said == [f"Preparing the run {run.name}"]
+        assert not peer_folder(user.home.run(run.run_id)).exists()
+
+
+@pytest.mark.expects_warning("was damaged")
+def test_a_damaged_manifest_is_replaced_by_that_of_the_own_peer(user: User, asked: RunRequest) -> None:
+    user.train(run := user.start(asked))
+    folder = user.home.run(run.run_id)
+    (folder / RunFile.MANIFEST).rename(peer_folder(folder) / RunFile.MANIFEST)
+    (folder / f"{RunFile.MANIFEST}.copy").write_text("damaged")
+    assert user.start(asked) == run
 
 
 @pytest.mark.parametrize(
@@ -57,7 +159,7 @@ def test_training_is_neither_dropped_nor_continued_silently_after_a_change(tmp_p
     ],
 )
 def test_the_same_contents_continue_the_run(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, old: str, new: str
+    user: User, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, old: str, new: str
 ) -> None:
     def upload(argument: str, text: str, time_s: int) -> None:
         file = Path(argument) if "/" in argument else Path(argument[0], "train.txt")
@@ -67,73 +169,52 @@ def test_the_same_contents_continue_the_run(
         file.with_name("test.txt").write_text("tests")
 
     monkeypatch.chdir(tmp_path)
-    home = Home.at(tmp_path / "home")
     upload(old, "first", 1)
     asked = request(tmp_path, data=[old])
-    SavedRun(home, asked).save(manifest := planned_run("1m"))
-    path = job_file(home.organiser_folder(), manifest)
-    PartsJob(
+    manifest = user.start(asked)
+    job = PartsJob(
         sources=run_sources([old], None), reading=asked.reading, max_chars=0, extents=[1], first_fraction=0.1
-    ).save(path)
+    )
+    job.save(job_file(user.home.organiser_folder(), manifest))
     upload(new, "first", 2)
     again = replace(asked, data=[new])
-    assert earlier_name(home, replace(again, name="renamed")) == asked.name
-    assert SavedRun(home, again).find("new") == manifest
-    [use] = PartsJob.model_validate_json(path.read_bytes()).sources
+    assert earlier_name(user.home, replace(again, name="renamed")) == asked.name
+    assert user.start(again, "new") == manifest
+    [use] = PartsJob.model_validate_json(job_file(user.home.private_folder(manifest), manifest).read_bytes()).sources
     assert use.source.location == str(tmp_path / (new if "/" in new else "b")), "the rest is read from the new place"
     upload(new, "other", 3)
-    assert earlier_name(home, replace(again, name="renamed")) == "renamed"
-    assert SavedRun(home, again).has_changed
+    assert earlier_name(user.home, replace(again, name="renamed")) == "renamed"
+    assert user.start(again) != manifest
 
 
 def test_files_with_the_same_paths_and_times_are_not_read_again(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    user: User, asked: RunRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    home = Home.at(tmp_path / "home")
-    (data := tmp_path / "a.txt").write_text("first")
-    asked = request(tmp_path, data=[str(data)])
-    SavedRun(home, asked).save(manifest := planned_run("1m"))
-    os.utime(data, (1, 1))
-    assert SavedRun(home, asked).find("new") == manifest
+    manifest = user.start(asked)
+    os.utime(tmp_path / "books" / "a.txt", (1, 1))
+    assert user.start(asked, "new") == manifest
     monkeypatch.delattr("bootstrap.saved_run._content_hash")
-    assert SavedRun(home, asked).find("new") == manifest
+    assert user.start(asked, "new") == manifest
 
 
-def test_an_export_into_the_data_folder_does_not_change_the_data(tmp_path: Path) -> None:
-    home = Home.at(tmp_path / "home")
+def test_an_export_into_the_data_folder_does_not_change_the_data(user: User, tmp_path: Path) -> None:
     (tmp_path / "a.txt").write_text("first")
     asked = request(tmp_path, data=[str(tmp_path)])
-    home.identity.touch()
-    SavedRun(home, asked).save(manifest := planned_run("1m"))
+    manifest = user.start(asked)
     write_folder(tmp_path / "model", lambda new: (new / "README.md").touch(), identity="run", force=False)
-    assert SavedRun(home, asked).find("stop") == manifest
+    assert user.start(asked) == manifest
 
 
-def test_a_run_that_was_published_and_removed_is_prepared_again(tmp_path: Path) -> None:
-    home = Home.at(tmp_path / "home")
-    saved = SavedRun(home, request(tmp_path / "books"))
-    saved.save(manifest := planned_run("1m"))
-    forget_draft(home, saved.manifest_file, manifest)
-    assert saved.find("stop") is None
-
-
-def test_a_full_disk_is_a_user_error(tmp_path: Path) -> None:
-    asked = request(tmp_path, data=["stdlib"])
-    saved = SavedRun(Home.at(tmp_path / "home"), asked)
-    manifest = planned_run("1m")
+def test_a_full_disk_is_a_user_error(user: User, asked: RunRequest, tmp_path: Path) -> None:
     job = PartsJob(sources=[], reading=asked.reading, max_chars=0, extents=[], first_fraction=0.1)
     with pytest.raises(UserError, match="free some space"), largest_file(10):
-        saved.save(manifest)
+        user.start(asked)
     with pytest.raises(UserError, match="free some space"), largest_file(10):
         job.save(tmp_path / "job")
 
 
 def test_a_file_that_cannot_be_read_does_not_keep_a_run_from_continuing(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    user: User, asked: RunRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("bootstrap.saved_run.open", Mock(side_effect=PermissionError), raising=False)
-    home = Home.at(tmp_path / "home")
-    (data := tmp_path / "books").mkdir()
-    (data / "a.txt").write_text("secret")
-    SavedRun(home, request(data)).save(manifest := planned_run("1m"))
-    assert SavedRun(home, request(data)).find("stop") == manifest
+    assert user.start(asked) == user.start(asked)

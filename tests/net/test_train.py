@@ -88,5 +88,7 @@ def test_local_data_is_trained_and_measured_but_not_published(swarm: RealSwarm, 
     assert float(after) < float(before) - 1.0
     assert int(steps) >= 40
     assert "prompt  What is answer" in done.stdout
-    published = (tmp_path / "model" / "README.md").read_text() + (home / "train" / "local.toml").read_text()
+    published = (tmp_path / "model" / "README.md").read_text() + next(home.glob("runs/*/manifest.bin")).read_text(
+        errors="replace"
+    )
     assert not any(private in published for private in ("diary", "What is answer", after))

@@ -122,7 +122,7 @@ def amend(
         reading = ReadOptions.parse(
             prompt_columns=prompt_column, answer_column=answer_column, where=where, keep_secrets=keep_secrets
         )
-        options = replace(options, data=_prepare(controls, data, home=home, reading=reading, max_chars=max_chars))
+        options = replace(options, data=_prepare(controls, data, reading=reading, max_chars=max_chars))
     before = controls.file.read()
     first = controls.amend(options, is_node_running=is_node_running(home))
     if not same_history(before, controls.file.read()):
@@ -138,15 +138,12 @@ def amend(
         amend_mirrors(mirror or [], removed=remove_mirror or [], run=run, home=home)
 
 
-def _prepare(
-    controls: Controls, data: list[str], *, home: Path | None, reading: ReadOptions, max_chars: int
-) -> NewData:
+def _prepare(controls: Controls, data: list[str], *, reading: ReadOptions, max_chars: int) -> NewData:
     from bootstrap.data.more_data import prepare_more
     from llm_node.cli.reports.amend_report import new_data_lines
     from llm_node.cli.reports.data_report import progress_bar
-    from node.runtime.home import Home
 
-    private = Home.at(home).organiser_folder()
+    private = controls.home.private_folder(controls.manifest)
     with progress_bar() as progress:
         new, results = prepare_more(
             controls, data, private=private, reading=reading, max_chars=max_chars, progress=progress

@@ -64,8 +64,6 @@ def doctor(
     found = []
     link = decoded.encode() if decoded else ""
     place = Home.named(home)
-    if not report:
-        place.check_format()
     request = CheckRequest(
         home=str(place.root),
         link=link,

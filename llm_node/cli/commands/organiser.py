@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import functools
+import json
 import shlex
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -53,7 +55,7 @@ from llm_node.cli.options import (
     relay_addresses,
     run_settings,
 )
-from llm_node.cli.output import say
+from llm_node.cli.output import say, say_json
 from llm_node.cli.reports.audit_limits import audit_limit_lines
 from model.data.reading.options import ReadOptions
 from protocol.errors import UserError
@@ -168,6 +170,7 @@ def init(
         ),
     ] = False,
     force: Annotated[bool, typer.Option("--force", help="Overwrite the file if it exists.")] = False,
+    host: Annotated[str, typer.Option("--host", hidden=True, help="The arguments of `llm_node.Host`, as JSON.")] = "",
     home: HomeOption = None,
 ) -> None:
     """Prepare a new run: train a tokenizer, split up the text, and write the manifest that describes the run.
@@ -185,7 +188,7 @@ def init(
     from protocol.identity import Identity
 
     place = Home.at(home)
-    if manifest.exists() and not force:
+    if manifest.exists() and not (force or host):
         raise UserError(f"{manifest} exists already; choose another file, or add --force to overwrite it")
     if not manifest.absolute().parent.is_dir():
         raise UserError(f"cannot write {manifest}: its folder does not exist; create the folder or choose another file")
@@ -212,11 +215,27 @@ def init(
     )
     _refuse_given(context, _LANGUAGE_OPTIONS if weights else ("unit", "loss"), "with" if weights else "without")
     if weights is not None:
-        made = make_custom_run(request, weights, BlobStore(place.prepared), unit=unit, has_loss=loss)
-        _write_manifest(place, manifest, made, run_lines(made))
+        make = functools.partial(make_custom_run, request, weights, BlobStore(place.prepared), unit=unit, has_loss=loss)
+        if host:
+            _prepare_host(place, name, json.loads(host), make=make)
+        else:
+            _write_manifest(place, manifest, made := make(), run_lines(made))
         return
     made, report, warnings = prepare_run(request, place)
     _write_manifest(place, manifest, made, [*run_lines(made), "", *report, *short_estimate_lines(made), *warnings])
+
+
+def _prepare_host(home: Home, name: str, options: dict[str, Any], *, make: Callable[[], Manifest]) -> None:
+    """Find or create the run of a script, and tell llm_node/api/host.py where it is. No manifest file is written."""
+    from bootstrap.saved_run import WantedRun, continue_or_begin
+    from node.runtime.layout import RunFile
+    from node.runtime.origin import RunOrigin
+
+    if_changed = options.pop("if_changed")
+    wanted = WantedRun(name=name, origin=RunOrigin(command="host", options=options))
+    lines: list[str] = []
+    folder = home.run(continue_or_begin(home, wanted, if_changed=if_changed, prepare=make, say=lines.append).run_id)
+    say_json({"lines": lines, "manifest": str(folder / RunFile.MANIFEST), "peer_home": str(folder / RunFile.PEER)})
 
 
 def _refuse_given(context: typer.Context, names: Sequence[str], relation: str) -> None:

@@ -23,7 +23,7 @@ from rich.console import Console
 
 from bootstrap.controls import Controls
 from bootstrap.creation.new_run import Drafts, RunRequest
-from bootstrap.saved_run import IfChanged, SavedRun, has_ended, has_trained
+from bootstrap.saved_run import IfChanged, continue_or_begin, has_ended, has_trained, wanted_by_train
 from llm_node.cli.pasting import pasteable
 from llm_node.cli.preparing import prepare_run
 from llm_node.cli.printing import print_event
@@ -47,13 +47,14 @@ from node.peer.summary import Summary
 from node.runtime.compute import release_freed_memory
 from node.runtime.device_choice import usable_device
 from node.runtime.home import Home, blobs_of, keep_manifest, kept_manifest, peer_home
+from node.runtime.layout import RunFile
 from node.status.sites import site_line, site_statuses
 from node.status.store import stored_records
 from node.swarm.control_file import ControlFile
 from node.units import duration
 from protocol.blobs.store import BlobDamagedError
 from protocol.errors import UserError
-from protocol.identity import BlobId, Identity, hold_identity
+from protocol.identity import BlobId, Identity
 from protocol.libp2p.addresses import on_this_machine
 from protocol.libp2p.process import DaemonConfig
 from protocol.run.invitation_link import join_template
@@ -113,27 +114,18 @@ class LocalRun:
         """What `init` says about the data and the steps; empty if the run was prepared earlier."""
         self._serves_no_trainers = threading.Event()
         self._serves_no_trainers.set()
-        self._saved = SavedRun(home, request)
-        with hold_identity(home.identity):  # a node that runs in this home is noticed before the slow part
-            self.manifest = self._find_or_prepare(request, if_changed)
+        self.manifest = continue_or_begin(
+            home,
+            wanted_by_train(home, request),
+            if_changed=if_changed,
+            prepare=lambda: self._prepare(request),
+            say=self.say,
+        )
         self._folder = home.run(self.manifest.run_id)
 
-    def _find_or_prepare(self, request: RunRequest, if_changed: IfChanged) -> Manifest:
-        if (manifest := self._saved.find(if_changed)) is not None:
-            self.say(
-                f"Continuing the run {manifest.name}"
-                + " without the changed options and files" * self._saved.has_changed
-            )
-            return manifest
-        if self._saved.has_changed:
-            self.say(
-                "The options or files have changed, so a new run begins at round 0. To continue the earlier one instead, "
-                "press Ctrl-C now, change it with `llm-node amend`, and add --if-changed resume."
-            )
-        self.say(f"Preparing the run {request.name}")
+    def _prepare(self, request: RunRequest) -> Manifest:
         manifest, report, warnings = prepare_run(request, self._home, self._check_draft)
         self.report = [*report, *warnings]
-        self._saved.save(manifest)
         return manifest
 
     def say(self, *lines: str) -> None:
@@ -145,7 +137,7 @@ class LocalRun:
         hosting = self._hosting
         arguments = [
             "bootstrap",
-            str(self._saved.manifest_file),
+            str(self._folder / RunFile.MANIFEST),
             f"--home={self._home.root}",
             f"--http={hosting.http}",
             f"--device={device}",

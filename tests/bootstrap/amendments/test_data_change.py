@@ -333,7 +333,7 @@ async def test_later_parts_wait_for_a_lost_job_and_keep_an_amended_length(
     monkeypatch.setattr("bootstrap.creation.large_data.FIRST_PART_TOKENS", 1500)
     monkeypatch.setattr("bootstrap.data.later_parts.RETRY_RARELY_S", 5.0)
     swarm = large_swarm(tmp_path, str(write_texts(tmp_path / "all.jsonl", 300)), RunLength(epochs=1))
-    job = job_file(Home.at(tmp_path / "organiser").organiser_folder(), swarm.signed.manifest)
+    job = job_file(Home.at(tmp_path / "organiser").private_folder(swarm.signed.manifest), swarm.signed.manifest)
     moved = job.rename(tmp_path / "moved")
     async with swarm.organiser(), story():
         await eventually(lambda: "is missing or damaged" in caplog.text)
@@ -364,7 +364,9 @@ async def test_a_node_that_stops_also_stops_the_thread_that_prepares_a_part(
     monkeypatch.setattr("bootstrap.creation.large_data.FIRST_PART_TOKENS", 1500)
     swarm = large_swarm(tmp_path, str(write_texts(tmp_path / "all.jsonl", 300)), RunLength(epochs=1))
     node = Mock(store=swarm.store("organiser"), facts=Mock(has_ended=False))
-    parts = LaterParts(node, swarm.controls(), private=Home.at(tmp_path / "organiser").organiser_folder())
+    parts = LaterParts(
+        node, swarm.controls(), private=Home.at(tmp_path / "organiser").private_folder(swarm.signed.manifest)
+    )
     monkeypatch.setattr(asyncio, "to_thread", to_thread := AsyncMock(side_effect=asyncio.CancelledError))
     with pytest.raises(asyncio.CancelledError):
         await parts.poll()

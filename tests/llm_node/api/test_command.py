@@ -30,18 +30,18 @@ def test_the_script_gets_the_error_of_the_command(
         pass
 
 
-@pytest.mark.expects_warning("without the changed arguments")
-def test_a_host_reports_changed_arguments_and_a_failed_node(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+def test_a_host_says_which_run_it_serves_and_reports_a_failed_node(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     fail_with(monkeypatch, "llm-node: the port is taken")
-    monkeypatch.setattr("llm_node.api.host.create_run", lambda model, path, days, **_: path.touch())
+    monkeypatch.setattr(
+        "llm_node.api.host.run_init", lambda *_: '{"lines": ["Continuing"], "manifest": "", "peer_home": ""}'
+    )
     monkeypatch.setattr("llm_node.api.host._POLL_S", 0.001)
-    for days in (1, 1, 2):
-        run = HostedRun(Host(days=days), net(), has_loss=False, home=tmp_path)
-        with contextlib.closing(run), pytest.raises(SwarmError, match="the port is taken"):
-            run.wait_until_published()
-        assert ("without the changed arguments" in caplog.text) == (days == 2)
+    run = HostedRun(Host(), net(), has_loss=False, home=tmp_path)
+    with contextlib.closing(run), pytest.raises(SwarmError, match="the port is taken"):
+        run.wait_until_published()
+    assert capsys.readouterr().out == "Continuing\n"
 
 
 def test_a_host_refuses_a_home_that_is_a_file(tmp_path: Path) -> None:

@@ -96,6 +96,33 @@ def test_a_host_keeps_its_last_weights_continues_with_them_and_leaves_no_process
     eventually_blocking(lambda: all(map(has_ended, processes)))
 
 
+WHOLE_RUN = """
+import os, sys, time, torch, llm_node
+model = torch.nn.Linear(8, 8)
+torch.nn.init.zeros_(model.weight), torch.nn.init.zeros_(model.bias)
+options = ["--http=127.0.0.1:0", "--listen=" + os.environ["LLM_NODE_LISTEN"]]
+host = llm_node.Host(samples=100, settings={"sync.planned_round_s": 1}, options=options)
+with llm_node.Swarm(host, model, home="bootstrap") as swarm:
+    while True:
+        model.bias.data.lerp_(torch.tensor(float(sys.argv[1])), 0.5)
+        time.sleep(0.05)
+        swarm.step(1)
+print("ended with", round(model.bias.mean().item()))
+"""
+
+
+@pytest.mark.very_slow
+def test_a_script_trains_again_after_its_run_has_ended_or_was_removed(run: RealRun) -> None:
+    for target in (1, 5, 9):
+        if target == 9:
+            for folder in Home.at(run.home).runs():
+                run.command("runs", f"--remove={folder.name}", "--force")
+        output = output_of(run.script("-c", WHOLE_RUN, target))
+        assert f"ended with {target}" in output
+        assert ("has ended, so a new run begins" in output) == (target == 5)
+        assert len(Home.at(run.home).runs()) == 1 + (target == 5)
+
+
 @pytest.mark.very_slow
 def test_a_finished_run_ends_with_the_weights_of_a_script_that_fails_before_the_last_round(run: RealRun) -> None:
     save_file({"1.weight": torch.ones(8, 4)}, run.folder / "weights")
