@@ -17,7 +17,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal, Self
 
-from protocol.helpers.safe_text import printable
+from protocol.helpers.safe_text import no_command, printable
 from protocol.helpers.state_files import report_damage, set_aside
 from protocol.identity import PeerId
 from protocol.run.records import PeerRecord
@@ -177,7 +177,7 @@ def peer_name(peer: str, records: Mapping[PeerId, PeerRecord]) -> str:
     """The printable name in a peer's record. The end of its id replaces a missing name, and is added to one that another
     machine has too. All ids begin alike. A stage peer is named after its machine."""
     machine = record.machine if (record := records.get(PeerId(peer))) else PeerId(peer)
-    names = {record.machine: " ".join(printable(record.name).split()) for record in records.values()}
+    names = {record.machine: " ".join(no_command(printable(record.name)).split()) for record in records.values()}
     if not (name := names.pop(machine, "")):
         return f"peer …{machine[-8:]}"
     return f"{name} (…{machine[-8:]})" if name in names.values() else name

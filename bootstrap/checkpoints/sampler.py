@@ -104,7 +104,13 @@ class Sampler:
             return
         if samples:
             is_chat = bool(manifest.tokenizer.chat_template)
-            new = SampleSet(round=approved.round, checkpoint=checkpoint, is_chat=is_chat, samples=samples)
+            new = SampleSet(
+                round=approved.round,
+                checkpoint=checkpoint,
+                is_chat=is_chat,
+                samples=samples,
+                made_at_s=self._node.resources.unix_time(),
+            )
             self._keep(thin_out_samples([*self._sets, new]))
 
     def _keep(self, sets: list[SampleSet]) -> None:

@@ -9,9 +9,10 @@ from bootstrap.controls import Controls
 from model.training.memory_estimate import MEMORY_MARGIN, PROGRAM_BYTES
 from model.training.memory_messages import min_bytes_on_any_cpu
 from node.data.disk_estimate import first_download_bytes, max_disk_bytes
-from node.data.traffic_estimate import daily_traffic
+from node.data.traffic_estimate import max_run_s, max_traffic
 from node.status.document import JoinInstructions
 from node.status.status_node import StatusNode
+from protocol.deadlines import DAY_S
 from protocol.errors import UserError
 
 _CUSTOM_BYTES = 22
@@ -43,5 +44,6 @@ class JoinInstructionsKeeper:
                 memory_bytes=round(self._memory_bytes),
                 disk_bytes=round(max_disk_bytes(manifest)),
                 download_bytes=round(first_download_bytes(manifest)),
-                daily_bytes=round(daily_traffic(manifest, control=control).total_bytes),
+                daily_bytes=round(max_traffic(manifest, control).total_bytes),
+                is_whole_run=max_run_s(manifest, control) < DAY_S,
             )

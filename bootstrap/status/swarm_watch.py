@@ -2,15 +2,36 @@
 
 import asyncio
 import math
+from collections import Counter
+from typing import NamedTuple
 
 from bootstrap.amendments.length_setter import NUM_POLLS
 from node.events import PROGRESS_INTERVAL_S
 from node.status.attendance import attendance_text
-from node.status.document import PeerStatus, RunStatus, SiteStatus, StatusDocument, SwarmStatus
-from node.status.notices import NO_AUDITS, NONE_VERIFIED, SLOW_PEERS_HARM, TOO_SHORT, divergence_notice, harm_notice
-from node.status.sites import ALL_SPENT, site_line, suggests_revoking, wait_text
+from node.status.document import NoticeKind, PeerStatus, RunStatus, SiteStatus, StatusDocument, SwarmStatus
+from node.status.next_step import next_step
+from node.status.notices import harm_notice
+from node.status.sites import site_line, suggests_revoking, wait_text
 from node.status.status_node import StatusNode
 from node.units import done_text, duration, losses_text, speed_text
+
+
+class _Warning(NamedTuple):
+    """When a notice becomes an event: after `num_polls`, and again after it has gone and returned if it `repeats`."""
+
+    num_polls: int = 1
+    repeats: bool = False
+
+
+_WARNINGS: dict[NoticeKind, _Warning] = {
+    "diverged": _Warning(repeats=True),
+    "all_spent": _Warning(repeats=True),
+    "harm": _Warning(),  # an invitation's fraction of bad updates may stay near the limit
+    "no_audits": _Warning(),
+    "none_verified": _Warning(),
+    "standby": _Warning(num_polls=NUM_POLLS, repeats=True),  # by then, all these peers have paused
+    "too_short": _Warning(num_polls=NUM_POLLS),  # by then, the pace has adapted to new peers
+}
 
 
 class SwarmWatch:
@@ -25,17 +46,14 @@ class SwarmWatch:
         self._last: tuple[object, ...] = ()
         self._logged: tuple[int, str] | None = None
         self._progress_due_s = math.inf
-        self._has_diverged = False
-        self._are_all_spent = False
         self._missing_text = ""
-        self._harmful: set[str] = set()
-        """Each invitation is named only once, because its fraction of bad updates may stay near the limit."""
+        self._num_polls = Counter[NoticeKind]()
+        """For how many polls each kind of notice has been shown."""
+        self._warned: set[tuple[NoticeKind, str]] = set()
+        self._has_reported_end = False
         self._site_results: set[str] = set()
         self._sites_with_problems: set[str] = set()
         self._site_waits: set[tuple[str, str, bool]] = set()
-        self._unreported = {NO_AUDITS, NONE_VERIFIED}
-        self._num_too_short = 0
-        self._num_standby = 0
 
     async def poll(self) -> None:
         """Compare the current status with the last one."""
@@ -66,6 +84,7 @@ class SwarmWatch:
             self._node.events.info("stages_missing", missing.removesuffix("."))
         self._missing_text = missing
         self._warn(status)
+        self._report_end(status)
         self._report_sites(status.sites)
         self._report_site_waits(is_waiting=bool(swarm.awaited_sites))
 
@@ -110,29 +129,32 @@ class SwarmWatch:
         )
 
     def _warn(self, status: StatusDocument) -> None:
-        events = self._node.events
-        if status.swarm.has_diverged and not self._has_diverged:
-            events.warn("notice", divergence_notice(self._node.facts.manifest))
-        self._has_diverged = status.swarm.has_diverged
-        if ALL_SPENT in status.notices and not self._are_all_spent:
-            events.warn("notice", ALL_SPENT)
-        self._are_all_spent = ALL_SPENT in status.notices
-        for invitation in status.invitations:
-            if (invitation.is_harmful or invitation.num_harmful_peers) and invitation.key not in self._harmful:
-                self._harmful.add(invitation.key)
-                events.warn("notice", harm_notice(invitation))
-        for text in self._unreported.intersection(status.notices):
-            self._unreported.remove(text)
-            events.warn("notice", text)
-        standby = [text for text in status.notices if text.startswith(SLOW_PEERS_HARM)]
-        self._num_standby = self._num_standby + 1 if standby else 0
-        if self._num_standby == NUM_POLLS:  # by then, all these peers have paused
-            events.warn("notice", standby[0])
-        for text in status.notices:
-            if text.startswith(TOO_SHORT):
-                self._num_too_short += 1
-                if self._num_too_short == NUM_POLLS:  # once, and only after the pace has adapted to new peers
-                    events.warn("run_too_short", text)
+        """Warn of each notice in `_WARNINGS` when it has lasted long enough."""
+        # The document has notices for only some invitations, and for none after the training.
+        harms = [harm_notice(found) for found in status.invitations if found.is_harmful or found.num_harmful_peers]
+        notices = {(found.kind, found.subject): found for found in (*status.notices, *harms) if found.kind in _WARNINGS}
+        kinds = {kind for kind, _ in notices}
+        self._num_polls.update(kinds)
+        for kind in _WARNINGS.keys() - kinds:
+            if _WARNINGS[kind].repeats:
+                del self._num_polls[kind]
+                self._warned.discard((kind, ""))
+        for key, found in notices.items():
+            if key not in self._warned and self._num_polls[found.kind] >= _WARNINGS[found.kind].num_polls:
+                self._warned.add(key)
+                if found.kind == "too_short":
+                    self._node.events.warn("run_too_short", found.text)
+                else:
+                    self._node.events.warn("notice", found.text)
+
+    def _report_end(self, status: StatusDocument) -> None:
+        """Name the final loss, and the command that gets the model. It waits until the peers have measured that loss."""
+        ending = status.swarm.ending
+        if ending is None or ending.phase != "approved":
+            self._has_reported_end = False
+        elif not self._has_reported_end and not (ending.is_private_loss and status.swarm.peers):
+            self._has_reported_end = True
+            self._node.events.info("run_finished", next_step(status, "organiser").text.removesuffix("."))
 
 
 def _needs_final_model(peer: PeerStatus) -> bool:

@@ -5,12 +5,13 @@ from __future__ import annotations
 import json
 import os
 import re
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
 import typer
 
-from llm_node.cli.pasting import repeat_option
+from llm_node.cli.pasting import pasteable, repeat_option
 from node.status.page_address import PageAddress
 from protocol.errors import ProtocolError, UserError
 from protocol.helpers.install_hints import require_package
@@ -150,7 +151,12 @@ TensorBoardOption = Annotated[
         help="Write the run's curves for TensorBoard, into a subfolder of this one.",
     ),
 ]
-NameOption = Annotated[str, typer.Option("--name", help="Name shown on the status page, at most 32 characters.")]
+NameOption = Annotated[
+    str,
+    typer.Option(
+        "--name", help="Name shown on the status page, at most 32 characters. A peer keeps it for the rest of its run."
+    ),
+]
 EventsOption = Annotated[
     bool,
     typer.Option(
@@ -452,7 +458,7 @@ def relay_addresses(relay: list[str] | None, *, listen: list[str]) -> list[str]:
 
 def page_address(text: str | None) -> PageAddress | None:
     """The checked value of `--http`."""
-    return None if text is None else PageAddress.parse(text)
+    return None if text is None else replace(PageAddress.parse(text), pasteable=pasteable)
 
 
 def check_curve_options(*, wandb: str | None, tensorboard: Path | None) -> None:

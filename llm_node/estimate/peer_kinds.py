@@ -6,6 +6,7 @@ from model.architectures.layers.precision import Precision
 from model.hardware.devices import TYPICAL_GPU, all_devices, best_device, num_cores
 from model.hardware.memory import free_on, memory_for_training
 from model.training.speed_trial import measure_speed
+from node.data.traffic_estimate import SMALL_CPU_FLOPS
 from protocol.run.manifest import Manifest
 
 
@@ -46,7 +47,7 @@ _CPU_SOURCE = "assumed: 2 cores with bf16 reached 0.10 to 0.18 in our `training`
 PEER_KINDS = {
     kind.name: kind
     for kind in (
-        PeerKind(name="cpu", flops=0.15e12, source=_CPU_SOURCE),
+        PeerKind(name="cpu", flops=SMALL_CPU_FLOPS, source=_CPU_SOURCE),
         _gpu("rtx3060", peak_tflops=25.5, mfu=0.48, gibibytes=12),
         _gpu("rtx4090", peak_tflops=165, mfu=0.32, gibibytes=24),
     )

@@ -4,6 +4,7 @@ The card says only what this home knows, and says which figures are reports of p
 names no peer and no path of this machine. export_check.py appends the loss of the written files.
 """
 
+import contextlib
 import json
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,13 +16,13 @@ from model.data.system_prompt import default_prompt
 from model.formats.modelfile import GGUF_FILE
 from node.data.data_blobs import current_plan
 from node.runtime.home import blobs_of
-from node.status.machines import fold_machines
-from node.status.store import stored_records
+from node.status.credit import CreditSums, stored_history
 from node.swarm.control_file import ControlFile
 from protocol.errors import UserError
 from protocol.helpers.safe_text import printable, without_controls
 from protocol.run.manifest import DataSpec, Manifest
 from protocol.run.records import TrainerRecord
+from protocol.run.run_facts import RunFacts
 
 _STANDINGS = {
     "Trusted": "The organiser invited them; they were not audited.",
@@ -133,15 +134,29 @@ def _training(trained: TrainedModel) -> list[str]:
     facts = [f"These are the weights after round {trained.round} of run `{trained.manifest.run_id}`."]
     if trained.own_tokens:
         facts.append(f"The peer that exported this model trained on {trained.own_tokens:,} tokens itself.")
-    records = _last_records(trained.manifest, trained.run_folder) if trained.run_folder else []
-    if records and trained.run_folder:
-        facts.append(
-            f"Peers that claim to have trained: {len(records):,}. Together they claim "
-            f"{sum(record.tokens for record in records):,} tokens, up to round {max(record.round for record in records)}."
-        )
-        verified = {seen.record.peer for seen in stored_records(trained.run_folder) if seen.was_verified}
-        facts += _claims_by_standing(records, verified=verified)
+    if trained.run_folder:
+        with contextlib.suppress(UserError):  # this home has no usable history
+            facts += _credit_lines(trained.manifest, trained.run_folder)
     return facts
+
+
+def _credit_lines(manifest: Manifest, folder: Path) -> list[str]:
+    """The same figures as on the status page."""
+    facts = RunFacts.of_stored(manifest, ControlFile(folder, manifest).read())
+    store = stored_history(folder, facts)
+    credit = CreditSums(store, facts)
+    records = [seen.record for seen in credit.machines.values() if seen.record.tokens]
+    if not records:
+        return []
+    totals = credit.totals()
+    lines = [
+        f"Peers that claim to have trained: {len(records):,}. Together they claim {totals.claimed_tokens:,} tokens, "
+        f"up to round {max(record.round for record in records)}."
+    ]
+    if totals.tokens < totals.claimed_tokens:
+        lines.append(f"Of these, {totals.tokens:,} tokens are of trusted peers, or were counted after an audit.")
+    verified = {seen.record.peer for seen in store.latest.values() if seen.was_verified}
+    return lines + _claims_by_standing(records, verified=verified)
 
 
 def _claims_by_standing(records: list[TrainerRecord], *, verified: set[str]) -> list[str]:
@@ -154,16 +169,6 @@ def _claims_by_standing(records: list[TrainerRecord], *, verified: set[str]) -> 
         for name, tokens in groups.items()
         if tokens
     ]
-
-
-def _last_records(manifest: Manifest, folder: Path) -> list[TrainerRecord]:
-    """The newest record of each machine that has trained and is not revoked; empty if this home has no usable history."""
-    try:
-        revoked = set(ControlFile(folder, manifest).read().revoked)
-        records = [seen.record for seen in fold_machines(stored_records(folder)).values()]
-    except UserError:
-        return []
-    return [record for record in records if record.tokens and revoked.isdisjoint({record.peer, record.invitation})]
 
 
 def _system_prompt(manifest: Manifest) -> list[str]:

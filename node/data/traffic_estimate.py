@@ -6,6 +6,7 @@ from typing import NamedTuple
 from model.data.shards import token_dtype
 from model.training.speed_trial import FLOPS_PER_WEIGHT
 from node.data.shard_supply import MAX_STORED_BYTES, stored_shards_bytes
+from protocol.deadlines import DAY_S
 from protocol.run.control import Control
 from protocol.run.manifest import Manifest
 from protocol.run.sizes import exchange_plan
@@ -15,6 +16,8 @@ DIRECTORY_BYTES_PER_DAY = 9e9
 most need less than 3 GB. With 3 nodes it is 0.3 GB."""
 FAST_GPU_FLOPS = 75e12
 """The speed that is assumed if a peer's own is not known: that of an RTX 4090 with a large model, at 45 % MFU."""
+SMALL_CPU_FLOPS = 0.15e12
+"""The speed that is assumed for a CPU with two cores."""
 
 
 class TrafficEstimate(NamedTuple):
@@ -51,6 +54,25 @@ def daily_traffic(
     text = _text_bytes(manifest, control, num_tokens=seconds * tokens_per_s)
     total = plan.num_partners * per_partner + snapshots + DIRECTORY_BYTES_PER_DAY * days + text
     return TrafficEstimate(per_partner, text, total)
+
+
+def max_traffic(manifest: Manifest, control: Control, *, round_s: float | None = None) -> TrafficEstimate:
+    """The traffic of a day, or of the whole run if `max_run_s` is less. See `daily_traffic` for `round_s`."""
+    if (run_s := max_run_s(manifest, control)) >= DAY_S:
+        return daily_traffic(manifest, control=control, round_s=round_s)
+    length = control.length(manifest)
+    max_tokens = manifest.sync.max_tokens if control.has_automatic_length(manifest) else length.total_tokens
+    tokens_per_s = max_tokens / run_s or None
+    return daily_traffic(manifest, control=control, tokens_per_s=tokens_per_s, round_s=round_s, days=run_s / DAY_S)
+
+
+def max_run_s(manifest: Manifest, control: Control) -> float:
+    """The run's length, or the time that one small CPU needs for its tokens; infinite if that is not known."""
+    length = control.length(manifest)
+    if length.total_s or not length.total_tokens or manifest.kind == "custom":
+        return length.total_s or math.inf
+    seconds = length.total_tokens * FLOPS_PER_WEIGHT * manifest.model.num_active_parameters / SMALL_CPU_FLOPS
+    return seconds + manifest.sync.planned_round_s  # a run ends with a round
 
 
 def directory_bytes_per_s(num_records: int) -> float:

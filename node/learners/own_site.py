@@ -98,7 +98,6 @@ class OwnSite:
             skipped_fraction=0.0 if self._data.has_noise else round(self._data.skipped_fraction, 2),
             first_loss=self._first_loss,
             loss=self._reportable(progress.heldout_loss),
-            loss_round=(progress.heldout_round or 0) if progress.local_set else 0,
         )
         return KnownSite(
             peer=self._run.peer, invitation=self._run.member.invitation, name="", note=note, presence="training"

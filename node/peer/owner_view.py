@@ -12,6 +12,7 @@ from node.limits import own_pause
 from node.limits.monitor import LimitsMonitor
 from node.status.document import display_name
 from node.status.own_node import OwnNodeStatus
+from node.status.status_node import StatusNode
 from node.swarm.session import Session
 from node.units import duration, time_use_text
 from protocol.deadlines import PATIENCE_S
@@ -25,6 +26,9 @@ class ShownPeer(Protocol):
 
     session: Session
     standing: OwnStanding
+
+    @property
+    def status_node(self) -> StatusNode: ...
 
     @property
     def shown(self) -> ShownPeer: ...
@@ -46,15 +50,16 @@ class OwnerView:
         state = self._peer.shown_state
         progress = self._peer.shown.session.progress
         standing = self._peer.standing.current
+        credit = self._peer.status_node.own_credit()
         return OwnNodeStatus(
             peer=own.peer,
             name=display_name(printable(own.name), own.peer),
             state=state,
             why_paused="" if monitor.pause is None else monitor.pause.sentence,
             can_resume=own_pause.paused_until_s(monitor.home.pause) > time.time(),
-            tokens=progress.tokens,
+            tokens=credit.tokens,
             tokens_per_s=progress.current_tokens_per_s if state == "training" else 0.0,
-            exchanges_ok=progress.exchanges_ok,
+            exchanges_ok=credit.exchanges_ok,
             month_bytes=monitor.month_bytes,
             time_use=time_use_text(self._peer.session.compute.account.totals_s()),
             limits=monitor.limits.lines(),

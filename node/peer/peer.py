@@ -118,6 +118,12 @@ class Participant(ABC):
         return None
 
     @property
+    def status_node(self) -> StatusNode:
+        """The node with the run's history. A stage peer has none, so ask its machine."""
+        assert isinstance(self.node, StatusNode)
+        return self.node
+
+    @property
     def shown(self) -> Participant:
         """The participant whose progress the owner sees."""
         return self

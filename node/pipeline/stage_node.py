@@ -16,6 +16,12 @@ class StageNode(SwarmNode):
         self._machine = machine
         self.directory = StageDirectory(machine.directory, identity=resources.identity, membership=self.membership)
         self.clock = machine.clock
+        announcement.continue_from(machine.stored_record(resources.identity.peer_id))
+        own = machine._announcement
+        announcement.name = own.name
+        # All peers of a machine report the traffic of its one transport.
+        traffic = own.earlier.model_dump(include={"sent_bytes", "received_bytes"})
+        announcement.earlier = announcement.earlier.model_copy(update=traffic)
 
     def services(self) -> list[HeartbeatCallback]:
         return []

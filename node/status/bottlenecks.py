@@ -9,7 +9,8 @@ from collections.abc import Sequence
 from statistics import fmean, median
 
 from averaging.defence.reputations import Reputations
-from node.status.document import SwarmBottleneck
+from node.status.document import BottleneckKind, SwarmBottleneck
+from node.status.sentences import Name, parts_of
 from node.units import duration
 from protocol.run.auditors import Auditors
 from protocol.run.records import PeerRecord, TrainerRecord
@@ -24,7 +25,13 @@ MIN_SLOW_FRACTION = 0.25
 MIN_UNVERIFIED = 8
 MAX_WAIT_S = 180.0
 """A newcomer's usual wait for weights or for an audit. The thresholds of this file are chosen, not measured."""
-NO_BOTTLENECK = SwarmBottleneck(kind="none", text="None seen in data, downloads, audits, relays or uplinks.")
+
+
+def _bottleneck(kind: BottleneckKind, template: str, /, **values: object) -> SwarmBottleneck:
+    return SwarmBottleneck(kind=kind, parts=parts_of(template, **values))
+
+
+NO_BOTTLENECK = _bottleneck("none", "None seen in data, downloads, audits, relays or uplinks.")
 
 
 def swarm_bottlenecks(
@@ -39,7 +46,7 @@ def swarm_bottlenecks(
 def _slowest_site(sites: Sites) -> SwarmBottleneck | None:
     """Why the fastest site rests."""
     if awaited := sites.awaited:
-        return SwarmBottleneck(kind="sites", text=f"Sites. The others wait for {awaited[0].name}.")
+        return _bottleneck("sites", "Sites. The others wait for {name}.", name=Name(awaited[0].name))
     training = [site for site in sites.counted if site.presence == "training"]
     if (
         fastest := max(training, key=lambda site: site.note.tokens_per_s / site.note.data_tokens, default=None)
@@ -48,10 +55,11 @@ def _slowest_site(sites: Sites) -> SwarmBottleneck | None:
     limit = sites.speed_limit(fastest)
     if not 0.0 < NOTABLE_SLOWDOWN * limit.tokens_per_s < fastest.note.tokens_per_s:
         return None
-    cause = f"The sites must average about {MIN_AVERAGES} times to learn each other's data, so they rest between steps."
     if limit.cause is not None:
-        cause = f"{limit.cause.name} needs longest for its data, so others rest. A faster machine there would help."
-    return SwarmBottleneck(kind="sites", text=f"Sites. {cause}")
+        template = "Sites. {name} needs longest for its data, so others rest. A faster machine there would help."
+        return _bottleneck("sites", template, name=Name(limit.cause.name))
+    cause = f"The sites must average about {MIN_AVERAGES} times to learn each other's data, so they rest between steps."
+    return _bottleneck("sites", f"Sites. {cause}")
 
 
 class _Signs:
@@ -75,7 +83,7 @@ class _Signs:
             cause = "It comes through the organiser's uplink; `llm-node mirror FOLDER` would relieve that."
         else:
             cause = "The organiser's node, which has it, is offline."
-        return SwarmBottleneck(kind="data", text=f"Data. Peers lack new data {100 * lost:.0f} % of the time. {cause}")
+        return _bottleneck("data", f"Data. Peers lack new data {100 * lost:.0f} % of the time. {cause}")
 
     def exchanges(self) -> SwarmBottleneck | None:
         slow = [record for record in self.training if self._is_slow(record)]
@@ -85,9 +93,9 @@ class _Signs:
         num_relayed = sum(record.num_relayed > 0 for record in slow)
         if 2 * num_relayed > len(slow):
             remedy = "An open port would help, or a relay on a fast server (docs/guides/network.md)."
-            return SwarmBottleneck(kind="relays", text=f"Relays. {problem}, mostly for relayed ones. {remedy}")
+            return _bottleneck("relays", f"Relays. {problem}, mostly for relayed ones. {remedy}")
         remedy = "They train on, but average less often. `llm-node doctor LINK` measures a connection."
-        return SwarmBottleneck(kind="uplinks", text=f"Uplinks. {problem}. {remedy}")
+        return _bottleneck("uplinks", f"Uplinks. {problem}. {remedy}")
 
     def weights(self) -> SwarmBottleneck | None:
         late = [record for record in self._trainers if record.state == "joining" and record.joining_s > MAX_WAIT_S]
@@ -99,7 +107,7 @@ class _Signs:
         text = f"Probably downloads of weights. {_peers(len(late))} still joining after about {duration(seconds)}."
         if self._facts.manifest.initial_state.files and not self._facts.control.mirrors:
             text += " If the Hub does not offer the base model, `llm-node mirror FOLDER` would help."
-        return SwarmBottleneck(kind="weights", text=text)
+        return _bottleneck("weights", text)
 
     def audits(self) -> SwarmBottleneck | None:
         """A few keys can use up the present budget, but they cannot make the largest one seem too small."""
@@ -116,7 +124,7 @@ class _Signs:
         if not (is_slow and self._is_notable(number)):
             return None
         text = f"Audits. {_peers(number)} waiting to be verified, {wait}. A further trusted peer with a GPU would help."
-        return SwarmBottleneck(kind="audits", text=text)
+        return _bottleneck("audits", text)
 
     def _counts(self, record: TrainerRecord) -> bool:
         return record.is_trusted or self._reputations.is_lately_verified(record.peer)

@@ -12,9 +12,10 @@ from typing import Annotated, Literal, Self
 
 from pydantic import AfterValidator, Field, ValidationError, model_validator
 
+from node.status.sentences import Sentence
 from protocol.deadlines import SLOW_REPLY_S
 from protocol.errors import ProtocolError, VersionError
-from protocol.helpers.safe_text import printable
+from protocol.helpers.safe_text import no_command, printable
 from protocol.identity import PeerId
 from protocol.run.invitation_link import PREFIX, InvitationLink
 from protocol.run.manifest import EvaluationSet
@@ -67,7 +68,7 @@ def _printable_lines(text: str) -> str:
 
 def display_name(name: str, peer: str) -> str:
     """A peer's name, or the last eight characters of its id if it has no name. All ids begin with the same letters."""
-    return name.strip() or f"…{peer[-8:]}"
+    return no_command(name).strip() or f"…{peer[-8:]}"
 
 
 Text = Annotated[str, Field(max_length=256), AfterValidator(printable)]
@@ -193,11 +194,15 @@ class EndingStatus(Message):
     num_peers: Count
     """The peers that take part in the ending, including those that have left."""
     text: Text
+    loss: Loss | None = None
+    """The held-out loss of the approved final model. None with local data, where each site has its own."""
+    is_private_loss: bool = False
+    """Whether `loss` is that on the bootstrap node's private text, because no trusted peer has reported one."""
 
 
 class SwarmStatus(Message):
-    """The whole swarm. Totals include all known peers; rates and numbers of peers only those with a recent record.
-    Public peers count for the round and the losses only if no trusted peer does."""
+    """The whole swarm. Totals include all known peers and never fall (totals.py). Rates and numbers of peers include only
+    those with a recent record. Public peers count for the round and the losses only if no trusted peer does."""
 
     peers: Count
     """Trainers with a recent record, including those that are joining or waiting, and spares."""
@@ -223,6 +228,10 @@ class SwarmStatus(Message):
     """How often the trusted and verified peers have used the data; None with local data."""
     tokens_per_s: Rate
     tokens: Count
+    """The tokens that count: those of trusted peers, and those that audits have confirmed of public ones. In a run without
+    audits, all claims count."""
+    claimed_tokens: Count = 0
+    """What all contributors claim together."""
     train_loss: Loss | None
     """Median over the training peers."""
     gradient_norm: Rate | None = None
@@ -230,6 +239,8 @@ class SwarmStatus(Message):
     heldout_loss: Loss | None
     """Mean over peers at the newest round that at least half of them have measured."""
     heldout_round: Count | None
+    heldout_age_s: Seconds | None = None
+    """Seconds since the newest of these measurements."""
     lowest_trusted_loss: Loss | None
     """The lowest held-out loss of a trusted peer in that round. The notice about overfitting compares these."""
     has_diverged: bool
@@ -257,6 +268,9 @@ class PeerStatus(Message):
     train_loss: Loss | None
     heldout_loss: Loss | None
     heldout_round: Count | None
+    train_loss_age_s: Seconds = 0.0
+    heldout_age_s: Seconds = 0.0
+    """Seconds since each loss was measured."""
     sent_bytes: Count
     received_bytes: Count
     exchanges_ok: Count
@@ -270,6 +284,8 @@ class PeerStatus(Message):
     """The reason as a sentence."""
     standing: Standing
     """Whether the peer is trusted or verified, or why not."""
+    has_final_model: bool = False
+    """Whether it has the whole approved final model."""
 
 
 class Contributor(Message):
@@ -295,7 +311,7 @@ class SiteStatus(Message):
     loss: Loss | None
     """After the end of the run, that of the final model; None if the site has not measured it."""
     loss_age_s: Seconds | None = None
-    """How long the run has trained since `loss` was measured; None after its end."""
+    """Seconds since `loss` was measured; None after the end of the run."""
     problem: Text
     """Why the site is badly served, and the remedy; empty if it is not."""
 
@@ -331,6 +347,8 @@ class ExchangeStatus(Message):
     round: Count
     outcome: ExchangeOutcome
     seconds: Annotated[float, Field(ge=0.0, le=1e6)]
+    age_s: Seconds = 0.0
+    """Seconds since the report arrived."""
 
 
 class CurvePoint(Message):
@@ -386,6 +404,8 @@ class SampleSet(Message):
     is_chat: bool
     """Whether the prompts are questions. Otherwise each text continues its prompt."""
     samples: Annotated[list[Sample], Field(min_length=1, max_length=MAX_PROMPTS)]
+    made_at_s: Seconds | None = None
+    """The Unix time at which they were written, if it is known."""
 
 
 SampleSets = Annotated[list[SampleSet], Field(max_length=MAX_SAMPLE_SETS)]
@@ -402,13 +422,42 @@ class JoinInstructions(Message):
     """What a peer downloads before its first step."""
     daily_bytes: Count
     """The most traffic in a day, in each direction."""
+    is_whole_run: bool = False
+    """Whether the run takes less than a day. Then `daily_bytes` is the traffic of all of it."""
 
 
-class SwarmBottleneck(Message):
+BottleneckKind = Literal["sites", "data", "relays", "uplinks", "weights", "audits", "none"]
+
+
+class SwarmBottleneck(Sentence):
     """What slows the swarm down now (node/status/bottlenecks.py)."""
 
-    kind: Literal["sites", "data", "relays", "uplinks", "weights", "audits", "none"]
-    text: Text
+    kind: BottleneckKind
+
+
+NoticeKind = Literal[
+    "diverged",
+    "attendance",
+    "site_wait",
+    "site_problem",
+    "all_spent",
+    "harm",
+    "overfitting",
+    "standby",
+    "saturated",
+    "too_short",
+    "no_audits",
+    "none_verified",
+    "old_versions",
+]
+
+
+class Notice(Sentence):
+    """A problem of the whole run, and its remedy (node/status/notices.py)."""
+
+    kind: NoticeKind
+    subject: ShortText = ""
+    """The name of the site, or the end of the invitation's key, that the notice is about."""
 
 
 class StatusDocument(Message):
@@ -429,8 +478,7 @@ class StatusDocument(Message):
     peers: Annotated[list[PeerStatus], Field(max_length=MAX_PEERS)]
     exchanges: Annotated[list[ExchangeStatus], Field(max_length=MAX_EXCHANGES)]
     """Newest first."""
-    notices: Annotated[list[Text], Field(max_length=MAX_WARNINGS)]
-    """About the whole run (node/status/notices.py)."""
+    notices: Annotated[list[Notice], Field(max_length=MAX_WARNINGS)]
     warnings: Annotated[list[Text], Field(max_length=MAX_WARNINGS)]
     contributors: Annotated[list[Contributor], Field(max_length=MAX_CONTRIBUTORS)]
     """Most tokens first."""

@@ -5,6 +5,7 @@ The phase follows trusted peers if there are any, so a stranger cannot make a ru
 
 from collections import Counter
 from collections.abc import Sequence
+from statistics import median
 
 from node.status.document import EndingPhase, EndingStatus
 from protocol.run.records import TrainerRecord
@@ -53,7 +54,29 @@ def ending_status(
     if roots and machines:
         held = "their stages" if facts.manifest.stages else "it"
         text += f"; peers that have {held}: {num_holders} of {len(machines)}"
-    return EndingStatus(phase=phase, num_holders=num_holders, num_peers=len(machines), text=text)
+    status = EndingStatus(phase=phase, num_holders=num_holders, num_peers=len(machines), text=text)
+    return _with_final_loss(status, finishers, facts) if phase == "approved" else status
+
+
+def has_final_model(record: TrainerRecord, facts: RunFacts) -> bool:
+    """Whether the run has ended, and this peer has its final model, or one stage of it."""
+    return facts.has_ended and record.result is not None and facts.is_approved(record.result)
+
+
+def _with_final_loss(status: EndingStatus, finishers: Sequence[TrainerRecord], facts: RunFacts) -> EndingStatus:
+    """The curve's last loss would not do, because the final model may be an earlier checkpoint."""
+    approved = facts.control.approved
+    if approved is None or facts.manifest.has_local_data:
+        return status
+    losses = [
+        record.heldout_loss
+        for record in finishers
+        if record.is_trusted and has_final_model(record, facts) and record.heldout_loss is not None
+        if (record.heldout_round or 0) >= approved.round
+    ]
+    return status.model_copy(
+        update={"loss": median(losses) if losses else approved.loss, "is_private_loss": not losses}
+    )
 
 
 def _final_root(record: TrainerRecord, facts: RunFacts) -> str | None:

@@ -76,7 +76,6 @@ def _fold(machine: PeerId, group: list[SeenRecord], path_length: float) -> SeenM
             state = "joining"
         elif not any(offer.placement.stages.values()):
             state = "waiting"
-    # The traffic is not added up, because all these peers report the same counters.
     fields = {name: getattr(own, name) for name in PeerRecord.model_fields} | {
         "peer": machine,
         "role": "trainer",
@@ -86,6 +85,9 @@ def _fold(machine: PeerId, group: list[SeenRecord], path_length: float) -> SeenM
         "tokens": round(sum(record.tokens for record in trainers) / path_length),
         "exchanges_ok": sum(record.exchanges_ok for record in trainers),
         "exchanges_failed": sum(record.exchanges_failed for record in trainers),
+        # The traffic is not added up, because all these peers report the same counters.
+        "sent_bytes": max(seen.record.sent_bytes for seen in group),
+        "received_bytes": max(seen.record.received_bytes for seen in group),
     }
     row = TrainerRecord.model_construct(**dict(first) | fields)
     return SeenMachine(record=row, seen_at_s=newest.seen_at_s, stage_peers=stage_peers, offer=offer, links=links)

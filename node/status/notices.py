@@ -7,7 +7,9 @@ from typing import NamedTuple
 
 from averaging.scaling_law import CAVEAT, is_saturated, speedup
 from averaging.standby import FixedLength
-from node.status.document import Curve, InvitationStatus
+from node.status.attendance import attendance_text
+from node.status.document import Attendance, Curve, InvitationStatus, Notice, NoticeKind
+from node.status.sentences import Name, parts_of
 from node.swarm.scaling import SwarmScaling
 from node.units import count
 from protocol.deadlines import DAY_S
@@ -29,19 +31,27 @@ has learnt something."""
 MIN_LENGTH_FRACTION = 0.8
 """A run with this fraction of the tokens that its swarm needs is long enough. The scaling law has errors of this size."""
 
-TOO_SHORT = "The run is too short for this many peers, so its model will probably be worse than that of one peer."
-SLOW_PEERS_HARM = "In a run of this length, so many slow peers would make the model worse"
-NONE_VERIFIED = (
+
+def notice(kind: NoticeKind, template: str, /, *, subject: str = "", **values: object) -> Notice:
+    """A notice from a template of `parts_of`."""
+    return Notice(kind=kind, subject=subject, parts=parts_of(template, **values))
+
+
+NONE_VERIFIED = notice(
+    "none_verified",
     "Only public peers are training, and none of them is verified. Their tokens do not count until one passes an audit "
-    "by a trusted node. The organiser should start a trusted peer."
+    "by a trusted node. The organiser should start a trusted peer.",
 )
-NO_AUDITS = (
+NO_AUDITS = notice(
+    "no_audits",
     "Only public peers are training, and this run has no audits. Their work does not count towards the run's length, so "
-    "the run gets no closer to its end. The organiser should start a trusted peer."
+    "the run gets no closer to its end. The organiser should start a trusted peer.",
 )
+_TOO_SHORT = "The run is too short for this many peers, so its model will probably be worse than that of one peer."
+_SLOW_PEERS_HARM = "In a run of this length, so many slow peers would make the model worse"
 
 
-def overfitting_notices(manifest: Manifest, curve: Curve, *, max_round: int) -> list[str]:
+def overfitting_notices(manifest: Manifest, curve: Curve, *, max_round: int) -> list[Notice]:
     """A notice if the held-out loss of the trusted peers is rising. Rounds after `max_round` are ignored."""
     best = _best_before_rise(_trusted_losses(curve, max_round))
     if best is None or manifest.memorizes or manifest.has_local_data:
@@ -49,13 +59,14 @@ def overfitting_notices(manifest: Manifest, curve: Curve, *, max_round: int) -> 
     # The bootstrap node cannot measure the loss of a custom model, so it does not know the best checkpoint.
     lowest = f"{best.loss:.4g}" if manifest.kind == "custom" else f"{best.loss:.3f}"
     keeps_best = "" if manifest.kind == "custom" else ", which keeps the best checkpoint"
-    return [
+    text = (
         f"The held-out loss has begun to rise; it was lowest in round {best.round}, at {lowest}. The model may "
         f"be overfitting. The organiser can end the run with `llm-node finish`{keeps_best}."
-    ]
+    )
+    return [notice("overfitting", text)]
 
 
-def unverified_notices(manifest: Manifest, *, unverified_s: float, total_tokens: int) -> list[str]:
+def unverified_notices(manifest: Manifest, *, unverified_s: float, total_tokens: int) -> list[Notice]:
     """A notice for a run in which no trusted or verified peer has trained for `unverified_s`, but others have.
 
     Args:
@@ -66,8 +77,8 @@ def unverified_notices(manifest: Manifest, *, unverified_s: float, total_tokens:
     return [NONE_VERIFIED] if unverified_s >= UNVERIFIED_FACTOR * exchange_plan(manifest).planned_period_s else []
 
 
-def scaling_notices(swarm: SwarmScaling, *, manifest: Manifest, control: Control) -> list[str]:
-    """A notice if further peers add little. If they also make the model worse, a second one begins with TOO_SHORT."""
+def scaling_notices(swarm: SwarmScaling, *, manifest: Manifest, control: Control) -> list[Notice]:
+    """A notice if further peers add little. If they also make the model worse, a second one says so."""
     length = control.length(manifest)
     planned = manifest.sync.total_tokens or next((c.total_tokens for c in control.length_changes if c.total_tokens), 0)
     needed = planned * swarm.length_factor(planned)
@@ -80,18 +91,22 @@ def scaling_notices(swarm: SwarmScaling, *, manifest: Manifest, control: Control
         f"times as fast as its fastest peer, {CAVEAT}."
     )
     if not 0 < tokens < MIN_LENGTH_FRACTION * needed:
-        return [text]
+        return [notice("saturated", text)]
     epochs = needed / max(manifest.train_tokens, 1)
     repeats = f", which reads the data {epochs:,.0f} times" if epochs >= 2.0 and not control.data_notes else ""
-    return [text, f"{TOO_SHORT} The organiser can use {_amend_tokens(needed)}{repeats}."]
+    return [
+        notice("saturated", text),
+        notice("too_short", f"{_TOO_SHORT} The organiser can use {_amend_tokens(needed)}{repeats}."),
+    ]
 
 
-def standby_notice(num_peers: int, *, enough: FixedLength) -> str:
+def standby_notice(num_peers: int, *, enough: FixedLength) -> Notice:
     """The notice of a run in which this many peers stand by. With the length `enough`, all would train."""
     days = float(f"{enough.total_s / DAY_S:.2g}")
     command = _amend_tokens(enough.total_tokens) if enough.total_tokens else f"`llm-node amend --days {days:g}`"
     peers = "One of them stands by" if num_peers == 1 else f"{num_peers:,} of them stand by"
-    return f"{SLOW_PEERS_HARM}, {CAVEAT}. {peers}. To let all peers train, the organiser can use {command}."
+    text = f"{_SLOW_PEERS_HARM}, {CAVEAT}. {peers}. To let all peers train, the organiser can use {command}."
+    return notice("standby", text)
 
 
 def _amend_tokens(tokens: float) -> str:
@@ -99,32 +114,41 @@ def _amend_tokens(tokens: float) -> str:
     return f"`llm-node amend --tokens {rounded}`"
 
 
-def divergence_notice(manifest: Manifest) -> str:
+def divergence_notice(manifest: Manifest) -> Notice:
     """The notice of a run in which most trusted peers have diverged."""
-    return (
+    return notice(
+        "diverged",
         f"The run has diverged. {divergence_remedy(manifest)}. If an attack or a faulty peer was the cause, "
-        "`llm-node rollback` returns to a good checkpoint."
+        "`llm-node rollback` returns to a good checkpoint.",
     )
 
 
-def harm_notice(invitation: InvitationStatus) -> str:
+def attendance_notice(attendance: Attendance) -> Notice:
+    """The notice of a run that waits for more peers."""
+    template = "{attendance}. The organiser can use `llm-node start` to begin now."
+    return notice("attendance", template, attendance=attendance_text(attendance))
+
+
+def harm_notice(invitation: InvitationStatus) -> Notice:
     """The notice about an invitation that harms the run, or that has harmful peers."""
-    if not invitation.is_harmful:
-        number = invitation.num_harmful_peers
-        return (
-            f"Invitation {invitation.name or invitation.key} has {number} harmful peer{'s' * (number != 1)}. The swarm "
-            "ignores harmful peers, but they can return with a new key. The organiser can exclude all peers of this "
-            f"invitation with `llm-node revoke {invitation.key}`."
+    if invitation.is_harmful:
+        total = invitation.num_updates
+        problem = (
+            f"harms the run: trusted peers refused {100 * invitation.refused / total:.0f} % of its updates, and "
+            f"{100 * invitation.waited / total:.0f} % did not arrive. The organiser can revoke it"
         )
-    total = invitation.num_updates
-    return (
-        f"Invitation {invitation.name or invitation.key} harms the run: trusted peers refused "
-        f"{100 * invitation.refused / total:.0f} % of its updates, and {100 * invitation.waited / total:.0f} % did not "
-        f"arrive. The organiser can revoke it with `llm-node revoke {invitation.key}`."
-    )
+    else:
+        number = invitation.num_harmful_peers
+        problem = (
+            f"has {number} harmful peer{'s' * (number != 1)}. The swarm ignores harmful peers, but they can return with "
+            "a new key. The organiser can exclude all peers of this invitation"
+        )
+    template = "Invitation {name} {problem} with `llm-node revoke {key}`."
+    name = Name(invitation.name or invitation.key)
+    return notice("harm", template, subject=invitation.key, name=name, problem=problem, key=invitation.key)
 
 
-def version_notices(min_version: str, records: Sequence[PeerRecord]) -> list[str]:
+def version_notices(min_version: str, records: Sequence[PeerRecord]) -> list[Notice]:
     """A notice if some of these peers are too old for the run. Any peer can claim any version, so malformed ones are
     ignored. Then there is no notice unless the organiser has raised `min_version`."""
     versions = [record.version for record in records if checked_version(record.version)]
@@ -136,7 +160,7 @@ def version_notices(min_version: str, records: Sequence[PeerRecord]) -> list[str
         if num_old == 1
         else f"{num_old} computers have older versions. Their owners"
     )
-    return [f"The run needs llm-node {min_version} or newer. {owners} must upgrade."]
+    return [notice("old_versions", f"The run needs llm-node {min_version} or newer. {owners} must upgrade.")]
 
 
 class _RoundLoss(NamedTuple):

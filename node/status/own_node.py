@@ -1,6 +1,5 @@
-"""The part of a peer's page that is only for its owner.
+"""The part of a peer's page that is only for its owner. page_view.py sends its `OwnNodeStatus`.
 
-    GET  /api/v1/node                   `OwnNodeStatus` as JSON; null for other visitors, and on a bootstrap node
     POST /api/v1/node/pause[?hours=2]   pause until the owner resumes, or for some hours
     POST /api/v1/node/resume
 
@@ -9,13 +8,13 @@ A request counts as the owner's if it passes four checks:
 1. It comes from a loopback address.
 2. Its `Host` is `localhost` or a loopback address. Another site can let its own name resolve to 127.0.0.1 (DNS rebinding).
 3. It has no sign of a reverse proxy, whose requests also come from this machine.
-4. For POST, its `Origin` is this page. Browsers let any site send a POST anywhere, but they add that site's origin.
+4. For POST and WebSockets, its `Origin` is this page. Browsers let any site send a POST anywhere, but they add that site's origin.
 """
 
 import ipaddress
 import math
 import re
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from typing import Protocol
 
 from aiohttp import HttpVersion11, web
@@ -77,6 +76,11 @@ def is_from_this_machine(request: web.BaseRequest) -> bool:
     return is_loopback and not _is_proxied(request) and bool(_LOCAL_HOST.fullmatch(request.headers.get("Host", "")))
 
 
+def is_from_own_page(request: web.BaseRequest) -> bool:
+    """Whether the request is from this machine, and its `Origin` is this page."""
+    return is_from_this_machine(request) and request.headers.get("Origin") == f"http://{request.headers.get('Host')}"
+
+
 def is_from_private_network(request: web.BaseRequest) -> bool:
     """Whether the request has an address that is not public, and no sign of a proxy. A container's host has such an address."""
     try:
@@ -97,16 +101,10 @@ class OwnNodeRoutes:
         self._node = node
 
     def add_to(self, router: web.UrlDispatcher) -> None:
-        router.add_get(NODE_PATH, self._show)
         router.add_post(NODE_PATH + "/{action:pause|resume}", self._control)
 
-    async def _show(self, request: web.Request) -> web.StreamResponse:
-        shown = asdict(self._node.status()) if self._node is not None and is_from_this_machine(request) else None
-        return web.json_response(shown)
-
     async def _control(self, request: web.Request) -> web.StreamResponse:
-        is_own_page = request.headers.get("Origin") == f"http://{request.headers.get('Host')}"
-        if self._node is None or not is_own_page or not is_from_this_machine(request):
+        if self._node is None or not is_from_own_page(request):
             raise web.HTTPForbidden(text="only a peer's own page can control it; open that page at localhost")
         try:
             if request.match_info["action"] == "pause":
@@ -115,7 +113,7 @@ class OwnNodeRoutes:
                 self._node.resume()
         except UserError as error:
             raise web.HTTPInternalServerError(text=str(error)) from None
-        return await self._show(request)
+        return web.json_response(None)
 
 
 def _duration_s(hours: str | None) -> float:

@@ -6,7 +6,8 @@ The `Host` header of such a request has that site's name. So the page answers on
 
 import ipaddress
 import re
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, field
 from typing import Self
 
 from protocol.errors import UserError
@@ -22,6 +23,8 @@ class PageAddress:
     host: str
     port: int
     names: tuple[str, ...] = ()
+    pasteable: Callable[[str], str] = field(default=str, compare=False)
+    """Completes a command in backticks for the owner's shell, as the terminal does (llm_node/cli/pasting.py)."""
 
     @classmethod
     def parse(cls, text: str) -> Self:

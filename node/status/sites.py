@@ -2,8 +2,11 @@
 
 import time
 from collections.abc import Collection, Iterable
+from typing import NamedTuple
 
-from node.status.document import MAX_PEERS, SiteStatus, display_name
+from node.status.document import MAX_PEERS, Notice, SiteStatus, display_name
+from node.status.notices import notice
+from node.status.sentences import Name
 from node.status.store import SeenRecord
 from node.units import count, duration, epochs_text, loss_text
 from protocol.deadlines import GONE_AFTER_S, MIN_SITE_PATIENCE_S
@@ -26,9 +29,10 @@ ENOUGH_FRACTION = 0.8
 """A site is badly served if less than this fraction of its data or its epochs is trained."""
 SMALL_FRACTION = 0.2
 """A site is small if it has less than this fraction of the largest site's data."""
-ALL_SPENT = (
+ALL_SPENT = notice(
+    "all_spent",
     "The run waits, because all sites have reached the limit on the use of their data. Their owners can join again with a "
-    "higher --max-epochs, or the organiser can end the run with `llm-node finish`."
+    "higher --max-epochs, or the organiser can end the run with `llm-node finish`.",
 )
 _PRESENCES: dict[str, Presence] = {"training": "training", "paused": "paused"}
 _WAIT_CAUSES: dict[Presence, str] = {
@@ -108,27 +112,51 @@ def suggests_revoking(site: KnownSite, sites: Sites) -> bool:
     return site.presence != "loading" or sites.waited_s(site) >= MIN_SITE_PATIENCE_S
 
 
+def wait_notice(site: KnownSite, sites: Sites, *, now_s: float) -> Notice:
+    """Names the awaited site, the deadline, and the command that ends the wait."""
+    template = "The run waits for site {name}, which {cause}, until {until} at the latest."
+    if suggests_revoking(site, sites):
+        template += " The organiser can go on without that site, with `llm-node revoke {peer}`."
+    return notice(
+        "site_wait",
+        template,
+        subject=site.name,
+        name=Name(site.name),
+        cause=_WAIT_CAUSES[site.presence],
+        until=time.strftime("%a %H:%M %Z", time.localtime(now_s + sites.patience_left_s(site))),
+        peer=tail_of(site.peer),
+    )
+
+
 def wait_text(site: KnownSite, sites: Sites, *, now_s: float, is_pasteable: bool = True) -> str:
-    """A message that names the awaited site, the deadline, and the command that ends the wait.
+    """`wait_notice` as the text of an event.
 
     Args:
         is_pasteable: False for the terminal of a volunteer, which would complete the command for the wrong home.
     """
-    until = time.strftime("%a %H:%M %Z", time.localtime(now_s + sites.patience_left_s(site)))
-    text = f"The run waits for site {site.name}, which {_WAIT_CAUSES[site.presence]}, until {until} at the latest"
-    if not suggests_revoking(site, sites):
-        return text
-    command = f"llm-node revoke {tail_of(site.peer)}"
-    return f"{text}. The organiser can go on without that site, with {f'`{command}`' if is_pasteable else command}"
+    found = wait_notice(site, sites, now_s=now_s)
+    return (found.text if is_pasteable else "".join(part.text for part in found.parts)).removesuffix(".")
+
+
+class SiteResult(NamedTuple):
+    """A site's result, and the notice about its problem."""
+
+    status: SiteStatus
+    problem: Notice | None
+
+
+def site_results(stored: Collection[SeenRecord], facts: RunFacts, *, round: int, now_s: float) -> list[SiteResult]:
+    """Each site's result so far. Those with a problem come first."""
+    records = {r.peer: seen for seen in stored if isinstance(r := seen.record, FullModelRecord) and r.site is not None}
+    known = [site for site in known_sites(stored, facts, now_s=now_s) if site.peer in records]
+    judge = _SiteJudge(Sites(known, facts, round=round), facts, now_s=now_s)
+    results = [judge.result(site, records[site.peer]) for site in known]
+    return sorted(results, key=lambda result: (result.problem is None, result.status.name))[:MAX_PEERS]
 
 
 def site_statuses(stored: Collection[SeenRecord], facts: RunFacts, *, round: int, now_s: float) -> list[SiteStatus]:
-    """Each site's result so far. Those with a problem come first."""
-    records = {r.peer: r for seen in stored if isinstance(r := seen.record, FullModelRecord) and r.site is not None}
-    known = [site for site in known_sites(stored, facts, now_s=now_s) if site.peer in records]
-    results = _SiteResults(Sites(known, facts, round=round), facts, round=round)
-    statuses = [results.status(site, records[site.peer]) for site in known]
-    return sorted(statuses, key=lambda status: (not status.problem, status.name))[:MAX_PEERS]
+    """The statuses in `site_results`."""
+    return [result.status for result in site_results(stored, facts, round=round, now_s=now_s)]
 
 
 def site_line(site: SiteStatus) -> str:
@@ -141,22 +169,24 @@ def site_line(site: SiteStatus) -> str:
     return f"Site {site.name}: {site.epochs:,.2f} epochs of {count(site.data_tokens)} tokens trained; {losses}"
 
 
-class _SiteResults:
+class _SiteJudge:
     """Compares each site with the others. Each `_problem` method returns a cause and a remedy, or an empty text."""
 
-    def __init__(self, sites: Sites, facts: RunFacts, *, round: int) -> None:
+    def __init__(self, sites: Sites, facts: RunFacts, *, now_s: float) -> None:
         self._sites = sites
-        self._round = round
+        self._now_s = now_s
         self._facts = facts
         self._max_tokens = max((site.note.data_tokens for site in sites.known), default=0)
         self._due_epochs = min(max((site.note.epochs for site in sites.known), default=0.0), sites.run_epochs)
         is_in_epochs = facts.manifest.sync.total_epochs
         self._longer = "`llm-node amend --epochs N`" if is_in_epochs else "`llm-node amend --tokens N`"
 
-    def status(self, site: KnownSite, record: FullModelRecord) -> SiteStatus:
+    def result(self, site: KnownSite, seen: SeenRecord) -> SiteResult:
+        record = seen.record
+        assert isinstance(record, FullModelRecord)
         note = site.note
         loss = self._loss(note, record)
-        age_s = self._facts.times.between_s(min(note.loss_round, self._round), self._round)
+        age_s = seen.age_s(record.measured_at_s, now_s=self._now_s)
         problem = (
             self._connection_problem(record)
             or self._limit_problem(note)
@@ -164,15 +194,18 @@ class _SiteResults:
             or self._data_problem(note)
             or self._loss_problem(note, record, loss)
         )
-        return SiteStatus(
+        template = f"Site {{name}} {problem}."
+        found = notice("site_problem", template, subject=site.name, name=Name(site.name)) if problem else None
+        status = SiteStatus(
             name=site.name,
             data_tokens=note.data_tokens if note.data_tokens > 1 else 0,
             epochs=note.epochs,
             first_loss=note.first_loss,
             loss=loss,
             loss_age_s=None if loss is None or self._facts.has_ended else age_s,
-            problem=problem and f"Site {site.name} {problem}.",
+            problem=found.text if found else "",
         )
+        return SiteResult(status, found)
 
     def _loss(self, note: SiteNote, record: FullModelRecord) -> float | None:
         """After the end, only a loss of the final model is shown."""

@@ -1,7 +1,7 @@
 """A node that also keeps the swarm's history and serves the status document and page.
 
-Only the bootstrap node has samples, the instructions for joining, and the curve from the beginning of
-the run. Another node copies these from the bootstrap node's document, but only while its own page is
+Only the bootstrap node has samples, the instructions for joining, and the curve and the contributors from the beginning
+of the run. Another node copies these from the bootstrap node's document, but only while its own page is
 open, because that costs traffic.
 """
 
@@ -10,7 +10,17 @@ import contextlib
 import math
 from collections.abc import AsyncIterator
 
-from node.status.document import Curve, JoinInstructions, SampleSet, StatusDocument, ask_for_status, serve_status
+from node.status.credit import CreditSums, note_progress
+from node.status.document import (
+    MAX_CONTRIBUTORS,
+    Contributor,
+    Curve,
+    JoinInstructions,
+    SampleSet,
+    StatusDocument,
+    ask_for_status,
+    serve_status,
+)
 from node.status.machines import fold_machines
 from node.status.own_node import OwnNode
 from node.status.page_address import PageAddress
@@ -18,13 +28,14 @@ from node.status.sites import known_sites
 from node.status.store import STATUS_FILE, StatusStore, set_aside_if_damaged
 from node.status.summary import swarm_status
 from node.status.timeline import Timeline
+from node.status.totals import RunProgress, Totals
 from node.status.web import serve_web
 from node.swarm.announcement import Announcement
 from node.swarm.swarm_node import HeartbeatCallback, LocalResources, SwarmNode
 from protocol.deadlines import FORGET_AFTER_S, LONG_PATIENCE_S, SURVEY_S
 from protocol.errors import LlmNodeError, UserError
 from protocol.identity import PeerId
-from protocol.run.records import KnownSite, SiteNote, TrainerRecord, without_stage_peers
+from protocol.run.records import Credit, KnownSite, PeerRecord, SiteNote, TrainerRecord, without_stage_peers
 from protocol.run.rollbacks import RollbackWatch, same_history
 from protocol.run.signed_manifest import SignedManifest
 from protocol.run.sites import Sites
@@ -70,6 +81,7 @@ class StatusNode(SwarmNode):
         """While True, the status has no curve; `copy_curve` resets it. Otherwise a peer with an open page would take
         the short curve of a restored node, and `copy_curve` would get that one back."""
         self._history = self._open_history()
+        announcement.continue_from(self.stored_record(resources.identity.peer_id))
         self.membership.has_public_peers = not all(seen.record.is_trusted for seen in self._history.latest.values())
         self._history_due_s = -math.inf
         self._is_history_behind = False
@@ -77,6 +89,7 @@ class StatusNode(SwarmNode):
         self._timeline = Timeline(self._folder / "timeline.json")
         self._bootstrap_curve = Curve()
         self._bootstrap_curve_until_s = -math.inf
+        self._bootstrap_contributors: list[Contributor] = []
         self._is_page_open = False
         self._status: StatusDocument | None = None
         self._status_control = 0
@@ -104,9 +117,33 @@ class StatusNode(SwarmNode):
                 curve = Curve()
             self._update_history()
             status = swarm_status(self._history, self.facts, reputations=self.reputations, curve=curve, now_s=now_s)
+            contributors = self._with_earlier_contributors(status.contributors)
             join = self.join_instructions if status.run.is_open else None
-            self._status = status.model_copy(update={"samples": self.samples, "join": join})
+            self._status = status.model_copy(
+                update={"samples": self.samples, "join": join, "contributors": contributors}
+            )
         return self._status
+
+    def _with_earlier_contributors(self, own: list[Contributor]) -> list[Contributor]:
+        """Add those that left before this node joined."""
+        if self._history.saved.num_revoked != len(self.facts.control.revoked):
+            return own
+        known = {(row.name, row.invitation) for row in own}
+        earlier = [row for row in self._bootstrap_contributors if (row.name, row.invitation) not in known]
+        return sorted([*own, *earlier], key=lambda row: -row.tokens)[:MAX_CONTRIBUTORS]
+
+    @property
+    def run_progress(self) -> RunProgress:
+        """The progress as of the last heartbeat. Unlike `status`, this is cheap."""
+        return self._history.saved.progress
+
+    def own_credit(self) -> Credit:
+        """This machine's credit, as the list of contributors has it."""
+        machine = CreditSums(self._history, self.facts).machines.get(self.transport.peer_id)
+        return Credit() if machine is None else machine.record.credit
+
+    def stored_record(self, peer: PeerId) -> PeerRecord | None:
+        return seen.record if (seen := self._history.latest.get(peer)) else None
 
     def known_sites(self) -> list[KnownSite]:
         """The sites of a run on local data. The history keeps their notes over a restart."""
@@ -160,6 +197,7 @@ class StatusNode(SwarmNode):
             stack.callback(self._close_history)
             if self._http is not None:
                 await self._start_page(stack, self._http)
+                stack.callback(self._renew_status)  # for the page's farewell
             await stack.enter_async_context(super().running())
             yield
 
@@ -176,6 +214,7 @@ class StatusNode(SwarmNode):
                 names=http.names,
                 node=self._owner_view,
                 is_private=is_private,
+                pasteable=http.pasteable,
             )
         )
         if http.is_local:
@@ -201,6 +240,8 @@ class StatusNode(SwarmNode):
         if self._is_history_due():
             self._history_due_s = asyncio.get_running_loop().time() + SPARE_HISTORY_S
             self._update_history()
+        else:
+            self._note_progress()
         if self.facts.manifest.has_local_data:
             self._follow_sites()
         self.events.note_disk(self._folder / STATUS_FILE, self._history.problem)
@@ -225,7 +266,15 @@ class StatusNode(SwarmNode):
         if self._is_history_behind:
             self._is_history_behind = False
             self._history.observe(self.directory.all_records.values(), now_s=self.resources.unix_time())
-            self._history.note_verdicts(self.reputations.last_verdict)
+            self._note_progress()
+            self._history.note_verdicts(self.reputations.last_verdict)  # this also writes the progress
+
+    def _note_progress(self) -> None:
+        """The stored records count too, for a history that has no saved progress."""
+        records = {seen.record.peer: seen.record for seen in self._history.current.values()}
+        records |= self.directory.all_records
+        census = [] if self.directory.census is None or self.directory.sees_all else [self.directory.census]
+        note_progress(self._history, self.facts, [*records.values(), *census], now_s=self.resources.unix_time())
 
     async def _read_other_buckets(self) -> None:
         """Add the peers that this node does not see to the history, so that its page lists them."""
@@ -258,6 +307,10 @@ class StatusNode(SwarmNode):
             if document.run.id == self.facts.run:
                 self.samples = document.samples
                 self.join_instructions = document.join
+                self._bootstrap_contributors = document.contributors
+                totals = Totals(**document.swarm.model_dump(include=set(Totals.model_fields)))
+                copied = {"organisers": totals, "num_revoked": len(self.facts.control.revoked)}
+                self._history.saved = self._history.saved.model_copy(update=copied)
                 if document.curve.points:
                     self._bootstrap_curve = document.curve
                     self._bootstrap_curve_until_s = self.resources.unix_time() + wait_s + LONG_PATIENCE_S
@@ -273,7 +326,13 @@ class StatusNode(SwarmNode):
             self.events.warn("history_unusable", text, reason=str(error))
             return StatusStore(":memory:")
 
-    def _close_history(self) -> None:
+    def _renew_status(self) -> None:
+        """Take in the record with which this node has left."""
+        self._is_history_behind = True
         self._update_history()
+        self._status = None
+
+    def _close_history(self) -> None:
+        self._renew_status()
         self._history.close()
         self._timeline.save()

@@ -2,6 +2,7 @@
 
 Everything is in memory, so that the page works while the disk is full. The peers are also written to an SQLite file, which
 is read after a restart and by commands such as `export`. The loss curve is in timeline.py.
+The counters of a stored record cover all sessions of its peer, and never fall (totals.py).
 
 Anyone can publish records for many peers and rounds, so all numbers of entries are limited. For the same reason, the
 losses of public peers are kept only while no trusted peer trains. Periodic work uses only the `current` peers, and
@@ -16,13 +17,14 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Self
+from typing import NamedTuple, Self
 
 from pydantic import TypeAdapter
 
 from node.runtime.home import MAX_STATUS_FILE_BYTES
 from node.status.document import MAX_EXCHANGES
 from node.status.former_peers import FormerPeers
+from node.status.totals import SavedTotals
 from protocol.deadlines import FORGET_AFTER_S, GONE_AFTER_S
 from protocol.discovery.directory import is_newer_record
 from protocol.errors import UserError, one_line
@@ -31,6 +33,7 @@ from protocol.helpers.state_files import report_damage, set_aside
 from protocol.identity import PeerId
 from protocol.run.records import (
     BootstrapRecord,
+    Credit,
     ExchangeNote,
     FullModelRecord,
     Loss,
@@ -60,6 +63,7 @@ PRAGMA synchronous = NORMAL;
 CREATE TABLE IF NOT EXISTS peers (
     peer TEXT PRIMARY KEY, seen_at_s REAL NOT NULL, record TEXT NOT NULL, losses TEXT NOT NULL, verdict TEXT
 );
+CREATE TABLE IF NOT EXISTS totals (id INTEGER PRIMARY KEY, totals TEXT NOT NULL);
 """
 _LOSSES: TypeAdapter[Mapping[int, float]] = TypeAdapter(Mapping[Round, Loss])
 
@@ -81,10 +85,24 @@ class SeenRecord:
         """Whether this is a public peer that has passed its last audit, however long ago."""
         return self.verdict == "verified"
 
+    def age_s(self, at_s: float | None, *, now_s: float) -> float:
+        """The age of a measurement that the record dates to `at_s`; None means the record's own time. An error of the
+        peer's clock cancels out."""
+        before_s = 0.0 if at_s is None else max(self.record.sent_at_s - at_s, 0.0)
+        return before_s + max(now_s - self.seen_at_s, 0.0)
+
     @property
     def exchanges(self) -> list[ExchangeNote]:
         """The exchanges in the peer's record."""
         return self.record.recent if isinstance(self.record, TrainerRecord) else []
+
+
+class SeenExchange(NamedTuple):
+    """An exchange, the peer that reported it, and the Unix time at which the report arrived."""
+
+    peer: PeerId
+    note: ExchangeNote
+    seen_at_s: float
 
 
 class StatusStore:
@@ -106,8 +124,11 @@ class StatusStore:
         """The part of `latest` that is not summed up in `former_peers`."""
         self._former = FormerPeers()
         self._unwritten: set[PeerId] = set()
-        self.exchanges: deque[tuple[PeerId, ExchangeNote]] = deque(maxlen=2 * MAX_EXCHANGES)
-        """The last exchanges and the peers that reported them, newest last. Both partners report each exchange."""
+        self.exchanges: deque[SeenExchange] = deque(maxlen=2 * MAX_EXCHANGES)
+        """The last exchanges, newest last. Both partners report each exchange."""
+        self.saved = SavedTotals()
+        """Each write also saves this."""
+        self._written = self.saved
         self.problem: str | None = None
         """Why the last write failed, or None."""
         self.new_site_note: SiteNote | None = None
@@ -184,7 +205,7 @@ class StatusStore:
         """Delete the losses and exchanges of later rounds, because the run has been rolled back."""
         for seen in list(self.current.values()):
             self._set(replace(seen, losses={at: loss for at, loss in seen.losses.items() if at <= round}))
-        kept = [(peer, note) for peer, note in self.exchanges if note.round <= round]
+        kept = [exchange for exchange in self.exchanges if exchange.note.round <= round]
         self.exchanges = deque(kept, maxlen=self.exchanges.maxlen)
         self.limit_site_rounds(round)
 
@@ -195,14 +216,20 @@ class StatusStore:
     def _add(self, record: PeerRecord, now_s: float, *, with_loss: bool) -> None:
         peer = PeerId(record.peer)
         known = self.latest.get(peer)
+        record = _with_total_credit(record, known.record if known else None)
         losses = dict(known.losses) if known else {}
         if isinstance(record, TrainerRecord):
+            if known and isinstance(last := known.record, TrainerRecord) and losses and record.heldout_round is None:
+                # The peer has returned. The stored losses are those of its last session, and keep their age.
+                record = record.model_copy(update={"measured_at_s": last.measured_at_s or last.sent_at_s})
             if with_loss and record.heldout_loss is not None and record.heldout_round is not None:
                 losses[record.heldout_round] = record.heldout_loss
             if len(losses) > NUM_LOSSES:
                 del losses[next(iter(losses))]
             reported = [*map(vars, known.exchanges)] if known else []  # pydantic's own comparison is slow
-            self.exchanges.extend((peer, note) for note in record.recent if vars(note) not in reported)
+            self.exchanges.extend(
+                SeenExchange(peer, note, now_s) for note in record.recent if vars(note) not in reported
+            )
         if isinstance(record, FullModelRecord):
             record = self._with_site_note(record, known.record if known else None)
         self._set(SeenRecord(record=record, seen_at_s=now_s, losses=losses, verdict=known.verdict if known else None))
@@ -256,16 +283,22 @@ class StatusStore:
                     SeenRecord(record=record_from_json(text), seen_at_s=seen_at_s, losses=losses, verdict=verdict)
                 )
         self._unwritten -= self.latest.keys()
-        notes = ((peer, note) for peer, seen in self.latest.items() for note in seen.exchanges)
-        self.exchanges.extend(sorted(notes, key=lambda item: item[1].round))
+        for (text,) in self._db.execute("SELECT totals FROM totals").fetchall():
+            with contextlib.suppress(ValueError):
+                self.saved = self._written = SavedTotals.model_validate_json(text)
+        exchanges = (
+            SeenExchange(peer, note, seen.seen_at_s) for peer, seen in self.latest.items() for note in seen.exchanges
+        )
+        self.exchanges.extend(sorted(exchanges, key=lambda exchange: exchange.note.round))
 
     def _write(self) -> None:
         """Update or delete the rows that have changed. An error only sets `problem`, because it must not stop the node."""
         peers, self._unwritten = self._unwritten, set()
-        if not peers:
+        if not peers and self.saved == self._written:
             return
         try:
             with self._db:
+                self._db.execute("INSERT OR REPLACE INTO totals VALUES (0, ?)", (self.saved.model_dump_json(),))
                 for peer in peers:
                     if (seen := self.latest.get(peer)) is None:
                         self._db.execute("DELETE FROM peers WHERE peer = ?", (peer,))
@@ -275,8 +308,20 @@ class StatusStore:
                         self._db.execute("INSERT OR REPLACE INTO peers VALUES (?, ?, ?, ?, ?)", row)
         except sqlite3.Error as error:
             self.problem = one_line(error)
+            self._unwritten |= peers
         else:
+            self._written = self.saved
             self.problem = None
+
+
+def _with_total_credit(record: PeerRecord, last: PeerRecord | None) -> PeerRecord:
+    """The record with its peer's credit in its counters. A peer that could not save its history may report too little."""
+    names = Credit.model_fields.keys() & type(record).model_fields.keys()
+    credit = record.credit
+    totals = {name: max(getattr(credit, name), getattr(last, name, 0)) for name in names}
+    if record.carried is None and all(getattr(record, name) == total for name, total in totals.items()):
+        return record
+    return record.model_copy(update={**totals, "carried": None})
 
 
 def _priority(peer: PeerId, seen: SeenRecord) -> Priority:

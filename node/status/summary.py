@@ -7,7 +7,6 @@ Public peers count for the round and the losses only if no trusted peer does. Al
 other numbers are shown as published, beside the name of the peer.
 """
 
-import heapq
 import math
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping
@@ -16,22 +15,22 @@ from typing import NamedTuple
 
 from averaging.defence.reputations import Reputations
 from averaging.standby import RETURN_FRACTION, length_for_all
-from node.status.attendance import attendance_text, count_attendance
+from node.status.attendance import count_attendance
 from node.status.bottlenecks import swarm_bottlenecks
+from node.status.credit import CreditSums
 from node.status.document import (
     MAX_AMENDMENTS,
-    MAX_CONTRIBUTORS,
     MAX_EXCHANGES,
     MAX_NAMED_SITES,
     MAX_PEERS,
     MAX_WARNINGS,
     AmendmentStatus,
     Attendance,
-    Contributor,
     Curve,
     EndingStatus,
     ExchangeStatus,
     InvitationStatus,
+    Notice,
     PeerState,
     PeerStatus,
     Reason,
@@ -41,10 +40,10 @@ from node.status.document import (
     SwarmStatus,
     display_name,
 )
-from node.status.ending import ending_status
-from node.status.former_peers import ContributorKey
-from node.status.machines import SeenMachine, fold_machines, lost_machines
+from node.status.ending import ending_status, has_final_model
+from node.status.machines import SeenMachine, lost_machines
 from node.status.notices import (
+    attendance_notice,
     divergence_notice,
     harm_notice,
     overfitting_notices,
@@ -55,8 +54,8 @@ from node.status.notices import (
 )
 from node.status.pipeline import pipeline_status, stage_statuses
 from node.status.reports import diverged_majority, invitation_statuses, trusted_reports, usual_lag_rounds
-from node.status.sites import ALL_SPENT, known_sites, site_statuses, wait_text
-from node.status.store import SeenRecord, StatusStore
+from node.status.sites import ALL_SPENT, known_sites, site_results, wait_notice
+from node.status.store import SeenExchange, SeenRecord, StatusStore
 from node.swarm.amendment_list import describe_amendments
 from node.swarm.census import count_swarm
 from node.swarm.scaling import SwarmScaling, counted_speed, counted_trainers, fixed_length, swarm_scaling
@@ -64,8 +63,7 @@ from node.swarm.time_left import overhead_left_s
 from protocol.deadlines import FORGET_AFTER_S, GONE_AFTER_S, OVERDUE_S
 from protocol.identity import PeerId
 from protocol.run.loss_scale import guessing_loss
-from protocol.run.membership import why_no_audits
-from protocol.run.records import ExchangeNote, FullModelRecord, PeerRecord, Standing, TrainerRecord, reads_data
+from protocol.run.records import FullModelRecord, PeerRecord, Standing, TrainerRecord, reads_data
 from protocol.run.run_facts import RunFacts
 from protocol.run.run_time import run_time
 from protocol.run.sites import NOTABLE_SLOWDOWN, Sites
@@ -135,6 +133,7 @@ class _Losses(NamedTuple):
     heldout_loss: float | None = None
     heldout_round: int | None = None
     lowest_trusted_loss: float | None = None
+    heldout_age_s: float | None = None
 
 
 class _DocumentBuilder:
@@ -147,16 +146,11 @@ class _DocumentBuilder:
         self._times = facts.times
         self._reputations = reputations
         self._now_s = now_s
-        revoked = set(facts.control.revoked)
-        self._seen = [
-            seen
-            for peer, seen in store.current.items()
-            if revoked.isdisjoint((peer, seen.record.machine, seen.record.invitation))
-        ]
-        self._former = store.former_peers(revoked=revoked)
+        self._credit = CreditSums(store, facts)
+        self._seen = self._credit.seen
         self._records = [seen.record for seen in self._seen]
         self._trainers = [record for record in self._records if isinstance(record, TrainerRecord)]
-        self._machines = fold_machines(self._seen)
+        self._machines = self._credit.machines
         self._listed = _listed(self._machines.values(), now_s)
         self._present = [peer for peer in self._listed if peer.state in _LIVE_STATES and peer.record.role == "trainer"]
         self._live = [record for peer in self._present for record in peer.stage_peers.values() or [peer.record]]
@@ -182,7 +176,7 @@ class _DocumentBuilder:
             num_harmful=Counter(record.invitation for record in self._records if self._standing(record) == "harmful"),
         )
         amendments = describe_amendments(self._manifest, control)[-MAX_AMENDMENTS:]
-        sites = site_statuses(self._seen, self._facts, round=self._round, now_s=self._now_s)
+        sites = site_results(self._seen, self._facts, round=self._round, now_s=self._now_s)
         site_problems = [site.problem for site in sites[:MAX_NAMED_SITES] if site.problem]
         return StatusDocument(
             version=VERSION,
@@ -198,8 +192,8 @@ class _DocumentBuilder:
             exchanges=self._exchanges(),
             notices=(self._notices(swarm, invitations, curve) + site_problems)[:MAX_WARNINGS],
             warnings=self._warnings()[:MAX_WARNINGS],
-            contributors=self._contributors(),
-            sites=sites,
+            contributors=self._credit.contributors(),
+            sites=[site.status for site in sites],
             invitations=invitations,
             amendments=[AmendmentStatus(from_round=first, text=text) for first, text in amendments],
             curve=curve,
@@ -233,7 +227,7 @@ class _DocumentBuilder:
 
     def _swarm(self, diverged: list[TrainerRecord]) -> SwarmStatus:
         ending = self._ending()
-        machines = [seen.record for seen in self._machines.values()]
+        progress = self._store.saved.progress
         round_left_s = None if ending else self._round_left_s()
         run_left_s = None if ending else self._run_left_s(round_left_s)
         losses = self._losses_of_diverged(diverged) if diverged else self._losses()
@@ -247,21 +241,14 @@ class _DocumentBuilder:
             round=self._round,
             round_left_s=round_left_s,
             run_left_s=0.0 if self._facts.has_ended else run_left_s,
-            done_fraction=self._done_fraction(),
-            epochs=self._facts.ledger.epochs if self._manifest.counts_epochs else None,
+            done_fraction=progress.done_fraction(self._facts),
+            epochs=progress.epochs(self._facts),
             tokens_per_s=self._tokens_per_s(),
-            tokens=self._tokens(),
+            **dict(self._credit.totals()),
             **losses._asdict(),
             gradient_norm=self._gradient_norm(),
             has_diverged=bool(diverged),
-            exchanges_ok=self._total("exchanges_ok", self._trainers),
-            exchanges_failed=self._total("exchanges_failed", self._trainers),
-            sent_bytes=self._total("sent_bytes", machines),
-            received_bytes=self._total("received_bytes", machines),
         )
-
-    def _total(self, counter: str, records: Iterable[TrainerRecord]) -> int:
-        return self._former.totals[counter] + sum(int(getattr(record, counter)) for record in records)
 
     def _attendance(self) -> Attendance | None:
         if not self._facts.awaits_peers:
@@ -320,21 +307,6 @@ class _DocumentBuilder:
         claimed = (record.tokens_per_s for record in training if self._standing(record) == "unaudited")
         return count_swarm(training, self._reputations).tokens_per_s + math.fsum(claimed)
 
-    def _tokens(self) -> int:
-        """The tokens of trusted peers, those that were counted of verified ones, and the claims of unaudited ones."""
-        believed = (r for r in self._trainers if reads_data(r.stage) and self._standing(r) in ("trusted", "unaudited"))
-        former = self._former.totals
-        former_tokens = former["trusted_tokens"] + (former["public_tokens"] if why_no_audits(self._manifest) else 0)
-        return sum(record.tokens for record in believed) + former_tokens + self._facts.ledger.public_tokens
-
-    def _done_fraction(self) -> float | None:
-        fractions = [1.0] * self._facts.has_ended  # its final model may be an earlier checkpoint
-        if total_rounds := self._facts.total_rounds:
-            fractions.append(min(self._times.elapsed_s(self._round) / self._times.elapsed_s(total_rounds), 1.0))
-        if self._facts.ledger.units.total:
-            fractions.append(self._facts.ledger.used_fraction)
-        return max(fractions, default=None)
-
     def _gradient_norm(self) -> float | None:
         """None until each part of the model has a peer that reports one."""
         num_stages = len(self._manifest.parts)
@@ -374,7 +346,12 @@ class _DocumentBuilder:
         newest = max(complete or measured)
         mean = fmean(seen.losses[newest] for seen in measured[newest])
         trusted = [seen.losses[newest] for seen in measured[newest] if seen.record.is_trusted]
-        return _Losses(train_loss, mean, newest, min(trusted, default=None))
+        age_s = min(self._heldout_age_s(seen.record) for seen in measured[newest])
+        return _Losses(train_loss, mean, newest, min(trusted, default=None), age_s)
+
+    def _heldout_age_s(self, record: PeerRecord) -> float:
+        seen = self._store.current[PeerId(record.peer)]
+        return seen.age_s(record.measured_at_s if isinstance(record, TrainerRecord) else None, now_s=self._now_s)
 
     def _losses_of_diverged(self, diverged: list[TrainerRecord]) -> _Losses:
         """The losses of a diverged run, which `_losses` would leave out as false."""
@@ -383,7 +360,8 @@ class _DocumentBuilder:
         heldout = [record.heldout_loss for record in diverged if record.heldout_loss is not None]
         if not heldout:
             return _Losses(train_loss)
-        return _Losses(train_loss, median(heldout), max(record.heldout_round or 0 for record in diverged))
+        round = max(record.heldout_round or 0 for record in diverged)
+        return _Losses(train_loss, median(heldout), round, heldout_age_s=min(map(self._heldout_age_s, diverged)))
 
     def _peers(self) -> list[PeerStatus]:
         """Each peer with the reason why it is paused, slow or refused, by its own record and those of its partners."""
@@ -397,8 +375,26 @@ class _DocumentBuilder:
             if peer.state == "training":
                 reason = self._exchange_problem(record, refused) or self._site_wait(record)
                 reason = reason or _slowness(record, typical.get(record.stage, 0.0))
-            statuses.append(_peer_status(peer, self._standing(record), reason))
+            statuses.append(self._peer_status(peer, reason))
         return statuses
+
+    def _peer_status(self, peer: _Listed, reason: Reason | None) -> PeerStatus:
+        record = peer.record
+        seen = self._machines[record.machine]
+        standing = self._standing(record)
+        why = "" if reason is None else _SENTENCES[reason].format(duty=record.duty)
+        if reason == "slow" and standing in ("trusted", "verified"):
+            why += " Its work still counts."
+        fields = {name: getattr(record, name) for name in _PUBLISHED}
+        fields |= {
+            "state": peer.state,
+            "stages": list(peer.stage_peers),
+            "tokens_per_s": record.tokens_per_s if peer.state in ("joining", "training") else 0.0,
+            "has_final_model": not self._manifest.stages and has_final_model(record, self._facts),
+            "train_loss_age_s": seen.age_s(record.trained_at_s, now_s=self._now_s),
+            "heldout_age_s": seen.age_s(record.measured_at_s, now_s=self._now_s),
+        }
+        return PeerStatus(**fields, age_s=peer.age_s, reason=reason, why=why, standing=standing)
 
     def _standing(self, record: PeerRecord) -> Standing:
         return self._reputations.shown_standing(record.peer, is_trusted=record.is_trusted)
@@ -434,9 +430,10 @@ class _DocumentBuilder:
 
     def _exchanges(self) -> list[ExchangeStatus]:
         """Both partners report each exchange. If they report the same outcome, it is listed once."""
-        once: dict[tuple[int, str, frozenset[str | None]], tuple[PeerId, ExchangeNote]] = {}
-        for peer, note in reversed(self._store.exchanges):
-            once.setdefault((note.round, note.outcome, frozenset((peer, note.partner))), (peer, note))
+        once: dict[tuple[int, str, frozenset[str | None]], SeenExchange] = {}
+        for exchange in reversed(self._store.exchanges):
+            note = exchange.note
+            once.setdefault((note.round, note.outcome, frozenset((exchange.peer, note.partner))), exchange)
         return [
             ExchangeStatus(
                 peer=self._machine_of(peer),
@@ -446,37 +443,17 @@ class _DocumentBuilder:
                 round=note.round,
                 outcome=note.outcome,
                 seconds=note.seconds,
+                age_s=max(self._now_s - seen_at_s, 0.0),
             )
-            for peer, note in list(once.values())[:MAX_EXCHANGES]
+            for peer, note, seen_at_s in list(once.values())[:MAX_EXCHANGES]
         ]
 
-    def _contributors(self) -> list[Contributor]:
-        """The contributors with the most tokens."""
-        sums = defaultdict[ContributorKey, Counter[str]](Counter)
-        for record in (seen.record for seen in self._machines.values()):
-            if record.tokens:
-                key = ContributorKey.of(record, was_verified=self._was_verified(record))
-                sums[key].update(peers=1, tokens=record.tokens)
-        for key in {*sums, *self._former.largest}:
-            sums[key].update(self._former.contributions.get(key))
-        return [
-            Contributor(
-                name=key.name,
-                invitation=key.invitation_name,
-                is_trusted=key.is_trusted,
-                is_verified=key.was_verified,
-                peers=sums[key]["peers"],
-                tokens=sums[key]["tokens"],
-            )
-            for key in heapq.nsmallest(MAX_CONTRIBUTORS, sums, key=lambda key: (-sums[key]["tokens"], key))
-        ]
-
-    def _notices(self, swarm: SwarmStatus, invitations: list[InvitationStatus], curve: Curve) -> list[str]:
+    def _notices(self, swarm: SwarmStatus, invitations: list[InvitationStatus], curve: Curve) -> list[Notice]:
         manifest = self._manifest
         control = self._facts.control
         found = [divergence_notice(manifest)] if swarm.has_diverged else []
         if swarm.attendance is not None:
-            found.append(f"{attendance_text(swarm.attendance)}. The organiser can use `llm-node start` to begin now.")
+            found.append(attendance_notice(swarm.attendance))
         elif swarm.ending is None and not 0 < self._facts.total_rounds <= self._round:
             found += self._site_waits() + [ALL_SPENT] * self._sites.are_all_spent
             harmful = [status for status in invitations if status.is_harmful or status.num_harmful_peers]
@@ -490,7 +467,7 @@ class _DocumentBuilder:
                 found += unverified_notices(manifest, unverified_s=unverified_s, total_tokens=total_tokens)
         return found + version_notices(control.min_version, [peer.record for peer in self._listed])
 
-    def _standby_notices(self, swarm: SwarmScaling) -> list[str]:
+    def _standby_notices(self, swarm: SwarmScaling) -> list[Notice]:
         paused = [
             peer.record for peer in self._listed if peer.state == "paused" and peer.record.pause_reason == "standby"
         ]
@@ -503,10 +480,10 @@ class _DocumentBuilder:
         enough = length_for_all(speeds, standing_by=standing_by, length=length)
         return [standby_notice(len(standing_by), enough=enough)]
 
-    def _site_waits(self) -> list[str]:
+    def _site_waits(self) -> list[Notice]:
         """The waits count from the beginning of the round, so that their ends do not move during it."""
         began_s = self._now_s - self._times.between_s(min(self._round, self._time.position), self._time.position)
-        return [f"{wait_text(site, self._sites, now_s=began_s)}." for site in self._sites.awaited[:MAX_NAMED_SITES]]
+        return [wait_notice(site, self._sites, now_s=began_s) for site in self._sites.awaited[:MAX_NAMED_SITES]]
 
     def _unverified_s(self) -> float | None:
         """The run's time since the last trusted or verified peer stopped; None if such a peer trains, or no peer does."""
@@ -582,20 +559,6 @@ def _most_trusted(records: list[TrainerRecord]) -> list[TrainerRecord]:
 
 def _name_of(peer: PeerId, latest: Mapping[PeerId, SeenRecord]) -> str:
     return display_name(seen.record.name, seen.record.machine) if (seen := latest.get(peer)) else display_name("", peer)
-
-
-def _peer_status(peer: _Listed, standing: Standing, reason: Reason | None) -> PeerStatus:
-    record = peer.record
-    why = "" if reason is None else _SENTENCES[reason].format(duty=record.duty)
-    if reason == "slow" and standing in ("trusted", "verified"):
-        why += " Its work still counts."
-    fields = {name: getattr(record, name) for name in _PUBLISHED}
-    fields |= {
-        "state": peer.state,
-        "stages": list(peer.stage_peers),
-        "tokens_per_s": record.tokens_per_s if peer.state in ("joining", "training") else 0.0,
-    }
-    return PeerStatus(**fields, age_s=peer.age_s, reason=reason, why=why, standing=standing)
 
 
 def _median_speeds(training: Iterable[TrainerRecord]) -> dict[int | None, float]:

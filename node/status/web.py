@@ -5,7 +5,8 @@
     GET /api/v1/status    the status document as JSON
     GET /api/v1/curve.csv the losses over time and tokens
     GET /metrics          the same numbers for Prometheus
-    /api/v1/node          the owner's limits and pause, only for the local machine (node/status/own_node.py)
+    GET /api/v1/view      what depends on the viewer (node/status/page_view.py)
+    /api/v1/node/*        the owner's pause, only for the local machine (node/status/own_node.py)
 
 No other request can change anything. Headers are limited to 8 KiB and must arrive within 5 s. Peers choose the names in the
 document, and influence the samples. So the page writes them with `textContent` only, and a Content-Security-Policy also
@@ -35,6 +36,7 @@ from prometheus_client.registry import Collector
 from node.status.document import Curve, StatusDocument, encode_document
 from node.status.own_node import NODE_PATH, OwnNode, OwnNodeRoutes, is_from_private_network, is_from_this_machine
 from node.status.page_address import is_own_host
+from node.status.page_view import PageView
 from protocol.deadlines import QUICK_REPLY_S
 from protocol.errors import UserError
 
@@ -69,10 +71,12 @@ _SWARM_GAUGES = {
     "tokens_per_s": "{Unit} trained per second by all live peers",
     "heldout_loss": "Mean held-out loss{loss_unit} at the newest measured round",
     "tokens": "{Unit} trained in this run",
-    "exchanges_ok": "Averages since the present peers started; both partners count each",
-    "exchanges_failed": "Exchanges without an average since the present peers started",
-    "sent_bytes": "Payload bytes sent since the present peers started",
-    "received_bytes": "Payload bytes received since the present peers started",
+    "claimed_tokens": "{Unit} that all contributors claim, including unverified ones",
+    "done_fraction": "Fraction of the run that is done",
+    "exchanges_ok": "Averages in this run; both partners count each",
+    "exchanges_failed": "Exchanges without an average in this run",
+    "sent_bytes": "Payload bytes sent in this run",
+    "received_bytes": "Payload bytes received in this run",
 }
 _STAGE_GAUGES = {
     "peers": "Machines that hold a pipeline stage",
@@ -98,13 +102,14 @@ async def serve_web(
     names: tuple[str, ...] = (),
     node: OwnNode | None = None,
     is_private: Callable[[], bool] = lambda: False,
+    pasteable: Callable[[str], str] = str,
 ) -> AsyncIterator[str]:
     """Serve the page while the context is open.
 
     Args:
         port: TCP port, 0 for any free one.
         get_document: returns the current status document; called for each request.
-        names: see `PageAddress`.
+        names, pasteable: see `PageAddress`.
         node: the peer that serves the page; None on a bootstrap node.
         is_private: returns whether this node may not publish the run.
 
@@ -114,8 +119,9 @@ async def serve_web(
     Raises:
         UserError: the server cannot listen on this address and port.
     """
+    view = PageView(get_document, node=node, pasteable=pasteable)
     runner = web.AppRunner(
-        _Site(get_document, names=(_host_in_url(host), *names), is_private=is_private).application(node),
+        _Site(get_document, names=(_host_in_url(host), *names), is_private=is_private).application(node, view),
         access_log=None,
         logger=_REQUEST_LOG,
         # aiohttp starts this timeout when a connection opens and after each response, and stops it when all headers of
@@ -136,7 +142,10 @@ async def serve_web(
             raise _listen_error(host, port, error) from None
         yield _url(_host_in_url(host), int(runner.addresses[0][1]))
     finally:
-        await runner.cleanup()
+        try:
+            await view.say_farewell()
+        finally:
+            await runner.cleanup()
 
 
 def _host_in_url(host: str) -> str:
@@ -167,7 +176,7 @@ class _Site:
         self._document: StatusDocument | None = None
         self._json = b""
 
-    def application(self, node: OwnNode | None) -> web.Application:
+    def application(self, node: OwnNode | None, view: PageView) -> web.Application:
         app = web.Application(middlewares=[_refuse_unwanted, self._refuse_strangers])
         app.on_response_prepare.append(_add_headers)
         app.router.add_get("/", self._file)
@@ -176,6 +185,7 @@ class _Site:
         app.router.add_get("/metrics", self._metrics)
         app.router.add_get("/api/v1/curve.csv", self._csv)
         OwnNodeRoutes(node).add_to(app.router)
+        view.add_to(app.router)
         return app
 
     @web.middleware

@@ -3,7 +3,7 @@
 import math
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from node.swarm.progress import Progress
@@ -21,6 +21,7 @@ from protocol.run.records import (
     AuditVerdict,
     BootstrapRecord,
     Commitment,
+    Credit,
     EndingActivity,
     FullModelRecord,
     KnownSite,
@@ -92,9 +93,30 @@ class Announcement:
     result: SnapshotRef | None = None
     rejected: Sequence[str] = ()
     num_ready: int = 0
+    earlier: Credit = field(default_factory=Credit)
+    """The credit from this peer's earlier sessions in the run."""
     _sequence: int = 0
     _top_tokens_per_s: float = 1.0
     _joining_since_s: float | None = None
+    _last_changes: dict[str, tuple[object, float]] = field(default_factory=dict)
+
+    def continue_from(self, last: PeerRecord | None) -> None:
+        """Keep the credit in this peer's last stored record, and its name unless the owner has given a new one."""
+        if last is not None:
+            self.earlier = last.credit
+            self.name = self.name or last.name
+
+    @property
+    def credit(self) -> Credit:
+        """What this peer has done in all its sessions. A checkpoint may know more tokens than the stored record."""
+        progress, earlier = self.progress, self.earlier
+        return Credit(
+            tokens=max(progress.tokens, earlier.tokens + progress.session_tokens),
+            exchanges_ok=earlier.exchanges_ok + progress.exchanges_ok,
+            exchanges_failed=earlier.exchanges_failed + progress.exchanges_failed,
+            sent_bytes=earlier.sent_bytes + progress.traffic.sent_bytes,
+            received_bytes=earlier.received_bytes + progress.traffic.received_bytes,
+        )
 
     def ledger(self) -> LedgerState | None:
         """The training in this node's weights. A public peer publishes none."""
@@ -169,7 +191,19 @@ class Announcement:
             "num_relayed": self.progress.traffic.num_relayed_peers,
             "sent_bytes": self.progress.traffic.sent_bytes,
             "received_bytes": self.progress.traffic.received_bytes,
+            "carried": self._carried(),
         }
+
+    def _carried(self) -> Credit | None:
+        carried = self.earlier.model_copy(update={"tokens": self.credit.tokens - self.progress.tokens})
+        return carried if any(value for _, value in carried) else None
+
+    def _changed_at_s(self, name: str, value: object) -> float | None:
+        """The time of the first record that had this value of a measurement; None if that is the present record."""
+        if name in self._last_changes and self._last_changes[name][0] == value:
+            return self._last_changes[name][1]
+        self._last_changes[name] = value, self.unix_time()
+        return None
 
     def _joining_s(self) -> float:
         now_s = self.unix_time()
@@ -189,6 +223,8 @@ class Announcement:
             "gradient_norm": progress.gradient_norm,
             "heldout_loss": _reportable(progress.reported_loss),
             "heldout_round": progress.heldout_round,
+            "trained_at_s": self._changed_at_s("training", progress.session_tokens),
+            "measured_at_s": self._changed_at_s("held-out", (progress.heldout_round, progress.heldout_loss)),
             "has_diverged": progress.has_diverged,
             "payload_s": progress.payload_s,
             "round_trip_s": progress.round_trip_s,

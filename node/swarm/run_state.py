@@ -348,7 +348,7 @@ class RunState:
 
     @property
     def done_fraction(self) -> float | None:
-        """How much of the run is done, for people; None if it has no end. Unlike `planned_fraction_done`, it follows `finish`."""
+        """How much of the run the swarm has now; None if it has no end. Unlike `planned_fraction_done`, it follows `finish`."""
         facts = self.facts
         if not (facts.total_rounds or facts.ledger.units.total):
             return None

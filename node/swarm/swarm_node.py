@@ -202,6 +202,10 @@ class SwarmNode:
             if tasks:
                 await asyncio.wait(tasks)
 
+    def stored_record(self, peer: PeerId) -> PeerRecord | None:
+        """A peer's last record, perhaps from an earlier session; None if this node keeps no history."""
+        return None
+
     def run_time(self) -> RunTime:
         """Which round it is, according to all records that this node has."""
         return run_time(

@@ -3,15 +3,29 @@
 import re
 
 _CONTROLS = r"\x00-\x08\x0e-\x1f\x7f-\x9f"
+_SPELLING = re.compile(
+    r"(?<=[^\x00-\x9f])[\u200c\u200d]"  # joiners, as in Persian and in emoji; after ASCII they only make lookalikes
+    r"|(?<=\U0001f3f4)[\U000e0061-\U000e007a]{4,6}\U000e007f"  # the flag of a region
+    r"|[\xa0\u202f\u3000]"  # the spaces of French and of Japanese
+    r"|(?P<other>.)",
+    re.DOTALL,
+)
 
 
 def printable(text: str) -> str:
-    """Replace all characters that are not printable (controls, escapes, bidirectional marks) by ·. The length stays."""
-    return text if text.isprintable() else "".join(char if char.isprintable() else "·" for char in text)
+    """Replace controls, escapes and bidirectional marks by ·, but keep what names are spelled with. The length stays."""
+    if text.isprintable():
+        return text
+    return _SPELLING.sub(lambda match: "·" if match["other"] and not match[0].isprintable() else match[0], text)
+
+
+def no_command(name: str) -> str:
+    """The name, changed only if a terminal would complete a part of it as a command (llm_node/cli/pasting.py)."""
+    return name.replace("`llm-node", "'llm-node")
 
 
 def escaped(text: str, max_chars: int = 300) -> str:
-    """Write these characters as Python's escapes instead, so that a reader can find them, and cut to `max_chars`."""
+    """Write unprintable characters as Python's escapes, so that a reader can find them, and cut to `max_chars`."""
     shown = "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text[: max_chars + 1])
     return shown if len(shown) <= max_chars else shown[: max_chars - 1] + "…"
 

@@ -193,9 +193,7 @@ class SiteNote(Message):
     """The part of its data that it cannot use."""
     first_loss: Loss | None = None
     loss: Loss | None = None
-    """On its own data, before its first step and lately."""
-    loss_round: Round = 0
-    """When `loss` was measured. With `--noise`, the last four fields keep their defaults."""
+    """On its own data, before its first step and lately. With `--noise`, the last three fields keep their defaults."""
 
     @property
     def epochs(self) -> float:
@@ -464,6 +462,20 @@ class MachineNote(Message):
         return [stage for stage, version in enumerate(self.copy_versions) if version]
 
 
+_OMITTED = Field(default=None, exclude_if=lambda value: value is None)
+"""A field that takes no room in a record while it is None."""
+
+
+class Credit(Message):
+    """What a peer has done in a run. The fields have the same names in its record."""
+
+    tokens: Count = 0
+    exchanges_ok: Count = 0
+    exchanges_failed: Count = 0
+    sent_bytes: Count = 0
+    received_bytes: Count = 0
+
+
 class RoleTag(Message):
     """The field of a record that is read first."""
 
@@ -513,6 +525,14 @@ class PeerRecord(RoleTag):
     """The number of nodes to which this one is connected only through a relay."""
     sent_bytes: Count = 0
     received_bytes: Count = 0
+    carried: Credit | None = _OMITTED
+    """What earlier sessions have done, and the counters of this record lack. `tokens` begins at the peer's checkpoint,
+    and the other counters at 0."""
+
+    @property
+    def credit(self) -> Credit:
+        """What this peer has done in all its sessions."""
+        return Credit(**{name: getattr(self, name, 0) + carried for name, carried in self.carried or Credit()})
 
     @property
     def is_trusted(self) -> bool:
@@ -607,6 +627,9 @@ class TrainerRecord(WeightsRecord):
     heldout_loss: Loss | None = None
     """Loss on the held-out data after `heldout_round` rounds, in nats per token."""
     heldout_round: Round | None = None
+    trained_at_s: UnixTime | None = _OMITTED
+    measured_at_s: UnixTime | None = _OMITTED
+    """When `train_loss` and `heldout_loss` were last measured, by the peer's clock. None means `sent_at_s`."""
     has_diverged: bool = False
     """Whether this peer's own measurements say so (node/rounds/divergence.py)."""
 

@@ -17,9 +17,8 @@ from bootstrap.status.swarm_watch import SwarmWatch
 from bootstrap.status.wandb_log import WandbLog
 from node.runtime.home import Home
 from node.status.document import EndingStatus
-from node.status.notices import NO_AUDITS, TOO_SHORT
+from node.status.notices import NO_AUDITS, notice
 from protocol.errors import UserError
-from protocol.helpers.state_files import write_state
 from protocol.identity import Identity
 from protocol.libp2p.process import DaemonConfig
 from protocol.run.invitation_link import InvitationLink
@@ -127,7 +126,7 @@ async def test_a_custom_run_shows_no_join_instructions_before_it_has_an_open_inv
 def test_empty_private_text_is_replaced_by_the_public_text(tmp_path: Path, run: Run) -> None:
     home = Home.at(tmp_path)
     manifest = run[0].manifest
-    write_state(private_text_file(home.organiser_folder(), manifest.data.heldout), b"")
+    private_text_file(home.organiser_folder(), manifest.data.heldout).touch()
     assert len(private_tokens(home, manifest, run[1])) == manifest.data.heldout_tokens
 
 
@@ -138,19 +137,19 @@ async def test_the_organiser_is_warned_once_that_no_node_audits() -> None:
     watch = SwarmWatch(Mock(events=events, status=lambda: status, heartbeat_s=1.0))
     await watch.poll()
     await watch.poll()
-    assert recorded.texts("notice") == [NO_AUDITS]
+    assert recorded.texts("notice") == [NO_AUDITS.text]
 
 
 @virtual
 async def test_the_organiser_is_warned_once_of_a_run_that_stays_too_short() -> None:
     events, recorded = recording()
-    status = document_of().model_copy(update={"notices": [TOO_SHORT]})
+    status = document_of().model_copy(update={"notices": [notice("too_short", "Any wording.")]})
     watch = SwarmWatch(Mock(events=events, status=lambda: status, heartbeat_s=1.0))
     await watch.poll()
     assert not recorded.texts("run_too_short")
     for _ in range(20):
         await watch.poll()
-    assert recorded.texts("run_too_short") == [TOO_SHORT]
+    assert recorded.texts("run_too_short") == ["Any wording."]
 
 
 @virtual

@@ -1,4 +1,4 @@
-"""The seven invariants, judged by the facts (facts.py) and by what the owners could export.
+"""The eight invariants, judged by the facts (facts.py) and by what the owners could export.
 
     ends        The run ends, nothing hangs or crashes, and nodes that can reach each other have one model.
     keeps       The final model is as good as the best one that a trusted peer has saved, within noise.
@@ -8,6 +8,7 @@
     sites       Local data is trained as often as promised, and the organiser is told of each wait (sites.py).
     trains      A run is complete only if its model has been trained on its length.
     tells       What a node tells its owner at the end is true.
+    totals      No total on a status page falls (totals.py).
 
 A violation is named after its invariant and its kind, such as `ends/crash`.
 """
@@ -27,6 +28,7 @@ from tests.faults.shifts import ShiftReferee
 from tests.faults.sites import SiteReferee
 from tests.faults.stage_weights import StageReferee
 from tests.faults.story import ORGANISER_NAME
+from tests.faults.totals import TotalsReferee
 from tests.faults.world import StoryWorld
 
 LOSS_NOISE = 0.2
@@ -51,6 +53,7 @@ class Referee(logging.Handler):
         self._world = world
         self._history = world.history
         self._shifts = ShiftReferee(world, report=self._report)
+        TotalsReferee(world, report=self._report)
         if world.manifest.stages:
             StageReferee(world, report=self._report)
         self._sites = SiteReferee(world, report=self._report) if world.manifest.has_local_data else None

@@ -10,6 +10,8 @@ from node.peer.ending import Ending
 from node.peer.hand_over import NewestSnapshot
 from node.peer.training_phase import TrainingPhase
 from node.pipeline.controller import MachineFacts
+from node.status import store
+from node.swarm.announcement import Announcement
 from node.swarm.run_state import RunState
 from protocol.run.choice import Candidate, Choice, LossPolicy, choose
 from protocol.run.control import Control
@@ -95,6 +97,12 @@ def _leaving_without_hand_over() -> None:
     patch(NewestSnapshot, "are_shared", lambda *_: True)
 
 
+def _credit_of_one_session() -> None:
+    """A peer that returns counts from zero, and the other nodes believe it."""
+    patch(Announcement, "continue_from", lambda *_: None)
+    replace_everywhere(store._with_total_credit, lambda record, _: record)
+
+
 PLANTED: dict[str, Callable[[], None]] = {
     "weights_by_round": _weights_by_round,
     "data_counts_without_weights": _data_counts_without_weights,
@@ -103,4 +111,5 @@ PLANTED: dict[str, Callable[[], None]] = {
     "no_approval_after_rollback": _no_approval_after_rollback,
     "takeover_without_waiting": _takeover_without_waiting,
     "leaving_without_hand_over": _leaving_without_hand_over,
+    "credit_of_one_session": _credit_of_one_session,
 }

@@ -406,7 +406,7 @@ class StoryWorld:
         if self.control.awaits_peers(self.manifest) and "`llm-node start`" in told:
             self.note(">>> the organiser runs `start`")
             self._command(Controls.start)
-        elif ALL_SPENT in told and not self.control.last_round and self.loop.true_s > self._stepped_s + ADVICE_S:
+        elif ALL_SPENT.text in told and not self.control.last_round and self.loop.true_s > self._stepped_s + ADVICE_S:
             await self._act(("finish",))
 
     # ---- nodes

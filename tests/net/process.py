@@ -158,6 +158,7 @@ class NodeProcess:
         folder: the node's home is `folder/name`; its standard error is written to a file in `folder`.
         temporary: see `environment`.
         program: see `Fork`.
+        is_named: False leaves out `--name`.
     """
 
     def __init__(
@@ -168,6 +169,7 @@ class NodeProcess:
         folder: Path,
         temporary: Path,
         program: Callable[[], None] = main_with_pauses,
+        is_named: bool = True,
     ) -> None:
         self.name, self.home = name, folder / name
         self._command = arguments[0]
@@ -175,7 +177,7 @@ class NodeProcess:
         self._changed = threading.Condition()
         self._ended = False
         self._errors = folder / f"{name}.{time.monotonic_ns()}.err"
-        line = (*arguments, "--events", f"--name={name}", f"--home={self.home}")
+        line = (*arguments, "--events", *[f"--name={name}"] * is_named, f"--home={self.home}")
         self.process = Fork(line, temporary=temporary, errors=self._errors, program=program)
         self._reader = threading.Thread(target=self._read, daemon=True)
         self._reader.start()

@@ -32,6 +32,7 @@ from protocol.run.records import (
     AuditorNote,
     AuditVerdict,
     Commitment,
+    Credit,
     EndNote,
     FullModelRecord,
     LedgerState,
@@ -220,6 +221,9 @@ def largest_record(peer: Identity) -> TrainerRecord:
         auditor=AuditorNote(num_waiting=10**9, audit_s=3.3, min_audit_s=3.3),
         wants_state=True,
         is_relay=True,
+        carried=dict.fromkeys(Credit.model_fields, 2**63 - 1),
+        trained_at_s=1e10 / 3,
+        measured_at_s=1e10 / 3,
     )
 
 

@@ -126,7 +126,7 @@ def _list_invitations(controls: Controls) -> None:
         Console().print("", peer_table)
     for status in statuses:
         if status.is_harmful:
-            say("", f"warning: {harm_notice(status)}")
+            say("", f"warning: {harm_notice(status).text}")
 
 
 def revoke(

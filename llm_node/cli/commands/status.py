@@ -12,7 +12,7 @@ import typer
 from rich.console import Console
 
 from llm_node.cli.options import CallsPublicRelaysOption, HomeOption, RunOption, link_and_addresses
-from llm_node.cli.output import say_json
+from llm_node.cli.output import say, say_json
 
 
 def status(
@@ -46,6 +46,7 @@ def status(
     from llm_node.status_client.fetch import fetch_status
     from llm_node.status_client.inquiry import inquiry_of
     from node.runtime.home import Home
+    from node.status.next_step import Viewer, next_step
 
     inquiry = inquiry_of(*link_and_addresses(peer), home=Home.named(home), run=run, public_relays=public_relays)
     document = fetch_status(inquiry, timeout_s=timeout_s)
@@ -53,3 +54,7 @@ def status(
         say_json(document.model_dump(mode="json"))
     else:
         Console().print(render_status(document))
+        member = inquiry.member.peer_id
+        is_volunteer = inquiry.certificate is not None and inquiry.ticket is None
+        viewer: Viewer = "organiser" if member == document.run.organiser else "volunteer" if is_volunteer else "visitor"
+        say("", next_step(document, viewer, peer=member).text)

@@ -1,5 +1,6 @@
 """What `llm-node amend` shows about new data, the mixture and the length."""
 
+import contextlib
 import math
 from bisect import bisect_left
 from collections.abc import Sequence
@@ -14,9 +15,11 @@ from model.data.tokenizer import Tokenizer
 from node.data.data_blobs import current_plan
 from node.data.data_order import DataOrder
 from node.runtime.home import blobs_of
+from node.status.credit import stored_history
 from node.units import count, duration, site_epochs_text
+from protocol.errors import UserError
 from protocol.run.manifest import MAX_TOTAL_TOKENS
-from protocol.run.run_facts import ledger_under
+from protocol.run.run_facts import RunFacts, ledger_under
 
 _MIN_READ_FRACTION = 0.9
 
@@ -92,4 +95,9 @@ def length_line(controls: Controls) -> str:
     ledger = ledger_under(manifest, control)
     epochs = ledger.total_epochs(manifest)
     of_data = f" ({epochs:.3g} times the data)" if epochs else ""
-    return f"Length: {count(length.total_tokens)} {manifest.unit}{of_data}; {100 * ledger.used_fraction:.0f} % is done."
+    line = f"Length: {count(length.total_tokens)} {manifest.unit}{of_data}"
+    facts = RunFacts.of_stored(manifest, control)
+    with contextlib.suppress(UserError):  # the amendment has reported the unusable history
+        done = stored_history(controls.folder, facts).saved.progress.done_fraction(facts) or 0.0
+        line += f"; {100 * done:.0f} % is done"
+    return f"{line}."

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import math
-from functools import partial
 from typing import TYPE_CHECKING
 
 from llm_node.estimate.peer_kinds import PEER_KINDS
-from model.training.speed_trial import FLOPS_PER_WEIGHT
 from node.data.disk_estimate import first_download_bytes, max_disk_bytes
-from node.data.traffic_estimate import daily_traffic
+from node.data.traffic_estimate import max_run_s, max_traffic
 from node.limits.settings import Limits
 from node.pipeline.advice import pipeline_lines
 from node.units import count, duration, epochs_text, format_ranges, length_text, site_epochs_text, size
@@ -137,19 +135,15 @@ def _averaging_traffic_lines(manifest: Manifest, control: Control) -> list[str]:
     """What a peer sends and receives in the whole run, or in a day if the run can take longer."""
     sync = manifest.sync
     length = control.length(manifest)
-    run_s = _max_run_s(manifest, control)
-    estimate = partial(daily_traffic, manifest, control=control)
+    run_s = max_run_s(manifest, control)
     span = "a day each way"
     if run_s < DAY_S:
-        max_tokens = sync.max_tokens if control.has_automatic_length(manifest) else length.total_tokens
-        tokens_per_s = max_tokens / run_s or None
-        estimate = partial(estimate, days=run_s / DAY_S, tokens_per_s=tokens_per_s)
         span = "each way in the whole run" + f" if that takes {duration(run_s)}" * (not length.total_s)
-    traffic = estimate()
+    traffic = max_traffic(manifest, control)
     part = f", of which {size(traffic.per_partner_bytes)} per partner" if sync.partners else ""
     lines = [f"Traffic: up to {size(traffic.total_bytes)} {span}{part}"]
     if (round_s := RoundTimes(sync, control.pace_changes).newest_s) > sync.shortest_round_s:
-        now_bytes = estimate(round_s=round_s).total_bytes
+        now_bytes = max_traffic(manifest, control, round_s=round_s).total_bytes
         lines.append(
             f"That is with the shortest rounds; with rounds of {duration(round_s)} it is up to {size(now_bytes)}"
         )
@@ -158,15 +152,6 @@ def _averaging_traffic_lines(manifest: Manifest, control: Control) -> list[str]:
             f"This includes {size(traffic.text_bytes)} of text for a fast GPU; a slower peer may download less"
         )
     return lines
-
-
-def _max_run_s(manifest: Manifest, control: Control) -> float:
-    """The run's length, or the time that one small CPU needs for its tokens; infinite if that is not known."""
-    length = control.length(manifest)
-    if length.total_s or not length.total_tokens or manifest.kind == "custom":
-        return length.total_s or math.inf
-    seconds = length.total_tokens * FLOPS_PER_WEIGHT * manifest.model.num_active_parameters / PEER_KINDS["cpu"].flops
-    return seconds + manifest.sync.planned_round_s  # a run ends with a round
 
 
 def limits_line(limits: Limits) -> str:

@@ -31,6 +31,7 @@ _MAX_AMENDMENTS = 5
 _MAX_REASONS = 5
 _MAX_VERSIONS = 4
 _MAX_NAMES = 3
+_OLD_S = 60.0
 _STATE_STYLES = {
     "training": "green",
     "finishing": "green",
@@ -61,7 +62,8 @@ def render_status(document: StatusDocument) -> RenderableType:
         parts.append(Text(f"Bottleneck: {bottleneck.text}", style="dim" if bottleneck.kind == "none" else "yellow"))
     amendments = document.amendments[-_MAX_AMENDMENTS:]
     parts += [Text(f"amended from round {change.from_round}: {change.text}") for change in amendments]
-    parts += [Text(f"! {warning}", style="yellow") for warning in [*document.notices, *document.warnings]]
+    warnings = [*(notice.text for notice in document.notices), *document.warnings]
+    parts += [Text(f"! {warning}", style="yellow") for warning in warnings]
     if document.pipeline is not None:
         parts += [Text(), *_pipeline_lines(document.pipeline, document.stages)]
     has_peers = any(peer.role == "trainer" for peer in peers)
@@ -81,15 +83,18 @@ def _swarm_line(swarm: SwarmStatus, run: RunStatus) -> Text:
     rounds = f"round {swarm.round}" + (f" of {run.total_rounds}" if run.total_rounds else "")
     heldout = f"{run.evaluation_set} loss not measured yet"
     if swarm.heldout_loss is not None:
-        heldout = f"{run.evaluation_set} loss {loss_text(swarm.heldout_loss)} (round {swarm.heldout_round})"
+        age_s = swarm.heldout_age_s or 0.0
+        age = f", {duration(age_s)} old" * (age_s >= _OLD_S)
+        heldout = f"{run.evaluation_set} loss {loss_text(swarm.heldout_loss)} (round {swarm.heldout_round}{age})"
     activity = [f"{swarm.training} of {swarm.peers} peers training", f"{speed_text(swarm.tokens_per_s)} {run.unit}/s"]
     activity += [f"waiting for {', '.join(swarm.awaited_sites)}"] * bool(swarm.awaited_sites)
+    is_unverified = swarm.claimed_tokens > swarm.tokens
     parts = [
         *([heldout] if run.has_loss else []),
         rounds + (f", {duration(swarm.run_left_s)} left" if swarm.run_left_s else ""),
         *([] if swarm.epochs is None else [epochs_done_text(swarm.epochs, run.epochs)]),
         *(["training is over"] if swarm.ending else activity),
-        f"{count(swarm.tokens)} {run.unit}",
+        f"{count(swarm.tokens)} {run.unit}" + f" ({count(swarm.claimed_tokens)} claimed)" * is_unverified,
         f"{count(swarm.exchanges_ok)} exchanges, {count(swarm.exchanges_failed)} failed",
     ]
     return Text(" · ".join(parts))

@@ -133,6 +133,7 @@ class LiveView:
         if machine.node.facts.awaits_peers:
             return _rows([("run", "has not started yet")])
         losses = shown_losses(peer)
+        credit = peer.session.announcement.credit
         others = peer.session.run.num_other_machines
         others_text = f"with {others} other peer{'s' * (others != 1)}" if others else "no other peers"
         held_out = loss_text(losses.heldout_loss)
@@ -140,21 +141,21 @@ class LiveView:
             held_out += f" (first {loss_text(progress.first_heldout_loss)})"
         evaluation_set = progress.local_set or peer.manifest.evaluation_set
         unit = peer.manifest.unit
-        speed = f"{speed_text(progress.tokens_per_s)} {unit}/s · {count(progress.session_tokens)} {unit} contributed"
+        speed = f"{speed_text(progress.tokens_per_s)} {unit}/s · {count(credit.tokens)} {unit} contributed"
         if progress.why_slowed:
             speed = f"{speed_text(progress.tokens_per_s)} {unit}/s · {progress.why_slowed}"
         elif progress.time_to_first_step_s is None:
             speed = "working on the first step, which can take minutes"
         if progress.data_shortage == "waiting":
-            speed = f"not training · {count(progress.session_tokens)} {unit} contributed"
+            speed = f"not training · {count(credit.tokens)} {unit} contributed"
         rows: list[tuple[str, RenderableType]] = [
             ("round", _round(peer, self._console.width)),
-            ("run", _run(peer)),
+            ("run", _run(machine)),
             ("loss", f"{loss_text(losses.train_loss)} training · {held_out} {evaluation_set}"),
             ("speed", speed),
-            ("swarm", f"{others_text} · {amount}"),
+            ("swarm", f"{others_text} · ↑ {size(credit.sent_bytes)}  ↓ {size(credit.received_bytes)}"),
             ("saved", f"{duration(time.monotonic() - self._saved_at_s)} ago" if self._saved_at_s else "not yet"),
-            ("exchanges", f"{progress.exchanges_ok} averaged, {progress.exchanges_failed} failed"),
+            ("exchanges", f"{credit.exchanges_ok} averaged, {credit.exchanges_failed} failed"),
         ]
         if (standing := peer.standing.current) != "trusted":
             rows.insert(0, ("standing", " · ".join(filter(None, (STANDING_LABELS[standing], peer.standing.wait_text)))))
@@ -219,12 +220,13 @@ def time_left(peer: Participant) -> str:
     return left
 
 
-def _run(peer: Participant) -> str:
+def _run(machine: Participant) -> str:
     """The epochs that the swarm has done, and the time left."""
-    if not peer.manifest.counts_epochs:
-        return time_left(peer)
-    ledger = peer.session.run.facts.ledger
-    return f"{epochs_done_text(ledger.epochs, ledger.total_epochs(peer.manifest))} · {time_left(peer)}"
+    facts = machine.node.facts
+    left = time_left(machine.shown)
+    if (epochs := machine.status_node.run_progress.epochs(facts)) is None:
+        return left
+    return f"{epochs_done_text(epochs, facts.ledger.total_epochs(facts.manifest))} · {left}"
 
 
 def _exchanges(peer: Participant) -> RenderableType:

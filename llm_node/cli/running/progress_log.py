@@ -91,7 +91,7 @@ def _is_worth_a_line(detail: NodeEvent) -> bool:
 def _progress_text(machine: Participant, *, weights: str) -> str:
     """Empty while the peer pauses or waits, since a message has said so, and nothing changes."""
     peer = machine.shown
-    progress, traffic, run = peer.progress, peer.progress.traffic, peer.session.run
+    progress, traffic = peer.progress, peer.progress.traffic
     state = machine.shown_state
     if weights and (state != "paused" or machine.session.announcement.may_hand_over):
         return weights
@@ -103,8 +103,9 @@ def _progress_text(machine: Participant, *, weights: str) -> str:
     if progress.time_to_first_step_s is None and not (is_waiting or progress.why_slowed):
         return "Working on the first step, which can take minutes"
     losses = shown_losses(peer)
+    credit = peer.session.announcement.credit
     parts = [
-        done_text(run.done_fraction),
+        done_text(machine.status_node.run_progress.done_fraction(machine.node.facts)),
         time_left(peer),
         losses_text(
             losses.train_loss,
@@ -117,11 +118,11 @@ def _progress_text(machine: Participant, *, weights: str) -> str:
         f"round {progress.round}",
         machine.holds,
     ]
-    if (others := peer.session.run.num_other_machines) or progress.exchanges_ok or progress.exchanges_failed:
+    if (others := peer.session.run.num_other_machines) or credit.exchanges_ok or credit.exchanges_failed:
         parts += [
             f"{others} other peer{'s' * (others != 1)}",
-            f"exchanges: {progress.exchanges_ok} averaged, {progress.exchanges_failed} failed",
-            f"sent {size(traffic.sent_bytes)}, received {size(traffic.received_bytes)}",
+            f"exchanges: {credit.exchanges_ok} averaged, {credit.exchanges_failed} failed",
+            f"sent {size(credit.sent_bytes)}, received {size(credit.received_bytes)}",
         ]
     else:
         parts.append("alone")

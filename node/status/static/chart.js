@@ -1,7 +1,7 @@
 // The training loss and the held-out loss, over time or tokens, with marks for joins, departures, rollbacks and amendments.
 
 import { byId, make, offerChoice, setChildren, setTexts } from "./dom.js";
-import { count, loss, markText, whole } from "./format.js";
+import { age, count, loss, markText, whole } from "./format.js";
 import uPlot from "./vendor/uplot.js";
 
 const MINUTE = 60;
@@ -86,6 +86,7 @@ function drawLegend() {
   setTexts({
     "train-loss": loss(index === null ? status.swarm.train_loss : valueAt(1)),
     "heldout-loss": loss(index === null ? status.swarm.heldout_loss : valueAt(2)),
+    "heldout-age": index === null ? age(status.swarm.heldout_loss, status.swarm.heldout_age_s) : "",
     "chart-marks": near.length
       ? markText(near.at(-1)) + (near.length > 1 ? `, and ${near.length - 1} more` : "")
       : kinds.map((kind) => MARKS_LEGEND[kind]).join("\u2003"),

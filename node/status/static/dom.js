@@ -48,6 +48,22 @@ export function setChildren(parent, items, makeChild) {
   drawn.set(parent, keys);
 }
 
+const PART_TAGS = { words: "span", name: "bdi", command: "code" };
+
+// parts: those of a sentence (node/status/sentences.py).
+export const sentence = (parts) => parts.map(({ kind, text }) => make(PART_TAGS[kind], "", text));
+
+export function setSentence(element, parts) {
+  setChildren(element, parts, (part) => sentence([part])[0]);
+}
+
+// A table cell that carries its column's heading, because a narrow screen hides the headings.
+export function labelledCell(heading, ...children) {
+  const cell = make("td", "number", ...children);
+  cell.dataset.label = heading;
+  return cell;
+}
+
 // Lets the buttons in `group` choose one value. `onChoice` gets the value of the pressed button.
 export function offerChoice(group, onChoice) {
   group.addEventListener("click", (event) => {

@@ -44,6 +44,12 @@ export function duration(s) {
   return `${count(s / 86400)} days`;
 }
 
+// Newer values are as fresh as the reports of a running peer can be.
+const FRESH_S = 10;
+
+// Such as "2 min old"; empty for a fresh value, and for one that is not known.
+export const age = (value, s) => (value === null || s === null || s < FRESH_S ? "" : `${duration(s)} old`);
+
 // The first and the last number of each consecutive range in a sorted list.
 export function ranges(numbers) {
   const lasts = numbers.filter((n, i) => numbers[i + 1] !== n + 1);

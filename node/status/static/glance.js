@@ -1,7 +1,7 @@
 // The heading and the four tiles: does the model learn, who trains it, how fast, and for how long. Notices follow them.
 
-import { byId, make, setChildren, setTexts } from "./dom.js";
-import { count, duration, inWords, loss, percent, speed, whole } from "./format.js";
+import { byId, make, sentence, setChildren, setTexts } from "./dom.js";
+import { UNKNOWN, count, duration, inWords, loss, percent, speed, whole } from "./format.js";
 
 const DATA = { stdlib: "Python's standard library", files: "text that the organiser chose", local: "their own private text" };
 const ENDING = { averaging: "Finishing", approving: "Finishing", unapproved: "Trained", approved: "Finished" };
@@ -57,9 +57,11 @@ function epochsDone({ run, swarm }) {
 function timeLeft(status) {
   const { run, swarm } = status;
   if (swarm.attendance) return ["Not started", `${count(swarm.attendance.num_ready)} of ${count(swarm.attendance.min_peers)} peers ready`];
+  if (!swarm.claimed_tokens && !swarm.training && !swarm.ending) return ["Not started", swarm.peers ? "the first computer is loading" : "waiting for a computer"];
   if (swarm.ending) return [ENDING[swarm.ending.phase], swarm.ending.text];
   const round = `round ${whole(swarm.round)}${run.total_rounds ? ` of ${whole(run.total_rounds)}` : ""}`;
   const note = [...epochsDone(status), round].join(", ");
+  if (status.is_stale) return ["Not known", note];
   if (swarm.awaited_sites.length) return ["On hold", `waiting for ${swarm.awaited_sites.join(", ")}`];
   if (swarm.done_fraction === null) return ["Open end", note];
   if (swarm.run_left_s === null) return [swarm.training && !swarm.tokens_per_s ? "Not known" : "On hold", note];
@@ -67,26 +69,16 @@ function timeLeft(status) {
   return [duration(swarm.run_left_s), swarm.training ? note : `${note}, on hold`];
 }
 
-// Commands are between backticks.
-function withCommands(text) {
-  return text.split("`").map((part, i) => (i % 2 ? make("code", "", part) : part));
-}
-
 function drawBottlenecks(bottlenecks) {
   const box = byId("bottlenecks");
-  setChildren(box, bottlenecks, ({ kind, text }) =>
-    make("p", kind === "none" ? "quiet small" : "notice", make("strong", "", "Bottleneck: "), ...withCommands(text)));
+  setChildren(box, bottlenecks, ({ kind, parts }) =>
+    make("p", kind === "none" ? "quiet small" : "notice", make("strong", "", "Bottleneck: "), ...sentence(parts)));
   box.hidden = bottlenecks.length === 0;
 }
 
-// The list is rebuilt only when it changes, so that screen readers read it once.
 function drawNotices(notices) {
-  const box = byId("notices");
-  const shown = notices.join("\n");
-  if (box.dataset.shown === shown) return;
-  box.dataset.shown = shown;
-  box.replaceChildren(...notices.map((text) => make("p", "notice", ...withCommands(text))));
-  box.hidden = notices.length === 0;
+  setChildren(byId("notices"), notices, ({ parts }) => make("p", "notice", ...sentence(parts)));
+  byId("notices").hidden = notices.length === 0;
 }
 
 function others({ peers, training, paused, ending }, listed) {
@@ -106,21 +98,24 @@ function about(run) {
 export function drawGlance(status) {
   const { run, swarm } = status;
   const [verdict, evidence] = learning(status);
+  const finalLoss = swarm.has_diverged ? null : (swarm.ending?.loss ?? null);
+  const testedOn = swarm.ending?.is_private_loss ? "on the organiser's test text" : `on the ${run.evaluation_set.replace(/-set$/, "")} set`;
   const [left, rounds] = timeLeft(status);
   setTexts({
     "run-name": run.name,
     "run-about": about(run),
     "run-id": `Run ${run.id.slice(0, 16)}…`,
-    learning: verdict,
-    "learning-note": evidence,
-    "num-peers": count(swarm.ending ? swarm.peers : swarm.training),
-    "num-peers-note": others(swarm, status.peers),
+    "learning-title": finalLoss !== null ? "Final loss" : swarm.ending ? "Did it learn?" : "Is it learning?",
+    learning: finalLoss === null ? verdict : loss(finalLoss),
+    "learning-note": finalLoss === null ? evidence : verdict === "Yes" ? `${testedOn}; ${evidence}` : testedOn,
+    "num-peers": status.is_stale ? UNKNOWN : count(swarm.ending ? swarm.peers : swarm.training),
+    "num-peers-note": status.is_stale ? "not known now" : others(swarm, status.peers),
     tokens: count(swarm.tokens),
-    speed: swarm.ending ? "training is over" : `${speed(swarm.tokens_per_s)} more each second`,
+    speed: swarm.ending ? "training is over" : status.is_stale ? "at the last report" : `${speed(swarm.tokens_per_s)} more each second`,
     left,
     "left-note": rounds,
   });
-  byId("learning").dataset.verdict = verdict;
+  byId("learning").dataset.verdict = finalLoss === null ? verdict : "";
   byId("run-id").title = `run ${run.id}, published by ${run.organiser}`;
   byId("progress").hidden = swarm.done_fraction === null;
   byId("progress").value = swarm.done_fraction ?? 0;

@@ -1,7 +1,9 @@
 // For each invitation, the fractions of its recent updates that trusted peers used, refused, or did not receive.
 
-import { byId, make, setPill, shortList } from "./dom.js";
+import { byId, labelledCell, make, setPill, shortList } from "./dom.js";
 import { percent, plural, whole } from "./format.js";
+
+const HEADINGS = [...byId("invitations").tHead.rows[0].cells].slice(1);
 
 function row({ key, name, is_trusted: isTrusted, is_harmful: isHarmful, num_harmful_peers: numHarmful, used, refused, waited }) {
   const total = used + refused + waited;
@@ -10,7 +12,7 @@ function row({ key, name, is_trusted: isTrusted, is_harmful: isHarmful, num_harm
   if (isHarmful) first.append(" ", setPill(make("span", "pill"), "refused", "harms the run"));
   else if (numHarmful) first.append(" ", setPill(make("span", "pill"), "harmful", plural(numHarmful, "harmful peer")));
   const numbers = [whole(total), ...[used, refused, waited].map((n) => percent(n / Math.max(total, 1)))];
-  return make("tr", "", first, ...numbers.map((text) => make("td", "number", text)));
+  return make("tr", "", first, ...numbers.map((text, i) => labelledCell(HEADINGS[i].textContent, text)));
 }
 
 const show = shortList(byId("invitations").tBodies[0], byId("invitations-more"), 6, row);

@@ -15,7 +15,9 @@ export function drawJoin({ run, swarm, join }) {
     : "This run needs an invitation link. Ask its organiser for one.";
   setText(byId("join-closed"), isFinished ? "The training is finished. Thank you to all who helped." : closed);
   if (!isOffered) return;
+  byId("join-install").hidden = run.is_custom;
   setTexts({
+    "join-traffic-label": join.is_whole_run ? "Traffic in all, each way" : "Traffic a day, each way",
     "join-command": run.is_custom
       ? `llm_node.Swarm("${join.link}", model, optimizer, loss=held_out_loss)`
       : `llm-node join --peer ${join.link}`,

@@ -9,10 +9,10 @@ const OUTCOMES = {
   alone: "no partner", timeout: "deadline passed", lost: "partner lost",
 };
 
-function exchangeItem({ name, partner, partner_name: partnerName, round, outcome, seconds }) {
+function exchangeItem({ name, partner, partner_name: partnerName, round, outcome, seconds, age_s: ageS }) {
   const pair = make("span", "", make("span", "name", name));
   if (partner !== null) pair.append(make("span", "quiet", " with "), make("span", "name", partnerName));
-  const when = `round ${whole(round)}` + (partner === null ? "" : `, ${seconds.toFixed(1)} s`);
+  const when = `round ${whole(round)}` + (partner === null ? "" : `, took ${seconds.toFixed(1)} s`) + `, ${duration(ageS)} ago`;
   return make("li", "", pair, make("span", "quiet small number", when), setPill(make("span", "pill"), outcome, OUTCOMES[outcome]));
 }
 

@@ -1,7 +1,7 @@
 // The table of peers, each with the reason why it is paused, slow or refused; and the warnings.
 
-import { byId, make, setPill, setText, shortList } from "./dom.js";
-import { UNKNOWN, bytes, duration, loss, numbered, peerName, ranges, shortId, speed, whole } from "./format.js";
+import { byId, labelledCell, make, setPill, setText, shortList } from "./dom.js";
+import { UNKNOWN, age, bytes, duration, loss, numbered, peerName, ranges, shortId, speed, whole } from "./format.js";
 import { standingLabel, standingPill } from "./standing.js";
 
 const HEADINGS = [...byId("peers").tHead.rows[0].cells].slice(2);
@@ -14,7 +14,7 @@ function route(peer) {
 // The texts of a row. They change less often than the peer's numbers.
 function texts(peer, hasPublic) {
   const work = peer.role === "trainer" ? [whole(peer.round), speed(peer.tokens_per_s)] : [UNKNOWN, UNKNOWN];
-  const losses = [loss(peer.train_loss), loss(peer.heldout_loss)];
+  const losses = [[peer.train_loss, peer.train_loss_age_s], [peer.heldout_loss, peer.heldout_age_s]].map(([value, s]) => [loss(value), age(value, s)]);
   return {
     name: peerName(peer),
     id: `${shortId(peer.peer)} · ${route(peer)}`,
@@ -25,7 +25,7 @@ function texts(peer, hasPublic) {
     standingText: standingLabel(peer.standing, peer.state),
     stages: peer.stages.length ? numbered("stage", ranges(peer.stages)) : "",
     why: peer.why,
-    numbers: [...work, ...losses, bytes(peer.sent_bytes), bytes(peer.received_bytes), peer.version || UNKNOWN],
+    numbers: [...work.map((text) => [text]), ...losses, [bytes(peer.sent_bytes)], [bytes(peer.received_bytes)], [peer.version || UNKNOWN]],
   };
 }
 
@@ -35,11 +35,7 @@ function row({ name, id, about, state, label, standing, standingText, stages, wh
   if (standing) who.firstChild.after(" ", standingPill(standing, standingText));
   const doing = make("td", "", setPill(make("span", "pill"), state, label), " ", make("span", "why quiet small", why));
   if (stages) doing.firstChild.after(" ", make("span", "stages quiet small", stages));
-  const cells = numbers.map((text, i) => {
-    const cell = make("td", "number", text);
-    cell.dataset.label = HEADINGS[i].textContent;
-    return cell;
-  });
+  const cells = numbers.map(([text, note], i) => labelledCell(HEADINGS[i].textContent, text, " ", make("span", "age quiet small", note ?? "")));
   return make("tr", "", who, doing, ...cells);
 }
 

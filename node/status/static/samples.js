@@ -1,11 +1,12 @@
 // What the model writes now, beside what it wrote at an earlier checkpoint after the same prompt.
 
 import { byId, make, offerChoice, setChildren, setTexts } from "./dom.js";
-import { whole } from "./format.js";
+import { age, whole } from "./format.js";
 
 const slider = byId("sample-slider");
 let sets = [];
 let chosen = 0;
+let nowS = 0;
 
 function promptButton(prompt, i) {
   const button = make("button", "", prompt.trim() || "(no prompt)");
@@ -31,14 +32,15 @@ function show() {
   slider.setAttribute("aria-valuetext", `round ${then.round}`);
   setChildren(byId("prompts"), now.samples.map((sample) => sample.prompt), promptButton);
   setTexts({
-    "sample-now-title": `Now, after round ${whole(now.round)}`,
+    "sample-now-title": [`Newest, after round ${whole(now.round)}`, age(now.made_at_s, nowS - now.made_at_s)].filter(Boolean).join(", "),
     "sample-then-title": then.round ? `Earlier, after round ${whole(then.round)}` : "At the start",
   });
   showSample(byId("sample-now"), now);
   showSample(byId("sample-then"), then);
 }
 
-export function drawSamples({ samples }) {
+export function drawSamples({ samples, generated_at_s: generatedAtS }) {
+  nowS = generatedAtS;
   sets = samples;
   byId("samples").hidden = sets.length === 0;
   if (sets.length) show();

@@ -7,6 +7,7 @@ import { count, peerName, plural, speed } from "./format.js";
 const MAX_RING = 12;
 const MAX_NAMED = 8;
 const MAX_LINES = 24;
+const REPORT_S = 10;
 const CHAR_WIDTH = 8;
 const GOLDEN_ANGLE = Math.PI * (3 - Math.sqrt(5));
 const FAILED = ["refused", "timeout", "lost"];
@@ -51,11 +52,12 @@ function exchangeShape(from, to, outcome) {
 }
 
 // The newest exchange of each pair in the last two rounds. More lines would hide the dots.
-function exchangeShapes({ exchanges, swarm }, places) {
+function exchangeShapes({ exchanges, run, swarm }, places) {
   const pairs = new Map();
-  for (const { peer, partner, round, outcome } of exchanges) {
+  for (const { peer, partner, round, outcome, age_s: ageS } of exchanges) {
     const [a, b] = [peer, partner].sort();
-    if (round < swarm.round - 2 || !places.has(a) || !places.has(b) || pairs.has(a + b)) continue;
+    const isOld = round < swarm.round - 2 || ageS > 3 * run.round_s + REPORT_S; // the rounds stop while no peer trains
+    if (isOld || !places.has(a) || !places.has(b) || pairs.has(a + b)) continue;
     pairs.set(a + b, exchangeShape(places.get(a), places.get(b), outcome));
   }
   return [...pairs.values()].slice(0, MAX_LINES);

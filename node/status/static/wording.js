@@ -9,7 +9,7 @@ const LANGUAGE_MODEL = {
   "chart-empty": "The curve begins a few seconds after the first computer starts to train.",
   "train-label": "On training text",
   "heldout-label": "On unseen text",
-  "join-how": "Install llm-node and run this command. A GPU helps, but is not required. You can pause or stop at any time.",
+  "join-how": "Then run this command. A GPU helps, but is not required. You can pause or stop at any time.",
   "join-memory-label": "Free memory",
 };
 const CUSTOM = {
@@ -19,7 +19,7 @@ const CUSTOM = {
   "chart-empty": "The curve begins when a training script reports a loss.",
   "train-label": "On training data",
   "heldout-label": "On held-out data",
-  "join-how": "Install llm-node, get the training script from the organiser, and run it with this invitation link. You can stop at any time.",
+  "join-how": "Get the training script and the source of llm-node from the organiser. Install llm-node from that folder with pip, and run the script with this invitation link. You can stop at any time.",
   "join-memory-label": "Free memory, besides the script's",
 };
 // A run that memorizes its data holds nothing out.

@@ -38,7 +38,7 @@ async def test_a_run_waits_for_its_second_peer_and_keeps_its_length(run: Run, tm
         text = "The run waits for 1 more peer: 1 of 2 ready (anna)"
         assert swarm.peers["anna"].why_waiting == text
         status = status_at(swarm, "anna")
-        assert status.notices[0].startswith(text)
+        assert status.notices[0].text.startswith(text)
         assert (status.swarm.done_fraction, status.warnings) == (0.0, [])
         swarm.start(tasks, "ben", step_s=STEP_S)
     for summary in swarm.summaries.values():

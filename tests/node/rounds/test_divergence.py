@@ -164,7 +164,7 @@ def test_peer_organiser_and_export_say_whether_a_run_has_diverged(
         with StatusStore(swarm.controls().folder / "status.db") as store:
             page = status_of(store, swarm.signed.manifest, now_s=0.0)
         texts += [
-            " ".join(page.notices),
+            " ".join(notice.text for notice in page.notices),
             " ".join(swarm.recorded["organiser"].texts("notice")),
             done("export", tmp_path / "approved", f"--home={swarm.folder('organiser')}"),
         ]

@@ -8,7 +8,11 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
-from playwright.async_api import BrowserContext, ViewportSize, async_playwright, expect
+from aiohttp import ClientSession, web
+from aiohttp.test_utils import TestServer
+from playwright.async_api import BrowserContext, Page, ViewportSize, async_playwright, expect
+
+from tests.waiting import eventually
 
 CHROMIUM = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
 NO_CHROMIUM = "there is no Chromium; install it (Debian: apt-get install chromium)"
@@ -55,3 +59,38 @@ def find_axe() -> Path | None:
     folder = subprocess.run(["npm", "root", "--global"], capture_output=True, text=True).stdout.strip()
     path = Path(folder, "axe-core", "axe.min.js")
     return path if path.exists() else None
+
+
+@asynccontextmanager
+async def reverse_proxy(page_url: str) -> AsyncIterator[str]:
+    """Publish a page under the path /run/ of another port. Yields its URL there."""
+
+    async def forward(request: web.Request) -> web.Response:
+        headers = {"X-Forwarded-For": "203.0.113.9", "Host": request.host}
+        async with session.request(request.method, page_url + request.match_info["path"], headers=headers) as answer:
+            return web.Response(body=await answer.read(), status=answer.status, content_type=answer.content_type)
+
+    app = web.Application()
+    app.router.add_route("*", "/run/{path:.*}", forward)
+    async with ClientSession() as session, TestServer(app) as server:
+        yield str(server.make_url("/run/"))
+
+
+async def shoot(page: Page, name: str) -> None:
+    """Save a screenshot to the folder LLM_NODE_SCREENSHOTS, if that environment variable is set."""
+    folder = os.environ.get("LLM_NODE_SCREENSHOTS")
+    if folder:
+        await page.screenshot(path=Path(folder) / f"{name}.png", full_page=True)
+
+
+async def check_fit(page: Page, name: str) -> None:
+    """Check that the page is not wider than the window of a phone and of a desktop."""
+    overflow = "document.documentElement.scrollWidth - document.documentElement.clientWidth"
+
+    async def fits() -> bool:
+        return bool(await page.evaluate(overflow) == 0)
+
+    for viewport in (PHONE, DESKTOP):
+        await page.set_viewport_size(viewport)
+        await eventually(fits)  # the chart follows the size of the window a moment later
+        await shoot(page, f"{name}-{viewport['width']}")

@@ -10,6 +10,7 @@ from pydantic import BaseModel
 
 from averaging.defence.reputations import Reputations
 from node.peer.owner_view import STANDING_SENTENCES
+from node.status.credit import note_progress
 from node.status.document import (
     MAX_POINTS,
     Curve,
@@ -21,6 +22,7 @@ from node.status.document import (
     StatusDocument,
 )
 from node.status.own_node import OwnNodeStatus
+from node.status.sentences import Sentence
 from node.status.store import StatusStore
 from node.status.summary import swarm_status
 from node.status.timeline import Timeline
@@ -100,6 +102,10 @@ def status_of(
     if reputations is None:
         membership = Membership(facts, unix_time=lambda: NOW_S)
         reputations = Reputations(membership, identity=samples.identity(0), is_trusted=True, unix_time=lambda: NOW_S)
+    note_progress(store, facts, [seen.record for seen in store.current.values()], now_s=now_s)
+    if ledger is not None:
+        reached = replaced(store.saved.progress, num_units=ledger.num_used, public_tokens=ledger.public_tokens)
+        store.saved = replaced(store.saved, progress=reached)
     store.note_verdicts(reputations.last_verdict)
     return swarm_status(store, facts, reputations=reputations, curve=curve or Curve(), now_s=now_s)
 
@@ -437,3 +443,8 @@ class FakeNode:
 
     def resume(self) -> None:
         self.pause_s = 0.0
+
+
+def texts(sentences: Sequence[Sentence]) -> list[str]:
+    """The plain text of each notice or bottleneck."""
+    return [sentence.text for sentence in sentences]

@@ -12,7 +12,7 @@ from node.status.timeline import Timeline
 from protocol.run.ledger import Ledger
 from protocol.run.records import LedgerState, PeerRecord
 from protocol.run.work_units import WorkUnits
-from tests.node.status.samples import NOW_S, manifest, public, record, status_of
+from tests.node.status.samples import NOW_S, manifest, public, record, status_of, texts
 
 FALLING = [2.5 + 2.0 / (1 + round) for round in range(30)]
 RISING = [2.57 + 0.02 * round for round in range(10)]
@@ -34,7 +34,7 @@ def notices_after(
             store.forget_rounds_after(round)
             store.observe([public(2, **fields) if round in public_rounds else record(1, **fields)], now_s=now_s)
             timeline.add_point(status_of(store, now_s=now_s).swarm, now_s=now_s)
-        return status_of(store, now_s=now_s, total_rounds=total_rounds, curve=timeline.curve()).notices
+        return texts(status_of(store, now_s=now_s, total_rounds=total_rounds, curve=timeline.curve()).notices)
 
 
 def test_a_rising_loss_is_reported_with_a_remedy_until_the_run_ends() -> None:

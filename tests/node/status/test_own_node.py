@@ -1,5 +1,6 @@
 """Only the owner's own browser can see the limits of a peer, and pause it."""
 
+import json
 import math
 from collections.abc import AsyncIterator
 from typing import Any
@@ -31,7 +32,7 @@ class Site:
     async def ask(self, method: str, path: str, headers: dict[str, str], **options: Any) -> tuple[int, str]:
         async with (
             aiohttp.ClientSession(**options) as session,
-            session.request(method, f"{self.origin}/api/v1/node{path}", headers=headers) as response,
+            session.request(method, f"{self.origin}/api/v1/{path}", headers=headers) as response,
         ):
             return response.status, await response.text()
 
@@ -44,12 +45,12 @@ async def site() -> AsyncIterator[Site]:
 
 
 async def test_the_owner_can_see_pause_and_resume_the_node(site: Site) -> None:
-    assert "pause on battery" in (await site.ask("GET", "", {}))[1]
+    assert "pause on battery" in (await site.ask("GET", "view", {}))[1]
     for path, code, pause_s in (
-        ("/pause", 200, math.inf),
-        ("/pause?hours=2", 200, 7200.0),
-        ("/pause?hours=nan", 400, 7200.0),
-        ("/resume", 200, 0.0),
+        ("node/pause", 200, math.inf),
+        ("node/pause?hours=2", 200, 7200.0),
+        ("node/pause?hours=nan", 400, 7200.0),
+        ("node/resume", 200, 0.0),
     ):
         assert (await site.ask("POST", path, {"Origin": site.origin}))[0] == code
         assert site.node.pause_s == pause_s
@@ -58,8 +59,9 @@ async def test_the_owner_can_see_pause_and_resume_the_node(site: Site) -> None:
 @pytest.mark.parametrize("origin", [None, "null", "http://evil.example", "http://127.0.0.1:1"])
 async def test_another_site_cannot_pause_the_node(site: Site, origin: str | None) -> None:
     headers = {} if origin is None else {"Origin": origin}
-    assert (await site.ask("POST", "/pause", headers))[0] == 403
-    assert (await site.ask("GET", "/pause", headers))[0] == 405
+    assert (await site.ask("POST", "node/pause", headers))[0] == 403
+    assert (await site.ask("GET", "node/pause", headers))[0] == 405
+    assert (await site.ask("GET", "farewell", headers))[0] == 403
     assert site.node.pause_s == 0.0
 
 
@@ -78,8 +80,10 @@ async def test_requests_for_another_host_or_through_a_proxy_see_and_change_nothi
     site: Site, headers: dict[str, str], version: aiohttp.HttpVersion
 ) -> None:
     headers = {"Origin": site.origin} | headers
-    assert await site.ask("GET", "", headers, version=version) == (200, "null")
-    assert (await site.ask("POST", "/pause", headers, version=version))[0] == 403
+    view = json.loads((await site.ask("GET", "view", headers, version=version))[1])
+    assert (view["viewer"], view["node"]) == ("visitor", None)
+    assert (await site.ask("GET", "farewell", headers, version=version))[0] == 403
+    assert (await site.ask("POST", "node/pause", headers, version=version))[0] == 403
     assert site.node.pause_s == 0.0
 
 
@@ -102,4 +106,4 @@ def test_a_request_without_an_address_counts_as_public() -> None:
 
 async def test_the_owner_is_told_why_a_pause_has_failed(site: Site) -> None:
     with patch.object(site.node, "pause", side_effect=UserError("the disk is full")):
-        assert await site.ask("POST", "/pause", {"Origin": site.origin}) == (500, "the disk is full")
+        assert await site.ask("POST", "node/pause", {"Origin": site.origin}) == (500, "the disk is full")

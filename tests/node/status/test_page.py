@@ -1,7 +1,8 @@
 """The status page in a real browser: it shows names as plain text, loads nothing from elsewhere, and updates itself."""
 
+import asyncio
 import functools
-import os
+import re
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -12,11 +13,16 @@ from playwright.async_api import BrowserContext, Page, expect
 
 from node.status.attendance import count_attendance
 from node.status.document import AmendmentStatus, Curve, CurveMark, SiteStatus, StatusDocument
+from node.status.notices import notice
 from node.status.own_node import OwnNode
 from node.status.store import StatusStore
 from node.status.web import CONTENT_SECURITY_POLICY, serve_web
 from protocol.run.records import BootstrapRecord
-from tests.node.status.browser import DESKTOP, NEEDS_CHROMIUM, PHONE, chromium, find_axe
+from protocol.simulated.virtual_time import run_virtual
+from tests import ROOT
+from tests.bootstrap.stories import story, swarm_of
+from tests.node.runs import Run, changed
+from tests.node.status.browser import DESKTOP, NEEDS_CHROMIUM, PHONE, check_fit, chromium, find_axe, shoot
 from tests.node.status.samples import (
     FINAL_MODEL,
     NOW_S,
@@ -32,6 +38,7 @@ from tests.node.status.samples import (
     note,
     paths,
     point,
+    public,
     record,
     replaced,
     replicated_document,
@@ -40,8 +47,9 @@ from tests.node.status.samples import (
     status_of,
     waiting_document,
 )
+from tests.node.swarm.standby import start_crowd
+from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import as_role
-from tests.waiting import eventually
 
 pytestmark = [
     pytest.mark.net,
@@ -86,26 +94,6 @@ async def opened(
         assert all(request.startswith(url) for request in requests)
         await page.close()
     assert complaints == []
-
-
-async def _shoot(page: Page, name: str) -> None:
-    """Save a screenshot to the folder LLM_NODE_SCREENSHOTS, if that environment variable is set."""
-    folder = os.environ.get("LLM_NODE_SCREENSHOTS")
-    if folder:
-        await page.screenshot(path=Path(folder) / f"{name}.png", full_page=True)
-
-
-async def _check_fit(page: Page, name: str) -> None:
-    """Check that the page is not wider than the window of a phone and of a desktop."""
-    overflow = "document.documentElement.scrollWidth - document.documentElement.clientWidth"
-
-    async def fits() -> bool:
-        return bool(await page.evaluate(overflow) == 0)
-
-    for viewport in (PHONE, DESKTOP):
-        await page.set_viewport_size(viewport)
-        await eventually(fits)  # the chart follows the size of the window a moment later
-        await _shoot(page, f"{name}-{viewport['width']}")
 
 
 async def test_markup_in_names_and_samples_is_shown_as_text(browser: BrowserContext) -> None:
@@ -155,16 +143,16 @@ async def test_a_pipeline_is_shown_with_its_machines_paths_and_bottleneck(browse
         await expect(machines.last).to_contain_text("4.0 of 5.0 GiB")
         await expect(page.locator("#paths .about")).to_contain_text(["stages 4–5", "stages 3, 5", "stages 3–4"])
         await expect(page.locator("#peers .stages")).to_have_count(3)
-        await _check_fit(page, "stages")
+        await check_fit(page, "stages")
         shown.append(waiting_document())
         await expect(machines.last).to_contain_text("loading stage 3")
         await expect(page.locator("#missing-stages")).to_contain_text("stages 4–5")
         await expect(page.locator("#paths-box")).to_be_hidden()
-        await _check_fit(page, "stages-waiting")
+        await check_fit(page, "stages-waiting")
         shown.append(replicated_document())
         await expect(page.locator("#num-peers-note")).to_have_text("1 spare")
         await expect(page.locator("#machines")).to_contain_text("<b>laptop</b>")
-        await _check_fit(page, "stages-replicas")
+        await check_fit(page, "stages-replicas")
         shown.append(document_of())
         await expect(page.locator("#pipeline")).to_be_hidden()
 
@@ -176,7 +164,7 @@ async def test_a_pipeline_of_32_stages_fits_on_the_page(browser: BrowserContext)
     async with opened(browser, lambda: document) as page:
         await page.emulate_media(color_scheme="dark")
         await expect(page.locator("#paths li")).to_have_count(3)
-        await _check_fit(page, "stages-32")
+        await check_fit(page, "stages-32")
 
 
 async def test_the_page_shows_changes_without_being_reloaded(browser: BrowserContext) -> None:
@@ -202,13 +190,109 @@ async def test_the_page_shows_changes_without_being_reloaded(browser: BrowserCon
             assert await page.evaluate("window.mark") == "same page"
 
 
-async def test_the_page_says_when_the_node_cannot_be_reached(browser: BrowserContext) -> None:
-    async with serve_web("127.0.0.1", 0, document_of) as url:
+async def test_the_page_of_a_node_that_is_down_grows_old_and_recovers(browser: BrowserContext) -> None:
+    node = FakeNode()
+    document = document_of(record(1, heldout_loss=3.0, heldout_round=7))
+    async with serve_web("127.0.0.1", 0, lambda: document, node=node) as url:
         page = await browser.new_page()
         await page.goto(url)
         await expect(page.locator("#connection")).to_have_text("live")
-    await expect(page.locator("#connection")).to_have_text("not connected, retrying")
+        await page.route("**/api/v1/node/pause", lambda route: route.abort())
+        await page.route("**/api/v1/view", lambda route: route.abort())
+        await page.locator("#own-toggle").dispatch_event("click")
+        await expect(page.locator("#own-problem")).to_contain_text("the node does not answer")
+        await expect(page.locator("#connection")).to_have_text("not connected, retrying")
+        await expect(page.locator("#own-state")).to_have_text("not answering")
+        await expect(page.locator("#own-toggle")).to_be_hidden()
+        await page.evaluate("() => { const now = Date.now; Date.now = () => now() + 120_000; }")
+        await expect(page.locator("#stale")).to_contain_text(re.compile(r"[2-9] min ago"))
+        await expect(page.locator("#peers .age").nth(3)).to_have_text(re.compile(r"[2-9] min old"))
+        await check_fit(page, "down")
+        node.pause(60.0)
+        await page.unroute_all()
+        await expect(page.locator("#own-why code")).to_have_text("llm-node resume")
+        await expect(page.locator("#own-problem")).to_be_empty()
+        await expect(page.locator("#stale")).to_be_hidden()
+        await page.close()
+
+
+async def test_a_hidden_tab_learns_that_the_run_has_finished_before_its_peer_exits(browser: BrowserContext) -> None:
+    document = document_of(record(1))
+    page = await browser.new_page()
+    async with serve_web("127.0.0.1", 0, lambda: document, node=FakeNode()) as url:
+        await page.goto(url)
+        await page.wait_for_function("() => document.getElementById('connection').textContent === 'live'")
+        await page.evaluate("Object.defineProperty(document, 'hidden', { value: true })")
+        await page.evaluate("fetch('api/v1/view').then((answer) => answer.json())")  # the socket was requested earlier
+        document = ending_document(record(1, state="leaving", ending="waiting", result=FINAL_MODEL), is_approved=True)
+    await expect(page.locator("#own-state")).to_have_text("finished")
+    await expect(page.locator("#next-step code")).to_have_text("llm-node export FOLDER")
     await page.close()
+
+
+async def test_a_public_volunteer_sees_a_share_of_all_claims(browser: BrowserContext) -> None:
+    document = document_of(record(2, tokens=1_560_000), public(1, tokens=1_280_000))
+    async with opened(browser, lambda: document, node=FakeNode()) as page:
+        await expect(page.locator("#own-tokens")).to_have_text("1.28M tokens (45 %)")
+        await expect(page.locator("#contributors-sum")).to_contain_text("claim 2.84M tokens. Only 1.56M count")
+
+
+async def test_an_open_run_says_how_to_install_and_the_traffic_of_a_short_run(
+    browser: BrowserContext, full: StatusDocument
+) -> None:
+    assert full.join is not None
+    document = replaced(full, join=replaced(full.join, is_whole_run=True))
+    async with opened(browser, lambda: document) as page:
+        await expect(page.locator("#join-traffic-label")).to_have_text("Traffic in all, each way")
+        assert await page.locator("#join-install code").inner_text() in (ROOT / "docs/start/install.md").read_text()
+
+
+async def test_the_page_explains_peers_that_stand_by(browser: BrowserContext, run: Run, tmp_path: Path) -> None:
+    async def simulate() -> StatusDocument:
+        swarm = swarm_of(run, tmp_path, total_rounds=25)
+        async with swarm.organiser(), story() as tasks:
+            await start_crowd(swarm, tasks)
+            await swarm.until("organiser", "notice")
+            document = swarm.peers["a"].status_node.status()
+            swarm.stop_without_hand_over()
+        return document
+
+    document = await asyncio.to_thread(run_virtual, simulate())
+    async with opened(browser, lambda: document) as page:
+        await expect(page.locator("#peers .why", has_text="It stands by")).to_have_count(3)
+        await expect(page.locator("#notices code")).to_contain_text("llm-node amend --days")
+        await expect(page.locator("#contributors li")).to_have_count(5)
+        await check_fit(page, "standby")
+
+
+async def test_the_name_of_an_awaited_site_stays_text_and_readable(
+    browser: BrowserContext, run: Run, tmp_path: Path
+) -> None:
+    name = "O`Neil clinic"
+
+    async def simulate() -> StatusDocument:
+        local = changed(run, data__kind="local", data__index=None, data__train_tokens=0, sync__total_rounds=0)
+        swarm = VirtualSwarm(changed(local, sync__total_epochs=2.0), tmp_path)
+        (data := tmp_path / "data.txt").write_text("QZ" * 650)
+        async with swarm.organiser(), story() as tasks:
+            swarm.start(tasks, "Riverside", local_data=data)
+            await swarm.live(name, local_data=data, max_rounds=2)
+            await swarm.until("Riverside", "waiting_for_site")
+            await asyncio.sleep(45.0)
+            document = swarm.peers["Riverside"].status_node.status()
+            swarm.stop_without_hand_over("Riverside")
+        return document
+
+    document = await asyncio.to_thread(run_virtual, simulate())
+    assert max(site.loss_age_s or 0.0 for site in document.sites if site.name == name) >= 45.0
+    async with opened(browser, lambda: document) as page:
+        await expect(page.locator("#notices bdi, #bottlenecks bdi")).to_have_text([name, name])
+        await expect(page.locator("#notices code, #bottlenecks code")).to_have_text(
+            [re.compile(r"^llm-node revoke \w+$")]
+        )
+        await check_fit(page, "sites")
+        await page.set_viewport_size(PHONE)
+        assert await page.locator("#sites .name").first.evaluate("name => name.getClientRects().length") == 1
 
 
 async def test_a_run_is_not_on_hold_during_its_first_step(browser: BrowserContext, full: StatusDocument) -> None:
@@ -233,13 +317,15 @@ async def test_the_page_shows_the_phase_of_the_ending(browser: BrowserContext, f
         await expect(page.locator("#left-note")).to_contain_text("1 of 8")
         await expect(page.locator("#speed")).to_have_text("training is over")
         await expect(page.locator("#join-open")).to_be_hidden()
-        await _check_fit(page, "ending")
+        await check_fit(page, "ending")
 
 
 async def test_the_page_shows_epochs_and_notices(browser: BrowserContext, full: StatusDocument) -> None:
     swarm = replaced(full.swarm, epochs=1.25, run_left_s=None, done_fraction=0.4)
     run = replaced(full.run, epochs=3.0, total_rounds=0)
-    async with opened(browser, lambda: replaced(full, run=run, swarm=swarm, notices=["Use `<b>it</b>`."])) as page:
+    async with opened(
+        browser, lambda: replaced(full, run=run, swarm=swarm, notices=[notice("harm", "Use `<b>it</b>`.")])
+    ) as page:
         await expect(page.locator("#left")).to_have_text("On hold")
         await expect(page.locator("#left-note")).to_contain_text("1.25 of 3 epochs")
         await expect(page.locator("#notices code")).to_have_text("<b>it</b>")
@@ -265,7 +351,7 @@ async def test_a_swarm_of_several_peers_fits_on_the_page(browser: BrowserContext
             await page.emulate_media(color_scheme=scheme)
             background = await page.evaluate("getComputedStyle(document.body).backgroundColor")
             assert (background == "rgb(17, 21, 27)") is (scheme == "dark")
-            await _check_fit(page, f"busy-{scheme}")
+            await check_fit(page, f"busy-{scheme}")
 
 
 @pytest.mark.parametrize("case", ["empty", "one", "liars"])
@@ -294,7 +380,7 @@ async def test_empty_swarms_and_huge_numbers_fit_on_the_page(browser: BrowserCon
         await expect(page.locator("#join-closed")).to_contain_text("needs an invitation")
         assert not await page.get_by_text("NaN").count()
         assert not await page.get_by_text("undefined").count()
-        await _check_fit(page, case)
+        await check_fit(page, case)
 
 
 async def test_a_swarm_of_500_peers_is_drawn_and_its_lists_are_short_at_first(browser: BrowserContext) -> None:
@@ -304,7 +390,7 @@ async def test_a_swarm_of_500_peers_is_drawn_and_its_lists_are_short_at_first(br
         await expect(page.locator("#swarm .dot")).to_have_count(500)
         await expect(page.locator('#swarm .dot[data-state="paused"]')).to_have_count(17)
         await expect(page.locator("#peers tbody tr")).to_have_count(10)
-        await _check_fit(page, "crowded")
+        await check_fit(page, "crowded")
         await page.get_by_role("button", name="Show 490 more").click()
         await expect(page.locator("#peers tbody tr")).to_have_count(500)
         await expect(page.locator("#peers .why", has_text="plugged in")).to_have_count(17)
@@ -389,7 +475,7 @@ async def test_a_custom_run_is_shown_with_its_own_unit_and_loss(
         assert all(part in text for part in (verdict, "Images/s", "2.5 more each second"))
         assert ('llm_node.Swarm("' in text) == bool(losses)
         assert not [word for word in ("token", "text", "language", "writes", "llm-node join") if word in text.lower()]
-        await _check_fit(page, f"custom-{name}")
+        await check_fit(page, f"custom-{name}")
 
 
 async def test_the_loss_of_a_run_that_memorizes_is_not_called_held_out(
@@ -418,7 +504,7 @@ async def test_each_site_is_listed_with_its_epochs_and_losses(browser: BrowserCo
     async with opened(browser, lambda: document) as page:
         first_row = page.locator("#sites tr:first-child td")
         await expect(first_row).to_have_text(["<b>ward</b> badly served", "900", "0.50", "3.000", "–"])
-        await expect(page.locator("#sites td").last).to_have_text("1.000 (3 min old)")
+        await expect(page.locator("#sites td").last).to_have_text("1.000 3 min old")
         document = full
         await expect(page.locator("#sites-card")).to_be_hidden()
 
@@ -430,7 +516,7 @@ async def test_amendments_are_listed_below_the_chart(browser: BrowserContext, fu
     document = replaced(full, curve=replaced(full.curve, points=points), amendments=amendments)
     async with opened(browser, lambda: document) as page:
         await expect(page.locator("#amendments li")).to_contain_text([*reversed(texts.values())])
-        await _shoot(page, "amended")
+        await shoot(page, "amended")
 
 
 async def test_the_page_names_the_bottleneck(browser: BrowserContext) -> None:
@@ -451,7 +537,7 @@ async def test_the_page_tells_verified_peers_from_others(browser: BrowserContext
         assert labels == ["verified", "trusted", *["not verified"] * 3]
         await expect(page.locator("#invitations")).to_contain_text("1 harmful peer")
         await expect(page.locator("#own-standing-text")).to_contain_text("It will be audited again.")
-        await _check_fit(page, "standings")
+        await check_fit(page, "standings")
         node.standing = "trusted"
         await expect(page.locator("#own-standing")).to_be_hidden()
         await expect(page.locator("#own-time")).to_contain_text("gradients 90 %")

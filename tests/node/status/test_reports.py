@@ -11,7 +11,7 @@ from node.swarm.progress import NUM_ROUNDS, PartnerCounts
 from protocol.identity import PeerId
 from protocol.run.control import Control
 from protocol.run.records import MAX_INVITATION_NOTES, InvitationNote, TrainerRecord
-from tests.node.status.samples import NOW_S, document_of, manifest, note, peer_id, record, status_of
+from tests.node.status.samples import NOW_S, document_of, manifest, note, peer_id, record, status_of, texts
 from tests.protocol.samples import ticket
 
 FORUM = ticket("forum", kind="public", run=manifest().run_id)
@@ -45,7 +45,7 @@ def test_the_reports_of_trusted_peers_are_added_up() -> None:
 
 @pytest.mark.parametrize("outcome", ["refused", "silent"])
 def test_a_harmful_invitation_is_named_with_the_command_that_revokes_it(outcome: str) -> None:
-    (notice,) = status_after(lambda _: [(10, outcome), (11, outcome)]).notices
+    (notice,) = texts(status_after(lambda _: [(10, outcome), (11, outcome)]).notices)
     assert notice.startswith("Invitation forum harms the run")
     assert f"`llm-node revoke {KEY}`" in notice
 
@@ -102,7 +102,7 @@ def test_a_run_has_diverged_if_most_trusted_peers_say_so() -> None:
     gone = record(4, round=2, heldout_loss=6.9, heldout_round=2, state="leaving")
     document = document_of(diverged(1), record(2, state="joining"), gone)
     assert (document.swarm.has_diverged, document.swarm.heldout_loss) == (True, 53.0)
-    assert document.notices[0].startswith("The run has diverged")
+    assert document.notices[0].text.startswith("The run has diverged")
     one_of_two = document_of(diverged(1), record(2, heldout_loss=3.0, heldout_round=8))
     assert not one_of_two.notices
     assert one_of_two.warnings == ["peer-1 reports that its training has diverged."]

@@ -213,7 +213,7 @@ def document_of(*seen: SeenRecord) -> StatusDocument:
 def test_the_status_says_for_whom_the_run_waits_until_when_and_what_ends_the_wait() -> None:
     document = document_of(site(1, epochs=2.0), site(2, name="carl", state="leaving"))
     until = time.strftime("%a %H:%M %Z", time.localtime(NOW_S + 600))
-    assert document.notices == [
+    assert [notice.text for notice in document.notices] == [
         f"The run waits for site carl, which is offline, until {until} at the latest. The organiser can go on without that "
         f"site, with `llm-node revoke {tail_of(identity(2).peer_id)}`."
     ]
@@ -230,8 +230,8 @@ def test_the_bottleneck_is_the_site_that_needs_longest_for_its_data() -> None:
 
 
 def test_a_loss_has_an_age_until_the_run_has_ended() -> None:
-    note = SiteNote(loss=0.5, loss_round=6)
-    seen = SeenRecord(record=site(1).record.model_copy(update={"site": note}), seen_at_s=NOW_S)
+    note = SiteNote(loss=0.5)
+    seen = SeenRecord(record=site(1).record.model_copy(update={"site": note}), seen_at_s=NOW_S - 180.0)
     ages = [
         site_statuses([seen], run_facts(has_ended=end), round=9, now_s=NOW_S)[0].loss_age_s for end in (False, True)
     ]

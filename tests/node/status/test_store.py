@@ -36,14 +36,16 @@ def test_each_exchange_is_kept_once_and_only_the_last_ones() -> None:
     with StatusStore(":memory:") as store:
         store.observe([record(1, recent=[note(1, 2), note(2, None, "alone")])], now_s=NOW_S)
         store.observe([record(1, sequence=2, recent=[note(2, None, "alone"), note(3, 2, "timeout")])], now_s=NOW_S)
-        assert [exchange for _, exchange in store.exchanges] == [
+        assert [exchange.note for exchange in store.exchanges] == [
             note(1, 2),
             note(2, None, "alone"),
             note(3, 2, "timeout"),
         ]
         for i in range(4, 4 * MAX_EXCHANGES):
             store.observe([record(1, sequence=i, recent=[note(i, 2)])], now_s=NOW_S)
-        assert [exchange.round for _, exchange in store.exchanges] == list(range(2 * MAX_EXCHANGES, 4 * MAX_EXCHANGES))
+        assert [exchange.note.round for exchange in store.exchanges] == list(
+            range(2 * MAX_EXCHANGES, 4 * MAX_EXCHANGES)
+        )
 
 
 def test_a_rollback_removes_the_losses_and_exchanges_of_later_rounds(tmp_path: Path) -> None:
@@ -51,7 +53,7 @@ def test_a_rollback_removes_the_losses_and_exchanges_of_later_rounds(tmp_path: P
         for i in (1, 2):
             store.observe([record(1, sequence=i, heldout_loss=3.0, heldout_round=i, recent=[note(i, 2)])], now_s=NOW_S)
         store.forget_rounds_after(1)
-        assert list(store.exchanges) == [(peer_id(1), note(1, 2))]
+        assert list(store.exchanges) == [(peer_id(1), note(1, 2), NOW_S)]
     assert [seen.losses for seen in stored_records(tmp_path)] == [{1: 3.0}]
 
 
@@ -136,7 +138,7 @@ def test_the_history_is_there_after_a_restart(tmp_path: Path) -> None:
         assert of_trainer(store.latest[peer_id(1)].record).round == 9
         assert store.latest[peer_id(1)].seen_at_s == NOW_S + 5
         assert len(store.latest) == 2
-        assert list(store.exchanges) == [(peer_id(1), note(8, 2))]
+        assert list(store.exchanges) == [(peer_id(1), note(8, 2), NOW_S + 5.0)]
         store.observe([record(1, sequence=2)], now_s=NOW_S + 9)
         assert store.latest[peer_id(1)].seen_at_s == NOW_S + 5, "the record is not new"
 

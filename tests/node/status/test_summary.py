@@ -49,6 +49,7 @@ from tests.node.status.samples import (
     revoking,
     sample_set,
     status_of,
+    texts,
 )
 from tests.protocol.samples import as_role, in_stages, ticket
 
@@ -393,7 +394,7 @@ def test_the_time_left_includes_verified_peers_up_to_their_audited_speed() -> No
 def test_a_harmful_peer_causes_a_notice_until_its_verdict_expires() -> None:
     invited = ticket("n" * 32, kind="public", run=manifest().run_id)
     records = [record(1), record(2, certificate=invited.certify(peer_id(2)))]
-    (notice,) = status(*records, table=judged({2: "harmful"})).notices
+    (notice,) = texts(status(*records, table=judged({2: "harmful"})).notices)
     assert "has 1 harmful peer." in notice
     assert f"`llm-node revoke {invited.invitation.key[-8:]}`" in notice
     assert not status(*records, table=judged({2: "harmful"}, expired_s=1.0)).notices

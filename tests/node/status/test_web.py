@@ -286,7 +286,7 @@ async def _get(url: str, headers: dict[str, str]) -> tuple[int, str]:
         return response.status, await response.text()
 
 
-@pytest.mark.parametrize("path", ["", "api/v1/status", "api/v1/curve.csv", "api/v1/node", "metrics"])
+@pytest.mark.parametrize("path", ["", "api/v1/status", "api/v1/curve.csv", "api/v1/view", "metrics"])
 async def test_the_page_answers_only_under_its_own_host_names(path: str) -> None:
     names = PageAddress.parse("127.0.0.1:0,Status.example.org").names
     async with serve_web("127.0.0.1", 0, lambda: DOCUMENT, names=names) as url:

@@ -14,6 +14,7 @@ from protocol.run.records import (
     MAX_INVITATION_NOTES,
     MAX_PATHS,
     RECORD_TYPES,
+    Credit,
     InvitationNote,
     SnapshotRef,
     TrainerRecord,
@@ -71,6 +72,9 @@ def test_a_record_with_every_field_at_its_largest_is_not_too_long(address_chars:
     data = pack_record(record, OWN)
     assert len(data) <= 5.5 * 1024
     assert unpack_record(data, run=RunId(RUN)) == record
+    own.earlier = Credit(**dict.fromkeys(Credit.model_fields, 2**62))
+    later = own.record(record.addresses, LARGEST_VERDICTS)  # it also has the times of its losses
+    assert len(pack_record(later, OWN)) <= len(data) + 170
 
 
 @pytest.mark.parametrize("loss", [float("nan"), float("inf"), 1e7])

@@ -4,16 +4,16 @@ import pytest
 
 from bootstrap.amendments.length_change import Length, Reached, with_length
 from bootstrap.creation.run_length import parse_tokens
-from node.status.notices import TOO_SHORT
 from node.status.store import StatusStore
 from node.swarm.scaling import swarm_scaling
 from protocol.run.control import Control
 from protocol.run.records import LedgerState, TrainerRecord
 from protocol.run.run_facts import RunFacts
-from tests.node.status.samples import NOW_S, judged, public, record, status_of
+from tests.node.status.samples import NOW_S, judged, public, record, status_of, texts
 from tests.protocol.samples import manifest
 
 CROWD = [record(number) for number in range(1, 33)]
+TOO_SHORT = "The run is too short for this many peers"
 TOKENS = 20_000_000
 
 
@@ -24,7 +24,7 @@ def notices(peers: list[TrainerRecord], *, amended_tokens: int = 0, **sync: int)
         control = with_length(control, Length(amended_tokens), manifest=run, reached=Reached(0, LedgerState()))
     with StatusStore(":memory:") as store:
         store.observe(peers, now_s=NOW_S)
-        return status_of(store, run, control=control).notices
+        return texts(status_of(store, run, control=control).notices)
 
 
 def test_a_given_length_gets_a_warning_that_its_amendment_removes() -> None:

@@ -8,7 +8,6 @@ import pytest
 
 from bootstrap.amendments.amending import AmendOptions
 from bootstrap.creation.run_length import RunLength
-from node.status.notices import SLOW_PEERS_HARM
 from node.swarm.standby_setter import CONFIRMATION_S, PERIOD_MEMORY_S, StandbySetter
 from protocol.deadlines import GONE_AFTER_S, SURVEY_S
 from protocol.run.records import TrainerRecord
@@ -17,7 +16,7 @@ from tests.bootstrap.stories import story, swarm_of
 from tests.node.peer.outcomes import assert_one_model, steps_of
 from tests.node.runs import Run
 from tests.node.status.samples import judged, public, record, replaced
-from tests.node.virtual_swarm import VirtualSwarm
+from tests.node.swarm.standby import start_crowd
 from tests.protocol.samples import manifest, virtual
 from tests.waiting import eventually
 
@@ -143,14 +142,6 @@ def test_another_surveyor_keeps_the_choice() -> None:
     assert Surveys().chosen(FAST + paused(SLOW), after_s=SURVEY_S) == ids(SLOW)
 
 
-async def start_crowd(swarm: VirtualSwarm, tasks: asyncio.TaskGroup) -> None:
-    """Returns when c, d and e stand by."""
-    swarm.start(tasks, "a", "b", step_s=2.0)
-    swarm.start(tasks, *"cde", step_s=20.0)
-    for name in "cde":
-        await swarm.until(name, "paused", reason="standby")
-
-
 @pytest.mark.slow
 @virtual
 async def test_peers_that_stand_by_take_no_steps_but_get_the_final_model(run: Run, tmp_path: Path) -> None:
@@ -161,7 +152,7 @@ async def test_peers_that_stand_by_take_no_steps_but_get_the_final_model(run: Ru
     assert steps_of(swarm, *"cde") == num_steps
     assert_one_model(swarm, *"abcde")
     (notice,) = [event.text for event in swarm.recorded["organiser"] if event.name == "notice"]
-    assert notice.startswith(SLOW_PEERS_HARM)
+    assert "so many slow peers would make the model worse" in notice
     assert "3 of them stand by" in notice
 
 

@@ -1,0 +1,96 @@
+"""The one definition of credit and progress, for the page, `status`, the terminals, `/metrics` and the model card.
+
+Totals come from what has happened, and not from the peers that are online, so they never fall. There are two exceptions:
+a rollback resets the progress, and the claims of revoked or harmful peers are removed.
+
+Credit is the sum of the stored records (store.py), whose counters cover all sessions of their peers. Progress is a
+high-water mark. The swarm's ledger would not do, because it frees the work units of a peer that is gone.
+"""
+
+from collections.abc import Collection, Mapping
+from typing import Self
+
+from node.status.document import Count, Seconds
+from protocol.run.ledger import Ledger
+from protocol.run.records import CensusRecord, PeerRecord, TrainerRecord, WeightsRecord
+from protocol.run.rollbacks import same_history
+from protocol.run.run_end import earliest_end
+from protocol.run.run_facts import RunFacts
+from protocol.run.run_time import run_time
+from protocol.wire.messages import Message
+
+
+class Totals(Message):
+    """The sums over all peers. `SwarmStatus` has the same fields."""
+
+    tokens: Count = 0
+    claimed_tokens: Count = 0
+    exchanges_ok: Count = 0
+    exchanges_failed: Count = 0
+    sent_bytes: Count = 0
+    received_bytes: Count = 0
+
+    def at_least(self, other: Self) -> Self:
+        """The larger value of each field."""
+        return self.model_copy(update={name: max(value, getattr(other, name)) for name, value in self})
+
+
+class RunProgress(Message):
+    """The furthest that the run has come since its last rollback."""
+
+    num_rollbacks: Count = 0
+    position: Seconds = 0.0
+    """The run's time, in rounds."""
+    num_units: Count = 0
+    public_tokens: Count = 0
+    """`Ledger.num_used` and `Ledger.public_tokens`."""
+
+    def advanced(self, facts: RunFacts, records: Collection[PeerRecord], *, now_s: float) -> "RunProgress":
+        """The progress after these records, which may be old."""
+        control = facts.control
+        before = self if same_history(self, control) else RunProgress()
+        # After a rollback, a peer that is joining may still publish the ledger of its discarded weights.
+        current = [record for record in records if same_history(record, control) and record.state != "joining"]
+        ledger = Ledger(facts.ledger.units)
+        if control.approved is not None:
+            ledger.merge(control.approved.ledger)
+        for record in current:
+            if isinstance(record, WeightsRecord | CensusRecord) and record.is_trusted and record.ledger is not None:
+                ledger.merge(record.ledger)
+        # The clock runs on for a while after the last peer has vanished, so a peer must have begun the round.
+        num_begun = max((record.round + 1 for record in current if isinstance(record, TrainerRecord)), default=0)
+        clock = run_time(control, current, manifest=facts.manifest, now_s=now_s).position
+        position = max(min(clock, num_begun), control.reached_round)
+        return RunProgress(
+            num_rollbacks=control.num_rollbacks,
+            position=float(max(before.position, min(position, facts.total_rounds or position))),
+            num_units=max(before.num_units, ledger.num_used, control.final.num_units if control.final else 0),
+            public_tokens=max(before.public_tokens, ledger.public_tokens),
+        )
+
+    def epochs(self, facts: RunFacts) -> float | None:
+        """How often the data has been used; None if the run does not know the size of its data."""
+        return self.num_units / facts.ledger.epoch_units if facts.manifest.counts_epochs else None
+
+    def done_fraction(self, facts: RunFacts) -> float | None:
+        """How much of the run's present length is done; None if it has no end."""
+        fractions = [1.0] * facts.has_ended  # its final model may be an earlier checkpoint
+        if num_rounds := earliest_end(facts.control.last_round, facts.planned_rounds):
+            is_planned = num_rounds != facts.control.last_round  # then a new pace must not change the fraction
+            total_s = facts.control.length(facts.manifest).total_s if is_planned else facts.times.elapsed_s(num_rounds)
+            fractions.append(facts.times.elapsed_s(self.position) / total_s)
+        if facts.ledger.units.total:
+            fractions.append(self.num_units / facts.ledger.units.total)
+        return min(max(fractions), 1.0) if fractions else None
+
+
+class SavedTotals(Message):
+    """The part of the totals that the newest records do not show."""
+
+    progress: RunProgress = RunProgress()
+    machine_tokens: Mapping[str, Count] = {}
+    """The highest credit that each machine of a pipeline has had. Its share varies with the length of the paths."""
+    organisers: Totals = Totals()
+    """What the bootstrap node has reported last. It also knows the peers that left before this one joined."""
+    num_revoked: Count = 0
+    """The number of revocations at that time. After another one, `organisers` may contain removed claims."""
