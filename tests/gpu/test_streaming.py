@@ -41,7 +41,7 @@ def four_layers(tmp_path_factory: pytest.TempPathFactory) -> Run:
 @on(GpuSpec())
 @in_own_process
 def test_streaming_does_not_change_the_gradient(gpu: Gpu, four_layers: Run, tmp_path: Path) -> None:
-    in_4_bits = run_from(tmp_path, inner__lora_rank=4, base_bits=4)
+    in_4_bits = run_from(tmp_path, inner__lora_rank=4, inner__trained_tokens=[*range(0, 300, 3)], base_bits=4)
     for precision, run in {"fp16": four_layers, "bf16": in_4_bits, "int8": four_layers}.items():
         recipe = recipe_for(gpu.device, precision, saves_memory=precision == "bf16", has_adapters=True)
         resident, *others = (

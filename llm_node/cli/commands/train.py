@@ -106,6 +106,17 @@ def train(
     stages: StagesOption = 1,
     outer_optimizer: OuterOptimizerOption = DEFAULT_OUTER_OPTIMIZER,
     settings: SettingsOption = None,
+    seed: Annotated[
+        int | None,
+        typer.Option(
+            "--seed",
+            rich_help_panel=RUN_SECTION,
+            min=0,
+            max=2**63 - 1,
+            help="Seed of the initial weights and of the order of the data. With it, a peer that trains alone also keeps "
+            "its batch size whatever its speed, so that the run can be repeated [default: 0]",
+        ),
+    ] = None,
     if_changed: Annotated[
         Literal["stop", "resume", "new"],
         typer.Option(
@@ -157,6 +168,8 @@ def train(
     overrides = {"sync.outer_optimizer": outer_optimizer} | run_settings(
         settings, lora=lora, stages=stages, min_peers=min_peers
     )
+    if seed is not None:
+        overrides = {"inner.is_repeatable": True} | overrides
     if "local" in data and own_data is None:
         raise UserError("with --data local, each machine trains on its own files; name yours with --own-data PATH")
     if "local" not in data and own_data is not None:
@@ -193,6 +206,7 @@ def train(
         heldout=heldout or None,
         heldout_tokens=heldout_tokens,
         memorize=memorize,
+        seed=seed or 0,
         reading=ReadOptions.parse(
             prompt_columns=prompt_column, answer_column=answer_column, where=where, keep_secrets=keep_secrets
         ),

@@ -51,3 +51,15 @@ async def test_the_files_together_may_not_be_larger_than_announced(tmp_path: Pat
         with pytest.raises(TransportError, match="claims a size"):
             await fetch_initial_files(published, session.node, None)
         assert peer.store.blobs() == sorted(files[:2])
+
+
+@virtual
+async def test_the_adapters_that_a_run_trains_further_are_downloaded(tmp_path: Path) -> None:
+    async with neighbourhood(tmp_path, 2) as (peer, organiser):
+        *files, adapters = (organiser.store.put(bytes(size)) for size in (10, 20, 30, 40))
+        inner = manifest().inner.model_dump() | {"lora_rank": 2}
+        published = manifest(organiser.identity, inner=inner, initial_state={"files": files, "adapters": adapters})
+        session = session_of(SignedManifest.sign(published, organiser.identity), peer, EventLog())
+        await fetch_initial_files(published, session.node, None)
+        assert peer.store.has(adapters)
+        assert adapters in published.blobs

@@ -105,7 +105,9 @@ def test_a_wrapped_model_that_needs_padding_trains_like_in_one_process(
 @pytest.mark.parametrize("bits", [16, 4])
 def test_adapters_train_on_frozen_weights(two: Cluster, tmp_path: Path, bits: int, is_sharded: bool) -> None:
     """With a rank of 1, the second process has no rows of half of the adapters' matrices."""
-    run = run_from(tmp_path, inner__lora_rank=1, inner__optimizer="muon", base_bits=bits)
+    run = run_from(
+        tmp_path, inner__lora_rank=1, inner__trained_tokens=[*range(0, 300, 3)], inner__optimizer="muon", base_bits=bits
+    )
     assert_trains_like_one(two, run, is_sharded=is_sharded)
 
 
