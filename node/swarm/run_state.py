@@ -269,10 +269,11 @@ class RunState:
 
     @property
     def expected_tokens(self) -> float:
-        """The tokens that this peer would train in the whole run; infinite if that has no end, or no speed is known."""
+        """The tokens that this peer would train in the whole run; infinite if that has no end, or depends on a speed that is
+        not known yet."""
         length = self.facts.control.length(self.manifest)
         if not (tokens_per_s := self.tokens_per_s):
-            return math.inf
+            return (length.total_tokens if self.swarm.num_trainers <= 1 else 0) or math.inf
         run_s = self.facts.times.elapsed_s(self.facts.total_rounds or math.inf)
         return min(self.speed_fraction * (length.total_tokens or math.inf), tokens_per_s * run_s)
 

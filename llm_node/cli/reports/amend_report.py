@@ -62,7 +62,7 @@ def unread_data_warnings(controls: Controls, *, num_added: int) -> list[str]:
         return []
     plan = current_plan(manifest, control, blobs_of(controls.folder))
     units = ledger_under(manifest, control).units
-    order = DataOrder(units, plan, seed=manifest.run_id)
+    order = DataOrder(units, plan, seed=manifest.order_seed)
 
     def fraction_read(dataset: int, length_tokens: int) -> float:
         trusted_tokens = length_tokens - plan.mixtures[-1].since.public_tokens
