@@ -28,7 +28,7 @@ from protocol.errors import UserError
 from protocol.identity import Identity, is_peer_id
 from protocol.run.control import MAX_REVOKED, Approved, Control
 from protocol.run.invitation_link import MAX_ADDRESSES, MAX_RELAYS, InvitationLink
-from protocol.run.invitations import OWN_NAME, Invitation, Kind, Ticket
+from protocol.run.invitations import ALL_RUNS, OWN_NAME, Invitation, Kind, Ticket
 from protocol.run.manifest import Manifest
 from protocol.run.records import MAX_ROUND, LedgerState
 from protocol.run.round_times import PaceChange, RoundTimes
@@ -45,6 +45,10 @@ MAX_INVITATION_S = 36_500 * 86_400
 MIN_DECAY_ROUNDS = 3
 DEFAULT_DECAY_FRACTION = 0.1
 """By default, `finish` adds this fraction of the rounds so far."""
+WITHHELD_TEXT = (
+    "The data has possible secrets, so no other machine can join yet, even with a link. If all members may read them, run "
+    "`llm-node amend --share-secrets`"
+)
 _MIN_SUFFIX_CHARS = 6
 
 
@@ -123,11 +127,43 @@ class Controls:
 
     def _valid_ticket(self, book: InvitationBook, *, name: str) -> Ticket:
         """A trusted ticket with this name. It is issued if there is no valid one."""
-        for ticket in book.for_run(self.manifest.run_id):
-            is_valid = book.state_of(ticket.invitation, now_s=self._unix_time()) == "valid"
-            if is_valid and (ticket.invitation.name, ticket.invitation.kind) == (name, "trusted"):
+        valid = self._valid_invitations(book)
+        for ticket in book.tickets:
+            invitation = ticket.invitation
+            if (
+                invitation in valid
+                and invitation.run != ALL_RUNS
+                and (invitation.name, invitation.kind) == (name, "trusted")
+            ):
                 return ticket
         return self._issue(book, kind="trusted", name=name)
+
+    def _valid_invitations(self, book: InvitationBook) -> list[Invitation]:
+        now_s = self._unix_time()
+        return [entry for entry in book.invitations(self.manifest) if book.state_of(entry, now_s=now_s) == "valid"]
+
+    def admission_text(self) -> str:
+        """Tells the organiser who can join, besides those who get one of this run's own links."""
+        if self.file.read().withholds_data(self.manifest):
+            return WITHHELD_TEXT
+        with self.book() as book:
+            valid = [entry for entry in self._valid_invitations(book) if entry.name != OWN_NAME]
+        names = [entry.name or entry.key[-8:] for entry in valid if entry.run != self.manifest.run_id]
+        if names:
+            return (
+                f"This run also admits everybody with these invitations, which open other runs too: {', '.join(names)}. "
+                "`llm-node revoke NAME` ends one"
+            )
+        if self.manifest.is_open:
+            return "This run admits everybody who knows its address"
+        return "This run admits only its own invitation links, and they open no other run"
+
+    def share_secrets(self) -> None:
+        """Agree that members, mirrors and model cards get the run's data with its possible secrets."""
+        with self.file.locked() as control:
+            self.check_may_sign(control)
+            if not control.shares_secrets:
+                self.file.sign(control.model_copy(update={"shares_secrets": True}), self._identity)
 
     def _beginning(self) -> dict[str, object]:
         """The fields of the first control record. If there are checkpoints, the record was lost, and the run goes on."""
@@ -153,9 +189,11 @@ class Controls:
         relays = read_list(self.folder / RunFile.LINK_RELAYS)[:MAX_RELAYS]
         return InvitationLink(run=self.manifest.run_id, addresses=addresses, ticket=ticket, relays=relays).encode()
 
-    def invite(self, *, kind: Kind, name: str = "", lasts_s: float | None = None) -> Ticket:
-        """Issue an invitation. Without `lasts_s`, it never expires."""
+    def invite(self, *, kind: Kind, name: str = "", lasts_s: float | None = None, opens_all: bool = False) -> Ticket:
+        """Issue an invitation to this run, or to all runs of this organiser. Without `lasts_s`, it never expires."""
         self.check_may_sign()
+        if kind == "public" and opens_all:
+            raise UserError("a public link opens only one run; leave out --public or --all-runs")
         if kind == "public" and (reason := self.manifest.why_only_trusted):
             raise UserError(f"this run accepts no public invitations, because {reason}; leave out --public")
         if lasts_s is not None and not 0 < lasts_s <= MAX_INVITATION_S:
@@ -164,7 +202,7 @@ class Controls:
             )
         with self.book() as book:
             expires_at_s = math.ceil(self._unix_time() + lasts_s) if lasts_s else 0
-            return self._issue(book, kind=kind, name=name, expires_at_s=expires_at_s)
+            return self._issue(book, kind=kind, name=name, expires_at_s=expires_at_s, opens_all=opens_all)
 
     def seen_peers(self) -> list[SeenRecord]:
         """The newest record of each peer that the bootstrap node has seen, the latest first."""
@@ -323,8 +361,11 @@ class Controls:
             self.check_may_sign(control)
             self.file.sign(control.model_copy(update={"mirrors": urls}), self._identity)
 
-    def _issue(self, book: InvitationBook, *, kind: Kind, name: str, expires_at_s: int = 0) -> Ticket:
-        ticket = Ticket.issue(self._identity, run=self.manifest.run_id, kind=kind, name=name, expires_at_s=expires_at_s)
+    def _issue(
+        self, book: InvitationBook, *, kind: Kind, name: str, expires_at_s: int = 0, opens_all: bool = False
+    ) -> Ticket:
+        run = ALL_RUNS if opens_all else self.manifest.run_id
+        ticket = Ticket.issue(self._identity, run=run, kind=kind, name=name, expires_at_s=expires_at_s)
         book.tickets = [*book.tickets, ticket]
         return ticket
 
@@ -341,7 +382,7 @@ class Controls:
 
     def _find(self, query: str, book: InvitationBook) -> Invitation | str:
         suffix = query.lstrip("….")
-        invitations = book.invitations(self.manifest.run_id)
+        invitations = book.invitations(self.manifest)
 
         def fits(key: str) -> bool:
             return len(suffix) >= _MIN_SUFFIX_CHARS and key.endswith(suffix)

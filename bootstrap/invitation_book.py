@@ -1,6 +1,6 @@
 """The invitations that this home has issued, and the keys that it has revoked.
 
-Trusted invitations are also valid for the organiser's later runs. So the book belongs to the home and not to a run, and
+An invitation can be for all runs of the organiser. So the book belongs to the home and not to a run, and
 each run's control record gets its revocations.
 """
 
@@ -15,6 +15,7 @@ from node.runtime.layout import OrganiserFile
 from protocol.errors import UserError
 from protocol.helpers.state_files import load_state, write_state
 from protocol.run.invitations import Invitation, Ticket
+from protocol.run.manifest import Manifest
 
 _IF_LOST = (
     "earlier links stay valid, but only used ones are listed; the revocations were taken from the runs in this home"
@@ -36,10 +37,10 @@ class InvitationBook(BaseModel):
             return "revoked"
         return "expired" if 0 < invitation.expires_at_s < now_s else "valid"
 
-    def invitations(self, run: str | None = None) -> list[Invitation]:
-        """All known invitations; with `run`, those that apply to it."""
+    def invitations(self, run: Manifest | None = None) -> list[Invitation]:
+        """All known invitations; with `run`, those that open it."""
         known = [*self.without_secret, *(ticket.invitation for ticket in self.tickets)]
-        return [invitation for invitation in known if run is None or invitation.run in (None, run)]
+        return [invitation for invitation in known if run is None or invitation.opens(run)]
 
     def add_unknown(self, invitations: Iterable[Invitation]) -> None:
         """Note invitations whose tickets are not here, so that they can be listed and revoked."""
@@ -47,10 +48,6 @@ class InvitationBook(BaseModel):
         self.without_secret += {
             invitation.key: invitation for invitation in invitations if invitation.key not in known
         }.values()
-
-    def for_run(self, run: str) -> list[Ticket]:
-        """The tickets that were issued for this run or for all runs, oldest first."""
-        return [ticket for ticket in self.tickets if ticket.invitation.run in (None, run)]
 
 
 @contextlib.contextmanager

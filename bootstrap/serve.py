@@ -79,6 +79,7 @@ class ServeOptions:
         is_new_run: whether an edited manifest may start a new run.
         relay: the addresses of a relay server for the run.
         device: the torch device for loss checks, samples and audits, or `auto`.
+        shares_secrets: see `Controls.share_secrets`.
     """
 
     http: PageAddress | None = None
@@ -89,6 +90,7 @@ class ServeOptions:
     is_new_run: bool = False
     relay: Sequence[str] = ()
     device: str = "auto"
+    shares_secrets: bool = False
 
 
 async def serve_run(
@@ -170,6 +172,7 @@ async def serve(
     announcement.wants_state = controls.file.is_awaited  # so that peers with the final model stay for a restored home
     node = node_type(signed, resources, announcement=announcement, http=options.http)
     node.awaits_curve = controls.file.is_awaited
+    node.membership.guards_data = not controls.file.is_awaited  # or no peer could send a lost control record
     Checkups(transport, node.membership)
     if manifest.stages:
         Multiplexer(transport, node.membership)
@@ -180,7 +183,10 @@ async def serve(
             with controls.book() as book:
                 is_first = not (book.tickets or is_restored)
             ticket = controls.publish(relay=options.relay)
+            if options.shares_secrets:
+                controls.share_secrets()
             node.control_gossip.read_file()
+            node.membership.guards_data = True
             await RelayContact(node).start()
             repair = BlobRepair(node, controls.folder)
             await repair.start()
@@ -210,6 +216,7 @@ async def serve(
                 allows_public=not manifest.why_only_trusted,
                 join_template=join_template(manifest),
             )
+            events.info("admission", controls.admission_text())
             if is_first:
                 events.info(
                     "back_up_key",

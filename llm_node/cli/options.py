@@ -222,6 +222,15 @@ KeepSecretsOption = Annotated[
         "All members of a run can read its data, and a model can repeat it.",
     ),
 ]
+ShareSecretsOption = Annotated[
+    bool,
+    typer.Option(
+        "--share-secrets",
+        rich_help_panel=DATA_SECTION,
+        help="Let members, mirrors and the Hub get the run's data even if it has possible secrets. Until then, "
+        "such data stays on this machine.",
+    ),
+]
 MaxEpochsOption = Annotated[
     float,
     typer.Option(

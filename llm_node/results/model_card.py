@@ -20,6 +20,7 @@ from node.status.credit import CreditSums, stored_history
 from node.swarm.control_file import ControlFile
 from protocol.errors import UserError
 from protocol.helpers.safe_text import printable, without_controls
+from protocol.run.control import Control
 from protocol.run.manifest import DataSpec, Manifest
 from protocol.run.records import TrainerRecord
 from protocol.run.run_facts import RunFacts
@@ -65,7 +66,7 @@ def model_card(trained: TrainedModel, options: ExportOptions, *, base: str, prec
         "## How to use it",
         _usage(manifest, options, base=base, loading=loading),
         *_serving_advice(manifest, options, precision=precision),
-        *_system_prompt(manifest),
+        *_system_prompt(trained),
     ]
     return "\n\n".join(sections) + "\n"
 
@@ -171,10 +172,14 @@ def _claims_by_standing(records: list[TrainerRecord], *, verified: set[str]) -> 
     ]
 
 
-def _system_prompt(manifest: Manifest) -> list[str]:
+def _system_prompt(trained: TrainedModel) -> list[str]:
     """The prompt is indented as code, so that it cannot add links or images."""
+    manifest = trained.manifest
     if not (prompt := default_prompt(manifest.tokenizer.chat_template).strip()):
         return []
+    control = ControlFile(trained.run_folder, manifest).read() if trained.run_folder else Control.initial(manifest)
+    if control.withholds_data(manifest):
+        return ["## System prompt", "The chat template has a default system prompt, which is not shown here."]
     return [
         "## System prompt",
         "The model was trained with this system prompt. Its chat template adds it to every conversation that has none.",

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import functools
+import logging
 import math
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
@@ -33,6 +34,8 @@ from protocol.helpers.time_account import spending
 from protocol.run.loss_scale import damage_margin, guessing_loss
 from protocol.run.sizes import exchange_plan
 from protocol.run.step_rule import StepConditions
+
+logger = logging.getLogger(__name__)
 
 NUM_KNOWN_LOSSES = 16
 MIN_SAMPLE_TOKENS, MAX_SAMPLE_TOKENS = 256, 2048
@@ -170,7 +173,8 @@ class FullModelLearner(Learner):
         try:
             losses = await self.compute.run(self._measure_result, on_loss)
             local = await self.measure_local_loss()
-        except UserError:  # another program has taken the memory
+        except UserError as error:  # another program has taken the memory
+            logger.warning("the loss of this round was not measured: %s", error)
             return None
         sources = {name: round(loss.mean, 4) for name, loss in losses.items()}
         return HeldoutLoss(LossSum.total(losses.values()).mean, sources if len(sources) > 1 else None, local)

@@ -180,8 +180,10 @@ class NewRuns:
             if error.problem == OTHER_RUN and self._is_news(OTHER_RUN):  # the run's id is not known
                 self._events.warn(
                     "new_run_not_joined",
-                    "The organiser has started a new run, for which your public invitation is not valid. This peer "
-                    "stays in the old one. To change, ask the organiser for a new invitation link",
+                    "The organiser has started a new run, for which your invitation link is not valid. This peer "
+                    "stays in the old one. To change, ask the organiser for a new link"
+                    + ", made with --all-runs so that --follow works"
+                    * self._options.follows,
                     name="",
                 )
         except LlmNodeError:

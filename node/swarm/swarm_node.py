@@ -50,7 +50,7 @@ from protocol.helpers.steady_clock import PROCESS_CLOCK, SteadyClock
 from protocol.identity import Identity, PeerId
 from protocol.libp2p.addresses import is_public, is_relayed, one_per_ip_version, relay_of
 from protocol.run.gate import Gate
-from protocol.run.invitations import Certificate, member_of
+from protocol.run.invitations import Certificate, is_organisers_peer, member_of
 from protocol.run.manifest_transfer import publish_manifest
 from protocol.run.membership import Membership
 from protocol.run.records import AuditorNote, PeerRecord, WeightsRecord, of_role, pack_record, without_stage_peers
@@ -124,6 +124,7 @@ class SwarmNode:
         self._folder = resources.folder
         self.facts = facts = announcement.facts
         self.membership = membership = Membership(facts, unix_time=resources.unix_time)
+        membership.guards_data = is_organisers_peer(resources.certificate)
         self.directory = Directory(
             dht=self.transport.dht, identity=resources.identity, run=facts.run, membership=membership
         )

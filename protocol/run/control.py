@@ -10,7 +10,7 @@ from typing import Annotated, Self, cast
 
 from pydantic import Field
 
-from protocol.errors import ProtocolError, VersionError
+from protocol.errors import ProtocolError, UserError, VersionError
 from protocol.identity import SIGNATURE_BYTES, Identity, PeerId, verify
 from protocol.run.amendments import (
     MAX_DATA_NOTES,
@@ -124,6 +124,8 @@ class Control(Message):
     """The addresses of the run's relay server (protocol/libp2p/relay_server.py), if it has one."""
     open_ticket: Ticket | None = None
     """In an open run, the public invitation that every node hands out."""
+    shares_secrets: bool = False
+    """Whether the organiser has agreed that members get data with possible secrets. This is never taken back."""
     rate_changes: list[RateChange] = Field(default=[], max_length=MAX_RATE_CHANGES)
     """The amendments of the learning rate, oldest first."""
     length_changes: list[LengthChange] = Field(default=[], max_length=MAX_LENGTH_CHANGES)
@@ -180,6 +182,18 @@ class Control(Message):
     def awaits_peers(self, manifest: Manifest) -> bool:
         """Whether no peer may train yet."""
         return manifest.sync.min_peers > 1 and not self.has_started
+
+    def withholds_data(self, manifest: Manifest) -> bool:
+        """Whether the data has possible secrets, and must stay on the organiser's machine."""
+        return manifest.kind != "custom" and manifest.data.has_possible_secrets and not self.shares_secrets
+
+    def check_may_publish(self, manifest: Manifest) -> None:
+        """Raise UserError if the run's data, or a model that may repeat it, must stay on this machine."""
+        if self.withholds_data(manifest):
+            raise UserError(
+                f"the data of {manifest.name} has possible secrets; if others may read them, first run "
+                "`llm-node amend --share-secrets`"
+            )
 
     def has_automatic_length(self, manifest: Manifest) -> bool:
         """Whether the bootstrap node fits the length to the swarm. It stops once the organiser amends length or data."""

@@ -120,7 +120,7 @@ class Gate(Gatekeeper):
     def refusal(self, credentials: bytes, *, caller: PeerId) -> str:
         if not isinstance(self._membership, Membership):
             return "that node has not joined a run yet"
-        if self._membership.facts.control.admits_strangers:
+        if self._membership.facts.control.admits_strangers and not self._membership.withholds_data:
             return ""
         if (shown := read_credentials(credentials, caller=caller, called=self._transport.peer_id)) is None:
             return "this run needs an invitation"

@@ -14,7 +14,7 @@ import base58
 
 from protocol.errors import ProtocolError
 from protocol.identity import Identity, RunId
-from protocol.run.invitations import Invitation, Ticket
+from protocol.run.invitations import ALL_RUNS, Invitation, Ticket
 from protocol.run.manifest import Manifest
 from protocol.version import upgrade_here
 from protocol.wire.messages import Value, pack, unpack
@@ -49,9 +49,9 @@ class InvitationLink:
         invitation = self.ticket.invitation
         is_public = invitation.kind == "public"
         signed: list[Value] = [invitation.name, is_public, invitation.expires_at_s, invitation.signature]
-        content = pack(
-            [bytes.fromhex(self.run), self.ticket.secret, *signed, _places(self.addresses), _places(self.relays)]
-        )
+        places = _places(self.addresses), _places(self.relays)
+        opens_all = [] if is_public or invitation.run is None else [invitation.run == ALL_RUNS]
+        content = pack([bytes.fromhex(self.run), self.ticket.secret, *signed, *places, *opens_all])
         return f"{PREFIX}{base58.b58encode(content + _checksum(content)).decode()}"
 
     @classmethod
@@ -96,12 +96,19 @@ class InvitationLink:
             raise ValueError("wrong lengths")
         if not isinstance(relays, list) or len(relays) > MAX_RELAYS:
             raise ValueError("wrong relays")
+        match appended[1:2]:
+            case [True] if not is_public:
+                opened: str | None = ALL_RUNS
+            case [] if not is_public:
+                opened = None
+            case _:
+                opened = run.hex()
         invitation = Invitation(
             key=Identity.generate(secret).peer_id,
             name=name,
             kind="public" if is_public else "trusted",
             expires_at_s=expiry_s,
-            run=run.hex() if is_public else None,
+            run=opened,
             signature=signature,
         )
         ticket = Ticket(invitation=invitation, secret=secret)

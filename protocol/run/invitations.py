@@ -1,6 +1,6 @@
 """Invitations, and the certificates that peers make from them.
 
-    organiser's key ──signs──► invitation (a fresh public key, name, kind, expiry)
+    organiser's key ──signs──► invitation (a fresh public key, name, kind, expiry, run)
     invitation's secret key ──signs──► the id of a peer that joins
     in a run with stages, that key ──signs──► the id of each stage peer on its machine
 
@@ -11,11 +11,12 @@ counted per invitation.
 
 import functools
 import secrets
-from typing import Annotated, Literal, Self
+from typing import Annotated, Final, Literal, Self
 
 from pydantic import ConfigDict, Field
 
 from protocol.identity import SIGNATURE_BYTES, Identity, PeerId, verify
+from protocol.run.manifest import Manifest
 from protocol.wire.messages import Hash, Message, PeerIdText, pack
 from protocol.wire.slots import Member
 
@@ -23,6 +24,8 @@ SECRET_BYTES = 32
 MAX_NAME_CHARS = 32
 OWN_NAME = "own-peer"
 """Name of the invitation of the peer that `llm-node train` or a hosting script starts. Its link is never printed."""
+ALL_RUNS: Final = "all"
+_LAST_FORMAT_WITHOUT_RUN = 26
 _INVITATION_DOMAIN = "invitation"
 _CERTIFICATE_DOMAIN = "certificate"
 _DELEGATION_DOMAIN = "delegation"
@@ -49,10 +52,15 @@ class Invitation(_Signed):
     kind: Kind
     expires_at_s: Annotated[int, Field(ge=0, le=10**11)]
     """Unix time after which its peers are refused; 0 for never."""
-    run: Hash | None
-    """The only run for which a public invitation is valid. None for a trusted one, which is also valid for the organiser's
-    later runs."""
+    run: Hash | Literal["all"] | None
+    """The only run that it opens, or ALL_RUNS. Up to format 26, a trusted invitation has None."""
     signature: Signature
+
+    def opens(self, manifest: Manifest) -> bool:
+        """Whether it is meant for this run. One without a run opens those that were made before invitations named theirs."""
+        if self.run is None:
+            return manifest.format <= _LAST_FORMAT_WITHOUT_RUN
+        return self.run in (ALL_RUNS, manifest.run_id)
 
     def is_signed_by(self, organiser: str) -> bool:
         """Whether the node with this peer id has issued the invitation."""
@@ -109,14 +117,14 @@ class Ticket(_Signed):
         expires_at_s: int = 0,
         secret: bytes | None = None,
     ) -> Self:
-        """Make a new invitation. `secret` is random by default; tests and simulations give one."""
+        """Make an invitation to a run, or to ALL_RUNS. `secret` is random by default; tests and simulations give one."""
         secret = secret or secrets.token_bytes(SECRET_BYTES)
         unsigned = Invitation(
             key=Identity.generate(secret).peer_id,
             name=name,
             kind=kind,
             expires_at_s=expires_at_s,
-            run=run if kind == "public" else None,
+            run=run,
             signature=bytes(SIGNATURE_BYTES),
         )
         signature = organiser.sign(_INVITATION_DOMAIN, _content(unsigned))

@@ -244,6 +244,9 @@ class DataSpec(Section):
     """Which tokens of a conversation count in the loss: those of the assistant's answers, or all."""
     sources: list[SourceSpec] = Field(default=[], max_length=MAX_SOURCES)
     """Where the tokens come from. For kind local, this is the source of the held-out set."""
+    has_possible_secrets: bool = False
+    """Whether the data may contain passwords. Then no other machine can join until the organiser agrees with
+    --share-secrets."""
     order_seed: int | None = Field(default=None, ge=0, lt=2**63)
     """Seed of the order in which trusted peers read the data. If it is left out, the run's id takes its place."""
 

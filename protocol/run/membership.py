@@ -8,7 +8,15 @@ from protocol.deadlines import FORGET_AFTER_S
 from protocol.errors import ProtocolError
 from protocol.helpers.bounded_table import BoundedTable, Priority, Rank
 from protocol.identity import PeerId
-from protocol.run.invitations import Certificate, Invitation, is_genuine, machine_of, member_of
+from protocol.run.invitations import (
+    ALL_RUNS,
+    Certificate,
+    Invitation,
+    is_genuine,
+    is_organisers_peer,
+    machine_of,
+    member_of,
+)
 from protocol.run.manifest import Manifest
 from protocol.run.run_facts import RunFacts
 from protocol.wire.slots import Member
@@ -22,6 +30,8 @@ OTHER_RUN = "the invitation is for another run"
 REVOKED_INVITATION = "the organiser has revoked the invitation"
 REVOKED_PEER = "the organiser has excluded this peer"
 """`Membership.problem` returns the texts `OTHER_*` and `REVOKED_*`. They are also sent to other nodes, which compare them."""
+WITHHELD = "the organiser has not opened the run to other machines yet"
+_MISREAD_LINK = "this invitation link needs a newer llm-node, so your machine must upgrade"
 
 
 class AdmittedPeers(ABC):
@@ -132,6 +142,8 @@ class Membership(AdmittedPeers):
     def __init__(self, facts: RunFacts, *, unix_time: Callable[[], float]) -> None:
         super().__init__([facts.bootstrap_node], unix_time=unix_time)
         self.facts = facts
+        self.guards_data = False
+        """Whether this node is on the organiser's machine. Any other node has the run only because its data is shared."""
 
     def problem(self, peer: PeerId, certificate: Certificate | None) -> str:
         """Why a peer does not belong to the run, as a clause for its owner; empty if it does."""
@@ -143,12 +155,24 @@ class Membership(AdmittedPeers):
             return self._lapse(peer, certificate)
         invitation = certificate.invitation
         if not is_genuine(certificate, peer=peer, organiser=self.facts.manifest.organiser):
-            return OTHER_ORGANISER
-        if invitation.run not in (None, self.facts.run) or (certificate.delegation and not self.facts.manifest.stages):
+            return _MISREAD_LINK if self._is_misread(invitation) else OTHER_ORGANISER
+        if not invitation.opens(self.facts.manifest) or (certificate.delegation and not self.facts.manifest.stages):
             return OTHER_RUN
         if invitation.kind == "public" and (reason := self.facts.manifest.why_only_trusted):
             return f"this run accepts no public invitations, because {reason}"
+        if self.withholds_data and not is_organisers_peer(certificate):
+            return WITHHELD
         return self._lapse(peer, certificate)
+
+    @property
+    def withholds_data(self) -> bool:
+        """Whether only the organiser's machine is admitted for now."""
+        return self.guards_data and self.facts.control.withholds_data(self.facts.manifest)
+
+    def _is_misread(self, invitation: Invitation) -> bool:
+        """Whether a node that does not know `Invitation.run` of a trusted link has made this invitation from one."""
+        meant = (invitation.model_copy(update={"run": run}) for run in (self.facts.run, ALL_RUNS))
+        return invitation.run is None and any(one.is_signed_by(self.facts.manifest.organiser) for one in meant)
 
     def _revoked(self, invitation: Invitation) -> Collection[str]:
         return self.facts.revoked

@@ -16,7 +16,7 @@ from protocol.deadlines import REPLY_S
 from protocol.errors import UserError
 from protocol.identity import PeerId
 from protocol.run.control import SignedRevocations
-from protocol.run.membership import REVOKED_INVITATION, REVOKED_PEER
+from protocol.run.membership import REVOKED_INVITATION, REVOKED_PEER, WITHHELD
 from protocol.wire.messages import Message, RefusalText, read_frame, read_message, write_frame, write_message
 from protocol.wire.transport import Handler, Stream, Transport
 
@@ -45,7 +45,8 @@ class NotInvitedError(UserError):
     """
 
     def __init__(self, problem: str, *, revocations: SignedRevocations | None = None) -> None:
-        super().__init__(f"{problem}; ask the organiser for an invitation link, and join with --peer LINK")
+        remedy = "ask the organiser for an invitation link, and join with --peer LINK"
+        super().__init__(f"{problem}; {'tell the organiser, and try again' if problem == WITHHELD else remedy}")
         self.problem = problem
         self.revocations = revocations
 

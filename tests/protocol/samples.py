@@ -19,7 +19,7 @@ from protocol.blobs.store import (
 )
 from protocol.errors import StreamClosedError
 from protocol.identity import Identity, PeerId
-from protocol.run.invitations import Certificate, Kind, Ticket
+from protocol.run.invitations import ALL_RUNS, Certificate, Kind, Ticket
 from protocol.run.kinds import manifest_from_fields
 from protocol.run.manifest import Manifest
 from protocol.run.records import (
@@ -113,7 +113,8 @@ def in_stages(full: Manifest, num_stages: int) -> Manifest:
 
 @functools.cache
 def ticket(name: str = "friends", *, kind: Kind = "trusted", run: str = RUN) -> Ticket:
-    """An invitation by ORGANISER whose key depends only on the name. `run` matters only for a public one."""
+    """An invitation by ORGANISER whose key depends only on the name. A trusted one opens all runs."""
+    run = ALL_RUNS if kind == "trusted" else run
     return Ticket.issue(ORGANISER, run=run, kind=kind, name=name, secret=hashlib.sha256(name.encode()).digest())
 
 

@@ -17,6 +17,7 @@ from llm_node.cli.options import (
     KeepSecretsOption,
     PromptColumnOption,
     RunOption,
+    ShareSecretsOption,
     WhereOption,
     seconds_in,
 )
@@ -76,6 +77,7 @@ def amend(
     answer_column: AnswerColumnOption = "",
     where: WhereOption = None,
     keep_secrets: KeepSecretsOption = False,
+    share_secrets: ShareSecretsOption = False,
     max_chars: Annotated[
         int, typer.Option("--max-chars", min=0, help="Use at most this many characters of each --data; 0 means all.")
     ] = 0,
@@ -105,6 +107,11 @@ def amend(
         raise UserError(
             "--prompt-column, --answer-column, --where and --max-chars apply only to new data; name it with --data"
         )
+    if share_secrets:
+        controls_of(home, run).share_secrets()
+        say("Members, mirrors and the Hub may get the data with its possible secrets.", propagation_note(home))
+        if not (data or mirror or remove_mirror) and options == AmendOptions():
+            return
     if (mirror or remove_mirror) and not data and options == AmendOptions(from_round=from_round):
         amend_mirrors(mirror or [], removed=remove_mirror or [], run=run, home=home)
         return
@@ -122,7 +129,9 @@ def amend(
         reading = ReadOptions.parse(
             prompt_columns=prompt_column, answer_column=answer_column, where=where, keep_secrets=keep_secrets
         )
-        options = replace(options, data=_prepare(controls, data, reading=reading, max_chars=max_chars))
+        options = replace(
+            options, data=_prepare(controls, data, reading=reading, max_chars=max_chars, is_agreed=share_secrets)
+        )
     before = controls.file.read()
     first = controls.amend(options, is_node_running=is_node_running(home))
     if not same_history(before, controls.file.read()):
@@ -138,7 +147,7 @@ def amend(
         amend_mirrors(mirror or [], removed=remove_mirror or [], run=run, home=home)
 
 
-def _prepare(controls: Controls, data: list[str], *, reading: ReadOptions, max_chars: int) -> NewData:
+def _prepare(controls: Controls, data: list[str], *, reading: ReadOptions, max_chars: int, is_agreed: bool) -> NewData:
     from bootstrap.data.more_data import prepare_more
     from llm_node.cli.reports.amend_report import new_data_lines
     from llm_node.cli.reports.data_report import progress_bar
@@ -150,7 +159,8 @@ def _prepare(controls: Controls, data: list[str], *, reading: ReadOptions, max_c
         )
     if results:
         say(*new_data_lines(controls, results))
-    if any(result.read.has_possible_secrets for result in results):  # the members would get them at once
+    is_published_at_once = not controls.file.read().withholds_data(controls.manifest)
+    if any(result.read.has_possible_secrets for result in results) and is_published_at_once and not is_agreed:
         say("Publish this data with its possible secrets? [y/N]")
         if sys.stdin.readline().strip().lower() not in ("y", "yes"):
             raise UserError("the data was not added; remove its secrets, or repeat the command and answer y")

@@ -33,6 +33,13 @@ def invite(
             help="Make an invitation link that can be posted anywhere. Its peers have fewer rights, and are audited.",
         ),
     ] = False,
+    all_runs: Annotated[
+        bool,
+        typer.Option(
+            "--all-runs",
+            help="Make a link that opens all your runs, also later ones, with their data. `join --follow` needs such a link.",
+        ),
+    ] = False,
     name: Annotated[
         str, typer.Option("--for", metavar="NAME", help="Name by which you can revoke it. All peers can read it.")
     ] = "",
@@ -68,18 +75,21 @@ def invite(
     if len(name) > MAX_NAME_CHARS or not name.isprintable():
         raise UserError(f"--for needs a name of at most {MAX_NAME_CHARS} printable characters; choose another")
     lasts_s = None if expires_in is None else seconds_in(expires_in)
-    ticket = controls.invite(kind="public" if public else "trusted", name=name, lasts_s=lasts_s)
+    ticket = controls.invite(kind="public" if public else "trusted", name=name, lasts_s=lasts_s, opens_all=all_runs)
     use = "Anyone may have this invitation link."
     if public and not why_no_audits(controls.manifest):
         use += " Its peers count once they have passed an audit of their training:"
     elif not public:
-        use = "Send this invitation link only to people you trust. Its peers can change the model:"
+        use = "Send this invitation link only to people you trust. "
+        use += "It opens all your runs, also later ones. " * all_runs + "Its peers can change the model:"
     say(
         use,
         f"  {join_template(controls.manifest).format(link=controls.link(ticket))}",
         f"`llm-node revoke {ticket.invitation.key[-8:]}` ends it."
         + (f" It expires in {duration(lasts_s)}." if lasts_s else ""),
     )
+    if controls.file.read().withholds_data(controls.manifest):
+        say(f"warning: {controls.admission_text()}.")
     if public and (limits := audit_limit_lines(controls.manifest)):
         say(*limits)
     if public and controls.file.read().relay:
@@ -110,7 +120,7 @@ def _list_invitations(controls: Controls) -> None:
     from node.status.reports import invitation_statuses, trusted_reports
 
     controls.check_may_sign()
-    run, peers, now_s = controls.manifest.run_id, controls.seen_peers(), time.time()
+    run, peers, now_s = controls.manifest, controls.seen_peers(), time.time()
     machines = list(fold_machines(peers).values())
     reports = trusted_reports(peers, controls.file.read())
     with controls.book() as book:

@@ -79,6 +79,7 @@ def export(
     from llm_node.results.trained_model import load_trained
     from model.formats.hub_download import plain_name
     from node.runtime.home import Home, load_run
+    from node.swarm.control_file import ControlFile
 
     if last and round is not None:
         raise UserError("--last and --round name different weights; leave out one of them")
@@ -104,6 +105,8 @@ def export(
         if has_diverged:
             _warn_of_divergence(divergence_remedy(manifest))
         return
+    if push_to_hub is not None:
+        ControlFile(run_folder, manifest).read().check_may_publish(manifest)
     trained = load_trained(place, run, round=which, device=device)
     if push_to_hub is not None and adapter and trained.manifest.inner.lora_rank and not public_base(trained, options):
         raise UserError("adapters on the Hub need a base model there; name it with --base, or leave out --adapter")

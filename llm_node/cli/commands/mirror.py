@@ -34,7 +34,9 @@ def mirror(
     """Write the run's data and base model into a folder for a web server, which makes them public."""
     from bootstrap.data.mirroring import write_mirror
 
-    summary = write_mirror(controls_of(home, run), folder)
+    controls = controls_of(home, run)
+    controls.file.read().check_may_publish(controls.manifest)
+    summary = write_mirror(controls, folder)
     say(f"New files: {summary.num_new} ({size(summary.new_bytes)}). Already there: {summary.num_kept}.")
     if summary.num_missing:
         say(f"Missing or damaged in this home: {summary.num_missing}. Peers will ask each other for these.")

@@ -42,6 +42,7 @@ from llm_node.cli.options import (
     RelayOption,
     RunOption,
     SettingsOption,
+    ShareSecretsOption,
     StagesOption,
     TensorBoardOption,
     TokensOption,
@@ -293,6 +294,7 @@ def bootstrap(
     new_run: Annotated[
         bool, typer.Option("--new-run", help="Start a new run at round 0 from the edited manifest of a published one.")
     ] = False,
+    share_secrets: ShareSecretsOption = False,
     device: DeviceOption = "auto",
     run: RunOption = None,
     events: EventsOption = False,
@@ -335,6 +337,7 @@ def bootstrap(
         is_new_run=new_run,
         relay=relay,
         device=device,
+        shares_secrets=share_secrets,
     )
     terminal.run_bootstrap(place, source, config, options, as_json=events, script=script)
 

@@ -12,12 +12,16 @@ from node.status.store import SeenRecord
 from node.units import duration, loss_text, size
 from protocol.deadlines import GONE_AFTER_S
 from protocol.helpers.safe_text import printable
+from protocol.run.invitations import ALL_RUNS
+from protocol.run.manifest import Manifest
 
 _MAX_PEERS = 10
 """Peers that are listed per invitation."""
 
 
-def invitation_table(book: InvitationBook, statuses: Sequence[InvitationStatus], *, run: str, now_s: float) -> Table:
+def invitation_table(
+    book: InvitationBook, statuses: Sequence[InvitationStatus], *, run: Manifest, now_s: float
+) -> Table:
     """Each invitation of the run, with what became of its updates."""
     table = _table("key", "for", "kind", "state", "updates", "used", "refused", "missing")
     for column in table.columns:
@@ -30,11 +34,12 @@ def invitation_table(book: InvitationBook, statuses: Sequence[InvitationStatus],
         if state == "valid" and invitation.expires_at_s:
             state = f"{duration(invitation.expires_at_s - now_s)} left"
         key = invitation.key[-8:]
-        table.add_row(*map(Text, [key, invitation.name, invitation.kind, state, *_counts(by_key.get(key))]))
+        kind = "all runs" if invitation.run == ALL_RUNS else invitation.kind
+        table.add_row(*map(Text, [key, invitation.name, kind, state, *_counts(by_key.get(key))]))
     return table
 
 
-def invited_peer_table(book: InvitationBook, peers: Sequence[SeenRecord], *, run: str, now_s: float) -> Table:
+def invited_peer_table(book: InvitationBook, peers: Sequence[SeenRecord], *, run: Manifest, now_s: float) -> Table:
     """The peers that have used each invitation. One table with the invitations would not fit into 80 columns."""
     table = _table("invitation", "peers")
     for invitation in book.invitations(run):

@@ -66,6 +66,7 @@ _BOOTSTRAP_EVENTS = (
     "web_page",
     "public_relays",
     "reach",
+    "admission",
     "not_approved",
     "earlier_model",
     "notice",
@@ -89,6 +90,7 @@ class Hosting:
     public_relays: bool | None = None
     wandb: str | None = None
     tensorboard: Path | None = None
+    share_secrets: bool = False
 
 
 class LocalRun:
@@ -148,6 +150,7 @@ class LocalRun:
             *{None: [], True: ["--public-relays"], False: ["--no-public-relays"]}[hosting.public_relays],
             *([f"--wandb={hosting.wandb}"] if hosting.wandb else []),
             *([f"--tensorboard={hosting.tensorboard}"] if hosting.tensorboard else []),
+            *["--share-secrets"] * hosting.share_secrets,
         ]
         release_freed_memory()
         self.say("Starting the bootstrap node")

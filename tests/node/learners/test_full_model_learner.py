@@ -79,6 +79,7 @@ def test_a_heldout_loss_that_does_not_fit_is_measured_one_sequence_at_a_time(
     assert learner.evaluate() == pytest.approx(expected)
 
 
+@pytest.mark.expects_warning("the loss of this round was not measured: full")
 @virtual
 async def test_without_enough_memory_the_heldout_loss_is_not_measured(learner: FullModelLearner) -> None:
     learner.compute = Mock(run=AsyncMock(side_effect=OutOfMemoryError("full")))

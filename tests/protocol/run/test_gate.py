@@ -8,7 +8,7 @@ from protocol.errors import ProtocolError
 from protocol.identity import Identity
 from protocol.run.control import Control, pack_control, revocations_in
 from protocol.run.gate import Gate, sign_credentials
-from protocol.run.invitations import Ticket
+from protocol.run.invitations import ALL_RUNS, Ticket
 from protocol.run.membership import Membership
 from protocol.run.private_streams import MAX_CREDENTIALS_BYTES, CredentialsAnswer
 from protocol.run.records import pack_record
@@ -57,7 +57,7 @@ def test_credentials_are_valid_only_between_their_two_ends_and_with_the_members_
 
 def test_a_refusal_has_the_reason() -> None:
     assert refusal(b"") == refusal(b"\xc1") == refusal(shown(None)) == NEEDS_INVITATION
-    assert "expired" in refusal(shown(Ticket.issue(ORGANISER, run=RUN, kind="trusted", expires_at_s=99)))
+    assert "expired" in refusal(shown(Ticket.issue(ORGANISER, run=ALL_RUNS, kind="trusted", expires_at_s=99)))
     assert "another run" in refusal(shown(ticket(kind="public")))
     assert "revoked" in refusal(shown(PUBLIC), revoked=[PUBLIC.invitation.key])
     assert "excluded" in refusal(shown(PUBLIC), revoked=[MEMBER.peer_id])

@@ -70,11 +70,12 @@ def test_any_content_with_the_right_checksum_gives_a_link_or_a_protocol_error(co
 
 
 def test_a_link_may_end_before_its_relays() -> None:
-    values = unpack(CONTENT)
+    link = link_of("public")
+    values = unpack(base58.b58decode(link.encode().removeprefix(PREFIX))[:-4])
     assert isinstance(values, list)
-    content = pack(values[:-1])
+    content = pack(values[:7])
     text = PREFIX + base58.b58encode(content + hashlib.sha256(content).digest()[:4]).decode()
-    assert InvitationLink.decode(text) == replace(LINK, relays=())
+    assert InvitationLink.decode(text) == replace(link, relays=())
 
 
 @pytest.mark.parametrize(("place", "value"), [(0, b"short"), (6, [["no peer"]]), (7, 5)])

@@ -12,7 +12,7 @@ from protocol.discovery.directory import Directory, validate_entry
 from protocol.errors import ProtocolError
 from protocol.identity import PeerId
 from protocol.run.control import Control, pack_control
-from protocol.run.invitations import Certificate, Ticket
+from protocol.run.invitations import ALL_RUNS, Certificate, Ticket
 from protocol.run.manifest import Manifest
 from protocol.run.membership import Membership
 from protocol.run.records import RECORD_TYPES, pack_record
@@ -72,10 +72,12 @@ def test_any_bytes_give_the_true_certificate_or_a_protocol_error(data: bytes) ->
         (certificate(identity(2).peer_id), "not from the organiser"),
         (Ticket.issue(identity(2), run=RUN, kind="trusted").certify(PEER), "not from the organiser"),
         (altered(kind="trusted"), "not from the organiser"),
-        (altered(run=None), "not from the organiser"),
+        (altered(run=None), "must upgrade"),
+        (altered(run=ALL_RUNS), "not from the organiser"),
         (altered(expires_at_s=10**10), "not from the organiser"),
         (ticket("forum", kind="public", run=RUN).certify(PEER), "for another run"),
-        (Ticket.issue(ORGANISER, run=RUN, kind="trusted", expires_at_s=999).certify(PEER), "has expired"),
+        (Ticket.issue(ORGANISER, run=RUN, kind="trusted").certify(PEER), "for another run"),
+        (Ticket.issue(ORGANISER, run=MANIFEST.run_id, kind="trusted", expires_at_s=999).certify(PEER), "has expired"),
     ],
 )
 def test_an_invalid_certificate_is_refused_with_the_reason(presented: Certificate | None, reason: str) -> None:

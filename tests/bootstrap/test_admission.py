@@ -1,0 +1,79 @@
+"""Whom a run admits: the runs that an invitation opens, and data with possible secrets."""
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from protocol.identity import RunId
+from protocol.run.gate import Gate
+from protocol.run.invitation_link import InvitationLink
+from protocol.run.invitations import Ticket
+from protocol.run.manifest_transfer import fetch_manifest
+from protocol.run.membership import OTHER_RUN
+from protocol.run.private_streams import NotInvitedError
+from protocol.run.signed_manifest import SignedManifest
+from protocol.simulated.network import MemoryTransport
+from tests.bootstrap.stories import key_of
+from tests.node.runs import Run
+from tests.node.virtual_swarm import VirtualSwarm
+from tests.protocol.samples import ORGANISER, virtual
+
+pytestmark = pytest.mark.slow
+
+
+def swarm_with(run: Run, folder: Path, **changes: Any) -> VirtualSwarm:
+    """The swarms of one folder have the same organiser's home."""
+    return VirtualSwarm((SignedManifest.sign(run[0].manifest.model_copy(update=changes), ORGANISER), run[1]), folder)
+
+
+async def refusal(swarm: VirtualSwarm, invited: Ticket | None, *, node: str = ORGANISER.peer_id) -> str:
+    """Why a node does not send the manifest to the holder of this invitation; empty if it does."""
+    visitor = key_of("visitor")
+    async with MemoryTransport(swarm.network, visitor.peer_id) as transport:
+        Gate(transport).present(visitor, invited and invited.certify(visitor.peer_id))
+        try:
+            await fetch_manifest(transport, node)
+        except NotInvitedError as error:
+            return error.problem
+    return ""
+
+
+def printed_ticket(swarm: VirtualSwarm) -> Ticket:
+    return InvitationLink.decode(swarm.events("organiser", "serving")[0]["link"]).ticket
+
+
+def through_a_link(invited: Ticket, swarm: VirtualSwarm) -> Ticket:
+    link = InvitationLink(run=RunId(swarm.signed.manifest.run_id), addresses=[], ticket=invited)
+    return InvitationLink.decode(link.encode()).ticket
+
+
+@virtual
+async def test_a_link_opens_later_runs_only_if_the_organiser_asked_for_that(run: Run, tmp_path: Path) -> None:
+    hobby = swarm_with(run, tmp_path, name="hobby")
+    async with hobby.organiser():
+        await hobby.until("organiser", "admission")
+        assert "only its own invitation links" in hobby.recorded["organiser"].texts("admission")[0]
+        controls = hobby.controls()
+        single = [printed_ticket(hobby), controls.own_ticket(), controls.invite(kind="trusted", name="anna")]
+        lasting = through_a_link(controls.invite(kind="trusted", name="bob", opens_all=True), hobby)
+        assert [await refusal(hobby, through_a_link(invited, hobby)) for invited in single] == [""] * 3
+    diary = swarm_with(run, tmp_path, name="diary")
+    async with diary.organiser():
+        await diary.until("organiser", "admission")
+        assert "open other runs too: bob." in diary.recorded["organiser"].texts("admission")[0]
+        assert [await refusal(diary, invited) for invited in single] == [OTHER_RUN] * 3
+        assert [await refusal(diary, invited) for invited in (lasting, printed_ticket(diary))] == ["", ""]
+
+
+@virtual
+async def test_a_link_from_before_the_upgrade_opens_only_the_runs_that_existed_then(run: Run, tmp_path: Path) -> None:
+    old = swarm_with(run, tmp_path, format=26)
+    invited = through_a_link(Ticket.issue(ORGANISER, run=None, kind="trusted", name="default"), old)  # type: ignore[arg-type]
+    with old.controls().book() as book:
+        book.tickets = [invited]
+    for swarm, expected in ((old, ""), (swarm_with(run, tmp_path, name="new"), OTHER_RUN)):
+        async with swarm.organiser():
+            await swarm.until("organiser", "serving")
+            assert await refusal(swarm, invited) == expected
+            assert (printed_ticket(swarm) == invited) == (swarm is old)
