@@ -94,7 +94,7 @@ def start_run(
     meters: Sequence[MachineMeter] = (),
 ) -> None:
     """Start a machine for each memory limit, unless it runs: first `train`, and each `join` when the link is printed."""
-    arguments = ["train", *options, f"--data={data / 'train'}", f"--heldout={data / 'heldout'}"]
+    arguments = ["train", "--share-secrets", *options, f"--data={data / 'train'}", f"--heldout={data / 'heldout'}"]
     arguments += ["--output=model", "--http=127.0.0.1:0"]
     for host, limit_bytes in list(enumerate(limits_bytes))[len(group.commands) :]:
         name = f"friend-{host}" if host else "organiser"

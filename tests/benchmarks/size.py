@@ -238,7 +238,7 @@ def llama_8b(folder: Path) -> Figures:
     short = "--tokens=128", "--heldout-tokens=65", "--set=inner.sequence_tokens=64", "--set=inner.step_sequences=1"
     with MachineMeter() as organisers, MachineMeter() as meter:
         run(organisers, folder / "organiser", "init", "run.toml", f"--model={model}", *_TASK, *short)
-        with Command("organiser", ["bootstrap", "run.toml", *NETWORK], folder=folder) as bootstrap:
+        with Command("organiser", ["bootstrap", "run.toml", "--share-secrets", *NETWORK], folder=folder) as bootstrap:
             organisers.pids.append(bootstrap.process.pid)
             friend = run(meter, home, "join", f"--peer={bootstrap.wait_for_link()}", "--memory=3.7", *NETWORK)
             print(bootstrap.output())

@@ -94,7 +94,10 @@ def join(
     ] = 0.0,
     follow: Annotated[
         bool,
-        typer.Option("--follow", help="If the organiser starts a new run, join it without asking. Not with --data."),
+        typer.Option(
+            "--follow",
+            help="Join the organiser's next run without asking. Needs a link from `invite --all-runs`. Not with --data.",
+        ),
     ] = False,
     name: NameOption = "",
     http: HttpOption = None,

@@ -39,6 +39,7 @@ from llm_node.cli.options import (
     PublicRelaysOption,
     RelayOption,
     SettingsOption,
+    ShareSecretsOption,
     StagesOption,
     TensorBoardOption,
     ThreadsOption,
@@ -88,6 +89,7 @@ def train(
     answer_column: AnswerColumnOption = "",
     where: WhereOption = None,
     keep_secrets: KeepSecretsOption = False,
+    share_secrets: ShareSecretsOption = False,
     train_on: TrainOnOption = "answers",
     own_data: Annotated[
         Path | None,
@@ -226,6 +228,7 @@ def train(
         http=http,
         wandb=wandb,
         tensorboard=tensorboard,
+        share_secrets=share_secrets,
     )
     peer = PeerOptions(
         name="organiser",

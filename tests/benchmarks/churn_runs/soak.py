@@ -54,7 +54,7 @@ class SoakRun:
         self._group = group
         self._path = LOGS / "samples.jsonl"
         self._interval_s = RUN_S / NUM_SAMPLES
-        self._bootstrap = group.start("bootstrap", "bootstrap", "run.toml", "--http=127.0.0.1:0")
+        self._bootstrap = group.start("bootstrap", "bootstrap", "run.toml", "--share-secrets", "--http=127.0.0.1:0")
         self._join = "join", f"--peer={group.link()}", "--threads=1", "--duty=10"
         for number in range(NUM_MACHINES):
             group.start(f"machine-{number}", *self._join)

@@ -44,7 +44,7 @@ def time_run(options: Sequence[str], *, cores: Sequence[int], checkout: Path, lo
                 name = "friend" if index else "organiser"
                 return stack.enter_context(Command(name, arguments, folder=folder, prefix=prefix))
 
-            peers = [start(0, ["train", *options, "--http=127.0.0.1:0"], "HF_HUB_OFFLINE=1")]
+            peers = [start(0, ["train", "--share-secrets", *options, "--http=127.0.0.1:0"], "HF_HUB_OFFLINE=1")]
             link = peers[0].wait_for_link()
             if network:
                 hub = stack.enter_context(_hub_for_cache(network, index=1))

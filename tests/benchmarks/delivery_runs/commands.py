@@ -134,12 +134,20 @@ class CaseRun(Commands):
         """Run the case until all peers have ended."""
         if self.uses_train:
             own_data = ["--own-data=first.jsonl"] * (self.case.data == "local")
-            first = ["train", *self._run_options(), *own_data, "--output=merged", "--http=127.0.0.1:0", *NETWORK]
+            first = [
+                "train",
+                "--share-secrets",
+                *self._run_options(),
+                *own_data,
+                "--output=merged",
+                "--http=127.0.0.1:0",
+                *NETWORK,
+            ]
             first += ["--home=organiser", "--threads=1"]
         else:
             self.start("init", ["init", *self._run_options(), "--home=organiser"])
             self.finish("init")
-            self.start("bootstrap", ["bootstrap", "run.toml", "--home=organiser", *NETWORK])
+            self.start("bootstrap", ["bootstrap", "run.toml", "--share-secrets", "--home=organiser", *NETWORK])
             first = [*self._join("first"), *self._machine_options()]
         self._start_peer("first", first)
         if "friend" in self._peers:

@@ -42,7 +42,10 @@ class ShiftsRun(Commands):
         options = [f"--data={_write_sentences(self.folder / 'corpus.txt')}", *(f"--set={setting}" for setting in _TINY)]
         self.start("init", ["init", "--model=1m", "--days=1", *options, "--home=organiser"])
         self.finish("init")
-        self.start("bootstrap", ["bootstrap", "run.toml", "--home=organiser", *NETWORK, "--no-public-relays"])
+        self.start(
+            "bootstrap",
+            ["bootstrap", "run.toml", "--share-secrets", "--home=organiser", *NETWORK, "--no-public-relays"],
+        )
 
     def with_ctrl_c(self) -> None:
         for number, peer in enumerate(SHIFTS):

@@ -204,7 +204,7 @@ class RowSwarm:
                 clock=self._network.new_clock(),
             )
             compute = BootstrapCompute(seconds_per_call=0.002)
-            await serve(home, self._setup.signed, resources, compute=compute, options=ServeOptions())
+            await serve(home, self._setup.signed, resources, compute=compute, options=ServeOptions(shares_secrets=True))
 
     async def _live(self, number: int) -> None:
         """Run one peer. It leaves for each of its absences, and then joins again with its checkpoint."""

@@ -34,7 +34,7 @@ def fine_tune_as_advised(logs: Path) -> Figures:
     with contextlib.ExitStack() as stack:
         group = stack.enter_context(machine_group(logs, rates_mbit=RATES_MBIT))
         data = write_conversations(group.folder / "orders.jsonl", task.conversations)
-        train = ["train", f"--model={model}", f"--data={data}", LENGTH, f"--memory={ORGANISER_GIB}"]
+        train = ["train", "--share-secrets", f"--model={model}", f"--data={data}", LENGTH, f"--memory={ORGANISER_GIB}"]
         train += ["--output=model", "--http=127.0.0.1:0", *_MACHINE]
         advice = _refusal(group, train)
         num_stages = _find(r"--stages (\d+)", advice)

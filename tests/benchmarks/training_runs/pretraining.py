@@ -201,7 +201,7 @@ class Join:
     """A real peer beside the bootstrap node that it joins. It is suspended except while `step_s` measures a step."""
 
     def __init__(self, folder: Path, stack: contextlib.ExitStack) -> None:
-        bootstrap = _start(stack, "bootstrap", str(folder / "run.toml"), f"--home={folder / 'home'}")
+        bootstrap = _start(stack, "bootstrap", str(folder / "run.toml"), "--share-secrets", f"--home={folder / 'home'}")
         link = _wait_for(bootstrap, "serving")["link"]
         self._peer = _start(stack, "join", f"--peer={link}", f"--home={folder / 'peer'}", "--device=cpu")
         _wait_for(self._peer, "listening")
