@@ -27,6 +27,7 @@ from model.data.tokenizer import Tokenizer
 from model.generate import generate
 from node.runtime.compute import Compute
 from node.runtime.device_choice import Inference, InferenceDevice
+from node.runtime.layout import RunFile
 from node.status.document import MAX_PROMPTS, MAX_SAMPLE_CHARS, MAX_SAMPLE_SETS, Sample, SampleSet, SampleSets
 from node.status.status_node import StatusNode
 from protocol.blobs.store import BlobStore
@@ -65,10 +66,13 @@ class Sampler:
         self._machine = machine
         self._node = node
         self._compute = compute
-        self._path = folder / "samples.json"
+        self._path = folder / RunFile.SAMPLES
         self._sets: list[SampleSet] = []
         with contextlib.suppress(OSError):
-            self._sets = load_state(self._path, _FILE_FORMAT.validate_json, consequence="older samples are lost") or []
+            self._sets = (
+                load_state(self._path, _FILE_FORMAT.validate_json, consequence="older samples are lost", is_cache=True)
+                or []
+            )
         self._tried = self._sets[-1].checkpoint if self._sets else ""
         node.samples = self._sets
 

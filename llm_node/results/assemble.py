@@ -15,8 +15,8 @@ from node.checkpoints.approved import current, of_round, read_approved
 from node.checkpoints.own_checkpoints import end_in, history_in, ledger_in
 from node.learners.script.custom_weights import decode_snapshot, initial_weights
 from node.rounds.divergence import LossHistory
-from node.runtime.home import blobs_of, peer_home
-from node.runtime.layout import RunFile
+from node.runtime.home import blobs_of
+from node.runtime.layout import RunFile, peer_folder
 from node.status.reports import diverged_majority, trusted_reports
 from node.status.store import stored_records
 from node.swarm.control_file import ControlFile
@@ -60,7 +60,7 @@ def load_weights(manifest: Manifest, folder: Path, *, round: WhichWeights) -> Tr
 
 def _peer_folders(folder: Path) -> list[Path]:
     """The run's folders of the peer inside `train`, and of this home's peer."""
-    return [peer_home(folder).root / "runs" / folder.name, folder]
+    return [peer_folder(folder), folder]
 
 
 def _last_weights(manifest: Manifest, folder: Path) -> LoadedCheckpoint:
@@ -88,7 +88,7 @@ def choose_checkpoint(manifest: Manifest, folder: Path) -> tuple[LoadedCheckpoin
         UserError: there is neither, because the run has diverged.
     """
     facts = RunFacts.of_stored(manifest, ControlFile(folder, manifest).read())
-    saved = filter(None, (load_newest(run / "checkpoints") for run in _peer_folders(folder)))
+    saved = filter(None, (load_newest(run / RunFile.CHECKPOINTS) for run in _peer_folders(folder)))
     own = {_candidate(checkpoint, facts): checkpoint for checkpoint in saved}
     if not own:
         if current(read_approved(folder)) is None and swarm_has_diverged(manifest, folder):
@@ -128,11 +128,12 @@ def weights_in_checkpoint(manifest: Manifest, saved: LoadedCheckpoint, flat: Fla
     names = ("ema", "replica.base", "theta") if end_in(saved).is_finished else ("ema", "theta", "replica.base")
     saved_weights = (saved.tensors[name] for name in names if name in saved.tensors)
     weights = next((weights for weights in saved_weights if weights.sum().isfinite()), None)
-    if weights is None or weights.shape != flat.theta.shape:
-        raise UserError(
-            f"this home's checkpoint does not fit run {manifest.name}; use the version of llm-node that has trained it"
-        )
-    return flat.views(weights)
+    if weights is not None:
+        with contextlib.suppress(RuntimeError):
+            return flat.saved_views(weights, saved.meta)
+    raise UserError(
+        f"this home's checkpoint does not fit run {manifest.name}; use the version of llm-node that has trained it"
+    )
 
 
 def swarm_has_diverged(manifest: Manifest, folder: Path) -> bool:

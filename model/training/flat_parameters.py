@@ -5,12 +5,15 @@ from __future__ import annotations
 import bisect
 import itertools
 from collections.abc import Mapping
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from kernels.huge_pages import in_huge_pages
 from model.hardware.mapped_memory import release_pages
+
+LAYOUT_KEY = "layout"
 
 
 class FlatWeights:
@@ -34,6 +37,27 @@ class FlatWeights:
         """
         chunks = torch.split(flat, [shape.numel() for shape in self.shapes.values()])
         return {name: chunk.view(shape) for (name, shape), chunk in zip(self.shapes.items(), chunks, strict=True)}
+
+    def layout(self) -> dict[str, list[int]]:
+        """The names and shapes in their order in θ, as a checkpoint stores them under LAYOUT_KEY."""
+        return {name: [*shape] for name, shape in self.shapes.items()}
+
+    def has_order_of(self, meta: Mapping[str, Any]) -> bool:
+        """Whether the vectors of the checkpoint with these values are laid out like θ. They are if it has no names."""
+        return [*meta.get(LAYOUT_KEY, self.layout()).items()] == [*self.layout().items()]
+
+    def saved_views(self, flat: Tensor, meta: Mapping[str, Any]) -> dict[str, Tensor]:
+        """Like `views`, for a vector of the checkpoint with these values. It may have the parameters in another order.
+
+        Raises:
+            RuntimeError: it has other names or shapes.
+        """
+        own = self.layout()
+        saved = meta.get(LAYOUT_KEY, own)
+        if different := [name for name in own | saved if own.get(name) != saved.get(name)]:
+            raise RuntimeError(f"its tensor {different[0]} is missing, unknown or of another shape")
+        views = FlatWeights({name: self.shapes[name] for name in saved}, flat).views(flat)
+        return {name: views[name] for name in own}
 
     def names_in(self, span: slice) -> list[str]:
         """The names of the parameters that have values in θ[span]."""

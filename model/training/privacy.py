@@ -29,7 +29,6 @@ MAX_NORM = 1.0
 """A sequence's gradient is scaled down to this L2 norm."""
 SIZE_NOISE = 30.0
 """Standard deviation of the noise on the published number of sequences. Alone, it would give an ε of about 0.1."""
-_SIZE_FILE = "noisy_size.txt"
 
 
 class NoisyGradient:
@@ -98,14 +97,13 @@ class PrivacyAccount:
         )
 
 
-def noisy_size(num_sequences: int, *, folder: Path) -> int:
+def noisy_size(num_sequences: int, *, path: Path) -> int:
     """The number of sequences that other sites are told. It is drawn once per run, because the mean of several draws
-    would be more exact. `folder` is that of the run.
+    would be more exact. It is stored in the file `path`.
 
     Raises:
         UserError: the number cannot be stored.
     """
-    path = folder / _SIZE_FILE
     try:
         if (size := load_state(path, int, consequence="the size of your data is published again")) is None:
             noisy = torch.tensor([float(num_sequences)], dtype=torch.float64)

@@ -92,7 +92,7 @@ class SpareWeights:
             num_units=num_used(ledger, facts.ledger.units),
             num_steps=ledger.num_steps,
         )
-        return Best(saved.meta["loss"], origin, self._state.flat.views(saved.tensors["theta"]))
+        return Best(saved.meta["loss"], origin, self._state.flat.saved_views(saved.tensors["theta"], saved.meta))
 
     def delete_best(self) -> None:
         """Call this when the bootstrap node has decided, so that they do not compete again."""

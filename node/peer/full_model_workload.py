@@ -29,6 +29,7 @@ from node.peer.lifecycle import Lifecycle
 from node.peer.options import PeerOptions
 from node.rounds.learner import Learner
 from node.runtime.compute import release_freed_memory
+from node.runtime.layout import RunFile
 from node.status.status_node import StatusNode
 from node.swarm.session import Session
 from node.swarm.swarm_node import HeartbeatCallback
@@ -61,7 +62,10 @@ class FullModelWorkload(LanguageModelWorkload):
         assert isinstance(node, StatusNode)
         num_sequences = source.num_local_sequences
         if self._options.noise:
-            num_sequences = max(noisy_size(num_sequences, folder=session.folder), session.manifest.inner.step_sequences)
+            num_sequences = max(
+                noisy_size(num_sequences, path=session.folder / RunFile.NOISY_SIZE),
+                session.manifest.inner.step_sequences,
+            )
             self._privacy.epoch_sequences = num_sequences
         return OwnSite(
             session.run,

@@ -19,6 +19,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from node.data.disk_estimate import blob_budget_bytes, check_free_disk
+from node.events import NodeEvent
 from node.limits.monitor import LimitsMonitor
 from node.peer.find_run import NewRuns
 from node.peer.full_model_workload import FullModelWorkload
@@ -95,6 +96,8 @@ class Participant(ABC):
         self._new_runs = NewRuns(resources.transport, options=options, events=resources.events)
         self._exclusion: UserError | None = None
         self._is_stopped = False
+        self._has_failed_to_save = False
+        resources.events.listen(self._note_saving)
         for task in self._duties():
             self.node.on_heartbeat(task)
 
@@ -224,6 +227,10 @@ class Participant(ABC):
         await self._workload.release()
         await self.session.compute.run(release_freed_memory)
 
+    def _note_saving(self, event: NodeEvent) -> None:
+        if event.name in ("checkpoint_failed", "checkpoint_saved"):
+            self._has_failed_to_save = event.name == "checkpoint_failed"
+
     def summary(self) -> Summary:
         """What this peer has contributed so far."""
         progress = self.progress
@@ -245,6 +252,7 @@ class Participant(ABC):
             privacy=self._workload.privacy(),
             divergence=divergence_remedy(self.manifest) if progress.has_diverged else "",
             hand_over_problem=self.hand_over.problem,
+            has_failed_to_save=self._has_failed_to_save,
             is_stopped=self._is_stopped,
             is_replaced=self.lifecycle.state is PeerState.FOLLOWING,
             is_out_of_quota=self.lifecycle.state is PeerState.OUT_OF_QUOTA,

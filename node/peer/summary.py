@@ -41,6 +41,8 @@ class Summary:
     """What to do, if the finished run has hardly improved the model; otherwise empty."""
     hand_over_problem: str = ""
     """A sentence, if this peer leaves with training that no other node has; otherwise empty."""
+    has_failed_to_save: bool = False
+    """Whether the last attempt to save a checkpoint has failed."""
     is_stopped: bool = False
     """Whether the owner has stopped this peer."""
     is_replaced: bool = False

@@ -26,6 +26,7 @@ from node.rounds.learner import Learner
 from node.rounds.loop import RoundLoop
 from node.rounds.training_state import TrainingState
 from node.runtime.compute import out_of_memory_cause
+from node.runtime.layout import RunFile
 from node.swarm.session import Session
 from node.swarm.swarm_node import HeartbeatCallback
 from protocol.deadlines import RETRY_S
@@ -61,7 +62,7 @@ class TrainingPhase:
         self._hand_over = hand_over
         self._max_rounds = max_rounds
         self._checkpoints = Checkpoints(
-            session.folder / "checkpoints",
+            session.folder / RunFile.CHECKPOINTS,
             facts=session.run.facts,
             compute=session.compute,
             events=session.events,

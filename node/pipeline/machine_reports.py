@@ -77,6 +77,7 @@ class MachineReports:
             agreed=present[0].agreed and all(part.agreed for part in present),
             is_approved=all(part.is_approved for part in present),
             hand_over_problem=own.hand_over_problem,
+            has_failed_to_save=any(part.has_failed_to_save for part in present),
             is_stopped=own.is_stopped,
             is_replaced=own.is_replaced,
             is_out_of_quota=own.is_out_of_quota,

@@ -132,7 +132,8 @@ class StageBackup:
             if (saved := read()) is None:
                 raise CheckpointError("it has no intact checkpoint")
             theta = saved.tensors["theta"]
-            root = self._node.pins.put("stage_backup", encode_chunks(FlatWeights(shapes, theta).views(theta)))
+            weights = FlatWeights(shapes, theta).saved_views(theta, saved.meta)
+            root = self._node.pins.put("stage_backup", encode_chunks(weights))
             ref = SnapshotRef(round=saved.meta["round"], root=root, ledger=ledger_in(saved), end=end_in(saved))
             return ref, history_in(saved)
 

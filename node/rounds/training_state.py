@@ -24,7 +24,7 @@ from averaging.rule.replica import Allocator, Replica, zeros_in_memory
 from averaging.rule.slice import Outcome, RemoteUpdate, Update
 from kernels.stochastic_rounding import copy_rounded
 from model.formats.quantized_weights import quantization_error
-from model.training.flat_parameters import FlatWeights
+from model.training.flat_parameters import LAYOUT_KEY, FlatWeights
 from node.rounds.divergence import LossHistory
 from protocol.helpers.time_account import spending
 from protocol.run.manifest import SyncSpec
@@ -299,6 +299,7 @@ class TrainingState:
     def saved_values(self) -> dict[str, Any]:
         """The values of every checkpoint, in types that JSON can represent."""
         return self._learner.saved_values() | {
+            LAYOUT_KEY: self.flat.layout(),
             "round": self.round,
             "steps_in_round": self.steps_in_round,
             "tokens": self.tokens,
@@ -318,11 +319,12 @@ class TrainingState:
         Raises:
             KeyError, ValueError, RuntimeError: the checkpoint belongs to another model.
         """
-        if "replica" in meta:
+        has_our_order = self.flat.has_order_of(meta)  # otherwise only the weights can be used
+        if "replica" in meta and has_our_order:
             self._restore_tensors(tensors, meta["replica"])
         else:
-            self.adopt(self.flat.views(tensors["theta"]), self.round)
-        if self._ema is not None:
+            self.adopt(self.flat.saved_views(tensors["theta"], meta), self.round)
+        if self._ema is not None and has_our_order:
             self._ema.copy_(tensors.get("ema", self.replica.base))  # none if that session had too little memory
         self.count_earlier(meta)
         self.round = int(meta["round"])

@@ -89,7 +89,7 @@ Position = Annotated[float, Field(ge=0.0, le=1e12)]
 
 class LedgerState(Message, ser_json_bytes="hex", val_json_bytes="hex"):
     """The training that some weights contain (protocol/run/ledger.py). An Offer signs all its fields, so a new one needs
-    a new FORMAT."""
+    a new WIRE_FORMAT."""
 
     start: Count = 0
     """All earlier work units are used."""

@@ -9,13 +9,13 @@ from unittest.mock import AsyncMock, Mock, create_autospec
 import pytest
 
 from bootstrap.checkpoints.private_text import private_tokens
-from bootstrap.creation.run_data import private_text_file
 from bootstrap.restarting.run_opening import read_manifest
 from bootstrap.serve import ServeOptions, serve_run
 from bootstrap.status.join_instructions import JoinInstructionsKeeper
 from bootstrap.status.swarm_watch import SwarmWatch
 from bootstrap.status.wandb_log import WandbLog
 from node.runtime.home import Home
+from node.runtime.layout import private_text_file
 from node.status.document import EndingStatus
 from node.status.notices import NO_AUDITS, notice
 from protocol.errors import UserError

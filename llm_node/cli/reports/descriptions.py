@@ -22,6 +22,10 @@ from protocol.run.sizes import exchange_plan, initial_files_bytes
 if TYPE_CHECKING:
     from node.peer.summary import Summary
 
+NOT_SAVED = (
+    "warning: The last checkpoint was not saved, so the newest training is lost unless another node has it. "
+    "Free some space before you run the same command again."
+)
 _EXAMPLE_FLOPS = {"CPUs": PEER_KINDS["cpu"].flops, "GPUs": PEER_KINDS["rtx4090"].flops}
 
 
@@ -37,7 +41,7 @@ def run_lines(manifest: Manifest, control: Control | None = None) -> list[str]:
         f"Run {manifest.name}, signed by {manifest.organiser}",
         _model_line(manifest, control),
         *_base_lines(manifest),
-        f"Length: {_length(manifest, control)}",
+        f"Length: {describe_length(manifest, control)}",
         *([f"Start: when {sync.min_peers} trusted peers are ready"] if control.awaits_peers(manifest) else []),
         f"{_rounds(manifest, control).capitalize()}; {partners}; run id {manifest.run_id[:8]}…",
         *_method_lines(sync),
@@ -51,7 +55,7 @@ def host_lines(manifest: Manifest, control: Control) -> list[str]:
     return [
         _model_line(manifest, control),
         *_base_lines(manifest),
-        f"Length: {_length(manifest, control)}",
+        f"Length: {describe_length(manifest, control)}",
         *(f"{line}; {_rounds(manifest, control)}" for line in _method_lines(manifest.sync)),
         *pipeline_lines(manifest, flops=_EXAMPLE_FLOPS),
         "Traffic: almost none until another machine joins",
@@ -105,7 +109,8 @@ def _model_line(manifest: Manifest, control: Control) -> str:
     return f"Model: {count(model.num_parameters)} parameters, {layers}; data: {text}"
 
 
-def _length(manifest: Manifest, control: Control) -> str:
+def describe_length(manifest: Manifest, control: Control) -> str:
+    """The length of a run with the amendments in `control`."""
     length = control.length(manifest)
     if control.last_round:
         return f"the organiser ends the run after {control.last_round:,} rounds"
@@ -193,5 +198,5 @@ def summary_lines(summary: Summary) -> list[str]:
     elif summary.has_missed_end:
         lines.append("Thank you. The run has ended without this peer; its organiser has the final model.")
     elif not (summary.is_replaced or summary.is_out_of_quota):
-        lines.append("Thank you. The same command continues later.")
+        lines.append(NOT_SAVED if summary.has_failed_to_save else "Thank you. The same command continues later.")
     return lines

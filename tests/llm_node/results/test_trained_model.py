@@ -134,8 +134,7 @@ def test_a_run_with_a_damaged_manifest_does_not_hide_other_runs(home: Home, run:
     broken = home.root / "runs" / ("ab" * 32)
     broken.mkdir()
     (broken / "manifest.bin").write_bytes(b"garbage")
-    assert load_run(home, None)[0] == run[0].manifest
-    shutil.rmtree(home.root / "runs" / run[0].manifest.run_id)
+    assert load_run(home, run[0].manifest.name)[0] == run[0].manifest
     with pytest.raises(UserError, match="damaged"):
         load_run(home, None)
 

@@ -13,7 +13,7 @@ import pytest
 import torch
 
 from model.formats.checkpoint import LoadedCheckpoint, check_older, load_newest, save_checkpoint
-from protocol.errors import CheckpointError
+from protocol.errors import CheckpointError, VersionError
 from tests.net.process import FORKS
 from tests.protocol.full_disk import largest_file, set_free_bytes
 from tests.protocol.samples import flip_bit
@@ -234,3 +234,12 @@ def test_unreadable_checkpoints_count_neither_as_missing_nor_as_damaged(tmp_path
         with pytest.raises(CheckpointError, match=r"no checkpoint in .* can be loaded"):
             load_newest(tmp_path)
     assert set(tmp_path.iterdir()) == files
+
+
+def test_a_checkpoint_of_a_newer_format_is_refused_and_stays(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr("model.formats.checkpoint.STORED_FORMAT", 999)
+        save_checkpoint(tmp_path, {"theta": torch.zeros(1)}, {}, generation=0)
+    with pytest.raises(VersionError, match=r"has format 999.* must upgrade"):
+        load_newest(tmp_path)
+    assert [path.suffix for path in tmp_path.iterdir()] == [".checkpoint"]

@@ -15,6 +15,7 @@ import torch
 from llm_node.results.assemble import weights_in_checkpoint
 from model.architectures.layers.precision import Precision
 from model.formats.checkpoint import load_newest, save_checkpoint
+from model.training.flat_parameters import LAYOUT_KEY
 from model.training.memory_optimizations import MemoryOptimizations
 from node.checkpoints.own_checkpoints import BYTES_PER_S, Checkpoints
 from node.learners.full_model_learner import FullModelLearner
@@ -272,3 +273,18 @@ async def test_a_checkpoint_of_another_model_is_not_confused_with_a_lack_of_memo
     saved.tensors["theta"] = torch.zeros(3)
     with pytest.raises(UserError, match="does not fit this run"):
         await checkpoints.restore(learner.state, saved)
+
+
+def test_the_weights_of_a_checkpoint_are_found_by_their_names(learner: FullModelLearner) -> None:
+    """A later version may order the modules differently."""
+    state = learner.state
+    tensors, meta = state.checkpoint()
+    weights = {name: view.clone() for name, view in reversed(state.flat.views(state.flat.theta).items())}
+    tensors["theta"] = torch.cat([weight.flatten() for weight in weights.values()])
+    meta[LAYOUT_KEY] = {name: [*weight.shape] for name, weight in weights.items()}
+    state.flat.theta.zero_()
+    state.restore(tensors, meta)
+    torch.testing.assert_close(state.flat.views(state.flat.theta), weights)
+    meta[LAYOUT_KEY]["renamed"] = meta[LAYOUT_KEY].popitem()[1]
+    with pytest.raises(RuntimeError, match="missing, unknown or of another shape"):
+        state.restore(tensors, meta)

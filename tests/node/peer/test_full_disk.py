@@ -13,6 +13,7 @@ from unittest import mock
 
 import pytest
 
+from llm_node.cli.reports.descriptions import summary_lines
 from model.formats.checkpoint import load_newest
 from node.checkpoints.own_checkpoints import Checkpoints
 from node.peer.summary import Summary
@@ -94,7 +95,8 @@ def test_training_goes_on_when_nothing_can_be_saved(life: PeerSessions) -> None:
     assert "the previous checkpoint is untouched" in life.reasons("checkpoint_failed")[0]
     assert "snapshot_failed" in life.names()
     assert life.saved_round() == 1
-    life.session(1)
+    assert "the newest training is lost" in summary_lines(summary)[-1]
+    assert "continues later" in summary_lines(life.session(1))[-1]
     assert not life.events("checkpoint_failed")
     assert life.saved_round() == 2, "the peer must continue from the saved round"
 

@@ -10,15 +10,19 @@ from protocol.errors import (
     PeerUnreachableError,
     ProtocolError,
     StreamClosedError,
+    VersionError,
 )
+from protocol.identity import Identity
 from protocol.run.manifest_transfer import MANIFEST_PROTOCOL, fetch_manifest, publish_manifest
 from protocol.run.private_streams import serve_private
 from protocol.run.signed_manifest import SignedManifest
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
 from protocol.simulated.virtual_time import run_virtual
+from protocol.version import WIRE_FORMAT
 from protocol.wire.messages import write_frame
 from protocol.wire.transport import Handler, Stream
 from tests.protocol.manifests import NEWCOMER, PEER, SIGNED
+from tests.protocol.other_versions import signed_with
 from tests.protocol.samples import stall
 
 
@@ -83,3 +87,23 @@ def test_an_invalid_answer_raises_an_error_with_the_reason(
 def test_a_peer_that_serves_no_manifest_counts_as_unreachable() -> None:
     with pytest.raises(PeerUnreachableError):
         fetch_from(lambda peer: None)
+
+
+@pytest.mark.parametrize(
+    ("wire_format", "words"),
+    [(None, "the organiser has an older version"), (WIRE_FORMAT + 1, "this machine has llm-node")],
+)
+def test_an_organiser_with_another_wire_format_is_refused_but_no_other_peer_is_believed(
+    wire_format: int | None, words: str
+) -> None:
+    def fetch(signer: Identity) -> SignedManifest:
+        async def answer(stream: Stream) -> None:
+            await write_frame(stream, signed_with(signer, format=26))
+            if wire_format:
+                await write_frame(stream, wire_format.to_bytes(2))
+
+        return fetch_from(lambda peer: serve_private(peer, MANIFEST_PROTOCOL, answer))
+
+    with pytest.raises(VersionError, match=f"{words} .*must upgrade"):
+        fetch(PEER)
+    assert fetch(NEWCOMER).manifest.format == 26
