@@ -1,11 +1,12 @@
 """Decides which files of a folder are not meant as data: ignored files, dependencies, generated files and credentials.
 
-Data folders are often ignored by git, so the folder itself is always read. The ignore files above it are checked separately,
-because they often list data files too. A symbolic link is left out if its target is.
+All that git ignores is left out, also by the ignore files above the folder. But data folders are often ignored as a whole,
+so the rules above a folder do not count if they leave none of its files. A symbolic link is left out if its target is.
 """
 
 import os
 import re
+import subprocess
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -14,7 +15,8 @@ from pathlib import Path
 
 from pathspec import GitIgnoreSpec, RegexPattern
 
-from model.data.reading.text import encoding_of
+from model.data.reading.streams import as_file
+from model.data.reading.text import decode
 from protocol.errors import DataError
 from protocol.helpers.safe_text import escaped
 
@@ -22,7 +24,8 @@ IGNORED = "listed in an ignore file"
 _IGNORE_FILES = (".git/info/exclude", ".gitignore", ".ignore")
 """A later one overrides an earlier one."""
 _EVERYTHING = re.compile(r"/?(\*\*/)?\*\*?\s*")
-_KEPT_PLACEHOLDER = re.compile(r"!(/|\*\*/)?(\..*|readme.*|\*/)", re.IGNORECASE)
+_PLACEHOLDER = re.compile(r"\..*|readme.*", re.IGNORECASE)
+_KEPT_PLACEHOLDER = re.compile(rf"!(/|\*\*/)?({_PLACEHOLDER.pattern}|\*/)", re.IGNORECASE)
 _DEPENDENCIES = frozenset({"node_modules", "bower_components", "jspm_packages", "site-packages", "dist-packages"})
 _ENVIRONMENT_MARKERS = ("pyvenv.cfg", "conda-meta")
 _VENDORED = re.compile(r"_?vendor(ed)?|(third|3rd)[-_]?party|pods", re.IGNORECASE)
@@ -62,25 +65,30 @@ class _IgnoreRule:
 
 
 class Exclusions:
-    """The rules for one folder of `--data`."""
+    """The rules for one folder of `--data`. With `is_repository`, those of a git repository around such a folder."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, *, is_repository: bool = False) -> None:
         self._folder = folder
         self._root = Path(os.path.realpath(folder))
+        self._is_repository = is_repository
         self._rules = lru_cache(maxsize=128)(self._read_rules)
-
-    def is_ignored_by_repository(self, path: Path) -> bool:
-        """Whether the git repository around the folder ignores this file, but not the whole folder. Raises as `reason` does."""
-        return self._repository is not None and self._repository._ignores(Path(os.path.realpath(path)))
 
     @cached_property
     def _repository(self) -> "Exclusions | None":
-        top = next(
-            (parent for parent in (self._root, *self._root.parents) if os.path.exists(parent / ".git")), self._root
-        )
-        repository = Exclusions(top)
-        # A made-up name is ignored by both "data/" and "data/*".
-        return None if top == self._root or repository._ignores(self._root / "any file") else repository
+        """None if there is no repository, or if it ignores the whole folder."""
+        top = next((parent for parent in (self._root, *self._root.parents) if os.path.exists(parent / ".git")), None)
+        if top is None:
+            return None
+        repository = Exclusions(top, is_repository=True)
+        # A made-up name is ignored by "data/" and "data/*", but not by "*.json".
+        if repository._ignores(self._root / "any file") and not repository._keeps_a_file(self._root):
+            return None
+        return repository
+
+    def _keeps_a_file(self, folder: Path) -> bool:
+        paths = [] if self._ignores(folder) or not os.access(folder, os.R_OK) else folder.iterdir()
+        kept = (path for path in paths if not (_PLACEHOLDER.fullmatch(path.name) or self._is_listed(path)))
+        return any(not path.is_dir() or (not path.is_symlink() and self._keeps_a_file(path)) for path in kept)
 
     def _ignores(self, path: Path) -> bool:
         return any(self._is_listed(parent) for parent in (path, *path.parents) if self._root in parent.parents)
@@ -107,7 +115,7 @@ class Exclusions:
         is_folder = os.path.isdir(path)
         if is_folder and self._has_dependencies(path):
             return "dependencies"
-        if self._is_listed(path):
+        if self._is_listed(path) or (self._repository and self._repository._is_listed(path)):
             return IGNORED
         if is_folder:
             return ""
@@ -126,10 +134,27 @@ class Exclusions:
         lines = [line for name in _IGNORE_FILES for line in _lines(folder / name)]
         if folder != self._root:
             return [*self._rules(folder.parent), *_parse(lines, folder)]
+        if self._is_repository:
+            lines = [line for path in _outside_ignore_files(folder) for line in _lines(path)] + lines
         # "*" with "!.gitignore" is a usual way to ignore the folder itself. With other exceptions, it chooses files.
-        if all(_KEPT_PLACEHOLDER.fullmatch(line) for line in lines if line.startswith("!")):
+        elif all(_KEPT_PLACEHOLDER.fullmatch(line) for line in lines if line.startswith("!")):
             lines = [line for line in lines if not _EVERYTHING.fullmatch(line)]
         return list(_parse(lines, folder))
+
+
+def _outside_ignore_files(top: Path) -> list[Path]:
+    """The user's global ignore file, and the one that a worktree or submodule keeps in another folder."""
+    default = Path(os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config"), "git", "ignore")
+    own = _ask_git(top, "rev-parse", "--git-path", "info/exclude")
+    return [top / (_ask_git(top, "config", "--path", "core.excludesFile") or default), top / own]
+
+
+def _ask_git(folder: Path, *arguments: str) -> str:
+    """Empty if git has no answer or is not installed."""
+    try:
+        return os.fsdecode(subprocess.run(["git", *arguments], cwd=folder, capture_output=True).stdout).strip()
+    except OSError:
+        return ""
 
 
 def _lines(path: Path) -> list[str]:
@@ -137,7 +162,7 @@ def _lines(path: Path) -> list[str]:
         content = path.read_bytes() if os.path.isfile(path) else b""
     except OSError as error:
         raise DataError(f"cannot read {escaped(str(path))}: {error.strerror}; check its permissions") from None
-    return content.decode(encoding_of(content), "replace").lstrip("\ufeff").splitlines()
+    return decode(as_file([content])).read().lstrip("\ufeff").splitlines()
 
 
 def _parse(lines: list[str], folder: Path) -> Iterator[_IgnoreRule]:

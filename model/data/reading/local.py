@@ -33,9 +33,6 @@ _DESCRIPTION = re.compile(
 _LISTED_SUFFIXES = frozenset({*DOCUMENT_SUFFIXES, *OTHER_FORMATS, ".txt", ".csv", ".tsv", ".xlsx"})
 """The user probably meant to train on such files, so the report lists those that are skipped."""
 _DATA_SUFFIXES = _LISTED_SUFFIXES | {*RECORD_SUFFIXES, ".md", ".arrow", ".zip", ".tar"}
-_READ_ALTHOUGH_IGNORED = (
-    "ignored by git, but read because it looks like data; to leave it out, list it in the folder's .ignore"
-)
 _HUB_CARD = re.compile(rb"---\r?\n(.*\n)*?(dataset_info|configs|task_categories|size_categories):")
 _FEW_DOCUMENTS_FRACTION = 0.2
 _MAX_MEASURED_FILES = 50_000
@@ -115,12 +112,6 @@ def data_paths(folder: Path, report: ReadReport, *, measures_ignored: bool = Fal
 
     def is_included(path: Path) -> bool:
         reason = exclusions.reason(path)
-        is_data_file = format_suffix(path.name) in _DATA_SUFFIXES
-        if not reason and path.is_file() and exclusions.is_ignored_by_repository(path):
-            if is_data_file:
-                report.note(_READ_ALTHOUGH_IGNORED, str(path.relative_to(folder)))
-            else:
-                reason = IGNORED
         if reason:
             place = SourcePlace(str(path.relative_to(folder)) + "/" * path.is_dir())
             advice = f"{reason}; to train on it, name it with --data"

@@ -24,7 +24,7 @@ from model.data.reading.parquet_rows import parquet_rows, require_extra
 from model.data.reading.records import read_records
 from model.data.reading.report import ReadReport, UnusableFileError
 from model.data.reading.streams import COMPRESSED_SUFFIXES, as_file, decompress, look_ahead
-from model.data.reading.text import check_encoding, decode, decode_head, read_text
+from model.data.reading.text import check_encoding, decode, read_text
 
 RECORD_SUFFIXES = (".json", ".jsonl", ".ndjson", ".csv", ".tsv", ".parquet", ".xlsx")
 _HEAD_BYTES = 256 * 1024
@@ -73,7 +73,7 @@ def read_file(file: InputFile, report: ReadReport, *, reading: ReadOptions, offi
 def _documents(file: InputFile, report: ReadReport, reading: ReadOptions, office: OfficeReader) -> Iterator[Document]:
     start_bytes = report.done_bytes
     head_bytes, chunks = look_ahead(decompress(_count_bytes(file.chunks, report)), _HEAD_BYTES)
-    head = decode_head(head_bytes)
+    head = decode(as_file([head_bytes])).read().lstrip("\ufeff")[: -1 if len(head_bytes) == _HEAD_BYTES else None]
     suffix = _format(file, head)
     if (
         suffix == ".txt"
@@ -165,7 +165,6 @@ def _has_tab_columns(head: str) -> bool:
 def _text_rows(name: str, chunks: Iterator[bytes], report: ReadReport, *, suffix: str, head: str) -> Iterator[Row]:
     check_encoding(head)
     text = decode(as_file(chunks))
-    head = head.replace("\r\n", "\n").replace("\r", "\n")
     if suffix in (".csv", ".tsv"):
         return csv_rows(text, name, report, head=head)
     # Some files that are named .jsonl hold one array, or indented objects.

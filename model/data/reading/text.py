@@ -14,6 +14,8 @@ from io import BufferedReader, StringIO, TextIOWrapper
 from itertools import islice
 from typing import TextIO
 
+from charset_normalizer.utils import identify_sig_or_bom
+
 from model.data.documents import SourcePlace
 from model.data.reading.report import ReadReport, UnusableFileError, UnusableRecordError
 from model.data.reading.secrets import redact, with_whole_secrets
@@ -38,12 +40,7 @@ was cut off."""
 
 def decode(binary: BufferedReader) -> TextIO:
     """The text of a file, with `_INVALID` for invalid bytes and with Unix line ends."""
-    return TextIOWrapper(binary, encoding_of(binary.peek(4)), "llm-node-mark")
-
-
-def decode_head(head: bytes) -> str:
-    """The text of a file's first bytes, which may end inside a character."""
-    return codecs.getincrementaldecoder(encoding_of(head))("llm-node-mark").decode(head).lstrip("\ufeff")
+    return TextIOWrapper(binary, identify_sig_or_bom(binary.peek(4))[0] or "utf-8", "llm-node-mark")
 
 
 def check_encoding(head: str) -> None:
@@ -139,14 +136,6 @@ def sample_texts(read: Callable[[], Iterable[str]], max_chars: int) -> list[str]
     size = _SAMPLE_CHUNK_CHARS
     chunks = (text[start : start + size] for text in read() for start in range(0, len(text), size))
     return list(islice(chunks, 0, None, stride))
-
-
-def encoding_of(head: bytes) -> str:
-    """The encoding of a file that begins with these bytes."""
-    # UTF-32 is tested first, because its little-endian mark begins with that of UTF-16.
-    if head.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
-        return "utf-32"
-    return "utf-16" if head.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8"
 
 
 def _mark_invalid(error: UnicodeError) -> tuple[str, int]:

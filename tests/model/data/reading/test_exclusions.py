@@ -3,6 +3,7 @@
 import errno
 import json
 import os
+import shutil
 from pathlib import Path
 from unittest import mock
 
@@ -69,19 +70,42 @@ def test_a_notebook_gives_its_cells_without_outputs(tmp_path: Path) -> None:
     assert "(b.ipynb): an empty, damaged" in summary
 
 
-def test_a_subfolder_of_a_repository_gives_no_ignored_files_except_data(tmp_path: Path) -> None:
-    fill(tmp_path, ".git/HEAD src/app.py src/local.py src/build/a.py src/book.txt")
-    written(tmp_path / ".gitignore", "/src/local.py\nbuild/\n*.txt")
+@pytest.mark.parametrize("name", ["local.py", "build/a.py", "private.txt", "private.json", "private.csv", "private.md"])
+def test_a_subfolder_of_a_repository_gives_no_ignored_file_unless_it_is_named(tmp_path: Path, name: str) -> None:
+    fill(tmp_path, f".git/HEAD src/app.py src/{name}")
+    private = written(tmp_path / "src" / name, {"json": '["private"]', "csv": "text\nprivate"}.get(name[8:], "private"))
+    written(tmp_path / ".gitignore", "/src/local.py\nbuild/\nprivate.*")
     texts, summary = read(tmp_path / "src")
-    assert texts == ["src/app.py", "src/book.txt"]
-    assert "local.py; also build/a.py): listed in an ignore file" in summary
-    assert "(book.txt): ignored by git, but read" in summary
+    assert texts == ["src/app.py"]
+    assert "listed in an ignore file; to train on it, name it with --data" in summary
+    assert read(private)[0] == ["private"]
+
+
+@pytest.mark.parametrize("rules", ["src/*\n!src/lib/", "*\n!*/\n!*.py"])
+def test_a_repository_that_lists_the_files_to_keep_gives_only_those(tmp_path: Path, rules: str) -> None:
+    fill(tmp_path, ".git/HEAD src/lib/app.py src/notes.md")
+    written(tmp_path / ".gitignore", rules)
+    assert read(tmp_path / "src")[0] == ["src/lib/app.py"]
+
+
+@pytest.mark.parametrize("name", ["git/ignore", "chosen"])
+def test_the_global_ignore_file_holds_in_a_repository(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    if name == "chosen" and not shutil.which("git"):
+        pytest.skip("needs git")
+    fill(tmp_path, f"project/.git/HEAD project/src/app.py project/src/notes.md {name}")
+    written(tmp_path / name, "notes.md")
+    config = written(tmp_path / "config", f"[core]\nexcludesFile = {tmp_path / name}" * (name == "chosen"))
+    monkeypatch.setenv("GIT_CONFIG_GLOBAL", str(config))
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    assert read(tmp_path / "project")[0] == read(tmp_path / "project/src")[0] == ["project/src/app.py"]
 
 
 @pytest.mark.parametrize("rule", ["data/", "data/*", "data/code/*", "data/**"])
 def test_a_named_folder_is_read_although_its_repository_ignores_it(tmp_path: Path, rule: str) -> None:
-    fill(tmp_path, ".git/HEAD data/code/a.py")
-    written(tmp_path / ".gitignore", rule)
+    fill(tmp_path, ".git/HEAD data/code/a.py data/code/.gitkeep")
+    written(tmp_path / ".gitignore", f"{rule}\n!.gitkeep")
     assert read(tmp_path / "data/code")[0] == ["data/code/a.py"]
 
 
