@@ -2,7 +2,7 @@
 
 Without options, a file must have conversations (conversations.py), or one column of text beside metadata. Any other table
 may hold prompts and answers, and training one of its columns would give a useless model. So it is refused, and the error
-suggests the options.
+suggests the options. So is a table of conversations with a further column of text, on which the answers may depend.
 """
 
 import re
@@ -11,17 +11,25 @@ from collections import Counter
 from dataclasses import dataclass
 from typing import Any
 
-from model.data.reading.conversations import CONVERSATION_COLUMNS, conversation_columns
+from model.data.reading.conversations import (
+    ADDED_TO_QUESTION,
+    BESIDE_NAMED_PAIR,
+    CONVERSATION_COLUMNS,
+    conversation_columns,
+    last_answer,
+    used_columns,
+)
 from model.data.reading.labels import LABEL_KEYS
-from model.data.reading.messages import as_message_list
+from model.data.reading.messages import as_message_list, may_be_text
+from model.data.reading.nested import inner_objects
 from model.data.reading.options import ReadOptions, comparable
+from model.data.reading.preferences import PREFERENCE_COLUMNS
 from model.data.reading.report import UnusableFileError, quote_name
 
 Row = tuple[int, Any]
 """The line or number of a record, and the record."""
-MAX_RECORD_CHARS = 64 * 1024 * 1024
-_TEXT_COLUMNS = frozenset({"text", "content", "contents", "document", "body", "article", "story", "raw_content"})
-RECORD_COLUMNS = _TEXT_COLUMNS | CONVERSATION_COLUMNS
+TEXT_COLUMNS = frozenset({"text", "content", "contents", "document", "body", "article", "story", "raw_content"})
+RECORD_COLUMNS = TEXT_COLUMNS | CONVERSATION_COLUMNS
 """An object with one of these fields is probably a record."""
 _PROMPT_WORDS = frozenset({
     "prompt", "question", "instruction", "query", "input", "problem", "request", "customer", "user", "human", "q", "source",
@@ -32,6 +40,16 @@ _ANSWER_WORDS = frozenset({
     "answer", "response", "reply", "completion", "output", "solution", "agent", "assistant", "bot", "target", "summary",
     "translation", "ans",
 }) | _CLASS_WORDS  # fmt: skip
+_CONTEXT_WORDS = frozenset({
+    "context", "passage", "paragraph", "document", "article", "story", "table", "schema", "evidence", "premise",
+    "hypothesis", "choice", "option", "candidate", "ending",
+})  # fmt: skip
+"""A prompt needs such a column, even if its values are single words."""
+_REMARK_WORDS = frozenset({
+    "explanation", "rationale", "reason", "justification", "step", "note", "comment", "remark", "feedback", "critique",
+    "tag", "topic", "type", "model", "dataset", "task", "rejected",
+})  # fmt: skip
+"""Such a column describes an example or its answer, so a prompt does not need it."""
 _METADATA_WORDS = frozenset({
     "", "id", "uuid", "idx", "index", "no", "nr", "unnamed", "hash", "url", "link", "path", "file", "filename", "source",
     "dump", "split", "date", "time", "timestamp", "year", "at", "created", "updated", "title", "author", "by", "lang",
@@ -78,6 +96,7 @@ def choose_columns(records: list[dict[str, Any]], *, reading: ReadOptions, is_na
     if found and all(found):
         return ChosenColumns(found[0], tuple(found[1:]), is_given=True)
     if not any(found) and (not records or any(map(conversation_columns, records))):
+        _check_unused_text(columns, [*filter(conversation_columns, records)], reading)
         return ChosenColumns("text")
     candidates = _candidates(columns, records, reading)
     if not any(found) and (column := _text_column(candidates, records, is_named=is_named)):
@@ -86,7 +105,7 @@ def choose_columns(records: list[dict[str, Any]], *, reading: ReadOptions, is_na
         raise UnusableFileError(
             f"no column {quote_name(names[found.index('')])}; name one of {format_columns(columns)}"
         )
-    raise UnusableFileError(_advice(columns, candidates, records))
+    raise UnusableFileError(_advice(columns, candidates, records, reading))
 
 
 def _as_argument(column: str) -> str:
@@ -99,18 +118,82 @@ def _words(column: str) -> list[str]:
     return re.findall(r"[^\W\d_]+", re.sub("(?<=[a-z])(?=[A-Z])", " ", column).lower()) or [""]
 
 
+def _stems(column: str) -> set[str]:
+    """The words of a name, also without a plural s."""
+    return {form for word in _words(column) for form in (word, word.removesuffix("s"))}
+
+
+def _is_metadata(column: str, reading: ReadOptions) -> bool:
+    is_filtered = column.lower() in {condition.column for condition in reading.where} - TEXT_COLUMNS
+    return is_filtered or _words(column)[-1] in _METADATA_WORDS or column.startswith(_METADATA_PREFIXES)
+
+
+def _prompt_may_need(column: str, records: list[dict[str, Any]], reading: ReadOptions) -> bool:
+    """Whether the answers may depend on this column, judging by its name and its values."""
+    values = [value for record in records if (value := record.get(column))]
+    if not values or _is_metadata(column, reading) or column in BESIDE_NAMED_PAIR or _has_messages(column, records):
+        return False
+    stems = _stems(column)
+    if stems & (_ANSWER_WORDS | _REMARK_WORDS | LABEL_KEYS) and not re.fullmatch("answer.?[a-e1-5]", column.lower()):
+        return False
+    is_choice = column.lower() in tuple("abcde") and {"a", "b"} <= set(map(str.lower, records[0]))
+    return is_choice or bool(stems & (_CONTEXT_WORDS | {"input", "answer"})) or any(map(may_be_text, values))
+
+
+def _check_unused_text(columns: list[str], records: list[dict[str, Any]], reading: ReadOptions) -> None:
+    """Raises UnusableFileError if these conversations have a further column that their prompts may need."""
+    used = set().union(*map(used_columns, records))
+    unused = [
+        column
+        for column in columns
+        if column not in used and _prompt_may_need(column, records, reading) and not _is_copy(column, records)
+    ]
+    if not unused:
+        return
+    *prompts, answer = conversation_columns(records[0])
+    if prompts and answer not in PREFERENCE_COLUMNS and not _has_messages(prompts[0], records):
+        prompts += [column for column in ADDED_TO_QUESTION if column in columns and column not in prompts]
+        raise UnusableFileError(
+            f"the answers may depend on {format_columns(unused)}; to add that to the prompt, run "
+            f"{_command(prompts + unused, answer)}; to leave it out, run {_command(prompts, answer)}"
+        )
+    if unused := [column for column in unused if _stems(column) & _CONTEXT_WORDS]:
+        raise UnusableFileError(
+            f"the answers may depend on {format_columns(unused)}; move that text into the messages, or remove the column"
+        )
+
+
+def _is_copy(column: str, records: list[dict[str, Any]]) -> bool:
+    """Whether a column repeats a part of each conversation, or all of it, like the formatted `text` of Alpaca."""
+    for record in records:
+        values = [record[own] for own in used_columns(record) if record.get(own)]
+        texts = [turn for value in values for turn in as_message_list(value) or [{"": value}] if isinstance(turn, dict)]
+        text = str(record.get(column) or "").strip()
+        has_all = all(
+            str(part).strip() in text for part in (record[conversation_columns(record)[0]], last_answer(record))
+        )
+        if not has_all and not any(text in str(part) for turn in texts for part in turn.values()):
+            return False
+    return True
+
+
+def _command(prompts: list[str], answer: str) -> str:
+    """llm_node/cli/pasting.py completes it."""
+    options = [word for prompt in prompts for word in ("--prompt-column", _as_argument(prompt))]
+    return f"`llm-node ... {shlex.join([*options, '--answer-column', _as_argument(answer)])}`"
+
+
 def _candidates(columns: list[str], records: list[dict[str, Any]], reading: ReadOptions) -> list[str]:
     """The columns that may hold a text, a prompt or an answer, unlike metadata and ratings."""
-    filtered = {condition.column for condition in reading.where} - _TEXT_COLUMNS
     candidates = []
     for column in columns:
         values = [comparable(record.get(column)) for record in records]
         words = _words(column)
         has_text = any(value and isinstance(value, str) for value in values)
         is_rating = words[-1] in LABEL_KEYS - _ANSWER_WORDS and not has_text
-        is_metadata = words[-1] in _METADATA_WORDS or column.startswith(_METADATA_PREFIXES)
-        is_filtered = column.lower() in filtered
-        if _has_messages(column, records) or not (is_rating or is_metadata or is_filtered or set(values) == {""}):
+        is_list = _stems(column) & {"answer", "choice", "option"} and any(record.get(column) for record in records)
+        is_empty = set(values) == {""} and not is_list
+        if _has_messages(column, records) or not (is_rating or is_empty or _is_metadata(column, reading)):
             candidates.append(column)
     return candidates
 
@@ -122,10 +205,10 @@ def _has_messages(column: str, records: list[dict[str, Any]]) -> bool:
 def _text_column(candidates: list[str], records: list[dict[str, Any]], *, is_named: bool) -> str:
     """The column that clearly holds plain text; empty if there is none."""
     sizes = _text_sizes(records)
-    known = [column for column in sizes if column.lower() in _TEXT_COLUMNS]
+    known = [column for column in sizes if column.lower() in TEXT_COLUMNS]
     others = [column for column in candidates if column not in known]
     if not sizes:  # the first texts may be empty
-        return min(_TEXT_COLUMNS.intersection(records[0]), default="")
+        return min(TEXT_COLUMNS.intersection(records[0]), default="")
     if len(known) == 1 or "text" in known:
         words = {word for column in others for word in _words(column)}
         is_corpus = len(others) > _MAX_TABLE_COLUMNS and words.isdisjoint(_PROMPT_WORDS | _ANSWER_WORDS)
@@ -136,29 +219,41 @@ def _text_column(candidates: list[str], records: list[dict[str, Any]], *, is_nam
     has_rival = any(column != longest for column in candidates) or any(
         _CLEAR_LEAD * size > sizes[longest] for column, size in sizes.items() if column != longest
     )
+    has_rival |= _nested_sizes(records).total() > sizes[longest]
     return longest if not has_rival and (is_named or _holds_sentences(longest, records)) else ""
 
 
-def _advice(columns: list[str], candidates: list[str], records: list[dict[str, Any]]) -> str:
-    """The error for a file whose columns are not clear. llm_node/cli/pasting.py completes its command."""
+def _advice(columns: list[str], candidates: list[str], records: list[dict[str, Any]], reading: ReadOptions) -> str:
+    """The error for a file whose columns are not clear."""
     sizes = _text_sizes(records)
-    if sizes[""] and len(columns) == 2:  # often a title stands above the names
+    listed = f"(columns: {format_columns(columns)})"
+    if sizes[""] and len(columns) == 2:
         return "a column has no name; the first row must have the names of all columns"
     if len(candidates) < 2:
         candidates = [column for column in columns if column in candidates or sizes[column]]
     candidates = [column for column in candidates if _as_argument(column)]
     chats = [column for column in candidates if _has_messages(column, records)]
+    fields = [key for key in _nested_sizes(records) if not key.isdigit() and not _is_metadata(key, reading)]
+    if len(fields) > 1 and not chats and not any(_stems(column) & _ANSWER_WORDS for column in candidates):
+        return (
+            "the columns are not clear; name them with --prompt-column and --answer-column, which also accept the nested "
+            f"fields {format_columns(fields)} {listed}"
+        )
     if not candidates or not (sizes or chats):
-        return f"no column holds text or conversations (columns: {format_columns(columns)})"
+        return f"no column holds text or conversations; write one record per row or line {listed}"
     if chats or len(candidates) == 1:
         column = (chats or candidates)[0]
-        command = f"`llm-node ... --answer-column {shlex.quote(_as_argument(column))}`"
-        return f"the columns are not clear; to train only {quote_name(column)}, run {command} (columns: {format_columns(columns)})"
+        return f"the columns are not clear; to train only {quote_name(column)}, run {_command([], column)} {listed}"
     prompt, answer = _likely_pair(candidates, sizes)
-    options = shlex.join(["--prompt-column", _as_argument(prompt), "--answer-column", _as_argument(answer)])
+    prompts = [
+        column
+        for column in columns
+        if column == prompt
+        or (column != answer and _as_argument(column) and _prompt_may_need(column, records, reading))
+    ]
     return (
-        f"the columns are not clear; if {quote_name(prompt)} is the prompt and {quote_name(answer)} is the answer, run "
-        f"`llm-node ... {options}`; --answer-column alone trains a column as plain text (columns: {format_columns(columns)})"
+        f"the columns are not clear; if {format_columns(prompts)} is the prompt and {quote_name(answer)} is the answer, "
+        f"run {_command(prompts, answer)}; --answer-column alone trains a column as plain text {listed}"
     )
 
 
@@ -169,7 +264,7 @@ def _likely_pair(candidates: list[str], sizes: Counter[str]) -> tuple[str, str]:
 
     def role(column: str) -> int:
         """Negative for a prompt, and positive for an answer."""
-        words = {form for word in _words(column) for form in (word, word.removesuffix("s"))}
+        words = _stems(column)
         if not _CLASS_WORDS.isdisjoint(words):
             return 1
         is_answer = not _ANSWER_WORDS.isdisjoint(words) or ("a" in words and has_question and not has_choices)
@@ -208,6 +303,10 @@ def _text_sizes(records: list[dict[str, Any]]) -> Counter[str]:
             if isinstance(value, str) and (column == "text" or sum(map(str.isalpha, value[:200])) > 1) and value:
                 sizes[column] += len(value)
     return sizes
+
+
+def _nested_sizes(records: list[dict[str, Any]]) -> Counter[str]:
+    return _text_sizes([item for record in records for item in inner_objects(record)])
 
 
 def format_columns(columns: list[str]) -> str:

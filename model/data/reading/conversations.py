@@ -31,7 +31,8 @@ CONVERSATION_COLUMNS = frozenset(
 )
 MEDIA_COLUMNS = frozenset({"image", "images", "audio", "audios", "video", "videos"})
 _SIDE_COLUMNS = frozenset({"system", "system_prompt", "tools", "functions"})
-_QUESTION_COLUMNS = frozenset({"input", "context", "history", *REASONING_KEYS})
+ADDED_TO_QUESTION = "input", "context", "choices", "options"
+_QUESTION_COLUMNS = frozenset({*ADDED_TO_QUESTION, "history", *REASONING_KEYS})
 NAMED_PAIR = ("--prompt-column", "--answer-column")
 BESIDE_NAMED_PAIR = frozenset({*_SIDE_COLUMNS, *REASONING_KEYS})
 """These columns are read even if the user has named the prompt and the answer."""
@@ -63,7 +64,7 @@ def used_columns(record: dict[str, Any]) -> set[str]:
         return set()
     used = {*columns, *_SIDE_COLUMNS}
     if columns[0] in PREFERENCE_COLUMNS:
-        used |= CONVERSATION_COLUMNS
+        used |= CONVERSATION_COLUMNS | _QUESTION_COLUMNS
     elif len(columns) == 2:
         used |= set(REASONING_KEYS) if as_message_list(record[columns[0]]) else _QUESTION_COLUMNS
     return used
@@ -142,8 +143,12 @@ def _context_and_turns(record: dict[str, Any], columns: tuple[str, ...]) -> tupl
 
 
 def _answer(record: dict[str, Any], content: Any) -> dict[str, Any]:
-    if isinstance(content, list) and sum(isinstance(part, str) for part in content) > 1:
-        raise UnusableRecordError("the answer is a list of several texts; give one answer in each record")
+    if isinstance(content, dict) and isinstance(content.get("text"), list):  # as in SQuAD
+        content = content["text"]
+    if isinstance(content, list) and not any(isinstance(part, dict) and "type" in part for part in content):
+        if len({to_message({"role": "user", "content": part})["content"] for part in content}) > 1:
+            raise UnusableRecordError("the answer is a list of several texts; give one answer in each record")
+        content = content[:1]
     return {"role": "assistant", "content": content, "reasoning_content": reasoning_of(record)}
 
 
@@ -172,16 +177,33 @@ def _report_unread_fields(turn: dict[str, Any], place: SourcePlace, labels: Labe
 
 
 def _question(record: dict[str, Any], column: str) -> list[Any]:
-    """An instruction, and the input or context that it refers to."""
-    return _user_turn(record, dict.fromkeys([column, "input", "context"]))
+    """An instruction, and the input, context or choices that it refers to."""
+    return _user_turn(record, dict.fromkeys([column, *ADDED_TO_QUESTION]))
 
 
 def _user_turn(record: dict[str, Any], columns: Iterable[str]) -> list[Any]:
     values = (record.get(column) for column in columns)
-    parts = [to_message({"role": "user", "content": value})["content"] for value in values if value or value == 0]
+    parts = [_prompt_text(value) for value in values if value or value == 0]
     if not any(part.strip() for part in parts):
         raise UnusableRecordError("the question is empty")
     return [{"role": "user", "content": "\n\n".join(part for part in parts if part.strip())}]
+
+
+def _prompt_text(value: Any) -> str:
+    """A list gives a line for each item, and an object one for each field. Choices keep their labels, as in "A: red"."""
+    if isinstance(value, str):
+        return value
+    if isinstance(value, dict) and "type" not in value:
+        labels, texts = value.get("label"), value.get("text")
+        if isinstance(labels, list) and isinstance(texts, list) and len(labels) == len(texts):
+            value = dict(zip(map(str, labels), texts, strict=True))
+        elif value.keys() == {"label", "text"}:
+            value = {str(labels): texts}
+        lines = (f"{key}: {_prompt_text(item)}" for key, item in value.items() if item is not None)
+        return _prompt_text(texts) if value.keys() == {"text"} else "\n".join(lines)
+    if isinstance(value, list) and not any(isinstance(item, dict) and "type" in item for item in value):
+        return "\n".join(_prompt_text(item) for item in value if item is not None)
+    return str(to_message({"role": "user", "content": value})["content"])
 
 
 def _history(record: dict[str, Any]) -> list[Any]:

@@ -4,6 +4,7 @@ All functions raise `UnusableRecordError` for a value that they cannot convert.
 """
 
 import json
+from contextlib import suppress
 from typing import Any
 
 from model.data.documents import REASONING_KEYS
@@ -23,12 +24,36 @@ _TEXT_PARTS = ("text", "input_text", "output_text")
 _REASONING_PARTS = (*REASONING_KEYS, "reasoning_text", "think")
 _CALL_PARTS = ("tool_call", "tool_use", "function_call")
 _REASONING_TEXT_KEYS = (*_CONTENT_KEYS, *_REASONING_PARTS, "summary")
+MAX_DEPTH = 100
+TOO_DEEP = f"JSON is nested more than {MAX_DEPTH} levels deep; remove the nested field"
+JSON_DECODER = json.JSONDecoder(strict=False, parse_constant=lambda name: None)
+"""pandas writes NaN for a missing value."""
+
+
+def parse_json(text: str) -> Any:
+    """Raises ValueError if the text is not JSON."""
+    with suppress(RecursionError):
+        if not is_too_deep(value := JSON_DECODER.decode(text)):
+            return value
+    raise UnusableRecordError(TOO_DEEP)
+
+
+def is_too_deep(value: Any) -> bool:
+    """Whether more than `MAX_DEPTH` lists and objects are nested in each other."""
+    level = [value]
+    for _ in range(MAX_DEPTH + 1):
+        if not (containers := [item for item in level if isinstance(item, (list, dict))]):
+            return False
+        level = [item for part in containers for item in (part.values() if isinstance(part, dict) else part)]
+    return True
 
 
 def from_json(value: Any, what: str) -> Any:
     """Parses a string. Tables and OpenAI's format store nested values as JSON strings."""
     try:
-        return json.loads(value, strict=False) if isinstance(value, str) else value
+        return parse_json(value) if isinstance(value, str) else value
+    except UnusableRecordError:
+        raise
     except ValueError:
         raise UnusableRecordError(f"invalid JSON in {what}") from None
 
@@ -155,7 +180,8 @@ def _text(content: Any, *, is_result: bool) -> str:
     has_parts = any(_type(part) in (*_TEXT_PARTS, "image", "image_url") for part in parts)
     if isinstance(content, int | float) or (is_result and not has_parts):
         return json.dumps(content, ensure_ascii=False, default=str)
-    return "".join(map(_part_text, parts))
+    # Parts with a type are pieces of one text. Other items are entries of a list, such as choices.
+    return ("" if any(map(_type, parts)) else "\n").join(map(_part_text, parts))
 
 
 def _part_text(part: Any) -> str:

@@ -97,6 +97,11 @@ class ReadOptions:
     where: tuple[Condition, ...] = ()
     keep_secrets: bool = False
 
+    @property
+    def named_columns(self) -> set[str]:
+        """The columns of the prompt and the answer, in lower case."""
+        return {column.lower() for column in (*self.prompt_columns, self.answer_column) if column}
+
     @classmethod
     def parse(
         cls,

@@ -6,7 +6,6 @@ from typing import IO, Any
 from model.data.reading.columns import Row
 from model.data.reading.conversations import CONVERSATION_COLUMNS, MEDIA_COLUMNS
 from model.data.reading.messages import without_nulls
-from model.data.reading.preferences import PREFERENCE_COLUMNS
 from model.data.reading.report import ReadReport, UnusableFileError
 from protocol.errors import DataError
 from protocol.helpers.install_hints import require_package
@@ -39,13 +38,10 @@ def parquet_rows(file: IO[bytes], report: ReadReport, *, progress: range) -> Ite
         num_bytes = sum(table.metadata.row_group(group).total_byte_size for group in range(table.num_row_groups))
         batch_size = max(1, min(_MAX_BATCH_ROWS, _BATCH_BYTES * num_rows // max(1, num_bytes)))
         # Other columns hold images, sounds and dates. They are slow to convert, and cannot be the text. But a conversation
-        # with an image must be recognised, and a chosen answer can be a struct.
-        unused = (pyarrow.types.is_struct, pyarrow.types.is_temporal)
-        columns = [column.name for column in table.schema_arrow if not any(test(column.type) for test in unused)]
+        # with an image must be recognised.
+        columns = [column.name for column in table.schema_arrow if not _is_media_or_date(column.type)]
         if not CONVERSATION_COLUMNS.isdisjoint(table.schema_arrow.names):
-            columns += sorted(
-                (MEDIA_COLUMNS | PREFERENCE_COLUMNS).intersection(table.schema_arrow.names) - set(columns)
-            )
+            columns += sorted(MEDIA_COLUMNS.intersection(table.schema_arrow.names) - set(columns))
         number = 0
         for group in range(table.num_row_groups):
             for batch in table.iter_batches(batch_size, [group], columns, use_threads=False):
@@ -55,6 +51,14 @@ def parquet_rows(file: IO[bytes], report: ReadReport, *, progress: range) -> Ite
                     yield number, without_absent_fields(row)
     except (pyarrow.ArrowException, OSError, ValueError, OverflowError):
         raise UnusableFileError("the parquet data is damaged or cut off; download or write it again") from None
+
+
+def _is_media_or_date(kind: Any) -> bool:
+    from pyarrow import types
+
+    if types.is_struct(kind):
+        return any(_is_media_or_date(field.type) or "binary" in str(field.type) for field in kind)
+    return bool(types.is_temporal(kind))
 
 
 def without_absent_fields(row: dict[str, Any]) -> dict[str, Any]:

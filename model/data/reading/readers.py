@@ -3,27 +3,24 @@
 from __future__ import annotations
 
 import codecs
-import csv
 import re
 import tempfile
 from collections.abc import Iterator
 from dataclasses import dataclass
-from functools import partial
 from io import StringIO
 from pathlib import Path, PurePosixPath
 from typing import TextIO
 
-import ijson
-
 from model.data.documents import Document, SourcePlace
-from model.data.reading.columns import MAX_RECORD_CHARS, RECORD_COLUMNS, Row, check_filtered_columns
-from model.data.reading.json_rows import has_one_record_per_line, json_rows, jsonl_rows
+from model.data.reading.columns import RECORD_COLUMNS, Row, check_filtered_columns
+from model.data.reading.json_rows import JsonStream, has_one_record_per_line, json_rows, jsonl_rows
 from model.data.reading.office import DOCUMENT_SUFFIXES, OTHER_FORMATS, OfficeReader, Sheet, sheet_rows, whole_file
 from model.data.reading.options import ReadOptions
 from model.data.reading.parquet_rows import parquet_rows, require_extra
 from model.data.reading.records import read_records
 from model.data.reading.report import ReadReport, UnusableFileError
 from model.data.reading.streams import COMPRESSED_SUFFIXES, as_file, decompress, look_ahead
+from model.data.reading.tables import table_rows
 from model.data.reading.text import check_encoding, decode, read_text
 
 RECORD_SUFFIXES = (".json", ".jsonl", ".ndjson", ".csv", ".tsv", ".parquet", ".xlsx")
@@ -95,7 +92,7 @@ def _documents(file: InputFile, report: ReadReport, reading: ReadOptions, office
     if suffix == ".parquet" or head_bytes.startswith(_PARQUET):
         rows = _parquet_rows(file, chunks, report, start_bytes)
     elif suffix in RECORD_SUFFIXES:
-        rows = _text_rows(file.name, chunks, report, suffix=suffix, head=head)
+        rows = _text_rows(file.name, chunks, report, suffix=suffix, head=head, reading=reading)
     else:
         check_filtered_columns(reading, records=[])
         plain = _notebook_text(file.name, chunks, report) if suffix == ".ipynb" else decode(as_file(chunks))
@@ -122,8 +119,9 @@ def _sheet_documents(
 def _notebook_text(name: str, chunks: Iterator[bytes], report: ReadReport) -> TextIO:
     """The code and text cells of a Jupyter notebook."""
     try:
-        cells = ["".join(source).strip("\n") for source in ijson.items(as_file(chunks), "cells.item.source")]
-    except (ijson.JSONError, ValueError, TypeError):
+        sources = JsonStream(decode(as_file(chunks))).values_at(("cells", None, "source"))
+        cells = ["".join(source).strip("\n") for source in sources]
+    except (ValueError, TypeError):
         cells = []
     if not any(cells):
         raise UnusableFileError("an empty, damaged or very old notebook; open it and save it again")
@@ -162,11 +160,13 @@ def _has_tab_columns(head: str) -> bool:
     return len(lines) == 2 and all("\t" in line.strip() for line in lines)
 
 
-def _text_rows(name: str, chunks: Iterator[bytes], report: ReadReport, *, suffix: str, head: str) -> Iterator[Row]:
+def _text_rows(
+    name: str, chunks: Iterator[bytes], report: ReadReport, *, suffix: str, head: str, reading: ReadOptions
+) -> Iterator[Row]:
     check_encoding(head)
     text = decode(as_file(chunks))
     if suffix in (".csv", ".tsv"):
-        return csv_rows(text, name, report, head=head)
+        return table_rows(text, name, report, head=head, named=reading.named_columns)
     # Some files that are named .jsonl hold one array, or indented objects.
     may_span_lines = suffix == ".json" or re.match(r'\s*(\[\s*{|{\n\s+"|{"\w+": ?\[\n)', head)
     if may_span_lines and not has_one_record_per_line(head):
@@ -194,49 +194,3 @@ def _parquet_rows(file: InputFile, chunks: Iterator[bytes], report: ReadReport, 
                 f"no temporary copy is possible ({error.strerror}); set TMPDIR to a larger disk"
             ) from None
         yield from parquet_rows(copy, report, progress=range(start_bytes, report.done_bytes))
-
-
-def csv_rows(file: TextIO, name: str, report: ReadReport, *, head: str) -> Iterator[Row]:
-    """The rows of a table that begins with `head`. Every line of a broken row is counted as skipped."""
-    csv.field_size_limit(MAX_RECORD_CHARS)
-    delimiter = max(",\t;|", key=head.lstrip().partition("\n")[0].count)
-    if ".tsv" in name.lower():
-        delimiter = "\t"
-    is_quoted = delimiter != "\t" or _has_valid_quotes(head)
-    lines = iter(partial(file.readline, MAX_RECORD_CHARS), "")
-    reader = csv.reader(
-        lines, delimiter=delimiter, strict=True, quoting=csv.QUOTE_MINIMAL if is_quoted else csv.QUOTE_NONE
-    )
-    columns: list[str] = []
-    while True:
-        first_line = reader.line_num + 1
-        try:
-            fields = next(reader)
-        except StopIteration:
-            return
-        except csv.Error:
-            reason = "a quote is not closed, or is not doubled inside a field"
-        else:
-            if not fields:
-                continue
-            if not columns:
-                columns = [column.lstrip("\ufeff").strip() for column in fields]
-                if len(set(filter(None, columns))) < len(list(filter(None, columns))):
-                    report.note("of columns with the same name, only the last is read; rename the others", name)
-                continue
-            if len(fields) == len(columns):
-                yield first_line, dict(zip(columns, fields, strict=True))
-                continue
-            reason = "not as many fields as in the first line; put fields that contain the separator in quotes"
-        for line in range(first_line, reader.line_num + 1):
-            report.lose_record(reason, SourcePlace(name, line))
-
-
-def _has_valid_quotes(head: str) -> bool:
-    """Some programs quote the fields of a TSV file. For others, a quote is a character like any other."""
-    lines = StringIO(head)
-    try:
-        list(csv.reader(lines, delimiter="\t", strict=True))
-    except csv.Error as error:
-        return "unexpected end" in str(error)  # the head may end inside a field
-    return True

@@ -1,14 +1,21 @@
 """Turns the records of a file or dataset into documents, and counts them."""
 
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
 from dataclasses import replace
 from itertools import chain
 from typing import Any
 
 from model.data.documents import Conversation, Document, SourcePlace
-from model.data.reading.columns import ChosenColumns, Row, check_filtered_columns, choose_columns, format_columns
+from model.data.reading.columns import (
+    TEXT_COLUMNS,
+    ChosenColumns,
+    Row,
+    check_filtered_columns,
+    choose_columns,
+    format_columns,
+)
 from model.data.reading.conversations import (
+    ADDED_TO_QUESTION,
     BESIDE_NAMED_PAIR,
     CONVERSATION_COLUMNS,
     NAMED_PAIR,
@@ -20,6 +27,7 @@ from model.data.reading.conversations import (
 )
 from model.data.reading.labels import LABEL_KEYS, Labels, class_columns
 from model.data.reading.messages import as_message_list
+from model.data.reading.nested import examples_in
 from model.data.reading.options import ReadOptions
 from model.data.reading.preferences import PREFERENCE_COLUMNS
 from model.data.reading.report import ReadReport, UnusableRecordError, quote_name
@@ -39,6 +47,14 @@ def read_records(
         UnusableFileError: see `choose_columns`, which also explains the arguments, and `check_filtered_columns`.
     """
     sample = _sample(rows)
+    if _has_nested_examples(sample, named := reading.named_columns):
+        report.note("each example that is nested in a record is read as a record, with the fields around it", name)
+        rows = (
+            (line, example)
+            for line, record in chain(sample, rows)
+            for example in examples_in(record, named) or [record]
+        )
+        sample = _sample(rows)
     if _has_capitalised_columns(sample):
         sample = list(map(_in_lower_case, sample))
         rows = map(_in_lower_case, rows)
@@ -58,8 +74,6 @@ def read_records(
             documents = _clean(document, place, report, keep_secrets=reading.keep_secrets)
         except UnusableRecordError as error:
             report.lose_record(str(error), place)
-        except RecursionError:
-            report.lose_record("nested too deeply", place)
         else:
             report.num_records += 1
             report.losses.records.add()
@@ -88,7 +102,7 @@ class _ColumnNotes:
                 )
             record = next(filter(conversation_columns, records), {})
             if len(columns := conversation_columns(record)) == 2 and columns[0] not in PREFERENCE_COLUMNS:
-                more = [column for column in ("input", "context") if column in record and column not in columns]
+                more = [column for column in ADDED_TO_QUESTION if column in record and column not in columns]
                 pair = [columns[0], *more, columns[1]]
         if len(pair) > 1:
             self._note(
@@ -107,8 +121,7 @@ class _ColumnNotes:
         chosen = self._chosen
         used = {chosen.answer, *chosen.prompts, *(BESIDE_NAMED_PAIR if chosen.prompts else ())}
         if not chosen.is_given:
-            with suppress(RecursionError):  # such a record is reported when it is read
-                used.update(*map(used_columns, records))
+            used.update(*map(used_columns, records))
         filters = LABEL_KEYS.union(condition.column for condition in self._reading.where)
         unread = [column for column in new if column not in used and column.lower() not in filters]
         if unread := [column for column in unread if column or any(record.get(column) for record in records)]:
@@ -130,6 +143,14 @@ def _sample(rows: Iterator[Row]) -> list[Row]:
         if len(sample) == _NUM_SAMPLE_RECORDS or num_chars > _MAX_SAMPLE_CHARS:
             break
     return sample
+
+
+def _has_nested_examples(sample: list[Row], named: set[str]) -> bool:
+    """Whether the first records are neither examples nor texts, but contain examples."""
+    found = [(record, examples) for _, record in sample if (examples := examples_in(record, named))]
+    return bool(found) and all(
+        examples != [record] and (named or TEXT_COLUMNS.isdisjoint(record)) for record, examples in found
+    )
 
 
 def _has_capitalised_columns(sample: list[Row]) -> bool:

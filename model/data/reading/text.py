@@ -10,6 +10,7 @@ part of a single large file can be held out.
 import codecs
 import re
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from io import BufferedReader, StringIO, TextIOWrapper
 from itertools import islice
 from typing import TextIO
@@ -21,6 +22,8 @@ from model.data.reading.report import ReadReport, UnusableFileError, UnusableRec
 from model.data.reading.secrets import redact, with_whole_secrets
 
 DOCUMENT_CHARS = 256 * 1024
+MAX_RECORD_CHARS = 64 * 1024 * 1024
+TOO_LONG = f"a record has more than {MAX_RECORD_CHARS:,} characters; divide it, and write one record per line"
 _SAMPLE_CHUNK_CHARS = 64 * 1024
 _INVALID = "\ufdd0"
 """Stands for bytes that cannot be decoded. Unicode reserves it for such internal use; valid text may contain U+FFFD."""
@@ -51,6 +54,17 @@ def check_encoding(head: str) -> None:
     num_valid = len(head) - len(head.encode("ascii", "ignore")) - num_invalid
     if num_valid < _MIN_VALID_PER_INVALID * num_invalid:
         raise UnusableFileError(_NOT_UTF8)
+
+
+def numbered_lines(file: TextIO, name: str, report: ReadReport) -> Iterator[tuple[int, str]]:
+    """The lines of a file with records. One that is too long is skipped."""
+    for number, line in enumerate(iter(partial(file.readline, MAX_RECORD_CHARS), ""), 1):
+        if len(line) < MAX_RECORD_CHARS:
+            yield number, line.lstrip("\ufeff") or "\n"
+            continue
+        while line and not line.endswith("\n"):
+            line = file.readline(DOCUMENT_CHARS)
+        report.lose_record(TOO_LONG, SourcePlace(name, number))
 
 
 def clean(text: str) -> tuple[str, int, int]:

@@ -1,8 +1,12 @@
 """Choosing the columns that are trained."""
 
+import re
+import shlex
 from pathlib import Path
 from typing import Any
 
+import pyarrow
+import pyarrow.parquet
 import pytest
 
 from protocol.errors import DataError, UserError
@@ -44,7 +48,6 @@ def test_the_report_names_the_column_that_was_found(tmp_path: Path, record: dict
         (f"essay,feedback\n{LONG},Good", "essay", "feedback"),
         ("Q,A,label\nWhy?,Because,1", "Q", "A"),
         ("category,queries,answers\nShipping,Has it been sent?,Yes", "queries", "answers"),
-        ("Q,A,B,label\nWhich?,This,That,B", "Q", "label"),
     ],
 )
 def test_a_table_is_refused_with_options_that_train_its_pair(
@@ -61,9 +64,83 @@ def test_a_table_is_refused_with_options_that_train_its_pair(
     assert f"the prompt is the column '{prompt}', and the answer is '{answer}'" in summary
 
 
-def test_a_title_above_the_names_is_not_offered_as_a_column(tmp_path: Path) -> None:
-    with pytest.raises(DataError, match="the first row must have the names"):
-        read(written(tmp_path / "a.csv", "My FAQ,\nquestion,answer\nWho?,The cat\n"))
+def advised(path: Path, *, number: int = 0) -> list[list[str]]:
+    """The conversations that a command in the refusal gives."""
+    with pytest.raises(DataError) as caught:
+        read(path)
+    *prompts, answer = shlex.split(re.findall(r"`llm-node \.\.\. (.*?)`", str(caught.value))[number])[1::2]
+    return [*map(turns, read(path, answer, prompts=prompts)[0])]
+
+
+@pytest.mark.parametrize(
+    "choices",
+    [
+        ["red", "blue"],
+        {"A": "red", "B": "blue"},
+        {"label": ["A", "B"], "text": ["red", "blue"]},
+        [{"label": "A", "text": "red"}, {"label": "B", "text": "blue"}],
+    ],
+)
+def test_choices_are_in_the_prompt_one_per_line(tmp_path: Path, choices: Any) -> None:
+    record = {"question": "Which?", "choices": choices, "answer": "B"}
+    lines = "red\nblue" if choices == ["red", "blue"] else "A: red\nB: blue"
+    written(tmp_path / "a.jsonl", jsonl(record))
+    pyarrow.parquet.write_table(pyarrow.Table.from_pylist([record]), tmp_path / "b.parquet")
+    for conversations, _ in (read(tmp_path), read(tmp_path, "answer", prompts=["question", "choices"])):
+        assert [*map(turns, conversations)] == [[f"user: Which?\n\n{lines}", "*assistant: B"]] * 2
+
+
+@pytest.mark.parametrize(
+    ("record", "prompt"),
+    [
+        ({"Q": "Which?", "A": "This", "B": "That", "label": "B"}, "Which?\n\nThis\n\nThat"),
+        ({"question": "Which?", "A": "This", "B": "That", "answer": "B"}, "Which?\n\nThis\n\nThat"),
+        ({"question": "Which?", "option1": 1, "option2": 2, "answer": "B"}, "Which?\n\n1\n\n2"),
+        ({"question": "Which?", "background": LONG, "answer": "B", "explanation": LONG}, f"Which?\n\n{LONG}"),
+        ({"instruction": "Which?", "input": "1", "mail": LONG, "output": "B"}, f"Which?\n\n1\n\n{LONG}"),
+        ({"id": "x 1 y", "premise": LONG, "hypothesis": "It is.", "label": "B"}, f"{LONG}\n\nIt is."),
+        ({"text": "Which?", "endings": ["a", "b"], "label": "B"}, "Which?\n\na\nb"),
+        ({"question": "Which?", "answers": {"text": ["B", "B"], "start": [1, 1]}}, "Which?"),
+        ({"question": "Which?", "answers": [{"text": "B", "start": 1}] * 2}, "Which?"),
+    ],
+)
+def test_the_advised_command_trains_all_that_the_answer_depends_on(
+    tmp_path: Path, record: dict[str, Any], prompt: str
+) -> None:
+    assert advised(written(tmp_path / "a.jsonl", jsonl(record))) == [[f"user: {prompt}", "*assistant: B"]]
+
+
+def test_a_further_column_of_text_can_be_left_out(tmp_path: Path) -> None:
+    path = written(tmp_path / "a.jsonl", jsonl({"question": "Hi", "answer": "Hello", "background": LONG}))
+    assert advised(path, number=1) == [["user: Hi", "*assistant: Hello"]]
+    with pytest.raises(DataError, match="may depend on 'context'; move that text into the messages"):
+        read(written(path, jsonl({"messages": CHAT, "context": LONG})))
+
+
+@pytest.mark.parametrize(
+    "further",
+    [{"text": "### Task: Hi\n### Answer: Hello"}, {"explanation": LONG}, {"title": LONG}, {"passage": "Hi"}],
+)
+def test_a_column_that_adds_nothing_to_the_prompt_does_not_stop_reading(
+    tmp_path: Path, further: dict[str, str]
+) -> None:
+    path = written(tmp_path / "a.jsonl", jsonl({"instruction": "Hi", "output": "Hello"} | further))
+    assert read(path)[0][0].messages == CHAT
+
+
+def test_examples_inside_a_record_are_read_with_the_fields_around_them(tmp_path: Path) -> None:
+    instances = [{"input": "", "output": "none"}, {"input": "1 2", "output": "3"}]
+    path = written(tmp_path / "a.jsonl", jsonl({"name": "sum_task", "instruction": "Add", "instances": instances}))
+    assert [*map(turns, read(path)[0])] == [["user: Add", "*assistant: none"], ["user: Add\n\n1 2", "*assistant: 3"]]
+
+
+def test_nested_fields_with_other_names_are_offered_and_can_be_named(tmp_path: Path) -> None:
+    record = {"name": "A name", "parts": [{"context": LONG, "qas": [{"Frage": "Wie geht es?", "Antwort": "Gut"}]}]}
+    path = written(tmp_path / "a.jsonl", jsonl(record))
+    with pytest.raises(DataError, match=r"accept the nested fields 'context', 'Frage', 'Antwort' \("):
+        read(path)
+    [conversation], _ = read(path, "Antwort", prompts=["context", "Frage"])
+    assert turns(conversation) == [f"user: {LONG}\n\nWie geht es?", "*assistant: Gut"]
 
 
 def test_columns_may_be_separated_by_bars(tmp_path: Path) -> None:

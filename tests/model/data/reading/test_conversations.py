@@ -201,7 +201,10 @@ def test_tool_calls_are_read_from_the_parts_of_an_answer(tmp_path: Path, part: d
         ({"question": " ", "answer": "Hello"}, "the question is empty"),
         ({"instruction": "Hi", "output": "Hello", "history": [["a"]]}, "the history is not a list of"),
         ({"messages": [USER, ANSWER], "tools": [1]}, "the tools are not a list of objects"),
-        ({"messages": [USER, ANSWER], "tools": json.loads('{"a":' * 600 + "1" + "}" * 600)}, "nested too deeply"),
+        (
+            {"messages": [USER, ANSWER], "tools": json.loads('{"a":' * 600 + "1" + "}" * 600)},
+            "nested more than 100 levels",
+        ),
         ({"prompt": "Hi", "chosen": "Hello", "rejected": "Hello"}, "the rejected answer are the same"),
         ({"chosen": "Hello", "rejected": "Go away"}, "the chosen answer has no prompt"),
         ({"messages": [USER, ANSWER], "images": ["cat.png"]}, "skipped 1 record .*remove 'images'"),

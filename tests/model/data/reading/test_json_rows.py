@@ -1,10 +1,12 @@
 """Reading JSON in its different layouts."""
 
 import json
+from io import StringIO
 from pathlib import Path
 
 import pytest
 
+from model.data.reading.json_rows import JsonStream
 from model.data.reading.text import DOCUMENT_CHARS
 from protocol.errors import DataError
 from tests.model.data.reading.files import jsonl, read, written
@@ -26,7 +28,7 @@ def test_every_lost_line_is_counted_and_the_first_is_named(tmp_path: Path) -> No
     texts, summary = read(written(tmp_path / "a.jsonl", lines))
     assert texts == ["good"]
     assert "skipped 6\nskipped 3 records (first: a.jsonl line 3): neither a conversation nor a text" in summary
-    assert "skipped 2 records (first: a.jsonl line 5): not valid JSON" in summary
+    assert "skipped 1 record (a.jsonl line 5): not valid JSON" in summary
     assert "skipped 1 record (a.jsonl line 7): the text is empty" in summary
 
 
@@ -40,6 +42,9 @@ LAYOUTS = {
     "wrapper": json.dumps({"version": 1, "authors": ["me"], "data": RECORDS}),
     "wrapper with a record per line": '{"data": [\n' + ",\n".join(map(json.dumps, RECORDS)) + "\n]}",
     "wrapper with any name": json.dumps({"result": {"poems": RECORDS}}, indent=1),
+    "under their ids": json.dumps({"17": RECORDS[0], "b": RECORDS[1]}, indent=1),
+    "under their ids in a wrapper": json.dumps({"version": 1, "data": dict(enumerate(RECORDS))}),
+    "after another list": json.dumps({"sizes": [[1.5] * 9999, {}], "data": RECORDS}),
     "lines": jsonl(*RECORDS),
     "indented objects": "\n".join(json.dumps(record, indent=2) for record in RECORDS),
 }
@@ -90,8 +95,37 @@ def test_an_array_that_is_cut_off_is_refused(tmp_path: Path) -> None:
         read(written(tmp_path / "a.json", json.dumps(RECORDS)[:-9]))
 
 
+def test_records_with_unknown_fields_and_conversations_are_found_under_their_ids(tmp_path: Path) -> None:
+    messages = [{"role": "user", "content": "Hi"}, {"role": "assistant", "content": "Hello"}]
+    for record in ({"Frage": "Hi", "Antwort": "Hello"}, {"messages": messages}, messages):
+        path = written(tmp_path / "a.json", json.dumps(dict.fromkeys("123", record)))
+        assert [chat.messages for chat in read(path, "Antwort", prompts=["Frage"])[0]] == [messages] * 3
+
+
+def test_an_array_gives_the_same_values_wherever_its_chunks_end(monkeypatch: pytest.MonkeyPatch) -> None:
+    values = [-1.5e-10, 'a "b" \\ 🙂', {"a": [True, None, 2**70, {}]}, 12345, '": NaN']
+    for size in range(1, 40):
+        monkeypatch.setattr("model.data.reading.json_rows.CHUNK_BYTES", size)
+        assert [*JsonStream(StringIO(json.dumps(values, indent=1))).values_at((None,))] == values
+
+
+def nested(depth: int) -> str:
+    return '{"text": "deep", "x": ' + "[" * (depth - 1) + "]" * (depth - 1) + "}"
+
+
+@pytest.mark.parametrize("depth", [101, 20_000])
+def test_json_is_read_up_to_a_depth_of_100(tmp_path: Path, depth: int) -> None:
+    assert read(written(tmp_path / "a.json", f"[{nested(100)}]"))[0] == ["deep"]
+    with pytest.raises(DataError, match="nested more than 100 levels deep"):
+        read(written(tmp_path / "a.json", f"[{nested(depth)}]"))
+    texts, summary = read(written(tmp_path / "a.jsonl", f"{nested(100)}\n{nested(depth)}"))
+    assert texts == ["deep"]
+    assert "(a.jsonl line 2): JSON is nested more than 100 levels deep" in summary
+
+
 def test_a_record_cannot_fill_the_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("model.data.reading.json_rows.MAX_RECORD_CHARS", 100_000)
+    for module in ("json_rows", "text"):
+        monkeypatch.setattr(f"model.data.reading.{module}.MAX_RECORD_CHARS", 100_000)
     records = [{"text": "x" * 300_000}, {"text": "good"}]
     texts, summary = read(written(tmp_path / "a.jsonl", jsonl(*records)))
     assert texts == ["good"]

@@ -1,0 +1,187 @@
+"""Reads CSV and TSV files: finds the row with the names of the columns, and splits the rows below it.
+
+`csv.Sniffer` gets only that row. With the other rows, it and CleverCSV take the punctuation of prose for the delimiter.
+
+A quote that opens a cell by accident swallows the lines after it. If most of these lines are whole rows, they are read as rows.
+"""
+
+import csv
+import re
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, replace
+from functools import cached_property
+from io import StringIO
+from itertools import chain, islice
+from statistics import mode
+from typing import TextIO
+
+from model.data.documents import SourcePlace
+from model.data.reading.columns import RECORD_COLUMNS, Row
+from model.data.reading.conversations import conversation_columns
+from model.data.reading.report import ReadReport
+from model.data.reading.text import MAX_RECORD_CHARS, numbered_lines
+
+_DELIMITERS = ["\t", ";", "|", ","]
+"""Of several in one row, the first is chosen, because it is the least likely in a name."""
+_MAX_TITLE_LINES = 20
+_NUM_SAMPLE_ROWS = 50
+_SNIFFED_CHARS = 200
+"""The sniffer's patterns are slow on long lines with many quotes."""
+_BROKEN_QUOTE = "a quote is not closed, or is not doubled inside a field"
+_WRONG_WIDTH = "not as many fields as there are names of columns; put fields that contain the separator in quotes"
+_PLAIN_QUOTE = "a quote does not enclose its field, so it is read as text"
+_SPANS_ROWS = "a quoted field spans lines that look like rows; if they are rows, remove the quote that opens the field"
+
+Line = tuple[int, str]
+
+
+@dataclass(frozen=True)
+class _Dialect:
+    """`quote` is None if quotes are plain characters."""
+
+    delimiter: str
+    quote: str | None = '"'
+    skips_spaces: bool = False
+
+    @cached_property
+    def _space_before_quote(self) -> re.Pattern[str]:
+        return re.compile(rf'(?>(?:"[^"]*+")*+[^"{self.delimiter}]*+[{self.delimiter}])*? +"')
+
+    def rows(self, lines: Iterator[Line]) -> Iterator[tuple[list[Line], list[str] | None]]:
+        """The lines of each row, and its cells. These are None if its quotes are broken."""
+        line = next(lines, None)
+        while line:
+            taken = [line]
+            cells = self.split(line[1], _recorded(lines, taken))
+            # The quote that has failed to close a field may open the first field of a good row.
+            line = taken.pop() if cells is None and len(taken) > 1 and '"' in taken[-1][1] else None
+            yield taken, cells
+            line = line or next(lines, None)
+
+    def split(self, line: str, more: Iterable[str] = ()) -> list[str] | None:
+        """The cells of the row that begins with this line."""
+        is_spaced = f"{self.delimiter} " in line and self.quote and self._space_before_quote.match(line)
+        reader = csv.reader(
+            chain([line], more),
+            delimiter=self.delimiter,
+            quotechar=self.quote,
+            quoting=csv.QUOTE_MINIMAL if self.quote else csv.QUOTE_NONE,
+            skipinitialspace=self.skips_spaces or bool(is_spaced),
+            strict=True,
+        )
+        try:
+            return next(reader)
+        except csv.Error:
+            tight = re.sub(rf'" +(?=[{self.delimiter}]|$)', '"', line)  # spaces after a closing quote
+            return self.split(tight) if tight != line and reader.line_num == 1 else None
+
+
+def _recorded(lines: Iterator[Line], taken: list[Line]) -> Iterator[str]:
+    num_chars = 0
+    while num_chars < MAX_RECORD_CHARS and (line := next(lines, None)):
+        taken.append(line)
+        num_chars += len(line[1]) + 100  # for the memory of a short line
+        yield line[1]
+
+
+class _Table:
+    """The table that a file has if its names are in `lines[start]`. `lines` are those of the file's beginning."""
+
+    def __init__(self, lines: list[Line], start: int, *, default_delimiter: str) -> None:
+        self.start = start
+        self.dialect = _sniff("".join(line for _, line in lines[start : start + _MAX_TITLE_LINES]), default_delimiter)
+        parsed = [cells for _, cells in islice(self.dialect.rows(iter(lines[start:])), _NUM_SAMPLE_ROWS)]
+        self.names = [name.strip() for name in parsed[0] or ()]
+        rows = [cells for cells in parsed[1:] if cells and any(cells)]
+        # Some programs end each row with the delimiter, or only the row with the names.
+        self._width = mode(map(len, rows)) if rows else len(self.names)
+        if any(self.names[self._width :]):
+            self._width = len(self.names)
+        self.fits_rows = 2 * sum(map(self.is_row, rows)) > len(rows)
+
+    def is_row(self, cells: list[str] | None) -> bool:
+        return cells is not None and len(cells) in (self._width, len(self.names)) and not any(cells[len(self.names) :])
+
+    def rows(self, lines: Iterator[Line], name: str, report: ReadReport) -> Iterator[tuple[int, list[str] | None]]:
+        """The first line and the cells of each row. A row that cannot be read is given once for each of its lines."""
+        is_tsv = self.dialect.delimiter == "\t"
+        literal = replace(self.dialect, quote=None)
+        for taken, cells in self.dialect.rows(lines):
+            if cells is not None and len(taken) == 1:
+                yield taken[0][0], cells
+                continue
+            num_whole = sum(self.is_row(literal.split(line)) and line[0] != "\t" for _, line in taken)
+            if 2 * num_whole > len(taken) and (cells is None or (is_tsv and len(self.names) > 1)):
+                for number, line in taken:
+                    if (cells := self.dialect.split(line)) is None and is_tsv:
+                        report.repair(_PLAIN_QUOTE, SourcePlace(name, number))
+                        cells = literal.split(line)
+                    yield number, cells
+            elif self.is_row(cells):
+                if num_whole == len(taken) > 2 and len(self.names) > 1:
+                    report.note(_SPANS_ROWS, str(SourcePlace(name, taken[0][0])))
+                yield taken[0][0], cells
+            else:
+                yield from ((number, cells) for number, _ in taken)
+
+
+def _sniff(text: str, default_delimiter: str) -> _Dialect:
+    """The dialect of the first row. Delimiters and line ends in quotes do not count."""
+    row = re.sub(r'(?<![^\t;|, ])"[^"]*+(?>(""[^"]*+)*)"', "x", text).partition("\n")[0]
+    sniffer = csv.Sniffer()
+    sniffer.preferred = _DELIMITERS
+    try:
+        found = sniffer.sniff(row[:_SNIFFED_CHARS], "".join(_DELIMITERS))
+    except csv.Error:  # one column
+        return _Dialect(default_delimiter)
+    return _Dialect(found.delimiter, found.quotechar, found.skipinitialspace)
+
+
+def _find_table(lines: list[Line], *, named: set[str], default_delimiter: str) -> _Table:
+    """The names are in the first row that has a known name, or that has several cells and fits the rows below it."""
+    starts = [start for start, (_, line) in enumerate(lines[:_MAX_TITLE_LINES]) if line.strip()] or [0]
+    tables = []
+    for start in starts:
+        table = _Table(lines, start, default_delimiter=default_delimiter)
+        names = {" ".join(name.lower().split()): "text" for name in table.names}
+        is_known = not (RECORD_COLUMNS | named).isdisjoint(names) and (table.fits_rows or start == starts[0])
+        is_wide = any(table.names[1:])
+        # A title with a comma can look like a row of names, so clear names further down win.
+        is_clear = named <= names.keys() if named else conversation_columns(names)
+        if is_known and (is_clear or (is_wide and not any(is_likely for is_likely, _ in tables))):
+            return table
+        tables.append((is_known or (is_wide and table.fits_rows and not table.names[0].startswith("# ")), table))
+    return max(tables, key=lambda entry: entry[0])[1]
+
+
+def table_rows(file: TextIO, name: str, report: ReadReport, *, head: str, named: set[str]) -> Iterator[Row]:
+    """The rows of a table that begins with `head`. Every line that is not read is counted.
+
+    Args:
+        named: the columns that the user has named, in lower case.
+    """
+    csv.field_size_limit(MAX_RECORD_CHARS)
+    sample = list(enumerate(StringIO(head), 1))
+    table = _find_table(sample, named=named, default_delimiter="\t" if ".tsv" in name.lower() else ",")
+    if table.dialect.delimiter == "\t" and '""' not in head and not sample[table.start][1].startswith('"'):
+        # Many programs do not quote the fields of a TSV file. Then `"Hi," she said` is a field, and `"Hi"` keeps its quotes.
+        rows = table.dialect.rows(iter(sample[table.start : -1] or sample))
+        if any(cells is None and len(taken) == 1 for taken, cells in rows):
+            table.dialect = replace(table.dialect, quote=None)
+    lines = numbered_lines(file, name, report)
+    for number, line in islice(lines, table.start):
+        if line.strip("".join(_DELIMITERS) + " \n"):
+            report.skip("above the row with the names of the columns", SourcePlace(name, number))
+    _, header = next(table.dialect.rows(lines), ([], None))
+    if len(set(filter(None, table.names))) < len(list(filter(None, table.names))):
+        report.note("of columns with the same name, only the last is read; rename the others", name)
+    for number, cells in table.rows(lines, name, report):
+        if cells is None:
+            report.lose_record(_BROKEN_QUOTE, SourcePlace(name, number))
+        elif cells == header and len(cells) > 1:
+            report.skip("repeats the names of the columns", SourcePlace(name, number))
+        elif any(map(str.strip, cells)):
+            if table.is_row(cells):
+                yield number, dict(zip(table.names, cells, strict=False))
+            else:
+                report.lose_record(_WRONG_WIDTH, SourcePlace(name, number))
