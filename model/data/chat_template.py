@@ -12,7 +12,7 @@ import json
 import signal
 from collections.abc import Mapping, Sequence
 from functools import cached_property
-from typing import Any
+from typing import Any, NamedTuple
 
 from protocol.errors import DataError
 from protocol.helpers.child_process import Child, ChildEndedError
@@ -27,10 +27,20 @@ CPU_RESERVE_S = 20.0
 """A conversation may take longer than its size allows, as long as the reserve lasts. Quick ones refill the reserve."""
 _JSON_BYTES_PER_CHAR = 12
 """The longest escape, as for an emoji."""
+_to_json = json.JSONEncoder(ensure_ascii=False, check_circular=False).encode
 
 Message = Mapping[str, Any]
 QUESTION = {"role": "user", "content": "QUESTION0X"}
 """The message with which templates are tried."""
+
+
+class RenderRequest(NamedTuple):
+    """The arguments of `ChatTemplate.render`."""
+
+    messages: Sequence[Message]
+    tools: object = None
+    is_prompt: bool = False
+    is_thinking: bool | None = None
 
 
 def simple_template(*, begin_of_text: str, end_of_text: str) -> str:
@@ -78,22 +88,30 @@ class ChatTemplate:
         Raises:
             DataError: the template has exceeded a limit, or its process cannot be started.
         """
-        if self._needs_parts:
-            messages = [*map(_with_parts, messages)]
-        # Some templates indent the description of each tool.
-        num_chars = len(json.dumps(messages, ensure_ascii=False)) + len(json.dumps(tools, indent=4) if tools else "")
-        max_chars = num_chars + EXTRA_CHARS + EXTRA_CHARS_PER_MESSAGE * len(messages)
-        variables = {"messages": messages, "tools": tools, "documents": None, "add_generation_prompt": is_prompt}
-        if is_thinking is not None:
-            variables |= {"enable_thinking": is_thinking, "thinking": is_thinking}
-        cpu_s = CPU_S_PER_MESSAGE * len(messages) + CPU_S_PER_CHAR * num_chars
-        text = self._ask_worker(variables, cpu_s=cpu_s, cut_at=max_chars + 1)
-        if text is None:
-            return None
-        if len(text) > max_chars:
-            raise _error(f"makes more than {max_chars:,} characters from a conversation of {num_chars:,}")
+        return self.render_all([RenderRequest(messages, tools, is_prompt, is_thinking)])[0]
+
+    def render_all(self, requests: Sequence[RenderRequest]) -> list[str | None]:
+        """`render` for each request. One exchange with the process takes longer than rendering a short conversation."""
+        jobs = []
+        sizes = []
+        cpu_s = 0.0
+        for messages, tools, is_prompt, is_thinking in requests:
+            if self._needs_parts:
+                messages = [*map(_with_parts, messages)]
+            # Some templates indent the description of each tool.
+            num_chars = len(_to_json(messages)) + len(json.dumps(tools, indent=4) if tools else "")
+            variables = {"messages": messages, "tools": tools, "documents": None, "add_generation_prompt": is_prompt}
+            if is_thinking is not None:
+                variables |= {"enable_thinking": is_thinking, "thinking": is_thinking}
+            jobs.append((variables, num_chars + EXTRA_CHARS + EXTRA_CHARS_PER_MESSAGE * len(messages) + 1))
+            sizes.append(num_chars)
+            cpu_s += CPU_S_PER_MESSAGE * len(messages) + CPU_S_PER_CHAR * num_chars
+        texts = self._ask_worker(jobs, cpu_s=cpu_s) if jobs else []
+        for text, (_, cut_at), num_chars in zip(texts, jobs, sizes, strict=True):
+            if text and len(text) >= cut_at:
+                raise _error(f"makes more than {cut_at - 1:,} characters from a conversation of {num_chars:,}")
         # A template can write lone surrogates, which no tokenizer accepts.
-        return text.encode(errors="replace").decode()
+        return [text and text.encode(errors="replace").decode() for text in texts]
 
     def prompt(self, messages: Sequence[Message]) -> str | None:
         """The text after which the assistant writes its next answer. Otherwise like `render`."""
@@ -106,18 +124,20 @@ class ChatTemplate:
             return False
 
         def writes(message: Message) -> bool:
-            text = self._ask_worker({"messages": [message]}, cpu_s=CPU_S_PER_MESSAGE, cut_at=EXTRA_CHARS)
+            [text] = self._ask_worker([({"messages": [message]}, EXTRA_CHARS)], cpu_s=CPU_S_PER_MESSAGE)
             return QUESTION["content"] in (text or "")
 
         return not writes(QUESTION) and writes(_with_parts(QUESTION))
 
-    def _ask_worker(self, variables: Mapping[str, object], *, cpu_s: float, cut_at: int) -> str | None:
+    def _ask_worker(self, jobs: Sequence[tuple[Mapping[str, object], int]], *, cpu_s: float) -> list[str | None]:
+        """Each job has the template's variables, and the length at which its text is cut."""
         try:
             if self._worker is None:
                 self._worker = _start_worker()
                 self._worker.send(self._source, MAX_MEMORY_BYTES, CPU_RESERVE_S)
-            self._worker.send(variables, cpu_s, cut_at)
-            text: str | None = self._worker.receive(max_bytes=_JSON_BYTES_PER_CHAR * (cut_at + 1))
+            self._worker.send(jobs, cpu_s)
+            max_bytes = _JSON_BYTES_PER_CHAR * sum(cut_at + 1 for _, cut_at in jobs)
+            texts: list[str | None] = self._worker.receive(max_bytes=max_bytes)
         except ChildEndedError as error:
             self.close()
             is_too_slow = error.exit_code == -signal.SIGPROF
@@ -125,7 +145,7 @@ class ChatTemplate:
         except KeyboardInterrupt:  # `chat` goes on after Ctrl-C, and its next request would get the reply to this one
             self.close()
             raise
-        return text
+        return texts
 
     def close(self) -> None:
         """End the process, if there is one."""

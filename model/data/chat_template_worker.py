@@ -1,6 +1,6 @@
 """The process in which a chat template runs. chat_template.py starts it and sets the limits.
 
-It replies to each conversation with the text, or with None. If it exceeds a limit, it ends without a reply.
+It replies to each batch of conversations with their texts, or None. If it exceeds a limit, it ends without a reply.
 
 The time limit counts CPU time, so a busy or suspended machine does not exceed it. A template cannot wait for anything. The
 system ends the process with SIGPROF, which also works during a long operation in C, and after the parent has died.
@@ -59,7 +59,9 @@ def _compile(source: str) -> Template:
     # With the class itself, a stranger's template could leave the sandbox by `dict[0].mro()`.
     sandbox.globals["dict"] = lambda *pairs, **values: dict(*pairs, **values)
     # `{% generation %}` and `{% endgeneration %}` mark answers for some trainers, and write nothing.
-    return sandbox.from_string(re.sub(r"({%-?\s*)(end)?generation\b", r"\1set _ = 0", source))
+    template = sandbox.from_string(re.sub(r"({%-?\s*)(end)?generation\b", r"\1set _ = 0", source))
+    template.globals = dict(template.globals)  # each rendering copies them, which is slow for Jinja's ChainMap
+    return template
 
 
 def _end_at(cpu_s: float) -> None:
@@ -75,10 +77,10 @@ def serve(source: str, memory_bytes: int, reserve_s: float) -> None:
     _end_at(deadline_s)  # before compiling, because Jinja computes constant expressions then
     template = _unless_it_fails(partial(_compile, source))
     while True:
-        variables, cpu_s, cut_at = receive()
+        jobs, cpu_s = receive()
         deadline_s = min(deadline_s, time.process_time() + reserve_s) + cpu_s
         _end_at(deadline_s)
-        reply(None if template is None else _unless_it_fails(partial(_render, template, variables, cut_at)))
+        reply([template and _unless_it_fails(partial(_render, template, *job)) for job in jobs])
 
 
 def _render(template: Template, variables: dict[str, Any], cut_at: int) -> str:

@@ -9,23 +9,22 @@ The next batch of documents is read while the tokenizer works on all cores, whic
 import hashlib
 import math
 import os
-from bisect import bisect_left, bisect_right
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass
-from itertools import chain, islice
+from itertools import chain, islice, repeat
 from typing import NamedTuple, TypeVar
 
 import numpy as np
 
 from model.data.chat_template import ChatTemplate
-from model.data.documents import Conversation, Document, SourcePlace
+from model.data.documents import Conversation, Document, SourcePlace, plain_text
 from model.data.questions import question_line
-from model.data.reading.report import ReadReport, UnusableRecordError
-from model.data.samples import Offsets, Rendered, SampleWriter, TokenisedSample, TrainingSample, tokenise_samples
+from model.data.reading.report import ReadReport
+from model.data.samples import Rendered, SampleWriter, TokenisedSample, TrainingSample, tokenise_samples
 from model.data.shards import Tokens, between_boundaries, boundary, token_dtype
-from model.data.tokenizer import Tokenizer
+from model.data.tokenizer import Offsets, Tokenizer
 from model.data.turns import TurnHashes, turn_hashes
 from protocol.errors import DataError
 
@@ -34,8 +33,10 @@ U = TypeVar("U")
 
 BATCH_CHARS_PER_CORE = 1 << 19
 """Text that is tokenised at once. The tokenizer needs about 100 bytes of memory for each character."""
+_RENDER_BATCH_CHARS = 1 << 15
 _MAX_CORES = 32
 """With more cores, a batch does not grow any further."""
+_NO_TEMPLATE = 'the run is for plain text and has no chat template; write conversations as {"text": "…"}'
 
 
 class Question(NamedTuple):
@@ -129,7 +130,8 @@ class Encoder:
     ) -> Generator[Encoded, None, None]:
         is_empty = True
         with closing(ChatTemplate(self.chat_template)) as template, ThreadPoolExecutor(1) as thread:
-            batches = _batches(self._texts(documents, template, report), batch_chars)
+            groups = _batches(documents, min(batch_chars, _RENDER_BATCH_CHARS), size=lambda item: len(plain_text(item)))
+            batches = _batches(self._texts(groups, template, report), batch_chars, size=_rendered_chars)
             for batch, (plain, samples) in _one_ahead(
                 (batch, thread.submit(self._tokenise, batch)) for batch in batches
             ):
@@ -145,23 +147,22 @@ class Encoder:
             raise DataError(f"no token of {name} would be trained: {' | '.join(report.skipped_lines()[:3])}")
 
     def _texts(
-        self, documents: Iterable[Document], template: ChatTemplate, report: ReadReport
+        self, groups: Iterable[list[Document]], template: ChatTemplate, report: ReadReport
     ) -> Iterator[str | Rendered]:
         writer = SampleWriter(
             template, tokenizer=self.tokenizer, only_answers=self.only_answers, max_tokens=self._max_tokens
         )
-        for document in documents:
-            report.losses.count_tokenised(document)
-            if isinstance(document, str):
-                yield document
-            elif not self.chat_template:
-                reason = 'the run is for plain text and has no chat template; write conversations as {"text": "…"}'
-                report.drop(reason, document)
-            else:
-                try:
-                    yield writer.write(document)
-                except UnusableRecordError as error:
-                    report.drop(str(error), document)
+        for group in groups:
+            conversations = [document for document in group if not isinstance(document, str)]
+            results = writer.write_all(conversations) if self.chat_template else repeat(_NO_TEMPLATE)
+            for document in group:
+                report.losses.count_tokenised(document)
+                if isinstance(document, str):
+                    yield document
+                elif isinstance(result := next(results), str):
+                    report.drop(result, document)
+                else:
+                    yield result
 
     def _tokenise(self, batch: list[str | Rendered]) -> tuple[Iterator[list[int]], _Samples]:
         plain = self.tokenizer.encode_many([item for item in batch if isinstance(item, str)])
@@ -215,22 +216,23 @@ class Encoder:
         self, sample: TrainingSample, ids: list[int], offsets: Offsets
     ) -> tuple[Tokens, TrainingSample]:
         """The stored tokens of a sample up to the last answer that fits into a sequence, and that part of the sample."""
-        is_trained = np.zeros(len(ids), bool)
+        dtype = token_dtype(self.vocab_size)
+        tokens = np.empty(len(ids) + 2, dtype)
+        tokens[1:-1] = ids
+        np.invert(tokens, out=tokens)
         spans = []
         num_needed = 0
         for span in sample.spans:
-            end = bisect_left(offsets, span.end, key=lambda offset: offset[0])
-            if end <= self._max_tokens:
-                is_trained[bisect_right(offsets, span.start, key=lambda offset: offset[1]) : end] = True
+            if (end := offsets.num_starting_before(span.end)) <= self._max_tokens:
+                start = offsets.num_ending_by(span.start)
+                tokens[start + 1 : end + 1] = ids[start:end]
                 spans.append(span)
                 num_needed = end
         text = sample.text
         if len(ids) > self._max_tokens:
-            ids = ids[:num_needed]
+            tokens = tokens[: num_needed + 2]
             text = text[: spans[-1].end] if spans else ""
-        dtype = token_dtype(self.vocab_size)
-        tokens = np.array([boundary(dtype), *ids, boundary(dtype)], dtype)
-        np.invert(tokens[1:-1], out=tokens[1:-1], where=~is_trained[: len(ids)])
+        tokens[0] = tokens[-1] = boundary(dtype)
         return tokens, TrainingSample(text, spans)
 
     @property
@@ -256,7 +258,7 @@ def _question(conversation: Conversation, text: str, offsets: Offsets) -> Questi
         return Question()
     words = "\n".join(" ".join(question.casefold().split()).rstrip("?!. ") for question in asked)
     position = text.find(asked[0], len((conversation.system_prompt or "").strip()))
-    start = bisect_right(offsets, position, key=lambda offset: offset[1])
+    start = offsets.num_ending_by(position)
     return Question(hashlib.sha256(words.encode()).digest()[:8], start)
 
 
@@ -271,12 +273,16 @@ def _one_ahead(started: Iterable[tuple[T, Future[U]]]) -> Iterator[tuple[T, U]]:
         yield running[0], running[1].result()
 
 
-def _batches(texts: Iterable[str | Rendered], max_chars: int) -> Iterator[list[str | Rendered]]:
+def _rendered_chars(item: str | Rendered) -> int:
+    return len(item) if isinstance(item, str) else 1 + sum(len(sample.text) for sample in item.samples)
+
+
+def _batches(items: Iterable[T], max_chars: int, *, size: Callable[[T], int]) -> Iterator[list[T]]:
     batch = []
     num_chars = 0
-    for text in texts:
-        batch.append(text)
-        num_chars += len(text) if isinstance(text, str) else 1 + sum(len(sample.text) for sample in text.samples)
+    for item in items:
+        batch.append(item)
+        num_chars += size(item)
         if num_chars >= max_chars:
             yield batch
             batch = []

@@ -21,11 +21,11 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, NamedTuple
 
-from model.data.chat_template import ChatTemplate, Message
+from model.data.chat_template import ChatTemplate, Message, RenderRequest
 from model.data.documents import Conversation
 from model.data.reading.report import UnusableRecordError
 from model.data.reasoning import reasoning_and_content, reasoning_end, reasoning_key
-from model.data.tokenizer import Tokenizer
+from model.data.tokenizer import Offsets, Tokenizer
 
 _MAX_CHARS_PER_TOKEN = 32
 """Real text has about 4. A text with more than this for each token of a sequence is too long without being tokenised."""
@@ -46,12 +46,16 @@ _LOST_REASONING = (
 _LOST_TEXT = (
     "the model's chat template leaves out or rewrites a part of the text; use another model, or change the text"
 )
-_LOST_CALL = "the model's chat template leaves out or rewrites a part of a tool call; use another model"
+_LOST_CALL = "the model's chat template rewrites a part of a tool call; use another model"
 _OTHER_SPACE = "the model's chat template changes the white space in or around the text"
 _THINKING_MODE = "written in the template's thinking mode; prompt the trained model with enable_thinking=True"
 
-Offsets = list[tuple[int, int]]
-"""The range of characters of each token."""
+_MAX_BATCHED_CHARS = 32 * 1024
+_MAX_BATCHED_ANSWERS = 8
+"""So many answers of a conversation are rendered in a batch, before it is known whether they fit into one window."""
+
+_Texts = Sequence[str | None]
+"""The results of `_requests`."""
 
 
 class Span(NamedTuple):
@@ -175,24 +179,43 @@ class SampleWriter:
         self._only_answers = only_answers
         self._max_tokens = max_tokens
 
-    def write(self, conversation: Conversation) -> Rendered:
-        """The samples of a conversation.
+    def write_all(self, conversations: Sequence[Conversation]) -> Iterator[Rendered | str]:
+        """For each conversation its samples, or the reason why it cannot be trained.
 
         Raises:
-            UnusableRecordError: it has nothing to train, or the template refuses it or leaves out a part of a prompt.
             DataError: the template has exceeded a limit.
         """
-        messages = list(map(self._for_template, conversation.messages))
+        chats = [(chat, [*map(self._for_template, chat.messages)]) for chat in conversations]
+        batch = [
+            {number: _requests(messages[: number + 1], chat.tools) for number in self._batched_answers(chat)}
+            for chat, messages in chats
+        ]
+        texts = iter(self._template.render_all([request for own in batch for turn in own.values() for request in turn]))
+        for (chat, messages), own in zip(chats, batch, strict=True):
+            ready = {number: [*itertools.islice(texts, len(turn))] for number, turn in own.items()}
+            try:
+                yield self._write(chat, messages, ready)
+            except UnusableRecordError as error:
+                yield str(error)
+
+    def _batched_answers(self, chat: Conversation) -> Sequence[int]:
+        is_long = sum(len(message["content"]) for message in chat.messages) > _MAX_BATCHED_CHARS
+        return () if is_long else chat.answers[:_MAX_BATCHED_ANSWERS]
+
+    def _write(self, conversation: Conversation, messages: list[Message], ready: dict[int, _Texts]) -> Rendered:
+        """Raises UnusableRecordError if it has nothing to train, or if the template refuses it or leaves out a part."""
         numbers = list(conversation.answers)
         if not self._only_answers and messages[-1]["role"] != "assistant":
             numbers.append(len(messages) - 1)
         if not numbers:
             raise UnusableRecordError(_NO_ANSWER)
         rendered = Rendered(conversation)
-        answers = self._in_windows(_Turns(messages), numbers, conversation.tools)
+        answers = self._in_windows(_Turns(messages), numbers, conversation.tools, ready)
         for first_turn, window in itertools.groupby(answers, key=lambda answer: answer[0]):
             samples: list[TrainingSample] = []
             for _, turn in window:
+                if turn.messages[-1].get("tool_calls"):
+                    self._check_calls(turn, conversation.tools)
                 if turn.span.start > _MAX_CHARS_PER_TOKEN * self._max_tokens:
                     rendered.num_too_long += 1
                 else:
@@ -204,13 +227,15 @@ class SampleWriter:
             rendered.samples += [sample._replace(is_window=first_turn > 0) for sample in samples]
         return rendered
 
-    def _in_windows(self, turns: _Turns, numbers: list[int], tools: object) -> Iterator[tuple[int, _RenderedTurn]]:
+    def _in_windows(
+        self, turns: _Turns, numbers: list[int], tools: object, ready: dict[int, _Texts]
+    ) -> Iterator[tuple[int, _RenderedTurn]]:
         """For each of these messages, the first turn of its window, and that window up to the message."""
         length = _LengthCheck(self._tokenizer, self._max_tokens)
         first = 0
         for number in numbers:
             own = turns.turn_of(number)
-            turn = self._turn(turns.window(first, number), tools)
+            turn = self._turn(turns.window(first, number), tools, None if first else ready.get(number))
             while first < own - 1 and not length.fits(turn.text[: turn.span.end]):
                 first = min((first + own + 1) // 2, own - 1)
                 turn = self._turn(turns.window(first, number), tools)
@@ -227,21 +252,22 @@ class SampleWriter:
             return message
         return {**message, "content": content, "reasoning_content": reasoning, self._reasoning_key: reasoning}
 
-    def _turn(self, messages: Sequence[Message], tools: object) -> _RenderedTurn:
+    def _turn(self, messages: Sequence[Message], tools: object, ready: _Texts | None = None) -> _RenderedTurn:
         """The prompt for the last message followed by that message, and its place."""
         *history, answer = messages
         reasoning, _ = reasoning_and_content(answer)
         options: dict[str, Any] = {"tools": tools, "is_thinking": True if reasoning else None}
-        if (text := self._template.render(messages, **options)) is None:
+        text, with_placeholder, prompt = ready or self._template.render_all(_requests(messages, tools))
+        if text is None:
             raise UnusableRecordError(_REFUSED)
         if answer["role"] != "assistant":
             start = min(len(text), self._start_of_questions(messages, text))
             return _RenderedTurn(messages, text, Span(start, len(text)), [])
-        start, end = _difference(text, self._template.render([*history, _PLACEHOLDER], **options) or "")
+        start, end = _difference(text, with_placeholder or "")
         if start == end:
             raise UnusableRecordError(_missing("tools" if answer.get("tool_calls") else "an answer"))
         text, end = self._with_end_token(text, Span(start, end), messages, options)
-        prompt = self._template.render(history, is_prompt=True, **options) or text[:start]
+        prompt = prompt or text[:start]
         if not text.startswith(prompt) or (reasoning_end(prompt) and not _contains(text[start:], reasoning)):
             joined = _after_prompt(prompt, text, start, reasoning)
             end += len(joined) - len(text)
@@ -286,6 +312,34 @@ class SampleWriter:
                 start = found
         return start
 
+    def _check_calls(self, turn: _RenderedTurn, tools: object) -> None:
+        """Raises UnusableRecordError if the template leaves out a call or an argument.
+
+        Markers are rendered in their place, because a name can also be in the list of tools, and a value can be escaped.
+        """
+        markers: list[str] = []
+
+        def marker() -> str:
+            markers.append(f"CALL{len(markers)}X")
+            return markers[-1]
+
+        def marked(call: Message) -> Message:
+            function = call.get("function", call)
+            function = {
+                **function,
+                "name": marker(),
+                "arguments": {key: marker() for key in function.get("arguments", ())},
+            }
+            return {**call, "function": function} if "function" in call else function
+
+        messages = [
+            {**message, "tool_calls": [*map(marked, message["tool_calls"])]} if message.get("tool_calls") else message
+            for message in turn.messages
+        ]
+        text = self._template.render(messages, tools=tools)
+        if _LOST_CALL in turn.changes if text is None else not all(map(text.__contains__, markers)):
+            raise UnusableRecordError(_missing("a tool call or one of its arguments"))
+
     def _changes_of_prompt(self, turn: _RenderedTurn, tools: list[Any] | None) -> list[str]:
         """What the template has changed of the messages before an answer.
 
@@ -296,6 +350,8 @@ class SampleWriter:
         calls = [call for message in messages for call in message.get("tool_calls") or ()]
         if any(_tool_name(tool) not in turn.text for tool in [*calls, *(tools or ())]):
             raise UnusableRecordError(_missing("tools"))
+        if calls and not messages[-1].get("tool_calls"):
+            self._check_calls(turn, tools)
         changes = []
         for number, message in enumerate(messages):
             role = message["role"]
@@ -315,6 +371,17 @@ class SampleWriter:
         return [*dict.fromkeys(changes)]
 
 
+def _requests(messages: Sequence[Message], tools: object) -> list[RenderRequest]:
+    """The messages, the same with a placeholder as the last one, and the prompt for the last one."""
+    *history, answer = messages
+    is_thinking = True if reasoning_and_content(answer)[0] else None
+    return [
+        RenderRequest(messages, tools, False, is_thinking),
+        RenderRequest([*history, _PLACEHOLDER], tools, False, is_thinking),
+        RenderRequest(history, tools, True, is_thinking),
+    ]
+
+
 def tokenise_samples(samples: Sequence[TrainingSample], tokenizer: Tokenizer) -> Iterator[list[TokenisedSample]]:
     """Tokenise each sample on all cores, and compare each of its prompts with the tokens at inference.
 
@@ -327,21 +394,23 @@ def tokenise_samples(samples: Sequence[TrainingSample], tokenizer: Tokenizer) ->
         for sample, (ids, offsets) in zip(samples, wholes, strict=True)
     ]
     texts = [sample.text[chars] for sample, own in zip(samples, tails, strict=True) for _, chars in own]
-    encoded_tails = iter(tokenizer.encode_conversations(texts))
+    distinct = [*dict.fromkeys(texts)]  # most prompts end with the same text
+    tail_ids = {text: ids for text, (ids, _) in zip(distinct, tokenizer.encode_conversations(distinct), strict=True)}
     results = []
     for sample, (ids, offsets), own in zip(samples, wholes, tails, strict=True):
         shared = []
         separate = []
-        for span, (first, _), (tail, _) in zip(sample.spans, own, encoded_tails, strict=False):
+        for span, (first, chars) in zip(sample.spans, own, strict=True):
+            tail = tail_ids[sample.text[chars]]
             if ids[first : first + len(tail)] == tail:
                 shared.append(span)
             else:
                 separate.append(_after_own_prompt(sample, span, tokenizer))
         kept = TokenisedSample(sample, ids, offsets)
         if separate and shared:
-            num_needed = bisect_left(offsets, shared[-1].end, key=lambda offset: offset[0])
+            num_needed = offsets.num_starting_before(shared[-1].end)
             shortened = sample._replace(text=sample.text[: shared[-1].end], spans=shared)
-            kept = TokenisedSample(shortened, ids[:num_needed], offsets[:num_needed])
+            kept = TokenisedSample(shortened, ids[:num_needed], offsets.first(num_needed))
         results.append([kept] * bool(shared) + separate)
     return iter(results)
 
@@ -351,18 +420,18 @@ def _last_part_of_prompt(span: Span, ids: list[int], offsets: Offsets, tokenizer
 
     No token merges across an added token. So only this part must be tokenised again, which keeps the time linear.
     """
-    num_tokens = bisect_right(offsets, span.prompt_end, key=lambda offset: offset[1])
+    num_tokens = offsets.num_ending_by(span.prompt_end)
     first = next((index for index in reversed(range(num_tokens)) if ids[index] in tokenizer.added_ids), 0)
-    return first, slice(offsets[first][0] if first else 0, span.prompt_end)
+    return first, slice(offsets.chars_of(first)[0] if first else 0, span.prompt_end)
 
 
 def _after_own_prompt(sample: TrainingSample, span: Span, tokenizer: Tokenizer) -> TokenisedSample:
     ((prompt_ids, prompt_offsets),) = tokenizer.encode_conversations([sample.text[: span.prompt_end]])
     ids, offsets = tokenizer.encode_continuation(sample.text[span.prompt_end : span.end])
-    offsets = [(span.prompt_end + start, span.prompt_end + end) for start, end in offsets]
-    return TokenisedSample(
-        sample._replace(text=sample.text[: span.end], spans=[span]), prompt_ids + ids, prompt_offsets + offsets
-    )
+    ranges = [*map(prompt_offsets.chars_of, range(len(prompt_ids)))]
+    ranges += [(span.prompt_end + start, span.prompt_end + end) for start, end in offsets]
+    shortened = sample._replace(text=sample.text[: span.end], spans=[span])
+    return TokenisedSample(shortened, prompt_ids + ids, Offsets(len(ranges), ranges.__getitem__))
 
 
 def _missing(what: str) -> str:
@@ -376,6 +445,8 @@ def _changed_prompt(change: str) -> str:
 def _changes(answer: Message, text: str) -> list[str]:
     """The reasons why this text is not the whole answer."""
     reasoning, content = reasoning_and_content(answer)
+    if not reasoning and "tool_calls" not in answer and content in text:
+        return []
     functions = [call.get("function", call) for call in answer.get("tool_calls") or ()]
     forms = ((value, json.dumps(value, ensure_ascii=False)[1:-1]) for value in _strings_in(functions))
     lost = {
@@ -389,6 +460,8 @@ def _changes(answer: Message, text: str) -> list[str]:
 
 def _as_written(message: Message, text: str) -> Message:
     """The message without the reasoning and the further fields that are not in `text`, such as an author's name."""
+    if len(message) == 2 and "<think>" not in message["content"]:
+        return message
     reasoning, content = reasoning_and_content(message)
     if not _contains(text, reasoning):
         message = {**message, "content": content}
@@ -435,7 +508,7 @@ def _difference(text: str, other: str) -> tuple[int, int]:
 
 
 def _common_length(one: str, other: str) -> int:
-    return bisect_left(range(min(len(one), len(other))), True, key=lambda last: one[: last + 1] != other[: last + 1])
+    return bisect_left(range(min(len(one), len(other))), True, key=lambda last: not one.startswith(other[: last + 1]))
 
 
 def _tool_name(tool: Any) -> str:

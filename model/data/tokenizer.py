@@ -14,8 +14,9 @@ text become these tokens, as in `transformers`, because conversations contain ma
 import copy
 import re
 import unicodedata
+from bisect import bisect_left, bisect_right
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import cached_property
 from typing import Any, Self
 
@@ -98,6 +99,25 @@ def _word_rule(texts: Sequence[str]) -> str:
     del counts[_EMOJI_SELECTOR]
     num_marks = sum(count for char, count in counts.items() if unicodedata.category(char).startswith("M"))
     return WORDS_WITH_MARKS if num_marks > _MIN_MARK_FRACTION * sum(map(len, texts)) else QWEN_WORDS
+
+
+class Offsets:
+    """The range of characters of each token. They are looked up singly, because listing them is as slow as tokenising."""
+
+    def __init__(self, num_tokens: int, chars_of: Callable[[int], tuple[int, int]]) -> None:
+        self._tokens = range(num_tokens)
+        self.chars_of = chars_of
+
+    def first(self, num_tokens: int) -> "Offsets":
+        return Offsets(num_tokens, self.chars_of)
+
+    def num_ending_by(self, position: int) -> int:
+        """The number of tokens that are wholly before this character."""
+        return bisect_right(self._tokens, position, key=lambda token: self.chars_of(token)[1])
+
+    def num_starting_before(self, position: int) -> int:
+        """The number of tokens that are at least partly before this character."""
+        return bisect_left(self._tokens, position, key=lambda token: self.chars_of(token)[0])
 
 
 class Tokenizer:
@@ -197,20 +217,21 @@ class Tokenizer:
         return [self._with_one_begin(encoding.ids) for encoding in self._tokenizer.encode_batch_fast(list(texts))]
 
     @library_errors()
-    def encode_conversations(self, texts: Sequence[str]) -> list[tuple[list[int], list[tuple[int, int]]]]:
+    def encode_conversations(self, texts: Sequence[str]) -> list[tuple[list[int], Offsets]]:
         """Tokenise what a chat template has written, on all cores. No token is added, as in `apply_chat_template`.
 
         Returns:
             For each text its token ids, and for each token the range of its characters.
         """
         encodings = self._for_conversations.encode_batch(list(texts), add_special_tokens=False)
-        return [(encoding.ids, encoding.offsets) for encoding in encodings]
+        return [(encoding.ids, Offsets(len(encoding), encoding.token_to_chars)) for encoding in encodings]
 
     def encode_continuation(self, text: str) -> tuple[list[int], list[tuple[int, int]]]:
         """Like `encode_conversations`, for a text that follows other tokens. Some tokenizers put a space before a whole
         text. So a NUL is encoded first, which merges with nothing, and is then dropped."""
         (first, _), (ids, offsets) = self.encode_conversations(["\0", "\0" + text])
-        return ids[len(first) :], [(max(start - 1, 0), end - 1) for start, end in offsets[len(first) :]]
+        ranges = map(offsets.chars_of, range(len(first), len(ids)))
+        return ids[len(first) :], [(max(start - 1, 0), end - 1) for start, end in ranges]
 
     def _with_one_begin(self, ids: list[int]) -> list[int]:
         """Remove the second begin-of-text token of a text that has its own, such as a formatted conversation."""

@@ -124,11 +124,11 @@ def test_what_a_template_removes_from_answers_is_counted(template: str, chat: Co
             "rewrites an earlier answer",
         ),
         (
-            "m.content ~ (m.tool_calls[0].name if m.tool_calls)",
+            "m.content ~ (m.tool_calls | tojson(ensure_ascii=True) if m.tool_calls)",
             conversation(
-                "a?", {"role": "assistant", "content": "b.", "tool_calls": [{"name": "add", "arguments": {"x": "zz"}}]}
+                "a?", {"role": "assistant", "content": "b.", "tool_calls": [{"name": "add", "arguments": {"x": "é"}}]}
             ),
-            "a part of a tool call",
+            "rewrites a part of a tool call",
         ),
     ],
 )
@@ -136,6 +136,28 @@ def test_each_other_change_of_a_conversation_is_counted(content: str, chat: Conv
     (line,) = written(CHAT_ML.replace("m.content", content), chat)[1].splitlines()
     assert line.startswith("changed 1 answer")
     assert change in line
+
+
+@pytest.mark.parametrize(
+    "calls",
+    [
+        "''",
+        "m.tool_calls[0] | tojson",
+        "m.tool_calls | map(attribute='function.name') | join",
+        "m.tool_calls | tojson if loop.last",
+    ],
+    ids=["no call", "only the first", "no arguments", "not in a prompt"],
+)
+def test_a_conversation_is_skipped_if_the_template_leaves_out_a_tool_call(calls: str) -> None:
+    template = "{{ tools | tojson }}" + CHAT_ML.replace("m.content", f"m.content ~ (({calls}) if m.tool_calls)")
+    functions = [{"function": {"name": "add", "arguments": {"x": number}}} for number in (1, 2)]
+    call = {"role": "assistant", "content": "I add.", "tool_calls": functions}
+    chat = conversation("a?", call, {"role": "tool", "content": "3"}, "b.", tools=[{"name": "add"}])
+    report = ReadReport()
+    assert len([*encoder_for(template).encode([chat, conversation("a?", "b.")], report, name="chats")]) == 1
+    assert (
+        "skipped 1 record (chats.jsonl line 1): the model's chat template leaves out a tool call" in report.lines()[1]
+    )
 
 
 def test_a_tool_call_without_an_end_token_ends_with_the_marker_of_its_result() -> None:
