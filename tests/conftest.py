@@ -60,7 +60,8 @@ def six_threads() -> Iterator[None]:
 def download_waits_s(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     """The pauses between the attempts of downloads. They take no time, and begin at Unix time 0."""
     waits_s: list[float] = []
-    monkeypatch.setattr("model.data.reading.retries.time", mock.Mock(sleep=waits_s.append, time=lambda: 0.0))
+    for module in ("model.data.reading.retries", "urllib3.util.retry"):
+        monkeypatch.setattr(f"{module}.time", mock.Mock(sleep=waits_s.append, time=lambda: 0.0))
     return waits_s
 
 

@@ -2,7 +2,7 @@
 
 import contextlib
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import zip_longest
 from pathlib import Path
 
@@ -20,7 +20,7 @@ from bootstrap.creation.run_length import LARGE_DATA_TOKENS, RunLength
 from bootstrap.creation.run_sources import RunSource
 from bootstrap.creation.source_reader import Progress, SourceReader, SourceResult
 from model.data.batches import has_sequence
-from model.data.dataset import add_training_chunks, make_shards, training_documents
+from model.data.dataset import add_training_chunks, make_shards, training_tokens
 from model.data.encoding import Encoder
 from model.data.local_data import run_encoder
 from model.data.mixing import MAX_EPOCHS, training_sizes
@@ -49,6 +49,7 @@ MIN_CHUNK_TOKENS = 2048
 sequence in eight contains a cut."""
 TOKENIZER_SAMPLE_CHARS = 4 << 20
 _EXAMPLE_CHARS = 60
+_MAX_REFUSAL_LINES = 8
 _TOO_LITTLE = "there is too little text for training besides the held-out set; add text, or hold out less"
 
 
@@ -183,7 +184,7 @@ class RunData:
         """
         job = self._select_first_part(encoder) if private is not None else None
         width = token_dtype(draft.model.vocab_size).itemsize
-        with temporary_token_file(width) as file:
+        with temporary_token_file(width) as file, self._reporting_what_was_read():
             self._tokenise(encoder, file)
             data = draft.data.model_copy(update={"memorizes": self._should_memorize()})
             draft = draft.model_copy(update={"data": data})
@@ -235,7 +236,7 @@ class RunData:
                 reader.reserve(file)
             for number, reader in enumerate(self._trained):
                 reader.tokenise_more(encoder, file=file, number=number, heldout=heldout)
-            sizes = [reader.result.counts.num_tokens for reader in self._trained]
+            sizes = [training_tokens(file, number, []) for number in range(len(self._trained))]
             if self._weights and all(sizes):
                 sampled = [number for number, reader in enumerate(self._trained) if reader.result.sampling]
                 sizes = training_sizes(sizes, self._weights, sampled=sampled)
@@ -261,6 +262,18 @@ class RunData:
     def has_reached_end(self) -> bool:
         """Whether a download has ended within the selected part."""
         return any(reader.has_reached_end for reader in self._trained)
+
+    @contextlib.contextmanager
+    def _reporting_what_was_read(self) -> Iterator[None]:
+        """Adds the reading reports to a refusal, because the cause of too little data is often in there."""
+        try:
+            yield
+        except UserError as error:
+            read = [result for result in self.results if result.counts.num_tokens or result.counts.num_duplicates]
+            if not read:
+                raise
+            reports = (f"{result.name}: {'; '.join(result.read.lines()[:_MAX_REFUSAL_LINES])}" for result in read)
+            raise type(error)(" | ".join([str(error), *reports])) from None
 
     def _select_first_part(self, encoder: Encoder) -> PartsJob | None:
         """None if all is prepared at once. The size of a download is unknown, so it must be alone and limited by --tokens."""
@@ -362,11 +375,7 @@ class RunData:
             run_tokens=run_tokens,
             has_private=has_private,
         )
-        try:
-            parts = iter(chooser.choose())
-        except UserError as error:
-            reasons = [result.read.skipped_lines()[0] for result in self.results if result.read.num_skipped]
-            raise UserError(" | ".join([str(error), *reasons])) from None
+        parts = iter(chooser.choose())
         return [next(parts) if result.use.is_tested else HeldoutPart([]) for result in self.results]
 
     def _overlap_lines(self, encoder: Encoder, file: TokenFile, held: Sequence[HeldoutPart]) -> list[str]:
@@ -409,10 +418,7 @@ class RunData:
 
     def _mix(self, draft: Manifest, file: TokenFile, held: Sequence[HeldoutPart]) -> list[int]:
         """Choose the training chunks of all sources, and return the number of tokens of each."""
-        available = [
-            sum(document.num_tokens for document in training_documents(file, number, part.chunks))
-            for number, part in enumerate(held)
-        ]
+        available = [training_tokens(file, number, part.chunks) for number, part in enumerate(held)]
         results = [reader.result for reader in self._trained]
         sampled = [number for number, result in enumerate(results) if result.sampling]
         sizes = training_sizes(available, self._weights, sampled=sampled) if self._weights else available

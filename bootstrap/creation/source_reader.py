@@ -143,7 +143,9 @@ class SourceReader:
 
     def _add(self, document: Encoded, file: TokenFile, number: int) -> None:
         result = self.result
-        result.counts.add(document, is_duplicate=not file.add(document, number))
+        is_duplicate = not file.add(document, number)
+        is_copy = is_duplicate and result.use.is_trained and file.add_copy(document, number)
+        result.counts.add(document, is_duplicate=is_duplicate, is_copy=is_copy)
         if result.sample is None or (document.is_conversation and not result.sample.is_conversation):
             result.sample = document
         if document.is_conversation and len(result.system_prompts) < 2:

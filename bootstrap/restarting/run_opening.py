@@ -44,11 +44,13 @@ def read_manifest(path: Path) -> Manifest:
     try:
         if path.name == "manifest.bin":
             return SignedManifest.unpack(read_state(path)).manifest
-        return manifest_from_toml(path.read_text(encoding="utf-8"))
+        return manifest_from_toml(path.read_text(encoding="utf-8-sig"))
     except OSError as error:
         raise UserError(f"cannot read {path}: {error.strerror}; name a file that `llm-node init` wrote") from None
     except UnicodeDecodeError:
-        raise UserError(f"{path} is not a text file; make a manifest with `llm-node init`") from None
+        raise UserError(
+            f"{path} is not UTF-8 text; save it as UTF-8, or make a manifest with `llm-node init`"
+        ) from None
 
 
 def local_manifest(

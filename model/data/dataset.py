@@ -1,7 +1,7 @@
 """Divides tokenised documents into a held-out set and training shards.
 
 Documents are taken in the order of their hashes (token_file.py). Some are held out for validation. Duplicates have been
-dropped, so no held-out document is also trained on. Long texts are then cut into chunks, which are shuffled, too.
+merged, so no held-out document is also trained on. Long texts are then cut into chunks, which are shuffled, too.
 Otherwise a shard might contain only a few books, and a peer would learn their style instead of the language.
 """
 
@@ -65,14 +65,19 @@ def split_position(chunks: Iterable[TokenChunk], num_tokens: int) -> int:
     return position
 
 
-def training_documents(file: TokenFile, source: int, heldout: Iterable[TokenChunk]) -> Iterator[TokenChunk]:
-    """The documents of a source without their held-out parts."""
+def training_documents(file: TokenFile, source: int, heldout: Iterable[TokenChunk]) -> Iterator[tuple[TokenChunk, int]]:
+    """The documents of a source without their held-out parts, each with its number of copies."""
     held = {chunk.digest: chunk.num_tokens for chunk in heldout}
-    for document in file.documents(source):
+    for document, num_copies in file.copies(source):
         if document.digest not in held:
-            yield document
+            yield document, num_copies
         elif held[document.digest] < document.num_tokens:
-            yield document.after(held[document.digest])
+            yield document.after(held[document.digest]), num_copies
+
+
+def training_tokens(file: TokenFile, source: int, heldout: Iterable[TokenChunk]) -> int:
+    """The tokens of one epoch of a source."""
+    return sum(document.num_tokens * num_copies for document, num_copies in training_documents(file, source, heldout))
 
 
 def add_training_chunks(
@@ -95,14 +100,16 @@ def add_training_chunks(
         missing = num_tokens
         for epoch in itertools.count():
             before = missing
-            for document in training_documents(file, source, heldout):
-                if not missing:
-                    return
-                num_documents += not epoch
+            for document, num_copies in training_documents(file, source, heldout):
                 digest = hashlib.sha256(document.digest + bytes([epoch])).digest() if epoch else document.digest
-                chunk = document._replace(digest=digest)
-                yield from [chunk] if chunk.is_conversation else _cut(chunk.first(missing), chunk_tokens)
-                missing -= min(missing, document.num_tokens)
+                for copy in range(num_copies):
+                    if not missing:
+                        return
+                    num_documents += not epoch and not copy
+                    chunk = document._replace(digest=digest)
+                    yield from [chunk] if chunk.is_conversation else _cut(chunk.first(missing), chunk_tokens)
+                    missing -= min(missing, document.num_tokens)
+                    digest = hashlib.sha256(digest).digest()
             if missing == before:
                 return
 

@@ -60,6 +60,8 @@ class Encoded(NamedTuple):
         num_samples: of a conversation. Each has a boundary before and after it.
         is_windowed: whether it was divided into windows, because it is longer than a sequence.
         question_line: what is stored of a conversation if it is held out (questions.py).
+        file: the one that has the conversation.
+        num_copies: how often that file has it, if the copies have been merged.
     """
 
     tokens: Tokens
@@ -71,6 +73,14 @@ class Encoded(NamedTuple):
     hashes: TurnHashes = TurnHashes()
     system_prompt: str | None = None
     question_line: bytes = b""
+    file: str = ""
+    num_copies: int = 1
+
+    @property
+    def copy_key(self) -> tuple[str, bytes] | None:
+        """A duplicate with the same key is trained too, because users repeat a conversation in a file to give it more
+        weight. Texts have no key: their duplicates are accidents, as are those in other files."""
+        return (self.file, self.hashes.whole) if self.is_conversation else None
 
     @property
     def is_conversation(self) -> bool:
@@ -210,6 +220,7 @@ class Encoder:
             turn_hashes(rendered.conversation),
             rendered.conversation.system_prompt,
             b"" if num_dropped else question_line(rendered.first_messages, rendered.conversation.tools),
+            place.file,
         )
 
     def _fit_to_context(

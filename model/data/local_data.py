@@ -1,6 +1,7 @@
 """Tokenises a volunteer's local data, and holds out a part. The training tokens stay in memory."""
 
 import hashlib
+import random
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
@@ -59,6 +60,7 @@ class _Example(NamedTuple):
     key: float
     tokens: Tokens
     question_line: bytes
+    num_copies: int
 
 
 def run_encoder(manifest: Manifest, tokenizer: Tokenizer) -> Encoder:
@@ -73,16 +75,25 @@ def run_encoder(manifest: Manifest, tokenizer: Tokenizer) -> Encoder:
 
 
 def read_local_data(
-    path: Path, manifest: Manifest, tokenizer_json: bytes, *, reading: ReadOptions, limit: LengthLimit
+    path: Path,
+    manifest: Manifest,
+    tokenizer_json: bytes,
+    *,
+    reading: ReadOptions,
+    limit: LengthLimit,
+    has_noise: bool = False,
 ) -> LocalData:
     """Read a file or folder. The sequence length is the run's, or what the conversations need, up to `limit`.
+
+    Args:
+        has_noise: drop all duplicates, because copies would weaken the privacy of a conversation.
 
     Raises:
         DataError: there is too little usable text, or the run's tokenizer or chat template exceeds a limit.
     """
     encoder = run_encoder(manifest, Tokenizer.of_run(tokenizer_json, manifest.tokenizer))
     encoder = replace(encoder, sequence_tokens=limit.num_tokens, length_advice=limit.advice)
-    documents, summary, skipped = _read(path, manifest, encoder=encoder, reading=reading)
+    documents, summary, skipped = _read(path, manifest, encoder=encoder, reading=reading, has_noise=has_noise)
     lengths = [length for document in documents for length in document.sample_lengths]
     length = manifest.sequence_tokens
     if (longest := max(without_outliers(lengths), default=0)) > length + 1:
@@ -90,7 +101,7 @@ def read_local_data(
     if max(lengths, default=0) > length + 1:  # outliers are divided into windows, or skipped
         del documents
         encoder = replace(encoder, sequence_tokens=length, length_advice=OUTLIER_ADVICE)
-        documents, summary, skipped = _read(path, manifest, encoder=encoder, reading=reading)
+        documents, summary, skipped = _read(path, manifest, encoder=encoder, reading=reading, has_noise=has_noise)
     if length > manifest.sequence_tokens:
         summary += (
             f"; to fit your conversations, this peer uses sequences of {length:,} tokens instead of the run's "
@@ -100,7 +111,7 @@ def read_local_data(
 
 
 def _read(
-    path: Path, manifest: Manifest, *, encoder: Encoder, reading: ReadOptions
+    path: Path, manifest: Manifest, *, encoder: Encoder, reading: ReadOptions, has_noise: bool
 ) -> tuple[list[Encoded], str, float]:
     """The documents without duplicates and prefixes, their summary, and the skipped fraction."""
     source = Source(str(path.absolute()))
@@ -113,8 +124,13 @@ def _read(
                 f"the run's tokenizer makes {len(document.tokens):,} tokens from {document.num_bytes:,} bytes of your "
                 "text, so it may repeat the text; join another run"
             )
-        counts.add(document, is_duplicate=document.digest in documents)
-        documents.setdefault(document.digest, document)
+        first = documents.setdefault(document.digest, document)
+        is_copy = (
+            first is not document and document.is_conversation and first.copy_key == document.copy_key and not has_noise
+        )
+        counts.add(document, is_duplicate=first is not document, is_copy=is_copy)
+        if is_copy:
+            documents[document.digest] = first._replace(num_copies=first.num_copies + 1)
     prefixes = {prefix for document in documents.values() for prefix in document.hashes.prefixes}
     for document in [document for document in documents.values() if document.hashes.whole in prefixes]:
         counts.drop_prefix(documents.pop(document.digest))
@@ -143,12 +159,16 @@ def split_local_data(documents: Sequence[Encoded], *, sequence_tokens: int, memo
     chosen_keys = {*small[:2], *(key for key in small if key <= HELDOUT_FRACTION)}  # at least two examples
     held = _up_to_limit(example for example in ranked if example.key in chosen_keys)
     hashes = {example.key for example in held}
-    training = [example.tokens for example in examples if example.key not in hashes]
-    is_large = len(examples) >= MIN_EXAMPLES_TO_HOLD_OUT and sum(map(len, training)) > sequence_tokens
+    trained = [example for example in examples if example.key not in hashes]
+    num_trained_tokens = sum(len(example.tokens) for example in trained)
+    is_large = len(examples) >= MIN_EXAMPLES_TO_HOLD_OUT and num_trained_tokens > sequence_tokens
     is_held_out = bool(held) and is_large and not memorize
     if not is_held_out:
-        training = [example.tokens for example in examples]
+        trained = examples
         held = _up_to_limit(ranked)
+    copies = [example for example in trained for _ in range(example.num_copies - 1)]
+    random.Random(0).shuffle(copies)  # otherwise one sequence would be full of the same conversation
+    training = [example.tokens for example in trained + copies]
     # With boundaries, passages are packed like conversations, so they need not fill a sequence.
     end = np.array([boundary(training[0].dtype)], training[0].dtype)
     measured = np.concatenate([part for example in held for part in (example.tokens, end)])
@@ -162,7 +182,9 @@ def _examples(documents: Iterable[Encoded]) -> Iterator[_Example]:
         for start in range(0, len(document.tokens), size):
             tokens = document.tokens[start : start + size]
             digest = hashlib.sha256(document.question.digest or tokens.tobytes()).digest()
-            yield _Example(int.from_bytes(digest[:8], "big") / 2**64, tokens, document.question_line)
+            yield _Example(
+                int.from_bytes(digest[:8], "big") / 2**64, tokens, document.question_line, document.num_copies
+            )
 
 
 def _up_to_limit(examples: Iterable[_Example]) -> list[_Example]:

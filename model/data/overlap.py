@@ -58,7 +58,7 @@ def find_overlap(
         _without_preamble(np.frombuffer(file.read(chunk), dtype), questions[chunk.digest].start) for chunk in heldout
     ]
     counter = _NgramCounter(texts)
-    documents = (file.read(chunk) for source in trained for chunk in training_documents(file, source, heldout))
+    documents = (file.read(chunk) for source in trained for chunk, _ in training_documents(file, source, heldout))
     for batch in _batches(documents):
         counter.add(_ids(np.frombuffer(batch, dtype)))
     overlap = Overlap(num_checked=len(heldout))

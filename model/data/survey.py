@@ -27,7 +27,7 @@ class Survey:
 
     Attributes:
         num_chars: of the `plain_text` of all documents.
-        num_tokens: an estimate. Only duplicates within the sample are noticed.
+        num_tokens: an estimate. Only duplicate texts within the sample are noticed.
         conversation_tokens: the lengths of some training samples (samples.py), with the longest ones.
     """
 
@@ -65,7 +65,9 @@ def survey(documents: Iterable[Document], encoder: Encoder) -> Survey:
     longest = heapq.nlargest(len(chosen) // _DOCUMENTS_PER_LONGEST, longest)
     encoded = _encode(chosen.values(), encoder)
     added = _encode([document for _, number, document in longest if number not in chosen], encoder)
-    sample_tokens = sum({document.digest: len(document.tokens) for document in encoded}.values())
+    texts = {document.digest: document for document in encoded if not document.is_conversation}
+    conversations = (document for document in encoded if document.is_conversation)
+    sample_tokens = sum(len(document.tokens) for document in (*texts.values(), *conversations))
     return Survey(
         num_chars=num_chars,
         num_tokens=round(sample_tokens * num_chars / max(sample_chars, 1)),

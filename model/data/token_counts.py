@@ -9,10 +9,11 @@ from model.data.encoding import Encoded
 
 @dataclass
 class TokenCounts:
-    """The counts of one source. Duplicates and prefixes (turns.py) are counted only as such.
+    """The counts of one source. Duplicates, copies and prefixes (turns.py) are counted only as such.
 
     Attributes:
         num_trained: tokens that count in the loss.
+        num_copies: duplicates that are trained too (`Encoded.copy_key`).
         num_samples: the samples of all conversations (samples.py).
         num_windowed: conversations that were divided into windows.
     """
@@ -21,6 +22,7 @@ class TokenCounts:
     num_trained: int = 0
     num_bytes: int = 0
     num_duplicates: int = 0
+    num_copies: int = 0
     num_prefixes: int = 0
     num_documents: int = 0
     num_conversations: int = 0
@@ -32,16 +34,19 @@ class TokenCounts:
         """Whether all documents are conversations."""
         return self.num_conversations == self.num_documents
 
-    def add(self, document: Encoded, *, is_duplicate: bool) -> None:
+    def add(self, document: Encoded, *, is_duplicate: bool, is_copy: bool = False) -> None:
         """Count a document."""
-        if is_duplicate:
+        if is_copy:
+            self.num_copies += 1
+        elif is_duplicate:
             self.num_duplicates += 1
         else:
             self._count(document, 1)
 
     def drop_prefix(self, document: Encoded) -> None:
         """Take back a conversation that was counted, because a longer one contains it."""
-        self.num_prefixes += 1
+        self.num_prefixes += document.num_copies
+        self.num_copies -= document.num_copies - 1
         self._count(document, -1)
 
     def _count(self, document: Encoded, sign: int) -> None:
@@ -60,6 +65,11 @@ class TokenCounts:
         percent = f"{100 * fraction:.0f}" if fraction >= 0.01 else f"{100 * fraction:.2g}"
         use = "are trained" if is_trained else "count in the loss"
         lines = [f"{self.num_tokens:,} tokens, of which {percent} % {use}; duplicates dropped: {self.num_duplicates:,}"]
+        if self.num_copies:
+            lines.append(
+                "Conversations that a file repeats are trained as often, unless they are held out; if that is not "
+                f"intended, remove the copies: {self.num_copies:,}"
+            )
         if self.num_prefixes:
             lines.append(
                 "Records that a longer one continues are dropped, so that their answers are trained only once: "

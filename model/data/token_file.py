@@ -1,4 +1,4 @@
-"""Keeps tokenised documents on disk, drops duplicates, and shuffles them, in constant memory.
+"""Keeps tokenised documents on disk, merges duplicates, and shuffles them, in constant memory.
 
 The tokens are appended to one temporary file, each conversation with its line for questions.py. A temporary SQLite
 database lists the documents by their hash. So a duplicate is found at once, and the order of the hashes is a shuffle
@@ -51,7 +51,7 @@ class TokenFile:
         index.execute("PRAGMA journal_mode = OFF")
         index.execute(
             "CREATE TABLE documents (digest PRIMARY KEY, start, size, is_conversation, source, question, question_start, "
-            "line_bytes) WITHOUT ROWID"
+            "line_bytes, copy_key, num_copies) WITHOUT ROWID"
         )
         index.execute("CREATE TABLE conversations (digest, whole, turns, num_bytes, num_samples, is_windowed)")
         index.execute("CREATE TABLE prefixes (whole PRIMARY KEY) WITHOUT ROWID")
@@ -71,8 +71,11 @@ class TokenFile:
             source,
             *document.question,
             len(document.question_line),
+            hash(document.copy_key),
         )
-        if not self._index.execute("INSERT OR IGNORE INTO documents VALUES (?, ?, ?, ?, ?, ?, ?, ?)", row).rowcount:
+        if not self._index.execute(
+            "INSERT OR IGNORE INTO documents VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, 1)", row
+        ).rowcount:
             return False
         padding = bytes(-len(document.question_line) % self._token_bytes)
         self._num_tokens += (
@@ -87,6 +90,12 @@ class TokenFile:
             self._index.executemany("INSERT OR IGNORE INTO earlier_turns VALUES (?, ?)", earlier)
         return True
 
+    def add_copy(self, duplicate: Encoded, source: int) -> bool:
+        """Count a duplicate if it is trained too (`Encoded.copy_key`). Returns whether it is."""
+        query = "UPDATE documents SET num_copies = num_copies + 1 WHERE digest = ? AND source = ? AND copy_key = ?"
+        key = duplicate.copy_key
+        return key is not None and bool(self._index.execute(query, (duplicate.digest, source, hash(key))).rowcount)
+
     def end_source(self, on_prefix: Callable[[Encoded], None]) -> None:
         """Call this after the last document of each source. It drops the source's prefixes, and groups its other records.
 
@@ -95,12 +104,12 @@ class TokenFile:
         """
         index = self._index
         query = (
-            "SELECT digest, start, size, num_bytes, num_samples, is_windowed FROM conversations "
+            "SELECT digest, start, size, num_copies, num_bytes, num_samples, is_windowed FROM conversations "
             "JOIN documents USING (digest) WHERE whole IN prefixes"
         )
-        for digest, start, size, *sizes in index.execute(query):
+        for digest, start, size, num_copies, *sizes in index.execute(query):
             tokens = np.frombuffer(self.read(TokenChunk(digest, start, size, True)), f"<i{self._token_bytes}")
-            on_prefix(Encoded(tokens, digest, *sizes))
+            on_prefix(Encoded(tokens, digest, *sizes)._replace(num_copies=num_copies))
         index.execute(
             "DELETE FROM documents WHERE digest IN (SELECT digest FROM conversations WHERE whole IN prefixes)"
         )
@@ -140,6 +149,13 @@ class TokenFile:
         """The documents of a source in the order of their hashes."""
         query = "SELECT digest, start, size, is_conversation FROM documents WHERE source = ? ORDER BY digest"
         return map(TokenChunk._make, self._index.execute(query, (source,)))
+
+    def copies(self, source: int) -> Iterator[tuple[TokenChunk, int]]:
+        """Like `documents`, with the number of times that each is trained in an epoch."""
+        query = (
+            "SELECT digest, start, size, is_conversation, num_copies FROM documents WHERE source = ? ORDER BY digest"
+        )
+        return ((TokenChunk(*chunk), num_copies) for *chunk, num_copies in self._index.execute(query, (source,)))
 
     def reserve(self, document: Document) -> None:
         """Remember a document that must not be trained. It need not be tokenised."""

@@ -27,9 +27,7 @@ from protocol.errors import DataError, one_line
 from protocol.run.manifest import HUB_NAME
 
 T = TypeVar("T")
-_HUB_ADDRESS = re.compile(r"(?:https?://)?(?:www\.)?(?:huggingface|hf)\.co/|hf://", re.IGNORECASE)
-_OTHER_PAGES = "datasets", "spaces", "collections", "papers", "docs", "blog"
-_FILE_PAGES = "blob", "resolve", "raw"
+_ADDRESS = re.compile(r"\w+://|(www\.)?(huggingface|hf)\.co/", re.IGNORECASE)
 
 
 def plain_name(model: str) -> str:
@@ -38,17 +36,19 @@ def plain_name(model: str) -> str:
     Raises:
         DataError: it is the address of another page, of another revision than main, or of a subfolder.
     """
-    start = _HUB_ADDRESS.match(model)
-    if os.path.isdir(model) or not (start or "://" in model):
+    if os.path.isdir(model) or not _ADDRESS.match(model):
         return model
-    parts = re.split(r"[?#:]", model[start.end() :])[0].strip().strip("/").split("/") if start else [""]
-    name = "/".join(parts[:2]).removesuffix(".git")
-    if parts[0] in _OTHER_PAGES or not re.fullmatch(HUB_NAME, name):
+    from huggingface_hub import parse_hf_uri
+
+    try:
+        # The library knows neither www nor the tabs of a model's page, and Ollama puts a tag after a colon.
+        uri = parse_hf_uri(re.sub(r"www\.|(\.git|:\w+|/(discussions|commits)\b.*)$", "", model.strip()))
+    except ValueError:
+        uri = None
+    if uri is None or uri.type != "model" or not re.fullmatch(HUB_NAME, name := uri.id):
         raise DataError(f"{model} is not the page of a model on the Hugging Face Hub; use OWNER/MODEL, or a folder")
-    page, *place = parts[2:] or [""]
-    if page in _FILE_PAGES:
-        place = place[:-1]
-    if page in ("tree", "commit", *_FILE_PAGES) and place not in ([], ["main"]):
+    is_subfolder = "/" in uri.path_in_repo or (uri.path_in_repo and "/tree/" in model)
+    if uri.revision not in (None, "main") or is_subfolder:
         raise DataError(
             f"{model} names a revision or a subfolder of {name}; fetch it with `hf download {name} --revision "
             "REVISION --local-dir FOLDER`, and use the folder"

@@ -356,7 +356,7 @@ async def open_source(
             raise UserError("this run trains on each volunteer's local data; name a file or folder with --data PATH")
         limit = length_limit(manifest, has_noise=has_noise, affordable_tokens=affordable_tokens)
         documents, length, summary, skipped_fraction = await asyncio.to_thread(
-            read_local_data, local_data, manifest, tokenizer_json, reading=reading, limit=limit
+            read_local_data, local_data, manifest, tokenizer_json, reading=reading, limit=limit, has_noise=has_noise
         )
         events.info("local_data_read", summary, sequence_tokens=length)
         tokens, local_heldout = await _hold_out(documents, node, has_noise=has_noise, sequence_tokens=length)

@@ -133,7 +133,7 @@ def _copy_if_damaged(path: Path, content: bytes) -> bytes | None:
 def _parse(path: Path) -> tomlkit.TOMLDocument:
     try:
         content = path.read_bytes()
-        return tomlkit.parse((_copy_if_damaged(path, content) or content).decode())
+        return tomlkit.parse((_copy_if_damaged(path, content) or content).decode("utf-8-sig"))
     except FileNotFoundError:
         return tomlkit.document()
     except OSError as error:

@@ -110,7 +110,7 @@ def source_warnings(results: Sequence[SourceResult]) -> list[str]:
             )
         counts = result.counts
         fractions = {
-            "its examples as duplicates; if that is unexpected, check the files and the chosen columns": (
+            "its examples as duplicates; check the files and the chosen columns, or repeat conversations within one file": (
                 counts.num_duplicates / max(result.read.losses.documents.total, 1)
             ),
             "its records, wholly or in part, because the held-out data has them too; use separate data": (

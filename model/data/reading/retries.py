@@ -1,11 +1,9 @@
 """The pauses before a failed download of data or of a model is tried again."""
 
-import re
 import sys
 import time
 from collections.abc import Mapping
 from contextlib import suppress
-from email.utils import parsedate_to_datetime
 from http import HTTPStatus
 
 RETRY_WAITS_S = 1.0, 5.0, 15.0
@@ -34,14 +32,16 @@ class DownloadRetries:
 def requested_wait_s(status: int, headers: Mapping[str, str]) -> float | None:
     """How long a server asks its client to wait; 0 if it names no time, and None if it does not ask for a pause.
 
-    `Retry-After` has seconds or a date (RFC 9110, section 10.2.3). The Hub has the seconds in `RateLimit` instead.
+    The Hub has the time in `RateLimit` instead of `Retry-After`.
     """
-    values = {name.lower(): value.strip() for name, value in headers.items()}
-    retry_after = values.get("retry-after", "")
-    if status != HTTPStatus.TOO_MANY_REQUESTS and not (status == HTTPStatus.SERVICE_UNAVAILABLE and retry_after):
+    if status not in (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE):
         return None
-    if seconds := re.fullmatch(r"([0-9]+)", retry_after) or re.search(r"\bt=([0-9]+)", values.get("ratelimit", "")):
-        return float(seconds[1])
-    with suppress(ValueError, OverflowError):
-        return max(0.0, parsedate_to_datetime(retry_after).timestamp() - time.time())
-    return 0.0
+    from huggingface_hub.utils import parse_ratelimit_headers  # type: ignore[attr-defined]
+    from urllib3 import HTTPHeaderDict, Retry
+    from urllib3.exceptions import InvalidHeader
+
+    with suppress(InvalidHeader, ValueError, OverflowError):
+        return Retry().parse_retry_after(HTTPHeaderDict(headers).get("Retry-After", ""))
+    if status == HTTPStatus.SERVICE_UNAVAILABLE:
+        return None
+    return limit.reset_in_seconds if (limit := parse_ratelimit_headers(headers)) else 0.0

@@ -44,10 +44,10 @@ def conversations(text: str) -> set[str]:
 @pytest.mark.parametrize("order", [1, -1])
 @pytest.mark.parametrize("start", [[], GREETING], ids=["plain", "greeting"])
 def test_each_answer_is_either_trained_once_or_held_out(tmp_path: Path, start: list[Any], order: int) -> None:
-    made = prepare(tmp_path, write_records(tmp_path / "a.jsonl", (prefixes(start) * 2)[::order]))
+    made = prepare(tmp_path, write_records(tmp_path / "a.jsonl", (prefixes(start) + prefixes(start)[::3])[::order]))
     assert [*answers(made.trained + made.heldout).values()] == [1] * 120
     assert "Examples: 37 trained, 3 held out" in made.report
-    assert "so that their answers are trained only once: 80" in made.report
+    assert "so that their answers are trained only once: 120" in made.report
     assert made.data.results[0].counts.num_conversations == 40
 
 

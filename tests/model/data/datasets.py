@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from model.data.dataset import add_training_chunks, hold_out, make_shards, training_documents
+from model.data.dataset import add_training_chunks, hold_out, make_shards, training_tokens
 from model.data.documents import Document
 from model.data.encoding import Encoder
 from model.data.reading.report import ReadReport
@@ -32,7 +32,7 @@ def build_dataset(
         for document in encoder.encode(documents, ReadReport(), name="test"):
             file.add(document, 0)
         heldout = hold_out(file, 0, heldout_tokens, max_tokens=2 * heldout_tokens)
-        num_tokens = sum(document.num_tokens for document in training_documents(file, 0, heldout))
+        num_tokens = training_tokens(file, 0, heldout)
         add_training_chunks(file, 0, heldout=heldout, num_tokens=num_tokens, chunk_tokens=chunk_tokens or num_tokens)
         shards = list(make_shards(file, num_tokens=num_tokens, shard_tokens=shard_tokens))
         return Dataset(shards, b"".join(map(file.read, heldout)))

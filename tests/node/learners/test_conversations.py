@@ -73,7 +73,7 @@ def test_local_conversations_are_trained_like_those_of_the_organiser(tmp_path: P
     mine.write_text(2 * write_conversations(mine, num=20).read_text())
     tokenizer_json = store.read(manifest.tokenizer_blob)
     documents, _, summary, _ = read_local_data(
-        mine, manifest, tokenizer_json, reading=DEFAULT_READING, limit=length_limit(manifest)
+        mine, manifest, tokenizer_json, reading=DEFAULT_READING, limit=length_limit(manifest), has_noise=True
     )
     tokens = np.concatenate([document.tokens for document in documents])
     assert (

@@ -101,7 +101,7 @@ def test_init_reports_lost_lines_and_duplicates_and_marks_the_trained_part_of_a_
     assert "repaired 0, skipped 2" in shown
     assert "skipped 1 record (train.jsonl line 7)" in shown
     assert "skipped 1 record (train.jsonl line 302): no answer of the assistant" in shown
-    assert re.search(r"tokens, of which \d\d? % are trained; duplicates dropped: 1\n", shown)
+    assert re.search(r"tokens, of which \d\d? % are trained; duplicates dropped: 0\n.* remove the copies: 1\n", shown)
     assert "  | Wrong.<|endoftext|>\n" in shown
     assert "  | [[Fine.<|endoftext|>]]\n" in shown
     assert "longer than" not in shown
