@@ -58,6 +58,8 @@ class Labels:
             self._report.note(f"--where has excluded nothing by {quote_name(column)}; {hint}", self._name)
 
     def _why_filtered(self, *parts: dict[str, Any]) -> str:
+        if not self._where:
+            return ""
         problems = {condition: problem for condition in self._where if (problem := condition.problem(*parts))}
         self._idle -= problems.keys()
         return next(iter(problems.values()), "")

@@ -78,6 +78,8 @@ def to_message(turn: Any) -> dict[str, Any]:
     given_role = _first(turn, ROLE_KEYS) if isinstance(turn, dict) else None
     if not isinstance(given_role, str):
         raise UnusableRecordError("a message has no role")
+    if len(turn) == 2 and given_role in _ROLES.values() and isinstance(turn.get("content"), str):
+        return {"role": given_role, "content": turn["content"]}  # most messages need no conversion
     kind = given_role.strip().lower()
     if kind not in _ROLES:
         raise UnusableRecordError(f"unknown role {quote_name(given_role)}; use system, user, assistant or tool")
@@ -127,6 +129,8 @@ def unread_fields(turn: dict[str, Any]) -> dict[str, Any]:
     """The fields of a message that are not empty, and that `to_message` does not read. Those of its parts have names
     like `content.weight`."""
     fields = {key: value for key, value in turn.items() if key not in _READ_KEYS}
+    if not fields and isinstance(turn.get("content"), str):
+        return fields
     for part in _as_list(_first(turn, _CONTENT_KEYS)):
         if _type(part) in (*_TEXT_PARTS, *_REASONING_PARTS):
             read = _REASONING_TEXT_KEYS if _type(part) in _REASONING_PARTS else _CONTENT_KEYS
@@ -143,7 +147,9 @@ def may_be_text(value: Any) -> bool:
 
 def to_tools(value: Any) -> list[dict[str, Any]] | None:
     """Descriptions of tools, each like {"type": "function", "function": {...}}. None if there are none."""
-    listed = from_json(without_nulls(value or [], kept=("default",)), "the tools")
+    if not value:
+        return None
+    listed = from_json(without_nulls(value, kept=("default",)), "the tools")
     tools = [from_json(tool, "the tools") for tool in _as_list(listed or [])]
     if not all(isinstance(tool, dict) for tool in tools):
         raise UnusableRecordError("the tools are not a list of objects")
@@ -208,7 +214,10 @@ def without_nulls(value: Any, *, kept: tuple[str, ...] = ()) -> Any:
 
 
 def _first(fields: dict[str, Any], keys: tuple[str, ...]) -> Any:
-    return next((fields[key] for key in keys if fields.get(key) is not None), None)
+    for key in keys:
+        if (value := fields.get(key)) is not None:
+            return value
+    return None
 
 
 def _as_list(value: Any) -> list[Any]:

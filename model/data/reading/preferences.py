@@ -19,7 +19,7 @@ _SPEAKER = re.compile(r"(?:\A\s*|\n\n)(Human|Assistant): ?")
 
 def preference_columns(record: dict[str, Any]) -> tuple[str, ...]:
     """The columns with the chosen and the rejected answer; empty if the record has no such pair."""
-    for pair in _PAIRS:
+    for pair in () if PREFERENCE_COLUMNS.isdisjoint(record) else _PAIRS:
         if all(isinstance(record.get(column), str | list | dict) for column in pair):
             return () if str(record[pair[0]]).lower() in ("true", "false") else pair
     return ()

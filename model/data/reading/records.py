@@ -1,7 +1,6 @@
 """Turns the records of a file or dataset into documents, and counts them."""
 
 from collections.abc import Iterable, Iterator
-from dataclasses import replace
 from itertools import chain
 from typing import Any
 
@@ -36,6 +35,7 @@ from model.data.reading.text import REPLACED, clean, cut
 
 _NUM_SAMPLE_RECORDS = 100
 _MAX_SAMPLE_CHARS = 4 * 1024 * 1024
+_OWN_KEYS = "role", "content"
 
 
 def read_records(
@@ -114,9 +114,9 @@ class _ColumnNotes:
 
     def name_unread(self, records: list[dict[str, Any]]) -> None:
         """Names each column once. labels.py reports on labels and ratings."""
-        new = dict.fromkeys(column for record in records for column in record if column not in self._seen)
-        if not new:
+        if all(map(self._seen.issuperset, records)):
             return
+        new = dict.fromkeys(column for record in records for column in record if column not in self._seen)
         self._seen.update(new)
         chosen = self._chosen
         used = {chosen.answer, *chosen.prompts, *(BESIDE_NAMED_PAIR if chosen.prompts else ())}
@@ -198,7 +198,7 @@ def _clean(document: Document, place: SourcePlace, report: ReadReport, *, keep_s
     documents: Iterable[Document]
     cleaner = _Cleaner(keep_secrets=keep_secrets)
     if isinstance(document, Conversation):
-        documents = [replace(document, messages=cleaner(document.messages), tools=cleaner(document.tools))]
+        documents = [Conversation(cleaner(document.messages), cleaner(document.tools), document.answers, place)]
     elif text := cleaner(document):
         documents = cut(text)
     else:
@@ -230,7 +230,7 @@ class _Cleaner:
                 self.secrets += [kind for kind, _ in found]
         elif isinstance(value, dict):
             return {
-                self(key, is_text=False): self(item, is_text=key != "role", field=str(key))
+                key if key in _OWN_KEYS else self(key, is_text=False): self(item, is_text=key != "role", field=str(key))
                 for key, item in value.items()
             }
         elif isinstance(value, list | tuple):

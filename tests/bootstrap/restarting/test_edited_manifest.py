@@ -82,3 +82,10 @@ def test_a_second_run_warns_that_followers_leave_the_old_model(
     note_draft(home, path, read_manifest(path))
     run_virtual(served_store(home, path, monkeypatch))
     assert f"export FOLDER --run {first.run_id[:12]}" in caplog.text
+
+
+def test_a_manifest_that_an_editor_has_saved_with_a_byte_order_mark_is_read(tmp_path: Path, run: Run) -> None:
+    _, path = home_and_manifest(tmp_path, run)
+    manifest = read_manifest(path)
+    path.write_text(path.read_text(), encoding="utf-8-sig", newline="\r\n")
+    assert read_manifest(path) == manifest
