@@ -79,13 +79,11 @@ def test_the_fine_tuning_tutorial_teaches_the_model_its_name(tmp_path: Path) -> 
 @pytest.mark.net
 @pytest.mark.very_slow
 def test_the_pretraining_tutorial_trains_a_model_and_then_a_better_one(tmp_path: Path) -> None:
-    trained, text, _, listed, *evaluated, _ = follow("pretraining.md", tmp_path)
+    trained, text, _, listed, compared, _ = follow("pretraining.md", tmp_path)
     before, after = losses(trained)
     assert after < before - 2.0
     assert text.startswith("def read_file(path):")
     assert "stdlib" in listed
     assert "longer" in listed
-    first, second = (
-        float(re.findall(r"^stdlib +[\d,]+ +[\d.]+ +([\d.]+)", output, re.MULTILINE)[-1]) for output in evaluated
-    )
-    assert second < first
+    ((longer, first),) = re.findall(r"^loss +([\d.]+) +([\d.]+)", compared, re.MULTILINE)
+    assert float(longer) < float(first)
