@@ -221,7 +221,13 @@ class RunData:
                 f"These are the first {100 * job.first_fraction:.2g} % of the data. The bootstrap node prepares the rest "
                 "during the run, so leave the data where it is"
             )
-        return DataSpec(**draft.data.model_dump() | shards | found | {"sources": sources})
+        described = {"sources": sources, "has_possible_secrets": self.has_possible_secrets}
+        return DataSpec(**draft.data.model_dump() | shards | found | described)
+
+    @property
+    def has_possible_secrets(self) -> bool:
+        """Whether the text that was read may contain passwords."""
+        return any(result.read.has_possible_secrets for result in self.results)
 
     def store_more(self, manifest: Manifest, store: BlobStore, *, private: Path) -> DataPart | None:
         """Like `store`, for a published run, whose held-out set stays. None if there is too little text for a sequence."""

@@ -54,9 +54,11 @@ class LaterParts:
             self._is_done = plan.prepared_fraction == 1.0
             if not self._is_done:
                 job = self._read_job(plan)
-                part, fraction = await asyncio.to_thread(
+                part, fraction, has_secrets = await asyncio.to_thread(
                     self._prepare, job, plan.prepared_fraction or job.first_fraction
                 )
+                if has_secrets:
+                    await self._wait_for_agreement()
                 self._publish(plan, part, fraction=fraction, epochs=job.epochs)
         except asyncio.CancelledError:
             self._stopped.set()
@@ -64,6 +66,17 @@ class LaterParts:
         except UserError as error:
             logger.warning("the rest of the data cannot be prepared now, so the peers may have to wait: %s", error)
             await asyncio.sleep(RETRY_RARELY_S)
+
+    async def _wait_for_agreement(self) -> None:
+        """Return when a part with possible secrets can reach no other machine against the organiser's will."""
+        facts = self._node.facts
+        if not (facts.control.shares_secrets or facts.control.withholds_data(self._manifest)):
+            self._node.events.warn(
+                "notice",
+                "The next part of the data has possible secrets, so the peers do not get it. If all members may read "
+                "them, run `llm-node amend --share-secrets`",
+            )
+            await facts.changes.until(lambda: facts.control.shares_secrets)
 
     def _read_job(self, plan: DataPlan) -> PartsJob:
         path = job_file(self._private, self._manifest)
@@ -75,8 +88,9 @@ class LaterParts:
                 f"without the rest: llm-node amend --data {plan.datasets[0].name}:1"
             ) from None
 
-    def _prepare(self, job: PartsJob, begin: float) -> tuple[DataPart | None, float]:
-        """The part that begins at this fraction of the data, and the fraction at which it ends."""
+    def _prepare(self, job: PartsJob, begin: float) -> tuple[DataPart | None, float, bool]:
+        """The part that begins at this fraction of the data, the fraction at which it ends, and whether it has possible
+        secrets."""
 
         def stop_if_asked(*_: object) -> None:
             if self._stopped.is_set():
@@ -93,7 +107,7 @@ class LaterParts:
         end = job.next_fraction(begin)
         data.select_part(job.extents, begin, end)
         part = data.store_more(self._manifest, self._node.store, private=self._private)
-        return part, 1.0 if data.has_reached_end else end
+        return part, 1.0 if data.has_reached_end else end, data.has_possible_secrets
 
     def _publish(self, plan: DataPlan, part: DataPart | None, *, fraction: float, epochs: float | None) -> None:
         node = self._node

@@ -108,8 +108,8 @@ def _warn_of_new_weights(home: Home, manifest: Manifest) -> None:
         last = kept_manifest(runs[-1]).manifest
         if last.organiser == manifest.organiser and last.shard_index and manifest.shard_index:
             logger.warning(
-                "volunteers with --follow will join this run, which starts from new weights; to go on with the old model, "
-                "use `llm-node export FOLDER --run %s`, then `llm-node init --model FOLDER`",
+                "volunteers with --follow and a link for all runs will join this run, which starts from new weights; "
+                "to go on with the old model, use `llm-node export FOLDER --run %s`, then `llm-node init --model FOLDER`",
                 last.run_id[:12],
             )
 

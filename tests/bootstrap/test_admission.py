@@ -1,23 +1,27 @@
 """Whom a run admits: the runs that an invitation opens, and data with possible secrets."""
 
+import asyncio
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from node.runtime.layout import RunFile
 from protocol.identity import RunId
 from protocol.run.gate import Gate
 from protocol.run.invitation_link import InvitationLink
 from protocol.run.invitations import Ticket
 from protocol.run.manifest_transfer import fetch_manifest
-from protocol.run.membership import OTHER_RUN
+from protocol.run.membership import OTHER_RUN, WITHHELD
 from protocol.run.private_streams import NotInvitedError
 from protocol.run.signed_manifest import SignedManifest
 from protocol.simulated.network import MemoryTransport
-from tests.bootstrap.stories import key_of
-from tests.node.runs import Run
+from tests.bootstrap.stories import STEP_S, approved_round, key_of, story
+from tests.llm_node.cli.runner import done, refused
+from tests.node.runs import Run, tiny_run, write_corpus
 from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import ORGANISER, virtual
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -77,3 +81,65 @@ async def test_a_link_from_before_the_upgrade_opens_only_the_runs_that_existed_t
             await swarm.until("organiser", "serving")
             assert await refusal(swarm, invited) == expected
             assert (printed_ticket(swarm) == invited) == (swarm is old)
+
+
+@pytest.fixture(scope="module")
+def with_password(tmp_path_factory: pytest.TempPathFactory) -> Run:
+    folder = tmp_path_factory.mktemp("password")
+    corpus = write_corpus(folder / "texts")
+    (corpus / "notes.txt").write_text("DB_PASS=swordfish\n")
+    return tiny_run(folder, data=corpus, sync__total_s=30_000)
+
+
+@virtual
+async def test_possible_secrets_are_trained_on_at_once_but_reach_no_member_before_the_organiser_agrees(
+    with_password: Run, tmp_path: Path
+) -> None:
+    swarm = swarm_with(with_password, tmp_path, is_open=True)
+    async with swarm.organiser(), story() as tasks:
+        await swarm.until("organiser", "admission")
+        assert "amend --share-secrets" in swarm.recorded["organiser"].texts("admission")[0]
+        controls = swarm.controls()
+        swarm.start(tasks, "own", step_s=STEP_S, invited=controls.own_ticket())
+        await eventually(lambda: approved_round(swarm) >= 1)
+        visitors = printed_ticket(swarm), controls.invite(kind="trusted", opens_all=True), None
+        nodes = ORGANISER.peer_id, key_of("own").peer_id
+        found = [await refusal(swarm, invited, node=node) for node in nodes for invited in visitors]
+        assert found == [WITHHELD, WITHHELD, "this run needs an invitation"] * 2
+        controls.share_secrets()
+        await asyncio.sleep(10.0)
+        assert [await refusal(swarm, invited, node=node) for node in nodes for invited in visitors] == [""] * 6
+        swarm.stop()
+
+
+@virtual
+async def test_a_script_can_agree_beforehand_and_a_restored_home_learns_that(
+    with_password: Run, tmp_path: Path
+) -> None:
+    swarm = swarm_with(with_password, tmp_path)
+    async with story() as tasks:
+        async with swarm.organiser(shares_secrets=True):
+            await swarm.until("organiser", "serving")
+            assert await refusal(swarm, printed_ticket(swarm)) == ""
+            swarm.start(tasks, "friend", step_s=STEP_S, invited=printed_ticket(swarm))
+            await eventually(lambda: approved_round(swarm) >= 1)
+        (swarm.controls().folder / RunFile.CONTROL).unlink()
+        swarm.controls().file.set_awaited(True)
+        async with asyncio.timeout(300.0), swarm.organiser():
+            await swarm.until("organiser", "serving")
+            assert await refusal(swarm, printed_ticket(swarm)) == ""
+        swarm.stop_without_hand_over()
+
+
+def test_possible_secrets_reach_no_mirror_before_the_organiser_agrees(
+    with_password: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    swarm = swarm_with(with_password, tmp_path)
+    swarm.store("organiser")
+    for command in ("amend", "mirror"):
+        monkeypatch.setattr(f"llm_node.cli.commands.{command}.controls_of", lambda *_: swarm.controls())
+    home = f"--home={swarm.folder('organiser')}"
+    assert "--share-secrets" in refused("mirror", tmp_path / "mirror", home)
+    assert not (tmp_path / "mirror").exists()
+    done("amend", "--share-secrets", home)
+    done("mirror", tmp_path / "mirror", home)

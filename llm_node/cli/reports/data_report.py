@@ -105,8 +105,8 @@ def source_warnings(results: Sequence[SourceResult]) -> list[str]:
         lines += result.read.losses.warnings(result.name)
         if result.read.has_possible_secrets:
             lines.append(
-                f"warning: {result.name} has possible secrets, which were not changed. Every member of the run can read "
-                "them, so check the lines named above before you share the data or an invitation link."
+                f"warning: {result.name} has possible secrets, which were not changed. Check the lines named above. The data "
+                "stays on this machine until you agree to share it, with --share-secrets of train, bootstrap or amend."
             )
         counts = result.counts
         fractions = {

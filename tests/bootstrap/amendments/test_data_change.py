@@ -289,6 +289,29 @@ def test_possible_secrets_are_added_only_with_the_organisers_consent(
         result = CliRunner().invoke(app, ["amend", f"--data={data}:0.3", f"--home={swarm.folder('organiser')}"], answer)
         assert "1 possible secret (new.jsonl line 1)" in result.output
         assert len(plan_of(swarm).datasets) == num_datasets
+    more = write_texts(tmp_path / "more.jsonl", 50)
+    more.write_text('{"text": "DB_PASS=herring"}\n' + more.read_text())
+    CliRunner().invoke(app, ["amend", f"--data={more}:0.3", "--share-secrets", f"--home={swarm.folder('organiser')}"])
+    assert len(plan_of(swarm).datasets) == 3
+
+
+@pytest.mark.slow
+@virtual
+async def test_a_later_part_with_possible_secrets_waits_for_the_organisers_consent(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("bootstrap.creation.large_data.FIRST_PART_TOKENS", 1500)
+    monkeypatch.setattr("model.data.reading.sources.Source.is_remote", True)
+    data = write_texts(tmp_path / "all.jsonl", 300)
+    data.write_text(data.read_text().rstrip() + '\n{"text": "DB_PASS=swordfish", "rating": 5}\n')
+    swarm = large_swarm(tmp_path, str(data), RunLength(tokens=50_000))
+    assert not swarm.signed.manifest.data.has_possible_secrets
+    async with swarm.organiser(), story():
+        await eventually(lambda: "--share-secrets" in str(swarm.recorded["organiser"].texts("notice")))
+        await asyncio.sleep(30.0)
+        assert plan_of(swarm).prepared_fraction < 1.0
+        swarm.controls().share_secrets()
+        await swarm.until("organiser", "part_prepared", percent=100)
 
 
 def test_data_that_does_not_fit_the_mixture_is_refused(

@@ -13,7 +13,7 @@ from model.data.system_prompt import default_prompt
 from node.runtime.home import Home
 from protocol.run.manifest_file import manifest_to_toml
 from tests.bootstrap.creation.prepared import pairs, prepare, write_records
-from tests.llm_node.cli.runner import done
+from tests.llm_node.cli.runner import done, refused
 from tests.model.data.chats import ODD_PROMPT
 from tests.model.formats.llama_cpp import llama_server, needs_llama_cpp
 from tests.node.homes import left_home
@@ -61,6 +61,17 @@ def test_the_modelfile_has_it_and_the_card_shows_it_as_code(home: Home, tmp_path
     export_model(load_trained(home, None), tmp_path, ExportOptions(format="gguf"))
     assert r"### System:\nSay \x22\x22\x22yes" in (tmp_path / "Modelfile").read_text()
     assert "\n\n    " + PROMPT.replace("\n", "\n    ") in (tmp_path / "README.md").read_text()
+
+
+def test_a_possible_secret_in_it_reaches_neither_the_card_nor_the_hub(tmp_path: Path) -> None:
+    data = write_chats(tmp_path / "chats.jsonl", "DB_PASS=swordfish")
+    signed, store = run = tiny_run(tmp_path, data=data, inner__sequence_tokens=128, model__max_sequence_tokens=256)
+    home = left_home(tmp_path / "home", run, learner_of(signed.manifest, store), num_checkpoints=1)
+    command = "export", tmp_path / "model", f"--home={home.root}"
+    assert "--share-secrets" in refused(*command, "--push-to-hub=me/model")
+    done(*command)
+    assert "swordfish" in default_prompt(signed.manifest.tokenizer.chat_template)
+    assert "swordfish" not in (tmp_path / "model" / "README.md").read_text()
 
 
 def test_transformers_uses_it(home: Home, tmp_path: Path) -> None:
