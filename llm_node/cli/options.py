@@ -246,7 +246,8 @@ ModelOption = Annotated[
     typer.Option(
         "--model",
         help="Number of parameters (1m, 3m, 10m, 25m, 50m, 100m, 300m, 1b, 3b or 8b); or a pretrained causal "
-        "language model that transformers knows: its folder, or its name or address on the Hugging Face Hub.",
+        "language model that transformers knows: its folder, or its name or address on the Hugging Face Hub; "
+        "or a folder of LoRA adapters, which are trained further on their base.",
     ),
 ]
 FromScratchOption = Annotated[
@@ -351,6 +352,15 @@ MemorizeOption = Annotated[
         "--memorize",
         help="Learn every example by heart, as for a list of facts: hold nothing out, and train for 25 epochs or more "
         "unless you set a length. Up to 20 short conversations are memorized without this option.",
+    ),
+]
+PrecisionOption = Annotated[
+    Literal["auto", "fp32", "bf16", "fp16", "int8"],
+    typer.Option(
+        "--precision",
+        rich_help_panel=MACHINE_SECTION,
+        help="The precision of the matmuls; auto measures which one is fastest here. A run with a "
+        "4-bit base does not use int8.",
     ),
 ]
 ThreadsOption = Annotated[

@@ -301,6 +301,7 @@ async def open_source(
     reading: ReadOptions = DEFAULT_READING,
     has_noise: bool = False,
     affordable_tokens: int = 0,
+    is_organisers_own: bool = False,
 ) -> tuple[BatchSource, Tokens]:
     """Download the data that training needs before the first step.
 
@@ -310,6 +311,7 @@ async def open_source(
         has_noise: whether it is protected by differential privacy. ε does not cover a loss, or a choice that depends on
             one. So nothing is held out or measured.
         affordable_tokens: see `length_limit`.
+        is_organisers_own: see `WorkUnitChoice`.
 
     Returns:
         The batch source and the held-out tokens [T].
@@ -322,7 +324,7 @@ async def open_source(
     manifest = run.manifest
     events = node.events
     store = node.store
-    choice = WorkUnitChoice(run, heartbeat_s=node.heartbeat_s)
+    choice = WorkUnitChoice(run, heartbeat_s=node.heartbeat_s, is_organisers_own=is_organisers_own)
 
     async def fetch(blob: BlobId, max_bytes: int = MAX_SHARD_BYTES) -> None:
         await fetch_run_file(blob, node=node, max_bytes=max_bytes)

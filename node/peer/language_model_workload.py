@@ -135,6 +135,7 @@ async def open_data(
                 local_data=options.local_data,
                 reading=options.reading,
                 has_noise=bool(options.noise),
+                is_organisers_own=options.is_organisers_own,
                 affordable_tokens=affordable_tokens,
             )
         except TransportError as error:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any
 
 import typer
 
@@ -24,6 +24,7 @@ from llm_node.cli.options import (
     MemoryOption,
     NameOption,
     PortMappingOption,
+    PrecisionOption,
     PromptColumnOption,
     PublicRelaysOption,
     ThreadsOption,
@@ -114,15 +115,7 @@ def join(
         ),
     ] = 0,
     device: TrainingDeviceOption = "auto",
-    precision: Annotated[
-        Literal["auto", "fp32", "bf16", "fp16", "int8"],
-        typer.Option(
-            "--precision",
-            rich_help_panel=MACHINE_SECTION,
-            help="The precision of the matmuls; auto measures which one is fastest here. A run with a "
-            "4-bit base does not use int8.",
-        ),
-    ] = "auto",
+    precision: PrecisionOption = "auto",
     micro_batch_size: Annotated[
         int,
         typer.Option(

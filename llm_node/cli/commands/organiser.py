@@ -146,7 +146,13 @@ def init(
     train_on: TrainOnOption = "answers",
     heldout: HeldoutOption = "",
     seed: Annotated[
-        int, typer.Option("--seed", rich_help_panel=RUN_SECTION, min=0, help="Seed of the initial weights.")
+        int,
+        typer.Option(
+            "--seed",
+            rich_help_panel=RUN_SECTION,
+            min=0,
+            help="Seed of the initial weights and of the order of the data.",
+        ),
     ] = 0,
     min_peers: MinPeersOption = None,
     stages: StagesOption = 1,

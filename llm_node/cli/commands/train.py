@@ -35,6 +35,7 @@ from llm_node.cli.options import (
     ModelOption,
     OuterOptimizerOption,
     PortMappingOption,
+    PrecisionOption,
     PromptColumnOption,
     PublicRelaysOption,
     RelayOption,
@@ -129,6 +130,7 @@ def train(
         ),
     ] = "stop",
     device: TrainingDeviceOption = "auto",
+    precision: PrecisionOption = "auto",
     threads: ThreadsOption = 0,
     memory: MemoryOption = 0.0,
     compile: CompileOption = True,
@@ -238,7 +240,7 @@ def train(
         device=device,
         threads=threads,
         memory_bytes=int(memory * 2**30),
-        precision="auto",
+        precision=precision,
         compiles=compile,
     )
     run_training(place, request, hosting=hosting, peer=peer, output=output, if_changed=if_changed)

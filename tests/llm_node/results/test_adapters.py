@@ -18,9 +18,8 @@ from llm_node.results.export_options import ExportOptions
 from llm_node.results.trained_model import TrainedModel
 from model.architectures.transformer import trained_parameters
 from model.training.initial_model import initial_model, mapped_model
-from model.training.optimizer import optimizer_for_run
+from model.training.optimizer import clip_and_step, optimizer_for_run
 from model.training.recipe import PLAIN_RECIPE
-from model.training.trainer import clip_and_step
 from node.runtime.home import blobs_of
 from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
@@ -94,7 +93,8 @@ def test_every_export_has_the_rows_of_added_tokens(tmp_path: Path, family: str, 
     assert manifest.inner.trained_tokens == [300, 301]
     assert manifest_from_toml(manifest_to_toml(manifest)) == manifest
     expected = trained.model.reader(8)(PROMPT)
-    for name, options in {"merged": {}, "adapters": {"adapter": True}, "gguf": {"format": "gguf"}}.items():
+    exports: dict[str, dict[str, Any]] = {"merged": {}, "adapters": {"adapter": True}, "gguf": {"format": "gguf"}}
+    for name, options in exports.items():
         if name != "gguf" or family != "phi":
             check = checked(trained, tmp_path / name, **options)
             torch.testing.assert_close(check.exported.model.reader(8)(PROMPT), expected, atol=1e-4, rtol=1e-4)
@@ -106,11 +106,14 @@ def test_every_export_has_the_rows_of_added_tokens(tmp_path: Path, family: str, 
     ours.load_state_dict(trained.model.state_dict())
     assert sum(map(torch.numel, trained_parameters(ours).values())) <= manifest.num_trained
     tokens = torch.cat([TOKENS[:1, :8] % 300, torch.tensor([PROMPT])], dim=1)
-    ours.loss(tokens).backward()
-    their_loss(theirs, tokens).backward()
+    torch.autograd.backward([ours.loss(tokens), their_loss(theirs, tokens)])
     for ending, their_ending in (("lora_rows.delta", "delta.default"), ("lora_B", "lora_B.default.weight")):
         gradients = [
-            sorted(float(weight.grad.norm()) for name, weight in model.named_parameters() if name.endswith(end))
+            sorted(
+                float(torch.linalg.vector_norm(weight.grad))
+                for name, weight in model.named_parameters()
+                if name.endswith(end)
+            )
             for model, end in ((ours, ending), (theirs, their_ending))
         ]
         assert gradients[0] == pytest.approx(gradients[1], rel=1e-3)
@@ -127,7 +130,7 @@ def test_added_tokens_are_learnt(tmp_path: Path) -> None:
     batches = batches_of(manifest, store)
     for _ in range(60):
         model.zero_grad()
-        model.loss(batches.next(8)).backward()
+        torch.autograd.backward(model.loss(batches.next(8)))
         clip_and_step(optimizer, model, step_settings(manifest, StepConditions()))
     learnt = replace(trained, model=mapped_model(manifest, store, trained_parameters(model)))
     score = score_answers(learnt, heldout_questions(trained, store))
