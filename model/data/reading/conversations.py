@@ -145,6 +145,10 @@ def _context_and_turns(record: dict[str, Any], columns: tuple[str, ...]) -> tupl
 def _answer(record: dict[str, Any], content: Any) -> dict[str, Any]:
     if isinstance(content, dict) and isinstance(content.get("text"), list):  # as in SQuAD
         content = content["text"]
+    if isinstance(content, dict) and "0" in content:
+        raise UnusableRecordError(
+            'the file has whole columns instead of records; in pandas, save it with orient="records"'
+        )
     if isinstance(content, list) and not any(isinstance(part, dict) and "type" in part for part in content):
         if len({to_message({"role": "user", "content": part})["content"] for part in content}) > 1:
             raise UnusableRecordError("the answer is a list of several texts; give one answer in each record")

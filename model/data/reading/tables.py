@@ -18,7 +18,7 @@ from typing import TextIO
 from model.data.documents import SourcePlace
 from model.data.reading.columns import RECORD_COLUMNS, Row
 from model.data.reading.conversations import conversation_columns
-from model.data.reading.report import ReadReport
+from model.data.reading.report import ReadReport, UnusableFileError
 from model.data.reading.text import MAX_RECORD_CHARS, numbered_lines
 
 _DELIMITERS = ["\t", ";", "|", ","]
@@ -159,6 +159,9 @@ def table_rows(file: TextIO, name: str, report: ReadReport, *, head: str, named:
 
     Args:
         named: the columns that the user has named, in lower case.
+
+    Raises:
+        UnusableFileError: the names of the columns cannot be read.
     """
     csv.field_size_limit(MAX_RECORD_CHARS)
     sample = list(enumerate(StringIO(head), 1))
@@ -172,7 +175,9 @@ def table_rows(file: TextIO, name: str, report: ReadReport, *, head: str, named:
     for number, line in islice(lines, table.start):
         if line.strip("".join(_DELIMITERS) + " \n"):
             report.skip("above the row with the names of the columns", SourcePlace(name, number))
-    _, header = next(table.dialect.rows(lines), ([], None))
+    _, header = next(table.dialect.rows(lines), ([], []))
+    if header is None:
+        raise UnusableFileError(f"in the row with the names of the columns, {_BROKEN_QUOTE}; correct that row")
     if len(set(filter(None, table.names))) < len(list(filter(None, table.names))):
         report.note("of columns with the same name, only the last is read; rename the others", name)
     for number, cells in table.rows(lines, name, report):

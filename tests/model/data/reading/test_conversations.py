@@ -198,6 +198,7 @@ def test_tool_calls_are_read_from_the_parts_of_an_answer(tmp_path: Path, part: d
         ({"messages": [USER, ANSWER | {"content": " "}]}, "left out 1 answer .*no text"),
         ({"question": "Hi", "answer": "Hello", "steps": "I will greet"}, "columns are not read: 'steps'"),
         ({"prompt": "Hi", "response": ["Hello", "Go away"]}, "skipped 1 record .*several texts"),
+        ({"question": {"0": "Hi"}, "answer": {"0": "Hello"}}, "whole columns instead of records"),
         ({"question": " ", "answer": "Hello"}, "the question is empty"),
         ({"instruction": "Hi", "output": "Hello", "history": [["a"]]}, "the history is not a list of"),
         ({"messages": [USER, ANSWER], "tools": [1]}, "the tools are not a list of objects"),

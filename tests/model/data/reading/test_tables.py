@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from protocol.errors import DataError
 from tests.model.data.reading.files import read, written
 
 PAIRS = [(f"What does item {number} cost?", f"It costs {number} euros.") for number in range(300)]
@@ -144,3 +145,8 @@ def test_random_tables_in_random_dialects_are_read_back(tmp_path: Path, seed: in
         content = text.getvalue().encode(draw.choice(["utf-8", "utf-8-sig", "utf-16", "utf-32"]))
         found, _ = pairs_in(written(tmp_path / draw.choice(["a.csv", "a.tsv"]), content))
         assert found == [(row["question"], row["answer"]) for row in rows], text.getvalue()
+
+
+def test_a_broken_quote_among_the_names_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(DataError, match="in the row with the names of the columns, a quote is not closed"):
+        read(written(tmp_path / "a.csv", '"text\nOne\nTwo\n'))
