@@ -54,7 +54,7 @@ _MAX_BATCHED_CHARS = 32 * 1024
 _MAX_BATCHED_ANSWERS = 8
 """So many answers of a conversation are rendered in a batch, before it is known whether they fit into one window."""
 
-_Texts = Sequence[str | None]
+_Texts = list[str | None]
 """The results of `_requests`."""
 
 

@@ -140,7 +140,7 @@ def _sniff(text: str, default_delimiter: str) -> _Dialect:
 def _find_table(lines: list[Line], *, named: set[str], default_delimiter: str) -> _Table:
     """The names are in the first row that has a known name, or that has several cells and fits the rows below it."""
     starts = [start for start, (_, line) in enumerate(lines[:_MAX_TITLE_LINES]) if line.strip()] or [0]
-    tables = []
+    tables: list[tuple[bool, _Table]] = []
     for start in starts:
         table = _Table(lines, start, default_delimiter=default_delimiter)
         names = {" ".join(name.lower().split()): "text" for name in table.names}

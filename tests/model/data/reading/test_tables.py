@@ -4,6 +4,7 @@ import csv
 import random
 from io import StringIO
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -138,7 +139,7 @@ def test_random_tables_in_random_dialects_are_read_back(tmp_path: Path, seed: in
         line_end = draw.choice(["\n", "\r\n"])
         text = StringIO(newline="")
         text.write(draw.choice(["", "", "Export", "Monday, 5 March\n", "A title" + delimiter * (width - 1)]) + line_end)
-        quoting = draw.choice([csv.QUOTE_MINIMAL, csv.QUOTE_ALL])
+        quoting: Any = draw.choice([csv.QUOTE_MINIMAL, csv.QUOTE_ALL])
         writer = csv.DictWriter(text, names, delimiter=delimiter, lineterminator=line_end, quoting=quoting)
         writer.writeheader()
         writer.writerows(rows)
