@@ -25,9 +25,9 @@ from protocol.run.records import (
     MAX_ROUND,
     CensusRecord,
     PlacedLease,
+    census_name,
     ranges_of,
     reads_data,
-    tail_of,
 )
 from protocol.run.rollbacks import same_history
 from protocol.run.round_times import RoundTimes
@@ -94,7 +94,7 @@ class WorkUnitChoice:
     def _place_new_lease(self, order: PublicOrder) -> int:
         """Returns the position from which this peer has no lease."""
         end = max([self.public_position, *(placed.end for placed in order.leases)])
-        lease = None if self._census is None else self._census.leases.public.get(tail_of(self._peer))
+        lease = None if self._census is None else self._census.leases.public.get(census_name(self._peer))
         if lease is None or lease.asked_at_s < self._asked_at_s or lease in (old.lease for old in order.leases):
             return end
         order.leases = [*order.leases[-MAX_COMMITTED_LEASES:], PlacedLease(lease=lease, start=end)]
@@ -183,7 +183,7 @@ class WorkUnitChoice:
     def _leased_units(self) -> list[int]:
         if (census := self._census) is None:
             return []
-        ranges = ranges_of(census.leases.trusted.get(tail_of(self._peer), []))
+        ranges = ranges_of(census.leases.trusted.get(census_name(self._peer), []))
         return [*self._usable(census.ledger.start + offset for offsets in ranges for offset in offsets)]
 
     def _usable(self, numbers: Iterable[int]) -> Iterator[int]:

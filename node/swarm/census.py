@@ -28,9 +28,9 @@ from protocol.run.records import (
     Levels,
     PeerRecord,
     SwarmCount,
+    census_name,
     fits_into_dht,
     of_role,
-    tail_of,
     without_stage_peers,
 )
 from protocol.run.run_facts import RunFacts
@@ -97,7 +97,7 @@ class Surveyor:
     def _for_bucket(self, census: CensusRecord, bucket: Bucket) -> CensusRecord:
         """Add what concerns the peers of this bucket, with as many verdicts on them as fit. The next census has others."""
         listed = self._directory.peers_in(bucket)
-        standby = sorted(tail_of(peer) for peer in self._standby.chosen if peer in listed)[:MAX_STANDBY]
+        standby = sorted(census_name(peer) for peer in self._standby.chosen if peer in listed)[:MAX_STANDBY]
         census = census.model_copy(update={"leases": self._dealer.leases_of(listed), "standby": standby})
         peers = self._reputations.by_urgency(listed, seed=census.sequence)
         for num_verdicts in range(min(len(peers), MAX_CENSUS_VERDICTS), 0, -1):

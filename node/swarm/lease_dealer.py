@@ -28,8 +28,8 @@ from protocol.run.records import (
     FullModelRecord,
     Leases,
     PublicLease,
+    census_name,
     ranges_of,
-    tail_of,
 )
 from protocol.run.rollbacks import RollbackWatch, same_history
 
@@ -87,8 +87,8 @@ class LeaseDealer:
     def leases_of(self, peers: Iterable[PeerId]) -> Leases:
         """The result of the last `deal` for the peers of one bucket."""
         listed = set(peers)
-        trusted = [(tail_of(peer), bounds) for peer, bounds in self._trusted.bounds.items() if peer in listed]
-        public = [(tail_of(peer), lease) for peer, lease in self._public.offers.items() if peer in listed]
+        trusted = [(census_name(peer), bounds) for peer, bounds in self._trusted.bounds.items() if peer in listed]
+        public = [(census_name(peer), lease) for peer, lease in self._public.offers.items() if peer in listed]
         return Leases(
             trusted=dict(trusted[:MAX_TRUSTED_LEASES]),
             trusted_end=self._trusted.end,

@@ -28,9 +28,9 @@ from protocol.run.records import (
     SnapshotRef,
     SwarmCount,
     TrainerRecord,
+    census_name,
     of_role,
     reads_data,
-    tail_of,
 )
 from protocol.run.run_end import total_rounds
 from protocol.run.run_time import run_time
@@ -158,7 +158,7 @@ class RunState:
     def must_stand_by(self) -> bool:
         """Whether a recent census says so. After the end of the run, the peer joins again to get the final model."""
         census = self.directory.census if self.directory.has_recent_census else None
-        return census is not None and tail_of(self.peer) in census.standby and not self.facts.has_ended
+        return census is not None and census_name(self.peer) in census.standby and not self.facts.has_ended
 
     def is_far_behind(self, ledger: LedgerState) -> bool:
         """Whether this peer's weights lack much of the training in this ledger, and more than gossip explains."""

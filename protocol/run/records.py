@@ -43,7 +43,7 @@ MAX_TRUSTED_LEASES = 48
 """The most trusted leases in one bucket."""
 MAX_PUBLIC_LEASES = 8
 """The most public leases in one bucket. A public lease is listed only until its peer has read it."""
-MAX_STANDBY = 64
+MAX_STANDBY = 56
 """The most peers of one bucket that stand by."""
 MAX_COMMITTED_LEASES = 2
 MAX_REPEATED_UNITS = 65_535
@@ -82,6 +82,8 @@ VersionList = Annotated[list[Round | None], Field(max_length=MAX_STAGES)]
 """For each stage, the `num_microbatches` of some weights; None without such weights."""
 IdTail = Annotated[str, Field(pattern=r"^[1-9A-HJ-NP-Za-km-z]{8}$")]
 """The last 8 characters of an id."""
+CensusName = Annotated[str, Field(pattern=r"^[1-9A-HJ-NP-Za-km-z]{12}$")]
+"""The last 12 characters of an id, or 70 bits. A search could find a key with the same `IdTail` as another peer."""
 PathNote = Annotated[list[Annotated[str, Field(max_length=PATH_ID_CHARS)]], Field(max_length=MAX_STAGES)]
 Speed = Annotated[float, Field(ge=0.0, le=1e12)]
 Position = Annotated[float, Field(ge=0.0, le=1e12)]
@@ -261,11 +263,11 @@ WindowBounds = Annotated[list[Annotated[int, Field(ge=0, le=MAX_MARKS)]], Field(
 class Leases(Message):
     """The leases of the peers in one bucket (leases.py)."""
 
-    trusted: dict[IdTail, WindowBounds] = Field(default={}, max_length=MAX_TRUSTED_LEASES)
+    trusted: dict[CensusName, WindowBounds] = Field(default={}, max_length=MAX_TRUSTED_LEASES)
     """Ranges of work units, counted from `start` of the census's ledger."""
     trusted_end: Count = 0
     """No trusted peer of any bucket holds a work unit from this number on. It is 0 if they need no leases."""
-    public: dict[IdTail, PublicLease] = Field(default={}, max_length=MAX_PUBLIC_LEASES)
+    public: dict[CensusName, PublicLease] = Field(default={}, max_length=MAX_PUBLIC_LEASES)
     public_end: Count = 0
     """Where the next dealer goes on with public leases."""
 
@@ -575,7 +577,7 @@ class CensusRecord(PeerRecord):
     """The ledger of the swarm."""
     end: OptionalEnd = NO_END
     leases: Leases = Leases()
-    standby: list[IdTail] = Field(default=[], max_length=MAX_STANDBY)
+    standby: list[CensusName] = Field(default=[], max_length=MAX_STANDBY)
     """The peers of this bucket that must stand by (node/swarm/standby_setter.py)."""
     verdicts: list[VerdictList] = Field(default=[], max_length=MAX_CENSUS_VERDICTS)
     """The verdicts on the peers of this bucket."""
@@ -715,6 +717,11 @@ def of_role(role: type[R], records: Mapping[PeerId, PeerRecord]) -> dict[PeerId,
 def tail_of(peer: str) -> str:
     """The `IdTail` of a peer."""
     return peer[-8:]
+
+
+def census_name(peer: str) -> str:
+    """The `CensusName` of a peer."""
+    return peer[-12:]
 
 
 def without_stage_peers(records: Mapping[PeerId, PeerRecord]) -> dict[PeerId, PeerRecord]:

@@ -23,7 +23,7 @@ from protocol.identity import BlobId, PeerId
 from protocol.run.leases import sign_lease
 from protocol.run.manifest import SyncSpec
 from protocol.run.membership import why_no_audits
-from protocol.run.records import Commitment, Leases, tail_of
+from protocol.run.records import Commitment, Leases, census_name
 from protocol.run.sizes import exchange_plan
 from tests.bootstrap.stories import amend, swarm_of, write_texts
 from tests.events import recording
@@ -185,7 +185,7 @@ async def test_a_lease_has_control_sequences_and_proves_nothing_for_another_key(
         source = await source_of(scene)
         await source.next(1)
         lease = sign_lease([range(20), range(100, 140)], holder=own.announcement.record([]), dealer=own.identity)
-        own.run.directory.census = Mock(num_rollbacks=0, leases=Leases(public={tail_of(scene.peer): lease}))
+        own.run.directory.census = Mock(num_rollbacks=0, leases=Leases(public={census_name(scene.peer): lease}))
         commitment, sequences = await read(source, 30)
         assert [placed.lease for placed in commitment.leases] == [lease]
         claimed, _ = await picked(scene, commitment, peer=identity(9).peer_id)
@@ -206,7 +206,7 @@ async def test_no_control_sequence_of_a_short_lease_was_trained_before_its_claim
         await source.next(1)
         whole_shard = range(own.run.facts.ledger.units.num_parts)
         lease = sign_lease([whole_shard], holder=own.announcement.record([]), dealer=own.identity, is_short=True)
-        own.run.directory.census = Mock(num_rollbacks=0, leases=Leases(public={tail_of(scene.peer): lease}))
+        own.run.directory.census = Mock(num_rollbacks=0, leases=Leases(public={census_name(scene.peer): lease}))
         commitment, trained = await read(source, 30)
         (placed,) = commitment.leases
         while source.public_position[1] < placed.middle:

@@ -26,7 +26,7 @@ from protocol.blobs.store import BlobStore
 from protocol.deadlines import LEASE_S
 from protocol.errors import DataError, TransportError, UserError
 from protocol.identity import BlobId
-from protocol.run.records import MAX_MARKS, Leases, LedgerState, tail_of
+from protocol.run.records import MAX_MARKS, Leases, LedgerState, census_name
 from protocol.run.signed_manifest import SignedManifest
 from protocol.simulated.virtual_time import run_virtual
 from tests.events import recording
@@ -109,7 +109,9 @@ async def test_a_peer_quietly_leaves_the_last_leases_to_their_peers_but_not_for_
     monkeypatch.setattr("protocol.discovery.directory.Directory.level", 1)
     shelf = Shelf(tmp_path)
     async with sessions_of(shelf, tmp_path, total_tokens=shelf.manifest.data.train_tokens) as (session,):
-        leases = Leases(trusted={tail_of(session.run.peer): [0, 2]}, trusted_end=session.run.facts.ledger.units.total)
+        leases = Leases(
+            trusted={census_name(session.run.peer): [0, 2]}, trusted_end=session.run.facts.ledger.units.total
+        )
         session.run.directory.census = Mock(num_rollbacks=0, ledger=LedgerState(), leases=leases)
         source = ShardSource(shelf.supply, choice=choice_of(session), progress=session.progress)
         assert [len(await source.next(5)) for _ in range(2)] == [2, 0]

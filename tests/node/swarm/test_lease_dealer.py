@@ -7,6 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from node.swarm.lease_dealer import MAX_NEWCOMER_FRACTION, PublicLeases, TrustedLeases
+from node.swarm.run_state import RunState
 from protocol.deadlines import LEASE_S
 from protocol.identity import RunId
 from protocol.run.membership import Membership
@@ -19,10 +20,11 @@ from protocol.run.records import (
     CensusRecord,
     Commitment,
     Leases,
+    PeerRecord,
     PlacedLease,
     PublicLease,
+    census_name,
     pack_record,
-    tail_of,
     unpack_record,
 )
 from protocol.run.run_facts import RunFacts
@@ -192,13 +194,24 @@ def test_what_a_trusted_peer_does_not_take_goes_to_another() -> None:
     assert dealer.bounds == {B.peer_id: [0, 1], A.peer_id: [2, 3]}
 
 
+def test_a_key_with_the_same_last_eight_characters_gets_neither_the_lease_nor_the_standby_of_another() -> None:
+    twin = B.peer_id[:-8] + A.peer_id[-8:]
+    leases = Leases(trusted={census_name(A.peer_id): [0, 1]})
+    census = as_role(CensusRecord, largest_record(A), leases=leases, standby=[census_name(A.peer_id)], verdicts=[])
+    assert census_name(twin) not in census.leases.trusted
+    for peer, stands_by in ((A.peer_id, True), (twin, False)):
+        run = Mock(peer=peer, directory=Mock(census=census), facts=Mock(has_ended=False))
+        assert RunState.must_stand_by.fget(run) == stands_by  # type: ignore[attr-defined]
+
+
 def test_a_census_with_the_largest_leases_can_be_read_and_has_room_for_verdicts() -> None:
-    tails = [tail_of(identity(number).peer_id) for number in range(MAX_TRUSTED_LEASES)]
+    tails = [census_name(identity(number).peer_id) for number in range(MAX_TRUSTED_LEASES)]
     leases = Leases(
         trusted={tail: [MAX_MARKS] * 2 * MAX_LEASE_RANGES for tail in tails},
         public=dict.fromkeys(tails[:MAX_PUBLIC_LEASES], LARGEST_LEASE),
     )
-    census = as_role(CensusRecord, largest_record(A), leases=leases, addresses=[], verdicts=[])
+    unset = {name: PeerRecord.model_fields[name].default for name in ("addresses", "name", "version", "carried")}
+    census = as_role(CensusRecord, largest_record(A), leases=leases, verdicts=[], **unset)
     packed = pack_record(census, A)
     assert unpack_record(packed, run=RunId(census.run)) == census
     assert len(packed) <= MAX_VALUE_BYTES * 2 / 3
