@@ -22,7 +22,7 @@ from model.data.reading.report import ReadReport, UnusableFileError
 from model.data.reading.text import MAX_RECORD_CHARS, numbered_lines
 
 _DELIMITERS = ["\t", ";", "|", ","]
-"""Of several in one row, the first is chosen, because it is the least likely in a name."""
+"""If a row has several delimiters, the first in this list is chosen, because it is the least likely in a name."""
 _MAX_TITLE_LINES = 20
 _NUM_SAMPLE_ROWS = 50
 _SNIFFED_CHARS = 200
