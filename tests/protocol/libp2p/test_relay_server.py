@@ -12,12 +12,12 @@ from protocol.identity import Identity
 from protocol.libp2p.relay import reserve
 from protocol.libp2p.transport import Libp2pTransport
 from protocol.run.gate import Gate
-from protocol.run.invitations import Ticket
+from protocol.run.invitations import ALL_RUNS, Ticket
 from protocol.run.membership import Membership
 from protocol.run.relay_users import send_revocations
 from protocol.run.run_facts import RunFacts
 from tests.protocol.nodes import ECHO, answers, relay_server_in, stay_on_relays, transport_in
-from tests.protocol.samples import RUN, manifest
+from tests.protocol.samples import manifest
 
 pytestmark = [pytest.mark.net, pytest.mark.slow]
 NOWHERE = ["/ip4/127.0.0.1/tcp/1"]
@@ -38,7 +38,7 @@ async def test_the_server_connects_members_until_they_are_revoked_and_is_no_memb
     stay_on_relays(monkeypatch)
     monkeypatch.setattr("protocol.libp2p.transport._LONELY_UPKEEP_INTERVAL_S", 0.1)
     organiser = Identity.load_or_create(tmp_path / "organiser" / "key")
-    ticket = Ticket.issue(organiser, run=RUN, kind="trusted")
+    ticket = Ticket.issue(organiser, run=ALL_RUNS, kind="trusted")
     async with (
         relay_server_in(tmp_path / "server", organiser.peer_id) as server,
         member(tmp_path / "organiser", organiser, None) as node,
