@@ -158,7 +158,7 @@ def _training(trained: TrainedModel) -> list[str]:
 
 
 def _credit_lines(manifest: Manifest, folder: Path) -> list[str]:
-    """The same figures as on the status page."""
+    """The figures are those of the status page."""
     facts = RunFacts.of_stored(manifest, ControlFile(folder, manifest).read())
     store = stored_history(folder, facts)
     credit = CreditSums(store, facts)

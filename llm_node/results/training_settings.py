@@ -4,7 +4,9 @@ Both come from the manifest, which is public. So they have no path of the organi
 """
 
 import shlex
+from pathlib import Path
 
+from node.swarm.control_file import ControlFile
 from protocol.run.manifest import Manifest
 from protocol.run.work_units import num_epochs
 
@@ -14,7 +16,7 @@ def training_settings(manifest: Manifest) -> dict[str, str]:
     inner = manifest.inner
     pretrained = manifest.initial_state.pretrained
     model = f"{manifest.model.family} with {manifest.num_parameters:,} parameters"
-    method = "full fine-tuning" if pretrained else "from scratch"
+    method = "all weights, from a pretrained model" if pretrained else "all weights, from scratch"
     if inner.lora_rank:
         method = f"LoRA of rank {inner.lora_rank} on a base in {manifest.initial_state.stored_bits} bits"
     return {
@@ -28,6 +30,13 @@ def training_settings(manifest: Manifest) -> dict[str, str]:
         "batch size": f"{inner.step_sequences:,} × {inner.sequence_tokens:,} tokens",
         "seed": str(manifest.initial_state.seed),
     }
+
+
+def amended_settings(manifest: Manifest, folder: Path) -> dict[str, str]:
+    """Like `training_settings`, with the present length of the run in `folder`."""
+    length = ControlFile(folder, manifest).read().length(manifest)
+    totals = {name: getattr(length, name) for name in ("total_tokens", "total_s", "total_epochs")}
+    return training_settings(manifest.model_copy(update={"sync": manifest.sync.model_copy(update=totals)}))
 
 
 def _length(manifest: Manifest) -> str:

@@ -10,7 +10,7 @@ from llm_node.cli.reports.evaluation_tables import plain_table, score_entries
 from llm_node.results.run_comparison import PairedResults
 from llm_node.results.scores import AnswerScore, Proportion
 from llm_node.results.trained_model import TrainedModel
-from llm_node.results.training_settings import training_settings
+from llm_node.results.training_settings import amended_settings
 from protocol.helpers.safe_text import escaped
 
 _SIGNIFICANCE = 0.05
@@ -24,7 +24,7 @@ def comparison_document(runs: Sequence[TrainedModel], compared: Sequence[PairedR
                 "run": run.manifest.name,
                 "id": run.manifest.run_id,
                 "round": run.round,
-                "settings": training_settings(run.manifest),
+                "settings": _settings(run),
             }
             for run in runs
         ],
@@ -52,7 +52,7 @@ def print_comparison(runs: Sequence[TrainedModel], compared: Sequence[PairedResu
     """Print the settings that differ, and a table for each data."""
     console = Console(markup=False, highlight=False, emoji=False)
     names = [f"{run.manifest.name} {run.manifest.run_id[:8]}" for run in runs]
-    first, second = (training_settings(run.manifest) for run in runs)
+    first, second = map(_settings, runs)
     table = plain_table("settings that differ", *names)
     for name in first:
         if first[name] != second[name]:
@@ -71,8 +71,15 @@ def print_comparison(runs: Sequence[TrainedModel], compared: Sequence[PairedResu
                 console.print(f"Not scored ({name}): {note}.")
         if all(rows):
             console.print(_verdict(pair, names))
-    if runs[0].tokenizer_json != runs[1].tokenizer_json:
-        console.print("The runs have different tokenizers, so compare their bits per byte, and not their losses.")
+    if any(len({loss.total.num_tokens for loss, _ in pair.results}) > 1 for pair in compared):
+        console.print(
+            "The runs split the text into different tokens, so compare their bits per byte, and not their losses."
+        )
+
+
+def _settings(run: TrainedModel) -> dict[str, str]:
+    assert run.run_folder
+    return amended_settings(run.manifest, run.run_folder)
 
 
 def _score_rows(score: AnswerScore) -> dict[str, Proportion]:
