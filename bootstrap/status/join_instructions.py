@@ -38,6 +38,7 @@ class JoinInstructionsKeeper:
         ticket = control.open_ticket
         if ticket is None:
             return
+        run_s = max_run_s(manifest, control)
         with contextlib.suppress(UserError):  # no address is stored yet
             self._node.join_instructions = JoinInstructions(
                 link=self._controls.link(ticket),
@@ -45,5 +46,5 @@ class JoinInstructionsKeeper:
                 disk_bytes=round(max_disk_bytes(manifest)),
                 download_bytes=round(first_download_bytes(manifest)),
                 daily_bytes=round(max_traffic(manifest, control).total_bytes),
-                is_whole_run=max_run_s(manifest, control) < DAY_S,
+                run_s=float(run_s) if run_s < DAY_S else None,
             )

@@ -422,8 +422,8 @@ class JoinInstructions(Message):
     """What a peer downloads before its first step."""
     daily_bytes: Count
     """The most traffic in a day, in each direction."""
-    is_whole_run: bool = False
-    """Whether the run takes less than a day. Then `daily_bytes` is the traffic of all of it."""
+    run_s: Seconds | None = None
+    """How long the run takes, if that is less than a day. Then `daily_bytes` is the traffic of all of it."""
 
 
 BottleneckKind = Literal["sites", "data", "relays", "uplinks", "weights", "audits", "none"]

@@ -20,7 +20,6 @@ pytestmark = [pytest.mark.net, NEEDS_CHROMIUM]
 
 HOSTILE = "<img src=x onerror=document.x=1>"
 PERSIAN = "علی\u200cرضا"
-UNREACHABLE = "--announce=/ip4/127.0.0.1/tcp/1"
 
 
 async def page_of(browser: BrowserContext, node: NodeProcess) -> Page:
@@ -106,10 +105,10 @@ async def test_the_pages_follow_a_run_from_its_empty_page_to_its_end(tmp_path: P
             await visitors.goto(published)
             await check_empty_run(page, visitors, organiser)
 
-            options = f"--peer={organiser.link}", "--duty=20", UNREACHABLE
+            options = f"--peer={organiser.link}", "--duty=20"
             first, second = swarm.join("first", *options), swarm.join(PERSIAN, *options)
             await asyncio.to_thread(second.wait_for_averaging)
-            await expect(page.locator("#peers tr", has_text=PERSIAN)).to_contain_text("relayed to 1")
+            await expect(page.locator("#peers tr", has_text=PERSIAN)).to_contain_text("direct")
             await check_return_after_a_kill(page, swarm, second)
 
             await asyncio.to_thread(organiser.wait_for, "approved")

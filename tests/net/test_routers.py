@@ -1,18 +1,22 @@
 """Real nodes behind home routers, and with only one IP version (tests/net/internet.py)."""
 
-import json
+import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+from playwright.async_api import expect
 
+from node.status.document import StatusDocument, parse_document
+from node.status.web import serve_web
 from protocol.run.invitation_link import InvitationLink
 from tests.net.internet import HostKind, Internet, obstacle
 from tests.net.namespaces import run
 from tests.net.process import NodeProcess, command_line, has_averaged, main_with_pauses
 from tests.net.swarm import RUN_SETTINGS, RealSwarm
 from tests.node.runs import with_settings
+from tests.node.status.browser import CHROMIUM, check_fit, chromium
 from tests.waiting import eventually_blocking
 
 pytestmark = pytest.mark.net
@@ -29,18 +33,19 @@ class Hosts:
     def join(self, index: int, *options: str) -> NodeProcess:
         return self._start(index, "join", f"--peer={self.bootstrap.link}", "--threads=1", "--no-compile", *options)
 
-    def wait_for_status(self, condition: Callable[[dict[str, int]], bool]) -> None:
+    def wait_for_status(self, condition: Callable[[dict[str, int]], bool]) -> StatusDocument:
         """Wait for a condition on `num_relayed` of the nodes, by peer id."""
         line = command_line("status", f"--peer={self.bootstrap.link}", "--json", "--timeout=300")
         status = (*self.internet.inside(0), *line)
         found: dict[str, int] = {}
 
-        def holds() -> bool:
+        def matching() -> StatusDocument | None:
             nonlocal found
-            found = {p["peer"]: p["num_relayed"] for p in json.loads(run(*status))["peers"]}
-            return condition(found)
+            document = parse_document(run(*status).encode())
+            found = {peer.peer: peer.num_relayed for peer in document.peers}
+            return document if condition(found) else None
 
-        eventually_blocking(holds, poll_s=1.0)
+        return eventually_blocking(matching, poll_s=1.0)
 
     def connections(self, index: int) -> str:
         """The TCP connections of a host, one per line."""
@@ -82,7 +87,18 @@ def test_peers_with_only_ipv4_and_only_ipv6_meet_through_a_relay(tmp_path: Path)
     with hosts_of(tmp_path, "public", "ipv4", "ipv6") as hosts:
         a, b = hosts.join(1), hosts.join(2)
         average_together(a, b)
-        hosts.wait_for_status(lambda relayed: relayed.get(a.peer_id) == relayed.get(b.peer_id) == 1)
+        status = hosts.wait_for_status(lambda relayed: relayed.get(a.peer_id) == relayed.get(b.peer_id) == 1)
+    if CHROMIUM is not None:
+        asyncio.run(check_page_of_relayed_peers(status))
+
+
+async def check_page_of_relayed_peers(status: StatusDocument) -> None:
+    """The browser is outside the namespaces, so it gets the bootstrap node's document from another server."""
+    async with chromium() as browser, serve_web("127.0.0.1", 0, lambda: status) as url:
+        page = await browser.new_page()
+        await page.goto(url)
+        await expect(page.locator("#peers .id")).to_contain_text(["relayed to 1", "relayed to 1", "direct"])
+        await check_fit(page, "relayed")
 
 
 @pytest.mark.very_slow

@@ -8,7 +8,7 @@ import { drawGlance } from "./glance.js";
 import { drawInvitations } from "./invitations.js";
 import { drawJoin } from "./join.js";
 import { drawLogs } from "./logs.js";
-import { drawNextStep } from "./next_step.js";
+import { drawNextStep, isOver } from "./next_step.js";
 import { drawOwnNode, onOwnNodeChange } from "./own_node.js";
 import { drawPeers } from "./peers.js";
 import { drawPipeline } from "./pipeline.js";
@@ -20,6 +20,11 @@ import { drawWording } from "./wording.js";
 const REFRESH_MS = 3000;
 const HIDDEN_MS = 250;
 const PATIENCE_MS = 10000;
+const REMEDIES = {
+  organiser: "Repeat its command to start it again. The peers can train on without it.",
+  volunteer: "Repeat your join command to continue. Your credit stays.",
+  visitor: "The run may go on without it.",
+};
 const PARTS = [drawWording, drawGlance, drawSites, drawChart, drawSamples, drawPipeline, drawSwarm, drawContributors, drawJoin, drawPeers, drawInvitations, drawLogs];
 
 let last = null; // the newest answers, and the time at which they came
@@ -34,7 +39,7 @@ function show(status, view, isLive) {
   document.body.classList.toggle("stale", !isLive);
   draw(status);
   drawOwnNode(view, status, isLive);
-  drawNextStep(view);
+  drawNextStep(view, isLive);
 }
 
 // The same document, as it looks some seconds later if no new one has come.
@@ -50,7 +55,8 @@ function showLast() {
   if (last === null) return;
   const seconds = Math.max(Date.now() - last.atMs, 0) / 1000;
   const cause = last.hasStopped ? "This node has stopped." : "This node does not answer.";
-  setText(byId("stale"), `${cause} The page shows what it reported ${duration(seconds)} ago.`);
+  const remedy = isOver(last.view) ? "" : REMEDIES[last.view.viewer];
+  setText(byId("stale"), `${cause} The page shows what it reported ${duration(seconds)} ago. ${remedy}`);
   show(aged(last.status, seconds), last.view, false);
 }
 

@@ -11,9 +11,11 @@ const SETBACK = 0.1;
 
 // The held-out losses so far, or the training losses until two of those are known.
 // Public text does not show what a model learns from local data.
-function losses({ curve: { points }, run }) {
+function losses({ curve: { points }, run, swarm: { ending } }) {
   const measured = points.filter((p) => p.heldout_loss !== null);
   const heldOut = [...new Map(measured.map((p) => [p.heldout_round, p.heldout_loss])).values()];
+  // A peer's copy of the curve may lack its end, and the final model may be an earlier checkpoint.
+  if (ending && ending.loss !== null && !ending.is_private_loss) heldOut.push(ending.loss);
   const isUsable = heldOut.length > 1 && run.evaluation_set !== "public-text";
   return isUsable ? heldOut : points.map((p) => p.train_loss).filter((value) => value !== null);
 }

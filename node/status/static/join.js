@@ -1,7 +1,7 @@
 // The command with which a visitor joins an open run, and what their computer needs.
 
 import { byId, setText, setTexts } from "./dom.js";
-import { bytes } from "./format.js";
+import { bytes, duration } from "./format.js";
 
 const button = byId("join-copy");
 
@@ -17,7 +17,7 @@ export function drawJoin({ run, swarm, join }) {
   if (!isOffered) return;
   byId("join-install").hidden = run.is_custom;
   setTexts({
-    "join-traffic-label": join.is_whole_run ? "Traffic in all, each way" : "Traffic a day, each way",
+    "join-traffic-label": join.run_s === null ? "Traffic a day, each way" : `Traffic each way, if the run takes ${duration(join.run_s)}`,
     "join-command": run.is_custom
       ? `llm_node.Swarm("${join.link}", model, optimizer, loss=held_out_loss)`
       : `llm-node join --peer ${join.link}`,

@@ -2,7 +2,13 @@
 
 import { byId, setSentence } from "./dom.js";
 
-export function drawNextStep({ next_step: parts, phase, viewer }) {
+// Whether the rounds are over, and the peers have left or are about to.
+export const isOver = ({ phase }) => phase === "finished" || phase === "unapproved";
+
+// isLive: whether the node has just answered. Otherwise only the last steps of a run still hold.
+export function drawNextStep(view, isLive) {
+  const { next_step: parts, phase, viewer } = view;
+  byId("next-step").hidden = !isLive && !isOver(view);
   setSentence(byId("next-step"), parts);
   byId("next-step").dataset.phase = phase;
   if (viewer === "visitor") return;

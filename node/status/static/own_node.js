@@ -2,6 +2,7 @@
 
 import { byId, setPill, setSentence, setText, setTexts } from "./dom.js";
 import { UNKNOWN, bytes, count, percent, speed } from "./format.js";
+import { isOver } from "./next_step.js";
 import { standingLabel } from "./standing.js";
 
 let node = null;
@@ -11,7 +12,7 @@ let isSolved = () => true;
 
 function stateLabel(view, isRunning) {
   if (isRunning) return node.state;
-  if (["finished", "unapproved"].includes(view.phase)) return "finished";
+  if (isOver(view)) return "finished";
   return node.state === "leaving" ? "stopped" : "not answering";
 }
 

@@ -207,6 +207,8 @@ async def test_the_page_of_a_node_that_is_down_grows_old_and_recovers(browser: B
         await page.evaluate("() => { const now = Date.now; Date.now = () => now() + 120_000; }")
         await expect(page.locator("#stale")).to_contain_text(re.compile(r"[2-9] min ago"))
         await expect(page.locator("#peers .age").nth(3)).to_have_text(re.compile(r"[2-9] min old"))
+        await expect(page.locator("#stale")).to_contain_text("Repeat your join command")
+        await expect(page.locator("#next-step")).to_be_hidden()
         await check_fit(page, "down")
         node.pause(60.0)
         await page.unroute_all()
@@ -241,9 +243,9 @@ async def test_an_open_run_says_how_to_install_and_the_traffic_of_a_short_run(
     browser: BrowserContext, full: StatusDocument
 ) -> None:
     assert full.join is not None
-    document = replaced(full, join=replaced(full.join, is_whole_run=True))
+    document = replaced(full, join=replaced(full.join, run_s=600.0))
     async with opened(browser, lambda: document) as page:
-        await expect(page.locator("#join-traffic-label")).to_have_text("Traffic in all, each way")
+        await expect(page.locator("#join-traffic-label")).to_have_text("Traffic each way, if the run takes 10 min")
         assert await page.locator("#join-install code").inner_text() in (ROOT / "docs/start/install.md").read_text()
 
 
