@@ -31,7 +31,7 @@ class CreditSums:
         ]
         """The current peers."""
         self.machines = _with_tokens(fold_machines(self.seen), at_least=store.saved.machine_tokens)
-        """The same peers, by machine."""
+        """The current peers, by machine."""
         self._former = store.former_peers(revoked=revoked)
 
     def totals(self) -> Totals:

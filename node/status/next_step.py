@@ -11,7 +11,9 @@ from node.units import loss_text
 
 Viewer = Literal["organiser", "volunteer", "visitor"]
 """volunteer: the owner of a peer in this run."""
-RunPhase = Literal["new", "gathering", "loading", "training", "on_hold", "ending", "unapproved", "finished"]
+RunPhase = Literal[
+    "new", "gathering", "loading", "training", "site_wait", "diverged", "on_hold", "ending", "unapproved", "finished"
+]
 """new: no peer has trained, and none is about to. gathering: the run waits for `sync.min_peers`."""
 
 _SITUATIONS: dict[RunPhase, str] = {
@@ -19,6 +21,8 @@ _SITUATIONS: dict[RunPhase, str] = {
     "gathering": "The run starts when enough computers are ready.",
     "loading": "Training goes on when the computers that have joined are ready.",
     "training": "The run is training.",
+    "site_wait": "The run waits for a site.",
+    "diverged": "The training has diverged.",
     "on_hold": "No computer is training now. The run continues when one returns, or a new one joins.",
     "ending": "The training is over, and the computers agree on the final model.",
     "unapproved": "The training is over, but the organiser does not have the final model yet.",
@@ -27,6 +31,8 @@ _SITUATIONS: dict[RunPhase, str] = {
 _INVITE = "To add a computer, run `llm-node invite`, and send its owner the command that it prints."
 _KEEP_RUNNING = "Keep your node running."
 _ORGANISERS_STEPS: dict[RunPhase, str] = {
+    "site_wait": "Ask its owner to let it train, or go on without it, as the notice says.",
+    "diverged": "Remove the cause that the notice names, and return to a good checkpoint with `llm-node rollback`.",
     "ending": "Keep this node running until it has approved the model.",
     "unapproved": "Keep this node running, and ask a volunteer who trained until the end to repeat the join command.",
     "finished": "Save the model with `llm-node export FOLDER`.",
@@ -46,6 +52,10 @@ def run_phase(document: StatusDocument) -> RunPhase:
         return phases.get(swarm.ending.phase, "ending")
     if swarm.attendance is not None:
         return "gathering"
+    if swarm.has_diverged:
+        return "diverged"
+    if swarm.awaited_sites:
+        return "site_wait"
     if swarm.training:
         return "training"
     if swarm.peers:

@@ -1,7 +1,7 @@
 // For each invitation, the fractions of its recent updates that trusted peers used, refused, or did not receive.
 
-import { byId, labelledCell, make, setPill, shortList } from "./dom.js";
-import { percent, plural, whole } from "./format.js";
+import { byId, labelledCell, make, setPill, setText, shortList } from "./dom.js";
+import { duration, percent, plural, whole } from "./format.js";
 
 const HEADINGS = [...byId("invitations").tHead.rows[0].cells].slice(1);
 
@@ -17,7 +17,9 @@ function row({ key, name, is_trusted: isTrusted, is_harmful: isHarmful, num_harm
 
 const show = shortList(byId("invitations").tBodies[0], byId("invitations-more"), 6, row);
 
-export function drawInvitations({ invitations }) {
+export function drawInvitations({ invitations, exchanges }) {
+  const newest = exchanges.find(({ partner }) => partner !== null);
+  setText(byId("invitations-age"), newest ? `(the last one ${duration(newest.age_s)} ago)` : "");
   byId("invitations-card").hidden = invitations.length === 0;
   show(invitations);
 }

@@ -18,6 +18,8 @@ DOCUMENTS: dict[RunPhase, StatusDocument] = {
     "gathering": replaced(NEW, swarm=replaced(NEW.swarm, attendance=count_attendance([], min_peers=2))),
     "loading": document_of(record(1, state="joining")),
     "training": document_of(record(1)),
+    "site_wait": replaced(NEW, swarm=replaced(NEW.swarm, awaited_sites=["ward"])),
+    "diverged": document_of(record(1, has_diverged=True)),
     "on_hold": document_of(record(1, state="paused", pause_reason="owner")),
     "ending": ending_document(HOLDER),
     "unapproved": ending_document(HOLDER, has_organiser=False),
