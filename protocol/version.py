@@ -15,7 +15,6 @@ OLDEST_STORED_FORMAT: Final = 22
 """From this format on, all runs can be opened (node/runtime/migrations.py). This number never rises."""
 WIRE_FORMAT: Final = 27
 """The format of the messages between nodes. Nodes with different numbers do not work together."""
-FORMAT: Final = WIRE_FORMAT
 WIRE_FORMAT_SINCE = "0.2.0"
 """The first version with this WIRE_FORMAT. A bootstrap node demands it, so older nodes leave and ask for an upgrade."""
 VERSION_PATTERN = r"^[0-9]{1,4}\.[0-9]{1,4}\.[0-9]{1,4}$"

@@ -32,6 +32,7 @@ from model.data.reading.sources import Source
 from model.data.shards import ShardIndex, decode_tokens, token_dtype
 from model.data.token_file import TokenFile, temporary_token_file
 from model.data.tokenizer import Tokenizer
+from node.runtime.layout import private_text_file
 from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
 from protocol.helpers.safe_text import escaped
@@ -471,11 +472,3 @@ def _store_questions(held: Sequence[HeldoutPart], store: BlobStore) -> str | Non
 
 def _chunk_tokens(draft: Manifest) -> int:
     return max(CHUNK_SEQUENCES * draft.inner.sequence_tokens, MIN_CHUNK_TOKENS)
-
-
-def private_text_file(folder: Path, heldout: str) -> Path:
-    """The file with the tokens on which checkpoints are checked, for the run whose public held-out set is the blob `heldout`.
-
-    An attacker could train on the public set, so that bad weights seem good.
-    """
-    return folder / f"{heldout}.tokens"

@@ -6,7 +6,7 @@ from collections.abc import Awaitable
 from pathlib import Path
 
 from bootstrap.creation.new_run import with_initial_state
-from bootstrap.restarting.edited_manifest import check_unedited, describe_differences, forget_draft
+from bootstrap.restarting.edited_manifest import check_unedited, describe_differences, forget_draft, is_draft
 from model.training.initial_model import model_shapes
 from node.data.shard_supply import listed_shards
 from node.runtime.home import (
@@ -15,6 +15,7 @@ from node.runtime.home import (
     keep_manifest,
     kept_manifest,
 )
+from node.runtime.layout import RunFile
 from node.swarm.control_file import ControlFile
 from protocol.blobs.store import BlobDamagedError, BlobStore
 from protocol.errors import UserError
@@ -24,6 +25,7 @@ from protocol.run.invitation_link import InvitationLink
 from protocol.run.manifest import Manifest
 from protocol.run.manifest_file import manifest_from_toml
 from protocol.run.signed_manifest import SignedManifest
+from protocol.version import STORED_FORMAT
 
 logger = logging.getLogger(__name__)
 
@@ -42,7 +44,7 @@ def read_manifest(path: Path) -> Manifest:
         UserError: the file cannot be read, or is not a valid manifest.
     """
     try:
-        if path.name == "manifest.bin":
+        if path.name == RunFile.MANIFEST:
             return SignedManifest.unpack(read_state(path)).manifest
         return manifest_from_toml(path.read_text(encoding="utf-8-sig"))
     except OSError as error:
@@ -61,13 +63,22 @@ def local_manifest(
         return source
     if not isinstance(source, Path):
         return None
-    manifest = read_manifest(source)
+    manifest = _renewed_if_new(home, source, read_manifest(source), is_new_run=is_new_run)
     if not is_new_run:
         check_unedited(home, source, manifest)
     _check_model(manifest)
     signed = SignedManifest.sign(manifest, identity)
     _warn_of_new_weights(home, manifest)
     return signed
+
+
+def _renewed_if_new(home: Home, path: Path, manifest: Manifest, *, is_new_run: bool) -> Manifest:
+    """A new run gets today's format, even if an earlier version has written its file. A published run keeps its id."""
+    known = {folder.name for folder in home.runs()}
+    if manifest.format == STORED_FORMAT or manifest.run_id in known:
+        return manifest
+    renewed = manifest.model_copy(update={"format": STORED_FORMAT})
+    return renewed if is_new_run or renewed.run_id in known or is_draft(home, path, manifest) else manifest
 
 
 async def compare_with_peers(path: Path, manifest: Manifest, asking: Awaitable[SignedManifest]) -> None:

@@ -6,10 +6,11 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from pathlib import Path
 
+from node.runtime.layout import RunFile
 from node.status.document import MAX_CONTRIBUTORS, Contributor
 from node.status.former_peers import ContributorKey
 from node.status.machines import SeenMachine, fold_machines
-from node.status.store import STATUS_FILE, StatusStore
+from node.status.store import StatusStore
 from node.status.totals import Totals
 from protocol.identity import PeerId
 from protocol.run.membership import why_no_audits
@@ -90,7 +91,7 @@ def stored_history(folder: Path, facts: RunFacts) -> StatusStore:
     Raises:
         UserError: the history is not usable.
     """
-    path = folder / STATUS_FILE
+    path = folder / RunFile.STATUS
     with StatusStore(path if path.exists() else ":memory:") as store:
         note_progress(store, facts, (seen.record for seen in store.current.values()), now_s=0.0)
     return store

@@ -31,7 +31,7 @@ from protocol.run.records import (
     Stages,
     Standing,
 )
-from protocol.version import FORMAT, checked_version, upgrade_here
+from protocol.version import WIRE_FORMAT, checked_version, upgrade_here
 from protocol.wire.messages import Hash, Message, PeerIdText, read_frame, write_frame
 from protocol.wire.transport import Stream, Transport, time_limit
 
@@ -463,7 +463,7 @@ class Notice(Sentence):
 class StatusDocument(Message):
     """The whole document."""
 
-    format: Annotated[int, Field(ge=FORMAT, le=FORMAT)] = FORMAT
+    format: Annotated[int, Field(ge=WIRE_FORMAT, le=WIRE_FORMAT)] = WIRE_FORMAT
     version: Version
     """The version of llm-node on the node that has built this document."""
     generated_at_s: Seconds
@@ -540,12 +540,12 @@ def parse_document(data: bytes) -> StatusDocument:
 
 def _check_format(data: bytes) -> None:
     """Raise VersionError if a document has another format."""
-    found = FORMAT
+    found = WIRE_FORMAT
     with contextlib.suppress(ValidationError):
         found = _AnyDocument.model_validate_json(data).format
-    if found > FORMAT:
+    if found > WIRE_FORMAT:
         raise VersionError(upgrade_here("that node's status has a newer format"))
-    if found < FORMAT:
+    if found < WIRE_FORMAT:
         raise VersionError("that node's status has an older format; its owner must upgrade llm-node")
 
 

@@ -10,6 +10,7 @@ import contextlib
 import math
 from collections.abc import AsyncIterator
 
+from node.runtime.layout import RunFile
 from node.status.credit import CreditSums, note_progress
 from node.status.document import (
     MAX_CONTRIBUTORS,
@@ -25,7 +26,7 @@ from node.status.machines import fold_machines
 from node.status.own_node import OwnNode
 from node.status.page_address import PageAddress
 from node.status.sites import known_sites
-from node.status.store import STATUS_FILE, StatusStore, set_aside_if_damaged
+from node.status.store import StatusStore, set_aside_if_damaged
 from node.status.summary import swarm_status
 from node.status.timeline import Timeline
 from node.status.totals import RunProgress, Totals
@@ -86,7 +87,7 @@ class StatusNode(SwarmNode):
         self._history_due_s = -math.inf
         self._is_history_behind = False
         self._owner_view = owner_view
-        self._timeline = Timeline(self._folder / "timeline.json")
+        self._timeline = Timeline(self._folder / RunFile.TIMELINE)
         self._bootstrap_curve = Curve()
         self._bootstrap_curve_until_s = -math.inf
         self._bootstrap_contributors: list[Contributor] = []
@@ -244,7 +245,7 @@ class StatusNode(SwarmNode):
             self._note_progress()
         if self.facts.manifest.has_local_data:
             self._follow_sites()
-        self.events.note_disk(self._folder / STATUS_FILE, self._history.problem)
+        self.events.note_disk(self._folder / RunFile.STATUS, self._history.problem)
 
     def _follow_sites(self) -> None:
         if (time := self.run_time()).is_running:
@@ -318,9 +319,9 @@ class StatusNode(SwarmNode):
 
     def _open_history(self) -> StatusStore:
         """The history on disk, or in memory if the disk is full."""
-        set_aside_if_damaged(self._folder / STATUS_FILE)
+        set_aside_if_damaged(self._folder / RunFile.STATUS)
         try:
-            return StatusStore(self._folder / STATUS_FILE)
+            return StatusStore(self._folder / RunFile.STATUS)
         except UserError as error:
             text = f"{error}. Until then the history for the status page is kept in memory only"
             self.events.warn("history_unusable", text, reason=str(error))

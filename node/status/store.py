@@ -22,6 +22,7 @@ from typing import NamedTuple, Self
 from pydantic import TypeAdapter
 
 from node.runtime.home import MAX_STATUS_FILE_BYTES
+from node.runtime.layout import RunFile
 from node.status.document import MAX_EXCHANGES
 from node.status.former_peers import FormerPeers
 from node.status.totals import SavedTotals
@@ -46,7 +47,6 @@ from protocol.run.records import (
 )
 from protocol.run.sites import Sites
 
-STATUS_FILE = "status.db"
 MAX_RECORDS_BYTES = MAX_STATUS_FILE_BYTES // 4
 """The size of all kept records, which suffices for about 5,000 peers.
 SQLite's pages may be half empty, and its write-ahead log may repeat all of them."""
@@ -360,9 +360,9 @@ def _with_site_rounds_up_to(round: int, record: PeerRecord) -> PeerRecord:
 
 def stored_records(folder: Path) -> list[SeenRecord]:
     """The records in a run's folder; none if it has no history. Raises UserError if the history is not usable."""
-    if not (folder / STATUS_FILE).exists():
+    if not (folder / RunFile.STATUS).exists():
         return []
-    with StatusStore(folder / STATUS_FILE) as store:
+    with StatusStore(folder / RunFile.STATUS) as store:
         return list(store.latest.values())
 
 

@@ -28,6 +28,7 @@ from typing import Any
 from averaging.defence.reputations import Reputations
 from node.events import EventLog
 from node.runtime.home import keep_local_addresses
+from node.runtime.layout import RunFile
 from node.runtime.pins import Pins
 from node.swarm.amendment_list import AmendmentWatch
 from node.swarm.announcement import Announcement
@@ -64,7 +65,6 @@ HeartbeatCallback = Callable[[], Coroutine[Any, Any, None]]
 """A function that runs after every heartbeat."""
 
 NUM_CACHED_ADDRESSES = 64
-REPUTATIONS_FILE = "reputations.json"
 REPORT_AFTER_S = 20.0
 """Network problems that last less than this are not reported."""
 
@@ -144,7 +144,9 @@ class SwarmNode:
         self._reputations_due_s = 0.0
         with contextlib.suppress(OSError):
             consequence = "public peers are audited again"
-            load_state(self._folder / REPUTATIONS_FILE, self.reputations.load_json, consequence=consequence)
+            load_state(
+                self._folder / RunFile.REPUTATIONS, self.reputations.load_json, consequence=consequence, is_cache=True
+            )
         self.control_gossip = ControlGossip(
             facts, transport=self.transport, directory=self.directory, events=self.events, folder=self._folder
         )
@@ -165,7 +167,7 @@ class SwarmNode:
         )
         self._callbacks: dict[HeartbeatCallback, asyncio.Task[None] | None] = dict.fromkeys(self.services())
         self._cached: list[str] = []
-        has_met = (self._folder / "peers.json").exists()  # in an earlier session
+        has_met = (self._folder / RunFile.PEERS).exists()  # in an earlier session
         self._contact = Contact(self.events, has_met=has_met)
         self._amendments = AmendmentWatch(facts, self.events)
         self._beating = asyncio.Lock()
@@ -342,7 +344,9 @@ class SwarmNode:
         present = {*self.directory.all_records, *self.directory.departed, *self.speed_groups.trainers}
         reputations.forget_former_peers(present=present)
         with contextlib.suppress(OSError):  # the next session then audits the public peers again
-            await asyncio.to_thread(write_state, self._folder / REPUTATIONS_FILE, reputations.to_json(), is_cache=True)
+            await asyncio.to_thread(
+                write_state, self._folder / RunFile.REPUTATIONS, reputations.to_json(), is_cache=True
+            )
 
     async def _update_speed_groups(self) -> None:
         if await self.speed_groups.update():
@@ -378,7 +382,7 @@ class SwarmNode:
         addresses = list(dict.fromkeys(addresses))[:NUM_CACHED_ADDRESSES]
         if not addresses or addresses == self._cached:
             return
-        path = self._folder / "peers.json"
+        path = self._folder / RunFile.PEERS
         try:
             write_state(path, json.dumps(addresses).encode(), is_cache=True)
         except OSError as error:

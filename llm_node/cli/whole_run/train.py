@@ -28,7 +28,7 @@ from llm_node.cli.pasting import pasteable
 from llm_node.cli.preparing import prepare_run
 from llm_node.cli.printing import print_event
 from llm_node.cli.reports.data_report import export_bar
-from llm_node.cli.reports.descriptions import summary_lines
+from llm_node.cli.reports.descriptions import NOT_SAVED, summary_lines
 from llm_node.cli.running.safe_stream import safe_stream
 from llm_node.cli.running.terminal import own_peer_link, run_peer
 from llm_node.cli.whole_run.child_nodes import ChildNode, ending_all_children
@@ -203,7 +203,7 @@ class LocalRun:
         options = replace(options, limits_home=self._home, is_organisers_own=True)
         summary = run_peer(home, config, options, link=link, console=self._console)
         if summary.is_stopped:
-            self.say(summary_lines(summary)[0])
+            self.say(summary_lines(summary)[0], *[NOT_SAVED] * summary.has_failed_to_save)
             raise KeyboardInterrupt
         for number, handler in handlers.items():  # a closed uvloop leaves its handlers, which ignore the signals
             signal.signal(number, handler)
@@ -280,8 +280,7 @@ def run_training(
             try:
                 summary = run.train(published, peer)
             except KeyboardInterrupt:
-                export = ", and `llm-node export FOLDER` writes the last saved model" * has_trained(home, run.manifest)
-                run.say(f"Stopped. The same command continues the run{export}.")
+                run.say(_stop_line(home, run.manifest))
                 raise
         else:
             run.say(
@@ -304,6 +303,12 @@ def run_training(
             "Unless training has diverged, run the same command again."
         )
     run.say("", *advice)
+
+
+def _stop_line(home: Home, manifest: Manifest) -> str:
+    if has_trained(home, manifest) or ControlFile(home.run(manifest.run_id), manifest).read().approved:
+        return "Stopped. The same command continues the run, and `llm-node export FOLDER` writes the last saved model."
+    return "Stopped. No training is saved, so the same command starts the run from the beginning."
 
 
 def site_lines(folder: Path, manifest: Manifest) -> list[str]:

@@ -11,7 +11,7 @@ from node.status.document import encode_document, parse_document
 from node.status.store import StatusStore
 from protocol.errors import ProtocolError, VersionError
 from protocol.run.control import Control
-from protocol.version import FORMAT, VERSION, checked_version
+from protocol.version import VERSION, WIRE_FORMAT, checked_version
 from tests.node.status import samples as pages
 from tests.protocol.other_versions import LATER, assert_asks_to_upgrade
 
@@ -25,10 +25,10 @@ def test_a_status_document_is_read_without_its_new_fields() -> None:
 def test_a_status_document_of_another_format_says_which_side_must_upgrade() -> None:
     document = pages.document_of(pages.record(1))
     with pytest.raises(VersionError) as caught:
-        parse_document(json.dumps(document.model_dump() | {"format": FORMAT + 1}).encode())
+        parse_document(json.dumps(document.model_dump() | {"format": WIRE_FORMAT + 1}).encode())
     assert_asks_to_upgrade(caught.value)
     with pytest.raises(VersionError, match="its owner must upgrade"):
-        parse_document(json.dumps({"format": FORMAT - 1, "version": LATER}).encode())
+        parse_document(json.dumps({"format": WIRE_FORMAT - 1, "version": LATER}).encode())
     with pytest.raises(ProtocolError):
         parse_document(b'{"format": "99; run rm -r"}')
 

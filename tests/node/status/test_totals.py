@@ -9,9 +9,10 @@ import pytest
 
 from llm_node.cli.reports.amend_report import length_line
 from llm_node.results.model_card import _credit_lines
+from node.runtime.layout import RunFile
 from node.status.credit import stored_history
 from node.status.document import StatusDocument, ask_for_status
-from node.status.store import STATUS_FILE, StatusStore
+from node.status.store import StatusStore
 from node.status.web import encode_metrics
 from protocol.deadlines import HEARTBEAT_S
 from protocol.run.records import Credit, LedgerState
@@ -54,20 +55,20 @@ def test_a_peer_that_returns_keeps_its_credit_even_if_it_has_forgotten_it() -> N
 
 
 def test_the_progress_outlives_the_peer_and_the_node_but_not_a_rollback(tmp_path: Path) -> None:
-    with StatusStore(tmp_path / STATUS_FILE) as store:
+    with StatusStore(tmp_path / RunFile.STATUS) as store:
         store.observe([record(1, ledger=HALF)], now_s=NOW_S)
         done = status_of(store, IN_TOKENS).swarm.done_fraction
         store.observe([record(1, sequence=2, ledger=LedgerState())], now_s=NOW_S)
     assert done == pytest.approx(0.5, abs=0.01)
-    with StatusStore(tmp_path / STATUS_FILE) as store:
+    with StatusStore(tmp_path / RunFile.STATUS) as store:
         assert status_of(store, IN_TOKENS, now_s=NOW_S + 10**6).swarm.done_fraction == done
         assert status_of(store, IN_TOKENS, control=replaced(revoking(), num_rollbacks=1)).swarm.done_fraction == 0.0
 
 
 def test_a_history_without_saved_totals_has_the_progress_of_its_records(tmp_path: Path) -> None:
-    with StatusStore(tmp_path / STATUS_FILE) as store:
+    with StatusStore(tmp_path / RunFile.STATUS) as store:
         store.observe([record(1, ledger=HALF, state="leaving")], now_s=NOW_S)
-    with contextlib.closing(sqlite3.connect(tmp_path / STATUS_FILE)) as db:
+    with contextlib.closing(sqlite3.connect(tmp_path / RunFile.STATUS)) as db:
         db.execute("DROP TABLE totals")
     assert stored_history(tmp_path, RunFacts(IN_TOKENS)).saved.progress.num_units == HALF.start
 
@@ -131,7 +132,7 @@ async def test_all_places_show_the_sum_of_all_sessions(run: Run, tmp_path: Path)
     assert b.sent_bytes > max(session.sent_bytes for session in sessions)
     assert status.swarm.done_fraction
     controls = swarm.controls()
-    with StatusStore(controls.folder / STATUS_FILE) as store:
+    with StatusStore(controls.folder / RunFile.STATUS) as store:
         last = status_of(store, controls.manifest, control=controls.file.read()).swarm
     assert last.done_fraction is not None
     assert last.done_fraction >= status.swarm.done_fraction

@@ -190,6 +190,10 @@ def test_ctrl_c_says_how_to_continue(
     monkeypatch.setattr(train.LocalRun, "train", Mock(side_effect=KeyboardInterrupt))
     with pytest.raises(KeyboardInterrupt):
         train_in(tmp_path)
+    assert "No training is saved, so the same command starts the run from the beginning" in capsys.readouterr().out
+    monkeypatch.setattr(train, "has_trained", lambda *_: True)
+    with pytest.raises(KeyboardInterrupt):
+        train_in(tmp_path)
     assert "The same command continues the run" in capsys.readouterr().out
 
 
