@@ -5,10 +5,11 @@
    AVX2's instruction for 8 bits saturates. Widths are multiples of 64, or of 16 in the matmul. All arrays are contiguous. */
 
 #if !defined(__x86_64__)
-int is_supported(void) { return 0; }
+int has_avx2(void) { return 0; }
 #else
 
-int is_supported(void) { return __builtin_cpu_supports("avx2") && __builtin_cpu_supports("fma"); }
+/* Rename this when a function's arguments change, so that a library from an older checkout is not used. */
+int has_avx2(void) { return __builtin_cpu_supports("avx2") && __builtin_cpu_supports("fma"); }
 
 #pragma GCC target("avx2,fma,f16c") /* every CPU with the first two has the third */
 #include <immintrin.h>

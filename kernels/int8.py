@@ -126,7 +126,7 @@ def _library() -> ctypes.CDLL | None:
         library = library_named("int8")
     except OSError:  # it needs libgomp, which not every build of torch brings; `doctor` reports that
         return None
-    return library if library is not None and library.is_supported() else None
+    return library if library is not None and hasattr(library, "has_avx2") and library.has_avx2() else None
 
 
 def _is_native(x: Tensor, *widths: int) -> bool:

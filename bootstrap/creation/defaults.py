@@ -15,7 +15,14 @@ from protocol.errors import UserError
 from protocol.run.kinds import manifest_from_fields
 from protocol.run.manifest import MAX_TOTAL_S, InnerSpec, Manifest, ModelSpec, TransformersSpec
 from protocol.run.sizes import exchange_plan, num_trained_per_peer
-from protocol.run.step_rule import STEPS_PER_PERIOD, batch_for_enough_steps, batch_sequences, largest_batch_size
+from protocol.run.step_rule import (
+    MANY_STEPS,
+    STEPS_PER_PERIOD,
+    batch_for_enough_steps,
+    batch_sequences,
+    largest_batch_size,
+    length_factor,
+)
 
 MAX_PIPELINE_MOMENTUM = 0.5
 """With a higher outer momentum, DiLoCo and NoLoCo may overshoot. Stages are backed up too rarely to undo that."""
@@ -23,8 +30,12 @@ NARROWEST_WIDTH = 96
 """Narrower models get the learning rate of this width. docs/contributors/decisions.md says where each rate comes from."""
 CONTINUED_TRAINING_FACTOR = 1 / 5
 """Factor of the learning rate, if a run continues from the export of one of our runs from scratch."""
-FINE_TUNING_RATE, MEASURED_WIDTH = 1e-4, 576
-"""The best rate for full fine-tuning of SmolLM2-135M, which has this width. Wider models get one in proportion to 1 / width."""
+FINE_TUNING_RATE = 8e-5
+"""For a short run that trains all weights of SmolLM2-135M."""
+MEASURED_WIDTHS = 576, 2048
+"""Between these, the rate falls with the square root of the width. Above them it falls with the width itself, which is safer."""
+MEASURED_RANK = 16
+"""Above this rank, the rate of adapters falls with its square root (arXiv 2602.06204)."""
 STEP_TOKENS = {"1m": 2048, "3m": 4096, "10m": 8192, "25m": 8192, "50m": 16_384}
 """The batch size of a slow peer in a long run, in tokens. With fewer, Muon would take much of the time: it costs
 as much as training on 2 · width tokens."""
@@ -34,9 +45,6 @@ FINE_TUNING_STEP_TOKENS = 8192
 minutes and more."""
 BATCH_PER_ROOT = 2.0
 """A run of n tokens has batches of at most about this many times √n tokens: 256 for 16,000, and 8,192 for 16 million."""
-RATE_EXPONENT = 1 / 3
-"""If a short fine-tune has a smaller batch, its learning rate scales with this power of the batch size. From scratch, the
-rate stays, because a shorter run needs a higher one."""
 
 
 def with_pace(draft: Manifest, *, fixed: Collection[str], config: PaceConfig = DEFAULT_CONFIG.pace) -> Manifest:
@@ -115,9 +123,6 @@ def inner_spec(
     optimizer = INNER_OPTIMIZERS.get(str(changes.get("optimizer")), INNER_OPTIMIZERS[default])
     rate = optimizer.lr_times_width / max(model.hidden_size, NARROWEST_WIDTH)
     rate *= CONTINUED_TRAINING_FACTOR if is_own else 1.0
-    if is_fine_tuning:
-        rate = FINE_TUNING_RATE * MEASURED_WIDTH / max(model.hidden_size, MEASURED_WIDTH)
-        rate *= optimizer.adapter_lr_factor if has_adapters else 1.0
     settings: dict[str, Any] = {
         "lr": float(f"{rate:.2g}"),
         "optimizer": default,
@@ -128,11 +133,26 @@ def inner_spec(
     if isinstance(settings["sequence_tokens"], int):
         step_tokens = FINE_TUNING_STEP_TOKENS if is_fine_tuning else STEP_TOKENS.get(preset, MAX_STEP_TOKENS)
         settings.setdefault("step_sequences", max(1, step_tokens // max(settings["sequence_tokens"], 1)))
-    return InnerSpec(**settings)
+    inner = InnerSpec(**settings)
+    if not is_fine_tuning or "lr" in changes:
+        return inner
+    num_steps = inner.lr_steps if "lr_steps" in changes else MANY_STEPS
+    return inner.model_copy(update={"lr": _fine_tuning_rate(model, inner, num_steps=num_steps), "lr_steps": num_steps})
+
+
+def _fine_tuning_rate(model: ModelSpec | TransformersSpec, inner: InnerSpec, *, num_steps: int) -> float:
+    """The default rate of one peer that takes this many steps."""
+    narrowest, widest = MEASURED_WIDTHS
+    width = max(model.hidden_size, narrowest)
+    rate = FINE_TUNING_RATE * math.sqrt(narrowest / width * min(widest / width, 1.0))
+    if inner.lora_rank:
+        rate *= INNER_OPTIMIZERS[inner.optimizer].adapter_lr_factor * math.sqrt(min(MEASURED_RANK / inner.lora_rank, 1))
+    rate *= length_factor(batch_tokens=inner.step_sequences * inner.sequence_tokens, num_steps=num_steps)
+    return float(f"{rate:.2g}")
 
 
 def fit_to_length(manifest: Manifest, *, fixed: Collection[str], own_tokens: int = 0) -> Manifest:
-    """Lower batch size, learning rate and warmup for a short run, so that one peer gets enough steps.
+    """Lower batch size and warmup for a short run, so that one peer gets enough steps, and fit a fine-tune's rate to those.
 
     Args:
         manifest: with its data, its length and the settings of `inner_spec`.
@@ -152,9 +172,11 @@ def fit_to_length(manifest: Manifest, *, fixed: Collection[str], own_tokens: int
     manifest = _with_settings(manifest, {"inner.step_sequences": min(batch_size, inner.step_sequences)}, fixed=fixed)
     manifest = with_microbatches(manifest, fixed=fixed, run_tokens=run_tokens)
     batch = batch_sequences(manifest)
-    schedule = {}
-    if manifest.is_fine_tuning:
-        schedule["inner.lr"] = float(f"{inner.lr * min(batch / inner.step_sequences, 1) ** RATE_EXPONENT:.2g}")
+    schedule: dict[str, float] = {}
+    if inner.lr_steps and "inner.lr_steps" not in fixed:
+        num_steps = min(math.ceil(run_sequences / manifest.inner.step_sequences), MANY_STEPS)
+        schedule["inner.lr_steps"] = num_steps
+        schedule["inner.lr"] = _fine_tuning_rate(manifest.model, manifest.inner, num_steps=num_steps)
     if total_tokens:
         schedule["inner.warmup_steps"] = min(inner.warmup_steps, int(MAX_WARMUP_FRACTION * run_sequences / batch))
     return _with_settings(manifest, schedule, fixed=fixed)

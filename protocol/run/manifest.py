@@ -282,6 +282,9 @@ class InnerSpec(Section):
     steps_grow: bool = True
     """Whether each peer fits the batch size to its speed and its fraction of the run. `init` turns this off if
     step_sequences is set."""
+    lr_steps: int = Field(default=0, ge=0, le=1_000_000)
+    """The number of steps to which lr refers. A peer that takes fewer raises its rate, and one that takes more lowers it.
+    `init` sets this for fine-tuning, unless lr is set. With 0, the rate does not follow the length of the run."""
     is_repeatable: bool = False
     """Whether a peer that trains alone ignores its speed when it chooses its batch size. `train --seed` turns this on."""
 

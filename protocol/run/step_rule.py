@@ -12,7 +12,7 @@ therefore exceeds the critical batch size.
     learning rate = inner.lr × schedule × peer factor × swarm factor × loss factor
 
 The rule is applied to each step, so it follows the peers that join and leave.
-docs/contributors/decisions.md has its sources, and docs/log.md the measurements.
+docs/contributors/decisions.md has its sources and measurements.
 """
 
 import math
@@ -28,7 +28,7 @@ STEPS_PER_PERIOD = 8
 AMPLE_STEPS = 500
 """Up to this number, more steps teach a model more than larger batches do."""
 ENOUGH_STEPS = 40
-"""With fewer steps, even fine-tuning learns less from the same tokens (docs/log.md)."""
+"""With fewer steps, even fine-tuning learns less from the same tokens."""
 MIN_STEPS_PER_EPOCH = 4
 """Tiny local data is trained for ten epochs, which then have ENOUGH_STEPS steps."""
 TOKENS_PER_WIDTH = 6
@@ -45,17 +45,24 @@ _REFERENCE_PARAMETERS, _REFERENCE_TOKENS, _EXPONENT = 42e6, 262_144, 0.4
 # ---- the learning rate
 
 MAX_SWARM_FACTOR = 2.0
-"""Measured against 2.8: "Outer momentum, and steps that grow with the swarm" in docs/log.md."""
+"""In a prototype, eight peers learn no faster with 2.8."""
 MAX_DRIFT_STEPS = 12.0
 """The swarm factor is at most this, divided by a peer's steps between two averages. Otherwise replicas drift too far
-apart. Measured: "Eight peers were slower than four"."""
+apart. Eight peers then learn more slowly than four."""
 MAX_PEER_FACTOR = 4.0
 """The rate grows with the batch only while noise dominates the gradient. No slow peer exceeds this rate either."""
 MAX_SLOWNESS = 8.0
 """Another peer counts as at most this many times as fast, and another site as at most this many times as large."""
 FEW_STEPS = 128
 """In so few steps, adapters are limited by how far they can move, and not by noise. Two peers that each take half of the steps
-then need twice the rate. So below this number, the swarm factor is applied a second time, at first only in part."""
+then need twice the rate. So below this number, a run without `inner.lr_steps` applies the swarm factor a second time, at first
+only in part. The default rate of a fine-tune is highest up to this number."""
+MANY_STEPS = 4096
+"""From FEW_STEPS to this number, the rate of a fine-tune falls with the square root of its steps."""
+SMALL_BATCH_TOKENS = 288
+"""Above this batch size, the rate of a fine-tune grows with its fourth root."""
+MAX_FINE_TUNING_FACTOR = 2.5
+"""With all factors of a swarm, no peer exceeds the rate of a short fine-tune by more than this."""
 LEARNT_LOSS = 0.1
 """Below this loss in nats per token, the rate decays with the loss. Muon normalises its steps, so they would keep their size
 when the gradient vanishes, and destroy what a pretrained model knew."""
@@ -64,10 +71,9 @@ when the gradient vanishes, and destroy what a pretrained model knew."""
 
 MOMENTUM_STEP_PER_DOUBLING = 0.06
 """The outer momentum step b is this times log₂ of the swarm's size.
-Measured with 8 peers against b = 0.3: "Outer momentum, and steps that grow with the swarm"."""
+It was measured with 8 peers against b = 0.3."""
 FULL_MOMENTUM_STEPS = 8
-"""The outer momentum needs this many inner steps between two averages for its full effect.
-Measured against 1: "Outer momentum counts averages"."""
+"""The outer momentum needs this many inner steps between two averages for its full effect. It was measured against 1."""
 MAX_SMOOTHING = 5.0
 """At this limit, β₁ is 0.98. Higher values were not measured."""
 MIN_SMOOTHING = 0.5
@@ -180,7 +186,8 @@ def step_settings(manifest: Manifest, conditions: StepConditions) -> StepSetting
         sequences = preferred if inner.steps_grow and not manifest.stages else batch_sequences(own_manifest)
         num_steps = conditions.run_tokens / (conditions.gradient_tokens or sequences * length)
 
-    peer_factor = _peer_factor(inner, conditions, batch_tokens=sequences * length, num_steps=num_steps)
+    rate_factor = _fine_tuning_factor if inner.lr_steps else _peer_factor
+    peer_factor = rate_factor(inner, conditions, batch_tokens=sequences * length, num_steps=num_steps)
     loss_factor = max(conditions.loss, 0.0) / LEARNT_LOSS if conditions.loss < LEARNT_LOSS else 1.0
     # The larger updates of a swarm would otherwise shrink the weights faster.
     decay_factor = 1.0 / (gains.learning_rate * (1.0 + 2.0 * gains.momentum_step))
@@ -202,6 +209,24 @@ def _peer_factor(inner: InnerSpec, conditions: StepConditions, *, batch_tokens: 
     short_run = min(math.sqrt(FEW_STEPS / max(num_steps, 1.0)), gains.learning_rate) if inner.lora_rank else 1.0
     few_steps = max(gains.slow_peer, short_run)
     return min(math.pow(relative_size, 0.5) * few_steps * _catch_up_factor(conditions.site_ratio), MAX_PEER_FACTOR)
+
+
+def length_factor(*, batch_tokens: float, num_steps: float) -> float:
+    """The rate of a fine-tune, as a multiple of that for FEW_STEPS small batches.
+
+    Random steps add up with the square root of their number, and a pretrained model has only so far to move.
+    """
+    for_steps = math.sqrt(FEW_STEPS / min(max(num_steps, FEW_STEPS), MANY_STEPS))
+    return for_steps * math.pow(max(batch_tokens / SMALL_BATCH_TOKENS, 1.0), 0.25)
+
+
+def _fine_tuning_factor(inner: InnerSpec, conditions: StepConditions, *, batch_tokens: int, num_steps: float) -> float:
+    """Like `_peer_factor`, for a rate that follows this peer's own steps. `init` does not know those of a site or a friend."""
+    gains = conditions.gains
+    own = length_factor(batch_tokens=batch_tokens, num_steps=inner.lr_steps if num_steps == math.inf else num_steps)
+    limit = MAX_FINE_TUNING_FACTOR * length_factor(batch_tokens=batch_tokens, num_steps=0) / gains.learning_rate
+    planned = length_factor(batch_tokens=inner.step_sequences * inner.sequence_tokens, num_steps=inner.lr_steps)
+    return min(own * gains.slow_peer * _catch_up_factor(conditions.site_ratio), limit) / planned
 
 
 def _catch_up_factor(ratio: float) -> float:

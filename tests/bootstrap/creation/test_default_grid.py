@@ -3,6 +3,7 @@
 import functools
 import itertools
 import math
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -15,7 +16,7 @@ from llm_node.cli.reports.estimate_report import data_warnings, steps_lines
 from model.architectures.presets import PRESETS
 from model.training.lr_schedule import warmup_fraction
 from protocol.run.manifest import InitialStateSpec, Manifest
-from protocol.run.step_rule import StepConditions, batch_sequences, step_settings
+from protocol.run.step_rule import Gains, StepConditions, batch_sequences, step_settings
 from protocol.run.work_units import num_epochs
 
 CONVERSATIONS = range(45, 70)
@@ -84,9 +85,27 @@ def test_a_long_run_keeps_the_settings_of_its_model() -> None:
     assert default_run("100m", "new", 10**9).inner.lr == planned_run("100m").inner.lr
 
 
-def test_a_small_batch_gets_a_lower_learning_rate() -> None:
-    small, large = (default_run("25m", "lora", tokens).inner for tokens in (5000, 10**8))
-    assert small.lr == pytest.approx(large.lr / 3, rel=0.3)
+def test_a_short_fine_tune_gets_a_higher_learning_rate() -> None:
+    short, long = (default_run("25m", "lora", tokens).inner for tokens in (5000, 10**8))
+    assert (short.lr, long.lr) == (2.4e-3, 9.8e-4)
+    assert default_run("1b", "lora", 5000).inner.lr == 1.3e-3
+
+
+@pytest.mark.parametrize("data_tokens", DATA_TOKENS)
+def test_a_slow_lone_peer_trains_with_the_rate_that_init_announces(data_tokens: int) -> None:
+    run = default_run("1b", "lora", data_tokens)
+    settings = step_settings(run, StepConditions(tokens_per_s=20.0, run_tokens=run.sync.total_tokens))
+    assert settings.learning_rate == pytest.approx(run.inner.lr, rel=0.01)
+
+
+def test_a_small_site_gets_the_rate_of_a_short_run_although_init_did_not_know_its_size() -> None:
+    short = default_run("1b", "lora", 5000)
+    inner = inner_spec(short.model, {"lora_rank": 16, "sequence_tokens": 128}, is_pretrained=True)
+    unknown = short.model_copy(update={"inner": inner, "sync": short.sync.model_copy(update={"total_tokens": 0})})
+    site = StepConditions(tokens_per_s=20.0, run_tokens=15_000, local_sequences=40)
+    assert step_settings(unknown, site).learning_rate == pytest.approx(short.inner.lr, rel=0.05)
+    crowd = replace(site, site_ratio=8.0, gains=Gains(learning_rate=2.0, slow_peer=2.8))
+    assert step_settings(unknown, crowd).learning_rate == pytest.approx(2.5 * short.inner.lr, rel=0.05)
 
 
 def test_settings_of_the_organiser_stay_and_init_warns_of_too_few_steps() -> None:

@@ -55,10 +55,11 @@ def test_steps_grow_unless_the_organiser_sets_their_size() -> None:
 @pytest.mark.parametrize(
     ("preset", "changes", "expected"),
     [
-        ("25m", {}, ("adamw", 1e-4, 100)),
-        ("8b", {}, ("adamw", 1.4e-5, 100)),
-        ("25m", {"lora_rank": 16}, ("muon", 3e-3, 16)),
-        ("8b", {"lora_rank": 16, "optimizer": "adamw"}, ("adamw", 1.4e-4, 100)),
+        ("25m", {}, ("adamw", 3.3e-5, 100)),
+        ("8b", {}, ("adamw", 8.7e-6, 100)),
+        ("25m", {"lora_rank": 16}, ("muon", 9.8e-4, 16)),
+        ("25m", {"lora_rank": 64}, ("muon", 4.9e-4, 16)),
+        ("8b", {"lora_rank": 16, "optimizer": "adamw"}, ("adamw", 8.7e-5, 100)),
     ],
 )
 def test_fine_tuning_has_a_rate_and_a_warm_up_for_its_width_and_its_optimizer(
