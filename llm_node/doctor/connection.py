@@ -15,6 +15,7 @@ from llm_node.doctor.run_access import RunNode
 from node.events import NodeEvent
 from node.limits.monitor import WIRE_OVERHEAD
 from node.peer.pausing import run_needs
+from node.runtime.layout import RunFile
 from node.units import rate
 from protocol.discovery.checkup import CHECKUP_PROTOCOL, WINDOW_S, CheckupReply, begin_checkup, measure_bytes_per_s
 from protocol.errors import LlmNodeError
@@ -86,7 +87,7 @@ def _reach_finding(reply: CheckupReply) -> Finding:
 
 def reported_reach(folder: Path) -> Finding:
     """The finding `reachable` from the latest event `reach` of the bootstrap node that runs in this folder."""
-    for name in ("events.jsonl", "events.old"):
+    for name in (RunFile.EVENTS, "events.old"):
         with contextlib.suppress(OSError, ValueError):
             if lines := [line for line in (folder / name).read_text().splitlines() if '"event": "reach"' in line]:
                 event = NodeEvent.from_json_line(lines[-1])

@@ -19,12 +19,12 @@ from llm_node.cli.whole_run.child_nodes import ChildNode, ending_all_children
 from node.events import EventLog, LogToEvents
 from node.peer.options import PeerOptions
 from node.runtime import device_choice
-from node.runtime.home import Home, keep_manifest
+from node.runtime.home import Home
 from protocol.errors import UserError
 from protocol.identity import Identity
 from protocol.run.invitation_link import InvitationLink
+from protocol.run.manifest import Manifest
 from protocol.run.run_facts import RunFacts
-from protocol.run.signed_manifest import SignedManifest
 from tests.bootstrap.creation.requests import request
 from tests.node.peer.samples import summary
 from tests.protocol.full_disk import set_free_bytes
@@ -40,17 +40,21 @@ def mocked_nodes(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[As
     def publish(run: train.LocalRun, *, device: str) -> Mock:
         home = Home.at(tmp_path / "home")
         identity = Identity.load_or_create(home.identity)
-        run.manifest = run.manifest.model_copy(update={"organiser": identity.peer_id})
-        keep_manifest(home.run(run.manifest.run_id), SignedManifest.sign(run.manifest, identity))
-        ticket = Controls(home, run.manifest, identity).publish()
+        controls = Controls(home, run.manifest, identity)
+        controls.file.set_awaited(False)  # the planned run has no blobs
+        ticket = controls.publish()
         address = f"/ip4/192.0.2.1/tcp/4001/p2p/{identity.peer_id}"
         link = InvitationLink(run=run.manifest.run_id, addresses=[address], ticket=ticket)
         return Mock(fields={"addresses": [], "link": link.encode()})
 
+    def prepare(_request: object, home: Home, _check: object) -> tuple[Manifest, list[str], list[str]]:
+        organiser = Identity.load_or_create(home.identity).peer_id
+        return planned_run("1m").model_copy(update={"organiser": organiser, "name": request(tmp_path).name}), [], []
+
     join = AsyncMock(return_value=summary(time_s={}))
 
     monkeypatch.setattr("llm_node.cli.running.terminal.join", join)
-    monkeypatch.setattr(train, "prepare_run", lambda *_: (planned_run("1m"), [], []))
+    monkeypatch.setattr(train, "prepare_run", prepare)
     monkeypatch.setattr(train, "ending_all_children", contextlib.nullcontext)
     monkeypatch.setattr(train.LocalRun, "publish", publish)
     monkeypatch.setattr(train.LocalRun, "export", Mock(return_value=[]))
