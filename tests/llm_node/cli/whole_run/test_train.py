@@ -137,6 +137,8 @@ def test_a_finished_run_says_how_a_friend_can_still_submit_a_model(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(train, "has_ended", Mock(return_value=True))
+    monkeypatch.setattr(train.LocalRun, "load_final", Mock())
+    monkeypatch.setattr(train, "final_fingerprint", Mock(return_value="final"))
     train_in(tmp_path)
     assert "submit, or lacks yours, run `llm-node bootstrap" in capsys.readouterr().out
 
