@@ -15,6 +15,7 @@ from protocol.run.invitation_link import InvitationLink
 from protocol.run.invitations import Certificate, Delegation, Invitation, Ticket
 from protocol.run.multiplexing import Envelope
 from protocol.run.records import LedgerState, MachineNote, Placement, StageMemory
+from protocol.version import STORED_FORMAT
 from protocol.wire.messages import MAX_MESSAGE_BYTES, encode_message, pack
 from protocol.wire.transport import MAX_VALUE_BYTES
 from tests import ROOT
@@ -24,6 +25,7 @@ TEXT = (ROOT / "docs/reference/protocol.md").read_text()
 
 
 def test_the_document_names_every_stream_and_the_right_limits() -> None:
+    assert f"The field `format` is {STORED_FORMAT}," in TEXT
     sources = [
         path.read_text()
         for folder in ("protocol", "averaging", "bootstrap", "llm_node", "node")
