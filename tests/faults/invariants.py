@@ -2,7 +2,7 @@
 
     ends        The run ends, nothing hangs or crashes, and nodes that can reach each other have one model.
     keeps       The final model is as good as the best one that a trusted peer has saved, within noise.
-                Weights that the bootstrap node could not measure do not count if more training has made them worse.
+                Weights that no node could keep do not count if more training has made them worse.
     newest      The newest weights of a stage are never dropped (stage_weights.py).
     shifts      A peer that is stopped hands over the training that no other node has (shifts.py).
     sites       Local data is trained as often as promised, and the organiser is told of each wait (sites.py).
@@ -133,10 +133,14 @@ class Referee(logging.Handler):
                 self._report("keeps/loss", text)
 
     def _unwatched_loss(self, held: HeldLoss, model: Weights) -> float:
-        """Where training has taken weights that the bootstrap node could not measure; otherwise their own loss."""
+        """Where training has taken weights that neither their peer nor the bootstrap node could keep; otherwise their own loss."""
         world = self._world
         margin_s = world.manifest.sync.snapshot_interval_s + ROUND_S
         is_unwatched = any(abs(at_s - held.at_s) <= margin_s for at_s in self._history.unwatched_at_s[held.name])
+        has_kept_them = held.name not in world.vanished and not any(
+            life.had_full_disk for life in self._history.lives if life.name == held.name
+        )
+        is_unwatched &= not has_kept_them
         if not held.steps or not (is_unwatched or world.manifest.kind == "custom"):
             return held.loss
         successors = self._history.last_successors(held.steps, model)
