@@ -260,7 +260,7 @@ def _given_options(
 
 def _flatten(fields: Mapping[str, Any]) -> dict[str, Any]:
     """JSON values, in which the members of a group have dotted names, such as `length.epochs`."""
-    flat = {}
+    flat: dict[str, Any] = {}
     for name, value in json.loads(json.dumps(fields)).items():
         flat |= {f"{name}.{key}": item for key, item in value.items()} if isinstance(value, dict) else {name: value}
     return flat

@@ -31,5 +31,7 @@ def _prefers_onednn(rows: Tensor) -> bool:
 
 @functools.cache
 def _has_onednn_on_amd() -> bool:
-    name = getattr(torch.cpu, "get_capabilities", dict)().get("cpu_name", "")  # older torch has none
-    return "AMD" in name and hasattr(torch.ops.mkldnn, "_linear_pointwise")
+    capabilities = (
+        torch.cpu.get_capabilities() if hasattr(torch.cpu, "get_capabilities") else {}
+    )  # older torch has none
+    return "AMD" in capabilities.get("cpu_name", "") and hasattr(torch.ops.mkldnn, "_linear_pointwise")

@@ -17,6 +17,9 @@ from llm_node.api.errors import SwarmError
 
 logger = logging.getLogger("llm_node")
 
+AWAIT_ARGUMENT = "--last-argument-on-stdin"
+"""At the end of a command line, this is replaced by the JSON string on standard input."""
+
 
 def command_line(*arguments: str) -> list[str]:
     """With -P, the modules in the user's folder cannot replace ours."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import io
+import json
 import logging
 import os
 import sys
@@ -45,6 +46,7 @@ def main() -> None:
     try:
         use_private_compile_cache()  # before torch is imported; bitsandbytes compiles too, even with --no-compile
         with flushing_denormals():
+            _await_last_argument()
             app()
     except LlmNodeError as error:
         warnings.lines.clear()  # the error alone is enough
@@ -55,6 +57,17 @@ def main() -> None:
         sys.exit(130)
     finally:
         warnings.flush()
+
+
+def _await_last_argument() -> None:
+    """Let a bootstrap node load its code, which takes seconds, while `train` still prepares the run. It ends if none comes."""
+    from llm_node.api.command import AWAIT_ARGUMENT
+
+    if sys.argv[-1] == AWAIT_ARGUMENT:
+        import bootstrap.serve  # noqa: F401
+        import llm_node.cli.running.terminal  # noqa: F401
+
+        sys.argv[-1] = json.loads(sys.stdin.read() or sys.exit())
 
 
 def _prepare_streams() -> None:

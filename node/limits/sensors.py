@@ -2,7 +2,6 @@
 
 import contextlib
 import os
-import sys
 import time
 from pathlib import Path
 
@@ -22,7 +21,7 @@ class Sensors:
         return time.monotonic()
 
     def is_on_battery(self) -> bool:
-        if sys.platform == "linux":
+        if psutil.LINUX:
             return _is_linux_on_battery()
         battery = psutil.sensors_battery()
         return battery is not None and battery.power_plugged is False

@@ -273,7 +273,7 @@ class StatusNode(SwarmNode):
     def _note_progress(self) -> None:
         """The stored records count too, for a history that has no saved progress."""
         records = {seen.record.peer: seen.record for seen in self._history.current.values()}
-        records |= self.directory.all_records
+        records.update(self.directory.all_records.items())
         census = [] if self.directory.census is None or self.directory.sees_all else [self.directory.census]
         note_progress(self._history, self.facts, [*records.values(), *census], now_s=self.resources.unix_time())
 

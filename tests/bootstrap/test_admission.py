@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from node.runtime.layout import RunFile
-from protocol.identity import RunId
+from protocol.identity import PeerId, RunId
 from protocol.run.gate import Gate
 from protocol.run.invitation_link import InvitationLink
 from protocol.run.invitations import Ticket
@@ -31,11 +31,11 @@ def swarm_with(run: Run, folder: Path, **changes: Any) -> VirtualSwarm:
     return VirtualSwarm((SignedManifest.sign(run[0].manifest.model_copy(update=changes), ORGANISER), run[1]), folder)
 
 
-async def refusal(swarm: VirtualSwarm, invited: Ticket | None, *, node: str = ORGANISER.peer_id) -> str:
+async def refusal(swarm: VirtualSwarm, invited: Ticket | None, *, node: PeerId = ORGANISER.peer_id) -> str:
     """Why a node does not send the manifest to the holder of this invitation; empty if it does."""
     visitor = key_of("visitor")
     async with MemoryTransport(swarm.network, visitor.peer_id) as transport:
-        Gate(transport).present(visitor, invited and invited.certify(visitor.peer_id))
+        Gate(transport).present(visitor, invited.certify(visitor.peer_id) if invited else None)
         try:
             await fetch_manifest(transport, node)
         except NotInvitedError as error:

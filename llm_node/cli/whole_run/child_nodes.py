@@ -6,6 +6,7 @@ command, which must be asked to leave instead of being killed.
 """
 
 import contextlib
+import json
 import os
 import signal
 import subprocess
@@ -16,7 +17,7 @@ from typing import NoReturn
 
 import psutil
 
-from llm_node.api.command import command_line
+from llm_node.api.command import AWAIT_ARGUMENT, command_line
 from node.events import NodeEvent
 from protocol.errors import UserError
 from protocol.libp2p import launch
@@ -32,6 +33,7 @@ class ChildNode:
         arguments: the command and its options, without `--events`.
         link: the value of `--peer`. It is a password, and other users can read command lines.
         listener: is called with each event, on another thread.
+        awaits_argument: the child only loads its code, until it gets `send_last_argument`.
     """
 
     def __init__(
@@ -40,6 +42,7 @@ class ChildNode:
         *,
         link: str = "",
         listener: Callable[[NodeEvent], None] = lambda event: None,
+        awaits_argument: bool = False,
     ) -> None:
         self._command = arguments[0]
         self._listener = listener
@@ -48,9 +51,10 @@ class ChildNode:
         self._has_ended = False
         self._changed = threading.Condition()
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("LLM_NODE_")}
+        command = command_line(*arguments, "--events", *[AWAIT_ARGUMENT] * awaits_argument)
         self._process = subprocess.Popen(
-            [sys.executable, "-I", "-S", launch.__file__, str(os.getpid()), *command_line(*arguments, "--events")],
-            stdin=subprocess.DEVNULL,
+            [sys.executable, "-I", "-S", launch.__file__, str(os.getpid()), *command],
+            stdin=subprocess.PIPE if awaits_argument else subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             errors="replace",
@@ -58,6 +62,15 @@ class ChildNode:
             process_group=0,  # not a session: Linux shares the CPU by sessions, so our own peer could fall behind
         )
         threading.Thread(target=self._read, daemon=True).start()
+
+    def send_last_argument(self, argument: str) -> None:
+        """Let a child that `awaits_argument` run its command."""
+        assert self._process.stdin
+        with (
+            contextlib.suppress(OSError, ValueError),
+            self._process.stdin as pipe,
+        ):  # `wait_for` reports a child that has ended
+            pipe.write(json.dumps(argument))
 
     def wait_for(self, name: str) -> NodeEvent:
         """The latest event with this name, as soon as there is one.

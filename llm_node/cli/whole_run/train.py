@@ -9,13 +9,12 @@ status page do not hold up training. run_result.py describes the written model. 
 from __future__ import annotations
 
 import contextlib
-import functools
 import shlex
 import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -97,6 +96,10 @@ class LocalRun:
     """A run whose bootstrap node and first peer are on this machine. The constructor prepares it, or finds it in the home.
 
     The methods raise the same UserErrors as `init`, `bootstrap`, `join` and `export`.
+
+    Args:
+        peer: if given, a new run is refused unless this peer has enough memory for it. The bootstrap node then loads its
+            code while the run is prepared, so create the object inside `ending_all_children`.
     """
 
     def __init__(
@@ -106,9 +109,10 @@ class LocalRun:
         *,
         hosting: Hosting,
         if_changed: IfChanged = "stop",
-        check_draft: Callable[[Drafts], None] | None = None,
+        peer: PeerOptions | None = None,
     ) -> None:
-        self._check_draft = check_draft
+        self._peer = peer
+        self._node: ChildNode | None = None
         self._home = home
         self._hosting = hosting
         self._console = Console(file=safe_stream(sys.stdout))
@@ -126,9 +130,14 @@ class LocalRun:
         self._folder = home.run(self.manifest.run_id)
 
     def _prepare(self, request: RunRequest) -> Manifest:
-        manifest, report, warnings = prepare_run(request, self._home, self._check_draft)
+        manifest, report, warnings = prepare_run(request, self._home, self._on_drafts)
         self.report = [*report, *warnings]
         return manifest
+
+    def _on_drafts(self, drafts: Drafts) -> None:
+        if self._peer is not None:
+            check_memory(drafts, options=replace(self._peer, is_organisers_own=True))
+            self._node = self._waiting_node(device=self._peer.device)  # only now, because it takes memory
 
     def say(self, *lines: str) -> None:
         """Print lines without wrapping them, so that invitation links and commands can be copied."""
@@ -136,10 +145,19 @@ class LocalRun:
 
     def publish(self, *, device: str) -> NodeEvent:
         """Start the bootstrap node, and return its event `serving`. Call this inside `ending_all_children`."""
+        release_freed_memory()
+        self.say("Starting the bootstrap node")
+        node = self._node or self._waiting_node(device=device)
+        node.send_last_argument(str(self._folder / RunFile.MANIFEST))
+        published = node.wait_for("serving")
+        node.on_failure(self._warn_of_failed_node)
+        return published
+
+    def _waiting_node(self, *, device: str) -> ChildNode:
+        """A bootstrap node that waits for the path of its manifest."""
         hosting = self._hosting
         arguments = [
             "bootstrap",
-            str(self._folder / RunFile.MANIFEST),
             f"--home={self._home.root}",
             f"--http={hosting.http}",
             f"--device={device}",
@@ -152,12 +170,7 @@ class LocalRun:
             *([f"--tensorboard={hosting.tensorboard}"] if hosting.tensorboard else []),
             *["--share-secrets"] * hosting.share_secrets,
         ]
-        release_freed_memory()
-        self.say("Starting the bootstrap node")
-        node = ChildNode(arguments, listener=self._on_event)
-        published = node.wait_for("serving")
-        node.on_failure(self._warn_of_failed_node)
-        return published
+        return ChildNode(arguments, listener=self._on_event, awaits_argument=True)
 
     def _on_event(self, event: NodeEvent) -> None:
         if event.name in _BOOTSTRAP_EVENTS:
@@ -261,16 +274,16 @@ def run_training(
     usable_device(peer.device)
     requested = output or Path(f"{request.name}-model")
     folder_for_run(requested, None, may_rename=output is None)  # preparing the data can take hours
-    check = functools.partial(check_memory, options=replace(peer, is_organisers_own=True))
-    run = LocalRun(home, request, hosting=hosting, if_changed=if_changed, check_draft=check)
-    run.say(*run.report, "")
-    final = final_fingerprint(run.load_final(device=peer.device)) if has_ended(home, run.manifest) else ""
-    folder = folder_for_run(requested, run.manifest.run_id, may_rename=output is None, final=final)
-    home_bytes = 0 if has_trained(home, run.manifest) else checkpoints_bytes(run.manifest)
-    check_room(folder, 4 * run.manifest.num_parameters, home=home.root, home_bytes=home_bytes)
-    summary = None
     with ending_all_children():
-        if not has_ended(home, run.manifest):
+        run = LocalRun(home, request, hosting=hosting, if_changed=if_changed, peer=peer)
+        run.say(*run.report, "")
+        had_ended = has_ended(home, run.manifest)
+        final = final_fingerprint(run.load_final(device=peer.device)) if had_ended else ""
+        folder = folder_for_run(requested, run.manifest.run_id, may_rename=output is None, final=final)
+        home_bytes = 0 if has_trained(home, run.manifest) else checkpoints_bytes(run.manifest)
+        check_room(folder, 4 * run.manifest.num_parameters, home=home.root, home_bytes=home_bytes)
+        summary = None
+        if not had_ended:
             published = run.publish(device=peer.device)
             run.say(
                 "This private invitation link lets friends join:",

@@ -25,4 +25,4 @@ def repeat_keys_where_needed() -> None:
         dtype = torch.get_autocast_dtype(kind) if torch.is_autocast_enabled(kind) else key.dtype
         return takes_shared_keys(key.device, dtype, has_mask=mask is not None) and theirs(mask, key, *others)
 
-    sdpa_attention.use_gqa_in_sdpa = shares_keys  # type: ignore[assignment]
+    sdpa_attention.use_gqa_in_sdpa = shares_keys

@@ -87,11 +87,11 @@ class Rank:
         torch.set_num_threads(plan.num_threads)
         if self._group is None:
             self._connect_devices(device)
+        assert self._group is not None
         kind: type[RankModel] = ReplicatedModel
         if plan.is_sharded:
-            from node.learners.cluster.sharded_model import (
-                ShardedModel,
-            )  # FSDP takes seconds to load, and few peers need it
+            # FSDP takes seconds to load, and few peers need it.
+            from node.learners.cluster.sharded_model import ShardedModel
 
             kind = ShardedModel
         self._model = kind(plan, device=device, group=self._group)

@@ -7,6 +7,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -84,7 +85,7 @@ def judged(model: Path, task: Path) -> Figures:
     return _last_line_of("judge", [model, task], MachineMeter())
 
 
-def _last_line_of(module: str, arguments: list[Path | str], meter: MachineMeter) -> Figures:
+def _last_line_of(module: str, arguments: Sequence[object], meter: MachineMeter) -> Figures:
     command = [sys.executable, "-m", f"{__package__}.{module}", *map(str, arguments)]
     variables = os.environ | {"HF_HUB_OFFLINE": "1"}
     with subprocess.Popen(command, cwd=ROOT, env=variables, stdout=subprocess.PIPE) as process:

@@ -71,7 +71,7 @@ def judge(folder: str, task: Path) -> dict[str, float]:
         batch = examples[start : start + _BATCH_SIZE]
         logits, targets = answer_logits(model, batch)
         losses.append(torch.nn.functional.cross_entropy(logits, targets, reduction="none"))
-        answers = (logits.argmax(dim=-1) == targets).split([len(example.answer) for example in batch])
+        answers = torch.split(logits.argmax(dim=-1) == targets, [len(example.answer) for example in batch])
         num_correct += sum(bool(is_right.all()) for is_right in answers)
     return {"accuracy": round(num_correct / len(examples), 3), "loss": round(float(torch.cat(losses).mean()), 4)}
 

@@ -39,7 +39,7 @@ def train(base: Any, batches: list[list[Encoded]], *, rate: float, dtype: torch.
     for batch in batches:
         with torch.autocast("cpu", torch.bfloat16, enabled=dtype == torch.bfloat16):
             logits, targets = answer_logits(base, batch)
-        torch.nn.functional.cross_entropy(logits, targets).backward()
+        torch.autograd.backward(torch.nn.functional.cross_entropy(logits, targets))
         torch.nn.utils.clip_grad_norm_(adapters, 1.0)
         optimizer.step()
         schedule.step()
@@ -67,7 +67,7 @@ def main() -> None:
         arguments.model, dtype=dtype, quantization_config=nf4 if arguments.in_4_bits else None, device_map="cpu"
     )
     targets = _ATTENTION if getattr(base.config, "num_local_experts", 0) else "all-linear"
-    model = get_peft_model(base, LoraConfig(r=16, lora_alpha=32, target_modules=targets))
+    model: Any = get_peft_model(base, LoraConfig(r=16, lora_alpha=32, target_modules=targets))
     started_s = time.perf_counter()
     train(base, batches, rate=arguments.rate, dtype=dtype)
     training_s = time.perf_counter() - started_s

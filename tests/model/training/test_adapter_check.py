@@ -20,7 +20,7 @@ BF16 = Precision(torch.bfloat16)
 @pytest.mark.parametrize(
     "kind", ["bf16", "fp32", "int8", "prepared int8", "bias", pytest.param("nf4", marks=pytest.mark.slow)]
 )
-def test_a_small_adapter_is_not_rounded_away(dtype, kind):
+def test_a_small_adapter_is_not_rounded_away(dtype: torch.dtype, kind: str) -> None:
     layer = small_layer(CPU)
     if kind == "fp32":
         layer.weight.data = layer.weight.float()
@@ -34,7 +34,7 @@ def test_a_small_adapter_is_not_rounded_away(dtype, kind):
     assert surviving_fraction(layer, Precision(dtype, int8="int8" in kind)) == pytest.approx(1, abs=0.1)
 
 
-def test_the_check_of_a_device_notices_an_adapter_that_is_added_after_rounding(monkeypatch):
+def test_the_check_of_a_device_notices_an_adapter_that_is_added_after_rounding(monkeypatch: pytest.MonkeyPatch) -> None:
     trial = RecipeTrial(device=CPU, model=PRESETS["1m"], sequence_tokens=16, lora_rank=4)
     assert not trial.check(Recipe(precision=BF16)).problem
     monkeypatch.setattr(lora, "frozen_matmul", lambda *arguments: frozen_matmul(*arguments[:-1]) + arguments[-1])

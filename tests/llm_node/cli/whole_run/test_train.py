@@ -4,9 +4,10 @@ import contextlib
 import logging
 import signal
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from queue import Queue
+from typing import Any
 from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
@@ -16,6 +17,7 @@ from bootstrap.creation.new_run import planned_run
 from llm_node.cli.commands.controls import controls_of
 from llm_node.cli.whole_run import memory_advice, train
 from llm_node.cli.whole_run.child_nodes import ChildNode, ending_all_children
+from llm_node.results.export_folder import write_folder
 from node.events import EventLog, LogToEvents
 from node.peer.options import PeerOptions
 from node.runtime import device_choice
@@ -158,10 +160,40 @@ def test_a_disk_without_room_for_the_model_and_the_checkpoints_is_refused_before
 @pytest.mark.slow
 def test_the_failure_of_a_child_is_reported(tmp_path: Path) -> None:
     errors: Queue[str] = Queue()
-    ChildNode(
-        ["bootstrap", str(tmp_path / "missing.toml"), "--listen=/ip4/127.0.0.1/tcp/0", f"--home={tmp_path}"]
-    ).on_failure(errors.put)
+    child = ChildNode(["bootstrap", "--listen=/ip4/127.0.0.1/tcp/0", f"--home={tmp_path}"], awaits_argument=True)
+    child.on_failure(errors.put)
+    child.send_last_argument(str(tmp_path / "missing.toml"))
     assert "missing.toml" in errors.get(timeout=60)
+
+
+def test_a_run_that_goes_on_after_its_end_keeps_its_finished_export(tmp_path: Path, mocked_nodes: AsyncMock) -> None:
+    train_in(tmp_path)
+    identity = f"{mocked_nodes.call_args.kwargs['link'].run} huggingface float32"
+    write_folder(
+        tmp_path / "model", lambda new: (new / "model.safetensors").touch(), identity=identity, force=False, final="ab"
+    )
+    with pytest.raises(UserError, match=r"earlier finished model .* --output"):
+        train_in(tmp_path)
+    assert mocked_nodes.call_count == 1
+
+
+def test_the_bootstrap_node_starts_while_the_run_is_prepared(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    mocked: Any = vars(train)["prepare_run"]
+
+    def prepare(run_request: object, home: Home, on_drafts: Callable[[object], None]) -> object:
+        on_drafts(lambda _: planned_run("1m"))
+        assert child.called
+        assert not child.return_value.send_last_argument.called
+        return mocked(run_request, home, on_drafts)
+
+    monkeypatch.setattr(train, "prepare_run", prepare)
+    monkeypatch.setattr(train, "ChildNode", child := Mock())
+    monkeypatch.setattr(train.LocalRun, "publish", PUBLISH)
+    child.return_value.wait_for.side_effect = KeyboardInterrupt
+    with pytest.raises(KeyboardInterrupt):
+        train_in(tmp_path)
+    assert child.call_count == 1
+    assert Path(*child.return_value.send_last_argument.call_args.args).is_file()
 
 
 def test_the_bootstrap_node_gets_the_device_and_its_warnings_are_shown(

@@ -207,7 +207,7 @@ def test_a_common_prompt_is_computed_once_with_the_same_loss_and_gradient(pair: 
     stored = np.array([token for tokens in conversations for token in (edge, *tokens.tolist(), edge)], "<i4")
     batch = torch.from_numpy(pack(stored, 33).astype(np.int64))
     ours = model_of(pair[0])
-    ours.head_weight.requires_grad_(requires_grad=False)  # as with adapters, so that experts have no auxiliary loss
+    ours.head_weight.requires_grad = False  # as with adapters, so that experts have no auxiliary loss
     norm = next(weight for weight in ours.layers[0].parameters() if weight.ndim == 1)
     lengths = []
     ours.network.get_input_embeddings().register_forward_hook(lambda _, ids, __: lengths.append(ids[0].numel()))
