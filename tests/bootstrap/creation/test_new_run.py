@@ -27,7 +27,7 @@ def test_the_same_request_gives_the_same_run_id(corpus: Path, store: BlobStore, 
     assert first == again
     other = make_run(request(corpus, seed=1), store)
     assert other.initial_state != first.initial_state
-    assert other.data == first.data
+    assert other.data == first.data.model_copy(update={"order_seed": 1})
 
 
 def test_the_memory_is_checked_with_the_batch_size_of_the_run(corpus: Path, store: BlobStore) -> None:

@@ -42,8 +42,11 @@ def test_the_manifest_names_the_optimizers_of_the_table() -> None:
 @pytest.mark.usefixtures("lion")
 def test_a_new_optimizer_gets_its_own_defaults(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("bootstrap.creation.defaults.InnerSpec", SpecWithLion)
-    inner = inner_spec(PRESETS["1m"], {"optimizer": "lion", "lora_rank": 4}, is_pretrained=True)
-    assert (inner.warmup_steps, inner.lr) == (7, 2e-4)
+    full, adapters = (
+        inner_spec(PRESETS["1m"], {"optimizer": "lion", "lora_rank": rank}, is_pretrained=True) for rank in (0, 4)
+    )
+    assert adapters.warmup_steps == 7
+    assert adapters.lr == pytest.approx(2 * full.lr, rel=0.03)  # rates are rounded to two digits
 
 
 @pytest.mark.slow_after(1)

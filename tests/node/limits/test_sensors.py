@@ -40,6 +40,6 @@ def test_only_a_battery_that_powers_the_machine_counts(
         (tmp_path / supply).mkdir()
         for name, value in (attribute.split("=") for attribute in attributes.split()):
             (tmp_path / supply / name).write_text(f"{value}\n")
-    monkeypatch.setattr("sys.platform", "linux")
+    monkeypatch.setattr("psutil.LINUX", True)
     monkeypatch.setattr("node.limits.sensors.POWER_SUPPLIES", tmp_path)
     assert Sensors().is_on_battery() == is_on_battery

@@ -69,8 +69,9 @@ def mocked_nodes(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[As
 def train_in(folder: Path) -> None:
     hosting = train.Hosting(listen=[], http="")
     home = Home.at(folder / "home")
+    (data := folder / "data").mkdir(exist_ok=True)
     train.run_training(
-        home, request(folder), hosting=hosting, peer=PeerOptions(), output=folder / "model", if_changed="stop"
+        home, request(data), hosting=hosting, peer=PeerOptions(), output=folder / "model", if_changed="stop"
     )
 
 
