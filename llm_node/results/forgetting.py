@@ -73,7 +73,7 @@ class GeneralQuiz:
         is_asked = could_answer and manifest.may_have_conversations and not trained.has_diverged
         self._after = {
             question: Query(
-                prompt=prompt, answer_tokens=_ANSWER_TOKENS, is_enough=functools.partial(_is_correct, question)
+                prompt=prompt, answer_tokens=_ANSWER_TOKENS, is_enough=functools.partial(is_correct, question)
             )
             for question in (GENERAL_QUESTIONS if is_asked else ())
             if (prompt := prompter.prompt([{"role": "user", "content": question}]))
@@ -86,7 +86,7 @@ class GeneralQuiz:
         """The queries for the initial model: those that the trained one has failed, if these are most."""
         if (answers := self.result()) and answers.is_complete and answers.are_mostly_wrong:
             for question, after in self._after.items():
-                if not _is_correct(question, after.answer):
+                if not is_correct(question, after.answer):
                     is_enough = functools.partial(self._is_enough_before, question)
                     self._before[question] = Query(
                         prompt=after.prompt, answer_tokens=_ANSWER_TOKENS, is_enough=is_enough
@@ -94,7 +94,7 @@ class GeneralQuiz:
         return [*self._before.values()]
 
     def _is_enough_before(self, question: str, answer: str) -> bool:
-        if _is_correct(question, answer):
+        if is_correct(question, answer):
             self._known_before.add(question)
         return question in self._known_before or len(self._known_before) >= _MIN_LOST
 
@@ -105,10 +105,10 @@ class GeneralQuiz:
         lost = [
             Example(prompt=question, before=before.answer, after=self._after[question].answer)
             for question, before in self._before.items()
-            if _is_correct(question, before.answer)
+            if is_correct(question, before.answer)
         ]
         return GeneralAnswers(
-            num_correct=sum(_is_correct(question, after.answer) for question, after in self._after.items()),
+            num_correct=sum(is_correct(question, after.answer) for question, after in self._after.items()),
             is_complete=not any(after.is_late for after in self.for_trained),
             lost=lost[:_MIN_LOST],
             has_timed_out=any(before.is_late for before in self._before.values()),
@@ -124,5 +124,6 @@ def ask_general_questions(start: TrainedModel, trained: TrainedModel) -> General
     return quiz.result()
 
 
-def _is_correct(question: str, answer: str) -> bool:
+def is_correct(question: str, answer: str) -> bool:
+    """Whether this is a correct answer to one of GENERAL_QUESTIONS."""
     return re.search(rf"\b{GENERAL_QUESTIONS[question]}", answer, re.IGNORECASE) is not None

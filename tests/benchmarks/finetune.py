@@ -4,7 +4,8 @@
 
 `make build/tasks` builds the tasks. Both contenders train LoRA of rank 16 for the same epochs, one after the other on an idle
 machine, and transformers judges their exports on the test set. The rival takes its best of three rates, by the test loss.
-That search is stored as the row `rates_NAME`, and is not repeated, because it does not depend on our code.
+That search is stored as the row `rates_NAME`, and is not repeated, because it does not depend on our code. In 4 bits, the
+rival takes the rate that is best in 16 bits.
 
 Each row of COMPARISONS has `ours` and `rival`, with these means over `seeds` runs:
 
@@ -18,14 +19,16 @@ Each row of COMPARISONS has `ours` and `rival`, with these means over `seeds` ru
     long_run               over 1,000 steps with half our rate, our rate and twice that; `excess` is how much the default's loss
                            exceeds the best one
     precisions             the last training losses at a low rate, at which an adapter is small; fp32 has two seeds
+    tutorial               the fractions of new questions about its name, and of ten general questions, that it answers correctly
 """
 
 import statistics
 from collections.abc import Callable, Sequence
-from functools import partial
+from dataclasses import replace
+from functools import cache, partial
 from pathlib import Path
 
-from tests.benchmarks.finetune_runs.contenders import FineTune, ours, rival
+from tests.benchmarks.finetune_runs.contenders import FineTune, ours, rival, tutorial
 from tests.benchmarks.harness import arguments_for, finish
 from tests.benchmarks.results import Figures, Results
 
@@ -42,25 +45,30 @@ COMPARISONS = {
     "1700m_little_memory": FineTune(LARGE, "bank6", epochs=1, has_little_memory=True),
     "granite_bank6": FineTune(EXPERTS, "bank6"),
 }
+SEARCHES = {f"rates_{name}": run for name, run in COMPARISONS.items() if not run.has_little_memory}
 RIVAL_RATES = 5e-4, 1e-3, 2e-3
 _MAX_REPEATED_S = 300
 """A longer run has only one seed."""
 _LOW_RATE = 2e-4
+_rival_once = cache(rival)
+"""A search that has just run also gives the rival's first seed."""
 
 
 def search_rates(run: FineTune, tasks: Path) -> Figures:
-    found = [rival(run, tasks, rate=rate, seed=0) for rate in RIVAL_RATES]
+    found = [_rival_once(run, tasks, rate=rate, seed=0) for rate in RIVAL_RATES]
     return {"tried": [{name: figures[name] for name in ("rate", "accuracy", "loss")} for figures in found]}
 
 
 def compare(name: str, tasks: Path, results: Results, *, num_seeds: int) -> Figures:
     run = COMPARISONS[name]
-    if f"rates_{name}" not in results:
-        results.store(f"rates_{name}", search_rates(run, tasks))
-    rate = min(results[f"rates_{name}"]["tried"], key=lambda figures: figures["loss"])["rate"]
+    searched = replace(run, has_little_memory=False)
+    (search,) = (row for row, other in SEARCHES.items() if other == searched)
+    if search not in results:
+        results.store(search, search_rates(searched, tasks))
+    rate = min(results[search]["tried"], key=lambda figures: figures["loss"])["rate"]
     pairs = []
     for seed in range(num_seeds):
-        pairs.append((ours(run, tasks, f"--seed={seed}"), rival(run, tasks, rate=rate, seed=seed)))
+        pairs.append((ours(run, tasks, f"--seed={seed}"), _rival_once(run, tasks, rate=rate, seed=seed)))
         if max(figures["export_s"] for figures in pairs[-1]) > _MAX_REPEATED_S:
             break
     own, theirs = map(_means, zip(*pairs, strict=True))
@@ -94,20 +102,19 @@ def precisions(tasks: Path) -> Figures:
 
 def main() -> None:
     parser = arguments_for(__doc__)
-    usual = [*COMPARISONS, "long_run", "precisions"]
+    usual = [*COMPARISONS, "long_run", "precisions", "tutorial"]
     parser.add_argument("--data", type=Path, required=True, help="a folder with one folder for each task")
-    parser.add_argument(
-        "--rows", nargs="+", choices=[*usual, *(f"rates_{name}" for name in COMPARISONS)], default=usual
-    )
+    parser.add_argument("--rows", nargs="+", choices=[*usual, *SEARCHES], default=usual)
     parser.add_argument("--repeats", type=int, default=3, help="the seeds for each run of less than five minutes")
     arguments = parser.parse_args()
     tasks = arguments.data.resolve()
     results = Results("finetune", parser, arguments, published=["--data=tasks"])
     rows: dict[str, Callable[[], Figures]] = {
-        **{f"rates_{name}": partial(search_rates, run, tasks) for name, run in COMPARISONS.items()},
+        **{name: partial(search_rates, run, tasks) for name, run in SEARCHES.items()},
         **{name: partial(compare, name, tasks, results, num_seeds=arguments.repeats) for name in COMPARISONS},
         "long_run": partial(long_run, tasks),
         "precisions": partial(precisions, tasks),
+        "tutorial": partial(tutorial, SMALL),
     }
     results.measure({name: rows[name] for name in arguments.rows})
     finish({"rows": dict(results)}, arguments)

@@ -9,16 +9,21 @@ import tempfile
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
+from llm_node.results.forgetting import GENERAL_QUESTIONS, is_correct
 from tests import ROOT
 from tests.benchmarks.clock_runs.commands import NETWORK, Command
+from tests.benchmarks.delivery_runs.judges import TransformersJudge, accuracy
+from tests.benchmarks.delivery_runs.tasks import Questions, name_task
 from tests.benchmarks.results import Figures
 from tests.benchmarks.size_runs.meter import MachineMeter
 from tests.model.formats.real_models import download
 
 LITTLE_MEMORY_GIB = 2
 _LAST_STEPS = 5
+_LOCAL = "--output=model", "--http=127.0.0.1:0", *NETWORK
 
 
 @dataclass(frozen=True)
@@ -42,7 +47,7 @@ def ours(run: FineTune, tasks: Path, *options: str) -> Figures:
     download(run.model)
     with tempfile.TemporaryDirectory(prefix="finetune-") as place:
         folder = Path(place)
-        arguments = ["train", *run.options(tasks), *options, "--output=model", "--http=127.0.0.1:0", *NETWORK]
+        arguments = ["train", *run.options(tasks), *options, *_LOCAL]
         with MachineMeter() as meter, Command("organiser", arguments, folder=folder, one_thread=False) as train:
             meter.pids.append(train.process.pid)
             print(train.finish(), flush=True)
@@ -60,6 +65,23 @@ def ours(run: FineTune, tasks: Path, *options: str) -> Figures:
             "evaluation_fraction": round(time_s["evaluation"] / sum(time_s.values()), 3),
             "training_loss": round(statistics.fmean(step["loss"] for step in steps[-_LAST_STEPS:]), 4),
             **judged(folder / "model", tasks / run.task),
+        }
+
+
+def tutorial(model: str) -> Figures:
+    """The command of docs/start/fine-tuning.md."""
+    download(model)
+    data = ROOT / "docs" / "examples" / "juniper.jsonl"
+    with tempfile.TemporaryDirectory(prefix="finetune-") as place:
+        arguments = ["train", f"--model={model}", "--lora=16", f"--data={data}", *_LOCAL]
+        with Command("organiser", arguments, folder=Path(place), one_thread=False) as train:
+            print(train.finish(), flush=True)
+        judge = TransformersJudge(Path(place, "model"))
+        general: Questions = {question: partial(is_correct, question) for question in GENERAL_QUESTIONS}
+        return {
+            "export_s": round(train.time_of("The model is in ") - train.started_s, 1),
+            "name": round(accuracy(judge, name_task().questions), 3),
+            "general": round(accuracy(judge, general), 3),
         }
 
 
