@@ -105,8 +105,8 @@ figures: .venv/extra-check       ## write the generated pages and the plots, fro
 docs: .venv/docs                 ## the documentation site, in build/site; a broken link is an error
 	@$(BIN)/python -m mkdocs build --strict --config-file .ci/mkdocs.yml $(ARGS)
 
-NAMES ?= attack churn clock delivery faults joining library methods pipeline scale size skipping sync training
-bench: .venv/extra-bench         ## the benchmarks, or some: make bench NAMES="sync library"
+NAMES ?= attack churn clock delivery faults finetune joining library methods pipeline scale size skipping sync training
+bench: .venv/extra-bench $(if $(filter finetune,$(NAMES)),build/tasks)  ## the benchmarks, or some: make bench NAMES="sync library"
 	@for name in $(NAMES); do $(BIN)/python -m tests.benchmarks.$$name --json $(ARGS) || exit 1; done
 
 # ---- The three tiers of CI. docs/contributors/testing.md says what each one checks.
@@ -143,7 +143,7 @@ ci-nightly: .venv/extra-test-slow  ## every night; budget: 3 hours on 2 cores; a
 	  $(TIMED) "make test-cuda" $(MAKE) test-cuda || status=1; \
 	  exit $$status
 
-ci-release: .venv/extra-bench build/novels  ## before a release; budget: 7 hours on 2 idle cores; ARGS=clock runs a part
+ci-release: .venv/extra-bench build/novels build/tasks  ## before a release; budget: 7 hours on 2 idle cores; ARGS=clock runs a part
 	@$(TIMED) "the benchmarks that the README quotes" $(BIN)/python -m tests.benchmarks.release --novels=build/novels $(ARGS)
 	@$(BIN)/python -m tests.figures --curves
 

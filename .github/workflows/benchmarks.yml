@@ -12,7 +12,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:  # as in tests/benchmarks/release.py; together, they could exceed the time limit of one job
-        name: [clock, delivery, methods, scale, size, sync]
+        name: [clock, delivery, finetune, methods, scale, sync]
     uses: ./.github/workflows/tier.yml
     with:
       target: ci-release

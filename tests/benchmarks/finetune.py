@@ -1,6 +1,6 @@
 """Is a fine-tune with the defaults of `train` as good as a plain peft script, and how fast is it?
 
-    python -m tests.benchmarks.finetune --data build/tasks [--json] [--rows NAME …] [--repeats N]
+    python -m tests.benchmarks.finetune [--json] [--data FOLDER] [--rows NAME …] [--repeats N]
 
 `make build/tasks` builds the tasks. Both contenders train LoRA of rank 16 for the same epochs, one after the other on an idle
 machine, and transformers judges their exports on the test set. The rival takes its best of three rates, by the test loss.
@@ -28,6 +28,7 @@ from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
 
+from tests import ROOT
 from tests.benchmarks.finetune_runs.contenders import FineTune, ours, rival, tutorial
 from tests.benchmarks.harness import arguments_for, finish
 from tests.benchmarks.results import Figures, Results
@@ -103,12 +104,14 @@ def precisions(tasks: Path) -> Figures:
 def main() -> None:
     parser = arguments_for(__doc__)
     usual = [*COMPARISONS, "long_run", "precisions", "tutorial"]
-    parser.add_argument("--data", type=Path, required=True, help="a folder with one folder for each task")
+    parser.add_argument(
+        "--data", type=Path, default=ROOT / "build" / "tasks", help="a folder with one folder for each task"
+    )
     parser.add_argument("--rows", nargs="+", choices=[*usual, *SEARCHES], default=usual)
     parser.add_argument("--repeats", type=int, default=3, help="the seeds for each run of less than five minutes")
     arguments = parser.parse_args()
     tasks = arguments.data.resolve()
-    results = Results("finetune", parser, arguments, published=["--data=tasks"])
+    results = Results("finetune", parser, arguments)
     rows: dict[str, Callable[[], Figures]] = {
         **{name: partial(search_rates, run, tasks) for name, run in SEARCHES.items()},
         **{name: partial(compare, name, tasks, results, num_seeds=arguments.repeats) for name in COMPARISONS},

@@ -13,9 +13,9 @@ _LONE_RUNS = "ours_1", "ours_1_half", "ours_1_quarter", "ours_1_eighth"
 README_ROWS = {
     "clock": (),
     "delivery": (),
+    "finetune": ("1700m_one_epoch", "1700m_little_memory"),
     "methods": (*_LONE_RUNS, "ours", "diloco", "noloco", "ours_2", "ours_4", "ours_less_traffic"),
     "scale": ("public_128",),
-    "size": ("real", "rival"),
     "sync": (),
 }
 """The rows of each benchmark; empty for all rows. The README's template sees no other results.

@@ -1,9 +1,6 @@
 """Can people fine-tune a model that is larger than their memory?
 
-    real        `train` with SmolLM2-1.7B and `--memory 2` for one epoch of the `table` data, and then `chat`
-    unlimited   the same without `--memory`
-    rival       the same epoch with transformers, peft and bitsandbytes; measure it together with `real`, for `real_over_rival`
-    matmul      GOPS of our int8 kernel for 84 tokens and that model's largest matrix, with one thread and with all
+    matmul      GOPS of our int8 kernel for 84 tokens and SmolLM2-1.7B's largest matrix, with one thread and with all
     streaming   gradients of that model, whose layers leave the page cache after each use; `ratio` is the speed over that
                 with all weights in memory. Both use activation checkpointing, but only the first gives freed memory back.
     llama_8b    random 4-bit weights: `init`, two short steps of a friend with `--memory 3.7`, and that friend's two
@@ -11,27 +8,23 @@
     cuda_32b    streaming on the stub of CUDA, as is `cuda_70b`; both need `make .venv-cuda/installed` (size_runs/cuda_stub.py)
     cuda_experts               the same for the shape of Qwen3-30B-A3B
     cuda_full_8b, cuda_full_3b full training with offloading on that stub
-    real_experts               `train` with Granite's real mixture of experts in 4 bits, for one epoch of the `table` data;
-                               `in_16_bits` and `rival` are the same epoch with `--base-bits 16`, and with peft
     calculated  what `llm-node estimate` says for four sizes of model (size_runs/calculated.py)
 
 The rows that train on the CPU have
 
     peak_gb        anonymous memory of all processes of one machine together, so without the page cache
-    disk_gb        of the home; for `rival`, of the pretrained model
+    disk_gb        of the home
     seconds        of all commands, without downloading the model
-    tokens_per_s   of the epoch: its `tokens` without padding, from the start of training to the last step; `llama_8b` has
-                   no whole epoch, and times its second step with padding
-    right          the fraction of new requests that the exported model classifies correctly in transformers
+    tokens_per_s   with padding; `llama_8b` times its second step
+
+The row `1700m_little_memory` of finetune.py has a whole fine-tune with little memory.
 """
 
 import json
 import os
-import re
 import shutil
 import statistics
 import subprocess
-import sys
 import tempfile
 import time
 import timeit
@@ -45,30 +38,23 @@ import torch
 
 from kernels import int8
 from model.architectures.streaming import _CpuLayerStream
-from model.data.shards import ShardIndex, between_boundaries, decode_tokens
 from model.formats.hub_download import download_small_files
 from model.training.device_backend import DeviceBackend
 from model.training.memory_optimizations import MemoryOptimizations
 from model.training.recipe import Recipe
 from node.runtime.compute import release_freed_memory, reuse_freed_memory
-from node.runtime.home import blobs_of, kept_manifest
 from protocol.blobs.store import BlobStore
-from protocol.identity import BlobId
 from protocol.run.manifest_file import manifest_from_toml
 from tests import ROOT
 from tests.benchmarks.clock_runs.commands import NETWORK, Command
-from tests.benchmarks.delivery_runs.judges import TransformersJudge, accuracy
-from tests.benchmarks.delivery_runs.tasks import TABLE_QUESTIONS
 from tests.benchmarks.harness import arguments_for, finish
 from tests.benchmarks.results import Figures, Results
 from tests.benchmarks.size_runs.meter import MachineMeter, tokens_per_s
 from tests.model.formats.real_models import download
 
 LARGE = "HuggingFaceTB/SmolLM2-1.7B-Instruct"
-EXPERTS = "ibm-granite/granite-3.1-1b-a400m-instruct"
 TABLE = Path(__file__).parent / "delivery_runs" / "requests.csv"
 _TASK = f"--data={TABLE}", "--prompt-column=request", "--answer-column=category", "--lora=16"
-_TRAIN = "train", *_TASK, "--output=model", "--http=127.0.0.1:0", *NETWORK
 _NUM_GRADIENTS = 3
 
 
@@ -87,78 +73,6 @@ def training_figures(peer: Command) -> Figures:
         "evaluation_fraction": round(time_s["evaluation"] / sum(time_s.values()), 3),
         "precision": settings["precision"],
         "optimizations": settings["optimizations"],
-    }
-
-
-def epoch_speed(peer: Command) -> Figures:
-    """Counted as in size_runs/rival.py. The events of the steps would include padding."""
-    (folder,) = (path.parent for path in peer.home.glob("runs/*/manifest.bin"))
-    manifest = kept_manifest(folder).manifest
-    store = blobs_of(folder)
-    assert manifest.shard_index is not None
-    num_tokens = 0
-    for shard, _ in ShardIndex.unpack(store.read(manifest.shard_index)).entries:
-        tokens = decode_tokens(store.read(BlobId(shard)), manifest.model.vocab_size)
-        num_tokens += sum(map(len, between_boundaries(tokens)))
-    seconds = peer.events("step")[-1]["t"] - peer.events("training")[0]["t"]
-    return {"tokens": num_tokens, "tokens_per_s": round(num_tokens / seconds, 1)}
-
-
-def model_figures(peer: Command) -> Figures:
-    before, after = re.findall(r"loss: (\S+) before, (\S+) after", peer.output())[0]
-    right = accuracy(TransformersJudge(peer.home.parent / "model"), TABLE_QUESTIONS)
-    return {
-        "start_loss": float(before),
-        "loss": float(after),
-        "right": round(right, 3),
-        "questions": len(TABLE_QUESTIONS),
-    }
-
-
-def alone(folder: Path, *, memory_gib: float) -> Figures:
-    download(LARGE)
-    home = folder / "organiser"
-    with MachineMeter() as meter:
-        peer = run(meter, home, *_TRAIN, f"--model={LARGE}", "--epochs=1", f"--memory={memory_gib}")
-        run(meter, home, "chat", next(iter(TABLE_QUESTIONS)))
-    return meter.figures(home) | epoch_speed(peer) | training_figures(peer) | model_figures(peer)
-
-
-def rival(folder: Path, *, model: str = LARGE, variant: str = "qlora") -> Figures:
-    """See size_runs/rival.py for the variants."""
-    base = download(model)
-    command = [
-        sys.executable,
-        "-m",
-        "tests.benchmarks.size_runs.rival",
-        variant,
-        str(base),
-        str(TABLE),
-        str(folder / "model"),
-    ]
-    variables = os.environ | {"HF_HUB_DISABLE_TELEMETRY": "1"}
-    with MachineMeter() as meter, subprocess.Popen(command, cwd=ROOT, env=variables, stdout=subprocess.PIPE) as process:
-        meter.pids.append(process.pid)
-        figures = json.loads(process.communicate()[0].splitlines()[-1])
-    return meter.figures(base) | dict(figures)
-
-
-def with_experts(folder: Path, *, bits: int) -> Figures:
-    folder.mkdir()
-    home = folder / "organiser"
-    with MachineMeter() as meter:
-        peer = run(meter, home, *_TRAIN, f"--model={EXPERTS}", "--epochs=1", f"--base-bits={bits}")
-    (run_folder,) = (path.parent for path in home.glob("runs/*/manifest.bin"))
-    base_gb = round(kept_manifest(run_folder).manifest.initial_state.stored_bytes / 1e9, 2)
-    figures = meter.figures(home) | epoch_speed(peer) | training_figures(peer) | model_figures(peer)
-    return {"base_gb": base_gb, "accuracy": figures.pop("right"), **figures}
-
-
-def real_experts(folder: Path) -> Figures:
-    download(EXPERTS)
-    return with_experts(folder / "4", bits=4) | {
-        "in_16_bits": with_experts(folder / "16", bits=16),
-        "rival": rival(folder, model=EXPERTS, variant="experts"),
     }
 
 
@@ -262,9 +176,6 @@ def calculated(folder: Path) -> Figures:
 
 ROWS: dict[str, Callable[[Path], Figures]] = {
     "streaming": streaming,  # first, because it measures the memory of this process
-    "real": partial(alone, memory_gib=2),
-    "rival": rival,
-    "unlimited": partial(alone, memory_gib=0),
     "matmul": matmul,
     "llama_8b": llama_8b,
     "cuda_32b": partial(on_cuda_stub, model="32b"),
@@ -272,7 +183,6 @@ ROWS: dict[str, Callable[[Path], Figures]] = {
     "cuda_experts": partial(on_cuda_stub, model="experts"),
     "cuda_full_8b": partial(on_cuda_stub, model="full_8b"),
     "cuda_full_3b": partial(on_cuda_stub, model="full_3b"),
-    "real_experts": real_experts,
     "calculated": calculated,
 }
 
@@ -289,9 +199,6 @@ def main() -> None:
     arguments = parser.parse_args()
     results = Results("size", parser, arguments)
     results.measure({row: partial(measure, row) for row in ROWS if row in arguments.rows})
-    if {"real", "rival"} <= results.keys():
-        ratio = results["real"]["tokens_per_s"] / results["rival"]["tokens_per_s"]
-        results.derive("rival", {"real_over_rival": round(ratio, 2)})
     finish(dict(results), arguments)
 
 

@@ -1,7 +1,6 @@
 """How fast does one peer train? The modules in training_runs/ explain the fields of their rows.
 
 10m, 50m     a real peer, our loop alone and transformers, on all cores of an idle machine (pretraining.py)
-finetune     LoRA on SmolLM2-135M-Instruct, beside trl's `SFTTrainer` (finetune.py)
 the others   the cost of a step on an emulated GPU (gpu_step.py)
 """
 
@@ -10,11 +9,10 @@ from functools import partial
 
 from tests.benchmarks.harness import arguments_for, finish
 from tests.benchmarks.results import Figures, Results
-from tests.benchmarks.training_runs import finetune, gpu_step, pretraining
+from tests.benchmarks.training_runs import gpu_step, pretraining
 
 ROWS: dict[str, Callable[[], Figures]] = {
     **{preset: partial(pretraining.measure, preset) for preset in ("10m", "50m")},
-    "finetune": finetune.measure,
     **{row: partial(gpu_step.count, setting) for row, setting in gpu_step.ROWS.items()},
 }
 
