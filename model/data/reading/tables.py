@@ -3,6 +3,7 @@
 `csv.Sniffer` gets only that row. With the other rows, it and CleverCSV take the punctuation of prose for the delimiter.
 
 A quote that opens a cell by accident swallows the lines after it. If most of these lines are whole rows, they are read as rows.
+If the quotes are valid, that happens only to three or more lines of a TSV file.
 """
 
 import csv
@@ -11,14 +12,14 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from functools import cached_property
 from io import StringIO
-from itertools import chain, islice
+from itertools import chain, islice, tee
 from statistics import mode
 from typing import TextIO
 
 from model.data.documents import SourcePlace
 from model.data.reading.columns import RECORD_COLUMNS, Row
 from model.data.reading.conversations import conversation_columns
-from model.data.reading.report import ReadReport, UnusableFileError
+from model.data.reading.report import ReadReport, UnusableFileError, quote_name
 from model.data.reading.text import MAX_RECORD_CHARS, numbered_lines
 
 _DELIMITERS = ["\t", ";", "|", ","]
@@ -27,6 +28,9 @@ _MAX_TITLE_LINES = 20
 _NUM_SAMPLE_ROWS = 50
 _SNIFFED_CHARS = 200
 """The sniffer's patterns are slow on long lines with many quotes."""
+_JOINED_NAMES = re.compile(r'[\w "-]*+([,;|\t][\w "-]*+)+')
+_RULE = re.compile(r"[ :+|]*+-[ :+|]*+-[- :+|]*+")
+"""Markdown and SQL clients draw such a line below the names."""
 _BROKEN_QUOTE = "a quote is not closed, or is not doubled inside a field"
 _WRONG_WIDTH = "not as many fields as there are names of columns; put fields that contain the separator in quotes"
 _PLAIN_QUOTE = "a quote does not enclose its field, so it is read as text"
@@ -37,11 +41,11 @@ Line = tuple[int, str]
 
 @dataclass(frozen=True)
 class _Dialect:
-    """`quote` is None if quotes are plain characters."""
+    """`quote` is None if quotes are plain characters. `is_padded` says that spaces around cells are not text."""
 
     delimiter: str
     quote: str | None = '"'
-    skips_spaces: bool = False
+    is_padded: bool = False
 
     @cached_property
     def _space_before_quote(self) -> re.Pattern[str]:
@@ -61,19 +65,24 @@ class _Dialect:
     def split(self, line: str, more: Iterable[str] = ()) -> list[str] | None:
         """The cells of the row that begins with this line."""
         is_spaced = f"{self.delimiter} " in line and self.quote and self._space_before_quote.match(line)
+        lines, copy = tee(chain([line], more))
         reader = csv.reader(
-            chain([line], more),
+            lines,
             delimiter=self.delimiter,
             quotechar=self.quote,
             quoting=csv.QUOTE_MINIMAL if self.quote else csv.QUOTE_NONE,
-            skipinitialspace=self.skips_spaces or bool(is_spaced),
+            skipinitialspace=self.is_padded or bool(is_spaced),
             strict=True,
         )
         try:
-            return next(reader)
+            cells = next(reader)
         except csv.Error:
             tight = re.sub(rf'" +(?=[{self.delimiter}]|$)', '"', line)  # spaces after a closing quote
             return self.split(tight) if tight != line and reader.line_num == 1 else None
+        if not self.is_padded:
+            return cells
+        text = "".join(islice(copy, reader.line_num))
+        return [cell if '"' + cell.replace('"', '""') + '"' in text else cell.strip(" ") for cell in cells]
 
 
 def _recorded(lines: Iterator[Line], taken: list[Line]) -> Iterator[str]:
@@ -110,15 +119,15 @@ class _Table:
             if cells is not None and len(taken) == 1:
                 yield taken[0][0], cells
                 continue
-            num_whole = sum(self.is_row(literal.split(line)) and line[0] != "\t" for _, line in taken)
-            if 2 * num_whole > len(taken) and (cells is None or (is_tsv and len(self.names) > 1)):
+            num_whole = sum(self.is_row(literal.split(line)) and not line[0].isspace() for _, line in taken)
+            if 2 * num_whole > len(taken) and (cells is None or (is_tsv and len(self.names) > 1 and len(taken) > 2)):
                 for number, line in taken:
                     if (cells := self.dialect.split(line)) is None and is_tsv:
                         report.repair(_PLAIN_QUOTE, SourcePlace(name, number))
                         cells = literal.split(line)
                     yield number, cells
             elif self.is_row(cells):
-                if num_whole == len(taken) > 2 and len(self.names) > 1:
+                if num_whole == len(taken) and len(self.names) > 1:
                     report.note(_SPANS_ROWS, str(SourcePlace(name, taken[0][0])))
                 yield taken[0][0], cells
             else:
@@ -134,7 +143,7 @@ def _sniff(text: str, default_delimiter: str) -> _Dialect:
         found = sniffer.sniff(row[:_SNIFFED_CHARS], "".join(_DELIMITERS))
     except csv.Error:  # one column
         return _Dialect(default_delimiter)
-    return _Dialect(found.delimiter, found.quotechar, found.skipinitialspace)
+    return _Dialect(found.delimiter, found.quotechar, f" {found.delimiter}" in row or f"{found.delimiter} " in row)
 
 
 def _find_table(lines: list[Line], *, named: set[str], default_delimiter: str) -> _Table:
@@ -146,6 +155,10 @@ def _find_table(lines: list[Line], *, named: set[str], default_delimiter: str) -
         names = {" ".join(name.lower().split()): "text" for name in table.names}
         is_known = not (RECORD_COLUMNS | named).isdisjoint(names) and (table.fits_rows or start == starts[0])
         is_wide = any(table.names[1:])
+        if start > starts[0] and not (named and named <= names.keys()):
+            # In a table with one column, a text can be a known name or have commas.
+            is_known &= is_wide or not lines[start - 1][1].strip()
+            is_wide &= is_known or not (table.dialect.is_padded and table.dialect.delimiter in ",;")
         # A title with a comma can look like a row of names, so clear names further down win.
         is_clear = named <= names.keys() if named else conversation_columns(names)
         if is_known and (is_clear or (is_wide and not any(is_likely for is_likely, _ in tables))):
@@ -161,15 +174,15 @@ def table_rows(file: TextIO, name: str, report: ReadReport, *, head: str, named:
         named: the columns that the user has named, in lower case.
 
     Raises:
-        UnusableFileError: the names of the columns cannot be read.
+        UnusableFileError: the names of the columns cannot be read, or are all in one cell.
     """
     csv.field_size_limit(MAX_RECORD_CHARS)
     sample = list(enumerate(StringIO(head), 1))
     table = _find_table(sample, named=named, default_delimiter="\t" if ".tsv" in name.lower() else ",")
     if table.dialect.delimiter == "\t" and '""' not in head and not sample[table.start][1].startswith('"'):
         # Many programs do not quote the fields of a TSV file. Then `"Hi," she said` is a field, and `"Hi"` keeps its quotes.
-        rows = table.dialect.rows(iter(sample[table.start : -1] or sample))
-        if any(cells is None and len(taken) == 1 for taken, cells in rows):
+        rows = table.dialect.rows(iter(sample[table.start :]))
+        if any(cells is None and len(taken) == 1 and taken != sample[-1:] for taken, cells in rows):
             table.dialect = replace(table.dialect, quote=None)
     lines = numbered_lines(file, name, report)
     for number, line in islice(lines, table.start):
@@ -178,13 +191,26 @@ def table_rows(file: TextIO, name: str, report: ReadReport, *, head: str, named:
     _, header = next(table.dialect.rows(lines), ([], []))
     if header is None:
         raise UnusableFileError(f"in the row with the names of the columns, {_BROKEN_QUOTE}; correct that row")
-    if len(set(filter(None, table.names))) < len(list(filter(None, table.names))):
+    names = list(filter(None, table.names))
+    if len(names) == 1 and names[0].lower() not in named and _JOINED_NAMES.fullmatch(names[0]):
+        raise UnusableFileError(
+            f"whole lines are in quotes, so {quote_name(names[0])} is one column; split it with Excel's "
+            '"Text to Columns", and save it again'
+        )
+    spellings = {column.lower(): column for column in table.names}
+    if len(set(names)) < len(names):
         report.note("of columns with the same name, only the last is read; rename the others", name)
     for number, cells in table.rows(lines, name, report):
         if cells is None:
             report.lose_record(_BROKEN_QUOTE, SourcePlace(name, number))
-        elif cells == header and len(cells) > 1:
+        elif (
+            len(names) > 1 and len(cells) == len(header) and {cell.strip().lower() for cell in cells} == set(spellings)
+        ):
+            # Joined exports can have their columns in different orders.
+            table.names = [spellings[cell.strip().lower()] for cell in cells]
             report.skip("repeats the names of the columns", SourcePlace(name, number))
+        elif _RULE.fullmatch("".join(cells)):
+            report.skip("a line of dashes", SourcePlace(name, number))
         elif any(map(str.strip, cells)):
             if table.is_row(cells):
                 yield number, dict(zip(table.names, cells, strict=False))

@@ -59,8 +59,10 @@ def test_a_stray_quote_in_a_tsv_file_swallows_no_row(tmp_path: Path, start: int,
     assert "skipped 0" in summary
 
 
-def test_quotes_around_several_rows_of_a_csv_file_are_reported(tmp_path: Path) -> None:
-    _, summary = pairs_in(written(tmp_path / "a.csv", 'question,answer\nWho?,"To be\nWhy?,So\nSize?,13"\n'))
+@pytest.mark.parametrize(("between", "delimiter"), [("Why?,So\n", ","), ("", ","), ("", "\t")])
+def test_quotes_around_several_rows_are_reported(tmp_path: Path, between: str, delimiter: str) -> None:
+    content = f'question,answer\nWho?,"To be\n{between}Size?,13"\n'.replace(",", delimiter)
+    _, summary = pairs_in(written(tmp_path / "a.csv", content))
     assert "(a.csv line 2): a quoted field spans lines that look like rows" in summary
 
 
@@ -81,6 +83,10 @@ def test_quotes_around_several_rows_of_a_csv_file_are_reported(tmp_path: Path) -
         ("a.csv", "My FAQ;;\n;;\nquestion;answer;\n", "{};{};\n;;"),
         ("a.csv", "sep=;\nquestion;answer\n", "{};{}"),
         ("a.csv", "question,answer\n", "{},{},"),
+        ("a.csv", "| question | answer |\n|---|:-:|\n", "| {}   | {} |"),
+        ("a.csv", "question  ,answer\n-----,-----\n", "{}   ,{}  "),
+        ("a.csv", " question | answer\n------+-----\n", " {} | {}"),
+        ("a.csv", "question,answer\n", "Answer,Question\n{1},{0}"),
         ("a.csv", "question,answer,\n", "{},{}"),
         ("a.csv", "question,answer\n", "{},{}\nquestion,answer"),
     ],
@@ -151,3 +157,37 @@ def test_random_tables_in_random_dialects_are_read_back(tmp_path: Path, seed: in
 def test_a_broken_quote_among_the_names_is_refused(tmp_path: Path) -> None:
     with pytest.raises(DataError, match="in the row with the names of the columns, a quote is not closed"):
         read(written(tmp_path / "a.csv", '"text\nOne\nTwo\n'))
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_random_tables_with_spaces_after_delimiters_or_without_quotes_are_read_back(tmp_path: Path, seed: int) -> None:
+    draw = random.Random(seed)
+    for _ in range(50):
+        separator = draw.choice([", ", "; ", "| ", "\t"])
+        words = [word for word in WORDS if separator != "\t" or word not in ("x\ny", '"mat"')]
+        cells = [" ".join(draw.choices(words, k=draw.randint(1, 8))) for _ in range(draw.choice([2, 6, 40]))]
+        saved = cells if separator == "\t" else ['"' + cell.replace('"', '""') + '"' for cell in cells]
+        rows = [("question", "answer"), *zip(saved[::2], saved[1::2], strict=True)]
+        content = lines(rows, "{}" + separator + "{}")
+        found, _ = pairs_in(written(tmp_path / "a.tsv", content))
+        assert found == list(zip(cells[::2], cells[1::2], strict=True)), content
+
+
+@pytest.mark.parametrize("after", [[], PAIRS[:3]])
+@pytest.mark.parametrize("code", ["if x:\n    a\tb", "if x:\na\tb", "if x:\n  a\tb\n  c\td"])
+def test_a_quoted_tsv_cell_may_have_line_ends_and_tabs(tmp_path: Path, code: str, after: list[tuple[str, str]]) -> None:
+    content = f'question\tanswer\nCode?\t"{code}"\n' + lines(after, "{}\t{}")
+    assert pairs_in(written(tmp_path / "a.tsv", content))[0] == [("Code?", code), *after]
+
+
+@pytest.mark.parametrize("form", ['"{},{}"', '"{}; {}"'])
+def test_whole_lines_in_quotes_are_refused(tmp_path: Path, form: str) -> None:
+    with pytest.raises(DataError, match="whole lines are in quotes"):
+        read(written(tmp_path / "a.csv", lines([("question", "answer"), *PAIRS], form)))
+
+
+def test_the_texts_of_a_single_column_are_not_taken_for_names(tmp_path: Path) -> None:
+    texts = ["Good plot", "Too long", "Story", "Fine cast"]
+    assert read(written(tmp_path / "a.csv", "\n".join(["Review", *texts])))[0] == texts
+    with pytest.raises(DataError, match="put fields that contain the separator in quotes"):
+        read(written(tmp_path / "a.csv", "Satz\n" + lines(PAIRS, "{}, {}")))
