@@ -5,8 +5,7 @@ Python's `json` parses each record. Streaming parsers refuse what Python writes,
 
 import json
 import re
-from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from io import StringIO
 from itertools import islice
@@ -69,14 +68,16 @@ class JsonStream:
         self._text = ""
         self._position = 0
 
-    def values_at(self, path: JsonPath) -> Iterator[Any]:
-        """The values at this path in the next value."""
+    def values_at(self, path: JsonPath, *, on_skip: Callable[[str | None, Any], None] | None = None) -> Iterator[Any]:
+        """The values at this path in the next value. `on_skip` gets the key and each member of other fields."""
         if path and self.peek() in ("[", "{"):
             for key in self._members():
                 if path[0] in (None, key):
-                    yield from self.values_at(path[1:])
+                    yield from self.values_at(path[1:], on_skip=on_skip)
                 else:
-                    deque(self.values_at((None,)), maxlen=0)  # skips it, even if it is longer than a record may be
+                    for member in self.values_at((None,)):  # the whole field may be longer than a record may be
+                        if on_skip:
+                            on_skip(key, member)
         elif path:
             self._value()
         else:
@@ -159,9 +160,16 @@ def json_rows(file: TextIO, name: str, report: ReadReport, *, head: str) -> Iter
         report.note(f"the records are in {quote_name(keys)}; other fields are not read", name)
     stream = JsonStream(file)
     number = 0
+
+    def count_unread(key: str | None, value: Any) -> None:
+        for item in value if isinstance(value, list) else [value]:
+            if isinstance(item, dict) and not RECORD_COLUMNS.isdisjoint(item):
+                reason = f"outside of {quote_name(keys)}, in {quote_name(key)}; put all records into one array"
+                report.lose_record(reason, SourcePlace(name, number + 1))
+
     try:
         while stream.peek():
-            for value in stream.values_at(path):
+            for value in stream.values_at(path, on_skip=None if "train" in path else count_unread):
                 number += 1
                 yield number, value
     except UnusableFileError:

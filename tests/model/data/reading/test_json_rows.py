@@ -132,3 +132,12 @@ def test_a_record_cannot_fill_the_memory(tmp_path: Path, monkeypatch: pytest.Mon
     assert "skipped 1 record (a.jsonl line 1): a record has more than" in summary
     with pytest.raises(DataError, match="a record has more than"):
         read(written(tmp_path / "a.json", json.dumps(records)))
+
+
+def test_records_in_a_second_array_are_counted(tmp_path: Path) -> None:
+    content = json.dumps({"billing": RECORDS, "shipping": RECORDS * 2})
+    texts, summary = read(written(tmp_path / "a.json", content))
+    assert texts == ["one", "two"]
+    assert "skipped 4 records" in summary
+    assert "outside of 'billing', in 'shipping'; put all records into one array" in summary
+    assert "skipped 0" in read(written(tmp_path / "a.json", json.dumps({"train": RECORDS, "test": RECORDS})))[1]
