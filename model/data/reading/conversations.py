@@ -4,6 +4,7 @@ A record that cannot be converted completely is skipped. With a turn left out, t
 question that it has not seen.
 """
 
+import re
 from collections.abc import Iterable
 from typing import Any
 
@@ -11,6 +12,7 @@ from model.data.documents import REASONING_KEYS, Conversation, SourcePlace
 from model.data.reading.labels import Labels, has_partial_weight
 from model.data.reading.messages import (
     as_message_list,
+    from_cell,
     from_json,
     is_message_list,
     may_be_text,
@@ -36,6 +38,8 @@ _QUESTION_COLUMNS = frozenset({*ADDED_TO_QUESTION, "history", *REASONING_KEYS})
 NAMED_PAIR = ("--prompt-column", "--answer-column")
 BESIDE_NAMED_PAIR = frozenset({*_SIDE_COLUMNS, *REASONING_KEYS})
 """These columns are read even if the user has named the prompt and the answer."""
+_CHOICES = re.compile("choices|options|endings|candidates", re.IGNORECASE)
+_LETTERED_CHOICE = re.compile("(?:(?:option|choice|answer).?)?([a-j])", re.IGNORECASE)
 _PARTIAL_WEIGHT = "its weight counts as 1; use only 0 and 1"
 
 
@@ -143,6 +147,8 @@ def _context_and_turns(record: dict[str, Any], columns: tuple[str, ...]) -> tupl
 
 
 def _answer(record: dict[str, Any], content: Any) -> dict[str, Any]:
+    if isinstance(content, str) and content.startswith(("{'", "[{'")) and "'answer_start'" in content:
+        content = from_cell(content)  # SQuAD as CSV; any other text may be the very answer that is wanted
     if isinstance(content, dict) and isinstance(content.get("text"), list):  # as in SQuAD
         content = content["text"]
     if isinstance(content, dict) and "0" in content:
@@ -186,8 +192,13 @@ def _question(record: dict[str, Any], column: str) -> list[Any]:
 
 
 def _user_turn(record: dict[str, Any], columns: Iterable[str]) -> list[Any]:
-    values = (record.get(column) for column in columns)
-    parts = [_prompt_text(value) for value in values if value or value == 0]
+    values = {column: value for column in columns if (value := record.get(column)) or value == 0}
+    letters = {column: match[1].upper() for column in values if (match := _LETTERED_CHOICE.fullmatch(column))}
+    parts = [
+        (f"{letters[column]}: " if column in letters and len(letters) > 1 else "")
+        + _prompt_text(from_cell(value) if _CHOICES.search(column) else value)
+        for column, value in values.items()
+    ]
     if not any(part.strip() for part in parts):
         raise UnusableRecordError("the question is empty")
     return [{"role": "user", "content": "\n\n".join(part for part in parts if part.strip())}]

@@ -3,7 +3,9 @@
 All functions raise `UnusableRecordError` for a value that they cannot convert.
 """
 
+import ast
 import json
+import re
 from contextlib import suppress
 from typing import Any
 
@@ -24,6 +26,9 @@ _TEXT_PARTS = ("text", "input_text", "output_text")
 _REASONING_PARTS = (*REASONING_KEYS, "reasoning_text", "think")
 _CALL_PARTS = ("tool_call", "tool_use", "function_call")
 _REASONING_TEXT_KEYS = (*_CONTENT_KEYS, *_REASONING_PARTS, "summary")
+_NUMPY_SYNTAX = re.compile(r"""('(?:[^'\\]|\\.)*+'|"(?:[^"\\]|\\.)*+")(\s+(?=['"]))?|array(?=\()|,\s*dtype=[^)]*+""")
+"""A string and the space that numpy writes instead of a comma, or the words in `array([…], dtype=object)`."""
+_MAX_CELL_CHARS = 20_000
 MAX_DEPTH = 100
 TOO_DEEP = f"JSON is nested more than {MAX_DEPTH} levels deep; remove the nested field"
 JSON_DECODER = json.JSONDecoder(strict=False, parse_constant=lambda name: None)
@@ -56,6 +61,17 @@ def from_json(value: Any, what: str) -> Any:
         raise
     except ValueError:
         raise UnusableRecordError(f"invalid JSON in {what}") from None
+
+
+def from_cell(value: Any) -> Any:
+    """The list or object that pandas has saved as text, in the syntax of JSON, Python or numpy. Other values stay."""
+    if isinstance(value, str) and value.startswith(("[", "{")) and len(value) <= _MAX_CELL_CHARS:
+        with suppress(ValueError):
+            return parse_json(value)
+        literal = _NUMPY_SYNTAX.sub(lambda match: (match[1] or "") + "," * bool(match[2]), value)
+        with suppress(ValueError, SyntaxError, TypeError, MemoryError, RecursionError):
+            return ast.literal_eval(literal)
+    return value
 
 
 def is_message_list(value: Any) -> bool:

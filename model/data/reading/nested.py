@@ -18,14 +18,18 @@ def examples_in(record: Any, named: set[str]) -> list[dict[str, Any]]:
 
 def _examples(fields: dict[str, Any], outer: dict[str, Any], named: set[str]) -> Iterator[dict[str, Any]]:
     record = outer | fields
-    if named <= set(map(str.lower, record)) if named else conversation_columns(record):
+    if _is_example(record, named):
         yield record
         return
-    for column, value in fields.items():
-        rest = {key: item for key, item in record.items() if key != column}
-        if found := [example for item in _objects_in(value) for example in _examples(item, rest, named)]:
-            yield from found
-            return
+    groups = {key for key in fields if any(_is_example(item, named) for item in inner_objects({key: fields[key]}))}
+    shared = {key: value for key, value in record.items() if key not in groups}
+    for column in ["train"] if "train" in groups else fields:  # other splits must not be trained
+        for item in _objects_in(fields[column]):
+            yield from _examples(item, {key: value for key, value in shared.items() if key != column}, named)
+
+
+def _is_example(record: dict[str, Any], named: set[str]) -> bool:
+    return named <= set(map(str.lower, record)) if named else bool(conversation_columns(record))
 
 
 def inner_objects(fields: dict[str, Any]) -> Iterator[dict[str, Any]]:

@@ -29,7 +29,7 @@ from model.data.reading.messages import as_message_list
 from model.data.reading.nested import examples_in
 from model.data.reading.options import ReadOptions
 from model.data.reading.preferences import PREFERENCE_COLUMNS
-from model.data.reading.report import ReadReport, UnusableRecordError, quote_name
+from model.data.reading.report import ReadReport, UnusableFileError, UnusableRecordError, quote_name
 from model.data.reading.secrets import redact
 from model.data.reading.text import REPLACED, clean, cut
 
@@ -65,9 +65,14 @@ def read_records(
     notes.state_choice(records)
     classes = class_columns([(record, last_answer(record)) for record in records if conversation_columns(record)])
     labels = Labels(name, where=reading.where, classes=classes, report=report)
+    filled = {column for record in records for column, value in record.items() if value}
     for line, record in chain(sample, rows):
         place = SourcePlace(name, line)
         if isinstance(record, dict):
+            late = [column for column, value in record.items() if value and column not in filled]
+            if late and not chosen.is_given and conversation_columns(record):
+                _check_late_columns(record, line, reading=reading)
+                filled.update(late)
             notes.name_unread([record])
         try:
             document = _document(record, chosen, place, reading=reading, labels=labels, report=report)
@@ -79,6 +84,14 @@ def read_records(
             report.losses.records.add()
             yield from documents
     labels.note_idle_conditions()
+
+
+def _check_late_columns(record: dict[str, Any], line: int, *, reading: ReadOptions) -> None:
+    """Only the columns of the first records can be named, so the record must move before the advice works."""
+    try:
+        choose_columns([record], reading=reading, is_named=True)
+    except UnusableFileError as error:
+        raise UnusableFileError(f"line {line} has a new column, so move that record to the top; {error}") from None
 
 
 class _ColumnNotes:

@@ -93,8 +93,9 @@ def test_choices_are_in_the_prompt_one_per_line(tmp_path: Path, choices: Any) ->
 @pytest.mark.parametrize(
     ("record", "prompt"),
     [
-        ({"Q": "Which?", "A": "This", "B": "That", "label": "B"}, "Which?\n\nThis\n\nThat"),
-        ({"question": "Which?", "A": "This", "B": "That", "answer": "B"}, "Which?\n\nThis\n\nThat"),
+        ({"Q": "Which?", "A": "This", "B": "That", "label": "B"}, "Which?\n\nA: This\n\nB: That"),
+        ({"question": "Which?", "A": "This", "B": "That", "answer": "B"}, "Which?\n\nA: This\n\nB: That"),
+        ({"question": "Which?", "option_a": "x", "option_b": "y", "answer": "B"}, "Which?\n\nA: x\n\nB: y"),
         ({"question": "Which?", "option1": 1, "option2": 2, "answer": "B"}, "Which?\n\n1\n\n2"),
         ({"question": "Which?", "background": LONG, "answer": "B", "explanation": LONG}, f"Which?\n\n{LONG}"),
         ({"instruction": "Which?", "input": "1", "mail": LONG, "output": "B"}, f"Which?\n\n1\n\n{LONG}"),
@@ -228,3 +229,49 @@ def test_in_a_folder_an_unknown_column_is_read_only_if_it_has_sentences(
     written(tmp_path / "a.txt", "Other text")
     written(tmp_path / "b.jsonl", jsonl(*({"poem": value} for value in values)))
     assert (values[0] in read(tmp_path)[0]) == is_read
+
+
+@pytest.mark.parametrize(
+    "cell", ["['pots', 'frost']", '[""pots"", ""frost""]', "['pots' 'frost']", "['pots'\n 'frost']"]
+)
+def test_a_list_of_choices_in_a_cell_gives_one_choice_per_line(tmp_path: Path, cell: str) -> None:
+    [conversation], _ = read(written(tmp_path / "a.csv", f'question,choices,answer\nWhich?,"{cell}",pots\n'))
+    assert turns(conversation) == ["user: Which?\n\npots\nfrost", "*assistant: pots"]
+
+
+@pytest.mark.parametrize(
+    ("cell", "answer"),
+    [
+        ("{'text': ['Ann'], 'answer_start': [3]}", "Ann"),
+        ("{'text': array(['Ann'], dtype=object), 'answer_start': array([3], dtype=int32)}", "Ann"),
+        ('{""text"": [""Ann""], ""answer_start"": [3]}', '{"text": ["Ann"], "answer_start": [3]}'),
+    ],
+)
+def test_a_squad_answer_in_a_cell_gives_its_text_but_json_stays(tmp_path: Path, cell: str, answer: str) -> None:
+    path = written(tmp_path / "a.csv", f'question,answers\nWho?,"{cell}"\n')
+    assert advised(path) == [["user: Who?", f"*assistant: {answer}"]]
+
+
+PAIR = {"question": "Hi", "answer": "Hello"}
+
+
+@pytest.mark.parametrize(
+    "record",
+    [
+        {"items": dict.fromkeys("123", PAIR)},
+        {"easy": [PAIR], "hard": [PAIR] * 2},
+        {"test": [PAIR], "train": [PAIR] * 3},
+    ],
+)
+def test_nested_examples_are_read_from_all_fields_but_other_splits(tmp_path: Path, record: dict[str, Any]) -> None:
+    conversations, _ = read(written(tmp_path / "a.jsonl", jsonl(record, record)))
+    assert [conversation.messages for conversation in conversations] == [CHAT] * 6
+
+
+@pytest.mark.parametrize("early", [PAIR, PAIR | {"passage": ""}])
+def test_a_context_that_appears_late_stops_reading(tmp_path: Path, early: dict[str, str]) -> None:
+    path = written(tmp_path / "a.jsonl", jsonl(*[early] * 200, PAIR | {"passage": LONG}))
+    with pytest.raises(DataError, match=r"line 201 has a new column, so move .* may depend on 'passage'"):
+        read(path)
+    written(path, jsonl(PAIR | {"passage": LONG}, *[early] * 200))
+    assert advised(path)[0] == [f"user: Hi\n\n{LONG}", "*assistant: Hello"]
