@@ -11,7 +11,7 @@ from node.status.document import MAX_CONTRIBUTORS, Contributor
 from node.status.former_peers import ContributorKey
 from node.status.machines import SeenMachine, fold_machines
 from node.status.store import StatusStore
-from node.status.totals import Totals
+from node.status.totals import SavedTotals, Totals, merge_contributors
 from protocol.identity import PeerId
 from protocol.run.membership import why_no_audits
 from protocol.run.records import PeerRecord, TrainerRecord, reads_data
@@ -34,6 +34,7 @@ class CreditSums:
         self.machines = _with_tokens(fold_machines(self.seen), at_least=store.saved.machine_tokens)
         """The current peers, by machine."""
         self._former = store.former_peers(revoked=revoked)
+        self._copied = store.saved if store.saved.num_revoked == len(facts.control.revoked) else SavedTotals()
 
     def totals(self) -> Totals:
         """The sums over all peers. For `tokens`, the claims of public peers count only in a run without audits."""
@@ -51,10 +52,10 @@ class CreditSums:
             for name in ("exchanges_ok", "exchanges_failed", "sent_bytes", "received_bytes")
         }
         totals = Totals(tokens=tokens, claimed_tokens=max(claimed_tokens, tokens), **counters)
-        return totals.at_least(saved.organisers) if saved.num_revoked == len(self._facts.control.revoked) else totals
+        return totals.at_least(self._copied.organisers)
 
     def contributors(self) -> list[Contributor]:
-        """The contributors with the most tokens."""
+        """The contributors with the most tokens, including those that only the bootstrap node has reported."""
         sums = defaultdict[ContributorKey, Counter[str]](Counter)
         for peer, machine in self.machines.items():
             if machine.record.tokens:
@@ -63,7 +64,7 @@ class CreditSums:
                 sums[key].update(peers=1, tokens=machine.record.tokens)
         for key in {*sums, *self._former.largest}:
             sums[key].update(self._former.contributions.get(key))
-        return [
+        own = [
             Contributor(
                 name=key.name,
                 invitation=key.invitation_name,
@@ -74,6 +75,7 @@ class CreditSums:
             )
             for key in heapq.nsmallest(MAX_CONTRIBUTORS, sums, key=lambda key: (-sums[key]["tokens"], key))
         ]
+        return merge_contributors(own, self._copied.contributors)
 
 
 def note_progress(store: StatusStore, facts: RunFacts, records: Iterable[PeerRecord], *, now_s: float) -> None:

@@ -13,8 +13,6 @@ from collections.abc import AsyncIterator
 from node.runtime.layout import RunFile
 from node.status.credit import CreditSums, note_progress
 from node.status.document import (
-    MAX_CONTRIBUTORS,
-    Contributor,
     Curve,
     JoinInstructions,
     SampleSet,
@@ -29,7 +27,7 @@ from node.status.sites import known_sites
 from node.status.store import StatusStore, set_aside_if_damaged
 from node.status.summary import swarm_status
 from node.status.timeline import Timeline
-from node.status.totals import RunProgress, Totals
+from node.status.totals import RunProgress
 from node.status.web import serve_web
 from node.swarm.announcement import Announcement
 from node.swarm.swarm_node import HeartbeatCallback, LocalResources, SwarmNode
@@ -90,7 +88,6 @@ class StatusNode(SwarmNode):
         self._timeline = Timeline(self._folder / RunFile.TIMELINE)
         self._bootstrap_curve = Curve()
         self._bootstrap_curve_until_s = -math.inf
-        self._bootstrap_contributors: list[Contributor] = []
         self._is_page_open = False
         self._status: StatusDocument | None = None
         self._status_control = 0
@@ -118,20 +115,9 @@ class StatusNode(SwarmNode):
                 curve = Curve()
             self._update_history()
             status = swarm_status(self._history, self.facts, reputations=self.reputations, curve=curve, now_s=now_s)
-            contributors = self._with_earlier_contributors(status.contributors)
             join = self.join_instructions if status.run.is_open else None
-            self._status = status.model_copy(
-                update={"samples": self.samples, "join": join, "contributors": contributors}
-            )
+            self._status = status.model_copy(update={"samples": self.samples, "join": join})
         return self._status
-
-    def _with_earlier_contributors(self, own: list[Contributor]) -> list[Contributor]:
-        """Add those that left before this node joined."""
-        if self._history.saved.num_revoked != len(self.facts.control.revoked):
-            return own
-        known = {(row.name, row.invitation) for row in own}
-        earlier = [row for row in self._bootstrap_contributors if (row.name, row.invitation) not in known]
-        return sorted([*own, *earlier], key=lambda row: -row.tokens)[:MAX_CONTRIBUTORS]
 
     @property
     def run_progress(self) -> RunProgress:
@@ -302,16 +288,14 @@ class StatusNode(SwarmNode):
             return
         self._is_page_open = False
         wait_s = ASK_BOOTSTRAP_S
+        control = self.facts.control  # a revocation may arrive before an answer that still has its claims
         with contextlib.suppress(LlmNodeError):
             document = await ask_for_status(self.transport, bootstrap_node)
             wait_s = max(wait_s, ASK_BOOTSTRAP_S_PER_PEER * len(document.peers))
             if document.run.id == self.facts.run:
                 self.samples = document.samples
                 self.join_instructions = document.join
-                self._bootstrap_contributors = document.contributors
-                totals = Totals(**document.swarm.model_dump(include=set(Totals.model_fields)))
-                copied = {"organisers": totals, "num_revoked": len(self.facts.control.revoked)}
-                self._history.saved = self._history.saved.model_copy(update=copied)
+                self._history.saved = self._history.saved.with_report(document, control)
                 if document.curve.points:
                     self._bootstrap_curve = document.curve
                     self._bootstrap_curve_until_s = self.resources.unix_time() + wait_s + LONG_PATIENCE_S

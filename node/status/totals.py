@@ -7,10 +7,14 @@ Credit is the sum of the stored records (store.py), whose counters cover all ses
 high-water mark. The swarm's ledger would not do, because it frees the work units of a peer that is gone.
 """
 
-from collections.abc import Collection, Mapping
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
 from typing import Self
 
-from node.status.document import Count, Seconds
+from pydantic import Field
+
+from node.status.document import MAX_CONTRIBUTORS, Contributor, Count, Seconds, StatusDocument
+from protocol.run.control import Control
 from protocol.run.ledger import Ledger
 from protocol.run.records import CensusRecord, PeerRecord, TrainerRecord, WeightsRecord
 from protocol.run.rollbacks import same_history
@@ -91,6 +95,49 @@ class SavedTotals(Message):
     machine_tokens: Mapping[str, Count] = {}
     """The highest credit that each machine of a pipeline has had. Its share varies with the length of the paths."""
     organisers: Totals = Totals()
-    """What the bootstrap node has reported last. It also knows the peers that left before this one joined."""
+    contributors: list[Contributor] = Field(default_factory=list)
+    """What the bootstrap node has reported. It also knows the peers that left before this one joined."""
     num_revoked: Count = 0
-    """The number of revocations at that time. After another one, `organisers` may contain removed claims."""
+    """The number of revocations at its last report. After another one, the copy may contain removed claims."""
+    num_rollbacks: Count = 0
+    num_harmful: Count = 0
+    """These numbers at its last report. When one of them grows, fewer of the claimed tokens may count."""
+    is_history_lost: bool = False
+    """Whether its credit has fallen since the last revocation. Only then are the contributors of its earlier reports
+    kept, because a renamed peer would be listed twice."""
+
+    def with_report(self, document: StatusDocument, control: Control) -> Self:
+        """Take in the bootstrap node's document. `control` must not be newer than the document."""
+        before = self if self.num_revoked == len(control.revoked) else SavedTotals()
+        reported = Totals(**document.swarm.model_dump(include=set(Totals.model_fields)))
+        totals = reported.at_least(before.organisers)
+        credit = totals.model_copy(update={"tokens": reported.tokens})
+        is_history_lost = before.is_history_lost or credit != reported
+        num_harmful = sum(invitation.num_harmful_peers for invitation in document.invitations)
+        may_fall = control.num_rollbacks != before.num_rollbacks or num_harmful > before.num_harmful
+        return self.model_copy(
+            update={
+                "organisers": credit if may_fall else totals,
+                "contributors": merge_contributors(
+                    document.contributors, before.contributors if is_history_lost else []
+                ),
+                "num_revoked": len(control.revoked),
+                "num_rollbacks": control.num_rollbacks,
+                "num_harmful": num_harmful,
+                "is_history_lost": is_history_lost,
+            }
+        )
+
+
+def merge_contributors(rows: Sequence[Contributor], others: Sequence[Contributor]) -> list[Contributor]:
+    """The largest contributors of two lists, each from the list that gives it more tokens.
+
+    The rows of one name and invitation are compared together, because an audit moves tokens between them.
+    """
+    lead = Counter[tuple[str, str]]()
+    for sign, contributors in ((1, rows), (-1, others)):
+        for row in contributors:
+            lead[row.name, row.invitation] += sign * row.tokens
+    merged = [row for row in rows if lead[row.name, row.invitation] >= 0]
+    merged += [row for row in others if lead[row.name, row.invitation] < 0]
+    return sorted(merged, key=lambda row: -row.tokens)[:MAX_CONTRIBUTORS]

@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 from pathlib import Path
-from unittest.mock import patch
+from unittest.mock import AsyncMock, patch
 
 import pytest
 
@@ -12,7 +12,7 @@ from node.status.page_address import PageAddress
 from node.status.store import stored_records
 from protocol.deadlines import GONE_AFTER_S, HEARTBEAT_S
 from tests.node.runs import Run
-from tests.node.status.samples import point
+from tests.node.status.samples import document_of, point, record, replaced
 from tests.node.swarm.scenes import scene
 from tests.protocol.samples import virtual
 
@@ -56,6 +56,24 @@ async def test_a_peer_with_an_open_page_keeps_its_curve_for_a_restored_node(run:
             await peer._ask_bootstrap_node()
             assert await organiser.copy_curve()
             assert organiser.status().curve.points[0].at_s == 1.0
+
+
+@virtual
+async def test_a_peers_page_keeps_the_credit_that_the_organiser_loses_even_after_a_restart(
+    run: Run, tmp_path: Path
+) -> None:
+    async with scene(run, tmp_path, 2, with_organiser=True) as here:
+        peer, organiser = here.swarm_nodes
+        await asyncio.sleep(2.5 * HEARTBEAT_S)
+        for document in (document_of(record(7, name="early", tokens=10**9)), document_of()):
+            answer = replaced(document, run=organiser.status().run)
+            with patch("node.status.status_node.ask_for_status", AsyncMock(return_value=answer)):
+                peer._status_for_page()
+                await peer._ask_bootstrap_node()
+    async with scene(run, tmp_path, 1) as here:
+        status = here.swarm_nodes[0].status()
+    assert status.swarm.tokens == status.contributors[0].tokens == 10**9
+    assert status.contributors[0].name == "early"
 
 
 @pytest.mark.parametrize(("is_organiser", "words"), [(False, "private networks only"), (True, "everybody")])
