@@ -5,14 +5,24 @@ No step contains an invitation link. The organiser gets the command that makes o
 
 from typing import Literal
 
-from node.status.document import EndingStatus, RunStatus, StatusDocument
+from node.status.document import EndingStatus, Reason, RunStatus, StatusDocument
 from node.status.sentences import Sentence, parts_of
 from node.units import loss_text
 
 Viewer = Literal["organiser", "volunteer", "visitor"]
 """volunteer: the owner of a peer in this run."""
 RunPhase = Literal[
-    "new", "gathering", "loading", "training", "site_wait", "diverged", "on_hold", "ending", "unapproved", "finished"
+    "new",
+    "gathering",
+    "loading",
+    "training",
+    "site_wait",
+    "diverged",
+    "paused",
+    "on_hold",
+    "ending",
+    "unapproved",
+    "finished",
 ]
 """new: no peer has trained, and none is about to. gathering: the run waits for `sync.min_peers`."""
 
@@ -23,6 +33,7 @@ _SITUATIONS: dict[RunPhase, str] = {
     "training": "The run is training.",
     "site_wait": "The run waits for a site.",
     "diverged": "The training has diverged.",
+    "paused": "All computers are paused. Training goes on when one resumes, or a new one joins.",
     "on_hold": "No computer is training now. The run continues when one returns, or a new one joins.",
     "ending": "The training is over, and the computers agree on the final model.",
     "unapproved": "The training is over, but the organiser does not have the final model yet.",
@@ -42,6 +53,13 @@ _VOLUNTEERS_STEPS: dict[RunPhase, str] = {
     "unapproved": "Keep your node's home, and repeat your join command while the organiser is online.",
     "finished": "Its organiser has the final model. Thank you for your help.",
 }
+_PAUSE_REMEDIES: dict[Reason | None, str] = {
+    "owner": "end the pause with `llm-node resume`",
+    "quota": "wait for the next month, or allow more traffic with `llm-node limits --monthly-gb GB`",
+    "disk": "allow more disk space with `llm-node limits --disk-gb GB`",
+    "rate": "allow a faster connection with `llm-node limits --upload-mbit MBIT --download-mbit MBIT`",
+}
+"""The other pauses end by themselves."""
 
 
 def run_phase(document: StatusDocument) -> RunPhase:
@@ -60,6 +78,8 @@ def run_phase(document: StatusDocument) -> RunPhase:
         return "training"
     if swarm.peers:
         return "loading"
+    if swarm.paused:
+        return "paused"
     return "on_hold" if swarm.claimed_tokens else "new"
 
 
@@ -71,7 +91,7 @@ def next_step(document: StatusDocument, viewer: Viewer, *, peer: str = "") -> Se
         sentences.append(_final_loss(document.swarm.ending, document.run))
     if viewer == "organiser":
         sentences.append(_ORGANISERS_STEPS.get(phase, _INVITE))
-        if phase in ("training", "on_hold") and document.swarm.done_fraction is None:
+        if phase in ("training", "paused", "on_hold") and document.swarm.done_fraction is None:
             sentences.append("The run has no fixed end; end it with `llm-node finish`.")
     elif viewer == "volunteer":
         sentences.append(_volunteers_step(document, phase, peer=peer))
@@ -93,7 +113,7 @@ def _volunteers_step(document: StatusDocument, phase: RunPhase, *, peer: str) ->
     if own.state in ("leaving", "silent"):
         return "Your node is not running. Repeat your join command to continue; your credit stays."
     if own.state == "paused":
-        remedy = "end the pause with `llm-node resume`" if own.reason == "owner" else "keep it running"
+        remedy = _PAUSE_REMEDIES.get(own.reason, "keep it running")
         return f"Your node is paused; {remedy}."
     return _VOLUNTEERS_STEPS.get(phase, _KEEP_RUNNING)
 

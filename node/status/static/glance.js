@@ -59,7 +59,10 @@ function epochsDone({ run, swarm }) {
 function timeLeft(status) {
   const { run, swarm } = status;
   if (swarm.attendance) return ["Not started", `${count(swarm.attendance.num_ready)} of ${count(swarm.attendance.min_peers)} peers ready`];
-  if (!swarm.claimed_tokens && !swarm.training && !swarm.ending) return ["Not started", swarm.peers ? "the first computer is loading" : "waiting for a computer"];
+  if (!swarm.claimed_tokens && !swarm.training && !swarm.ending) {
+    if (swarm.peers) return ["Not started", "the first computer is loading"];
+    return ["Not started", swarm.paused ? "all computers are paused" : "waiting for a computer"];
+  }
   if (swarm.ending) return [ENDING[swarm.ending.phase], swarm.ending.text];
   const round = `round ${whole(swarm.round)}${run.total_rounds ? ` of ${whole(run.total_rounds)}` : ""}`;
   const note = [...epochsDone(status), round].join(", ");

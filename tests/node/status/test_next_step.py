@@ -20,7 +20,8 @@ DOCUMENTS: dict[RunPhase, StatusDocument] = {
     "training": document_of(record(1)),
     "site_wait": replaced(NEW, swarm=replaced(NEW.swarm, awaited_sites=["ward"])),
     "diverged": document_of(record(1, has_diverged=True)),
-    "on_hold": document_of(record(1, state="paused", pause_reason="owner")),
+    "paused": document_of(record(1, state="paused", pause_reason="owner")),
+    "on_hold": document_of(record(1, state="leaving")),
     "ending": ending_document(HOLDER),
     "unapproved": ending_document(HOLDER, has_organiser=False),
     "finished": ending_document(HOLDER, is_approved=True),
@@ -44,7 +45,7 @@ def test_each_viewer_has_a_step_of_their_own_and_visitors_get_no_command(phase: 
     [
         ("new", "organiser", 0, ["llm-node invite"]),
         ("training", "organiser", 0, ["llm-node invite", "llm-node finish"]),
-        ("on_hold", "volunteer", 1, ["llm-node resume"]),
+        ("paused", "volunteer", 1, ["llm-node resume"]),
         ("finished", "organiser", 0, ["llm-node export FOLDER"]),
         ("finished", "volunteer", 1, ["llm-node export FOLDER"]),
         ("finished", "volunteer", 2, []),
@@ -52,6 +53,16 @@ def test_each_viewer_has_a_step_of_their_own_and_visitors_get_no_command(phase: 
 )
 def test_the_step_names_the_command(phase: RunPhase, viewer: Viewer, number: int, expected: list[str]) -> None:
     assert commands(next_step(DOCUMENTS[phase], viewer, peer=peer_id(number))) == expected
+
+
+@pytest.mark.parametrize(
+    ("reason", "remedy"),
+    [("disk", "--disk-gb"), ("rate", "--upload-mbit"), ("quota", "--monthly-gb"), ("battery", "keep it running")],
+)
+def test_a_peer_that_is_paused_before_its_first_token_is_told_what_helps(reason: str, remedy: str) -> None:
+    document = document_of(record(1, state="paused", pause_reason=reason, tokens=0))
+    assert remedy in next_step(document, "volunteer", peer=peer_id(1)).text
+    assert next_step(document, "visitor").text.startswith("All computers are paused.")
 
 
 def test_the_final_loss_is_that_of_the_final_model() -> None:
