@@ -74,6 +74,7 @@ def test_the_training_of_a_peer_that_vanishes_before_its_first_average_does_not_
         ("weights_by_round", "friend_returns", "keeps/loss"),
         ("data_counts_without_weights", "peer_vanishes_before_its_first_average", "trains/tokens"),
         ("leaving_without_hand_over", "found/peers_train_in_shifts", "shifts/silent"),
+        ("credit_of_one_session", "found/peers_train_in_shifts", "totals/credit"),
     ],
 )
 def test_the_invariants_notice_a_planted_fault(pool: Players, planted: str, name: str, violation: str) -> None:
