@@ -5,6 +5,7 @@
 3. Otherwise a new run begins, with an id of its own. No earlier run is changed.
 
 A script's code and data are unknown here. So its run continues only until it has ended, and the next start begins a new one.
+The names and shapes of its tensors count as an option. They are compared with those of the run's initial weights.
 Preparing again and comparing the manifests would be simpler, but it can take hours, and a chat template may write the date.
 """
 
@@ -28,12 +29,13 @@ from model.data.reading.folders import iter_paths
 from model.data.reading.local import data_paths
 from model.data.reading.readers import format_suffix
 from model.data.reading.report import ReadReport
+from model.formats.weights import decode_tensors
 from node.runtime.home import Home, keep_manifest, kept_manifest, manifest_fields
-from node.runtime.layout import checkpoint_files, job_file, peer_folder
+from node.runtime.layout import RunFile, checkpoint_files, job_file, peer_folder
 from node.runtime.migrations import awaits_migration, is_other_format, request_hash
 from node.runtime.origin import RunOrigin, read_origin, write_origin
 from node.swarm.control_file import ControlFile
-from protocol.errors import UserError
+from protocol.errors import CheckpointError, UserError
 from protocol.identity import Identity, RunId, hold_identity
 from protocol.run.manifest import Manifest
 from protocol.run.signed_manifest import SignedManifest
@@ -46,17 +48,38 @@ _CHOICE = {"train": "--if-changed {}", "host": 'Host(if_changed="{}")'}
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WantedRun:
-    """What a command or a script asks for. `older_hash` computes `RunOrigin.request_hash` for the same options."""
+    """What a command or a script asks for.
+
+    Attributes:
+        older_hash: computes `RunOrigin.request_hash` for the same options.
+        shapes: the `tensor_shapes` of a script's model.
+    """
 
     name: str
     origin: RunOrigin
     older_hash: Callable[[], str] = str
+    shapes: Mapping[str, tuple[int, ...]] | None = None
 
     def is_same(self, saved: RunOrigin) -> bool:
         """Whether a run was prepared from these options and contents."""
         if saved.request_hash:
             return saved.request_hash == self.older_hash()
         return saved.options == self.origin.options
+
+    def has_other_model(self, folder: Path) -> bool:
+        """Whether the run in this folder is known to have other tensors than the script's model."""
+        if self.shapes is None:
+            return False
+        files = [folder / RunFile.BLOBS / blob for blob in _manifest_in(folder).initial_state.blobs]
+        return any(tensor_shapes(file) not in (None, self.shapes) for file in files)
+
+
+def tensor_shapes(file: Path) -> dict[str, tuple[int, ...]] | None:
+    """The shapes of the tensors in a safetensors file, without empty ones; None if it cannot be read."""
+    with contextlib.suppress(OSError, CheckpointError):
+        tensors = decode_tensors(file.read_bytes())
+        return {name: tuple(tensor.shape) for name, tensor in tensors.items() if tensor.numel()}
+    return None
 
 
 def continue_or_begin(
@@ -85,15 +108,18 @@ def continue_or_begin(
 def _find(home: Home, wanted: WantedRun, *, if_changed: IfChanged, say: Callable[[str], None]) -> Manifest | None:
     if not (named := _runs_named(home, wanted)):
         return None
-    same = [folder for folder, saved in named.items() if wanted.is_same(saved)]
-    folder = (same or [*named])[-1]
+    fitting = (f for f in reversed(named) if wanted.is_same(named[f]) and not wanted.has_other_model(f))
+    same = next(fitting, None)
+    folder = same or [*named][-1]
     manifest = _manifest_in(folder)
     run = f"run {manifest.name} ({manifest.run_id[:12]})"
     is_over = has_ended(home, manifest)
     if is_over and wanted.origin.command == "host" and if_changed != "resume":
         say(f"The {run} has ended, so a new run begins at round 0. Its model stays in this home.")
         return None
-    if same or if_changed == "resume":
+    has_same_buffers = named[folder].options.get("buffers") == wanted.origin.options.get("buffers")
+    is_other_model = not same and has_same_buffers and wanted.has_other_model(folder)  # `buffers` adds tensors
+    if same or (if_changed == "resume" and not is_other_model):
         if same:
             _follow_files(home, manifest, saved=named[folder], origin=wanted.origin)
         say(
@@ -101,8 +127,15 @@ def _find(home: Home, wanted: WantedRun, *, if_changed: IfChanged, say: Callable
         )
         return manifest
     changed = f"the options or files have changed{_changes(named[folder], wanted.origin)}"
+    choice = _CHOICE[wanted.origin.command].format
+    if is_other_model:
+        changed = "the names or shapes of the model's tensors have changed"
+        if if_changed != "new" and has_trained(home, manifest):
+            raise UserError(
+                f"{changed} since the {run} began; restore the model to continue it, or use {choice('new')} to train "
+                "from the beginning"
+            )
     if if_changed == "stop" and has_trained(home, manifest) and not is_over:
-        choice = _CHOICE[wanted.origin.command].format
         raise UserError(
             f"{changed} since the unfinished {run} began; use {choice('resume')} to go on with the old ones, which "
             f"`llm-node amend` can change, or {choice('new')} to train from the beginning"

@@ -37,6 +37,7 @@ class Host:
         name: of the run: lower-case letters, digits, - and _.
         if_changed: if `run` differs from that of an unfinished run: "stop" with an error, "resume" it with the old
             arguments, or begin a "new" run. "resume" also gives the model the weights of a run that has ended.
+            If the names or shapes of the model's tensors differ, a trained run cannot be resumed.
         options: further options of `llm-node bootstrap`, such as `["--announce=/ip4/203.0.113.7/tcp/4001"]`.
         run: `days`, `samples`, `min_peers`, `unit`, `has_loss`, `buffers`, `outer_optimizer` and `settings` of `create_run`.
             By default, `has_loss` says whether this script gives a `loss`.

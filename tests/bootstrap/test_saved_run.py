@@ -1,11 +1,14 @@
 """Which run `llm-node train` and `Host` continue, and what they say about it."""
 
+import json
 import os
 from dataclasses import make_dataclass, replace
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
+import torch
+from safetensors.torch import save_file
 
 from bootstrap.creation.large_data import PartsJob
 from bootstrap.creation.new_run import RunRequest, planned_run
@@ -14,7 +17,7 @@ from bootstrap.creation.run_sources import run_sources
 from bootstrap.saved_run import IfChanged, WantedRun, continue_or_begin, earlier_name, wanted_by_train
 from llm_node.results.export_folder import write_folder
 from model.data.reading.options import ReadOptions
-from node.runtime.home import Home
+from node.runtime.home import Home, kept_manifest
 from node.runtime.layout import RunFile, job_file, peer_folder
 from node.runtime.origin import RunOrigin
 from node.swarm.control_file import ControlFile
@@ -26,7 +29,7 @@ from protocol.run.manifest import Manifest
 from protocol.run.records import SnapshotRef
 from protocol.run.run_end import ended_with
 from tests.bootstrap.creation.requests import request
-from tests.llm_node.cli.runner import done
+from tests.llm_node.cli.runner import done, refused
 from tests.protocol.full_disk import largest_file
 
 
@@ -129,6 +132,23 @@ def test_a_script_continues_its_run_until_it_has_ended_and_then_begins_a_new_one
     user.train(second)
     with pytest.raises(UserError, match=r'changed \(samples\) .* Host\(if_changed="resume"\)'):
         user.start(script(samples=200))
+
+
+def test_a_script_whose_model_was_edited_stops_or_begins_a_new_run(user: User, tmp_path: Path) -> None:
+    def command(width: int, if_changed: IfChanged = "stop") -> list[str]:
+        save_file({"weight": torch.rand(width, 2), "empty": torch.zeros(0)}, weights := tmp_path / "weights")
+        host = json.dumps({"if_changed": if_changed})
+        return ["init", f"--weights={weights}", f"--host={host}", f"--home={user.home.root}"]
+
+    first = json.loads(done(*command(3)))["manifest"]
+    user.train(kept_manifest(Path(first).parent).manifest)
+    for arguments in (command(4), command(4, "resume")):
+        assert 'restore the model to continue it, or use Host(if_changed="new")' in refused(*arguments)
+    second = json.loads(done(*command(4, "new")))
+    assert second["manifest"] != first
+    assert "A new run begins at round 0, because the names or shapes" in second["lines"][0]
+    assert json.loads(done(*command(4, "new")))["manifest"] == second["manifest"]
+    assert json.loads(done(*command(3)))["manifest"] == first
 
 
 def test_a_removed_run_is_prepared_again(user: User, asked: RunRequest) -> None:

@@ -224,7 +224,7 @@ def init(
     if weights is not None:
         make = functools.partial(make_custom_run, request, weights, BlobStore(place.prepared), unit=unit, has_loss=loss)
         if host:
-            _prepare_host(place, name, json.loads(host), make=make)
+            _prepare_host(place, name, json.loads(host), weights=weights, make=make)
         else:
             _write_manifest(place, manifest, made := make(), run_lines(made))
         return
@@ -232,14 +232,16 @@ def init(
     _write_manifest(place, manifest, made, [*run_lines(made), "", *report, *short_estimate_lines(made), *warnings])
 
 
-def _prepare_host(home: Home, name: str, options: dict[str, Any], *, make: Callable[[], Manifest]) -> None:
+def _prepare_host(
+    home: Home, name: str, options: dict[str, Any], *, weights: Path, make: Callable[[], Manifest]
+) -> None:
     """Find or create the run of a script, and tell llm_node/api/host.py where it is. No manifest file is written."""
-    from bootstrap.saved_run import WantedRun, continue_or_begin
+    from bootstrap.saved_run import WantedRun, continue_or_begin, tensor_shapes
     from node.runtime.layout import RunFile
     from node.runtime.origin import RunOrigin
 
     if_changed = options.pop("if_changed")
-    wanted = WantedRun(name=name, origin=RunOrigin(command="host", options=options))
+    wanted = WantedRun(name=name, origin=RunOrigin(command="host", options=options), shapes=tensor_shapes(weights))
     lines: list[str] = []
     folder = home.run(continue_or_begin(home, wanted, if_changed=if_changed, prepare=make, say=lines.append).run_id)
     say_json({"lines": lines, "manifest": str(folder / RunFile.MANIFEST), "peer_home": str(folder / RunFile.PEER)})
