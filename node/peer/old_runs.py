@@ -6,7 +6,7 @@ import logging
 from node.events import EventLog
 from node.peer.stored_runs import StoredRun, stored_run, stored_runs
 from node.runtime.home import Home
-from node.runtime.migrations import is_other_format
+from node.runtime.migrations import is_other_format, migrate_home
 from node.units import size
 from protocol.errors import UserError
 from protocol.identity import Identity, PeerId, RunId, hold_identity
@@ -61,6 +61,7 @@ def remove_run(home: Home, query: str, *, force: bool, events: EventLog) -> None
         if not force and (loss := _what_would_be_lost(run, own_id(home))):
             raise UserError(loss)
         _remove(run, events)
+    migrate_home(home.root)  # a run that could not be migrated has files outside its folder
 
 
 def _remove(run: StoredRun, events: EventLog) -> None:

@@ -31,6 +31,9 @@ from protocol.run.signed_manifest import SignedManifest, format_of
 from protocol.run.upgrades import with_end_notes
 from protocol.version import OLDEST_STORED_FORMAT, STORED_FORMAT, upgrade_here
 
+_UNUSABLE = (FileNotFoundError, ValueError, LookupError, TypeError, AttributeError)
+"""What a step raises for a file that is missing, or whose content has another structure."""
+
 
 def run_format(folder: Path) -> int | None:
     """The stored format of the run in this folder; None if its manifest is missing or damaged.
@@ -55,6 +58,9 @@ def awaits_migration(folder: Path) -> bool:
 def migrate_home(root: Path) -> None:
     """Migrate all runs for which that is possible now. `migrate_run` says why it is not.
 
+    A damaged or older run may still need files outside its folder. The home keeps its format until that run is repaired
+    or removed, so that a later call deletes those files.
+
     Raises:
         VersionError: a newer version has migrated the files outside the runs.
     """
@@ -65,11 +71,18 @@ def migrate_home(root: Path) -> None:
     for folder in folders:
         with contextlib.suppress(UserError):
             migrate_run(folder)
-    if found < STORED_FORMAT and not any(map(awaits_migration, folders)):
-        with contextlib.suppress(OSError):
-            if all(run_format(folder) == STORED_FORMAT for folder in folders):
-                _remove_parts_of_removed_runs(root)
+    key = root / HomeFile.IDENTITY
+    with contextlib.suppress(OSError):
+        if found == STORED_FORMAT or any(map(_may_need_old_files, folders)):
+            return
+        if not (key.exists() and is_identity_held(key)):  # `train` may be preparing a run's private files
+            _remove_parts_of_removed_runs(root)
             _note_format(root / HomeFile.FORMAT)
+
+
+def _may_need_old_files(folder: Path) -> bool:
+    is_run = any(folder.glob(f"{RunFile.MANIFEST}*")) or any(folder.glob(f"{RunFile.BLOBS}/*"))
+    return is_run and run_format(folder) != STORED_FORMAT
 
 
 def migrate_run(folder: Path) -> None:
@@ -127,7 +140,7 @@ def _note_format(path: Path) -> None:
 
 def _rewrite(path: Path, change: Callable[[bytes], bytes]) -> None:
     """A damaged file stays as it is, so that its reader reports it."""
-    with contextlib.suppress(FileNotFoundError, ValueError, LookupError):
+    with contextlib.suppress(*_UNUSABLE):
         write_state(path, change(read_state(path)))
 
 
@@ -179,7 +192,7 @@ def _with_missed_proofs(table: Any) -> Any:
 
 def _add_verdicts(folder: Path) -> None:
     verdicts = {}
-    with contextlib.suppress(FileNotFoundError, ValueError, LookupError):
+    with contextlib.suppress(*_UNUSABLE):
         table = json.loads(read_state(folder / RunFile.REPUTATIONS))[1]
         verdicts = {peer: entry["shared"]["verdict"]["kind"] for peer, entry in table.items() if entry["shared"]}
     try:
@@ -189,7 +202,7 @@ def _add_verdicts(folder: Path) -> None:
                 return
             database.execute("ALTER TABLE peers ADD COLUMN verdict TEXT")
             for peer, text in database.execute("SELECT peer, record FROM peers").fetchall():
-                with contextlib.suppress(ValueError):
+                with contextlib.suppress(*_UNUSABLE):
                     row = json.dumps(_upgrade_record(json.loads(text))), verdicts.get(peer), peer
                     database.execute("UPDATE peers SET record = ?, verdict = ? WHERE peer = ?", row)
     except sqlite3.DatabaseError as error:
@@ -245,8 +258,12 @@ def request_hash(options: Mapping[str, Any], *, organiser: str) -> str:
 
 def _to_27(folder: Path, manifest: Manifest) -> None:
     root = folder.parents[1]
-    for file in _files_of_run(root, f"{_HOSTED}/{manifest.name}/run.toml", manifest):
-        _take_from_host(file, folder)
+    files = _files_of_run(root, f"{_HOSTED}/{manifest.name}/run.toml", manifest)
+    trained = root.glob(f"{_HOSTED}/*/peer/{HomeFile.RUNS}/{folder.name}")  # run.toml may be missing or edited
+    for hosted in {*(file.parent for file in files), *(run.parents[2] for run in trained)}:
+        _take_from_host(hosted, folder)
+    for file in files:
+        file.unlink()
     for file in _files_of_run(root, f"{_TRAIN}/{manifest.name}.toml", manifest):
         _take_from_train(file, folder)
     if (folder / RunFile.PEER).exists() and not (folder / RunFile.ORIGIN).exists():  # a later run has taken its name
@@ -264,19 +281,29 @@ def _files_of_run(root: Path, pattern: str, manifest: Manifest) -> list[Path]:
     return found
 
 
-def _take_from_host(file: Path, folder: Path) -> None:
-    options = {}
-    with contextlib.suppress(FileNotFoundError, ValueError):
-        options = json.loads(file.with_name("arguments.json").read_bytes())
-    write_origin(folder, RunOrigin(command="host", options=options))
-    if (peer := file.with_name("peer")).exists():
-        rename_durably(peer, folder / RunFile.PEER)
-    file.unlink()
+def _take_from_host(hosted: Path, folder: Path) -> None:
+    """The peer's home may hold several runs of this name. Each takes its own folder, and a copy of the key."""
+    origin = RunOrigin(command="host")
+    with contextlib.suppress(*_UNUSABLE):
+        origin = RunOrigin(command="host", options=json.loads((hosted / "arguments.json").read_bytes()))
+    write_origin(folder, origin)
+    if (trained := hosted / "peer" / HomeFile.RUNS / folder.name).exists():
+        (folder / RunFile.PEER).mkdir(mode=0o700, exist_ok=True)
+        peer_folder(folder).parent.mkdir(exist_ok=True)
+        for file in filter(Path.is_file, (hosted / "peer").iterdir()):
+            write_atomically(folder / RunFile.PEER / file.name, [file.read_bytes()], mode=0o600)
+        rename_durably(trained, peer_folder(folder))
+
+
+def left_by_scripts(root: Path) -> list[Path]:
+    """The folders with what scripts have trained, up to format 26, in runs that were removed."""
+    folders = sorted(root.glob(f"{_HOSTED}/*/peer/{HomeFile.RUNS}/*"))
+    return [folder for folder in folders if not (root / HomeFile.RUNS / folder.name).exists()]
 
 
 def _take_from_train(file: Path, folder: Path) -> None:
     origin = RunOrigin(command="train")
-    with contextlib.suppress(FileNotFoundError, ValueError, LookupError):
+    with contextlib.suppress(*_UNUSABLE):
         inputs = json.loads(file.with_suffix(".inputs").read_bytes())
         origin = RunOrigin(command="train", request_hash=inputs["contents"], paths=inputs["paths"])
     write_origin(folder, origin)
@@ -289,8 +316,11 @@ def _remove_parts_of_removed_runs(root: Path) -> None:
         note.with_suffix(".toml").unlink(missing_ok=True)
         note.unlink()
     for note in root.glob(f"{_HOSTED}/*/arguments.json"):
-        if not note.with_name("peer").exists():
-            shutil.rmtree(note.parent)
+        if not any(note.parent.glob(f"peer/{HomeFile.RUNS}/*")):
+            with contextlib.suppress(FileNotFoundError):
+                shutil.rmtree(note.with_name("peer"))
+            note.with_name("run.toml").unlink(missing_ok=True)
+            note.unlink()
     for folder in [*root.glob(f"{_HOSTED}/*"), root / _HOSTED, root / _TRAIN]:
         with contextlib.suppress(OSError):  # it is not empty
             folder.rmdir()

@@ -15,8 +15,9 @@ import pytest
 
 from node.checkpoints.disk_check import repair_small_files
 from node.runtime.home import Home, keep_manifest, kept_manifest, load_run
-from node.runtime.layout import HomeFile, RunFile
+from node.runtime.layout import HomeFile, OrganiserFile, RunFile, checkpoint_files, peer_folder
 from node.runtime.migrations import migrate_home, run_format
+from node.runtime.origin import read_origin
 from protocol.helpers.state_files import copy_of, read_state, write_state
 from protocol.identity import Identity, hold_identity
 from protocol.version import OLDEST_STORED_FORMAT, STORED_FORMAT
@@ -159,6 +160,7 @@ def test_a_home_of_a_newer_version_is_refused_but_its_key_can_be_backed_up(tmp_p
     peer = done("identity", "show", at).strip()
     (tmp_path / "home" / HomeFile.FORMAT).write_text(str(STORED_FORMAT + 1))
     assert "must upgrade" in refused("limits", "--duty=50", at)
+    assert "must upgrade" in refused("runs", at)
     done("identity", "backup", tmp_path / "key", at)
     assert Identity.load(tmp_path / "key").peer_id == peer
     assert "has no service" in refused("service", "remove", at)
@@ -169,3 +171,49 @@ def test_damage_does_not_look_like_another_format(tmp_path: Path) -> None:
     path = Home.at(tmp_path).run(id_of(signed)) / RunFile.MANIFEST
     path.write_bytes(signed.replace(b'"format":', b'"format":-'))
     assert "is damaged" in refused("export", tmp_path / "out", f"--home={tmp_path}")
+
+
+@pytest.mark.parametrize("text", [None, "not = [toml"])
+def test_a_hosted_run_finds_its_own_weights_without_its_manifest_file(text: str | None, tmp_path: Path) -> None:
+    run = folder_of(tmp_path, "organiser-script", unpack(OLDEST_STORED_FORMAT, tmp_path))
+    root = tmp_path / "organiser"
+    hosted = root / "hosted" / "script"
+    key = Identity.load(hosted / "peer" / HomeFile.IDENTITY)
+    removed = Path(shutil.copytree(hosted / "peer" / "runs" / run.name, hosted / "peer" / "runs" / ("ab" * 32)))
+    (hosted / "run.toml").unlink()
+    if text is not None:
+        (hosted / "run.toml").write_text(text)
+    assert f"{removed} has what a script has trained" in done("runs", f"--home={root}")
+    assert len(checkpoint_files(peer_folder(run))) == len(checkpoint_files(removed)) > 0
+    assert Identity.load(run / RunFile.PEER / HomeFile.IDENTITY).peer_id == key.peer_id
+    origin = read_origin(run)
+    assert origin is not None
+    assert origin.command == "host"
+
+
+def test_the_text_of_a_damaged_run_stays_until_that_run_is_removed(tmp_path: Path) -> None:
+    run = folder_of(tmp_path, "organiser-finished", unpack(OLDEST_STORED_FORMAT, tmp_path))
+    root = tmp_path / "organiser"
+    for path in run.glob(f"{RunFile.MANIFEST}*"):
+        path.write_bytes(b"x" * 100)
+    for folder in [*(other for other in Home.at(root).runs() if other != run), run]:
+        assert any(root.glob("train/*.inputs"))
+        done("runs", f"--remove={folder.name}", "--force", f"--home={root}")
+    assert not any((root / HomeFile.ORGANISER).glob(f"{OrganiserFile.PRIVATE_TEXT}*"))
+    assert not (root / "train").exists()
+    assert not (root / "hosted").exists()
+    assert int((root / HomeFile.FORMAT).read_text()) == STORED_FORMAT
+
+
+@pytest.mark.parametrize("content", ["[]", "[0, [1]]", "null"])
+def test_json_of_another_structure_does_not_stop_a_migration(content: str, tmp_path: Path) -> None:
+    run = folder_of(tmp_path, "organiser-finished", unpack(OLDEST_STORED_FORMAT, tmp_path))
+    root = tmp_path / "organiser"
+    notes = [*root.glob("train/*.inputs"), *root.glob("hosted/*/arguments.json")]
+    for path in [run / RunFile.PINS, run / RunFile.REPUTATIONS, run / RunFile.APPROVED, *notes]:
+        copy_of(path).unlink(missing_ok=True)
+        path.write_text(content)
+    with contextlib.closing(sqlite3.connect(run / RunFile.STATUS)) as database, database:
+        database.execute("UPDATE peers SET record = ?", [content])
+    assert {run_format(folder) for folder in Home.at(root).runs()} == {STORED_FORMAT}
+    assert (run / RunFile.PINS).read_text() == content

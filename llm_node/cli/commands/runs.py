@@ -29,6 +29,7 @@ def runs(
     from node.peer.old_runs import remove_run
     from node.peer.stored_runs import unpublished_bytes
     from node.runtime.home import Home
+    from node.runtime.migrations import left_by_scripts
 
     place = Home.at(home)
     try:
@@ -43,6 +44,8 @@ def runs(
                 f"{size(num_bytes)} in {place.prepared} belong to runs that were prepared but never published. "
                 "If you will not publish them, delete that folder."
             )
+        for folder in left_by_scripts(place.root):
+            say(f"{folder} has what a script has trained in a removed run. If you do not need it, delete that folder.")
     except OSError as error:
         raise UserError(f"cannot use {error.filename or place.root}: {error.strerror}; check its permissions") from None
 
