@@ -32,6 +32,7 @@ from protocol.helpers.atomic_files import rename_durably
 
 OLLAMA_FILE = "Modelfile"
 _FINGERPRINT_VALUES = 1 << 14
+_UNKNOWN = "unknown"
 _TEMPORARY = ".llm-node-partial-"
 _WEIGHTS = "model.safetensors*", "model-*-of-*.safetensors", "pytorch_model*.bin*", "adapter_model.*", GGUF_FILE
 _DESCRIPTIONS = "adapter_config.json", "additional_chat_templates", OLLAMA_FILE, CARD_FILE
@@ -53,6 +54,12 @@ class ExportRecord(NamedTuple):
     def may_replace(self, old: "ExportRecord") -> bool:
         """Whether it takes the place of an unchanged export without `--force`."""
         return old.identity == self.identity and old.final in ("", self.final)
+
+    def describe_final(self) -> str:
+        """What an export with a `final` is, for a message about its run."""
+        if self.final == _UNKNOWN:
+            return "a model of this run from an earlier version of llm-node, which may be a finished one"
+        return "an earlier finished model of this run"
 
 
 def weights_fingerprint(weights: Iterable[Tensor]) -> str:
@@ -129,7 +136,7 @@ def _why_taken(folder: Path, run: str | None, *, final: str) -> str:
     if run is not None and not old.identity.startswith(f"{run} huggingface "):
         return "has another model"
     if run is not None and old.final not in ("", final):
-        return "has an earlier finished model of this run, which is kept"
+        return f"has {old.describe_final()}, so it is kept"
     return "" if versions.items() <= recorded.items() else "has a model that was changed after its export"
 
 
@@ -205,7 +212,7 @@ def _replaceable(folder: Path, record: ExportRecord, *, force: bool) -> set[str]
     is_own = record.may_replace(old) and _versions(folder, names).items() <= recorded.items()
     if not force and not is_own and (found := names or {name for name in present if name.endswith(".gguf")}):
         is_finished = old.identity == record.identity and not record.may_replace(old)
-        what = "an earlier finished model of this run" if is_finished else "another model or a changed export"
+        what = old.describe_final() if is_finished else "another model or a changed export"
         raise UserError(f"{folder} holds {what} ({min(found)}); name another folder, or add --force")
     return names | (present & {EXPORT_RECORD})
 
@@ -214,7 +221,7 @@ def _read_record(folder: Path) -> tuple[ExportRecord, dict[str, int]]:
     """The record, and the version of each file. A record that does not say whether its run had ended counts as finished."""
     with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
         record = json.loads((folder / EXPORT_RECORD).read_bytes())
-        return ExportRecord(record["identity"], record.get("final", "unknown")), dict(record["files"])
+        return ExportRecord(record["identity"], record.get("final", _UNKNOWN)), dict(record["files"])
     return ExportRecord(""), {}
 
 

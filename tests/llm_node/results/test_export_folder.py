@@ -79,8 +79,11 @@ def test_an_export_whose_record_does_not_tell_counts_as_finished(tmp_path: Path)
     export(tmp_path)
     record = tmp_path / ".llm-node-export.json"
     record.write_text(json.dumps({"identity": "a", "files": json.loads(record.read_text())["files"]}))
-    with pytest.raises(UserError, match="earlier finished model"):
+    with pytest.raises(UserError, match=r"earlier version of llm-node, which may be a finished one .* --force"):
         export(tmp_path)
+    record.write_text(record.read_text().replace('"a"', '"a huggingface float32"'))
+    with pytest.raises(UserError, match=r"earlier version of llm-node, .* --output"):
+        folder_for_run(tmp_path, "a", may_rename=False)
 
 
 @pytest.mark.parametrize("name", ["README.md", "config.json"])
