@@ -7,6 +7,7 @@ import plistlib
 from pathlib import Path
 
 from llm_node.service.manager import RESTART_S, DeleteFile, Job, RunProgram, Step, StopNode, WriteFile, service_name
+from node.runtime.layout import HomeFile
 from protocol.errors import UserError
 
 _REMEDY = "this user must be logged in at the Mac's screen (docs/guides/always-on.md)"
@@ -21,7 +22,7 @@ class Launchd:
         self._name = service_name(home)
         self._domain = f"gui/{os.getuid()}"
         self._show = RunProgram(["launchctl", "print", f"{self._domain}/{self._name}"], _REMEDY)
-        self._log = home / "service.log"
+        self._log = home / HomeFile.SERVICE_LOG
         self.file = Path(os.path.expanduser("~/Library/LaunchAgents")) / f"{self._name}.plist"
         self.log_command = ["tail", "-f", str(self._log)]
 

@@ -27,6 +27,7 @@ class HomeFile:
     PAUSE = "pause"  # the pause that the owner has asked for
     TRAFFIC = "traffic.json"  # this month's traffic
     PUBLIC_NODES = "public_nodes.txt"  # the IPFS nodes that have answered
+    SERVICE_LOG = "service.log"  # the output of the service on macOS
     RUNS = "runs"  # a folder for each run
     ORGANISER = "organiser"  # the organiser's invitations and drafts
     PREPARED = "prepared"  # the blobs of drafts, and second names for those of runs, so that a base is converted once

@@ -3,6 +3,7 @@
 import re
 from pathlib import Path
 
+from llm_node.service.launchd import Launchd
 from node.runtime.home import Home
 from node.runtime.layout import HomeFile, OrganiserFile, RunFile
 from protocol.identity import RunId
@@ -39,3 +40,9 @@ def test_an_unknown_file_is_found_at_any_depth(tmp_path: Path) -> None:
     for path in [*paths, run / f"{RunFile.PINS}.copy"]:
         path.touch()
     assert unknown_files(tmp_path) == paths
+
+
+def test_the_log_of_the_service_is_known(tmp_path: Path) -> None:
+    Path(Launchd(tmp_path).log_command[-1]).touch()
+    assert any(tmp_path.iterdir())
+    assert unknown_files(tmp_path) == []
