@@ -10,6 +10,7 @@ the sums over the others (former_peers.py).
 """
 
 import contextlib
+import logging
 import math
 import sqlite3
 import weakref
@@ -46,6 +47,8 @@ from protocol.run.records import (
     record_from_json,
 )
 from protocol.run.sites import Sites
+
+logger = logging.getLogger(__name__)
 
 MAX_RECORDS_BYTES = MAX_STATUS_FILE_BYTES // 4
 """The size of all kept records, which suffices for about 5,000 peers.
@@ -276,16 +279,25 @@ class StatusStore:
     def _load(self) -> None:
         self._db.executescript(_SCHEMA)
         rows = self._db.execute("SELECT seen_at_s, record, losses, verdict FROM peers ORDER BY seen_at_s").fetchall()
+        num_skipped = 0
         for seen_at_s, text, losses_json, verdict in rows:
-            with contextlib.suppress(ValueError):  # the row is damaged
+            try:
                 losses = _LOSSES.validate_json(losses_json)
                 self._set(
                     SeenRecord(record=record_from_json(text), seen_at_s=seen_at_s, losses=losses, verdict=verdict)
                 )
+            except ValueError:
+                num_skipped += 1
         self._unwritten -= self.latest.keys()
         for (text,) in self._db.execute("SELECT totals FROM totals").fetchall():
-            with contextlib.suppress(ValueError):
+            try:
                 self.saved = self._written = SavedTotals.model_validate_json(text)
+            except ValueError:
+                num_skipped += 1
+        if num_skipped:
+            logger.warning(
+                "skipped %d unreadable rows of %s, so the peers' history is incomplete", num_skipped, RunFile.STATUS
+            )
         exchanges = (
             SeenExchange(peer, note, seen.seen_at_s) for peer, seen in self.latest.items() for note in seen.exchanges
         )

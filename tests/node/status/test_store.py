@@ -109,6 +109,7 @@ def test_an_unusable_file_is_a_user_error(tmp_path: Path, content: bytes | None)
     assert "\n" not in str(caught.value)
 
 
+@pytest.mark.expects_warning("unreadable rows")
 def test_rows_that_are_no_records_are_skipped(tmp_path: Path) -> None:
     path = tmp_path / "status.db"
     with StatusStore(path) as store:
@@ -127,6 +128,17 @@ def test_if_the_database_is_damaged_the_problem_is_reported_and_records_stay_vis
         store.observe([record(1)], now_s=NOW_S)
         assert "no such table" in (store.problem or "")
         assert of_trainer(store.latest[peer_id(1)].record).round == 8
+
+
+@pytest.mark.expects_warning("unreadable rows")
+def test_unreadable_rows_are_reported_in_one_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    with StatusStore(tmp_path / "status.db") as store:
+        store.observe([record(1), record(2), record(3)], now_s=NOW_S)
+        with store._db:
+            store._db.execute("UPDATE peers SET record = '[]' WHERE peer != ?", [peer_id(1)])
+    with StatusStore(tmp_path / "status.db") as store:
+        assert [*store.latest] == [peer_id(1)]
+    assert caplog.messages == ["skipped 2 unreadable rows of status.db, so the peers' history is incomplete"]
 
 
 def test_the_history_is_there_after_a_restart(tmp_path: Path) -> None:
