@@ -160,6 +160,8 @@ async def test_a_home_that_has_outgrown_the_limit_pauses_its_peer(tmp_path: Path
         scene.sensors.home_bytes = 2 * 10**9
         await asyncio.sleep(16)
         assert scene.reason() == "disk"
+        assert scene.monitor.pause is not None
+        assert "remove runs with `llm-node runs --remove ID`" in scene.monitor.pause.sentence
 
 
 def test_a_mistake_in_the_file_is_reported_once_and_the_limits_stay(tmp_path: Path) -> None:
