@@ -60,6 +60,8 @@ class HeldoutChooser:
     Attributes:
         asked_tokens: `--heldout-tokens`; 0 if the size follows the data.
         run_tokens: the run's length, which may be infinite. A short run gets smaller sets.
+        earlier_tokens: the size of the public set in the run that this one continues, or 0. It replaces the limit
+            that follows from `run_tokens`, because a set of another size would contain data that was trained.
         has_private: whether a private set can be stored.
     """
 
@@ -68,6 +70,7 @@ class HeldoutChooser:
     sources: Sequence[HeldoutSource]
     asked_tokens: int
     run_tokens: float
+    earlier_tokens: int
     has_private: bool
 
     def choose(self) -> list[HeldoutPart]:
@@ -139,7 +142,7 @@ class HeldoutChooser:
         `min_tokens` is the lowest limit for all sources together.
         """
         counts = source.counts
-        total = max(affordable_heldout_tokens(self.run_tokens), min_tokens)
+        total = max(self.earlier_tokens or affordable_heldout_tokens(self.run_tokens), min_tokens)
         if counts.num_conversations:
             total = max(total, MIN_HELDOUT_CONVERSATIONS * counts.num_tokens // counts.num_documents)
         fraction = 1.0 if self.asked_tokens else total / HELDOUT_TOKENS

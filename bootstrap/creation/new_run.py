@@ -166,6 +166,7 @@ def make_run(
     request = replace(request, model=plain_name(request.model))
     if adapters := find_adapters(request.model):
         request = on_base_of(adapters, request)
+        data.earlier_heldout_tokens = adapters.heldout_tokens
     folder = None
     try:
         if request.model not in PRESETS:

@@ -80,6 +80,8 @@ class RunData:
         self.job: PartsJob | None = None
         """Set by `store` if it has prepared only a first part."""
         self._run_tokens = run_tokens or math.inf
+        self.earlier_heldout_tokens = 0
+        """See `HeldoutChooser.earlier_tokens`. Set it before `store`."""
         self.results: list[SourceResult] = []
         """One for each source. `store` fills them in."""
         for number, use in enumerate(sources, 1):
@@ -380,6 +382,7 @@ class RunData:
             sources=sources,
             asked_tokens=self._heldout_tokens,
             run_tokens=run_tokens,
+            earlier_tokens=self.earlier_heldout_tokens,
             has_private=has_private,
         )
         parts = iter(chooser.choose())

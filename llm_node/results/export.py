@@ -101,7 +101,10 @@ def export_model(
         elif options.adapter:
             files = {name: data for name, data in _files(trained, dtype).items() if name not in MODEL_SETTINGS}
             identified = AdapterBase(base, revision, base_digest(manifest), manifest.initial_state.stored_bits)
-            export_adapters(new, peft_layers(trained), base=identified, files=files, dtype=dtype)
+            heldout = 0 if manifest.memorizes or manifest.has_local_data else manifest.data.heldout_tokens
+            export_adapters(
+                new, peft_layers(trained), base=identified, files=files, dtype=dtype, heldout_tokens=heldout
+            )
         elif isinstance(trained.model, WrappedModel):
             _write_wrapped(new, trained, trained.model, dtype, on_progress)
         else:

@@ -1,9 +1,11 @@
 """LoRA adapters in the format of `peft`: writes those of a run, and reads a folder of them to train them further.
 
-The file of weights has the `base_digest` of the weights on which the adapters were trained. Adapters of other programs lack it.
+The file of weights has the `base_digest` of the weights on which the adapters were trained. It also has the size of
+their run's held-out set. Adapters of other programs lack both.
 """
 
 import math
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -31,6 +33,7 @@ _ROWS = ".token_adapter.trainable_tokens_delta"
 """In spite of its name, this tensor has the whole rows."""
 _DIGEST_KEY = "llm_node_base_digest"
 _BITS_KEY = "llm_node_base_bits"
+_HELDOUT_KEY = "llm_node_heldout_tokens"
 _MERGE = "merge them into their base with peft's merge_and_unload, and train that model"
 
 
@@ -57,12 +60,14 @@ def export_adapters(
     base: AdapterBase,
     files: Mapping[str, bytes],
     dtype: Dtype = "float32",
+    heldout_tokens: int = 0,
 ) -> None:
     """Write the adapters into an empty folder, which `peft` can load on top of the pretrained model.
 
     Args:
         layers: the modules that have a weight, by their names in that model.
         files: further files, such as those of the tokenizer.
+        heldout_tokens: the size of the run's public held-out set; 0 if it has none.
 
     Raises:
         OSError: the folder cannot be written.
@@ -85,7 +90,8 @@ def export_adapters(
         weights[_PREFIX + name + _ROWS] = rows.added_to(layers[name].get_parameter("weight")).values
         settings.setdefault("trainable_token_indices", {})[name] = rows.ids
     tensors = {key: MergedWeight(weights[key]).convert(key, dtype) for key in sorted(weights)}
-    write_safetensors(folder / ADAPTER_WEIGHTS, tensors, metadata={_DIGEST_KEY: base.digest, _BITS_KEY: str(base.bits)})
+    metadata = {_DIGEST_KEY: base.digest, _BITS_KEY: str(base.bits), _HELDOUT_KEY: str(heldout_tokens)}
+    write_safetensors(folder / ADAPTER_WEIGHTS, tensors, metadata=metadata)
     for name, data in {**files, ADAPTER_SETTINGS: json_file(settings)}.items():
         (folder / name).write_bytes(data)
 
@@ -126,6 +132,8 @@ class AdapterFolder:
     base: AdapterBase
     settings: _AdapterSettings
     tensors: Mapping[str, Tensor]
+    heldout_tokens: int
+    """See `export_adapters`; 0 if it is unknown."""
 
     @classmethod
     def read(cls, path: Path) -> Self:
@@ -145,7 +153,8 @@ class AdapterFolder:
         base = AdapterBase(
             settings.base_model_name_or_path, settings.revision or "", metadata.get(_DIGEST_KEY, ""), bits
         )
-        return cls(path, base, settings, tensors)
+        heldout = metadata.get(_HELDOUT_KEY, "")
+        return cls(path, base, settings, tensors, int(heldout) if re.fullmatch("[0-9]{1,7}", heldout) else 0)
 
     @property
     def token_ids(self) -> set[int]:

@@ -11,6 +11,7 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
+from bootstrap.creation.run_length import RunLength
 from llm_node.results.evaluation import heldout_questions, starting_model
 from llm_node.results.exact_match import score_answers
 from llm_node.results.export import export_model
@@ -215,3 +216,18 @@ def test_adapters_are_not_trained_further_on_other_weights(first: tuple[TrainedM
     save_file(weights, base / "model.safetensors")
     with pytest.raises(UserError, match="has other weights than those"):
         started(tmp_path, model=str(tmp_path / "adapters"), rank=None)
+
+
+def test_a_longer_run_that_continues_adapters_holds_out_the_same_rows(
+    first: tuple[TrainedModel, Path], tmp_path: Path
+) -> None:
+    rows = [{"prompt": f"Item {number}", "completion": "Fine."} for number in range(800)]
+    options: dict[str, Any] = {"data": [str(write_records(tmp_path / "items.jsonl", rows))], "heldout_tokens": 0}
+    short = started(tmp_path / "short", model=str(first[1] / "base"), rank=2, length=RunLength(epochs=1), **options)
+    export_model(short, tmp_path / "adapters", ExportOptions(adapter=True))
+    anew, continued = (
+        started(tmp_path / f"from-{model.name}", model=str(model), rank=2, length=RunLength(epochs=6), **options)
+        for model in (first[1] / "base", tmp_path / "adapters")
+    )
+    assert anew.manifest.data.heldout_tokens > short.manifest.data.heldout_tokens
+    assert continued.manifest.data.heldout == short.manifest.data.heldout
