@@ -2,14 +2,16 @@
 
 import os
 import re
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from model.architectures.transformer import trained_parameters
 from model.architectures.wrapped.safe_settings import allowed_settings
+from model.data.tokenizer import Tokenizer
 from model.formats.base_files import base_digest
-from model.formats.huggingface import read_json
+from model.formats.huggingface import optional_json, read_json
 from model.formats.model_folder import ADAPTER_SETTINGS, check_links
 from model.formats.peft_adapters import ADAPTER_WEIGHTS, AdapterFolder
 from model.formats.weights import encode_chunks
@@ -72,6 +74,29 @@ def check_base(adapters: AdapterFolder, draft: Manifest) -> list[str]:
         )
     doubt = "" if base.digest else "; they do not record its weights, so check the loss before training"
     return [f"Adapters: those in {adapters.path} are trained further, on {escaped(base.name)}{doubt}"]
+
+
+def check_added_tokens(adapters: AdapterFolder, tokenizer: Tokenizer, *, base: Path) -> None:
+    """Raises UserError if the adapters were trained with tokens that `tokenizer`, of the model in `base`, lacks."""
+    for number, name in sorted(_added_tokens(adapters.path) - _added_tokens(base)):
+        # A token of the vocabulary is listed as added when it gets a role, such as padding.
+        if not 0 <= number < tokenizer.vocab_size or tokenizer.name(number) != name:
+            raise UserError(
+                f"the tokenizer in {adapters.path} has the added token {escaped(name, 40)}, which its base lacks; "
+                "merge the adapters with peft's merge_and_unload, save the model with this tokenizer, and train that"
+            )
+
+
+def _added_tokens(folder: Path) -> set[tuple[int, str]]:
+    """The id and name of each. Older tokenizers list them only in their configuration."""
+    found = set[tuple[int, str]]()
+    with suppress(LookupError, TypeError, ValueError):
+        listed = optional_json(folder / "tokenizer.json")["added_tokens"]
+        found |= {(int(token["id"]), str(token["content"])) for token in listed}
+    with suppress(LookupError, TypeError, ValueError):
+        by_id = dict(optional_json(folder / "tokenizer_config.json")["added_tokens_decoder"])
+        found |= {(int(number), str(token["content"])) for number, token in by_id.items()}
+    return found
 
 
 def _name_the_base(adapters: AdapterFolder) -> str:

@@ -34,7 +34,13 @@ from bootstrap.creation.defaults import (
     with_microbatches,
     with_pace,
 )
-from bootstrap.creation.initial_adapters import check_base, find_adapters, on_base_of, store_adapters
+from bootstrap.creation.initial_adapters import (
+    check_added_tokens,
+    check_base,
+    find_adapters,
+    on_base_of,
+    store_adapters,
+)
 from bootstrap.creation.run_data import RunData
 from bootstrap.creation.run_length import RunLength, default_epochs, with_automatic_length
 from bootstrap.creation.run_sources import run_sources
@@ -179,6 +185,8 @@ def make_run(
         if adapters:  # their run may have changed it
             chat_template = read_chat_template(adapters.path) or chat_template
         tokenizer = Tokenizer(tokenizer_json, end_of_text=end_of_text)
+        if adapters and folder:
+            check_added_tokens(adapters, tokenizer, base=folder)
         if folder is None:  # little text gives a smaller vocabulary
             request = _with_overrides(request, {"model.vocab_size": tokenizer.vocab_size})
             draft = _draft(request, config, weights=None)

@@ -231,3 +231,17 @@ def test_a_longer_run_that_continues_adapters_holds_out_the_same_rows(
     )
     assert anew.manifest.data.heldout_tokens > short.manifest.data.heldout_tokens
     assert continued.manifest.data.heldout == short.manifest.data.heldout
+
+
+def test_adapters_with_tokens_that_their_base_lacks_are_refused(
+    first: tuple[TrainedModel, Path], tmp_path: Path
+) -> None:
+    import transformers
+
+    adapters = shutil.copytree(first[1] / "adapters", tmp_path / "adapters")
+    tokenizer = transformers.AutoTokenizer.from_pretrained(adapters)
+    tokenizer.add_special_tokens({"pad_token": "!"})  # the base has this one in its vocabulary
+    tokenizer.add_tokens(["<new>"])
+    tokenizer.save_pretrained(adapters)
+    with pytest.raises(UserError, match="added token <new>, which its base lacks"):
+        started(tmp_path, model=str(adapters), rank=None)
