@@ -6,6 +6,7 @@ Both come from the manifest, which is public. So they have no path of the organi
 import shlex
 from pathlib import Path
 
+from model.architectures.presets import PRESETS
 from node.swarm.control_file import ControlFile
 from protocol.run.manifest import Manifest
 from protocol.run.work_units import num_epochs
@@ -57,9 +58,7 @@ def training_command(manifest: Manifest, *, base: str) -> str:
     inner = manifest.inner
     sync = manifest.sync
     data = manifest.data
-    options: list[tuple[object, ...]] = [
-        ("--model", "ADAPTERS" if manifest.initial_state.adapters else base or "MODEL")
-    ]
+    options = _model_options(manifest, base=base)
     if data.kind == "files":
         options += [("--data", source.name) for source in data.sources if source.train_tokens] or [("--data", "DATA")]
     else:
@@ -70,7 +69,21 @@ def training_command(manifest: Manifest, *, base: str) -> str:
     options += [("--memorize",)] * data.memorizes + [("--train-on", "all")] * (data.train_on == "all")
     lengths = {"--tokens": sync.total_tokens, "--epochs": sync.total_epochs, "--days": round(sync.total_s / 86_400, 6)}
     options += [(option, length) for option, length in lengths.items() if length]
-    options += [("--seed", manifest.initial_state.seed)]
-    names = "optimizer", "lr", "warmup_steps", "weight_decay", "sequence_tokens", "step_sequences", "steps_grow"
+    names = ["optimizer", "lr", "lr_steps", "warmup_steps", "weight_decay"]
+    names += ["sequence_tokens", "step_sequences", "steps_grow"]
+    if manifest.initial_state.seed or inner.is_repeatable:
+        options += [("--seed", manifest.initial_state.seed)]
+        names += ["is_repeatable"] * (not inner.is_repeatable)  # --seed would turn it on
     options += [("--set", f"inner.{name}={str(getattr(inner, name)).lower()}") for name in names]
     return " \\\n  ".join(["llm-node train", *(shlex.join(map(str, option)) for option in options)])
+
+
+def _model_options(manifest: Manifest, *, base: str) -> list[tuple[object, ...]]:
+    if manifest.is_fine_tuning:
+        return [("--model", "ADAPTERS" if manifest.initial_state.adapters else base or "MODEL")]
+    model = manifest.model
+    fitted = {"vocab_size": model.vocab_size, "max_sequence_tokens": model.max_sequence_tokens}  # to the data
+    for name, preset in PRESETS.items():
+        if preset.model_copy(update=fitted) == model:
+            return [("--model", name), *(("--set", f"model.{field}={value}") for field, value in fitted.items())]
+    return [("--model", "MODEL"), ("--from-scratch",)]

@@ -7,13 +7,13 @@ from unittest.mock import Mock
 
 import pytest
 
-from bootstrap.creation.new_run import make_run
+from bootstrap.creation.new_run import make_run, planned_run
 from llm_node.results.assemble import swarm_has_diverged
 from llm_node.results.export import export_model
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.model_card import Loading, model_card
 from llm_node.results.trained_model import load_trained
-from llm_node.results.training_settings import training_settings
+from llm_node.results.training_settings import training_command, training_settings
 from model.data.system_prompt import with_default_prompt
 from node.checkpoints.approved import KeptCheckpoint, write_approved
 from node.learners.full_model_learner import FullModelLearner
@@ -148,4 +148,19 @@ def test_the_command_in_the_card_has_no_path_and_gives_the_same_run(
     done(*shlex.split(command.replace("\\\n", ""))[1:], f"--home={tmp_path / 'home'}", "--listen=/ip4/127.0.0.1/tcp/0")
     again = make_run(run_training.call_args.args[1], BlobStore(tmp_path / "blobs"))
     assert training_settings(again) == training_settings(trained.manifest)
-    assert (again.data, again.inner.is_repeatable) == (trained.manifest.data, True)
+    assert (again.data, again.inner) == (trained.manifest.data, trained.manifest.inner)
+
+
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [
+        ({}, "--model 3m --set model.vocab_size=2048 --set model.max_sequence_tokens=512 --data stdlib --set"),
+        ({"model.num_layers": 2}, "--model MODEL --from-scratch --data stdlib --set"),
+        ({"inner.is_repeatable": True}, "--data stdlib --seed 0 --set"),
+    ],
+)
+def test_the_command_of_a_run_from_scratch_has_its_model_and_only_a_requested_seed(
+    settings: dict[str, int], expected: str
+) -> None:
+    command = training_command(planned_run("3m", overrides=settings), base="")
+    assert expected in command.replace("\\\n  ", "")
