@@ -18,8 +18,10 @@ from llm_node.results.exact_match import score_answers
 from llm_node.results.scores import AnswerScore, Prediction
 from llm_node.results.trained_model import TrainedModel
 from model.data.reading.report import ReadReport
+from model.data.shards import between_boundaries
 from node.runtime.home import blobs_of
 from protocol.errors import UserError
+from protocol.identity import BlobId
 
 
 class RunResult(NamedTuple):
@@ -56,7 +58,7 @@ def _num_only_correct(own: Sequence[Prediction], others: Sequence[Prediction]) -
 
 
 def share_heldout_set(runs: Sequence[TrainedModel], *, has_other_data: bool) -> bool:
-    """Whether both runs have held out the same data. Otherwise one may have trained on the other's.
+    """Whether both runs have held out all of the smaller held-out set. Otherwise one may have trained on it.
 
     Raises:
         UserError: they are the same run, or there is no data to compare them on.
@@ -64,20 +66,42 @@ def share_heldout_set(runs: Sequence[TrainedModel], *, has_other_data: bool) -> 
     first, second = (run.manifest for run in runs)
     if first.run_id == second.run_id:
         raise UserError(f"--compare names the run that is evaluated, {first.name}; name the other one with --run")
-    is_shared = first.data.heldout == second.data.heldout and not (first.has_local_data or second.has_local_data)
+    is_shared = not (first.has_local_data or second.has_local_data) and _is_subset(*_by_heldout_size(runs))
     if not is_shared and not has_other_data:
         raise UserError("the two runs do not hold out the same data; name data that neither has trained on with --data")
     return is_shared
 
 
+def _by_heldout_size(runs: Sequence[TrainedModel]) -> list[TrainedModel]:
+    return sorted(runs, key=lambda run: run.manifest.data.heldout_tokens)
+
+
+def _is_subset(smaller: TrainedModel, larger: TrainedModel) -> bool:
+    """Whether the held-out set of `larger` has every conversation and text of that of `smaller`."""
+    if smaller.manifest.data.heldout == larger.manifest.data.heldout:
+        return True
+    if smaller.manifest.memorizes or larger.manifest.memorizes:  # such a set is a sample of the training data
+        return False
+    samples = []
+    for run in (smaller, larger):
+        assert run.run_folder
+        store = blobs_of(run.run_folder)
+        if not store.has(BlobId(run.manifest.data.heldout)):
+            return False
+        texts = heldout_tokens(run, store).values()
+        samples.append({sample.tobytes() for tokens in texts for sample in between_boundaries(tokens)})
+    return samples[0] <= samples[1]
+
+
 def compare_on_heldout(runs: Sequence[TrainedModel], *, writes_all: bool) -> PairedResults:
-    """The results of two runs that `share_heldout_set`. See `Scoring` for `writes_all`."""
-    assert runs[0].run_folder
-    store = blobs_of(runs[0].run_folder)
-    texts = heldout_tokens(runs[0], store)
-    questions = heldout_questions(runs[0], store)
+    """The results of two runs that `share_heldout_set`, on the smaller set. See `Scoring` for `writes_all`."""
+    smaller = _by_heldout_size(runs)[0]
+    assert smaller.run_folder
+    store = blobs_of(smaller.run_folder)
+    texts = heldout_tokens(smaller, store)
+    questions = heldout_questions(smaller, store)
     results = [RunResult(text_loss(run, texts), score_answers(run, questions, writes_all=writes_all)) for run in runs]
-    return PairedResults(runs[0].manifest.evaluation_set, results)
+    return PairedResults(smaller.manifest.evaluation_set, results)
 
 
 def compare_on_sample(

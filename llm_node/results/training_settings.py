@@ -7,6 +7,7 @@ import shlex
 from pathlib import Path
 
 from model.architectures.presets import PRESETS
+from model.formats.base_files import base_digest
 from node.swarm.control_file import ControlFile
 from protocol.run.manifest import Manifest
 from protocol.run.work_units import num_epochs
@@ -22,6 +23,8 @@ def training_settings(manifest: Manifest) -> dict[str, str]:
         method = f"LoRA of rank {inner.lora_rank} on a base in {manifest.initial_state.stored_bits} bits"
     return {
         "model": (pretrained and pretrained.name) or model,
+        "starts from": _start(manifest),
+        "data": _data(manifest),
         "method": method,
         "length": _length(manifest),
         "optimizer": inner.optimizer,
@@ -38,6 +41,20 @@ def amended_settings(manifest: Manifest, folder: Path) -> dict[str, str]:
     length = ControlFile(folder, manifest).read().length(manifest)
     totals = {name: getattr(length, name) for name in ("total_tokens", "total_s", "total_epochs")}
     return training_settings(manifest.model_copy(update={"sync": manifest.sync.model_copy(update=totals)}))
+
+
+def _start(manifest: Manifest) -> str:
+    if not manifest.is_fine_tuning:
+        return "random weights"
+    weights = f"weights {base_digest(manifest)[:8]}"
+    adapters = manifest.initial_state.adapters
+    return f"{weights} with adapters {adapters[:8]}" if adapters else weights
+
+
+def _data(manifest: Manifest) -> str:
+    """A hash identifies the training set, because two files can have one name."""
+    data = manifest.data
+    return f"{data.train_tokens:,} tokens, hash {data.index[:8]}" if data.index else "local data"
 
 
 def _length(manifest: Manifest) -> str:

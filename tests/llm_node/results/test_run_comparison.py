@@ -6,15 +6,18 @@ from pathlib import Path
 
 import pytest
 
+from bootstrap.creation.run_length import RunLength
 from llm_node.results.evaluation import TextLoss
 from llm_node.results.export import export_model
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.run_comparison import PairedResults, RunResult
 from llm_node.results.scores import AnswerScore, Prediction
 from llm_node.results.trained_model import load_trained
+from llm_node.results.training_settings import training_settings
 from model.data.questions import HeldoutQuestion
 from model.evaluate import LossSum
 from node.runtime.home import Home
+from tests.bootstrap.creation.prepared import write_records
 from tests.llm_node.cli.runner import done, refused
 from tests.llm_node.results.exports import started
 from tests.node.runs import write_conversations
@@ -62,6 +65,40 @@ def test_a_held_out_set_that_the_other_run_may_have_trained_on_is_not_used(folde
     assert "name the other one with --run" in refused(*command, "--compare=good")
     document = json.loads(done(*command, "--compare=other", f"--data={folder / 'chats.jsonl'}", "--json"))
     assert [entry["name"] for entry in document["data"]] == ["chats.jsonl"]
+
+
+@pytest.mark.slow
+def test_runs_of_different_lengths_are_compared_on_the_smaller_held_out_set(folder: Path, tmp_path: Path) -> None:
+    rows = [{"prompt": f"Item {number}", "completion": "Fine."} for number in range(800)]
+    data = [str(write_records(tmp_path / "items.jsonl", rows))]
+    sizes = []
+    for name, epochs in (("short", 1), ("long", 6)):
+        length = RunLength(epochs=epochs)
+        run = started(
+            tmp_path / name, name=name, model=str(folder / "base"), data=data, heldout_tokens=0, length=length
+        )
+        sizes.append(run.manifest.data.heldout_tokens)
+        shutil.copytree(tmp_path / name / "home" / "runs", tmp_path / "home" / "runs", dirs_exist_ok=True)
+    assert sizes[0] < sizes[1]
+    command = "evaluate", f"--home={tmp_path / 'home'}", "--json"
+    (forward,) = json.loads(done(*command, "--run=short", "--compare=long"))["data"]
+    (backward,) = json.loads(done(*command, "--run=long", "--compare=short"))["data"]
+    assert forward["results"] == backward["results"][::-1]
+
+
+@pytest.mark.slow
+def test_the_settings_show_other_starting_weights_and_other_data(folder: Path, tmp_path: Path) -> None:
+    data = [str(folder / "chats.jsonl")]
+    first = started(tmp_path / "first", model=str(folder / "base"), rank=2, data=data, noise=0.05)
+    export_model(first, tmp_path / "adapters", ExportOptions(adapter=True))
+    export_model(first, tmp_path / "merged", ExportOptions())
+    expected = training_settings(first.manifest)
+    for model in ("adapters", "merged"):
+        second = started(tmp_path / f"from-{model}", model=str(tmp_path / model), rank=2, data=data)
+        assert dict(training_settings(second.manifest).items() - expected.items()).keys() == {"starts from"}
+    other = training_settings(started(tmp_path / "other", model=str(folder / "base"), rank=2).manifest)
+    assert other["starts from"] == expected["starts from"]
+    assert other["data"] != expected["data"]
 
 
 def test_only_questions_that_both_runs_were_asked_count_for_the_difference() -> None:
