@@ -223,6 +223,7 @@ def test_a_longer_run_that_continues_adapters_holds_out_the_same_rows(
 ) -> None:
     rows = [{"prompt": f"Item {number}", "completion": "Fine."} for number in range(800)]
     options: dict[str, Any] = {"data": [str(write_records(tmp_path / "items.jsonl", rows))], "heldout_tokens": 0}
+    options["settings"] = {"inner.sequence_tokens": 64}
     short = started(tmp_path / "short", model=str(first[1] / "base"), rank=2, length=RunLength(epochs=1), **options)
     export_model(short, tmp_path / "adapters", ExportOptions(adapter=True))
     anew, continued = (
