@@ -1,5 +1,7 @@
 """A small adapter changes a layer's output as much in every precision as in fp32."""
 
+from pathlib import Path
+
 import pytest
 import torch
 
@@ -11,6 +13,7 @@ from model.formats.pretrained_4bit import nf4_codes, nf4_scales
 from model.training.adapter_check import small_layer, surviving_fraction
 from model.training.recipe import Recipe
 from model.training.recipe_trial import RecipeTrial
+from tests.model.architectures.wrapped.families import model_of, run_of, trials_in_this_process
 
 CPU = torch.device("cpu")
 BF16 = Precision(torch.bfloat16)
@@ -39,3 +42,27 @@ def test_the_check_of_a_device_notices_an_adapter_that_is_added_after_rounding(m
     assert not trial.check(Recipe(precision=BF16)).problem
     monkeypatch.setattr(lora, "frozen_matmul", lambda *arguments: frozen_matmul(*arguments[:-1]) + arguments[-1])
     assert trial.check(Recipe(precision=BF16)).problem == "it rounds small adapters away"
+
+
+@pytest.mark.slow
+@torch.no_grad()
+def test_a_small_adapter_changes_the_logits_of_a_wrapped_model_in_bf16_as_in_fp32(tmp_path: Path) -> None:
+    with trials_in_this_process():
+        model = model_of(run_of(tmp_path, "phi3", inner__lora_rank=4))
+    generator = torch.Generator().manual_seed(0)
+    tokens = torch.randint(3, 300, (256, 16), generator=generator).tolist()
+    layers = lora.adapters_of(model).values()
+    directions = [torch.randn(layer.lora_B.shape, generator=generator) for layer in layers]
+
+    def change(precision: Precision) -> torch.Tensor:
+        logits = []
+        for factor in (0.0, 3e-4):
+            for layer, direction in zip(layers, directions, strict=True):
+                layer.lora_B.copy_(factor * direction)
+            with precision.autocast(CPU):
+                logits.append(model.padded_reader()(tokens).float())
+        return logits[1] - logits[0]
+
+    exact = change(Precision())
+    # If the adapters are added after rounding, this fraction is 0.4.
+    assert float((change(BF16) * exact).sum() / exact.square().sum()) == pytest.approx(1, abs=0.2)

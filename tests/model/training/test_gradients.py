@@ -6,14 +6,20 @@ import functools
 from pathlib import Path
 from unittest import mock
 
+import numpy as np
 import pytest
 import torch
 
+from kernels import int8
 from model.architectures.layers.precision import Precision
+from model.architectures.lora import adapters_of, add_adapters
 from model.training.flat_parameters import FlatParameters
 from model.training.gradients import Gradients
+from model.training.initial_model import apply_recipe
 from model.training.mixed_precision import MixedPrecision
-from tests.model.shapes import random_tokens, small_model
+from model.training.recipe import Recipe
+from tests.model.data.packed import as_batch, conversations
+from tests.model.shapes import random_tokens, small_config, small_model
 from tests.node.learners.learners import backend_of, batches_of, learner_of, step
 from tests.node.runs import tiny_run
 
@@ -71,3 +77,39 @@ def test_spare_activations_are_given_up_before_the_micro_batch_size() -> None:
     with mock.patch.object(model, "loss", side_effect=[torch.OutOfMemoryError("out of memory"), loss]):
         assert gradients.compute(tokens) == pytest.approx(loss.item())
     assert gradients.micro_batch_size == 2
+
+
+@pytest.mark.parametrize("is_prepared", [True, False])
+def test_prepared_frozen_weights_are_not_quantized_in_each_step(is_prepared: bool) -> None:
+    model = small_model()
+    add_adapters(model, 2)
+    recipe = Recipe(precision=Precision(int8=True))
+    assert recipe.prepares_int8
+    if is_prepared:
+        apply_recipe(model, recipe)
+    mixed = MixedPrecision(model, recipe.precision)
+    gradients = Gradients(model, FlatParameters(model), mixed=mixed, micro_batch_size=1)
+    with mock.patch.object(int8, "quantize", wraps=int8.quantize) as quantize:
+        gradients.compute(random_tokens(1, 9))
+    quantized = {call.args[0].data_ptr() for call in quantize.call_args_list}
+    assert quantized, "the inputs are always quantized"
+    assert {layer.weight.data_ptr() in quantized for layer in adapters_of(model).values()} == {not is_prepared}
+
+
+@pytest.mark.usefixtures("six_threads")
+def test_all_threads_compute_a_small_batch_as_one_tree_with_the_same_gradient() -> None:
+    prompt = ~np.arange(32, dtype="<i2")
+    batch = as_batch([np.concatenate([prompt, chat]) for chat in conversations(*[9] * 6)], 48)
+    assert len(batch) == 6
+    model = small_model(small_config(context=48))
+    sizes: list[int] = []
+    model.layers[0].register_forward_pre_hook(lambda _, inputs: sizes.append(inputs[0][..., 0].numel()))
+    mixed = MixedPrecision(model, Precision())
+    gradients = Gradients(model, FlatParameters(model), mixed=mixed, micro_batch_size=6)
+    loss = gradients.compute(batch)
+    assert sizes == [32 + 6 * 8]  # an answer's last token predicts nothing
+    together = gradients.vector.clone()
+    singly = Gradients(model, FlatParameters(model), mixed=mixed, micro_batch_size=1)
+    assert singly.compute(batch) == pytest.approx(loss, abs=1e-5)
+    assert len(sizes) == 1 + 6
+    torch.testing.assert_close(singly.vector, together)

@@ -234,3 +234,14 @@ def test_real_peers_share_the_critical_batch(run: Run, tmp_path: Path, monkeypat
     sizes = [len(call.args[1]) for call in train.call_args_list]
     assert sizes[0] == 32
     assert min(sizes) == 6 * swarm.signed.manifest.model.hidden_size // 16 < 32
+
+
+def test_a_stored_run_without_lr_steps_keeps_the_older_rule_for_the_rate() -> None:
+    stored = {"lr": 0.01, "lora_rank": 4, "step_sequences": 8}
+
+    def rates(run: Manifest) -> list[float]:
+        return [settings_of(run, run_tokens=num_steps * 8 * 16).learning_rate for num_steps in (256, 1024)]
+
+    assert rates(run_with(**stored)) == pytest.approx([0.01, 0.01])
+    assert rates(run_with(**stored, lr_steps=256)) == pytest.approx([0.01, 0.005])
+    assert settings_of(run_with(**stored), fixed_sequences=32).learning_rate == pytest.approx(0.02)
