@@ -65,8 +65,8 @@ def test_runs_keep_their_ids_settings_training_and_records(number: int, tmp_path
         assert ControlFile(folder, manifest).read().has_ended == (run == "finished")
         if run == "finished":
             assert (kept := current(read_approved(folder))) is not None
-            assert kept.final is not None
-            assert kept.approved.parts[0].end.is_finished
+            assert kept.final == ControlFile(folder, manifest).read().final is not None
+            assert kept.approved.parts[0].end.is_finished == (number == 22)  # later formats have only `final`
         if run == "local":
             assert read_local_heldout(folder, manifest) is not None
     assert read_manifest(tmp_path / "run.toml").run_id == expected["organiser-hospitals"]["values"]["id"]
