@@ -172,7 +172,7 @@ async def serve(
     announcement.wants_state = controls.file.is_awaited  # so that peers with the final model stay for a restored home
     node = node_type(signed, resources, announcement=announcement, http=options.http)
     node.awaits_curve = controls.file.is_awaited
-    node.membership.guards_data = not controls.file.is_awaited  # or no peer could send a lost control record
+    node.membership.guards_data = True
     Checkups(transport, node.membership)
     if manifest.stages:
         Multiplexer(transport, node.membership)
@@ -186,7 +186,6 @@ async def serve(
             if options.shares_secrets:
                 controls.share_secrets()
             node.control_gossip.read_file()
-            node.membership.guards_data = True
             await RelayContact(node).start()
             repair = BlobRepair(node, controls.folder)
             await repair.start()

@@ -20,6 +20,7 @@ from node.peer.find_run import JoinRequest, find_manifest
 from node.peer.options import PeerOptions
 from node.runtime.home import Home
 from node.status.status_node import StatusNode
+from node.swarm.control_gossip import exchange_control
 from protocol.deadlines import LONG_PATIENCE_S, SPREAD_S
 from protocol.errors import UserError
 from protocol.run.invitation_link import InvitationLink
@@ -61,7 +62,15 @@ async def restore_from_peers(node: StatusNode, controls: Controls) -> None:
             "leave out --peer, and use the home of `llm-node init` with its folder `prepared`",
             addresses=addresses,
         )
-    await facts.changes.until(lambda: facts.signed_control)  # the heartbeats fetch it
+
+    async def ask_withheld_peers() -> None:
+        """Data with possible secrets is withheld until the record shows the agreement, so the directory lacks these peers."""
+        await asyncio.gather(
+            *(exchange_control(node.transport, peer, facts) for peer in node.membership.withheld_peers)
+        )
+
+    async with node.on_heartbeats([ask_withheld_peers]):
+        await facts.changes.until(lambda: facts.signed_control)  # the heartbeats fetch it
     if not await _is_confirmed(node):
         logger.warning(
             "no trusted peer has confirmed that the run's state is the newest; check `llm-node amend` and "

@@ -144,6 +144,8 @@ class Membership(AdmittedPeers):
         self.facts = facts
         self.guards_data = False
         """Whether this node is on the organiser's machine. Any other node has the run only because its data is shared."""
+        self.withheld_peers = BoundedTable[PeerId, None](_MAX_LISTED_TRUSTED)
+        """The latest invited peers that were refused as `WITHHELD`. A restored home asks them for the control record."""
 
     def problem(self, peer: PeerId, certificate: Certificate | None) -> str:
         """Why a peer does not belong to the run, as a clause for its owner; empty if it does."""
@@ -160,9 +162,13 @@ class Membership(AdmittedPeers):
             return OTHER_RUN
         if invitation.kind == "public" and (reason := self.facts.manifest.why_only_trusted):
             return f"this run accepts no public invitations, because {reason}"
-        if self.withholds_data and not is_organisers_peer(certificate):
-            return WITHHELD
         return self._lapse(peer, certificate)
+
+    def _lapse(self, peer: PeerId, certificate: Certificate) -> str:
+        if self.withholds_data and not is_organisers_peer(certificate):
+            self.withheld_peers[peer] = None
+            return WITHHELD
+        return super()._lapse(peer, certificate)
 
     @property
     def withholds_data(self) -> bool:
