@@ -192,6 +192,8 @@ class Controls:
     def invite(self, *, kind: Kind, name: str = "", lasts_s: float | None = None, opens_all: bool = False) -> Ticket:
         """Issue an invitation to this run, or to all runs of this organiser. Without `lasts_s`, it never expires."""
         self.check_may_sign()
+        if name == OWN_NAME:
+            raise UserError(f"{OWN_NAME} is reserved for the organiser's own peer; choose another name")
         if kind == "public" and opens_all:
             raise UserError("a public link opens only one run; leave out --public or --all-runs")
         if kind == "public" and (reason := self.manifest.why_only_trusted):

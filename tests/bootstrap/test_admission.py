@@ -7,13 +7,15 @@ from typing import Any
 import pytest
 
 from node.runtime.layout import RunFile
+from protocol.errors import UserError
 from protocol.identity import PeerId, RunId
 from protocol.run.gate import Gate
 from protocol.run.invitation_link import InvitationLink
-from protocol.run.invitations import Ticket
+from protocol.run.invitations import OWN_NAME, Ticket
 from protocol.run.manifest_transfer import fetch_manifest
-from protocol.run.membership import OTHER_RUN, WITHHELD
+from protocol.run.membership import OTHER_RUN, WITHHELD, Membership
 from protocol.run.private_streams import NotInvitedError
+from protocol.run.run_facts import RunFacts
 from protocol.run.signed_manifest import SignedManifest
 from protocol.simulated.network import MemoryTransport
 from tests.bootstrap.stories import STEP_S, approved_round, key_of, story
@@ -121,11 +123,14 @@ async def test_a_script_can_agree_beforehand_and_a_restored_home_learns_that(
         async with swarm.organiser(shares_secrets=True):
             await swarm.until("organiser", "serving")
             assert await refusal(swarm, printed_ticket(swarm)) == ""
-            swarm.start(tasks, "friend", step_s=STEP_S, invited=printed_ticket(swarm))
+            for name in ("anna", "bob"):  # a peer that is alone would call the bootstrap node anyway
+                swarm.start(tasks, name, step_s=STEP_S, invited=printed_ticket(swarm))
             await eventually(lambda: approved_round(swarm) >= 1)
-        (swarm.controls().folder / RunFile.CONTROL).unlink()
+        for path in swarm.controls().folder.glob(f"{RunFile.CONTROL}*"):
+            path.unlink()
         swarm.controls().file.set_awaited(True)
         async with asyncio.timeout(300.0), swarm.organiser():
+            await swarm.until("organiser", "run_restored")
             await swarm.until("organiser", "serving")
             assert await refusal(swarm, printed_ticket(swarm)) == ""
         swarm.stop_without_hand_over()
@@ -143,3 +148,49 @@ def test_possible_secrets_reach_no_mirror_before_the_organiser_agrees(
     assert not (tmp_path / "mirror").exists()
     done("amend", "--share-secrets", home)
     done("mirror", tmp_path / "mirror", home)
+
+
+@virtual
+async def test_a_node_that_awaits_its_control_record_withholds_possible_secrets(
+    with_password: Run, tmp_path: Path
+) -> None:
+    swarm = swarm_with(with_password, tmp_path)
+    async with swarm.organiser():
+        await swarm.until("organiser", "serving")
+        invited = printed_ticket(swarm)
+    for path in swarm.controls().folder.glob(f"{RunFile.CONTROL}*"):
+        path.unlink()
+    swarm.controls().file.set_awaited(True)
+    async with swarm.organiser():
+        await swarm.until("organiser", "waiting_for_peers")
+        assert await refusal(swarm, invited) == WITHHELD
+
+
+def test_an_admitted_peer_is_no_member_while_the_data_is_withheld(with_password: Run) -> None:
+    manifest = with_password[0].manifest
+    membership = Membership(RunFacts(manifest), unix_time=lambda: 0.0)
+    peer = key_of("friend").peer_id
+    certificate = Ticket.issue(ORGANISER, run=manifest.run_id, kind="trusted").certify(peer)
+    membership.admit(peer, certificate)
+    membership.guards_data = True
+    assert membership.problem(peer, certificate) == WITHHELD
+    assert membership.member(peer) is None
+
+
+def test_no_invitation_gets_the_name_of_the_organisers_own_peer(run: Run, tmp_path: Path) -> None:
+    swarm = swarm_with(run, tmp_path)
+    swarm.store("organiser")
+    with pytest.raises(UserError, match="choose another name"):
+        swarm.controls().invite(kind="trusted", name=OWN_NAME)
+
+
+@pytest.mark.parametrize("option", ["--data=typo", "--mirror=typo", "--lr=-1", "--from-round=3"])
+def test_a_refused_amendment_shares_no_secrets(
+    with_password: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, option: str
+) -> None:
+    swarm = swarm_with(with_password, tmp_path)
+    swarm.store("organiser")
+    for command in ("amend", "mirror"):
+        monkeypatch.setattr(f"llm_node.cli.commands.{command}.controls_of", lambda *_: swarm.controls())
+    refused("amend", "--share-secrets", option, f"--home={swarm.folder('organiser')}")
+    assert not swarm.controls().file.read().shares_secrets

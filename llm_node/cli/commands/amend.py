@@ -107,19 +107,16 @@ def amend(
         raise UserError(
             "--prompt-column, --answer-column, --where and --max-chars apply only to new data; name it with --data"
         )
-    if share_secrets:
-        controls_of(home, run).share_secrets()
-        say("Members, mirrors and the Hub may get the data with its possible secrets.", propagation_note(home))
-        if not (data or mirror or remove_mirror) and options == AmendOptions():
-            return
-    if (mirror or remove_mirror) and not data and options == AmendOptions(from_round=from_round):
-        amend_mirrors(mirror or [], removed=remove_mirror or [], run=run, home=home)
-        return
-    if not data and options == AmendOptions():
-        _list_amendments(home, run)
-        return
     if not data and options == AmendOptions(from_round=from_round):
-        raise UserError("name what to change; `llm-node amend --help` lists the options")
+        if mirror or remove_mirror:
+            amend_mirrors(mirror or [], removed=remove_mirror or [], run=run, home=home)
+        elif from_round is not None:
+            raise UserError("name what to change; `llm-node amend --help` lists the options")
+        elif not share_secrets:
+            _list_amendments(home, run)
+        if share_secrets:
+            _share_secrets(home, run)
+        return
     controls = controls_of(home, run)
     # Check all options first, because preparing can take hours, and a refused command must change nothing.
     check_rate_and_pace(options, manifest=controls.manifest)
@@ -145,6 +142,14 @@ def amend(
     say(f"The change holds from round {first}.", propagation_note(home))
     if mirror or remove_mirror:
         amend_mirrors(mirror or [], removed=remove_mirror or [], run=run, home=home)
+    if share_secrets:
+        _share_secrets(home, run)
+
+
+def _share_secrets(home: Path | None, run: str | None) -> None:
+    """Call this last, because a refused command must change nothing, and the agreement cannot be taken back."""
+    controls_of(home, run).share_secrets()
+    say("Members, mirrors and the Hub may get the data with its possible secrets.", propagation_note(home))
 
 
 def _prepare(controls: Controls, data: list[str], *, reading: ReadOptions, max_chars: int, is_agreed: bool) -> NewData:
