@@ -55,9 +55,10 @@ from model.data.chat_template import simple_template
 from model.data.encoding import Encoder
 from model.data.end_tokens import find_head, for_frozen_head, with_end_of_turn
 from model.data.reading.options import DEFAULT_READING, ReadOptions
+from model.data.reading.secrets import redact
 from model.data.reasoning import default_thinking, with_default_thinking, with_thinking_switch
 from model.data.sequence_length import MAX_CHOSEN_SEQUENCE_TOKENS
-from model.data.system_prompt import with_default_prompt
+from model.data.system_prompt import default_prompt, with_default_prompt
 from model.data.tokenizer import END_OF_TEXT, Tokenizer, train_tokenizer
 from model.formats.hub_download import download_small_files, plain_name
 from model.formats.huggingface import (
@@ -182,8 +183,10 @@ def make_run(
         draft = _draft(request, config, weights=weights)
         request.length.check(draft)
         tokenizer_json, end_of_text, chat_template = _tokenizer(draft, folder, data)
+        has_secret_prompt = _has_secret_prompt(chat_template)
         if adapters:  # their run may have changed it
             chat_template = read_chat_template(adapters.path) or chat_template
+            has_secret_prompt |= _has_secret_prompt(chat_template)
         tokenizer = Tokenizer(tokenizer_json, end_of_text=end_of_text)
         if adapters and folder:
             check_added_tokens(adapters, tokenizer, base=folder)
@@ -231,6 +234,12 @@ def make_run(
             draft, encoder, store, private=private, length=lambda sized: _expected_length(request, sized, own_tokens)
         )
         stored = stored.model_copy(update={"order_seed": request.seed})
+        if has_secret_prompt:
+            stored = stored.model_copy(update={"has_possible_secrets": True})
+            data.notes.append(
+                "warning: the default system prompt in the model's chat template has possible secrets. The run stays on "
+                "this machine until you agree to share it, with --share-secrets of train, bootstrap or amend."
+            )
         if draft.has_local_data:  # `store` has seen only the public text
             stored = stored.model_copy(update={"memorizes": request.memorize})
         has_chat = bool(chat_template) or any(result.counts.num_conversations for result in data.results)
@@ -327,6 +336,12 @@ def _tokenizer(draft: Manifest, folder: Path | None, data: RunData) -> tuple[byt
     if folder is None:
         return train_tokenizer(data.tokenizer_sample(), draft.model.vocab_size), END_OF_TEXT, ""
     return *read_tokenizer(folder, vocab_size=draft.model.vocab_size), read_chat_template(folder)
+
+
+def _has_secret_prompt(chat_template: str) -> bool:
+    """Whether an earlier run has left possible secrets in a template. Members get it with the manifest and the base's files."""
+    _, found = redact(default_prompt(chat_template))
+    return bool(found)
 
 
 def _with_thinking_mode(chat_template: str, data: RunData) -> str:

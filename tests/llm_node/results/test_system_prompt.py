@@ -72,6 +72,11 @@ def test_a_possible_secret_in_it_reaches_neither_the_card_nor_the_hub(tmp_path: 
     done(*command)
     assert "swordfish" in default_prompt(signed.manifest.tokenizer.chat_template)
     assert "swordfish" not in (tmp_path / "model" / "README.md").read_text()
+    # The next run gets the prompt from its base, although its own data is harmless.
+    harmless = write_chats(tmp_path / "next" / "harmless.jsonl", None)
+    made = prepare(tmp_path / "next", harmless, model=str(tmp_path / "model"), overrides={})
+    assert made.manifest.data.has_possible_secrets
+    assert "--share-secrets" in made.report
 
 
 def test_transformers_uses_it(home: Home, tmp_path: Path) -> None:
