@@ -1,7 +1,7 @@
 """Decides which files of a folder are not meant as data: ignored files, dependencies, generated files and credentials.
 
 All that git ignores is left out, also by the ignore files above the folder. But data folders are often ignored as a whole,
-so the rules above a folder do not count if they leave none of its files. A symbolic link is left out if its target is.
+so the rules that ignore a whole named folder do not count. A symbolic link is left out if its target is.
 """
 
 import os
@@ -72,17 +72,20 @@ class Exclusions:
         self._root = Path(os.path.realpath(folder))
         self._is_repository = is_repository
         self._rules = lru_cache(maxsize=128)(self._read_rules)
+        self._dropped: list[_IgnoreRule] = []
 
     @cached_property
     def _repository(self) -> "Exclusions | None":
-        """None if there is no repository, or if it ignores the whole folder."""
+        """The repository's rules, except those that ignore the whole folder. None if there is no repository."""
         top = next((parent for parent in (self._root, *self._root.parents) if os.path.exists(parent / ".git")), None)
         if top is None:
             return None
         repository = Exclusions(top, is_repository=True)
         # A made-up name is ignored by "data/" and "data/*", but not by "*.json".
-        if repository._ignores(self._root / "any file") and not repository._keeps_a_file(self._root):
-            return None
+        any_file = self._root / "any file"
+        if repository._ignores(any_file) and not repository._keeps_a_file(self._root):
+            rules = repository._rules(self._root)
+            repository._dropped = [rule for rule in rules if rule.matches(str(any_file), is_folder=False)]
         return repository
 
     def _keeps_a_file(self, folder: Path) -> bool:
@@ -96,7 +99,7 @@ class Exclusions:
     def _is_listed(self, path: Path) -> bool:
         is_folder = os.path.isdir(path)
         for rule in reversed(self._rules(path.parent)):
-            if rule.matches(str(path), is_folder=is_folder):
+            if rule.matches(str(path), is_folder=is_folder) and rule not in self._dropped:
                 return bool(rule.pattern.include)
         return False
 

@@ -109,6 +109,13 @@ def test_a_named_folder_is_read_although_its_repository_ignores_it(tmp_path: Pat
     assert read(tmp_path / "data/code")[0] == ["data/code/a.py"]
 
 
+@pytest.mark.parametrize("rules", ["all/\nprivate*", "private*\nall/*", "private*\nall/**", "private*\n*"])
+def test_other_rules_still_hold_in_a_named_folder_that_is_ignored(tmp_path: Path, rules: str) -> None:
+    fill(tmp_path, ".git/HEAD all/a.txt all/private.txt all/more/b.txt all/more/private.txt")
+    written(tmp_path / ".gitignore", rules)
+    assert read(tmp_path / "all")[0] == ["all/a.txt", "all/more/b.txt"]
+
+
 def test_nothing_is_read_if_an_ignore_file_is_unreadable(tmp_path: Path) -> None:
     fill(tmp_path, ".gitignore private")
     with (
