@@ -218,7 +218,7 @@ KeepSecretsOption = Annotated[
     typer.Option(
         "--keep-secrets",
         rich_help_panel=DATA_SECTION,
-        help="Do not redact private keys and access tokens in the given data, and do not report possible secrets. "
+        help="Do not redact private keys and access tokens in the given data. They then count as possible secrets. "
         "All members of a run can read its data, and a model can repeat it.",
     ),
 ]

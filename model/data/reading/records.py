@@ -238,8 +238,8 @@ class _Cleaner:
             value, num_bytes, num_invalid = clean(value)
             self.num_bytes += num_bytes * is_text
             self.num_invalid += num_invalid
-            if is_text and not self._keep_secrets:
-                value, found = redact(value, field=field)
+            if is_text:
+                value, found = redact(value, field=field, keep_secrets=self._keep_secrets)
                 self.secrets += [kind for kind, _ in found]
         elif isinstance(value, dict):
             return {

@@ -155,12 +155,15 @@ def _find(text: str) -> Iterator[_Secret]:
                 position = lowered.find(beginning, position + 1)
 
 
-def redact(text: str, *, field: str = "") -> tuple[str, list[tuple[str, int]]]:
+def redact(text: str, *, field: str = "", keep_secrets: bool = False) -> tuple[str, list[tuple[str, int]]]:
     """The text without unmistakable secrets, and the kind and line of each finding. Lines count from 0.
 
     Args:
         field: the name under which a record has this text, such as "password" in the arguments of a tool.
+        keep_secrets: leave the text unchanged, and report all findings as `DOUBTFUL`.
     """
+    if keep_secrets:
+        return text, [(DOUBTFUL, line) for _, line in redact(text, field=field)[1]]
     if field.lower().endswith(("password", "passwd", "secret", "token", "key")):
         assignment, found = redact(f'{field[-20:]}="{text}"')
         return assignment.removeprefix(f'{field[-20:]}="').removesuffix('"'), found

@@ -302,7 +302,7 @@ def iter_stdlib(report: ReadReport | None = None) -> Iterator[str]:
     report.total_bytes = report.done_bytes + sum(sizes.values())
     for path, size in sizes.items():
         with suppress(OSError, UnusableFileError), path.open("rb") as binary, decode(binary) as file:
-            yield from read_text(file, path.name, report, keep_secrets=True)  # it is public
+            yield from read_text(file, path.name, report, is_public=True)
             report.num_files += size > 0
         report.done_bytes += size
     for topic in _topics():

@@ -86,8 +86,10 @@ def clean(text: str) -> tuple[str, int, int]:
     return text, len(text.encode()), num_invalid
 
 
-def read_text(file: TextIO, name: str, report: ReadReport, *, keep_secrets: bool) -> Iterator[str]:
-    """The documents of a plain text file, which counts as one record.
+def read_text(
+    file: TextIO, name: str, report: ReadReport, *, keep_secrets: bool = False, is_public: bool = False
+) -> Iterator[str]:
+    """The documents of a plain text file, which counts as one record. A public file is not searched for secrets.
 
     Raises:
         UnusableFileError: the first document is not text.
@@ -100,8 +102,8 @@ def read_text(file: TextIO, name: str, report: ReadReport, *, keep_secrets: bool
         if not is_counted:
             check_encoding(chunk)
         document, num_bytes, num_invalid = clean(_valid_lines(chunk, SourcePlace(name, first_line), report))
-        if not keep_secrets:
-            document, found = redact(document)
+        if not is_public:
+            document, found = redact(document, keep_secrets=keep_secrets)
             for kind, line in found:
                 report.count_secret(kind, SourcePlace(name, first_line + line))
         first_line += chunk.count("\n")

@@ -5,7 +5,10 @@ from pathlib import Path
 
 import pytest
 
+from model.data.reading.options import ReadOptions
+from model.data.reading.report import ReadReport
 from model.data.reading.secrets import DOUBTFUL, redact
+from model.data.reading.sources import Source, read_source
 from tests.bootstrap.creation.prepared import pairs, prepare, write_records
 from tests.llm_node.cli.runner import done
 from tests.model.data.reading.files import jsonl, read, written
@@ -141,3 +144,12 @@ def test_init_warns_of_doubtful_places_and_names_their_lines(tmp_path: Path) -> 
     assert "kept 2 possible secrets (first: a.txt line 2; also b.jsonl line 3)" in report
     assert "warning: data has possible secrets" in report
     assert "Password: case-sensitive" in report
+
+
+@pytest.mark.parametrize("secret", [KEY, "DB_PASS=swordfish"], ids=["key", "password"])
+@pytest.mark.parametrize("name", ["a.txt", "a.jsonl"])
+def test_kept_secrets_count_as_possible_secrets(tmp_path: Path, name: str, secret: str) -> None:
+    path = written(tmp_path / name, secret if name == "a.txt" else jsonl({"text": secret}))
+    report = ReadReport()
+    assert [*read_source(Source(str(path)), report, reading=ReadOptions(keep_secrets=True))] == [secret]
+    assert report.has_possible_secrets
