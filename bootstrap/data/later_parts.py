@@ -13,7 +13,7 @@ from pydantic import ValidationError
 
 from bootstrap.amendments.data_change import with_plan
 from bootstrap.amendments.length_change import reached_by, total_length, with_length
-from bootstrap.controls import Controls
+from bootstrap.controls import WITHHELD_TEXT, Controls
 from bootstrap.creation.large_data import PartsJob
 from bootstrap.creation.run_data import RunData
 from bootstrap.creation.run_length import RunLength
@@ -25,6 +25,7 @@ from protocol.errors import UserError
 from protocol.run.amendments import TokenWorth
 from protocol.run.control import Control
 from protocol.run.data_plan import DataPart, DataPlan
+from protocol.run.invitations import is_organisers_peer
 from protocol.run.work_units import num_epochs
 
 logger = logging.getLogger(__name__)
@@ -58,7 +59,7 @@ class LaterParts:
                     self._prepare, job, plan.prepared_fraction or job.first_fraction
                 )
                 if has_secrets:
-                    await self._wait_for_agreement()
+                    await self._withhold_or_wait()
                 self._publish(plan, part, fraction=fraction, epochs=job.epochs)
         except asyncio.CancelledError:
             self._stopped.set()
@@ -67,16 +68,30 @@ class LaterParts:
             logger.warning("the rest of the data cannot be prepared now, so the peers may have to wait: %s", error)
             await asyncio.sleep(RETRY_RARELY_S)
 
-    async def _wait_for_agreement(self) -> None:
+    async def _withhold_or_wait(self) -> None:
         """Return when a part with possible secrets can reach no other machine against the organiser's will."""
-        facts = self._node.facts
-        if not (facts.control.shares_secrets or facts.control.withholds_data(self._manifest)):
-            self._node.events.warn(
+        node = self._node
+        facts = node.facts
+        if facts.control.shares_secrets or facts.control.withholds_data(self._manifest):
+            return
+        if self._has_had_members():
+            node.events.warn(
                 "notice",
                 "The next part of the data has possible secrets, so the peers do not get it. If all members may read "
                 "them, run `llm-node amend --share-secrets`",
             )
             await facts.changes.until(lambda: facts.control.shares_secrets)
+            return
+        with self._controls.file.locked() as control:
+            self._controls.check_may_sign(control)
+            self._controls.file.sign(control.model_copy(update={"has_later_secrets": True}), node.resources.identity)
+        node.control_gossip.read_file()
+        node.events.warn("notice", WITHHELD_TEXT)
+
+    def _has_had_members(self) -> bool:
+        """Whether another machine has joined. If this misses one, withholding locks that machine out, so nothing leaks."""
+        records = [*self._node.directory.all_records.values(), *(seen.record for seen in self._controls.seen_peers())]
+        return any(record.certificate and not is_organisers_peer(record.certificate) for record in records)
 
     def _read_job(self, plan: DataPlan) -> PartsJob:
         path = job_file(self._private, self._manifest)

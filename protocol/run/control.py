@@ -126,6 +126,8 @@ class Control(Message):
     """In an open run, the public invitation that every node hands out."""
     shares_secrets: bool = False
     """Whether the organiser has agreed that members get data with possible secrets. This is never taken back."""
+    has_later_secrets: bool = False
+    """Whether a later part of the data has possible secrets. This counts like the manifest's `data.has_possible_secrets`."""
     rate_changes: list[RateChange] = Field(default=[], max_length=MAX_RATE_CHANGES)
     """The amendments of the learning rate, oldest first."""
     length_changes: list[LengthChange] = Field(default=[], max_length=MAX_LENGTH_CHANGES)
@@ -185,7 +187,9 @@ class Control(Message):
 
     def withholds_data(self, manifest: Manifest) -> bool:
         """Whether the data has possible secrets, and must stay on the organiser's machine."""
-        return manifest.kind != "custom" and manifest.data.has_possible_secrets and not self.shares_secrets
+        if manifest.kind == "custom" or self.shares_secrets:
+            return False
+        return manifest.data.has_possible_secrets or self.has_later_secrets
 
     def check_may_publish(self, manifest: Manifest) -> None:
         """Raise UserError if the run's data, or a model that may repeat it, must stay on this machine."""

@@ -30,10 +30,12 @@ from protocol.identity import BlobId
 from protocol.run.amendments import DataChange
 from protocol.run.control import Control, pack_control, unpack_control
 from protocol.run.data_plan import DataPlan, Mixture
+from protocol.run.membership import WITHHELD
 from protocol.run.records import LedgerState
 from protocol.run.signed_manifest import SignedManifest
 from protocol.run.work_units import WorkUnits
 from tests.bootstrap.stories import amend, kept, public_ticket, story, swarm_of, write_texts
+from tests.bootstrap.test_admission import printed_ticket, refusal
 from tests.llm_node.cli.runner import done
 from tests.node.runs import FOR_CHATS, TINY, Run, tiny_run, write_conversations, write_corpus
 from tests.node.virtual_swarm import VirtualSwarm
@@ -295,23 +297,54 @@ def test_possible_secrets_are_added_only_with_the_organisers_consent(
     assert len(plan_of(swarm).datasets) == 3
 
 
-@pytest.mark.slow
-@virtual
-async def test_a_later_part_with_possible_secrets_waits_for_the_organisers_consent(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.fixture
+def with_late_password(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> VirtualSwarm:
     monkeypatch.setattr("bootstrap.creation.large_data.FIRST_PART_TOKENS", 1500)
     monkeypatch.setattr("model.data.reading.sources.Source.is_remote", True)
     data = write_texts(tmp_path / "all.jsonl", 300)
     data.write_text(data.read_text().rstrip() + '\n{"text": "DB_PASS=swordfish", "rating": 5}\n')
     swarm = large_swarm(tmp_path, str(data), RunLength(tokens=50_000))
     assert not swarm.signed.manifest.data.has_possible_secrets
-    async with swarm.organiser(), story():
-        await eventually(lambda: "--share-secrets" in str(swarm.recorded["organiser"].texts("notice")))
+    return swarm
+
+
+@pytest.mark.slow
+@virtual
+async def test_a_later_part_with_possible_secrets_waits_for_the_organisers_consent(
+    with_late_password: VirtualSwarm, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    swarm = with_late_password
+    poll = LaterParts.poll
+
+    async def poll_once_joined(parts: LaterParts) -> None:
+        await swarm.until("friend", "training")
+        await asyncio.sleep(10.0)
+        await poll(parts)
+
+    monkeypatch.setattr(LaterParts, "poll", poll_once_joined)
+    async with swarm.organiser(), story() as tasks:
+        swarm.start(tasks, "friend", step_s=30.0)
+        await eventually(lambda: "peers do not get it" in str(swarm.recorded["organiser"].texts("notice")))
         await asyncio.sleep(30.0)
         assert plan_of(swarm).prepared_fraction < 1.0
         swarm.controls().share_secrets()
         await swarm.until("organiser", "part_prepared", percent=100)
+        swarm.stop_without_hand_over()
+
+
+@pytest.mark.slow
+@virtual
+async def test_a_later_part_with_possible_secrets_closes_a_run_without_members(
+    with_late_password: VirtualSwarm,
+) -> None:
+    swarm = with_late_password
+    async with asyncio.timeout(300.0), swarm.organiser():
+        await swarm.until("organiser", "part_prepared", percent=100)
+        assert "--share-secrets" in str(swarm.recorded["organiser"].texts("notice"))
+        assert await refusal(swarm, printed_ticket(swarm)) == WITHHELD
+        swarm.controls().share_secrets()
+        await asyncio.sleep(10.0)
+        assert await refusal(swarm, printed_ticket(swarm)) == ""
 
 
 def test_data_that_does_not_fit_the_mixture_is_refused(
