@@ -91,15 +91,18 @@ class HostedRun(BackgroundCommand):
         super().__init__(command, variables={"LLM_NODE_PEER": ""})
 
     def _take_line(self, kind: str, text: str) -> None:
-        if kind not in ("page", "published"):  # see llm_node/cli/running/terminal.py
+        if kind not in ("page", "published", "admission"):  # see llm_node/cli/running/terminal.py
             super()._take_line(kind, text)
             return
         self._lines[kind] = text
-        if kind == "published":
+        if kind == "admission":  # the last of these lines
             self._is_published.set()
 
     def wait_until_published(self) -> list[str]:
-        """Print the invitation link. Returns it, and then the link and the node's addresses for the script's own peer.
+        """Print the invitation link, and whom the run admits.
+
+        Returns:
+            The link, and then the link and the node's addresses for the script's own peer.
 
         Raises:
             SwarmError: the node has failed.
@@ -110,6 +113,7 @@ class HostedRun(BackgroundCommand):
         link, *addresses = self._lines["published"].split()
         page = f"Status page: {self._lines['page']}\n" if "page" in self._lines else ""
         sys.stdout.write(f"{page}Other scripts join {self._name} with this private invitation link:\n  {link}\n")
+        sys.stdout.write(f"{self._lines['admission']}\n")
         sys.stdout.flush()
         return [link, *addresses]
 

@@ -295,12 +295,15 @@ def own_peer_link(home: Home, printed: str) -> InvitationLink:
 
 
 def print_for_host(console: Console, home: Home, listen: Sequence[str], event: NodeEvent) -> None:
-    """Like `print_for_script`, but with the lines `page URL` and `published LINK OWN_LINK ADDRESS…` for llm_node/api/host.py."""
+    """Like `print_for_script`, but with the lines `page URL`, `published LINK OWN_LINK ADDRESS…` and then `admission TEXT`
+    for llm_node/api/host.py."""
     match event.name:
         case "serving":
             node = event.fields["addresses"][0].rpartition("/")[2]
             links = event.fields["link"], own_peer_link(home, event.fields["link"]).encode()
             console.file.write(" ".join(["published", *links, *on_this_machine(listen, node)]) + "\n")
+        case "admission":
+            console.file.write(f"admission {pasteable(event.text)}\n")
         case "web_page":
             console.file.write(f"page {event.fields['url']}\n")
         case "alone" | "no_longer_alone" | "swarm" | "progress":
