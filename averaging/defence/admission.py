@@ -13,7 +13,8 @@ So one exchange moves our weights by at most `clip_factor` · s, and partners th
 partners are far away, none is refused for its distance: after a partition, the two halves are far from each other.
 
 A straggler (slow peer) trains little, so the updates of faster peers exceed its limit. They are accepted fully if they do not
-raise our loss on a short text (partner_checks.py). Stages of a pipeline cannot measure a loss, so the limits always apply.
+raise our loss on a short text (partner_checks.py). A stage of a pipeline cannot measure a loss. It accepts them only
+if at least a third of its partners are much faster, so a few false claims lift no limit.
 
 A peer that is very far from several partners in a row has diverged, and should fetch the state of another peer.
 """
@@ -64,6 +65,8 @@ class Admission:
         """Number of accepted exchanges per partner. The last partner is at the end."""
         self._newness = self._recent([1.0] * self._config.history_length)
         """How new the last accepted partners were: 1 for a first exchange, 0 for a well-known partner."""
+        self._is_faster = BoundedTable[PeerId, bool]()
+        """For each partner, whether it last reported many more tokens than we had. This is not saved."""
 
     @property
     def has_diverged(self) -> bool:
@@ -115,6 +118,15 @@ class Admission:
         self._newness.append(self._newness_of(peer))
         self._num_accepted[peer] = self._num_accepted.get(peer, 0) + 1
         return AdmissionDecision(kind="clipped" if scale < 1.0 else "averaged", weight=weight)
+
+    def note_speed(self, peer: PeerId, *, is_faster: bool) -> None:
+        """Remember for `is_straggler` whether this partner has reported many more tokens than we have."""
+        self._is_faster[peer] = is_faster
+
+    @property
+    def is_straggler(self) -> bool:
+        """Whether so many partners are much faster that they are unlikely to be liars."""
+        return [*self._is_faster.values()].count(False) <= self._config.near_majority * len(self._is_faster)
 
     def plausible_distance(self) -> float:
         """The largest distance by which a partner may move our weights after the loss check.

@@ -121,16 +121,21 @@ class PartnerChecks:
         """Partners are checked together first, which is quicker and less noisy. If that fails, each is checked alone."""
         limit = self.admission.limit(self.motion)
         many = self.config.unequal_token_ratio * max(self.tokens, 1)
+        for update in partners:
+            self.admission.note_speed(update.peer, is_faster=update.tokens > many)
         checked = [update for update in partners if update.distance > limit or update.tokens > many]
         norm = float(torch.linalg.vector_norm(self.base)) if checked else 0.0
         checked = [update for update in checked if 0.0 < update.distance <= self.config.max_relative_distance * norm]
         if not checked:
             return {}
         max_distance = min(self.admission.plausible_distance(), norm)  # because a short text does not show all damage
-        # A pipeline stage has no loss. It follows a trusted replica that trains much more, or it would stay behind forever.
+        # A pipeline stage has no loss. A slow one follows trusted replicas that train much more, or it would stay behind forever.
         if self._own_loss is None:
-            ahead = [update for update in checked if update.is_trusted and (update.tokens > many or not limit)]
-            return {update.peer: min(update.distance, max_distance) if limit else update.distance for update in ahead}
+            trusted = [update for update in checked if update.is_trusted]
+            if not limit:
+                return {update.peer: update.distance for update in trusted}
+            ahead = [update for update in trusted if update.tokens > many and self.admission.is_straggler]
+            return {update.peer: min(update.distance, max_distance) for update in ahead}
 
         def pass_together(group: Sequence[MeasuredUpdate]) -> bool:
             fractions = self.fractions(group, {update.peer for update in group})

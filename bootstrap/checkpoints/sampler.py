@@ -82,7 +82,10 @@ class Sampler:
         if approved is None or (checkpoint := approved.id) == self._tried:
             return
         if any(samples.round >= approved.round for samples in self._sets):
-            self._keep([samples for samples in self._sets if samples.round < approved.round])
+            self._keep([old for old in self._sets if old.round < approved.round or old.checkpoint == checkpoint])
+            if any(old.checkpoint == checkpoint for old in self._sets):  # after a rollback
+                self._tried = checkpoint
+                return
         if not all(self._node.store.has(BlobId(part.root)) for part in approved.parts):
             return  # a restored bootstrap node downloads them first
         self._tried = checkpoint

@@ -93,6 +93,7 @@ def test_the_invariants_notice_a_takeover_that_does_not_wait(pool: Players) -> N
     assert "newest/takeover" in pool.play(story, planted="takeover_without_waiting").violations
 
 
+@pytest.mark.expects_warning("1 of the run's 1 data shards are lost")  # if the organiser loses its home
 @pytest.mark.parametrize("path", sorted(STORIES.glob("found/*.json")), ids=lambda path: path.stem)
 def test_a_story_that_once_failed_keeps_all_invariants(pool: Players, path: Path) -> None:
     play(pool, path)

@@ -62,7 +62,8 @@ async def test_each_approved_checkpoint_has_samples_until_it_is_rolled_back(run:
         await train_until_approved(swarm, 6)
         before = await organisers_status(swarm)
     rounds = [checkpoint.approved.round for checkpoint in kept(swarm)]
-    assert [entry.round for entry in before.samples] == rounds
+    ids = dict.fromkeys(checkpoint.approved.id for checkpoint in kept(swarm))  # two rounds can have the same weights
+    assert [(entry.round, entry.checkpoint) for entry in before.samples] == [*zip(rounds[: len(ids)], ids, strict=True)]
     first, *_, last = (entry.samples for entry in before.samples)
     assert [sample.prompt for sample in first] == [sample.prompt for sample in last]
     assert first != last
