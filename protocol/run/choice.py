@@ -194,13 +194,14 @@ def _rejected(left: Collection[Candidate], policy: LossPolicy) -> Reasons:
 
 
 def _higher_loss(left: Collection[Candidate], policy: LossPolicy) -> Reasons:
-    """After an amendment, the approved weights may set a lower limit than the older ones with the lowest loss."""
+    """After an amendment, the approved or later weights may set a lower limit than the older ones with the lowest loss."""
     losses = {one: one.loss for one in left if one.loss is not None}
     losers = {one: "it is unusable" for one, loss in losses.items() if not math.isfinite(loss)}
     usable = {one: loss for one, loss in losses.items() if one not in losers}
     approved = {one: loss for one, loss in usable.items() if one.status is WeightsStatus.APPROVED}
+    later = {one: loss for one, loss in usable.items() if one.round >= policy.amended_until_round and not one.is_public}
     name = "loss on public text" if policy.has_local_data else "loss"
-    for rival in map(_lowest, filter(None, (approved, usable))):
+    for rival in map(_lowest, filter(None, (approved, later, usable))):
         for one, loss in usable.items():
             if loss > policy.limit(one, rival=rival):
                 losers[one] = f"its {name} is {loss:.3f}, but {_name(rival)} has {usable[rival]:.3f}"

@@ -137,10 +137,8 @@ class Referee(logging.Handler):
         world = self._world
         margin_s = world.manifest.sync.snapshot_interval_s + ROUND_S
         is_unwatched = any(abs(at_s - held.at_s) <= margin_s for at_s in self._history.unwatched_at_s[held.name])
-        has_kept_them = held.name not in world.vanished and not any(
-            life.had_full_disk for life in self._history.lives if life.name == held.name
-        )
-        is_unwatched &= not has_kept_them
+        had_full_disk = any(life.had_full_disk for life in self._history.lives if life.name == held.name)
+        is_unwatched &= bool(world.manifest.stages) or had_full_disk or held.name in world.vanished
         if not held.steps or not (is_unwatched or world.manifest.kind == "custom"):
             return held.loss
         successors = self._history.last_successors(held.steps, model)

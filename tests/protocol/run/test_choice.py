@@ -111,6 +111,12 @@ def test_a_checkpoint_that_has_learnt_added_data_limits_the_final_loss_although_
     assert choose([weights(10, 2.0), approved, finished(100, 2.8)], policy).winner == approved
 
 
+def test_that_checkpoint_sets_the_limit_even_if_a_worse_one_was_approved_after_it() -> None:
+    policy = replace(AMENDED, is_at_end=True, amended_until_round=5)
+    learnt, approved = weights(70, 2.1), weights(90, 2.8, status=WeightsStatus.APPROVED)
+    assert choose([weights(10, 2.0), learnt, approved, finished(100, 2.8)], policy).winner == learnt
+
+
 def test_finished_weights_do_not_win_because_better_ones_with_much_more_training_have_lost() -> None:
     candidates = [weights(50, 3.0), weights(99, 3.001, status=WeightsStatus.APPROVED), finished(55, 3.05)]
     choice = choose(candidates, AT_END)
