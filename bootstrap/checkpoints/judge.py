@@ -63,7 +63,7 @@ class CheckpointJudge:
         manifest = self._manifest
         store = self._node.store
         loss = self._machine.measured_loss(parts[0])
-        if loss is not None and is_heldout_set(manifest, store, self._tokens):
+        if loss is not None and manifest.kind != "custom" and is_heldout_set(manifest, store, self._tokens):
             await self._compute.run(check_weights, manifest, store, parts)
         else:
             loss = await self._compute.run(

@@ -12,7 +12,7 @@ from typing import Annotated, Literal, Self
 
 from pydantic import AfterValidator, Field, ValidationError, model_validator
 
-from node.status.sentences import Sentence
+from node.status.sentences import Sentence, parts_of
 from protocol.deadlines import SLOW_REPLY_S
 from protocol.errors import ProtocolError, VersionError
 from protocol.helpers.safe_text import no_command, printable
@@ -458,6 +458,11 @@ class Notice(Sentence):
     kind: NoticeKind
     subject: ShortText = ""
     """The name of the site, or the end of the invitation's key, that the notice is about."""
+
+
+def notice(kind: NoticeKind, template: str, /, *, subject: str = "", **values: object) -> Notice:
+    """A notice from a template of `parts_of`."""
+    return Notice(kind=kind, subject=subject, parts=parts_of(template, **values))
 
 
 class StatusDocument(Message):

@@ -8,8 +8,8 @@ from typing import NamedTuple
 from averaging.scaling_law import CAVEAT, is_saturated, speedup
 from averaging.standby import FixedLength
 from node.status.attendance import attendance_text
-from node.status.document import Attendance, Curve, InvitationStatus, Notice, NoticeKind
-from node.status.sentences import Name, parts_of
+from node.status.document import Attendance, Curve, InvitationStatus, Notice, notice
+from node.status.sentences import Name
 from node.swarm.scaling import SwarmScaling
 from node.units import count
 from protocol.deadlines import DAY_S
@@ -30,11 +30,6 @@ UNVERIFIED_FACTOR = 20
 has learnt something."""
 MIN_LENGTH_FRACTION = 0.8
 """A run with this fraction of the tokens that its swarm needs is long enough. The scaling law has errors of this size."""
-
-
-def notice(kind: NoticeKind, template: str, /, *, subject: str = "", **values: object) -> Notice:
-    """A notice from a template of `parts_of`."""
-    return Notice(kind=kind, subject=subject, parts=parts_of(template, **values))
 
 
 NONE_VERIFIED = notice(

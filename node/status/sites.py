@@ -4,8 +4,7 @@ import time
 from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
-from node.status.document import MAX_PEERS, Notice, SiteStatus, display_name
-from node.status.notices import notice
+from node.status.document import MAX_PEERS, Notice, SiteStatus, display_name, notice
 from node.status.sentences import Name
 from node.status.store import SeenRecord
 from node.units import count, duration, epochs_text, loss_text

@@ -16,8 +16,8 @@ from bootstrap.status.swarm_watch import SwarmWatch
 from bootstrap.status.wandb_log import WandbLog
 from node.runtime.home import Home
 from node.runtime.layout import private_text_file
-from node.status.document import EndingStatus
-from node.status.notices import NO_AUDITS, notice
+from node.status.document import EndingStatus, notice
+from node.status.notices import NO_AUDITS
 from protocol.errors import UserError
 from protocol.identity import Identity
 from protocol.libp2p.process import DaemonConfig

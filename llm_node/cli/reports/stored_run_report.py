@@ -37,7 +37,7 @@ def stored_run_lines(run: StoredRun, *, own: PeerId | None) -> list[str]:
 
 def _details(run: StoredRun) -> list[str]:
     if is_other_format(run.folder):
-        return [f"It has format {run_format(run.folder)}, and cannot be opened; `llm-node export` says why"]
+        return [f"It has format {run_format(run.folder)}, and cannot be opened; `llm-node export FOLDER` says why"]
     try:
         manifest = kept_manifest(run.folder).manifest
         control = ControlFile(run.folder, manifest).read()

@@ -119,14 +119,16 @@ class ChildNode:
 
 @contextlib.contextmanager
 def ending_all_children() -> Iterator[None]:
-    """At the end of the block, also after a signal, end every child of this process."""
+    """At the end of the block, also after a signal, end every child that this process has started in it."""
     for number in (signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(number) == signal.SIG_DFL:  # under `nohup`, SIGHUP stays ignored
             signal.signal(number, _interrupt)
+    earlier = psutil.Process().children()
     try:
         yield
     finally:
-        processes = psutil.Process().children()  # also one that was just being started when a signal came
+        # The list of the system also has a child that was just being started when a signal came.
+        processes = [child for child in psutil.Process().children() if child not in earlier]
         for process in processes:
             with contextlib.suppress(psutil.NoSuchProcess):
                 process.terminate()

@@ -129,10 +129,10 @@ def test_added_tokens_are_learnt(tmp_path: Path) -> None:
     model = initial_model(manifest, None, store)
     optimizer = optimizer_for_run(model, manifest.inner, PLAIN_RECIPE)
     batches = batches_of(manifest, store)
-    for _ in range(60):
+    for schedule in torch.linspace(1, 0, 80).tolist():
         model.zero_grad()
         torch.autograd.backward(model.loss(batches.next(8)))
-        clip_and_step(optimizer, model, step_settings(manifest, StepConditions()))
+        clip_and_step(optimizer, model, step_settings(manifest, StepConditions(schedule=schedule)))
     learnt = replace(trained, model=mapped_model(manifest, store, trained_parameters(model)))
     score = score_answers(learnt, heldout_questions(trained, store))
     assert len(score.classes) == 2

@@ -12,8 +12,7 @@ import pytest_asyncio
 from playwright.async_api import BrowserContext, Page, expect
 
 from node.status.attendance import count_attendance
-from node.status.document import AmendmentStatus, Curve, CurveMark, SiteStatus, StatusDocument
-from node.status.notices import notice
+from node.status.document import AmendmentStatus, Curve, CurveMark, SiteStatus, StatusDocument, notice
 from node.status.own_node import OwnNode
 from node.status.store import StatusStore
 from node.status.web import CONTENT_SECURITY_POLICY, serve_web

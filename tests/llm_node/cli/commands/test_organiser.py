@@ -181,7 +181,7 @@ def test_init_says_how_much_text_is_missing_and_its_remedy_works(tmp_path: Path)
         longer,
         "--heldout-tokens=8192",
     )
-    found = re.search(r"but 16,384 are needed .*; add about [\d.]+ kB of text, or use (--heldout-tokens \d+)$", line)
+    found = re.search(r"but 16,384 are needed .*; add about [\d.]+ kB of text, or use (--heldout-tokens \d+) \|", line)
     assert found is not None, line
     manifest, _ = init(tmp_path, data, longer, *found[1].split())
     assert manifest.data.train_tokens > 0
