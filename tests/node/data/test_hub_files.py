@@ -276,7 +276,7 @@ def test_a_conversion_stops_before_it_writes_more_than_the_manifest_allows() -> 
 @pytest.mark.parametrize(
     ("results", "reason"),
     [
-        ({"plan_decoder": []}, "weights differ"),
+        ({"plan_files": []}, "weights differ"),
         ({"hub_size_factor": 0.1}, "files are larger"),
         ({"hub_size_factor": 1e9, "missing_initial_bytes": 1, "max_scratch_bytes": 0}, "files are larger"),
     ],

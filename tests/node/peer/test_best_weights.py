@@ -51,7 +51,7 @@ async def test_a_run_that_overfits_ends_with_its_best_weights_and_keeps_its_last
         return batches[len(batches) % 8 if len(batches) > 8 else -1]
 
     monkeypatch.setattr(FullModelLearner, "_next_sequences", repeat_few)
-    swarm = swarm_of(run, tmp_path, total_rounds=16, inner__lr=0.02, **NO_SNAPSHOTS)
+    swarm = swarm_of(run, tmp_path, total_rounds=24, inner__lr=0.02, **NO_SNAPSHOTS)
     async with swarm.organiser():
         summary = await swarm.live("a", step_s=0.5, call_s=0.001)
     losses = measured(swarm, "a")
@@ -63,7 +63,7 @@ async def test_a_run_that_overfits_ends_with_its_best_weights_and_keeps_its_last
     control = swarm.controls().file.read()
     assert control.approved is not None
     assert control.approved.loss == pytest.approx(losses[best_round], rel=0.01)
-    assert (control.approved.round, control.reached_round) == (earlier["round"], 16)
+    assert (control.approved.round, control.reached_round) == (earlier["round"], 24)
     assert 0 < control.approved.ledger.num_steps < len(batches) / 2
     assert has_weights(swarm, "a", exported(swarm))
     last = load_weights(swarm.signed.manifest, swarm.folder("a"), round="last")
