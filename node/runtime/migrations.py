@@ -130,12 +130,12 @@ def migrate_files(folder: Path) -> None:
 
 def _noted_format(path: Path) -> int:
     with contextlib.suppress(OSError, ValueError):
-        return int(path.read_text())
+        return int(read_state(path))
     return 0
 
 
 def _note_format(path: Path) -> None:
-    write_atomically(path, [b"%d\n" % STORED_FORMAT])
+    write_state(path, b"%d\n" % STORED_FORMAT)
 
 
 def _rewrite(path: Path, change: Callable[[bytes], bytes]) -> None:

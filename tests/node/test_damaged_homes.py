@@ -296,7 +296,11 @@ def test_a_damaged_file_of_a_volunteer_costs_no_more_than_itself(intact: Homes, 
         volunteer = homes.machine("volunteer")
         with damaged(volunteer, file, damage):
             async with later(), homes.machine("organiser").bootstrap(), volunteer.joined() as monitor:
-                assert before.files() - {file} <= volunteer.files()
+                lost = before.files() - {file} - volunteer.files()
+                new_folders = {path.parent.name for path in volunteer.files() - before.files()}
+                assert {path.parent.name for path in lost} <= {
+                    RunFile.BEST_WEIGHTS
+                } & new_folders  # better ones replace them
                 assert volunteer.first_round >= expected_round > 0
                 assert monitor.limits == owner.limits
                 assert monitor.month_bytes > owner.month_bytes

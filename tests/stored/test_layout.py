@@ -13,7 +13,11 @@ from tests.stored.archives import names_in, unknown_files
 
 OWNERS = {"node/runtime/layout.py", "node/runtime/migrations.py"}
 _LITERAL_PATH = re.compile(r'(?:folder|root|home\w*|private)\)? / f?"[^"]*"')
-_OUTSIDE_THE_HOME = ("bootstrap/creation/base_weights.py", "bootstrap/status/tensorboard_log.py")
+_OUTSIDE_THE_HOME = (
+    "bootstrap/creation/initial_adapters.py",
+    "bootstrap/creation/base_weights.py",
+    "bootstrap/status/tensorboard_log.py",
+)
 
 
 def sources(*packages: str) -> dict[str, str]:

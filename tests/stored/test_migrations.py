@@ -158,7 +158,7 @@ def test_a_run_of_an_unreadable_format_is_listed_left_alone_and_removable(
 def test_a_home_of_a_newer_version_is_refused_but_its_key_can_be_backed_up(tmp_path: Path) -> None:
     at = f"--home={tmp_path / 'home'}"
     peer = done("identity", "show", at).strip()
-    (tmp_path / "home" / HomeFile.FORMAT).write_text(str(STORED_FORMAT + 1))
+    write_state(tmp_path / "home" / HomeFile.FORMAT, b"%d" % (STORED_FORMAT + 1))
     assert "must upgrade" in refused("limits", "--duty=50", at)
     assert "must upgrade" in refused("runs", at)
     done("identity", "backup", tmp_path / "key", at)
