@@ -106,9 +106,10 @@ class StatusNode(SwarmNode):
     def status(self) -> StatusDocument:
         """The status document, which the status page and `llm-node status` show."""
         now_s = self.resources.unix_time()
-        if self._status_control != self.facts.control.number:  # it may have ended the run
+        if self._status_control != self.facts.control.number:  # it may have ended the run, or rolled it back
             self._status_control = self.facts.control.number
             self._status = None
+            self._is_history_behind = True
         if self._status is None or abs(now_s - self._status.generated_at_s) > STATUS_AGE_S:
             curve = self._bootstrap_curve if now_s <= self._bootstrap_curve_until_s else self._timeline.curve()
             if self.awaits_curve:
