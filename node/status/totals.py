@@ -114,7 +114,7 @@ class SavedTotals(Message):
         credit = totals.model_copy(update={"tokens": reported.tokens})
         is_history_lost = before.is_history_lost or credit != reported
         num_harmful = sum(invitation.num_harmful_peers for invitation in document.invitations)
-        may_fall = control.num_rollbacks != before.num_rollbacks or num_harmful > before.num_harmful
+        may_fall = not same_history(control, before) or num_harmful > before.num_harmful
         return self.model_copy(
             update={
                 "organisers": credit if may_fall else totals,

@@ -199,9 +199,14 @@ def _higher_loss(left: Collection[Candidate], policy: LossPolicy) -> Reasons:
     losers = {one: "it is unusable" for one, loss in losses.items() if not math.isfinite(loss)}
     usable = {one: loss for one, loss in losses.items() if one not in losers}
     approved = {one: loss for one, loss in usable.items() if one.status is WeightsStatus.APPROVED}
-    later = {one: loss for one, loss in usable.items() if one.round >= policy.amended_until_round and not one.is_public}
+    lowest = min(usable.values(), default=0.0)
+    unharmed = {  # these show that the amendment does not raise the loss
+        one: loss
+        for one, loss in usable.items()
+        if one.round >= policy.amended_until_round and not one.is_public and loss <= lowest + loss_tolerance(lowest)
+    }
     name = "loss on public text" if policy.has_local_data else "loss"
-    for rival in map(_lowest, filter(None, (approved, later, usable))):
+    for rival in map(_lowest, filter(None, (approved, unharmed, usable))):
         for one, loss in usable.items():
             if loss > policy.limit(one, rival=rival):
                 losers[one] = f"its {name} is {loss:.3f}, but {_name(rival)} has {usable[rival]:.3f}"

@@ -8,17 +8,14 @@ import pytest
 
 from node.runtime.layout import RunFile
 from protocol.errors import UserError
-from protocol.identity import PeerId, RunId
-from protocol.run.gate import Gate
+from protocol.identity import RunId
 from protocol.run.invitation_link import InvitationLink
 from protocol.run.invitations import OWN_NAME, Ticket
-from protocol.run.manifest_transfer import fetch_manifest
 from protocol.run.membership import OTHER_RUN, WITHHELD, Membership
-from protocol.run.private_streams import NotInvitedError
 from protocol.run.run_facts import RunFacts
 from protocol.run.signed_manifest import SignedManifest
-from protocol.simulated.network import MemoryTransport
 from tests.bootstrap.stories import STEP_S, approved_round, key_of, story
+from tests.bootstrap.visitors import printed_ticket, refusal
 from tests.llm_node.cli.runner import done, refused
 from tests.node.runs import Run, tiny_run, write_corpus
 from tests.node.virtual_swarm import VirtualSwarm
@@ -31,22 +28,6 @@ pytestmark = pytest.mark.slow
 def swarm_with(run: Run, folder: Path, **changes: Any) -> VirtualSwarm:
     """The swarms of one folder have the same organiser's home."""
     return VirtualSwarm((SignedManifest.sign(run[0].manifest.model_copy(update=changes), ORGANISER), run[1]), folder)
-
-
-async def refusal(swarm: VirtualSwarm, invited: Ticket | None, *, node: PeerId = ORGANISER.peer_id) -> str:
-    """Why a node does not send the manifest to the holder of this invitation; empty if it does."""
-    visitor = key_of("visitor")
-    async with MemoryTransport(swarm.network, visitor.peer_id) as transport:
-        Gate(transport).present(visitor, invited.certify(visitor.peer_id) if invited else None)
-        try:
-            await fetch_manifest(transport, node)
-        except NotInvitedError as error:
-            return error.problem
-    return ""
-
-
-def printed_ticket(swarm: VirtualSwarm) -> Ticket:
-    return InvitationLink.decode(swarm.events("organiser", "serving")[0]["link"]).ticket
 
 
 def through_a_link(invited: Ticket, swarm: VirtualSwarm) -> Ticket:

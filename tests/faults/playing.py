@@ -159,12 +159,17 @@ def _play(story: Story, run: Run, *, planted: str | None, folder: Path) -> Playe
     referee = Referee(world)
     world.on_end = referee.judge_node
     logging.getLogger().addHandler(referee)
+
+    async def judge() -> None:
+        """A site that was killed during a step reads the loop's clock."""
+        referee.judge_run()
+
     try:
         loop.run_until_complete(world.play())
     except Exception as error:
         referee.report_crash("a command", error)
     else:
-        referee.judge_run()
+        loop.run_until_complete(judge())
     model = world.organisers_model()
     return Played(
         violations=referee.violations,

@@ -1,7 +1,7 @@
 """The invariant `totals`: no total on a node's status page falls, across kills, returns and restarts.
 
     totals/credit     The tokens, exchanges or traffic of the run have fallen, or those of one contributor.
-    totals/progress   The epochs or the done fraction have fallen without a rollback or an amendment.
+    totals/progress   The epochs or the done fraction have fallen without a rollback, an amendment or a harmful peer.
 
 Each document is compared with the one before it on the same machine. A node that has lost its home, or that has restarted
 after it could not write to its disk, begins again.
@@ -50,7 +50,8 @@ class TotalsReferee:
             credit[f"tokens of {contributor.name}"] += contributor.tokens
         # The tokens include the audited ones of public peers, which are a part of the progress.
         progress = {"tokens": credit.pop("tokens"), "epochs": swarm.epochs or 0.0, "done": swarm.done_fraction or 0.0}
-        plan = control.num_rollbacks, control.num_length_changes, control.last_round, control.data
+        num_harmful = sum(invitation.num_harmful_peers for invitation in document.invitations)
+        plan = control.num_rollbacks, control.num_length_changes, control.last_round, control.data, num_harmful
         return _Shown(life, self._world.num_lost_homes[life.name], plan, credit, progress)
 
     def _judge(self, now: _Shown) -> None:

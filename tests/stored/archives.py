@@ -28,7 +28,8 @@ def _tar_bytes(number: int) -> bytes:
 def unpack(number: int, folder: Path) -> dict[str, Any]:
     """Fill `folder` as writing.py has left it. Returns what that version has observed, by home and name of the run."""
     with tarfile.open(fileobj=io.BytesIO(_tar_bytes(number))) as archive:
-        archive.extractall(folder, filter="tar")
+        archive.extraction_filter = lambda member, _: member  # Python 3.11.2 lacks the argument `filter`
+        archive.extractall(folder)
     return dict(json.loads((folder / "expected" / "runs.json").read_text()))
 
 

@@ -35,7 +35,7 @@ from protocol.run.records import LedgerState
 from protocol.run.signed_manifest import SignedManifest
 from protocol.run.work_units import WorkUnits
 from tests.bootstrap.stories import amend, kept, public_ticket, story, swarm_of, write_texts
-from tests.bootstrap.test_admission import printed_ticket, refusal
+from tests.bootstrap.visitors import printed_ticket, refusal
 from tests.llm_node.cli.runner import done
 from tests.node.runs import FOR_CHATS, TINY, Run, tiny_run, write_conversations, write_corpus
 from tests.node.virtual_swarm import VirtualSwarm

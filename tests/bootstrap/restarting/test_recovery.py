@@ -3,7 +3,7 @@
 import asyncio
 import shutil
 from pathlib import Path
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 
@@ -114,7 +114,7 @@ async def test_a_restore_warns_if_the_newest_state_does_not_arrive(
 ) -> None:
     controls = swarm_of(run, tmp_path).controls()
     controls.publish()
-    node = Mock(facts=RunFacts(controls.manifest), copy_curve=AsyncMock())
+    node = MagicMock(facts=RunFacts(controls.manifest), copy_curve=AsyncMock())
     node.facts.update(controls.file.read_signed())
     node.directory.all_records = {"a": record(key_of("a"), control_number=node.facts.control.number + num_newer)}
     controls.file.set_awaited(True)

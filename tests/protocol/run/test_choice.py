@@ -111,9 +111,9 @@ def test_a_checkpoint_that_has_learnt_added_data_limits_the_final_loss_although_
     assert choose([weights(10, 2.0), approved, finished(100, 2.8)], policy).winner == approved
 
 
-def test_that_checkpoint_sets_the_limit_even_if_a_worse_one_was_approved_after_it() -> None:
+def test_added_data_excuses_nothing_if_a_checkpoint_has_learnt_it_without_a_higher_loss() -> None:
     policy = replace(AMENDED, is_at_end=True, amended_until_round=5)
-    learnt, approved = weights(70, 2.1), weights(90, 2.8, status=WeightsStatus.APPROVED)
+    learnt, approved = weights(70, 2.02), weights(90, 2.8, status=WeightsStatus.APPROVED)
     assert choose([weights(10, 2.0), learnt, approved, finished(100, 2.8)], policy).winner == learnt
 
 

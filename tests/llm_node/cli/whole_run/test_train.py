@@ -214,13 +214,14 @@ def test_the_bootstrap_node_gets_the_device_and_its_warnings_are_shown(
 
 
 def test_a_child_that_ignores_the_request_to_end_is_killed(monkeypatch: pytest.MonkeyPatch) -> None:
-    obedient, stuck = children = [Mock(), Mock()]
+    earlier, obedient, stuck = children = [Mock(), Mock(), Mock()]
     with monkeypatch.context() as patch:
-        patch.setattr("psutil.Process.children", lambda _: children)
+        patch.setattr("psutil.Process.children", Mock(side_effect=[[earlier], children]))
         patch.setattr("psutil.wait_procs", Mock(return_value=([obedient], [stuck])))
         with ending_all_children():
             pass
-    assert [(child.terminate.called, child.kill.called) for child in children] == [(True, False), (True, True)]
+    signals = [(child.terminate.called, child.kill.called) for child in children]
+    assert signals == [(False, False), (True, False), (True, True)]
 
 
 def test_ctrl_c_says_how_to_continue(
