@@ -21,8 +21,12 @@ from protocol.run.sizes import deadlines_of
 
 
 def downloads_folder(node: SwarmNode) -> Path:
-    """It has a folder for each download from an audited peer that is in progress."""
-    return node.store.root.with_name(RunFile.AUDIT_DOWNLOADS)
+    """It has a folder for each download from an audited peer that is in progress.
+
+    It is named after the store, because simulated nodes have their stores in one folder.
+    """
+    root = node.store.root
+    return root.with_name(RunFile.AUDIT_DOWNLOADS.replace(RunFile.BLOBS, root.name))
 
 
 class AuditDownloads:
