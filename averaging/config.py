@@ -294,6 +294,8 @@ class PaceConfig:
     """Packing and averaging may take this fraction of a peer's time."""
     max_periods: int = 2000
     """Rounds are not shortened to give a run more periods than this. 400 were measured to help."""
+    ample_efficiency: float = 0.99
+    """Nor are they shortened once the scaling law gives this efficiency. Two peers reach it with about 100 periods."""
     shortest_s: float = 1.5
     """The limit on any network. Peers on busy machines are not punctual enough for shorter rounds."""
     num_round_trips: int = 25

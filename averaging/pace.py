@@ -6,7 +6,7 @@ A round must be long enough for
 - nearly all others to finish one exchange, since they would otherwise drop out of the average,
 - the search for the partners, which are found one after another, and so depends on the latency,
 - a step between two exchanges of the same slice, and for averaging to take little of a peer's time,
-- the run not to have far more periods than were measured to help.
+- the run not to have more periods than help. Two peers need far fewer than a larger swarm.
 
 Only the first can make a round longer than `sync.planned_round_s`. `init` assumes `sync.uplink_mbit` and 200 ms. Later the
 bootstrap node uses what trusted peers have measured (bootstrap/amendments/pace_setter.py). A peer that trains alone
@@ -18,7 +18,7 @@ import math
 from collections.abc import Callable, Iterable, Sequence
 
 from averaging.config import DEFAULT_CONFIG, PaceConfig
-from averaging.scaling_law import effective_size
+from averaging.scaling_law import averages_for, effective_size
 from protocol.run.manifest import Manifest
 from protocol.run.records import TrainerRecord
 from protocol.run.sizes import MIN_AUTO_PARTNERS, exchange_plan
@@ -106,9 +106,17 @@ def target_round_s(
     serving_s = num_partners * usual_s / config.busy_fraction
     including_s = slow_s / (config.busy_fraction * plan.exchange_rounds)
     useful_s = _enough_for(peers, lambda record: record.useful_round_s, fraction=0.5)
-    efficient_s = run_s / (config.max_periods * plan.num_slices)
+    num_periods = _useful_periods(manifest, math.inf if has_public_peers else len(trusted), config=config)
+    efficient_s = run_s / (num_periods * plan.num_slices)
     round_s = _round_up(max(serving_s, min(max(including_s, searching_s, useful_s, efficient_s), sync.planned_round_s)))
     return min(max(round_s, sync.shortest_round_s), config.longest_factor * sync.planned_round_s, 86_400.0)
+
+
+def _useful_periods(manifest: Manifest, num_peers: float, *, config: PaceConfig) -> float:
+    """The scaling law holds only for shared data and the default outer optimizer."""
+    if not (manifest.shard_index and manifest.sync.outer_method.is_adaptive):
+        return config.max_periods
+    return min(averages_for(config.ample_efficiency, num_peers=num_peers), config.max_periods)
 
 
 def _num_served_partners(

@@ -63,6 +63,14 @@ def is_saturated(num_peers: float, *, num_averages: float) -> bool:
     return efficiency(num_peers, num_averages=num_averages) < MIN_EFFICIENCY
 
 
+def averages_for(worth: float, *, num_peers: float) -> float:
+    """The averages with which two or more peers reach the efficiency `worth`, which is below 1. This inverts `efficiency`."""
+    further = num_peers - 2.0
+    cost = 1.0 / worth - 1.0
+    limit = (further + math.sqrt(further**2 + 4.0 * cost)) / (2.0 * cost)
+    return AVERAGES_PER_SPEEDUP * (limit - 1.0)
+
+
 def length_factor(num_peers: float, *, num_averages: float) -> float:
     """How many times the tokens of one peer a swarm needs for the same loss; from 1 to `num_peers`.
 

@@ -1,7 +1,10 @@
-"""Chooses the slow peers that stand by, because a run of fixed length is too short for them.
+"""Chooses the peers that stand by, because the run is too short for them.
 
 A peer *helps* if the swarm reaches a loss sooner with it, by the scaling law (scaling_law.py). In a short run, many slow
 peers do not: their drift costs more than their tokens add. If the length is in tokens, they also use up data and time.
+
+A default length promises the model of a lone peer, and grows with the swarm up to a limit. If a crowd would need more
+than that, its slowest peers stand by, also if they are as fast as the others.
 
 The choice changes only for a clear gain, but all peers return as soon as they do hardly any harm. So noise in the measured
 speeds does not make it alternate. All functions are pure; node/swarm/standby_setter.py applies them.
@@ -12,7 +15,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Self
 
-from averaging.scaling_law import speedup
+from averaging.scaling_law import drifting_size, length_factor, speedup
 from protocol.identity import PeerId
 
 MIN_GAIN = 1.15
@@ -37,6 +40,13 @@ class FixedLength:
     total_tokens: float
     total_s: float
     period_s: float
+    lone_tokens: float = 0.0
+    """The default length, if the run has one. `total_tokens` is then the most to which it can grow."""
+
+    def needed_tokens(self, speeds: Sequence[float]) -> float:
+        """The tokens with which peers of these speeds learn as much as one peer does from `lone_tokens`."""
+        num_averages = self.lone_tokens / sum(speeds) / self.period_s
+        return self.lone_tokens * length_factor(drifting_size(speeds), num_averages=num_averages)
 
     def num_averages(self, tokens_per_s: float) -> float:
         return min(self.total_tokens / tokens_per_s or math.inf, self.total_s or math.inf) / self.period_s
@@ -55,6 +65,8 @@ def choose_standby(
         standing_by: the last choice.
         needed: the peers that must train at any speed.
     """
+    if length.lone_tokens:
+        return _choose_surplus(speeds, standing_by=standing_by, needed=needed, length=length)
     fastest = max(speeds.values(), default=0.0)
 
     def may_stand_by(peer: PeerId) -> bool:
@@ -75,6 +87,27 @@ def choose_standby(
     return best if speedup_without(best) > MIN_GAIN * speedup_without(present) else present
 
 
+def _choose_surplus(
+    speeds: Mapping[PeerId, float], *, standing_by: Collection[PeerId], needed: Collection[PeerId], length: FixedLength
+) -> set[PeerId]:
+    """The fewest peers without which a default length can grow enough."""
+
+    def rank(peer: PeerId) -> tuple[float, PeerId]:
+        return speeds[peer] * (RETURN_FRACTION if peer in standing_by else 1.0), peer
+
+    def shortage(peers: Collection[PeerId]) -> float:
+        others = [speed for peer, speed in speeds.items() if peer not in peers]
+        return length.needed_tokens(others) / length.total_tokens
+
+    slow = sorted((peer for peer in speeds if peer not in needed), key=rank)[: max(len(speeds) - MIN_TRAINERS, 0)]
+    if not slow:
+        return set()
+    choices = [set(), *reversed(_choices(slow, num_peers=len(speeds)))]
+    best = next((choice for choice in choices if shortage(choice) <= NEGLIGIBLE_GAIN), choices[-1])
+    present = {peer for peer in slow if peer in standing_by}
+    return best if len(best) < len(present) or shortage(present) > MIN_GAIN else present
+
+
 def _choices(slowest_first: Sequence[PeerId], *, num_peers: int) -> list[set[PeerId]]:
     choices = []
     num_trainers = num_peers - len(slowest_first)
@@ -88,6 +121,9 @@ def length_for_all(
     speeds: Mapping[PeerId, float], *, standing_by: Collection[PeerId], length: FixedLength
 ) -> FixedLength:
     """A length at which all these peers train, with a margin for changes of their speeds."""
+    if length.lone_tokens:
+        length = replace(length, total_tokens=length.needed_tokens([*speeds.values()]), lone_tokens=0.0)
+        standing_by = ()
     factor = 1.0
     while factor < _MAX_LENGTH_FACTOR and choose_standby(
         speeds, standing_by=standing_by, needed=(), length=length.longer(factor)

@@ -249,7 +249,7 @@ def _start_callbacks(
             node.on_heartbeat(callback)
     node.on_heartbeat(Timekeeper(node, controls.file).poll)
     node.on_heartbeat(PaceSetter(node, controls.file).poll)
-    if manifest.sync.max_tokens:
+    if manifest.sync.max_tokens > manifest.sync.total_tokens:
         node.on_heartbeat(LengthSetter(node, controls.file).poll)
     node.on_heartbeat(approval.poll)
     if manifest.shard_index:  # otherwise the model could recite the volunteers' private text

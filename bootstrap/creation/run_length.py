@@ -55,16 +55,16 @@ def default_epochs(manifest: Manifest, *, own_tokens: int = 0) -> float:
 
 
 def with_automatic_length(manifest: Manifest, *, source_epochs: float = 1.0) -> Manifest:
-    """A copy whose length may grow with the swarm, unless that would repeat the data more than MAX_EPOCHS times.
+    """A copy whose length may grow with the swarm, as far as that repeats the data at most MAX_EPOCHS times.
 
     Args:
         source_epochs: how often the shards already contain the source that mixing repeats most.
     """
     sync = manifest.sync
     data_tokens = int(MAX_EPOCHS * manifest.train_tokens / source_epochs)
-    max_tokens = min(MAX_LENGTH_FACTOR * sync.total_tokens, data_tokens, MAX_TOTAL_TOKENS)
-    if max_tokens <= sync.total_tokens or not sync.partners:
+    if not (sync.partners and data_tokens):
         return manifest
+    max_tokens = max(min(MAX_LENGTH_FACTOR * sync.total_tokens, data_tokens, MAX_TOTAL_TOKENS), sync.total_tokens)
     return manifest.model_copy(update={"sync": sync.model_copy(update={"max_tokens": max_tokens})})
 
 

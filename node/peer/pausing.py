@@ -19,8 +19,8 @@ from protocol.run.sizes import exchange_plan
 
 STANDBY = Pause(
     "standby",
-    "the run is too short for so many slow peers, and this one would make the model worse. It still serves downloads, and "
-    "trains again if faster peers leave or the organiser makes the run longer. A restart measures its speed again",
+    "the run is too short for so many peers, and this one would make the model worse. It still serves downloads, and "
+    "trains again if other peers leave or the organiser makes the run longer. A restart measures its speed again",
 )
 
 

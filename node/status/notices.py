@@ -43,7 +43,7 @@ NO_AUDITS = notice(
     "the run gets no closer to its end. The organiser should start a trusted peer.",
 )
 _TOO_SHORT = "The run is too short for this many peers, so its model will probably be worse than that of one peer."
-_SLOW_PEERS_HARM = "In a run of this length, so many slow peers would make the model worse"
+_CROWD_HARMS = "In a run of this length, so many peers would make the model worse"
 
 
 def overfitting_notices(manifest: Manifest, curve: Curve, *, max_round: int) -> list[Notice]:
@@ -100,7 +100,7 @@ def standby_notice(num_peers: int, *, enough: FixedLength) -> Notice:
     days = float(f"{enough.total_s / DAY_S:.2g}")
     command = _amend_tokens(enough.total_tokens) if enough.total_tokens else f"`llm-node amend --days {days:g}`"
     peers = "One of them stands by" if num_peers == 1 else f"{num_peers:,} of them stand by"
-    text = f"{_SLOW_PEERS_HARM}, {CAVEAT}. {peers}. To let all peers train, the organiser can use {command}."
+    text = f"{_CROWD_HARMS}, {CAVEAT}. {peers}. To let all peers train, the organiser can use {command}."
     return notice("standby", text)
 
 

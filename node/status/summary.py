@@ -90,7 +90,7 @@ _SENTENCES: dict[Reason, str] = {
     "quota": "It has used the traffic that its owner allows in a month.",
     "disk": "The run needs more disk space than its owner allows.",
     "rate": "The run needs a faster connection than its owner allows.",
-    "standby": "It stands by, because the run is too short for so many slow peers.",
+    "standby": "It stands by, because the run is too short for so many peers.",
     "silent": "It has stopped reporting. It may have lost its network connection or its power.",
     "refused": "A partner reports that it refused this peer's weights, because they differ too much or raise the loss.",
     "behind": "It is several rounds behind, and trains alone until it has caught up.",
@@ -471,9 +471,12 @@ class _DocumentBuilder:
         paused = [
             peer.record for peer in self._listed if peer.state == "paused" and peer.record.pause_reason == "standby"
         ]
-        slow = [record for record in paused if record.tokens_per_s < RETURN_FRACTION * max(swarm.speeds)]
-        standing_by = {PeerId(r.peer): r.tokens_per_s for r in slow if r.is_trusted or self._was_verified(r)}
-        if not standing_by or (length := fixed_length(self._facts, swarm)) is None:
+        if (length := fixed_length(self._facts, swarm)) is None:
+            return []
+        if not length.lone_tokens:
+            paused = [record for record in paused if record.tokens_per_s < RETURN_FRACTION * max(swarm.speeds)]
+        standing_by = {PeerId(r.peer): r.tokens_per_s for r in paused if r.is_trusted or self._was_verified(r)}
+        if not standing_by:
             return []
         trainers = counted_trainers(self._training, self._reputations)
         speeds = standing_by | {PeerId(r.peer): counted_speed(r, self._reputations) for r in trainers}

@@ -76,9 +76,13 @@ def swarm_scaling(
 
 
 def fixed_length(facts: RunFacts, swarm: SwarmScaling) -> FixedLength | None:
-    """None if no peer may stand by: the run has no end, its length follows the swarm, or its peers hold stages."""
+    """None if no peer may stand by: the run has no end, or its peers hold stages."""
+    sync = facts.manifest.sync
     length = facts.control.length(facts.manifest)
-    is_fixed = (length.total_tokens or length.total_s) and not facts.control.has_automatic_length(facts.manifest)
-    if not is_fixed or facts.manifest.stages:
+    if not (length.total_tokens or length.total_s) or facts.manifest.stages:
         return None
+    if facts.control.has_default_length(facts.manifest):
+        return FixedLength(
+            total_tokens=sync.max_tokens, total_s=0.0, period_s=swarm.period_s, lone_tokens=sync.total_tokens
+        )
     return FixedLength(total_tokens=length.total_tokens, total_s=length.total_s, period_s=swarm.period_s)

@@ -199,10 +199,14 @@ class Control(Message):
                 "`llm-node amend --share-secrets`"
             )
 
-    def has_automatic_length(self, manifest: Manifest) -> bool:
-        """Whether the bootstrap node fits the length to the swarm. It stops once the organiser amends length or data."""
+    def has_default_length(self, manifest: Manifest) -> bool:
+        """Whether `init` has chosen the length, and the organiser has amended neither length nor data."""
         is_amended = self.data_notes or any(change.worth is None for change in self.length_changes)
-        return 0 < manifest.sync.total_tokens < manifest.sync.max_tokens and not is_amended
+        return 0 < manifest.sync.total_tokens <= manifest.sync.max_tokens and not is_amended
+
+    def has_automatic_length(self, manifest: Manifest) -> bool:
+        """Whether the bootstrap node fits the length to the swarm."""
+        return self.has_default_length(manifest) and manifest.sync.total_tokens < manifest.sync.max_tokens
 
     def has_automatic_pace(self, manifest: Manifest) -> bool:
         """Whether the bootstrap node chooses the length of the rounds."""

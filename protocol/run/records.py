@@ -352,7 +352,7 @@ or the partner broke the protocol."""
 PauseReason = Literal["owner", "schedule", "battery", "load", "quota", "disk", "rate", "standby"]
 """owner: the owner asked for it; schedule: outside the owner's hours; battery: the machine is not plugged in; load: other
 programs need the CPU; quota: the month's traffic is used; disk, rate: the run needs more than the owner allows;
-standby: the run is too short for so many slow peers (averaging/standby.py)."""
+standby: the run is too short for so many peers (averaging/standby.py)."""
 
 
 EndingActivity = Literal["averaging", "waiting", "downloading"]

@@ -7,7 +7,8 @@ Peers drift apart if they take hundreds of small steps between two averages. So 
 larger batches, as long as it keeps AMPLE_STEPS steps in the run. The batches of all peers add up, so
 each peer also stays within its fraction of the critical batch size. These two limits stop at
 TOKENS_PER_WIDTH, because the optimizer's step costs the same for any batch. A very large swarm
-therefore exceeds the critical batch size.
+therefore exceeds the critical batch size. Peers that train adapters divide the batch of a lone peer
+among them, and so keep its number of steps.
 
     learning rate = inner.lr × schedule × peer factor × swarm factor × loss factor
 
@@ -249,13 +250,17 @@ def _preferred_sequences(manifest: Manifest, conditions: StepConditions) -> int:
         limits.append(_part_of_critical_batch(manifest, conditions))
     if conditions.local_sequences:
         limits.append(max(1, conditions.local_sequences // MIN_STEPS_PER_EPOCH))
-    return min(max(target, _slow_peer_sequences(manifest, conditions.run_tokens)), *limits)
+    return min(max(target, _slow_peer_sequences(manifest, conditions)), *limits)
 
 
-def _slow_peer_sequences(manifest: Manifest, run_tokens: float) -> int:
-    """`inner.step_sequences`, or fewer if many peers share a short run."""
+def _slow_peer_sequences(manifest: Manifest, conditions: StepConditions) -> int:
+    """`inner.step_sequences`, or fewer if several peers share a short run."""
     inner = manifest.inner
-    min_tokens = max(run_tokens / AMPLE_STEPS, TOKENS_PER_WIDTH * manifest.model.hidden_size)
+    run_tokens = conditions.run_tokens
+    min_tokens: float = TOKENS_PER_WIDTH * manifest.model.hidden_size
+    if inner.lora_rank and inner.lr_steps and not conditions.local_sequences:  # the optimizer's step is cheap
+        min_tokens = min(conditions.speed_fraction * inner.step_sequences * inner.sequence_tokens, min_tokens)
+    min_tokens = max(run_tokens / AMPLE_STEPS, min_tokens)
     usual = max(1, round(min(min_tokens / inner.sequence_tokens, inner.step_sequences)))
     if 0 < manifest.sync.total_tokens <= run_tokens:  # `init` has fitted the batch size to a peer that trains alone
         usual = inner.step_sequences

@@ -7,6 +7,7 @@ import torch
 
 from averaging.pace import target_round_s
 from averaging.rule.replica import Replica
+from averaging.scaling_law import efficiency
 from bootstrap.creation.defaults import with_pace
 from bootstrap.creation.new_run import planned_run
 from node.data.traffic_estimate import daily_traffic
@@ -63,9 +64,15 @@ def test_the_claims_of_public_peers_change_nothing(mbit: float) -> None:
 def test_a_peer_gets_short_rounds_only_if_it_can_have_a_partner() -> None:
     alone = peers(1, mbit=100, run=SMALL)
     assert target_s(alone, run=SMALL) == 60.0
-    short_s = target_s(alone + peers(1, mbit=100, run=SMALL, speed=0.0), run=SMALL)
+    short_s = target_s(alone + peers(2, mbit=100, run=SMALL, speed=0.0), run=SMALL)
     assert short_s < 10.0
     assert target_round_s(SMALL, alone, run_s=3600.0, has_public_peers=True) == short_s
+
+
+def test_two_peers_average_only_as_often_as_helps() -> None:
+    pair, three = (target_s(peers(number, mbit=100, run=SMALL), run=SMALL) for number in (2, 3))
+    assert efficiency(2, num_averages=3600.0 / pair) == pytest.approx(0.99, abs=0.001)
+    assert three < pair / 5
 
 
 def test_peers_that_only_wait_get_long_rounds() -> None:

@@ -1,4 +1,4 @@
-"""Slow peers stand by only if the run is too short for them, and the choice is stable."""
+"""Peers stand by only if the run is too short for them, and the choice is stable."""
 
 import random
 from collections.abc import Collection
@@ -65,12 +65,44 @@ def test_noisy_speeds_never_bring_peers_back_and_forth(total_s: float, slow: flo
     assert sizes == sorted(sizes)
 
 
+CAPPED = FixedLength(total_tokens=1333.0, total_s=0, period_s=1.0, lone_tokens=1000.0)
+"""A default of three epochs, which may grow to four."""
+
+
+def test_a_default_length_keeps_as_many_equal_peers_as_its_limit_allows() -> None:
+    assert not choose([1.0] * 5, CAPPED)
+    chosen = choose([1.0] * 40, CAPPED)
+    num_trainers = 40 - len(chosen)
+    assert CAPPED.needed_tokens([1.0] * num_trainers) <= 1.03 * CAPPED.total_tokens
+    assert CAPPED.needed_tokens([1.0] * 2 * num_trainers) > 1.15 * CAPPED.total_tokens
+    assert not choose([1.0] * 40, length_for_all(named([1.0] * 40), standing_by=chosen, length=CAPPED), last=chosen)
+
+
+def test_a_default_length_keeps_the_fastest_peers_and_takes_back_others_when_they_leave() -> None:
+    speeds = [1.0] * 4 + [0.6] * 30
+    chosen = choose(speeds, CAPPED)
+    assert chosen
+    assert chosen.isdisjoint(list(named(speeds))[:4])
+    remaining = {peer: 0.6 for peer in chosen}
+    assert len(chosen - choose_standby(remaining, standing_by=chosen, needed=(), length=CAPPED)) >= 4
+
+
+def test_noisy_speeds_do_not_exchange_the_equal_peers_of_a_default_length() -> None:
+    dice = random.Random(0)
+    chosen = choose([1.0] * 40, CAPPED)
+    for _ in range(200):
+        last = chosen
+        chosen = choose([dice.uniform(0.9, 1.1) for _ in range(40)], CAPPED, last=last)
+        assert chosen <= last
+    assert len(chosen) > 25
+
+
 @given(st.lists(st.floats(1e-6, 1e12), min_size=1, max_size=30), st.floats(1e-3, 1e9), st.data())
 def test_a_choice_keeps_the_needed_peers_and_holds_when_it_is_repeated(
     speeds: list[float], total_s: float, data: st.DataObject
 ) -> None:
     needed = data.draw(st.sets(st.sampled_from(list(named(speeds))), max_size=2))
-    length = FixedLength(total_tokens=0, total_s=total_s, period_s=1.0)
+    length = data.draw(st.sampled_from([FixedLength(total_tokens=0, total_s=total_s, period_s=1.0), CAPPED]))
     chosen = choose(speeds, length, needed=needed)
     assert chosen.isdisjoint(needed)
     assert not chosen or len(speeds) - len(chosen) >= MIN_TRAINERS

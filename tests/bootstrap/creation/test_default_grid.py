@@ -98,6 +98,15 @@ def test_a_slow_lone_peer_trains_with_the_rate_that_init_announces(data_tokens: 
     assert settings.learning_rate == pytest.approx(run.inner.lr, rel=0.01)
 
 
+@pytest.mark.parametrize("data_tokens", [20_000, 150_000])
+def test_two_friends_divide_the_batch_of_adapters_and_keep_the_number_of_steps(data_tokens: int) -> None:
+    run = default_run("100m", "lora", data_tokens)
+    friend = StepConditions(tokens_per_s=200.0, speed_fraction=0.49, run_tokens=0.49 * run.sync.total_tokens)
+    assert step_settings(run, friend).batch_sequences == run.inner.step_sequences / 2
+    site = replace(friend, local_sequences=1000)
+    assert step_settings(run, site).batch_sequences == run.inner.step_sequences
+
+
 def test_a_small_site_gets_the_rate_of_a_short_run_although_init_did_not_know_its_size() -> None:
     short = default_run("1b", "lora", 5000)
     inner = inner_spec(short.model, {"lora_rank": 16, "sequence_tokens": 128}, is_pretrained=True)

@@ -82,7 +82,7 @@ def test_only_a_default_length_may_grow(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("epochs", "source_epochs", "max_epochs"), [(0.125, 1.0, 2), (3, 1.0, 4), (1, 2.0, 2), (3, 2.0, 0), (25, 1.0, 0)]
+    ("epochs", "source_epochs", "max_epochs"), [(0.125, 1.0, 2), (3, 1.0, 4), (1, 2.0, 2), (3, 2.0, 3), (25, 1.0, 25)]
 )
 def test_growth_repeats_no_source_more_than_four_times(epochs: float, source_epochs: float, max_epochs: int) -> None:
     manifest = with_automatic_length(run_of(RunLength(epochs=epochs)), source_epochs=source_epochs)

@@ -69,6 +69,13 @@ def test_other_runs_take_all_peers(sections: dict[str, Any]) -> None:
     assert not Surveys(**sections).chosen(FAST + SLOW)
 
 
+@pytest.mark.parametrize("max_tokens", [10**7, 4 * 10**7 // 3])
+def test_equal_peers_stand_by_if_a_default_length_cannot_grow_enough(max_tokens: int) -> None:
+    crowd = [record(number, tokens_per_s=400.0) for number in range(1, 33)]
+    assert len(Surveys(sync={"total_tokens": 10**7, "max_tokens": max_tokens}).chosen(crowd)) >= 24
+    assert not Surveys(sync={"total_tokens": 10**7}).chosen(crowd)
+
+
 def test_only_audited_speeds_count_and_unverified_peers_train_on() -> None:
     boasters = [public(number, tokens_per_s=1e9) for number in (20, 21)]
     assert not Surveys(verified=range(20, 22)).chosen(boasters + SLOW)
@@ -152,7 +159,7 @@ async def test_peers_that_stand_by_take_no_steps_but_get_the_final_model(run: Ru
     assert steps_of(swarm, *"cde") == num_steps
     assert_one_model(swarm, *"abcde")
     (notice,) = [event.text for event in swarm.recorded["organiser"] if event.name == "notice"]
-    assert "so many slow peers would make the model worse" in notice
+    assert "so many peers would make the model worse" in notice
     assert "3 of them stand by" in notice
 
 
