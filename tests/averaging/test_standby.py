@@ -83,7 +83,7 @@ def test_a_default_length_keeps_the_fastest_peers_and_takes_back_others_when_the
     chosen = choose(speeds, CAPPED)
     assert chosen
     assert chosen.isdisjoint(list(named(speeds))[:4])
-    remaining = {peer: 0.6 for peer in chosen}
+    remaining = dict.fromkeys(chosen, 0.6)
     assert len(chosen - choose_standby(remaining, standing_by=chosen, needed=(), length=CAPPED)) >= 4
 
 

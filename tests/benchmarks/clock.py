@@ -1,14 +1,14 @@
-"""How long does a user wait for the model, alone and with a friend? Times `llm-node train` with its defaults.
+"""How long does a user wait for a new model, alone and with a friend? Times `llm-node train` with its defaults.
 
     python -m tests.benchmarks.clock [--json] [--data FOLDER] [--rows NAME …] [--baseline CHECKOUT]
 
 The machine must be idle. Each peer has one core, and the bootstrap node shares the organiser's. The friend starts when the
-link is printed, and has 20 Mbit/s each way and a round trip of 40 ms, which needs root. Both have the base model in their cache.
-`scratch` trains `1m` on 4M tokens of `--data`. `adapters` teaches SmolLM2-135M-Instruct the task in clock_runs/packages.py.
+link is printed, and has 20 Mbit/s each way and a round trip of 40 ms, which needs root.
+The runs train `1m` on 4M tokens of `--data`. The row `friend` of the benchmark `finetune` does the same for adapters.
 The logs stay in build/clock. The last line is one JSON object, in which each of `rows` has
 
     seconds, command_s        from the start until `train` says where the model is, and until it exits
-    loss, right_answers       of the exported model: bits per byte of held-out text, or nats per answer to unseen requests
+    loss                      of the exported model, in bits per byte of held-out text
     first_step_s, ending_s    until each peer's first step is done; from the last step to the exported model
     time_s                    where each peer's time went, by its own account
     bootstrap_cpu_s           the CPU time of the bootstrap node, which makes the organiser's steps take longer
@@ -29,35 +29,28 @@ Rows with two peers also have
 """
 
 import argparse
-import os
 import shutil
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
-from bootstrap.creation.run_length import FINE_TUNING_EPOCHS
 from model.hardware.devices import cpu_description
 from tests import ROOT
-from tests.benchmarks.clock_runs.losses import judge_answers, judge_text, read_passages
-from tests.benchmarks.clock_runs.machines import time_run
-from tests.benchmarks.clock_runs.packages import examples, write_table
-from tests.benchmarks.harness import arguments_for, cost_of_loss, finish
+from tests.benchmarks.clock_runs.losses import judge_text, read_passages
+from tests.benchmarks.clock_runs.machines import Job, missing_for, time_runs
+from tests.benchmarks.clock_runs.speedup import seconds_for, speedup_at_same_loss
+from tests.benchmarks.harness import arguments_for, finish
 from tests.benchmarks.methods_runs.texts import short_documents, write_text
 from tests.benchmarks.results import Figures, Results
-from tests.model.formats.real_models import download
-from tests.net.namespaces import obstacle
 
 FOLDER = ROOT / "build" / "clock"
-BASE_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 SCRATCH_TOKENS = 4_000_000
 
 
 @dataclass(frozen=True)
 class TimedRun:
-    """One row. `length` is a fraction of the task's full length, and `baseline` is a folder with other code."""
+    """One row. `length` is a fraction of the full length, and `baseline` is a folder with other code."""
 
-    task: str
     num_peers: int = 1
     length: float = 1.0
     baseline: Path | None = None
@@ -66,86 +59,30 @@ class TimedRun:
     def lone_rows(self) -> list[str]:
         """The rows that this one is compared with."""
         is_compared = self.num_peers > 1 or self.baseline is not None
-        return [f"{self.task}_one", f"{self.task}_shorter"] if is_compared else []
+        return ["scratch_one", "scratch_shorter"] if is_compared else []
 
 
-ROWS = {
-    "scratch_one": TimedRun("scratch"),
-    "scratch_shorter": TimedRun("scratch", length=0.6),
-    "scratch_two": TimedRun("scratch", num_peers=2),
-    "adapters_one": TimedRun("adapters"),
-    "adapters_shorter": TimedRun("adapters", length=0.6),
-    "adapters_two": TimedRun("adapters", num_peers=2),
-}
+ROWS = {"scratch_one": TimedRun(), "scratch_shorter": TimedRun(length=0.6), "scratch_two": TimedRun(num_peers=2)}
 
 
-class TimedRuns:
-    """Trains runs with the real commands, and judges their exports."""
+def measure(runs: dict[str, TimedRun], results: Results, *, data: Path, scale: float) -> None:
+    """Train with the real commands. Models are judged while no run is timed."""
 
-    def __init__(self, *, data: Path, scale: float) -> None:
-        self._data = data
-        self._scale = scale
-        trained, self._unseen = examples()
-        self._packages = write_table(FOLDER / "packages.csv", trained)
+    def job(run: TimedRun) -> Job:
+        options = [f"--data={data / 'train'}", f"--heldout={data / 'heldout'}"]
+        options += ["--model=1m", f"--tokens={round(run.length * scale * SCRATCH_TOKENS)}"]
+        return Job(options, num_peers=run.num_peers, checkout=run.baseline or ROOT)
 
-    def measure(self, runs: dict[str, TimedRun], results: Results) -> None:
-        """A pair has two cores, and lone runs go two at a time. Models are judged while no run is timed."""
-        if any(run.task == "adapters" for run in runs.values()):
-            download(BASE_MODEL)
-        cores = sorted(os.sched_getaffinity(0))[:2]
-        lone = [name for name, run in runs.items() if run.num_peers == 1]
-        groups = [{name: cores} for name in runs if name not in lone]
-        for first in range(0, len(lone), len(cores)):
-            groups.append({name: [core] for name, core in zip(lone[first:], cores, strict=False)})
-        for group in groups:
-            with ThreadPoolExecutor() as pool:
-                timed = {name: pool.submit(self._train, runs[name], FOLDER / name, group[name]) for name in group}
-            for name, figures in timed.items():
-                results.store(name, figures.result() | self._judge(runs[name], FOLDER / name / "model"))
-
-    def _train(self, run: TimedRun, folder: Path, cores: Sequence[int]) -> Figures:
-        shutil.rmtree(folder, ignore_errors=True)
-        folder.mkdir()
-        print(f"{folder.name} starts", flush=True)
-        options = [*self._task_options(run), f"--output={folder / 'model'}"]
-        return time_run(options, cores=cores, checkout=run.baseline or ROOT, logs=folder)
-
-    def _task_options(self, run: TimedRun) -> list[str]:
-        length = run.length * self._scale
-        if run.task == "scratch":
-            data = [f"--data={self._data / 'train'}", f"--heldout={self._data / 'heldout'}"]
-            return ["--model=1m", *data, f"--tokens={round(length * SCRATCH_TOKENS)}"]
-        data = [f"--data={self._packages}", "--prompt-column=request", "--answer-column=category"]
-        epochs = f"--epochs={length * FINE_TUNING_EPOCHS:g}"  # a default length would grow beyond that of the lone runs
-        return [f"--model={BASE_MODEL}", "--lora=16", *data, epochs]
-
-    def _judge(self, run: TimedRun, model: Path) -> Figures:
-        if run.task == "scratch":
-            return judge_text(model, passages=read_passages(self._data / "heldout"))
-        return judge_answers(model, examples=self._unseen)
-
-
-def seconds_for(loss: float, lone: Sequence[Figures]) -> tuple[float | None, str]:
-    """The time that a lone peer needs for this loss, and what kind of estimate that is."""
-    shorter, longer = sorted(lone, key=lambda run: run["seconds"])
-    if longer["loss"] >= shorter["loss"]:
-        return None, "unknown"
-    if loss >= shorter["loss"]:
-        return shorter["seconds"], "upper bound"
-    if loss < longer["loss"]:
-        return longer["seconds"], "lower bound"
-    return cost_of_loss(loss, [(run["seconds"], run["loss"]) for run in (shorter, longer)]), "interpolated"
+    for name, figures in time_runs({name: job(run) for name, run in runs.items()}, FOLDER):
+        results.store(name, figures | judge_text(FOLDER / name / "model", passages=read_passages(data / "heldout")))
 
 
 def comparison(run: TimedRun, figures: Figures, *, lone: Sequence[Figures]) -> Figures:
     """The fields that compare a row with the lone runs."""
+    if not run.baseline:
+        return speedup_at_same_loss(figures, lone=lone)
     lone_s, estimate = seconds_for(figures["loss"], lone)
-    ratio = None if lone_s is None else round(lone_s / figures["seconds"], 2)
-    if run.baseline:
-        return {"our_time_fraction": ratio, "estimate": estimate}
-    if estimate == "upper bound":
-        return {"speedup": None, "speedup_at_most": ratio, "estimate": estimate}
-    return {"speedup": ratio, "speedup_at_most": None, "estimate": estimate}
+    return {"our_time_fraction": lone_s and round(lone_s / figures["seconds"], 2), "estimate": estimate}
 
 
 def _parse_arguments(parser: argparse.ArgumentParser) -> argparse.Namespace:
@@ -156,12 +93,7 @@ def _parse_arguments(parser: argparse.ArgumentParser) -> argparse.Namespace:
     parser.add_argument("--scale", type=float, default=1.0, help="factor for the length of all runs")
     parser.add_argument("--baseline", type=Path, help="also run scratch_one with this checkout; build its C code first")
     arguments = parser.parse_args()
-    has_pair = any(ROWS[name].num_peers > 1 for name in arguments.rows)
-    if not shutil.which("taskset"):
-        parser.error("this benchmark needs Linux and its command taskset")
-    if has_pair and len(os.sched_getaffinity(0)) < 2:
-        parser.error("two peers need two cores")
-    if has_pair and (reason := obstacle(with_latency=True)):
+    if reason := missing_for(max(ROWS[name].num_peers for name in arguments.rows)):
         parser.error(reason)
     if (data := arguments.data) and not ((data / "train").is_dir() and read_passages(data / "heldout")):
         parser.error(f"{data} must contain the folders train and heldout, with text in .txt or .jsonl files")
@@ -176,13 +108,13 @@ def main() -> None:
     arguments = _parse_arguments(parser)
     runs = {name: ROWS[name] for name in arguments.rows}
     if arguments.baseline:
-        runs["scratch_baseline"] = TimedRun("scratch", baseline=arguments.baseline.resolve())
+        runs["scratch_baseline"] = TimedRun(baseline=arguments.baseline.resolve())
     runs |= {name: ROWS[name] for run in runs.values() for name in run.lone_rows}
     FOLDER.mkdir(parents=True, exist_ok=True)
     shutil.rmtree(FOLDER / "stdlib", ignore_errors=True)
     data = arguments.data.resolve() if arguments.data else write_text(FOLDER / "stdlib", short_documents("python"))
     results = Results("clock", parser, arguments, published=["--data=novels"])
-    TimedRuns(data=data, scale=arguments.scale).measure({name: runs[name] for name in results.missing(runs)}, results)
+    measure({name: runs[name] for name in results.missing(runs)}, results, data=data, scale=arguments.scale)
     for name, run in runs.items():
         if run.lone_rows:
             compared = comparison(run, results[name], lone=[results[row] for row in run.lone_rows])

@@ -16,6 +16,8 @@ Each row of COMPARISONS has `ours` and `rival`, with these means over `seeds` ru
 
 `training_speedup` and `export_speedup` are the rival's time divided by ours. The other rows are
 
+    friend                 one epoch of bank77, `alone` and as a `pair` with 20 Mbit/s and 40 ms, which needs root; each peer
+                           has one core, and the base in its cache; the fields are those of the benchmark `clock`
     long_run               over 1,000 steps with half our rate, our rate and twice that; `excess` is how much the default's loss
                            exceeds the best one
     precisions             the last training losses at a low rate, at which an adapter is small; fp32 has two seeds
@@ -30,6 +32,7 @@ from pathlib import Path
 
 from tests import ROOT
 from tests.benchmarks.finetune_runs.contenders import FineTune, ours, rival, tutorial
+from tests.benchmarks.finetune_runs.friend import with_friend
 from tests.benchmarks.harness import arguments_for, finish
 from tests.benchmarks.results import Figures, Results
 
@@ -103,18 +106,21 @@ def precisions(tasks: Path) -> Figures:
 
 def main() -> None:
     parser = arguments_for(__doc__)
-    usual = [*COMPARISONS, "long_run", "precisions", "tutorial"]
+    usual = [*COMPARISONS, "friend", "long_run", "precisions", "tutorial"]
     parser.add_argument(
         "--data", type=Path, default=ROOT / "build" / "tasks", help="a folder with one folder for each task"
     )
     parser.add_argument("--rows", nargs="+", choices=[*usual, *SEARCHES], default=usual)
-    parser.add_argument("--repeats", type=int, default=3, help="the seeds for each run of less than five minutes")
+    parser.add_argument(
+        "--repeats", type=int, default=3, help="the seeds for `friend`, and for runs under five minutes"
+    )
     arguments = parser.parse_args()
     tasks = arguments.data.resolve()
     results = Results("finetune", parser, arguments)
     rows: dict[str, Callable[[], Figures]] = {
         **{name: partial(search_rates, run, tasks) for name, run in SEARCHES.items()},
         **{name: partial(compare, name, tasks, results, num_seeds=arguments.repeats) for name in COMPARISONS},
+        "friend": partial(with_friend, FineTune(SMALL, "bank77", epochs=1), tasks, num_seeds=arguments.repeats),
         "long_run": partial(long_run, tasks),
         "precisions": partial(precisions, tasks),
         "tutorial": partial(tutorial, SMALL),

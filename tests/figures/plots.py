@@ -19,16 +19,17 @@ if TYPE_CHECKING:
 
 
 def _clock(figure: Figure, rows: Rows) -> None:
-    """The loss of each exported model over the minutes that it took, with a panel for each task."""
-    tasks = ("scratch", "1m from scratch", "bits per byte"), ("adapters", "LoRA for SmolLM2-135M", "nats per answer")
-    for axes, (task, title, unit) in zip(figure.subplots(ncols=2), tasks, strict=True):
-        lone = rows[f"{task}_shorter"], rows[f"{task}_one"]
-        pair = rows[f"{task}_two"]
-        minutes = [run["seconds"] / 60 for run in lone]
-        axes.plot(minutes, [run["loss"] for run in lone], "o-", color="grey", label="1 peer")
-        axes.plot(pair["seconds"] / 60, pair["loss"], "s", markersize=8, label="2 peers")
-        axes.margins(0.15, 0.35)  # leaves room for the legend
-        axes.set(title=title, xlabel="minutes to the exported model", ylabel=f"loss ({unit})", xlim=(0, None))
+    """The loss of each exported model over the minutes that it took."""
+    axes = figure.subplots()
+    lone = rows["scratch_shorter"], rows["scratch_one"]
+    pair = rows["scratch_two"]
+    minutes = [run["seconds"] / 60 for run in lone]
+    axes.plot(minutes, [run["loss"] for run in lone], "o-", color="grey", label="1 peer")
+    axes.plot(pair["seconds"] / 60, pair["loss"], "s", markersize=8, label="2 peers")
+    axes.margins(0.15, 0.35)  # leaves room for the legend
+    axes.set(
+        title="1m from scratch", xlabel="minutes to the exported model", ylabel="loss (bits per byte)", xlim=(0, None)
+    )
 
 
 def _methods(figure: Figure, rows: Rows) -> None:

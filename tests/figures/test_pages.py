@@ -135,9 +135,8 @@ def test_a_resumed_benchmark_skips_only_the_rows_of_this_code(root: Path) -> Non
 @pytest.mark.slow
 def test_a_plot_is_drawn_again_when_its_results_change(root: Path) -> None:
     clock = results_of("clock")
-    for task in ("scratch", "adapters"):
-        for row in ("shorter", "one", "two"):
-            clock.store(f"{task}_{row}", {"seconds": 60.0, "loss": 2.0})
+    for row in ("shorter", "one", "two"):
+        clock.store(f"scratch_{row}", {"seconds": 60.0, "loss": 2.0})
     publish(root, curves=swarm_curve())
     assert not differences(root, curves=swarm_curve())
     clock.store("scratch_two", {"seconds": 30.0, "loss": 2.0})

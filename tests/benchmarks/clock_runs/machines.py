@@ -6,24 +6,68 @@ import shutil
 import tempfile
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from socketserver import TCPServer
 
 from huggingface_hub import try_to_load_from_cache
 
+from tests import ROOT
 from tests.benchmarks.clock_runs.commands import Command, run_figures, wait_for_end, watch
 from tests.benchmarks.results import Figures
-from tests.net.namespaces import Namespaces
+from tests.net.namespaces import Namespaces, obstacle
 
 RATE_BITS_PER_S = 20_000_000
 ROUND_TRIP_S = 0.04
 _LATENCY_S = ((0.0, ROUND_TRIP_S / 2), (ROUND_TRIP_S / 2, 0.0))
 
 
-def time_run(options: Sequence[str], *, cores: Sequence[int], checkout: Path, logs: Path) -> Figures:
+@dataclass(frozen=True)
+class Job:
+    """The options of `train`, the number of peers, and the folder with the code."""
+
+    options: Sequence[str]
+    num_peers: int = 1
+    checkout: Path = ROOT
+
+
+def missing_for(num_peers: int) -> str | None:
+    """Why this machine cannot time a run with this many peers; None if it can."""
+    if not shutil.which("taskset"):
+        return "this benchmark needs Linux and its command taskset"
+    if num_peers > len(os.sched_getaffinity(0)):
+        return "two peers need two cores"
+    return obstacle(with_latency=True) if num_peers > 1 else None
+
+
+def time_runs(jobs: Mapping[str, Job], folder: Path) -> Iterator[tuple[str, Figures]]:
+    """Each job's name and figures. A pair has two cores, and lone runs go two at a time.
+
+    No run is timed while the caller has a result. The logs are in `folder/NAME`, and the export in `folder/NAME/model`.
+    """
+
+    def train(name: str, cores: Sequence[int]) -> Figures:
+        shutil.rmtree(folder / name, ignore_errors=True)
+        (folder / name).mkdir(parents=True)
+        print(f"{name} starts", flush=True)
+        options = [*jobs[name].options, f"--output={folder / name / 'model'}"]
+        return _time_run(options, cores=cores, checkout=jobs[name].checkout, logs=folder / name)
+
+    cores = sorted(os.sched_getaffinity(0))[:2]
+    lone = [name for name, job in jobs.items() if job.num_peers == 1]
+    groups = [{name: cores} for name in jobs if name not in lone]
+    for first in range(0, len(lone), len(cores)):
+        groups.append({name: [core] for name, core in zip(lone[first:], cores, strict=False)})
+    for group in groups:
+        with ThreadPoolExecutor() as pool:
+            timed = {name: pool.submit(train, name, own) for name, own in group.items()}
+        yield from ((name, figures.result()) for name, figures in timed.items())
+
+
+def _time_run(options: Sequence[str], *, cores: Sequence[int], checkout: Path, logs: Path) -> Figures:
     """Run `train` with these options and the code in `checkout`. With two cores, a friend joins when the link is printed.
 
     The output and the events of all nodes are copied to the folder `logs`, also if the run fails.

@@ -32,13 +32,13 @@ class FineTune:
 
     model: str
     task: str
-    epochs: int | None = None
+    epochs: float | None = None
     has_little_memory: bool = False
 
     def options(self, tasks: Path) -> list[str]:
         """The options of `train`."""
         options = [f"--model={self.model}", "--lora=16", f"--data={tasks / self.task / 'train.jsonl'}"]
-        options += [f"--epochs={self.epochs}"] if self.epochs else []
+        options += [f"--epochs={self.epochs:g}"] if self.epochs else []
         return options + [f"--memory={LITTLE_MEMORY_GIB}"] * self.has_little_memory
 
 
