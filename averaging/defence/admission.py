@@ -6,7 +6,8 @@ weights between two exchanges. s includes the outer momentum step, so the limits
 Each slice of the weights has its own history and limits.
 
     limit     `headroom` · median of the last accepted distances, but at least s and at most `clip_factor` · s
-    accepted  if d > limit, the update is scaled down to the limit; updates of new partners have a lower weight
+    accepted  if d > limit, the update is scaled down to the limit, but that of a trusted partner only to `clip_factor` · s;
+              updates of new partners have a lower weight
     refused   if d > `refuse_factor` · limit while most other partners are near, or if the payload is unreadable
 
 So one exchange moves our weights by at most `clip_factor` · s, and partners that are limited cannot change s. If most
@@ -86,7 +87,14 @@ class Admission:
         motion = max(own, _median(self._motions))
         return min(max(self._config.headroom * _median(self._distances), motion), self._config.clip_factor * motion)
 
-    def judge(self, peer: PeerId, distance: float, *, own: float, proven: float = 0.0) -> AdmissionDecision:
+    def clipping_limit(self, own: float, *, is_trusted: bool) -> float:
+        """Like `limit`, which a trusted partner may exceed. With one or two steps in a period, honest distances often do,
+        and each would cost a loss check."""
+        return max(self.limit(own), is_trusted * self._config.clip_factor * max(own, _median(self._motions)))
+
+    def judge(
+        self, peer: PeerId, distance: float, *, own: float, proven: float = 0.0, is_trusted: bool = False
+    ) -> AdmissionDecision:
         """Decide about one update, and remember it.
 
         Args:
@@ -100,6 +108,7 @@ class Admission:
             return REFUSED
         usual = self.limit(own)
         limit = max(usual, proven)
+        clipping_limit = max(self.clipping_limit(own, is_trusted=is_trusted), proven)
         if own > 0.0:  # rounds without training do not count
             self._motions.append(own)
         self._peak_motion = max(self._peak_motion, own)
@@ -111,7 +120,7 @@ class Admission:
         self._meetings.append((peer, is_far))
         if is_far and self._are_others_near(peer):
             return REFUSED
-        scale = min(1.0, limit / distance) if distance > 0.0 else 1.0
+        scale = min(1.0, clipping_limit / distance) if distance > 0.0 else 1.0
         trust = 1.0 if proven else self._trust(peer)
         weight = scale * (self._config.newcomer_weight + (1.0 - self._config.newcomer_weight) * trust)
         self._distances.append(distance)

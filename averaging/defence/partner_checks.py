@@ -86,7 +86,11 @@ class PartnerChecks:
             update.peer: REFUSED
             if update.is_unaudited and not self._passes_unaudited(update)
             else self.admission.judge(
-                update.peer, update.distance, own=self.motion, proven=proven.get(update.peer, 0.0)
+                update.peer,
+                update.distance,
+                own=self.motion,
+                proven=proven.get(update.peer, 0.0),
+                is_trusted=update.is_trusted,
             )
             for update in partners
         }
@@ -123,7 +127,12 @@ class PartnerChecks:
         many = self.config.unequal_token_ratio * max(self.tokens, 1)
         for update in partners:
             self.admission.note_speed(update.peer, is_faster=update.tokens > many)
-        checked = [update for update in partners if update.distance > limit or update.tokens > many]
+        checked = [
+            update
+            for update in partners
+            if update.tokens > many
+            or update.distance > self.admission.clipping_limit(self.motion, is_trusted=update.is_trusted)
+        ]
         norm = float(torch.linalg.vector_norm(self.base)) if checked else 0.0
         checked = [update for update in checked if 0.0 < update.distance <= self.config.max_relative_distance * norm]
         if not checked:

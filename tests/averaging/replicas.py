@@ -31,7 +31,7 @@ class TrustingAdmission(Admission):
     def limit(self, own: float) -> float:
         return math.inf
 
-    def judge(self, peer: PeerId, distance: float, *, own: float, proven: float = 0.0) -> AdmissionDecision:
+    def judge(self, peer: PeerId, distance: float, *, own: float, **_options: object) -> AdmissionDecision:
         if not distance < math.inf:
             return super().judge(peer, distance, own=own)
         return AdmissionDecision(kind="averaged", weight=1.0)

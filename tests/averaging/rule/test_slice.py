@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Sequence
+from dataclasses import replace
 from unittest import mock
 
 import numpy as np
@@ -115,6 +116,19 @@ class TestFarPartners:
         _, after, kind = self._meet(noise(0, 0.002))
         assert kind == "averaged"
         assert after.norm() < 0.5 * noise(0, 0.02).norm()
+
+    @pytest.mark.parametrize(("is_trusted", "kind", "num_losses"), [(True, "averaged", 0), (False, "clipped", 2)])
+    def test_a_trusted_partner_that_is_one_step_ahead_costs_no_loss_check(
+        self, is_trusted: bool, kind: str, num_losses: int
+    ) -> None:
+        loss = mock.Mock(side_effect=[1.0, 2.0])
+        own, other = (OneSlice(noise(0, 0.02), admission=Admission(), loss=loss) for _ in range(2))
+        train(own, 1, scale=1e-4)
+        for seed in (2, 3):
+            train(other, seed, scale=1e-4)
+        update = replace(packed(other, 1, tokens=200), is_trusted=is_trusted)
+        own.pack(round=0, tokens=100)
+        assert (own.average([update]).kind, loss.call_count) == (kind, num_losses)
 
     def test_it_follows_only_by_a_plausible_distance(self) -> None:
         with mock.patch.object(Admission, "plausible_distance", return_value=0.1):
