@@ -207,6 +207,10 @@ INLINE void copy_panels(int16_t *panels, const int8_t *b, int64_t stride, int64_
 INLINE void copy_transposed_panels(int16_t *panels, const int8_t *b, int64_t stride, int64_t width, int64_t depth) {
     for (int64_t column = 0; column < width; column += 8)
         for (int64_t k = 0; k < depth; k += 16) {
+            /* Weights come from RAM. Four iterations together prefetch one cache line of each of the next 8 columns. */
+            const int8_t *ahead = b + (column + 8 + k / 8 % 8) * stride + k / 64 * 64;
+            __builtin_prefetch(ahead);
+            __builtin_prefetch(ahead + stride);
             __m128i v[4][8];
             UNROLLED for (int i = 0; i < 8; i++) v[0][i] = load_16_bytes(b + (column + i) * stride + k);
             UNROLLED for (int step = 0; step < 3; step++)
@@ -220,16 +224,20 @@ INLINE void copy_transposed_panels(int16_t *panels, const int8_t *b, int64_t str
         }
 }
 
+/* With sums of the type __m256i, gcc copies most of them to another register in each iteration. */
+typedef int32_t Int32x8 __attribute__((vector_size(32)));
+
 /* Computes one tile, and writes its first `rows` rows to `sums` or adds them. */
 INLINE void multiply_tile(const int16_t *a, int64_t per_row, int64_t per_pair, const int16_t *b, int64_t pairs,
                           int32_t *sums, int64_t width, int64_t rows, int adds) {
-    __m256i tile[TILE_ROWS][2] = {0};
+    Int32x8 tile[TILE_ROWS][2] = {0};
+#pragma GCC unroll 4
     for (int64_t pair = 0; pair < pairs; pair++, a += 2 * per_pair, b += 2 * TILE_COLUMNS) {
         __m256i left = _mm256_loadu_si256((const __m256i *)b), right = _mm256_loadu_si256((const __m256i *)b + 1);
         UNROLLED for (int r = 0; r < TILE_ROWS; r++) {
             __m256i of_a = _mm256_broadcastd_epi32(_mm_loadu_si32(a + 2 * r * per_row));
-            tile[r][0] = _mm256_add_epi32(tile[r][0], _mm256_madd_epi16(of_a, left));
-            tile[r][1] = _mm256_add_epi32(tile[r][1], _mm256_madd_epi16(of_a, right));
+            tile[r][0] += (Int32x8)_mm256_madd_epi16(of_a, left);
+            tile[r][1] += (Int32x8)_mm256_madd_epi16(of_a, right);
             __asm__("" : "+x"(tile[r][0]), "+x"(tile[r][1])); /* otherwise gcc multiplies ahead and lacks registers */
         }
     }
@@ -237,7 +245,8 @@ INLINE void multiply_tile(const int16_t *a, int64_t per_row, int64_t per_pair, c
         UNROLLED for (int half = 0; half < 2; half++) {
             if (r >= rows) continue;
             __m256i *place = (__m256i *)(sums + r * width) + half;
-            _mm256_storeu_si256(place, adds ? _mm256_add_epi32(tile[r][half], _mm256_loadu_si256(place)) : tile[r][half]);
+            if (adds) tile[r][half] += (Int32x8)_mm256_loadu_si256(place);
+            _mm256_storeu_si256(place, (__m256i)tile[r][half]);
         }
 }
 
