@@ -1,6 +1,7 @@
 """The matmul of a frozen linear layer in floats.
 
-torch multiplies fp32 with MKL, which on AMD's CPUs is less than half as fast as oneDNN.
+torch multiplies fp32 with MKL, which on AMD's CPUs with AVX-512 is less than half as fast as oneDNN. On those with only
+AVX2, MKL is faster.
 """
 
 import functools
@@ -26,12 +27,13 @@ def linear(input: Tensor, weight: Tensor, addend: Tensor | None = None) -> Tenso
 
 def _prefers_onednn(rows: Tensor) -> bool:
     is_plain_cpu = rows.is_cpu and not torch.compiler.is_compiling()
-    return is_plain_cpu and rows.dtype == torch.float32 and len(rows) >= _MIN_ONEDNN_ROWS and _has_onednn_on_amd()
+    return is_plain_cpu and rows.dtype == torch.float32 and len(rows) >= _MIN_ONEDNN_ROWS and _is_onednn_faster()
 
 
 @functools.cache
-def _has_onednn_on_amd() -> bool:
+def _is_onednn_faster() -> bool:
     capabilities = (
         torch.cpu.get_capabilities() if hasattr(torch.cpu, "get_capabilities") else {}
     )  # older torch has none
-    return "AMD" in capabilities.get("cpu_name", "") and hasattr(torch.ops.mkldnn, "_linear_pointwise")
+    is_amd_with_avx512 = "AMD" in capabilities.get("cpu_name", "") and capabilities.get("avx512_f", False)
+    return is_amd_with_avx512 and hasattr(torch.ops.mkldnn, "_linear_pointwise")
