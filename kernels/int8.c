@@ -2,7 +2,8 @@
 
    Rounding and rescaling read each array once, where torch needs a pass for each operation. The matmul is for
    CPUs without AVX512-VNNI, on which torch's own is 25 times slower than fp32. It widens the values to 16 bits, because
-   AVX2's instruction for 8 bits saturates. Widths are multiples of 64, or of 16 in the matmul. All arrays are contiguous. */
+   AVX2's instruction for 8 bits saturates. Widths are multiples of 64, or of 16 in the matmul. All arrays are contiguous.
+   The last section is a matmul in floats, which shares the code that loads 16-bit values. */
 
 #if !defined(__x86_64__)
 int has_avx2(void) { return 0; }
@@ -282,6 +283,52 @@ void multiply(const int8_t *a, const int8_t *b, int32_t *sums, int64_t rows, int
                 }
             }
         }
+}
+
+/* ---- the matmul of a few rows with 16-bit weights (`few_rows_linear` in kernels/float_matmul.py)
+
+   Weights are converted to fp32 in registers, so they pass through memory only once. */
+
+enum { INPUT_ROWS = 4, WEIGHT_ROWS = 3 };
+
+/* The dot products of `rows` ≤ INPUT_ROWS rows of x with `columns` ≤ WEIGHT_ROWS rows of the weight. */
+INLINE void dot_tile(const float *x, const uint16_t *weight, float *out, int64_t rows, int64_t inner, int64_t width,
+                     int64_t columns, int64_t dtype) {
+    __m256 tile[INPUT_ROWS][WEIGHT_ROWS] = {0};
+    for (int64_t k = 0; k < inner; k += 8) {
+        __m256 weights[WEIGHT_ROWS];
+        UNROLLED for (int c = 0; c < WEIGHT_ROWS; c++) weights[c] = load(weight, MIN(c, columns - 1) * inner + k, dtype);
+        __builtin_prefetch(weight + WEIGHT_ROWS * (inner + k));
+        UNROLLED for (int r = 0; r < rows; r++) {
+            __m256 of_x = _mm256_loadu_ps(x + r * inner + k);
+            __asm__("" : "+x"(of_x)); /* otherwise gcc loads it again for each product */
+            UNROLLED for (int c = 0; c < WEIGHT_ROWS; c++) tile[r][c] = _mm256_fmadd_ps(of_x, weights[c], tile[r][c]);
+        }
+    }
+    UNROLLED for (int r = 0; r < rows; r++) {
+        __m256 sums = _mm256_hadd_ps(_mm256_hadd_ps(tile[r][0], tile[r][1]), _mm256_hadd_ps(tile[r][2], tile[r][2]));
+        UNROLLED for (int c = 0; c < WEIGHT_ROWS; c++)
+            if (c < columns) out[r * width + c] = sums[c] + sums[4 + c];
+    }
+}
+
+/* `dot_tile` for all rows of x. Each call has a constant number of rows, so that its sums stay in registers. */
+INLINE void dot_tiles(const float *x, const uint16_t *weight, float *out, int64_t rows, int64_t inner, int64_t width,
+                      int64_t columns, int64_t dtype) {
+    for (; rows > 0; rows -= INPUT_ROWS, x += INPUT_ROWS * inner, out += INPUT_ROWS * width)
+        UNROLLED for (int count = 1; count <= INPUT_ROWS; count++)
+            if (count == MIN(rows, INPUT_ROWS)) dot_tile(x, weight, out, count, inner, width, columns, dtype);
+}
+
+/* out [rows, width] = x [rows, inner] · weight [width, inner]ᵀ. `inner` is a multiple of 8. */
+void multiply_few_rows(const float *x, const uint16_t *weight, float *out, int64_t rows, int64_t inner, int64_t width,
+                       int64_t dtype, int64_t threads) {
+#pragma omp parallel for num_threads(threads) schedule(guided, 16)
+    for (int64_t left = 0; left < width; left += WEIGHT_ROWS) {
+        const int64_t columns = MIN(WEIGHT_ROWS, width - left);
+        if (dtype == BF16) dot_tiles(x, weight + left * inner, out + left, rows, inner, width, columns, BF16);
+        else dot_tiles(x, weight + left * inner, out + left, rows, inner, width, columns, FP16);
+    }
 }
 
 #endif

@@ -28,7 +28,7 @@ from torch.nn import functional as F
 from kernels.native import library_named
 
 _BLOCK = 64
-_DTYPES = torch.float32, torch.float16, torch.bfloat16
+NATIVE_DTYPES = torch.float32, torch.float16, torch.bfloat16
 _LARGEST = 127.0
 _MIN_PEAK = 1e-30
 _TILE_ROWS = 6
@@ -134,7 +134,13 @@ def _is_native(x: Tensor, *widths: int) -> bool:
     return is_plain_cpu and _library() is not None and not any(width % _BLOCK for width in widths)
 
 
-def _call(name: str, *arguments: Tensor | int | None) -> None:
+def has_native(name: str) -> bool:
+    """Whether this function of kernels/int8.c can be called."""
+    return hasattr(_library(), name)
+
+
+def call_native(name: str, *arguments: Tensor | int | None) -> None:
+    """Call a function of kernels/int8.c. A dtype is given by its index in NATIVE_DTYPES, and the threads are appended."""
     values = (
         ctypes.c_void_p(argument.data_ptr()) if isinstance(argument, Tensor) else ctypes.c_int64(argument or 0)
         for argument in (*arguments, torch.get_num_threads())
@@ -149,7 +155,7 @@ def _native_quantize(x: Tensor, factors: Tensor | None) -> tuple[Tensor, Tensor]
     values = torch.empty(stored.shape, dtype=torch.int8)
     scales = torch.empty(len(x), dtype=torch.float32)
     kernel = "round_columns" if is_transposed else "round_rows"
-    _call(kernel, stored, factors, values, scales, *stored.shape, _DTYPES.index(x.dtype))
+    call_native(kernel, stored, factors, values, scales, *stored.shape, NATIVE_DTYPES.index(x.dtype))
     return values.T if is_transposed else values, scales
 
 
@@ -159,7 +165,7 @@ def _native_rescale(
     sums = sums.contiguous()
     out = sums.view(dtype) if dtype == torch.float32 else torch.empty(sums.shape, dtype=dtype)
     addend = None if addend is None else addend.to(dtype).view_as(out).contiguous()
-    _call("rescale", sums, row_scales, column_scales, addend, out, *sums.shape, _DTYPES.index(dtype))
+    call_native("rescale", sums, row_scales, column_scales, addend, out, *sums.shape, NATIVE_DTYPES.index(dtype))
     return out
 
 
@@ -170,7 +176,7 @@ def _native_matmul(a: Tensor, b: Tensor) -> Tensor:
     sums = torch.empty(len(a), b.shape[1], dtype=torch.int32)
     are_transposed = [not matrix.is_contiguous() for matrix in (a, b)]
     stored = [matrix if matrix.is_contiguous() else matrix.T.contiguous() for matrix in (a, b)]
-    _call("multiply", *stored, sums, *a.shape, b.shape[1], *are_transposed, *_task_shape(*sums.shape))
+    call_native("multiply", *stored, sums, *a.shape, b.shape[1], *are_transposed, *_task_shape(*sums.shape))
     return sums
 
 

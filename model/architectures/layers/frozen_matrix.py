@@ -2,7 +2,7 @@
 
 It has 16 bits per value, or 4: NF4 of QLoRA (arXiv 2305.14314), or MXFP4 as in gpt-oss. For a
 matmul in another dtype it is converted, and the result is then discarded. A CPU converts it in chunks
-of a few rows, which stay in its cache.
+of a few rows, which stay in its cache. For a few tokens, an x86 CPU converts 16 bits inside the matmul.
 
 The result of a matmul is allocated before the first chunk. Small results between the chunks would fragment
 glibc's heap, which would then grow by the size of the whole converted matrix.
@@ -18,7 +18,7 @@ from torch import Tensor, nn
 
 from kernels import int8
 from kernels.blockwise import NF4_BLOCK, dequantize_mxfp4, dequantize_nf4
-from kernels.float_matmul import linear
+from kernels.float_matmul import few_rows_linear, has_few_rows_kernel, linear
 from model.architectures.layers.precision import matmul_dtype
 
 NF4_BYTES = 0.5 + 4 / NF4_BLOCK
@@ -143,6 +143,8 @@ def matmul_transposed(
         return int8.matmul_transposed(
             int8.quantize(input), int8.Int8Matrix(values, scales), dtype=input.dtype, addend=addend
         )
+    if has_few_rows_kernel(input, values):
+        return few_rows_linear(input, values, addend)
     if not _is_converted_in_chunks(values, input):
         return linear(input, _dequantize(values, scales, input.dtype), addend)
     if (
