@@ -19,7 +19,9 @@ SHORT_NEWTON_SCHULZ = NEWTON_SCHULZ[0], (2.9030, -2.1061, 0.4425)
 SMALL_BATCH_FACTOR = 8
 """A batch is small if it has fewer tokens than this many times the shorter side of a matrix."""
 _CHEAP_SIDE = 128
-"""Narrower matrices, such as those of adapters, take hardly any time."""
+"""Narrower matrices, such as those of adapters, take little time."""
+_MIN_GRAM_ASPECT = 8
+"""A matrix whose sides differ by this factor has a Gram matrix that is much cheaper to iterate on."""
 _GPU_BATCH_VALUES = 1 << 25
 """A batch has at most this many values, unless it is a single matrix. A GPU needs large batches to be busy."""
 _CPU_BATCH_VALUES = 1 << 17
@@ -58,9 +60,14 @@ def orthogonalize(matrices: Tensor, dtype: torch.dtype, batch_tokens: float = ma
     gram = _gram(x)
     # This bounds the square of the largest singular value more tightly, so small ones need fewer steps.
     bound = torch.linalg.matrix_norm(gram.float(), keepdim=True).clamp(min=_MIN_BOUND)
-    x = x.mul_(bound.rsqrt())
     is_costly = x.shape[1] >= _CHEAP_SIDE and batch_tokens < SMALL_BATCH_FACTOR * x.shape[1]
-    for step, (a, b, c) in enumerate(SHORT_NEWTON_SCHULZ if is_costly else NEWTON_SCHULZ):
+    steps = SHORT_NEWTON_SCHULZ if is_costly else NEWTON_SCHULZ
+    # The Gram matrix has the squares of the singular values, so neither 16 bits nor a GPU's TF32 are enough for it.
+    if x.is_cpu and dtype == torch.float32 and x.shape[2] >= _MIN_GRAM_ASPECT * x.shape[1]:
+        factor: Tensor = _left_factor(gram.div_(bound), steps) * bound.rsqrt()
+        return x.mT @ factor.mT if is_tall else factor @ x
+    x = x.mul_(bound.rsqrt())
+    for step, (a, b, c) in enumerate(steps):
         gram = _gram(x) if step else gram.div_(bound)
         if _prefers_numpy(x):
             polynomial = _gram(gram).mul_(c).add_(gram, alpha=b)
@@ -68,6 +75,16 @@ def orthogonalize(matrices: Tensor, dtype: torch.dtype, batch_tokens: float = ma
             polynomial = torch.baddbmm(gram, gram, gram, beta=b, alpha=c)
         x = torch.baddbmm(x, polynomial, x, beta=a)
     return x.mT if is_tall else x
+
+
+def _left_factor(gram: Tensor, steps: Iterable[tuple[float, float, float]]) -> Tensor:
+    """The matrices F [B, m, m] for which these steps turn x [B, m, n] into F·x. `gram` is x·xᵀ."""
+    factor = identity = torch.eye(gram.shape[1])
+    for a, b, c in steps:
+        polynomial = torch.baddbmm(gram, gram, gram, beta=b, alpha=c).add_(identity, alpha=a)
+        factor = polynomial @ factor
+        gram = polynomial @ gram @ polynomial.mT
+    return factor
 
 
 def _gram(x: Tensor) -> Tensor:

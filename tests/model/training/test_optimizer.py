@@ -168,6 +168,17 @@ def test_a_step_keeps_the_singular_vectors_and_rounding_does_not_blow_it_up(dtyp
     assert torch.linalg.matrix_norm(found, ord=2).max() < 1.35
 
 
+@pytest.mark.parametrize("rank", [0, 1, 3, 16])
+@pytest.mark.parametrize("is_tall", [False, True])
+def test_the_narrow_matrices_of_adapters_get_the_step_that_fp64_gives(rank: int, is_tall: bool) -> None:
+    generator = torch.Generator().manual_seed(3)
+    left = torch.randn(8, 16, rank, generator=generator) * 0.6 ** torch.arange(rank)
+    matrices = left @ torch.randn(8, rank, 576, generator=generator)
+    matrices = matrices.mT.contiguous() if is_tall else matrices
+    found, expected = (orthogonalize(matrices, dtype) for dtype in (torch.float32, torch.float64))
+    assert torch.linalg.matrix_norm(found - expected, ord=2).max() < 1e-3
+
+
 def test_a_small_batch_gets_a_rougher_step() -> None:
     matrix = torch.randn(1, 128, 384, generator=torch.Generator().manual_seed(3))
     rough, usual = (
