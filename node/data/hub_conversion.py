@@ -125,7 +125,6 @@ def _convert(
     published_bytes = int(hub_size_factor(manifest) * initial_files_bytes(manifest))
     set_limits({resource.RLIMIT_CPU: _START_S + published_bytes // _SLOWEST_BYTES_PER_S})
     try:
-        check_cached(Path(place) for place, _, is_local in sources if is_local)
         store = BlobStore(Path(blobs))
         downloader = Downloader(_ask_parent, Path(scratch))
         tensors = PretrainedTensors(
@@ -142,8 +141,18 @@ def _convert(
         files = in_order({number: plan[number]._replace(ties={}) for number in numbers})  # `init` has checked the ties
         _store_files(conversion, files, manifest=manifest, store=store, unchecked=BlobStore(Path(scratch)))
     except (UserError, OSError) as error:
-        return {"problem": str(error).partition(";")[0], "is_lasting": isinstance(error, DataError)}
+        cause = _damage_in_cache(sources) or error
+        return {"problem": str(cause).partition(";")[0], "is_lasting": isinstance(cause, DataError)}
     return {}
+
+
+def _damage_in_cache(sources: list[Any]) -> UserError | None:
+    """The manifest's hashes already reveal any damage that matters, so the cache is hashed only to explain a failure."""
+    try:
+        check_cached(Path(place) for place, _, is_local in sources if is_local)
+    except UserError as error:
+        return error
+    return None
 
 
 def _ask_parent(url: str, span: range, path: Path) -> None:

@@ -40,6 +40,7 @@ from tests.model.architectures.wrapped.families import publish, trials_in_this_p
 from tests.model.formats.fake_hub import COMMIT, NAME, FakeHub, fake_hub
 from tests.model.formats.real_models import download
 from tests.model.formats.reference_models import publish_in_4_bits
+from tests.node.data.hashing import counting_hashed_bytes
 from tests.node.runs import write_corpus
 from tests.node.virtual_swarm import neighbourhood, session_of
 from tests.protocol.samples import ORGANISER, flip_bit
@@ -180,6 +181,15 @@ async def test_other_weights_are_noticed_early_and_not_tried_again(hub: FakeHub,
     }[change]
     assert 0 < (await run.fetch())[0] < len(whole) / 2
     assert (await run.fetch())[0] == 0
+
+
+@pytest.mark.usefixtures("_quick_conversions")
+async def test_a_cached_model_is_hashed_once(hub: FakeHub, tmp_path: Path) -> None:
+    run = HubRun(hub, tmp_path, is_cached=True)
+    with counting_hashed_bytes() as sizes:
+        assert await run.fetch() == (0, 0)
+    sizes.remove(len(hub.files[WEIGHTS]))  # the fake Hub has computed its ETag
+    assert 1 <= sum(sizes) / initial_files_bytes(run.manifest) < 1.2
 
 
 async def test_a_damaged_cache_is_named_and_other_nodes_send_the_model(hub: FakeHub, tmp_path: Path) -> None:
