@@ -101,11 +101,14 @@ def export_and_check(
     *,
     say: Callable[[str], None],
     progress_bar: Callable[[], AbstractContextManager[OnProgress | None]] = nullcontext,
+    peer_loss: float | None = None,
 ) -> tuple[list[str], ExportCheck | None]:
     """Write and measure an export.
 
     Args:
         say: is called with lines for the user, including warnings.
+        peer_loss: the last held-out loss that the peer of this command has measured. If the export has the same loss, the
+            trained weights are not measured again.
 
     Returns:
         The names of the files, and the measurement; None if that has failed or the user has skipped it.
@@ -119,7 +122,8 @@ def export_and_check(
     precision = options.quantize or options.dtype
     try:
         say("Measuring the written model; Ctrl-C skips this")
-        check = _measure(trained, read_export(trained, folder, options), is_float32=precision == "float32")
+        exported = read_export(trained, folder, options)
+        check = _measure(trained, exported, is_float32=precision == "float32", peer_loss=peer_loss)
         if evaluation_set(trained) == trained.manifest.evaluation_set:  # a loss on local data is private
             append_to_card(folder, _card_section(check))
     except MEASURING_ERRORS as error:
@@ -144,18 +148,25 @@ def failure_reason(error: BaseException) -> str:
     return one_line(error) if isinstance(error, Exception) else "you pressed Ctrl-C"
 
 
-def _measure(trained: TrainedModel, exported: TrainedModel, *, is_float32: bool) -> ExportCheck:
+def _measure(
+    trained: TrainedModel, exported: TrainedModel, *, is_float32: bool, peer_loss: float | None
+) -> ExportCheck:
     assert trained.run_folder
     batches = text_batches(trained, heldout_tokens(trained, blobs_of(trained.run_folder)))
     losses = batch_losses(exported, batches, limit_s=MEASURING_S)
     total = LossSum.total(losses)
+    is_complete = len(losses) == len(batches)
+    if is_complete and peer_loss is not None and abs(total.mean - peer_loss) <= _SAME_LOSS:
+        trained_loss = peer_loss
+    else:  # the peer may have measured other weights, or in another precision
+        trained_loss = mean_loss(trained, batches[: len(losses)])
     return ExportCheck(
         exported=exported,
         trained=trained,
         loss=total.mean,
-        trained_loss=mean_loss(trained, batches[: len(losses)]),
+        trained_loss=trained_loss,
         batches=batches[: len(losses)],
-        limit_note=f" (on the first {total.num_tokens:,} tokens)" if len(losses) < len(batches) else "",
+        limit_note="" if is_complete else f" (on the first {total.num_tokens:,} tokens)",
         is_float32=is_float32,
     )
 

@@ -241,7 +241,10 @@ class LocalRun:
         """
         trained = self.load_final(device=device)
         self.say("", "Exporting the model")
-        _, check = export_and_check(trained, folder, ExportOptions(), say=self.say, progress_bar=export_bar)
+        peer_loss = summary.heldout_loss_end if summary else None
+        _, check = export_and_check(
+            trained, folder, ExportOptions(), say=self.say, progress_bar=export_bar, peer_loss=peer_loss
+        )
         try:
             self.say(f"The model is in {folder}; transformers can load it.")
             initial_loss = summary.initial_loss if summary else None

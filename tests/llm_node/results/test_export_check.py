@@ -3,6 +3,7 @@
 import contextlib
 import errno
 import json
+import math
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -12,6 +13,7 @@ import torch
 from torch.nn import functional as F
 
 from llm_node.results import export_check
+from llm_node.results.evaluation import mean_loss
 from llm_node.results.export import export_model
 from llm_node.results.export_check import ExportCheck, export_and_check, read_export
 from llm_node.results.export_options import ExportOptions
@@ -152,6 +154,20 @@ def test_the_weights_come_from_the_disk(tmp_path: Path, adapter: bool) -> None:
     damaged = read_export(trained, tmp_path / "out", options)
     intact_logits, damaged_logits = (loaded.model.reader(len(PROMPT))(PROMPT) for loaded in (trained, damaged))
     assert not torch.allclose(intact_logits, damaged_logits, atol=1e-4)
+
+
+def test_the_trained_weights_are_measured_again_unless_the_export_has_the_loss_of_the_peer(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    trained = tuned(tmp_path, "qwen2")
+    loss = checked(trained, tmp_path / "first").trained_loss
+    monkeypatch.setattr(export_check, "mean_loss", measuring := Mock(wraps=mean_loss))
+    for num_measurements, peer_loss in enumerate([loss, loss - 0.001, math.nan]):
+        folder = tmp_path / f"out-{num_measurements}"
+        _, check = export_and_check(trained, folder, ExportOptions(), say=print, peer_loss=peer_loss)
+        assert check
+        assert check.trained_loss == pytest.approx(loss, abs=1e-6)
+        assert measuring.call_count == num_measurements
 
 
 def test_a_slow_machine_measures_both_models_on_the_first_batch(
