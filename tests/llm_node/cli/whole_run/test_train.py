@@ -13,22 +13,29 @@ from unittest.mock import AsyncMock, MagicMock, Mock
 import pytest
 
 from bootstrap.controls import Controls
-from bootstrap.creation.new_run import planned_run
+from bootstrap.creation.new_run import make_run, planned_run
+from bootstrap.restarting import run_opening
 from llm_node.cli.commands.controls import controls_of
 from llm_node.cli.whole_run import memory_advice, train
 from llm_node.cli.whole_run.child_nodes import ChildNode, ending_all_children
 from llm_node.results.export_folder import write_folder
+from model.training.initial_model import initial_model, mapped_initial_model
 from node.events import EventLog, LogToEvents
 from node.peer.options import PeerOptions
 from node.runtime import device_choice
-from node.runtime.home import Home
+from node.runtime.home import Home, blobs_of
+from node.runtime.layout import peer_folder
+from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
 from protocol.identity import Identity
 from protocol.run.invitation_link import InvitationLink
 from protocol.run.manifest import Manifest
 from protocol.run.run_facts import RunFacts
 from tests.bootstrap.creation.requests import request
+from tests.model.architectures.wrapped.families import publish as publish_model
+from tests.node.data.hashing import counting_hashed_bytes
 from tests.node.peer.samples import summary
+from tests.node.runs import write_corpus
 from tests.protocol.full_disk import set_free_bytes
 
 SIGNALS = signal.SIGINT, signal.SIGTERM, signal.SIGHUP
@@ -80,6 +87,26 @@ def test_a_signal_interrupts_the_export(tmp_path: Path, monkeypatch: pytest.Monk
     monkeypatch.setattr(train.LocalRun, "export", lambda *_, **__: signal.raise_signal(number))
     with pytest.raises(KeyboardInterrupt):
         train_in(tmp_path)
+
+
+def test_the_base_is_hashed_once_from_its_conversion_to_the_export(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    source = publish_model(tmp_path / "source", "qwen2", intermediate_size=16_384)  # small files get no note of a check
+    home = Home.at(tmp_path / "home")
+    organiser = Identity.load_or_create(home.identity).peer_id
+    settings = {"inner.lora_rank": 2, "inner.sequence_tokens": 32}
+    wanted = request(write_corpus(tmp_path / "corpus"), model=str(source), organiser=organiser, overrides=settings)
+    with counting_hashed_bytes() as sizes:
+        manifest = make_run(wanted, BlobStore(home.prepared), private=home.organiser_folder())
+        monkeypatch.setattr(train, "prepare_run", Mock(return_value=(manifest, [], [])))
+        run = train.LocalRun(home, wanted, hosting=train.Hosting(listen=[], http=""))
+        run_opening._take_prepared_blobs(home, manifest)  # as the bootstrap node does
+        run.train(run.publish(device="cpu"), PeerOptions())
+        folder = home.run(manifest.run_id)
+        initial_model(manifest, None, blobs_of(peer_folder(folder)))
+        mapped_initial_model(manifest, blobs_of(folder))
+    assert 1 <= sum(sizes) / manifest.initial_state.stored_bytes < 1.5
 
 
 def test_revoking_the_printed_link_does_not_exclude_the_own_peer(tmp_path: Path, mocked_nodes: AsyncMock) -> None:
