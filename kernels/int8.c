@@ -2,7 +2,8 @@
 
    Rounding and rescaling read each array once, where torch needs a pass for each operation. The matmul is for
    CPUs without AVX512-VNNI, on which torch's own is 25 times slower than fp32. It widens the values to 16 bits, because
-   AVX2's instruction for 8 bits saturates. Widths are multiples of 64, or of 16 in the matmul. All arrays are contiguous. */
+   AVX2's instruction for 8 bits saturates. Widths are multiples of 64, or of 16 in the matmul. All arrays are contiguous.
+   The last section is a matmul in floats, which shares the code that loads 16-bit values. */
 
 #if !defined(__x86_64__)
 int has_avx2(void) { return 0; }
@@ -207,6 +208,10 @@ INLINE void copy_panels(int16_t *panels, const int8_t *b, int64_t stride, int64_
 INLINE void copy_transposed_panels(int16_t *panels, const int8_t *b, int64_t stride, int64_t width, int64_t depth) {
     for (int64_t column = 0; column < width; column += 8)
         for (int64_t k = 0; k < depth; k += 16) {
+            /* Weights come from RAM. Four iterations together prefetch one cache line of each of the next 8 columns. */
+            const int8_t *ahead = b + (column + 8 + k / 8 % 8) * stride + k / 64 * 64;
+            __builtin_prefetch(ahead);
+            __builtin_prefetch(ahead + stride);
             __m128i v[4][8];
             UNROLLED for (int i = 0; i < 8; i++) v[0][i] = load_16_bytes(b + (column + i) * stride + k);
             UNROLLED for (int step = 0; step < 3; step++)
@@ -220,16 +225,20 @@ INLINE void copy_transposed_panels(int16_t *panels, const int8_t *b, int64_t str
         }
 }
 
+/* With sums of the type __m256i, gcc copies most of them to another register in each iteration. */
+typedef int32_t Int32x8 __attribute__((vector_size(32)));
+
 /* Computes one tile, and writes its first `rows` rows to `sums` or adds them. */
 INLINE void multiply_tile(const int16_t *a, int64_t per_row, int64_t per_pair, const int16_t *b, int64_t pairs,
                           int32_t *sums, int64_t width, int64_t rows, int adds) {
-    __m256i tile[TILE_ROWS][2] = {0};
+    Int32x8 tile[TILE_ROWS][2] = {0};
+#pragma GCC unroll 4
     for (int64_t pair = 0; pair < pairs; pair++, a += 2 * per_pair, b += 2 * TILE_COLUMNS) {
         __m256i left = _mm256_loadu_si256((const __m256i *)b), right = _mm256_loadu_si256((const __m256i *)b + 1);
         UNROLLED for (int r = 0; r < TILE_ROWS; r++) {
             __m256i of_a = _mm256_broadcastd_epi32(_mm_loadu_si32(a + 2 * r * per_row));
-            tile[r][0] = _mm256_add_epi32(tile[r][0], _mm256_madd_epi16(of_a, left));
-            tile[r][1] = _mm256_add_epi32(tile[r][1], _mm256_madd_epi16(of_a, right));
+            tile[r][0] += (Int32x8)_mm256_madd_epi16(of_a, left);
+            tile[r][1] += (Int32x8)_mm256_madd_epi16(of_a, right);
             __asm__("" : "+x"(tile[r][0]), "+x"(tile[r][1])); /* otherwise gcc multiplies ahead and lacks registers */
         }
     }
@@ -237,7 +246,8 @@ INLINE void multiply_tile(const int16_t *a, int64_t per_row, int64_t per_pair, c
         UNROLLED for (int half = 0; half < 2; half++) {
             if (r >= rows) continue;
             __m256i *place = (__m256i *)(sums + r * width) + half;
-            _mm256_storeu_si256(place, adds ? _mm256_add_epi32(tile[r][half], _mm256_loadu_si256(place)) : tile[r][half]);
+            if (adds) tile[r][half] += (Int32x8)_mm256_loadu_si256(place);
+            _mm256_storeu_si256(place, (__m256i)tile[r][half]);
         }
 }
 
@@ -273,6 +283,52 @@ void multiply(const int8_t *a, const int8_t *b, int32_t *sums, int64_t rows, int
                 }
             }
         }
+}
+
+/* ---- the matmul of a few rows with 16-bit weights (`few_rows_linear` in kernels/float_matmul.py)
+
+   Weights are converted to fp32 in registers, so they pass through memory only once. */
+
+enum { INPUT_ROWS = 4, WEIGHT_ROWS = 3 };
+
+/* The dot products of `rows` ≤ INPUT_ROWS rows of x with `columns` ≤ WEIGHT_ROWS rows of the weight. */
+INLINE void dot_tile(const float *x, const uint16_t *weight, float *out, int64_t rows, int64_t inner, int64_t width,
+                     int64_t columns, int64_t dtype) {
+    __m256 tile[INPUT_ROWS][WEIGHT_ROWS] = {0};
+    for (int64_t k = 0; k < inner; k += 8) {
+        __m256 weights[WEIGHT_ROWS];
+        UNROLLED for (int c = 0; c < WEIGHT_ROWS; c++) weights[c] = load(weight, MIN(c, columns - 1) * inner + k, dtype);
+        __builtin_prefetch(weight + WEIGHT_ROWS * (inner + k));
+        UNROLLED for (int r = 0; r < rows; r++) {
+            __m256 of_x = _mm256_loadu_ps(x + r * inner + k);
+            __asm__("" : "+x"(of_x)); /* otherwise gcc loads it again for each product */
+            UNROLLED for (int c = 0; c < WEIGHT_ROWS; c++) tile[r][c] = _mm256_fmadd_ps(of_x, weights[c], tile[r][c]);
+        }
+    }
+    UNROLLED for (int r = 0; r < rows; r++) {
+        __m256 sums = _mm256_hadd_ps(_mm256_hadd_ps(tile[r][0], tile[r][1]), _mm256_hadd_ps(tile[r][2], tile[r][2]));
+        UNROLLED for (int c = 0; c < WEIGHT_ROWS; c++)
+            if (c < columns) out[r * width + c] = sums[c] + sums[4 + c];
+    }
+}
+
+/* `dot_tile` for all rows of x. Each call has a constant number of rows, so that its sums stay in registers. */
+INLINE void dot_tiles(const float *x, const uint16_t *weight, float *out, int64_t rows, int64_t inner, int64_t width,
+                      int64_t columns, int64_t dtype) {
+    for (; rows > 0; rows -= INPUT_ROWS, x += INPUT_ROWS * inner, out += INPUT_ROWS * width)
+        UNROLLED for (int count = 1; count <= INPUT_ROWS; count++)
+            if (count == MIN(rows, INPUT_ROWS)) dot_tile(x, weight, out, count, inner, width, columns, dtype);
+}
+
+/* out [rows, width] = x [rows, inner] · weight [width, inner]ᵀ. `inner` is a multiple of 8. */
+void multiply_few_rows(const float *x, const uint16_t *weight, float *out, int64_t rows, int64_t inner, int64_t width,
+                       int64_t dtype, int64_t threads) {
+#pragma omp parallel for num_threads(threads) schedule(guided, 16)
+    for (int64_t left = 0; left < width; left += WEIGHT_ROWS) {
+        const int64_t columns = MIN(WEIGHT_ROWS, width - left);
+        if (dtype == BF16) dot_tiles(x, weight + left * inner, out + left, rows, inner, width, columns, BF16);
+        else dot_tiles(x, weight + left * inner, out + left, rows, inner, width, columns, FP16);
+    }
 }
 
 #endif
