@@ -15,6 +15,35 @@ from protocol.errors import DataError
 
 _PREFILL_TOKENS = 128
 """The prompts of a batch are read in chunks of this size, so that long ones cannot overrun a deadline by much."""
+_SPARE_FACTOR = 4
+"""A `PromptCache` leaves room for later turns. RAM is used only for the part that has been written."""
+
+
+@dataclass
+class _ReadText:
+    """The `tokens` in the key/value cache of a model's `reader`, which has room for `capacity` tokens."""
+
+    read: Callable[[list[int]], Tensor]
+    capacity: int
+    tokens: list[int]
+
+
+@dataclass
+class PromptCache:
+    """Keeps the key/value cache between calls of `generate` with one model and one precision, as for the turns of a chat.
+
+    A prompt that begins with the previous text is then read only from there. This is for a CPU: a GPU reads prompts quickly,
+    and has no memory to spare. Models with recurrent layers are left out, since some continue only one token at a time.
+    """
+
+    known: _ReadText | None = None
+
+    def take(self, text: list[int], *, min_capacity: int) -> _ReadText | None:
+        """Remove what is known, since an interrupted pass would leave it half written. Return it if `text` continues it."""
+        known, self.known = self.known, None
+        if known is None or known.capacity < min_capacity or len(known.tokens) >= len(text):
+            return None
+        return known if text[: len(known.tokens)] == known.tokens else None
 
 
 def generate(
@@ -25,6 +54,7 @@ def generate(
     temperature: float = 0.8,
     top_p: float = 0.95,
     seed: int = 0,
+    cache: PromptCache | None = None,
 ) -> Iterator[int]:
     """Continue a prompt.
 
@@ -50,28 +80,38 @@ def generate(
         raise DataError("the prompt has tokens outside the model's vocabulary; use the run's own tokenizer")
     if temperature < 0 or not 0 < top_p <= 1:
         raise DataError("temperature must be at least 0, and top_p above 0 and at most 1")
-    return _continue(model, list(prompt_tokens), max_tokens, (temperature, top_p), torch.Generator().manual_seed(seed))
+    can_resume = model.device.type == "cpu" and (isinstance(model, Transformer) or model.findings.takes_tree)
+    source = torch.Generator().manual_seed(seed)
+    return _continue(
+        model, list(prompt_tokens), max_tokens, (temperature, top_p), source, cache if can_resume else None
+    )
 
 
 def _continue(
-    model: LanguageModel, text: list[int], max_tokens: int, sampling: tuple[float, float], source: torch.Generator
+    model: LanguageModel,
+    text: list[int],
+    max_tokens: int,
+    sampling: tuple[float, float],
+    source: torch.Generator,
+    cache: PromptCache | None = None,
 ) -> Iterator[int]:
     context = model.config.max_sequence_tokens
-    pending = text[-context:]
-    read = None
-    num_read = 0
-    for _ in range(max_tokens):
-        if read is not None and num_read + len(pending) > context:
-            pending = text[-max(1, context // 2) :]
-            read = None
-        if read is None:
-            read = model.reader(min(context, len(pending) + max_tokens))
-            num_read = 0
-        num_read += len(pending)
-        token = _sample(read(pending), sampling, source)
-        text.append(token)
-        pending = [token]
-        yield token
+    spare_factor = 1 if cache is None else _SPARE_FACTOR
+    cache = cache or PromptCache()
+    text = text[-context:]
+    for num_left in range(max_tokens, 0, -1):
+        if len(text) > context:
+            text = text[-max(1, context // 2) :]
+        needed = min(context, len(text) + num_left)
+        known = cache.take(text, min_capacity=needed)
+        if known is None:
+            capacity = min(context, spare_factor * needed)
+            known = _ReadText(model.reader(capacity), capacity, [])
+        logits = known.read(text[len(known.tokens) :])
+        known.tokens = [*text]
+        cache.known = known
+        text.append(_sample(logits, sampling, source))
+        yield text[-1]
 
 
 @torch.no_grad()
@@ -173,7 +213,11 @@ def _sample(logits: Tensor, sampling: tuple[float, float], source: torch.Generat
     temperature, top_p = sampling
     if temperature < 1e-6:  # dividing by it could give infinity
         return int(logits.argmax())
-    probabilities, order = torch.softmax(logits / temperature, dim=-1).sort(descending=True, stable=True)
+    probabilities = torch.softmax(logits / temperature, dim=-1)
+    # Sorting the whole vocabulary is slow. These tokens add up to less than 1 − top_p, so they are outside in any case.
+    is_negligible = probabilities < (1 - top_p) * probabilities.max() / len(probabilities)
+    candidates = (~is_negligible).nonzero().flatten()
+    probabilities, order = probabilities[candidates].sort(descending=True, stable=True)
     outside = probabilities.cumsum(0) - probabilities >= top_p  # the likeliest token always stays inside
     probabilities = probabilities.masked_fill(outside, 0.0)
-    return int(order[torch.multinomial(probabilities, 1, generator=source)])
+    return int(candidates[order[torch.multinomial(probabilities, 1, generator=source)]])

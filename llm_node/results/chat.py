@@ -5,6 +5,7 @@ from dataclasses import replace
 
 from llm_node.results.trained_model import Sampling, TrainedModel
 from model.data.prompting import Reply
+from model.generate import PromptCache
 from protocol.errors import UserError
 
 
@@ -25,6 +26,7 @@ class Chat:
             )
         self._trained = trained
         self._generator = trained.generator()
+        self._cache = PromptCache()
         self._sampling = sampling
         self._prompter = trained.prompter()
         self._system = [{"role": "system", "content": system}] if system else []
@@ -43,7 +45,7 @@ class Chat:
         self._turns += [turn, answer]
         sampling = self._sampling
         self._sampling = replace(sampling, seed=(sampling.seed + 1) % 2**63)
-        for chunk in self._prompter.split_chunks(self._trained.answer(tokens, sampling, self._generator)):
+        for chunk in self._prompter.split_chunks(self._trained.answer(tokens, sampling, self._generator, self._cache)):
             answer["content"] += chunk.answer
             yield chunk
 

@@ -19,7 +19,7 @@ from model.architectures.transformer import Transformer
 from model.data.prompting import Prompter
 from model.data.tokenizer import Tokenizer
 from model.formats.pretrained_files import PretrainedFiles
-from model.generate import generate, generate_batch
+from model.generate import PromptCache, generate, generate_batch
 from model.training.initial_model import mapped_model
 from model.training.weight_files import other_parts
 from node.runtime.device_choice import Inference, InferenceDevice, usable_device
@@ -97,11 +97,15 @@ class TrainedModel:
         return self._text(tokens, written, with_special=False)
 
     def answer(
-        self, prompt_tokens: Sequence[int], sampling: Sampling, generator: Inference | None = None
+        self,
+        prompt_tokens: Sequence[int],
+        sampling: Sampling,
+        generator: Inference | None = None,
+        cache: PromptCache | None = None,
     ) -> Iterator[str]:
         """Like `sample`, but the prompt comes from a chat template, and the text ends with the assistant's turn. It has
         the other special tokens, which `Prompter.split` needs."""
-        written = self._generate(prompt_tokens, sampling, generator or self.generator())
+        written = self._generate(prompt_tokens, sampling, generator or self.generator(), cache)
         return self._text(prompt_tokens, written, with_special=True)
 
     def answer_all(
@@ -142,13 +146,15 @@ class TrainedModel:
     def _is_end(self, token: int) -> bool:
         return token in self.end_ids
 
-    def _generate(self, tokens: Sequence[int], sampling: Sampling, generator: Inference) -> Iterator[int]:
+    def _generate(
+        self, tokens: Sequence[int], sampling: Sampling, generator: Inference, cache: PromptCache | None = None
+    ) -> Iterator[int]:
         written: list[int] = []
 
         def write(model: LanguageModel) -> Iterator[int]:
             """If the GPU runs out of memory, a second call continues the text on the CPU."""
             rest = replace(sampling, max_tokens=sampling.max_tokens - len(written))
-            for token in generate(model, [*tokens, *written], **asdict(rest)):
+            for token in generate(model, [*tokens, *written], **asdict(rest), cache=cache):
                 written.append(token)
                 yield token
 

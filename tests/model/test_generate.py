@@ -5,9 +5,26 @@ from typing import Any
 import pytest
 import torch
 
-from model.generate import generate, generate_batch
+from model.architectures.transformer import Transformer
+from model.generate import PromptCache, generate, generate_batch
 from protocol.errors import DataError
 from tests.model.shapes import small_config, small_model
+
+
+@torch.no_grad()
+def sensitive_model(*, context: int = 64, window: int = 0) -> Transformer:
+    """Its weights are so large that each token of the context matters."""
+    model = small_model(small_config(context=context).model_copy(update={"sliding_window": window}))
+    for parameter in model.parameters():
+        parameter.normal_(std=0.5, generator=torch.Generator().manual_seed(parameter.numel()))
+    return model
+
+
+def pass_sizes(model: Transformer) -> list[int]:
+    """A list that gets the number of tokens of each forward pass."""
+    sizes: list[int] = []
+    model.layers[0].register_forward_pre_hook(lambda _, inputs: sizes.append(inputs[0].shape[1]))
+    return sizes
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
@@ -35,6 +52,47 @@ def test_with_a_very_small_top_p_or_temperature_generation_is_greedy(settings: d
     assert list(generate(model, [1, 2], max_tokens=8, **settings)) == greedy
 
 
+def test_top_p_samples_exactly_the_likeliest_tokens_that_reach_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    model = small_model()
+    probabilities = torch.full([300], 0.1 / 296)
+    probabilities[[200, 7, 90, 3]] = torch.tensor([0.4, 0.25, 0.2, 0.05])
+    monkeypatch.setattr(model, "reader", lambda max_tokens: lambda tokens: probabilities.log())
+    assert {*generate(model, [1], max_tokens=100, temperature=1.0, top_p=0.8)} == {200, 7, 90}
+
+
+@pytest.mark.parametrize("window", [0, 3])
+def test_a_later_turn_reads_only_its_new_tokens_and_writes_the_same(window: int) -> None:
+    model = sensitive_model(window=window)
+    cache = PromptCache()
+    prompt = [5, 9, 7, *generate(model, [5, 9, 7], max_tokens=4, cache=cache), 1, 2]
+    expected = [*generate(model, prompt, max_tokens=4)]
+    sizes = pass_sizes(model)
+    assert [*generate(model, prompt, max_tokens=4, cache=cache)] == expected
+    assert sizes == [3, 1, 1, 1]
+
+
+@pytest.mark.parametrize("prompt", [[5, 9, 7], [5, 8, 7, 1], [5, 9, 7, *range(40)]], ids=["same", "changed", "long"])
+def test_a_prompt_that_does_not_fit_the_cache_is_read_again(prompt: list[int]) -> None:
+    model = sensitive_model()
+    cache = PromptCache()
+    next(generate(model, [5, 9, 7], max_tokens=1, cache=cache))
+    assert [*generate(model, prompt, max_tokens=4, cache=cache)] == [*generate(model, prompt, max_tokens=4)]
+
+
+def test_after_an_interrupted_pass_the_whole_prompt_is_read_again() -> None:
+    def interrupt(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    model = sensitive_model()
+    cache = PromptCache()
+    next(generate(model, [5, 9, 7], max_tokens=1, cache=cache))
+    with model.layers[-1].register_forward_hook(interrupt), pytest.raises(KeyboardInterrupt):
+        next(generate(model, [5, 9, 7, 1], max_tokens=1, cache=cache))
+    sizes = pass_sizes(model)
+    next(generate(model, [5, 9, 7, 1], max_tokens=1, cache=cache))
+    assert sizes == [4]
+
+
 def test_beyond_the_context_length_generation_continues_from_the_last_half() -> None:
     config = small_config(context=16)
     model = small_model(config)
@@ -59,12 +117,7 @@ def test_invalid_settings_are_refused_before_generation_starts(prompt: list[int]
 @pytest.mark.parametrize(("window", "context"), [(0, 64), (3, 64), (0, 16)])
 def test_a_batch_writes_the_same_as_single_prompts(monkeypatch: pytest.MonkeyPatch, window: int, context: int) -> None:
     monkeypatch.setattr("model.generate._PREFILL_TOKENS", 4)
-    model = small_model(small_config(context=context).model_copy(update={"sliding_window": window}))
-    with torch.no_grad():
-        for parameter in model.parameters():
-            parameter.normal_(
-                std=0.5, generator=torch.Generator().manual_seed(parameter.numel())
-            )  # the context must matter
+    model = sensitive_model(context=context, window=window)
     prompts = [[5, 9, 7, 1, 2, 3, 4, 6, 6, 2], [5, 9, 7], [5, 9, 7, 8]]
     expected = [[*generate(model, prompt, max_tokens=9, temperature=1.0, top_p=1.0)] for prompt in prompts]
     found = generate_batch(model, prompts, max_tokens=9, sampling=(1.0, 1.0), is_done=lambda text, _: text == 2)
@@ -75,7 +128,6 @@ def test_a_batch_writes_the_same_as_single_prompts(monkeypatch: pytest.MonkeyPat
 
 def test_a_batch_takes_one_pass_per_token_and_reads_a_common_prefix_once() -> None:
     model = small_model()
-    sizes: list[int] = []
-    model.layers[0].register_forward_pre_hook(lambda _, inputs: sizes.append(inputs[0].shape[1]))
+    sizes = pass_sizes(model)
     generate_batch(model, [[5, 9, 1], [5, 9, 2]], max_tokens=3, sampling=(0.0, 1.0), is_done=lambda *_: False)
     assert sizes == [4, 2, 2]

@@ -17,7 +17,7 @@ from model.architectures.wrapped.experts import has_experts
 from model.architectures.wrapped.wrapped_model import WrappedModel
 from model.data.packing import pack
 from model.data.shards import boundary
-from model.generate import generate, generate_batch
+from model.generate import PromptCache, generate, generate_batch
 from model.training.memory_estimate import MemoryEstimate
 from model.training.memory_optimizations import MemoryOptimizations
 from model.training.mixed_precision import MixedPrecision
@@ -72,6 +72,14 @@ def test_a_batch_writes_the_same_as_single_prompts(pair: tuple[Run, Any]) -> Non
     read(prompts)
     alone = torch.stack([model.reader(32)([*prompt, 7]) for prompt in prompts])
     torch.testing.assert_close(read([[7]] * 3), alone, atol=1e-4, rtol=1e-4)
+
+
+def test_a_later_turn_writes_the_same_with_the_cache_of_the_earlier_one(pair: tuple[Run, Any]) -> None:
+    model = model_of(pair[0])
+    cache = PromptCache()
+    first = TOKENS[0, :9].tolist()
+    prompt = [*first, *generate(model, first, max_tokens=2, cache=cache), *TOKENS[0, 9:20].tolist()]
+    assert [*generate(model, prompt, max_tokens=4, cache=cache)] == [*generate(model, prompt, max_tokens=4)]
 
 
 @torch.no_grad()
