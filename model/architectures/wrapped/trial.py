@@ -28,8 +28,12 @@ from protocol.version import upgrade_here
 MIN_VERSION = "5.23"
 VERSION_LIMIT = "5.28"
 """The first version of `transformers` that pyproject.toml does not allow."""
-_WORKER_VARIABLES = {"HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1", "MALLOC_MMAP_THRESHOLD_": "65536"}
-"""Without the last one, heap fragmentation would exceed the memory limit."""
+_WORKER_VARIABLES = {
+    "HF_HUB_OFFLINE": "1",
+    "OMP_NUM_THREADS": "1",
+    "MALLOC_MMAP_THRESHOLD_": "65536",  # otherwise heap fragmentation would exceed the memory limit
+    "THP_MEM_ALLOC_ENABLE": "1",  # each large array then has new pages, and huge ones need far fewer page faults
+}
 
 
 class ActivationSize(BaseModel, frozen=True):
@@ -159,16 +163,38 @@ def try_config(config: str) -> str:
 
 
 def _ask_worker(task: str, settings: str) -> Any:
-    """A trial takes up to half a minute, and every command and node needs one. So those that have passed are kept."""
-    facts = json.dumps([task, settings, _code_version()])
-    path = Path(private_cache(), f"trial-{hashlib.sha256(facts.encode()).hexdigest()}.json")
+    """A trial takes many seconds, and every command and node needs one. So those that have passed are kept."""
     with contextlib.suppress(OSError, ValueError):
-        return json.loads(path.read_bytes())
-    reply = _run_worker(task, settings)
+        return json.loads(_cache_file(task, settings).read_bytes())
+    function = "model.architectures.wrapped.trial_worker:serve"
+    try:
+        with Child(function, variables=_WORKER_VARIABLES, is_silent=True) as worker:
+            worker.send(task, settings)
+            if task == "config":  # the caller is about to build this model, and the import takes seconds
+                importlib.import_module("transformers.modeling_utils")
+            reply = _accept(worker.receive(), task, settings)
+            if task == "config" and not _cache_file("findings", text := reply["settings"]).exists():
+                _accept(worker.call("findings", text), "findings", text)  # a second worker would repeat the imports
+            return reply
+    except ChildEndedError:
+        raise DataError("it needs too much memory or time for a short text") from None
+    except OSError as error:
+        raise DataError(f"no process can be started for a trial ({error.strerror})") from None
+
+
+def _accept(reply: Any, task: str, settings: str) -> Any:
+    """Store a worker's reply and return it, or raise its problem as a DataError."""
+    if "problem" in reply:
+        raise DataError(escaped(reply["problem"]))
+    path = _cache_file(task, settings)
     with contextlib.suppress(OSError):
-        temporary = path.with_suffix(f".{os.getpid()}.tmp")
-        write_atomically(path, [json.dumps(reply).encode()], temporary=temporary)
+        write_atomically(path, [json.dumps(reply).encode()], temporary=path.with_suffix(f".{os.getpid()}.tmp"))
     return reply
+
+
+def _cache_file(task: str, settings: str) -> Path:
+    facts = json.dumps([task, settings, _code_version()])
+    return Path(private_cache(), f"trial-{hashlib.sha256(facts.encode()).hexdigest()}.json")
 
 
 @functools.cache
@@ -177,17 +203,3 @@ def _code_version() -> list[str]:
     files = sorted(Path(__file__).parents[1].rglob("*.py"))
     own = hashlib.sha256(b"".join(file.read_bytes() for file in files)).hexdigest()
     return [own, *map(importlib.metadata.version, ("torch", "transformers"))]
-
-
-def _run_worker(task: str, settings: str) -> Any:
-    function = "model.architectures.wrapped.trial_worker:reply_within_limits"
-    try:
-        with Child(function, variables=_WORKER_VARIABLES, is_silent=True) as worker:
-            reply = worker.call(task, settings)
-    except ChildEndedError:
-        raise DataError("it needs too much memory or time for a short text") from None
-    except OSError as error:
-        raise DataError(f"no process can be started for a trial ({error.strerror})") from None
-    if "problem" in reply:
-        raise DataError(escaped(reply["problem"]))
-    return reply

@@ -1,4 +1,4 @@
-"""The process that tries a model's settings (trial.py). It begins in `reply_within_limits`.
+"""The process that tries a model's settings (trial.py). It begins in `serve`.
 
 A trial must be quick and small for a model of any size, and runs before the weights are downloaded. So all weights are views
 of one short random vector, and a matmul with a weight matrix is replaced by picking values of its input. That keeps what the
@@ -39,7 +39,7 @@ from model.architectures.wrapped.network import (
 from model.architectures.wrapped.packing import has_plain_attention
 from model.architectures.wrapped.trial import ActivationSize, Findings
 from protocol.errors import DataError, is_out_of_memory, one_line
-from protocol.helpers.child_main import set_limits
+from protocol.helpers.child_main import receive, reply, set_limits
 from protocol.run.manifest import MAX_SEQUENCE_TOKENS, MAX_SETTINGS_CHARS
 
 MEMORY_BYTES = 2 << 30
@@ -75,9 +75,8 @@ def examine(settings: Mapping[str, Any]) -> Findings:
         takes_tree = keeps_apart and _takes_tree(module, ids[:, : _FIRST_TOKENS + _PREFIX_TOKENS])
         scale, cap = _logit_function(module, ids[:, :_ALL_TOKENS])
         options = {"position_ids": _packed_positions(ids.shape[1])} if keeps_apart else {}
-        with torch.no_grad(), _AttentionPeak(ids.shape[1]) as peak:
-            run_network(module, ids, **options)
-        sizes = _activation_sizes(module, ids, weights, options)
+        with _AttentionPeak(ids.shape[1]) as peak:  # this pass keeps no arrays, so its peak is that without gradients
+            sizes = _activation_sizes(module, ids, weights, options)
     if not torch.equal(weights, original_weights):
         raise DataError("its forward pass changes its weights")
     small_settings, is_plain = _try_small_model(settings, ids, keeps_apart=keeps_apart)
@@ -403,3 +402,9 @@ def reply_within_limits(task: str, settings: str) -> dict[str, Any]:
     memory = psutil.Process().memory_info()
     set_limits({resource.RLIMIT_DATA: getattr(memory, "data", memory.vms) + MEMORY_BYTES, resource.RLIMIT_CPU: CPU_S})
     return reply_to(task, settings)
+
+
+def serve(task: str, settings: str) -> dict[str, Any]:
+    """Reply to this task, and to a second one within the same limits if the parent sends one."""
+    reply(reply_within_limits(task, settings))
+    return reply_to(*receive())

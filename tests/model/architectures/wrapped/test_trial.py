@@ -27,7 +27,7 @@ from model.architectures.wrapped.trial import (
 from model.architectures.wrapped.trial_worker import reply_to
 from model.architectures.wrapped.wrapped_model import WrappedModel
 from protocol.errors import DataError
-from protocol.helpers.child_process import ChildEndedError
+from protocol.helpers.child_process import Child, ChildEndedError
 from tests.model.architectures.wrapped.families import RWKV, settings_of, spec_of
 
 
@@ -143,8 +143,9 @@ def test_a_trial_that_has_passed_is_repeated_only_for_other_settings_or_code(
 ) -> None:
     monkeypatch.setenv("TORCHINDUCTOR_CACHE_DIR", str(tmp_path))
     monkeypatch.setattr("model.architectures.wrapped.trial.Child", child := mock.MagicMock())
-    call = child.return_value.__enter__.return_value.call
-    call.side_effect = [{"problem": "it fails"}, *({"settings": name} for name in "abcd")]
+    worker = child.return_value.__enter__.return_value
+    worker.call.return_value = {}
+    worker.receive.side_effect = [{"problem": "it fails"}, *({"settings": name} for name in "abcd")]
     in_new_process = try_config.__wrapped__
     with pytest.raises(DataError, match="it fails"):
         in_new_process("one")
@@ -154,6 +155,15 @@ def test_a_trial_that_has_passed_is_repeated_only_for_other_settings_or_code(
     assert in_new_process("one") == "c"
     monkeypatch.setattr("model.architectures.wrapped.trial._code_version", lambda: ["newer"])
     assert in_new_process("one") == "d"
+
+
+@pytest.mark.net
+@pytest.mark.slow
+def test_a_new_model_needs_only_one_worker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TORCHINDUCTOR_CACHE_DIR", str(tmp_path))
+    with mock.patch("model.architectures.wrapped.trial.Child", wraps=Child) as child:
+        findings = run_trial.__wrapped__(try_config.__wrapped__(settings_of("phi3")))
+    assert (findings.shape["family"], child.call_count) == ("phi3", 1)
 
 
 @pytest.mark.slow
