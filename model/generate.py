@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 import torch
 from torch import Tensor
+from torch.nn import functional as F
 
 from model.architectures.language_model import LanguageModel
 from model.architectures.transformer import BatchToken, Transformer
@@ -219,5 +220,6 @@ def _sample(logits: Tensor, sampling: tuple[float, float], source: torch.Generat
     candidates = (~is_negligible).nonzero().flatten()
     probabilities, order = probabilities[candidates].sort(descending=True, stable=True)
     outside = probabilities.cumsum(0) - probabilities >= top_p  # the likeliest token always stays inside
-    probabilities = probabilities.masked_fill(outside, 0.0)
+    # With the vocabulary's length, the random numbers for later tokens do not depend on the number of candidates.
+    probabilities = F.pad(probabilities.masked_fill(outside, 0.0), (0, len(logits) - len(candidates)))
     return int(candidates[order[torch.multinomial(probabilities, 1, generator=source)]])
