@@ -99,6 +99,8 @@ def fits_nf4(shape: torch.Size) -> bool:
 
 def frozen_matmul(input: Tensor, values: Tensor, scales: Tensor | None = None, addend: Tensor | None = None) -> Tensor:
     """`matmul_transposed` with autograd and autocast. The backward pass keeps no converted weights."""
+    if not torch.is_grad_enabled():  # for one token, `apply` takes as long as a small matmul
+        return matmul_transposed(input.to(matmul_dtype(input)), values, scales, addend)
     product: Tensor = _FrozenMatmul.apply(input, values, scales, addend)  # type: ignore[no-untyped-call]
     return product
 
