@@ -78,6 +78,7 @@ def target_round_s(
     *,
     run_s: float,
     has_public_peers: bool = False,
+    num_on_standby: int = 0,
     config: PaceConfig = DEFAULT_CONFIG.pace,
 ) -> float | None:
     """The length of a round that suits these trainers; None until a trusted one has trained. Public ones are ignored.
@@ -85,6 +86,7 @@ def target_round_s(
     Args:
         run_s: the expected duration of the whole run.
         has_public_peers: whether a public peer has ever joined. So it cannot move the pace by coming and going.
+        num_on_standby: the trusted peers that stand by. With the long rounds of a pair, they could never return.
     """
     sync = manifest.sync
     trusted = [record for record in trainers if record.is_trusted]
@@ -106,8 +108,8 @@ def target_round_s(
     serving_s = num_partners * usual_s / config.busy_fraction
     including_s = slow_s / (config.busy_fraction * plan.exchange_rounds)
     useful_s = _enough_for(peers, lambda record: record.useful_round_s, fraction=0.5)
-    num_periods = _useful_periods(manifest, math.inf if has_public_peers else len(trusted), config=config)
-    efficient_s = run_s / (num_periods * plan.num_slices)
+    num_peers = math.inf if has_public_peers else len(trusted) + num_on_standby
+    efficient_s = run_s / (_useful_periods(manifest, num_peers, config=config) * plan.num_slices)
     round_s = _round_up(max(serving_s, min(max(including_s, searching_s, useful_s, efficient_s), sync.planned_round_s)))
     return min(max(round_s, sync.shortest_round_s), config.longest_factor * sync.planned_round_s, 86_400.0)
 

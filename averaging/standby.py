@@ -56,7 +56,12 @@ class FixedLength:
 
 
 def choose_standby(
-    speeds: Mapping[PeerId, float], *, standing_by: Collection[PeerId], needed: Collection[PeerId], length: FixedLength
+    speeds: Mapping[PeerId, float],
+    *,
+    standing_by: Collection[PeerId],
+    needed: Collection[PeerId],
+    length: FixedLength,
+    public: Collection[PeerId] = (),
 ) -> set[PeerId]:
     """The peers that should stand by from now on.
 
@@ -64,9 +69,15 @@ def choose_standby(
         speeds: the tokens per second of all trusted and verified peers, each above 0, also of those that stand by.
         standing_by: the last choice.
         needed: the peers that must train at any speed.
+        public: these take the place of a trusted peer only if that has less than SLOW_FRACTION of their speed.
     """
     if length.lone_tokens:
-        return _choose_surplus(speeds, standing_by=standing_by, needed=needed, length=length)
+        ranks = {
+            peer: speed * (SLOW_FRACTION if peer in public else 1.0)
+            for peer, speed in speeds.items()
+            if peer not in needed
+        }
+        return _choose_surplus(speeds, standing_by=standing_by, ranks=ranks, length=length)
     fastest = max(speeds.values(), default=0.0)
 
     def may_stand_by(peer: PeerId) -> bool:
@@ -88,18 +99,22 @@ def choose_standby(
 
 
 def _choose_surplus(
-    speeds: Mapping[PeerId, float], *, standing_by: Collection[PeerId], needed: Collection[PeerId], length: FixedLength
+    speeds: Mapping[PeerId, float],
+    *,
+    standing_by: Collection[PeerId],
+    ranks: Mapping[PeerId, float],
+    length: FixedLength,
 ) -> set[PeerId]:
-    """The fewest peers without which a default length can grow enough."""
+    """The fewest peers without which a default length can grow enough. They are those with the lowest `ranks`."""
 
     def rank(peer: PeerId) -> tuple[float, PeerId]:
-        return speeds[peer] * (RETURN_FRACTION if peer in standing_by else 1.0), peer
+        return ranks[peer] * (RETURN_FRACTION if peer in standing_by else 1.0), peer
 
     def shortage(peers: Collection[PeerId]) -> float:
         others = [speed for peer, speed in speeds.items() if peer not in peers]
         return length.needed_tokens(others) / length.total_tokens
 
-    slow = sorted((peer for peer in speeds if peer not in needed), key=rank)[: max(len(speeds) - MIN_TRAINERS, 0)]
+    slow = sorted(ranks, key=rank)[: max(len(speeds) - MIN_TRAINERS, 0)]
     if not slow:
         return set()
     choices = [set(), *reversed(_choices(slow, num_peers=len(speeds)))]

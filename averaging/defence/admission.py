@@ -77,7 +77,7 @@ class Admission:
         return total >= self._config.num_diverged_exchanges and len(partners) >= self._config.num_diverged_partners
 
     def limit(self, own: float) -> float:
-        """The distance up to which an update is not scaled down.
+        """The distance up to which no update is scaled down.
 
         Args:
             own: distance that our own training moved our weights since the last exchange.

@@ -1,8 +1,8 @@
 """Judges the partners of one exchange: by their distance (admission.py), and where needed by a loss check.
 
 The loss check compares the loss of our weights on a short text with the loss of their mean with a partner's weights. A
-partner is checked if it exceeds the limit or reports many more tokens, and passing lifts its limits. A public partner has
-a smaller tolerance. In a run without audits, each of its updates must pass, and that lifts no limit.
+partner is checked if it exceeds its `clipping_limit` or reports many more tokens, and passing lifts its limits. A public
+partner has a smaller tolerance. In a run without audits, each of its updates must pass, and that lifts no limit.
 
 After the last step of a run, no training repairs the harm of a clipped update. So an outlier, such as a peer that has slept,
 then gets no weight unless it passes with the smaller tolerance.

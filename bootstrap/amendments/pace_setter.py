@@ -9,6 +9,7 @@ from node.swarm.census import count_swarm
 from node.swarm.control_file import ControlFile
 from node.swarm.swarm_node import SwarmNode
 from protocol.run.control import Control
+from protocol.run.records import TrainerRecord
 from protocol.run.round_times import PaceChange, with_change
 
 
@@ -21,6 +22,7 @@ class PaceSetter:
         self._file = file
         self._config = config
         self._too_short_since_s: float | None = None
+        self._is_pace_of_pair = False
 
     async def poll(self) -> None:
         """Sign a new pace if the present one is clearly too fast or too slow."""
@@ -28,6 +30,7 @@ class PaceSetter:
         if self._may_change(control) and (change := self._next_change(control)) is not None:
             await asyncio.to_thread(self._sign, control, change)
             self._node.control_gossip.read_file()
+            self._is_pace_of_pair = len(self._node.directory.trusted_trainers) == 2
 
     def _may_change(self, control: Control) -> bool:
         is_ending = control.last_round or self._facts.data_end_round
@@ -42,8 +45,9 @@ class PaceSetter:
         position = time.position
         if not trainers or not time.is_running:
             return None
-        # A lone peer has long rounds, and friends who join it should not have to wait for several of them.
-        num_settling_rounds = 0 if times.newest_s == times.planned_s else config.num_settling_rounds
+        # One or two peers have long rounds, and friends who join them should not have to wait for several of those.
+        is_outgrown = times.newest_s == times.planned_s or (self._is_pace_of_pair and len(trainers) > 2)
+        num_settling_rounds = 0 if is_outgrown else config.num_settling_rounds
         if control.pace_changes and position < control.pace_changes[-1].from_round + num_settling_rounds:
             return None
         from_round = first_amendable_round(times, max(position, time.round))
@@ -52,7 +56,12 @@ class PaceSetter:
         has_public_peers = self._node.membership.has_public_peers
         run_s = self._run_s(time.elapsed_s)
         round_s = target_round_s(
-            facts.manifest, trainers, run_s=run_s, has_public_peers=has_public_peers, config=config
+            facts.manifest,
+            trainers,
+            run_s=run_s,
+            has_public_peers=has_public_peers,
+            num_on_standby=self._num_on_standby(),
+            config=config,
         )
         if round_s is not None and self._is_worth_it(round_s):
             self._too_short_since_s = None
@@ -63,6 +72,10 @@ class PaceSetter:
         searching_s = search_round_s(facts.manifest, num_peers=len(trainers), round_trip_s=round_trip_s, config=config)
         is_too_short = searching_s >= config.min_change_factor * times.newest_s
         return PaceChange(from_round=from_round, round_s=searching_s) if is_too_short else None
+
+    def _num_on_standby(self) -> int:
+        peers = self._node.directory.peers.values()
+        return sum(isinstance(r, TrainerRecord) and r.is_trusted and r.pause_reason == "standby" for r in peers)
 
     def _is_worth_it(self, round_s: float) -> bool:
         """Small changes are left out. Rounds grow only after a while, because each snapshot fills an uplink briefly."""

@@ -60,7 +60,8 @@ class StandbySetter:
         wanted = set()
         if (length := self._length(peers.values(), now_s=now_s)) is not None:
             needed = _needed([peers[peer] for peer in speeds])
-            wanted = choose_standby(speeds, standing_by=self.chosen, needed=needed, length=length)
+            public = {peer for peer in speeds if not peers[peer].is_trusted}
+            wanted = choose_standby(speeds, standing_by=self.chosen, needed=needed, length=length, public=public)
         self.chosen = {peer: speeds[peer] for peer in self._confirmed(wanted, now_s=now_s)}
 
     def _speed(self, record: FullModelRecord) -> float:
@@ -72,7 +73,8 @@ class StandbySetter:
         if swarm is None or (length := fixed_length(self._facts, swarm)) is None:
             return None
         num_length_changes = self._facts.control.num_length_changes
-        if not self.chosen or num_length_changes != self._num_length_changes or now_s >= self._period_expires_at_s:
+        is_amended = num_length_changes != self._num_length_changes and not length.lone_tokens  # by the organiser
+        if not self.chosen or is_amended or now_s >= self._period_expires_at_s:
             self._period_s = length.period_s
             self._period_expires_at_s = now_s + PERIOD_MEMORY_S
         self._num_length_changes = num_length_changes

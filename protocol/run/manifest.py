@@ -324,7 +324,7 @@ class SyncSpec(Section):
     The tokens of trusted peers and of verified public peers count."""
     max_tokens: int = Field(default=0, ge=0, le=MAX_TOTAL_TOKENS)
     """A swarm learns less from a token than one peer does. The bootstrap node makes up for that by raising total_tokens,
-    up to this limit. Peers that would need more stand by. 0 keeps the length and the fast peers.
+    up to this limit. Peers that would need more stand by. With 0, the length stays, and only slow peers may stand by.
     `init` sets it only if it has chosen the length itself."""
     total_epochs: float = Field(default=0.0, ge=0.0, le=MAX_TOTAL_EPOCHS)
     """Only with local data: the run ends when every site has trained its data this often (`--epochs`); 0 for no such limit."""

@@ -73,6 +73,7 @@ def test_two_peers_average_only_as_often_as_helps() -> None:
     pair, three = (target_s(peers(number, mbit=100, run=SMALL), run=SMALL) for number in (2, 3))
     assert efficiency(2, num_averages=3600.0 / pair) == pytest.approx(0.99, abs=0.001)
     assert three < pair / 5
+    assert target_round_s(SMALL, peers(2, mbit=100, run=SMALL), run_s=3600.0, num_on_standby=1) == three
 
 
 def test_peers_that_only_wait_get_long_rounds() -> None:

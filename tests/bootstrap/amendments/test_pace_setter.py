@@ -12,6 +12,7 @@ from averaging.config import PaceConfig
 from bootstrap.amendments.amending import AmendOptions
 from bootstrap.amendments.pace_setter import PaceSetter
 from node.rounds.schedule import Schedule
+from node.swarm.standby_setter import CONFIRMATION_S
 from protocol.errors import UserError
 from protocol.run.run_facts import RunFacts
 from protocol.simulated.links import LinkSpec
@@ -19,6 +20,7 @@ from tests.bootstrap.stories import approved_round, story, swarm_of
 from tests.node.runs import Run
 from tests.node.status.samples import record
 from tests.protocol.samples import manifest, virtual
+from tests.waiting import eventually
 
 
 @pytest.mark.slow
@@ -52,6 +54,24 @@ async def test_rounds_follow_the_measured_latency_and_their_exchanges_succeed(
         swarm.stop()
     assert swarm.peers["a"].session.run.round_s == round_s
     assert (swarm.peers["a"].progress.average_fraction or 0.0) > 2 / 3
+
+
+@pytest.mark.slow
+@virtual
+async def test_friends_who_join_a_pair_get_short_rounds_before_any_of_them_stands_by(run: Run, tmp_path: Path) -> None:
+    pace: dict[str, Any] = {"sync__first_round_s": 60.0, "sync__min_round_s": 3.0, "sync__pace_adapts": True}
+    swarm = swarm_of(run, tmp_path, total_rounds=70, sync__round_s=60.0, **pace)
+    async with swarm.organiser(), story() as tasks:
+        swarm.start(tasks, "a", "b", step_s=3.0)
+        await swarm.until("a", "step")
+        facts = swarm.peers["a"].session.run.facts
+        await eventually(lambda: facts.times.newest_s < 60.0, poll_s=1.0)
+        assert facts.times.newest_s > 40.0
+        swarm.start(tasks, "c", step_s=3.0)
+        await swarm.until("c", "step")
+        await asyncio.sleep(CONFIRMATION_S)
+        assert facts.times.newest_s < 10.0
+        swarm.stop()
 
 
 @pytest.mark.slow
@@ -154,6 +174,6 @@ async def test_rounds_grow_at_once_for_the_search_but_not_for_a_busy_uplink(
     node = Mock(facts=facts, run_time=lambda: Mock(position=1.0, round=1, elapsed_s=5.0))
     trainers = {number: record(number, payload_s=10.0, round_trip_s=round_trip_s) for number in range(1, num_peers + 1)}
     node.membership.has_public_peers = False
-    node.directory.trainers = node.directory.trusted_trainers = trainers
+    node.directory.peers = node.directory.trainers = node.directory.trusted_trainers = trainers
     change = PaceSetter(node, Mock())._next_change(facts.control)
     assert (change and change.round_s) == round_s

@@ -76,6 +76,14 @@ def test_equal_peers_stand_by_if_a_default_length_cannot_grow_enough(max_tokens:
     assert not Surveys(sync={"total_tokens": 10**7}).chosen(crowd)
 
 
+def test_slightly_faster_public_peers_do_not_replace_trusted_ones_at_the_limit_of_a_default_length() -> None:
+    surveys = Surveys(verified=range(20, 50), sync={"total_tokens": 10**7, "max_tokens": 4 * 10**7 // 3})
+    trusted = [record(number, tokens_per_s=300.0) for number in range(1, 4)]
+    chosen = surveys.chosen(trusted + [public(number, tokens_per_s=400.0) for number in range(20, 50)])
+    assert chosen
+    assert chosen.isdisjoint(ids(trusted))
+
+
 def test_only_audited_speeds_count_and_unverified_peers_train_on() -> None:
     boasters = [public(number, tokens_per_s=1e9) for number in (20, 21)]
     assert not Surveys(verified=range(20, 22)).chosen(boasters + SLOW)
