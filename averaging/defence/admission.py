@@ -6,7 +6,7 @@ weights between two exchanges. s includes the outer momentum step, so the limits
 Each slice of the weights has its own history and limits.
 
     limit     `headroom` · median of the last accepted distances, but at least s and at most `clip_factor` · s
-    accepted  if d > limit, the update is scaled down to the limit, but that of a trusted partner only to `clip_factor` · s;
+    accepted  if d > limit, the update is scaled down to the limit (see `clipping_limit` for a pair of trusted peers);
               updates of new partners have a lower weight
     refused   if d > `refuse_factor` · limit while most other partners are near, or if the payload is unreadable
 
@@ -87,10 +87,14 @@ class Admission:
         motion = max(own, _median(self._motions))
         return min(max(self._config.headroom * _median(self._distances), motion), self._config.clip_factor * motion)
 
-    def clipping_limit(self, own: float, *, is_trusted: bool) -> float:
-        """Like `limit`, which a trusted partner may exceed. With one or two steps in a period, honest distances often do,
-        and each would cost a loss check."""
-        return max(self.limit(own), is_trusted * self._config.clip_factor * max(own, _median(self._motions)))
+    def clipping_limit(self, peer: PeerId, *, own: float, is_trusted: bool) -> float:
+        """`limit`, or its upper bound if this partner is trusted and the only recent one.
+
+        Its own distances then make up the median, so that protects nothing. And with one or two steps in a period, honest
+        distances often exceed the median, and each would cost a loss check.
+        """
+        is_pair = is_trusted and {other for other, _ in self._meetings} == {peer}
+        return max(self.limit(own), is_pair * self._config.clip_factor * max(own, _median(self._motions)))
 
     def judge(
         self, peer: PeerId, distance: float, *, own: float, proven: float = 0.0, is_trusted: bool = False
@@ -108,7 +112,7 @@ class Admission:
             return REFUSED
         usual = self.limit(own)
         limit = max(usual, proven)
-        clipping_limit = max(self.clipping_limit(own, is_trusted=is_trusted), proven)
+        clipping_limit = max(self.clipping_limit(peer, own=own, is_trusted=is_trusted), proven)
         if own > 0.0:  # rounds without training do not count
             self._motions.append(own)
         self._peak_motion = max(self._peak_motion, own)

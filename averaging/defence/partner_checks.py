@@ -131,7 +131,8 @@ class PartnerChecks:
             update
             for update in partners
             if update.tokens > many
-            or update.distance > self.admission.clipping_limit(self.motion, is_trusted=update.is_trusted)
+            or update.distance
+            > self.admission.clipping_limit(update.peer, own=self.motion, is_trusted=update.is_trusted)
         ]
         norm = float(torch.linalg.vector_norm(self.base)) if checked else 0.0
         checked = [update for update in checked if 0.0 < update.distance <= self.config.max_relative_distance * norm]

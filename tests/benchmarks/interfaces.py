@@ -30,13 +30,13 @@ from tokenizers import Tokenizer
 
 from llm_node.results.forgetting import GENERAL_QUESTIONS
 from tests import ROOT
-from tests.benchmarks.clock import BASE_MODEL
 from tests.benchmarks.clock_runs.commands import NETWORK, Command
 from tests.benchmarks.harness import arguments_for, finish
 from tests.benchmarks.results import Figures, Results
 from tests.model.formats.real_models import download
 from tests.net.process import command_line
 
+BASE_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 TASK = ROOT / "build" / "tasks" / "bank"
 SCRIPTS = Path(__file__).with_name("interfaces_runs")
 NUM_EXAMPLES = 32

@@ -117,9 +117,12 @@ class TestFarPartners:
         assert kind == "averaged"
         assert after.norm() < 0.5 * noise(0, 0.02).norm()
 
-    @pytest.mark.parametrize(("is_trusted", "kind", "num_losses"), [(True, "averaged", 0), (False, "clipped", 2)])
-    def test_a_trusted_partner_that_is_one_step_ahead_costs_no_loss_check(
-        self, is_trusted: bool, kind: str, num_losses: int
+    @pytest.mark.parametrize(
+        ("is_trusted", "num_others", "kind", "num_losses"),
+        [(True, 0, "averaged", 0), (True, 1, "clipped", 2), (False, 0, "clipped", 2)],
+    )
+    def test_the_only_partner_costs_no_loss_check_if_it_is_trusted_and_one_step_ahead(
+        self, is_trusted: bool, num_others: int, kind: str, num_losses: int
     ) -> None:
         loss = mock.Mock(side_effect=[1.0, 2.0])
         own, other = (OneSlice(noise(0, 0.02), admission=Admission(), loss=loss) for _ in range(2))
@@ -127,6 +130,8 @@ class TestFarPartners:
         for seed in (2, 3):
             train(other, seed, scale=1e-4)
         update = replace(packed(other, 1, tokens=200), is_trusted=is_trusted)
+        for peer in [update.peer] + [PeerId("other")] * num_others:
+            own.admission.judge(peer, 0.0, own=0.0)
         own.pack(round=0, tokens=100)
         assert (own.average([update]).kind, loss.call_count) == (kind, num_losses)
 
