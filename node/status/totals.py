@@ -45,6 +45,8 @@ class RunProgress(Message):
     num_rollbacks: Count = 0
     position: Seconds = 0.0
     """The run's time, in rounds."""
+    elapsed_s: Seconds = 0.0
+    """The same in seconds. It has its own mark, because a new pace can shorten the round in which a run has paused."""
     num_units: Count = 0
     public_tokens: Count = 0
     """`Ledger.num_used` and `Ledger.public_tokens`."""
@@ -65,9 +67,11 @@ class RunProgress(Message):
         num_begun = max((record.round + 1 for record in current if isinstance(record, TrainerRecord)), default=0)
         clock = run_time(control, current, manifest=facts.manifest, now_s=now_s).position
         position = max(min(clock, num_begun), control.reached_round)
+        position = float(max(before.position, min(position, facts.total_rounds or position)))
         return RunProgress(
             num_rollbacks=control.num_rollbacks,
-            position=float(max(before.position, min(position, facts.total_rounds or position))),
+            position=position,
+            elapsed_s=max(before.elapsed_s, facts.times.elapsed_s(position)),
             num_units=max(before.num_units, ledger.num_used, control.final.num_units if control.final else 0),
             public_tokens=max(before.public_tokens, ledger.public_tokens),
         )
@@ -82,7 +86,7 @@ class RunProgress(Message):
         if num_rounds := earliest_end(facts.control.last_round, facts.planned_rounds):
             is_planned = num_rounds != facts.control.last_round  # then a new pace must not change the fraction
             total_s = facts.control.length(facts.manifest).total_s if is_planned else facts.times.elapsed_s(num_rounds)
-            fractions.append(facts.times.elapsed_s(self.position) / total_s)
+            fractions.append(self.elapsed_s / total_s)
         if facts.ledger.units.total:
             fractions.append(self.num_units / facts.ledger.units.total)
         return min(max(fractions), 1.0) if fractions else None

@@ -24,6 +24,7 @@ from node.units import count
 from protocol.deadlines import GONE_AFTER_S, HEARTBEAT_S
 from protocol.run.control import Control
 from protocol.run.records import Credit, LedgerState, PeerRecord
+from protocol.run.round_times import PaceChange
 from protocol.run.run_facts import RunFacts
 from tests.bootstrap.stories import STEP_S, story, swarm_of
 from tests.node.runs import Run
@@ -73,6 +74,16 @@ def test_the_progress_outlives_the_peer_and_the_node_but_not_a_rollback(tmp_path
     with StatusStore(tmp_path / RunFile.STATUS) as store:
         assert status_of(store, IN_TOKENS, now_s=NOW_S + 10**6).swarm.done_fraction == done
         assert status_of(store, IN_TOKENS, control=replaced(revoking(), num_rollbacks=1)).swarm.done_fraction == 0.0
+
+
+def test_the_progress_stays_if_the_round_in_which_a_run_has_paused_is_made_shorter() -> None:
+    timed = samples.manifest(sync={"total_s": 1000, "planned_round_s": 60.0, "min_round_s": 10.0})
+    with StatusStore(":memory:") as store:
+        store.observe([record(1)], now_s=NOW_S)
+        assert status_of(store, timed).swarm.done_fraction == pytest.approx(0.5)
+        store.observe([record(1, sequence=2, state="leaving")], now_s=NOW_S)
+        amended = replaced(revoking(), pace_changes=[PaceChange(from_round=8, round_s=10.0)])
+        assert status_of(store, timed, control=amended).swarm.done_fraction == pytest.approx(0.5)
 
 
 def test_a_history_without_saved_totals_has_the_progress_of_its_records(tmp_path: Path) -> None:
