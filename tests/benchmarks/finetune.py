@@ -50,7 +50,7 @@ COMPARISONS = {
     "granite_bank6": FineTune(EXPERTS, "bank6"),
 }
 SEARCHES = {f"rates_{name}": run for name, run in COMPARISONS.items() if not run.has_little_memory}
-RIVAL_RATES = 5e-4, 1e-3, 2e-3
+RIVAL_RATES = 1e-3, 2e-3, 4e-3
 _MAX_REPEATED_S = 300
 """A longer run has only one seed."""
 _LOW_RATE = 2e-4
@@ -58,18 +58,24 @@ _rival_once = cache(rival)
 """A search that has just run also gives the rival's first seed."""
 
 
-def search_rates(run: FineTune, tasks: Path) -> Figures:
-    found = [_rival_once(run, tasks, rate=rate, seed=0) for rate in RIVAL_RATES]
-    return {"tried": [{name: figures[name] for name in ("rate", "accuracy", "loss")} for figures in found]}
+def search_rates(search: str, tasks: Path, results: Results) -> Figures:
+    """Try those of RIVAL_RATES that the stored row lacks."""
+    tried = {figures["rate"]: figures for figures in results.get(search, {}).get("tried", [])}
+    for rate in RIVAL_RATES:
+        if rate not in tried:
+            figures = _rival_once(SEARCHES[search], tasks, rate=rate, seed=0)
+            tried[rate] = {name: figures[name] for name in ("rate", "accuracy", "loss")}
+            print(search, figures, flush=True)
+    return {"tried": list(tried.values())}
 
 
 def compare(name: str, tasks: Path, results: Results, *, num_seeds: int) -> Figures:
     run = COMPARISONS[name]
     searched = replace(run, has_little_memory=False)
     (search,) = (row for row, other in SEARCHES.items() if other == searched)
-    if search not in results:
-        results.store(search, search_rates(searched, tasks))
-    rate = min(results[search]["tried"], key=lambda figures: figures["loss"])["rate"]
+    if (found := search_rates(search, tasks, results)) != results.get(search):
+        results.store(search, found)
+    rate = min(found["tried"], key=lambda figures: figures["loss"])["rate"]
     pairs = []
     for seed in range(num_seeds):
         pairs.append((ours(run, tasks, f"--seed={seed}"), _rival_once(run, tasks, rate=rate, seed=seed)))
@@ -118,7 +124,7 @@ def main() -> None:
     tasks = arguments.data.resolve()
     results = Results("finetune", parser, arguments)
     rows: dict[str, Callable[[], Figures]] = {
-        **{name: partial(search_rates, run, tasks) for name, run in SEARCHES.items()},
+        **{name: partial(search_rates, name, tasks, results) for name in SEARCHES},
         **{name: partial(compare, name, tasks, results, num_seeds=arguments.repeats) for name in COMPARISONS},
         "friend": partial(with_friend, FineTune(SMALL, "bank77", epochs=1), tasks, num_seeds=arguments.repeats),
         "long_run": partial(long_run, tasks),
