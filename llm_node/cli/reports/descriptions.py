@@ -5,17 +5,17 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
+from llm_node.cli.reports.length_report import describe_length
 from llm_node.estimate.peer_kinds import PEER_KINDS
 from node.data.disk_estimate import first_download_bytes, max_disk_bytes
 from node.data.traffic_estimate import max_run_s, max_traffic
 from node.limits.settings import Limits
 from node.pipeline.advice import pipeline_lines
-from node.units import count, duration, epochs_text, format_ranges, length_text, site_epochs_text, size
+from node.units import count, duration, format_ranges, size
 from protocol.deadlines import DAY_S
 from protocol.run.control import Control
 from protocol.run.manifest import Manifest, SyncSpec
 from protocol.run.round_times import RoundTimes
-from protocol.run.run_end import planned_rounds
 from protocol.run.run_facts import ledger_under
 from protocol.run.sizes import exchange_plan, initial_files_bytes
 
@@ -107,28 +107,6 @@ def _model_line(manifest: Manifest, control: Control) -> str:
         text = f"about {count(ledger.epoch_units * ledger.units.mean_tokens)} tokens"
     layers = f"{model.num_layers} layer{'s' * (model.num_layers > 1)}, width {model.hidden_size}"
     return f"Model: {count(model.num_parameters)} parameters, {layers}; data: {text}"
-
-
-def describe_length(manifest: Manifest, control: Control) -> str:
-    """The length of a run with the amendments in `control`."""
-    length = control.length(manifest)
-    if control.last_round:
-        return f"the organiser ends the run after {control.last_round:,} rounds"
-    if length.total_s:
-        is_fixed = not (manifest.sync.pace_adapts or control.pace_changes)
-        rounds = f" ({planned_rounds(manifest, control):,} rounds)" if is_fixed else ""
-        return f"{length_text(length.total_s)} of training{rounds}"
-    if length.total_epochs:
-        return site_epochs_text(length.total_epochs)
-    if not length.total_tokens:
-        return "no fixed end"
-    tokens = f"{count(length.total_tokens)} {manifest.unit}"
-    if control.has_automatic_length(manifest):
-        tokens += f"; up to {count(manifest.sync.max_tokens)} if peers join"
-    if (num_epochs := ledger_under(manifest, control).total_epochs(manifest)) is None:
-        return tokens
-    epochs = epochs_text(num_epochs)
-    return f"{epochs} epoch{'s' * (epochs != '1')} ({tokens})"
 
 
 def traffic_lines(manifest: Manifest, control: Control) -> list[str]:

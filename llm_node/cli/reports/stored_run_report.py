@@ -6,7 +6,7 @@ import os
 import time
 from pathlib import Path
 
-from llm_node.cli.reports.descriptions import describe_length
+from llm_node.cli.reports.length_report import describe_length
 from node.peer.stored_runs import StoredRun
 from node.runtime.home import kept_manifest, last_start_s, read_list
 from node.runtime.layout import RunFile, base_path_file

@@ -30,7 +30,7 @@ from protocol.helpers.denormals import CAN_FLUSH
 from protocol.helpers.state_files import copy_of
 from protocol.identity import Identity
 from protocol.run.manifest_file import manifest_to_toml
-from tests.node.homes import left_home, newest_checkpoint
+from tests.node.homes import History, left_home, newest_checkpoint
 from tests.node.runs import Run
 from tests.protocol.samples import flip_bit
 from tests.strict.plugin import STARTUP
@@ -153,14 +153,22 @@ def test_a_manifest_that_cannot_be_read_is_an_error(refusal: Refusal, tmp_path: 
     assert "llm-node init" in refusal("bootstrap", path, ANY_PORT, "--home", tmp_path / "home")
 
 
-# ---- addresses
+# ---- slow imports
+
+PRINT_SLOW_IMPORTS = "import atexit; atexit.register(lambda: print({'torch', 'hivemind'} & set(sys.modules)))"
+
+
+def test_the_list_of_runs_needs_no_slow_imports(tmp_path: Path) -> None:
+    History(tmp_path).add("old", has_snapshot=True)
+    listed = separately("runs", "--home", tmp_path, code=PRINT_SLOW_IMPORTS).stdout
+    assert "  Settings: length: " in listed
+    assert listed.endswith("\nset()\n")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("command", [("join", "--peer"), ("join", "--listen"), ("bootstrap", "run.toml", "--listen")])
 def test_malformed_addresses_are_reported_before_the_slow_imports(command: tuple[str, ...]) -> None:
-    print_imports = "import atexit; atexit.register(lambda: print({'torch', 'hivemind'} & set(sys.modules)))"
-    done = separately(*command, "nonsense", code=print_imports)
+    done = separately(*command, "nonsense", code=PRINT_SLOW_IMPORTS)
     assert (done.returncode, done.stdout) == (1, "set()\n")
     assert "'nonsense' is not a" in done.stderr
 
