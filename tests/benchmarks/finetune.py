@@ -73,9 +73,9 @@ def compare(name: str, tasks: Path, results: Results, *, num_seeds: int) -> Figu
     run = COMPARISONS[name]
     searched = replace(run, has_little_memory=False)
     (search,) = (row for row, other in SEARCHES.items() if other == searched)
-    if (found := search_rates(search, tasks, results)) != results.get(search):
-        results.store(search, found)
-    rate = min(found["tried"], key=lambda figures: figures["loss"])["rate"]
+    if search not in results:
+        results.store(search, search_rates(search, tasks, results))
+    rate = min(results[search]["tried"], key=lambda figures: figures["loss"])["rate"]
     pairs = []
     for seed in range(num_seeds):
         pairs.append((ours(run, tasks, f"--seed={seed}"), _rival_once(run, tasks, rate=rate, seed=seed)))
