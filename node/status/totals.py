@@ -46,7 +46,7 @@ class RunProgress(Message):
     position: Seconds = 0.0
     """The run's time, in rounds."""
     elapsed_s: Seconds = 0.0
-    """The same in seconds. It has its own mark, because a new pace can shorten the round in which a run has paused."""
+    """The run's time in seconds. A new pace can shorten a paused round, so this cannot be calculated from `position`."""
     num_units: Count = 0
     public_tokens: Count = 0
     """`Ledger.num_used` and `Ledger.public_tokens`."""
