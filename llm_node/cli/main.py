@@ -6,9 +6,7 @@ Exit codes: 0 success, 1 error, 2 wrong options, 130 interrupted with Ctrl-C.
 
 from __future__ import annotations
 
-import atexit
 import contextlib
-import gc
 import io
 import json
 import logging
@@ -32,7 +30,6 @@ def main() -> None:
     os.environ.setdefault("TORCH_ALLOW_TF32_CUBLAS_OVERRIDE", "1")
     # Without this, several AMD GPUs have no fused attention, and need much more memory.
     os.environ.setdefault("TORCH_ROCM_AOTRITON_ENABLE_EXPERIMENTAL", "1")
-    atexit.register(gc.freeze)  # otherwise Python's exit searches all of torch for garbage, which takes half a second
     _prepare_streams()
     try:
         from llm_node.cli.app import app
