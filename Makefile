@@ -40,8 +40,8 @@ endef
 	@touch .venv/extra-test .venv/running
 
 $(BIN)/python:
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
-	  { echo "llm-node needs Python 3.11 or newer; name one (make PYTHON=python3.13), or first run: uv venv --python 3.13"; exit 1; }
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 15))' || \
+	  { echo "llm-node needs Python 3.15 or newer; name one (make PYTHON=python3.15), or first run: uv venv --python 3.15"; exit 1; }
 	@$(PYTHON) -m venv .venv
 
 demo: .venv/running              ## three peers on this machine teach one model three skills
@@ -74,9 +74,9 @@ coverage: .venv/extra-test-slow  ## branch coverage of the fast and the slow tes
 test-gpu: .venv/extra-test-slow  ## the tests that need a real GPU; `make test-slow` runs most of them on an emulated GPU
 	@TEST_REAL_GPU=1 $(BIN)/python -m pytest -m gpu $(ARGS)
 
-# The stub in tests/cuda needs a build of torch for CUDA 13. It takes 6 GB, so it gets an environment of its own.
+# The stub in tests/cuda needs a build of torch for CUDA 13. It takes 6 GB, and .venv may have the build for CPUs.
 # Three equals signs exclude the build "+cpu".
-CUDA_TORCH := torch===2.14.1
+CUDA_TORCH := torch===2.16.0
 .venv-cuda/installed: $(SOURCES)
 	@echo "Installing $(CUDA_TORCH) with CUDA into .venv-cuda: about 3 GB of downloads"
 	@test -x $(@D)/bin/pip || $(PYTHON) -m venv $(@D)

@@ -11,8 +11,6 @@ searched after the main pool is done, so that unverified partners do not share t
 One search that ranks them last would not be enough: such a partner could stall it between two attempts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import statistics

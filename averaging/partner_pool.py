@@ -10,8 +10,6 @@ this happens before both Offers have arrived, the search for a partner continues
 partner fewer in this round.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Collection, Mapping

@@ -1,7 +1,5 @@
 """The transfer of the weights between this peer and one partner, after the search has found it."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable
@@ -103,7 +101,7 @@ class PayloadTransfer:
             stream.mark_unanswered()
             self.outcome = "averaged"  # before the clean-up, in which the deadline may pass
             on_update(self._remote())
-        except* (DeadlineError, TimeoutError):
+        except* DeadlineError, TimeoutError:
             self.outcome = "timeout"
         except* LlmNodeError as group:
             self.outcome = "lost"

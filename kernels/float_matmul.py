@@ -56,8 +56,6 @@ def _prefers_onednn(rows: Tensor) -> bool:
 
 @functools.cache
 def _is_onednn_faster() -> bool:
-    capabilities = (
-        torch.cpu.get_capabilities() if hasattr(torch.cpu, "get_capabilities") else {}
-    )  # older torch has none
+    capabilities = torch.cpu.get_capabilities()
     is_amd_with_avx512 = "AMD" in capabilities.get("cpu_name", "") and capabilities.get("avx512_f", False)
     return is_amd_with_avx512 and hasattr(torch.ops.mkldnn, "_linear_pointwise")

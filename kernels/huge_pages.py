@@ -1,7 +1,5 @@
 """Huge pages for large vectors, which make operations on them faster."""
 
-from __future__ import annotations
-
 import ctypes
 import functools
 import mmap

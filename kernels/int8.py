@@ -12,8 +12,6 @@ So the backward pass needs only the quantized x and W. Their scales lie along th
 into g before it is quantized. On x86 CPUs, kernels/int8.c does the work.
 """
 
-from __future__ import annotations
-
 import ctypes
 import functools
 import math

@@ -5,8 +5,6 @@ The kernels then use slower torch code, and the pipeline planner tries fewer pla
 They are loaded with ctypes and do not use Python's API, so the same files work with every version of Python.
 """
 
-from __future__ import annotations
-
 import ctypes
 import functools
 from importlib.machinery import EXTENSION_SUFFIXES

@@ -1,23 +1,16 @@
 """Runs independent torch computations in parallel threads."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
 
 import torch
-
-T = TypeVar("T")
-
-R = TypeVar("R")
 
 _SPEEDUP = 0.7
 """With n threads, torch runs an operation about n ** _SPEEDUP times as fast as with one."""
 
 
-def in_threads(work: Callable[[T], R], items: Sequence[T], *, max_workers: int | None = None) -> list[R]:
+def in_threads[T, R](work: Callable[[T], R], items: Sequence[T], *, max_workers: int | None = None) -> list[R]:
     """Call `work` for all items in several threads, and return the results in the same order.
 
     By default torch divides every operation among all threads, which then wait for the slowest of them. Here each call

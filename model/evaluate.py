@@ -22,7 +22,7 @@ class LossSum(NamedTuple):
         return cls(float(mean) * num_tokens, num_tokens)
 
     @classmethod
-    def total(cls, parts: Iterable["LossSum"]) -> Self:
+    def total(cls, parts: Iterable[LossSum]) -> Self:
         """The sum of several sums."""
         found = list(parts)
         return cls(sum(part.nats for part in found), sum(part.num_tokens for part in found))

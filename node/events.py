@@ -84,7 +84,7 @@ class EventLog:
         """Call `listener` for every event from now on."""
         self._listeners.append(listener)
 
-    def with_fields(self, **fields: object) -> "EventLog":
+    def with_fields(self, **fields: object) -> EventLog:
         """A log that adds these fields to its events, and passes them on to this one."""
         log = EventLog()
         log.listen(lambda event: self._emit(replace(event, fields=fields | event.fields)))

@@ -1,7 +1,5 @@
 """Formats counts, sizes, durations and losses for people."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 

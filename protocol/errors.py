@@ -16,8 +16,6 @@ Bugs raise other exceptions (AssertionError, TypeError, …), which only the out
 Errors of other libraries are translated into this tree in one place per library.
 """
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING
 

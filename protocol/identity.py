@@ -111,7 +111,7 @@ class Identity:
         try:
             data, mode = _read_key_file(path)
             key = _decode_key(data, path)
-        except (FileNotFoundError, UserError):
+        except FileNotFoundError, UserError:
             if (copied := read_copy(path)) is None:
                 raise
             return cls._from_key(_decode_key(copied, path), path)
@@ -137,7 +137,7 @@ def verify(peer: PeerId, domain: str, data: bytes, signature: bytes) -> bool:
         return False
     try:
         Ed25519PublicKey.from_public_bytes(public).verify(signature, _signed_bytes(domain, data))
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         return False
     return True
 

@@ -29,7 +29,7 @@ def check_names(*names: str) -> None:
 class Recorded(list[NodeEvent]):
     """Events in the order in which they were reported."""
 
-    def named(self, *names: str) -> "Recorded":
+    def named(self, *names: str) -> Recorded:
         """The events with one of these names."""
         check_names(*names)
         return Recorded(event for event in self if event.name in names)

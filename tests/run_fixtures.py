@@ -3,8 +3,6 @@
 The fixtures import torch only when they are used, so that other tests start quickly.
 """
 
-from __future__ import annotations
-
 import hashlib
 import sys
 from collections.abc import Iterator

@@ -19,7 +19,8 @@ from tests.installing import PACKAGES, VARIABLES, copy_of_sources
 from tests.net.swarm import LISTEN, RUN_SETTINGS, init_arguments
 
 EXTENSIONS = {
-    f"{name}.abi3.so" for name in ("kernels/_lattice_ops", "kernels/_int8", "node/pipeline/planning/_simulate")
+    f"{name}.abi3-{sysconfig.get_config_var('SOABI_PLATFORM')}.so"
+    for name in ("kernels/_lattice_ops", "kernels/_int8", "node/pipeline/planning/_simulate")
 }
 SETTINGS = tomllib.loads((ROOT / "pyproject.toml").read_text())
 PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check")

@@ -5,11 +5,8 @@ import inspect
 import reprlib
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
 from protocol.simulated.virtual_time import VirtualTimeLoop
-
-T = TypeVar("T")
 
 TIMEOUT_S = 500.0
 """Only ends a wait that would never end, so it is long enough for a busy machine. It is below pytest's timeout and the
@@ -34,7 +31,7 @@ async def eventually(
         raise
 
 
-def eventually_blocking(
+def eventually_blocking[T](
     condition: Callable[[], T | None], *, timeout_s: float = TIMEOUT_S, poll_s: float = _POLL_S
 ) -> T:
     """`eventually` for code without an event loop. Returns the first true value of `condition`."""

@@ -48,8 +48,8 @@ jobs:
           name: package-sdist
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
-      - run: python -m pip install cibuildwheel==4.3.3
+          python-version: "3.15"
+      - run: python -m pip install cibuildwheel==4.4.0
       - run: python -m cibuildwheel --output-dir wheelhouse llm_node-*.tar.gz
       - uses: actions/upload-artifact@v7
         with:
@@ -66,7 +66,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - run: make docs
         env:
           PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu

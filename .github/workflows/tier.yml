@@ -24,7 +24,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: ${{ inputs.timeout-minutes }}
     container:
-      image: python:3.11-bookworm  # .ci/run installs Debian's packages
+      image: python:3.15-trixie  # .ci/run installs Debian's packages
       options: --init --privileged --shm-size=1g  # some tests make network namespaces, or mount a small disk
     env:
       PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu  # torch without the CUDA libraries

@@ -20,8 +20,6 @@ if at least a third of its partners are much faster, so a few false claims lift 
 A peer that is very far from several partners in a row has diverged, and should fetch the state of another peer.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections import deque

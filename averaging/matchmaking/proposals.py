@@ -1,7 +1,5 @@
 """Incoming proposals: other peers ask to exchange weights with this peer, and wait for its answer."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from contextlib import suppress

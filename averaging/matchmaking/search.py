@@ -3,8 +3,6 @@
 The decisions are made in averaging/matchmaking/pairing.py. This module does the input and output for them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

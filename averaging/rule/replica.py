@@ -9,8 +9,6 @@ averaging/rule/slice.py has the outer step of one slice. Only the swarm's size i
 Each has its own history of partners, so that good updates of other slices do not hide an attack on one.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import math

@@ -14,8 +14,6 @@ An update that arrives before the others moves θ at once (`Slice.add`). `base` 
 arrival does not change the mean.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence

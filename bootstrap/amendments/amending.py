@@ -3,7 +3,7 @@
 import math
 from dataclasses import dataclass, field
 from functools import reduce
-from typing import Literal, TypeVar
+from typing import Literal
 
 from bootstrap.amendments.data_change import NewData, rewind_data, with_data
 from bootstrap.amendments.length_change import (
@@ -22,8 +22,6 @@ from protocol.run.control import Approved, Control
 from protocol.run.manifest import Manifest
 from protocol.run.round_times import PaceChange, RoundTimes, with_change
 from protocol.run.run_end import total_rounds
-
-_Change = TypeVar("_Change", RateChange, PaceChange)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -149,7 +147,7 @@ def rewind_to(
     return rewind_data(control, reached=reached)
 
 
-def _rewind(changes: list[_Change], *, round: int, due_round: int) -> list[_Change]:
+def _rewind[Change: (RateChange, PaceChange)](changes: list[Change], *, round: int, due_round: int) -> list[Change]:
     return [
         change.model_copy(update={"from_round": round}) if round < change.from_round <= due_round else change
         for change in changes

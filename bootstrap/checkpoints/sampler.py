@@ -3,8 +3,6 @@
 They are stored in `samples.json` in the run's folder. A rollback removes those of the discarded checkpoints.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

@@ -86,7 +86,7 @@ class HeldoutChooser:
             )
         tokens_per_weight = (self.asked_tokens or HELDOUT_TOKENS) / sum(source.weight for source in self.sources)
         sizes = [round(tokens_per_weight * source.weight) for source in self.sources]
-        parts = list(map(self._part, self.sources, sizes))
+        parts = list(map(self._part, self.sources, sizes, strict=True))
         if not any(part.public for part in parts):
             parts = list(map(self._smallest_part, self.sources))
         if any(part.public for part in parts):

@@ -40,7 +40,7 @@ def find_adapters(model: str) -> AdapterFolder | None:
     return AdapterFolder.read(folder)
 
 
-def on_base_of(adapters: AdapterFolder, request: "RunRequest") -> "RunRequest":
+def on_base_of(adapters: AdapterFolder, request: RunRequest) -> RunRequest:
     """The request for the base of these adapters, with their rank and the precision that their base had.
 
     Raises:

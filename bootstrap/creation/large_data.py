@@ -71,7 +71,7 @@ def move_sources(path: Path, moves: Mapping[str, str]) -> None:
     """Give the sources of a saved `PartsJob` their new absolute paths. Raises UserError if the file cannot be written."""
     try:
         job = PartsJob.model_validate_json(path.read_bytes())
-    except (OSError, ValidationError):  # most runs have none, and later_parts.py reports a damaged one
+    except OSError, ValidationError:  # most runs have none, and later_parts.py reports a damaged one
         return
     for number, use in enumerate(job.sources):
         if use.source.location in moves:

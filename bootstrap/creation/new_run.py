@@ -9,8 +9,6 @@ The data is prepared in bootstrap/creation/run_data.py. Settings that the organi
 bootstrap/creation/defaults.py.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Callable

@@ -9,8 +9,6 @@
 Replacing a checkpoint is not a rollback. Peers with newer weights keep them, and their next snapshot is approved as usual.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

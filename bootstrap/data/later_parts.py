@@ -97,7 +97,7 @@ class LaterParts:
         path = job_file(self._private, self._manifest)
         try:
             return PartsJob.model_validate_json(path.read_bytes())
-        except (OSError, ValidationError):
+        except OSError, ValidationError:
             raise UserError(
                 f"{path} is missing or damaged; repeat the `llm-node init` of this run with another file name, or go on "
                 f"without the rest: llm-node amend --data {plan.datasets[0].name}:1"

@@ -1,10 +1,11 @@
-"""Explains why llm-node cannot run on this system. It needs only the standard library.
+"""Explains why llm-node cannot run on this system. It needs only the standard library, and also runs on older Pythons.
 
 pyproject.toml leaves out the packages that cannot be installed on Windows and on Intel Macs. So the installation succeeds
 there, and the user gets this explanation instead of a failed build.
 """
 
 import platform
+import sys
 
 _DARWIN_OF_MACOS_14 = 23
 _WINDOWS = """Windows is supported only through WSL, the Linux inside Windows. To set it up:
@@ -18,6 +19,10 @@ def platform_problem() -> str | None:
     """The cause and the remedy; None if this system is supported."""
     if platform.system() == "Windows":
         return _WINDOWS
+    if sys.version_info < (3, 15):  # noqa: UP036  # reached in an older environment of a clone
+        return (
+            f"Python 3.15 or newer is needed, but this is {platform.python_version()}; install llm-node again with it"
+        )
     if platform.system() != "Darwin":
         return None
     if platform.machine() != "arm64":

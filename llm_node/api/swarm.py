@@ -5,8 +5,6 @@ weights once per round, and later sends a correction. `Swarm.step` answers these
 ever changes between two steps, and on the script's own thread.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import math

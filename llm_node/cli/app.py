@@ -1,7 +1,5 @@
 """The `llm-node` application, which registers the commands of llm_node/cli/commands/."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Callable
 from typing import Annotated, Any

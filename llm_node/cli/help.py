@@ -6,8 +6,6 @@ Options come first unless they name a section with `rich_help_panel`. So give a 
 command that a beginner does not need. app.py has the sections of the commands.
 """
 
-from __future__ import annotations
-
 import inspect
 import shutil
 import textwrap

@@ -4,8 +4,6 @@ Notes that were added to an error follow it, each on its own line.
 Exit codes: 0 success, 1 error, 2 wrong options, 130 interrupted with Ctrl-C.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json
@@ -17,8 +15,6 @@ from typing import TextIO
 
 def main() -> None:
     """Run the command line."""
-    if sys.version_info < (3, 11):  # noqa: UP036  # reached when the source tree is run without being installed
-        sys.exit(f"llm-node: Python 3.11 or newer is needed, but this is {sys.version.split()[0]}; use a newer Python")
     # By default torch's threads use the CPU while they wait for each other, which makes training much slower
     # when other programs are busy. GNU's OpenMP can also wait actively for some microseconds, which is a little faster.
     # OpenMP and torch read these variables once, when torch is imported.

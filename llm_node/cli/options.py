@@ -1,7 +1,5 @@
 """The options that several commands share, with their parsers."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Prints the results of commands."""
 
-from __future__ import annotations
-
 import json
 import sys
 from contextlib import AbstractContextManager, nullcontext

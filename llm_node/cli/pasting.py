@@ -10,8 +10,6 @@ works with `--lora` and `--stages`.
 Write a command for another machine without backticks, so that it stays as it is. Quote paths with `shlex.quote`.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Prints events one per line: as sentences for people, or as JSON for programs."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

@@ -42,7 +42,7 @@ async def check_connection(
                 found.append(finding)
     except NotInvitedError as error:
         found.append(Finding.of_problem("reachable", "failure", error))
-    except (LlmNodeError, TimeoutError):
+    except LlmNodeError, TimeoutError:
         check = ("reachable", "upload", "download")[min(len(found), 2)]
         text = "the test broke off; the connection is very slow or unreliable"
         found.append(Finding(check, "warning", text, "stop other transfers, and try again"))

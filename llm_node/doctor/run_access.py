@@ -110,7 +110,7 @@ async def _ask_all(transport: Libp2pTransport, addresses: list[str], request: Jo
         except NoWayError as error:
             name = "the organiser" if _is_organisers(address, request) else "a node of the run"
             answers.no_way = answers.no_way or f"no connection to {name}: {error}"
-        except (LlmNodeError, TimeoutError):
+        except LlmNodeError, TimeoutError:
             pass
         else:
             if answers.found is None or node.is_bootstrap_node:

@@ -1,7 +1,5 @@
 """Compares the trained model of a run with the model that the run started from."""
 
-from __future__ import annotations
-
 import math
 import sys
 import time

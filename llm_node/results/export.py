@@ -305,7 +305,7 @@ def why_no_gguf(trained: TrainedModel) -> str:
     return ""
 
 
-def _gguf_tokenizer(trained: TrainedModel) -> "GgufTokenizer":
+def _gguf_tokenizer(trained: TrainedModel) -> GgufTokenizer:
     """Raises NoGgufError if the model or its tokenizer cannot be written."""
     from model.formats.gguf_export import check_writable  # other formats do not need the package gguf
     from model.formats.gguf_tokenizer import GgufTokenizer

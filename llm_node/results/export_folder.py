@@ -51,7 +51,7 @@ class ExportRecord(NamedTuple):
     identity: str
     final: str = ""
 
-    def may_replace(self, old: "ExportRecord") -> bool:
+    def may_replace(self, old: ExportRecord) -> bool:
         """Whether it takes the place of an unchanged export without `--force`."""
         return old.identity == self.identity and old.final in ("", self.final)
 

@@ -1,7 +1,5 @@
 """A node as a launch agent of macOS. The keys are those of the manual launchd.plist(5)."""
 
-from __future__ import annotations
-
 import os
 import plistlib
 from pathlib import Path

@@ -3,8 +3,6 @@
 A home can have only one node, so it has at most one service. The steps are data, so `--dry-run` shows the real ones.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """A node as a user unit of systemd. The formats are those of the manuals systemd.service(5) and systemd.syntax(7)."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from pathlib import Path

@@ -61,7 +61,7 @@ async def _fetch(request: FetchRequest, home: Home) -> bytes | FetchFailure:
                     return failure
                 limit.reschedule(limit.when() or asyncio.get_running_loop().time() + request.timeout_s)
                 return await _ask(transport, request)
-        except (TimeoutError, DeadlineError):
+        except TimeoutError, DeadlineError:
             return FetchFailure.TIMEOUT
 
 

@@ -118,7 +118,7 @@ def _resolve(path: str) -> str:
     family = {"dns4": socket.AF_INET, "dns6": socket.AF_INET6}.get(kind, socket.AF_UNSPEC)
     try:
         found = socket.getaddrinfo(host, int(port), family, socket.SOCK_STREAM)[0]
-    except (OSError, UnicodeError):  # UnicodeError: a part of the name has more than 63 characters
+    except OSError, UnicodeError:  # UnicodeError: a part of the name has more than 63 characters
         raise UserError(f"host name {host} cannot be resolved; check its spelling and your network") from None
     version = "ip6" if found[0] == socket.AF_INET6 else "ip4"
     return f"/{version}/{found[4][0]}/{tcp}/{port}"

@@ -3,8 +3,6 @@
 The block sizes that determine it are defined here, so that this module needs no torch.
 """
 
-from __future__ import annotations
-
 from protocol.run.manifest import ModelSpec
 
 _CPU_CHUNK_POSITIONS = 256

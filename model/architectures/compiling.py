@@ -7,8 +7,6 @@ A function is compiled as one graph or not at all. So a failure comes before any
 can take over. A graph break would instead make training slower without a warning.
 """
 
-from __future__ import annotations
-
 import functools
 import logging
 import os
@@ -17,7 +15,7 @@ import sysconfig
 import warnings
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar, TypeVarTuple, cast
+from typing import Any, TypeVarTuple, cast
 
 import torch
 
@@ -27,7 +25,6 @@ from protocol.helpers.private_folders import use_private_compile_cache
 logger = logging.getLogger(__name__)
 
 Arguments = TypeVarTuple("Arguments")
-T = TypeVar("T")
 
 _MAX_VERSIONS = 64
 """torch compiles a function again for each precision, with and without gradients, and for a few batch sizes."""
@@ -47,7 +44,7 @@ class LayerCompiler:
         self.failure = ""
         self._failed: set[Callable[..., Any]] = set()
 
-    def call(self, function: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
+    def call[T](self, function: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
         """`function(*arguments)`. The function must be defined at the top level of a module or class."""
         if self.is_on and function not in self._failed:
             try:

@@ -1,7 +1,5 @@
 """Named presets of models with one million to eight billion parameters."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from protocol.run.manifest import ModelSpec

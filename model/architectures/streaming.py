@@ -20,7 +20,7 @@ import functools
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -32,7 +32,6 @@ from model.architectures.lora import quantizable_weights
 from model.hardware.devices import has_own_memory, is_cpu
 from model.hardware.mapped_memory import read_pages, release_pages
 
-M = TypeVar("M", bound=ModelPart)
 _NUM_BUFFERS = 2
 _PINNED_CHUNK_BYTES = 4 << 20
 """torch rounds pinned memory up to a power of two, and reuses it only for the same size. Equal chunks waste none."""
@@ -90,7 +89,7 @@ def place(
     num_streamed: int = 0,
     frozen_dtype: Callable[[torch.dtype], torch.dtype] = lambda stored: stored,
     unmoved: Iterable[Tensor] = (),
-) -> "LayerStream | None":
+) -> LayerStream | None:
     """Move a model from RAM and its mapped files to a device. Afterwards it cannot be moved or copied.
 
     Args:
@@ -131,7 +130,7 @@ def place(
     return stream
 
 
-def shallow_copy(model: M) -> M:
+def shallow_copy[M: ModelPart](model: M) -> M:
     """A copy that shares the model's tensors."""
     return copy.deepcopy(model, {id(tensor): tensor for tensor in (*model.parameters(), *model.buffers())})
 
@@ -263,7 +262,7 @@ class _OffloadedInput:
         wait: makes the GPU's later work wait for the latest copy. The copied VRAM must not be freed before that.
     """
 
-    def __init__(self, tensor: Tensor, stream: Any, previous: "_OffloadedInput | None") -> None:
+    def __init__(self, tensor: Tensor, stream: Any, previous: _OffloadedInput | None) -> None:
         self._allocate = functools.partial(torch.empty, tensor.shape, dtype=tensor.dtype, device=tensor.device)
         self._stream = stream
         self._previous = previous

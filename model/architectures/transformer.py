@@ -9,8 +9,6 @@ The parts of a layer are in model/architectures/layers/.
 B sequences, T tokens, V vocabulary, W width.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 

@@ -13,15 +13,13 @@ import signal
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from jinja2 import Template, TemplateError
 from jinja2.sandbox import ImmutableSandboxedEnvironment as Sandbox
 from jinja2.utils import Namespace
 
 from protocol.helpers.child_main import receive, reply, set_limits
-
-T = TypeVar("T")
 
 
 class _PublicNamespace(Namespace):
@@ -87,7 +85,7 @@ def _render(template: Template, variables: dict[str, Any], cut_at: int) -> str:
     return template.render(variables)[:cut_at]
 
 
-def _unless_it_fails(function: Callable[[], T]) -> T | None:
+def _unless_it_fails[T](function: Callable[[], T]) -> T | None:
     try:
         return function()
     except MemoryError:

@@ -14,7 +14,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass
 from itertools import chain, islice, repeat
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import numpy as np
 
@@ -27,9 +27,6 @@ from model.data.shards import Tokens, between_boundaries, boundary, token_dtype
 from model.data.tokenizer import Offsets, Tokenizer
 from model.data.turns import TurnHashes, turn_hashes
 from protocol.errors import DataError
-
-T = TypeVar("T")
-U = TypeVar("U")
 
 BATCH_CHARS_PER_CORE = 1 << 19
 """Text that is tokenised at once. The tokenizer needs about 100 bytes of memory for each character."""
@@ -118,7 +115,7 @@ class Encoder:
     length_advice: str = "shorten them, or create the run with a higher --set inner.sequence_tokens"
     untrained: tuple[str, ...] = ()
 
-    def encode(self, documents: Iterable[Document], report: ReadReport, *, name: str) -> Generator[Encoded, None, None]:
+    def encode(self, documents: Iterable[Document], report: ReadReport, *, name: str) -> Generator[Encoded]:
         """Tokenise documents, in their order.
 
         Args:
@@ -137,7 +134,7 @@ class Encoder:
 
     def _encode(
         self, documents: Iterable[Document], report: ReadReport, name: str, batch_chars: int
-    ) -> Generator[Encoded, None, None]:
+    ) -> Generator[Encoded]:
         is_empty = True
         with closing(ChatTemplate(self.chat_template)) as template, ThreadPoolExecutor(1) as thread:
             groups = _batches(documents, min(batch_chars, _RENDER_BATCH_CHARS), size=lambda item: len(plain_text(item)))
@@ -273,7 +270,7 @@ def _question(conversation: Conversation, text: str, offsets: Offsets) -> Questi
     return Question(hashlib.sha256(words.encode()).digest()[:8], start)
 
 
-def _one_ahead(started: Iterable[tuple[T, Future[U]]]) -> Iterator[tuple[T, U]]:
+def _one_ahead[T, U](started: Iterable[tuple[T, Future[U]]]) -> Iterator[tuple[T, U]]:
     """Wait for each result only after the next task has been started."""
     running = None
     for following in started:
@@ -288,7 +285,7 @@ def _rendered_chars(item: str | Rendered) -> int:
     return len(item) if isinstance(item, str) else 1 + sum(len(sample.text) for sample in item.samples)
 
 
-def _batches(items: Iterable[T], max_chars: int, *, size: Callable[[T], int]) -> Iterator[list[T]]:
+def _batches[T](items: Iterable[T], max_chars: int, *, size: Callable[[T], int]) -> Iterator[list[T]]:
     batch = []
     num_chars = 0
     for item in items:

@@ -30,11 +30,11 @@ class TokenChunk(NamedTuple):
     num_tokens: int
     is_conversation: bool
 
-    def first(self, num_tokens: int) -> "TokenChunk":
+    def first(self, num_tokens: int) -> TokenChunk:
         """The first tokens of this chunk."""
         return self._replace(num_tokens=min(num_tokens, self.num_tokens))
 
-    def after(self, num_tokens: int) -> "TokenChunk":
+    def after(self, num_tokens: int) -> TokenChunk:
         """What follows its first tokens."""
         return TokenChunk(self.digest, self.start + num_tokens, self.num_tokens - num_tokens, self.is_conversation)
 

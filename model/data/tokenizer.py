@@ -108,7 +108,7 @@ class Offsets:
         self._tokens = range(num_tokens)
         self.chars_of = chars_of
 
-    def first(self, num_tokens: int) -> "Offsets":
+    def first(self, num_tokens: int) -> Offsets:
         return Offsets(num_tokens, self.chars_of)
 
     def num_ending_by(self, position: int) -> int:

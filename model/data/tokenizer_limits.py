@@ -66,7 +66,7 @@ def checked_document(data: bytes) -> dict[str, Any]:
         document: dict[str, Any] = json.loads(data)
         with library_errors():
             problem = "" if digest in _checked else _problem(document)
-    except (ValueError, TypeError, LookupError, AttributeError, RecursionError):
+    except ValueError, TypeError, LookupError, AttributeError, RecursionError:
         raise DataError(_UNREADABLE) from None
     if problem:
         raise DataError(f"tokenizer.json {problem}, which could use up the memory; use another model or run")

@@ -49,5 +49,5 @@ def has_base_of(folder: Path, manifest: Manifest) -> bool:
             LeafList.of_leaves(conversion.chunks(file)).blob == blobs[number]
             for number, file in in_order(dict(enumerate(plan))).items()
         )
-    except (DataError, OSError):
+    except DataError, OSError:
         return False

@@ -150,7 +150,7 @@ def check_older(folder: Path) -> None:
             _load(path)
         except _DamagedError:
             _set_aside(path, "a newer checkpoint is used")
-        except (CheckpointError, VersionError):  # a save has removed it, or it is not this version's to judge
+        except CheckpointError, VersionError:  # a save has removed it, or it is not this version's to judge
             continue
 
 

@@ -177,7 +177,7 @@ class Conversion:
 
 def _are_equal(one: PretrainedWeight, other: PretrainedWeight) -> bool:
     chunks = (StoredTensor(weight, torch.float32).chunks() for weight in (one, other))
-    return one.shape == other.shape and all(map(torch.equal, *chunks))
+    return one.shape == other.shape and all(map(torch.equal, *chunks, strict=True))
 
 
 def in_order(files: Mapping[int, PlannedFile]) -> dict[int, PlannedFile]:

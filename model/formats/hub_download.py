@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import TypeVar
 
 from model.architectures.wrapped.safe_settings import SETTINGS_FILES
 from model.data.reading.retries import DownloadRetries, requested_wait_s
@@ -26,7 +25,6 @@ from protocol.deadlines import PING_S
 from protocol.errors import DataError, one_line
 from protocol.run.manifest import HUB_NAME
 
-T = TypeVar("T")
 _ADDRESS = re.compile(r"\w+://|(www\.)?(huggingface|hf)\.co/", re.IGNORECASE)
 
 
@@ -145,7 +143,7 @@ def download_span(url: str, span: range, *, name: str) -> Iterator[bytes]:
                 raise _failure(name, error, missing="") from None
 
 
-def _within_rate_limit(request: Callable[[], T]) -> T:
+def _within_rate_limit[T](request: Callable[[], T]) -> T:
     """Waits and repeats the request if the server asks for that."""
     retries = DownloadRetries()
     while True:

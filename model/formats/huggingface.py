@@ -210,7 +210,7 @@ def _special_token(folder: Path, name: str) -> str:
         return ""
     try:
         return load_within_limits(json.dumps(_tokenizer_json(folder)).encode()).id_to_token(ids[0]) or ""
-    except (DataError, OverflowError):
+    except DataError, OverflowError:
         return ""
 
 
@@ -303,6 +303,6 @@ def optional_json(path: Path) -> dict[str, Any]:
 def read_json(path: Path) -> dict[str, Any]:
     try:
         document = json.loads(path.read_text(encoding="utf-8"))
-    except (OSError, ValueError, RecursionError):
+    except OSError, ValueError, RecursionError:
         raise DataError(f"{path} is missing or cannot be read; use a Hugging Face model that has this file") from None
     return document if isinstance(document, dict) else {}

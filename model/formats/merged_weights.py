@@ -102,7 +102,7 @@ class MergedWeight:
                 yield chunk.detach()
                 release_pages(chunk)
 
-    def experts(self) -> Iterator["MergedWeight"]:
+    def experts(self) -> Iterator[MergedWeight]:
         """The matrix of each expert, for a weight with three dimensions."""
         source = self.source
         assert isinstance(source, Tensor | FrozenMatrix)

@@ -146,7 +146,7 @@ class AdapterFolder:
         try:
             data = map_file(path / ADAPTER_WEIGHTS)
             tensors = decode_tensors(data)
-        except (OSError, CheckpointError):
+        except OSError, CheckpointError:
             raise DataError(f"{path / ADAPTER_WEIGHTS} is missing or damaged; save the adapters again") from None
         metadata = decode_metadata(data)
         bits = {"4": 4, "16": 16}.get(metadata.get(_BITS_KEY, ""), 0)

@@ -118,7 +118,7 @@ def read_nf4(tensors: Mapping[str, Tensor], name: str, *, model: str) -> Nf4Weig
             scales += torch.tensor(state["nested_offset"], dtype=torch.float32)
         scales = _repeat(scales, state["blocksize"] // NF4_BLOCK, length=-(-shape.numel() // NF4_BLOCK))
         weight = Nf4Weight(packed, scales, tensors[name + ".quant_map"].float().view(16), shape)
-    except (ArithmeticError, LookupError, TypeError, ValueError, RuntimeError):
+    except ArithmeticError, LookupError, TypeError, ValueError, RuntimeError:
         raise _damaged(name, model=model) from None
     if len(shape) != 2:
         raise unreadable_layout(name, model=model)

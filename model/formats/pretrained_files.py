@@ -153,7 +153,7 @@ def _parse(data: bytes, max_bytes: float) -> object:
     """The content of a JSON file; None if it is damaged or too long."""
     try:
         return json.loads(data.decode()) if len(data) <= max_bytes else None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
 
 

@@ -84,7 +84,7 @@ class PretrainedTensors:
                 room_bytes -= self._read_header(number, max_bytes=room_bytes)
             except DataError:
                 raise
-            except (AttributeError, ArithmeticError, LookupError, TypeError, ValueError, RecursionError):
+            except AttributeError, ArithmeticError, LookupError, TypeError, ValueError, RecursionError:
                 raise DataError(
                     f"the weights in {model} cannot be read, because {Path(file.place).name} is damaged or cut off; "
                     "download the model again"

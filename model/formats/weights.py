@@ -110,7 +110,7 @@ def decode_tensors(data: Buffer) -> dict[str, Tensor]:
             flat = torch.frombuffer(values[start:end], dtype=dtype) if end > start else torch.empty(0, dtype=dtype)
             tensors[name] = flat.view(shape)
             position = end
-    except (AttributeError, LookupError, TypeError, ValueError, RuntimeError):  # all that wrong headers can cause
+    except AttributeError, LookupError, TypeError, ValueError, RuntimeError:  # all that wrong headers can cause
         raise CheckpointError("weights: the header is damaged; fetch or save them again") from None
     if position != len(values):
         raise CheckpointError("weights: the file is cut off or too long; fetch or save them again")

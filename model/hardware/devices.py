@@ -4,8 +4,6 @@ Only this package knows the kinds of GPUs by name: `cuda` (NVIDIA, and AMD with 
 All other code asks the functions here. Except for `mps`, torch has the same functions for each kind.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import re
@@ -82,9 +80,8 @@ def gpu_remedy(device: Device) -> str:
     """
     if str(device).startswith("cuda") and torch.version.cuda:
         built = [divmod(int(number), 10) for number in re.findall(r"sm_(\d+)", " ".join(torch.cuda.get_arch_list()))]
-        if built and (oldest := min(map(torch.cuda.get_device_capability, range(torch.cuda.device_count())))) < min(
-            built
-        ):
+        present = [torch.cuda.get_device_capability(number) for number in range(torch.cuda.device_count())]
+        if built and present and (oldest := min(present)) < min(built):
             return (
                 f"this build of torch has no kernels for compute capability {oldest[0]}.{oldest[1]}, so install llm-node "
                 "again with --torch-backend cu126 (docs/start/install.md)"
@@ -94,7 +91,7 @@ def gpu_remedy(device: Device) -> str:
 
 def cpu_description() -> str:
     """The CPU's model, and those of its instructions that matter for matmuls."""
-    found: Mapping[str, object] = getattr(torch.cpu, "get_capabilities", dict)()  # older torch has none
+    found: Mapping[str, object] = torch.cpu.get_capabilities()
     instructions = [name for name in _MATMUL_INSTRUCTIONS if found.get(name)]
     return f"{found.get('cpu_name') or 'unknown CPU'} with {', '.join(instructions) or 'no known vector instructions'}"
 

@@ -6,8 +6,6 @@ If a recipe gives wrong results, a safer one is tried: without int8, then in fp3
 Optional kernels of other packages are checked first, so that a wrong one does not cost a fast precision.
 """
 
-from __future__ import annotations
-
 import functools
 import logging
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A trainer's backend (backend.py) for one GPU or the CPU."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """The trained parameters of a model as one vector, which is the form that averaging needs."""
 
-from __future__ import annotations
-
 import bisect
 import itertools
 from collections.abc import Mapping

@@ -6,8 +6,6 @@ because each thread would otherwise repeat their common prompt. If memory runs o
 A GPU gets all sequences at once, and the loss is read only at the end, so that the GPU never waits for this thread.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging
@@ -148,7 +146,7 @@ class Gradients:
             size = len(sequences)
         counts = [num_targets(part) for part in torch.split(sequences, size)]
         starts = map(num_inner_starts, torch.split(sequences, size))
-        parts = [*map(_BatchPart, torch.split(sequences.to(self._device), size), counts, starts)]
+        parts = [*map(_BatchPart, torch.split(sequences.to(self._device), size), counts, starts, strict=False)]
         max_workers = num_threads if self._part_s < MAX_PART_S else 1
         spare_tokens = self._spare_tokens // min(max_workers, len(parts))
         losses = []

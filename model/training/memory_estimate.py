@@ -85,7 +85,7 @@ class MemoryEstimate:
         return [cls(manifest, precision=precision, num_threads=MAX_PARALLEL_BATCHES) for precision in precisions]
 
     @classmethod
-    def like(cls, other: "MemoryEstimate", **changes: Any) -> Self:
+    def like(cls, other: MemoryEstimate, **changes: Any) -> Self:
         """An estimate of this class for the machine of `other`."""
         return cls(**{field.name: getattr(other, field.name) for field in fields(other)} | changes)
 

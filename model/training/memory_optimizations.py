@@ -1,7 +1,5 @@
 """The optimizations that trade speed or precision for memory."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

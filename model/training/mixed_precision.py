@@ -5,8 +5,6 @@ gradient overflows, the scale is lowered and the pass is repeated. `torch.amp.Gr
 but a step can take minutes here. A stage keeps no scale, since other peers could spoil it (node/pipeline/passes/worker.py).
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

@@ -6,8 +6,6 @@ lose the small steps of 16-bit weights. Of the mean square, the root is stored, 
 while the mean gradient is not.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Mapping
 

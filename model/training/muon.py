@@ -1,7 +1,5 @@
 """The orthogonalisation at the heart of Muon (Jordan et al. 2024), for batches of matrices."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Iterable

@@ -3,8 +3,6 @@
 The state may have 8 bits per value (model/training/moments.py), and the weights 16. A step is always computed in fp32.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Iterable, Mapping, Sequence

@@ -79,7 +79,7 @@ class PrivacyAccount:
         self.min_noise = min(self.min_noise, noise) if self.num_steps else noise
         self.num_steps += 1
 
-    def continue_from(self, saved: "PrivacyAccount") -> None:
+    def continue_from(self, saved: PrivacyAccount) -> None:
         """Take the numbers of a checkpoint, unless it is older than this account."""
         if saved.num_steps > self.num_steps:
             self.num_steps = saved.num_steps

@@ -1,7 +1,5 @@
 """The training settings that depend on this machine and not on the run."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import torch

@@ -5,8 +5,6 @@ the code that trains. Its reference is the CPU in fp32, with dequantized weights
 The check needs several layers, and timing needs a wide one. Each has its own model, so that both stay small.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import gc

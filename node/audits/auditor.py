@@ -4,8 +4,6 @@ One audit computes at a time, in chunks with rests between them. An exchange wai
 pair of sequences. Meanwhile, the next audits download their files, so a slow peer delays no other.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random
@@ -13,7 +11,6 @@ import shutil
 from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TypeVar
 
 import torch
 from torch import Tensor
@@ -41,8 +38,6 @@ from protocol.identity import BlobId, PeerId
 from protocol.run.auditors import Auditors
 from protocol.run.loss_scale import guessing_loss
 from protocol.run.records import AuditorNote
-
-T = TypeVar("T")
 
 MAX_OPEN_AUDITS = 16
 """Only slow peers make so many downloads run at the same time."""
@@ -187,7 +182,7 @@ class Auditor:
         )
         try:
             proof = await downloads.from_peer(BlobId(claim.commitment.proof), lattice.payload_bytes(config.max_weights))
-        except (TransportError, TimeoutError):
+        except TransportError, TimeoutError:
             if self._node.directory.trainers:  # otherwise we may be offline
                 self._reputations.count_missing_proof(claim.peer)
             return None
@@ -238,7 +233,7 @@ class Auditor:
             return max(num_verified, num_counted) / self._auditors.max_audits_per_s
         return (share or 1.0) * num_verified * self._budget.steady_audit_s
 
-    async def _in_budget(self, function: Callable[..., T], *arguments: object, is_pair: bool = False) -> T:
+    async def _in_budget[T](self, function: Callable[..., T], *arguments: object, is_pair: bool = False) -> T:
         loop = asyncio.get_running_loop()
         called_s = loop.time()
         result, seconds = await self._compute.timed(function, *arguments)

@@ -9,8 +9,6 @@ within a few dozen steps. A smaller model also gets such checkpoints for a while
 its peer pauses or leaves, it tries a full one first.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -54,7 +54,7 @@ class _Unread:
     def num_below(self, number: int) -> int:
         return bisect.bisect_left(self.gaps, number) + max(number - self.rest, 0)
 
-    def after(self, num_taken: int, returned: Sequence[int]) -> "_Unread":
+    def after(self, num_taken: int, returned: Sequence[int]) -> _Unread:
         return _Unread(sorted({*returned, *self.gaps[num_taken:]}), self.rest + max(num_taken - len(self.gaps), 0))
 
 

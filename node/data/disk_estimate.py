@@ -141,7 +141,7 @@ def check_free_disk(manifest: Manifest, store: BlobStore, folder: Path) -> None:
     try:
         disk = shutil.disk_usage(store.root)
         needed = min_disk_bytes(manifest, stored_bytes=_stored_bytes(manifest, store))
-    except (OSError, UserError):  # the first write reports what is wrong with this disk
+    except OSError, UserError:  # the first write reports what is wrong with this disk
         return
     if disk.total and disk.free < needed:  # some network drives report no sizes
         raise UserError(

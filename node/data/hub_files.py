@@ -89,7 +89,7 @@ async def public_weight_files(model: PretrainedSpec, client: WebClient) -> list[
         names = {*json.loads(await index.read(range(min(index.size_bytes, MAX_JSON_BYTES))))["weight_map"].values()}
         if len(names) > _MAX_FILES or not all(map(_FILE_NAME.fullmatch, names)):
             raise ValueError
-    except (AttributeError, LookupError, TypeError, ValueError, RecursionError):
+    except AttributeError, LookupError, TypeError, ValueError, RecursionError:
         raise DataError("its index of weights cannot be used") from None
     return [await _find(model, name, client) for name in sorted(names)]
 

@@ -1,7 +1,5 @@
 """Downloads the weights of the pretrained model that a run starts from: from the Hub, a mirror or other nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

@@ -3,8 +3,6 @@
 For that, it also watches the CPU load of other programs (`OtherLoad`), and counts each month's traffic (`MonthlyTraffic`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

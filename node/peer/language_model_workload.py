@@ -1,10 +1,7 @@
 """The data and the memory of a peer that trains a full language model, or of a machine that runs stage peers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
-from typing import TypeVar
 
 from model.data.shards import Tokens
 from model.hardware.devices import is_cpu
@@ -26,8 +23,6 @@ from protocol.deadlines import FORGET_FAILURE_S
 from protocol.errors import TransportError
 
 DATA_TIMEOUT_S = 120.0
-
-T = TypeVar("T")
 
 
 class LanguageModelWorkload(Workload):
@@ -78,7 +73,7 @@ class LanguageModelWorkload(Workload):
         if (updates := self.data_updates) is not None:
             await updates.poll()
 
-    async def choose(self, chooser: Callable[[PeerOptions, MemoryEstimate, WorkLeft], T]) -> T:
+    async def choose[T](self, chooser: Callable[[PeerOptions, MemoryEstimate, WorkLeft], T]) -> T:
         """Begin a training phase, and call `chooser` (choose_recipe.py) with the memory that is free now."""
         session = self._session
         has_trained = session.progress.session_tokens > 0

@@ -1,7 +1,5 @@
 """The choices that the owner of a peer makes on the command line."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path

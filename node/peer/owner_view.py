@@ -1,7 +1,5 @@
 """What the owner of a peer sees: its part of the status page (node/status/own_node.py), and whether it is verified."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

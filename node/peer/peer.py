@@ -9,8 +9,6 @@ If memory runs out, the peer deletes its model and gets the weights again, with 
 `Participant` is the part that needs no weights. The machines of a pipeline use it too (node/pipeline/machine.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import logging

@@ -1,7 +1,5 @@
 """What a peer has contributed, as it is reported when the peer ends."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 

@@ -13,8 +13,6 @@ Rounds follow the clock, and iterations are counted separately. An iteration beg
 Its deadline is never later than the end of the run. A lost micro-batch is sent again, because its data counts as used.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib
@@ -380,7 +378,7 @@ class PipelineSteps:
                     for stage in range(1, self._spec.stages):
                         result = await self._send_through(stage, result, failed)
                     losses.append(LossSum.of_batch(await compute.run(worker.evaluate, result.values, tokens), tokens))
-        except (LlmNodeError, TimeoutError):
+        except LlmNodeError, TimeoutError:
             return None
         mean = LossSum.total(losses).mean
         return mean if math.isfinite(mean) else None
@@ -411,7 +409,7 @@ class PipelineSteps:
                                 after = PassResult(self._codec, await compute.run(format.decode, answer), before.tokens)
                                 after.payloads[is_local] = answer
                                 return after
-                except (LlmNodeError, TimeoutError):
+                except LlmNodeError, TimeoutError:
                     pass
                 failed.add(peer)
         raise MicrobatchLostError(f"no peer of stage {stage} answers")

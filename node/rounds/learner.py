@@ -8,8 +8,6 @@ The swarm asks a learner to take steps. Between two steps it changes a slice of 
 of other weights. Plain methods run on the compute thread, and coroutines on the event loop.
 """
 
-from __future__ import annotations
-
 import contextlib
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Mapping

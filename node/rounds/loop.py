@@ -254,7 +254,7 @@ class RoundLoop:
             packing = min(self.timetable.round, packing)
         for round in self._blocking(packing):
             await self._synchronizing.pop(round)
-        # Python 3.11 can lose a cancellation if a task group in an exchange fails at the same moment.
+        # The cancellation goes to the awaited exchange, which may lose it if it fails at the same moment.
         if (this := asyncio.current_task()) is not None and this.cancelling():
             raise asyncio.CancelledError
 

@@ -5,8 +5,6 @@
 All methods run on the compute thread, between two micro-batches.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import statistics

@@ -1,7 +1,5 @@
 """Runs torch in a thread of its own, so that the event loop never waits for a computation."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ctypes
@@ -13,7 +11,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from protocol.errors import OutOfMemoryError, first_leaf, is_out_of_memory
 from protocol.helpers.heap import trim_heap
@@ -28,9 +26,6 @@ _FOLLOW_UP_S = 0.01
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
 """glibc's numbers for options of `mallopt`."""
 
-P = ParamSpec("P")
-T = TypeVar("T")
-
 
 class Compute(ABC):
     """Runs blocking functions one after another with `run`. Meanwhile, `run_in_second_thread` can run short functions."""
@@ -41,7 +36,7 @@ class Compute(ABC):
     """Exists inside `between_micro_batches`, and is set at its end."""
 
     @abstractmethod
-    async def run(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    async def run[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Run `function` and return its result. Cancelling this does not stop a function that has started."""
 
     @functools.cached_property
@@ -61,13 +56,13 @@ class Compute(ABC):
         """Wait until all calls of `run` have ended, also those that follow them within _FOLLOW_UP_S."""
         await asyncio.sleep(0.0)  # simulated calls do not wait for each other
 
-    async def timed(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> tuple[T, float]:
+    async def timed[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> tuple[T, float]:
         """Like `run`; also returns how many seconds the function took, without the time until it started."""
         started_s = asyncio.get_running_loop().time()
         result = await self.run(function, *args, **kwargs)
         return result, asyncio.get_running_loop().time() - started_s
 
-    async def timed_in_parts(self, start: Callable[[Callable[[], bool]], Iterator[T | None]]) -> tuple[T, float]:
+    async def timed_in_parts[T](self, start: Callable[[Callable[[], bool]], Iterator[T | None]]) -> tuple[T, float]:
         """Like `timed`, for work that can take minutes, and that lets other calls run in between.
 
         Args:
@@ -100,7 +95,7 @@ class Compute(ABC):
             self._released = None
             released.set()
 
-    async def run_in_second_thread(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    async def run_in_second_thread[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Run a function that takes only milliseconds, without waiting for the functions of `run`. Such calls also run
         one after another."""
         return await self.run(function, *args, **kwargs)
@@ -120,7 +115,7 @@ class ThreadCompute(Compute):
         self._resting = asyncio.Lock()
         self._expects_follow_up = False
 
-    async def run(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    async def run[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Like `Compute.run`.
 
         Raises:
@@ -129,7 +124,7 @@ class ThreadCompute(Compute):
         self._expects_follow_up = True
         return await self._submit(function, *args, **kwargs)
 
-    async def _submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    async def _submit[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         call = self._executor.submit(function, *args, **kwargs)
         self._calls.add(call)
         call.add_done_callback(self._calls.discard)
@@ -149,7 +144,7 @@ class ThreadCompute(Compute):
             await self._submit(int)  # does nothing, but runs last
             await asyncio.sleep(_FOLLOW_UP_S)
 
-    async def timed(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> tuple[T, float]:
+    async def timed[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> tuple[T, float]:
         """Rests afterwards if `duty` is below 1. The seconds include the rest, so the peer counts as a slower one."""
         # While one stage peer rests, the others must not compute.
         async with self._resting if self.duty < 1.0 else contextlib.nullcontext():
@@ -159,7 +154,7 @@ class ThreadCompute(Compute):
                 await asyncio.sleep(rest_s)
         return result, seconds + rest_s
 
-    async def run_in_second_thread(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    async def run_in_second_thread[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         loop = asyncio.get_running_loop()
         with _translating_errors():
             return await loop.run_in_executor(self._second, lambda: function(*args, **kwargs))
@@ -211,13 +206,13 @@ def release_freed_memory() -> None:
     with contextlib.suppress(RuntimeError):  # after a kernel has crashed, every call to the driver fails
         if (accelerator := torch.accelerator.current_accelerator(check_available=True)) is not None:
             torch.get_device_module(accelerator).empty_cache()  # does nothing if no GPU was used
-        if torch.cuda.is_initialized() and hasattr(torch.accelerator, "empty_host_cache"):  # older versions lack it
+        if torch.cuda.is_initialized():
             torch.accelerator.empty_host_cache()  # the pinned memory of layer streaming
     trim_heap()
 
 
 @spending("gradients")
-def _with_seconds(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> tuple[T, float]:
+def _with_seconds[**P, T](function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> tuple[T, float]:
     started_s = time.perf_counter()
     return function(*args, **kwargs), time.perf_counter() - started_s
 

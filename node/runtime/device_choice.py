@@ -13,7 +13,6 @@ import functools
 import logging
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from typing import TypeVar
 
 import torch
 from torch import Tensor
@@ -40,7 +39,6 @@ from protocol.run.manifest import Manifest
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 MIN_PARAMETERS_FOR_TRIAL = 100_000_000
 """A CPU runs smaller models in fp32, because measuring bf16 would take longer than it saves."""
@@ -89,7 +87,7 @@ class InferenceDevice:
     must_finish: bool = False
     is_shared: bool = False
 
-    def stream(self, work: Callable[[torch.device], Iterable[T]]) -> Iterator[T]:
+    def stream[T](self, work: Callable[[torch.device], Iterable[T]]) -> Iterator[T]:
         """Yield the results of `work(device)`, which must not be on the GPU. If the GPU fails, `work` is called again with the CPU.
 
         Raises:
@@ -141,7 +139,7 @@ class Inference:
     _gpu_copy: LanguageModel | None = None
     _num_streamed: int = 0
 
-    def run(self, work: Callable[[LanguageModel], T], *, num_tokens: int) -> T:
+    def run[T](self, work: Callable[[LanguageModel], T], *, num_tokens: int) -> T:
         """Like `stream`, for work with a single result. It gives the GPU's memory back."""
 
         def once(model: LanguageModel) -> Iterator[T]:
@@ -151,7 +149,7 @@ class Inference:
         (result,) = self.stream(once, num_tokens=num_tokens)
         return result
 
-    def stream(self, work: Callable[[LanguageModel], Iterator[T]], *, num_tokens: int) -> Iterator[T]:
+    def stream[T](self, work: Callable[[LanguageModel], Iterator[T]], *, num_tokens: int) -> Iterator[T]:
         """Like `InferenceDevice.stream`, but the generator `work` gets the model. That stays on the GPU for the next call.
 
         Args:
@@ -171,7 +169,7 @@ class Inference:
 
         return self.device.stream(on_device)
 
-    def _attempt(
+    def _attempt[T](
         self, work: Callable[[LanguageModel], Iterator[T]], device: torch.device, num_tokens: int
     ) -> Iterator[T]:
         precision = self._precision(device)

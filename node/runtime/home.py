@@ -3,8 +3,6 @@
 The home is `--home`, else $LLM_NODE_HOME, else ~/.llm-node.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging

@@ -66,5 +66,5 @@ def read_local_heldout(folder: Path, manifest: Manifest) -> LocalHeldout | None:
     try:
         path = (inside_train if inside_train.exists() else folder) / RunFile.LOCAL_HELDOUT
         return load_state(path, parse, consequence="the loss is measured on public text")
-    except (OSError, DataError):
+    except OSError, DataError:
         return None

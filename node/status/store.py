@@ -385,9 +385,9 @@ def set_aside_if_damaged(path: Path) -> None:
             with contextlib.closing(sqlite3.connect(path, timeout=1.0)) as db:
                 if db.execute("PRAGMA integrity_check(1)").fetchall() == [("ok",)]:
                     return
-    except (OSError, sqlite3.OperationalError):  # it is missing or locked, or the disk is full
+    except OSError, sqlite3.OperationalError:  # it is missing or locked, or the disk is full
         return
-    except (sqlite3.DatabaseError, UnicodeDecodeError):
+    except sqlite3.DatabaseError, UnicodeDecodeError:
         pass
     for suffix in ("", "-wal", "-shm"):
         set_aside(path.with_name(path.name + suffix))

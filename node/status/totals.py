@@ -51,7 +51,7 @@ class RunProgress(Message):
     public_tokens: Count = 0
     """`Ledger.num_used` and `Ledger.public_tokens`."""
 
-    def advanced(self, facts: RunFacts, records: Collection[PeerRecord], *, now_s: float) -> "RunProgress":
+    def advanced(self, facts: RunFacts, records: Collection[PeerRecord], *, now_s: float) -> RunProgress:
         """The progress after these records, which may be old."""
         control = facts.control
         before = self if same_history(self, control) else RunProgress()

@@ -44,7 +44,7 @@ async def exchange_control(transport: Transport, peer: PeerId, facts: RunFacts, 
                 facts.update(signed)
     except NotInvitedError as error:
         facts.add_revocations(error.revocations)
-    except (LlmNodeError, TimeoutError):
+    except LlmNodeError, TimeoutError:
         pass
 
 

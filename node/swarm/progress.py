@@ -1,7 +1,5 @@
 """The counters and measurements of one node. Its record, its live view and its final summary are made from them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -4,8 +4,6 @@ Only the code that builds a peer or runs its loops gets a whole `Session`; pypro
 objects that it uses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path

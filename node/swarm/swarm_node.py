@@ -12,8 +12,6 @@ So members can join a run, download its data and read its status through any nod
 Each heartbeat also notices whether the swarm can be reached, and chooses the relays.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

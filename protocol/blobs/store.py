@@ -18,8 +18,6 @@ Hashing a base model takes minutes, and several processes use the same files. So
 was found intact. `check` believes this for CHECK_VALID_S, unless the file has changed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import mmap

@@ -33,5 +33,5 @@ async def ask_for_record(peer: PeerId, *, transport: Transport, directory: Direc
     try:
         async with asyncio.timeout(QUICK_REPLY_S), await transport.open(peer, RECORD_PROTOCOL) as stream:
             directory.note_answer(peer, await read_frame(stream, max_bytes=MAX_VALUE_BYTES))
-    except (LlmNodeError, TimeoutError):
+    except LlmNodeError, TimeoutError:
         directory.count_as_gone(peer)

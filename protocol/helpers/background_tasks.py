@@ -1,7 +1,5 @@
 """A set of background tasks that can be ended together."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from typing import Any
@@ -28,4 +26,4 @@ class BackgroundTasks(set[asyncio.Task[None]]):
             self.cancel()
             tasks = list(self)
             await asyncio.gather(*tasks, return_exceptions=True)
-            self.difference_update(tasks)  # since Python 3.12, `gather` may return before their callbacks have run
+            self.difference_update(tasks)  # `gather` may return before their callbacks have run

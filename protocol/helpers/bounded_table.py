@@ -13,10 +13,7 @@ little time per entry. A missing entry may always have been evicted: it must nev
 from collections import Counter
 from collections.abc import Callable, ItemsView, Iterator, MutableMapping, ValuesView
 from enum import IntEnum
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
-
-K = TypeVar("K")
-V = TypeVar("V")
+from typing import TYPE_CHECKING, NamedTuple
 
 MAX_REMEMBERED_PEERS = 4096
 """The usual limit of a table with one small entry per peer."""
@@ -39,7 +36,7 @@ class Priority(NamedTuple):
     account: str = ""
 
 
-class BoundedTable(MutableMapping[K, V]):
+class BoundedTable[K, V](MutableMapping[K, V]):
     """A dictionary whose entries have a total size of at most `limit`. The entry that was written last comes last.
 
     Args:

@@ -8,9 +8,7 @@ Unlike asyncio.Condition, this has no lock, so plain functions can notify.
 import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 class Changes:
@@ -45,7 +43,7 @@ class Changes:
             self._next = asyncio.Event()
         return self._next
 
-    async def run_unless(self, work: Coroutine[Any, Any, T], is_obsolete: Callable[[], bool]) -> T | None:
+    async def run_unless[T](self, work: Coroutine[Any, Any, T], is_obsolete: Callable[[], bool]) -> T | None:
         """The result of `work`. If `is_obsolete` holds first, `work` is cancelled, and the result is None."""
 
         async def interrupt() -> None:

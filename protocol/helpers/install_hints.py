@@ -4,8 +4,6 @@ The environments of `uv tool` and pipx have no pip, so each needs its own comman
 name: this project is not on PyPI, and a package of that name there would be a stranger's.
 """
 
-from __future__ import annotations
-
 import importlib.metadata
 import importlib.util
 import shlex

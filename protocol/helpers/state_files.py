@@ -15,14 +15,12 @@ import logging
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 from protocol.errors import ProtocolError, VersionError
 from protocol.helpers.atomic_files import rename_durably, write_atomically
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 COPY_SUFFIX = ".copy"
 _UNCHECKED = b"?"
@@ -58,7 +56,7 @@ def read_state(path: Path) -> bytes:
     return path.read_bytes() if content is None else content
 
 
-def load_state(path: Path, parse: Callable[[bytes], T], *, consequence: str, is_cache: bool = False) -> T | None:
+def load_state[T](path: Path, parse: Callable[[bytes], T], *, consequence: str, is_cache: bool = False) -> T | None:
     """The parsed content of a file; None if it is missing, or if both the file and its copy are damaged.
 
     Args:
@@ -74,7 +72,7 @@ def load_state(path: Path, parse: Callable[[bytes], T], *, consequence: str, is_
         return parse(read_state(path))
     except FileNotFoundError:
         return None
-    except (ValueError, ProtocolError):
+    except ValueError, ProtocolError:
         if read_copy(path, only_checked=True) is not None:
             problem = f"{path} is intact, but another version of llm-node has written it"
             if not is_cache:

@@ -184,7 +184,7 @@ class Daemon(RestartableP2P):
         self._accepted = []
         if server is not None:
             server.close()
-            await server.wait_closed()  # since Python 3.12, this waits until all accepted streams are closed
+            await server.wait_closed()  # this waits until all accepted streams are closed
         self._process.remove_directory()
 
     async def _begin(self) -> None:

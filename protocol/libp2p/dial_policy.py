@@ -148,7 +148,7 @@ class HostNames:
         try:
             found = socket.getaddrinfo(host, None, family, socket.SOCK_STREAM)
             self._found[kind, host] = sorted({str(entry[4][0]) for entry in found})[:_MAX_IPS_PER_NAME]
-        except (OSError, UnicodeError):  # UnicodeError: a part of the name has more than 63 characters
+        except OSError, UnicodeError:  # UnicodeError: a part of the name has more than 63 characters
             pass
         finally:
             self._free_threads.release()

@@ -79,7 +79,7 @@ def bootstrap_nodes() -> Nodes:
         try:
             Multiaddr(address)
             binary_id(PeerId(peer))
-        except (ValueError, MultiaddrError):
+        except ValueError, MultiaddrError:
             path = ""
         if not path:
             raise UserError(f"{BOOTSTRAP_VARIABLE} has {address[:100]!a}; use addresses like /ip4/…/tcp/…/p2p/…")
@@ -220,7 +220,7 @@ class PublicNetwork:
                 async with await self.daemon.open_stream(node, _KADEMLIA, timeout_s=QUICK_REPLY_S) as stream:
                     await write_protobuf(stream, KademliaMessage(type=_FIND_NODE, key=binary_id(target)))
                     answer = await read_protobuf(stream, KademliaMessage, max_bytes=_MAX_ANSWER_BYTES)
-        except (LlmNodeError, TimeoutError):
+        except LlmNodeError, TimeoutError:
             return None
         named = {
             PeerId(PeerID(peer.id).to_base58()): [path for path in map(_path_of, peer.addresses) if _may_dial(path)]

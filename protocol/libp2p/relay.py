@@ -7,8 +7,6 @@ Why not p2pd's own relay: p2pd starts a second relay with default limits, which 
 ends each connection after 128 KiB or two minutes, so no exchange of weights can pass.
 """
 
-from __future__ import annotations
-
 import asyncio
 from enum import IntEnum
 from itertools import takewhile
@@ -136,7 +134,7 @@ async def can_relay_to(daemon: Daemon, target: PeerId) -> bool:
     try:
         async with await daemon.open_stream(target, _STOP, timeout_s=CONNECT_S) as stream:
             return await _accepts(stream, source=daemon.own_id)
-    except (TransportError, TimeoutError):
+    except TransportError, TimeoutError:
         return False
 
 

@@ -10,15 +10,13 @@ import contextlib
 import math
 from collections import Counter
 from collections.abc import Coroutine, Iterable
-from typing import Any, SupportsIndex, TypeVar, cast
+from typing import Any, SupportsIndex, cast
 
 from protocol.deadlines import CLOSE_S
 from protocol.errors import StreamClosedError
 from protocol.helpers.background_tasks import BackgroundTasks
 from protocol.identity import PeerId
 from protocol.wire.transport import Stream, Traffic
-
-T = TypeVar("T")
 
 READ_BUFFER_BYTES = 1 << 18
 MAX_LINGERING = 256
@@ -187,7 +185,7 @@ class Libp2pStream(Stream):
         for chunk in self._traffic.download.chunks(out):
             await self._read(self._reader.read_into(chunk), len(chunk))
 
-    async def _read(self, reading: Coroutine[Any, Any, T], num_bytes: int) -> T:
+    async def _read[T](self, reading: Coroutine[Any, Any, T], num_bytes: int) -> T:
         if self.is_closed:
             reading.close()
             raise StreamClosedError("the stream is closed")
@@ -256,7 +254,7 @@ class Libp2pStream(Stream):
         try:
             async with asyncio.timeout(CLOSE_S):
                 await self._writer.wait_closed()
-        except (OSError, TimeoutError):
+        except OSError, TimeoutError:
             pass
         finally:
             abort(self._writer)

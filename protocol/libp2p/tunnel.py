@@ -121,7 +121,7 @@ async def _join(
             async with asyncio.TaskGroup() as directions:
                 directions.create_task(_copy(remote_reader, local_writer))
                 directions.create_task(_copy(local_reader, remote_writer))
-        except* (OSError, EOFError, RuntimeError):  # uvloop raises RuntimeError if a socket was closed meanwhile
+        except* OSError, EOFError, RuntimeError:  # uvloop raises RuntimeError if a socket was closed meanwhile
             pass
 
 

@@ -36,7 +36,7 @@ class TokenWorth(Message):
     efficiency: Annotated[float, Field(gt=0.0, le=1.0)] = 1.0
     """What a token of the swarm is worth, relative to one of a single peer."""
 
-    def advance(self, used_tokens: float, *, efficiency: float) -> "TokenWorth":
+    def advance(self, used_tokens: float, *, efficiency: float) -> TokenWorth:
         """The progress at a later time. The tokens in between count with the lower of the two efficiencies."""
         used_tokens = max(used_tokens, self.used_tokens)  # the swarm's ledger falls back while peers are out of sight
         gained = (used_tokens - self.used_tokens) * min(efficiency, self.efficiency)

@@ -33,7 +33,7 @@ class Training(NamedTuple):
     num_units: int
     num_steps: int
 
-    def nearly_reaches(self, most: "Training", *, fraction: float = COMPLETE_FRACTION) -> bool:
+    def nearly_reaches(self, most: Training, *, fraction: float = COMPLETE_FRACTION) -> bool:
         """Whether this is nearly as much as `most`. The steps count only if a script counts no samples."""
         if most.num_units:
             return self.num_units >= fraction * most.num_units
@@ -75,7 +75,7 @@ class Candidate:
     sites: SiteLosses | None = None
     """With local data, the sites' losses. Only the bootstrap node collects them."""
 
-    def is_complete(self, among: Iterable["Candidate"]) -> bool:
+    def is_complete(self, among: Iterable[Candidate]) -> bool:
         """Whether these weights are finished, and none of the others has clearly more training."""
         return self.is_finished and all(self._reached.nearly_reaches(other._reached) for other in among)
 

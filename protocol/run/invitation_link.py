@@ -73,7 +73,7 @@ class InvitationLink:
             raise ProtocolError(upgrade_here("this invitation link is of a newer version"))
         try:
             return cls._from_content(content)
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             raise ProtocolError(_DAMAGED) from None
 
     @classmethod

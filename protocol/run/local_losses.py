@@ -24,7 +24,7 @@ class SiteLosses(NamedTuple):
     num_tokens: int
     by_site: tuple[float | None, ...]
 
-    def harms_no_site(self, *, instead_of: "SiteLosses") -> bool:
+    def harms_no_site(self, *, instead_of: SiteLosses) -> bool:
         """Whether each site has measured both snapshots, and finds this one about as good or better. The pooled loss
         alone could choose a checkpoint that has not learnt a small or absent site."""
         return all(

@@ -4,8 +4,6 @@ A stream to a stage peer goes to its machine, as `/llm-node/multiplex/1`. It beg
 the rest to that peer. A stream within one machine stays in memory, and counts as no traffic.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Annotated, Self
 

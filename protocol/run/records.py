@@ -12,7 +12,7 @@ numbers may still be false. A record is a tagged union: its `role` selects one o
 
 import functools
 from collections.abc import Iterable, Mapping
-from typing import Annotated, Literal, Self, TypeVar
+from typing import Annotated, Literal, Self
 
 from pydantic import AfterValidator, Field, model_validator
 
@@ -104,7 +104,7 @@ class LedgerState(Message, ser_json_bytes="hex", val_json_bytes="hex"):
     public_tokens: Count = 0
     """The tokens of verified public peers, which mark no work units."""
 
-    def with_steps_of(self, other: "LedgerState") -> Self:
+    def with_steps_of(self, other: LedgerState) -> Self:
         """The stages of a model share their work units, but each has its own steps and their micro-batches."""
         return self.model_copy(update={"num_steps": other.num_steps, "num_microbatches": other.num_microbatches})
 
@@ -220,7 +220,7 @@ class KnownSite(Message):
 
 def ranges_of(bounds: list[int]) -> list[range]:
     """The ranges in a list that has the start and the stop of each."""
-    return [*map(range, bounds[::2], bounds[1::2])]
+    return [*map(range, bounds[::2], bounds[1::2], strict=False)]
 
 
 class PublicLease(Message, ser_json_bytes="hex", val_json_bytes="hex"):
@@ -706,10 +706,9 @@ RECORD_TYPES: Mapping[str, type[PeerRecord]] = {
     "bootstrap": BootstrapRecord,
     "census": CensusRecord,
 }
-R = TypeVar("R", bound=PeerRecord)
 
 
-def of_role(role: type[R], records: Mapping[PeerId, PeerRecord]) -> dict[PeerId, R]:
+def of_role[R: PeerRecord](role: type[R], records: Mapping[PeerId, PeerRecord]) -> dict[PeerId, R]:
     """The records of this class."""
     return {peer: record for peer, record in records.items() if isinstance(record, role)}
 

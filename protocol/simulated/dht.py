@@ -5,8 +5,6 @@ knows the live and reachable peers nearest to a key (XOR distance of SHA-256). A
 one call to each of the nearest nodes, and log(number of peers) round trips to the base of the bucket size.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import math

@@ -1,7 +1,5 @@
 """The links of the simulated network: they determine when written data arrives."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Callable

@@ -9,8 +9,6 @@ behaviour is modelled after the real network:
 - DHT records live on the peers nearest to their key (protocol/simulated/dht.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from functools import partial

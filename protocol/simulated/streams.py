@@ -1,7 +1,5 @@
 """The streams of the simulated network. Their data travels over links (protocol/simulated/links.py)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,15 +1,11 @@
 """An asyncio event loop that runs in virtual time: it skips all waiting."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import selectors
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Executor
-from typing import Any, Self, TypeVar
-
-T = TypeVar("T")
+from typing import Any, Self
 
 
 class DeadlockError(RuntimeError):
@@ -33,7 +29,7 @@ class _JumpingSelector(selectors.SelectSelector):
         return []
 
 
-class _NumberedTask(asyncio.Task[T]):
+class _NumberedTask[T](asyncio.Task[T]):
     """Sets of these have the same order in every run. The usual hash is an address in memory."""
 
     _number: int
@@ -72,11 +68,11 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         """Let this much time pass in which no task runs, as if the process were stopped."""
         self._jumping.now_s += seconds
 
-    def create_task(self, coro: Coroutine[Any, Any, T], **options: Any) -> asyncio.Task[T]:  # type: ignore[override]
+    def create_task[T](self, coro: Coroutine[Any, Any, T], **options: Any) -> asyncio.Task[T]:  # type: ignore[override]
         """Like asyncio's, but the task's hash is the same in every run."""
         return _NumberedTask(coro, loop=self, **options)
 
-    def run_in_executor(  # type: ignore[override]  # typeshed describes the same with a TypeVarTuple
+    def run_in_executor[T](  # type: ignore[override]  # typeshed describes the same with a TypeVarTuple
         self, executor: Executor | None, func: Callable[..., T], *args: Any
     ) -> asyncio.Future[T]:
         """Run `func(*args)` on the loop, because threads would end in any order."""
@@ -87,7 +83,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         return self.create_task(run())
 
 
-def run_virtual(coro: Coroutine[Any, Any, T]) -> T:
+def run_virtual[T](coro: Coroutine[Any, Any, T]) -> T:
     """Run `coro` on a new `VirtualTimeLoop`, like `asyncio.run`, and return its result.
 
     Raises:

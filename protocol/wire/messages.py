@@ -12,7 +12,7 @@ import mmap
 import sys
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Annotated, Any, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Annotated, Any, Self, cast
 
 import msgpack
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
@@ -101,9 +101,6 @@ def _nearest_valid(problem: Mapping[str, Any]) -> float | None:
     return None
 
 
-M = TypeVar("M", bound=Message)
-
-
 # ---- messages ----
 
 
@@ -140,7 +137,7 @@ def encode_message(message: Message) -> bytes:
     return data
 
 
-def decode_message(data: bytes, message_type: type[M], *, peer: PeerId | None = None) -> M:
+def decode_message[M: Message](data: bytes, message_type: type[M], *, peer: PeerId | None = None) -> M:
     """Decode and check a message that `peer` sent.
 
     Raises:
@@ -152,7 +149,7 @@ def decode_message(data: bytes, message_type: type[M], *, peer: PeerId | None = 
         raise ProtocolError(error.reason, peer=peer) from None
 
 
-def check_message(fields: Value, message_type: type[M]) -> M:
+def check_message[M: Message](fields: Value, message_type: type[M]) -> M:
     """Like `decode_message`, for the result of `unpack`."""
     try:
         return message_type.model_validate(fields, strict=True)
@@ -185,7 +182,7 @@ async def write_message(stream: Stream, message: Message) -> None:
     await write_frame(stream, encode_message(message))
 
 
-async def read_message(stream: Stream, message_type: type[M]) -> M:
+async def read_message[M: Message](stream: Stream, message_type: type[M]) -> M:
     """Read one message of this type.
 
     Raises:

@@ -8,8 +8,6 @@ refused first. No slot is taken away, so an attacker cannot end the work of othe
 Peers that may have no invitation take no slot. `Guests` limits their streams, and `StrangerTraffic` limits their bytes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

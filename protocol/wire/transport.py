@@ -11,8 +11,6 @@ Every coroutine may be cancelled. After a cancelled read or write the stream is 
 their own deadlines with `asyncio.timeout` or `time_limit`; only `open` has a timeout of its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

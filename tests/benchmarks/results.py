@@ -147,7 +147,7 @@ def _commit() -> str:
     try:
         changes = git("status", "--porcelain", "--", *_CODE)
         return git("log", "-1", "--format=%h", "--abbrev=8", "--", *_CODE) + ("+changes" if changes else "")
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return "unknown"
 
 

@@ -21,13 +21,12 @@ import time
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from protocol.helpers.steady_clock import PROCESS_CLOCK, SteadyClock
 from protocol.simulated.streams import Pipe
 from protocol.simulated.virtual_time import VirtualTimeLoop
 
-T = TypeVar("T")
 EPOCH_S = 1.7e9
 
 
@@ -50,7 +49,7 @@ class SimulatedMachine:
 class SimulatedProcess:
     """One start of a node."""
 
-    def __init__(self, machine: SimulatedMachine, loop: "MachineLoop") -> None:
+    def __init__(self, machine: SimulatedMachine, loop: MachineLoop) -> None:
         self.machine = machine
         self.is_killed = False
         self.clock = SteadyClock(
@@ -58,7 +57,7 @@ class SimulatedProcess:
             monotonic=lambda: loop.true_s,  # it counts sleep, like `monotonic_with_sleep_s`
         )
 
-    def call(self, function: Callable[..., T], *args: Any) -> T:
+    def call[T](self, function: Callable[..., T], *args: Any) -> T:
         """Call a function as a part of this process. So are all tasks that it starts."""
         context = contextvars.Context()
         context.run(PROCESS.set, self)
@@ -91,7 +90,7 @@ class MachineLoop(VirtualTimeLoop):
     def call_at(self, when: float, callback: Any, *args: Any, context: Any = None) -> asyncio.TimerHandle:  # type: ignore[override]
         return super().call_at(when + _slept_s(), callback, *args, context=context)
 
-    def create_task(self, coro: Coroutine[Any, Any, T], **options: Any) -> asyncio.Task[T]:  # type: ignore[override]
+    def create_task[T](self, coro: Coroutine[Any, Any, T], **options: Any) -> asyncio.Task[T]:  # type: ignore[override]
         task = super().create_task(coro, **options)
         self._all_tasks.add(task)
         if hash(task) % 4096 == 0:  # a long story has millions
@@ -176,7 +175,7 @@ def is_disk_full() -> bool:
     return (process := PROCESS.get()) is not None and process.machine.is_disk_full
 
 
-def _open(original: Callable[..., T], file: object, mode: str = "r", *args: Any, **kwargs: Any) -> T:
+def _open[T](original: Callable[..., T], file: object, mode: str = "r", *args: Any, **kwargs: Any) -> T:
     if is_disk_full() and set(mode) & set("wax") and not str(file).endswith(".lock"):  # a lock file is empty
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
     return original(file, mode, *args, **kwargs)

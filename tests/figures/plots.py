@@ -3,8 +3,6 @@
 The pixels depend on matplotlib's version and the fonts. So a picture stores a hash of its results, and only that is checked.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from pathlib import Path

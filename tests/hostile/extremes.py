@@ -15,7 +15,7 @@ from collections.abc import Container, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
@@ -23,8 +23,6 @@ from pydantic import BaseModel, ValidationError
 from pydantic.fields import FieldInfo
 
 from protocol.run.manifest import Manifest
-
-M = TypeVar("M", bound=BaseModel)
 
 TEXTS = [
     *("", " ", "a", "z" * 8, "0.0", "\0", "\u202e\n", "\U0001f600" * 60, "{0}%s", "[/bold]", "\x1b]0;title\x07"),
@@ -56,7 +54,7 @@ class Extremes:
     numbers: Sequence[float] = ()
     texts: Sequence[str] = ()
 
-    def instance(self, model: type[M], /, **given: Any) -> M:
+    def instance[M: BaseModel](self, model: type[M], /, **given: Any) -> M:
         """A valid instance with the given fields."""
         for _ in range(_MAX_ATTEMPTS):
             with suppress(ValidationError):  # a rule about several fields

@@ -9,7 +9,7 @@ import contextlib
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 from unittest import mock
 
 import pytest
@@ -34,8 +34,6 @@ from tests.node.runs import Run, tiny_run
 from tests.node.virtual_swarm import Room, VirtualSwarm
 from tests.protocol.samples import ORGANISER
 
-M = TypeVar("M", bound=Message)
-
 FALSIFIED = Task, Reply, Notice, EvaluationRequest, Probe, PlannedPaths, StateReply, Propose, Answer
 KEPT_FIELDS = {"run", "peer", "role", "stage", "certificate", "sequence", "min_version", "revoked", "mirrors"}
 """With other values, the sender would only be ignored, or the receiver would leave or call a web server."""
@@ -46,7 +44,7 @@ def two_layers(tmp_path_factory: pytest.TempPathFactory) -> Run:
     return tiny_run(tmp_path_factory.mktemp("run"), model__num_layers=2)
 
 
-def falsify(message: M, source: Extremes) -> M:
+def falsify[M: Message](message: M, source: Extremes) -> M:
     """A copy with an extreme value in one field, or in one of a nested message."""
     fields = type(message).model_fields
     names = sorted(fields.keys() - KEPT_FIELDS)
@@ -106,10 +104,8 @@ async def hand_over_stages(swarm: VirtualSwarm, source: Extremes) -> None:
     control_fraction = dice.choice([0.0, 0.0, 0.3])
 
     async def live(name: str) -> None:
-        try:
+        with contextlib.suppress(UserError):  # also in a group; the command prints the first one
             await swarm.live(name, step_s=0.5)
-        except* UserError:  # the command prints the first one
-            pass
 
     async def watch(num_heartbeats: int) -> None:
         for _ in range(num_heartbeats):

@@ -82,7 +82,7 @@ def test_few_tokens_give_each_of_32_threads_two_tasks(shape: tuple[int, int], mo
 def test_16_bit_matrices_are_rounded_like_the_same_values_in_fp32(dtype: torch.dtype) -> None:
     weight, grad = random(448, 128).to(dtype), random(448, 64, seed=1).to(dtype)
     found = int8.quantize(weight)
-    assert all(map(torch.equal, found, int8.quantize(weight.float())))
+    assert all(map(torch.equal, found, int8.quantize(weight.float()), strict=True))
     assert error(int8.matmul(grad.T, found).float(), grad.float().T @ weight.float()) < 0.015
 
 

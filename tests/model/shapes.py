@@ -1,7 +1,5 @@
 """Texts and small models for tests."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

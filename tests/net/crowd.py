@@ -13,7 +13,7 @@ from collections.abc import Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import uvloop
 
@@ -31,8 +31,6 @@ from protocol.wire.transport import Stream
 from tests.net.internet import HostKind, Internet
 from tests.protocol.nodes import transport_in
 from tests.protocol.samples import manifest
-
-T = TypeVar("T")
 
 PAYLOAD_BYTES = 1 << 18
 _PROTOCOL = "/llm-node/meeting/1"
@@ -61,7 +59,7 @@ class CrowdNode:
         cleanup.callback(thread.join)
         cleanup.callback(self._loop.call_soon_threadsafe, self._loop.stop)
 
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on this node's host, and wait for its result."""
         return asyncio.run_coroutine_threadsafe(work, self._loop).result()
 

@@ -80,12 +80,12 @@ class PublicNode:
         line = [*self._inside, "ipfs", *arguments]
         return subprocess.run(line, env=self._variables, check=True, stdout=subprocess.PIPE, text=True).stdout
 
-    def knows(self, others: list["PublicNode"]) -> bool:
+    def knows(self, others: list[PublicNode]) -> bool:
         """Whether all of `others` are in its routing table."""
         table = self.ipfs("stats", "dht", "wan")
         return all(other.peer_id in table for other in others if other is not self)
 
-    def ignore_traffic_with(self, others: list["PublicNode"]) -> None:
+    def ignore_traffic_with(self, others: list[PublicNode]) -> None:
         addresses = ", ".join(other.ipv4 for other in others)
         run(*self._inside, "nft", f"add element ip traffic nodes {{ {addresses} }}")
 

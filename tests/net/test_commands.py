@@ -28,9 +28,7 @@ FORBIDDEN = {"torch", "hivemind", "numpy", "tokenizers", "safetensors", "averagi
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(
-    find_spec("libp2p") is None, reason="there is no py-libp2p; `make test-slow` installs it, with a C compiler and GMP"
-)
+@pytest.mark.skipif(find_spec("libp2p") is None, reason="py-libp2p cannot be installed at present; see pyproject.toml")
 def test_a_bootstrap_node_can_be_asked_for_the_status_without_importing_slow_packages(swarm: RealSwarm) -> None:
     bootstrap, trainers = swarm.bootstrap(), swarm.trainers(2)
     # Records with the first exchanges reach all peers only after a few seconds.

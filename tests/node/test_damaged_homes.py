@@ -178,7 +178,7 @@ class Homes:
     def machine(self, name: str) -> Machine:
         return Machine(self.folder / name)
 
-    def copy_to(self, folder: Path) -> "Homes":
+    def copy_to(self, folder: Path) -> Homes:
         shutil.rmtree(folder, ignore_errors=True)
         subprocess.run(["cp", "-a", self.folder, folder], check=True)  # it keeps hard links
         return replace(self, folder=folder)

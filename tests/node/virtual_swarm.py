@@ -7,7 +7,7 @@ import shutil
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, ParamSpec, TypeVar, cast
+from typing import Any, cast
 from unittest import mock
 
 import torch
@@ -46,9 +46,6 @@ from tests.node.runs import Run
 from tests.protocol.samples import ORGANISER, certificate, identity, record, ticket
 from tests.waiting import eventually
 
-P = ParamSpec("P")
-T = TypeVar("T")
-
 _REAL_MEASURE_FORWARD = StageTrainer.measure_forward
 """A test that patches this method keeps its own results."""
 
@@ -59,7 +56,7 @@ class VirtualCompute(Compute):
     def __init__(self, *, seconds_per_call: float) -> None:
         self._seconds = seconds_per_call
 
-    async def run(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    async def run[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         result = function(*args, **kwargs)
         await asyncio.sleep(self._seconds)
         return result
@@ -76,7 +73,7 @@ def is_audit(function: Callable[..., object]) -> bool:
     return unbound(function) in (*loading, AuditModel.read_shift, AuditModel.loss_drops)
 
 
-async def timed_audit(function: Callable[..., T], *args: object, pair_s: float) -> tuple[T, float]:
+async def timed_audit[T](function: Callable[..., T], *args: object, pair_s: float) -> tuple[T, float]:
     """Each part takes as long as a pair of sequences."""
     result = function(*args)
     await asyncio.sleep(pair_s)
@@ -107,7 +104,7 @@ class StepCompute(VirtualCompute):
         self._step_s = step_s
         self._room = room
 
-    async def run(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    async def run[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         if unbound(function) is StageRecipes.measure_flops:  # about what the passes of a tiny stage will show
             return cast(T, 1e6 / self._step_s)
         if unbound(function) is StageRecipes and (room := self._room):
@@ -117,7 +114,7 @@ class StepCompute(VirtualCompute):
         is_speed = unbound(function) is _REAL_MEASURE_FORWARD
         return cast(T, self._step_s) if is_speed else result  # the real time depends on the machine
 
-    async def timed(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> tuple[T, float]:
+    async def timed[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> tuple[T, float]:
         if is_audit(function):
             return await timed_audit(function, *args, pair_s=self._seconds / 10)
         result = function(*args, **kwargs)

@@ -6,7 +6,7 @@ import hashlib
 import os
 from collections.abc import Callable, Coroutine
 from pathlib import Path
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 import msgpack
 import pytest
@@ -48,8 +48,6 @@ from protocol.simulated.virtual_time import run_virtual
 from protocol.wire.transport import Stream
 
 Log = pytest.LogCaptureFixture
-P = ParamSpec("P")
-R = TypeVar("R", bound=PeerRecord)
 RUN = "ab" * 32
 SENT_AT_S = 1.7e9
 ORGANISER = Identity.generate(bytes(32))
@@ -150,7 +148,7 @@ def of_trainer(found: PeerRecord) -> FullModelRecord:
     return found
 
 
-def as_role(role: type[R], trainer: PeerRecord, **changes: Any) -> R:
+def as_role[R: PeerRecord](role: type[R], trainer: PeerRecord, **changes: Any) -> R:
     """The record of a serving node with another role, and with the fields that it shares with this trainer."""
     assert changes.keys() <= role.model_fields.keys()
     return role.model_validate(
@@ -285,7 +283,7 @@ class ByteStream(Stream):
         pass
 
 
-def virtual(test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
+def virtual[**P](test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
     """Run an asynchronous test in virtual time. It can have fixtures and parameters like any other test."""
 
     @functools.wraps(test)

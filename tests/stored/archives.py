@@ -28,8 +28,7 @@ def _tar_bytes(number: int) -> bytes:
 def unpack(number: int, folder: Path) -> dict[str, Any]:
     """Fill `folder` as writing.py has left it. Returns what that version has observed, by home and name of the run."""
     with tarfile.open(fileobj=io.BytesIO(_tar_bytes(number))) as archive:
-        archive.extraction_filter = lambda member, _: member  # Python 3.11.2 lacks the argument `filter`
-        archive.extractall(folder)
+        archive.extractall(folder, filter="fully_trusted")
     return dict(json.loads((folder / "expected" / "runs.json").read_text()))
 
 

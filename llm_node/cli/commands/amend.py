@@ -1,7 +1,5 @@
 """`llm-node amend`: changes a published run."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The commands with which an organiser controls a published run. They use the home of the bootstrap node."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated

@@ -1,7 +1,5 @@
 """`llm-node demo`: the options of the demo, which llm_node/cli/whole_run/demo.py runs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

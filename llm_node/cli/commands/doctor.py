@@ -1,7 +1,5 @@
 """`llm-node doctor`: checks whether this machine can take part in a run. This process must not load torch."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 from dataclasses import asdict

@@ -1,7 +1,5 @@
 """`llm-node estimate`: what a run would need and achieve, before it is made."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, replace
 from typing import Annotated, Literal
 

@@ -1,7 +1,5 @@
 """`llm-node evaluate`: says whether the trained model is better than the one that the run started from."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """`llm-node export`: writes the trained model in a format that other programs load."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from pathlib import Path

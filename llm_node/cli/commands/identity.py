@@ -1,7 +1,5 @@
 """`llm-node identity`: the subcommands that manage this peer's key."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

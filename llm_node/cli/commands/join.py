@@ -1,7 +1,5 @@
 """`llm-node join`: the volunteer's command."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated, Any
 

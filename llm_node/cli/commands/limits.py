@@ -1,7 +1,5 @@
 """The commands with which an owner limits a peer: `llm-node limits`, `pause` and `resume`."""
 
-from __future__ import annotations
-
 import os
 import time
 from typing import TYPE_CHECKING, Annotated, Any

@@ -1,7 +1,5 @@
 """The organiser's commands: `llm-node init` prepares a run, `llm-node bootstrap` publishes it."""
 
-from __future__ import annotations
-
 import functools
 import json
 import shlex

@@ -1,7 +1,5 @@
 """`llm-node plan`: plans a case file, or shows the plan of a live swarm."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

@@ -3,8 +3,6 @@
 This command must work with only the packages in relay-requirements.txt.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

@@ -1,7 +1,5 @@
 """`llm-node runs`: lists the runs of a home with their settings, results and disk use, and removes them."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated
 
 import typer

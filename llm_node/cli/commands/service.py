@@ -1,7 +1,5 @@
 """`llm-node service`: the subcommands that keep a node running in the background (llm_node/service/)."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import sys

@@ -4,8 +4,6 @@ This command must not load torch. Only llm_node/status_client/fetch.py may load 
 a process with py-libp2p.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import typer

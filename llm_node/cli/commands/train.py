@@ -1,7 +1,5 @@
 """`llm-node train`: the options of a whole run in one terminal, which llm_node/cli/whole_run/train.py runs."""
 
-from __future__ import annotations
-
 import os
 import re
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """`llm-node generate` and `llm-node chat`: let the trained model continue a text or answer messages."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import closing, suppress

@@ -98,7 +98,7 @@ def _table_lines(header: list[str], scores: dict[str, list[Proportion]], *, is_b
         return []
     rows = [header, *([escaped(name, _NAME_CHARS), *map(proportion_text, scores[name])] for name in names)]
     first, *widths = (max(map(len, column)) for column in zip(*rows, strict=True))
-    lines = ["  ".join(["", name.ljust(first), *map(str.rjust, cells, widths)]) for name, *cells in rows]
+    lines = ["  ".join(["", name.ljust(first), *map(str.rjust, cells, widths, strict=False)]) for name, *cells in rows]
     others = [f"  `llm-node evaluate` shows all {len(scores):,}."] * (len(names) < len(scores))
     return ["", *lines, *others]
 

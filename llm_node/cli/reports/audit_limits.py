@@ -1,7 +1,5 @@
 """Tells an organiser who admits strangers where audits cannot tell honest peers from others."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from protocol.run.membership import why_no_audits

@@ -1,7 +1,5 @@
 """Describes a run before a peer starts, and the peer's contribution when it ends."""
 
-from __future__ import annotations
-
 import math
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Draws a pipeline plan as a Gantt chart. This needs matplotlib."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Shows pipeline plans as tables in the terminal."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING

@@ -3,8 +3,6 @@
 Text from the document is always a `Text` object, because rich would interpret square brackets in a string as formatting.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 from rich.console import Group, RenderableType

@@ -5,8 +5,6 @@ lines. The names of other peers are always `Text` objects, because rich would in
 formatting.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

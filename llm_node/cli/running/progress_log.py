@@ -4,8 +4,6 @@ Messages are printed at once. A line with progress, loss and time left comes at 
 Routine work is only counted in that line; `--events` and events.jsonl have all of it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Output that keeps working after the terminal has been closed."""
 
-from __future__ import annotations
-
 import errno
 import os
 import signal

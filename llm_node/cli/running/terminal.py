@@ -7,8 +7,6 @@ the checkpoint. A third one ends the command at once.
 A script that hosts its run starts the bootstrap node in the same way, and reads the lines of `print_for_host`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -20,7 +18,7 @@ import time
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from dataclasses import asdict, replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import uvloop
 from rich.console import Console
@@ -59,7 +57,6 @@ from protocol.libp2p.addresses import on_this_machine
 from protocol.libp2p.process import DaemonConfig
 from protocol.run.invitation_link import InvitationLink
 
-T = TypeVar("T")
 _POLL_S = 1.0
 
 
@@ -224,7 +221,7 @@ def _on_signals(leave: Callable[[], object], *, hurry: Callable[[], bool] = lamb
             asyncio.get_running_loop().add_signal_handler(number, on_signal, number)
 
 
-def _run(main: Coroutine[Any, Any, T]) -> T:
+def _run[T](main: Coroutine[Any, Any, T]) -> T:
     """Run `main` on uvloop. An error for the user is raised by itself, not inside an exception group."""
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:

@@ -6,8 +6,6 @@ The peer runs in this process and shows its live panel. The bootstrap node is a 
 status page do not hold up training. run_result.py describes the written model. Ctrl-C skips that.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 import signal

@@ -3,8 +3,6 @@
 B sequences, T tokens, W width, H query heads, K key/value heads, D head width.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -8,8 +8,6 @@ The result of a matmul is allocated before the first chunk. Small results betwee
 glibc's heap, which would then grow by the size of the whole converted matrix.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 

@@ -5,8 +5,6 @@ once (`Recipe.prepares_int8`). Any other weight is quantized in each pass, and t
 Losses are measured with the exact weights.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

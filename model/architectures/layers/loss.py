@@ -7,8 +7,6 @@ wrong loss with bf16 inputs.
 N positions, V vocabulary, W width.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Sequence
 from typing import Any

@@ -62,7 +62,7 @@ def packed_attention(
     queries: Tensor, keys: Tensor, values: Tensor, conversations: PackedConversations, *, scale: float | None = None
 ) -> Tensor:
     """Causal attention of queries [B, H, T, D] to keys and values [B, K, T, D] of their own conversation."""
-    from torch.nn.attention.varlen import varlen_attn  # older versions of torch lack it
+    from torch.nn.attention.varlen import varlen_attn  # only a GPU needs it
 
     batch, _, tokens, _ = queries.shape
     rows = [heads.to(matmul_dtype(queries)).transpose(1, 2).flatten(0, 1) for heads in (queries, keys, values)]

@@ -1,7 +1,5 @@
 """The precision in which the layers compute. Weights, gradients and the residual stream do not depend on it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import torch

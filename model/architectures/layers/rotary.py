@@ -3,8 +3,6 @@
 B sequences, T tokens, D head width.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

@@ -36,7 +36,7 @@ def _without_other_inputs(decoder: nn.Module, arguments: Any, options: dict[str,
     return arguments, {name: value for name, value in options.items() if value is not None}
 
 
-def _with_other_outputs(decoder: nn.Module, arguments: Any, output: Any) -> "_DecoderOutput":
+def _with_other_outputs(decoder: nn.Module, arguments: Any, output: Any) -> _DecoderOutput:
     return _DecoderOutput(output)
 
 

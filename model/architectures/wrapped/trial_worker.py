@@ -201,7 +201,7 @@ def _has_cache(module: Any, ids: Tensor) -> bool:
     try:
         cache = cache_in(run_network(module, ids[:, :-1], use_cache=True)[1])
         return bool(cache) and _are_equal(run_network(module, ids[:, -1:], use_cache=True, **cache)[0][:, -1], expected)
-    except (LookupError, TypeError, ValueError, RuntimeError):  # some families need a cache that only `generate` makes
+    except LookupError, TypeError, ValueError, RuntimeError:  # some families need a cache that only `generate` makes
         return False
 
 
@@ -248,7 +248,7 @@ def _keeps_apart(module: Any, ids: Tensor) -> bool:
     positions = _packed_positions(ids.shape[1])
     try:
         found = [run_network(module, tokens, position_ids=positions)[0][:, _FIRST_TOKENS:] for tokens in (ids, changed)]
-    except (TypeError, ValueError):  # it takes no positions
+    except TypeError, ValueError:  # it takes no positions
         return False
     return _are_equal(found[0], alone) and _are_identical(found[0], found[1])
 
@@ -266,7 +266,7 @@ def _takes_tree(module: Any, ids: Tensor) -> bool:
     }
     try:
         found = [run_network(module, tokens, **options)[0][:, ~in_first] for tokens in (ids, ids + in_first)]
-    except (TypeError, ValueError, RuntimeError):  # it takes no such mask
+    except TypeError, ValueError, RuntimeError:  # it takes no such mask
         return False
     return _are_equal(found[0], run_network(module, ids[:, ~in_first])[0]) and _are_identical(*found)
 

@@ -75,7 +75,7 @@ class Exclusions:
         self._dropped: list[_IgnoreRule] = []
 
     @cached_property
-    def _repository(self) -> "Exclusions | None":
+    def _repository(self) -> Exclusions | None:
         """The repository's rules, except those that ignore the whole folder. None if there is no repository."""
         top = next((parent for parent in (self._root, *self._root.parents) if os.path.exists(parent / ".git")), None)
         if top is None:

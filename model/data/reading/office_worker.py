@@ -84,7 +84,7 @@ def _parsing() -> Iterator[None]:
     try:
         with warnings.catch_warnings(action="ignore"):
             yield
-    except (UnusableFileError, ImportError, MemoryError):
+    except UnusableFileError, ImportError, MemoryError:
         raise
     except Exception:  # the libraries pass on the errors of zip and XML parsers, and of their own look-ups
         raise UnusableFileError("damaged, or not in the format that its name says; open it and save it again") from None

@@ -49,7 +49,7 @@ def parquet_rows(file: IO[bytes], report: ReadReport, *, progress: range) -> Ite
                 for row in batch.to_pylist():
                     number += 1
                     yield number, without_absent_fields(row)
-    except (pyarrow.ArrowException, OSError, ValueError, OverflowError):
+    except pyarrow.ArrowException, OSError, ValueError, OverflowError:
         raise UnusableFileError("the parquet data is damaged or cut off; download or write it again") from None
 
 

@@ -1,7 +1,5 @@
 """Recognises the format of a file by its name and its first bytes, and reads it."""
 
-from __future__ import annotations
-
 import codecs
 import re
 import tempfile
@@ -121,7 +119,7 @@ def _notebook_text(name: str, chunks: Iterator[bytes], report: ReadReport) -> Te
     try:
         sources = JsonStream(decode(as_file(chunks))).values_at(("cells", None, "source"))
         cells = ["".join(source).strip("\n") for source in sources]
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         cells = []
     if not any(cells):
         raise UnusableFileError("an empty, damaged or very old notebook; open it and save it again")

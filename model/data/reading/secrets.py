@@ -99,7 +99,6 @@ class _Rule(NamedTuple):
     classify: Callable[[re.Match[str]], str]
 
 
-# Repeat a group as (?>(…){m,n}), and never as (…){m,n}+. Python 3.11.2, which Debian 12 has, matches the latter wrongly.
 _KEY_BLOCK = r"""
     PRIVATE\ KEY(\ BLOCK)?\ ?-{4,5}+ (?P<secret>
         (?>((?!----).){1,16000}) (?=-{4,5}\ ?END)

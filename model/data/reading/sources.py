@@ -7,8 +7,6 @@ a weight, as in `books:0.3`. `owner/name` means the Hub only if it does not look
 This file also reads the Hub (`read_hub`) and Python's standard library (`iter_stdlib`). readers.py reads files.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import re
@@ -248,7 +246,7 @@ def read_hub(name: str, report: ReadReport, *, reading: ReadOptions) -> Iterator
         raise
 
 
-def _rows(name: str) -> Generator[Row, None, None]:
+def _rows(name: str) -> Generator[Row]:
     try:
         for number, row in enumerate(_open(name), 1):
             yield number, without_absent_fields(row)

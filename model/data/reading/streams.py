@@ -1,7 +1,7 @@
 """Streams of bytes, and their decompression.
 
 The compression is recognised by the first bytes, since an address may have no file name. The file classes of `bz2`,
-`lzma` and `zstandard` are not used: they end without an error at a damaged second part or in the middle of a frame.
+`lzma` and `zstd` are not used: they end without an error at a damaged second part.
 """
 
 import bz2
@@ -9,11 +9,10 @@ import lzma
 import re
 import zlib
 from collections.abc import Callable, Iterable, Iterator
+from compression import zstd
 from io import BufferedReader, RawIOBase
 from itertools import chain
 from typing import Any
-
-import zstandard
 
 from model.data.reading.report import UnusableFileError
 
@@ -21,8 +20,8 @@ CHUNK_BYTES = 64 * 1024
 COMPRESSED_SUFFIXES = (".gz", ".zst", ".zstd", ".xz", ".bz2")
 _OUTPUT_BYTES = 2 * 1024 * 1024
 """More than a usual bzip2 block, so that its checksum is tested before its text is used."""
-_ZSTD_STEP_BYTES = 1024
-"""`zstandard` cannot limit its output. This much input gives at most 32 MB."""
+_ZSTD_OPTIONS: dict[int, int] = {zstd.DecompressionParameter.window_log_max: 31}
+"""For files made with `zstd --long=31`."""
 
 
 class _ChunkStream(RawIOBase):
@@ -64,8 +63,7 @@ def decompress(chunks: Iterator[bytes]) -> Iterator[bytes]:
     if head.startswith(b"\x1f\x8b"):
         return _parts(chunks, lambda: zlib.decompressobj(16 + zlib.MAX_WBITS), step_bytes=16 * 1024)
     if re.match(rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18", head):  # a frame, or a skippable frame
-        context = zstandard.ZstdDecompressor(max_window_size=2**31)  # for files made with `zstd --long=31`
-        return _parts(chunks, context.decompressobj, step_bytes=_ZSTD_STEP_BYTES)
+        return _parts(chunks, lambda: zstd.ZstdDecompressor(options=_ZSTD_OPTIONS), step_bytes=CHUNK_BYTES)
     if head.startswith(b"\xfd7zXZ\0"):
         return _parts(chunks, lzma.LZMADecompressor, step_bytes=CHUNK_BYTES)
     if re.match(rb"BZh[1-9](1AY&SY|\x17rE8P\x90)", head):
@@ -90,13 +88,13 @@ def _parts(chunks: Iterator[bytes], new_decompressor: Callable[[], Any], *, step
 
 def _output(decompressor: Any, data: bytes) -> Iterator[bytes]:
     try:
-        if isinstance(decompressor, bz2.BZ2Decompressor | lzma.LZMADecompressor):
+        if isinstance(decompressor, bz2.BZ2Decompressor | lzma.LZMADecompressor | zstd.ZstdDecompressor):
             yield decompressor.decompress(data, _OUTPUT_BYTES)
             while not (decompressor.eof or decompressor.needs_input):
                 yield decompressor.decompress(b"", _OUTPUT_BYTES)
         else:
             yield decompressor.decompress(data)
-    except (OSError, zlib.error, lzma.LZMAError, zstandard.ZstdError):
+    except OSError, zlib.error, lzma.LZMAError, zstd.ZstdError:
         raise UnusableFileError(
             "the compressed data is damaged, so its end is lost; download or compress it again"
         ) from None

@@ -147,7 +147,7 @@ class _Download:
             try:
                 self.response = _open(self._address, first_byte=self._done_bytes if self._size_bytes else 0)
                 is_same_file = self._is_right_range() if self.response.status == 206 else self._has_same_start()
-            except (UnusableFileError, OSError, HTTPException):
+            except UnusableFileError, OSError, HTTPException:
                 continue
             if not is_same_file:
                 raise UnusableFileError(_CHANGED)

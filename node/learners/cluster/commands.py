@@ -1,10 +1,8 @@
 """Rank 0's side of a cluster: it sends each command to the other ranks, and runs it too."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from torch import distributed as dist
 
@@ -12,8 +10,6 @@ from node.learners.cluster.rank import Rank
 from node.learners.cluster.rank_model import RankPlan
 from node.learners.cluster.torchrun import RankPlace
 from protocol.errors import UserError
-
-T = TypeVar("T")
 
 
 class Cluster:
@@ -44,7 +40,7 @@ class Cluster:
             self.connect()
         self._command(Rank.load, plan)
 
-    def run(self, method: Callable[..., T], *args: Any, **only_here: Any) -> T:
+    def run[T](self, method: Callable[..., T], *args: Any, **only_here: Any) -> T:
         """Call a method of `RankModel` on all ranks, and return the result of rank 0.
 
         Args:

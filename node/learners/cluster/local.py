@@ -1,7 +1,5 @@
 """A cluster of the GPUs of this machine, for which the peer starts the other ranks itself."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

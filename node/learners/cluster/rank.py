@@ -6,8 +6,6 @@ library, such as NCCL, and through gloo between CPUs. That happens only within a
 gloo raises an error at once if another rank has ended. NCCL waits until that limit, unless `Rank.abort` is called.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 import threading

@@ -5,8 +5,6 @@ over all ranks, and leaves each rank its rows. The embedding and the head stay g
 `ShardedOptimizer` takes the inner step on these rows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import cast
 

@@ -73,7 +73,7 @@ class ScriptChannel:
         self._is_answer_due = False
         try:
             answer = receive(self._connection)
-        except (EOFError, OSError):
+        except EOFError, OSError:
             raise _ended() from None
         if "error" in answer:
             raise UserError(f"{answer['error']}; start it again")

@@ -159,7 +159,7 @@ class ActivationCodec:
         shape = spec.microbatch_sequences, manifest.inner.sequence_tokens, manifest.model.hidden_size
         return cls.named(spec.codec, shape)
 
-    def for_hop(self, *, is_local: bool) -> "ActivationCodec":
+    def for_hop(self, *, is_local: bool) -> ActivationCodec:
         """This codec between two machines, and exact fp32 within one."""
         exact = FloatFormat(self.gradients.shape, torch.float32)
         return ActivationCodec(ActivationFormat(exact), exact) if is_local else self

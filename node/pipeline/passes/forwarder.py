@@ -12,8 +12,6 @@ two peers may compute the same forward pass. But the origin accepts only the fir
 takes the path of that result.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -133,7 +133,7 @@ class NetworkLinks:
             results = self._results[target]
             try:
                 results.append(await self._probe(sizes))
-            except (LlmNodeError, TimeoutError):
+            except LlmNodeError, TimeoutError:
                 results.append(ProbeResult(0, REPLY_S, REPLY_S))
 
     def _speed(self, peer: PeerId) -> float:
@@ -149,7 +149,7 @@ class NetworkLinks:
             for peer in sorted([self._own, *sizes]):  # all machines lock in the same order, which prevents deadlocks
                 await (_send(streams[peer]) if peer in streams else stack.enter_async_context(self._probing))
             pings = await asyncio.gather(*map(_send, streams.values()))
-            seconds = max(await asyncio.gather(*map(_send, streams.values(), sizes.values())))
+            seconds = max(await asyncio.gather(*map(_send, streams.values(), sizes.values(), strict=False)))
         return ProbeResult(num_bytes, seconds, min(*pings, REPLY_S))
 
     async def _serve(self, stream: Stream) -> None:

@@ -5,8 +5,6 @@ every origin (first-stage peer) has announced its end, or at a deadline. Then ea
 still holds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

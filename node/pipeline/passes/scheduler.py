@@ -1,7 +1,5 @@
 """Decides which task a stage peer computes next."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

@@ -13,7 +13,7 @@ import math
 import secrets
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 from torch import Tensor
 
@@ -44,8 +44,6 @@ from protocol.identity import PeerId
 from protocol.run.records import MAX_PATHS
 from protocol.wire.messages import bulk_buffer, read_bulk, read_bulk_into, read_message, write_bulk, write_message
 from protocol.wire.transport import Stream, Transport
-
-T = TypeVar("T")
 
 LATEST_WEIGHT = 0.2
 """Weight of the latest pass in the moving averages of this peer's speed."""
@@ -356,7 +354,7 @@ class StageServer:
         position = task.position + (1 if task.kind == "forward" else -1)
         return self._forwarder.is_local(task.path[position % len(task.path)])
 
-    async def _timed(self, kind: int, function: Callable[..., T], *args: Any) -> T:
+    async def _timed[T](self, kind: int, function: Callable[..., T], *args: Any) -> T:
         """Run a pass and remember how long it took."""
         result, seconds = await self.compute.timed(function, *args)
         self.pass_s[kind] = (1.0 - LATEST_WEIGHT) * self.pass_s.get(kind, seconds) + LATEST_WEIGHT * seconds

@@ -1,7 +1,5 @@
 """The settings that all stage peers of a run share."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from node.pipeline.passes.codec import ActivationCodec

@@ -11,7 +11,6 @@ import time
 from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
-from typing import Generic, TypeVar
 
 import numpy as np
 
@@ -28,12 +27,11 @@ TRIES = 8
 """Attempts of a move to find a change that is allowed."""
 UNLIMITED = 1 << 62
 
-Move = TypeVar("Move")
 Changes = dict[int, list[int]]
 """New paths by micro-batch."""
 
 
-class Annealing(ABC, Generic[Move]):
+class Annealing[Move](ABC):
     """A search that draws moves, and accepts a worse solution with a probability that falls over time."""
 
     _temperatures: tuple[float, float]

@@ -12,8 +12,6 @@ Live swarms have stricter rules, which cost less loss (`PipelineSpec.patterns`).
 All times are seconds per micro-batch. node/pipeline/planning/simulate.py computes how long an iteration takes with a plan.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Iterator, Sequence

@@ -14,8 +14,6 @@ pass that waits for a slot does not hold up other tasks. A hop within a node tak
 A search spends most of its time here, so simulate.c does the same if there was a C compiler at installation.
 """
 
-from __future__ import annotations
-
 import ctypes
 import functools
 import heapq

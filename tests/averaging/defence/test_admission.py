@@ -1,7 +1,5 @@
 """How far a partner can move a peer: the limits alone, and whole swarms with liars, partitions and diverged peers."""
 
-from __future__ import annotations
-
 import functools
 import json
 import math

@@ -1,7 +1,5 @@
 """The averaging rule: with weights sent exactly, where results must equal the theory, and in the 4-bit format."""
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Sequence

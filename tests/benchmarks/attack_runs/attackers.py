@@ -8,7 +8,7 @@ import random
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
-from typing import Any, ParamSpec, Self, TypeVar, cast
+from typing import Any, Self, cast
 
 import torch
 from torch import Tensor
@@ -27,9 +27,6 @@ from node.peer.peer import Peer
 from protocol.identity import PeerId
 from tests.benchmarks.methods_runs.peers import CheckedCompute
 from tests.benchmarks.methods_runs.setup import Setup
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class Spy:
@@ -155,7 +152,7 @@ class AttackerCompute(CheckedCompute):
         await asyncio.sleep(seconds := num_sequences * self._step_s)
         return StepStats(loss=3.0, tokens=num_sequences * self._sequence_tokens), seconds
 
-    async def run(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    async def run[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         result = await super().run(function, *args, **kwargs)
         prover = getattr(function, "__self__", None)
         if isinstance(prover, Prover) and result is not None and not self._attacker.trained_fraction:

@@ -93,7 +93,7 @@ class Command:
                 self._lines.append((now_s, line))
                 log.write(f"{now_s - self.started_s:7.1f} {line}")
 
-    def __enter__(self) -> "Command":
+    def __enter__(self) -> Command:
         return self
 
     def __exit__(self, *_error: object) -> None:

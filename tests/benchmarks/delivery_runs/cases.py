@@ -51,7 +51,7 @@ class DeliveryCase:
         return ",".join(self.levels)
 
     @classmethod
-    def parse(cls, text: str) -> "DeliveryCase":
+    def parse(cls, text: str) -> DeliveryCase:
         """The case with these levels, such as "wrapped,4bit". Other factors keep their defaults."""
         factors = {level: factor for factor, levels in FACTORS.items() for level in levels}
         if not {*text.split(",")} <= factors.keys():

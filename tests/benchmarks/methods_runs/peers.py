@@ -7,7 +7,6 @@ import math
 import random
 from collections import Counter
 from collections.abc import Callable
-from typing import ParamSpec, TypeVar
 from unittest import mock
 
 import torch
@@ -39,9 +38,6 @@ from tests.node.virtual_swarm import StepCompute, VirtualCompute, is_audit, time
 from tests.protocol.samples import ORGANISER, ticket
 from tests.protocol.uplinks import SharedUplinks
 
-P = ParamSpec("P")
-T = TypeVar("T")
-
 MAX_EXTRA_PERIODS = 200
 """A run that exceeds its planned length by this much is stuck."""
 LATENCY_S = 0.05
@@ -57,7 +53,7 @@ CPU_AUDIT_PAIR_S = 25.0 * ROUND_S / 60.0
 """The four forward passes of one pair of an audit with the 300m preset: on an RTX 4090, and with 100 GFLOPS on a CPU."""
 
 
-def train_swarm(swarm: "RowSwarm") -> Figures:
+def train_swarm(swarm: RowSwarm) -> Figures:
     """Run a swarm in virtual time."""
     # In virtual time, peers would measure the held-out loss after every round. That takes longer than the training.
     # The slowest transfer that peers tolerate is scaled like the links.
@@ -98,7 +94,7 @@ class CheckedCompute(StepCompute):
         self._check_s = check_steps * inner.step_sequences * self._step_s
         self._owed_s = 0.0
 
-    async def run(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    async def run[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         state = getattr(function, "__self__", None)
         learner = state._learner if isinstance(state, TrainingState) else None
         is_averaging = unbound(function) in (TrainingState.add, TrainingState.apply)
@@ -109,7 +105,7 @@ class CheckedCompute(StepCompute):
         self._owed_s += check.call_count * self._check_s
         return result
 
-    async def timed(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> tuple[T, float]:
+    async def timed[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> tuple[T, float]:
         if is_audit(function):
             return await timed_audit(function, *args, pair_s=GPU_AUDIT_PAIR_S)
         owed_s, self._owed_s = self._owed_s, 0.0
@@ -124,7 +120,7 @@ class CheckedCompute(StepCompute):
 class BootstrapCompute(VirtualCompute):
     """A server without a GPU."""
 
-    async def timed(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> tuple[T, float]:
+    async def timed[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> tuple[T, float]:
         return await timed_audit(function, *args, pair_s=CPU_AUDIT_PAIR_S)
 
 

@@ -8,7 +8,6 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 import psutil
 
@@ -16,8 +15,6 @@ from tests.benchmarks.clock_runs.commands import Command
 from tests.benchmarks.results import Figures
 from tests.benchmarks.size_runs.meter import process_trees
 from tests.net.namespaces import Namespaces
-
-T = TypeVar("T")
 
 POLL_S = 1.0
 STARTING_S = 180.0
@@ -63,7 +60,7 @@ class MachineGroup:
         for command in self.commands:
             command.output()
 
-    def wait_for(self, what: str, find: Callable[[], T | None], *, limit_s: float) -> T:
+    def wait_for[T](self, what: str, find: Callable[[], T | None], *, limit_s: float) -> T:
         """The first true result of `find`. Raises RuntimeError after `limit_s`, or if a command fails."""
         started_s = time.monotonic()
         while not (found := find()):

@@ -18,7 +18,7 @@ import json
 import pkgutil
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, ParamSpec, TypeVar, cast
+from typing import Any, cast
 from unittest import mock
 
 import torch
@@ -43,9 +43,6 @@ from protocol.run.manifest import Manifest
 from tests.faults.machines import patch
 from tests.node.runs import Run, tiny_run
 from tests.node.virtual_swarm import unbound
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 GPU = PEER_KINDS["rtx4090"]
 FREE_VRAM_BYTES = int(23.3 * 2**30)
@@ -146,7 +143,7 @@ class ScaleModel:
         patch(StageTrainer, "measure_forward", lambda _, trainer: self._layers_s(trainer.worker.stage))
 
     def _charge(self, owner: type, method: str, seconds: Callable[[Any], float]) -> None:
-        def charged(original: Callable[..., T], instance: object, *args: Any, **kwargs: Any) -> T:
+        def charged[T](original: Callable[..., T], instance: object, *args: Any, **kwargs: Any) -> T:
             self.gpu_s += seconds(instance)
             return original(instance, *args, **kwargs)
 
@@ -187,12 +184,12 @@ class ScaledGpu(Compute):
         self._scale = scale
         self._busy = asyncio.Lock()
 
-    async def run(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    async def run[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         if unbound(function) is StageRecipes.measure_flops:
             return cast(T, GPU.flops * self._scale.token_ratio / NARROWING**2)
         return (await self.timed(function, *args, **kwargs))[0]
 
-    async def timed(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> tuple[T, float]:
+    async def timed[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> tuple[T, float]:
         async with self._busy:
             before_s = self._scale.gpu_s
             result = function(*args, **kwargs)
@@ -200,7 +197,7 @@ class ScaledGpu(Compute):
             await asyncio.sleep(seconds)
         return result, seconds
 
-    async def run_in_second_thread(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    async def run_in_second_thread[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         return function(*args, **kwargs)
 
 

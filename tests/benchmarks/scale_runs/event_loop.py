@@ -7,12 +7,10 @@ import itertools
 import time
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator
-from typing import Any, TypeVar
+from typing import Any
 
 from protocol.simulated.virtual_time import VirtualTimeLoop
 from protocol.wire.transport import Incoming, Stream, Traffic
-
-T = TypeVar("T")
 
 IS_METERED = contextvars.ContextVar("is_metered", default=False)
 """Tasks count if they are created while this is true. They pass it on to the tasks that they create."""
@@ -52,11 +50,11 @@ class MeteredLoop(VirtualTimeLoop):
             if not (handle := ready.popleft()).cancelled():
                 handle._run()
 
-    def create_task(self, coro: Coroutine[Any, Any, T], **options: Any) -> asyncio.Task[T]:  # type: ignore[override]
+    def create_task[T](self, coro: Coroutine[Any, Any, T], **options: Any) -> asyncio.Task[T]:  # type: ignore[override]
         return super().create_task(_MeteredCoroutine(coro, self) if IS_METERED.get() else coro, **options)
 
 
-class _MeteredCoroutine(Coroutine[Any, Any, T]):
+class _MeteredCoroutine[T](Coroutine[Any, Any, T]):
     def __init__(self, inner: Coroutine[Any, Any, T], loop: MeteredLoop) -> None:
         self._inner = inner
         self._loop = loop

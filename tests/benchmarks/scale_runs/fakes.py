@@ -16,7 +16,7 @@ import contextlib
 import os
 from collections.abc import Callable, Generator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, ParamSpec, TypeVar, cast
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -47,9 +47,6 @@ from protocol.run.sizes import exchange_plan
 from protocol.scale_model import scale
 from protocol.simulated.uplinks import Uplinks
 from tests.protocol.samples import ORGANISER
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 MODEL = ModelSpec(
     family="qwen3", vocab_size=260, hidden_size=64, intermediate_size=336, num_layers=1, num_heads=2, num_kv_heads=2
@@ -138,10 +135,10 @@ class ScaledCompute(Compute):
             return LOSS
         return LOSS - 0.01 * float(values[_numbers_of(sequences)[0] % _NUM_MARKS])
 
-    async def run(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    async def run[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         return (await self.timed(function, *args, **kwargs))[0]
 
-    async def timed(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> tuple[T, float]:
+    async def timed[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> tuple[T, float]:
         self._step_s = self._call_s = 0.0
         result = cast(T, self._call(function, *args, **kwargs))
         if seconds := self._step_s:

@@ -14,8 +14,6 @@ The published cases also have
     fixed_iteration_s                 our time with the published partition
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Sequence
 from pathlib import Path

@@ -15,8 +15,6 @@ calculated, for a pipeline without bubbles. The figures are means over the seeds
     best_half_over_whole   the same for the best choice
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import random

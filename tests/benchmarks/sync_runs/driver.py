@@ -1,7 +1,5 @@
 """Controls the peers of a benchmark, which are separate processes. Commands and replies are lines of JSON."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -13,8 +13,6 @@ start at the same time, and the slower one counts.
     speedup_vs_hivemind_best    compared with hivemind's fastest format
 """
 
-from __future__ import annotations
-
 import statistics
 import tempfile
 

@@ -5,8 +5,6 @@
 Matchmaking is not measured: the averager waits for a trigger, which both peers get at the same time.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

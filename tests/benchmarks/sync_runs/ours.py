@@ -5,8 +5,6 @@
 It executes commands from standard input (see driver.py). Each public method of `OurCommands` is a command.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

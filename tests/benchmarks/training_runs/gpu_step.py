@@ -12,8 +12,6 @@ compiling. No real GPU is involved. The time is priced with a simple model of th
 `streamed_8b` trains adapters on a 4-bit base, on a card with 8 GB. Its step is one micro-batch.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass, field

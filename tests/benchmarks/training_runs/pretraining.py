@@ -11,8 +11,6 @@ intervals: first between the rival's variants, then between the fastest of them,
     plain_variant, precision         the rival's fastest variant, and the precision that `join` has chosen
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

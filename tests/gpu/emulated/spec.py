@@ -1,7 +1,5 @@
 """The properties of an emulated GPU."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 

@@ -56,11 +56,11 @@ class RealRun:
         """Run a command of the organiser, and return its output."""
         return done(*arguments, f"--home={self.home}")
 
-    def example(self, path: Path, *arguments: object, **host: object) -> "subprocess.Popen[str]":
+    def example(self, path: Path, *arguments: object, **host: object) -> subprocess.Popen[str]:
         """Start a script of docs/examples. `host` replaces arguments of its `Host`."""
         return self.script("-c", _WITH_PAUSES, json.dumps(host), path, *arguments)
 
-    def script(self, *arguments: object) -> "subprocess.Popen[str]":
+    def script(self, *arguments: object) -> subprocess.Popen[str]:
         """Start Python in the run's folder. Its standard error is part of its output."""
         path = os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")]))
         process = subprocess.Popen(
@@ -83,7 +83,7 @@ def real_run(folder: Path) -> Iterator[RealRun]:
         yield RealRun(folder, Path(temporary), cleanup)
 
 
-def read_until(script: "subprocess.Popen[str]", text: str) -> str:
+def read_until(script: subprocess.Popen[str], text: str) -> str:
     """Wait for the next line of a script's output that contains `text`, and return it."""
     assert script.stdout is not None
     seen = []
@@ -94,7 +94,7 @@ def read_until(script: "subprocess.Popen[str]", text: str) -> str:
     raise AssertionError("".join(seen))
 
 
-def output_of(script: "subprocess.Popen[str]") -> str:
+def output_of(script: subprocess.Popen[str]) -> str:
     """Wait for a script that must succeed."""
     assert script.stdout is not None
     output: str = script.stdout.read()

@@ -1,5 +1,6 @@
 """What the user of an unsupported system sees. The systems are simulated."""
 
+import ast
 import platform
 import subprocess
 import sys
@@ -32,6 +33,16 @@ def test_on_windows_the_api_raises_the_steps_for_wsl(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(platform, "system", lambda: "Windows")
     with pytest.raises(llm_node.SwarmError, match="wsl --install"):
         _ = llm_node.Swarm
+
+
+def test_an_old_python_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("__init__", "__main__", "api/__init__", "api/errors", "api/platforms"):  # it must get that far
+        ast.parse((ROOT / "llm_node" / f"{name}.py").read_text(), feature_version=(3, 11))
+    with monkeypatch.context() as patch:
+        patch.setattr(sys, "version_info", (3, 11, 7))
+        patch.setattr(platform, "python_version", lambda: "3.11.7")
+        problem = platform_problem()
+    assert str(problem).startswith("Python 3.15 or newer is needed, but this is 3.11.7; ")
 
 
 @pytest.mark.parametrize(

@@ -294,14 +294,6 @@ def test_a_full_or_read_only_folder_for_temporary_files_is_reported(
     assert "cannot write temporary files" in refusal(*command)
 
 
-def test_an_old_python_is_refused(monkeypatch: pytest.MonkeyPatch, refusal: Refusal) -> None:
-    monkeypatch.setattr(sys, "version_info", (3, 10, 14))
-    monkeypatch.setattr(sys, "version", "3.10.14 (main)")
-    line = refusal("join")
-    assert "Python 3.11 or newer" in line
-    assert "3.10.14" in line
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("package", "arguments"),

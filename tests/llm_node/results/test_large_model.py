@@ -5,7 +5,6 @@ import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TypeVar
 
 import numpy as np
 import pytest
@@ -33,7 +32,6 @@ from tests.protocol.samples import ORGANISER
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")]
 
-T = TypeVar("T")
 MAX_BYTES = 130 * 10**6
 """Less than the model in 16 bits."""
 
@@ -45,7 +43,7 @@ def folder(tmp_path: Path) -> Iterator[Path]:
         yield Path(name)
 
 
-def in_little_memory(work: Callable[[], T]) -> T:
+def in_little_memory[T](work: Callable[[], T]) -> T:
     release_freed_memory()
     with watching_memory() as samples:
         result = work()

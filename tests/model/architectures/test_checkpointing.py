@@ -1,7 +1,5 @@
 """Activation checkpointing."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """The whole decoder. test_stage.py splits it into stages, and formats/test_huggingface.py compares it with transformers."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

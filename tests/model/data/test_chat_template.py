@@ -22,7 +22,7 @@ def chat(*texts: str) -> Conversation:
     return conversation(*({"role": "user", "content": text} for text in texts))
 
 
-def encoded(template: str, *texts: str) -> Generator[Encoded, None, None]:
+def encoded(template: str, *texts: str) -> Generator[Encoded]:
     encoder = Encoder(tokenizer=TOKENIZER, vocab_size=400, chat_template=template, only_answers=False)
     return encoder.encode(map(chat, texts), ReadReport(), name="chats")
 

@@ -1,7 +1,5 @@
 """The parameters of a model as one vector."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

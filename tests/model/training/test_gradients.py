@@ -1,7 +1,5 @@
 """Gradients on one device, with several threads or little memory."""
 
-from __future__ import annotations
-
 import functools
 from pathlib import Path
 from unittest import mock

@@ -55,8 +55,8 @@ def test_noise_and_drawn_sequences_depend_on_a_key_of_256_bits(monkeypatch: pyte
         monkeypatch.setattr("secrets.randbits", lambda bits: key % (1 << bits))
         return mean_gradient([[0.0] * 100], noise=1.0), batches.draw_secretly(100)
 
-    assert all(map(torch.equal, outcome(12345), outcome(12345)))
-    assert not any(map(torch.equal, outcome(12345), outcome(12345 + (1 << bit))))
+    assert all(map(torch.equal, outcome(12345), outcome(12345), strict=True))
+    assert not any(map(torch.equal, outcome(12345), outcome(12345 + (1 << bit)), strict=True))
 
 
 @pytest.mark.slow

@@ -1,7 +1,5 @@
 """The trainer of a full model."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 

@@ -4,7 +4,6 @@ import asyncio
 import random
 from collections.abc import Callable
 from pathlib import Path
-from typing import ParamSpec, TypeVar
 from unittest.mock import Mock, patch
 
 import pytest
@@ -32,8 +31,6 @@ from tests.node.runs import FOR_CHATS, Run, tiny_run, write_conversations
 from tests.node.virtual_swarm import VirtualCompute, neighbourhood, session_of
 from tests.protocol.samples import identity, now_s, virtual
 
-P = ParamSpec("P")
-T = TypeVar("T")
 CONFIG = DEFAULT_CONFIG.defence.audit
 WEIGHTS = torch.ones(512)
 Sequences = set[tuple[int, ...]]
@@ -44,7 +41,7 @@ class CountingCompute(VirtualCompute):
 
     busy_s = 0.0
 
-    async def timed(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> tuple[T, float]:
+    async def timed[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> tuple[T, float]:
         self.busy_s += 1.0
         return await self.run(function, *args, **kwargs), 1.0
 

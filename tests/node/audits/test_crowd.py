@@ -47,7 +47,7 @@ class Volunteer:
 class AuditingNode:
     """An auditor, and the fakes of its node, its claims and its compute thread."""
 
-    def __init__(self, crowd: "AuditedCrowd", *, audit_s: float, is_trusted: bool, trains: bool) -> None:
+    def __init__(self, crowd: AuditedCrowd, *, audit_s: float, is_trusted: bool, trains: bool) -> None:
         key = identity(1 + len(crowd.nodes))
         invited = ticket() if is_trusted else ticket("forum", kind="public", run=RUN.run_id)
         self.record = record(key, certificate=invited.certify(key.peer_id))

@@ -1,7 +1,5 @@
 """How often a peer saves checkpoints."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from pathlib import Path

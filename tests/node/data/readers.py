@@ -32,7 +32,7 @@ class DataReader:
     stage = None
     follows_crowd = True
 
-    def __init__(self, crowd: "ReadingCrowd", number: int, *, tokens_per_s: float, is_trusted: bool) -> None:
+    def __init__(self, crowd: ReadingCrowd, number: int, *, tokens_per_s: float, is_trusted: bool) -> None:
         self.peer = Identity.generate(number.to_bytes(32)).peer_id
         self.manifest = crowd.facts.manifest
         self.facts = RunFacts(self.manifest)

@@ -1,7 +1,5 @@
 """The model at the start of a run."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

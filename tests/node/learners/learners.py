@@ -1,7 +1,5 @@
 """Learners without a swarm, with batches to train on. Only their plain methods work."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """Inner steps while another program has taken the memory, and repeated evaluations."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock

@@ -92,7 +92,7 @@ def test_our_own_work_is_not_the_load_of_other_programs(monkeypatch: pytest.Monk
         def cpu_times(self) -> tuple[float, ...]:
             return 10.0, 2.0, 2.0, 1.0, 99.0
 
-        def children(self, *, recursive: bool) -> list["Process"]:
+        def children(self, *, recursive: bool) -> list[Process]:
             return [Process()]
 
     times = {"user": 30.0, "nice": 20.0, "system": 10.0, "idle": 35.0, "iowait": 3.0, "steal": 2.0, "guest": 7.0}

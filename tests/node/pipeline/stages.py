@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from types import TracebackType
-from typing import Any, ParamSpec, Self, TypeVar
+from typing import Any, Self
 
 import torch
 from torch import Tensor
@@ -29,9 +29,6 @@ from protocol.wire.transport import Transport
 from tests.model.shapes import SIX_LAYERS
 from tests.node.pipeline.records import RUN, peer_id
 from tests.node.virtual_swarm import VirtualCompute, unbound
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 CONFIG = SIX_LAYERS
 SEQUENCES, TOKENS = 2, 16
@@ -76,7 +73,7 @@ class StallingCompute(VirtualCompute):
         self.stalls: dict[object, float] = {}
         self._begun: dict[object, asyncio.Event] = defaultdict(asyncio.Event)
 
-    async def run(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    async def run[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         method = unbound(function)
         self._begun[method].set()
         await asyncio.sleep(self.stalls.pop(method, 0.0))

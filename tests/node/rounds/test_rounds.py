@@ -138,7 +138,7 @@ async def test_a_peer_can_leave_while_it_waits_for_data(
 async def test_a_peer_leaves_even_if_the_cancellation_of_its_exchange_is_lost(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """This happens in Python 3.11 if a task group in the exchange fails at the same moment."""
+    """This can happen if the exchange fails at the same moment."""
 
     async def losing(*_: object) -> None:
         try:

@@ -1,7 +1,5 @@
 """The training state: checkpoints, snapshots, the EMA, and rounds that diverge."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import patch
 

@@ -4,7 +4,7 @@ import hashlib
 import math
 import random
 from collections.abc import Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic import BaseModel
 
@@ -57,7 +57,6 @@ from tests.protocol import samples
 from tests.protocol.samples import as_role, in_stages
 
 NOW_S = 1_800_000_000.0
-Model = TypeVar("Model", bound=BaseModel)
 
 
 def peer_id(number: int) -> PeerId:
@@ -77,7 +76,7 @@ def custom_manifest(**custom: Any) -> Manifest:
     return manifest_from_fields({"kind": "custom", "name": "digits", "organiser": peer_id(0)} | sections)
 
 
-def replaced(model: Model, **fields: Any) -> Model:
+def replaced[Model: BaseModel](model: Model, **fields: Any) -> Model:
     """A copy with other values in these fields."""
     return model.model_copy(update=fields)
 

@@ -26,7 +26,7 @@ class ListedDht(ReplicatedDht):
     """The first nodes of the list are the nearest ones to every key. Only the last node is trusted. A value begins
     with its author."""
 
-    def __init__(self, nodes: list["ListedDht"], member: Member) -> None:
+    def __init__(self, nodes: list[ListedDht], member: Member) -> None:
         super().__init__(PeerId(str(len(nodes))), validator=None, unix_time=now_s, rng=random.Random(len(nodes)))
         gate = SimpleNamespace(
             is_trusted=member.is_trusted,

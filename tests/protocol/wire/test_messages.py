@@ -5,7 +5,7 @@ import math
 import subprocess
 import sys
 from collections.abc import Awaitable, Callable
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 import msgpack
 import psutil
@@ -25,11 +25,10 @@ from protocol.wire.transport import Stream
 from tests import ROOT
 from tests.protocol.samples import ByteStream, damaged, fuzz, identity, stall
 
-T = TypeVar("T")
 A, B = identity(1).peer_id, identity(2).peer_id
 
 
-def attempt(action: Callable[[], T]) -> T | ProtocolError:
+def attempt[T](action: Callable[[], T]) -> T | ProtocolError:
     """What `action` returns, or the ProtocolError that it raises."""
     try:
         return action()
@@ -107,7 +106,7 @@ def test_the_length_of_a_frame_is_checked_before_its_content_is_read(data: bytes
     stream = ByteStream(data)
     try:
         payload = asyncio.run(wire.read_frame(stream, max_bytes=48))
-    except (ProtocolError, StreamClosedError):
+    except ProtocolError, StreamClosedError:
         assert stream.largest_read_bytes <= 48
     else:
         assert data.startswith(len(payload).to_bytes(4) + payload)
@@ -169,7 +168,7 @@ BULK = bytes(range(256)) * 12_288 + b"tail"  # three chunks and 4 bytes
 CHUNK_DEADLINE_S = REPLY_S + wire.CHUNK_BYTES / wire.MIN_BYTES_PER_S
 
 
-def over_link(
+def over_link[T](
     link: LinkSpec, serve: Callable[[Stream], Awaitable[None]], call: Callable[[Stream], Awaitable[T]]
 ) -> tuple[T, float]:
     """Run `call` on a stream to a peer that runs `serve`. Returns its result and how many virtual seconds it took."""

@@ -257,7 +257,7 @@ async def test_closing_a_transport_ends_its_streams_and_handlers(world: Transpor
         try:
             async with await a.open(b.peer_id, ECHO, timeout_s=3.0):
                 return False  # the connection is still closing
-        except (PeerUnreachableError, DeadlineError):
+        except PeerUnreachableError, DeadlineError:
             return True
 
     await eventually(is_gone)

@@ -1,7 +1,5 @@
 """Attention: in blocks on the CPU, and with torch's kernels."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The loss that is computed in chunks."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch.nn import functional as F

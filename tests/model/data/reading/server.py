@@ -18,7 +18,7 @@ class Page:
     has_ranges: bool = True
     cut_at: int | None = None
     """The connection ends after this many bytes of the body."""
-    then: "Page | None" = None
+    then: Page | None = None
     """Replaces this page after one request."""
 
 

@@ -6,10 +6,10 @@ import lzma
 import random
 import tracemalloc
 from collections.abc import Callable
+from compression import zstd
 from pathlib import Path
 
 import pytest
-import zstandard
 
 from model.data.reading.streams import decompress
 from protocol.errors import DataError
@@ -17,7 +17,7 @@ from tests.model.data.reading.files import jsonl, read, written
 
 COMPRESS: dict[str, Callable[[bytes], bytes]] = {
     "gz": gzip.compress,
-    "zst": zstandard.ZstdCompressor(write_checksum=True).compress,
+    "zst": lambda data: zstd.compress(data, options={zstd.CompressionParameter.checksum_flag: 1}),
     "xz": lambda data: lzma.compress(data, preset=0),
     "bz2": bz2.compress,
 }
