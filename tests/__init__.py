@@ -3,6 +3,8 @@
 import os
 from pathlib import Path
 
+from protocol.helpers.hub_timeouts import limit_hub_timeouts
+
 ROOT = Path(__file__).parents[1]
 """The folder of the repository."""
 
@@ -11,3 +13,4 @@ os.environ["LIBP2P_BOOTSTRAP_PEERS"] = ""
 # Nor may they reach Weights & Biases, whose library other packages use too if it is installed.
 os.environ["WANDB_MODE"] = "offline"
 os.environ["WANDB_ERROR_REPORTING"] = "false"
+limit_hub_timeouts()  # as the command does

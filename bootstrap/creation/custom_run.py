@@ -46,7 +46,7 @@ def make_custom_run(request: RunRequest, weights: Path, store: BlobStore, *, uni
         raise setting_error(error) from None
     if len(data) > max_snapshot_bytes(draft):
         raise UserError(f"{weights} has too many tensors ({len(tensors):,}); merge some, or give them shorter names")
-    draft = draft.model_copy(update={"sync": SyncSpec(**{"snapshot_interval_s": snapshot_interval_s(draft)} | sync)})
+    draft = draft.model_copy(update={"sync": SyncSpec(**{"snapshot_interval_s": snapshot_interval_s(draft), **sync})})
     return with_pace(request.length.apply_to(draft), fixed=request.overrides or {})
 
 

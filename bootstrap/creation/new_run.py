@@ -494,7 +494,7 @@ def _draft(request: RunRequest, config: ModelSpec | TransformersSpec, *, weights
         raise UserError(
             f"--set cannot change {next(iter(overrides))!r}; choose a field of model, inner, sync or pipeline"
         )
-    return draft.model_copy(update={"sync": SyncSpec(**{"snapshot_interval_s": snapshot_interval_s(draft)} | sync)})
+    return draft.model_copy(update={"sync": SyncSpec(**{"snapshot_interval_s": snapshot_interval_s(draft), **sync})})
 
 
 def _fields_of_kind(

@@ -225,7 +225,7 @@ class RunData:
                 "during the run, so leave the data where it is"
             )
         described = {"sources": sources, "has_possible_secrets": self.has_possible_secrets}
-        return DataSpec(**draft.data.model_dump() | shards | found | described)
+        return DataSpec(**{**draft.data.model_dump(), **shards, **found, **described})
 
     @property
     def has_possible_secrets(self) -> bool:

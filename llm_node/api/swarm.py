@@ -13,7 +13,7 @@ import secrets
 from collections.abc import Callable, Iterable, Sequence, Sized
 from datetime import timedelta
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Self, cast
 
 import torch
 from torch import Tensor, nn
@@ -253,7 +253,9 @@ class _Ranks:
         self._model = model
         self._weights: ModelWeights | None = None
         # With gloo and without a time limit, because the others also wait for rank 0 during a pause.
-        self._group = dist.new_group(backend="gloo", timeout=_FOREVER) if self.size > 1 else None
+        self._group = (
+            cast(dist.ProcessGroup, dist.new_group(backend="gloo", timeout=_FOREVER)) if self.size > 1 else None
+        )
 
     def share(self, value: Any) -> Any:
         """The value of rank 0."""

@@ -32,11 +32,13 @@ def main() -> None:
         from llm_node.cli.pasting import pasteable
         from protocol.errors import LlmNodeError
         from protocol.helpers.denormals import flushing_denormals
+        from protocol.helpers.hub_timeouts import limit_hub_timeouts
         from protocol.helpers.private_folders import use_private_compile_cache
     except ImportError as error:
         sys.exit(_missing(error))
     except KeyboardInterrupt:  # later ones are caught by typer
         sys.exit(130)
+    limit_hub_timeouts()
     warnings = _Warnings()
     logging.lastResort = warnings  # for commands that install no handler of their own
     try:

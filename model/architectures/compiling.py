@@ -15,7 +15,7 @@ import sysconfig
 import warnings
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVarTuple, cast
+from typing import Any, cast
 
 import torch
 
@@ -24,7 +24,6 @@ from protocol.helpers.private_folders import use_private_compile_cache
 
 logger = logging.getLogger(__name__)
 
-Arguments = TypeVarTuple("Arguments")
 
 _MAX_VERSIONS = 64
 """torch compiles a function again for each precision, with and without gradients, and for a few batch sizes."""
@@ -44,7 +43,7 @@ class LayerCompiler:
         self.failure = ""
         self._failed: set[Callable[..., Any]] = set()
 
-    def call[T](self, function: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
+    def call[T, *Arguments](self, function: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
         """`function(*arguments)`. The function must be defined at the top level of a module or class."""
         if self.is_on and function not in self._failed:
             try:

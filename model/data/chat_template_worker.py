@@ -42,7 +42,7 @@ def _to_json(value: object, **options: Any) -> str:
     """The other options of `json.dumps` take functions, which it would call without asking the sandbox."""
     if options.keys() - {"ensure_ascii", "indent", "separators", "sort_keys"}:
         raise TemplateError("tojson has no such option")
-    return json.dumps(value, **{"ensure_ascii": False} | options)
+    return json.dumps(value, **{"ensure_ascii": False, **options})
 
 
 def _compile(source: str) -> Template:

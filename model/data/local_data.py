@@ -194,7 +194,7 @@ def _up_to_limit(examples: Iterable[_Example]) -> list[_Example]:
     for example in examples:
         tokens = example.tokens
         ends = np.flatnonzero(tokens == boundary(tokens.dtype)) + 1
-        size = min(ends[ends >= MAX_MEASURED_TOKENS], default=len(tokens))
+        size = min(ends[ends >= MAX_MEASURED_TOKENS].tolist(), default=len(tokens))
         chosen.append(example._replace(tokens=tokens[:size]))
         num_tokens += size
         if num_tokens >= MAX_MEASURED_TOKENS:

@@ -162,7 +162,8 @@ def read_tokenizer(folder: Path, *, vocab_size: float = math.inf) -> tuple[bytes
     Raises:
         DataError: the tokenizer is missing or cannot be converted, or no file names a token that ends a text.
     """
-    document = _tokenizer_json(folder) | {"truncation": None, "padding": None}
+    document = _tokenizer_json(folder)
+    document.update(truncation=None, padding=None)
     with suppress(LookupError, TypeError):  # a damaged file is reported when it is loaded
         document["added_tokens"] = [token for token in document["added_tokens"] if token["id"] < vocab_size]
     if not (end := _special_token(folder, "eos_token")):

@@ -89,5 +89,5 @@ def _fold(machine: PeerId, group: list[SeenRecord], path_length: float) -> SeenM
         "sent_bytes": max(seen.record.sent_bytes for seen in group),
         "received_bytes": max(seen.record.received_bytes for seen in group),
     }
-    row = TrainerRecord.model_construct(**dict(first) | fields)
+    row = TrainerRecord.model_construct(**{**dict(first), **fields})
     return SeenMachine(record=row, seen_at_s=newest.seen_at_s, stage_peers=stage_peers, offer=offer, links=links)

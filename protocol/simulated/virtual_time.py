@@ -68,7 +68,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         """Let this much time pass in which no task runs, as if the process were stopped."""
         self._jumping.now_s += seconds
 
-    def create_task[T](self, coro: Coroutine[Any, Any, T], **options: Any) -> asyncio.Task[T]:  # type: ignore[override]
+    def create_task[T](self, coro: Coroutine[Any, Any, T], **options: Any) -> asyncio.Task[T]:
         """Like asyncio's, but the task's hash is the same in every run."""
         return _NumberedTask(coro, loop=self, **options)
 

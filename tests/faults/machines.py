@@ -90,7 +90,7 @@ class MachineLoop(VirtualTimeLoop):
     def call_at(self, when: float, callback: Any, *args: Any, context: Any = None) -> asyncio.TimerHandle:  # type: ignore[override]
         return super().call_at(when + _slept_s(), callback, *args, context=context)
 
-    def create_task[T](self, coro: Coroutine[Any, Any, T], **options: Any) -> asyncio.Task[T]:  # type: ignore[override]
+    def create_task[T](self, coro: Coroutine[Any, Any, T], **options: Any) -> asyncio.Task[T]:
         task = super().create_task(coro, **options)
         self._all_tasks.add(task)
         if hash(task) % 4096 == 0:  # a long story has millions

@@ -82,7 +82,7 @@ def test_a_gpu_without_the_kernel_uses_the_mask(gpu: Gpu) -> None:
 @in_own_process
 def test_a_kernel_that_ignores_the_window_is_not_used(gpu: Gpu) -> None:
     def without_window(*arguments: Any, **options: Any) -> Tensor:
-        return plain_varlen(*arguments, **options | {"window_size": (-1, 0)})
+        return plain_varlen(*arguments, **{**options, "window_size": (-1, 0)})
 
     assert calls_of(without_window, gpu, "gemma3") == 0
 

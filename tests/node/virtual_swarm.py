@@ -212,7 +212,7 @@ class VirtualSwarm:
                 self.signed,
                 resources,
                 compute=StepCompute(step_s, call_s, room=self.rooms.get(name)),
-                options=PeerOptions(name=name, threads=1, **{"precision": "fp32"} | options),
+                options=PeerOptions(name=name, threads=1, **{"precision": "fp32", **options}),
                 monitor=monitor,
             )
             self.summaries[name] = await peer.run()

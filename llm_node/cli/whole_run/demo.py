@@ -72,7 +72,8 @@ def run_demo(folder: Path, *, tokens: int | None, seed: int) -> dict[str, Any]:
     _, check = export_and_check(trained, folder / "exported", ExportOptions(), say=run.say)
     trained = check.exported if check else trained
     scores = score_skills(starting_model(trained, blobs_of(home.run(run.manifest.run_id))), trained, skills)
-    result = _result(summaries) | {
+    result = {
+        **_result(summaries),
         "right_answers": {score.name: score.num_correct_after for score in scores},
         "checkpoint": str(folder.absolute() / "exported"),
         "seconds": round(time.monotonic() - started_s, 1),

@@ -77,7 +77,7 @@ class Attention(nn.Module):
         if isinstance(mask, PackedConversations):
             mixed = packed_attention(queries, keys, values, mask)
         elif cache is None and hidden.is_cpu and tokens <= MAX_BLOCKED_TOKENS:
-            mixed = _BlockedAttention.apply(queries, keys, values, mask)  # type: ignore[no-untyped-call]
+            mixed = _BlockedAttention.apply(queries, keys, values, mask)
         else:
             mixed = _torch_attention(queries, keys, values, mask)
         out: Tensor = self.o_proj(mixed.transpose(1, 2).reshape(batch, tokens, -1))

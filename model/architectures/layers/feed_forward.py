@@ -29,7 +29,7 @@ class FeedForward(nn.Module):
         gate = self.gate_proj(hidden, quantized)
         up = self.up_proj(hidden, quantized)
         if hidden.is_cpu and isinstance(self.down_proj, AdaptedLinear):  # a GPU's compiler chooses what to keep
-            gated, low_rank = _AdaptedSwiGLU.apply(gate, up, self.down_proj.lora_A)  # type: ignore[no-untyped-call]
+            gated, low_rank = _AdaptedSwiGLU.apply(gate, up, self.down_proj.lora_A)
             return self.down_proj.forward(gated, low_rank=low_rank)
         out: Tensor = self.down_proj(F.silu(gate) * up)
         return out

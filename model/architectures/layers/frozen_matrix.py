@@ -99,7 +99,7 @@ def frozen_matmul(input: Tensor, values: Tensor, scales: Tensor | None = None, a
     """`matmul_transposed` with autograd and autocast. The backward pass keeps no converted weights."""
     if not torch.is_grad_enabled():  # for one token, `apply` takes as long as a small matmul
         return matmul_transposed(input.to(matmul_dtype(input)), values, scales, addend)
-    product: Tensor = _FrozenMatmul.apply(input, values, scales, addend)  # type: ignore[no-untyped-call]
+    product: Tensor = _FrozenMatmul.apply(input, values, scales, addend)
     return product
 
 

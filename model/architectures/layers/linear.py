@@ -47,7 +47,7 @@ class Linear(nn.Linear):
     def _int8_matmul(self, input: Tensor, quantized: Int8Matrix | None, addend: Tensor | None = None) -> Tensor:
         quantized = quantized or self.quantize_input(input)
         assert quantized is not None
-        product: Tensor = _Int8Matmul.apply(input, *quantized, self.weight, addend, self.int8_weight)  # type: ignore[no-untyped-call]
+        product: Tensor = _Int8Matmul.apply(input, *quantized, self.weight, addend, self.int8_weight)
         return product
 
 

@@ -66,7 +66,7 @@ def head_loss(
         hidden = hidden[is_counted]
         targets = targets[is_counted]
     ids, trained = (None, None) if token_rows is None else token_rows.added_to(weight)
-    loss: Tensor = _ChunkedLoss.apply(hidden, weight, trained, ids, targets, compiler or LayerCompiler(), cap)  # type: ignore[no-untyped-call]
+    loss: Tensor = _ChunkedLoss.apply(hidden, weight, trained, ids, targets, compiler or LayerCompiler(), cap)
     return loss
 
 

@@ -72,7 +72,7 @@ def _mix_experts(experts: Any, hidden_states: Tensor, top_k_index: Tensor, top_k
         matrices = getattr(experts, name), getattr(experts, name + SCALES_SUFFIX, None)
         if getattr(experts, "uses_int8", False):
             matrices = experts.int8_weights.get(name, matrices)
-        product: Tensor = _ExpertMatmul.apply(rows, ends, *matrices, experts.is_transposed)  # type: ignore[no-untyped-call]
+        product: Tensor = _ExpertMatmul.apply(rows, ends, *matrices, experts.is_transposed)
         return product + getattr(experts, f"{name}_bias").to(product.dtype)[numbers] if experts.has_bias else product
 
     name, activation = ("gate_up_proj", experts._apply_gate) if experts.has_gate else ("up_proj", experts.act_fn)

@@ -12,7 +12,7 @@ import threading
 from collections.abc import Callable
 from dataclasses import replace
 from datetime import timedelta
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import distributed as dist
@@ -57,7 +57,7 @@ class Rank:
             )
             versions = [""] * place.num_ranks
             dist.all_gather_object(versions, VERSION)
-            self.command_group = dist.new_group(backend="gloo", timeout=_FOREVER if place.rank else PATIENCE)
+            self.command_group = _group_of_all("gloo", timeout=_FOREVER if place.rank else PATIENCE)
         except RuntimeError as error:
             raise UserError(
                 f"rank {place.rank} cannot reach the other ranks ({_first_sentence(error)}); if they have printed no error, set "
@@ -97,7 +97,7 @@ class Rank:
     def _connect_devices(self, device: torch.device) -> None:
         """NCCL connects in its first collective, which cannot be aborted. So that comes before memory can run out."""
         dist.barrier()  # through gloo, which notices a rank whose GPU has failed its check
-        self._group = dist.new_group(backend=dist.get_default_backend_for_device(device), timeout=PATIENCE)
+        self._group = _group_of_all(dist.get_default_backend_for_device(device), timeout=PATIENCE)
         dist.all_reduce(torch.zeros(1, device=device), group=self._group)
 
     def _check_device(self, plan: RankPlan, device: torch.device) -> None:
@@ -196,3 +196,8 @@ def ignore_stop_signals() -> None:
     """Ctrl-C, torchrun and Slurm send signals to all ranks, but rank 0 still needs the others to save a checkpoint."""
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
+
+
+def _group_of_all(backend: str, *, timeout: timedelta) -> dist.ProcessGroup:
+    """`new_group` returns a number only to the ranks that it leaves out."""
+    return cast(dist.ProcessGroup, dist.new_group(backend=backend, timeout=timeout))

@@ -46,7 +46,7 @@ class PayloadFormat:
     def encode(self, tensor: Tensor) -> memoryview:
         """Encode a tensor that is on any device."""
         payload = self._encode(tensor.detach().float().reshape(-1, self.shape[2]))
-        return memoryview(payload.cpu().contiguous().numpy()).cast("B")  # type: ignore[arg-type]
+        return memoryview(payload.cpu().contiguous().numpy()).cast("B")
 
     def decode(self, data: memoryview | bytes | bytearray) -> Tensor:
         """Decode any bytes.

@@ -188,7 +188,7 @@ class AttackingAverager(Averager):
             payload = spy.encode(weights, round).numpy().data
             update = replace(update, payload=payload, tokens=2**62, distance=float(spy.spread.mean()), encode_for=None)
         honest = [peer for peer in candidates if peer not in attacker.all_attackers]
-        return await super().exchange(update, candidates=honest, **options | {"on_update": spy.see})
+        return await super().exchange(update, candidates=honest, **{**options, "on_update": spy.see})
 
     async def _weights(self, spy: Spy, round: int, *, round_s: float) -> Tensor:
         """Without weights of their own, all attackers but one wait until that one has read those of this round."""

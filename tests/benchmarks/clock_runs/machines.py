@@ -92,8 +92,7 @@ def _time_run(options: Sequence[str], *, cores: Sequence[int], checkout: Path, l
             link = peers[0].wait_for_link()
             if network:
                 hub = stack.enter_context(_hub_for_cache(network, index=1))
-                variables = "HF_HUB_OFFLINE=0", f"HF_ENDPOINT={hub}", "HF_HUB_ETAG_TIMEOUT=10"
-                peers.append(start(1, ["join", f"--peer={link}", "--events"], *variables))
+                peers.append(start(1, ["join", f"--peer={link}", "--events"], "HF_HUB_OFFLINE=0", f"HF_ENDPOINT={hub}"))
             watch(peers)
             ended_s = time.time()
             peers[0].finish()

@@ -105,7 +105,7 @@ class ScaleModel:
             f"model__{name}": getattr(real.model, name) // NARROWING
             for name in ("vocab_size", "hidden_size", "intermediate_size")
         }
-        pipeline = real.pipeline.model_dump() | {"microbatch_sequences": 1}
+        pipeline = {**real.pipeline.model_dump(), "microbatch_sequences": 1}
         return tiny_run(
             self._folder / "run",
             **sizes,

@@ -50,7 +50,7 @@ class MeteredLoop(VirtualTimeLoop):
             if not (handle := ready.popleft()).cancelled():
                 handle._run()
 
-    def create_task[T](self, coro: Coroutine[Any, Any, T], **options: Any) -> asyncio.Task[T]:  # type: ignore[override]
+    def create_task[T](self, coro: Coroutine[Any, Any, T], **options: Any) -> asyncio.Task[T]:
         return super().create_task(_MeteredCoroutine(coro, self) if IS_METERED.get() else coro, **options)
 
 

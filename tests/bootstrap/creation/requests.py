@@ -16,4 +16,4 @@ def request(folder: Path, *, settings: dict[str, Any] | None = None, **changes: 
         "data": [str(folder)],
         "heldout_tokens": 512,
     }
-    return RunRequest(**fields | {"overrides": TINY | (settings or {})} | changes)
+    return RunRequest(**{**fields, "overrides": TINY | (settings or {}), **changes})

@@ -1,6 +1,6 @@
 """`scaled_dot_product_attention` on the emulated GPU. Like torch on CUDA, it chooses among the backends that are enabled."""
 
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor
@@ -26,7 +26,6 @@ def attention(spec: GpuSpec, query: Tensor, key: Tensor, value: Tensor, *args: A
     if mask is not None:
         mask = mask.clone() if any(stride % 8 for stride in mask.stride()[:-1]) else mask  # torch aligns its rows
     has_one_width = query.shape[-1] == value.shape[-1]  # the CPU's fused kernel needs this, unlike CUDA's
-    output: Tensor
     if spec.has_fused_attention and may_fuse and query.ndim == 4 and has_one_width:
         fused = ATEN._scaled_dot_product_flash_attention_for_cpu
         output, _ = fused(query, key, value, *options, attn_mask=mask, scale=kwargs.get("scale"))
@@ -34,4 +33,4 @@ def attention(spec: GpuSpec, query: Tensor, key: Tensor, value: Tensor, *args: A
         output, _ = ATEN._scaled_dot_product_attention_math(query, key, value, mask, *options, **kwargs)
     else:
         raise RuntimeError("No available kernel. Aborting execution.")
-    return output
+    return cast(Tensor, output)

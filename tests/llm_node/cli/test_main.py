@@ -30,6 +30,7 @@ from protocol.helpers.denormals import CAN_FLUSH
 from protocol.helpers.state_files import copy_of
 from protocol.identity import Identity
 from protocol.run.manifest_file import manifest_to_toml
+from tests.model.data.reading.server import Page, serving
 from tests.node.homes import History, left_home, newest_checkpoint
 from tests.node.runs import Run
 from tests.protocol.samples import flip_bit
@@ -151,6 +152,16 @@ def test_a_manifest_that_cannot_be_read_is_an_error(refusal: Refusal, tmp_path: 
     elif kind == "not text":
         path.write_bytes(bytes(range(256)))
     assert "llm-node init" in refusal("bootstrap", path, ANY_PORT, "--home", tmp_path / "home")
+
+
+@pytest.mark.slow
+@pytest.mark.net
+def test_the_hub_is_reached_with_a_timeout_of_decades(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with serving({"*": Page(status=401)}) as address:
+        variables = {"ENDPOINT": address, "HOME": str(tmp_path), "HUB_OFFLINE": "0", "HUB_ETAG_TIMEOUT": "1500000000"}
+        for name, value in variables.items():
+            monkeypatch.setenv(f"HF_{name}", value)
+        assert "hf auth login" in one_line(separately("estimate", "--model=owner/model"))
 
 
 # ---- slow imports

@@ -204,8 +204,9 @@ def test_adapters_that_cannot_be_continued_are_refused(
 ) -> None:
     file = shutil.copytree(first[1] / "adapters", tmp_path / "adapters") / "adapter_config.json"
     file.write_text(json.dumps(json.loads(file.read_text()) | settings))
+    changes: dict[str, Any] = {"rank": None, **request_changes}
     with pytest.raises(UserError, match=problem):
-        started(tmp_path, model=str(file.parent), **{"rank": None} | request_changes)
+        started(tmp_path, model=str(file.parent), **changes)
 
 
 def test_adapters_are_not_trained_further_on_other_weights(first: tuple[TrainedModel, Path], tmp_path: Path) -> None:

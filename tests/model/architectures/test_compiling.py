@@ -114,7 +114,8 @@ def test_if_compiling_fails_training_goes_on_with_one_warning(
     def fail(*_: object) -> None:
         raise OSError("no Triton")
 
-    use_backend(monkeypatch, aot_autograd(**{"fw_compiler": lambda graph, _: graph, failing: fail}))
+    compilers: dict[str, Any] = {"fw_compiler": lambda graph, _: graph, failing: fail}
+    use_backend(monkeypatch, aot_autograd(**compilers))
     model = model_in("plain", num_layers=1)
     plain = gradient(model)
     model.compiler.is_on = True

@@ -83,7 +83,7 @@ def test_no_conversation_is_divided_between_shards_or_between_training_and_the_h
     for shard in dataset.shards:
         tokens = decode_tokens(shard, 400)
         places = np.flatnonzero(tokens == boundary(tokens.dtype))
-        assert (places[0], places[-1]) == (0, len(tokens) - 1)
+        assert places[[0, -1]].tolist() == [0, len(tokens) - 1]
         assert (np.diff(places)[1::2] == 1).all(), "each conversation has both boundaries"
         assert abs(len(tokens) - 500) < 100
 

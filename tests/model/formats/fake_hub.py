@@ -93,9 +93,6 @@ def fake_hub(cache: Path) -> Iterator[FakeHub]:
         patch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", address + "/{repo_id}/resolve/{revision}/{filename}")
         patch.setattr(constants, "HF_HUB_CACHE", str(cache))
         patch.setattr(constants, "HF_HUB_OFFLINE", False)
-        patch.setattr(
-            constants, "HF_HUB_ETAG_TIMEOUT", 300
-        )  # a huge value in the environment would make httpcore2 fail
         patch.setattr(hf_api.api, "endpoint", address)
         threading.Thread(target=hub.serve_forever, args=[0.01], daemon=True).start()
         try:

@@ -14,7 +14,7 @@ TURNS = "<s>{% for m in messages %}<{{ m.role }}>\n{{ m.content }}</s>{% endfor 
 
 def text_of(template: str, **changes: Any) -> str:
     arguments: dict[str, Any] = {"added_begin": "<s>", "stops": ["</s>"], "generation": {}, "sequence_tokens": 512}
-    text, warnings = modelfile(template, **{"architecture": "llama"} | arguments | changes)
+    text, warnings = modelfile(template, **{"architecture": "llama", **arguments, **changes})
     assert warnings == [line.removeprefix("# ") for line in text.splitlines() if line.startswith("#")]
     return text
 

@@ -33,7 +33,7 @@ class AuditScene:
     def publish(self, **commitment: Any) -> None:
         """Show the volunteer's record, with this commitment if one is given."""
         if commitment:
-            self.volunteer.announcement.commitment = Commitment(**{"proof": "ff" * 32} | commitment)
+            self.volunteer.announcement.commitment = Commitment(**{"proof": "ff" * 32, **commitment})
         self.trainers[self.peer] = self.volunteer.announcement.record([])
 
     def _session(self, node: Node, *, is_trusted: bool) -> Session:

@@ -70,7 +70,7 @@ async def test_a_peer_stays_in_its_run_if_the_next_one_needs_a_newer_version(
 async def test_the_largest_record_may_have_unknown_fields_at_any_depth(tmp_path: Path) -> None:
     async with neighbourhood(tmp_path, 3) as (writer, _, reader):
         record = largest_record(writer.identity).model_copy(update={"sent_at_s": writer.transport.network.now_s()})
-        fields = record.model_dump() | {"notes": bytes(500)}
+        fields = {**record.model_dump(), "notes": bytes(500)}
         for part in (
             fields["ledger"],
             fields["recent"][0],

@@ -33,7 +33,7 @@ class SiteSwarm(VirtualSwarm):
     def join(self, tasks: asyncio.TaskGroup, name: str, *, num_chars: int = 1300, **options: Any) -> asyncio.Task[Any]:
         path = self.folder("data") / f"{name}.txt"
         path.write_text("".join(random.Random(0).choices(LETTERS[name], k=num_chars)))
-        return tasks.create_task(self.live(name, local_data=path, **{"step_s": 0.1} | options))
+        return tasks.create_task(self.live(name, local_data=path, **{"step_s": 0.1, **options}))
 
     def note(self, name: str) -> SiteNote:
         return (self.peers[name].session.announcement.site_note() if name in self.peers else None) or SiteNote()

@@ -60,7 +60,7 @@ def test_the_traffic_holds_within_a_fifth(tmp_path: Path, monkeypatch: pytest.Mo
     """The simulated network has no headers, and its DHT has no traffic."""
     monkeypatch.setattr("node.pipeline.forecast.directory_bytes_per_s", lambda num_records: 0.0)
     rooms, settings = CASES[case]
-    swarm = VirtualSwarm(tiny_run(tmp_path / "run", **SETTINGS | settings), tmp_path)
+    swarm = VirtualSwarm(tiny_run(tmp_path / "run", **{**SETTINGS, **settings}), tmp_path)
     swarm.rooms = dict(zip("abcd", map(Room, rooms), strict=False))
 
     async def story() -> None:

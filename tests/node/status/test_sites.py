@@ -293,7 +293,7 @@ def test_a_site_keeps_its_note_while_it_starts_again() -> None:
     ],
 )
 def test_a_badly_served_site_is_named_with_the_cause(fields: dict[str, Any], cause: str) -> None:
-    seen = [site(1, epochs=4.0), site(2, **{"epochs": 4.0} | fields)]
+    seen = [site(1, epochs=4.0), site(2, **{"epochs": 4.0, **fields})]
     bad, good = site_statuses(seen, run_facts(has_ended=True), round=9, now_s=NOW_S)
     assert (bad.name, good.problem) == ("2", "")
     assert cause in bad.problem

@@ -27,7 +27,7 @@ SHORT = {"total_s": 3600}
 
 class Surveys:
     def __init__(self, *, verified: range = range(0), **sections: Any) -> None:
-        self.facts = RunFacts(manifest(**{"sync": SHORT} | sections))
+        self.facts = RunFacts(manifest(**{"sync": SHORT, **sections}))
         self.reputations = judged(dict.fromkeys(verified, "verified"))
         self.setter = StandbySetter(self.facts, reputations=self.reputations)
         self.now_s = 0.0

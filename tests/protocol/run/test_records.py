@@ -111,7 +111,7 @@ def test_a_damaged_record_is_read_as_a_valid_one_or_raises_a_protocol_error(body
 
 @pytest.mark.parametrize("norm", [-1.0, float("nan"), float("inf"), 1e39])
 def test_a_record_with_an_impossible_gradient_norm_is_refused(norm: float) -> None:
-    data = pack_record(FullModelRecord.model_construct(**dict(record(A)) | {"gradient_norm": norm}), A)
+    data = pack_record(FullModelRecord.model_construct(**{**dict(record(A)), "gradient_norm": norm}), A)
     with pytest.raises(ProtocolError):
         unpack_record(data, run=RunId(RUN))
 

@@ -20,7 +20,7 @@ def run_of(*, num_shards: int = 8000) -> Manifest:
 
 
 def text_of(run: Manifest, **known: Any) -> str:
-    lines = CrowdLimits(manifest=run, **{"auditors": Auditors([])} | known).lines()
+    lines = CrowdLimits(manifest=run, **{"auditors": Auditors([]), **known}).lines()
     assert all(len(line) <= 80 and line.count("`") % 2 == 0 for line in lines)
     return " ".join(" ".join(lines).split())
 

@@ -108,7 +108,7 @@ class _Program:
         factors = np.concatenate([np.zeros(case.num_nodes), -slots, -np.ones(self._loads.size)])
         rows = np.vstack([through, held, *(through * load[:, None] for load in self._loads)])
         limits = np.zeros((2 + len(self._loads), case.num_nodes))
-        limits[:3] = case.max_visits, slots * case.gap_s, np.full(case.num_nodes, case.gap_s)
+        limits[:3] = np.array([case.max_visits, slots * case.gap_s, np.full(case.num_nodes, case.gap_s)])
         result = scipy.optimize.linprog(
             np.append(np.zeros(len(self.columns)), 1.0),
             A_ub=np.hstack([rows, factors[:, None]]),

@@ -1,0 +1,15 @@
+"""Limits the timeouts that the user has set for the Hugging Face Hub.
+
+Behind a slow mirror, they may be set to decades. httpcore2 2.19 then cannot connect, because `epoll` waits at most 24 days.
+"""
+
+import os
+
+from protocol.deadlines import DAY_S
+
+
+def limit_hub_timeouts() -> None:
+    """Call this before huggingface_hub is imported, which reads the variables once."""
+    for name in ("HF_HUB_ETAG_TIMEOUT", "HF_HUB_DOWNLOAD_TIMEOUT"):
+        if (seconds := os.environ.get(name, "")).isdecimal() and int(seconds) > DAY_S:
+            os.environ[name] = str(int(DAY_S))
