@@ -25,7 +25,7 @@ The first two are of cgroup v2, the last is of v1."""
 
 
 LOADED_LATER_BYTES = 205 << 20
-"""Size of the program parts that torch loads only when training begins. Its optimizers load its compiler."""
+"""Size of the program parts that torch loads only when training begins. Activation checkpointing loads its compiler."""
 
 
 def memory_for_training() -> int:

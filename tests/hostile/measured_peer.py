@@ -8,6 +8,7 @@ import contextlib
 import os
 import resource
 import traceback
+import warnings
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, NoReturn
@@ -18,7 +19,7 @@ from torch import Tensor
 from model.training.device_backend import DeviceBackend
 from node.runtime.compute import reuse_freed_memory
 from protocol.blobs.store import BlobStore
-from protocol.errors import LlmNodeError, first_leaf, is_out_of_memory
+from protocol.errors import LlmNodeError, UserError, first_leaf, is_out_of_memory
 from protocol.helpers.child_main import receive, reply, set_limits
 from protocol.helpers.denormals import flushing_denormals
 from protocol.run.kinds import manifest_from_canonical
@@ -36,6 +37,8 @@ def serve() -> NoReturn:
     """Reply to each call with the result of `_measure`, or with a traceback."""
     set_limits({resource.RLIMIT_DATA: 4 << 30})
     reuse_freed_memory()
+    # The only other thread waits for the parent to end. It holds no lock, so forking is safe.
+    warnings.filterwarnings("ignore", "This process .* is multi-threaded", DeprecationWarning, __name__)
     while True:
         arguments = receive()
         if child := os.fork():
@@ -52,7 +55,10 @@ def serve() -> NoReturn:
 
 @flushing_denormals()
 def _measure(canonical: str, folder: str, options: dict[str, Any]) -> dict[str, Any]:
-    signed = SignedManifest.sign(manifest_from_canonical(canonical.encode()), ORGANISER)
+    try:
+        signed = SignedManifest.sign(manifest_from_canonical(canonical.encode()), ORGANISER)
+    except UserError as invalid:  # a peer reads a denormal setting as zero, which may be out of range
+        return {"peak_bytes": own_memory_bytes(), "refusal": str(invalid), "tokens": 0}
     swarm = VirtualSwarm((signed, BlobStore(Path(folder, "blobs"))), Path(folder))
     _shorten_computations()
     refusal = ""
