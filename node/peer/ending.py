@@ -29,6 +29,7 @@ from protocol.run.invitations import is_organisers_peer, machine_of, member_of
 from protocol.run.records import EndingActivity, FullModelRecord, SnapshotRef, TrainerRecord
 from protocol.run.script_losses import is_same_loss, listed_loss, with_loss
 from protocol.run.sizes import deadlines_of, exchange_plan, max_snapshot_bytes
+from protocol.run.stages import stages_lacking
 from protocol.wire.slots import Member
 
 REMINDER_INTERVAL_S = 600.0
@@ -171,7 +172,7 @@ class Ending:
         """The results of trusted peers, first the one that most invitations list. Those of public peers count only if
         no trusted node is there, not even this one."""
         run = self._run
-        listed = [(member_of(r.peer, r.certificate), r.result) for r in finishers if r.result is not None]
+        listed = [(member_of(r.peer, r.certificate), r.result) for r in finishers if r.result and not self._is_stale(r)]
         if run.member.is_trusted or run.bootstrap_record or any(record.is_trusted for record in finishers):
             listed = [(member, ref) for member, ref in listed if member.is_trusted]
         else:  # Their ledgers may be false. Only weights near our own are adopted, so our own ledger describes them.
@@ -185,6 +186,18 @@ class Ending:
             if run.facts.is_finished(ref) == self._was_over:
                 members.setdefault(ref, set()).add(member)
         return sorted(members, key=lambda ref: (len(members[ref]), ref.root), reverse=True)
+
+    def _is_stale(self, finisher: TrainerRecord) -> bool:
+        """Whether a stage peer has left with a result whose training another stage lacks.
+
+        All stages go back to the training that they share, but the record of that peer stays as it is.
+        A peer that adopts its result would have to go back again, and the run would never end.
+        """
+        run = self._run
+        if run.stage is None or finisher.result is None or finisher.peer in run.replicas:
+            return False
+        lacking = stages_lacking(finisher.result.ledger, run.directory.neighbours.values(), run.facts.ledger.units)
+        return bool(lacking - {run.stage})
 
     def _candidate(self, result: SnapshotRef, loss: float | None) -> Candidate:
         candidate = self._snapshots.candidate(result, loss)

@@ -97,6 +97,13 @@ def lacks_training(ledger: LedgerState, others: Iterable[LedgerState], units: Wo
     return any(num_used(ledger, units) < COMPLETE_FRACTION * num_used(other, units) for other in others)
 
 
+def stages_lacking(ledger: LedgerState, records: Iterable[PeerRecord], units: WorkUnits) -> set[int]:
+    """The stages that have peers, all with clearly less training than this ledger."""
+    holders = list(filter(holds_stage, records))
+    sufficient = {r.stage for r in holders if not lacks_training(r.ledger or LedgerState(), [ledger], units)}
+    return {record.stage for record in holders} - sufficient
+
+
 def used_by_all(ledgers: Iterable[LedgerState]) -> LedgerState:
     """The training of a model whose stages have these ledgers."""
     return functools.reduce(used_by_both, ledgers)
