@@ -14,6 +14,7 @@ from node.status.document import STATUS_PROTOCOL
 from protocol.errors import UserError
 from protocol.run.gate import Gate
 from protocol.run.invitation_link import PREFIX
+from protocol.run.loss_scale import guessing_loss
 from protocol.run.private_streams import open_private
 from protocol.run.signed_manifest import SignedManifest
 from protocol.simulated.network import MemoryTransport
@@ -208,9 +209,11 @@ async def test_a_stage_that_ruins_the_full_model_is_not_approved(
 ) -> None:
     swarm = swarm_of(split, tmp_path)
     swarm.assign_stages(a=0, b=1)
+    # A ruined stage gives about the loss of guessing. That is within the margin of a model that has hardly learnt.
+    trained_loss = 0.9 * guessing_loss(split[0].manifest)
     async with swarm.organiser(), story() as tasks:
         swarm.start(tasks, "a", "b", step_s=1.0)
-        await eventually(lambda: len(kept(swarm)) >= 2)
+        await eventually(lambda: any(event["loss"] < trained_loss for event in swarm.events("organiser", "approved")))
         learner = swarm.peers["b"].shown.learner
         assert learner is not None
         ruined = learner.flat.views(30.0 * learner.state.result.flip(0))
@@ -223,6 +226,7 @@ async def test_a_stage_that_ruins_the_full_model_is_not_approved(
         await asyncio.sleep(2 * ROUND_S)
         assert kept(swarm) == good
         swarm.stop()
+    assert swarm.events("organiser", "approved")[-1]["loss"] < trained_loss
     assert "its loss is" in swarm.events("organiser", "not_approved")[0]["reason"]
 
 
