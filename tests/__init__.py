@@ -13,4 +13,5 @@ os.environ["LIBP2P_BOOTSTRAP_PEERS"] = ""
 # Nor may they reach Weights & Biases, whose library other packages use too if it is installed.
 os.environ["WANDB_MODE"] = "offline"
 os.environ["WANDB_ERROR_REPORTING"] = "false"
+os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"  # trl reports each trainer
 limit_hub_timeouts()  # as the command does

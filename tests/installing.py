@@ -9,6 +9,8 @@ from tests.strict.plugin import STARTUP
 
 PACKAGES = ("averaging", "bootstrap", "kernels", "model", "node", "protocol")
 VARIABLES = os.environ | {"PYTHONPATH": STARTUP}  # without the checkout
+BUILD_WARNINGS = "(ext-modules|distutils).* is still .experimental|multiple Py_tp_repr"
+"""The last one is from Hugging Face's package `kernels`, which setuptools loads as a plugin."""
 
 
 def copy_of_sources(folder: Path) -> Path:

@@ -14,7 +14,7 @@ import pytest
 from node.runtime.home import Home
 from tests import ROOT
 from tests.bootstrap.creation.prepared import pairs, write_records
-from tests.installing import VARIABLES, copy_of_sources
+from tests.installing import BUILD_WARNINGS, VARIABLES, copy_of_sources
 from tests.node.runs import FOR_CHATS, TINY
 
 EXAMPLES = Path("docs", "examples")
@@ -70,7 +70,7 @@ def test_with_drive_the_home_of_all_commands_is_in_the_mounted_folder(monkeypatc
 
 @pytest.mark.slow
 @pytest.mark.net
-@pytest.mark.expects_warning("(ext-modules|distutils).* is still .experimental")
+@pytest.mark.expects_warning(BUILD_WARNINGS)
 def test_the_cells_install_an_archive_report_train_and_answer(tmp_path: Path) -> None:
     source = copy_of_sources(tmp_path)
     write_records(source / EXAMPLES / "juniper.jsonl", pairs(60))

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests import ROOT
-from tests.installing import PACKAGES, VARIABLES, copy_of_sources
+from tests.installing import BUILD_WARNINGS, PACKAGES, VARIABLES, copy_of_sources
 from tests.net.swarm import LISTEN, RUN_SETTINGS, init_arguments
 
 EXTENSIONS = {
@@ -25,7 +25,7 @@ EXTENSIONS = {
 SETTINGS = tomllib.loads((ROOT / "pyproject.toml").read_text())
 PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check")
 
-pytestmark = [pytest.mark.net, pytest.mark.expects_warning("(ext-modules|distutils).* is still .experimental")]
+pytestmark = [pytest.mark.net, pytest.mark.expects_warning(BUILD_WARNINGS)]
 
 
 def run(*command: object, folder: Path, **variables: str) -> str:
@@ -36,9 +36,8 @@ def run(*command: object, folder: Path, **variables: str) -> str:
 
 def build(kind: str, source: Path, **variables: str) -> Path:
     """Build a "wheel", an "sdist" or an "editable" wheel, as pip does."""
-    run(
-        sys.executable, "-c", f"import setuptools.build_meta as b; b.build_{kind}('{kind}')", folder=source, **variables
-    )
+    code = f"import setuptools.build_meta as b; b.build_{kind}('{kind}')"
+    run(sys.executable, "-Pc", code, folder=source, **variables)
     (built,) = (source / kind).iterdir()
     return built
 
@@ -140,7 +139,9 @@ def test_the_test_of_a_release_accepts_only_a_wheel_with_the_extensions(
 def test_an_editable_installation_has_one_name_and_the_extensions(tmp_path: Path) -> None:
     source = copy_of_sources(tmp_path)
     programs = install(build("editable", source), tmp_path / "environment")
-    code = f"import importlib.util as u; print([name for name in {('llm_node', *PACKAGES)} if u.find_spec(name)])"
+    specs = f"filter(None, map(importlib.util.find_spec, {('llm_node', *PACKAGES)}))"
+    # transformers brings another package with the name `kernels`.
+    code = f"import importlib.util; print([s.name for s in {specs} if not s.origin.startswith({sys.prefix!r})])"
     assert run(programs / "python", "-c", code, folder=tmp_path) == "['llm_node']\n"
     assert run(programs / "llm-node", "--version", folder=tmp_path).startswith("llm-node ")
     assert all((source / name).is_file() for name in EXTENSIONS)

@@ -38,7 +38,7 @@ CHECKED_BATCH_TOKENS = 256
 """The bootstrap node measures a loss in batches of this size, or of one sequence. Its samples are shorter."""
 GPU_CONTEXT_BYTES = 400 << 20
 """A guess for the VRAM that the driver and its libraries take in each process."""
-PROGRAM_BYTES = 504 << 20
+PROGRAM_BYTES = 576 << 20
 """The memory of a node without its model: Python, torch and the network daemon. It includes torch's compiler, which activation
 checkpointing loads. It is measured with torch's CUDA build, whose libraries take about 130 MiB even without a GPU."""
 _TOKENIZER_BYTES_PER_TOKEN = 700

@@ -113,7 +113,7 @@ def main() -> None:
         families = select_families(arguments.cases)
     except ValueError as error:
         parser.error(f"--cases: {error}")
-    os.environ.update(OMP_NUM_THREADS="1", HF_HUB_DISABLE_PROGRESS_BARS="1", HF_HUB_DISABLE_TELEMETRY="1")
+    os.environ.update(OMP_NUM_THREADS="1", HF_HUB_DISABLE_PROGRESS_BARS="1")
     if missing := [program for program in ("llama-server", "ollama") if not shutil.which(program)]:
         parser.error(f"{missing[0]} is not on PATH; run .ci/install-programs, and then `make bench NAMES=delivery`")
     sites = {name: row for name, row in SITES_ROWS.items() if name in arguments.cases}

@@ -3,7 +3,7 @@
     matmul      GOPS of our int8 kernel for 84 tokens and SmolLM2-1.7B's largest matrix, with one thread and with all
     streaming   gradients of that model, whose layers leave the page cache after each use; `ratio` is the speed over that
                 with all weights in memory. Both use activation checkpointing, but only the first gives freed memory back.
-    llama_8b    random 4-bit weights: `init`, two short steps of a friend with `--memory 3.7`, and that friend's two
+    llama_8b    random 4-bit weights: `init`, two short steps of a friend with `--memory 3.9`, and that friend's two
                 exports in bf16
     cuda_32b    streaming on the stub of CUDA, as is `cuda_70b`; both need `make .venv-cuda/installed` (size_runs/cuda_stub.py)
     cuda_experts               the same for the shape of Qwen3-30B-A3B
@@ -154,7 +154,7 @@ def llama_8b(folder: Path) -> Figures:
         run(organisers, folder / "organiser", "init", "run.toml", f"--model={model}", *_TASK, *short)
         with Command("organiser", ["bootstrap", "run.toml", "--share-secrets", *NETWORK], folder=folder) as bootstrap:
             organisers.pids.append(bootstrap.process.pid)
-            friend = run(meter, home, "join", f"--peer={bootstrap.wait_for_link()}", "--memory=3.7", *NETWORK)
+            friend = run(meter, home, "join", f"--peer={bootstrap.wait_for_link()}", "--memory=3.9", *NETWORK)
             print(bootstrap.output())
         for format in ("huggingface", "gguf"):
             run(meter, home, "export", "model", f"--format={format}", "--dtype=bfloat16")

@@ -9,6 +9,7 @@ import datetime
 import re
 import resource
 import signal
+import sys
 import warnings
 import zipfile
 from collections.abc import Iterator
@@ -159,8 +160,10 @@ def _html_text(html: str) -> str:
     from inscriptis.model.html_element import HtmlElement
 
     hidden = {tag: HtmlElement(display=Display.none) for tag in ("nav", "noscript", "template", "svg")}
+    # The library's own limit would refuse ordinary long tables. This process has limits that grow with the file.
+    config = ParserConfig(css=CSS_PROFILES["strict"] | hidden, max_table_output_size=sys.maxsize)
     with _parsing():
-        text = Inscriptis(_html_tree(html), ParserConfig(css=CSS_PROFILES["strict"] | hidden)).get_text()
+        text = Inscriptis(_html_tree(html), config).get_text()
     text = re.sub(r"(?<=\S) {3,}", "  ", text)  # the padding of tables
     return re.sub(r"\n{3,}", "\n\n", "\n".join(line.rstrip() for line in text.split("\n")))
 

@@ -21,7 +21,7 @@ from tests.benchmarks.results import Figures
 from tests.benchmarks.size_runs.meter import MachineMeter, tokens_per_s
 from tests.model.formats.real_models import download
 
-ORGANISER_GIB = "2.0"
+ORGANISER_GIB = "2.42"
 RATES_MBIT = (50, 50, 50)
 LENGTH = "--epochs=1"
 TRAINING_S = 900.0

@@ -182,8 +182,8 @@ def test_a_gpu_gives_up_half_of_its_micro_batch_before_its_head() -> None:
 def test_the_owners_limit_includes_the_program_and_the_bootstrap_node() -> None:
     alone = MemoryEstimate(staged_manifest(1), 1 << 40)
     assert "and 0.25 GiB are free" in str(shortage(alone.within(1 << 28)))
-    assert shortage(alone.within(1 << 29)) is None
-    assert shortage(replace(alone, has_bootstrap_node=True).within(1 << 29)) is not None
+    assert shortage(alone.within(3 << 28)) is None
+    assert shortage(replace(alone, has_bootstrap_node=True).within(3 << 28)) is not None
 
 
 def test_a_cluster_shards_the_model_rather_than_take_the_memory_for_loss_checks() -> None:

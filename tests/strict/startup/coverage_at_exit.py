@@ -8,10 +8,10 @@ asks a measured process to save and to end itself with the requested signal. cov
 import contextlib
 import functools
 import os
-import select
 import signal
 import sys
 import threading
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -51,18 +51,24 @@ def _on_request(request: int, frame: object) -> None:
 def _ask_and_kill(pid: int, number: int) -> None:
     with contextlib.suppress(OSError):  # the process has ended
         if number in (signal.SIGKILL, signal.SIGTERM) and _would_lose_data(pid, number):
-            with open(os.pidfd_open(pid), "rb", buffering=0) as process:
-                ended = select.poll()
-                ended.register(process, select.POLLIN)
-                _kill(pid, signal.SIGRTMIN + number)
-                if ended.poll(1000 * SAVE_TIMEOUT_S):
-                    return
+            _kill(pid, signal.SIGRTMIN + number)
+            deadline_s = time.monotonic() + SAVE_TIMEOUT_S
+            with contextlib.suppress(OSError):
+                while "zombie" not in _status(pid)["State"] and time.monotonic() < deadline_s:
+                    time.sleep(0.01)  # portable builds of Python have no `pidfd_open`
+            with contextlib.suppress(ProcessLookupError):
+                _kill(pid, number)
+            return
     _kill(pid, number)
+
+
+def _status(pid: int) -> dict[str, str]:
+    return dict(line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
 
 
 def _would_lose_data(pid: int, number: int) -> bool:
     """Whether this signal would end a measured process at once. A stopped process could not save anything."""
-    status = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
+    status = _status(pid)
     handled = int(status["SigCgt"], 16) | int(status["SigIgn"], 16)
 
     def is_handled(number: int) -> bool:

@@ -43,7 +43,7 @@ _SPECIAL_CASES: dict[str, dict[str, Any]] = {
     },
     "ministral": COMMON | WINDOWS,
     "gemma4_text": GEMMA4_TEXT,
-    "gptj": FAMILIES["gpt2"].text | {"rotary_dim": 8},
+    "bloom": COMMON,
 }
 """Only single tests use these families."""
 SETTINGS = {name: value for name, value in TINY.items() if not name.startswith("model.")}

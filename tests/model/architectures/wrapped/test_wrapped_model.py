@@ -96,9 +96,7 @@ def test_packed_conversations_have_the_loss_of_each_alone(pair: tuple[Run, Any])
     assert float(ours.loss(batch)) == pytest.approx(
         total / sum(len(conversation) - 1 for conversation in conversations), abs=1e-5
     )
-    assert ours.findings.keeps_apart != ours.config.family.startswith(("qwen3_5", "gpt_oss", "lfm2")), (
-        "these need padding"
-    )
+    assert ours.findings.keeps_apart != ours.config.family.startswith(("qwen3_5", "lfm2")), "these need padding"
     assert ours.findings.keeps_apart or ours.findings.runs_layer_by_layer
 
 
@@ -193,7 +191,7 @@ def peak_bytes(model: WrappedModel, tokens: Tensor, *, trains: bool) -> int:
     return int(max(accumulate(event.nbytes() for event in events)))
 
 
-@pytest.mark.parametrize("family", ["gpt_oss", "gptj"])
+@pytest.mark.parametrize("family", ["gpt_oss", "bloom"])
 def test_the_estimate_covers_eager_attention_on_a_long_sequence(tmp_path: Path, family: str) -> None:
     publish(tmp_path / "model", family, max_position_embeddings=1024)
     run = run_of(tmp_path, family, inner__sequence_tokens=1024, heldout_tokens=1025)

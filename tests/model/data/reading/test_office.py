@@ -165,6 +165,12 @@ def test_a_sheet_ends_at_the_last_row_that_excel_has(monkeypatch: pytest.MonkeyP
     assert sheet["rows"] == [(2, ["Hi"])]
 
 
+def test_a_long_table_in_a_web_page_is_read_whole(tmp_path: Path) -> None:
+    rows = "".join(f"<tr><td>row {number}<td>{'word ' * 120}" for number in range(2000))
+    texts, _ = read(written(tmp_path / "a.html", f"<table>{rows}</table>".encode()))
+    assert "".join(texts).count("word") == 120 * 2000
+
+
 def test_a_sheet_is_a_table(tmp_path: Path) -> None:
     rows: list[list[Any]] = [
         ["Support log"],
