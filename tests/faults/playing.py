@@ -4,6 +4,7 @@ A worker process starts with a fixed PYTHONHASHSEED, imports everything, and mak
 story. So a story costs no start-up time, may patch anything, and leaves nothing behind for the next one.
 """
 
+import atexit
 import contextlib
 import functools
 import gc
@@ -114,6 +115,7 @@ def _prepare_worker(folder: Path) -> dict[RunKind, Run]:
     save_cpu_time()
     gc.collect()
     gc.freeze()
+    atexit.register(gc.unfreeze)  # otherwise Triton reports leaks
     return bases
 
 

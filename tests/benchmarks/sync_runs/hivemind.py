@@ -19,8 +19,17 @@ with warnings.catch_warnings():
     warnings.simplefilter("ignore")
     from hivemind.averaging import DecentralizedAverager
     from hivemind.averaging.control import AveragingStage
-    from hivemind.compression import BlockwiseQuantization, Float16Compression, NoCompression, Uniform8BitQuantization
+    from hivemind.compression import (
+        BlockwiseQuantization,
+        Float16Compression,
+        NoCompression,
+        Uniform8BitQuantization,
+        quantization,
+    )
     from hivemind.dht import DHT
+
+# It calls `int` on arrays with one element, which numpy refuses.
+vars(quantization)["int"] = lambda array: array.item()
 
 COMPRESSIONS: dict[str, Any] = {
     "none": NoCompression,
