@@ -19,11 +19,13 @@ INSTALL := install_with() { \
 	  if test -x $(BIN)/pip3; then $(PIP) "$$@"; \
 	  elif command -v uv >/dev/null; then uv pip install --python $(BIN)/python "$$@"; \
 	  else $(BIN)/python -m ensurepip --default-pip && $(PIP) "$$@"; fi; }; install_with
+IS_NEW_PYTHON := 'import sys; sys.exit(sys.version_info < (3, 15))'
 LOG := .venv/install.log
 SOURCES := pyproject.toml constraints.txt kernels/lattice_ops.c kernels/int8.c node/pipeline/planning/simulate.c
 
 # Prints a dot for each package, and writes the installer's output to $(LOG). The pipe hides its exit code.
 define install
+	@$(BIN)/python -c $(IS_NEW_PYTHON) || { echo "The Python in .venv is older than 3.15; delete .venv, and run make again"; exit 1; }
 	@echo "Installing into .venv: a minute if the packages are in the cache, a few minutes if they must be downloaded"
 	@rm -f $@; printf '  fetching '; \
 	  { $(INSTALL) --constraint constraints.txt --editable '$(1)' 2>&1 && touch $@; } | tee $(LOG) | while read -r line; do \
@@ -40,7 +42,7 @@ endef
 	@touch .venv/extra-test .venv/running
 
 $(BIN)/python:
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 15))' || \
+	@$(PYTHON) -c $(IS_NEW_PYTHON) || \
 	  { echo "llm-node needs Python 3.15 or newer; name one (make PYTHON=python3.15), or first run: uv venv --python 3.15"; exit 1; }
 	@$(PYTHON) -m venv .venv
 

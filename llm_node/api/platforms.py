@@ -19,10 +19,8 @@ def platform_problem() -> str | None:
     """The cause and the remedy; None if this system is supported."""
     if platform.system() == "Windows":
         return _WINDOWS
-    if sys.version_info < (3, 15):  # noqa: UP036  # reached in an older environment of a clone
-        return (
-            f"Python 3.15 or newer is needed, but this is {platform.python_version()}; install llm-node again with it"
-        )
+    if sys.version_info < (3, 14):  # noqa: UP036  # reached in an older environment of a clone
+        return f"Python {platform.python_version()} is too old; install llm-node again with Python 3.15"
     if platform.system() != "Darwin":
         return None
     if platform.machine() != "arm64":

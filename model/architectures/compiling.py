@@ -65,7 +65,7 @@ def _remedy() -> str:
     if not (os.environ.get("CC") or shutil.which("gcc") or shutil.which("clang")):
         return "install gcc, or use --no-compile"
     if not Path(sysconfig.get_config_var("INCLUDEPY"), "Python.h").exists():
-        return "install Python's headers (the package python3-dev), or use --no-compile"
+        return f"install Python's headers (the package python{sysconfig.get_python_version()}-dev), or use --no-compile"
     return "use --no-compile to skip the attempt"
 
 

@@ -76,7 +76,7 @@ def gpu_remedy(device: Device) -> str:
     """What to do about a device that torch lists, but on which it fails.
 
     uv chooses the build of torch by the driver alone (its issue 14742). But the builds after that for CUDA 12.6 have no
-    kernels for GTX 10, P40 and V100.
+    kernels for GTX 10, P40 and V100. That build ends with torch 2.14 (its issue 190385), and so with Python 3.14.
     """
     if str(device).startswith("cuda") and torch.version.cuda:
         built = [divmod(int(number), 10) for number in re.findall(r"sm_(\d+)", " ".join(torch.cuda.get_arch_list()))]
@@ -84,7 +84,7 @@ def gpu_remedy(device: Device) -> str:
         if built and present and (oldest := min(present)) < min(built):
             return (
                 f"this build of torch has no kernels for compute capability {oldest[0]}.{oldest[1]}, so install llm-node "
-                "again with --torch-backend cu126 (docs/start/install.md)"
+                "again with --python 3.14 --torch-backend cu126 (docs/start/install.md)"
             )
     return "update its driver, or install a torch build for this device"
 

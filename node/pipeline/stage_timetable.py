@@ -9,10 +9,10 @@ Records are a few seconds old. So the ledger of another stage counts as too smal
 
 from node.rounds.timetable import Timetable
 from node.swarm.run_state import RunState
-from protocol.run.ledger import Ledger, num_used
+from protocol.run.ledger import num_used
 from protocol.run.records import LedgerState, StageRecord, of_role
 from protocol.run.run_end import planned_rounds
-from protocol.run.stages import has_moving_stage, holds_stage, lacks_training, used_by_all
+from protocol.run.stages import has_moving_stage, holds_stage, lacks_training, used_by_all, used_by_any
 
 MAX_SKIPPED = 8
 """A stage that got no micro-batch in this many iterations is not being trained."""
@@ -157,10 +157,7 @@ class StageTimetable:
         return {stage: self._union(states) for stage, states in found.items() if states}
 
     def _union(self, states: list[LedgerState | None]) -> LedgerState:
-        ledger = Ledger(self._run.facts.ledger.units)
-        for state in filter(None, states):
-            ledger.merge(state)
-        return ledger.state
+        return used_by_any(states, self._run.facts.ledger.units)
 
     def _lacks(self, ledger: LedgerState, *others: LedgerState) -> bool:
         return lacks_training(ledger, others, self._run.facts.ledger.units)

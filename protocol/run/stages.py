@@ -8,7 +8,7 @@ import functools
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import TypeGuard
 
-from protocol.run.ledger import COMPLETE_FRACTION, num_used, used_by_both
+from protocol.run.ledger import COMPLETE_FRACTION, Ledger, num_used, used_by_both
 from protocol.run.manifest import Manifest
 from protocol.run.records import (
     MAX_MACHINES,
@@ -98,10 +98,19 @@ def lacks_training(ledger: LedgerState, others: Iterable[LedgerState], units: Wo
 
 
 def stages_lacking(ledger: LedgerState, records: Iterable[PeerRecord], units: WorkUnits) -> set[int]:
-    """The stages that have peers, all with clearly less training than this ledger."""
-    holders = list(filter(holds_stage, records))
-    sufficient = {r.stage for r in holders if not lacks_training(r.ledger or LedgerState(), [ledger], units)}
-    return {record.stage for record in holders} - sufficient
+    """The stages that have peers, which together have clearly less training than this ledger."""
+    ledgers: dict[int, list[LedgerState | None]] = {}
+    for record in filter(holds_stage, records):
+        ledgers.setdefault(record.stage, []).append(record.ledger)
+    return {stage for stage, own in ledgers.items() if lacks_training(used_by_any(own, units), [ledger], units)}
+
+
+def used_by_any(ledgers: Iterable[LedgerState | None], units: WorkUnits) -> LedgerState:
+    """The training of a stage whose replicas have these ledgers."""
+    union = Ledger(units)
+    for ledger in filter(None, ledgers):
+        union.merge(ledger)
+    return union.state
 
 
 def used_by_all(ledgers: Iterable[LedgerState]) -> LedgerState:

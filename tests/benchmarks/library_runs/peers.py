@@ -12,6 +12,7 @@ from torch import Tensor
 
 import llm_node
 from tests.benchmarks.library_runs.task import BATCH_SIZE, STEP_S, Task
+from tests.benchmarks.rival_hivemind import patch_hivemind
 
 LISTEN = "/ip4/127.0.0.1/tcp/0"
 
@@ -40,6 +41,7 @@ def llm_node_peer(parent: Connection, number: int, optimizer: str, link: str, fo
 def hivemind_node(parent: Connection) -> None:
     """The first node of the DHT. Like our bootstrap node, it does not train."""
     multiprocessing.set_start_method("fork", force=True)  # hivemind needs it
+    patch_hivemind()
     import hivemind
 
     dht = hivemind.DHT(host_maddrs=[LISTEN], start=True)
@@ -50,6 +52,7 @@ def hivemind_node(parent: Connection) -> None:
 def hivemind_peer(parent: Connection, number: int, optimizer: str, address: str, settings: HivemindSettings) -> None:
     """Train with `hivemind.Optimizer`."""
     multiprocessing.set_start_method("fork", force=True)
+    patch_hivemind()
     import hivemind
     from hivemind.compression import Float16Compression
 

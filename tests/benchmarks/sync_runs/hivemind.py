@@ -13,23 +13,16 @@ from typing import Any
 
 import torch
 
+from tests.benchmarks.rival_hivemind import patch_hivemind
 from tests.benchmarks.sync_runs.driver import Json, drift, initial_weights, read_command, reply, used_cpu_s, wait_until
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")
+    patch_hivemind()
     from hivemind.averaging import DecentralizedAverager
     from hivemind.averaging.control import AveragingStage
-    from hivemind.compression import (
-        BlockwiseQuantization,
-        Float16Compression,
-        NoCompression,
-        Uniform8BitQuantization,
-        quantization,
-    )
+    from hivemind.compression import BlockwiseQuantization, Float16Compression, NoCompression, Uniform8BitQuantization
     from hivemind.dht import DHT
-
-# It calls `int` on arrays with one element, which numpy refuses.
-vars(quantization)["int"] = lambda array: array.item()
 
 COMPRESSIONS: dict[str, Any] = {
     "none": NoCompression,

@@ -42,7 +42,7 @@ def test_an_old_python_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
         patch.setattr(sys, "version_info", (3, 11, 7))
         patch.setattr(platform, "python_version", lambda: "3.11.7")
         problem = platform_problem()
-    assert str(problem).startswith("Python 3.15 or newer is needed, but this is 3.11.7; ")
+    assert problem == "Python 3.11.7 is too old; install llm-node again with Python 3.15"
 
 
 @pytest.mark.parametrize(
