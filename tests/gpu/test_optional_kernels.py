@@ -10,6 +10,7 @@ from unittest import mock
 
 import pytest
 import torch
+from transformers.integrations import hub_kernels
 
 from model.architectures.layers.precision import Precision
 from model.training.mixed_precision import MixedPrecision
@@ -28,7 +29,7 @@ CHUNKS = "chunk_gated_delta_rule"
 STEPS = "fused_recurrent_gated_delta_rule"
 
 
-def install_kernels(*, wrong: str = "") -> Counter[str]:
+def install_kernels(gpu: Gpu, *, wrong: str = "") -> Counter[str]:
     """Imitate the package `fla`, whose kernels refuse tensors on a CPU. Returns the number of calls of each kernel."""
     assert MODELING not in sys.modules
     calls: Counter[str] = Counter()
@@ -48,6 +49,9 @@ def install_kernels(*, wrong: str = "") -> Counter[str]:
         sys.modules[name] = ModuleType(name)
     kernels = {CHUNKS: kernel(CHUNKS, f"torch_{CHUNKS}"), STEPS: kernel(STEPS, "torch_recurrent_gated_delta_rule")}
     vars(sys.modules["fla.ops.gated_delta_rule"]).update(kernels)
+    # Some versions of `transformers` call a package only on the device types in this table, which lacks the emulated GPU.
+    if supported_devices := getattr(hub_kernels, "_PACKAGE_SUPPORTED_DEVICES", None):
+        supported_devices["fla"] += (gpu.device.type,)
     return calls
 
 
@@ -78,7 +82,7 @@ def train_and_generate(run: Any, device: torch.device) -> None:
 @on(GpuSpec(), real=False)
 @in_own_process
 def test_installed_kernels_are_used_on_the_gpu_and_not_on_the_cpu(gpu: Gpu) -> None:
-    calls = install_kernels()
+    calls = install_kernels(gpu)
     with trials_in_this_process():
         run, warnings = first_contact(gpu)
         assert not warnings
@@ -94,7 +98,7 @@ def test_installed_kernels_are_used_on_the_gpu_and_not_on_the_cpu(gpu: Gpu) -> N
 @pytest.mark.expects_warning("so slower ones are used")
 @in_own_process
 def test_a_wrong_kernel_is_not_used_and_costs_no_precision(gpu: Gpu, wrong: str) -> None:
-    calls = install_kernels(wrong=wrong)
+    calls = install_kernels(gpu, wrong=wrong)
     with trials_in_this_process():
         run, (warning,) = first_contact(gpu)
         assert "fails with the kernels of flash-linear-attention" in warning
