@@ -5,11 +5,11 @@ Behind a slow mirror, they may be set to decades. httpcore2 2.19 then cannot con
 
 import os
 
-from protocol.deadlines import DAY_S
+_MAX_TIMEOUT_S = 1_000_000
 
 
 def limit_hub_timeouts() -> None:
     """Call this before huggingface_hub is imported, which reads the variables once."""
     for name in ("HF_HUB_ETAG_TIMEOUT", "HF_HUB_DOWNLOAD_TIMEOUT"):
-        if (seconds := os.environ.get(name, "")).isdecimal() and int(seconds) > DAY_S:
-            os.environ[name] = str(int(DAY_S))
+        if (seconds := os.environ.get(name, "")).isdecimal() and int(seconds) > _MAX_TIMEOUT_S:
+            os.environ[name] = str(_MAX_TIMEOUT_S)

@@ -30,6 +30,8 @@ SCRIPT = """
 import signal, sys, time, torch, llm_node
 signal.signal(signal.SIGINT, signal.default_int_handler)  # it is ignored if the tests run as a shell's background job
 if "hivemind" in sys.argv:
+    vars(torch.jit).setdefault("script", lambda function: function)  # hivemind needs it, and torch has removed it
+    torch.multiprocessing.set_start_method("fork")  # hivemind needs this too
     import hivemind
     dht = hivemind.DHT(host_maddrs=["/ip4/127.0.0.1/tcp/0"], start=True)
 model = torch.nn.Linear(1, 1, bias=False)
@@ -163,7 +165,7 @@ async def test_an_exception_inside_a_running_event_loop_saves_a_checkpoint_and_e
         (signal.SIGINT, "hivemind"),
     ],
 )
-@pytest.mark.expects_warning("checkpoint_failed: the script has ended")
+@pytest.mark.expects_warning("checkpoint_failed: the script has ended", "is multi-threaded, use of fork")
 def test_a_signal_to_the_script_leaves_no_process_behind(run: RealRun, tmp_path: Path, number: int, extra: str) -> None:
     script = run.script("-c", SCRIPT, run.bootstrap.link, tmp_path, extra)
     assert script.stdout is not None

@@ -116,6 +116,7 @@ EXPECTED = {
 
 
 @net
+@pytest.mark.skipif(find_spec("libp2p") is None, reason="its misbehaving peers need the extra `status`")
 def test_invalid_answers_and_missing_ones_are_reported_in_one_line(ask: Ask) -> None:
     peers = Program("tests.llm_node.status_client.status_peers")
     addresses = peers.ask(DOCUMENT)
