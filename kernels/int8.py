@@ -111,7 +111,9 @@ def _quantize_rows(x: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def _rotate(x: Tensor) -> Tensor:
-    size = math.gcd(x.shape[1], _BLOCK)
+    size = _BLOCK
+    while x.shape[1] % size:  # torch cannot compile `math.gcd` on Python 3.15
+        size //= 2
     indices = torch.arange(size, device=x.device)
     is_negative = torch.full_like(indices, _PARITIES) >> (indices[:, None] & indices) & 1
     hadamard: Tensor = ((1 - 2 * is_negative) * size**-0.5).to(x.dtype)

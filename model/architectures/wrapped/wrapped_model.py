@@ -3,10 +3,11 @@
 B sequences, T tokens, V vocabulary, W width.
 """
 
+import contextlib
 import copy
 import functools
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Self
 
 import torch
@@ -255,10 +256,28 @@ def _forward_of_layer(layer: nn.Module, compiler: LayerCompiler, /, *arguments: 
     if not torch.is_grad_enabled():
         return _compute(layer, arguments, options)
     if not layer.checkpointing or (arguments and reserve_activations(arguments[0])):
-        return compiler.call(_compute, layer, arguments, options)
+        with _own_router_logits():
+            return compiler.call(_compute, layer, arguments, options)
     device = next(layer.parameters()).device.type
-    with torch.autocast(device, enabled=torch.is_autocast_enabled(device), cache_enabled=False):
+    with torch.autocast(device, enabled=torch.is_autocast_enabled(device), cache_enabled=False), _own_router_logits():
         return compiler.call(_compute_checkpointed, layer, arguments, options)
+
+
+@contextlib.contextmanager
+def _own_router_logits() -> Iterator[None]:
+    """Let a layer record its router logits in an empty list. `transformers` appends those of all layers to one list, and
+    torch would compile the layer again for each length of it."""
+    from transformers.utils.output_capturing import _active_collector
+
+    recorded = _active_collector.get() or {}
+    if (earlier := recorded.get("router_logits")) is None:
+        yield
+        return
+    recorded["router_logits"] = []
+    try:
+        yield
+    finally:
+        recorded["router_logits"] = earlier + recorded["router_logits"]
 
 
 def _compute(layer: nn.Module, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:

@@ -159,7 +159,8 @@ def test_the_warning_asks_to_install_only_what_is_missing(
         ("granite", False, 2, False),
         ("gpt2", True, 2, False),
         ("qwen3_5", False, 1, False),  # it has recurrent layers, so only the loss is compiled
-        ("qwen3_moe", False, 1, True),  # its layers record the routers' choices outside the graph
+        ("qwen3_moe", False, 2, False),
+        ("qwen3_moe", True, 1, True),  # torch cannot record the router logits in a checkpointed graph
     ],
 )
 @pytest.mark.expects_warning("compiling failed")
