@@ -3,6 +3,7 @@
 import os
 from pathlib import Path
 
+import kernels  # noqa: F401  # otherwise transformers takes this folder for Hugging Face's package
 from protocol.helpers.hub_timeouts import limit_hub_timeouts
 
 ROOT = Path(__file__).parents[1]
