@@ -152,7 +152,7 @@ class Announcement:
             return FullModelRecord(
                 **fields,
                 commitment=self.commitment,
-                wanted_units=self.wanted_units,
+                wanted_units=0 if self.is_done else self.wanted_units,
                 local_losses=self.local_losses,
                 site=self.site_note(),
                 batches_hash=self.batches_hash,
@@ -218,7 +218,7 @@ class Announcement:
             "step": progress.step,
             "run_started_at_s": None if self.clock is None else self.clock.started_at_s,
             "tokens": progress.tokens,
-            "tokens_per_s": round(progress.current_tokens_per_s, 1),
+            "tokens_per_s": 0.0 if self.is_done else round(progress.current_tokens_per_s, 1),
             "train_loss": _reportable(progress.train_loss),
             "gradient_norm": progress.gradient_norm,
             "heldout_loss": _reportable(progress.reported_loss),
