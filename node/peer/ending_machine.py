@@ -220,8 +220,11 @@ def _is_result_settled(state: EndingState, facts: EndingFacts) -> bool:
         return False
     if not facts.was_over:  # hand_over.py takes it to the bootstrap node
         return True
-    if not facts.may_get_approval:  # the peers with the rest of the model may still measure its loss
-        return facts.has_whole_model or facts.now_s >= state.began_s + AGREEMENT_S
+    if not facts.may_get_approval:
+        # The peers with the rest of the model may still measure its loss.
+        # And a peer that has just returned with its result may not have the bootstrap node's record yet.
+        should_stay = not facts.has_whole_model or (facts.was_finished and facts.bootstrap is None)
+        return not should_stay or facts.now_s >= state.began_s + AGREEMENT_S
     return facts.is_approved or (facts.is_rejected(state.deadline_s) and not facts.expects_other_final_model)
 
 

@@ -164,6 +164,8 @@ CASES: list[tuple[str, Changes, str, str]] = [
     ("SUBMITTING", PUBLISHED | {"now_s": 2 * TURN_S}, "", "LEAVING"),
     ("SUBMITTING", PUBLISHED | {"bootstrap": None}, "", "LEAVING"),
     ("SUBMITTING", PUBLISHED | {"bootstrap": None, "has_whole_model": False}, "POLL", "SUBMITTING"),
+    ("SUBMITTING", PUBLISHED | {"bootstrap": None, "was_finished": True}, "POLL", "SUBMITTING"),
+    ("SUBMITTING", PUBLISHED | {"bootstrap": None, "was_finished": True, "now_s": TURN_S}, "", "LEAVING"),
     ("SUBMITTING", PUBLISHED | {"has_diverged": True}, "", "LEAVING"),
     ("SUBMITTING", APPROVED, "", "LEAVING"),
     ("SUBMITTING", APPROVED | others(1), "POLL", "SUBMITTING"),
