@@ -38,6 +38,7 @@ from protocol.run.choice import OWN_DATA_POLICY, Candidate, LossPolicy, WeightsS
 from protocol.run.local_losses import works_on_local_data
 from protocol.run.loss_scale import damage_margin, guessing_loss
 from protocol.run.records import FullModelRecord, SnapshotRef, of_role
+from protocol.run.rollbacks import same_history
 from protocol.run.sizes import exchange_plan, max_snapshot_bytes
 
 NUM_KEPT = 2
@@ -329,8 +330,13 @@ class Snapshots:
 
     def delete_all(self) -> None:
         """Delete all snapshots, because this peer leaves or moves to another stage. Its last record still lists them, so
-        that other peers know which copies to trust."""
-        self._pins.replace("snapshots", [])
+        that other peers know which copies to trust.
+
+        After a rollback, the weights from which the run continues stay. They may be the only copy besides the organiser's.
+        """
+        approved = self.offers.approved
+        is_rolled_back = not same_history(self.offers.run.facts.control, self._announcement)
+        self._pins.replace("snapshots", [approved.root] if approved is not None and is_rolled_back else [])
 
     def _offer(self, refs: list[SnapshotRef]) -> None:
         self.held = refs

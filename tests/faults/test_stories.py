@@ -87,6 +87,16 @@ def test_waiting_peers_restore_a_run_with_added_data_after_the_organisers_home_i
     play(pool, STORIES / "data_is_added_while_the_run_waits.json")
 
 
+@pytest.mark.parametrize(
+    ("name", "begins_anew"), [("home_lost_just_after_a_rollback", False), ("rollback_is_lost_with_the_home", True)]
+)
+def test_peers_begin_anew_only_if_none_has_the_weights_of_a_rollback(
+    pool: Players, name: str, begins_anew: bool
+) -> None:
+    played = play(pool, STORIES / "found" / f"{name}.json")
+    assert any("rollback_lost" in line for line in played.trace) == begins_anew
+
+
 def test_the_invariants_notice_a_takeover_that_does_not_wait(pool: Players) -> None:
     story = Story.model_validate_json((STORIES / "found" / "late_machine_and_a_newcomer.json").read_text())
     story = story.model_copy(update={"actions": [("kill", "b") if act[0] == "stop" else act for act in story.actions]})
