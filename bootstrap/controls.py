@@ -19,7 +19,15 @@ from bootstrap.amendments.amending import (
 )
 from bootstrap.amendments.length_change import Reached, check_length, reached_by, total_length
 from bootstrap.invitation_book import InvitationBook, opened_book
-from node.checkpoints.approved import KeptCheckpoint, current, of_round, read_approved, with_current, write_approved
+from node.checkpoints.approved import (
+    KeptCheckpoint,
+    current,
+    discarded,
+    of_round,
+    read_approved,
+    with_current,
+    write_approved,
+)
 from node.runtime.home import Home, blobs_of, kept_manifest, read_list
 from node.runtime.layout import RunFile
 from node.status.store import SeenRecord, stored_records
@@ -342,14 +350,24 @@ class Controls:
             self.file.sign(self._rolled_back(control, target.approved, paces=target.pace_changes), self._identity)
             return target
 
-    def _rolled_back(self, control: Control, target: Approved, *, paces: list[PaceChange] | None = None) -> Control:
+    def roll_back_to_start(self) -> None:
+        """Let the swarm start from the initial weights."""
+        with self.file.locked() as control:
+            self.check_may_sign(control)
+            write_approved(self.folder, [discarded(old, control) for old in read_approved(self.folder)])
+            self.file.sign(self._rolled_back(control, None), self._identity)
+
+    def _rolled_back(
+        self, control: Control, target: Approved | None, *, paces: list[PaceChange] | None = None
+    ) -> Control:
+        reached = Reached(0, LedgerState()) if target is None else Reached(target.round, target.ledger)
         due_round = first_amendable_round(self.times(control), self._latest_position(control))
-        control = rewind_to(control, target, manifest=self.manifest, due_round=due_round, its_paces=paces)
+        control = rewind_to(control, reached, manifest=self.manifest, due_round=due_round, its_paces=paces)
         changes = {
             "approved": target,
             "final": None,
             "num_rollbacks": control.num_rollbacks + 1,
-            "started_at_s": self._unix_time() - self.times(control).elapsed_s(target.round),
+            "started_at_s": self._unix_time() - self.times(control).elapsed_s(reached.round),
             "is_paused": True,
             "last_round": 0,
             "decay_from_round": 0,

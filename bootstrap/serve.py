@@ -191,6 +191,7 @@ async def serve(
             await repair.start()
             node.on_heartbeat(repair.replace_checkpoints)
             node.on_heartbeat(repair.check_others)
+            node.on_heartbeat(repair.report_lost_weights)
             # A restored home gets these files from the peers.
             await (
                 fetch_custom_weights(manifest, node)

@@ -18,7 +18,7 @@ from protocol.blobs.store import BlobStore
 from protocol.deadlines import NOTICE_S
 from protocol.errors import UserError
 from protocol.run.amendments import RateChange, with_rate_change
-from protocol.run.control import Approved, Control
+from protocol.run.control import Control
 from protocol.run.manifest import Manifest
 from protocol.run.round_times import PaceChange, RoundTimes, with_change
 from protocol.run.run_end import total_rounds
@@ -123,7 +123,7 @@ def _with_pace(control: Control, round_s: float | Literal["auto"], *, manifest: 
 
 
 def rewind_to(
-    control: Control, target: Approved, *, manifest: Manifest, due_round: int, its_paces: list[PaceChange] | None
+    control: Control, reached: Reached, *, manifest: Manifest, due_round: int, its_paces: list[PaceChange] | None
 ) -> Control:
     """The record for a rollback to a checkpoint. The newest settings hold from there, since they may be the remedy.
 
@@ -131,7 +131,7 @@ def rewind_to(
         due_round: changes that are planned for a later round than this keep their round.
         its_paces: `KeptCheckpoint.pace_changes`.
     """
-    round = target.round
+    round = reached.round
     rates = _rewind(control.rate_changes, round=round, due_round=due_round)
     paces = _rewind(control.pace_changes, round=round, due_round=due_round)
     if its_paces is not None:  # the rounds before a discarded checkpoint get their true lengths back
@@ -142,7 +142,6 @@ def rewind_to(
         "rate_changes": reduce(with_rate_change, rates, list[RateChange]()),
         "pace_changes": reduce(with_change, paces, list[PaceChange]()),
     }
-    reached = Reached(round, target.ledger)
     control = rewind_length(control.model_copy(update=changes), manifest=manifest, reached=reached)
     return rewind_data(control, reached=reached)
 

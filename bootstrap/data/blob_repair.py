@@ -26,7 +26,7 @@ from node.swarm.control_file import ControlFile
 from node.swarm.swarm_node import SwarmNode
 from protocol.blobs.store import MAX_BLOB_BYTES, BlobStore
 from protocol.blobs.transfer import fetch_blob
-from protocol.deadlines import PATIENCE_S, RETRY_RARELY_S
+from protocol.deadlines import LONG_PATIENCE_S, PATIENCE_S, RETRY_RARELY_S
 from protocol.errors import LlmNodeError, TransportError, UserError
 from protocol.identity import BlobId
 
@@ -103,6 +103,31 @@ class BlobRepair:
             with contextlib.suppress(UserError):  # the disk is full; the next heartbeat tries again
                 self._mark_damaged()
             self._node.control_gossip.read_file()
+
+    async def report_lost_weights(self) -> None:
+        """Warn if peers wait for approved weights that none of them offers.
+
+        Only the organiser may give up these weights, because a peer that is paused or offline may have them.
+        """
+        changes = self._node.facts.changes
+        if self._are_weights_lost() and not await changes.until(
+            lambda: not self._are_weights_lost(), timeout_s=LONG_PATIENCE_S
+        ):
+            self._node.events.warn(
+                "weights_lost",
+                "Peers wait for the run's weights, but no node that is online offers them. Start or resume a peer that has "
+                "trained since the last rollback. If there is none, use `llm-node rollback --to-start`",
+                until=["approved"],
+            )
+            await changes.until(lambda: not self._are_weights_lost())
+
+    def _are_weights_lost(self) -> bool:
+        directory, control = self._node.directory, self._node.facts.control
+        if control.approved is None or control.has_ended or all(r.state == "paused" for r in directory.peers.values()):
+            return False
+        offered = {record.stage or 0 for record in (directory.trainers | directory.handing_over).values()}
+        parts = enumerate(control.approved.parts)
+        return any(stage not in offered and not self._store.has(BlobId(part.root)) for stage, part in parts)
 
     def _mark_damaged(self) -> None:
         identity = self._node.resources.identity

@@ -89,6 +89,12 @@ def best(checkpoints: Sequence[KeptCheckpoint], local: LocalLosses | None = None
     return min(measured, key=lambda checkpoint: checkpoint.loss(local) or 0.0, default=None)
 
 
+def discarded(checkpoint: KeptCheckpoint, control: Control) -> KeptCheckpoint:
+    """The entry of a checkpoint after the run has gone back to earlier weights."""
+    changes = {"is_discarded": True, "pace_changes": control.pace_changes}
+    return checkpoint if checkpoint.is_discarded else checkpoint.model_copy(update=changes)
+
+
 def with_current(
     checkpoints: Sequence[KeptCheckpoint],
     target: KeptCheckpoint,
@@ -99,11 +105,7 @@ def with_current(
     """The list in which a new or a kept checkpoint is the current one. Later ones are discarded, and so are those ahead of it."""
     kept = list(checkpoints) if target in checkpoints else [*checkpoints, target]
     place = kept.index(target)
-    discarded = {"is_discarded": True, "pace_changes": control.pace_changes}
-    kept = [
-        old.model_copy(update=discarded) if (number > place or is_ahead(old)) and not old.is_discarded else old
-        for number, old in enumerate(kept)
-    ]
+    kept = [discarded(old, control) if number > place or is_ahead(old) else old for number, old in enumerate(kept)]
     kept[place] = target.model_copy(update={"is_discarded": False, "pace_changes": None, "final": control.final})
     return kept
 

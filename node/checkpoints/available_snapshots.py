@@ -38,13 +38,6 @@ class AvailableSnapshots:
         return None if approved is None else self.run.own_part(approved)
 
     @property
-    def is_approved_lost(self) -> bool:
-        """Whether the bootstrap node says that it lacks the approved weights, and no peer offers them or trains on."""
-        approved, bootstrap = self.approved, self.run.bootstrap_record
-        is_missed = approved is not None and bootstrap is not None and bootstrap.wants_state
-        return is_missed and not self.sources
-
-    @property
     def snapshots(self) -> list[SnapshotRef]:
         """The snapshots that may be adopted and that some node offers now, the one with the most training first.
 

@@ -7,7 +7,7 @@ than `ExchangePlan.planned_period_s`, because averaging soon gives it the traini
 A peer without a checkpoint waits for a snapshot. It starts from the initial weights only if the run has just begun, or if it is
 the run's first trusted peer.
 Every peer first waits for the weights of a peer that is just handing over (node/peer/hand_over.py).
-A checkpoint from before a rollback is never used. If the weights of that rollback are lost, its peer begins anew.
+A checkpoint from before a rollback is never used.
 """
 
 import asyncio
@@ -25,7 +25,7 @@ from node.swarm.announcement import Announcement
 from node.units import count
 from protocol.blobs.store import BlobDamagedError
 from protocol.blobs.transfer import BlobUnavailableError
-from protocol.deadlines import LONG_PATIENCE_S, MIN_JOINING_S, SPREAD_S, URGENT_POLL_S
+from protocol.deadlines import MIN_JOINING_S, SPREAD_S, URGENT_POLL_S
 from protocol.errors import LlmNodeError, TransportError, UserError
 from protocol.run.choice import Candidate
 from protocol.run.control import Control
@@ -76,8 +76,6 @@ class Joining:
         self._state = snapshots.state
         self._offers = snapshots.offers
         self._waiting_since_s = 0.0
-        self._has_undone_checkpoint = False
-        self._lost_since_s = math.inf
 
     async def start(self) -> Start:
         """Load the weights and set the learner's round.
@@ -93,7 +91,7 @@ class Joining:
             if is_undone(history_in(saved), by=self._state):
                 text = "This peer's checkpoint is not used, because it is from before a rollback"
                 self._events.info("not_chosen", text, round=saved.meta["round"], reason="it is from before a rollback")
-                saved, self._has_undone_checkpoint = None, True
+                saved = None
         start = await self._load_weights(saved)
         return start if saved is None else replace(start, data=saved.meta.get("data"))
 
@@ -218,10 +216,6 @@ class Joining:
                 may_begin = is_first_trusted or (has_just_begun and is_early)
                 if may_begin and not is_approved and num_polls >= NUM_POLLS:
                     return False
-                if self._is_rollback_lost():
-                    text = "No node has the weights of the organiser's rollback; training from the initial weights"
-                    self._events.warn("rollback_lost", text)
-                    return False
                 if asyncio.get_running_loop().time() >= self._waiting_since_s + patience_s:
                     raise TransportError(self._why_no_snapshot())
                 if num_polls == NUM_POLLS:
@@ -233,16 +227,6 @@ class Joining:
             return True
         finally:
             self._announcement.wants_state = False
-
-    def _is_rollback_lost(self) -> bool:
-        """The organiser may lose its home before any peer has downloaded them. Then all peers would wait forever.
-
-        If a peer has them after all and returns, its weights win by their training.
-        """
-        now_s = asyncio.get_running_loop().time()
-        is_lost = self._has_undone_checkpoint and self._run.member.is_trusted and self._offers.is_approved_lost
-        self._lost_since_s = min(self._lost_since_s, now_s) if is_lost else math.inf
-        return now_s >= self._lost_since_s + LONG_PATIENCE_S and not self._run.facts.has_ended
 
     def _why_no_snapshot(self) -> str:
         if self._offers.approved is None and not self._run.trusted_replicas and not self._snapshots.refused:

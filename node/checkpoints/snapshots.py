@@ -34,6 +34,7 @@ from protocol.blobs.donors import BlobSources, Donors
 from protocol.blobs.transfer import BlobUnavailableError
 from protocol.errors import CheckpointError, LlmNodeError, UserError
 from protocol.helpers.time_account import spending
+from protocol.identity import BlobId
 from protocol.run.choice import OWN_DATA_POLICY, Candidate, LossPolicy, WeightsStatus, choose
 from protocol.run.local_losses import works_on_local_data
 from protocol.run.loss_scale import damage_margin, guessing_loss
@@ -215,6 +216,14 @@ class Snapshots:
         if can_compare and not distance <= MAX_DISTANCE:
             raise _UnusableError("they are too far from the weights of this peer")
 
+    @property
+    def _adoptable(self) -> list[SnapshotRef]:
+        """The offered snapshots, and the approved one if only this peer has it."""
+        approved = self.offers.approved
+        if approved is None or self.offers.holders(approved) or not self._node.store.has(BlobId(approved.root)):
+            return self.offers.snapshots
+        return [*self.offers.snapshots, approved]
+
     async def download_best(
         self, *, against: Candidate | None = None, on_failure: OnFailure | None = None
     ) -> Downloaded | None:
@@ -229,7 +238,7 @@ class Snapshots:
         run, tried = self.offers.run, self.refused | self.beaten
         while True:
             await self.offers.run.directory.refresh()
-            untried = {run.facts.candidate(ref): ref for ref in self.offers.snapshots if ref.root not in tried}
+            untried = {run.facts.candidate(ref): ref for ref in self._adoptable if ref.root not in tried}
             if (
                 not untried
                 or (winner := choose([*untried, *filter(None, [against])], run.facts.policy()).winner) == against
@@ -292,7 +301,8 @@ class Snapshots:
             missed_s, planned_period_s=exchange_plan(self.offers.run.manifest).planned_period_s
         )
         num_donors = len(self.offers.holders(found.ref))
-        text = f"Downloaded the weights of round {found.ref.round} from {peers_text(num_donors)}"
+        weights = f"the weights of round {found.ref.round}"
+        text = f"Downloaded {weights} from {peers_text(num_donors)}" if num_donors else f"Loaded {weights}"
         if found.loss is not None:
             text += f"; {self.offers.run.manifest.evaluation_set} loss {loss_text(found.loss)}"
         if found.reason:
@@ -321,18 +331,18 @@ class Snapshots:
         """Delete snapshots, also partly downloaded ones, that this peer neither offers nor may still adopt."""
         if not self._is_writing:
             approved = self.offers.approved  # the ending may still adopt it, even if it has lost a comparison
-            candidates = [ref for ref in self.offers.snapshots if ref == approved or ref.root not in self.beaten]
+            candidates = [ref for ref in self._adoptable if ref == approved or ref.root not in self.beaten]
             self._pins.replace("snapshots", _blobs([*self.held, *candidates]))
 
     def delete_unheld(self) -> None:
         """Delete all snapshots that this peer does not offer, such as those of an earlier session."""
         self._pins.replace("snapshots", _blobs(self.held))
 
-    def delete_all(self) -> None:
-        """Delete all snapshots, because this peer leaves or moves to another stage. Its last record still lists them, so
-        that other peers know which copies to trust.
+    def release(self) -> None:
+        """Delete the snapshots at the end of a training phase. This peer's last record still lists them, so that other
+        peers know which copies to trust.
 
-        After a rollback, the weights from which the run continues stay. They may be the only copy besides the organiser's.
+        Only the target of a rollback stays, because it may be the only copy besides the organiser's.
         """
         approved = self.offers.approved
         is_rolled_back = not same_history(self.offers.run.facts.control, self._announcement)

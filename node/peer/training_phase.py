@@ -109,13 +109,13 @@ class TrainingPhase:
                 await self._run_rounds(snapshots, start)
         except BaseException:
             self._hand_over.end()
-            snapshots.delete_all()
+            snapshots.release()
             raise
         finally:
             await self._try_to_save(learner.state, final=True)
         if not (self._workload.may_hand_over and await self._hand_over.offer_snapshot(snapshots)):
             self._hand_over.end()
-            snapshots.delete_all()
+            snapshots.release()
 
     async def _run_rounds(self, snapshots: Snapshots, start: Start) -> None:
         session, learner = self._session, snapshots.learner

@@ -88,13 +88,18 @@ def test_waiting_peers_restore_a_run_with_added_data_after_the_organisers_home_i
 
 
 @pytest.mark.parametrize(
-    ("name", "begins_anew"), [("home_lost_just_after_a_rollback", False), ("rollback_is_lost_with_the_home", True)]
+    ("name", "is_lost"),
+    [
+        ("home_lost_just_after_a_rollback", False),
+        ("only_peers_have_the_rollback", False),
+        ("rollback_is_lost_with_the_home", True),
+    ],
 )
-def test_peers_begin_anew_only_if_none_has_the_weights_of_a_rollback(
-    pool: Players, name: str, begins_anew: bool
+def test_the_weights_of_a_rollback_count_as_lost_only_if_no_peer_has_them(
+    pool: Players, name: str, is_lost: bool
 ) -> None:
     played = play(pool, STORIES / "found" / f"{name}.json")
-    assert any("rollback_lost" in line for line in played.trace) == begins_anew
+    assert any("weights_lost" in line for line in played.trace) == is_lost
 
 
 def test_the_invariants_notice_a_takeover_that_does_not_wait(pool: Players) -> None:

@@ -400,7 +400,8 @@ class StoryWorld:
                 await self._follow_advice()
 
     async def _follow_advice(self) -> None:
-        """The organiser starts a run that waits for more peers than will come, and ends one whose sites are all spent."""
+        """The organiser starts a run that waits for more peers than will come, ends one whose sites are all spent, and
+        gives up weights that no peer has."""
         life = self.running.get(ORGANISER_NAME)
         told = " ".join(event.text for event in life.events) if life else ""
         if self.control.awaits_peers(self.manifest) and "`llm-node start`" in told:
@@ -408,6 +409,15 @@ class StoryWorld:
             self._command(Controls.start)
         elif ALL_SPENT.text in told and not self.control.last_round and self.loop.true_s > self._stepped_s + ADVICE_S:
             await self._act(("finish",))
+        elif life and self._lacks_weights(life):
+            self.note(">>> the organiser runs `rollback --to-start`")
+            self._command(Controls.roll_back_to_start)
+
+    def _lacks_weights(self, organiser: Life) -> bool:
+        """Whether its node has said so, and no peer has trained since the owners have run their commands again."""
+        is_told = any(event.name == "weights_lost" for event in organiser.events)
+        has_trained = self._stepped_s > (self.calm_since_s or 0.0)
+        return is_told and not has_trained and self.control.approved is not None and self.organisers_model() is None
 
     # ---- nodes
 

@@ -214,15 +214,22 @@ def rollback(
         int | None,
         typer.Option("--round", min=0, help="One of `llm-node checkpoints` [default: the one before the current one]"),
     ] = None,
+    to_start: Annotated[bool, typer.Option("--to-start", help="Go back to the initial weights")] = False,
     run: RunOption = None,
     home: HomeOption = None,
 ) -> None:
     """Let all peers continue from an older checkpoint. Revoke an attacker's invitation first."""
+    if to_start and round is not None:
+        raise UserError("--to-start and --round name different weights; give only one of them")
     controls = controls_of(home, run)
     was_finishing = controls.file.read().last_round > 0
-    target = controls.roll_back(round)
+    if to_start:
+        controls.roll_back_to_start()
+        target = "the initial weights"
+    else:
+        target = f"the model of round {controls.roll_back(round).approved.round}"
     finishing = ["`llm-node finish` no longer holds; use it again to end the run."] if was_finishing else []
-    say(f"Rolled back to the model of round {target.approved.round}. {propagation_note(home)}", *finishing)
+    say(f"Rolled back to {target}. {propagation_note(home)}", *finishing)
 
 
 def checkpoints(run: RunOption = None, home: HomeOption = None) -> None:

@@ -28,7 +28,7 @@ async def test_only_the_two_newest_snapshots_are_stored(run: Run, learner: FullM
             await scene.sharing.after_rounds(range(round, round + 1))
         assert [ref.round for ref in scene.snapshots.held] == [5, 7]
         assert set(scene.nodes[0].store.blobs()) == {blob for ref in scene.snapshots.held for blob in ref.blobs}
-        scene.snapshots.delete_all()
+        scene.snapshots.release()
         assert scene.nodes[0].store.blobs() == []
 
 

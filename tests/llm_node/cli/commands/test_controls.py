@@ -107,6 +107,14 @@ def test_revoke_accepts_a_name_a_link_a_key_and_a_peer(at: str, home: Path) -> N
     assert done("invite", "--list", at).count("revoked") == 3
 
 
+def test_a_rollback_to_the_start_can_be_undone(at: str, tmp_path: Path) -> None:
+    assert "only one" in refused("rollback", "--to-start", "--round=1", at)
+    assert "initial weights" in done("rollback", "--to-start", at)
+    assert {line.split()[-1] for line in done("checkpoints", at).splitlines()[1:]} == {"discarded"}
+    done("rollback", "--round=3", at)
+    assert "after round 3" in done("export", tmp_path / "undone", at)
+
+
 def test_a_rollback_changes_what_is_exported_and_can_be_undone(at: str, tmp_path: Path) -> None:
     assert done("checkpoints", at).splitlines()[3].split()[0] == "3"
     assert "round 1" in done("rollback", at)
