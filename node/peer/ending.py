@@ -267,9 +267,17 @@ class Ending:
             case EndingAction.BEGIN_SUBMISSION:
                 self._report_submission(facts)
             case EndingAction.CUT_OFF:
-                self._run.facts.cut_off.note_missed_final_model()
+                self._cut_off(facts)
             case _:
                 assert_never(action)
+
+    def _cut_off(self, facts: EndingFacts) -> None:
+        """A silent peer may have vanished with its finished weights. Its last record must not keep the run over."""
+        directory = self._run.directory
+        self._run.facts.cut_off.note_missed_final_model()
+        for record in facts.trusted_trainers:
+            if directory.silence_s(record.machine) > MAX_SILENCE_S:
+                directory.count_as_gone(record.machine)
 
     async def _poll(self, facts: EndingFacts) -> None:
         """Extra heartbeats save a few seconds. That is not worth their traffic with many peers, or with slow transfers."""
