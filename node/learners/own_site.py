@@ -84,6 +84,10 @@ class OwnSite:
         """The site's note for this peer's record."""
         return None if self._active_round is None else self._as_known().note
 
+    def awaited(self) -> KnownSite | None:
+        """The site that this one waits for now."""
+        return self._awaited
+
     def _as_known(self) -> KnownSite:
         progress = self._progress
         if self._first_loss is None:

@@ -55,6 +55,7 @@ class FullModelWorkload(LanguageModelWorkload):
         if self._data is not None and isinstance(source := self._data[0], LocalSource):
             self._site = self._new_site(source)
             self._session.announcement.site_note = self._site.note
+            self._session.announcement.awaited_site = self._site.awaited
 
     def _new_site(self, source: LocalSource) -> OwnSite:
         session = self._session

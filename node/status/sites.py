@@ -45,13 +45,14 @@ _WAIT_CAUSES: dict[Presence, str] = {
 def known_sites(
     stored: Iterable[SeenRecord], facts: RunFacts, *, now_s: float, sees_all: bool = True
 ) -> list[KnownSite]:
-    """The sites that this node has seen, and those that the bootstrap node lists.
+    """The sites that this node has seen, and those that the bootstrap node lists or another site waits for.
 
     Args:
         sees_all: False for a peer of a large swarm. A site that it no longer sees may be training.
     """
     sites: dict[str, KnownSite] = {}
     listed: list[KnownSite] = []
+    awaited: list[KnownSite] = []
     for seen in stored:
         record = seen.record
         is_gone = record.state == "leaving" or now_s - seen.seen_at_s > GONE_AFTER_S
@@ -61,10 +62,14 @@ def known_sites(
             ]
         elif (site := _site_of(record, is_gone=is_gone)) and (sees_all or not is_gone):
             sites[site.peer] = site
+            if isinstance(record, FullModelRecord) and record.awaited_site is not None and not is_gone:
+                awaited.append(record.awaited_site)
     for site in listed:
         known = sites.get(site.peer)
         if known is None or (known.presence == "offline" and _recency(known.note) < _recency(site.note)):
             sites[site.peer] = site
+    if sees_all:
+        sites = {site.peer: site.model_copy(update={"presence": "offline"}) for site in awaited} | sites
     members = [site for site in sites.values() if facts.revoked.isdisjoint((site.peer, site.invitation))]
     return [_after_rollbacks(site, facts) for site in _without_replaced(members)]
 

@@ -82,6 +82,7 @@ class Announcement:
     snapshots: Sequence[SnapshotRef] = ()
     local_losses: LocalLosses | None = None
     site_note: Callable[[], SiteNote | None] = lambda: None
+    awaited_site: Callable[[], KnownSite | None] = lambda: None
     lagging_sites: Sequence[KnownSite] = ()
     commitment: Commitment | None = None
     auditor: AuditorNote | None = None
@@ -155,6 +156,7 @@ class Announcement:
                 wanted_units=0 if self.is_done else self.wanted_units,
                 local_losses=self.local_losses,
                 site=self.site_note(),
+                awaited_site=self.awaited_site(),
                 batches_hash=self.batches_hash,
             )
         return StageRecord(

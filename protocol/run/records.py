@@ -678,6 +678,8 @@ class FullModelRecord(TrainerRecord):
     local_losses: LocalLosses | None = None
     site: SiteNote | None = None
     """`local_losses` and `site` exist only in a run on local data."""
+    awaited_site: KnownSite | None = Field(default=None, exclude_if=lambda site: site is None)
+    """The site that this one waits for. A bootstrap node that has lost its home may not know it."""
     batches_hash: Annotated[int, Field(ge=0, lt=1 << 32)] = 0
     """The hash of the first batches of this peer's script; 0 if unknown. Peers with the same hash train the same batches."""
 

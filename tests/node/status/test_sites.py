@@ -322,7 +322,7 @@ def test_the_largest_notes_fit_into_records() -> None:
         KnownSite(peer=largest.peer, invitation=largest.peer, name=largest.name, note=note, presence="training")
     ] * MAX_LAGGING_SITES
     for full in (
-        largest.model_copy(update=changes),
+        largest.model_copy(update=changes | {"awaited_site": absent[0]}),
         as_role(BootstrapRecord, largest, lagging_sites=absent, verdicts=[]),
     ):
         assert len(pack_record(full, identity(1))) <= MAX_VALUE_BYTES - 256
