@@ -202,10 +202,16 @@ class Joining:
         self._waiting_since_s = asyncio.get_running_loop().time()
         num_polls = swarm_round = 0
         is_first_trusted = self._run.member.is_trusted and offers.approved is None
+        had_trainers = bool(self._run.trusted_replicas)
         try:
             while not (found := await snapshots.download_best(against=against, on_failure=self._note_failed_download)):
                 if against is not None and (snapshots.beaten or not self._run.trusted_replicas):
                     return False
+                if had_trainers and not self._run.trusted_replicas and offers.approved is not None:
+                    snapshots.refused.discard(
+                        offers.approved.root
+                    )  # their losses have set the limit, and they are gone
+                had_trainers = bool(self._run.trusted_replicas)
                 num_polls += 1
                 if offers.swarm_round is not None:  # a single poll may miss the peers
                     swarm_round = offers.swarm_round
