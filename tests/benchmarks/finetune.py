@@ -16,7 +16,7 @@ Each row of COMPARISONS has `ours` and `rival`, with these means over `seeds` ru
 
 `training_speedup` and `export_speedup` are the rival's time divided by ours. The other rows are
 
-    friend                 one epoch of bank77, `alone` and as a `pair` with 20 Mbit/s and 40 ms, which needs root; each peer
+    friend                 1.6 epochs of bank77, `alone` and as a `pair` with 20 Mbit/s and 40 ms, which needs root; each peer
                            has one core, and the base in its cache; the fields are those of the benchmark `clock`
     long_run               over 1,000 steps with half our rate, our rate and twice that; `excess` is how much the default's loss
                            exceeds the best one
@@ -126,7 +126,7 @@ def main() -> None:
     rows: dict[str, Callable[[], Figures]] = {
         **{name: partial(search_rates, name, tasks, results) for name in SEARCHES},
         **{name: partial(compare, name, tasks, results, num_seeds=arguments.repeats) for name in COMPARISONS},
-        "friend": partial(with_friend, FineTune(SMALL, "bank77", epochs=1), tasks, num_seeds=arguments.repeats),
+        "friend": partial(with_friend, FineTune(SMALL, "bank77", epochs=1.6), tasks, num_seeds=arguments.repeats),
         "long_run": partial(long_run, tasks),
         "precisions": partial(precisions, tasks),
         "tutorial": partial(tutorial, SMALL),
