@@ -208,9 +208,8 @@ class Joining:
                 if against is not None and (snapshots.beaten or not self._run.trusted_replicas):
                     return False
                 if had_trainers and not self._run.trusted_replicas and offers.approved is not None:
-                    snapshots.refused.discard(
-                        offers.approved.root
-                    )  # their losses have set the limit, and they are gone
+                    # The trainers whose losses have set the limit are gone, so the approved weights may pass now.
+                    snapshots.refused.discard(offers.approved.root)
                 had_trainers = bool(self._run.trusted_replicas)
                 num_polls += 1
                 if offers.swarm_round is not None:  # a single poll may miss the peers
