@@ -26,7 +26,7 @@ from tests.faults.playing import Played, Players, players
 from tests.faults.shrinking import shrink
 from tests.faults.story import Story
 
-PUBLISHED_SEED = 3_101_000
+PUBLISHED_SEED = 3_201_000
 """The first of the seeds whose results are published. Choose new ones after these have led to fixes."""
 
 
