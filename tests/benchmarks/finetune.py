@@ -18,10 +18,14 @@ Each row of COMPARISONS has `ours` and `rival`, with these means over `seeds` ru
 
     friend                 1.6 epochs of bank77, `alone` and as a `pair` with 20 Mbit/s and 40 ms, which needs root; each peer
                            has one core, and the base in its cache; the fields are those of the benchmark `clock`
-    long_run               over 1,000 steps with half our rate, our rate and twice that; `excess` is how much the default's loss
-                           exceeds the best one
-    precisions             the last training losses at a low rate, at which an adapter is small; fp32 has two seeds
     tutorial               the fractions of new questions about its name, and of ten general questions, that it answers correctly
+
+These rows are not timed, so they run side by side, with one thread each:
+
+    long_run               over 1,000 steps with `half` our rate, the `default` and `twice` that
+    rank4, rank64          the same three rates for a short run with other ranks
+    full_135m, full_360m   the same for full fine-tuning
+    precisions             `fp32`, `bf16` and `int8` at a low rate, and fp32 with an `other_seed`
 """
 
 import statistics
@@ -31,6 +35,7 @@ from functools import cache, partial
 from pathlib import Path
 
 from tests import ROOT
+from tests.benchmarks.finetune_runs import sweeps
 from tests.benchmarks.finetune_runs.contenders import FineTune, ours, rival, tutorial
 from tests.benchmarks.finetune_runs.friend import with_friend
 from tests.benchmarks.harness import arguments_for, finish
@@ -50,10 +55,17 @@ COMPARISONS = {
     "granite_bank6": FineTune(EXPERTS, "bank6"),
 }
 SEARCHES = {f"rates_{name}": run for name, run in COMPARISONS.items() if not run.has_little_memory}
+SWEEPS: dict[str, Callable[[Path], Figures]] = {
+    "long_run": partial(sweeps.rates, FineTune(SMALL, "bank77", epochs=2), batch_size=1),
+    "rank4": partial(sweeps.rates, FineTune(SMALL, "bank", rank=4)),
+    "rank64": partial(sweeps.rates, FineTune(SMALL, "bank", rank=64)),
+    "full_135m": partial(sweeps.rates, FineTune(SMALL, "bank", rank=0)),
+    "full_360m": partial(sweeps.rates, FineTune(MEDIUM, "bank6", rank=0)),
+    "precisions": partial(sweeps.precisions, COMPARISONS["1700m_one_epoch"]),
+}
 RIVAL_RATES = 1e-3, 2e-3, 4e-3
 _MAX_REPEATED_S = 300
 """A longer run has only one seed."""
-_LOW_RATE = 2e-4
 _rival_once = cache(rival)
 """A search that has just run also gives the rival's first seed."""
 
@@ -93,26 +105,9 @@ def _means(runs: Sequence[Figures]) -> Figures:
     }
 
 
-def long_run(tasks: Path) -> Figures:
-    train = partial(ours, FineTune(SMALL, "bank77"), tasks, "--seed=0", "--epochs=2", "--set=inner.step_sequences=1")
-    default = train()
-    runs = {"default": default} | {
-        name: train(f"--set=inner.lr={factor * default['rate']:g}") for name, factor in (("half", 0.5), ("twice", 2))
-    }
-    return runs | {"excess": round(default["loss"] / min(run["loss"] for run in runs.values()) - 1, 3)}
-
-
-def precisions(tasks: Path) -> Figures:
-    def training_loss(precision: str, seed: int = 0) -> float:
-        options = f"--precision={precision}", f"--seed={seed}", f"--set=inner.lr={_LOW_RATE}"
-        return float(ours(COMPARISONS["1700m_one_epoch"], tasks, *options)["training_loss"])
-
-    return {name: training_loss(name) for name in ("fp32", "bf16", "int8")} | {"other_seed": training_loss("fp32", 1)}
-
-
 def main() -> None:
     parser = arguments_for(__doc__)
-    usual = [*COMPARISONS, "friend", "long_run", "precisions", "tutorial"]
+    usual = [*COMPARISONS, "friend", "tutorial", *SWEEPS]
     parser.add_argument(
         "--data", type=Path, default=ROOT / "build" / "tasks", help="a folder with one folder for each task"
     )
@@ -120,6 +115,7 @@ def main() -> None:
     parser.add_argument(
         "--repeats", type=int, default=3, help="the seeds for `friend`, and for runs under five minutes"
     )
+    parser.add_argument("--jobs", type=int, default=2, help="untimed rows at a time; `precisions` needs 10 GB")
     arguments = parser.parse_args()
     tasks = arguments.data.resolve()
     results = Results("finetune", parser, arguments)
@@ -127,11 +123,11 @@ def main() -> None:
         **{name: partial(search_rates, name, tasks, results) for name in SEARCHES},
         **{name: partial(compare, name, tasks, results, num_seeds=arguments.repeats) for name in COMPARISONS},
         "friend": partial(with_friend, FineTune(SMALL, "bank77", epochs=1.6), tasks, num_seeds=arguments.repeats),
-        "long_run": partial(long_run, tasks),
-        "precisions": partial(precisions, tasks),
         "tutorial": partial(tutorial, SMALL),
     }
-    results.measure({name: rows[name] for name in arguments.rows})
+    results.measure({name: rows[name] for name in arguments.rows if name in rows})
+    untimed = {name: partial(SWEEPS[name], tasks) for name in arguments.rows if name in SWEEPS}
+    results.measure_in_processes(untimed, jobs=arguments.jobs)
     finish({"rows": dict(results)}, arguments)
 
 

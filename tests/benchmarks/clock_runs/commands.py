@@ -6,6 +6,7 @@ import os
 import re
 import statistics
 import subprocess
+import sys
 import threading
 import time
 from collections import Counter
@@ -17,7 +18,6 @@ import psutil
 
 from tests import ROOT
 from tests.benchmarks.results import Figures
-from tests.net.process import command_line
 
 POLL_S = 0.25
 SCAN_S = 3.0
@@ -59,10 +59,18 @@ class Command:
 
     Args:
         prefix: a command that replaces itself with this one, such as `taskset`.
+        module: the program, or a module that changes it and then runs it.
     """
 
     def __init__(
-        self, name: str, arguments: Sequence[str], *, folder: Path, one_thread: bool = True, prefix: Sequence[str] = ()
+        self,
+        name: str,
+        arguments: Sequence[str],
+        *,
+        folder: Path,
+        one_thread: bool = True,
+        prefix: Sequence[str] = (),
+        module: str = "llm_node",
     ) -> None:
         self.home = folder / name
         variables = {"PYTHONPATH": str(ROOT), "PYTHONUNBUFFERED": "1"} | (
@@ -70,7 +78,7 @@ class Command:
         )
         self.started_s = time.time()
         self.process = subprocess.Popen(
-            [*prefix, *command_line(*arguments, f"--home={self.home}")],
+            [*prefix, sys.executable, "-m", module, *arguments, f"--home={self.home}"],
             cwd=folder,
             env=os.environ | variables,
             stdin=subprocess.DEVNULL,

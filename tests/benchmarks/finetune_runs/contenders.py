@@ -28,27 +28,35 @@ _LOCAL = "--output=model", "--http=127.0.0.1:0", *NETWORK
 
 @dataclass(frozen=True)
 class FineTune:
-    """What both contenders train. `epochs` of None is our default, and 3 for the rival."""
+    """What both contenders train. `epochs` of None is our default, and 3 for the rival.
+
+    Only `train` takes another `rank`; 0 is full fine-tuning.
+    """
 
     model: str
     task: str
     epochs: float | None = None
     has_little_memory: bool = False
+    rank: int = 16
 
     def options(self, tasks: Path) -> list[str]:
         """The options of `train`."""
-        options = [f"--model={self.model}", "--lora=16", f"--data={tasks / self.task / 'train.jsonl'}"]
+        options = [f"--model={self.model}", f"--data={tasks / self.task / 'train.jsonl'}"]
+        options += [f"--lora={self.rank}"] if self.rank else []
         options += [f"--epochs={self.epochs:g}"] if self.epochs else []
         return options + [f"--memory={LITTLE_MEMORY_GIB}"] * self.has_little_memory
 
 
-def ours(run: FineTune, tasks: Path, *options: str) -> Figures:
-    """`train` with its defaults, but for these options."""
+def ours(run: FineTune, tasks: Path, *options: str, one_thread: bool = False, module: str = "llm_node") -> Figures:
+    """`train` with its defaults, but for these options. The other arguments are those of `Command`."""
     download(run.model)
     with tempfile.TemporaryDirectory(prefix="finetune-") as place:
         folder = Path(place)
         arguments = ["train", *run.options(tasks), *options, *_LOCAL]
-        with MachineMeter() as meter, Command("organiser", arguments, folder=folder, one_thread=False) as train:
+        with (
+            MachineMeter() as meter,
+            Command("organiser", arguments, folder=folder, one_thread=one_thread, module=module) as train,
+        ):
             meter.pids.append(train.process.pid)
             print(train.finish(), flush=True)
             ended_s = time.time()
