@@ -75,6 +75,16 @@ class ControlGossip:
             with contextlib.suppress(ProtocolError):
                 self._facts.update(signed)
 
+    async def start(self) -> None:
+        """The first `poll`. If the stored record says that the run has ended, the bootstrap node is asked too.
+
+        The organiser may have made the run longer. A peer with the final model would leave before the directory shows that.
+        """
+        facts = self._facts
+        if facts.has_ended and facts.bootstrap_node != self._transport.peer_id:
+            await exchange_control(self._transport, facts.bootstrap_node, facts)
+        await self.poll()
+
     async def poll(self) -> None:
         """Exchange records with a few nodes that have another number."""
         facts = self._facts

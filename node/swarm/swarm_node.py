@@ -267,7 +267,7 @@ class SwarmNode:
             keep_local_addresses(self._folder, local)
         await self.transport.join_dht()
         await self._read_directory()  # first, because the place of our record depends on the size of the swarm
-        await self.control_gossip.poll()
+        await self.control_gossip.start()
         await self.clock.start()
 
     def _serve_blobs(self) -> None:
