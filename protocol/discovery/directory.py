@@ -171,6 +171,8 @@ class Directory:
         self._group = group
         self._own: dict[PeerId, PeerRecord] = {}
         """Our own last record; empty before the first `publish`."""
+        self._earlier_sequence = -1
+        """That of the record with our identity that was there before. If our clock was set back, it is higher than ours."""
         self._own_digest = digest_of(identity.peer_id)
         self._alive: Mapping[PeerId, PeerRecord] = {}
         self._cached_view = _View(self._alive, None)
@@ -520,9 +522,10 @@ class Directory:
         peer = PeerId(record.peer)
         known = self._sightings.get(peer)
         if peer == self._identity.peer_id:
-            self.is_shared_identity |= any(
-                record.sequence > own.sequence and record.sent_at_s >= own.sent_at_s for own in self._own.values()
-            )
+            if (own := self.own_record) is None:
+                self._earlier_sequence = max(self._earlier_sequence, record.sequence)
+            elif record.sequence > max(own.sequence, self._earlier_sequence) and record.sent_at_s >= own.sent_at_s:
+                self.is_shared_identity = True
         elif known is None or is_newer_record(record, than=known.record):
             self._sightings[peer] = _Sighting(record, now_s - self._age_s(record, bucket, now_s), bucket)
         else:

@@ -187,6 +187,20 @@ async def test_two_machines_with_the_same_identity_notice_it(dht: TableDht) -> N
     assert one.directory.is_shared_identity
 
 
+@virtual
+async def test_the_record_of_an_earlier_start_with_a_later_clock_is_not_another_machine(dht: TableDht) -> None:
+    earlier, restarted = DirectoryPeer(1, dht), DirectoryPeer(1, dht)
+    await earlier.publish(sequence=7, sent_at_s=dht.now_s() + 8.0)
+    await restarted.poll()
+    await restarted.publish()
+    await earlier.publish(sequence=7, sent_at_s=dht.now_s() + 8.0)  # a real DHT keeps the later record
+    await restarted.poll()
+    assert not restarted.directory.is_shared_identity
+    await earlier.publish(sequence=8, sent_at_s=dht.now_s() + 9.0)
+    await restarted.poll()
+    assert restarted.directory.is_shared_identity
+
+
 @pytest.mark.parametrize("skew_s", [-60.0, 60.0])
 @virtual
 async def test_a_peer_whose_clock_is_a_minute_off_is_always_seen(dht: TableDht, skew_s: float) -> None:
