@@ -1,6 +1,6 @@
 """How long does each interface take? Times the real commands with their defaults, for a small and a large input.
 
-    python -m tests.benchmarks.interfaces [--json] [--rows PATTERN …] [--baseline CHECKOUT]
+    python -m tests.benchmarks.interfaces [--json] [--rows PATTERN …]
 
 The machine must be idle, and needs Chromium and `make build/tasks`. `small` is the preset `1m`, and `large` is
 SmolLM2-135M-Instruct with adapters. Both are first trained for a few steps. `estimate_large` reads the config.json of
@@ -11,7 +11,7 @@ Qwen3-30B-A3B with an empty cache. The API has 4 thousand or 17 million paramete
     tokens_per_s     of `chat`, after the first token
     rival            the same figures for transformers (interfaces_runs/rival.py)
 
-`--baseline` measures another checkout instead, and adds `_before` to the names of its rows. It takes about 4 minutes.
+All rows take about 5 minutes.
 """
 
 import fnmatch
@@ -76,9 +76,8 @@ class Timing:
 
 @dataclass
 class Interfaces:
-    """Times the code in `checkout` with the inputs of one size. All files are in `folder`."""
+    """Times the commands with the inputs of one size. All files are in `folder`."""
 
-    checkout: Path
     folder: Path
     is_large: bool
 
@@ -129,7 +128,7 @@ class Interfaces:
         """Asks the bootstrap node of a new run."""
         self._seconds("init", "waiting.toml", *self._run_options, "--home=waiting")
         arguments = ["bootstrap", "waiting.toml", "--http=127.0.0.1:0", *_LOCAL]
-        with Command("waiting", arguments, folder=self.folder, prefix=["env", f"PYTHONPATH={self.checkout}"]) as node:
+        with Command("waiting", arguments, folder=self.folder) as node:
             node.wait_for_link()
             return self._seconds("status", "--home=waiting", "--no-public-relays", repeats=3)
 
@@ -138,10 +137,8 @@ class Interfaces:
 
     def _evaluate(self) -> Figures:
         figures = self._seconds("evaluate", "--data=test.jsonl", self._trained_home)
-        if self.checkout == ROOT:
-            rival = self._time(*_RIVAL, "evaluate", "model", ".", *(GENERAL_QUESTIONS if self.is_large else ()))
-            figures["rival"] = {"seconds": round(rival.end_s, 2)}
-        return figures
+        rival = self._time(*_RIVAL, "evaluate", "model", ".", *(GENERAL_QUESTIONS if self.is_large else ()))
+        return figures | {"rival": {"seconds": round(rival.end_s, 2)}}
 
     def _chat(self) -> Figures:
         def speed(timing: Timing) -> Figures:
@@ -151,20 +148,17 @@ class Interfaces:
             return {"seconds": round(timing.first_s, 2), "tokens": num_tokens, "tokens_per_s": round(rate, 1)}
 
         figures = speed(self._time(*command_line("chat", COUNTING, f"--max-tokens={CHAT_TOKENS}", self._trained_home)))
-        if self.checkout == ROOT:
-            rivals = [
-                speed(self._time(*_RIVAL, "chat", "model", dtype, str(CHAT_TOKENS), COUNTING)) | {"dtype": dtype}
-                for dtype in ("float32", "bfloat16")
-            ]
-            figures["rival"] = max(rivals, key=lambda rival: rival["tokens_per_s"])
-        return figures
+        rivals = [
+            speed(self._time(*_RIVAL, "chat", "model", dtype, str(CHAT_TOKENS), COUNTING)) | {"dtype": dtype}
+            for dtype in ("float32", "bfloat16")
+        ]
+        return figures | {"rival": max(rivals, key=lambda rival: rival["tokens_per_s"])}
 
     def _next_turn(self) -> Figures:
         home = self._trained_home.removeprefix("--home=")
         return self._script("next_turn.py", home, COUNTING)
 
     def _script(self, name: str, *arguments: str) -> Figures:
-        """A script is started by its path, since an older checkout does not have it."""
         output = self._time(sys.executable, "-P", str(SCRIPTS / name), *arguments).output
         return {"seconds": round(float(output.splitlines()[-1]), 6)}
 
@@ -173,7 +167,7 @@ class Interfaces:
 
     def _time(self, *command: str) -> Timing:
         variables = {
-            "PYTHONPATH": str(self.checkout),
+            "PYTHONPATH": str(ROOT),
             "HF_HUB_OFFLINE": "1",
             "TORCHINDUCTOR_CACHE_DIR": str(self.folder),  # our cache, which has the trials of models
         }
@@ -196,19 +190,15 @@ def main() -> None:
     """Run and print."""
     parser = arguments_for(__doc__)
     parser.add_argument("--rows", nargs="+", default=["*"], metavar="PATTERN", help="such as 'chat_*' or '*_small'")
-    parser.add_argument("--baseline", type=Path, help="measure this checkout instead; build its C code first")
     arguments = parser.parse_args()
-    baseline = vars(arguments).pop("baseline")  # its rows are published together with ours
-    if baseline and not (baseline / "llm_node" / "__main__.py").is_file():
-        parser.error(f"{baseline} is not a checkout of llm-node")
     if not TASK.is_dir():
         parser.error("the task is missing; run `make build/tasks`")
     results = Results("interfaces", parser, arguments)
     with tempfile.TemporaryDirectory(prefix="small-") as small, tempfile.TemporaryDirectory(prefix="large-") as large:
         rows = {
-            name + "_before" * bool(baseline): measure
+            name: measure
             for folder in (small, large)
-            for name, measure in Interfaces((baseline or ROOT).resolve(), Path(folder), folder == large).rows().items()
+            for name, measure in Interfaces(Path(folder), folder == large).rows().items()
             if any(fnmatch.fnmatch(name, pattern) for pattern in arguments.rows)
         }
         results.measure(rows)
