@@ -78,7 +78,7 @@ class ControlGossip:
     async def start(self) -> None:
         """The first `poll`. If the stored record says that the run has ended, the bootstrap node is asked too.
 
-        The organiser may have made the run longer. A peer with the final model would leave before the directory shows that.
+        Otherwise a peer with the final model could leave before it learns that the organiser has made the run longer.
         """
         facts = self._facts
         if facts.has_ended and facts.bootstrap_node != self._transport.peer_id:

@@ -172,7 +172,7 @@ class Directory:
         self._own: dict[PeerId, PeerRecord] = {}
         """Our own last record; empty before the first `publish`."""
         self._earlier_sequence = -1
-        """That of the record with our identity that was there before. If our clock was set back, it is higher than ours."""
+        """The highest sequence under our own id before our first `publish`. It exceeds ours if the clock was set back."""
         self._own_digest = digest_of(identity.peer_id)
         self._alive: Mapping[PeerId, PeerRecord] = {}
         self._cached_view = _View(self._alive, None)

@@ -125,9 +125,11 @@ def main() -> None:
         "friend": partial(with_friend, FineTune(SMALL, "bank77", epochs=1.6), tasks, num_seeds=arguments.repeats),
         "tutorial": partial(tutorial, SMALL),
     }
-    results.measure({name: rows[name] for name in arguments.rows if name in rows})
     untimed = {name: partial(SWEEPS[name], tasks) for name in arguments.rows if name in SWEEPS}
-    results.measure_in_processes(untimed, jobs=arguments.jobs)
+    try:
+        results.measure({name: rows[name] for name in arguments.rows if name in rows})
+    finally:
+        results.measure_in_processes(untimed, jobs=arguments.jobs)
     finish({"rows": dict(results)}, arguments)
 
 

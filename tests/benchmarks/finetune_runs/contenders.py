@@ -30,7 +30,7 @@ _LOCAL = "--output=model", "--http=127.0.0.1:0", *NETWORK
 class FineTune:
     """What both contenders train. `epochs` of None is our default, and 3 for the rival.
 
-    Only `train` takes another `rank`; 0 is full fine-tuning.
+    A `rank` of 0 is full fine-tuning. The rival always uses rank 16.
     """
 
     model: str
