@@ -138,6 +138,8 @@ class MachineFacts:
     phases: Mapping[int, StagePhase] = field(default_factory=dict)
     out_of_step: frozenset[int] = frozenset()
     """Stages that have missed too many iterations, or are finishing although another stage lacks training."""
+    with_old_length: frozenset[int] = frozenset()
+    """Stages whose peers do not know that the run's length has changed. One that is done will never learn it."""
     busy: frozenset[int] = frozenset()
     fetching: frozenset[int] = frozenset()
     """The stages with a FETCH in progress. `busy` has those with another action."""
@@ -265,7 +267,8 @@ def _peer_action(state: ControllerState, facts: MachineFacts, stage: int) -> Sta
     is_loaded = phase in (StagePhase.WAITING, StagePhase.TRAINING)
     is_outdated = is_loaded and own.running[stage] < min(own.copies.get(stage, 0), needed.get(facts.name, 0))
     lacks_approval = stage in state.unattended and facts.has_bootstrap_node and not facts.is_run_over
-    is_needed_again = (lacks_approval or StagePhase.WAITING in facts.phases.values()) and not facts.has_done_rounds
+    run_goes_on = stage in facts.with_old_length or StagePhase.WAITING in facts.phases.values()
+    is_needed_again = (lacks_approval or run_goes_on) and not facts.has_done_rounds
     return _first(
         (is_running and (must_go or is_outdated), StageAction.STOP),
         (is_running and stage in facts.out_of_step, StageAction.REJOIN),
@@ -566,7 +569,7 @@ def _may_leave(state: ControllerState, facts: MachineFacts) -> bool:
     if facts.name not in state.placement.stages or any(_is_due(state, facts, stage) for stage in facts.stages):
         return False
     if phases:
-        return phases == {StagePhase.DONE}
+        return phases == {StagePhase.DONE} and (facts.has_done_rounds or not facts.with_old_length)
     # Its checkpoint may be better than the final stage, so it waits until the stage's holder has left.
     awaits_turn = any(state.holders(stage) for stage in facts.own.saved)
     return not awaits_turn if facts.is_run_over else facts.has_done_rounds

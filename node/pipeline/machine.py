@@ -322,6 +322,7 @@ class StageMachine(Participant):
             backups=backup_stages(offers, held).get(self._name, frozenset()),
             phases=self._phases(),
             out_of_step=frozenset(stage for stage, peer in self.stage_peers.items() if peer.is_out_of_step),
+            with_old_length=self._stages_with_old_length(),
             busy=frozenset(stage for action, stage in self._actions if action is not StageAction.FETCH),
             fetching=frozenset(stage for action, stage in self._actions if action is StageAction.FETCH),
             has_just_started=now_s < self._started_at_s + GONE_AFTER_S,
@@ -369,6 +370,12 @@ class StageMachine(Participant):
             else:
                 phases[stage] = _PHASES.get(peer.lifecycle.state, StagePhase.LOADING)
         return phases
+
+    def _stages_with_old_length(self) -> frozenset[int]:
+        """A stage peer gets the control record from this machine, up to a heartbeat later."""
+        num_changes = self.node.facts.control.num_length_changes
+        known = {stage: peer.node.facts.control.num_length_changes for stage, peer in self.stage_peers.items()}
+        return frozenset(stage for stage in known if known[stage] < num_changes)
 
     def _owner_request(self) -> Literal["stop", "pause"] | None:
         if self._is_stopped:

@@ -314,15 +314,14 @@ def test_the_leader_makes_a_valid_placement_from_the_largest_false_one(num_machi
     assert reconcile(ControllerState(), facts)[0].holders(40) == {names[4]}
 
 
-@pytest.mark.parametrize("was_online", [False, True])
-def test_a_finished_stage_starts_again_only_if_the_bootstrap_node_has_missed_its_end(was_online: bool) -> None:
+def finishing_machine() -> MachineFacts:
     view = MachineView(
         status="ready",
         memory=StageMemory(stage_bytes=[1, 1], room_bytes=2, overhead_bytes=0),
         saved={0: 9, 1: 9},
         placement=Placement(number=1, stages={"aaaaaaaa": [0, 1]}),
     )
-    facts = MachineFacts(
+    return MachineFacts(
         now_s=0.0,
         name="aaaaaaaa",
         machines={"aaaaaaaa": view},
@@ -332,9 +331,24 @@ def test_a_finished_stage_starts_again_only_if_the_bootstrap_node_has_missed_its
         backup_interval_s=100.0,
         phases={0: StagePhase.FINISHING, 1: StagePhase.FINISHING},
     )
+
+
+@pytest.mark.parametrize("was_online", [False, True])
+def test_a_finished_stage_starts_again_only_if_the_bootstrap_node_has_missed_its_end(was_online: bool) -> None:
+    facts = finishing_machine()
     state, _ = reconcile(ControllerState(), replace(facts, has_bootstrap_node=was_online))
     _, actions = reconcile(state, replace(facts, phases={0: StagePhase.DONE, 1: StagePhase.FINISHING}))
     assert actions.stages == (() if was_online else ((StageAction.FREE, 0),))
+
+
+def test_a_machine_stays_if_a_stage_has_finished_without_knowing_the_new_length() -> None:
+    state, _ = reconcile(ControllerState(), finishing_machine())
+    done = replace(finishing_machine(), phases={0: StagePhase.DONE, 1: StagePhase.DONE})
+    assert reconcile(state, done)[1].leave
+    _, actions = reconcile(state, replace(done, with_old_length=frozenset([1])))
+    assert not actions.leave
+    assert actions.stages == ((StageAction.FREE, 1),)
+    assert reconcile(state, replace(done, with_old_length=frozenset([1]), has_done_rounds=True))[1].leave
 
 
 def test_the_first_placement_waits_for_the_links_of_a_machine_that_joins_an_hour_late() -> None:
