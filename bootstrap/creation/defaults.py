@@ -34,8 +34,6 @@ FINE_TUNING_RATE = 8e-5
 """For a short run that trains all weights of SmolLM2-135M."""
 MEASURED_WIDTHS = 576, 2048
 """Between these, the rate falls with the square root of the width. Above them it falls with the width itself, which is safer."""
-MEASURED_RANK = 16
-"""Above this rank, the rate of adapters falls with its square root (arXiv 2602.06204)."""
 STEP_TOKENS = {"1m": 2048, "3m": 4096, "10m": 8192, "25m": 8192, "50m": 16_384}
 """The batch size of a slow peer in a long run, in tokens. With fewer, Muon would take much of the time: it costs
 as much as training on 2 · width tokens."""
@@ -146,7 +144,8 @@ def _fine_tuning_rate(model: ModelSpec | TransformersSpec, inner: InnerSpec, *, 
     width = max(model.hidden_size, narrowest)
     rate = FINE_TUNING_RATE * math.sqrt(narrowest / width * min(widest / width, 1.0))
     if inner.lora_rank:
-        rate *= INNER_OPTIMIZERS[inner.optimizer].adapter_lr_factor * math.sqrt(min(MEASURED_RANK / inner.lora_rank, 1))
+        optimizer = INNER_OPTIMIZERS[inner.optimizer]
+        rate *= optimizer.adapter_lr_factor * math.sqrt(min(optimizer.full_rate_rank / inner.lora_rank, 1))
     rate *= length_factor(batch_tokens=inner.step_sequences * inner.sequence_tokens, num_steps=num_steps)
     return float(f"{rate:.2g}")
 

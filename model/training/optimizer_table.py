@@ -78,12 +78,14 @@ class OptimizerEntry:
         warmup_steps: the default of `inner.warmup_steps`.
         lr_times_width: the default learning rate from scratch is this, divided by the width of the model.
         adapter_lr_factor: the default learning rate of adapters is this many times that for full fine-tuning.
+        full_rate_rank: above this rank, that rate falls with the square root of the rank (arXiv 2602.06204).
     """
 
     rule: ElementwiseRule | MatrixRule
     warmup_steps: int
     lr_times_width: float
     adapter_lr_factor: float
+    full_rate_rank: int = 16
 
 
 def _adamw_step(weights: list[Tensor], gradients: list[Tensor], state: StateLists, group: Group) -> None:
@@ -132,6 +134,7 @@ INNER_OPTIMIZERS = {
         warmup_steps=16,  # a long warmup only costs time
         lr_times_width=0.85,
         adapter_lr_factor=30.0,
+        full_rate_rank=64,  # the largest one measured; the spectral norm of Muon's step does not grow with the rank
     ),
 }
 DEFAULT_OPTIMIZER = "muon"
