@@ -1,7 +1,7 @@
 """Runs `llm-node` with emulated bf16 matmuls: `python -m tests.benchmarks.finetune_runs.widened_matmuls`.
 
-On a CPU without bf16 instructions, torch multiplies bf16 up to 200 times more slowly than fp32. So each such matmul is computed in fp32
-here, and its result is rounded once, as the instructions do. All tensors keep their dtypes.
+On a CPU without bf16 instructions, torch multiplies bf16 up to 200 times more slowly than fp32. So each such matmul
+is computed in fp32 here, and its result is rounded once, as the instructions do. All tensors keep their dtypes.
 """
 
 import functools
