@@ -59,7 +59,7 @@ def _warning(manifest: Manifest, *, before: float | None, after: float | None, n
     if 0 < num_steps < FEW_STEPS:
         other = "more data" if manifest.inner.steps_grow else "a lower inner.step_sequences"
         return (
-            f"The run took only {num_steps} step{'s' * (num_steps > 1)}, so it has hardly changed the model; "
+            f"The run took only {num_steps} step{'s' * (num_steps > 1)}, which is too few to learn much; "
             f"train again with {longer}, or with {other}."
         )
     if before is None or after is None or after <= MEMORIZED_LOSS:

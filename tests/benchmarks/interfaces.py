@@ -11,7 +11,7 @@ Qwen3-30B-A3B with an empty cache. The API has 4 thousand or 17 million paramete
     tokens_per_s     of `chat`, after the first token
     rival            the same figures for transformers (interfaces_runs/rival.py)
 
-All rows take about 5 minutes.
+All rows take about 6 minutes.
 """
 
 import fnmatch

@@ -188,7 +188,7 @@ def test_the_first_loss_is_that_of_the_initial_weights_and_three_steps_are_no_su
     swarm.train("a")
     summary = swarm.summaries["a"]
     assert summary.heldout_loss_start == pytest.approx(learner_of(run[0].manifest, run[1]).evaluate())
-    assert "only 3 steps, so it has hardly changed the model" in summary_lines(summary)[-1]
+    assert "only 3 steps, which is too few to learn much" in summary_lines(summary)[-1]
 
 
 @virtual
