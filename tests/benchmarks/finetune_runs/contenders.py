@@ -72,7 +72,7 @@ def ours(run: FineTune, tasks: Path, *options: str, one_thread: bool = False, mo
             "precision": started["precision"],
             "evaluation_fraction": round(time_s["evaluation"] / sum(time_s.values()), 3),
             "training_loss": round(statistics.fmean(step["loss"] for step in steps[-_LAST_STEPS:]), 4),
-            **judged(folder / "model", tasks / run.task),
+            **judged(folder / "model", tasks / run.task, one_thread=one_thread),
         }
 
 
@@ -110,14 +110,16 @@ def rival(run: FineTune, tasks: Path, *, rate: float, seed: int) -> Figures:
         }
 
 
-def judged(model: Path, task: Path) -> Figures:
+def judged(model: Path, task: Path, *, one_thread: bool = False) -> Figures:
     """The accuracy and the loss on the task's test set."""
-    return _last_line_of("judge", [model, task], MachineMeter())
+    return _last_line_of("judge", [model, task], MachineMeter(), one_thread=one_thread)
 
 
-def _last_line_of(module: str, arguments: Sequence[object], meter: MachineMeter) -> Figures:
+def _last_line_of(
+    module: str, arguments: Sequence[object], meter: MachineMeter, *, one_thread: bool = False
+) -> Figures:
     command = [sys.executable, "-m", f"{__package__}.{module}", *map(str, arguments)]
-    variables = os.environ | {"HF_HUB_OFFLINE": "1"}
+    variables = os.environ | {"HF_HUB_OFFLINE": "1"} | ({"OMP_NUM_THREADS": "1"} if one_thread else {})
     with subprocess.Popen(command, cwd=ROOT, env=variables, stdout=subprocess.PIPE) as process:
         meter.pids.append(process.pid)
         output = process.communicate()[0]
