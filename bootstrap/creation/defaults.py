@@ -145,7 +145,7 @@ def _fine_tuning_rate(model: ModelSpec | TransformersSpec, inner: InnerSpec, *, 
     rate = FINE_TUNING_RATE * math.sqrt(narrowest / width * min(widest / width, 1.0))
     if inner.lora_rank:
         optimizer = INNER_OPTIMIZERS[inner.optimizer]
-        rate *= optimizer.adapter_lr_factor * math.sqrt(min(optimizer.full_rate_rank / inner.lora_rank, 1))
+        rate *= optimizer.adapter_lr_factor * optimizer.rank_factor(inner.lora_rank)
     rate *= length_factor(batch_tokens=inner.step_sequences * inner.sequence_tokens, num_steps=num_steps)
     return float(f"{rate:.2g}")
 

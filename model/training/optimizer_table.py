@@ -10,6 +10,7 @@ torch.optim.Muon is not used. It takes one matrix at a time, which leaves a GPU 
 which is up to 200 times slower than fp32 on CPUs without bfloat16 instructions.
 """
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
@@ -27,6 +28,8 @@ MUON_MOMENTUM = 0.9
 """Decay rate of the mean gradient in Muon."""
 ADAMW_RMS = 0.2
 """Typical root mean square of an AdamW step with a learning rate of 1."""
+LOWEST_MEASURED_RANK = 4
+"""Adapters of a lower rank get the default learning rate of this one."""
 
 Group = dict[str, Any]
 """A parameter group. It has `lr`, `weight_decay`, `smoothing` and `batch_tokens` (see `StepSettings`)."""
@@ -78,14 +81,20 @@ class OptimizerEntry:
         warmup_steps: the default of `inner.warmup_steps`.
         lr_times_width: the default learning rate from scratch is this, divided by the width of the model.
         adapter_lr_factor: the default learning rate of adapters is this many times that for full fine-tuning.
-        full_rate_rank: above this rank, that rate falls with the square root of the rank (arXiv 2602.06204).
+        equal_rate_ranks: the lowest and the highest rank with that rate; see `rank_factor`.
     """
 
     rule: ElementwiseRule | MatrixRule
     warmup_steps: int
     lr_times_width: float
     adapter_lr_factor: float
-    full_rate_rank: int = 16
+    equal_rate_ranks: tuple[int, int] = LOWEST_MEASURED_RANK, 16
+
+    def rank_factor(self, rank: int) -> float:
+        """Outside `equal_rate_ranks`, the rate of adapters is proportional to 1 / √rank (arXiv 2602.06204)."""
+        lowest, highest = self.equal_rate_ranks
+        rank = max(rank, LOWEST_MEASURED_RANK)
+        return math.sqrt(min(max(rank, lowest), highest) / rank)
 
 
 def _adamw_step(weights: list[Tensor], gradients: list[Tensor], state: StateLists, group: Group) -> None:
@@ -134,7 +143,7 @@ INNER_OPTIMIZERS = {
         warmup_steps=16,  # a long warmup only costs time
         lr_times_width=0.85,
         adapter_lr_factor=30.0,
-        full_rate_rank=64,  # the largest one measured; the spectral norm of Muon's step does not grow with the rank
+        equal_rate_ranks=(16, 64),
     ),
 }
 DEFAULT_OPTIMIZER = "muon"

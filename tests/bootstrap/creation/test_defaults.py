@@ -57,9 +57,13 @@ def test_steps_grow_unless_the_organiser_sets_their_size() -> None:
     [
         ("25m", {}, ("adamw", 3.3e-5, 100)),
         ("8b", {}, ("adamw", 8.7e-6, 100)),
+        ("25m", {"lora_rank": 1}, ("muon", 2e-3, 16)),
+        ("25m", {"lora_rank": 4}, ("muon", 2e-3, 16)),
+        ("25m", {"lora_rank": 8}, ("muon", 1.4e-3, 16)),
         ("25m", {"lora_rank": 16}, ("muon", 9.8e-4, 16)),
         ("25m", {"lora_rank": 64}, ("muon", 9.8e-4, 16)),
         ("25m", {"lora_rank": 256}, ("muon", 4.9e-4, 16)),
+        ("25m", {"lora_rank": 4, "optimizer": "adamw"}, ("adamw", 3.3e-4, 100)),
         ("25m", {"lora_rank": 64, "optimizer": "adamw"}, ("adamw", 1.6e-4, 100)),
         ("8b", {"lora_rank": 16, "optimizer": "adamw"}, ("adamw", 8.7e-5, 100)),
     ],
