@@ -51,8 +51,6 @@ NUM_CURVE_POINTS = 12
 
 def compare(results: Results) -> None:
     """Add the figures that compare the stored rows with their lone runs."""
-    if "ours_1" in results:
-        results.store("synchronous", as_synchronous(results["ours_1"]))
     for name, row in (ROWS | {"synchronous": ROWS["ours_1"]}).items():
         if name in results and row.baseline:
             results.derive(name, speedups(results[name], results, baseline=row.baseline))
@@ -82,6 +80,8 @@ def main() -> None:
     results = Results("methods", parser, arguments, published=["--data=novels"])
     runs = {name: partial(measure_row, row, num_points=NUM_CURVE_POINTS) for name, row in rows.items()}
     results.measure_in_processes(runs, jobs=arguments.jobs)
+    if "ours_1" in rows:
+        results.store("synchronous", as_synchronous(results["ours_1"]))
     compare(results)
     print(f"\n{'row':22}{'loss':>8}{'speed-up':>10}{'MB per peer':>13}")
     for name in rows:
