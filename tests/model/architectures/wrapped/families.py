@@ -53,6 +53,7 @@ SETTINGS = {name: value for name, value in TINY.items() if not name.startswith("
 def trials_in_this_process() -> Iterator[None]:
     """A process of its own takes ten seconds for each trial."""
 
+    @torch.enable_grad()  # as in a new process; findings are cached, and without gradients they have no activations
     def ask(task: str, settings: str) -> object:
         if "problem" in (reply := reply_to(task, settings)):
             raise DataError(reply["problem"])
