@@ -86,12 +86,12 @@ RUNS = {
     "alone": CurveRun(tokens=20_000, settings=_FIXED_BATCH),
     "large_batches": CurveRun(tokens=160_000, settings={"inner.step_sequences": 1, "inner.steps_grow": True}),
     "memorized": CurveRun(tokens=20_000, is_fine_tuning=True, lr_factor=400.0, num_choices=1),
-    "adapters_alone": CurveRun(tokens=4000, settings=_ADAPTERS | _FIXED_BATCH, is_fine_tuning=True, lr_factor=5.0),
+    "adapters_alone": CurveRun(tokens=4000, settings=_ADAPTERS | _FIXED_BATCH, is_fine_tuning=True, lr_factor=2.5),
     **{
         name: CurveRun(tokens=40_000, steps_s=_EIGHT_PEERS, settings={"sync.outer_optimizer": name})
         for name in OUTER_METHODS
     },
-    "adapters": CurveRun(tokens=16_000, steps_s=_EIGHT_PEERS, settings=_ADAPTERS, is_fine_tuning=True, lr_factor=15.0),
+    "adapters": CurveRun(tokens=16_000, steps_s=_EIGHT_PEERS, settings=_ADAPTERS, is_fine_tuning=True, lr_factor=7.5),
     "stages": CurveRun(tokens=4000, steps_s=(0.2,) * 8, settings=_STAGES | {"sync.planned_round_s": 6.0}),
 }
 
