@@ -71,13 +71,13 @@ _rival_once = cache(rival)
 
 
 def search_rates(search: str, tasks: Path, results: Results) -> Figures:
-    """Try those of RIVAL_RATES that the stored row lacks."""
+    """Try those of RIVAL_RATES that the stored row lacks. Each is stored at once, because one can take half an hour."""
     tried = {figures["rate"]: figures for figures in results.get(search, {}).get("tried", [])}
     for rate in RIVAL_RATES:
         if rate not in tried:
             figures = _rival_once(SEARCHES[search], tasks, rate=rate, seed=0)
             tried[rate] = {name: figures[name] for name in ("rate", "accuracy", "loss")}
-            print(search, figures, flush=True)
+            results.store(search, {"tried": list(tried.values())})
     return {"tried": list(tried.values())}
 
 
@@ -85,9 +85,7 @@ def compare(name: str, tasks: Path, results: Results, *, num_seeds: int) -> Figu
     run = COMPARISONS[name]
     searched = replace(run, has_little_memory=False)
     (search,) = (row for row, other in SEARCHES.items() if other == searched)
-    if search not in results:
-        results.store(search, search_rates(search, tasks, results))
-    rate = min(results[search]["tried"], key=lambda figures: figures["loss"])["rate"]
+    rate = min(search_rates(search, tasks, results)["tried"], key=lambda figures: figures["loss"])["rate"]
     pairs = []
     for seed in range(num_seeds):
         pairs.append((ours(run, tasks, f"--seed={seed}"), _rival_once(run, tasks, rate=rate, seed=seed)))
