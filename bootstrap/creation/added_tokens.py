@@ -49,7 +49,7 @@ def tokens_to_train(encoder: Encoder, head: Tensor, data: DataSpec, store: BlobS
     names = ", ".join(
         [*(escaped(tokenizer.name(token), 40) for token in ids[:_NUM_NAMED]), *["…"] * (len(ids) > _NUM_NAMED)]
     )
-    notes = [f"Added tokens: the embeddings of {len(ids):,} are trained with the adapters ({names})"]
+    notes = [f"Added tokens that are trained with the adapters: {len(ids):,} ({names})"]
     if len(used) > len(ids):
         notes.append(
             f"warning: Adapters cannot teach the other {len(used) - len(ids):,} added tokens; leave out --lora"

@@ -98,5 +98,5 @@ def _split_arguments(arguments: Sequence[str], known: Sequence[str]) -> tuple[di
 
 def _replaces_initial(manifest: Manifest, weights: dict[str, float]) -> bool:
     """`init` shuffles its sources into the same shards. To get other weights, all of them are prepared again."""
-    names = {source.name for source in manifest.data.sources if source.train_tokens}
+    names = {source.name for source in manifest.data.trained_sources}
     return len(names) > 1 and names <= set(weights)

@@ -85,6 +85,7 @@ class SourceSample(NamedTuple):
     """The tokens of `num_used` of a source's `num_read` documents. Unless `is_fully_read`, the source has more.
 
     Attributes:
+        is_limited: whether a limit on its size has left documents out. Others are missing if they cannot be used.
         longest_tokens: the length of its longest conversation, which may exceed the run's sequences.
     """
 
@@ -92,6 +93,7 @@ class SourceSample(NamedTuple):
     num_used: int
     num_read: int
     is_fully_read: bool
+    is_limited: bool
     questions: Sequence[HeldoutQuestion]
     longest_tokens: int
 
@@ -181,6 +183,8 @@ def encode_sample(
         num_used=len(used),
         num_read=sample.num_read,
         is_fully_read=sample.is_fully_read,
+        is_limited=len(sample.documents) < sample.num_read
+        or (num_tokens >= max_tokens and len(used) < sample.num_read),
         questions=read_questions(b"".join(document.question_line for document in used)),
         longest_tokens=max((length for document in used for length in document.sample_lengths), default=0),
     )

@@ -124,7 +124,7 @@ def _data(data: DataSpec) -> str:
     if data.kind == "local":
         return "Each volunteer trained on local data, which was not shared."
     what = "the source code of Python's standard library" if data.kind == "stdlib" else "data that the organiser chose"
-    sources = [_source_line(source.name, source.train_tokens) for source in data.sources if source.train_tokens]
+    sources = [_source_line(source.name, source.train_tokens) for source in data.trained_sources]
     return "\n".join([f"{data.train_tokens:,} tokens of {what}.", "", *sources]).strip()
 
 

@@ -108,7 +108,7 @@ class AnswerScore:
         """The score of each label, the commonest first. Empty if the answers are not labels."""
         names = {_meaning(prediction.expected): prediction.expected for prediction in self.predictions}
         expected = Counter(_meaning(prediction.expected) for prediction in self.predictions)
-        if len(expected) < 2 or 2 * sum(count for count in expected.values() if count > 1) <= expected.total():
+        if 2 * sum(count for count in expected.values() if count > 1) <= expected.total():
             return {}
         given = Counter(_meaning(prediction.answer) for prediction in self.predictions)
         correct = Counter(_meaning(prediction.answer) for prediction in self.predictions if prediction.is_correct)

@@ -9,7 +9,7 @@ from pathlib import Path
 from model.architectures.presets import PRESETS
 from model.formats.base_files import base_digest
 from node.swarm.control_file import ControlFile
-from protocol.run.manifest import Manifest
+from protocol.run.manifest import DataSpec, Manifest
 from protocol.run.work_units import num_epochs
 
 
@@ -54,7 +54,11 @@ def _start(manifest: Manifest) -> str:
 def _data(manifest: Manifest) -> str:
     """A hash identifies the training set, because two files can have one name."""
     data = manifest.data
-    return f"{data.train_tokens:,} tokens, hash {data.index[:8]}" if data.index else "local data"
+    if not data.index:
+        return "local data"
+    sizes = [source.train_tokens for source in data.trained_sources]
+    mixture = ", mixed " + ":".join(f"{100 * size / sum(sizes):.3g}" for size in sizes)
+    return f"{data.train_tokens:,} tokens{mixture * (len(sizes) > 1)}, hash {data.index[:8]}"
 
 
 def _length(manifest: Manifest) -> str:
@@ -77,7 +81,7 @@ def training_command(manifest: Manifest, *, base: str) -> str:
     data = manifest.data
     options = _model_options(manifest, base=base)
     if data.kind == "files":
-        options += [("--data", source.name) for source in data.sources if source.train_tokens] or [("--data", "DATA")]
+        options += _file_options(data)
     else:
         options += [("--data", data.kind), *[("--own-data", "DATA")] * manifest.has_local_data]
     if inner.lora_rank:
@@ -93,6 +97,14 @@ def training_command(manifest: Manifest, *, base: str) -> str:
         names += ["is_repeatable"] * (not inner.is_repeatable)  # --seed would turn it on
     options += [("--set", f"inner.{name}={str(getattr(inner, name)).lower()}") for name in names]
     return " \\\n  ".join(["llm-node train", *(shlex.join(map(str, option)) for option in options)])
+
+
+def _file_options(data: DataSpec) -> list[tuple[object, ...]]:
+    """The manifest has no weights, but each source's number of tokens gives the same mixture."""
+    trained = data.trained_sources
+    names = [source.name + f":{source.train_tokens}" * (len(trained) > 1) for source in trained]
+    heldout = [("--heldout", source.name) for source in data.sources if not source.train_tokens]
+    return [*(("--data", name) for name in names or ["DATA"]), *heldout]
 
 
 def _model_options(manifest: Manifest, *, base: str) -> list[tuple[object, ...]]:

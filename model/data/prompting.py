@@ -7,7 +7,7 @@ Each family marks its reasoning in another way. The marks are found by rendering
 """
 
 from collections.abc import Iterable, Iterator, Sequence
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import chain
 from typing import NamedTuple
 
@@ -19,7 +19,7 @@ _ANSWER = {"role": "assistant", "content": "ANSWER0X"}
 
 
 class Reply(NamedTuple):
-    """What a model has written, without special tokens."""
+    """What a model has written, without the markers of the conversation."""
 
     reasoning: str = ""
     answer: str = ""
@@ -47,6 +47,7 @@ class Prompter:
     def __init__(self, chat_template: str, tokenizer: Tokenizer) -> None:
         self._template = ChatTemplate(chat_template)
         self._tokenizer = tokenizer
+        self._without_markers = partial(tokenizer.without_markers, chat_template=chat_template)
 
     def close(self) -> None:
         """End the process of the chat template."""
@@ -73,7 +74,7 @@ class Prompter:
             reasoning, text = _split_at(rest, marks.after_reasoning, is_complete=is_complete)
         elif (rest := _after(whole, marks.before_plain_answer)) is not None and len(rest) < len(text):
             text = rest
-        return Reply(self._tokenizer.without_special(reasoning).strip(), self._tokenizer.without_special(text).lstrip())
+        return Reply(self._without_markers(reasoning).strip(), self._without_markers(text).lstrip())
 
     def split_chunks(self, chunks: Iterable[str]) -> Iterator[Reply]:
         """Like `split`, for a text that is still being written. It yields what each chunk adds to both parts."""

@@ -253,6 +253,13 @@ class Tokenizer:
         """A text without the names of special tokens."""
         return self._special_names.sub("", text)
 
+    def without_markers(self, text: str, chat_template: str) -> str:
+        """A text without the special tokens that structure a conversation. Others stay, because they can be labels."""
+        usual = self.begin_of_text, *self.end_tokens, PADDING
+        return self._special_names.sub(
+            lambda name: "" if name[0] in usual or name[0] in chat_template else name[0], text
+        )
+
     @cached_property
     def _special_names(self) -> re.Pattern[str]:
         return re.compile("|".join(map(re.escape, sorted(self._special, key=len, reverse=True))))

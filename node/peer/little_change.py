@@ -55,6 +55,8 @@ def may_need_memorizing(manifest: Manifest) -> bool:
 
 
 def _warning(manifest: Manifest, *, before: float | None, after: float | None, num_steps: int) -> str:
+    if after is not None and after <= MEMORIZED_LOSS:
+        return ""
     longer = "more --days" if manifest.sync.total_s else "more --epochs or --tokens"
     if 0 < num_steps < FEW_STEPS:
         other = "more data" if manifest.inner.steps_grow else "a lower inner.step_sequences"
@@ -62,7 +64,7 @@ def _warning(manifest: Manifest, *, before: float | None, after: float | None, n
             f"The run took only {num_steps} step{'s' * (num_steps > 1)}, which is too few to learn much; "
             f"train again with {longer}, or with {other}."
         )
-    if before is None or after is None or after <= MEMORIZED_LOSS:
+    if before is None or after is None:
         return ""
     if manifest.memorizes:
         # With --train-on all, the loss includes questions, which no model can predict.

@@ -180,7 +180,8 @@ class Home:
         if fitting:
             return fitting[0]
         named = "" if query is None else f" {query[:64]!a}"
-        remedy = "use a name or an id from `llm-node runs`" if folders else "join one first"
+        choices = f"a name from `llm-node runs`, or at least {MIN_ID_CHARS} characters of an id"
+        remedy = f"use {choices}" if folders else "join one first"
         raise UserError(f"no run{named} in {self.root}; {remedy}, or choose another home with --home")
 
 

@@ -87,7 +87,7 @@ class DataPlan(Message):
         """The data of the manifest, which must have shards."""
         data = manifest.data
         assert data.index is not None
-        name = "+".join(source.name for source in data.sources if source.train_tokens)[:128] or data.kind
+        name = "+".join(source.name for source in data.trained_sources)[:128] or data.kind
         part = DataPart(index=data.index, num_shards=data.num_shards, num_tokens=data.train_tokens)
         return cls(datasets=[Dataset(name=name, parts=[part])], prepared_fraction=0.0 if data.expected_tokens else 1.0)
 

@@ -256,6 +256,11 @@ class DataSpec(Section):
             raise ValueError("data.index must be given for kind files or stdlib, and left out for kind local")
         return self
 
+    @property
+    def trained_sources(self) -> list[SourceSpec]:
+        """The others only have held-out text."""
+        return [source for source in self.sources if source.train_tokens]
+
 
 class InnerSpec(Section):
     """How each peer trains between two exchanges of weights."""

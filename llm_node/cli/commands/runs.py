@@ -44,6 +44,8 @@ def runs(
             )
         for folder in left_by_scripts(place.root):
             say(f"{folder} has what a script has trained in a removed run. If you do not need it, delete that folder.")
+    except BrokenPipeError:
+        raise  # as with `| head`; typer ends quietly
     except OSError as error:
         raise UserError(f"cannot use {error.filename or place.root}: {error.strerror}; check its permissions") from None
 

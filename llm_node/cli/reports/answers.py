@@ -81,11 +81,15 @@ def _baseline_lines(score: AnswerScore) -> list[str]:
     if score.baseline is None:
         return []
     label, accuracy = score.baseline
+    if len(score.classes) == 1:
+        return [
+            f"warning: Every expected answer is {escaped(label, _NAME_CHARS)}, so always giving it scores 100 %. "
+            "Test other answers with `llm-node evaluate --data FILE`."
+        ]
     fact = f"the commonest answer, {escaped(label, _NAME_CHARS)}, which scores {proportion_text(accuracy)}."
     if score.is_at_baseline:
-        return [
-            f"warning: The model is no better than always giving {fact} Add examples of the other answers, or train longer."
-        ]
+        remedy = "Add examples of the answers that it gets wrong, or train longer."
+        return [f"warning: The model is no better than always giving {fact} {remedy}"]
     return [f"The baseline is to always give {fact}"]
 
 
@@ -99,7 +103,7 @@ def _table_lines(header: list[str], scores: dict[str, list[Proportion]], *, is_b
     rows = [header, *([escaped(name, _NAME_CHARS), *map(proportion_text, scores[name])] for name in names)]
     first, *widths = (max(map(len, column)) for column in zip(*rows, strict=True))
     lines = ["  ".join(["", name.ljust(first), *map(str.rjust, cells, widths, strict=False)]) for name, *cells in rows]
-    others = [f"  `llm-node evaluate` shows all {len(scores):,}."] * (len(names) < len(scores))
+    others = [f"  `llm-node evaluate` shows all {len(scores):,} rows."] * (len(names) < len(scores))
     return ["", *lines, *others]
 
 

@@ -91,7 +91,7 @@ def _score_rows(score: AnswerScore) -> dict[str, Proportion]:
 
 def _verdict(pair: PairedResults, names: Sequence[str]) -> str:
     first, second = pair.num_only_correct
-    counts = f"Answers that only one run gets right: {first:,} and {second:,}."
+    counts = f"Answers that only one run gets right: {first:,} for {names[0]}, and {second:,} for {names[1]}."
     if pair.p_value >= _SIGNIFICANCE:
         return f"{counts} This may be chance (p = {pair.p_value:.2f})."
     return f"{counts} So {names[second > first]} is more accurate (p = {pair.p_value:.1g})."

@@ -71,7 +71,13 @@ def _entry(comparison: Comparison) -> dict[str, Any]:
         "loss": {model: loss.mean for model, loss in losses.items()},
         "bits_per_byte": {model: loss.bits_per_byte(comparison.num_bytes) for model, loss in losses.items()},
         **score_entries(comparison.score),
-        "documents": sample and {"used": sample.num_used, "read": sample.num_read, "read_all": sample.is_fully_read},
+        "documents": sample
+        and {
+            "used": sample.num_used,
+            "read": sample.num_read,
+            "read_all": sample.is_fully_read,
+            "is_sample": sample.is_limited,
+        },
     }
 
 
@@ -121,7 +127,7 @@ def print_evaluation(document: Mapping[str, Any]) -> None:
         table.add_row(entry["name"], f"{entry['tokens']:,}", *numbers)
     console.print(table)
     for entry in document["data"]:
-        if (documents := entry["documents"])["used"] < documents["read"]:
+        if (documents := entry["documents"])["is_sample"]:
             whole = f"{'its' if documents['read_all'] else 'its first'} {documents['read']:,} records or passages"
             console.print(f"{entry['name']}: a random sample of {documents['used']:,} of {whole}; see --max-tokens.")
     if document["tasks"]:

@@ -20,6 +20,7 @@ from protocol.helpers.state_files import read_state
 from protocol.identity import PeerId
 from protocol.run.control import Control
 from protocol.run.manifest import Manifest
+from protocol.run.run_facts import RunFacts
 
 _SHOWN_ELSEWHERE = {"model", "data", "own_data", "heldout", "inner.lr", "inner.lora_rank", "seed"}
 
@@ -49,7 +50,7 @@ def _details(run: StoredRun) -> list[str]:
         f"Model: {_model(manifest, run.folder)}",
         *([] if manifest.kind == "custom" else [f"Data: {_data(manifest, control)}"]),
         f"Settings: {'; '.join([*_settings(manifest, control), *given])}",
-        f"Result: {_result(control, has_model=run.has_model())}",
+        f"Result: {_result(manifest, control, has_model=run.has_model())}",
         *(f"Export: {path}" for path in exports),
     ]
 
@@ -72,10 +73,11 @@ def _model(manifest: Manifest, folder: Path) -> str:
 def _data(manifest: Manifest, control: Control) -> str:
     if manifest.has_local_data:
         return "each peer's local data"
-    names = ", ".join(source.name for source in manifest.data.sources if source.train_tokens)
-    return f"{names or manifest.data.kind} ({count(manifest.train_tokens)} tokens)" + ", amended" * bool(
-        control.data_notes
-    )
+    sources = [(source.name, source.train_tokens) for source in manifest.data.trained_sources]
+    if len(sources) < 2 or manifest.data.expected_tokens:
+        sources = [(", ".join(name for name, _ in sources) or manifest.data.kind, manifest.train_tokens)]
+    listed = ", ".join(f"{name} ({count(num_tokens)} tokens)" for name, num_tokens in sources)
+    return listed + ", amended" * bool(control.data_notes)
 
 
 def _settings(manifest: Manifest, control: Control) -> list[str]:
@@ -99,7 +101,9 @@ def _given_options(folder: Path) -> list[str]:
     return [f"{name.removeprefix('reading.')}={json.dumps(options[name], ensure_ascii=False)}" for name in shown]
 
 
-def _result(control: Control, *, has_model: bool) -> str:
+def _result(manifest: Manifest, control: Control, *, has_model: bool) -> str:
+    if RunFacts.of_stored(manifest, control).ends_with_base:
+        return "ended with its initial model, because no trained weights were better"
     state = "ended" if control.has_ended else "unfinished"
     if (approved := control.approved) is not None:
         loss = "" if approved.loss is None else f" with a loss of {approved.loss:.3f}"

@@ -44,13 +44,15 @@ def _quick_trials() -> Iterator[None]:
 
 
 def with_added_tokens(folder: Path, family: str, *, is_tied: bool) -> str:
-    """A base whose tokens 300 to 302 were added as users do it. The data never has the last one."""
+    """A base whose tokens 300 to 302 were added as users do it, the first as a special token. The data never has the last one."""
     import transformers
 
     publish(folder, family, tie_word_embeddings=is_tied)
     tokenizer = transformers.AutoTokenizer.from_pretrained(folder)
     assert len(tokenizer) == 300
-    tokenizer.add_tokens([*LABELS.values(), "<unused>"])
+    special, plain = LABELS.values()
+    tokenizer.add_tokens([special], special_tokens=True)
+    tokenizer.add_tokens([plain, "<unused>"])
     tokenizer.save_pretrained(folder)
     model = load(folder)
     for size in (300, len(tokenizer)):

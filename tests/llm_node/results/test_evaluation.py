@@ -135,13 +135,20 @@ def test_a_sorted_file_is_sampled_as_a_whole(chat_home: Home, tmp_path: Path) ->
     assert f"a random sample of {result['documents']['used']} of its 1,000 records" in shown
 
 
+def test_a_skipped_record_is_not_blamed_on_sampling(chat_home: Home, tmp_path: Path) -> None:
+    data = write_answers(tmp_path / "a.jsonl", ["Fine.", "No", ""])
+    documents = evaluate(chat_home, f"--data={data}")["data"][0]["documents"]
+    assert documents["used"] < documents["read"]
+    assert "--max-tokens" not in done("evaluate", f"--home={chat_home.root}", f"--data={data}")
+
+
 def test_only_the_beginning_of_a_large_download_is_sampled(
     chat_home: Home, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("model.data.reading.sources.Source.is_remote", True)
     monkeypatch.setattr("llm_node.results.evaluation.MAX_DOWNLOAD_BYTES", 10 * len("Zebra cFine."))
     (result,) = evaluate(chat_home, f"--data={write_answers(tmp_path / 'a.jsonl', ['Fine.'] * 50)}")["data"]
-    assert result["documents"] == {"used": 10, "read": 10, "read_all": False}
+    assert result["documents"] == {"used": 10, "read": 10, "read_all": False, "is_sample": False}
 
 
 @pytest.mark.slow
@@ -195,7 +202,8 @@ def test_train_counts_only_the_answers_that_end_in_time(
     monkeypatch.setattr("llm_node.results.final_answers.TRAINED_S", limit_s)
     trained = load_trained(chat_home, None)
     assert trained.run_folder
-    *_, line = result_lines(checked(trained, tmp_path), trained.run_folder)
+    lines = result_lines(checked(trained, tmp_path), trained.run_folder)
+    (line,) = (line for line in lines if "(held-out): " in line)
     assert line.startswith("Exact match (held-out): 100 %" if limit_s else "Not scored (held-out): ")
 
 

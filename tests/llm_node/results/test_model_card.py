@@ -23,6 +23,7 @@ from node.swarm.control_file import ControlFile
 from protocol.blobs.store import BlobStore
 from protocol.run.control import Approved, Control
 from protocol.run.records import SnapshotRef
+from tests.bootstrap.creation.prepared import write_records
 from tests.llm_node.cli.runner import done
 from tests.llm_node.results.exports import started, with_template
 from tests.node.homes import left_home
@@ -132,12 +133,15 @@ def test_a_system_prompt_with_terminal_commands_does_not_become_the_default() ->
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("weights", [[""], ["", ""], [":0.3", ":0.7"]], ids=["one file", "two files", "a mixture"])
 def test_the_command_in_the_card_has_no_path_and_gives_the_same_run(
-    chat_home: Home, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    chat_home: Home, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, weights: list[str]
 ) -> None:
     folder = tmp_path / "secret-project"
     export_model(load_trained(chat_home, None), folder / "MODEL", ExportOptions())
-    data = [str(write_conversations(folder / "it's $(chats).jsonl", num=60))]
+    rows = [{"prompt": f"Is {number} even?", "completion": str(number % 2 == 0)} for number in range(40)]
+    files = write_conversations(folder / "it's $(chats).jsonl", num=60), write_records(folder / "even.jsonl", rows)
+    data = [f"{file}{weight}" for file, weight in zip(files, weights, strict=False)]
     trained = started(folder, model=str(folder / "MODEL"), rank=2, data=data, seed=7, heldout_tokens=0)
     card = model_card(trained, ExportOptions(), base="", precision="float32", loading=Loading())
     assert "secret-project" not in card

@@ -57,6 +57,13 @@ def test_labels_have_recall_and_precision() -> None:
     assert "\n  c " not in brief
 
 
+def test_a_perfect_score_on_only_one_label_gets_a_warning() -> None:
+    score = scored(*[("ok", "ok")] * 16)
+    assert score.is_at_baseline
+    assert "warning: Every expected answer is ok," in "\n".join(score_lines("x", score, is_brief=True))
+    assert scored(("ok", "ok")).baseline is None
+
+
 def test_names_from_the_data_cannot_command_the_terminal() -> None:
     answer = '{"\\u001b[2J": "\x9b"}'
     assert all(map(str.isprintable, score_lines("\x1b", scored((answer, answer), (answer, "\x1b"), ("b", "b")))))

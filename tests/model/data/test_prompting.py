@@ -182,6 +182,13 @@ def test_a_model_without_a_format_for_reasoning_may_use_think_tags(text: str, re
     assert Reply(*map("".join, zip(*chunks, strict=True))) == reply
 
 
+def test_a_reply_loses_the_markers_of_its_template_but_keeps_other_special_tokens() -> None:
+    theirs = tokenizer_like("qwen")
+    theirs.add_special_tokens(["<alarm>"])
+    with closing(Prompter(CHAT_ML, Tokenizer(theirs.to_str().encode()))) as prompter:
+        assert prompter.split("<|im_start|><alarm><|im_end|><|endoftext|>") == Reply("", "<alarm>")
+
+
 def test_the_default_of_the_switch_can_be_changed_again_and_can_be_fixed() -> None:
     off = with_default_thinking(OPENS_REASONING, is_on=False)
     on = with_default_thinking(off, is_on=True)

@@ -10,6 +10,7 @@ from node.peer.little_change import little_change_warning
     ("before", "after", "num_steps", "words"),
     [
         (3.0, 2.0, 3, "only 3 steps"),
+        (3.0, 0.005, 14, ""),
         (3.0, 2.99, 500, "hardly changed"),
         (3.0, 3.5, 500, "worse"),
         (3.0, 3.5, 10, "worse"),

@@ -100,7 +100,9 @@ def test_a_name_that_fits_no_run_removes_nothing(history: History, name: str) ->
 
 def test_the_first_characters_of_an_id_are_not_taken_for_a_name(history: History) -> None:
     short = history.folders["old"].name[:2]
-    assert f"no run '{short}'" in refused("export", "out", f"--run={short}")
+    message = refused("export", "out", f"--run={short}")
+    assert f"no run '{short}'" in message
+    assert "at least 6 characters" in message
     history.add(short)
     done("runs", "--remove", short, "--force")
     assert history.home.runs() == [history.folders["old"], history.folders["latest"]]
@@ -128,6 +130,13 @@ def test_runs_of_one_name_show_how_they_differ(history: History, tmp_path: Path)
     assert settings.endswith("inner.weight_decay=0.5")
     assert result == "  Result: unfinished; no trained model in this home"
     assert export_line == f"  Export: {tmp_path}"
+
+
+def test_a_run_that_has_gone_back_to_its_base_shows_no_trained_model(
+    history: History, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("protocol.run.run_facts.RunFacts.ends_with_base", True)
+    assert "Result: ended with its initial model, because no trained weights were better\n" in done("runs")
 
 
 def test_a_run_that_may_not_be_deleted_is_reported(history: History, monkeypatch: pytest.MonkeyPatch) -> None:
