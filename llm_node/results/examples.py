@@ -64,7 +64,8 @@ def continue_texts(start: TrainedModel, trained: TrainedModel, text: Tokens, *, 
     def write(model: TrainedModel, max_tokens: int) -> list[Reply]:
         sampling = Sampling(max_tokens=max_tokens, temperature=0.7, top_p=0.9)
         texts = model.answer_all(beginnings, sampling, deadline_s=time.monotonic() + limit_s)
-        return [Reply(answer=model.tokenizer.without_special(text)) for text in texts]
+        template = model.manifest.tokenizer.chat_template
+        return [Reply(answer=model.tokenizer.without_markers(text, template)) for text in texts]
 
     after = write(trained, _AFTER_TOKENS)
     before = write(start, _BEFORE_TOKENS) if _needs_before(trained, after) else []

@@ -249,10 +249,6 @@ class Tokenizer:
         before, after = (self.decode(ids, with_special=with_special) for ids in (context, [*context, *tokens]))
         return after[len(before) :]
 
-    def without_special(self, text: str) -> str:
-        """A text without the names of special tokens."""
-        return self._special_names.sub("", text)
-
     def without_markers(self, text: str, chat_template: str) -> str:
         """A text without the special tokens that structure a conversation. Others stay, because they can be labels."""
         usual = self.begin_of_text, *self.end_tokens, PADDING

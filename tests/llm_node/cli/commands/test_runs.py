@@ -1,5 +1,6 @@
 """`llm-node runs` shows disk use, and removes a run without harming another one or losing a model by accident."""
 
+import errno
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -12,7 +13,7 @@ from node.units import size
 from protocol.blobs.store import BlobStore
 from protocol.identity import BlobId, Identity, hold_identity
 from protocol.run.manifest import InitialStateSpec
-from tests.llm_node.cli.runner import done, refused
+from tests.llm_node.cli.runner import done, invoke, refused
 from tests.node.homes import History
 from tests.protocol.samples import manifest
 
@@ -137,6 +138,13 @@ def test_a_run_that_has_gone_back_to_its_base_shows_no_trained_model(
 ) -> None:
     monkeypatch.setattr("protocol.run.run_facts.RunFacts.ends_with_base", True)
     assert "Result: ended with its initial model, because no trained weights were better\n" in done("runs")
+
+
+def test_a_closed_pipe_is_not_blamed_on_the_home(history: History, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("llm_node.cli.commands.runs.say", Mock(side_effect=BrokenPipeError(errno.EPIPE, "Broken pipe")))
+    result = invoke("runs")
+    assert (result.exit_code, result.output) == (1, "")
+    assert isinstance(result.exception, SystemExit)
 
 
 def test_a_run_that_may_not_be_deleted_is_reported(history: History, monkeypatch: pytest.MonkeyPatch) -> None:
