@@ -2,7 +2,6 @@
 
 import contextlib
 import json
-import os
 import subprocess
 import sys
 import tempfile
@@ -61,12 +60,14 @@ class RealRun:
         return self.script("-c", _WITH_PAUSES, json.dumps(host), path, *arguments)
 
     def script(self, *arguments: object) -> subprocess.Popen[str]:
-        """Start Python in the run's folder. Its standard error is part of its output."""
-        path = os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")]))
+        """Start Python in the run's folder. Its standard error is part of its output.
+
+        Like a user's script, it sees only `llm_node`. With the checkout on its path, it would get our `kernels`.
+        """
         process = subprocess.Popen(
             [sys.executable, *map(str, arguments)],
             cwd=self.folder,
-            env=environment(self.temporary) | {"LLM_NODE_LISTEN": LISTEN.partition("=")[2], "PYTHONPATH": path},
+            env=environment(self.temporary) | {"LLM_NODE_LISTEN": LISTEN.partition("=")[2]},
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,

@@ -61,6 +61,7 @@ def test_a_script_with_its_own_model_py_trains_for_a_number_of_samples(run: Real
 
 
 @pytest.mark.very_slow
+@pytest.mark.expects_warning("multiple Py_tp_repr")  # from Hugging Face's package `kernels`, which transformers imports
 def test_the_trainer_of_transformers_shares_only_its_adapters_and_stops_with_the_run(run: RealRun) -> None:
     trainer = EXAMPLES / "peft_trainer.py"
     (run.folder / "input.txt").write_text(TEXT)
