@@ -111,7 +111,7 @@ async def test_the_pages_follow_a_run_from_its_empty_page_to_its_end(tmp_path: P
             await expect(page.locator("#peers tr", has_text=PERSIAN)).to_contain_text("direct")
             await check_return_after_a_kill(page, swarm, second)
 
-            await asyncio.to_thread(organiser.wait_for, "approved")
+            await asyncio.to_thread(organiser.wait_for, "approved", count=2)  # a rollback needs an older one
             await run_command(swarm, "rollback", home)
             await expect(visitors.locator("#marks")).to_contain_text("rolled back to round")
             await asyncio.to_thread(first.wait_for, "rollback")

@@ -124,11 +124,12 @@ def test_a_text_part_without_a_causal_class_cannot_begin_from_scratch(tmp_path: 
 @pytest.mark.net
 @pytest.mark.very_slow
 def test_real_processes_fine_tune_distilgpt2(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """This downloads the model."""
+    """This downloads the model. The length is 16 steps, because a busy machine takes hardly any in a given time."""
     monkeypatch.delenv("HF_HUB_OFFLINE")
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", False)
-    settings = {"inner.sequence_tokens": 64, "inner.step_sequences": 2, "inner.warmup_steps": 2, "sync.total_s": 80}
-    with RealSwarm(tmp_path, settings | {"sync.planned_round_s": 20.0}, model="distilbert/distilgpt2") as swarm:
+    settings = {"inner.sequence_tokens": 64, "inner.step_sequences": 2, "inner.warmup_steps": 2}
+    settings |= {"sync.total_tokens": 16 * 2 * 64, "sync.planned_round_s": 20}
+    with RealSwarm(tmp_path, settings, model="distilbert/distilgpt2") as swarm:
         link = swarm.bootstrap().link
         peers = [swarm.join(name, f"--peer={link}") for name in ("a", "b")]
         summaries = [peer.wait_for("summary") for peer in peers]

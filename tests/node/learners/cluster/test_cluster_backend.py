@@ -4,6 +4,7 @@ import os
 import signal
 from collections.abc import Iterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -15,8 +16,10 @@ from model.training.memory_optimizations import MemoryOptimizations
 from node.learners.cluster.commands import Cluster
 from node.learners.cluster.rank_model import RankModel
 from node.learners.cluster.sharded_model import ShardedModel
+from protocol.helpers.child_process import Child
 from tests.families.table import FAMILIES
 from tests.model.architectures.wrapped.families import publish, run_of, trials_in_this_process
+from tests.node.learners.cluster import local_rank
 from tests.node.learners.cluster.clusters import assert_same_state, cluster_of, learner_on, other_ranks, train
 from tests.node.learners.learners import batch_size_of, batches_of, step, weights_of
 from tests.node.pretrained import run_from
@@ -37,6 +40,8 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Run:
 @pytest.fixture(scope="module")
 def two() -> Iterator[Cluster]:
     with cluster_of(2) as cluster:
+        with mock.patch("node.learners.cluster.local.Child", return_value=Child(f"{local_rank.__name__}:main")):
+            cluster.connect()
         yield cluster
 
 
