@@ -1,6 +1,7 @@
 """A cluster of the GPUs of this machine, for which the peer starts the other ranks itself."""
 
 import contextlib
+import multiprocessing
 import os
 import subprocess
 import sys
@@ -114,6 +115,8 @@ def _abort_after_failure(child: Child, own: Rank) -> None:
 def _main(*place: Any) -> None:
     """Main function of the other ranks. It only replies that it runs; all else goes through torch.distributed."""
     ignore_stop_signals()
+    # Compiling makes a semaphore. With other start methods, Python warns of a leak when this process is ended.
+    multiprocessing.set_start_method("fork")
     reply(None)
     try:
         follow(RankPlace(*place))
