@@ -198,6 +198,7 @@ def _start_afresh() -> None:
     config.triton.autotune_pointwise = False
     config.test_configs.force_filter_reduction_configs = True
     config.shape_padding = False
+    torch.backends.cuda.enable_cudnn_sdp(False)  # torch prefers cuDNN's attention on sm_90, and the stub has no cuDNN
     blockwise._operators()
     blockwise._works_on[torch.device("cuda", 0)] = True  # the stub computes nothing that could be compared
     torch.compiler.reset()
