@@ -174,6 +174,9 @@ class MemoryFormulas:
             if has_adapters and value_bytes == 2:  # LayerNorm never keeps them, which only `fraction` leaves room for
                 all_layers -= len(part.layers) * scaled_inputs
             largest = fraction * part.findings.largest_layer.of_sequence(length)
+            if has_adapters and not is_cpu(self.device):  # the trial has trained experts; frozen ones keep no inputs
+                inputs = value_bytes * length * self._expert_input_values()
+                largest, all_layers = largest - inputs / len(part.layers), all_layers - inputs
             if not self.has_fused_attention:
                 largest += part.findings.largest_layer.unfused_bytes(length)
                 all_layers += part.findings.all_layers.unfused_bytes(length)
@@ -197,6 +200,14 @@ class MemoryFormulas:
         if on_cpu and has_adapters:  # see `_AdaptedSwiGLU`
             kept -= scaled_inputs + 2 * value_bytes * length * part.config.intermediate_size
         return layer + mask, layer + (len(part.layers) - 1) * kept + mask
+
+    def _expert_input_values(self) -> float:
+        """A lower bound for the inputs of all experts that one token uses. A matrix may be stored transposed."""
+        config = self.manifest.model
+        weights = expert_weights(self.part).values()
+        num_unused = config.num_parameters - config.num_active_parameters
+        used_fraction = 1 - num_unused / max(1, sum(weight.numel() for weight in weights))
+        return used_fraction * sum(len(weight) * min(weight.shape[1:]) for weight in weights)
 
     def copy_bytes(self) -> float:
         """Each thread has its own gradient of the matrix that it has reached, and perhaps 16-bit copies of the weights."""
