@@ -15,6 +15,7 @@ from bootstrap.checkpoints.machine_use import MachineUse
 from bootstrap.checkpoints.model_check import check_weights, full_model_loss, initial_loss, is_heldout_set
 from model.data.shards import Tokens
 from node.checkpoints.approved import KeptCheckpoint, read_approved
+from node.checkpoints.available_snapshots import lists
 from node.runtime.compute import Compute
 from node.status.status_node import StatusNode
 from protocol.run.choice import OWN_DATA_POLICY, Candidate, choose
@@ -124,11 +125,14 @@ class CheckpointJudge:
     def awaited_peers(self, new: SnapshotRef) -> list[FullModelRecord]:
         """The peers whose losses are still missing for a choice about these finished weights.
 
-        With local data, these are all sites. With scripts, the host's and those that offer the weights measure the final model too.
+        With local data, these are all sites. But if no peer offers the weights any more, a site with its own result has
+        given up on them. With scripts, the host's and those that offer the weights measure the final model too.
         """
         trusted = of_role(FullModelRecord, self._node.directory.trusted_trainers).values()
         if self._manifest.has_local_data:
-            return [r for r in trusted if (r.local_losses.of(new.root) is None if r.local_losses else r.result is None)]
+            is_offered = any(lists(record, new) for record in trusted)
+            sites = (r for r in trusted if is_offered or r.result is None)
+            return [r for r in sites if (r.local_losses.of(new.root) is None if r.local_losses else r.result is None)]
         final = self._facts.control.approved
         if self._manifest.kind != "custom" or not (self._manifest.has_loss and self._facts.has_ended and final):
             return []
