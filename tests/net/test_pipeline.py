@@ -221,7 +221,9 @@ def test_a_peer_that_fails_in_a_pass_is_replaced(swarm: RealSwarm, what: str, st
     for process in frozen[1:]:
         process.suspend()
     wait_for_iterations([*others])
-    assert any(victim.name in failed["text"] for peer in others for failed in events(peer, "hop_failed"))
+    # Only the victim can lose its name, which happens if it counts as gone before the hop's timeout.
+    blamed = re.compile(f"by ({victim.name}|peer …)")
+    assert any(blamed.search(failed["text"]) for peer in others for failed in events(peer, "hop_failed"))
     for process in reversed(frozen):
         process.resume()
     if frozen:
