@@ -106,7 +106,8 @@ def test_three_peers_continue_from_a_pretrained_model(tmp_path: Path, rank: int)
     from transformers import AutoModelForCausalLM
 
     model = str(published(tmp_path))
-    settings = SETTINGS | {"sync.total_s": 12, "inner.warmup_steps": 0, "inner.lora_rank": rank}
+    length = {"sync.total_s": 0, "sync.total_tokens": 6400}  # in a given time, a busy machine takes too few steps
+    settings = SETTINGS | length | {"inner.warmup_steps": 0, "inner.lora_rank": rank}
     with RealSwarm(tmp_path, settings, model=model) as swarm:
         bootstrap = swarm.bootstrap()
         peers = [swarm.join(f"peer-{number}", f"--peer={bootstrap.link}") for number in range(3)]
