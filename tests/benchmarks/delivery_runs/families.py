@@ -28,7 +28,7 @@ REAL_MODELS = {"real_granite": "ibm-granite/granite-3.1-1b-a400m-instruct"}
 FAMILY_CASES = [name + extra for name, row in FAMILIES.items() for extra in ("", "+reasoning")[: 1 + row.can_reason]]
 FAMILY_CASES += ["qwen3_moe+4bit", "gpt_oss+mxfp4"]
 MAX_ACCURACY_GAP = 0.1
-_TINY_OPTIONS = "--set=inner.lr=0.005", "--epochs=6", "--set=sync.planned_round_s=2", "--set=sync.snapshot_interval_s=6"
+_TINY_OPTIONS = "--set=inner.lr=0.005", "--set=sync.planned_round_s=2", "--set=sync.snapshot_interval_s=6"
 """A random base needs a higher learning rate and more steps than a pretrained one, and it would be trained within one round."""
 _UNKNOWN_FAMILY = re.compile("(unknown|unsupported) model architecture")
 
@@ -59,7 +59,9 @@ def _train(commands: Commands, name: str, *, variant: str) -> Task:
     if variant == "mxfp4":
         to_mxfp4(commands.folder / "base")
     options = ["--data=train.jsonl", "--heldout=test.jsonl", "--lora=16", "--min-peers=2", "--output=merged"]
-    options += [f"--model={REAL_MODELS[name]}", "--epochs=1"] if is_real else ["--model=base", *_TINY_OPTIONS]
+    options += [f"--model={REAL_MODELS[name]}"] if is_real else ["--model=base", *_TINY_OPTIONS]
+    # After 6 epochs with reasoning, the tiny Gemma 4 is still learning.
+    options += [f"--epochs={1 if is_real else 10 if variant == 'reasoning' else 6}"]
     options += ["--base-bits=4"] * (variant == "4bit")
     commands.start(
         "first",
