@@ -174,6 +174,13 @@ def events(peer: NodeProcess, name: str) -> list[Event]:
     return [event for event in list(peer.events) if event["event"] == name]
 
 
+def has_failed_hop_to(victim: NodeProcess, *, sender: NodeProcess) -> bool:
+    """A machine that is lost before the hop's timeout has no name any more. Then it must be the only lost one."""
+    lost = {event["text"] for event in events(sender, "machine_lost")}
+    names = [victim.name, *["by peer …"] * (lost == {f"Lost contact with {victim.name}"})]
+    return any(name in failed["text"] for failed in events(sender, "hop_failed") for name in names)
+
+
 def check(peers: list[NodeProcess], stages: list[int]) -> None:
     """Check what must hold after any failure: the model learns, no microbatch is counted twice, and no error is logged.
 
@@ -221,9 +228,7 @@ def test_a_peer_that_fails_in_a_pass_is_replaced(swarm: RealSwarm, what: str, st
     for process in frozen[1:]:
         process.suspend()
     wait_for_iterations([*others])
-    # Only the victim can lose its name, which happens if it counts as gone before the hop's timeout.
-    blamed = re.compile(f"by ({victim.name}|peer …)")
-    assert any(blamed.search(failed["text"]) for peer in others for failed in events(peer, "hop_failed"))
+    assert any(has_failed_hop_to(victim, sender=peer) for peer in others)
     for process in reversed(frozen):
         process.resume()
     if frozen:
