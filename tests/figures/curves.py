@@ -9,6 +9,7 @@ import contextlib
 import functools
 import json
 import os
+import platform
 import random
 import statistics
 import tempfile
@@ -25,6 +26,7 @@ import torch
 
 from bootstrap.creation.new_run import RunRequest, make_run
 from bootstrap.creation.run_length import RunLength
+from kernels import float_matmul
 from model.data.tokenizer import Tokenizer
 from model.formats.huggingface_export import model_settings
 from model.formats.weights import encode_weights
@@ -58,6 +60,14 @@ _MODEL = {
 _EIGHT_PEERS = (0.6, 1.0, 1.0, 1.0, 1.0, 1.0, 1.0, 2.0)
 """The fast peer reaches MAX_DRIFT_STEPS, and the others MAX_SWARM_FACTOR. With less equal speeds, the swarm's effective
 size would be too small for that."""
+_SAME_ROUNDING_ON_X86 = {
+    "MKL_CBWR": "COMPATIBLE",
+    "ATEN_CPU_CAPABILITY": "default",
+    "NPY_ENABLE_CPU_FEATURES": "X86_V2",
+    "OPENBLAS_CORETYPE": "Nehalem",
+}
+"""The libraries otherwise choose their code by the CPU's maker and instructions. Training amplifies the different rounding
+to 0.03 in loss, which is as much as a real change of learning."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -98,8 +108,9 @@ RUNS = {
 
 def measure_curves(names: Sequence[str]) -> dict[str, LossCurve]:
     """Train these RUNS. That needs a new process, in which sets of strings have a fixed order."""
+    rounding = _SAME_ROUNDING_ON_X86 if platform.machine() == "x86_64" else {}
     with (
-        mock.patch.dict(os.environ, WORKER_ENVIRONMENT | {"CUDA_VISIBLE_DEVICES": ""}),
+        mock.patch.dict(os.environ, WORKER_ENVIRONMENT | rounding | {"CUDA_VISIBLE_DEVICES": ""}),
         ProcessPoolExecutor(1, mp_context=get_context("spawn"), initializer=_prepare_process) as pool,
     ):
         return dict(zip(names, pool.map(_measure, [RUNS[name] for name in names]), strict=True))
@@ -109,8 +120,16 @@ def _prepare_process() -> None:
     torch.set_num_threads(1)
     repeatable.install()
     save_cpu_time()
+    mock.patch.object(float_matmul, "_is_onednn_faster", return_value=False).start()  # it rounds differently from MKL
+    mock.patch.object(torch.Tensor, "sqrt", _exact_sqrt).start()
     # The run's ID seeds random choices, and would change with each new field of the manifest.
     mock.patch.object(Manifest, "run_id", "0" * 64).start()
+
+
+@np.errstate(invalid="ignore")  # like torch, it gives NaN for a negative number without a warning
+def _exact_sqrt(values: torch.Tensor) -> torch.Tensor:
+    """MKL starts from an instruction that only estimates the root, and CPUs differ in that estimate."""
+    return torch.as_tensor(np.sqrt(values.double().numpy()), dtype=values.dtype)
 
 
 def _measure(run: CurveRun) -> LossCurve:

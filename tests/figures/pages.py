@@ -31,9 +31,9 @@ PAGES = (
 )
 CURVES = PUBLISHED / "curves.json"
 LOSS_TOLERANCE = 0.01
-"""In nats per token. Other CPU instructions round differently: SSE instead of AVX-512 changes a loss by up to 0.003."""
+"""In nats per token. Most changes of the code that only round differently stay within it."""
 STAGES_LOSS_TOLERANCE = 0.04
-"""The curve `stages`, whose activations are quantized, differs by up to 0.016 between CPUs."""
+"""Rounding moves the curve `stages` by up to 0.016, because its activations are quantized."""
 LR_SUM_TOLERANCE = 0.003
 """As a fraction of the sum. The losses alone would miss most changes to the limits of the step rule."""
 CHECK_MARGIN = 2.0
