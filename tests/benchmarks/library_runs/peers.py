@@ -1,7 +1,6 @@
 """The main functions of the processes. Each reports that it has joined, gets the start time, trains, and sends its result."""
 
 import logging
-import multiprocessing
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -40,7 +39,6 @@ def llm_node_peer(parent: Connection, number: int, optimizer: str, link: str, fo
 
 def hivemind_node(parent: Connection) -> None:
     """The first node of the DHT. Like our bootstrap node, it does not train."""
-    multiprocessing.set_start_method("fork", force=True)  # hivemind needs it
     patch_hivemind()
     import hivemind
 
@@ -51,7 +49,6 @@ def hivemind_node(parent: Connection) -> None:
 
 def hivemind_peer(parent: Connection, number: int, optimizer: str, address: str, settings: HivemindSettings) -> None:
     """Train with `hivemind.Optimizer`."""
-    multiprocessing.set_start_method("fork", force=True)
     patch_hivemind()
     import hivemind
     from hivemind.compression import Float16Compression
