@@ -25,7 +25,7 @@ _PATIENCE_S = 90.0
 _LATE_S = 20.0
 """A process that has no result this long after the end is stuck."""
 FORKS = multiprocessing.get_context("forkserver")
-FORKS.set_forkserver_preload(["torch._dynamo", "sklearn.datasets", "hivemind", peers.__name__])
+FORKS.set_forkserver_preload(["torch._dynamo", "sklearn.datasets", peers.__name__])
 
 Row = dict[str, float]
 
