@@ -31,13 +31,9 @@ PAGES = (
 )
 CURVES = PUBLISHED / "curves.json"
 LOSS_TOLERANCE = 0.01
-"""In nats per token. Most changes of the code that only round differently stay within it."""
-STAGES_LOSS_TOLERANCE = 0.04
-"""Rounding moves the curve `stages` by up to 0.016, because its activations are quantized."""
+"""In nats per token. A smaller change of a curve is not stored, and does not fail the check."""
 LR_SUM_TOLERANCE = 0.003
 """As a fraction of the sum. The losses alone would miss most changes to the limits of the step rule."""
-CHECK_MARGIN = 2.0
-"""The check allows this multiple of the tolerances. So a change that is just too small to be stored also passes on another CPU."""
 
 
 class LossCurve(TypedDict):
@@ -70,7 +66,7 @@ def differences(root: Path, *, curves: Mapping[str, LossCurve]) -> list[str]:
         f"Learning has changed: the curve `{name}` is {curve} instead of {stored.get(name)}. "
         "If that is intended, run `make figures`. Later benchmarks must then repeat their baselines too."
         for name, curve in curves.items()
-        if not _is_stored(name, curve, stored, margin=CHECK_MARGIN)
+        if not _is_stored(name, curve, stored)
     ]
     for page in PAGES:
         written = (root / page).read_text(encoding="utf-8").splitlines()
@@ -80,15 +76,14 @@ def differences(root: Path, *, curves: Mapping[str, LossCurve]) -> list[str]:
     return problems + [f"The plot of `{name}` shows other results; run `make figures`" for name in _plots_to_draw(root)]
 
 
-def _is_stored(name: str, curve: LossCurve, all_stored: Mapping[str, LossCurve], *, margin: float = 1.0) -> bool:
+def _is_stored(name: str, curve: LossCurve, all_stored: Mapping[str, LossCurve]) -> bool:
     """Whether the curve equals the stored one within the tolerances. One with NaN never does."""
     stored = all_stored.get(name)
     if stored is None or len(curve["losses"]) != len(stored["losses"]):
         return False
-    tolerance = STAGES_LOSS_TOLERANCE if name == "stages" else LOSS_TOLERANCE
     pairs = zip(curve["losses"], stored["losses"], strict=True)
-    has_same_losses = all(math.isclose(new, old, abs_tol=margin * tolerance) for new, old in pairs)
-    return has_same_losses and math.isclose(curve["lr_sum"], stored["lr_sum"], rel_tol=margin * LR_SUM_TOLERANCE)
+    has_same_losses = all(math.isclose(new, old, abs_tol=LOSS_TOLERANCE) for new, old in pairs)
+    return has_same_losses and math.isclose(curve["lr_sum"], stored["lr_sum"], rel_tol=LR_SUM_TOLERANCE)
 
 
 def _results(root: Path) -> dict[str, Rows]:

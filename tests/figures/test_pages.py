@@ -94,10 +94,11 @@ def test_a_changed_curve_fails_the_check_until_it_is_stored(root: Path, changed:
     assert not differences(root, curves=changed)
 
 
-def test_the_rounding_of_another_cpu_changes_nothing(root: Path) -> None:
+def test_only_a_change_within_the_tolerance_is_ignored(root: Path) -> None:
     publish(root, curves=swarm_curve(loss=3.0 + 0.9 * LOSS_TOLERANCE))
     assert stored_curves(root) == swarm_curve()
-    assert not differences(root, curves=swarm_curve(loss=3.0 + 1.8 * LOSS_TOLERANCE))
+    assert not differences(root, curves=swarm_curve(loss=3.0 + 0.9 * LOSS_TOLERANCE))
+    assert differences(root, curves=swarm_curve(loss=3.0 + 1.1 * LOSS_TOLERANCE))
     assert differences(root, curves=swarm_curve(loss=math.nan))
 
 
