@@ -14,6 +14,7 @@ import os
 import pwd
 import shutil
 import stat
+import sysconfig
 import tempfile
 from pathlib import Path
 
@@ -64,6 +65,14 @@ def use_private_compile_cache() -> None:
     os.environ["TORCHINDUCTOR_CACHE_DIR"] = cache
     os.environ["TRITON_CACHE_DIR"] = _cache_in(os.environ.get("TRITON_CACHE_DIR")) or cache
     os.environ["TORCHINDUCTOR_CPP_CACHE_PRECOMPILE_HEADERS"] = "0"  # torch keeps these only in its default folder
+    _use_python_as_system_headers()
+
+
+def _use_python_as_system_headers() -> None:
+    """Triton's launcher includes Python.h after the C library's headers, so Python 3.15 redefines `_POSIX_C_SOURCE`.
+    That is harmless, but gcc warns of it in 12 lines, unless Python.h is a system header. Errors are still printed."""
+    folders = [*os.environ.get("C_INCLUDE_PATH", "").split(os.pathsep), sysconfig.get_config_var("INCLUDEPY")]
+    os.environ["C_INCLUDE_PATH"] = os.pathsep.join(dict.fromkeys(filter(None, folders)))
 
 
 def private_cache() -> str:

@@ -1,8 +1,10 @@
 """Other users of the machine can neither read a home nor plant code in the compile cache."""
 
 import os
+import shutil
 import subprocess
 import sys
+import sysconfig
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -161,3 +163,19 @@ def test_the_memory_that_a_script_shares_has_no_name(monkeypatch: pytest.MonkeyP
         monkeypatch.delattr(os, "memfd_create", raising=False)
     with open(_file_in_memory(), "rb") as file:
         assert os.fstat(file.fileno()).st_nlink == 0
+
+
+@pytest.mark.skipif(not shutil.which("gcc"), reason="gcc is not installed")
+@pytest.mark.parametrize(("code", "message"), [("", ""), ("#warning careful", "careful"), ("int x = y;", "error")])
+def test_gcc_reports_everything_but_tritons_order_of_headers(tmp_path: Path, code: str, message: str) -> None:
+    headers = sysconfig.get_config_var("INCLUDEPY")
+    if not Path(headers, "Python.h").exists():
+        pytest.skip("Python's headers are not installed")
+    (tmp_path / "own.h").write_text("")
+    (source := tmp_path / "driver.c").write_text(
+        f"#include <stdlib.h>\n#include <Python.h>\n#include <own.h>\n{code}\n"
+    )
+    os.environ.update(C_INCLUDE_PATH=str(tmp_path), LC_ALL="C")
+    use_private_compile_cache()
+    printed = subprocess.run(["gcc", "-fsyntax-only", f"-I{headers}", source], capture_output=True, text=True).stderr
+    assert message in printed if message else not printed
