@@ -11,6 +11,7 @@ import logging
 import os
 import sys
 from typing import TextIO
+from warnings import filterwarnings
 
 
 def main() -> None:
@@ -26,6 +27,8 @@ def main() -> None:
     os.environ.setdefault("TORCH_ALLOW_TF32_CUBLAS_OVERRIDE", "1")
     # Without this, several AMD GPUs have no fused attention, and need much more memory.
     os.environ.setdefault("TORCH_ROCM_AOTRITON_ENABLE_EXPERIMENTAL", "1")
+    # model/hardware/torch_builds.py says the same in one line, and with a command that suits llm-node.
+    filterwarnings("ignore", r"CUDA initialization: The NVIDIA driver|Found GPU\d|\s.* with CUDA capability sm_")
     _prepare_streams()
     try:
         from llm_node.cli.app import app

@@ -385,6 +385,7 @@ TrainingDeviceOption = Annotated[
         "--device",
         rich_help_panel=MACHINE_SECTION,
         help="PyTorch device, such as cpu or cuda:1; auto takes the GPUs if there are any and the model fits. "
+        "An integrated GPU other than Apple's must be faster than the CPU. "
         "Only cpu has been tested so far.",
     ),
 ]

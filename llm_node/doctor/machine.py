@@ -13,8 +13,9 @@ from bootstrap.creation.new_run import planned_run
 from llm_node.doctor.finding import Finding, Level
 from model.architectures.presets import PRESETS
 from model.architectures.wrapped.trial import check_spec
-from model.hardware.devices import all_devices, all_gpus, gpu_model, gpu_software, has_own_memory, is_cpu, num_cores
+from model.hardware.devices import all_devices, all_gpus, gpu_model, has_own_memory, is_cpu, num_cores
 from model.hardware.memory import free_on, memory_for_training
+from model.hardware.torch_builds import compile_problem, may_be_slower_than_cpu, missing_gpu_problem
 from model.hardware.wsl import MEMORY_REMEDY, is_on_windows_drive, is_wsl
 from model.training.memory_estimate import MemoryEstimate
 from model.training.memory_messages import announced_bytes, shortage
@@ -42,24 +43,29 @@ _LASTING = ("quota", "disk", "rate")
 
 
 def check_devices(usable: list[str]) -> Iterator[Finding]:
-    """Train for a moment on the CPU and on each GPU. The devices that work are appended to `usable`."""
-    gpus = list(map(str, all_gpus()))
-    for device in ["cpu", *gpus]:
+    """Train for a moment on the CPU and on each GPU. The devices that `join` may choose are appended to `usable`."""
+    cpu_flops = 0.0
+    for device in ["cpu", *map(str, all_gpus())]:
         check = "cpu" if device == "cpu" else "gpu"
         try:
             flops, precision = measure_speed(torch.device(device))
         except UserError as error:
             is_fatal = device == "cpu" and not isinstance(error, OutOfMemoryError)
             yield Finding.of_problem(check, "failure" if is_fatal else "warning", error)
+            continue
+        text = f"{_name(device)}, {flops / 1e12:.2g} TFLOPS in {precision}"
+        if is_cpu(device):
+            cpu_flops = flops
+        if may_be_slower_than_cpu(device) and flops <= cpu_flops:
+            yield Finding(check, "ok", f"{text}; the CPU is faster, so this trains only with --device {device}")
         else:
             usable.append(device)
-            speed = f"{flops / 1e12:.2g} TFLOPS in {precision}"
-            yield Finding(check, "ok", f"{_name(device)}, {speed}; {_largest_presets(device)}")
-    if not gpus and shutil.which("nvidia-smi") and os.environ.get("CUDA_VISIBLE_DEVICES") not in ("", "-1"):
-        remedy = (
-            "update the driver" if any("CUDA" in name for name in gpu_software()) else "install a torch build for CUDA"
-        )
-        yield Finding("gpu", "warning", "NVIDIA's driver is installed, but torch finds no GPU", remedy)
+            yield Finding(check, "ok", f"{text}; {_largest_presets(device)}")
+    if problem := missing_gpu_problem():
+        yield Finding("gpu", "warning", *problem)
+    gpus = [device for device in usable if not is_cpu(device)]
+    for problem in dict.fromkeys(filter(None, map(compile_problem, gpus))):
+        yield Finding("gpu", "warning", f"{problem.cause}, so training is slower", problem.remedy)
 
 
 def _name(device: str) -> str:

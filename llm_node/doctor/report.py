@@ -21,7 +21,6 @@ from model.hardware.devices import (
     all_gpus,
     cpu_description,
     gpu_model,
-    gpu_remedy,
     gpu_software,
     has_bf16,
     has_fused_attention,
@@ -29,6 +28,7 @@ from model.hardware.devices import (
     is_cpu,
     total_bytes,
 )
+from model.hardware.torch_builds import gpu_remedy
 from model.hardware.wsl import is_wsl
 from model.training.choose_precision import candidates, likely_precision
 from model.training.memory_optimizations import MemoryOptimizations

@@ -3,10 +3,11 @@
 from dataclasses import dataclass
 
 from model.architectures.layers.precision import Precision
-from model.hardware.devices import TYPICAL_GPU, all_devices, best_device, num_cores
+from model.hardware.devices import TYPICAL_GPU, all_devices, num_cores
 from model.hardware.memory import free_on, memory_for_training
 from model.training.speed_trial import measure_speed
 from node.data.traffic_estimate import SMALL_CPU_FLOPS
+from node.runtime.device_choice import usable_device
 from protocol.run.manifest import Manifest
 
 
@@ -55,12 +56,12 @@ PEER_KINDS = {
 
 
 def this_machine(manifest: Manifest) -> PeerKind:
-    """Measure this machine's first GPU, or else its CPU, for a run.
+    """Measure the device that `--device auto` stands for, for a run.
 
     Raises:
         UserError: the device cannot train.
     """
-    device = all_devices(best_device())[0]
+    device = all_devices(usable_device("auto"))[0]
     flops, precision = measure_speed(device, manifest)
     return PeerKind(
         name="this",

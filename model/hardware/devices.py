@@ -6,7 +6,6 @@ All other code asks the functions here. Except for `mps`, torch has the same fun
 
 import contextlib
 import math
-import re
 import warnings
 from collections.abc import Mapping
 from pathlib import Path
@@ -70,23 +69,6 @@ def gpu_software() -> list[str]:
     """The versions of the GPU libraries for which torch was built."""
     versions = {"CUDA": torch.version.cuda, "ROCm": torch.version.hip, "oneAPI": torch.version.xpu}
     return [f"{name} {version}" for name, version in versions.items() if version]
-
-
-def gpu_remedy(device: Device) -> str:
-    """What to do about a device that torch lists, but on which it fails.
-
-    uv chooses the build of torch by the driver alone (its issue 14742). But the builds after that for CUDA 12.6 have no
-    kernels for GTX 10, P40 and V100. That build ends with torch 2.14 (its issue 190385), and so with Python 3.14.
-    """
-    if str(device).startswith("cuda") and torch.version.cuda:
-        built = [divmod(int(number), 10) for number in re.findall(r"sm_(\d+)", " ".join(torch.cuda.get_arch_list()))]
-        present = [torch.cuda.get_device_capability(number) for number in range(torch.cuda.device_count())]
-        if built and present and (oldest := min(present)) < min(built):
-            return (
-                f"this build of torch has no kernels for compute capability {oldest[0]}.{oldest[1]}, so install llm-node "
-                "again with --python 3.14 --torch-backend cu126 (docs/start/install.md)"
-            )
-    return "update its driver, or install a torch build for this device"
 
 
 def cpu_description() -> str:

@@ -19,7 +19,8 @@ from model.architectures.layers.precision import DTYPES, FP32, Precision
 from model.architectures.presets import PRESETS
 from model.architectures.wrapped.optional_kernels import OptionalKernel, has_kernels, missing_packages
 from model.architectures.wrapped.wrapped_model import optional_kernels
-from model.hardware.devices import gpu_remedy, has_bf16, is_cpu
+from model.hardware.devices import has_bf16, is_cpu
+from model.hardware.torch_builds import gpu_remedy
 from model.training.recipe import PLAIN_RECIPE, Recipe
 from model.training.recipe_trial import RecipeTrial
 from protocol.errors import UserError, is_out_of_memory, one_line

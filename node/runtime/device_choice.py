@@ -23,16 +23,17 @@ from model.architectures.streaming import frozen_matrices, gpu_bytes, place, sha
 from model.hardware.devices import (
     all_devices,
     best_device,
-    gpu_remedy,
     has_fused_attention,
     is_cpu,
     limit_gpu_memory,
     select_device,
 )
 from model.hardware.memory import free_memory_bytes, free_on
+from model.hardware.torch_builds import gpu_remedy, may_be_slower_than_cpu, missing_gpu_problem
 from model.training.choose_precision import check_optional_kernels, inference_precision
 from model.training.memory_estimate import MemoryEstimate
 from model.training.recipe import Recipe
+from model.training.speed_trial import measure_speed
 from node.runtime.compute import release_freed_memory
 from protocol.errors import DataError, OutOfMemoryError, UserError, is_out_of_memory, one_line
 from protocol.run.manifest import Manifest
@@ -45,15 +46,18 @@ MIN_PARAMETERS_FOR_TRIAL = 100_000_000
 
 
 def usable_device(requested: str) -> str:
-    """The device with this name. `auto` stands for the GPUs, or for the CPU if torch cannot use them. A GPU whose
-    memory is full counts as usable.
+    """The device with this name. `auto` stands for the GPUs, or for the CPU if torch cannot use them or an integrated
+    GPU is slower. A GPU whose memory is full counts as usable.
 
     Raises:
         UserError: torch cannot use the device.
     """
     device = best_device() if requested == "auto" else requested
+    if requested == "auto" and (problem := missing_gpu_problem()):
+        _warn_once(f"a GPU is not used, because {problem.cause}; {problem.remedy}")
     try:
-        torch.zeros(1, device=all_devices(device)[0]).add_(1)
+        first = all_devices(device)[0]
+        torch.zeros(1, device=first).add_(1)
     except (RuntimeError, AssertionError, ImportError) as error:
         if is_out_of_memory(error):
             return device
@@ -63,7 +67,22 @@ def usable_device(requested: str) -> str:
             raise UserError(f"cannot use --device {device!r} ({reason}); {remedy}, or use cpu") from None
         _warn_once(f"torch cannot use the GPU ({reason}), so the CPU computes; {remedy}")
         return "cpu"
+    if requested == "auto" and may_be_slower_than_cpu(first) and not _is_faster_than_cpu(first):
+        return "cpu"
     return device
+
+
+@functools.cache
+def _is_faster_than_cpu(gpu: torch.device) -> bool:
+    old_precision = torch.get_float32_matmul_precision()
+    try:
+        return measure_speed(gpu).flops > measure_speed(torch.device("cpu")).flops
+    except UserError as error:
+        _warn_once(f"the CPU computes, because the integrated GPU could not be compared with it: {error}")
+        return False
+    finally:
+        torch.set_float32_matmul_precision(old_precision)  # the GPU's trial lowers it, also for the CPU
+        release_freed_memory()
 
 
 @functools.cache

@@ -105,7 +105,7 @@ def test_a_gpu_without_bf16_trains_in_another_precision(swarm: RealSwarm, gpu: G
 
 @on(GpuSpec(has_float64=False, has_fused_attention=False, is_integrated=True))
 def test_a_gpu_with_the_limits_of_a_mac_finishes_a_round(swarm: RealSwarm, gpu: Gpu) -> None:
-    with joined(swarm, gpu) as peer:
+    with joined(swarm, gpu, f"--device={gpu.kind}") as peer:  # `auto` would time it against the CPU
         assert_trains_on(gpu, peer)
         assert peer.wait_for("training")["micro_batch_size"] > 1
         peer.wait_for("exchange")

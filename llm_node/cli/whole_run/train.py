@@ -154,6 +154,8 @@ class LocalRun:
     def _waiting_node(self, *, device: str) -> ChildNode:
         """A bootstrap node that waits for the path of its manifest."""
         hosting = self._hosting
+        if usable_device(device) == "cpu":  # otherwise the node would repeat our timing and our warning
+            device = "cpu"
         arguments = [
             "bootstrap",
             f"--home={self._home.root}",

@@ -14,12 +14,13 @@ from llm_node.doctor.installation import check_extras, check_kernels
 from llm_node.doctor.machine import check_devices, check_disk, check_home, check_limits, check_memory
 from model.architectures.layers.precision import FP32
 from model.architectures.transformer import Transformer
-from model.hardware import memory
+from model.hardware import memory, torch_builds
 from model.training import speed_trial
 from node.limits.own_pause import pause
 from node.runtime.home import Home
 from protocol.identity import Identity
 from protocol.simulated.virtual_time import run_virtual
+from tests.model.hardware.fake_builds import install
 from tests.model.hardware.fake_gpus import FakeGpu, plug_in
 from tests.protocol.full_disk import set_free_bytes
 
@@ -63,13 +64,33 @@ def test_a_device_with_wrong_gradients_is_not_used(monkeypatch: Patch) -> None:
 @pytest.mark.slow_after(1)
 @pytest.mark.parametrize(("visible", "checks"), [("0", ["cpu", "gpu"]), ("", ["cpu"]), ("-1", ["cpu"])])
 def test_the_driver_is_not_blamed_if_the_user_hides_the_gpus(
-    monkeypatch: Patch, visible: str, checks: list[str]
+    monkeypatch: Patch, tmp_path: Path, visible: str, checks: list[str]
 ) -> None:
-    monkeypatch.setattr("shutil.which", lambda name: name)
-    monkeypatch.setattr(machine, "all_gpus", list)
+    install(monkeypatch, tmp_path, "cu132", driver=570, capability=(8, 9))
     monkeypatch.setattr(machine, "measure_speed", lambda _: (1e11, FP32))
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
     assert [finding.check for finding in check_devices([])] == checks
+
+
+def test_a_build_that_cannot_compile_is_named_once(monkeypatch: Patch, tmp_path: Path) -> None:
+    install(monkeypatch, tmp_path, "cu126", driver=570, capability=(8, 9))
+    plug_in(monkeypatch, FakeGpu(), FakeGpu())
+    monkeypatch.setattr(torch_builds, "sys", Mock(version_info=(3, 15)))
+    monkeypatch.setattr(machine, "measure_speed", lambda _: (1e11, FP32))
+    monkeypatch.setattr(machine, "_largest_presets", str)
+    (warning,) = (finding for finding in check_devices([]) if finding.level != "ok")
+    assert warning.text == "torch 2.14 cannot compile on Python 3.15, so training is slower"
+    assert "--python 3.14 --torch-backend cu126" in warning.remedy
+
+
+@pytest.mark.parametrize(("gpu_flops", "is_used"), [(0.5e11, False), (2e11, True)])
+def test_an_integrated_gpu_counts_only_if_it_is_faster(monkeypatch: Patch, gpu_flops: float, is_used: bool) -> None:
+    plug_in(monkeypatch, FakeGpu(is_integrated=True), kind="xpu")
+    monkeypatch.setattr(machine, "measure_speed", lambda device: (1e11 if device.type == "cpu" else gpu_flops, FP32))
+    monkeypatch.setattr(machine, "_largest_presets", str)
+    usable: list[str] = []
+    gpu = list(check_devices(usable))[1]
+    assert ("xpu:0" in usable, "the CPU is faster" in gpu.text) == (is_used, not is_used)
 
 
 def test_a_gpu_that_is_listed_but_cannot_compute_is_a_warning(monkeypatch: Patch) -> None:

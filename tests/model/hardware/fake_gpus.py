@@ -20,6 +20,7 @@ class FakeGpu:
     taken_bytes: int = 0
     has_bf16: bool = True
     fraction: float = 1.0
+    is_integrated: bool = False
 
 
 class FakeGpus:

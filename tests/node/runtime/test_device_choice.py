@@ -1,5 +1,7 @@
 """Which device runs inference."""
 
+from collections.abc import Iterator
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
@@ -8,8 +10,10 @@ import torch
 from model.architectures.presets import PRESETS
 from model.architectures.streaming import place, shallow_copy
 from model.architectures.transformer import Transformer
+from node.runtime import device_choice
 from node.runtime.device_choice import InferenceDevice, _warn_once, usable_device
 from protocol.errors import DataError, OutOfMemoryError, UserError
+from tests.model.hardware.fake_builds import install
 from tests.model.hardware.fake_gpus import GIB, FakeGpu, plug_in, refuse_tensors
 
 
@@ -38,16 +42,61 @@ def test_a_gpu_that_torch_cannot_use_is_reported_once(
     ("capability", "remedy"), [((6, 1), "cu126"), ((7, 0), "cu126"), ((7, 5), "update its driver")]
 )
 def test_a_gpu_that_is_too_old_for_the_build_of_torch_is_told_the_right_build(
-    monkeypatch: pytest.MonkeyPatch, capability: tuple[int, int], remedy: str
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capability: tuple[int, int], remedy: str
 ) -> None:
-    plug_in(monkeypatch, FakeGpu())
+    install(monkeypatch, tmp_path, "cu132", driver=580, capability=capability)
     monkeypatch.setattr(torch, "zeros", Mock(side_effect=RuntimeError("no kernel image is available")))
-    monkeypatch.setattr(torch.version, "cuda", "13.0")
-    monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
-    monkeypatch.setattr(torch.cuda, "get_device_capability", lambda number: capability)
-    monkeypatch.setattr(torch.cuda, "get_arch_list", lambda: ["sm_75", "sm_90a", "sm_120", "compute_120"])
     with pytest.raises(UserError, match=remedy):
         usable_device("cuda")
+
+
+@pytest.mark.expects_warning("a GPU is not used")
+def test_a_gpu_that_torch_does_not_list_is_reported_once_unless_the_cpu_was_chosen(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, tmp_path: Path
+) -> None:
+    install(monkeypatch, tmp_path, "cpu", driver=580, capability=(8, 9))
+    _warn_once.cache_clear()
+    assert (usable_device("cpu"), caplog.messages) == ("cpu", [])
+    assert usable_device("auto") == usable_device("auto") == "cpu"
+    (message,) = caplog.messages
+    assert "`uv tool install --reinstall --python 3.15 --torch-backend auto .`" in message
+
+
+@pytest.fixture
+def timing(monkeypatch: pytest.MonkeyPatch) -> Iterator[Mock]:
+    """Stands for `measure_speed`, on GPUs that pass the test of `usable_device`."""
+    monkeypatch.setattr(torch, "zeros", Mock())
+    monkeypatch.setattr(device_choice, "measure_speed", measure := Mock())
+    yield measure
+    device_choice._is_faster_than_cpu.cache_clear()
+
+
+@pytest.mark.parametrize(("gpu_flops", "chosen"), [(0.5e11, "cpu"), (2e11, "xpu")])
+def test_an_integrated_gpu_is_timed_once_and_used_only_if_it_is_faster(
+    monkeypatch: pytest.MonkeyPatch, timing: Mock, gpu_flops: float, chosen: str
+) -> None:
+    plug_in(monkeypatch, FakeGpu(is_integrated=True), kind="xpu")
+    timing.side_effect = lambda device: Mock(flops=1e11 if device.type == "cpu" else gpu_flops)
+    assert usable_device("auto") == usable_device("auto") == chosen
+    assert timing.call_count == 2
+
+
+@pytest.mark.expects_warning("xpu:0 cannot train")
+def test_an_integrated_gpu_that_fails_its_timing_is_not_used(monkeypatch: pytest.MonkeyPatch, timing: Mock) -> None:
+    plug_in(monkeypatch, FakeGpu(is_integrated=True), kind="xpu")
+    timing.side_effect = UserError("xpu:0 cannot train")
+    assert usable_device("auto") == "cpu"
+
+
+@pytest.mark.parametrize(
+    ("kind", "are_integrated", "requested"),
+    [("xpu", [False], "auto"), ("xpu", [True, False], "auto"), ("mps", [True], "auto"), ("xpu", [True], "xpu")],
+)
+def test_a_discrete_an_apple_or_a_named_gpu_is_not_timed(
+    monkeypatch: pytest.MonkeyPatch, timing: Mock, kind: str, are_integrated: list[bool], requested: str
+) -> None:
+    plug_in(monkeypatch, *(FakeGpu(name=str(flag), is_integrated=flag) for flag in are_integrated), kind=kind)
+    assert (usable_device(requested), timing.call_count) == (kind, 0)
 
 
 def test_inference_uses_a_gpu_with_enough_free_memory_and_gives_it_back(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -6,7 +6,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import torch
 
 from bootstrap.creation.new_run import planned_run
 from llm_node.cli.reports.estimate_report import short_estimate_lines
@@ -92,7 +91,7 @@ def test_a_cpu_is_measured_with_a_layer_of_the_chosen_model(preset: str, monkeyp
         return dict.fromkeys(precisions, 1e8 * trial.model.hidden_size / (6 * num_cores()))
 
     monkeypatch.setattr(speed_trial, "measured_speeds", by_width)
-    monkeypatch.setattr(peer_kinds, "best_device", lambda: torch.device("cpu"))
+    monkeypatch.setattr(peer_kinds, "usable_device", lambda name: "cpu")
     flops = estimated("--kind=this", f"--model={preset}")["budget"]["kind"]["flops"]
     assert flops == pytest.approx(1e8 * PRESETS[preset].hidden_size)
 

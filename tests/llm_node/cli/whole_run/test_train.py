@@ -73,12 +73,17 @@ def mocked_nodes(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[As
         signal.signal(number, handler)
 
 
-def train_in(folder: Path) -> None:
+def train_in(folder: Path, device: str = "cpu") -> None:
     hosting = train.Hosting(listen=[], http="")
     home = Home.at(folder / "home")
     (data := folder / "data").mkdir(exist_ok=True)
     train.run_training(
-        home, request(data), hosting=hosting, peer=PeerOptions(), output=folder / "model", if_changed="stop"
+        home,
+        request(data),
+        hosting=hosting,
+        peer=PeerOptions(device=device),
+        output=folder / "model",
+        if_changed="stop",
     )
 
 
@@ -230,7 +235,7 @@ def test_the_bootstrap_node_gets_the_device_and_its_warnings_are_shown(
     monkeypatch.setattr(train.LocalRun, "publish", PUBLISH)
     monkeypatch.setattr(train, "ChildNode", child := Mock(side_effect=KeyboardInterrupt))
     with pytest.raises(KeyboardInterrupt):
-        train_in(tmp_path)
+        train_in(tmp_path, device="auto")
     assert "--device=cpu" in child.call_args.args[0]
     events = EventLog()
     events.listen(child.call_args.kwargs["listener"])
