@@ -108,7 +108,7 @@ docs: .venv/docs                 ## the documentation site, in build/site; a bro
 	@$(BIN)/python -m mkdocs build --strict --config-file .ci/mkdocs.yml $(ARGS)
 
 NAMES ?= attack churn clock delivery faults finetune interfaces joining library methods pipeline scale size skipping sync training
-bench: .venv/extra-bench $(if $(filter finetune interfaces,$(NAMES)),build/tasks)  ## the benchmarks, or some: make bench NAMES="sync library"
+bench: .venv/extra-bench $(if $(filter finetune interfaces,$(NAMES)),build/tasks) $(if $(filter gpu,$(NAMES)),build/novels)  ## the benchmarks, or some: make bench NAMES="sync library"
 	@for name in $(NAMES); do $(BIN)/python -m tests.benchmarks.$$name --json $(ARGS) || exit 1; done
 
 # ---- The three tiers of CI. docs/contributors/testing.md says what each one checks.

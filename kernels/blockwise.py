@@ -1,21 +1,17 @@
 """Block-wise formats: NF4 and MXFP4 for frozen weights, and 8 bits for an optimizer's state.
 
-Before their first use on a device, the kernels of bitsandbytes are compared with plain torch on the CPU. If one is missing or
-wrong, plain torch computes on that device too. Every use goes through this module, so no command can skip the comparison.
-Its result is not saved, because a new driver or library may change it. bitsandbytes has no kernel for MXFP4.
+bitsandbytes has no kernel for MXFP4.
 """
 
 import functools
-import logging
-import threading
-from collections.abc import Iterator
+from collections.abc import Callable
 from typing import Any
 
 import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-logger = logging.getLogger(__name__)
+from kernels.operation import HALVES, Operation, Version, in_triton, is_nvidia
 
 NF4_BLOCK, MXFP4_BLOCK, STATE_BLOCK = 64, 32, 256
 """This many values share a scale."""
@@ -24,28 +20,25 @@ NF4_LEVELS = (
     -0.09105003625154495, 0.0, 0.07958029955625534, 0.16093020141124725, 0.24611230194568634, 0.33791524171829224,
     0.44070982933044434, 0.5626170039176941, 0.7229568362236023, 1.0,
 )  # fmt: skip
-_MXFP4_LEVELS = 0.0, 0.5, 1.0, 1.5, 2.0, 3.0, 4.0, 6.0, -0.0, -0.5, -1.0, -1.5, -2.0, -3.0, -4.0, -6.0
+MXFP4_LEVELS = 0.0, 0.5, 1.0, 1.5, 2.0, 3.0, 4.0, 6.0, -0.0, -0.5, -1.0, -1.5, -2.0, -3.0, -4.0, -6.0
 _MXFP4_BIAS = 127
 _CHUNK_BLOCKS = 1 << 15
 """Plain torch needs several temporary arrays, for which a whole matrix would leave no room."""
 
-_works_on: dict[torch.device, bool] = {}
-_checking = threading.Lock()
+
+@functools.cache
+def _nf4_pairs(device: torch.device) -> Tensor:
+    """For each code, its two levels. They are copied only once, because a graph cannot capture that."""
+    levels = torch.tensor(NF4_LEVELS)
+    return torch.cartesian_prod(levels, levels).to(device)
 
 
-def dequantize_nf4(codes: Tensor, scales: Tensor, dtype: torch.dtype) -> Tensor:
+def _dequantize_nf4(codes: Tensor, scales: Tensor, dtype: torch.dtype) -> Tensor:
     """The values [blocks, NF4_BLOCK] of uint8 `codes`, which have two indices each, and fp32 `scales` [blocks]."""
-    return (_native_nf4 if has_bitsandbytes(codes.device) else plain_nf4)(codes, scales, dtype)
-
-
-def plain_nf4(codes: Tensor, scales: Tensor, dtype: torch.dtype) -> Tensor:
-    """`dequantize_nf4` without bitsandbytes."""
-    levels = torch.tensor(NF4_LEVELS, device=codes.device)
-    pairs = torch.cartesian_prod(levels, levels)
+    pairs = _nf4_pairs(codes.device)
     values = scales.new_empty(len(scales), NF4_BLOCK, dtype=dtype)
-    size = len(scales) if torch.compiler.is_compiling() else _CHUNK_BLOCKS
-    for start in range(0, len(scales), size):
-        chunk = slice(start, start + size)
+    for start in range(0, len(scales), _CHUNK_BLOCKS):
+        chunk = slice(start, start + _CHUNK_BLOCKS)
         values[chunk] = F.embedding(codes.view(len(scales), -1)[chunk].int(), pairs).flatten(1) * scales[chunk, None]
     return values
 
@@ -69,15 +62,12 @@ def dequantize_mxfp4(codes: Tensor, exponents: Tensor, dtype: torch.dtype) -> Te
 @functools.cache
 def _mxfp4_pairs(device: torch.device) -> Tensor:
     """For each code, its two levels in bf16 as one int32. Those are looked up much faster than rows."""
-    levels = torch.tensor(_MXFP4_LEVELS, dtype=torch.bfloat16)
+    levels = torch.tensor(MXFP4_LEVELS, dtype=torch.bfloat16)
     return torch.cartesian_prod(levels, levels).flip(1).view(torch.int32).flatten().to(device)
 
 
-def quantize_8bit(values: Tensor, levels: Tensor) -> tuple[Tensor, Tensor]:
+def _quantize_8bit(values: Tensor, levels: Tensor) -> tuple[Tensor, Tensor]:
     """For an fp32 vector, the uint8 indices of the nearest `levels`, and the scale of each block."""
-    if has_bitsandbytes(values.device):
-        codes, scales = _operators().quantize_blockwise(values, levels, STATE_BLOCK)
-        return codes, scales
     blocks = F.pad(values, (0, -len(values) % STATE_BLOCK)).view(-1, STATE_BLOCK)
     scales = blocks.abs().amax(dim=1)
     blocks /= scales.clamp(min=torch.finfo(torch.float32).tiny)[:, None]
@@ -86,9 +76,9 @@ def quantize_8bit(values: Tensor, levels: Tensor) -> tuple[Tensor, Tensor]:
     ).byte(), scales
 
 
-def dequantize_8bit(codes: Tensor, scales: Tensor, levels: Tensor) -> Tensor:
+def _dequantize_8bit(codes: Tensor, scales: Tensor, levels: Tensor) -> Tensor:
     """The inverse of `quantize_8bit`."""
-    return (_native_8bit if has_bitsandbytes(codes.device) else _plain_8bit)(codes, scales, levels)
+    return levels.index_select(0, codes.int()).mul_(scales.repeat_interleave(STATE_BLOCK)[: len(codes)])
 
 
 def dynamic_levels(*, is_signed: bool) -> Tensor:
@@ -96,44 +86,6 @@ def dynamic_levels(*, is_signed: bool) -> Tensor:
     edges = (torch.linspace(0.1, 1, 2 ** (power + (not is_signed)) + 1) for power in range(7))
     levels = torch.cat([10.0 ** (power - 6) * (edge[:-1] + edge[1:]) / 2 for power, edge in enumerate(edges)])
     return torch.cat([levels, *[-levels] * is_signed, torch.tensor([0.0, 1.0])]).sort().values
-
-
-def has_bitsandbytes(device: torch.device) -> bool:
-    """Whether its kernels are correct on this device. The first call outside compiled code tries them, and may warn."""
-    if not torch.compiler.is_compiling():
-        with _checking:
-            if device not in _works_on:
-                if problem := _problem(device):
-                    logger.warning("bitsandbytes fails on %s (%s), so slower code replaces it", device, problem)
-                _works_on[device] = not problem
-    return _works_on.get(device, False)
-
-
-def _problem(device: torch.device) -> str:
-    try:
-        for found, expected, tolerance in _samples(device):
-            if not ((found - expected.to(device)).abs() <= tolerance).all():
-                return "its results are wrong"
-    except Exception as error:  # a missing or broken library raises many kinds
-        if isinstance(error, torch.OutOfMemoryError | MemoryError) or "out of memory" in str(error):
-            raise
-        return str(error).strip().partition("\n")[0] or type(error).__name__
-    return ""
-
-
-def _samples(device: torch.device) -> Iterator[tuple[Tensor, Tensor, float]]:
-    """For each kernel, a result between −1 and 1, the expected one, and the difference that rounding explains."""
-    random = functools.partial(torch.rand, generator=torch.Generator().manual_seed(0))
-    scales = random(129)
-    codes = (256 * random(len(scales) * NF4_BLOCK // 2)).byte()
-    expected = plain_nf4(codes, scales, torch.float32)
-    for dtype in (torch.float32, torch.float16, torch.bfloat16):
-        yield _native_nf4(codes.to(device), scales.to(device), dtype), expected, 2 * torch.finfo(dtype).eps
-    for values in (expected.flatten(), expected.flatten().abs()):
-        levels = dynamic_levels(is_signed=bool(values.min() < 0)).to(device)
-        codes, scales = _operators().quantize_blockwise(values.to(device), levels, STATE_BLOCK)
-        yield _plain_8bit(codes, scales, levels), values, 0.02
-        yield _native_8bit(codes, scales, levels), values, 0.02
 
 
 def _operators() -> Any:
@@ -149,10 +101,44 @@ def _native_nf4(codes: Tensor, scales: Tensor, dtype: torch.dtype) -> Tensor:
     return values
 
 
-def _native_8bit(codes: Tensor, scales: Tensor, levels: Tensor) -> Tensor:
-    values: Tensor = _operators().dequantize_blockwise(codes, scales, levels, STATE_BLOCK, torch.float32)
-    return values
+def _random_codes(num_codes: int, num_scales: int) -> tuple[Tensor, Tensor]:
+    random = functools.partial(torch.rand, generator=torch.Generator().manual_seed(0))
+    return (256 * random(num_codes)).byte(), random(num_scales)
 
 
-def _plain_8bit(codes: Tensor, scales: Tensor, levels: Tensor) -> Tensor:
-    return levels.index_select(0, codes.int()).mul_(scales.repeat_interleave(STATE_BLOCK)[: len(codes)])
+def _nf4_example(codes: Tensor, scales: Tensor, dtype: torch.dtype) -> tuple[Any, ...]:
+    return *_random_codes(129 * NF4_BLOCK // 2, 129), dtype
+
+
+def _codes_example(codes: Tensor, scales: Tensor, levels: Tensor) -> tuple[Tensor, ...]:
+    return *_random_codes(32 * STATE_BLOCK + 64, 33), levels.cpu()
+
+
+def _values_example(values: Tensor, levels: Tensor) -> tuple[Tensor, ...]:
+    return _dequantize_8bit(*_codes_example(values, values, levels)), levels.cpu()
+
+
+def _of_bitsandbytes(function: Callable[..., Any]) -> Version:
+    return Version("bitsandbytes", function, lambda *arguments: True)
+
+
+dequantize_nf4 = Operation(
+    _dequantize_nf4,
+    _nf4_example,
+    in_triton(
+        "four_bits.dequantize_nf4",
+        lambda codes, _, dtype: dtype in HALVES and is_nvidia(codes),
+        depends_on_widths=False,
+    ),
+    _of_bitsandbytes(_native_nf4),
+)
+quantize_8bit = Operation(
+    _quantize_8bit,
+    _values_example,
+    _of_bitsandbytes(lambda values, levels: _operators().quantize_blockwise(values, levels, STATE_BLOCK)),
+)
+dequantize_8bit = Operation(
+    _dequantize_8bit,
+    _codes_example,
+    _of_bitsandbytes(lambda *arguments: _operators().dequantize_blockwise(*arguments, STATE_BLOCK, torch.float32)),
+)

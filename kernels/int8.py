@@ -9,7 +9,7 @@ of 64 values (QuaRot, arXiv 2404.00456). The rotation R is orthogonal and its ow
     weight gradient  = gᵀ · x = (gᵀ · (x R)) R      `matmul`
 
 So the backward pass needs only the quantized x and W. Their scales lie along the inner dimension there, and are multiplied
-into g before it is quantized. On x86 CPUs, kernels/int8.c does the work.
+into g before it is quantized. On x86 CPUs, kernels/int8.c does the work, and on GPUs kernels/gpu/int8.py.
 """
 
 import ctypes
@@ -17,18 +17,29 @@ import functools
 import math
 import time
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 from torch.nn import functional as F
 
 from kernels.native import library_named
+from kernels.operation import (
+    EXAMPLE_TOKENS,
+    HALVES,
+    Operation,
+    Version,
+    has_tensor_cores,
+    in_triton,
+    random_like,
+    random_rows,
+    triton_devices,
+)
 
-_BLOCK = 64
+BLOCK = 64
 NATIVE_DTYPES = torch.float32, torch.float16, torch.bfloat16
-_LARGEST = 127.0
-_MIN_PEAK = 1e-30
+LARGEST = 127.0
+MIN_PEAK = 1e-30
 _TILE_ROWS = 6
 _TILE_COLUMNS = 16
 _BLOCK_ROWS = 192
@@ -49,75 +60,73 @@ class Int8Matrix(NamedTuple):
 
 def quantize(x: Tensor) -> Int8Matrix:
     """Rotate and quantize the rows of `x` [M, K]. A row that is not finite gets a scale that is not finite."""
-    if _is_native(x, x.shape[1]):
-        return Int8Matrix(*_native_quantize(x, None))
-    if not x.is_cpu or torch.compiler.is_compiling():
-        return Int8Matrix(*_quantize_rows(_rotate(x)))
-    # A CPU rounds in fp32, and a peer that streams has no room for a whole matrix in that dtype.
-    result = Int8Matrix(torch.empty(x.shape, dtype=torch.int8), torch.empty(len(x)))
-    for start in range(0, len(x), _BLOCK_ROWS):
-        rows = slice(start, start + _BLOCK_ROWS)
-        result.values[rows], result.scales[rows] = _quantize_rows(_rotate(x[rows].float()))
-    return result
+    return Int8Matrix(*rotate_and_quantize(x))
 
 
 def matmul_transposed(a: Int8Matrix, b: Int8Matrix, *, dtype: torch.dtype, addend: Tensor | None = None) -> Tensor:
     """a [M, K] · b [N, K]ᵀ + addend → [M, N] of the given dtype. The sum is rounded once."""
-    sums = integer_matmul(a.values, b.values.T)
-    if _is_native(sums, sums.shape[1]):
-        return _native_rescale(sums, a.scales, b.scales, dtype=dtype, addend=addend)
-    product = sums * a.scales[:, None] * b.scales
-    return (product if addend is None else product + addend).to(dtype)
+    return scaled_matmul(*a, *b, addend, dtype)
 
 
 def matmul(a: Tensor, b: Int8Matrix) -> Tensor:
     """a [M, N] · b [N, K] → [M, K], in the dtype of `a`. That may be the transpose of a contiguous matrix."""
-    if _is_native(a, a.shape[1] if a.is_contiguous() else a.shape[0], b.values.shape[1]):
-        values, scales = _native_quantize(a, b.scales)
-        return _native_rescale(integer_matmul(values, b.values), scales, None, dtype=a.dtype)
-    values, scales = _quantize_rows(a * b.scales)
-    return _rotate((integer_matmul(values, b.values) * scales[:, None]).to(a.dtype))
+    return gradient_matmul(a, *b)
 
 
-def integer_matmul(a: Tensor, b: Tensor) -> Tensor:
+def is_supported(device: torch.device) -> bool:
+    """Whether this device multiplies integers correctly. Otherwise floats would stand in for them."""
+    matrix = torch.empty(BLOCK, BLOCK, dtype=torch.int8, device=device)
+    return integer_matmul.version_for(matrix, matrix) is not None
+
+
+def _rotate_and_quantize(x: Tensor) -> tuple[Tensor, Tensor]:
+    if not x.is_cpu:
+        return _quantize_rows(_rotate(x))
+    # A CPU rounds in fp32, and a peer that streams has no room for a whole matrix in that dtype.
+    values, scales = torch.empty(x.shape, dtype=torch.int8), torch.empty(len(x))
+    for start in range(0, len(x), _BLOCK_ROWS):
+        rows = slice(start, start + _BLOCK_ROWS)
+        values[rows], scales[rows] = _quantize_rows(_rotate(x[rows].float()))
+    return values, scales
+
+
+def _scaled_matmul(
+    a: Tensor, a_scales: Tensor, b: Tensor, b_scales: Tensor, addend: Tensor | None, dtype: torch.dtype
+) -> Tensor:
+    product = integer_matmul(a, b.T) * a_scales[:, None] * b_scales
+    return (product if addend is None else product + addend).to(dtype)
+
+
+def _gradient_matmul(a: Tensor, b: Tensor, b_scales: Tensor) -> Tensor:
+    values, scales = _quantize_rows(a * b_scales)
+    return _rotate((integer_matmul(values, b) * scales[:, None]).to(a.dtype))
+
+
+def _integer_matmul(a: Tensor, b: Tensor) -> Tensor:
     """int8 [M, K] · int8 [K, N] → int32 [M, N]. Each may be the transpose of a contiguous matrix."""
-    if a.is_cpu:
-        return (_cpu_matmul() if _is_native(a) else torch._int_mm)(a, b)
-    more_rows, more_inner, more_columns = (-size % _GPU_MULTIPLE for size in (*a.shape, b.shape[1]))
-    left = F.pad(a, (0, more_inner, 0, more_rows)) if more_rows or more_inner else a
-    right = F.pad(b.T, (0, more_inner, 0, more_columns)) if more_columns or more_inner else b.T
-    return torch._int_mm(left.contiguous(), right.contiguous().T)[: len(a), : b.shape[1]]  # the only fast layout
-
-
-def has_exact_sums(device: torch.device, kernel: Callable[[Tensor, Tensor], Tensor] = integer_matmul) -> bool:
-    """Whether the device has int8 matmuls, and their sums are exact. Some kernels for CPUs saturate at 16 bits."""
-    a, b = torch.randint(-127, 128, (2, 64, 64), dtype=torch.int8, generator=torch.Generator().manual_seed(0))
-    a[0] = b[0] = b[:, 0] = a[:, 0] = 127
-    try:
-        return all(
-            torch.equal(kernel(left.to(device), right.to(device)).cpu(), left.int() @ right.int())
-            for left, right in ((a, b.T), (a, b), (a.T, b))
-        )
-    except torch.OutOfMemoryError:
-        raise
-    except RuntimeError:  # includes NotImplementedError
-        return False
+    with torch.autocast(a.device.type, enabled=False):
+        return (a.float() @ b.float()).int()
 
 
 def _quantize_rows(x: Tensor) -> tuple[Tensor, Tensor]:
     x = x.float()  # in bf16, the largest value could round to 128
-    scales = x.abs().amax(dim=1).clamp(min=_MIN_PEAK) / _LARGEST
+    scales = x.abs().amax(dim=1).clamp(min=MIN_PEAK) / LARGEST
     return (x / scales[:, None]).round().to(torch.int8), scales
 
 
 def _rotate(x: Tensor) -> Tensor:
-    size = _BLOCK
-    while x.shape[1] % size:  # torch cannot compile `math.gcd` on Python 3.15
-        size //= 2
+    size = math.gcd(x.shape[1], BLOCK)
     indices = torch.arange(size, device=x.device)
     is_negative = torch.full_like(indices, _PARITIES) >> (indices[:, None] & indices) & 1
     hadamard: Tensor = ((1 - 2 * is_negative) * size**-0.5).to(x.dtype)
     return (x.reshape(-1, size) @ hadamard).view(x.shape)
+
+
+def _padded_matmul(a: Tensor, b: Tensor) -> Tensor:
+    more_rows, more_inner, more_columns = (-size % _GPU_MULTIPLE for size in (*a.shape, b.shape[1]))
+    left = F.pad(a, (0, more_inner, 0, more_rows)) if more_rows or more_inner else a
+    right = F.pad(b.T, (0, more_inner, 0, more_columns)) if more_columns or more_inner else b.T
+    return torch._int_mm(left.contiguous(), right.contiguous().T)[: len(a), : b.shape[1]]  # the only fast layout
 
 
 @functools.cache
@@ -130,8 +139,7 @@ def _library() -> ctypes.CDLL | None:
 
 
 def _is_native(x: Tensor, *widths: int) -> bool:
-    is_plain_cpu = x.is_cpu and not torch.compiler.is_compiling()
-    return is_plain_cpu and _library() is not None and not any(width % _BLOCK for width in widths)
+    return x.is_cpu and _library() is not None and not any(width % BLOCK for width in widths)
 
 
 def has_native(name: str) -> bool:
@@ -189,11 +197,23 @@ def _task_shape(num_rows: int, num_columns: int) -> tuple[int, int]:
     return max(1, tiles_down) * _TILE_ROWS, min(max(1, tiles_across) * _TILE_COLUMNS, _BLOCK_COLUMNS)
 
 
+def _native_scaled_matmul(
+    a: Tensor, a_scales: Tensor, b: Tensor, b_scales: Tensor, addend: Tensor | None, dtype: torch.dtype
+) -> Tensor:
+    return _native_rescale(integer_matmul(a, b.T), a_scales, b_scales, dtype=dtype, addend=addend)
+
+
+def _native_gradient_matmul(a: Tensor, b: Tensor, b_scales: Tensor) -> Tensor:
+    values, scales = _native_quantize(a, b_scales)
+    return _native_rescale(integer_matmul(values, b), scales, None, dtype=a.dtype)
+
+
 @functools.cache
-def _cpu_matmul() -> Callable[[Tensor, Tensor], Tensor]:
-    """torch's matmul if it is exact and faster than ours, as with AVX512-VNNI."""
-    if not has_exact_sums(torch.device("cpu"), torch._int_mm):
-        return _native_matmul
+def _is_torch_faster() -> bool:
+    """Whether torch's matmul on this CPU is faster than ours, as with AVX512-VNNI. Without that, its sums may saturate."""
+    capabilities = torch.cpu.get_capabilities()
+    if not any(capabilities.get(name) for name in ("avx_vnni", "avx512_vnni")):
+        return False
     matrix = torch.ones(256, 256, dtype=torch.int8)
 
     def seconds(kernel: Callable[[Tensor, Tensor], Tensor]) -> float:
@@ -201,5 +221,59 @@ def _cpu_matmul() -> Callable[[Tensor, Tensor], Tensor]:
         kernel(matrix, matrix.T)
         return time.thread_time() - started_s
 
-    kernels: list[Callable[[Tensor, Tensor], Tensor]] = [torch._int_mm, _native_matmul]
-    return min(kernels, key=lambda kernel: min(seconds(kernel) for _ in range(3)))
+    return min(seconds(torch._int_mm) for _ in range(3)) < min(seconds(_native_matmul) for _ in range(3))
+
+
+def _requantized_matmul(a: Tensor, b: Tensor, b_scales: Tensor) -> Tensor:
+    """Tensor cores need the transpose of `b` in rows, and so with scales of its own."""
+    rows, columns = (
+        quantize(x.to(a.dtype, memory_format=torch.contiguous_format)) for x in (a * b_scales.to(a.dtype), b.T)
+    )
+    return _rotate(matmul_transposed(rows, columns, dtype=a.dtype))
+
+
+def _suits_triton(x: Tensor, dtype: torch.dtype) -> bool:
+    return dtype in HALVES and x.shape[1] % BLOCK == 0 and has_tensor_cores(x.device)
+
+
+def _random_matrix(num_rows: int, width: int) -> Int8Matrix:
+    """Half of its values are extreme, because some kernels saturate their sums at 16 bits."""
+    generator = torch.Generator().manual_seed(num_rows)
+    values = torch.randint(-254, 255, (num_rows, width), generator=generator).clamp(-127, 127).to(torch.int8)
+    return Int8Matrix(values, torch.rand(num_rows, generator=generator) / 256)
+
+
+def _scaled_example(a: Tensor, *others: Any) -> tuple[Any, ...]:
+    addend, dtype = others[3:]
+    addend = None if addend is None else random_like(addend.detach(), EXAMPLE_TOKENS, 5 * BLOCK)
+    return *_random_matrix(EXAMPLE_TOKENS, a.shape[1]), *_random_matrix(5 * BLOCK, a.shape[1]), addend, dtype
+
+
+rotate_and_quantize = Operation(
+    _rotate_and_quantize,
+    lambda x: [random_rows(x.detach())],
+    in_triton("int8.quantize", lambda x: _suits_triton(x, x.dtype)),
+    Version("int8.c", lambda x: _native_quantize(x, None), lambda x: _is_native(x, x.shape[1])),
+    empty_result=lambda x: (x.new_empty(x.shape, dtype=torch.int8), x.new_empty(x.shape[0], dtype=torch.float32)),
+)
+integer_matmul = Operation(
+    _integer_matmul,
+    lambda a, b: [_random_matrix(BLOCK, BLOCK).values, _random_matrix(2 * BLOCK, BLOCK).values.T],
+    Version("torch", _padded_matmul, lambda a, b: not a.is_cpu),
+    Version("torch", torch._int_mm, lambda a, b: a.is_cpu and (not _is_native(a) or _is_torch_faster())),
+    Version("int8.c", _native_matmul, lambda a, b: _is_native(a)),
+)
+scaled_matmul = Operation(
+    _scaled_matmul,
+    _scaled_example,
+    in_triton("int8.scaled_matmul", lambda a, *others: _suits_triton(a, others[-1])),
+    Version("int8.c", _native_scaled_matmul, lambda a, a_scales, b, *others: _is_native(a, len(b))),
+    empty_result=lambda a, a_scales, b, *others: a.new_empty(a.shape[0], b.shape[0], dtype=others[-1]),
+)
+gradient_matmul = Operation(
+    _gradient_matmul,
+    lambda a, *others: [random_like(a.detach(), EXAMPLE_TOKENS, BLOCK), *_random_matrix(BLOCK, 2 * BLOCK)],
+    Version("int8.c", _native_gradient_matmul, lambda a, b, _: _is_native(a, a.shape[a.is_contiguous()], b.shape[1])),
+    Version("Triton", _requantized_matmul, lambda a, *others: a.device in triton_devices and a.dtype == torch.bfloat16),
+    empty_result=lambda a, b, b_scales: a.new_empty(a.shape[0], b.shape[1]),
+)

@@ -134,7 +134,7 @@ def generate_batch(
         is_done: gets the number of a prompt and its new tokens, and says whether they are enough.
         deadline_s: no pass begins after this `time.monotonic()`.
     """
-    batch = _Batch(prompts, max_tokens=max_tokens, sampling=sampling, is_done=is_done, deadline_s=deadline_s)
+    batch = _Texts(prompts, max_tokens=max_tokens, sampling=sampling, is_done=is_done, deadline_s=deadline_s)
     fits_context = max(map(len, prompts), default=math.inf) + max_tokens <= model.config.max_sequence_tokens
     if fits_context and isinstance(model, Transformer):
         batch.write_packed(model)
@@ -146,7 +146,7 @@ def generate_batch(
 
 
 @dataclass
-class _Batch:
+class _Texts:
     """The arguments of `generate_batch`, and the new tokens of each text."""
 
     prompts: Sequence[Sequence[int]]

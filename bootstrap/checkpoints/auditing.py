@@ -65,6 +65,6 @@ class _AuditWeightSource:
 
         def loss_with(sequences: Tensor, values: Tensor) -> float:
             audited.copy_(values)
-            return inference.run(lambda copy: float(copy.loss(sequences.to(copy.device))), num_tokens=sequences.numel())
+            return inference.run(lambda copy: float(copy.loss(sequences)), num_tokens=sequences.numel())
 
         return AuditModel(weights=audited.clone().float(), loss_with=loss_with)

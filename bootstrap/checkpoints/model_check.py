@@ -72,7 +72,7 @@ def _mean_loss(inference: Inference, tokens: Tokens) -> float:
     batches = _batches(inference.manifest, tokens)
 
     def measure(model: LanguageModel) -> float:
-        return LossSum.total(LossSum.of_batch(model.loss(batch.to(model.device)), batch) for batch in batches).mean
+        return LossSum.total(LossSum.of_batch(model.loss(batch), batch) for batch in batches).mean
 
     return inference.run(measure, num_tokens=batches[0][:, 1:].numel())
 

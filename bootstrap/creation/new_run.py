@@ -43,8 +43,8 @@ from bootstrap.creation.run_data import RunData
 from bootstrap.creation.run_length import RunLength, default_epochs, with_automatic_length
 from bootstrap.creation.run_sources import run_sources
 from bootstrap.creation.source_reader import Progress
+from kernels.frozen_matrix import NF4_BYTES
 from model.architectures.initial_weights import initial_sha256
-from model.architectures.layers.frozen_matrix import NF4_BYTES
 from model.architectures.lora import quantizable_weights
 from model.architectures.presets import PRESETS
 from model.architectures.transformer import Transformer

@@ -394,7 +394,7 @@ CompileOption = Annotated[
     typer.Option(
         "--compile/--no-compile",
         rich_help_panel=MACHINE_SECTION,
-        help="Compile the layers for a GPU, unless the run ends too soon to gain from it. It has no effect on a CPU.",
+        help="Compile fast kernels for a GPU, and in a long run the layers of a wrapped model. It has no effect on a CPU.",
     ),
 ]
 RunOption = Annotated[

@@ -4,7 +4,6 @@ For the CPU and for each model of GPU, every precision is timed and gets a peer'
 The report has no names of users or machines, no addresses and no paths.
 """
 
-import itertools
 import logging
 import platform
 import re
@@ -14,7 +13,9 @@ from importlib import metadata
 
 import torch
 
-from kernels.blockwise import has_bitsandbytes
+from kernels.checks import failed_checks, ignore_stored_results
+from kernels.graphs import has_graphs
+from kernels.operation import triton_devices
 from llm_node.doctor.finding import Finding
 from model.architectures.layers.precision import DTYPES, Precision
 from model.hardware.devices import (
@@ -30,8 +31,9 @@ from model.hardware.devices import (
 )
 from model.hardware.torch_builds import gpu_remedy
 from model.hardware.wsl import is_wsl
-from model.training.choose_precision import candidates, likely_precision
+from model.training.choose_precision import allow_triton, candidates, likely_precision
 from model.training.memory_optimizations import MemoryOptimizations
+from model.training.moments import MEAN, Moments
 from model.training.recipe import Recipe
 from model.training.recipe_trial import RecipeTrial
 from model.training.speed_trial import TRIAL_PRESET, standard_trial
@@ -68,20 +70,36 @@ def _of_device(device: torch.device) -> Iterator[Finding]:
     trial = standard_trial(device)
     check = "cpu" if is_cpu(device) else "gpu"
     yield Finding(check, "ok", cpu_description() if is_cpu(device) else _gpu_description(device))
-    if has_bitsandbytes(device):
-        yield Finding(check, "ok", "bitsandbytes: correct in 4 and 8 bits")
-    else:
-        yield Finding(check, "warning", "bitsandbytes: missing or wrong", "none; slower code replaces it")
+    ignore_stored_results(device)
+    allow_triton(device)
     cases = [
         (trial, Recipe(precision=precision))
-        for precision in (*map(Precision, DTYPES.values()), *candidates(trial, "int8"))
+        for precision in dict.fromkeys([*map(Precision, DTYPES.values()), *candidates(trial, "int8")])
     ]
     streaming = MemoryOptimizations(checkpointing=True, num_streamed_layers=trial.model.num_layers)
     cases += [
         (replace(trial, lora_rank=16, base_bits=4), Recipe(precision=likely_precision(device), optimizations=streaming))
     ]
-    for (trial, recipe), compiles in itertools.product(cases, (False,) if is_cpu(device) else (False, True)):
-        yield _of_recipe(check, trial, replace(recipe, device=device, compiles_layers=compiles))
+    for trial, recipe in cases:
+        yield _of_recipe(check, trial, replace(recipe, device=device))
+    yield from _of_kernels(check, device)
+
+
+def _of_kernels(check: str, device: torch.device) -> Iterator[Finding]:
+    """The checks that the cases have caused, and that of 8-bit optimizer state."""
+    moments = Moments(device, bits=8)
+    state = moments.zeros(MEAN, torch.Size([1 << 12]))
+    moments.write(state, MEAN, moments.read(state, MEAN))
+    problems = {
+        " ".join(name[:2]) if isinstance(name, tuple) else name: problem
+        for name, problem in failed_checks(device).items()
+    }
+    for name, problem in problems.items():
+        yield Finding(check, "warning", _without_paths(f"{name}: {problem}"), "none; slower code replaces it")
+    if not problems:
+        yield Finding(
+            check, "ok", f"{'Triton, ' * (device in triton_devices)}bitsandbytes and the other fast kernels: correct"
+        )
 
 
 def _of_recipe(check: str, trial: RecipeTrial, recipe: Recipe) -> Finding:
@@ -92,9 +110,9 @@ def _of_recipe(check: str, trial: RecipeTrial, recipe: Recipe) -> Finding:
         return Finding(check, "warning", _without_paths(f"{mode}: {found.problem}"), "none; it is not used")
     if trial.lora_rank:  # `speeds` leaves out the optimizations
         return Finding(check, "ok", f"{mode}: error {100 * found.error:.2f} %")
-    speed = (
-        trial.speeds([recipe.precision], compiles=recipe.compiles_layers)[recipe.precision] / trial.model.num_parameters
-    )
+    if has_graphs(trial.device) and (problem := trial.check_replay(recipe).problem):
+        return Finding(check, "warning", _without_paths(f"{mode}, in graphs: {problem}"), "none; its steps run eagerly")
+    speed = trial.speeds([recipe.precision])[recipe.precision] / trial.model.num_parameters
     return Finding(check, "ok", f"{mode}: {speed:,.0f} tokens/s, error {100 * found.error:.2f} %")
 
 

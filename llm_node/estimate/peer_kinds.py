@@ -1,10 +1,11 @@
-"""The machines that `llm-node estimate` can assume. No GPU has been measured with this program."""
+"""The machines that `llm-node estimate` can assume."""
 
 from dataclasses import dataclass
 
 from model.architectures.layers.precision import Precision
 from model.hardware.devices import TYPICAL_GPU, all_devices, num_cores
 from model.hardware.memory import free_on, memory_for_training
+from model.training.choose_precision import allow_triton
 from model.training.speed_trial import measure_speed
 from node.data.traffic_estimate import SMALL_CPU_FLOPS
 from node.runtime.device_choice import usable_device
@@ -33,14 +34,10 @@ class PeerKind:
     host_bytes: int = 12 << 30
 
 
-def _gpu(name: str, *, peak_tflops: float, mfu: float, gibibytes: int) -> PeerKind:
-    """`peak_tflops` is for bfloat16 with sums in fp32, without sparsity. `mfu` is what the benchmark `training` finds
-    for the `100m` preset. Larger models, compiling and int8 should reach more, and smaller models less."""
-    source = (
-        f"{100 * mfu:.0f} % MFU at NVIDIA's {peak_tflops:g} TFLOPS, calculated from the operations of a step in bf16 without "
-        "compiling; no GPU was measured"
-    )
-    flops = mfu * peak_tflops * 1e12
+def _gpu(name: str, *, peak_tflops: float, fraction: float, gibibytes: int) -> PeerKind:
+    """`peak_tflops` is for bfloat16 with sums in fp32, without sparsity. A faster GPU reaches a smaller `fraction` of it."""
+    source = f"assumed: {100 * fraction:.0f} % of NVIDIA's {peak_tflops:g} TFLOPS; this GPU was never measured"
+    flops = fraction * peak_tflops * 1e12
     return PeerKind(name=name, flops=flops, source=source, device=TYPICAL_GPU, memory_bytes=gibibytes << 30)
 
 
@@ -49,8 +46,8 @@ PEER_KINDS = {
     kind.name: kind
     for kind in (
         PeerKind(name="cpu", flops=SMALL_CPU_FLOPS, source=_CPU_SOURCE),
-        _gpu("rtx3060", peak_tflops=25.5, mfu=0.48, gibibytes=12),
-        _gpu("rtx4090", peak_tflops=165, mfu=0.32, gibibytes=24),
+        _gpu("rtx3060", peak_tflops=25.5, fraction=0.48, gibibytes=12),
+        _gpu("rtx4090", peak_tflops=165, fraction=0.32, gibibytes=24),
     )
 }
 
@@ -62,11 +59,12 @@ def this_machine(manifest: Manifest) -> PeerKind:
         UserError: the device cannot train.
     """
     device = all_devices(usable_device("auto"))[0]
+    allow_triton(device)
     flops, precision = measure_speed(device, manifest)
     return PeerKind(
         name="this",
         flops=flops,
-        source=f"measured just now on this machine's {device}, with one layer in {precision}, without compiling",
+        source=f"measured just now on this machine's {device}, with one layer in {precision}",
         device=str(device),
         dtype=str(Precision(precision.dtype)),
         num_threads=num_cores(),

@@ -266,7 +266,7 @@ def batch_losses(trained: TrainedModel, batches: Sequence[Tensor], *, limit_s: f
     def measure(model: LanguageModel) -> list[LossSum]:
         deadline_s = time.monotonic() + limit_s
         in_time = (batch for number, batch in enumerate(batches) if number == 0 or time.monotonic() < deadline_s)
-        return [LossSum.of_batch(model.loss(batch.to(model.device)), batch) for batch in in_time]
+        return [LossSum.of_batch(model.loss(batch), batch) for batch in in_time]
 
     manifest = _site_manifest(trained)
     manifest = with_sequence_tokens(manifest, max(manifest.sequence_tokens, batches[0].shape[1] - 1))

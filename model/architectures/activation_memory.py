@@ -23,7 +23,7 @@ def chunk_positions(vocab_size: int, *, is_cpu: bool, is_training: bool = True) 
 def layer_activation_bytes(spec: ModelSpec, *, is_cpu: bool, value_bytes: int = 4, int8: bool = False) -> int:
     """The bytes per token that one layer keeps for the backward pass, without attention weights.
 
-    These are queries, keys, values, the attention's output, three arrays as wide as the feed-forward layer, and the inputs
+    These are queries, keys, values, the attention's output, two arrays as wide as the feed-forward layer, and the inputs
     of the linear layers. Each norm also keeps its input in fp32, and on a CPU the scaled input too.
 
     Args:
@@ -36,7 +36,7 @@ def layer_activation_bytes(spec: ModelSpec, *, is_cpu: bool, value_bytes: int = 
     normed_width = 2 * width + (heads_width if spec.family == "qwen3" else 0)
     inputs_width = 2 * width + spec.intermediate_size
     inputs = inputs_width + query_width if int8 else value_bytes * inputs_width
-    return value_bytes * (2 * heads_width + 3 * spec.intermediate_size) + inputs + (8 if is_cpu else 4) * normed_width
+    return value_bytes * (2 * heads_width + 2 * spec.intermediate_size) + inputs + (8 if is_cpu else 4) * normed_width
 
 
 def attention_bytes(
@@ -54,7 +54,7 @@ def attention_bytes(
 
 
 def tree_layer_bytes(spec: ModelSpec, sequence_tokens: int, *, value_bytes: int) -> int:
-    """What one layer keeps per sequence, if a CPU merges conversations (model/architectures/layers/prefix_tree.py).
+    """What one layer keeps per sequence, if a CPU merges conversations (model/data/planning.py).
 
     Shorter sequences than a block then share blocks, and a long one may become short enough for blocks.
     """

@@ -1,7 +1,7 @@
-"""Compiles the layers and the loss of a model with `torch.compile`, for GPUs.
+"""Compiles the layers of a wrapped model with `torch.compile`, for GPUs.
 
-Without it, a GPU spends about half of a step on short operations between the matmuls. All layers share one
-compiled function, so the time for compiling does not grow with their number. CPUs gain little, so they do not compile.
+That fuses the short operations between the matmuls, as kernels/gpu does for our decoder. It takes a minute, so only a long run does
+it, after its first steps (model/training/passes.py). All layers share one compiled function, for any number of tokens.
 
 A function is compiled as one graph or not at all. So a failure comes before any of its code has run, and the plain function
 can take over. A graph break would instead make training slower without a warning.
@@ -10,23 +10,22 @@ can take over. A graph break would instead make training slower without a warnin
 import functools
 import logging
 import os
-import shutil
-import sysconfig
 import warnings
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any, cast
 
 import torch
 
-from protocol.errors import is_out_of_memory, one_line
+from kernels.checks import first_line
+from model.hardware.torch_builds import compile_remedy
+from protocol.errors import is_out_of_memory
 from protocol.helpers.private_folders import use_private_compile_cache
 
 logger = logging.getLogger(__name__)
 
 
 _MAX_VERSIONS = 64
-"""torch compiles a function again for each precision, with and without gradients, and for a few batch sizes."""
+"""torch compiles a function again for each kind of layer and of batch."""
 
 
 class LayerCompiler:
@@ -54,19 +53,9 @@ class LayerCompiler:
                     raise
                 self._failed.add(function)
                 if not self.failure:
-                    # torch's own text begins with the name of its backend.
-                    self.failure = one_line(getattr(error, "inner_exception", None) or error)
-                    logger.warning("compiling failed (%s), so training is slower; %s", self.failure, _remedy())
+                    self.failure = first_line(error)
+                    logger.warning("compiling failed (%s), so training is slower; %s", self.failure, compile_remedy())
         return function(*arguments)
-
-
-def _remedy() -> str:
-    """Triton needs a C compiler and Python's headers. They are named only if they are missing."""
-    if not (os.environ.get("CC") or shutil.which("gcc") or shutil.which("clang")):
-        return "install gcc, or use --no-compile"
-    if not Path(sysconfig.get_config_var("INCLUDEPY"), "Python.h").exists():
-        return f"install Python's headers (the package python{sysconfig.get_python_version()}-dev), or use --no-compile"
-    return "use --no-compile to skip the attempt"
 
 
 @functools.cache
@@ -76,7 +65,7 @@ def _compiled(function: Callable[..., Any]) -> Callable[..., Any]:
     from torch._dynamo import config as tracing  # takes seconds to load
     from torch._functorch import config as autograd
 
-    compiled = torch.compile(function, fullgraph=True)
+    compiled = torch.compile(function, fullgraph=True, dynamic=True)
 
     def run(*arguments: Any) -> Any:
         # By default the backward pass is compiled at its first use, where a failure could not be caught.

@@ -1,6 +1,6 @@
 """The two kinds of language models: our decoder, and one that `transformers` computes.
 
-Both have `config`, `compiler`, `device`, `embeddings`, `layers`, `loss`, `passes` and `reader`.
+Both have `config`, `device`, `embeddings`, `layers`, `plan`, `summed_loss`, `loss`, `passes` and `reader`.
 Only our decoder can be split into stages.
 """
 

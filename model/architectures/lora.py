@@ -2,24 +2,23 @@
 
 Each linear layer of the decoder computes W·x + SCALE·B·(A·x). W is not trained. A and B have a small common dimension,
 the rank. B starts at zero, so the model's first outputs are those of the pretrained model.
-layers/frozen_matrix.py says how W is stored.
+kernels/frozen_matrix.py says how W is stored, and layers/adapters.py computes the rest.
 
 The adapter's part is added to W·x before that is rounded to 16 bits. It is often smaller than half a unit in the last place, so
 adding it to the rounded product, or to the bias, would change nothing.
 """
 
+from collections.abc import Callable
+
 import torch
 from torch import Tensor, nn
-from torch.nn import functional as F
 
-from kernels.int8 import Int8Matrix, quantize
-from model.architectures.layers.frozen_matrix import FrozenMatrix, frozen_matmul
-from model.architectures.layers.linear import Linear
+from kernels.frozen_matrix import FrozenMatrix
+from model.architectures.layers.adapters import Adapter
+from model.architectures.layers.linear import Linear, joined_layers
+from model.architectures.layers.matmul_formats import INT8, PreparedInt8
 from model.architectures.wrapped.experts import expert_weights, prepare_int8_experts
 from model.hardware.mapped_memory import release_pages
-
-SCALE = 2.0
-"""Factor of the adapters' part. `peft` calls it `lora_alpha / r`."""
 
 
 class AdaptedLinear(Linear):
@@ -37,17 +36,12 @@ class AdaptedLinear(Linear):
         self.register_buffer("weight_scales", None, persistent=False)
 
     @property
-    def frozen(self) -> FrozenMatrix:
-        """W, which may be quantized."""
+    def matrix(self) -> FrozenMatrix:
         return FrozenMatrix(self.weight, self.weight_scales)
 
-    def forward(self, input: Tensor, quantized: Int8Matrix | None = None, *, low_rank: Tensor | None = None) -> Tensor:
-        """See `Linear.forward`. `low_rank` is A·x, if known. The adapter, and frozen weights of 4 bits, never use int8."""
-        low_rank = F.linear(input, self.lora_A) if low_rank is None else low_rank
-        adapted = F.linear(SCALE * low_rank, self.lora_B)
-        if self.uses_int8 and self.weight.dtype != torch.uint8:
-            return self._with_bias(self._int8_matmul(input, quantized, adapted))
-        return self._with_bias(frozen_matmul(input, self.weight, self.weight_scales, adapted))
+    @property
+    def adapter(self) -> Adapter:
+        return Adapter(self.lora_A, self.lora_B)
 
 
 def add_adapters(part: nn.Module, rank: int) -> None:
@@ -71,13 +65,35 @@ def quantizable_weights(model: nn.Module) -> dict[str, Tensor]:
     return linear | expert_weights(model)
 
 
-def prepare_int8(model: nn.Module) -> list[Tensor]:
-    """Quantize the frozen weights of adapted layers and experts for all passes in int8. Returns those that were read."""
-    layers = [layer for layer in adapters_of(model).values() if layer.weight.dtype != torch.uint8]
-    for layer in layers:
-        layer.int8_weight = quantize(layer.weight)
-        release_pages(layer.weight)
-    return [*(layer.weight for layer in layers), *prepare_int8_experts(model)]
+def use_int8(model: nn.Module) -> None:
+    """Let the linear layers quantize their weights in each pass. Adapters, and weights of 4 bits, never use int8."""
+    for layers in _with_float_weights(model):
+        for layer in layers:
+            layer.format = INT8
+
+
+def prepare_int8(
+    model: nn.Module, device: torch.device, dtype_of: Callable[[torch.dtype], torch.dtype]
+) -> list[Tensor]:
+    """Quantize the frozen weights once, for all passes on `device`. Returns those that were read.
+
+    Only a CPU multiplies experts in int8. `dtype_of` gives the dtype in which the device reads a stored one.
+    """
+    read = prepare_int8_experts(model) if device.type == "cpu" else []
+    for layers in _with_float_weights(model):
+        if not layers[0].weight.requires_grad:
+            weights = [layer.weight for layer in layers]
+            layers[0].format = PreparedInt8.of_weights(
+                [weight.to(device, dtype_of(weight.dtype)) for weight in weights]
+            )
+            for weight in weights:
+                release_pages(weight)
+            read += weights
+    return read
+
+
+def _with_float_weights(model: nn.Module) -> list[list[Linear]]:
+    return [layers for layers in joined_layers(model) if all(layer.weight.is_floating_point() for layer in layers)]
 
 
 def adapters_of(model: nn.Module) -> dict[str, AdaptedLinear]:

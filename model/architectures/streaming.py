@@ -25,9 +25,10 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from kernels.frozen_matrix import SCALES_SUFFIX
 from model.architectures.language_model import ModelPart
 from model.architectures.layers.checkpointing import HEAP_LIMIT
-from model.architectures.layers.frozen_matrix import SCALES_SUFFIX
+from model.architectures.layers.linear import joined_layers
 from model.architectures.lora import quantizable_weights
 from model.hardware.devices import has_own_memory, is_cpu
 from model.hardware.mapped_memory import read_pages, release_pages
@@ -108,9 +109,17 @@ def place(
         return frozen_dtype(tensor.dtype) if tensor in frozen else tensor.dtype
 
     placed = {tensor: tensor for tensor in (*streamed_tensors(model, num_streamed), *unmoved)}
-    for group in [] if is_cpu(device) else buffer_groups(model, num_streamed):
-        buffer = torch.empty(group[0].shape, dtype=dtype_of(group[0]), device=device)
-        placed |= {tensor: _like(tensor, buffer.detach()) for tensor in group}
+    sharers = {} if is_cpu(device) else {group[0]: group for group in buffer_groups(model, num_streamed)}
+    for joined in [*_joined_tensors(model), *([tensor] for tensor in sharers)]:
+        if any(tensor.dtype != joined[0].dtype for tensor in joined):
+            continue
+        if all(tensor in sharers for tensor in joined):
+            for tensor, buffer in _adjacent(joined, device, dtype_of(joined[0])):
+                placed |= {sharer: _like(sharer, buffer.detach()) for sharer in sharers.pop(tensor)}
+        elif all(tensor in frozen and tensor not in placed for tensor in joined):
+            for tensor, part in _adjacent(joined, device, dtype_of(joined[0])):
+                placed[tensor] = _like(tensor, part.copy_(tensor))
+                release_pages(tensor)
     for module in model.modules():
         for name, tensor in _own_tensors(module):
             if tensor not in placed:
@@ -128,6 +137,20 @@ def place(
         if isinstance(module, nn.Embedding):
             vars(module)["forward"] = functools.partial(_forward_on_cpu, module.forward, device)
     return stream
+
+
+def _joined_tensors(model: ModelPart) -> list[Sequence[Tensor]]:
+    """The weights of each group of layers that are one matmul, and their scales."""
+    matrices = ([layer.matrix for layer in layers] for layers in joined_layers(model) if len(layers) > 1)
+    groups = (tensors for group in matrices for tensors in zip(*group, strict=True))
+    return [tensors for tensors in groups if all(tensor is not None for tensor in tensors)]
+
+
+def _adjacent(tensors: Sequence[Tensor], device: torch.device, dtype: torch.dtype) -> Iterator[tuple[Tensor, Tensor]]:
+    """Each tensor, with its part of one empty tensor."""
+    sizes = [*map(len, tensors)]
+    parts = torch.split(torch.empty(sum(sizes), *tensors[0].shape[1:], dtype=dtype, device=device), sizes)
+    return zip(tensors, parts, strict=True)
 
 
 def shallow_copy[M: ModelPart](model: M) -> M:

@@ -16,18 +16,20 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from model.architectures.compiling import LayerCompiler
+from kernels.graphs import upload
+from model.architectures.activation_memory import MAX_BLOCKED_TOKENS
 from model.architectures.layers.attention import Attention, KeyValueCache
 from model.architectures.layers.attention_mask import Mask, attention_mask, batch_mask, tree_mask
 from model.architectures.layers.checkpointing import reserve_activations, run_checkpointed
 from model.architectures.layers.feed_forward import FeedForward
 from model.architectures.layers.loss import head_logits, head_loss
 from model.architectures.layers.norm import RMSNorm
-from model.architectures.layers.packed_attention import fits_kernel, packed_conversations
-from model.architectures.layers.prefix_tree import PrefixTree, prefix_tree
+from model.architectures.layers.packed_attention import PackedConversations, takes_starts
 from model.architectures.layers.rotary import RotaryTables, rotary_frequencies, rotary_tables
 from model.architectures.layers.token_rows import TokenRows, add_token_rows
-from model.data.batch_format import packed_positions, token_ids
+from model.data.batch_format import token_ids
+from model.data.batches import num_targets
+from model.data.planning import Batch, Layout, plan_batch, trained_positions
 from protocol.run.manifest import ModelSpec
 
 
@@ -37,9 +39,8 @@ class DecoderLayer(nn.Module):
     checkpointing = False
     """Whether this layer uses activation checkpointing. Then the forward pass keeps only the layer's input."""
 
-    def __init__(self, config: ModelSpec, layer: int, compiler: LayerCompiler) -> None:
+    def __init__(self, config: ModelSpec, layer: int) -> None:
         super().__init__()
-        self._compiler = compiler
         self.self_attn = Attention(config, layer)
         self.mlp = FeedForward(config)
         self.input_layernorm = RMSNorm(config.hidden_size, config.norm_eps)
@@ -48,26 +49,20 @@ class DecoderLayer(nn.Module):
     def forward(self, hidden: Tensor, tables: RotaryTables, mask: Mask, cache: KeyValueCache | None) -> Tensor:
         """Transform `hidden` [B, T, W]."""
         if not (self.checkpointing and torch.is_grad_enabled()) or reserve_activations(hidden):
-            return self._compiler.call(DecoderLayer.compute, self, hidden, tables, mask, cache)
+            return self.compute(hidden, tables, mask, cache)
         # Autocast's cache would keep a 16-bit copy of all weights, and share it with the passes of other threads.
         device = hidden.device.type
         with torch.autocast(device, enabled=torch.is_autocast_enabled(device), cache_enabled=False):
-            return self._compiler.call(DecoderLayer.compute_checkpointed, self, hidden, tables, mask, cache)
+            out: Tensor = run_checkpointed(self.compute, hidden, tables, mask, cache)
+        return out
 
     def compute(self, hidden: Tensor, tables: RotaryTables, mask: Mask, cache: KeyValueCache | None) -> Tensor:
         """Transform `hidden`, and keep what the backward pass needs."""
-        hidden = hidden + self.self_attn(self.input_layernorm(hidden), tables, mask, cache)
-        out: Tensor = hidden + self.mlp(self.post_attention_layernorm(hidden))
-        return out
-
-    def compute_checkpointed(
-        self, hidden: Tensor, tables: RotaryTables, mask: Mask, cache: KeyValueCache | None
-    ) -> Tensor:
-        """Transform `hidden`, and let the backward pass compute it again. The layer uses no random numbers.
-
-        This is compiled as a whole, so both passes use the same code even if compiling fails between them.
-        """
-        out: Tensor = run_checkpointed(self.compute, hidden, tables, mask, cache)
+        rows, normed = self.input_layernorm.of_sum(hidden.flatten(0, 1), None)
+        rows, normed = self.post_attention_layernorm.of_sum(
+            rows, self.self_attn(normed, len(hidden), tables, mask, cache)
+        )
+        out: Tensor = rows.view_as(hidden) + self.mlp(normed).view_as(hidden)  # FSDP2 takes no view as the result
         return out
 
 
@@ -90,11 +85,11 @@ def _empty_embedding(config: ModelSpec) -> nn.Embedding:
 class _Modules(nn.Module):
     """The modules of a stage that Hugging Face's classes keep under the name `model`."""
 
-    def __init__(self, config: ModelSpec, layers: range, compiler: LayerCompiler, *, has_ends: bool) -> None:
+    def __init__(self, config: ModelSpec, layers: range, *, has_ends: bool) -> None:
         super().__init__()
         if has_ends:
             self.embed_tokens = _empty_embedding(config)
-        self.layers = nn.ModuleDict({str(layer): DecoderLayer(config, layer, compiler) for layer in layers})
+        self.layers = nn.ModuleDict({str(layer): DecoderLayer(config, layer) for layer in layers})
         if has_ends:
             self.norm = RMSNorm(config.hidden_size, config.norm_eps)
 
@@ -121,10 +116,8 @@ class Stage(nn.Module):
         super().__init__()
         self.config = config
         self.number = number
-        self.compiler = LayerCompiler()
-        """Turn it on to compile the layers and the loss."""
         layers = config.stage_layers(num_stages)[number]
-        self.model = _Modules(config, layers, self.compiler, has_ends=number == 0)
+        self.model = _Modules(config, layers, has_ends=number == 0)
         if number == 0 and not config.tie_embeddings:
             self.lm_head = nn.Linear(config.hidden_size, config.vocab_size, bias=False)
         self.register_buffer("frequencies", rotary_frequencies(config), persistent=False)
@@ -163,61 +156,89 @@ class Stage(nn.Module):
         hidden: Tensor = self.model.embed_tokens(token_ids(tokens)).float()  # frozen weights may have 16 bits
         return hidden
 
-    def forward(self, hidden: Tensor, cache: KeyValueCache | None = None, *, positions: Tensor | None = None) -> Tensor:
-        """Send hidden states [B, T, W] through this stage's layers. They follow the cached tokens.
-
-        Args:
-            positions: `packed_positions` of the tokens, which keep conversations apart. The rotary embedding does not
-                need them, because attention depends only on the distance between two tokens.
-        """
+    def forward(self, hidden: Tensor, cache: KeyValueCache | None = None) -> Tensor:
+        """Send the hidden states [B, T, W] of plain text through this stage's layers. They follow the cached tokens."""
         start = cache.num_tokens if cache is not None else 0
         end = start + hidden.shape[1]
         assert end <= self.config.max_sequence_tokens, "more tokens than max_sequence_tokens"
-        tables = rotary_tables(self.frequencies, torch.arange(start, end, device=self.device))
-        window = self.config.sliding_window
-        mask: Mask = None
-        if positions is not None and fits_kernel(self.config.head_dim):
-            mask = packed_conversations(positions, window=window)
-        mask = mask or attention_mask(hidden, positions=positions, window=window, num_cached=start)
-        if self.compiler.is_on and torch.is_grad_enabled() and not hidden.requires_grad:
-            # With adapters, the first layer would otherwise need compiled code of its own.
-            hidden = hidden.detach().requires_grad_()
-        for layer in self.model.layers.values():
-            hidden = layer(hidden, tables, mask, cache)
+        mask = attention_mask(hidden, positions=None, window=self.config.sliding_window, num_cached=start)
+        hidden = self._through_layers(
+            hidden, torch.arange(start, end, device=self.device).expand(len(hidden), -1), mask, cache
+        )
         if cache is not None:
             cache.num_tokens = end
         return hidden
 
+    def _through_layers(self, hidden: Tensor, positions: Tensor, mask: Mask, cache: KeyValueCache | None) -> Tensor:
+        tables = rotary_tables(self.frequencies, positions)
+        for layer in self.layers:
+            hidden = layer(hidden, tables, mask, cache)
+        return hidden
+
+    def plan(self, tokens: Tensor, *, has_fixed_shapes: bool = False) -> Batch:
+        """The `Batch` for int64 `tokens` [B, T + 1] in RAM, for this device and the current precision."""
+        config = self.config
+        heads = config.num_heads, config.num_kv_heads
+        has_starts = takes_starts(self.device, heads=heads, width=config.head_dim, window=config.sliding_window)
+        layout = Layout(
+            has_starts=has_starts,
+            text_has_starts=0 < config.sliding_window < tokens.shape[1] - 1,
+            is_flat=has_starts or self.device.type == "cpu",
+            max_masked_tokens=MAX_BLOCKED_TOKENS,
+            has_fixed_shapes=has_fixed_shapes,
+        )
+        return plan_batch(tokens, layout)
+
+    def forward_planned(self, hidden: Tensor, batch: Batch) -> Tensor:
+        """Send the hidden states of a batch's `ids` through this stage's layers."""
+        if batch.positions is None:
+            return self.forward(hidden)
+        window = self.config.sliding_window
+        mask: Mask
+        if batch.starts is not None:
+            mask = PackedConversations.of_batch(batch, window=window)
+        elif batch.ends is not None:
+            mask = tree_mask(hidden, ends=batch.ends, positions=batch.positions, window=window)
+        else:
+            mask = attention_mask(hidden, positions=batch.positions, window=window, num_cached=0)
+        return self._through_layers(hidden, batch.positions, mask, None)
+
     def forward_batch(self, hidden: Tensor, tokens: Tensor) -> Tensor:
-        """Send the hidden states [B, T, W] of a batch through this stage's layers. The result is valid only for the tokens
+        """Send the hidden states [B, T, W] of sequences through this stage's layers. The result is valid only for the tokens
         that the loss depends on.
 
         Args:
             tokens: int64 [B, T + 1] in RAM. They show the conversations and their common prompts. Any values are safe.
         """
-        if hidden.is_cpu and not self.compiler.is_on and (tree := prefix_tree(tokens)) is not None:
-            return tree.expand(self._through_tree(tree.merge(hidden), tree)).view_as(hidden)
-        positions = packed_positions(tokens[:, :-1])
-        after: Tensor = self(hidden, positions=None if positions is None else positions.to(hidden.device))
-        return after
-
-    def _through_tree(self, hidden: Tensor, tree: PrefixTree) -> Tensor:
-        """Send the hidden states [1, U, W] of the U tokens of `tree` through the layers."""
-        tables = rotary_tables(self.frequencies, tree.positions)
-        mask = tree_mask(hidden, tree, window=self.config.sliding_window)
-        for layer in self.layers:
-            hidden = layer(hidden, tables, mask, None)
-        return hidden
+        batch = self.plan(tokens).to(self.device)
+        if batch.places is None:
+            return self.forward_planned(hidden, batch)
+        places = upload(torch.from_numpy(batch.places), self.device)
+        is_kept = (places >= 0)[:, None]
+        places = places.clamp(min=0)
+        # The copies of a token may differ by rounding, so the layers get their mean.
+        counts = hidden.new_zeros(batch.ids.numel(), 1).index_add(0, places, is_kept.to(hidden.dtype))
+        sums = hidden.new_zeros(len(counts), hidden.shape[2]).index_add(
+            0, places, hidden.flatten(0, 1).where(is_kept, 0.0)
+        )
+        after = self.forward_planned((sums / counts.clamp(min=1))[None], batch)
+        return (after[0].index_select(0, places) * is_kept).view_as(hidden)
 
     def final_loss(self, hidden: Tensor, targets: Tensor) -> Tensor:
         """Mean cross entropy in nats per token. Stage 0 only.
 
         Args:
             hidden: output of the last stage of the path, [B, T, W].
-            targets: int64 [B, T]. Negative ones do not count.
+            targets: int64 [B, T] in RAM. Negative ones do not count.
         """
-        normed = self.model.norm(hidden).flatten(0, 1)
-        return head_loss(normed, self.head_weight, targets.reshape(-1), self.compiler, token_rows=self.head_rows)
+        trained, targets = trained_positions(targets)
+        trained = None if trained is None else upload(trained, self.device)
+        return self._summed_head_loss(hidden, trained, upload(targets, self.device)) / len(targets)
+
+    def _summed_head_loss(self, hidden: Tensor, trained: Tensor | None, targets: Tensor) -> Tensor:
+        rows = hidden.flatten(0, 1)
+        normed = self.model.norm(rows if trained is None else rows.index_select(0, trained))
+        return head_loss(normed, self.head_weight, targets, token_rows=self.head_rows)
 
 
 class BatchToken(NamedTuple):
@@ -233,6 +254,9 @@ class Transformer(Stage):
 
     reads_layers_once = True
     """Whether a micro-batch streams each layer only once in each direction, even if it has several `passes`."""
+
+    tunes_kernels = False
+    """Whether a new shape may compile or tune kernels, which a graph cannot capture."""
 
     def __init__(self, config: ModelSpec) -> None:
         super().__init__(config, 0, 1)
@@ -270,10 +294,8 @@ class Transformer(Stage):
             seen.extend(tokens)
             ids, texts, positions = torch.tensor(seen, device=device).unbind(dim=1)
             hidden = self.embed(ids[None, new])
-            tables = rotary_tables(self.frequencies, positions[new])
             mask = batch_mask(hidden, texts=texts, positions=positions, window=self.config.sliding_window)
-            for layer in self.layers:
-                hidden = layer(hidden, tables, mask, cache)
+            hidden = self._through_layers(hidden, positions[None, new], mask, cache)
             cache.num_tokens = len(seen)
             normed: Tensor = self.model.norm(hidden[0])
             return normed
@@ -288,18 +310,18 @@ class Transformer(Stage):
         """Mean cross entropy, in nats per token, of predicting tokens 1…T from tokens 0…T−1.
 
         Args:
-            tokens: int64 [B, T + 1]. Negative ones do not count in the loss, and packed conversations do not see
-                each other (model/data/batch_format.py).
+            tokens: int64 [B, T + 1] in RAM. Negative ones do not count in the loss, and packed conversations do not
+                see each other (model/data/batch_format.py).
 
         Returns:
             A scalar that can be differentiated.
         """
-        inputs = tokens[:, :-1]
-        if not self.compiler.is_on and (tree := prefix_tree(tokens)) is not None:
-            hidden = tree.expand(self._through_tree(self.embed(tree.ids[None]), tree))
-        else:
-            hidden = self(self.embed(inputs), positions=packed_positions(inputs))
-        return self.final_loss(hidden, tokens[:, 1:])
+        return self.summed_loss(self.plan(tokens).to(self.device)) / num_targets(tokens)
+
+    def summed_loss(self, batch: Batch) -> Tensor:
+        """The cross entropy in nats, summed over the targets of a batch on this device. This does not wait for the device."""
+        hidden = self.forward_planned(self.model.embed_tokens(batch.ids).float(), batch)
+        return self._summed_head_loss(hidden, batch.trained, batch.targets)
 
 
 def trained_parameters(model: nn.Module) -> dict[str, nn.Parameter]:

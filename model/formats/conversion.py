@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from kernels.blockwise import NF4_BLOCK
-from model.architectures.layers.frozen_matrix import CHUNK_VALUES, NF4_BYTES, SCALES_SUFFIX, fits_nf4
+from kernels.frozen_matrix import CHUNK_VALUES, NF4_BYTES, SCALES_SUFFIX, fits_nf4
 from model.architectures.lora import quantizable_weights
 from model.architectures.transformer import Transformer
 from model.formats.pretrained_4bit import Mxfp4Weight, nf4_codes, nf4_scales, unreadable_layout

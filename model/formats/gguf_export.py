@@ -15,7 +15,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from model.architectures.layers.frozen_matrix import FrozenMatrix
+from kernels.frozen_matrix import FrozenMatrix
 from model.formats.gguf_architectures import gguf_architecture, gguf_keys, rope_tensors
 from model.formats.gguf_layout import Settings, TensorLayout, matrices_shape
 from model.formats.gguf_tokenizer import GgufTokenizer

@@ -15,9 +15,10 @@ import torch
 from torch import Tensor, nn
 
 from kernels.blockwise import NF4_BLOCK
-from model.architectures.layers.frozen_matrix import CHUNK_VALUES, FrozenMatrix
+from kernels.frozen_matrix import CHUNK_VALUES, FrozenMatrix
+from model.architectures.layers.adapters import SCALE
 from model.architectures.layers.token_rows import TokenRows, token_rows_of
-from model.architectures.lora import SCALE, AdaptedLinear, adapters_of
+from model.architectures.lora import AdaptedLinear, adapters_of
 from model.formats.weights import encode_header, in_dtype, tensor_chunks
 from model.hardware.mapped_memory import release_pages
 from protocol.run.manifest import Dtype
@@ -79,7 +80,7 @@ class MergedWeight:
     def shape(self) -> torch.Size:
         """The shape of the weight when it is not quantized."""
         source = self.source
-        return source.frozen.shape if isinstance(source, AdaptedLinear) else source.shape
+        return source.matrix.shape if isinstance(source, AdaptedLinear) else source.shape
 
     def chunks(self) -> Iterator[Tensor]:
         """Consecutive rows. They must not be changed. A vector is one chunk."""
@@ -124,7 +125,7 @@ class MergedWeight:
 
 
 def _merged_rows(layer: AdaptedLinear, num_rows: int) -> Iterator[Tensor]:
-    frozen = layer.frozen.chunks(num_rows * layer.in_features)
+    frozen = layer.matrix.chunks(num_rows * layer.in_features)
     for chunk, rows in zip(frozen, torch.split(layer.lora_B.detach(), num_rows), strict=True):
         yield torch.addmm(chunk.dequantize(torch.float32), rows, layer.lora_A.detach(), alpha=SCALE)
         release_pages(chunk.values)

@@ -15,8 +15,9 @@ import torch
 from pydantic import BaseModel, Field, ValidationError
 from torch import Tensor, nn
 
+from model.architectures.layers.adapters import SCALE
 from model.architectures.layers.token_rows import TokenRows
-from model.architectures.lora import SCALE, AdaptedLinear
+from model.architectures.lora import AdaptedLinear
 from model.formats.huggingface import read_json
 from model.formats.merged_weights import MergedWeight, write_safetensors
 from model.formats.model_folder import ADAPTER_SETTINGS

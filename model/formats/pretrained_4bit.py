@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from kernels.blockwise import MXFP4_BLOCK, NF4_BLOCK, NF4_LEVELS
-from model.architectures.layers.frozen_matrix import CHUNK_VALUES, FrozenMatrix
+from kernels.frozen_matrix import CHUNK_VALUES, FrozenMatrix
 from protocol.errors import DataError
 
 STATE_SUFFIX = ".quant_state.bitsandbytes__nf4"

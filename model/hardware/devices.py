@@ -5,18 +5,24 @@ All other code asks the functions here. Except for `mps`, torch has the same fun
 """
 
 import contextlib
+import ctypes
+import functools
 import math
+import platform
 import warnings
 from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
 import torch
 from torch.nn import functional as F
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
+from kernels.checks import store_results
 from model.hardware.cgroups import control_groups
 from model.hardware.wsl import is_wsl
 from protocol.errors import is_out_of_memory
+from protocol.helpers.private_folders import private_cache
 
 Device = torch.device | str
 
@@ -161,8 +167,37 @@ def select_device(device: torch.device) -> None:
         return
     torch.get_device_module(device).set_device(device)
     torch.set_float32_matmul_precision("high")  # many times faster, and precise enough for gradients
+    torch.backends.cuda.enable_cudnn_sdp(False)  # see kernels/attention.py
+    if driver := _driver_version(device):
+        hardware = f"{torch.get_device_module(device).get_device_properties(device)} {driver}"
+        store_results(device, folder=Path(private_cache(), "checks"), hardware=hardware)
     if _driver_spills():
         limit_gpu_memory(device)
+
+
+@functools.cache
+def _driver_version(device: torch.device) -> str:
+    """Empty if it is unknown. Then no check of the device is stored."""
+    if device.type != "cuda":
+        return str(getattr(torch.get_device_module(device).get_device_properties(device), "driver_version", ""))
+    if torch.version.hip:
+        return platform.release()  # AMD's driver is a part of Linux
+    version = ctypes.create_string_buffer(80)
+    with contextlib.suppress(OSError, AttributeError):
+        library = ctypes.CDLL("libnvidia-ml.so.1")
+        library.nvmlInit_v2()
+        library.nvmlSystemGetDriverVersion(version, len(version))
+    return version.value.decode()
+
+
+def record_event(device: torch.device) -> Any:
+    """An event after the work that a GPU has queued so far. None for devices on which we simply wait."""
+    if is_cpu(device) or _is_apple(device):
+        return None
+    module = torch.get_device_module(device)
+    event = module.Event(enable_timing=True)
+    event.record(module.current_stream(device))
+    return event
 
 
 def limit_gpu_memory(device: torch.device, *, leave_bytes: float = 0) -> None:

@@ -6,9 +6,11 @@ So this check measures how much of an adapter's change to the output arrives, av
 
 import torch
 
+from model.architectures.layers.adapters import SCALE
 from model.architectures.layers.linear import Linear
+from model.architectures.layers.matmul_formats import EXACT, INT8
 from model.architectures.layers.precision import Precision
-from model.architectures.lora import SCALE, AdaptedLinear
+from model.architectures.lora import AdaptedLinear
 
 MIN_FRACTION = 0.8
 _WIDTH = 256
@@ -16,7 +18,6 @@ _RANK = 8
 _ADAPTER_STD = 0.02
 
 
-@torch.no_grad()
 def surviving_fraction(layer: AdaptedLinear, precision: Precision) -> float:
     """The mean fraction of the change that a small adapter makes in fp32, which it also makes in this precision.
 
@@ -26,13 +27,13 @@ def surviving_fraction(layer: AdaptedLinear, precision: Precision) -> float:
     generator = torch.Generator().manual_seed(0)
     shapes = (_WIDTH, layer.in_features), layer.lora_A.shape, layer.lora_B.shape
     input, first, second = (torch.randn(shape, generator=generator) for shape in shapes)
-    layer.uses_int8 = precision.int8
-    layer.lora_A.copy_(first.mul_(_ADAPTER_STD))
+    layer.format = INT8 if precision.int8 else EXACT
+    layer.lora_A.data.copy_(first.mul_(_ADAPTER_STD))
 
     def output(factor: float) -> torch.Tensor:
-        layer.lora_B.copy_(factor * second)
+        layer.lora_B.data.copy_(factor * second)
         with precision.autocast(device):
-            return layer.forward(input.to(device)).float().cpu()
+            return layer.forward(input.to(device)).detach().float().cpu()
 
     before = output(0.0)
     change = SCALE * input @ first.T @ second.T

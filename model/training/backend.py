@@ -32,8 +32,11 @@ class Backend(Protocol):
     def new_optimizer(self) -> InnerOptimizer:
         """A new optimizer with an empty state. It replaces the previous one."""
 
-    def compute_gradient(self, sequences: Tensor, must_pause: Callable[[], bool]) -> Generator[None, None, float]:
-        """Compute the gradient of the mean loss, and return that loss. Yield soon after `must_pause()` has become true."""
+    def compute_gradient(self, sequences: Tensor, must_pause: Callable[[], bool]) -> Generator[None, None, Tensor]:
+        """Compute the gradient of the mean loss, and return that loss without waiting for it.
+
+        Yield soon after `must_pause()` has become true.
+        """
 
     def loss(self, batches: Iterable[Tensor]) -> LossSum:
         """The loss of the weights in use."""

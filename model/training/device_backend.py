@@ -7,19 +7,25 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 import torch
 from torch import Tensor
 
+from kernels.graphs import Graphs
 from kernels.threads import in_threads
 from model.architectures.layers.precision import Precision
 from model.architectures.transformer import trained_parameters
 from model.evaluate import LossSum
+from model.training.choose_precision import late_compiling
 from model.training.flat_parameters import FlatParameters
 from model.training.gradients import Gradients
 from model.training.initial_model import initial_model, mapped_initial_model
+from model.training.memory_estimate import BUSY_GPU_TOKENS
 from model.training.mixed_precision import MixedPrecision
 from model.training.offloading import OffloadedModel
 from model.training.optimizer import InnerOptimizer, optimizer_for_run
+from model.training.passes import Passes
 from model.training.privacy import NoisyGradient
 from model.training.recipe import PLAIN_RECIPE, Recipe
+from model.training.recipe_trial import RecipeTrial
 from protocol.blobs.store import BlobStore
+from protocol.errors import is_out_of_memory
 from protocol.run.manifest import Manifest
 
 
@@ -47,15 +53,17 @@ class DeviceBackend:
         self._one_pass = self._offloaded.one_pass if self._offloaded else contextlib.nullcontext
         trained = [*trained_parameters(self.model).values()]
         self._noisy = NoisyGradient(trained, noise=recipe.noise) if recipe.noise else None
-        self._mixed = MixedPrecision(self._on_device, recipe.precision, compiles=recipe.compiles_layers)
+        self.graphs = Graphs(recipe.device, is_on=recipe.replays)
+        passes = Passes(
+            self._on_device,
+            mixed=MixedPrecision(recipe.device, recipe.precision),
+            graphs=self.graphs,
+            one_pass=self._one_pass,
+            may_compile=late_compiling(RecipeTrial.of_run(manifest, recipe.device), recipe),
+        )
         micro_batch_size = recipe.micro_batch_size or manifest.inner.step_sequences
         self.gradients = Gradients(
-            self._on_device,
-            self.flat,
-            mixed=self._mixed,
-            micro_batch_size=micro_batch_size,
-            spare_tokens=recipe.spare_tokens,
-            one_pass=self._one_pass,
+            passes, self.flat, micro_batch_size=micro_batch_size, spare_tokens=recipe.spare_tokens
         )
 
     @property
@@ -64,12 +72,16 @@ class DeviceBackend:
 
     @property
     def loss_batch_size(self) -> int:
-        return self.gradients.part_sequences
+        """Beside the memory of its graphs, a GPU takes only enough to be busy. Weights in files need larger batches."""
+        size = self.gradients.part_sequences
+        if self.graphs.is_on and not self.recipe.prepares_int8:
+            return min(size, max(1, BUSY_GPU_TOKENS // self._inner.sequence_tokens))
+        return size
 
     def new_optimizer(self) -> InnerOptimizer:
-        return optimizer_for_run(self.model, self._inner, self.recipe)
+        return optimizer_for_run(self.model, self._inner, self.recipe, graphs=self.graphs)
 
-    def compute_gradient(self, sequences: Tensor, must_pause: Callable[[], bool]) -> Generator[None, None, float]:
+    def compute_gradient(self, sequences: Tensor, must_pause: Callable[[], bool]) -> Generator[None, None, Tensor]:
         if self._noisy is None:
             return (yield from self.gradients.compute_in_parts(sequences, must_pause=must_pause))
         for number, sequence in enumerate(sequences):
@@ -78,17 +90,27 @@ class DeviceBackend:
             self.gradients.compute(sequence[None])
             self._noisy.add()
         self._noisy.finish(self._inner.step_sequences)
-        return math.nan  # the loss would tell others something about the text
+        return torch.tensor(math.nan)  # the loss would tell others something about the text
 
     def loss(self, batches: Iterable[Tensor]) -> LossSum:
+        batches = [*batches]
+        try:
+            return self._total_loss(batches)
+        except RuntimeError as error:
+            if not (self.graphs.is_on and is_out_of_memory(error)):
+                raise
+        self.graphs.release()  # not above, where the error still keeps the tensors alive
+        return self._total_loss(batches)
+
+    def _total_loss(self, batches: list[Tensor]) -> LossSum:
         max_workers = self.gradients.micro_batch_size // self.gradients.part_sequences
-        with self._mixed.for_evaluation(), self._one_pass():
-            return LossSum.total(in_threads(self._summed_loss, [*batches], max_workers=max_workers))
+        with self._one_pass():
+            return LossSum.total(in_threads(self._summed_loss, batches, max_workers=max_workers))
 
     @torch.no_grad()  # in each thread
     def _summed_loss(self, batch: Tensor) -> LossSum:
         with Precision(self.flat.theta.dtype).autocast(self._device):
-            return LossSum.of_batch(self._on_device.loss(batch.to(self._device)), batch)
+            return LossSum.of_batch(self._on_device.loss(batch), batch)
 
     def using(self, weights: Mapping[str, Tensor]) -> contextlib.AbstractContextManager[None]:
         return self._offloaded.using(weights) if self._offloaded else self._pointing_at(weights)

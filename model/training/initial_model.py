@@ -15,7 +15,7 @@ from torch import Tensor
 
 from model.architectures.initial_weights import initialise, weights_sha256
 from model.architectures.language_model import LanguageModel, ModelPart
-from model.architectures.lora import add_adapters, prepare_int8
+from model.architectures.lora import add_adapters, prepare_int8, use_int8
 from model.architectures.streaming import LayerStream, frozen_matrices, place
 from model.architectures.transformer import Stage, Transformer, enable_activation_checkpointing, trained_parameters
 from model.architectures.wrapped.wrapped_model import WrappedModel
@@ -139,12 +139,14 @@ def apply_recipe(model: ModelPart, recipe: Recipe) -> LayerStream | None:
     if recipe.optimizations.bf16_weights:
         for parameter in model.parameters():
             parameter.data = parameter.data.bfloat16()
+    if recipe.precision.int8:
+        use_int8(model)
     return place(
         model,
         recipe.device,
         num_streamed=recipe.optimizations.num_streamed_layers,
         frozen_dtype=recipe.frozen_dtype,
-        unmoved=prepare_int8(model) if recipe.prepares_int8 else (),
+        unmoved=prepare_int8(model, recipe.device, recipe.frozen_dtype) if recipe.prepares_int8 else (),
     )
 
 

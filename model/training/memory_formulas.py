@@ -6,6 +6,8 @@ from dataclasses import dataclass, replace
 
 import torch
 
+from kernels import frozen_matrix
+from kernels.grouped_matmul import GPU_CHUNK_VALUES
 from model.architectures.activation_memory import (
     ATTENTION_BLOCK,
     MAX_BLOCKED_TOKENS,
@@ -17,13 +19,12 @@ from model.architectures.activation_memory import (
     tree_layer_bytes,
 )
 from model.architectures.language_model import LanguageModel, ModelPart
-from model.architectures.layers import frozen_matrix
 from model.architectures.layers.linear import Linear
 from model.architectures.layers.precision import FP32, Precision
 from model.architectures.lora import adapters_of, quantizable_weights
 from model.architectures.streaming import buffer_groups, frozen_matrices, streamed_tensors
 from model.architectures.transformer import trained_parameters
-from model.architectures.wrapped.experts import GPU_CHUNK_VALUES, expert_weights
+from model.architectures.wrapped.experts import expert_weights
 from model.architectures.wrapped.wrapped_model import WrappedModel
 from model.hardware.devices import has_own_memory, is_cpu
 from model.training.initial_model import model_shapes
@@ -196,9 +197,10 @@ class MemoryFormulas:
             layer += length * repeated_key_bytes(part.config, value_bytes=value_bytes)
         # All layers share the mask. A CPU measures losses in fp32.
         mask = mask_bytes(length, value_bytes=4 if on_cpu else value_bytes) if has_mask else 0
-        kept = layer
-        if on_cpu and has_adapters:  # see `_AdaptedSwiGLU`
-            kept -= scaled_inputs + 2 * value_bytes * length * part.config.intermediate_size
+        # The backward pass computes SwiGLU's activation again, and with adapters also its product.
+        gated = value_bytes * length * part.config.intermediate_size
+        kept = layer - has_adapters * (gated + on_cpu * scaled_inputs)
+        layer += gated
         return layer + mask, layer + (len(part.layers) - 1) * kept + mask
 
     def _expert_input_values(self) -> float:
@@ -231,11 +233,7 @@ class MemoryFormulas:
 
     def kept_weight_bytes(self) -> float:
         """The converted weights that one thread's forward pass keeps for the backward pass, without checkpointing."""
-        num_trained = sum(map(count_trained, self.part.layers))
-        if not self.precision.int8:
-            return 2 * self._converts_weights() * num_trained
-        num_frozen = sum(linear.weight.numel() for linear in adapters_of(self.part).values())
-        return 0 if is_cpu(self.device) else num_trained + num_frozen  # compiled layers keep their int8 weights
+        return 0 if self.precision.int8 else 2 * self._converts_weights() * sum(map(count_trained, self.part.layers))
 
     def head_bytes(self, num_tokens: int) -> float:
         """The logits of a chunk, and the head's temporary copies."""

@@ -2,20 +2,18 @@
 
 Small gradients would be zero in fp16, so the loss is multiplied by a scale, and the gradient is divided by it. If the
 gradient overflows, the scale is lowered and the pass is repeated. `torch.amp.GradScaler` would skip the step instead,
-but a step can take minutes here. A stage keeps no scale, since other peers could spoil it (node/pipeline/passes/worker.py).
+but a step can take minutes here. So in fp16 alone, each step waits for the GPU once.
+A stage keeps no scale, since other peers could spoil it (node/pipeline/passes/worker.py).
 """
 
-import contextlib
 import logging
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 import torch
 from torch import Tensor
 
-from model.architectures.language_model import ModelPart
-from model.architectures.layers.linear import set_int8
 from model.architectures.layers.precision import Precision
 
 logger = logging.getLogger(__name__)
@@ -27,37 +25,22 @@ GROW_AFTER = 500
 
 
 class MixedPrecision:
-    """The precision and the compiling of one model.
+    """The dtype and the loss scale of the passes on one device.
 
     Attributes:
         precision: changes from fp16 to fp32 if the model's values are too large for any scale.
         loss_scale: multiply the summed loss by this before the backward pass; 1 except in fp16.
     """
 
-    def __init__(self, model: ModelPart, precision: Precision, *, compiles: bool = False) -> None:
-        self._model = model
-        self._device = model.device
+    def __init__(self, device: torch.device, precision: Precision) -> None:
+        self._device = device
         self.precision = precision
         self.loss_scale = FIRST_SCALE if precision.dtype == torch.float16 else 1.0
         self._num_good = 0
-        set_int8(model, enabled=precision.int8)
-        model.compiler.is_on = compiles
 
     def autocast(self) -> torch.autocast:
         """Run the forward pass inside this block. It holds for one thread."""
         return self.precision.autocast(self._device)
-
-    @contextlib.contextmanager
-    def for_evaluation(self) -> Iterator[None]:
-        """Use neither int8 nor compiled code inside the block, so that they do not change a measured loss."""
-        compiles = self._model.compiler.is_on
-        self._model.compiler.is_on = False
-        set_int8(self._model, enabled=False)
-        try:
-            yield
-        finally:
-            self._model.compiler.is_on = compiles
-            set_int8(self._model, enabled=self.precision.int8)
 
     def without_overflow(self, compute: Callable[[], Sequence[Tensor]]) -> Sequence[Tensor]:
         """The results of `compute()`. If they overflow in fp16, they are computed again in fp32."""

@@ -7,7 +7,7 @@ while the mean gradient is not.
 """
 
 import functools
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 import torch
 from torch import Tensor
@@ -75,6 +75,21 @@ class Moments:
         codes, scales = quantize_8bit(values.sqrt() if _is_square(name) else values, self._levels[_is_square(name)])
         stored.copy_(codes)
         _scales(state, name, chunk).copy_(scales)
+
+    def read_stacked(self, states: Sequence[State], name: str) -> Tensor:
+        """`read` for parameters of one shape, as the rows of a matrix. Call `write_stacked` after changing it."""
+        rows = [self.read(state, name) for state in states]
+        return torch.stack(rows) if len(rows) > 1 else rows[0][None]
+
+    def write_stacked(self, states: Sequence[State], name: str, rows: Tensor) -> None:
+        """Store the result of `read_stacked`."""
+        if len(states) > 1 and all(
+            (state[name].dtype, state[name].device) == (rows.dtype, rows.device) for state in states
+        ):
+            torch._foreach_copy_([state[name].view(-1) for state in states], list(rows))  # few launches
+            return
+        for state, row in zip(states, rows, strict=True):
+            self.write(state, name, row)
 
     def convert(self, saved: Mapping[str, Tensor]) -> State:
         """A copy of a state from any device and in any format, in the place and the format of new moments."""

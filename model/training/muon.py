@@ -1,6 +1,5 @@
 """The orthogonalisation at the heart of Muon (Jordan et al. 2024), for batches of matrices."""
 
-import math
 from collections import defaultdict
 from collections.abc import Iterable
 
@@ -41,7 +40,12 @@ def in_batches(matrices: Iterable[Tensor], *, is_cpu: bool) -> list[list[Tensor]
     return batches
 
 
-def orthogonalize(matrices: Tensor, dtype: torch.dtype, batch_tokens: float = math.inf) -> Tensor:
+def is_small_batch(shape: torch.Size, batch_tokens: float) -> bool:
+    """Whether the step of a matrix would cost much, beside its gradient from this many tokens."""
+    return min(shape) >= _CHEAP_SIDE and batch_tokens < SMALL_BATCH_FACTOR * min(shape)
+
+
+def orthogonalize(matrices: Tensor, dtype: torch.dtype, is_costly: bool = False) -> Tensor:
     """An approximation of U·Vᵀ for each matrix U·S·Vᵀ.
 
     Its singular values are near 1, except where those of the matrix are very small.
@@ -49,7 +53,7 @@ def orthogonalize(matrices: Tensor, dtype: torch.dtype, batch_tokens: float = ma
     Args:
         matrices: fp32 [B, m, n].
         dtype: of the computation and of the result.
-        batch_tokens: the tokens of the training step.
+        is_costly: see `is_small_batch`.
     """
     norms = torch.linalg.matrix_norm(matrices, keepdim=True).clamp(min=_MIN_NORM)
     x: Tensor = (matrices / norms).to(dtype)  # in this order, because gradients are too small for fp16
@@ -58,7 +62,6 @@ def orthogonalize(matrices: Tensor, dtype: torch.dtype, batch_tokens: float = ma
     gram = _gram(x)
     # This bounds the square of the largest singular value more tightly, so small ones need fewer steps.
     bound = torch.linalg.matrix_norm(gram.float(), keepdim=True).clamp(min=_MIN_BOUND)
-    is_costly = x.shape[1] >= _CHEAP_SIDE and batch_tokens < SMALL_BATCH_FACTOR * x.shape[1]
     steps = SHORT_NEWTON_SCHULZ if is_costly else NEWTON_SCHULZ
     # The Gram matrix has the squares of the singular values, so neither 16 bits nor a GPU's TF32 are enough for it.
     if x.is_cpu and dtype == torch.float32 and x.shape[2] >= _MIN_GRAM_ASPECT * x.shape[1]:

@@ -1,6 +1,7 @@
 """Applies the rules of the inner optimizers (optimizer_table.py) to a model, and keeps their state.
 
 The state may have 8 bits per value (model/training/moments.py), and the weights 16. A step is always computed in fp32.
+Its hyperparameters reach the device as one tensor, so a GPU can replay it as a graph.
 """
 
 import functools
@@ -11,17 +12,18 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from kernels.graphs import Graphs
 from kernels.stochastic_rounding import write_rounded
 from kernels.threads import in_threads
 from model.architectures.layers.linear import Linear
 from model.architectures.transformer import trained_parameters
 from model.training.moments import Moments, State, chunks_of, moment_bytes
-from model.training.muon import in_batches
-from model.training.optimizer_table import ADAMW, INNER_OPTIMIZERS, Group, MatrixRule
+from model.training.muon import in_batches, is_small_batch
+from model.training.optimizer_table import ADAMW, INNER_OPTIMIZERS, Group, Hyperparameters, MatrixRule
 from model.training.recipe import Recipe
 from protocol.helpers.time_account import spending
 from protocol.run.manifest import InnerSpec
-from protocol.run.step_rule import StepSettings
+from protocol.run.step_rule import LEARNT_LOSS, StepSettings
 
 CLIP_NORM = 1.0
 """Gradients are scaled down to this global L2 norm."""
@@ -41,6 +43,7 @@ class InnerOptimizer:
         matrix_dtype: the dtype for `MatrixRule.transform`.
         state_bits: 32 or 8.
         device: computes the step; by default that of the parameters. The moments always stay beside the parameters.
+        graphs: those of the model's passes, so that all share their memory.
     """
 
     def __init__(
@@ -50,6 +53,7 @@ class InnerOptimizer:
         matrix_dtype: torch.dtype = torch.float32,
         state_bits: int = 32,
         device: torch.device | None = None,
+        graphs: Graphs | None = None,
     ) -> None:
         self.param_groups: list[Group] = [
             {"lr": 0.0, "smoothing": 1.0, "batch_tokens": math.inf, **group} for group in groups
@@ -58,25 +62,63 @@ class InnerOptimizer:
         self.matrix_dtype = matrix_dtype
         self._device = device or self._parameters()[0].device
         self._moments = Moments(self._device, bits=state_bits, stored_on=self._parameters()[0].device)
-        self.pending_norm: Tensor | float = math.nan
-        """The last gradient norm of `clip_and_step`. A GPU may not have written it yet."""
+        self._graphs = graphs or Graphs(self._device)
+        self._graphs.forget()  # those of the previous optimizer
+        self._loss = torch.zeros((), device=self._device)
 
-    def clipped_step(self, model: nn.Module) -> Tensor:
-        """Clip the model's gradient, and take a step. Returns the norm before clipping, on the device."""
-        gradients = [parameter.grad for parameter in model.parameters() if parameter.grad is not None]
-        if gradients and gradients[0].is_cpu:  # a CPU's norm of a large tensor is inexact
-            gradients = [chunk for gradient in gradients for chunk in torch.split(gradient.flatten(), _NORM_VALUES)]
-        norm = nn.utils.get_total_norm(gradients)
-        nn.utils.clip_grads_with_norm_(model.parameters(), CLIP_NORM, norm)
-        self.step()
-        return norm
+    @spending("optimizer")
+    def update(self, settings: StepSettings, loss: Tensor) -> Tensor:
+        """Clip the gradient, and take a step. Returns the norm before clipping, without waiting for the device.
+
+        Args:
+            loss: that of the gradient's batch, for LEARNT_LOSS; NaN if it is unknown.
+        """
+        set_learning_rate(self, settings.learning_rate, smoothing=settings.smoothing)
+        for group in self.param_groups:
+            group["batch_tokens"] = settings.batch_tokens
+            if group.get("weight_decay"):  # norms have none
+                group["weight_decay"] = settings.weight_decay
+        self._loss.copy_(loss)
+        shapes = self._matrix_shapes
+        costly = tuple(is_small_batch(shape, settings.batch_tokens) for shape in shapes)
+        return self._graphs.run(self._clip_and_step, self._hyperparameters(), kind="update", shape=costly)
+
+    def step(self) -> None:
+        """Change all parameters that have a gradient, by the settings of their groups and without clipping."""
+        self._step(self._hyperparameters().to(self._device))
+
+    def _hyperparameters(self) -> Tensor:
+        return torch.tensor(
+            [[group[name] for name in Hyperparameters._fields] for group in self.param_groups], dtype=torch.float32
+        )
+
+    @functools.cached_property
+    def _matrix_shapes(self) -> list[torch.Size]:
+        return sorted({parameter.shape for parameter in self._parameters() if parameter.ndim == 2})
 
     @torch.no_grad()
-    def step(self) -> None:
-        """Change all parameters that have a gradient."""
-        for group in self.param_groups:
-            if parameters := [parameter for parameter in group["params"] if parameter.grad is not None]:
-                self._step_group(parameters, group)
+    def _clip_and_step(self, hyperparameters: Tensor) -> Tensor:
+        norm = self._gradient_norm()
+        nn.utils.clip_grads_with_norm_(self._parameters(), CLIP_NORM, norm)
+        hyperparameters[:, 0] *= (self._loss / LEARNT_LOSS).clamp(0.0, 1.0).nan_to_num(1.0)
+        self._step(hyperparameters)
+        return norm
+
+    def _gradient_norm(self) -> Tensor:
+        gradients = [parameter.grad for parameter in self._parameters() if parameter.grad is not None]
+        if gradients and gradients[0].is_cpu:  # a CPU's norm of a large tensor is inexact
+            gradients = [chunk for gradient in gradients for chunk in torch.split(gradient.flatten(), _NORM_VALUES)]
+        return nn.utils.get_total_norm(gradients)
+
+    @torch.no_grad()
+    def _step(self, hyperparameters: Tensor) -> None:
+        for group, row in zip(self.param_groups, hyperparameters, strict=True):
+            if parameters := self._changed(group):
+                step = self._step_matrices if isinstance(group["rule"], MatrixRule) else self._step_elementwise
+                step(parameters, group, Hyperparameters(*row))
+
+    def _changed(self, group: Group) -> list[Tensor]:
+        return [parameter for parameter in group["params"] if parameter.grad is not None]
 
     def state_dict(self) -> dict[str, Any]:
         """Under "state", the state of each parameter by its index. The tensors are not copied."""
@@ -88,6 +130,7 @@ class InnerOptimizer:
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restore a copy of the "state" that `state_dict` returned, with any `state_bits`. The groups keep their settings."""
+        self._graphs.forget()
         parameters = self._parameters()
         for index, state in state_dict["state"].items():
             self.state[parameters[index]] = self._moments.convert(state)
@@ -117,70 +160,70 @@ class InnerOptimizer:
             self.state[parameter] = state
         return self.state[parameter]
 
-    def _step_group(self, parameters: Sequence[Tensor], group: Group) -> None:
-        if isinstance(group["rule"], MatrixRule):
-            self._step_matrices(parameters, group)
-        else:
-            self._step_elementwise(parameters, group)
-
-    def _step_elementwise(self, parameters: Sequence[Tensor], group: Group) -> None:
+    def _step_elementwise(self, parameters: Sequence[Tensor], group: Group, values: Hyperparameters) -> None:
         in_fp32 = []
         for parameter in parameters:
             if all(tensor.dtype == torch.float32 for tensor in (parameter, *self._state_of(parameter, group).values())):
                 in_fp32.append(parameter)
             else:
-                self._step_in_chunks(parameter, group)
+                self._step_in_chunks(parameter, group, values)
         if in_fp32:
             state = {
                 key: [self.state[parameter][key] for parameter in in_fp32] for key in ("step", *group["rule"].moments)
             }
-            group["rule"].step(in_fp32, [*map(_gradient, in_fp32)], state, group)
+            group["rule"].step(in_fp32, [*map(_gradient, in_fp32)], state, values)
 
-    def _step_in_chunks(self, parameter: Tensor, group: Group) -> None:
+    def _step_in_chunks(self, parameter: Tensor, group: Group, values: Hyperparameters) -> None:
         """An fp32 copy of a whole embedding and its state would need more memory than the small formats save."""
         state = self.state[parameter]
-        num_steps = state["step"]
+        num_steps = state["step"].clone()
         for chunk in chunks_of(parameter):
             stored = parameter.view(-1)[chunk]
             weights = stored.to(self._device).float()
             gradient = _gradient(parameter).view(-1)[chunk].to(self._device).float()
             moments = {name: [self._moments.read(state, name, chunk)] for name in group["rule"].moments}
-            state["step"] = num_steps.clone()  # otherwise each chunk would count as a step
-            group["rule"].step([weights], [gradient], moments | {"step": [state["step"]]}, group)
+            state["step"].copy_(num_steps)  # otherwise each chunk would count as a step
+            group["rule"].step([weights], [gradient], moments | {"step": [state["step"]]}, values)
             for name in moments:
                 self._moments.write(state, name, moments[name][0], chunk)
             if weights is not stored:
                 write_rounded(stored, weights)
 
-    def _step_matrices(self, matrices: Sequence[Tensor], group: Group) -> None:
+    def _step_matrices(self, matrices: Sequence[Tensor], group: Group, values: Hyperparameters) -> None:
         is_cpu = self._device.type == "cpu"
-        step = functools.partial(self._step_batch, group=group)
+        step = functools.partial(self._step_batch, group=group, values=values)
         in_threads(step, in_batches(matrices, is_cpu=is_cpu), max_workers=MAX_PARALLEL_BATCHES if is_cpu else 1)
 
     @torch.no_grad()  # in each thread
-    def _step_batch(self, matrices: Sequence[Tensor], group: Group) -> None:
+    def _step_batch(self, matrices: Sequence[Tensor], group: Group, values: Hyperparameters) -> None:
         """Take the step for matrices of equal shape."""
-        updates = group["rule"].transform(self._directions(matrices, group), self.matrix_dtype, group["batch_tokens"])
-        self._add_updates(matrices, updates, group, shape=matrices[0].shape)
+        updates = self._transform(self._directions(matrices, group, values), group)
+        self._add_updates(matrices, updates, group, values, shape=matrices[0].shape)
 
-    def _directions(self, matrices: Sequence[Tensor], group: Group) -> Tensor:
+    def _transform(self, directions: Tensor, group: Group) -> Tensor:
+        is_costly = is_small_batch(directions.shape[1:], group["batch_tokens"])
+        updates: Tensor = group["rule"].transform(directions, self.matrix_dtype, is_costly)
+        return updates
+
+    def _directions(self, matrices: Sequence[Tensor], group: Group, values: Hyperparameters) -> Tensor:
         """Add the gradients of B matrices [m, n] to their state, and return their directions, fp32 [B, m, n]."""
         states = [self._state_of(matrix, group) for matrix in matrices]
         directions = torch.stack([_gradient(matrix).to(self._device) for matrix in matrices]).float()
-        moments = {name: [self._moments.read(state, name) for state in states] for name in group["rule"].moments}
-        group["rule"].to_directions(list(directions.flatten(1)), moments, group)
-        for name, tensors in moments.items():
-            for state, values in zip(states, tensors, strict=True):
-                self._moments.write(state, name, values)
+        moments = {name: self._moments.read_stacked(states, name) for name in group["rule"].moments}
+        group["rule"].to_directions(directions.flatten(1), moments, values)
+        for name, rows in moments.items():
+            self._moments.write_stacked(states, name, rows)
         return directions
 
     @staticmethod
-    def _add_updates(matrices: Sequence[Tensor], updates: Tensor, group: Group, *, shape: torch.Size) -> None:
+    def _add_updates(
+        matrices: Sequence[Tensor], updates: Tensor, group: Group, values: Hyperparameters, *, shape: torch.Size
+    ) -> None:
         """Apply weight decay and updates [B, m, n] to B matrices of this shape, or to some rows of each."""
         weights = [matrix.to(updates.device).float() for matrix in matrices]
-        torch._foreach_mul_(weights, 1 - group["lr"] * group["weight_decay"])
-        steps = list(updates.contiguous().float())  # otherwise torch would launch a kernel for each matrix
-        torch._foreach_add_(weights, steps, alpha=-group["rule"].step_size(group["lr"], shape))
+        torch._foreach_mul_(weights, 1 - values.lr * values.weight_decay)
+        steps = updates.contiguous().float()  # otherwise torch would launch a kernel for each matrix
+        torch._foreach_sub_(weights, list(steps.mul_(group["rule"].step_size(values.lr, shape))))
         for matrix, new in zip(matrices, weights, strict=True):
             if new is not matrix:
                 write_rounded(matrix, new)
@@ -224,7 +267,9 @@ def build_optimizer(model: nn.Module, kind: str, *, weight_decay: float, **optio
     return InnerOptimizer(parameter_groups(model, kind, weight_decay=weight_decay), **options)
 
 
-def optimizer_for_run(model: nn.Module, inner: InnerSpec, recipe: Recipe) -> InnerOptimizer:
+def optimizer_for_run(
+    model: nn.Module, inner: InnerSpec, recipe: Recipe, *, graphs: Graphs | None = None
+) -> InnerOptimizer:
     """`build_optimizer` with the settings of a run and of this machine."""
     return build_optimizer(
         model,
@@ -233,6 +278,7 @@ def optimizer_for_run(model: nn.Module, inner: InnerSpec, recipe: Recipe) -> Inn
         matrix_dtype=recipe.precision.dtype,
         state_bits=recipe.optimizations.state_bits,
         device=recipe.device if recipe.optimizations.offloading else None,
+        graphs=graphs,
     )
 
 
@@ -243,24 +289,6 @@ def state_bytes(model: nn.Module, kind: str, *, bits: int = 32) -> int:
         for group in parameter_groups(model, kind, weight_decay=0.0)
         for parameter in group["params"]
     )
-
-
-@spending("optimizer")
-def clip_and_step(optimizer: InnerOptimizer, model: nn.Module, settings: StepSettings) -> float:
-    """Clip the model's gradients, and take a step with these settings.
-
-    Returns:
-        The gradient norm of the previous step, before clipping; NaN in the first step. Reading that of this step would
-        wait for the GPU. The caller must have waited for the GPU since the previous step, as it does to read a loss.
-    """
-    previous_norm = float(optimizer.pending_norm)
-    set_learning_rate(optimizer, settings.learning_rate, smoothing=settings.smoothing)
-    for group in optimizer.param_groups:
-        group["batch_tokens"] = settings.batch_tokens
-        if group.get("weight_decay"):  # norms have none
-            group["weight_decay"] = settings.weight_decay
-    optimizer.pending_norm = optimizer.clipped_step(model).to("cpu", non_blocking=True)
-    return previous_norm
 
 
 def set_learning_rate(optimizer: InnerOptimizer, lr: float, *, smoothing: float = 1.0) -> None:

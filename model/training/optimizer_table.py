@@ -2,7 +2,7 @@
 
 To add one, give it an entry in INNER_OPTIMIZERS, and add its name to `InnerSpec.optimizer` in the manifest. Checkpoints,
 8-bit state, bf16 weights, sharding and the estimates of memory and disk space all follow from the entry. A rule sees only
-fp32 tensors; optimizer.py applies it.
+fp32 tensors; optimizer.py applies it. It must not read a value from the device, because a GPU replays it as a graph.
 
 Muon (Jordan et al. 2024) orthogonalises the momentum of each matrix, so that a step is about equally large in all
 directions. Its steps are scaled to the size of AdamW's (arXiv 2502.16982), so the embeddings can use the same learning rate.
@@ -13,12 +13,12 @@ which is up to 200 times slower than fp32 on CPUs without bfloat16 instructions.
 import math
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
-from torch.optim.adamw import adamw
 
+from kernels.adamw import adamw
 from model.training.moments import MEAN, MEAN_SQUARE, MOMENTUM
 from model.training.muon import orthogonalize
 
@@ -37,6 +37,14 @@ StateLists = dict[str, list[Tensor]]
 """For each key of the state, one tensor per parameter."""
 
 
+class Hyperparameters(NamedTuple):
+    """The settings of a group in one step, as scalars on the device."""
+
+    lr: Tensor
+    weight_decay: Tensor
+    smoothing: Tensor
+
+
 @dataclass(frozen=True, kw_only=True)
 class ElementwiseRule:
     """A rule that treats each value separately. So it may get only a chunk of a parameter, or one rank's rows.
@@ -44,12 +52,12 @@ class ElementwiseRule:
     Args:
         moments: the names of the state's tensors. Each has the shape of its parameter, and starts at zero. The name of
             a mean square must end in `_sq` (moments.py).
-        step: gets weights, their gradients, their state and their group, and changes weights and state in place.
+        step: gets weights, their gradients, their state and the hyperparameters, and changes weights and state in place.
             The state also has the scalar `step`, in which the rule may count its steps.
     """
 
     moments: tuple[str, ...]
-    step: Callable[[list[Tensor], list[Tensor], StateLists, Group], None]
+    step: Callable[[list[Tensor], list[Tensor], StateLists, Hyperparameters], None]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -60,17 +68,17 @@ class MatrixRule:
 
     Args:
         moments: as in `ElementwiseRule`.
-        to_directions: updates the state, and overwrites the flattened gradients with the directions. It must treat each
-            value separately.
+        to_directions: gets the gradients and the moments of B matrices, each [B, m · n]. It updates the moments, and
+            overwrites the gradients with the directions. It must treat each value separately.
         transform: maps whole directions [B, m, n] to updates of that shape. It may compute in the given dtype. It also
-            gets `batch_tokens`, so that its cost can stay small beside that of the gradient.
+            gets `is_small_batch`, so that its cost can stay small beside that of the gradient.
         step_size: from the learning rate and the shape of the matrix.
     """
 
     moments: tuple[str, ...]
-    to_directions: Callable[[list[Tensor], StateLists, Group], None]
-    transform: Callable[[Tensor, torch.dtype, float], Tensor]
-    step_size: Callable[[float, torch.Size], float]
+    to_directions: Callable[[Tensor, dict[str, Tensor], Hyperparameters], None]
+    transform: Callable[[Tensor, torch.dtype, bool], Tensor]
+    step_size: Callable[[Tensor, torch.Size], Tensor]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -97,30 +105,18 @@ class OptimizerEntry:
         return math.sqrt(min(max(rank, lowest), highest) / rank)
 
 
-def _adamw_step(weights: list[Tensor], gradients: list[Tensor], state: StateLists, group: Group) -> None:
-    smoothing = max(group["smoothing"], 1.0)
-    adamw(
-        weights,
-        gradients,
-        state[MEAN],
-        state[MEAN_SQUARE],
-        max_exp_avg_sqs=[],
-        state_steps=state["step"],
-        fused=True,
-        amsgrad=False,
-        maximize=False,
-        beta1=BETAS[0] ** (1.0 / smoothing),
-        beta2=BETAS[1] ** (1.0 / smoothing),
-        eps=1e-8,
-        lr=group["lr"],
-        weight_decay=group["weight_decay"],
-    )
+def _adamw_step(weights: list[Tensor], gradients: list[Tensor], state: StateLists, values: Hyperparameters) -> None:
+    exponent = values.smoothing.clamp(min=1.0).reciprocal()
+    settings = torch.stack([values.lr, values.weight_decay, *((math.log(beta) * exponent).exp() for beta in BETAS)])
+    torch._foreach_add_(state["step"], 1.0)
+    for step, *tensors in zip(state["step"], weights, gradients, state[MEAN], state[MEAN_SQUARE], strict=True):
+        weight, gradient, mean, mean_square = (tensor.view(-1) for tensor in tensors)
+        adamw(weight, gradient, mean, mean_square, step, settings, 1e-8)
 
 
-def _nesterov_momentum(gradients: list[Tensor], state: StateLists, group: Group) -> None:
-    beta = MUON_MOMENTUM ** (1.0 / group["smoothing"])
-    torch._foreach_lerp_(state[MOMENTUM], gradients, 1 - beta)
-    torch._foreach_lerp_(gradients, state[MOMENTUM], beta)
+def _nesterov_momentum(gradients: Tensor, moments: dict[str, Tensor], values: Hyperparameters) -> None:
+    beta = (math.log(MUON_MOMENTUM) / values.smoothing).exp()
+    gradients.lerp_(moments[MOMENTUM].lerp_(gradients, 1 - beta), beta)
 
 
 ADAMW = ElementwiseRule(moments=(MEAN, MEAN_SQUARE), step=_adamw_step)
@@ -128,7 +124,7 @@ MUON = MatrixRule(
     moments=(MOMENTUM,),
     to_directions=_nesterov_momentum,
     transform=orthogonalize,
-    step_size=lambda lr, shape: lr * ADAMW_RMS * max(shape) ** 0.5,
+    step_size=lambda lr, shape: lr * (ADAMW_RMS * max(shape) ** 0.5),
 )
 
 INNER_OPTIMIZERS = {

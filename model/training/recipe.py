@@ -28,7 +28,9 @@ class Recipe:
         noise: strength of the noise that protects the text (model/training/privacy.py); 0 for none. Noise needs the gradients of
             single sequences, so a cluster cannot add it.
         is_sharded: whether the ranks of a cluster share the model. Otherwise each has a whole copy.
-        compiles_layers: whether to compile whole layers, as GPUs do (model/architectures/compiling.py).
+        uses_triton: whether this process has the kernels of kernels/gpu on the device.
+        replays: whether steps are replayed as graphs (kernels/graphs.py).
+        compiles_layers: whether a wrapped model compiles its layers after the first steps (model/architectures/compiling.py).
     """
 
     device: torch.device = _CPU
@@ -40,6 +42,8 @@ class Recipe:
     averages_on_disk: bool = False
     noise: float = 0.0
     is_sharded: bool = False
+    uses_triton: bool = False
+    replays: bool = False
     compiles_layers: bool = False
 
     @property
@@ -49,11 +53,8 @@ class Recipe:
 
     @property
     def prepares_int8(self) -> bool:
-        """Whether frozen weights are quantized once. The exact ones then stay in their files, so this saves memory.
-
-        A GPU would need both in its memory, and streaming has room for neither.
-        """
-        return self.precision.int8 and is_cpu(self.device) and not self.optimizations.num_streamed_layers
+        """Whether frozen weights are quantized once. The exact ones then stay in their files. Streaming has no room for it."""
+        return self.precision.int8 and not self.optimizations.num_streamed_layers
 
     def frozen_dtype(self, stored: torch.dtype) -> torch.dtype:
         """The dtype in which the device keeps frozen weights that were published in `stored`.

@@ -2,7 +2,8 @@
 
 A wrong kernel, driver or compiler would otherwise send bad updates to other peers for days. The check computes a gradient with
 the code that trains. Its reference is the CPU in fp32, with dequantized weights, unpacked conversations and no optimizations.
-The check needs several layers, and timing needs a wide one. Each has its own model, so that both stay small.
+A second check compares several steps that are replayed as graphs with the same steps in eager mode.
+A check needs several layers, and timing needs a wide one. Each has its own model, so that both stay small.
 """
 
 import contextlib
@@ -19,13 +20,15 @@ import torch
 from torch import Tensor
 
 from kernels import int8
-from kernels.blockwise import plain_nf4
+from kernels.blockwise import dequantize_nf4
+from kernels.frozen_matrix import FrozenMatrix, fits_nf4
+from kernels.graphs import Graphs, has_graphs
 from model.architectures.activation_memory import attention_bytes, layer_activation_bytes
+from model.architectures.compiling import LayerCompiler
 from model.architectures.initial_weights import initialise
 from model.architectures.language_model import LanguageModel
-from model.architectures.layers.frozen_matrix import FrozenMatrix, fits_nf4
 from model.architectures.layers.precision import Precision
-from model.architectures.lora import adapters_of, add_adapters, prepare_int8, quantizable_weights
+from model.architectures.lora import adapters_of, add_adapters, quantizable_weights
 from model.architectures.presets import PRESETS
 from model.architectures.shrinking import shrink_settings
 from model.architectures.streaming import frozen_matrices
@@ -35,20 +38,26 @@ from model.architectures.wrapped.wrapped_model import WrappedModel
 from model.data.batch_format import START, one_per_row
 from model.data.batches import num_targets
 from model.formats.pretrained_4bit import nf4_codes, nf4_scales
-from model.hardware.devices import empty_cache, is_cpu, synchronize
+from model.hardware.devices import empty_cache, free_gpu_bytes, is_cpu, synchronize
 from model.training.adapter_check import MIN_FRACTION, small_layer, surviving_fraction
 from model.training.flat_parameters import FlatParameters
 from model.training.gradients import Gradients
 from model.training.initial_model import allocate, apply_recipe
+from model.training.memory_optimizations import MemoryOptimizations
 from model.training.mixed_precision import MixedPrecision
 from model.training.offloading import OffloadedModel
+from model.training.optimizer import build_optimizer
+from model.training.optimizer_table import DEFAULT_OPTIMIZER
+from model.training.passes import Passes
 from model.training.recipe import PLAIN_RECIPE, Recipe
 from protocol.errors import DataError, is_out_of_memory, one_line
 from protocol.helpers.safe_text import escaped
 from protocol.run.manifest import Manifest, ModelSpec, TransformersSpec
+from protocol.run.step_rule import StepSettings
 
-_LARGEST = PRESETS["1b"]
+_LARGEST, _LARGEST_IN_LITTLE_VRAM = PRESETS["8b"], PRESETS["1b"]
 """Timing larger layers would show nothing new."""
+_LITTLE_VRAM_BYTES = 6 << 30
 _LARGEST_ON_CPU = PRESETS["100m"]
 """A trial must not need more memory than streaming does."""
 _VOCABULARY = 256
@@ -59,13 +68,16 @@ _MIN_TIMED_TOKENS, _MAX_TIMED_TOKENS = 64, 512
 _GPU_SEQUENCES = 8
 _SLOW_MATMUL_S = 0.002
 """If the matmul for one sequence takes this long, the GPU is slow, and one sequence is enough to keep it busy."""
-_NUM_TIMINGS, _ENOUGH_S = 5, 1.0
-"""Each computation is timed twice, and then again until one of these limits is reached."""
+_NUM_TIMINGS, _ENOUGH_S = 6, 1.0
+"""Each computation is timed twice, and on a GPU once more for its capture, and then again until one of these limits is reached."""
 _TOLERANCES = {torch.float32: 0.02, torch.float16: 0.02, torch.bfloat16: 0.08}
 _INT8_TOLERANCE = 0.15
 """The largest relative error of a parameter's gradient, about four times what rounding causes. fp32 may use TF32."""
 _MAX_TOLERANCE = 0.5
 """A wrong kernel causes an error of about 1, so our decoder replaces a wrapped model that needs a larger tolerance."""
+_REPLAYED_RATES = 0.002, 0.02, 0.001, 0.01, 0.04
+_REPLAY_TOLERANCE = 0.2
+"""The order of atomic additions varies, and optimizers magnify that. A frozen batch or rate causes an error above 0.5."""
 _KERNEL_ERRORS = RuntimeError, AssertionError, TypeError, DataError
 """What torch and wrapped models raise for a missing kernel."""
 
@@ -95,6 +107,8 @@ class RecipeTrial:
     base_bits: int = 16
     is_packed: bool = False
     streams_on_cpu: bool = False
+    optimizer: str = DEFAULT_OPTIMIZER
+    step_tokens: int = _GPU_SEQUENCES * _MAX_TIMED_TOKENS
 
     @classmethod
     def of_run(cls, manifest: Manifest, device: torch.device) -> RecipeTrial:
@@ -106,12 +120,12 @@ class RecipeTrial:
             lora_rank=manifest.inner.lora_rank,
             base_bits=manifest.initial_state.stored_bits,
             is_packed=manifest.may_have_conversations,
+            optimizer=manifest.inner.optimizer,
+            step_tokens=manifest.inner.step_sequences * manifest.inner.sequence_tokens,
         )
 
     def check(self, recipe: Recipe) -> TrialResult:
         """Compare the gradient with the CPU's."""
-        if recipe.precision.int8 and not int8.has_exact_sums(self.device):
-            return TrialResult(problem="its int8 sums are missing or not exact")
         try:
             return self._check(recipe)
         except _KERNEL_ERRORS as error:
@@ -120,6 +134,40 @@ class RecipeTrial:
             return TrialResult(problem=one_line(error.__cause__ or error))
         finally:
             self._clean_up(compiles=recipe.compiles_layers)
+
+    def check_replay(self, recipe: Recipe) -> TrialResult:
+        """Compare the weights after steps with other batches and rates, which are replayed once and eager once."""
+        if isinstance(self.model, TransformersSpec) and not check_spec(self.model).small_settings:
+            return TrialResult(problem="this model has no small version to check them with")
+        try:
+            expected = self._change_in_steps(recipe, Graphs(self.device))
+            found = self._change_in_steps(recipe, graphs := Graphs(self.device, is_on=True))
+            graphs.release()
+        finally:
+            self._clean_up(compiles=False)
+        if graphs.failure or not graphs.num_replays:
+            return TrialResult(problem=graphs.failure or "its batches have no fixed shapes")
+        error = float((found - expected).norm() / expected.norm())
+        return TrialResult(
+            error, "" if error <= _REPLAY_TOLERANCE else f"its steps differ from eager ones by {100 * error:.0f} %"
+        )
+
+    def _change_in_steps(self, recipe: Recipe, graphs: Graphs) -> Tensor:
+        model = self._small_decoder() if isinstance(self.model, ModelSpec) else self._small_wrapped_model()
+        apply_recipe(model, recipe)
+        flat = FlatParameters(model)
+        before = flat.theta.to("cpu", torch.float32, copy=True)
+        passes = Passes(model, mixed=MixedPrecision(self.device, recipe.precision), graphs=graphs)
+        gradients = Gradients(passes, flat, micro_batch_size=2)
+        options = {"matrix_dtype": recipe.precision.dtype, "state_bits": recipe.optimizations.state_bits}
+        optimizer = build_optimizer(model, self.optimizer, weight_decay=0.1, graphs=graphs, **options)
+        for number, rate in enumerate(_REPLAYED_RATES):
+            loss = gradients.compute(self._checked_tokens(number))
+            settings = StepSettings(
+                batch_sequences=2, batch_tokens=0, learning_rate=rate, weight_decay=0.1, smoothing=1 + number
+            )
+            optimizer.update(settings, torch.tensor(loss))
+        return flat.theta.cpu() - before
 
     def check_generation(self, precision: Precision) -> TrialResult:
         """Compare the logits of a prompt and of further single tokens with the CPU's. Those use other kernels."""
@@ -139,28 +187,51 @@ class RecipeTrial:
             return TrialResult(error)
         return TrialResult(error, f"its logits differ from the CPU's by {100 * error:.0f} %")
 
-    def speeds(self, precisions: Sequence[Precision], *, compiles: bool = False) -> dict[Precision, float]:
-        """Tokens per second, times the model's parameters; on a CPU, of one core. It is 0 if a kernel is missing."""
+    def speeds(self, precisions: Sequence[Precision]) -> dict[Precision, float]:
+        """Tokens per second, times the model's parameters; on a CPU, of one core. It is 0 if a kernel is missing.
+
+        A GPU replays the pass with the tokens of one of the run's steps, as in training.
+        """
         shape = self._timed_shape
-        model = self._with_weights(Transformer(shape))
-        apply_recipe(model, Recipe(device=self.device, precision=precisions[0]))
-        if is_cpu(self.device) and not self.streams_on_cpu:  # see `Recipe.prepares_int8`
-            prepare_int8(model)
-        tokens = _random_tokens(self._num_sequences, shape.max_sequence_tokens).to(self.device)
+        all_passes = [self._timed_passes(shape, precision) for precision in precisions]
+        tokens = _random_tokens(self._num_sequences, shape.max_sequence_tokens)
         while True:
             try:
-                seconds = self._fastest_s(
-                    [functools.partial(_pass, model, mode, tokens, compiles=compiles) for mode in precisions]
-                )
+                seconds = self._fastest_s([functools.partial(passes.add, tokens) for passes in all_passes])
                 break
             except RuntimeError:  # memory has run out
                 if len(tokens) == 1:
                     raise
                 tokens = tokens[::2]
         work = shape.num_parameters * tokens[:, 1:].numel()
-        del model, tokens
-        self._clean_up(compiles=compiles)
+        del all_passes
+        self._clean_up(compiles=False)
         return {precision: work / pass_s for precision, pass_s in zip(precisions, seconds, strict=True)}
+
+    def _timed_passes(self, shape: ModelSpec, precision: Precision) -> Passes:
+        """The weights are drawn on the device, because a wide layer would take a CPU seconds."""
+        with torch.device("meta"):
+            model = Transformer(shape)
+        if self.lora_rank:
+            add_adapters(model, min(self.lora_rank, _MAX_RANK))
+        recipe = Recipe(device=self.device, precision=precision)
+        frozen = frozen_matrices(model)
+        dtypes = {
+            name: recipe.frozen_dtype(torch.bfloat16) if weight in frozen else torch.float32
+            for name, weight in model.named_parameters()
+        }
+        weights = {
+            name: torch.empty_like(weight, dtype=dtypes[name], device=self.device)
+            for name, weight in model.named_parameters()
+        }
+        model.load_state_dict({name: weight.uniform_(-0.03, 0.03) for name, weight in weights.items()}, assign=True)
+        del weights
+        apply_recipe(
+            model, replace(recipe, optimizations=MemoryOptimizations(num_streamed_layers=int(self.streams_on_cpu)))
+        )
+        FlatParameters(model).new_gradient()
+        graphs = Graphs(self.device, is_on=has_graphs(self.device))
+        return Passes(model, mixed=MixedPrecision(self.device, precision), graphs=graphs)
 
     def matmul_s(self, dtype: torch.dtype, *, num_sequences: int = 0) -> float:
         """The seconds of one matmul in a float dtype or in int8; infinite if the device has none. This is quick
@@ -178,7 +249,9 @@ class RecipeTrial:
         if is_cpu(self.device):  # streaming has little memory for a micro-batch, and quantizes the weights for each
             return 2 if 2 * self.sequence_tokens <= _MAX_TIMED_TOKENS and not self.streams_on_cpu else 1
         is_slow = self.matmul_s(torch.float32, num_sequences=1) > _SLOW_MATMUL_S
-        return 1 if is_slow else _GPU_SEQUENCES
+        return (
+            1 if is_slow else min(math.ceil(self.step_tokens / self._timed_shape.max_sequence_tokens), _GPU_SEQUENCES)
+        )
 
     @property
     def _decoder(self) -> ModelSpec:
@@ -187,10 +260,13 @@ class RecipeTrial:
             return self.model
         return min(PRESETS.values(), key=lambda preset: abs(preset.hidden_size - self.model.hidden_size))
 
-    @property
+    @functools.cached_property
     def _timed_shape(self) -> ModelSpec:
         shape = self._decoder
-        largest = _LARGEST_ON_CPU if is_cpu(self.device) else _LARGEST
+        largest = _LARGEST_ON_CPU
+        if not is_cpu(self.device):
+            has_room = self.lora_rank and free_gpu_bytes(self.device) > _LITTLE_VRAM_BYTES
+            largest = _LARGEST if has_room else _LARGEST_IN_LITTLE_VRAM
         if any(size > limit for size, limit in zip(_layer_sizes(shape), _layer_sizes(largest), strict=True)):
             shape = largest
         length = min(max(self.sequence_tokens, _MIN_TIMED_TOKENS), _MAX_TIMED_TOKENS)
@@ -234,13 +310,13 @@ class RecipeTrial:
                 FrozenMatrix(nf4_codes(weight).view(*weight.shape[:-1], -1), nf4_scales(weight)).assign(model, name)
         return model
 
-    def _checked_tokens(self) -> Tensor:
+    def _checked_tokens(self, seed: int = 0) -> Tensor:
         length = min(self.sequence_tokens, _CHECKED_TOKENS)
-        tokens = _random_tokens(2, length)
+        tokens = _random_tokens(2, length, seed=seed)
         if self.is_packed:  # two conversations in each sequence, all with the same prompt
             prompt = ~tokens[0, : length // 4]
             prompt[0] -= START
-            for start in (0, length // 3):
+            for start in (0, length // 3 + seed % 2):
                 tokens[:, start : start + len(prompt)] = prompt
         return tokens
 
@@ -258,12 +334,16 @@ class RecipeTrial:
         else:
             apply_recipe(model, recipe)
         flat = offloaded.flat if offloaded else FlatParameters(model)
-        mixed = MixedPrecision(model, recipe.precision, compiles=recipe.compiles_layers)
-        one_pass = offloaded.one_pass if offloaded else contextlib.nullcontext
-        gradients = Gradients(model, flat, mixed=mixed, micro_batch_size=len(tokens), one_pass=one_pass)
+        compiler = model.compiler if isinstance(model, WrappedModel) else LayerCompiler()
+        if recipe.compiles_layers and isinstance(model, Transformer):
+            return TrialResult(problem="this model has no small version to check that with", has_compiling_failed=True)
+        compiler.is_on = recipe.compiles_layers
+        mixed = MixedPrecision(self.device, recipe.precision)
+        passes = Passes(model, mixed=mixed, one_pass=offloaded.one_pass if offloaded else contextlib.nullcontext)
+        gradients = Gradients(passes, flat, micro_batch_size=len(tokens))
         gradients.compute(tokens)
-        if failure := model.compiler.failure:
-            return TrialResult(problem=f"compiling failed: {escaped(failure)}", has_compiling_failed=True)
+        if compiler.failure:
+            return TrialResult(problem=f"compiling failed: {escaped(compiler.failure)}", has_compiling_failed=True)
         if mixed.precision != recipe.precision:
             return TrialResult(problem="its gradient is not finite")
         error = _largest_error(flat, gradients.vector.cpu(), expected)
@@ -292,7 +372,7 @@ class RecipeTrial:
         found = [math.inf] * len(computations)
         num_threads = torch.get_num_threads()
         for repeat, (number, compute) in itertools.product(range(_NUM_TIMINGS), enumerate(computations)):
-            if repeat >= 2 and repeat * sum(found) > _ENOUGH_S:
+            if repeat >= (2 if is_cpu(self.device) else 3) and repeat * sum(found) > _ENOUGH_S:
                 break
             try:
                 torch.set_num_threads(1)
@@ -316,22 +396,17 @@ def _layer_sizes(shape: ModelSpec) -> tuple[int, int, int]:
     return shape.hidden_size, shape.layer_parameters, activations
 
 
-def _random_tokens(num_sequences: int, length: int) -> Tensor:
-    return torch.randint(_VOCABULARY, (num_sequences, length + 1), generator=torch.Generator().manual_seed(0))
-
-
-def _pass(model: LanguageModel, precision: Precision, tokens: Tensor, *, compiles: bool) -> None:
-    model.zero_grad()
-    with MixedPrecision(model, precision, compiles=compiles).autocast():
-        loss = model.loss(tokens)
-    torch.autograd.backward(loss)
+def _random_tokens(num_sequences: int, length: int, *, seed: int = 0) -> Tensor:
+    return torch.randint(_VOCABULARY, (num_sequences, length + 1), generator=torch.Generator().manual_seed(seed))
 
 
 def _reference_gradient(model: LanguageModel, tokens: Tensor, *, noise: float = 0.0) -> Tensor:
     """The flat gradient. `noise` is a relative error that the weights get first."""
     for name in quantizable_weights(model):
         if (matrix := FrozenMatrix.named(model, name)).scales is not None:
-            FrozenMatrix(plain_nf4(matrix.values, matrix.scales, torch.float32).view(matrix.shape)).assign(model, name)
+            FrozenMatrix(
+                dequantize_nf4.reference(matrix.values, matrix.scales, torch.float32).view(matrix.shape)
+            ).assign(model, name)
     gradient = FlatParameters(model.float()).new_gradient()
     generator = torch.Generator().manual_seed(0)
     for parameter in model.parameters() if noise else ():

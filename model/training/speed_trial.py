@@ -38,7 +38,7 @@ def standard_trial(device: torch.device) -> RecipeTrial:
 
 
 def measure_speed(device: torch.device, manifest: Manifest | None = None) -> Speed:
-    """The speed without compiling. For a CPU, it is that of one core times the number of cores.
+    """The speed of our decoder. For a CPU, it is that of one core times the number of cores.
 
     Args:
         manifest: a CPU measures a layer of this run, because narrow layers reach far fewer operations per second. A GPU
@@ -54,7 +54,7 @@ def measure_speed(device: torch.device, manifest: Manifest | None = None) -> Spe
             trial = replace(trial, model=manifest.model, sequence_tokens=manifest.inner.sequence_tokens)
         if is_cpu(device) and not _cpu_learns():
             raise cannot_train(device, "it computes wrong results")
-        choice = choose_precision(trial, "auto", left_s=None)
+        choice = choose_precision(trial, "auto")
         precision = checked_recipe(trial, choice, lambda mode: Recipe(device=device, precision=mode)).precision
         speed = measured_speeds(trial, *dict.fromkeys([*candidates(trial), precision]))[precision]
     except (RuntimeError, AssertionError, MemoryError) as error:

@@ -17,7 +17,7 @@ from model.data.batches import heldout_batches, heldout_by_source
 from model.data.shards import Tokens
 from model.evaluate import LossSum
 from model.training.backend import Backend
-from model.training.optimizer import clip_and_step
+from model.training.step_results import StepResults
 from protocol.errors import is_out_of_memory
 from protocol.helpers.time_account import spending
 from protocol.run.manifest import Manifest
@@ -26,12 +26,17 @@ from protocol.run.step_rule import StepConditions, StepSettings, step_settings
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StepStats:
-    """The result of one inner step: its mean loss (NaN if there is none), and its number of tokens or other samples."""
+    """The result of one inner step: its mean loss (NaN if there is none), and its number of tokens or other samples.
+
+    A GPU reports the loss and the gradient norm of the previous step (step_results.py).
+    """
 
     loss: float
     tokens: int
     gradient_norm: float = math.nan
-    """The gradient norm of the previous step, before clipping; NaN if it is unknown."""
+    """Before clipping; NaN if it is unknown."""
+    device_s: float = 0.0
+    """How long a GPU needs for this step, if it may still be computing it."""
 
 
 class FullModelTrainer:
@@ -48,28 +53,48 @@ class FullModelTrainer:
         self.backend = backend
         self.optimizer = backend.new_optimizer()
         self._heldout = heldout_by_source(heldout, manifest.data)
+        self._results = StepResults(backend.recipe.device)
 
     def step(
-        self, sequences: Tensor, *, conditions: StepConditions, must_pause: Callable[[], bool] = lambda: False
+        self,
+        sequences: Tensor,
+        *,
+        conditions: StepConditions,
+        must_pause: Callable[[], bool] = lambda: False,
+        waits: bool = False,
     ) -> Generator[None, None, StepStats]:
         """Take one training step on int64 `sequences` [B, T + 1].
 
         This yields between two micro-batches if `must_pause()` is true. The caller may then read and change the weights. If
         it calls `restart`, the step is dropped, and has no tokens.
 
+        Args:
+            waits: return only when the device has finished. A step that has paused does so too.
+
         Raises:
             OutOfMemoryError: there is not enough memory for a single sequence.
         """
         inner = self.manifest.inner
         optimizer = self.optimizer
-        loss = yield from self.backend.compute_gradient(sequences, must_pause)
+        has_paused = False
+
+        def is_pause_due() -> bool:
+            nonlocal has_paused
+            has_paused |= (is_due := must_pause())
+            return is_due
+
+        self._results.begin_step()
+        loss = yield from self.backend.compute_gradient(sequences, is_pause_due)
         if self.optimizer is not optimizer:  # `restart` has made a new one
             return StepStats(loss=math.nan, tokens=0)
-        settings = self.settings(replace(conditions, loss=loss))
-        norm = clip_and_step(optimizer, self.backend.model, settings)
+        norm = optimizer.update(self.settings(conditions), loss)
+        tokens = len(sequences) * self.sequence_tokens
+        result = self._results.end_step(loss, norm, num_tokens=tokens, waits=waits or has_paused)
         if self.backend.recipe.noise:  # the number of sequences stays secret, and the norm is mostly that of the noise
-            return StepStats(loss=loss, tokens=inner.step_sequences * inner.sequence_tokens)
-        return StepStats(loss=loss, tokens=len(sequences) * self.sequence_tokens, gradient_norm=norm)
+            return StepStats(loss=result.loss, tokens=inner.step_sequences * inner.sequence_tokens)
+        return StepStats(
+            loss=result.loss, tokens=tokens, gradient_norm=result.gradient_norm, device_s=result.token_s * tokens
+        )
 
     def settings(self, conditions: StepConditions) -> StepSettings:
         """`step_settings` for this trainer's sequence length and noise."""
@@ -81,6 +106,7 @@ class FullModelTrainer:
         """Call this when all of θ has been replaced. It resets the optimizer, and drops the step in progress."""
         self.backend.write_weights(slice(None))
         self.optimizer = self.backend.new_optimizer()
+        self._results = StepResults(self.backend.recipe.device)
 
     @contextlib.contextmanager
     def changing(self, span: slice) -> Iterator[None]:

@@ -14,8 +14,8 @@ import torch
 from torch import Tensor
 
 from kernels.blockwise import MXFP4_BLOCK, NF4_BLOCK
+from kernels.frozen_matrix import SCALES_SUFFIX, FrozenMatrix, fits_nf4
 from model.architectures.language_model import ModelPart
-from model.architectures.layers.frozen_matrix import SCALES_SUFFIX, FrozenMatrix, fits_nf4
 from model.architectures.lora import quantizable_weights
 from model.architectures.streaming import frozen_matrices
 from model.architectures.wrapped.wrapped_model import WrappedModel

@@ -15,7 +15,7 @@ DIRECTORY_BYTES_PER_DAY = 9e9
 """The traffic of a peer that holds a full bucket of 32 records, as the mean of both directions. Any peer may have to, but
 most need less than 3 GB. With 3 nodes it is 0.3 GB."""
 FAST_GPU_FLOPS = 75e12
-"""The speed that is assumed if a peer's own is not known: that of an RTX 4090 with a large model, at 45 % MFU."""
+"""The speed that is assumed if a peer's own is not known: that of an RTX 4090 with a large model, at 45 % of its peak."""
 SMALL_CPU_FLOPS = 0.15e12
 """The speed that is assumed for a CPU with two cores."""
 

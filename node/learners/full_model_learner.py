@@ -106,7 +106,7 @@ class FullModelLearner(Learner):
             self.privacy.training_s += loop.time() - started_s
         if self.prover is not None:
             await self.prover.after_step(*self._source.public_position, self._source.public_leases)
-        return stats, seconds
+        return stats, max(seconds, stats.device_s)
 
     async def _next_batch(self) -> Tensor | None:
         """Wait until the next step is due. None if a site may not train this batch; the next call then waits."""
@@ -135,7 +135,8 @@ class FullModelLearner(Learner):
         conditions = replace(self.conditions, schedule=lr_scale, gains=self.state.gains)
         if self._site is not None:
             conditions = replace(conditions, site_ratio=self._site.size_ratio)
-        stats = yield from self.trainer.step(sequences, conditions=conditions, must_pause=must_pause)
+        rests = self.compute.duty < 1.0  # the rest follows the time that this thread has taken
+        stats = yield from self.trainer.step(sequences, conditions=conditions, must_pause=must_pause, waits=rests)
         self.privacy.count_step(noise=self.recipe.noise)
         if stats.tokens:
             self.state.count_step(stats.tokens)

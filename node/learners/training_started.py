@@ -10,11 +10,13 @@ from protocol.run.manifest import InnerSpec
 def report_training(events: EventLog, inner: InnerSpec, *, recipe: Recipe, devices: str, round: int) -> None:
     """Report the settings of a learner that begins in `round`."""
     optimizations = recipe.optimizations.names()
+    compiles = recipe.uses_triton or recipe.compiles_layers
+    fast_paths = ["compiling"] * compiles + ["CUDA graphs"] * recipe.replays
     text = (
         f"Training from round {round} on {devices} in {recipe.precision}; optimizer: {inner.optimizer}; "
         f"micro-batch size: {recipe.micro_batch_size}"
         + (f"; with {', '.join(optimizations)}" if optimizations else "")
-        + ("; with compiling" if recipe.compiles_layers else "")
+        + (f"; with {' and '.join(fast_paths)}" if fast_paths else "")
     )
     events.info(
         "training",
@@ -26,7 +28,8 @@ def report_training(events: EventLog, inner: InnerSpec, *, recipe: Recipe, devic
         lr=inner.lr,
         micro_batch_size=recipe.micro_batch_size,
         optimizations=optimizations,
-        compiles=recipe.compiles_layers,
+        compiles=compiles,
+        graphs=recipe.replays,
     )
 
 

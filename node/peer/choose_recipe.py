@@ -8,7 +8,13 @@ import torch
 
 from model.architectures.layers.precision import Precision
 from model.hardware.devices import empty_cache, has_fused_attention, is_cpu, limit_gpu_memory, select_device
-from model.training.choose_precision import PrecisionChoice, checked_recipe, choose_precision
+from model.training.choose_precision import (
+    allow_triton,
+    checked_recipe,
+    choose_precision,
+    pays_to_compile,
+    replay_problem,
+)
 from model.training.memory_estimate import MemoryEstimate
 from model.training.memory_optimizations import NO_OPTIMIZATIONS, MemoryOptimizations
 from model.training.memory_policy import all_optimizations, best_micro_batch_size, cheapest_optimizations, spare_tokens
@@ -31,13 +37,20 @@ def choose_recipe(options: PeerOptions, estimate: MemoryEstimate, work_left: Wor
     Raises:
         UserError: the owner's micro-batch size does not fit into memory, or the device computes wrong results.
     """
-    trial, choice = measure_precision(options, estimate, work_left)
+    trial, fastest = measure_precision(options, estimate)
     if isinstance(estimate, ClusterEstimate):  # its ranks get dequantized weights
         trial = replace(trial, base_bits=16)
     in_precision = functools.cache(functools.partial(with_precision, estimate))
-    recipe = checked_recipe(trial, choice, lambda precision: _plan(options, in_precision(precision)))
+    recipe = checked_recipe(trial, fastest, lambda precision: _plan(options, in_precision(precision)))
     warn_of_optimizations(options, recipe.optimizations)
-    return recipe
+    num_devices = estimate.num_ranks if isinstance(estimate, ClusterEstimate) else 1
+    compiles = options.compiles and not is_cpu(trial.device)
+    return replace(
+        recipe,
+        replays=not replay_problem(trial, recipe),
+        compiles_layers=compiles
+        and pays_to_compile(trial, recipe.precision, left_s=lambda speed: work_left.training_s(num_devices * speed)),
+    )
 
 
 def _plan(options: PeerOptions, estimate: MemoryEstimate) -> Recipe:
@@ -60,9 +73,7 @@ def _plan(options: PeerOptions, estimate: MemoryEstimate) -> Recipe:
     )
 
 
-def measure_precision(
-    options: PeerOptions, estimate: MemoryEstimate, work_left: WorkLeft
-) -> tuple[RecipeTrial, PrecisionChoice]:
+def measure_precision(options: PeerOptions, estimate: MemoryEstimate) -> tuple[RecipeTrial, Precision]:
     """Configure torch, and find the fastest precision."""
     trial = RecipeTrial.of_run(estimate.manifest, torch.device(estimate.device))
     if is_cpu(trial.device) and trial.lora_rank:
@@ -70,10 +81,9 @@ def measure_precision(
         trial = replace(trial, streams_on_cpu=optimizations.num_streamed_layers > 0)
     torch.set_num_threads(estimate.num_threads)
     select_device(trial.device)
-    num_devices = estimate.num_ranks if isinstance(estimate, ClusterEstimate) else 1
-    may_compile = options.compiles and not is_cpu(trial.device)
-    left_s = (lambda tokens_per_s: work_left.training_s(num_devices * tokens_per_s)) if may_compile else None
-    return trial, choose_precision(trial, options.precision, left_s=left_s)
+    if options.compiles:
+        allow_triton(trial.device)
+    return trial, choose_precision(trial, options.precision)
 
 
 def with_precision(estimate: MemoryEstimate, precision: Precision) -> MemoryEstimate:

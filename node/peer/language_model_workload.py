@@ -82,7 +82,7 @@ class LanguageModelWorkload(Workload):
         if not is_cpu(options.device) and not has_trained:
             session.events.info(
                 "checking_gpu",
-                f"Checking the results and the speed of {options.device}; with compiling, this can take a few minutes",
+                f"Checking the results and the speed of {options.device}; the first time, this can take a minute",
                 device=options.device,
             )
         return await session.compute.run(chooser, options, self._memory.estimate, session.run.work_left)

@@ -198,7 +198,7 @@ class StageMachine(Participant):
         await session.compute.run(self._read_versions)
         if self.node.facts.has_ended and not self._saved:
             raise ended_run_error(self.node.facts.control)
-        self._recipes = await self._workload.choose(StageRecipes)
+        self._recipes = await self._workload.choose(lambda options, estimate, _: StageRecipes(options, estimate))
         self._trial_flops = await session.compute.run(self._recipes.measure_flops)
         if await self._waiting.until_started():  # before the placement, so that it is planned for all machines
             self.state = self._views.initial_state()

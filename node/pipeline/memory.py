@@ -14,7 +14,7 @@ import torch
 from model.architectures.language_model import ModelPart
 from model.architectures.layers.precision import Precision
 from model.hardware.devices import is_cpu, num_cores
-from model.training.choose_precision import PrecisionChoice, checked_recipe
+from model.training.choose_precision import checked_recipe
 from model.training.initial_model import model_shapes
 from model.training.memory_estimate import MEMORY_MARGIN, MemoryEstimate
 from model.training.memory_formulas import (
@@ -34,7 +34,6 @@ from node.peer.choose_recipe import measure_precision, warn_of_optimizations, wi
 from node.peer.options import PeerOptions
 from node.pipeline.passes.microbatches import MAX_WAITING
 from node.pipeline.steps import NUM_HELDOUT
-from node.swarm.time_left import WorkLeft
 from protocol.run.manifest import Manifest
 from protocol.run.records import StageMemory
 from protocol.run.sizes import exchange_plan
@@ -212,13 +211,13 @@ def _num_parts(stage: MemoryFormulas) -> int:
 class StageRecipes:
     """The recipes with which this machine can train stages. Create it on the compute thread, like `choose_recipe`."""
 
-    def __init__(self, options: PeerOptions, estimate: MemoryEstimate, work_left: WorkLeft) -> None:
+    def __init__(self, options: PeerOptions, estimate: MemoryEstimate) -> None:
         self._options = options
         self._estimate = StageEstimate.like(estimate)
-        self._trial, self._choice = measure_precision(options, estimate, work_left)
+        self._trial, fastest = measure_precision(options, estimate)
         size = estimate.manifest.pipeline.microbatch_sequences
         self._recipe = Recipe(device=self._trial.device, micro_batch_size=size)
-        self._set_precision(self._choice.compiled or self._choice.eager)
+        self._set_precision(fastest)
 
     def _set_precision(self, precision: Precision) -> None:
         estimate = StageEstimate.like(with_precision(self._estimate, precision))
@@ -236,16 +235,14 @@ class StageRecipes:
 
     def choose(self, stages: Collection[int]) -> Recipe:
         """Like `cheapest`, but this makes sure that the recipe works. Call it on the compute thread."""
-        self._recipe = checked_recipe(self._trial, self._choice, functools.partial(self._plan, stages))
-        precision = self._recipe.precision
-        self._choice = PrecisionChoice(precision, precision if self._recipe.compiles_layers else None)
+        self._recipe = checked_recipe(self._trial, self._recipe.precision, functools.partial(self._plan, stages))
         warn_of_optimizations(self._options, self._recipe.optimizations)
         return self._recipe
 
     def _plan(self, stages: Collection[int], precision: Precision) -> Recipe:
         if precision != self._recipe.precision:
             self._set_precision(precision)
-        return replace(self.cheapest(stages), compiles_layers=False)
+        return self.cheapest(stages)
 
     def measure_flops(self) -> float:
         """The operations per second in a short trial. Call this on the compute thread."""

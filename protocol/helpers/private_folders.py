@@ -65,6 +65,7 @@ def use_private_compile_cache() -> None:
     os.environ["TORCHINDUCTOR_CACHE_DIR"] = cache
     os.environ["TRITON_CACHE_DIR"] = _cache_in(os.environ.get("TRITON_CACHE_DIR")) or cache
     os.environ["TORCHINDUCTOR_CPP_CACHE_PRECOMPILE_HEADERS"] = "0"  # torch keeps these only in its default folder
+    os.environ.setdefault("TRITON_DEFAULT_FP_FUSION", "1")  # its present default; Triton 3.9 warns if it is not set
     _use_python_as_system_headers()
 
 

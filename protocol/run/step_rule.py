@@ -66,7 +66,8 @@ MAX_FINE_TUNING_FACTOR = 2.5
 """With all factors of a swarm, no peer exceeds the rate of a short fine-tune by more than this."""
 LEARNT_LOSS = 0.1
 """Below this loss in nats per token, the rate decays with the loss. Muon normalises its steps, so they would keep their size
-when the gradient vanishes, and destroy what a pretrained model knew."""
+when the gradient vanishes, and destroy what a pretrained model knew. The optimizer applies this loss factor, because only
+the device knows the loss in time."""
 
 # ---- the momentum
 
@@ -110,7 +111,6 @@ class StepConditions:
         sequence_tokens: the length of this peer's sequences; 0 for the run's.
         fixed_sequences: above 0, this is the batch size, and no setting follows the peer's speed or the run's length.
         gradient_tokens: the tokens of the micro-batches that have visited a stage; 0 for the whole batch.
-        loss: that of the batch; NaN if it is unknown. The batch size does not depend on it.
     """
 
     tokens_per_s: float = 0.0
@@ -123,7 +123,6 @@ class StepConditions:
     sequence_tokens: int = 0
     fixed_sequences: int = 0
     gradient_tokens: int = 0
-    loss: float = math.nan
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -189,7 +188,6 @@ def step_settings(manifest: Manifest, conditions: StepConditions) -> StepSetting
 
     rate_factor = _fine_tuning_factor if inner.lr_steps else _peer_factor
     peer_factor = rate_factor(inner, conditions, batch_tokens=sequences * length, num_steps=num_steps)
-    loss_factor = max(conditions.loss, 0.0) / LEARNT_LOSS if conditions.loss < LEARNT_LOSS else 1.0
     # The larger updates of a swarm would otherwise shrink the weights faster.
     decay_factor = 1.0 / (gains.learning_rate * (1.0 + 2.0 * gains.momentum_step))
     # With a smaller batch than preferred, the moment estimates still cover as many tokens.
@@ -197,7 +195,7 @@ def step_settings(manifest: Manifest, conditions: StepConditions) -> StepSetting
     return StepSettings(
         batch_sequences=sequences,
         batch_tokens=sequences * length,
-        learning_rate=inner.lr * conditions.schedule * peer_factor * gains.learning_rate * loss_factor,
+        learning_rate=inner.lr * conditions.schedule * peer_factor * gains.learning_rate,
         weight_decay=inner.weight_decay * decay_factor,
         smoothing=max(smoothing * min(num_steps / AMPLE_STEPS, 1.0), MIN_SMOOTHING),
     )

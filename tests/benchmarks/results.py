@@ -28,7 +28,8 @@ TRIALS = Path("build/results")
 
 _CODE = "*.py", "*.c", "constraints.txt"
 _ROW_SELECTORS = {"rows", "cases", "kind", "plant"}
-_NO_EFFECT_ON_FIGURES = {"json", "resume", "jobs", "repeats", *_ROW_SELECTORS}
+_PLACES = {"folder", "novels", "tokenizer", "unsloth_python"}
+_NO_EFFECT_ON_FIGURES = {"json", "resume", "jobs", "repeats", *_ROW_SELECTORS, *_PLACES}
 
 
 class Results(Mapping[str, Figures]):

@@ -1,7 +1,6 @@
-"""How fast does one peer train? The modules in training_runs/ explain the fields of their rows.
+"""How fast does one peer train on a CPU? training_runs/pretraining.py explains the fields of the rows.
 
-10m, 50m     a real peer, our loop alone and transformers, on all cores of an idle machine (pretraining.py)
-the others   the cost of a step on an emulated GPU (gpu_step.py)
+A real peer, our loop alone and transformers each use all cores of an idle machine. The benchmark `gpu` is for GPUs.
 """
 
 from collections.abc import Callable
@@ -9,12 +8,9 @@ from functools import partial
 
 from tests.benchmarks.harness import arguments_for, finish
 from tests.benchmarks.results import Figures, Results
-from tests.benchmarks.training_runs import gpu_step, pretraining
+from tests.benchmarks.training_runs import pretraining
 
-ROWS: dict[str, Callable[[], Figures]] = {
-    **{preset: partial(pretraining.measure, preset) for preset in ("10m", "50m")},
-    **{row: partial(gpu_step.count, setting) for row, setting in gpu_step.ROWS.items()},
-}
+ROWS: dict[str, Callable[[], Figures]] = {preset: partial(pretraining.measure, preset) for preset in ("10m", "50m")}
 
 
 def main() -> None:
@@ -22,7 +18,6 @@ def main() -> None:
     parser.add_argument("--rows", nargs="+", choices=ROWS, default=list(ROWS))
     arguments = parser.parse_args()
     results = Results("training", parser, arguments)
-    # A process cannot remove the emulated GPU again.
     results.measure_in_processes({row: ROWS[row] for row in arguments.rows}, jobs=1)
     finish({"rows": dict(results)}, arguments)
 

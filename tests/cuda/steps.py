@@ -1,7 +1,7 @@
 """Takes training steps on the stub's GPU with a peer's trainer, and reports what was compiled and allocated.
 
-The models have their real size, because the GPU's memory is never touched. Their weights get no values. A peer's checks
-of precision and bitsandbytes compare values, so they cannot pass here, and each case names its precision instead.
+The models have their real size, because the GPU's memory is never touched. Their weights get no values. The checks of
+single kernels run, but pass whatever their values. Those of a whole recipe do not run, and each case names its precision.
 """
 
 import contextlib
@@ -21,13 +21,15 @@ import torch
 from torch import Tensor
 
 from bootstrap.creation.new_run import planned_run
-from kernels import blockwise
+from kernels import grouped_matmul
+from kernels.attention import causal_attention
 from kernels.blockwise import NF4_BLOCK
-from model.architectures.layers import packed_attention
-from model.architectures.layers.frozen_matrix import SCALES_SUFFIX
+from kernels.checks import failed_checks
+from kernels.frozen_matrix import SCALES_SUFFIX
+from kernels.operation import Operation, triton_devices
 from model.architectures.layers.precision import DTYPES, Precision
 from model.architectures.presets import PRESETS
-from model.architectures.wrapped import experts
+from model.architectures.wrapped.wrapped_model import WrappedModel
 from model.data.batch_format import START
 from model.hardware.devices import has_fused_attention, limit_gpu_memory, select_device
 from model.training import initial_model
@@ -39,6 +41,7 @@ from model.training.recipe import Recipe
 from model.training.trainer import FullModelTrainer
 from model.training.weight_files import WeightFiles
 from node.runtime.compute import release_freed_memory
+from protocol.helpers.private_folders import use_private_compile_cache
 from protocol.run.manifest import InitialStateSpec, Manifest, PretrainedSpec
 from protocol.run.step_rule import StepConditions
 from tests.benchmarks.size_runs.meter import MachineMeter
@@ -92,7 +95,7 @@ class Case:
         lora_bits: the bits of the frozen weights; 0 to train all weights.
         is_packed: whether the sequences have several conversations. `transformers` reads that from the GPU, and always
             finds them packed here.
-        is_uneven: whether a step has a second, smaller micro-batch, which compiles the layers again for any size.
+        is_uneven: whether a step has a second, smaller micro-batch.
         free_host_bytes: for a model in LARGE.
         num_built_layers: with offloading, only this many layers are built; 0 for all. The recipe is that of the whole model.
     """
@@ -119,11 +122,13 @@ class Report:
 
     Attributes:
         choice: the micro-batch size and the optimizations that the peer has chosen for the free memory.
-        problems: graph breaks, and reasons why a function was not compiled.
-        num_compiled_passes: how many forward passes of a layer ran compiled code.
-        num_passes: how many there were.
+        problems: graph breaks, failed kernels, and reasons why a function was not compiled.
+        num_compilations: how many times torch has compiled a function.
+        num_late_kernels: how many kernels Triton has compiled after the first step.
+        is_replayed: whether the last step was nothing but graphs.
         estimate_bytes: without the peer's margin.
         peak_bytes: the most memory that torch's allocator had handed out.
+        reserved_bytes: the most that it had taken from the driver.
         host_bytes: the peak of this process during the steps, with the averaging state unless a peer keeps that on the disk.
         pinned_bytes: the pinned memory that torch holds after the steps.
         offloaded_bytes: the estimate of that.
@@ -133,10 +138,12 @@ class Report:
     choice: str
     num_streamed_layers: int
     problems: list[str]
-    num_compiled_passes: int
-    num_passes: int
+    num_compilations: int
+    num_late_kernels: int
+    is_replayed: bool
     estimate_bytes: float
     peak_bytes: int
+    reserved_bytes: int
     host_bytes: int
     pinned_bytes: int
     offloaded_bytes: int
@@ -144,11 +151,11 @@ class Report:
 
 
 def take_steps(case: Case, folder: Path, *, compiles: bool) -> Report:
-    """Take two steps. In the second, the optimizer has its state and nothing is compiled any more."""
+    """Take four steps. With `compiles`, they use Triton's kernels and graphs, and a wrapped model compiles its layers."""
     from torch._dynamo.utils import counters
 
-    _start_afresh()
-    with trials_in_this_process():
+    _start_afresh(compiles=compiles)
+    with trials_in_this_process(), _without_values():
         manifest = manifest_of(case, folder)
         estimate = estimate_of(case, manifest)
         recipe = _recipe(case, estimate, compiles=compiles)
@@ -163,11 +170,19 @@ def take_steps(case: Case, folder: Path, *, compiles: bool) -> Report:
     trainer = FullModelTrainer(manifest, backend, heldout=np.zeros(manifest.data.heldout_tokens, dtype=np.uint16))
     size = backend.gradients.micro_batch_size
     sequences = torch.zeros(2 * size - 1 if case.is_uneven else size, manifest.inner.sequence_tokens + 1).long()
-    if case.is_packed:
-        sequences[:, ::300] = ~START
-    with _watching_layers(backend.model.layers) as are_compiled, _without_values(), MachineMeter(os.getpid()) as meter:
-        for _ in range(2):
-            list(trainer.step(sequences, conditions=StepConditions()))
+    model = backend.model
+    if isinstance(model, WrappedModel):
+        model.compiler.is_on = compiles and model.is_compilable
+    num_kernels = []
+    with _without_values(), MachineMeter(os.getpid()) as meter:
+        for length in (100, 300, 300, 300):
+            num_replays = backend.graphs.num_replays
+            list(
+                trainer.step(
+                    _with_conversations(sequences, length) if case.is_packed else sequences, conditions=StepConditions()
+                )
+            )
+            num_kernels.append(len([*Path(os.environ["TRITON_CACHE_DIR"]).rglob("*.cubin")]))
     statistics = torch.cuda.memory_stats()
     optimizations = recipe.optimizations.names()
     optimizations += [f"{number} streamed layers"] if (number := recipe.optimizations.num_streamed_layers) else []
@@ -175,14 +190,17 @@ def take_steps(case: Case, folder: Path, *, compiles: bool) -> Report:
         choice=", ".join([f"micro-batch size {size}", *optimizations]),
         num_streamed_layers=number,
         problems=[
-            *filter(None, [backend.model.compiler.failure]),
+            *filter(None, [model.compiler.failure if isinstance(model, WrappedModel) else ""]),
+            *(f"{name}: {problem}" for name, problem in failed_checks(recipe.device).items()),
             *counters["graph_break"],
             *counters["unimplemented"],
         ],
-        num_compiled_passes=sum(are_compiled),
-        num_passes=len(are_compiled),
+        num_compilations=counters["stats"]["unique_graphs"],
+        num_late_kernels=num_kernels[-1] - num_kernels[0],
+        is_replayed=backend.graphs.num_replays - num_replays == 1 + math.ceil(len(sequences) / size),
         estimate_bytes=replace(estimate, manifest=manifest).needed_bytes(recipe.optimizations, micro_batch_size=size),
         peak_bytes=statistics["allocated_bytes.all.peak"],
+        reserved_bytes=statistics["reserved_bytes.all.peak"],
         host_bytes=meter.peak_bytes + manifest.sync.state_bytes * manifest.num_trained * (not recipe.averages_on_disk),
         pinned_bytes=torch.cuda.host_memory_stats().get("allocated_bytes.current", 0),
         offloaded_bytes=size * estimate.formulas(recipe.optimizations).host_input_bytes(),
@@ -190,7 +208,16 @@ def take_steps(case: Case, folder: Path, *, compiles: bool) -> Report:
     )
 
 
-def _start_afresh() -> None:
+def _with_conversations(sequences: Tensor, length: int) -> Tensor:
+    """Different conversations of this length. A short length leaves a tenth of each sequence empty, which changes the shape."""
+    packed = torch.randint(1000, sequences.shape, generator=torch.Generator().manual_seed(0))
+    packed[:, ::length] = ~START
+    if length <= sequences.shape[1] // 10:
+        packed[:, -length:] = ~0
+    return packed
+
+
+def _start_afresh(*, compiles: bool) -> None:
     from torch._dynamo.utils import counters
     from torch._inductor import config
 
@@ -198,9 +225,9 @@ def _start_afresh() -> None:
     config.triton.autotune_pointwise = False
     config.test_configs.force_filter_reduction_configs = True
     config.shape_padding = False
-    torch.backends.cuda.enable_cudnn_sdp(False)  # torch prefers cuDNN's attention on sm_90, and the stub has no cuDNN
-    blockwise._operators()
-    blockwise._works_on[torch.device("cuda", 0)] = True  # the stub computes nothing that could be compared
+    use_private_compile_cache()
+    triton_devices.clear()
+    triton_devices.update([torch.device("cuda", 0)] * compiles)
     torch.compiler.reset()
     counters.clear()
     gc.collect()
@@ -213,12 +240,13 @@ def _start_afresh() -> None:
 
 @contextlib.contextmanager
 def _without_values() -> Iterator[None]:
-    """Replace the two functions that read values from the GPU. Each expert gets one row, which needs as much memory."""
-    has_flash_attention = torch.cuda.get_device_capability() >= (8, 0)
+    """Replace what reads values from the GPU. Each expert gets one row, which needs as much memory. The stub has no cuDNN."""
+    real_error = Operation.error
     with (
-        mock.patch.object(packed_attention, "has_kernel", return_value=has_flash_attention),
+        mock.patch.object(Operation, "error", lambda *arguments: 0.0 * real_error(*arguments)),
+        mock.patch.object(causal_attention, "versions", ()),
         mock.patch.object(
-            experts, "rows_of_experts", lambda ends: {row: slice(row, row + 1) for row in range(len(ends))}
+            grouped_matmul, "rows_of_experts", lambda ends: {row: slice(row, row + 1) for row in range(len(ends))}
         ),
     ):
         yield
@@ -277,7 +305,7 @@ def _recipe(case: Case, estimate: MemoryEstimate, *, compiles: bool) -> Recipe:
         precision=estimate.precision,
         micro_batch_size=best_micro_batch_size(estimate, optimizations),
         optimizations=optimizations,
-        compiles_layers=compiles,
+        replays=compiles and not optimizations.num_streamed_layers,
         averages_on_disk=estimate.missing_host_bytes() > 0,
     )
 
@@ -302,17 +330,3 @@ def without_weights(manifest: Manifest) -> Iterator[None]:
 
     with mock.patch.object(initial_model, "load_buffers"), mock.patch.object(WeightFiles, "_tensors", tensors):
         yield
-
-
-@contextlib.contextmanager
-def _watching_layers(layers: list[torch.nn.Module]) -> Iterator[list[bool]]:
-    """For each forward pass of a layer, whether its output comes straight from compiled code."""
-    are_compiled: list[bool] = []
-
-    def watch(layer: torch.nn.Module, inputs: object, output: Tensor) -> None:
-        are_compiled.append(type(output.grad_fn).__name__ == "CompiledFunctionBackward")
-
-    with contextlib.ExitStack() as hooks:
-        for layer in layers:
-            hooks.enter_context(layer.register_forward_hook(watch))
-        yield are_compiled

@@ -24,7 +24,7 @@ static atomic_size_t used_bytes;
 /* Describe the GPU, before any other call. `architecture` is 89 for sm_89. */
 void stub_set_gpu(int architecture, int num_multiprocessors, size_t total_bytes, size_t free_bytes) {
     int is_turing = architecture < 80;
-    size_t shared_bytes = is_turing ? 65536 : 101376;
+    size_t shared_bytes = is_turing ? 65536 : architecture == 90 ? 232448 : 101376;
     gpu = (struct cudaDeviceProp){
         .name = "Stub GPU",
         .major = architecture / 10,
@@ -56,7 +56,6 @@ cudaError_t cudaGetDevice(int *device) { ANSWER(device, 0); }
 cudaError_t cudaDriverGetVersion(int *version) { ANSWER(version, CUDA_VERSION); }
 cudaError_t cudaRuntimeGetVersion(int *version) { ANSWER(version, CUDA_VERSION); }
 cudaError_t cudaGetDeviceProperties(struct cudaDeviceProp *properties, int device) { ANSWER(properties, gpu); }
-cudaError_t cudaStreamIsCapturing(cudaStream_t stream, enum cudaStreamCaptureStatus *status) { ANSWER(status, 0); }
 cudaError_t cudaEventElapsedTime(float *time_ms, cudaEvent_t start, cudaEvent_t end) { ANSWER(time_ms, 10); }
 CUresult cuDriverGetVersion(int *version) { ANSWER(version, CUDA_VERSION); }
 CUresult cuDeviceGetCount(int *count) { ANSWER(count, 1); }
@@ -118,6 +117,46 @@ cudaError_t cudaGetDriverEntryPointByVersion(const char *name, void **function, 
     ANSWER(function, dlsym(RTLD_DEFAULT, name));
 }
 
+/* Streams and graphs are only numbers. One stream at a time can capture, and waiting for it is then an error. */
+static atomic_size_t num_handles = 16;
+static cudaStream_t capturing;
+static unsigned long long capture_id;
+
+cudaError_t cudaStreamCreateWithPriority(cudaStream_t *stream, unsigned flags, int priority) {
+    ANSWER(stream, (cudaStream_t)++num_handles);
+}
+
+cudaError_t cudaStreamBeginCapture(cudaStream_t stream, enum cudaStreamCaptureMode mode) {
+    capture_id++;
+    ANSWER(&capturing, stream);
+}
+
+cudaError_t cudaStreamEndCapture(cudaStream_t stream, cudaGraph_t *graph) {
+    capturing = NULL;
+    ANSWER(graph, (cudaGraph_t)++num_handles);
+}
+
+cudaError_t cudaStreamIsCapturing(cudaStream_t stream, enum cudaStreamCaptureStatus *status) {
+    ANSWER(status, capturing && stream == capturing);
+}
+
+cudaError_t cudaStreamGetCaptureInfo(cudaStream_t stream, enum cudaStreamCaptureStatus *status, unsigned long long *id,
+                                     cudaGraph_t *graph, const cudaGraphNode_t **nodes, const cudaGraphEdgeData **edges,
+                                     size_t *num_nodes) {
+    if (id) *id = capture_id;
+    if (graph) *graph = HANDLE;
+    if (num_nodes) *num_nodes = 0;
+    return cudaStreamIsCapturing(stream, status);
+}
+
+cudaError_t cudaStreamSynchronize(cudaStream_t stream) { return capturing ? cudaErrorStreamCaptureUnsupported : 0; }
+cudaError_t cudaDeviceSynchronize(void) { return cudaStreamSynchronize(capturing); }
+cudaError_t cudaGraphGetNodes(cudaGraph_t graph, cudaGraphNode_t *nodes, size_t *num_nodes) { ANSWER(num_nodes, 1); }
+
+cudaError_t cudaGraphInstantiateWithFlags(cudaGraphExec_t *executable, cudaGraph_t graph, unsigned long long flags) {
+    ANSWER(executable, HANDLE);
+}
+
 /* Code with the syntax kernel<<<...>>> skips the launch if this is not zero. */
 int __cudaPushCallConfiguration(void) { return 1; }
 
@@ -147,13 +186,28 @@ cudaError_t cudaMemGetInfo(size_t *free_bytes, size_t *total_bytes) {
     ANSWER(total_bytes, gpu.totalGlobalMem);
 }
 
+/* Pinned memory has its own range of addresses, and is never used again. A page in front of it holds its size. */
+#define PINNED_BYTES (1ul << 40)
+static char *pinned;
+static atomic_size_t pinned_bytes;
+
 cudaError_t cudaHostAlloc(void **memory, size_t size_bytes, unsigned flags) {
-    ANSWER(memory, malloc(size_bytes));
+    if (!pinned) pinned = mmap(NULL, PINNED_BYTES, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
+    size_t all_bytes = (size_bytes / PAGE_BYTES + 2) * PAGE_BYTES;
+    char *start = pinned + atomic_fetch_add(&pinned_bytes, all_bytes);
+    mprotect(start, all_bytes, PROT_READ | PROT_WRITE);
+    *(size_t *)start = all_bytes;
+    ANSWER(memory, start + PAGE_BYTES);
 }
 
 cudaError_t cudaFreeHost(void *memory) {
-    free(memory);
-    return cudaSuccess;
+    char *start = (char *)memory - PAGE_BYTES;
+    return madvise(start, *(size_t *)start, MADV_DONTNEED);
+}
+
+cudaError_t cudaPointerGetAttributes(struct cudaPointerAttributes *attributes, const void *pointer) {
+    int is_pinned = pinned && (size_t)((const char *)pointer - pinned) < PINNED_BYTES;
+    ANSWER(&attributes->type, is_pinned ? cudaMemoryTypeHost : cudaMemoryTypeUnregistered);
 }
 
 CUresult cuPointerGetAttribute(void *value, CUpointer_attribute attribute, CUdeviceptr pointer) {

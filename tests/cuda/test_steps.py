@@ -1,6 +1,7 @@
 """A peer's steps compile for five generations of NVIDIA's GPUs, and need the memory that it has estimated.
 
-Compiling a layer takes half a minute. So each card gets every precision and every feature once, but not all combinations.
+Nothing is compiled again for other batches, and the steps can be captured as graphs. Compiling takes up to a minute.
+So each card gets every precision and every feature once, but not all combinations.
 """
 
 import math
@@ -62,11 +63,14 @@ def test_steps_compile_and_fit_the_estimate(
     with capsys.disabled():
         sys.stdout.write(
             f"\nsm_{architecture} {case}, {'compiled' if compiles else 'eager'}: peak {report.peak_bytes / 2**30:.2f} GiB, "
-            f"estimate {report.estimate_bytes / 2**30:.2f}, RAM {report.host_bytes / 2**30:.1f}; {report.choice} "
+            f"reserved {report.reserved_bytes / 2**30:.2f}, estimate {report.estimate_bytes / 2**30:.2f}, "
+            f"RAM {report.host_bytes / 2**30:.1f}; {report.choice} "
         )
     assert not report.problems
-    is_recurrent = case.model.startswith("qwen3_5")  # only its loss is compiled
-    assert report.num_compiled_passes == (report.num_passes if compiles and not is_recurrent else 0)
+    is_compiled = compiles and case.model in ("phi3", "granite", "experts")
+    assert report.num_compilations == is_compiled
+    assert not report.num_late_kernels
+    assert report.is_replayed == (compiles and not report.num_streamed_layers)
     if compiles:
         assert machine.submit(compiled_architectures).result() == {architecture}
     assert case.model not in LARGE or report.host_bytes < FREE_HOST_BYTES

@@ -5,7 +5,6 @@ short a run, a limit on the rate hardly changes the loss.
 """
 
 import asyncio
-import contextlib
 import functools
 import json
 import os
@@ -13,7 +12,7 @@ import platform
 import random
 import statistics
 import tempfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, field
 from multiprocessing import get_context
@@ -31,7 +30,6 @@ from model.data.tokenizer import Tokenizer
 from model.formats.huggingface_export import model_settings
 from model.formats.weights import encode_weights
 from model.training.initial_model import initial_model
-from model.training.optimizer import InnerOptimizer
 from protocol.blobs.store import BlobStore
 from protocol.run.manifest import Manifest
 from protocol.run.signed_manifest import SignedManifest
@@ -42,6 +40,7 @@ from tests.faults.playing import WORKER_ENVIRONMENT
 from tests.faults.shortcuts import save_cpu_time
 from tests.figures.pages import LossCurve
 from tests.model.shapes import spelled
+from tests.model.training.rates import recording_rates
 from tests.node.runs import Run
 from tests.node.virtual_swarm import VirtualSwarm
 from tests.protocol.samples import ORGANISER
@@ -136,7 +135,7 @@ def _measure(run: CurveRun) -> LossCurve:
     repeatable.reseed("curves")
     with tempfile.TemporaryDirectory(prefix="curves-") as path:
         swarm = VirtualSwarm(_create(run, Path(path)), Path(path))
-        with _recording_rates() as rates:
+        with recording_rates() as rates:
             run_virtual(_train(swarm, run.steps_s))
     summaries = swarm.summaries.values()
     assert len(summaries) == 1 or all(summary.exchanges_ok for summary in summaries), "a peer has not averaged"
@@ -153,20 +152,6 @@ async def _train(swarm: VirtualSwarm, steps_s: Sequence[float]) -> None:
             if stages:
                 swarm.assign_stages(**{name: stages[number % len(stages)]})
             swarm.start(tasks, name, step_s=step_s, call_s=0.002)
-
-
-@contextlib.contextmanager
-def _recording_rates() -> Iterator[list[float]]:
-    """The learning rate of each step of any peer, as a mean over the trained tensors."""
-    rates: list[float] = []
-    real_step = InnerOptimizer.step
-
-    def step(optimizer: InnerOptimizer) -> None:
-        rates.append(statistics.fmean(group["lr"] for group in optimizer.param_groups for _ in group["params"]))
-        real_step(optimizer)
-
-    with mock.patch.object(InnerOptimizer, "step", step):
-        yield rates
 
 
 def _training_losses(swarm: VirtualSwarm) -> list[float]:

@@ -42,18 +42,17 @@ def test_doctor_finds_that_the_gpu_works(gpu: Gpu, tmp_path: Path) -> None:
     assert_used_if_large_enough(gpu)
 
 
-@on(GpuSpec(name="Unusual GPU", has_bf16=False, wrong_in="int8", compiler="fails"))
+@on(GpuSpec(name="Unusual GPU", has_bf16=False, wrong_in="int8"))
 def test_the_report_has_each_precision_and_no_personal_data(gpu: Gpu, tmp_path: Path) -> None:
     output = output_of(gpu, "doctor", "--report", "--json", f"--home={tmp_path}")
     heading, *lines = (finding["text"] for finding in json.loads(output)["findings"] if finding["check"] == "gpu")
     results = dict(line.split(": ", 1) for line in lines)
     assert heading.startswith("Unusual GPU, 8.0 GiB; bf16: no")
     assert re.fullmatch(r"[\d,]+ tokens/s, error 0\.\d\d %", results["fp16"])
-    assert results["bitsandbytes"].startswith("correct")
     assert results["fp16, activation checkpointing, layer streaming, adapters on a 4-bit base"].startswith("error 0.")
     assert "NOT_SUPPORTED" in results["bf16"]
-    assert "compiling failed" in results["fp16, compiled"]
-    assert all("not exact" in text for name, text in results.items() if "int8" in name)
+    assert results["torch integer_matmul"] == "its results are wrong"
+    assert not any("int8" in name for name in results)
     assert not any(private in output for private in (str(tmp_path), str(Path.home()), sys.prefix))
 
 

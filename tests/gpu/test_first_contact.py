@@ -10,6 +10,8 @@ from bootstrap.creation.new_run import planned_run
 from model.architectures import streaming
 from model.architectures.layers.precision import Precision
 from model.architectures.presets import PRESETS
+from model.architectures.wrapped.wrapped_model import WrappedModel
+from model.training import passes
 from model.training.memory_estimate import MemoryEstimate
 from model.training.memory_policy import cheapest_optimizations
 from model.training.recipe import Recipe
@@ -17,12 +19,14 @@ from model.training.recipe_trial import RecipeTrial
 from node.peer.choose_recipe import choose_recipe
 from node.peer.options import PeerOptions
 from node.pipeline.memory import StageRecipes
-from node.swarm.time_left import ENDLESS
+from node.swarm.time_left import WorkLeft
 from protocol.errors import UserError
 from tests.gpu.emulated.spec import GpuSpec
 from tests.gpu.gpu import Gpu
+from tests.gpu.learners import learner_with
 from tests.gpu.scenarios import in_own_process, on
-from tests.model.architectures.wrapped.families import default_spec, run_of
+from tests.model.architectures.wrapped.families import TOKENS, default_spec, run_of, trials_in_this_process
+from tests.node.learners.learners import backend_of
 
 pytestmark = [pytest.mark.net, pytest.mark.slow]
 
@@ -56,22 +60,33 @@ def test_frozen_experts_need_no_bf16(gpu: Gpu) -> None:
 
 
 @on(GpuSpec(wrong_in="int8"), GpuSpec(wrong_in="bf16"))
-@pytest.mark.expects_warning("so that mode is not used")
+@pytest.mark.expects_warning("so that mode is not used|fails in integer_matmul")
 @in_own_process
 def test_a_precision_with_wrong_results_is_not_used(gpu: Gpu) -> None:
     assert gpu.spec.wrong_in is not None
     choice, (warning,) = choice_and_warnings(gpu, gpu.spec.wrong_in)
     assert gpu.spec.wrong_in not in choice
-    assert f"fails in {gpu.spec.wrong_in}" in warning
+    assert f"fails in {gpu.spec.wrong_in.replace('int8', 'integer_matmul')}" in warning
 
 
-@on(GpuSpec(compiler="wrong"))
-@pytest.mark.expects_warning("so that mode is not used")
+@on(GpuSpec(), GpuSpec(compiler="wrong"), GpuSpec(compiler="fails"), real=False)
+@pytest.mark.expects_warning("so that mode is not used|compiling failed")
 @in_own_process
-def test_a_compiler_with_wrong_results_is_not_used(gpu: Gpu) -> None:
-    choice, (warning,) = choice_and_warnings(gpu, "bf16", compiles=True)
-    assert choice == "bf16"
-    assert "fails in bf16, compiled (its gradient differs from the CPU's by" in warning
+def test_a_wrapped_model_compiles_after_its_first_steps_if_the_compiler_is_right(gpu: Gpu) -> None:
+    logging.getLogger().addHandler(handler := logging.handlers.BufferingHandler(100))
+    with trials_in_this_process(), mock.patch.object(passes, "PASSES_BEFORE_COMPILING", 1):
+        run = run_of(gpu.folder, "granite", inner__lora_rank=4)
+        options = PeerOptions(device=str(gpu.device), threads=1, precision="bf16", compiles=True)
+        estimate = options.estimate_memory(run[0].manifest)
+        assert not choose_recipe(options, estimate, WorkLeft(limit_s=60.0)).compiles_layers
+        backend = backend_of(learner_with(choose_recipe(options, estimate), run))
+        assert isinstance(backend.model, WrappedModel)
+        are_on = []
+        for _ in range(3):
+            backend.gradients.compute(TOKENS[:1])
+            are_on.append(backend.model.compiler.is_on)
+    assert are_on == [False, *[gpu.spec.compiler == "works"] * 2]
+    assert sum(record.levelno == logging.WARNING for record in handler.buffer) == (gpu.spec.compiler != "works")
 
 
 @on(GpuSpec(wrong_in="fp32"))
@@ -101,8 +116,8 @@ def test_a_peer_that_would_stream_the_wrong_layer_does_not_train(gpu: Gpu) -> No
 def test_stages_are_checked_with_their_optimizations(gpu: Gpu) -> None:
     options = PeerOptions(device=str(gpu.device), threads=1, precision="bf16", saves_memory=True, compiles=True)
     manifest = planned_run("1m", overrides={"pipeline.stages": 2, "inner.sequence_tokens": 64})
-    recipes = StageRecipes(options, options.estimate_memory(manifest), ENDLESS)
-    assert recipes.choose([1]).mode.startswith("fp32, compiled")
+    recipes = StageRecipes(options, options.estimate_memory(manifest))
+    assert recipes.choose([1]).mode.startswith("fp32, ")
     assert recipes.choose([1]) == recipes.cheapest([1])
 
 

@@ -49,6 +49,7 @@ def dtype_and_loss(inference: Inference, gpu: Gpu) -> tuple[torch.dtype, object]
 
 
 @on(GpuSpec(), GpuSpec(has_bf16=False), GpuSpec(wrong_in="bf16"), real=False)
+@pytest.mark.expects_warning("fails in bf16")
 @in_own_process
 def test_16_bits_are_used_unless_they_would_round_weights_or_a_printed_loss(gpu: Gpu, chat_home: Home) -> None:
     trained = load_trained(chat_home, None, device=gpu.kind)

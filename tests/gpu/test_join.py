@@ -84,15 +84,15 @@ def test_a_paused_peer_frees_all_memory_of_the_gpu(swarm: RealSwarm, gpu: Gpu) -
         assert_trains_on(gpu, peer, since=mark)
 
 
-@on(GpuSpec(), GpuSpec(compiler="fails"))
-@pytest.mark.expects_warning("compiling failed")
-def test_a_peer_trains_with_compiled_layers_or_warns_once(swarm: RealSwarm, gpu: Gpu) -> None:
+@on(GpuSpec(), GpuSpec(graphs="wrong"))
+@pytest.mark.expects_warning("graphs fail")
+def test_a_peer_replays_its_steps_or_warns_once(swarm: RealSwarm, gpu: Gpu) -> None:
     with joined(swarm, gpu, "--compile", "--precision=bf16") as peer:
         assert_trains_on(gpu, peer)
     warnings = [event["message"] for event in peer.events if event["event"] == "log"]
-    does_work = gpu.spec.compiler == "works"
-    assert peer.wait_for("training")["compiles"] == does_work
-    assert [text[:16] for text in warnings] == ([] if does_work else ["compiling failed"])
+    does_work = gpu.spec.graphs == "work"
+    assert peer.wait_for("training")["graphs"] == does_work
+    assert [text[:11] for text in warnings] == ([] if does_work else ["graphs fail"])
 
 
 @on(GpuSpec(has_bf16=False))

@@ -2,12 +2,14 @@
 
 from dataclasses import replace
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
 
 from bootstrap.creation.defaults import FINE_TUNING_STEP_TOKENS
 from bootstrap.creation.new_run import planned_run
+from kernels.operation import Operation
 from model.architectures.layers.precision import Precision
 from model.architectures.transformer import Stage, enable_activation_checkpointing
 from model.training.initial_model import model_shapes
@@ -21,6 +23,7 @@ from node.runtime.compute import release_freed_memory
 from protocol.run.manifest import Manifest
 from protocol.run.records import MachineNote
 from protocol.run.stages import pack_stages
+from protocol.run.step_rule import StepConditions, step_settings
 from tests.gpu.emulated.spec import GpuSpec
 from tests.gpu.gpu import Gpu
 from tests.gpu.scenarios import in_own_process, on
@@ -44,7 +47,8 @@ def trainer_without_values(manifest: Manifest, stage: int, recipe: Recipe) -> St
     for parameter in model.parameters() if recipe.optimizations.bf16_weights else ():
         parameter.data = parameter.data.bfloat16()
     trainer = StageTrainer(manifest, model.to_empty(device=recipe.device), recipe=recipe)
-    trainer.optimizer.step()  # allocates its state
+    with mock.patch.object(Operation, "error", return_value=0.0):  # this GPU has no values to check
+        trainer.optimizer.step()  # allocates its state
     return trainer
 
 
@@ -62,7 +66,7 @@ def train_with_full_slots(manifest: Manifest, stages: frozenset[int], recipe: Re
     last = trainers[-1]
     if last.stage == 0:
         last.worker.loss(visits[-2], hidden)
-    last.optimizer.clipped_step(last.worker.stage)
+    last.optimizer.update(step_settings(manifest, StepConditions()), torch.tensor(1.0))
 
 
 @on(GpuSpec(memory_bytes=24 << 30, has_values=False))

@@ -13,7 +13,6 @@ import torch
 from transformers.integrations import hub_kernels
 
 from model.architectures.layers.precision import Precision
-from model.training.mixed_precision import MixedPrecision
 from node.peer.choose_recipe import choose_recipe
 from node.peer.options import PeerOptions
 from node.runtime.device_choice import Inference, InferenceDevice
@@ -66,8 +65,8 @@ def first_contact(gpu: Gpu) -> tuple[Any, list[str]]:
 
 def train_and_generate(run: Any, device: torch.device) -> None:
     model = model_of(run, device=device)
-    with MixedPrecision(model, Precision(torch.bfloat16)).autocast():
-        torch.autograd.backward(model.loss(TOKENS.to(device)))
+    with Precision(torch.bfloat16).autocast(device):
+        torch.autograd.backward(model.loss(TOKENS))
 
     def write(copy: Any) -> None:
         read = copy.reader(8)

@@ -44,8 +44,9 @@ def test_streaming_does_not_change_the_gradient(gpu: Gpu, four_layers: Run, tmp_
     in_4_bits = run_from(tmp_path, inner__lora_rank=4, inner__trained_tokens=[*range(0, 300, 3)], base_bits=4)
     for precision, run in {"fp16": four_layers, "bf16": in_4_bits, "int8": four_layers}.items():
         recipe = recipe_for(gpu.device, precision, saves_memory=precision == "bf16", has_adapters=True)
+        fewest = int(precision == "int8")  # without streaming, the backward pass has int8 weights of its own
         resident, *others = (
-            gradient_of(backend_of(run, recipe, num_streamed=num_streamed)) for num_streamed in (0, 3, 4)
+            gradient_of(backend_of(run, recipe, num_streamed=num_streamed)) for num_streamed in (fewest, 3, 4)
         )
         for streamed in others:
             torch.testing.assert_close(streamed, resident, rtol=0, atol=1e-3 * gpu.is_real)
@@ -75,7 +76,7 @@ def test_copies_overlap_with_computing_and_wait_for_the_last_use_of_their_buffer
     expected = gradient_of(backend_of(four_layers, recipe, num_streamed=0))
     with without_prefetch_thread(is_late=is_late):
         backend = backend_of(four_layers, recipe, num_streamed=4)
-    last_use = {address(layer.get_parameter("mlp.up_proj.weight")): 0 for layer in backend.model.layers}
+    last_use = {address(layer.get_parameter("mlp.down_proj.weight")): 0 for layer in backend.model.layers}
     nums_overlapping: list[int] = []
     offloaded = []
 
@@ -144,7 +145,7 @@ def test_4_bit_experts_have_the_gradient_of_the_cpu_and_no_wait_for_each_expert(
         with trials_in_this_process():
             run = run_of(tmp_path / family, family, inner__lora_rank=4, base_bits=4)
         on_cpu, on_gpu = (backend_of(run, Recipe(device=device), num_streamed=0) for device in (CPU, gpu.device))
-        with mock.patch("model.architectures.wrapped.experts.GPU_CHUNK_VALUES", 3 * 64 * 64):
+        with mock.patch("kernels.grouped_matmul.GPU_CHUNK_VALUES", 3 * 64 * 64):
             torch.testing.assert_close(gradient_of(on_gpu), gradient_of(on_cpu))
         activities.clear()
         on_gpu.gradients.compute(TOKENS[:1])
@@ -157,7 +158,7 @@ def test_4_bit_experts_have_the_gradient_of_the_cpu_and_no_wait_for_each_expert(
 def test_a_failed_copy_is_repeated_in_the_next_pass(gpu: Gpu, four_layers: Run) -> None:
     recipe = recipe_for(gpu.device, "bf16", saves_memory=False)
     resident, streamed = (backend_of(four_layers, recipe, num_streamed=num_streamed).model for num_streamed in (0, 1))
-    tokens = TOKENS.to(gpu.device)
+    tokens = TOKENS
     with mock.patch("model.architectures.streaming.release_pages", side_effect=MemoryError), pytest.raises(MemoryError):
         streamed.loss(tokens)
     assert streamed.loss(tokens).item() == resident.loss(tokens).item()
@@ -182,7 +183,7 @@ def test_inference_streams_the_layers_that_do_not_fit(gpu: Gpu, four_layers: Run
     on_gpu, on_cpu = copied.reader(4), model.reader(4)
     for tokens in ([5, 6, 7], [8]):
         torch.testing.assert_close(on_gpu(tokens), on_cpu(tokens))
-    assert copied.loss(TOKENS.to(gpu.device)).item() == pytest.approx(model.loss(TOKENS).item())
+    assert copied.loss(TOKENS).item() == pytest.approx(model.loss(TOKENS).item())
 
 
 @pytest.mark.very_slow

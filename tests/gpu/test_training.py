@@ -183,40 +183,20 @@ def test_stages_have_the_loss_of_the_cpu(gpu: Gpu) -> None:
 
 @on(GpuSpec(), real=False)
 @in_own_process
-def test_a_step_waits_for_the_gpu_only_twice_whatever_its_size(gpu: Gpu, run: Run) -> None:
-    """Once to copy the sequences, and once to read the loss. Conversations and tokens that are not trained change nothing."""
-    run = changed(run, inner__optimizer="muon")
-    learner = learner_on(gpu.device, run, precision="bf16")
-    backend_of(learner).gradients.micro_batch_size = backend_of(learner).gradients._max_micro_batch_size = 2
-    sequences = batches_of(run[0].manifest, run[1]).next(8)
-    sequences[:, 3:9] = ~sequences[:, 3:9]
-    sequences[2:4] = as_batch(conversations(9, 8, 7, 6), 16)
-    on_cpu = learner_on(CPU, run)
-    for _ in range(2):  # the second step reads the gradient norm of the first
-        before = gpu.meter.num_syncs
-        (stats,) = learner.train(sequences)
-        assert gpu.meter.num_syncs - before == 2
-        (expected,) = on_cpu.train(sequences)
-        assert stats is not None
-        assert expected is not None
-        assert stats.loss == pytest.approx(expected.loss, rel=0.001)
-        assert stats.gradient_norm == pytest.approx(expected.gradient_norm, rel=0.02, nan_ok=True)
-
-
-@on(GpuSpec())
-@in_own_process
 def test_all_layers_share_one_mask_for_conversations(gpu: Gpu) -> None:
     length = 1001  # not aligned
     model = small_model(small_config(context=length).model_copy(update={"num_layers": 6})).to(gpu.device)
 
-    def kept_bytes(batch: torch.Tensor) -> int:
-        before = torch.accelerator.memory_allocated()
-        with torch.autocast(gpu.device.type, dtype=torch.bfloat16):
-            loss = model.loss(batch.to(gpu.device))
-        assert loss.requires_grad
-        return torch.accelerator.memory_allocated() - before
+    sizes = {}
 
-    plain = torch.zeros(1, length + 1, dtype=torch.int64)
-    kept_bytes(plain)  # libraries allocate their workspaces
-    added = kept_bytes(as_batch(conversations(500, 400), length)) - kept_bytes(plain)
-    assert 1.0 < added / mask_bytes(length, value_bytes=2) < 1.5
+    def note_mask(tensor: torch.Tensor) -> torch.Tensor:
+        if tensor.shape[-2:] == (length, length):
+            sizes[tensor.untyped_storage()] = tensor.untyped_storage().nbytes()
+        return tensor
+
+    with (
+        torch.autocast(gpu.device.type, dtype=torch.bfloat16),
+        torch.autograd.graph.saved_tensors_hooks(note_mask, lambda tensor: tensor),
+    ):
+        model.loss(as_batch(conversations(500, 400), length))
+    assert 1.0 < sum(sizes.values()) / mask_bytes(length, value_bytes=2) < 1.5

@@ -33,7 +33,7 @@ def test_attention_weights_are_kept_only_without_a_fused_kernel_and_the_estimate
         return tensor
 
     with torch.autograd.graph.saved_tensors_hooks(note, lambda tensor: tensor):
-        model.loss(torch.arange(3, LENGTH + 4, device=gpu.device)[None])
+        model.loss(torch.arange(3, LENGTH + 4)[None])
     is_fused = has_fused_attention(gpu.device, torch.float32)
     assert sum(weights_bytes.values()) == (0 if is_fused else model.findings.all_layers.unfused_bytes(LENGTH))
     estimates = (MemoryEstimate(run[0].manifest, device=gpu.device, has_fused_attention=has) for has in (True, False))

@@ -1,7 +1,6 @@
 """Plain torch replaces a bitsandbytes that is missing or wrong."""
 
 import sys
-from unittest import mock
 
 import pytest
 import torch
@@ -10,6 +9,7 @@ from torch.utils._pytree import tree_map
 
 from kernels import blockwise
 from model.training.moments import MEAN, MEAN_SQUARE, Moments
+from tests.kernels.unchecked import nothing_checked
 from tests.model.shapes import frozen_in
 
 CPU = torch.device("cpu")
@@ -24,13 +24,12 @@ def results() -> tuple[Tensor, dict[str, Tensor]]:
 
 @pytest.mark.slow_after(1)
 @pytest.mark.parametrize("fault", ["missing", "dequantize_4bit", "quantize_blockwise", "dequantize_blockwise"])
-@pytest.mark.expects_warning("bitsandbytes fails on cpu")
+@pytest.mark.expects_warning("bitsandbytes fails in \\w+ on cpu")
 def test_a_faulty_kernel_changes_no_result_and_gets_one_warning(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, fault: str
 ) -> None:
     weights, state = results()
-    assert blockwise.has_bitsandbytes(CPU)
-    monkeypatch.setattr(blockwise, "_works_on", {})
+    assert not caplog.messages
     monkeypatch.setattr(blockwise, "_CHUNK_BLOCKS", 50)
     if fault == "missing":
         monkeypatch.setitem(sys.modules, "bitsandbytes", None)
@@ -39,7 +38,8 @@ def test_a_faulty_kernel_changes_no_result_and_gets_one_warning(
         monkeypatch.setattr(
             torch.ops.bitsandbytes, fault, lambda *given: tree_map(lambda tensor: tensor.roll(1), kernel(*given))
         )
-    found_weights, found_state = results()
+    with nothing_checked():
+        found_weights, found_state = results()
     assert torch.equal(found_weights, weights)
     assert all((found_state[name] - tensor).norm() < 0.002 * tensor.norm() for name, tensor in state.items())
     assert len(caplog.messages) == 1
@@ -50,11 +50,3 @@ def test_the_levels_are_those_of_bitsandbytes(is_signed: bool) -> None:
     from bitsandbytes.functional import create_dynamic_map  # takes seconds to load
 
     assert torch.equal(blockwise.dynamic_levels(is_signed=is_signed), create_dynamic_map(signed=is_signed))
-
-
-def test_a_lack_of_memory_does_not_count_as_a_faulty_kernel(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(blockwise, "_works_on", {})
-    monkeypatch.setattr(blockwise, "_samples", mock.Mock(side_effect=[torch.OutOfMemoryError, []]))
-    with pytest.raises(torch.OutOfMemoryError):
-        blockwise.has_bitsandbytes(CPU)
-    assert blockwise.has_bitsandbytes(CPU)

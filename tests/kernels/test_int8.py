@@ -2,16 +2,15 @@
 
 import itertools
 import math
-from collections.abc import Iterator
-from unittest import mock
+from dataclasses import replace
 
 import pytest
 import torch
 from torch import Tensor
 
 from kernels import int8
+from tests.kernels.unchecked import nothing_checked
 
-CPU = torch.device("cpu")
 needs_native = pytest.mark.skipif(int8._library() is None, reason="the int8 kernel needs an x86 CPU with AVX2, and gcc")
 
 
@@ -19,13 +18,6 @@ needs_native = pytest.mark.skipif(int8._library() is None, reason="the int8 kern
 def _either(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     if request.param == "torch":
         monkeypatch.setattr(int8, "_library", lambda: None)
-
-
-@pytest.fixture
-def _new_choice() -> Iterator[None]:
-    int8._cpu_matmul.cache_clear()
-    yield
-    int8._cpu_matmul.cache_clear()
 
 
 def random(*shape: int, seed: int = 0) -> Tensor:
@@ -113,16 +105,23 @@ def saturating(a: Tensor, b: Tensor) -> Tensor:
     return (pairs.sum(dim=1) - 128 * b.int().sum(dim=0)).int()
 
 
-def test_sums_that_saturate_are_noticed() -> None:
-    assert int8.has_exact_sums(CPU)
-    assert not int8.has_exact_sums(CPU, saturating)
-
-
-@needs_native
-@pytest.mark.usefixtures("_new_choice")
-def test_a_cpu_on_which_torch_saturates_uses_our_product(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(torch, "_int_mm", saturating)
-    assert int8.has_exact_sums(CPU)
+@pytest.mark.usefixtures("_either")
+@pytest.mark.expects_warning("torch fails in integer_matmul on cpu")
+def test_sums_that_saturate_are_noticed_and_another_matmul_is_used(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    versions = [
+        replace(version, function=saturating) if version.function is torch._int_mm else version
+        for version in int8.integer_matmul.versions
+    ]
+    monkeypatch.setattr(int8.integer_matmul, "versions", versions)
+    monkeypatch.setattr(int8, "_is_torch_faster", lambda: True)
+    a = torch.full((32, 64), 127, dtype=torch.int8)
+    with nothing_checked():
+        assert torch.equal(int8.integer_matmul(a, a.T), a.int() @ a.T.int())
+        version = int8.integer_matmul.version_for(a, a.T)
+    assert (version is not None) == int8.has_native("multiply")
+    assert len(caplog.messages) == 1
 
 
 def test_autocast_does_not_make_plain_rounding_overflow() -> None:
@@ -130,9 +129,3 @@ def test_autocast_does_not_make_plain_rounding_overflow() -> None:
     with torch.autocast("cpu", torch.bfloat16):
         found = int8.quantize(x)
     assert (found.values.int() - int8.quantize(x).values).abs().max() <= 2
-
-
-def test_a_missing_kernel_rules_out_int8_but_a_lack_of_memory_does_not() -> None:
-    assert not int8.has_exact_sums(CPU, mock.Mock(side_effect=NotImplementedError))
-    with pytest.raises(torch.OutOfMemoryError):
-        int8.has_exact_sums(CPU, mock.Mock(side_effect=torch.OutOfMemoryError))

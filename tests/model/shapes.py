@@ -5,8 +5,8 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
+from kernels.frozen_matrix import FrozenMatrix
 from model.architectures.initial_weights import initialise
-from model.architectures.layers.frozen_matrix import FrozenMatrix
 from model.architectures.lora import adapters_of
 from model.architectures.transformer import Stage, Transformer
 from model.formats.pretrained_4bit import nf4_codes, nf4_scales

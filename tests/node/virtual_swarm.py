@@ -19,6 +19,7 @@ from node.audits.proof import AuditModel
 from node.events import EventLog
 from node.learners.full_model_learner import FullModelLearner
 from node.limits.monitor import LimitsMonitor
+from node.peer.choose_recipe import choose_recipe
 from node.peer.options import PeerOptions
 from node.peer.peer import Participant
 from node.peer.summary import Summary
@@ -107,7 +108,8 @@ class StepCompute(VirtualCompute):
     async def run[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         if unbound(function) is StageRecipes.measure_flops:  # about what the passes of a tiny stage will show
             return cast(T, 1e6 / self._step_s)
-        if unbound(function) is StageRecipes and (room := self._room):
+        is_chooser = bool(args) and isinstance(args[0], PeerOptions)  # `StageRecipes` comes inside a lambda
+        if is_chooser and unbound(function) is not choose_recipe and (room := self._room):
             with mock.patch.object(StageEstimate, "stage_memory", lambda own, _: room.memory(own.manifest.stages)):
                 return function(*args, **kwargs)
         result = await super().run(function, *args, **kwargs)

@@ -10,13 +10,15 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from kernels.attention import causal_attention
+from kernels.rotary import split_heads
 from model.architectures.activation_memory import ATTENTION_BLOCK, MAX_BLOCKED_TOKENS
 from model.architectures.layers.attention_mask import AttentionMask, Mask
-from model.architectures.layers.linear import Linear
+from model.architectures.layers.linear import Linear, project
 from model.architectures.layers.norm import RMSNorm
-from model.architectures.layers.packed_attention import PackedConversations, packed_attention
+from model.architectures.layers.packed_attention import PackedConversations, attend_within
 from model.architectures.layers.precision import matmul_dtype
-from model.architectures.layers.rotary import RotaryTables, rotate
+from model.architectures.layers.rotary import RotaryTables
 from protocol.run.manifest import ModelSpec
 
 
@@ -43,10 +45,14 @@ class KeyValueCache:
 class Attention(nn.Module):
     """Causal self-attention of one layer."""
 
+    joined = "q_proj", "k_proj", "v_proj"
+    """See `joined_layers`."""
+
     def __init__(self, config: ModelSpec, layer: int) -> None:
         super().__init__()
         self._layer = layer
         self._head_dim = config.head_dim
+        self._num_keys = config.num_kv_heads
         self._eps = config.norm_eps
         width = config.hidden_size
         kv_width = config.num_kv_heads * config.head_dim
@@ -60,28 +66,23 @@ class Attention(nn.Module):
         self.q_norm = RMSNorm(config.head_dim, config.norm_eps) if has_norms else None
         self.k_norm = RMSNorm(config.head_dim, config.norm_eps) if has_norms else None
 
-    def forward(self, hidden: Tensor, tables: RotaryTables, mask: Mask, cache: KeyValueCache | None) -> Tensor:
-        """Apply attention to `hidden` [B, T, W]. The tables cover exactly these T positions."""
-        batch, tokens, _ = hidden.shape
+    def forward(
+        self, rows: Tensor, num_sequences: int, tables: RotaryTables, mask: Mask, cache: KeyValueCache | None
+    ) -> Tensor:
+        """Apply attention to `rows` [B · T, W]. The tables cover exactly these positions."""
         q_weight, k_weight = (None if norm is None else norm.weight for norm in (self.q_norm, self.k_norm))
-        quantized = self.q_proj.quantize_input(hidden)
-        queries, keys, values = (
-            linear(hidden, quantized).unflatten(-1, (-1, self._head_dim))
-            for linear in (self.q_proj, self.k_proj, self.v_proj)
-        )
-        queries = rotate(queries, tables.cos, tables.sin, q_weight, self._eps).transpose(1, 2)
-        keys = rotate(keys, tables.cos, tables.sin, k_weight, self._eps).transpose(1, 2)
-        values = values.transpose(1, 2)
-        if cache is not None:
-            keys, values = cache.extend(self._layer, keys, values)
+        joined = project(rows, [self.q_proj, self.k_proj, self.v_proj]).view(len(rows), -1, self._head_dim)
+        heads = split_heads(joined, tables.cos, tables.sin, q_weight, k_weight, self._eps, self._num_keys)
         if isinstance(mask, PackedConversations):
-            mixed = packed_attention(queries, keys, values, mask)
-        elif cache is None and hidden.is_cpu and tokens <= MAX_BLOCKED_TOKENS:
-            mixed = _BlockedAttention.apply(queries, keys, values, mask)
+            mixed = attend_within(mask, *heads)
         else:
-            mixed = _torch_attention(queries, keys, values, mask)
-        out: Tensor = self.o_proj(mixed.transpose(1, 2).reshape(batch, tokens, -1))
-        return out
+            queries, keys, values = (torch.unflatten(part, 0, (num_sequences, -1)).transpose(1, 2) for part in heads)
+            if cache is not None:
+                keys, values = cache.extend(self._layer, keys, values)
+            is_blocked = cache is None and rows.is_cpu and queries.shape[2] <= MAX_BLOCKED_TOKENS
+            mixed = (_BlockedAttention.apply if is_blocked else _torch_attention)(queries, keys, values, mask)
+            mixed = mixed.transpose(1, 2)
+        return project(mixed.reshape(len(rows), -1), [self.o_proj])
 
 
 def takes_shared_keys(device: torch.device, dtype: torch.dtype, *, has_mask: bool) -> bool:
@@ -97,12 +98,10 @@ def _torch_attention(queries: Tensor, keys: Tensor, values: Tensor, mask: Attent
     """Causal attention of queries [B, H, T, D] to keys and values [B, K, past + T, D], with torch's kernels."""
     if not takes_shared_keys(queries.device, queries.dtype, has_mask=mask is not None):
         keys, values = (heads.repeat_interleave(queries.shape[1] // heads.shape[1], dim=1) for heads in (keys, values))
+    if mask is None and queries.shape[2] > 1:
+        return causal_attention(queries.transpose(1, 2), keys.transpose(1, 2), values.transpose(1, 2)).transpose(1, 2)
     bias = None if mask is None else mask.bias
-    is_causal = mask is None and queries.shape[2] > 1
-    shares_keys = keys.shape[1] < queries.shape[1]
-    return F.scaled_dot_product_attention(
-        queries, keys, values, attn_mask=bias, is_causal=is_causal, enable_gqa=shares_keys
-    )
+    return F.scaled_dot_product_attention(queries, keys, values, bias, enable_gqa=keys.shape[1] < queries.shape[1])
 
 
 class _BlockedAttention(torch.autograd.Function):

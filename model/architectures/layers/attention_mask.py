@@ -18,7 +18,6 @@ from torch import Tensor
 from model.architectures.activation_memory import ATTENTION_BLOCK
 from model.architectures.layers.packed_attention import PackedConversations
 from model.architectures.layers.precision import matmul_dtype
-from model.architectures.layers.prefix_tree import PrefixTree
 
 _ALIGNMENT = 32
 """Rows of a mask, and the keys of a block, begin at multiples of this. A CPU prepares a kernel for each shape."""
@@ -66,12 +65,12 @@ def attention_mask(hidden: Tensor, *, positions: Tensor | None, window: int, num
     return AttentionMask(bias[:, None, :, :num_keys], tuple(spans))
 
 
-def tree_mask(hidden: Tensor, tree: PrefixTree, *, window: int) -> AttentionMask:
-    """The mask for the layers that get `hidden` [1, T, width] of the tokens of `tree`, on a CPU."""
-    keys = torch.arange(len(tree.ids))
-    is_visible = (keys <= keys[:, None]) & (keys[:, None] < tree.ends)
+def tree_mask(hidden: Tensor, *, ends: Tensor, positions: Tensor, window: int) -> AttentionMask:
+    """The mask for the layers that get `hidden` [1, T, width] of a prefix tree, on a CPU. See `Batch` for the arguments."""
+    keys = torch.arange(len(ends))
+    is_visible = (keys <= keys[:, None]) & (keys[:, None] < ends)
     if window:
-        is_visible &= tree.positions[:, None] - window < tree.positions
+        is_visible &= positions.T - window < positions
     bias = hidden.new_zeros(is_visible.shape, dtype=matmul_dtype(hidden)).masked_fill_(~is_visible, -math.inf)
     block_keys: list[slice | Tensor] = [slice(0, ATTENTION_BLOCK)]
     for start in range(ATTENTION_BLOCK, len(keys), ATTENTION_BLOCK):

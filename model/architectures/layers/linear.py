@@ -1,91 +1,78 @@
-"""A linear layer that can compute all three of its matmuls in int8 (kernels/int8.py).
+"""Linear layers. Those with the same input are computed as one matmul, if that needs no further copy of their weights.
 
-In int8, the backward pass keeps only the quantized input, which has one byte per value. A CPU quantizes a frozen weight
-once (`Recipe.prepares_int8`). Any other weight is quantized in each pass, and the compiler may keep it until the backward pass.
-Losses are measured with the exact weights.
+A layer's `format` says how it multiplies in training (matmul_formats.py). Passes without gradients always use the exact weights,
+so no format changes a measured loss.
+
+N tokens.
 """
 
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from kernels import int8
-from kernels.int8 import Int8Matrix
-from model.architectures.layers.frozen_matrix import frozen_matmul
-from model.architectures.layers.precision import matmul_dtype
+from kernels.frozen_matrix import FrozenMatrix
+from kernels.swiglu import swiglu, swiglu_backward
+from model.architectures.layers.adapters import Adapter, with_adapters
+from model.architectures.layers.matmul_formats import EXACT, MatmulFormat
 
 
 class Linear(nn.Linear):
-    """`nn.Linear` with the choice of int8. A frozen weight may have another dtype than the input."""
+    """`nn.Linear` with a choice of format. A frozen weight may have another dtype than the input."""
 
-    uses_int8 = False
-    int8_weight: Int8Matrix | None = None
+    format: MatmulFormat = EXACT
 
     def reset_parameters(self) -> None:
         """Skips the meta device, where drawing random weights is slow and has no effect."""
         if not self.weight.is_meta:
             super().reset_parameters()
 
-    def quantize_input(self, input: Tensor) -> Int8Matrix | None:
-        """The input in int8, if this layer uses that. Layers with the same input can share it."""
-        return int8.quantize(input.detach().flatten(0, -2)) if self.uses_int8 else None
+    @property
+    def matrix(self) -> FrozenMatrix:
+        """The weight, which may be quantized."""
+        return FrozenMatrix(self.weight)
 
-    def forward(self, input: Tensor, quantized: Int8Matrix | None = None) -> Tensor:
-        """Transform `input` [..., in_features]. `quantized` is the result of `quantize_input`, if that is known."""
-        if self.uses_int8:
-            product = self._int8_matmul(input, quantized)
-        elif self.weight.requires_grad or self.weight.dtype == input.dtype:
-            return super().forward(input)
-        else:
-            product = frozen_matmul(input, self.weight)
-        return self._with_bias(product)
+    @property
+    def adapter(self) -> Adapter | None:
+        return None
 
-    def _with_bias(self, product: Tensor) -> Tensor:
-        return product if self.bias is None else product + self.bias.to(product.dtype)
-
-    def _int8_matmul(self, input: Tensor, quantized: Int8Matrix | None, addend: Tensor | None = None) -> Tensor:
-        quantized = quantized or self.quantize_input(input)
-        assert quantized is not None
-        product: Tensor = _Int8Matmul.apply(input, *quantized, self.weight, addend, self.int8_weight)
-        return product
+    def forward(self, input: Tensor) -> Tensor:
+        """Transform `input` [..., in_features]."""
+        return project(input.reshape(-1, input.shape[-1]), [self]).view(*input.shape[:-1], -1)
 
 
-def set_int8(model: nn.Module, *, enabled: bool) -> None:
-    """Choose whether the linear layers and the frozen experts of a model compute in int8. No pass may be in progress."""
+def joined_layers(model: nn.Module) -> Iterator[list[Linear]]:
+    """All linear layers, in the groups that `project` gets. A module names a group of its children in its attribute `joined`."""
     for module in model.modules():
-        if hasattr(module, "uses_int8"):
-            vars(module)["uses_int8"] = enabled
+        layers = {name: child for name, child in module.named_children() if isinstance(child, Linear)}
+        if group := [layers.pop(name) for name in getattr(module, "joined", ())]:
+            yield group
+        yield from ([layer] for layer in layers.values())
 
 
-class _Int8Matmul(torch.autograd.Function):
+def project(rows: Tensor, layers: Sequence[Linear], *, is_gated: bool = False) -> Tensor:
+    """The outputs of layers for `rows` [N, in], side by side. With `is_gated`, their input is the `swiglu` of the rows."""
+    first = layers[0]
+    format = first.format if torch.is_grad_enabled() else EXACT
+    matrices = [layer.matrix for layer in layers]
+    if len(layers) > 1 and not (torch.is_grad_enabled() and format.can_join(rows, matrices)):
+        return torch.cat([project(rows, [layer], is_gated=is_gated) for layer in layers], dim=1)
+    addend = None
+    if adapters := [adapter for layer in layers if (adapter := layer.adapter) is not None]:
+        rows, addend = with_adapters(rows, adapters, is_gated=is_gated)
+    elif is_gated:
+        rows = _SwiGlu.apply(rows)
+    biases: list[Tensor] = [layer.bias for layer in layers if layer.bias is not None]
+    return format.multiply(rows, matrices, addend, torch.cat(biases) if len(biases) > 1 else first.bias)
+
+
+class _SwiGlu(torch.autograd.Function):
     @staticmethod
-    def forward(
-        ctx: Any,
-        input: Tensor,
-        values: Tensor,
-        scales: Tensor,
-        weight: Tensor,
-        addend: Tensor | None,
-        prepared: Int8Matrix | None,
-    ) -> Tensor:
-        is_weight_trained = ctx.needs_input_grad[3]
-        ctx.save_for_backward(values if is_weight_trained else None, scales, weight)
-        ctx.prepared = prepared
-        rows = int8.matmul_transposed(
-            Int8Matrix(values, scales),
-            prepared or int8.quantize(weight),
-            dtype=matmul_dtype(input),
-            addend=None if addend is None else addend.flatten(0, -2),
-        )
-        return rows.view(*input.shape[:-1], -1)
+    def forward(ctx: Any, gate_up: Tensor) -> Tensor:
+        ctx.save_for_backward(gate_up)
+        return swiglu(gate_up)
 
     @staticmethod
-    def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
-        values, scales, weight = ctx.saved_tensors
-        grad = grads[0].flatten(0, -2).contiguous()
-        grad_input = None
-        if ctx.needs_input_grad[0]:
-            grad_input = int8.matmul(grad, ctx.prepared or int8.quantize(weight)).view(*grads[0].shape[:-1], -1)
-        grad_weight = int8.matmul(grad.T, Int8Matrix(values, scales)) if ctx.needs_input_grad[3] else None
-        return grad_input, None, None, grad_weight, grads[0] if ctx.needs_input_grad[4] else None, None
+    def backward(ctx: Any, *grads: Tensor) -> Tensor:
+        return swiglu_backward(ctx.saved_tensors[0], grads[0])[0]

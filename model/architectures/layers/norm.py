@@ -2,8 +2,8 @@
 
 import torch
 from torch import Tensor, nn
-from torch.nn import functional as F
 
+from kernels.norm import add_rms_norm
 from model.architectures.layers.precision import matmul_dtype
 
 
@@ -17,5 +17,8 @@ class RMSNorm(nn.Module):
 
     def forward(self, hidden: Tensor) -> Tensor:
         """Normalise `hidden` [..., width]. The result has the dtype that the following matmuls need."""
-        weight = self.weight.to(hidden.dtype)  # the fast kernel needs equal dtypes
-        return F.rms_norm(hidden, weight.shape, weight, self._eps).to(matmul_dtype(hidden))
+        return self.of_sum(hidden.reshape(-1, hidden.shape[-1]), None)[1].view_as(hidden)
+
+    def of_sum(self, rows: Tensor, addend: Tensor | None) -> tuple[Tensor, Tensor]:
+        """The residual stream `rows` [N, width] plus `addend`, and that sum normalised."""
+        return add_rms_norm(rows, addend, self.weight, self._eps, matmul_dtype(rows))

@@ -1,133 +1,65 @@
-"""Attention for packed conversations with FlashAttention for sequences of variable length (torch's `varlen_attn`).
+"""Attention for a batch that has the `starts` of its conversations (model/data/planning.py, kernels/attention.py).
 
-It computes only the pairs of tokens inside each conversation. With a mask, a GPU computes all pairs of a sequence.
-Before its first use, the kernel is compared with masked attention on the CPU. If it is missing or wrong, the mask is used.
+In a prefix tree, only attention sees each conversation whole. It takes little of a step, unless conversations are long.
 
-B sequences, T tokens, H query heads, K key/value heads, D head width.
+N tokens, H query heads, K key/value heads, D head width.
 """
 
-import logging
-from collections.abc import Callable
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
-from torch.nn import functional as F
 
+from kernels.attention import flash_attention, packed_attention
 from model.architectures.layers.precision import matmul_dtype
-from model.data.batch_format import conversation_starts
-from protocol.errors import is_out_of_memory
-
-logger = logging.getLogger(__name__)
-
-_DEVICE_TYPES = ("cuda",)
-_WRONG_RESULTS = "FlashAttention gives wrong results on %s, so slower code replaces it; update torch"
-_MAX_HEAD_DIM = 256
-_TOLERANCE = 0.05
-"""The largest relative error of the check. Rounding to bf16 causes less than 0.01."""
-
-_works_on: dict[tuple[torch.device, torch.dtype], bool] = {}
+from model.data.planning import Batch
 
 
 class PackedConversations(NamedTuple):
-    """The conversations of a batch.
-
-    Attributes:
-        starts: see `conversation_starts`.
-        window: a token attends to at most this many tokens, including itself; 0 for no limit.
-    """
+    """The fields of a `Batch` that attention needs, and a `window` as in `packed_attention`."""
 
     starts: Tensor
-    window: int = 0
+    max_length: int
+    copies: Tensor | None
+    originals: Tensor | None
+    window: int
+
+    @classmethod
+    def of_batch(cls, batch: Batch, *, window: int = 0) -> PackedConversations:
+        assert batch.starts is not None
+        return cls(batch.starts, batch.max_length, batch.copies, batch.originals, window)
 
 
-def packed_conversations(positions: Tensor, *, window: int = 0) -> PackedConversations | None:
-    """The argument of `packed_attention` for these `packed_positions`; None if the device or the precision has no kernel."""
-    dtype = matmul_dtype(positions.new_empty(0, dtype=torch.float32))
-    if positions.device.type not in _DEVICE_TYPES or dtype == torch.float32 or not has_kernel(positions.device, dtype):
-        return None
-    starts = conversation_starts(positions)
-    torch._dynamo.maybe_mark_dynamic(
-        starts, 0
-    )  # otherwise the layers would be compiled again for each number of conversations
-    return PackedConversations(starts, window)
+def takes_starts(device: torch.device, *, heads: tuple[int, int] = (4, 2), width: int = 64, window: int = 0) -> bool:
+    """Whether the device has a correct kernel for the current precision, and for these query and key heads."""
+    empty = torch.empty(0, device=device)
+    queries, keys = (empty.new_empty(0, count, width, dtype=matmul_dtype(empty)).requires_grad_() for count in heads)
+    return packed_attention.version_for(queries, keys, keys, empty.int(), 1, window, None) is not None
 
 
-def fits_kernel(head_dim: int) -> bool:
-    """Whether `packed_attention` takes heads of this width."""
-    return head_dim % 8 == 0 and head_dim <= _MAX_HEAD_DIM
-
-
-def packed_attention(
-    queries: Tensor, keys: Tensor, values: Tensor, conversations: PackedConversations, *, scale: float | None = None
+def attend_within(
+    conversations: PackedConversations, queries: Tensor, keys: Tensor, values: Tensor, *, scale: float | None = None
 ) -> Tensor:
-    """Causal attention of queries [B, H, T, D] to keys and values [B, K, T, D] of their own conversation."""
-    from torch.nn.attention.varlen import varlen_attn  # only a GPU needs it
-
-    batch, _, tokens, _ = queries.shape
-    rows = [heads.to(matmul_dtype(queries)).transpose(1, 2).flatten(0, 1) for heads in (queries, keys, values)]
-    starts, window = conversations
-    mixed = varlen_attn(
-        rows[0],
-        rows[1],
-        rows[2],
-        starts,
-        starts,
-        tokens,
-        tokens,
-        scale=scale,
-        window_size=(window - 1, 0),
-        enable_gqa=True,
-    )
-    assert isinstance(mixed, Tensor)
-    return mixed.view(batch, tokens, *mixed.shape[1:]).transpose(1, 2)
+    """Causal attention of queries [N, H, D] to the keys and values [N, K, D] of their own conversation."""
+    starts, max_length, copies, originals, window = conversations
+    heads = [rows.to(matmul_dtype(queries)) for rows in (queries, keys, values)]
+    if copies is not None:
+        heads = [heads[0].index_select(0, copies), *(_Copies.apply(rows, copies) for rows in heads[1:])]
+    attend = flash_attention if torch.compiler.is_compiling() else packed_attention  # eager steps have checked it
+    mixed = attend(heads[0], heads[1], heads[2], starts, max_length, window, scale)
+    return mixed if originals is None else mixed.index_select(0, originals)
 
 
-def has_kernel(device: torch.device, dtype: torch.dtype) -> bool:
-    """Whether the kernel gives correct results and gradients on this device. The first call tries it, and may warn."""
-    if (device, dtype) not in _works_on:
-        _works_on[device, dtype] = _works(device, dtype)
-    return _works_on[device, dtype]
+class _Copies(torch.autograd.Function):
+    """`index_select`, but the gradients of a row's copies are added in fp32. There may be hundreds."""
 
+    @staticmethod
+    def forward(ctx: Any, rows: Tensor, indices: Tensor) -> Tensor:
+        ctx.save_for_backward(indices)
+        ctx.shape = rows.shape
+        return rows.index_select(0, indices)
 
-def is_to_blame(dtype: torch.dtype, passes_check: Callable[[], bool]) -> bool:
-    """Call this after a model has failed its check. If it passes without the kernel, this warns and turns the kernel off."""
-    in_use = [key for key, works in _works_on.items() if works and key[1] == dtype]
-    _works_on.update(dict.fromkeys(in_use, False))
-    is_cause = False
-    try:
-        is_cause = bool(in_use) and passes_check()
-    finally:
-        _works_on.update(dict.fromkeys(in_use, not is_cause))
-    if is_cause:
-        logger.warning(_WRONG_RESULTS, in_use[0][0])
-    return is_cause
-
-
-def _works(device: torch.device, dtype: torch.dtype) -> bool:
-    try:
-        with torch.enable_grad(), torch.autocast(device.type, enabled=False):
-            error = max(_error(device, dtype, window=window) for window in (0, 20))
-    except Exception as failure:  # old GPUs, and versions of torch without it or with other arguments
-        if is_out_of_memory(failure):
-            raise
-        return False
-    if not error <= _TOLERANCE:
-        logger.warning(_WRONG_RESULTS, device)
-    return error <= _TOLERANCE
-
-
-def _error(device: torch.device, dtype: torch.dtype, *, window: int) -> float:
-    generator = torch.Generator().manual_seed(0)
-    heads = [torch.randn(1, num_heads, 200, 64, generator=generator, requires_grad=True) for num_heads in (4, 2, 2)]
-    starts = torch.tensor([0, 1, 50, 200, 200], dtype=torch.int32)
-    numbers = torch.arange(200)
-    conversation = torch.bucketize(numbers, starts, right=True)
-    distances = numbers[:, None] - numbers
-    mask = (conversation[:, None] == conversation) & (distances >= 0) & (distances < (window or len(numbers)))
-    expected = F.scaled_dot_product_attention(heads[0], heads[1], heads[2], attn_mask=mask, enable_gqa=True)
-    queries, keys, values = (tensor.to(device, dtype) for tensor in heads)
-    found = packed_attention(queries, keys, values, PackedConversations(starts.to(device), window)).float().cpu()
-    results = [[output, *torch.autograd.grad(output.square().sum(), heads)] for output in (found, expected)]
-    errors = [(ours - plain).norm() / plain.norm() for ours, plain in zip(*results, strict=True)]
-    return float(torch.stack(errors).detach().nan_to_num(torch.inf).max())
+    @staticmethod
+    def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor, None]:
+        total = grads[0].new_zeros(ctx.shape, dtype=torch.float32)
+        return total.index_add_(0, ctx.saved_tensors[0], grads[0].float()).to(grads[0].dtype), None

@@ -25,7 +25,7 @@ class Precision:
         return f"int8 and {name}" if self.int8 else name
 
     def autocast(self, device: torch.device) -> torch.autocast:
-        """Use `dtype` inside a `with` block, in this thread. For int8, see `set_int8` in linear.py."""
+        """Use `dtype` inside a `with` block, in this thread. For int8, see matmul_formats.py."""
         is_needed = self.dtype != torch.float32
         return torch.autocast(device.type, dtype=self.dtype if is_needed else None, enabled=is_needed)
 

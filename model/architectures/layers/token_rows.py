@@ -32,12 +32,19 @@ class TokenRows(nn.Module):
         super().__init__()
         self.ids = [*ids]
         self.delta = nn.Parameter(torch.zeros(len(ids), weight.shape[1], device=weight.device))
+        self._copies: dict[torch.device, Tensor] = {}
+
+    def ids_on(self, device: torch.device) -> Tensor:
+        """The ids as a tensor. They are copied only once, because a graph cannot capture that."""
+        if device not in self._copies:
+            self._copies[device] = torch.tensor(self.ids, device=device)
+        return self._copies[device]
 
     def added_to(self, weight: Tensor) -> TrainedRows:
         """The rows of `weight` [V, W] with the difference. Further columns of `weight` stay as they are."""
-        frozen = weight[self.ids].to(self.delta.device, torch.float32)
+        frozen = weight.index_select(0, self.ids_on(weight.device)).to(self.delta.device, torch.float32)
         delta = F.pad(self.delta.float(), (0, weight.shape[1] - self.delta.shape[1]))
-        return TrainedRows(torch.tensor(self.ids, device=delta.device), frozen + delta)
+        return TrainedRows(self.ids_on(delta.device), frozen + delta)
 
 
 def add_token_rows(embedding: nn.Module, head: nn.Module, ids: Sequence[int]) -> TokenRows:
@@ -60,8 +67,8 @@ def _add_to_embedding(embedding: nn.Module, inputs: tuple[Tensor, ...], output: 
     rows = embedding.lora_rows
     assert isinstance(rows, TokenRows)
     tokens = inputs[0].to(output.device).contiguous()
-    ids = torch.tensor(rows.ids, device=output.device)
+    ids = rows.ids_on(output.device)
     places = torch.searchsorted(ids, tokens).clamp(max=len(ids) - 1)
     delta = F.embedding(places, rows.delta.float()) * (ids[places] == tokens)[..., None]
-    scale = torch.as_tensor(getattr(embedding, "embed_scale", 1.0))  # Gemma's embedding scales its output
-    return output.float() + delta * scale.to(delta)
+    scale = getattr(embedding, "embed_scale", 1.0)  # Gemma's embedding scales its output
+    return output.float() + delta * (scale.to(delta) if isinstance(scale, Tensor) else scale)

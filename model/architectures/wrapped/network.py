@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from model.architectures.layers.linear import Linear
-from model.architectures.wrapped.optional_kernels import choose_kernels_by_device
+from model.architectures.wrapped.optional_kernels import PACKED_POSITIONS, choose_kernels_by_device, resets_states
 from model.architectures.wrapped.safe_settings import allowed_settings
 from model.architectures.wrapped.shared_keys import repeat_keys_where_needed
 from model.architectures.wrapped.text_part import remove_other_parts, whole_config_class
@@ -62,6 +62,8 @@ class Network(NamedTuple):
 
 def run_network(module: Any, ids: Tensor, **options: Any) -> tuple[Tensor, Any]:
     """The input of the head [B, T, W] for `ids` [B, T], and the model's own output. Several threads may call this."""
+    if "position_ids" in options and not options.get("use_cache") and getattr(module, "resets_states", False):
+        options[PACKED_POSITIONS] = options["position_ids"]
     inputs: list[Tensor] = []
     token = _head_inputs.set(inputs)
     try:
@@ -184,7 +186,7 @@ def build_network(settings: Mapping[str, Any], *, plain_layers: Collection[str] 
                 setattr(part, name, torch.zeros_like(buffer, device="cpu"))
             vars(part).pop("_is_hf_initialized", None)
         module.initialize_weights()  # this computes the buffers, as in `from_pretrained`
-    choose_kernels_by_device(module)
+    module.resets_states = resets_states(choose_kernels_by_device(module))
     repeat_keys_where_needed()
     head = module.get_output_embeddings()
     if not isinstance(head, nn.Linear):

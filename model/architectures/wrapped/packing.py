@@ -10,8 +10,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from model.architectures.layers.packed_attention import fits_kernel, packed_attention, packed_conversations
+from model.architectures.layers.packed_attention import PackedConversations, attend_within
 from model.architectures.wrapped.network import run_network
+from model.data.planning import Batch
 
 _OTHER_SCORES = "position_bias", "s_aux", "softcap"
 """These arguments change the scores in ways that the kernel lacks."""
@@ -37,21 +38,35 @@ def has_plain_attention(network: Any, ids: Tensor, positions: Tensor) -> bool:
         are_plain.append(has_that_mask and all(options.get(name) is None for name in _OTHER_SCORES))
         return masked(module, query, key, value, attention_mask, **options)
 
+    def without_mask(*arguments: Any, conversations: Tensor | None = None, **options: Any) -> Any:
+        are_plain.append(conversations is positions)
+        return masked(*arguments[:4], None, **options)
+
     ALL_ATTENTION_FUNCTIONS["sdpa"] = compare
     try:
         run_network(network, ids, position_ids=positions)
+        ALL_ATTENTION_FUNCTIONS["sdpa"] = without_mask
+        run_network(network, ids, position_ids=positions, attention_mask=_no_mask(ids), conversations=positions)
+    except TypeError, ValueError, RuntimeError, IndexError:  # it reads the mask itself
+        return False
     finally:
         ALL_ATTENTION_FUNCTIONS["sdpa"] = masked
     # A family without support for FlashAttention may have masks that only a much longer text would show.
     return bool(network._supports_flash_attn and are_plain and all(are_plain))
 
 
-def kernel_options(positions: Tensor) -> dict[str, Any]:
-    """The options of `run_network` with which a model that `has_plain_attention` uses the kernel, if its device has one."""
-    if (conversations := packed_conversations(positions)) is None:
-        return {}
+def kernel_options(batch: Batch, *, needs_mask: bool) -> dict[str, Any]:
+    """The options of `run_network` with which a model that `has_plain_attention` uses the `starts` of a batch."""
     _wrap_sdpa()
-    return {"conversations": conversations}
+    return {
+        "conversations": PackedConversations.of_batch(batch),
+        "attention_mask": None if needs_mask else _no_mask(batch.ids),
+    }
+
+
+def _no_mask(ids: Tensor) -> Tensor:
+    """`transformers` passes on a mask with four axes. To make its own, it would wait for a GPU, and need memory for all pairs."""
+    return ids.new_empty((1, 1, 1, 1), dtype=torch.bool)
 
 
 @functools.cache
@@ -63,11 +78,11 @@ def _wrap_sdpa() -> None:
     def attend(
         module: nn.Module, query: Tensor, key: Tensor, value: Tensor, attention_mask: Tensor | None, **options: Any
     ) -> Any:
-        conversations = options.pop("conversations", None)
-        has_kernel = query.shape[2:] == key.shape[2:] == value.shape[2:] and fits_kernel(query.shape[-1])
-        if conversations is None or not has_kernel:
+        if (conversations := options.pop("conversations", None)) is None:
             return masked(module, query, key, value, attention_mask, **options)
         conversations = conversations._replace(window=options.get("sliding_window") or 0)
-        return packed_attention(query, key, value, conversations, scale=options.get("scaling")).transpose(1, 2), None
+        rows = (heads.transpose(1, 2).flatten(0, 1) for heads in (query, key, value))
+        mixed = attend_within(conversations, *rows, scale=options.get("scaling"))
+        return torch.unflatten(mixed, 0, (query.shape[0], -1)), None
 
     ALL_ATTENTION_FUNCTIONS["sdpa"] = attend

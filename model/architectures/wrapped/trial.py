@@ -65,6 +65,7 @@ class Findings(BaseModel, frozen=True):
         keeps_apart: whether positions that begin again keep packed conversations from seeing each other.
         runs_layer_by_layer: for a model that does not keep them apart, whether layer_by_layer.py works.
         has_plain_attention: for a model that does, see the function of this name.
+        head_widths: the widths of queries and values in the attention of all layers.
         takes_tree: whether it also computes a prefix tree correctly, from positions and a mask.
         logit_scale, logit_cap: the logits are cap · tanh(scale · the head's output / cap). A cap of 0 means none.
         peak_pair_bytes: the most memory per pair of tokens during a forward pass without gradients.
@@ -78,6 +79,7 @@ class Findings(BaseModel, frozen=True):
     keeps_apart: bool
     runs_layer_by_layer: bool
     has_plain_attention: bool
+    head_widths: tuple[tuple[int, int], ...]
     takes_tree: bool
     logit_scale: float
     logit_cap: float
@@ -200,6 +202,10 @@ def _cache_file(task: str, settings: str) -> Path:
 @functools.cache
 def _code_version() -> list[str]:
     """Changes with the code that a trial runs."""
-    files = sorted(Path(__file__).parents[1].rglob("*.py"))
+    files = sorted(
+        file
+        for folder in ("model/architectures", "kernels")
+        for file in (Path(__file__).parents[3] / folder).rglob("*.py")
+    )
     own = hashlib.sha256(b"".join(file.read_bytes() for file in files)).hexdigest()
     return [own, *map(importlib.metadata.version, ("torch", "transformers"))]

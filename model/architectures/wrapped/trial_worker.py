@@ -18,6 +18,7 @@ import psutil
 import torch
 from torch import Tensor, nn
 from torch.multiprocessing.reductions import StorageWeakRef
+from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from model.architectures.layers.linear import Linear
@@ -73,7 +74,8 @@ def examine(settings: Mapping[str, Any]) -> Findings:
         keeps_apart = _keeps_apart(module, ids[:, :_ALL_TOKENS])
         runs_layer_by_layer = not keeps_apart and _runs_layer_by_layer(module, ids[:, :_ALL_TOKENS])
         takes_tree = keeps_apart and _takes_tree(module, ids[:, : _FIRST_TOKENS + _PREFIX_TOKENS])
-        scale, cap = _logit_function(module, ids[:, :_ALL_TOKENS])
+        with _HeadWidths() as head_widths:
+            scale, cap = _logit_function(module, ids[:, :_ALL_TOKENS])
         options = {"position_ids": _packed_positions(ids.shape[1])} if keeps_apart else {}
         with _AttentionPeak(ids.shape[1]) as peak:  # this pass keeps no arrays, so its peak is that without gradients
             sizes = _activation_sizes(module, ids, weights, options)
@@ -100,6 +102,7 @@ def examine(settings: Mapping[str, Any]) -> Findings:
         peak_pair_bytes=peak.num_bytes / ids.shape[1] ** 2,
         small_settings=small_settings,
         has_plain_attention=is_plain,
+        head_widths=tuple(sorted(head_widths.found)),
         takes_tree=takes_tree and is_plain,
     )
 
@@ -180,7 +183,7 @@ def _layers_with_read_weights(module: Any, ids: Tensor) -> tuple[str, ...]:
     found = set[str]()
 
     class Watched(Linear):
-        def forward(self, input: Tensor, quantized: object = None) -> Tensor:
+        def forward(self, input: Tensor) -> Tensor:
             return nn.functional.linear(input, cast(Tensor, self._parameters["weight"]), self.bias)
 
         def __getattr__(self, name: str) -> Any:
@@ -349,6 +352,18 @@ class _FusedAttentionCalls(TorchDispatchMode):
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if func is torch.ops.aten._scaled_dot_product_flash_attention_for_cpu.default:
             self._note(args[0].shape[1])
+        return func(*args, **kwargs or {})
+
+
+class _HeadWidths(TorchFunctionMode):
+    """Collects `Findings.head_widths`."""
+
+    def __init__(self) -> None:
+        self.found: set[tuple[int, int]] = set()
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func is nn.functional.scaled_dot_product_attention and len(args) >= 3:
+            self.found.add((args[0].shape[-1], args[2].shape[-1]))
         return func(*args, **kwargs or {})
 
 

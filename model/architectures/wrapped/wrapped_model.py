@@ -7,6 +7,7 @@ import contextlib
 import copy
 import functools
 import json
+import math
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Self
 
@@ -14,11 +15,12 @@ import torch
 from torch import Tensor, nn
 from torch.nn.utils.rnn import pad_sequence
 
+from model.architectures.activation_memory import MAX_BLOCKED_TOKENS
 from model.architectures.compiling import LayerCompiler
 from model.architectures.layers.attention_mask import tree_mask
 from model.architectures.layers.checkpointing import reserve_activations, run_checkpointed
 from model.architectures.layers.loss import head_logits, head_loss
-from model.architectures.layers.prefix_tree import PrefixTree, prefix_tree
+from model.architectures.layers.packed_attention import takes_starts
 from model.architectures.layers.token_rows import TokenRows, add_token_rows
 from model.architectures.wrapped.experts import forward_of_experts, has_experts
 from model.architectures.wrapped.layer_by_layer import allow_stand_in, run_layer_by_layer
@@ -38,7 +40,9 @@ from model.architectures.wrapped.network import (
 from model.architectures.wrapped.optional_kernels import OptionalKernel, choose_kernels_by_device
 from model.architectures.wrapped.packing import kernel_options
 from model.architectures.wrapped.trial import check_spec
-from model.data.batch_format import one_per_row, packed_positions, token_ids
+from model.data.batch_format import one_per_row
+from model.data.batches import num_targets
+from model.data.planning import Batch, Layout, plan_batch
 from protocol.errors import DataError, is_out_of_memory, one_line
 from protocol.run.manifest import TransformersSpec
 
@@ -64,17 +68,17 @@ class WrappedModel(nn.Module):
         self.config = config
         self.findings = check_spec(config)
         self.compiler = LayerCompiler()
-        """Turn it on to compile the loss, and the layers if the model keeps packed conversations apart. Other models get
-        batches of any length. Many have recurrent layers, whose loops would be compiled again for each length."""
+        """Turn it on to compile the layers, if the model `is_compilable`."""
         settings = self.findings.small_settings if is_shrunken else config.settings
         network = copy.deepcopy(_template(settings, self.findings.plain_layers))
         self.network = network.module
         self.transposed = network.transposed
         self._head_name = name_of(next(module for module in self.modules() if isinstance(module, Head)), self)
         self._layers = tuple(layers_of(self.network))
+        self._has_optional_kernels = any(kernel.is_installed for kernel in choose_kernels_by_device(self.network))
         self._ties = tied_names(self)
         self.register_load_state_dict_post_hook(WrappedModel._tie)  # type: ignore[no-untyped-call]
-        compiler = self.compiler if self.findings.keeps_apart else LayerCompiler()
+        compiler = self.compiler if self.is_compilable else LayerCompiler()
         for layer in self.layers:
             vars(layer).update(checkpointing=False, forward=functools.partial(_forward_of_layer, layer, compiler))
         if self.findings.runs_layer_by_layer:
@@ -115,7 +119,17 @@ class WrappedModel(nn.Module):
     @property
     def device(self) -> torch.device:
         """Where the layers compute."""
-        return next(self.layers[0].parameters()).device
+        return min(self._layers[0].parameters(), key=Tensor.numel).device  # the largest may stay in their files
+
+    @property
+    def is_compilable(self) -> bool:
+        """Whether its layers are not recurrent. Loops over tokens would be compiled again for each length."""
+        return self.findings.keeps_apart and not self.network.resets_states
+
+    @property
+    def tunes_kernels(self) -> bool:
+        """See `Transformer`."""
+        return self.compiler.is_on or (OptionalKernel.are_allowed and self._has_optional_kernels)
 
     @property
     def reads_layers_once(self) -> bool:
@@ -130,41 +144,56 @@ class WrappedModel(nn.Module):
         """The batches that `loss` computes for `tokens`, each in one forward pass."""
         return [tokens] if self.findings.keeps_apart else one_per_row(tokens)
 
+    def plan(self, tokens: Tensor, *, has_fixed_shapes: bool = False) -> Batch:
+        """See `Stage.plan`. The load-balancing loss would count each token of a tree only once, and one mask for all layers
+        cannot have the sliding window of some."""
+        findings = self.findings
+        has_starts = findings.has_plain_attention and bool(findings.head_widths)
+        has_starts = has_starts and all(
+            own == other and takes_starts(self.device, width=own) for own, other in findings.head_widths
+        )
+        layout = Layout(
+            keeps_apart=findings.keeps_apart,
+            has_starts=has_starts,
+            text_has_starts=True,
+            is_flat=findings.takes_tree and not self._balance_weight and (has_starts or self.device.type == "cpu"),
+            max_masked_tokens=MAX_BLOCKED_TOKENS,
+            max_masked_depth=getattr(text_config(self.network.config), "sliding_window", None) or math.inf,
+            has_fixed_shapes=has_fixed_shapes,
+        )
+        return plan_batch(tokens, layout)
+
     def loss(self, tokens: Tensor) -> Tensor:
-        """See `Transformer.loss`. In a mixture of experts, the gradient includes that of the load-balancing loss."""
-        if (tree := self._prefix_tree(tokens)) is not None:
-            return self._head_loss(tree.expand(self._through_tree(tree))[0], tokens[:, 1:].flatten())
-        batches = self.passes(tokens)
-        options: dict[str, Any] = {"output_router_logits": True} if self._balance_weight else {}
-        if self.findings.keeps_apart and (positions := packed_positions(tokens[:, :-1])) is not None:
-            options["position_ids"] = positions
-            options |= kernel_options(positions) if self.findings.has_plain_attention else {}
-        hidden, outputs = zip(*self._run([token_ids(batch[:, :-1]) for batch in batches], **options), strict=True)
+        """See `Transformer.loss`."""
+        return self.summed_loss(self.plan(tokens).to(self.device)) / num_targets(tokens)
+
+    def summed_loss(self, batch: Batch) -> Tensor:
+        """See `Transformer.summed_loss`. In a mixture of experts, the gradient includes that of the load-balancing loss."""
+        shapes = batch.groups or (batch.ids.shape,)
+        parts = torch.split(batch.ids.flatten(), [shape.numel() for shape in shapes])
+        hidden, outputs = zip(
+            *self._run([*map(Tensor.view, parts, shapes, strict=True)], **self._options(batch)), strict=True
+        )
+        rows = torch.cat([inputs.flatten(0, 1) for inputs in hidden]) if batch.groups else hidden[0].flatten(0, 1)
+        rows, weight = self._without_bias(rows if batch.trained is None else rows.index_select(0, batch.trained))
+        loss = head_loss(rows, weight, batch.targets, cap=self.findings.logit_cap, token_rows=self.head_rows)
         found = (getattr(output, "aux_loss", None) for output in outputs)
         # Each is zero, so the loss stays the cross entropy.
-        balances = [balance - balance.detach() for balance in found if isinstance(balance, Tensor)]
-        targets = torch.cat([batch[:, 1:].flatten() for batch in batches])
-        loss = self._head_loss(torch.cat([inputs.flatten(0, 1) for inputs in hidden]), targets)
-        return loss + self._balance_weight * torch.stack(balances).mean() if balances else loss
+        if balances := [balance - balance.detach() for balance in found if isinstance(balance, Tensor)]:
+            return loss + self._balance_weight * (batch.targets >= 0).sum() * torch.stack(balances).mean()
+        return loss
 
-    def _head_loss(self, hidden: Tensor, targets: Tensor) -> Tensor:
-        return head_loss(
-            *self._without_bias(hidden), targets, self.compiler, cap=self.findings.logit_cap, token_rows=self.head_rows
-        )
-
-    def _prefix_tree(self, tokens: Tensor) -> PrefixTree | None:
-        """The batch's tree, if it gives the same loss. The load-balancing loss counts every copy of a token, and one mask for
-        all layers cannot have the sliding window of some."""
-        if not self.findings.takes_tree or self.compiler.is_on or self._balance_weight:
-            return None
-        tree = prefix_tree(tokens)
-        window = getattr(text_config(self.network.config), "sliding_window", None)
-        return None if tree is None or (window and tree.positions.max() >= window) else tree
-
-    def _through_tree(self, tree: PrefixTree) -> Tensor:
-        """The input [1, U, W] of the head for the U tokens of `tree`."""
-        mask = tree_mask(torch.empty(0), tree, window=0).bias
-        return self._run([tree.ids[None]], position_ids=tree.positions[None], attention_mask=mask)[0][0]
+    def _options(self, batch: Batch) -> dict[str, Any]:
+        options: dict[str, Any] = {"output_router_logits": True} if self._balance_weight else {}
+        if batch.positions is None:
+            return options
+        if batch.starts is not None:
+            options |= kernel_options(batch, needs_mask=bool(self._balance_weight))
+        elif batch.ends is not None:
+            options["attention_mask"] = tree_mask(
+                torch.empty(0), ends=batch.ends, positions=batch.positions, window=0
+            ).bias
+        return options | {"position_ids": batch.positions}
 
     def _run(self, batches: list[Tensor], **options: Any) -> list[tuple[Tensor, Any]]:
         """`run_network` for each batch. Settings that passed the trial can fail on a longer text, which raises DataError."""
@@ -251,10 +280,12 @@ def _template(settings: str, plain_layers: tuple[str, ...]) -> Network:
 
 
 def _forward_of_layer(layer: nn.Module, compiler: LayerCompiler, /, *arguments: Any, **options: Any) -> Any:
-    """The forward pass of a layer, with compiling and activation checkpointing as in `DecoderLayer`. The checkpointing of
+    """The forward pass of a layer, with compiling and activation checkpointing. The checkpointing of
     `transformers` works only in training mode, which would turn dropout on."""
     if not torch.is_grad_enabled():
         return _compute(layer, arguments, options)
+    if compiler.is_on and arguments and not arguments[0].requires_grad:  # else the first layer is compiled separately
+        arguments = arguments[0].detach().requires_grad_(), *arguments[1:]
     if not layer.checkpointing or (arguments and reserve_activations(arguments[0])):
         with _own_router_logits():
             return compiler.call(_compute, layer, arguments, options)

@@ -13,9 +13,9 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
-from model.architectures.layers.frozen_matrix import SCALES_SUFFIX, FrozenMatrix
+from kernels.frozen_matrix import SCALES_SUFFIX, FrozenMatrix
 from model.data.batches import num_targets
 from model.evaluate import LossSum
 from model.training.flat_parameters import FlatParameters
@@ -27,8 +27,9 @@ from node.learners.cluster.commands import Cluster
 from node.learners.cluster.rank_model import RankModel, RankPlan
 from node.rounds.training_state import ALL_WEIGHTS
 from protocol.blobs.store import BlobStore
+from protocol.helpers.time_account import spending
 from protocol.run.manifest import Manifest
-from protocol.run.step_rule import largest_batch_size
+from protocol.run.step_rule import StepSettings, largest_batch_size
 
 logger = logging.getLogger(__name__)
 
@@ -71,6 +72,8 @@ class ClusterBackend:
             optimizations=recipe.optimizations,
             is_sharded=recipe.is_sharded,
             compiles_layers=recipe.compiles_layers,
+            uses_triton=recipe.uses_triton,
+            replays=recipe.replays,
         )
         cluster.load(plan)
         for name in weights:  # one at a time, because a converted copy of all may not fit into memory
@@ -88,7 +91,7 @@ class ClusterBackend:
         """One micro-batch for each rank."""
         return self._cluster.place.num_ranks * (self.recipe.micro_batch_size or self._inner.step_sequences)
 
-    def compute_gradient(self, sequences: Tensor, must_pause: Callable[[], bool]) -> Generator[None, None, float]:
+    def compute_gradient(self, sequences: Tensor, must_pause: Callable[[], bool]) -> Generator[None, None, Tensor]:
         num_tokens = num_targets(sequences)
         while True:
             summed_loss = 0.0
@@ -98,7 +101,7 @@ class ClusterBackend:
                     yield
                 summed_loss += self._cluster.run(RankModel.add_gradient, part.clone())  # a view would send all parts
             if self._cluster.run(RankModel.end_gradient, num_tokens):
-                return summed_loss / num_tokens
+                return torch.tensor(summed_loss / num_tokens)
 
     def new_optimizer(self) -> InnerOptimizer:
         groups = optimizer_for_run(self.model, self._inner, self.recipe).param_groups
@@ -142,14 +145,11 @@ class _ClusterOptimizer(InnerOptimizer):
         self._cluster = cluster
         cluster.run(RankModel.reset_optimizer)
 
-    def clipped_step(self, model: nn.Module) -> Tensor:
-        settings = [
-            {key: group[key] for key in ("lr", "smoothing", "weight_decay", "batch_tokens")}
-            for group in self.param_groups
-        ]
-        norm = self._cluster.run(RankModel.take_step, settings)
+    @spending("optimizer")
+    def update(self, settings: StepSettings, loss: Tensor) -> Tensor:
+        norm = self._cluster.run(RankModel.take_step, settings, float(loss))
         self._after_step()
-        return norm
+        return torch.tensor(norm)
 
     def state_dict(self) -> dict[str, Any]:
         return {"state": self._cluster.run(RankModel.gather_optimizer)}

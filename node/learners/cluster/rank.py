@@ -18,8 +18,7 @@ import torch
 from torch import distributed as dist
 
 from model.hardware.devices import all_gpus, is_cpu, select_device
-from model.training.choose_precision import check_optional_kernels
-from model.training.recipe import Recipe
+from model.training.choose_precision import allow_triton, check_optional_kernels, recipe_problem, replay_problem
 from model.training.recipe_trial import RecipeTrial
 from node.learners.cluster.rank_model import RankModel, RankPlan
 from node.learners.cluster.replicated_model import ReplicatedModel
@@ -104,17 +103,14 @@ class Rank:
         """Rank 0 has chosen the precision on its own GPU. The others must compute correctly in it, too."""
         if not self._place.rank or self._group is not None:
             return
+        if plan.uses_triton:
+            allow_triton(device)
         check_optional_kernels(plan.manifest.model, device, plan.precision.dtype)
-        recipe = Recipe(
-            device=device,
-            precision=plan.precision,
-            optimizations=plan.optimizations,
-            compiles_layers=plan.compiles_layers,
-        )
-        found = replace(RecipeTrial.of_run(plan.manifest, device), base_bits=16).check(recipe)
-        if found.problem and not found.has_compiling_failed:
+        trial = replace(RecipeTrial.of_run(plan.manifest, device), base_bits=16)
+        recipe = replace(plan.recipe(device), compiles_layers=False)  # that is checked when it begins
+        if problem := recipe_problem(trial, recipe) or (plan.replays and replay_problem(trial, recipe)):
             raise UserError(
-                f"the GPU of rank {self._place.rank} cannot train in {recipe.mode} ({found.problem}); join without "
+                f"the GPU of rank {self._place.rank} cannot train in {recipe.mode} ({problem}); join without "
                 "that GPU, or with another --precision and --no-compile"
             )
 

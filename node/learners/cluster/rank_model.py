@@ -5,26 +5,31 @@ only rank 0 has.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 
 import torch
 from torch import Tensor
 from torch import distributed as dist
 
+from kernels.graphs import Graphs
 from model.architectures.layers.precision import Precision
+from model.architectures.lora import use_int8
 from model.architectures.transformer import enable_activation_checkpointing
-from model.data.batch_format import known_packing, num_inner_starts
-from model.data.batches import num_targets
+from model.data.planning import Batch
+from model.training.choose_precision import late_compiling
 from model.training.initial_model import model_shapes
 from model.training.memory_optimizations import MemoryOptimizations
 from model.training.mixed_precision import MixedPrecision
 from model.training.moments import State
 from model.training.optimizer import InnerOptimizer
+from model.training.passes import Passes
+from model.training.recipe import Recipe
+from model.training.recipe_trial import RecipeTrial
 from protocol.run.manifest import Manifest
+from protocol.run.step_rule import StepSettings
 
 OptimizerState = dict[int, State]
-GroupSettings = Sequence[Mapping[str, float]]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -45,6 +50,18 @@ class RankPlan:
     optimizations: MemoryOptimizations
     is_sharded: bool
     compiles_layers: bool
+    uses_triton: bool = False
+    replays: bool = False
+
+    def recipe(self, device: torch.device) -> Recipe:
+        """What a rank's checks need to know."""
+        return Recipe(
+            device=device,
+            precision=self.precision,
+            optimizations=self.optimizations,
+            is_sharded=self.is_sharded,
+            compiles_layers=self.compiles_layers,
+        )
 
 
 class RankModel(ABC):
@@ -61,18 +78,23 @@ class RankModel(ABC):
             parameter.data = parameter.data.to(plan.stored_dtypes[name])
         if plan.optimizations.checkpointing:
             enable_activation_checkpointing(self._model)
-        self._mean_loss = self._allocate()
+        if plan.precision.int8:
+            use_int8(self._model)
+        self._summed_loss = self._allocate()
         for name, buffer in self._model.named_buffers():
             buffer.copy_(plan.buffers[name])
-        self._mixed = MixedPrecision(self._model, plan.precision, compiles=plan.compiles_layers)
+        self._mixed = MixedPrecision(device, plan.precision)
+        self._graphs = Graphs(device, is_on=plan.replays)
+        trial = replace(RecipeTrial.of_run(plan.manifest, device), base_bits=16)  # ranks get dequantized weights
+        may_compile = late_compiling(trial, plan.recipe(device))
+        self._passes = Passes(
+            self._model, mixed=self._mixed, graphs=self._graphs, summed_loss=self._summed_loss, may_compile=may_compile
+        )
         self.reset_optimizer()
 
     def add_gradient(self, sequences: Tensor) -> float:
         """Add the gradient of the loss summed over the trained tokens of `sequences`, int64 [B, T + 1]; returns that loss."""
-        with self._mixed.autocast():
-            loss = self._own_loss(sequences)
-        (loss * self._mixed.loss_scale).backward()  # type: ignore[no-untyped-call]
-        return self._sum(loss)
+        return self._sum([self._passes.add(own, weight=weight) for own, weight in self._own_parts(sequences)])
 
     def end_gradient(self, num_tokens: int) -> bool:
         """Turn the gradient into its mean over this many tokens. Returns False if it must be computed again."""
@@ -82,37 +104,32 @@ class RankModel(ABC):
         dist.all_reduce(norm, group=self._group)  # so that all ranks decide in the same way
         return not self._mixed.must_repeat([norm])
 
-    def take_step(self, settings: GroupSettings) -> Tensor:
-        """Clip the gradient, take a step with these new values for each group, and return the norm before clipping."""
-        for group, values in zip(self._optimizer.param_groups, settings, strict=True):
-            group.update(values)
-        return self._optimizer.clipped_step(self._model)
+    def take_step(self, settings: StepSettings, loss: float) -> float:
+        """See `InnerOptimizer.update`."""
+        return float(self._optimizer.update(settings, torch.tensor(loss)))
 
     @torch.no_grad()
     def summed_loss(self, sequences: Tensor) -> float:
         """The loss in nats, summed over the trained tokens of `sequences`, int64 [B, T + 1]."""
-        with self._mixed.for_evaluation():
-            return self._sum(self._own_loss(sequences))
+        self._graphs.release()  # a rank cannot try again if memory runs out
+        parts = self._own_parts(sequences)
+        return self._sum([weight * self._summed_loss(self._model.plan(own).to(self._device)) for own, weight in parts])
 
-    def _own_loss(self, sequences: Tensor) -> Tensor:
-        """The summed loss of this rank's sequences. A rank without any must still take part, so it computes one that
-        does not count."""
-        losses = []
-        for batch in self._model.passes(sequences):  # here, because all ranks must make the same number of passes
+    def _own_parts(self, sequences: Tensor) -> Iterator[tuple[Tensor, float]]:
+        """This rank's sequences, with the weight of their loss. All ranks must make the same passes, so a rank without any
+        computes one that does not count."""
+        for batch in self._model.passes(sequences):
             own = batch.tensor_split(self._group.size())[self._group.rank()]
-            computed = own if len(own) else batch[:1]
-            with known_packing(num_inner_starts(computed)):
-                losses.append(self._mean_loss(computed.to(self._device)) * num_targets(own))
-        return torch.stack(losses).sum()
+            yield (own, 1.0) if len(own) else (batch[:1], 0.0)
 
-    def _sum(self, value: Tensor) -> float:
-        total = value.detach().clone()
+    def _sum(self, losses: list[Tensor]) -> float:
+        total = torch.stack(losses).sum()
         dist.all_reduce(total, group=self._group)
         return float(total)
 
     @abstractmethod
-    def _allocate(self) -> Callable[[Tensor], Tensor]:
-        """Give the model its memory on the device; returns what computes the mean loss of sequences."""
+    def _allocate(self) -> Callable[[Batch], Tensor]:
+        """Give the model its memory on the device; returns what computes the summed loss of a batch."""
 
     @abstractmethod
     def _summed_gradients(self) -> list[Tensor]:

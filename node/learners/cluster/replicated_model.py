@@ -10,6 +10,7 @@ from typing import Any
 from torch import Tensor
 from torch import distributed as dist
 
+from model.data.planning import Batch
 from model.training.flat_parameters import FlatParameters
 from model.training.optimizer import build_optimizer
 from node.learners.cluster.rank_model import OptimizerState, RankModel
@@ -18,10 +19,10 @@ from node.learners.cluster.rank_model import OptimizerState, RankModel
 class ReplicatedModel(RankModel):
     """This rank's copy of the model and of its optimizer."""
 
-    def _allocate(self) -> Callable[[Tensor], Tensor]:
+    def _allocate(self) -> Callable[[Batch], Tensor]:
         self._model.to_empty(device=self._device)
         self._gradient = FlatParameters(self._model).new_gradient()
-        return self._model.loss
+        return self._model.summed_loss
 
     def _summed_gradients(self) -> list[Tensor]:
         dist.all_reduce(self._gradient, group=self._group)
@@ -38,6 +39,7 @@ class ReplicatedModel(RankModel):
             weight_decay=plan.manifest.inner.weight_decay,
             matrix_dtype=plan.precision.dtype,
             state_bits=plan.optimizations.state_bits,
+            graphs=self._graphs,
         )
 
     def gather_optimizer(self) -> OptimizerState:

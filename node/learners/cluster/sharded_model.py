@@ -16,9 +16,10 @@ from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy, fully_shard
 from torch.distributed.tensor import DTensor
 
 from model.architectures.language_model import LanguageModel
+from model.data.planning import Batch
 from model.training.moments import Moments
-from model.training.optimizer import CLIP_NORM, InnerOptimizer, parameter_groups, scalar_names
-from model.training.optimizer_table import Group
+from model.training.optimizer import InnerOptimizer, parameter_groups, scalar_names
+from model.training.optimizer_table import Group, Hyperparameters
 from node.learners.cluster.rank_model import OptimizerState, RankModel
 from node.learners.cluster.rows import gather_rows, scatter_rows
 from protocol.errors import UserError
@@ -31,8 +32,8 @@ class _LossModule(nn.Module):
         super().__init__()
         self.model = model
 
-    def forward(self, tokens: Tensor) -> Tensor:
-        return self.model.loss(tokens)
+    def forward(self, batch: Batch) -> Tensor:
+        return self.model.summed_loss(batch)
 
 
 class ShardedModel(RankModel):
@@ -40,7 +41,7 @@ class ShardedModel(RankModel):
 
     _optimizer: ShardedOptimizer
 
-    def _allocate(self) -> Callable[[Tensor], Tensor]:
+    def _allocate(self) -> Callable[[Batch], Tensor]:
         self._loss = _LossModule(self._model)
         mesh = DeviceMesh.from_group(self._group, self._device.type)
         # With autocast alone, autograd would keep a 16-bit copy of all weights on each rank.
@@ -137,42 +138,31 @@ class ShardedOptimizer(InnerOptimizer):
         self._shapes = shapes
         self._ranks = ranks
 
-    @torch.no_grad()
-    def step(self) -> None:
-        for group in self.param_groups:
-            self._step_group(group["params"], group)
+    def _changed(self, group: Group) -> list[Tensor]:
+        return [*group["params"]]
 
-    def clipped_step(self, model: nn.Module) -> Tensor:
-        parameters = self._parameters()
-        squares = torch.nn.utils.get_total_norm(
-            [parameter.grad for parameter in parameters if parameter.grad is not None]
-        ).square()
+    def _gradient_norm(self) -> Tensor:
+        squares = super()._gradient_norm().square()
         dist.all_reduce(squares, group=self._ranks)
-        norm = squares.sqrt()
-        torch.nn.utils.clip_grads_with_norm_(parameters, CLIP_NORM, norm)
-        self.step()
-        return norm
+        return squares.sqrt()
 
-    def _step_matrices(self, matrices: Sequence[Tensor], group: Group) -> None:
+    def _step_matrices(self, matrices: Sequence[Tensor], group: Group, values: Hyperparameters) -> None:
         num_ranks = self._ranks.size()
         matrices = sorted(matrices, key=self._shapes.__getitem__)  # so that all ranks have equal work
         for first in range(0, len(matrices), num_ranks):
-            self._step_one_per_rank(matrices[first : first + num_ranks], group)
+            self._step_one_per_rank(matrices[first : first + num_ranks], group, values)
 
-    def _step_one_per_rank(self, matrices: Sequence[Tensor], group: Group) -> None:
-        updates = [self._directions([matrix], group)[0] for matrix in matrices]
+    def _step_one_per_rank(self, matrices: Sequence[Tensor], group: Group, values: Hyperparameters) -> None:
+        updates = [self._directions([matrix], group, values)[0] for matrix in matrices]
         wholes = [
             gather_rows(update, self._shapes[matrix][0], target=rank, group=self._ranks)
             for rank, (matrix, update) in enumerate(zip(matrices, updates, strict=True))
         ]
-        wholes = [
-            None if whole is None else group["rule"].transform(whole[None], self.matrix_dtype, group["batch_tokens"])[0]
-            for whole in wholes
-        ]
+        wholes = [None if whole is None else self._transform(whole[None], group)[0] for whole in wholes]
         for rank, (matrix, update, whole) in enumerate(zip(matrices, updates, wholes, strict=True)):
             shape = self._shapes[matrix]
             scatter_rows(update, shape[0], whole=whole, source=rank, group=self._ranks)
-            self._add_updates([matrix], update[None], group, shape=shape)
+            self._add_updates([matrix], update[None], group, values, shape=shape)
 
     def gather_state(self) -> OptimizerState:
         """On rank 0, the state that a single process would have, in RAM. It has 32 bits, because the

@@ -10,7 +10,7 @@ from torch import Tensor
 from model.architectures.transformer import Stage
 from model.data.batch_format import START
 from model.training.flat_parameters import FlatParameters
-from model.training.optimizer import clip_and_step, optimizer_for_run
+from model.training.optimizer import optimizer_for_run
 from model.training.recipe import PLAIN_RECIPE, Recipe
 from node.pipeline.passes.codec import plain_tokens
 from node.pipeline.passes.worker import StageWorker
@@ -46,9 +46,9 @@ class StageTrainer:
         """Take the step of an iteration; returns the number of tokens in its gradient, 0 if there was no step."""
         tokens = self.worker.end_iteration()
         if tokens:
-            conditions = replace(conditions, gradient_tokens=tokens, loss=self.worker.mean_loss)
+            conditions = replace(conditions, gradient_tokens=tokens)
             settings = step_settings(self.manifest, conditions)
-            self.gradient_norm = clip_and_step(self.optimizer, self.worker.stage, settings)
+            self.gradient_norm = float(self.optimizer.update(settings, torch.tensor(self.worker.mean_loss)))
         self.worker.clear()  # the head may have a gradient even if all micro-batches were lost
         return tokens
 
@@ -56,23 +56,24 @@ class StageTrainer:
         """The seconds of one micro-batch's forward pass. The fastest pass counts, since other programs can only delay one."""
         spec = self.manifest.pipeline
         inner = self.manifest.inner
-        inputs = torch.zeros(spec.microbatch_sequences, inner.sequence_tokens, self.manifest.model.hidden_size)
-        tokens = plain_tokens(inputs)
-        if self.recipe.compiles_layers:
-            self._compile_passes(inputs, tokens)
+        hidden = torch.zeros(spec.microbatch_sequences, inner.sequence_tokens, self.manifest.model.hidden_size)
+        tokens = plain_tokens(hidden)
+        if self.recipe.uses_triton:
+            self._compile_passes(hidden, tokens)
             if self.manifest.may_have_conversations:
-                self._compile_passes(inputs, tokens.index_fill(1, torch.tensor(1), ~START))
+                self._compile_passes(hidden, tokens.index_fill(1, torch.tensor(1), ~START))
         seconds: list[float] = []
         while len(seconds) < 2 or (sum(seconds) < MEASURE_S and len(seconds) < MEASURE_PASSES):
             started_s = time.perf_counter()
-            self.worker.run_layers(inputs, tokens).cpu()  # waits until a GPU has finished
+            self.worker.forward(
+                self.worker.admit(hidden if self.stage else tokens, tokens)
+            ).cpu()  # waits until a GPU has finished
             seconds.append(time.perf_counter() - started_s)
         return min(seconds)
 
     def _compile_passes(self, hidden: Tensor, tokens: Tensor) -> None:
         """Run a micro-batch that does not count. Otherwise other peers would wait while its passes are compiled."""
         visit = self.worker.admit(hidden if self.stage else tokens, tokens)
-        self.worker.run_layers(hidden, tokens)
         if not self.stage:
             self.worker.loss(visit, hidden)
         self.worker.backward(visit, hidden)

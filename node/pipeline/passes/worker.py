@@ -57,7 +57,7 @@ class StageWorker:
 
     def __init__(self, stage: Stage, recipe: Recipe = PLAIN_RECIPE) -> None:
         self.stage = stage
-        self._mixed = MixedPrecision(stage, recipe.precision, compiles=recipe.compiles_layers)
+        self._mixed = MixedPrecision(stage.device, recipe.precision)
         self._saves_memory = recipe.optimizations.checkpointing
         self.num_tokens = 0
         """Tokens whose gradients are counted in this iteration."""
@@ -109,7 +109,7 @@ class StageWorker:
         Returns:
             Mean loss in nats per token, and the gradient of the SUM over targets with respect to `hidden`.
         """
-        targets = visit.tokens[:, 1:].to(self._device)
+        targets = visit.tokens[:, 1:]
         loss = torch.zeros(())
         scale = self._mixed.loss_scale
 
@@ -129,8 +129,7 @@ class StageWorker:
     @spending("evaluation")
     def evaluate(self, hidden: Tensor, tokens: Tensor) -> float:
         """Mean loss in nats per token, of token ids [B, T + 1] and their last hidden states [B, T, W]."""
-        with self._mixed.for_evaluation():
-            return float(self.stage.final_loss(hidden.to(self._device), tokens[:, 1:].to(self._device)))
+        return float(self.stage.final_loss(hidden.to(self._device), tokens[:, 1:]))
 
     def backward(self, visit: Visit, gradient: Tensor) -> Tensor | None:
         """Count the micro-batch, given the `gradient` [B, T, W] of its outputs. Returns that of its inputs; None at stage 0."""

@@ -4,6 +4,7 @@ from typing import Any, cast
 
 import torch
 from torch import Tensor
+from torch.nn import functional as F
 
 from tests.gpu.emulated.kernels import require_dtype
 from tests.gpu.emulated.private import ATEN, TORCH_C
@@ -34,3 +35,22 @@ def attention(spec: GpuSpec, query: Tensor, key: Tensor, value: Tensor, *args: A
     else:
         raise RuntimeError("No available kernel. Aborting execution.")
     return cast(Tensor, output)
+
+
+def varlen_attention(
+    query: Tensor, key: Tensor, value: Tensor, starts: Tensor, *lengths: Any, **options: Any
+) -> Tensor:
+    """As the documentation of `varlen_attn` describes it. Tokens beyond the longest length that it is told get NaN."""
+    assert (starts.dtype, options["window_size"][1]) == (torch.int32, 0)
+    places = torch.arange(len(query), device=query.device)
+    numbers = torch.searchsorted(starts.long(), places, right=True)
+    distances = places[:, None] - places
+    left = options["window_size"][0]
+    mask = (numbers[:, None] == numbers) & (distances >= 0) & (distances <= (left if left >= 0 else len(query)))
+    heads = [rows.transpose(0, 1)[None] for rows in (query, key, value)]
+    mixed = F.scaled_dot_product_attention(heads[0], heads[1], heads[2], mask, scale=options["scale"], enable_gqa=True)
+    is_left_out = (places - starts[numbers - 1] >= lengths[1]) | (numbers == len(starts))
+    return (
+        mixed[0].transpose(0, 1)
+        + torch.zeros_like(is_left_out, dtype=mixed.dtype).masked_fill(is_left_out, torch.nan)[:, None, None]
+    )

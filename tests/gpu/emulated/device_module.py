@@ -1,6 +1,7 @@
 """`torch.emulated`, which has the functions of `torch.cuda` and `torch.xpu`, and the same for `torch.accelerator`."""
 
 import contextlib
+import functools
 import threading
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
@@ -8,6 +9,7 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
+from tests.gpu.emulated.graphs import EmulatedGraph, Pool, TimedEvent
 from tests.gpu.emulated.memory import Allocator
 from tests.gpu.emulated.meter import Activity, Meter, Recorder
 from tests.gpu.emulated.spec import KIND, GpuSpec
@@ -35,6 +37,7 @@ class DeviceProperties:
     name: str
     total_memory: int
     is_integrated: bool
+    driver_version: str
 
 
 @dataclass(frozen=True)
@@ -81,6 +84,8 @@ class DeviceModule:
         self._allocator = allocator
         self._recorder = recorder
         self._current = _Current()
+        if spec.graphs != "missing":
+            self.CUDAGraph = functools.partial(EmulatedGraph, spec, recorder)
 
     def serve_as_accelerator(self) -> None:
         """Let `torch.accelerator` use this module."""
@@ -129,6 +134,18 @@ class DeviceModule:
     def Stream(self, device: Device = None) -> EmulatedStream:
         return EmulatedStream(self._recorder.meter)
 
+    def Event(self, enable_timing: bool = False) -> TimedEvent:
+        return TimedEvent(self._recorder)
+
+    def graph_pool_handle(self) -> Pool:
+        return Pool(self._allocator)
+
+    def get_sync_debug_mode(self) -> int:
+        return 0
+
+    def set_sync_debug_mode(self, mode: int | str) -> None:
+        """A wait during a capture is always an error here."""
+
     def current_stream(self, device: Device = None) -> EmulatedStream:
         """The default stream does its work after all launches so far."""
         return self._current.stream or EmulatedStream(self._recorder.meter, self._recorder.meter.num_launches)
@@ -143,7 +160,7 @@ class DeviceModule:
 
     def get_device_properties(self, device: Device = None) -> DeviceProperties:
         spec = self._specs[self._number(device)]
-        return DeviceProperties(spec.name, spec.memory_bytes, spec.is_integrated)
+        return DeviceProperties(spec.name, spec.memory_bytes, spec.is_integrated, spec.driver_version)
 
     def get_device_name(self, device: Device = None) -> str:
         return self.get_device_properties(device).name

@@ -1,13 +1,14 @@
 """Registers the emulated GPU with torch."""
 
 import functools
+import importlib
 from typing import Any
 
 import torch
 from torch.fx.experimental import _config as symbolic_shapes_config
 from torch.utils import backend_registration
 
-from tests.gpu.emulated.attention import attention
+from tests.gpu.emulated.attention import attention, varlen_attention
 from tests.gpu.emulated.autocast import autocast_policies, run_with_autocast
 from tests.gpu.emulated.compiler import replace_compiler
 from tests.gpu.emulated.device_module import DeviceModule
@@ -54,6 +55,10 @@ def install(spec: GpuSpec, meter: Meter | None = None) -> Recorder:
         _LIBRARIES["aten"].impl("scaled_dot_product_attention", functools.partial(attention, spec), key)
     _register_autocast()
     replace_compiler(spec)
+    vars(torch.cuda)["is_current_stream_capturing"] = lambda: recorder.graph is not None  # `transformers` asks that
+    if spec.has_flash_attention:
+        vars(importlib.import_module("torch.nn.attention.varlen"))["varlen_attn"] = varlen_attention
+        vars(importlib.import_module("kernels.attention"))["has_tensor_cores"] = lambda device: device.type == KIND
     symbolic_shapes_config.meta_nonzero_assume_all_nonzero = True  # without values, a mask selects all elements
     return recorder
 

@@ -58,9 +58,13 @@ class Recorder:
     def __init__(self, meter: Meter) -> None:
         self.meter = meter
         self.observers: list[Callable[[Activity], None]] = []
+        self.graph: Any = None
+        """The graph that is being captured."""
         self._lock = threading.RLock()
 
     def record(self, activity: Activity) -> None:
+        if self.graph is not None and activity.kind != "launch":
+            raise RuntimeError(f"called a synchronizing operation during a capture: {activity.name}")
         with self._lock:
             match activity.kind:
                 case "launch":

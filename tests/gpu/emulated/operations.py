@@ -39,8 +39,11 @@ class Operations:
         name = operation._opname
         arguments = _HostArguments(operation, args, kwargs, device="cpu" if self._spec.has_values else "meta")
         kernel = operation.overloadpacket if arguments.has_number_for_tensor else kernel_for(operation, self._spec)
+        compute = functools.partial(kernel, *arguments.args, **arguments.kwargs)
         with TORCH_C._DisableAutocast():
-            host_result = kernel(*arguments.args, **arguments.kwargs)
+            is_captured = self._recorder.graph is not None and not _NO_LAUNCH.fullmatch(name)
+            written = [host for _, host in arguments.written]
+            host_result = self._recorder.graph.add(compute, written) if is_captured else compute()
         for tensor, host in arguments.written:
             if (tensor.shape, tensor.stride()) != (host.shape, host.stride()):  # it was resized
                 self._allocator.on_gpu(host, arguments.tensors.values(), into=tensor)
@@ -66,7 +69,11 @@ class Operations:
                 self._recorder.record(Activity("sync", f"copy to {target.device.type}"))
         if self._spec.has_values:
             host_target, host_source = (host_of(tensor) if is_on_gpu(tensor) else tensor for tensor in (target, source))
-            host_target.data.copy_(host_source.detach())
+            copy = functools.partial(host_target.data.copy_, host_source.detach())
+            if self._recorder.graph is None:
+                copy()
+            else:
+                self._recorder.graph.add(copy, [host_target])
         elif not is_on_gpu(target) and target.numel() <= _FEW_ELEMENTS:  # filling a large one would use RAM
             target.data.fill_(1)
         return target

@@ -1,6 +1,7 @@
 """The checks that need no network, each with its faults."""
 
 import os
+import sys
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -15,11 +16,13 @@ from llm_node.doctor.machine import check_devices, check_disk, check_home, check
 from model.architectures.layers.precision import FP32
 from model.architectures.transformer import Transformer
 from model.hardware import memory, torch_builds
+from model.hardware.devices import cpu_description
 from model.training import speed_trial
 from node.limits.own_pause import pause
 from node.runtime.home import Home
 from protocol.identity import Identity
 from protocol.simulated.virtual_time import run_virtual
+from tests.kernels.unchecked import nothing_checked
 from tests.model.hardware.fake_builds import install
 from tests.model.hardware.fake_gpus import FakeGpu, plug_in
 from tests.protocol.full_disk import set_free_bytes
@@ -190,9 +193,18 @@ def test_an_error_during_the_report_becomes_a_finding(monkeypatch: Patch, error:
     monkeypatch.setattr(worker, "reply", reply := Mock())
     monkeypatch.setattr(worker, "asyncio", Mock(run=run_virtual))
     monkeypatch.setattr(report, "logging", Mock())  # it would turn off the warnings of later tests
-    monkeypatch.setattr(report, "has_bitsandbytes", lambda _: False)
     monkeypatch.setattr(report, "candidates", Mock(side_effect=error))
     worker.check({"home": "", "link": "", "addresses": [], "port": 0, "is_report": True})
     *_, before, last = (call.args[0] for call in reply.call_args_list)
-    assert before["text"] == "bitsandbytes: missing or wrong"
+    assert before["text"] == cpu_description()
     assert last["remedy"].startswith(remedy)
+
+
+@pytest.mark.expects_warning("bitsandbytes fails")
+def test_the_report_names_the_kernels_that_fail(monkeypatch: Patch) -> None:
+    monkeypatch.setitem(sys.modules, "bitsandbytes", None)
+    monkeypatch.setattr(report, "logging", Mock())
+    monkeypatch.setattr(report, "_of_recipe", lambda *_: Finding("cpu", "ok", ""))
+    with nothing_checked():
+        warnings = [finding.text.partition(":")[0] for finding in report.report() if finding.level == "warning"]
+    assert sorted(warnings) == ["bitsandbytes dequantize_8bit", "bitsandbytes quantize_8bit"]

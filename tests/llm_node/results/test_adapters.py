@@ -19,7 +19,7 @@ from llm_node.results.export_options import ExportOptions
 from llm_node.results.trained_model import TrainedModel
 from model.architectures.transformer import trained_parameters
 from model.training.initial_model import initial_model, mapped_model
-from model.training.optimizer import clip_and_step, optimizer_for_run
+from model.training.optimizer import optimizer_for_run
 from model.training.recipe import PLAIN_RECIPE
 from node.runtime.home import blobs_of
 from protocol.blobs.store import BlobStore
@@ -134,7 +134,7 @@ def test_added_tokens_are_learnt(tmp_path: Path) -> None:
     for schedule in torch.linspace(1, 0, 80).tolist():
         model.zero_grad()
         torch.autograd.backward(model.loss(batches.next(8)))
-        clip_and_step(optimizer, model, step_settings(manifest, StepConditions(schedule=schedule)))
+        optimizer.update(step_settings(manifest, StepConditions(schedule=schedule)), torch.tensor(torch.nan))
     learnt = replace(trained, model=mapped_model(manifest, store, trained_parameters(model)))
     score = score_answers(learnt, heldout_questions(trained, store))
     assert len(score.classes) == 2

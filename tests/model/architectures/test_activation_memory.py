@@ -4,8 +4,9 @@ import pytest
 import torch
 
 from model.architectures.activation_memory import attention_bytes, layer_activation_bytes
-from model.architectures.layers.linear import set_int8
+from model.architectures.lora import use_int8
 from model.architectures.presets import PRESETS
+from model.training.flat_parameters import FlatParameters
 from protocol.run.manifest import ModelSpec
 from tests.model.shapes import small_config, small_model
 
@@ -14,7 +15,9 @@ from tests.model.shapes import small_config, small_model
 @pytest.mark.parametrize("config", [PRESETS["1m"], PRESETS["3m"], small_config(tie=False)])
 def test_the_estimated_memory_for_activations_is_close_to_what_autograd_keeps(config: ModelSpec, int8: bool) -> None:
     model = small_model(config)
-    set_int8(model, enabled=int8)
+    FlatParameters(model)  # as in training, where joined layers keep their input once
+    if int8:
+        use_int8(model)
     owned = {tensor.untyped_storage().data_ptr() for tensor in (*model.parameters(), *model.buffers())}
     saved: dict[int, int] = {}
 

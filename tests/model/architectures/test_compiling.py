@@ -1,4 +1,4 @@
-"""Whole layers under `torch.compile`. The CPU stands in for a GPU here."""
+"""The layers of a wrapped model under `torch.compile`. The CPU stands in for a GPU here."""
 
 import functools
 import sys
@@ -13,37 +13,40 @@ from torch import Tensor
 
 from kernels import blockwise
 from model.architectures import compiling
-from model.architectures.initial_weights import initialise
-from model.architectures.language_model import LanguageModel
-from model.architectures.layers.linear import set_int8
-from model.architectures.lora import add_adapters
-from model.architectures.presets import PRESETS
-from model.architectures.transformer import Transformer, enable_activation_checkpointing, trained_parameters
-from model.training.initial_model import initial_model
-from tests.model.architectures.wrapped.families import run_of, trials_in_this_process
+from model.architectures.layers.precision import Precision
+from model.architectures.lora import adapters_of
+from model.architectures.transformer import enable_activation_checkpointing, trained_parameters
+from model.architectures.wrapped.wrapped_model import WrappedModel
+from model.training import passes
+from model.training.mixed_precision import MixedPrecision
+from tests.model.architectures.wrapped.families import model_of, run_of, trials_in_this_process
 from tests.model.data.packed import as_batch, conversations
-from tests.model.shapes import quantize_frozen, random_tokens, small_model
+from tests.model.shapes import random_tokens
 
 
-@pytest.fixture(autouse=True)
-def _nothing_compiled() -> Iterator[None]:
-    yield
+def forget_compiled_code() -> None:
     compiling._compiled.cache_clear()
     if "torch._dynamo" in sys.modules:  # it takes seconds to load
         torch.compiler.reset()
 
 
-def model_in(kind: str, *, num_layers: int = 3) -> Transformer:
-    model = small_model(PRESETS["1m"].model_copy(update={"num_layers": num_layers}))
-    if "adapters" in kind:
-        add_adapters(model, 4)
-        quantize_frozen(model, 4 if "4-bit" in kind else 16)
-        initialise(model, 1)
-    set_int8(model, enabled="int8" in kind)
+@pytest.fixture(autouse=True)
+def _nothing_compiled() -> Iterator[None]:
+    forget_compiled_code()  # tests in other files compile too
+    yield
+    forget_compiled_code()
+
+
+def model_in(folder: Path, kind: str = "plain", family: str = "granite") -> WrappedModel:
+    options = {"inner__lora_rank": 4, "base_bits": 4 if "4-bit" in kind else 16} if "adapters" in kind else {}
+    with trials_in_this_process():
+        model = model_of(run_of(folder, family, **options), precision=Precision(int8="int8" in kind))
+    for layer in adapters_of(model).values():  # with zeros, the first matrices would get no gradient
+        layer.lora_B.data.normal_(std=0.02, generator=torch.Generator().manual_seed(0))
     return model
 
 
-def gradient(model: LanguageModel, num_sequences: int = 2) -> Tensor:
+def gradient(model: WrappedModel, num_sequences: int = 2) -> Tensor:
     tokens = random_tokens(num_sequences, 17)
     tokens[0, 5:9] = ~tokens[0, 5:9]
     found = torch.autograd.grad(model.loss(tokens), [*trained_parameters(model).values()])
@@ -58,29 +61,27 @@ def use_backend(monkeypatch: pytest.MonkeyPatch, backend: Callable[..., Any] | s
 @pytest.mark.parametrize(
     "kind", ["plain", "int8", "adapters", "int8 adapters", "4-bit adapters", "4-bit adapters in torch"]
 )
-def test_all_layers_share_one_graph_without_breaks(monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
-    """The loss has another one."""
+def test_all_layers_share_one_graph_without_breaks(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, kind: str) -> None:
     graphs = []
     if "in torch" in kind:
-        monkeypatch.setitem(blockwise._works_on, torch.device("cpu"), value=False)
+        monkeypatch.setattr(blockwise.dequantize_nf4, "versions", ())
 
     def counting(graph: Any, _: object) -> Any:
         graphs.append(graph)
         return graph
 
     use_backend(monkeypatch, counting)
-    model = model_in(kind)
+    model = model_in(tmp_path, kind)
     plain = gradient(model)
     model.compiler.is_on = True
     assert (gradient(model) - plain).norm() < 0.02 * plain.norm()
-    assert (model.compiler.failure, len(graphs)) == ("", 2)
+    assert (model.compiler.failure, len(graphs)) == ("", 1)
 
 
 @pytest.mark.slow
-def test_packed_conversations_are_compiled_without_breaks(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_packed_conversations_are_compiled_without_breaks(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     use_backend(monkeypatch, "aot_eager")
-    monkeypatch.setattr("model.architectures.layers.attention.MAX_BLOCKED_TOKENS", 0)  # as on a GPU
-    model = model_in("plain", num_layers=2)
+    model = model_in(tmp_path)
     batch = as_batch(conversations(9, 8, 7, 6), 16)
     plain = torch.autograd.grad(model.loss(batch), [*model.parameters()])
     model.compiler.is_on = True
@@ -90,24 +91,49 @@ def test_packed_conversations_are_compiled_without_breaks(monkeypatch: pytest.Mo
 
 @pytest.mark.slow
 @pytest.mark.expects_warning("compiling failed")
-def test_activation_checkpointing_is_compiled_too_and_survives_a_failure(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The layers are compiled, and then compiling fails for the loss."""
-    backends = iter([torch._dynamo.lookup_backend("aot_eager")])
-    use_backend(monkeypatch, lambda graph, inputs: next(backends)(graph, inputs))
-    model = model_in("plain", num_layers=2)
+def test_activation_checkpointing_is_compiled_too_and_survives_a_failure(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """One layer with checkpointing is compiled, and then compiling fails for the next one, which has none."""
+    graphs: list[Any] = []
+
+    def only_once(graph: Any, inputs: Any) -> Any:
+        if graphs:
+            raise OSError("no disk space")
+        graphs.append(torch._dynamo.lookup_backend("aot_eager")(graph, inputs))
+        return graphs[0]
+
+    use_backend(monkeypatch, only_once)
+    model = model_in(tmp_path)
     plain = gradient(model)
-    enable_activation_checkpointing(model)
+    enable_activation_checkpointing(model.layers[0])
     model.compiler.is_on = True
     assert (gradient(model) - plain).norm() < 1e-5 * plain.norm()
-    assert model.compiler.failure
-    assert next(backends, None) is None
+    assert (model.compiler.failure, len(graphs)) == ("no disk space", 1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_correct", [True, False])
+def test_compiling_begins_after_the_first_passes_if_its_check_succeeds(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, is_correct: bool
+) -> None:
+    monkeypatch.setattr(passes, "PASSES_BEFORE_COMPILING", 2)
+    monkeypatch.setattr(compiling, "_compiled", compiled := Mock(side_effect=lambda function: function))
+    model = model_in(tmp_path)
+    may_compile = Mock(return_value=is_correct)
+    runner = passes.Passes(model, mixed=MixedPrecision(model.device, Precision()), may_compile=may_compile)
+    states = []
+    for _ in range(4):
+        runner.add(random_tokens(1, 9))
+        states.append((may_compile.call_count, compiled.called))
+    assert states == [(0, False), (0, False), (1, is_correct), (1, is_correct)]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("failing", ["fw_compiler", "bw_compiler"])
 @pytest.mark.expects_warning("compiling failed")
 def test_if_compiling_fails_training_goes_on_with_one_warning(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, failing: str
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, tmp_path: Path, failing: str
 ) -> None:
     from torch._dynamo.backends.common import aot_autograd
 
@@ -116,7 +142,7 @@ def test_if_compiling_fails_training_goes_on_with_one_warning(
 
     compilers: dict[str, Any] = {"fw_compiler": lambda graph, _: graph, failing: fail}
     use_backend(monkeypatch, aot_autograd(**compilers))
-    model = model_in("plain", num_layers=1)
+    model = model_in(tmp_path)
     plain = gradient(model)
     model.compiler.is_on = True
     for _ in range(2):
@@ -127,7 +153,11 @@ def test_if_compiling_fails_training_goes_on_with_one_warning(
 
 @pytest.mark.parametrize(
     ("has_compiler", "has_headers", "remedy"),
-    [(False, True, "install gcc"), (True, False, "install Python's headers"), (True, True, "use --no-compile")],
+    [
+        (False, True, "Triton needs a C compiler, so install gcc"),
+        (True, False, "Triton needs Python.h, so install Python's headers"),
+        (True, True, "use --no-compile"),
+    ],
 )
 @pytest.mark.expects_warning("compiling failed")
 def test_the_warning_asks_to_install_only_what_is_missing(
@@ -156,34 +186,37 @@ def test_the_warning_asks_to_install_only_what_is_missing(
 @pytest.mark.parametrize(
     ("family", "has_checkpointing", "num_graphs", "fails"),
     [
-        ("granite", False, 2, False),
-        ("gpt2", True, 2, False),
-        ("qwen3_5", False, 1, False),  # it has recurrent layers, so only the loss is compiled
-        ("qwen3_moe", False, 2, False),
-        ("qwen3_moe", True, 1, True),  # torch cannot record the router logits in a checkpointed graph
+        ("granite", False, 1, False),
+        ("gpt2", True, 1, False),
+        ("qwen3_5", False, 0, False),  # it has recurrent layers
+        ("qwen3_moe", False, 1, False),
+        ("qwen3_moe", True, 0, True),  # torch cannot record the router logits in a checkpointed graph
     ],
 )
 @pytest.mark.expects_warning("compiling failed")
 def test_the_layers_of_a_wrapped_model_share_one_graph_or_stay_plain(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, family: str, has_checkpointing: bool, num_graphs: int, fails: bool
 ) -> None:
-    with trials_in_this_process():
-        signed, store = run_of(tmp_path, family)
-        model = initial_model(signed.manifest, None, store)
+    model = model_in(tmp_path, family=family)
     if has_checkpointing:
         enable_activation_checkpointing(model)
-    backend = Mock(wraps=torch._dynamo.lookup_backend("aot_eager"))
-    use_backend(monkeypatch, lambda graph, inputs: backend(graph, inputs))
+    graphs = []
+
+    def counting(graph: Any, inputs: Any) -> Any:
+        graphs.append(torch._dynamo.lookup_backend("aot_eager")(graph, inputs))  # this may raise, to restart tracing
+        return graphs[-1]
+
+    use_backend(monkeypatch, counting)
     plain = gradient(model)
     model.compiler.is_on = True
     assert (gradient(model) - plain).norm() < 1e-5 * plain.norm()
-    assert (backend.call_count, bool(model.compiler.failure)) == (num_graphs, fails)
+    assert (len(graphs), bool(model.compiler.failure)) == (num_graphs, fails)
 
 
 @pytest.mark.very_slow
 @pytest.mark.parametrize("kind", ["plain", "int8", "int8 adapters"])
-def test_the_real_compiler_gives_the_same_gradient_for_any_batch_size(kind: str) -> None:
-    model = model_in(kind)
+def test_the_real_compiler_gives_the_same_gradient_for_any_batch_size(tmp_path: Path, kind: str) -> None:
+    model = model_in(tmp_path, kind)
     if kind == "int8":
         enable_activation_checkpointing(model)
     plain = {size: gradient(model, size) for size in (2, 3, 5)}

@@ -6,8 +6,7 @@ import pytest
 import torch
 
 from model.architectures.initial_weights import initialise
-from model.architectures.layers.linear import set_int8
-from model.architectures.lora import adapters_of, add_adapters
+from model.architectures.lora import adapters_of, add_adapters, use_int8
 from model.architectures.transformer import Transformer
 from model.formats.huggingface import read_config
 from model.formats.merged_weights import merged_weights
@@ -70,7 +69,7 @@ def test_frozen_weights_with_few_bits_are_used_as_if_they_had_32(tmp_path: Path,
         network.loss(TOKENS).backward()  # type: ignore[no-untyped-call]
         gradients.append(torch.cat([p.grad.flatten() for p in network.parameters() if p.grad is not None]))
     assert torch.equal(*gradients)
-    set_int8(model, enabled=True)
+    use_int8(model)
     model.zero_grad()
     model.loss(TOKENS).backward()  # type: ignore[no-untyped-call]
     in_int8 = torch.cat([p.grad.flatten() for p in model.parameters() if p.grad is not None])

@@ -11,6 +11,9 @@ import torch
 from torch import Tensor
 
 from model.architectures.layers import checkpointing
+from model.architectures.layers.attention import Attention
+from model.architectures.layers.feed_forward import FeedForward
+from model.architectures.layers.matmul_formats import PreparedInt8
 from model.architectures.layers.precision import Precision
 from model.architectures.lora import quantizable_weights
 from model.architectures.streaming import frozen_matrices
@@ -32,7 +35,13 @@ def are_in_files(tensors: set[Tensor], folder: Path) -> set[bool]:
 
 
 @pytest.mark.parametrize(("bits", "int8"), [(16, False), (16, True), (4, False)])
-def test_streamed_weights_stay_in_their_files_and_give_the_same_gradient(tmp_path: Path, bits: int, int8: bool) -> None:
+def test_streamed_weights_stay_in_their_files_and_give_the_same_gradient(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, bits: int, int8: bool
+) -> None:
+    """Streamed weights are not joined into one matmul, which would round differently. So here the resident ones are not either."""
+    for module in (Attention, FeedForward):
+        monkeypatch.setattr(module, "joined", ())
+    monkeypatch.setattr(PreparedInt8, "can_join", lambda *_: False)
     run = run_from(tmp_path, inner__lora_rank=4, base_bits=bits)
     recipe = Recipe(precision=Precision(int8=int8))
     resident, streamed = (backend_of(run, recipe, num_streamed=number, recomputes=not number) for number in (0, 4))

@@ -5,8 +5,9 @@ from pathlib import Path
 import pytest
 import torch
 
+from kernels.frozen_matrix import FrozenMatrix, product_with
 from model.architectures import lora
-from model.architectures.layers.frozen_matrix import FrozenMatrix, frozen_matmul
+from model.architectures.layers import matmul_formats
 from model.architectures.layers.precision import Precision
 from model.architectures.presets import PRESETS
 from model.formats.pretrained_4bit import nf4_codes, nf4_scales
@@ -33,14 +34,18 @@ def test_a_small_adapter_is_not_rounded_away(dtype: torch.dtype, kind: str) -> N
     if kind == "bias":
         layer.bias = torch.nn.Parameter(torch.linspace(-20, 20, layer.out_features).bfloat16().float())
     if kind == "prepared int8":
-        lora.prepare_int8(layer)
+        lora.prepare_int8(layer, CPU, lambda stored: stored)
     assert surviving_fraction(layer, Precision(dtype, int8="int8" in kind)) == pytest.approx(1, abs=0.1)
 
 
 def test_the_check_of_a_device_notices_an_adapter_that_is_added_after_rounding(monkeypatch: pytest.MonkeyPatch) -> None:
     trial = RecipeTrial(device=CPU, model=PRESETS["1m"], sequence_tokens=16, lora_rank=4)
     assert not trial.check(Recipe(precision=BF16)).problem
-    monkeypatch.setattr(lora, "frozen_matmul", lambda *arguments: frozen_matmul(*arguments[:-1]) + arguments[-1])
+    monkeypatch.setattr(
+        matmul_formats,
+        "product_with",
+        lambda rows, values, scales, addend: product_with(rows, values, scales, None) + addend,
+    )
     assert trial.check(Recipe(precision=BF16)).problem == "it rounds small adapters away"
 
 

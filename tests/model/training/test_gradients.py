@@ -10,16 +10,23 @@ import torch
 
 from kernels import int8
 from model.architectures.layers.precision import Precision
-from model.architectures.lora import adapters_of, add_adapters
+from model.architectures.lora import adapters_of, add_adapters, use_int8
+from model.architectures.transformer import Transformer
+from model.data.planning import Batch
 from model.training.flat_parameters import FlatParameters
 from model.training.gradients import Gradients
 from model.training.initial_model import apply_recipe
 from model.training.mixed_precision import MixedPrecision
+from model.training.passes import Passes
 from model.training.recipe import Recipe
 from tests.model.data.packed import as_batch, conversations
 from tests.model.shapes import random_tokens, small_config, small_model
 from tests.node.learners.learners import backend_of, batches_of, learner_of, step
 from tests.node.runs import tiny_run
+
+
+def gradients_of(model: Transformer, **options: int) -> Gradients:
+    return Gradients(Passes(model, mixed=MixedPrecision(model.device, Precision())), FlatParameters(model), **options)
 
 
 @pytest.mark.usefixtures("six_threads")
@@ -38,19 +45,18 @@ def test_threads_that_compute_different_sequences_give_the_same_gradient(tmp_pat
 
 
 @pytest.mark.expects_warning("memory ran out")
-def test_if_memory_runs_out_the_micro_batch_size_is_halved(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_if_memory_runs_out_the_micro_batch_size_is_halved(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     signed, store = tiny_run(tmp_path, inner__step_sequences=4)
-    plain, small = learner_of(signed.manifest, store), learner_of(signed.manifest, store)
-    most, compute = 2, small.trainer.backend.model.loss
+    plain = learner_of(signed.manifest, store)
+    most, compute = 2, Transformer.summed_loss
 
-    def loss(tokens: torch.Tensor) -> torch.Tensor:
-        if len(tokens) > most:
+    def summed_loss(model: Transformer, batch: Batch) -> torch.Tensor:
+        if len(batch.ids) > most:
             raise RuntimeError("DefaultCPUAllocator: can't allocate memory: you tried to allocate 8000 bytes.")
-        return compute(tokens)
+        return compute(model, batch)
 
-    monkeypatch.setattr(small.trainer.backend.model, "loss", loss)
+    with mock.patch.object(Transformer, "summed_loss", summed_loss):
+        small = learner_of(signed.manifest, store)
     for _ in range(2):
         expected = step(plain, batches_of(signed.manifest, store))
         assert step(small, batches_of(signed.manifest, store)).loss == pytest.approx(expected.loss, abs=1e-5)
@@ -68,11 +74,11 @@ def test_if_memory_runs_out_the_micro_batch_size_is_halved(
 
 def test_spare_activations_are_given_up_before_the_micro_batch_size() -> None:
     model = small_model()
-    mixed = MixedPrecision(model, Precision(), compiles=False)
-    gradients = Gradients(model, FlatParameters(model), mixed=mixed, micro_batch_size=2, spare_tokens=100)
+    gradients = gradients_of(model, micro_batch_size=2, spare_tokens=100)
     tokens = random_tokens(1, 9)
     loss = model.loss(tokens)
-    with mock.patch.object(model, "loss", side_effect=[torch.OutOfMemoryError("out of memory"), loss]):
+    errors = [torch.OutOfMemoryError("out of memory"), mock.DEFAULT]
+    with mock.patch.object(model, "forward_planned", wraps=model.forward_planned, side_effect=errors):
         assert gradients.compute(tokens) == pytest.approx(loss.item())
     assert gradients.micro_batch_size == 2
 
@@ -85,8 +91,9 @@ def test_prepared_frozen_weights_are_not_quantized_in_each_step(is_prepared: boo
     assert recipe.prepares_int8
     if is_prepared:
         apply_recipe(model, recipe)
-    mixed = MixedPrecision(model, recipe.precision)
-    gradients = Gradients(model, FlatParameters(model), mixed=mixed, micro_batch_size=1)
+    else:
+        use_int8(model)
+    gradients = gradients_of(model, micro_batch_size=1)
     with mock.patch.object(int8, "quantize", wraps=int8.quantize) as quantize:
         gradients.compute(random_tokens(1, 9))
     quantized = {call.args[0].data_ptr() for call in quantize.call_args_list}
@@ -102,12 +109,11 @@ def test_all_threads_compute_a_small_batch_as_one_tree_with_the_same_gradient() 
     model = small_model(small_config(context=48))
     sizes: list[int] = []
     model.layers[0].register_forward_pre_hook(lambda _, inputs: sizes.append(inputs[0][..., 0].numel()))
-    mixed = MixedPrecision(model, Precision())
-    gradients = Gradients(model, FlatParameters(model), mixed=mixed, micro_batch_size=6)
+    gradients = gradients_of(model, micro_batch_size=6)
     loss = gradients.compute(batch)
     assert sizes == [32 + 6 * 8]  # an answer's last token predicts nothing
     together = gradients.vector.clone()
-    singly = Gradients(model, FlatParameters(model), mixed=mixed, micro_batch_size=1)
+    singly = gradients_of(model, micro_batch_size=1)
     assert singly.compute(batch) == pytest.approx(loss, abs=1e-5)
     assert len(sizes) == 1 + 6
     torch.testing.assert_close(singly.vector, together)

@@ -53,11 +53,11 @@ def test_after_an_overflow_the_gradient_is_computed_again_with_a_smaller_scale(
     monkeypatch.setattr(mixed_precision, "FIRST_SCALE", 2.0**22)
     exact, rough = pair(run, precision)
     assert gradient_error(run, exact, rough) < 0.05
-    lowered = backend_of(rough)._mixed.loss_scale
+    lowered = backend_of(rough).gradients._mixed.loss_scale
     assert lowered < 2.0**20
     our_decoder(rough.trainer.backend.model).model.norm.weight.data.fill_(0.1)
     step(rough, batches_of(run[0].manifest, run[1]))
-    assert backend_of(rough)._mixed.loss_scale == 2 * lowered
+    assert backend_of(rough).gradients._mixed.loss_scale == 2 * lowered
 
 
 @pytest.mark.expects_warning("too large for fp16")

@@ -3,6 +3,7 @@
 AdamW and Muon give the same results as the versions in torch, also where Muon computes in fp32 because bfloat16 is slow.
 """
 
+import math
 import subprocess
 import sys
 
@@ -12,9 +13,10 @@ import torch
 from model.architectures.presets import PRESETS
 from model.architectures.transformer import Transformer
 from model.training import moments, optimizer_table
-from model.training.muon import orthogonalize
+from model.training.muon import is_small_batch, orthogonalize
 from model.training.optimizer import InnerOptimizer, build_optimizer, set_learning_rate, state_bytes
 from model.training.optimizer_table import ADAMW, BETAS, MUON
+from protocol.run.step_rule import LEARNT_LOSS, StepSettings
 from tests.model.shapes import small_model
 
 SHAPES = ((24, 40), (40, 24), (16, 16), (24, 40), (40, 24), (24, 40))
@@ -123,7 +125,7 @@ def steps(
         optimizer.step()
 
 
-@pytest.mark.parametrize("momentum", [0.0, 0.95])
+@pytest.mark.parametrize("momentum", [1e-9, 0.95])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16])
 def test_muon_on_batches_takes_the_steps_of_torch_up_to_rounding(
     monkeypatch: pytest.MonkeyPatch, momentum: float, dtype: torch.dtype
@@ -182,18 +184,22 @@ def test_the_narrow_matrices_of_adapters_get_the_step_that_fp64_gives(rank: int,
 def test_a_small_batch_gets_a_rougher_step() -> None:
     matrix = torch.randn(1, 128, 384, generator=torch.Generator().manual_seed(3))
     rough, usual = (
-        (torch.linalg.svdvals(orthogonalize(matrix, torch.float32, tokens)) - 1.0).abs().max() for tokens in (512, 2048)
+        (torch.linalg.svdvals(orthogonalize(matrix, torch.float32, is_costly)) - 1.0).abs().max()
+        for is_costly in (is_small_batch(matrix.shape[1:], tokens) for tokens in (512, 2048))
     )
     assert usual < 0.25 < rough < 0.4
 
 
 def test_adamw_takes_the_same_steps_as_torch_also_from_a_saved_state() -> None:
+    """torch gets the hyperparameters in fp32, as our step does."""
+    lr, decay = torch.tensor([0.01, 0.1]).tolist()
+    beta1, beta2 = torch.tensor([*map(math.log, BETAS)]).exp().tolist()
     mine, theirs = small_model(), small_model()
     groups = [
-        {"params": [parameter for parameter in theirs.parameters() if parameter.ndim == 2], "weight_decay": 0.1},
+        {"params": [parameter for parameter in theirs.parameters() if parameter.ndim == 2], "weight_decay": decay},
         {"params": [parameter for parameter in theirs.parameters() if parameter.ndim == 1], "weight_decay": 0.0},
     ]
-    optimizer, reference = optimizer_of(mine), torch.optim.AdamW(groups, lr=0.01, betas=BETAS, fused=True)
+    optimizer, reference = optimizer_of(mine), torch.optim.AdamW(groups, lr=lr, betas=(beta1, beta2), fused=True)
     for seed in range(4):
         if seed == 2:
             saved, optimizer = optimizer.state_dict(), optimizer_of(mine)
@@ -207,6 +213,21 @@ def test_adamw_takes_the_same_steps_as_torch_also_from_a_saved_state() -> None:
         assert torch.equal(one, other)
 
 
+@pytest.mark.parametrize("uses_muon", [False, True])
+@pytest.mark.parametrize(("loss", "factor"), [(3.0, 1.0), (math.nan, 1.0), (LEARNT_LOSS / 4, 0.25), (-1e-9, 0.0)])
+def test_below_the_learnt_loss_a_step_shrinks_with_the_loss(uses_muon: bool, loss: float, factor: float) -> None:
+    def change(loss: float) -> torch.Tensor:
+        weight, _, _, other, *_ = matrices()
+        weight.grad = other.detach()
+        optimizer = InnerOptimizer([{"params": [weight], "weight_decay": 0.1, "rule": MUON if uses_muon else ADAMW}])
+        settings = StepSettings(batch_sequences=1, batch_tokens=8, learning_rate=0.1, weight_decay=0.1, smoothing=1.0)
+        optimizer.update(settings, torch.tensor(loss))
+        return (weight - matrices()[0]).detach()
+
+    assert change(LEARNT_LOSS).abs().mean() > 0.01
+    torch.testing.assert_close(change(loss), factor * change(LEARNT_LOSS))
+
+
 @pytest.mark.slow
 def test_a_step_on_a_cpu_does_not_import_the_compiler() -> None:
     script = """
@@ -214,10 +235,12 @@ import sys, torch
 from model.architectures.presets import PRESETS
 from model.architectures.transformer import Transformer
 from model.training.optimizer import build_optimizer
+from protocol.run.step_rule import StepSettings
 model = Transformer(PRESETS["1m"])
 optimizer = build_optimizer(model, "muon", weight_decay=0.1)
 model.loss(torch.arange(9)[None]).backward()
-optimizer.clipped_step(model)
+settings = StepSettings(batch_sequences=1, batch_tokens=8, learning_rate=0.01, weight_decay=0.1, smoothing=1.0)
+optimizer.update(settings, torch.tensor(1.0))
 assert optimizer.named_tensors() and "torch._dynamo" not in sys.modules
 """
     subprocess.run([sys.executable, "-c", script], check=True)

@@ -11,16 +11,22 @@ from bootstrap.creation.defaults import inner_spec
 from model.architectures.presets import PRESETS
 from model.training.memory_optimizations import MemoryOptimizations
 from model.training.optimizer import state_bytes
-from model.training.optimizer_table import INNER_OPTIMIZERS, ElementwiseRule, Group, OptimizerEntry, StateLists
+from model.training.optimizer_table import (
+    INNER_OPTIMIZERS,
+    ElementwiseRule,
+    Hyperparameters,
+    OptimizerEntry,
+    StateLists,
+)
 from protocol.run.manifest import InnerSpec
 from tests.node.learners.learners import batches_of, learner_of, step
 from tests.node.runs import tiny_run
 
 
-def lion_step(weights: list[Tensor], gradients: list[Tensor], state: StateLists, group: Group) -> None:
+def lion_step(weights: list[Tensor], gradients: list[Tensor], state: StateLists, values: Hyperparameters) -> None:
     """Lion (arXiv 2302.06675)."""
     for weight, gradient, mean in zip(weights, gradients, state["slow_mean"], strict=True):
-        weight -= group["lr"] * (mean.lerp(gradient, 0.1).sign() + group["weight_decay"] * weight)
+        weight -= values.lr * (mean.lerp(gradient, 0.1).sign() + values.weight_decay * weight)
         mean.lerp_(gradient, 0.01)
 
 

@@ -3,11 +3,13 @@
 import math
 import pkgutil
 from dataclasses import replace
+from typing import Any
 from unittest import mock
 
 import pytest
 import torch
 
+from model.architectures.layers.attention_mask import AttentionMask
 from model.architectures.layers.precision import Precision
 from model.architectures.presets import PRESETS
 from model.architectures.shrinking import shrink_settings
@@ -15,6 +17,7 @@ from model.architectures.transformer import Transformer
 from model.training import recipe_trial
 from model.training.initial_model import apply_recipe
 from model.training.memory_optimizations import MemoryOptimizations
+from model.training.passes import Passes
 from model.training.recipe import Recipe
 from model.training.recipe_trial import RecipeTrial
 from model.training.speed_trial import measure_speed
@@ -31,22 +34,27 @@ STREAMING = Recipe(optimizations=MemoryOptimizations(checkpointing=True, num_str
 
 def spoil(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     function = pkgutil.resolve_name(name)
-    monkeypatch.setattr(name, lambda *arguments, **options: function(*arguments, **options).roll(1))
+
+    def spoilt(*arguments: Any, **options: Any) -> Any:
+        result = function(*arguments, **options)
+        return replace(result, bias=result.bias.mT) if isinstance(result, AttentionMask) else result.roll(1)
+
+    monkeypatch.setattr(name, spoilt)
 
 
 @pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     "part",
     [
-        "layers.frozen_matrix.dequantize_nf4",
-        "layers.prefix_tree.PrefixTree.expand",
-        "transformer.run_checkpointed",
-        "streaming._streamed_forward",
+        "kernels.frozen_matrix.dequantize_nf4",
+        "model.architectures.transformer.tree_mask",
+        "model.architectures.transformer.run_checkpointed",
+        "model.architectures.streaming._streamed_forward",
     ],
 )
 def test_a_fault_in_any_part_is_noticed(monkeypatch: pytest.MonkeyPatch, part: str) -> None:
     assert QLORA.check(STREAMING).error < 1e-4
-    spoil(monkeypatch, f"model.architectures.{part}")
+    spoil(monkeypatch, part)
     assert "its gradient differs" in QLORA.check(STREAMING).problem
 
 
@@ -100,15 +108,15 @@ def test_a_model_that_magnifies_rounding_errors_hides_no_wrong_kernel(monkeypatc
     trial = replace(QLORA, model=default_spec("granite", **FAMILIES["granite"].settings(attention_multiplier=1e4)))
     recipe = Recipe(precision=Precision(torch.bfloat16))
     assert trial.check(recipe).error < 0.08
-    spoil(monkeypatch, "model.architectures.layers.frozen_matrix.dequantize_nf4")
+    spoil(monkeypatch, "kernels.frozen_matrix.dequantize_nf4")
     assert "its gradient differs" in trial.check(recipe).problem
 
 
 @pytest.mark.parametrize("sequence_tokens", [256, 1024])
 def test_a_cpu_is_timed_with_enough_tokens_for_int8_to_pay(sequence_tokens: int) -> None:
-    with mock.patch.object(recipe_trial, "_pass") as timed:
+    with mock.patch.object(Passes, "add") as timed:
         replace(QLORA, model=PRESETS["1m"], sequence_tokens=sequence_tokens).speeds([Precision()])
-    assert timed.call_args.args[2][:, 1:].numel() == 512
+    assert timed.call_args.args[0][:, 1:].numel() == 512
 
 
 SMALL = RecipeTrial(device=torch.device("cpu"), model=small_config(), sequence_tokens=16)
@@ -116,7 +124,7 @@ NO_MEMORY = torch.OutOfMemoryError("out of memory")
 
 
 def test_a_lack_of_memory_is_not_blamed_on_the_device() -> None:
-    with mock.patch.object(Transformer, "loss", side_effect=NO_MEMORY):
+    with mock.patch.object(Transformer, "summed_loss", side_effect=NO_MEMORY):
         with pytest.raises(torch.OutOfMemoryError):
             SMALL.check(Recipe())
         with pytest.raises(OutOfMemoryError, match="no free memory for a test"):
@@ -126,29 +134,29 @@ def test_a_lack_of_memory_is_not_blamed_on_the_device() -> None:
 def test_fewer_sequences_are_timed_if_memory_runs_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(RecipeTrial, "_num_sequences", 4)
     with (
-        mock.patch.object(recipe_trial, "_pass", side_effect=NO_MEMORY) as timed,
+        mock.patch.object(Passes, "add", side_effect=NO_MEMORY) as timed,
         pytest.raises(torch.OutOfMemoryError),
     ):
         replace(SMALL).speeds([Precision()])  # a copy has no cached number of sequences
-    assert [len(call.args[2]) for call in timed.call_args_list] == [4, 2, 1]
+    assert [len(call.args[0]) for call in timed.call_args_list] == [4, 2, 1]
 
 
 def test_a_precision_without_a_kernel_has_no_speed() -> None:
-    with mock.patch.object(recipe_trial, "_pass", side_effect=NotImplementedError):
+    with mock.patch.object(Passes, "add", side_effect=NotImplementedError):
         assert SMALL.speeds([Precision()]) == {Precision(): 0.0}
 
 
 def test_a_reference_without_a_gradient_approves_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    loss = Transformer.loss
-    monkeypatch.setattr(Transformer, "loss", lambda *given: 0 * loss(*given))
+    loss = Transformer.summed_loss
+    monkeypatch.setattr(Transformer, "summed_loss", lambda *given: 0 * loss(*given))
     assert "the CPU's gradient is zero" in SMALL.check(Recipe()).problem
 
 
 @pytest.mark.slow
 @pytest.mark.expects_warning("fp32")
 def test_fp16_is_refused_if_only_its_fallback_gives_a_finite_gradient(monkeypatch: pytest.MonkeyPatch) -> None:
-    loss = Transformer.loss
+    loss = Transformer.summed_loss
     monkeypatch.setattr(
-        Transformer, "loss", lambda *given: loss(*given) * (math.inf if torch.is_autocast_enabled("cpu") else 1)
+        Transformer, "summed_loss", lambda *given: loss(*given) * (math.inf if torch.is_autocast_enabled("cpu") else 1)
     )
     assert SMALL.check(Recipe(precision=Precision(torch.float16))).problem == "its gradient is not finite"

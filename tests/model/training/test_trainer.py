@@ -1,6 +1,5 @@
 """The trainer of a full model."""
 
-import math
 from pathlib import Path
 
 import pytest
@@ -67,9 +66,7 @@ def test_a_step_counts_the_tokens_of_any_number_of_sequences(tmp_path: Path, num
         assert learner.state.tokens == expected * signed.manifest.inner.sequence_tokens
 
 
-def test_a_step_reports_the_gradient_norm_of_the_previous_one_before_clipping(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_step_reports_its_gradient_norm_before_clipping(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("model.training.optimizer.CLIP_NORM", 1e-3)
     signed, store = tiny_run(tmp_path)
     learner = learner_of(signed.manifest, store)
@@ -77,5 +74,4 @@ def test_a_step_reports_the_gradient_norm_of_the_previous_one_before_clipping(
     gradients.compute(batches_of(signed.manifest, store).next(batch_size_of(learner)))
     expected = float(gradients.vector.norm())
     batches = batches_of(signed.manifest, store)
-    assert math.isnan(step(learner, batches).gradient_norm)
     assert step(learner, batches).gradient_norm == pytest.approx(expected, rel=1e-4)

@@ -32,7 +32,7 @@ def learner_with(trainer: FullModelTrainer) -> FullModelLearner:
     return FullModelLearner(
         trainer,
         source=_no_source(),
-        compute=Mock(spec=[]),
+        compute=Mock(spec=["duty"], duty=1.0),
         run=Mock(tokens_per_s=0.0, speed_fraction=1.0, round_s=60.0, expected_tokens=math.inf, must_rest=False),
     )
 

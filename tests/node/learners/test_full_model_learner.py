@@ -7,6 +7,8 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 import torch
 
+from model.architectures.transformer import Transformer
+from model.data.planning import Batch
 from node.learners.full_model_learner import FullModelLearner
 from node.rounds.learner import Learner
 from protocol.errors import OutOfMemoryError
@@ -26,15 +28,15 @@ async def test_without_enough_memory_for_one_sequence_a_step_fails_and_a_loss_ch
     source = Mock(next=AsyncMock(side_effect=batches.next), windows=batches, num_local_sequences=0)
     learner._source = source
     learner.compute = StepCompute(0.0, 0.0)
-    compute = learner.trainer.backend.model.loss
+    compute = Transformer.forward_planned
     clock = asyncio.get_running_loop().time
 
-    def loss(tokens: torch.Tensor) -> torch.Tensor:
+    def forward(model: Transformer, hidden: torch.Tensor, batch: Batch) -> torch.Tensor:
         if clock() < free_at_s:
             raise RuntimeError("CUDA out of memory. Tried to allocate 8000 bytes.")
-        return compute(tokens)
+        return compute(model, hidden, batch)
 
-    monkeypatch.setattr(learner.trainer.backend.model, "loss", loss)
+    monkeypatch.setattr(Transformer, "forward_planned", forward)
     with pytest.raises(OutOfMemoryError, match="Tried to allocate 8000 bytes"):
         await learner.step(1.0)
     assert "from now on this peer uses activation checkpointing" in caplog.messages[-1]

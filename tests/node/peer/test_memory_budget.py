@@ -76,7 +76,7 @@ def memory(monkeypatch: pytest.MonkeyPatch) -> Memory:
     ("owner", "name"),
     [
         (FullModelLearner, "__init__"),
-        (InnerOptimizer, "step"),
+        (InnerOptimizer, "update"),
         (TrainingState, "end_round"),
         (TrainingState, "checkpoint"),
         (TrainingState, "keep_better_result"),
@@ -143,7 +143,7 @@ async def test_a_peer_that_had_to_save_memory_uses_it_again_when_it_is_free(
 @pytest.mark.expects_warning("memory ran out")
 @virtual
 async def test_a_peer_that_never_trains_ends_with_one_line(run: Run, tmp_path: Path, memory: Memory) -> None:
-    failed = memory.runs_out(InnerOptimizer, "step", when=lambda: True)
+    failed = memory.runs_out(InnerOptimizer, "update", when=lambda: True)
     with pytest.raises(ExceptionGroup) as caught:
         await VirtualSwarm(changed(run, sync__total_rounds=0), tmp_path).live("a")
     assert isinstance(error := first_leaf(caught.value), OutOfMemoryError)
@@ -159,7 +159,7 @@ async def test_a_peer_that_has_trained_keeps_trying_slowly(run: Run, tmp_path: P
     async with asyncio.timeout(3000), asyncio.TaskGroup() as tasks:
         swarm.start(tasks, "a", micro_batch_size=2)
         await swarm.until("a", "step")
-        failed = memory.runs_out(InnerOptimizer, "step", when=lambda: len(failed) <= MAX_FAILURES)
+        failed = memory.runs_out(InnerOptimizer, "update", when=lambda: len(failed) <= MAX_FAILURES)
         await asyncio.sleep(2.5 * RETRY_LATER_S)
         assert len(failed) == 4
         swarm.recorded["a"].clear()

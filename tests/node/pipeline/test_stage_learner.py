@@ -16,6 +16,7 @@ from model.training.trainer import StepStats
 from node.pipeline.steps import PipelineSteps
 from protocol.run.run_facts import RunFacts
 from protocol.run.step_rule import StepConditions
+from tests.model.training.rates import recording_rates
 from tests.node.learners.learners import device_learner, stage_learner
 from tests.node.pipeline.records import swarm
 from tests.node.pipeline.stages import PER_MICROBATCH, Pipeline, full_model, microbatches, staged_manifest
@@ -51,7 +52,7 @@ def test_the_measured_speed_is_that_of_the_fastest_of_a_few_passes(
 
 
 def test_a_stage_steps_with_the_settings_of_a_full_model(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("protocol.run.step_rule.LEARNT_LOSS", 20.0)
+    monkeypatch.setattr("model.training.optimizer.LEARNT_LOSS", 20.0)
     monkeypatch.setattr("model.training.device_backend.initial_model", lambda *_, **__: full_model(seed=0))
     (tokens,) = microbatches(1)
     whole = staged_manifest(1)
@@ -59,12 +60,16 @@ def test_a_stage_steps_with_the_settings_of_a_full_model(monkeypatch: pytest.Mon
     split = staged_manifest(2, microbatches=1).model_copy(update={"inner": inner})
     conditions = StepConditions(tokens_per_s=1.0, run_tokens=400 * PER_MICROBATCH)
     full = device_learner(whole.model_copy(update={"inner": inner}), heldout=np.zeros(0, dtype=np.uint16)).trainer
-    list(full.step(tokens, conditions=conditions))
+    with recording_rates() as expected:
+        list(full.step(tokens, conditions=conditions))
     first, second = (stage_learner(split, stage=stage).trainer for stage in range(2))
     visit = second.worker.admit(first.worker.infer(tokens))
     visit.loss, gradient = first.worker.loss(first.worker.admit(tokens), second.worker.forward(visit))
     second.worker.backward(visit, gradient)
-    second.step(conditions)
+    with recording_rates() as rates:
+        second.step(conditions)
+    assert rates == pytest.approx(expected)
+    assert 0 < rates[0] < 0.5 * second.optimizer.param_groups[0]["lr"], "the loss is far below LEARNT_LOSS"
     for key in ("lr", "smoothing", "batch_tokens"):
         assert second.optimizer.param_groups[0][key] == pytest.approx(full.optimizer.param_groups[0][key])
 
@@ -101,7 +106,7 @@ async def test_an_origin_rests_between_iterations_while_the_next_peer_is_dead() 
 @pytest.mark.parametrize("stage", [0, 1])
 def test_the_passes_for_compiling_leave_no_gradient(stage: int, monkeypatch: pytest.MonkeyPatch) -> None:
     trainer = stage_learner(staged_manifest(6), stage=stage).trainer
-    trainer.recipe = replace(trainer.recipe, compiles_layers=True)  # the worker still does not compile
+    trainer.recipe = replace(trainer.recipe, uses_triton=True)  # a CPU still does not use it
     monkeypatch.setattr(type(trainer.manifest), "may_have_conversations", True)
     with patch.object(trainer.worker, "backward", wraps=trainer.worker.backward) as backward:
         trainer.measure_forward()

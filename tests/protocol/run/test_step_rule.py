@@ -152,13 +152,13 @@ def test_muon_takes_small_steps_on_a_batch_that_the_model_has_learnt(run: Run) -
     assert moved[-1] < 0.03 * moved[0]
 
 
-@pytest.mark.parametrize(("optimizer", "rate", "decay"), [("muon", 0.015, 0.1 / 3.2), ("adamw", 0.005, 0.1 / 1.6)])
+@pytest.mark.parametrize(("optimizer", "rate", "decay"), [("muon", 0.03, 0.1 / 3.2), ("adamw", 0.01, 0.1 / 1.6)])
 def test_a_swarm_raises_only_the_rate_of_muon_and_lowers_the_weight_decay(
     optimizer: str, rate: float, decay: float
 ) -> None:
     run = run_with(optimizer=optimizer, lr=0.01, weight_decay=0.1, step_sequences=4)
     gains = swarm_gains(32.0, slowness=1.5**2, steps_per_period=4.0, optimizer=optimizer)
-    settings = settings_of(run, schedule=0.5, gains=gains, fixed_sequences=16, loss=0.05)
+    settings = settings_of(run, schedule=0.5, gains=gains, fixed_sequences=16)
     assert (settings.learning_rate, settings.weight_decay) == pytest.approx((rate, decay))
 
 

@@ -69,7 +69,7 @@ def test_the_speed_up_depends_on_the_length_and_the_uplinks_and_needs_partners()
 @pytest.mark.slow
 def test_assumptions_are_marked_and_fit_a_terminal() -> None:
     shown = done("estimate", "--kind=rtx4090", "--peers=50", "--model=1b")
-    assert "no GPU was measured" in " ".join(shown.split())
+    assert "this GPU was never measured" in " ".join(shown.split())
     assert "a scaling law that was measured on tiny models" in " ".join(shown.split())
     assert max(map(len, shown.splitlines())) <= 80
     assert len(shown.splitlines()) < 24

@@ -7,7 +7,6 @@ import pytest
 import torch
 
 from model.architectures.layers.attention import KeyValueCache
-from model.architectures.layers.prefix_tree import prefix_tree
 from model.architectures.transformer import Transformer, enable_activation_checkpointing
 from model.formats.huggingface import read_config
 from tests.model.data.packed import as_batch, conversations, loss_of_each_alone, with_common_prompts
@@ -41,7 +40,7 @@ def test_packed_conversations_give_what_transformers_gives_on_each_alone(
     chats = with_common_prompts() if as_tree else conversations(150, 128, 61, 60, 50, 47, 40, 33, 9, 2)
     batch = as_batch(chats, 300)
     assert len(batch) > 1
-    assert (prefix_tree(batch) is not None) == as_tree
+    assert (ours.plan(batch).ends is not None) == as_tree
     expected = loss_of_each_alone(lambda ids: theirs(ids).logits, chats)
     assert_same_loss_and_gradient(ours, ours.loss(batch), theirs, expected)
 

@@ -16,7 +16,7 @@ def test_with_adapters_two_wide_arrays_are_kept_and_the_gradients_are_those_of_a
     config = small_config(tie=False)
     mlp = FeedForward(config)
     add_adapters(mlp, 4)
-    hidden = torch.randn(2, 5, config.hidden_size, requires_grad=True)
+    hidden = torch.randn(10, config.hidden_size, requires_grad=True)
     leaves = [hidden, *(torch.nn.init.normal_(parameter, std=0.05) for parameter in trained_parameters(mlp).values())]
     with torch.autocast("cpu", enabled=in_bf16, cache_enabled=False):
         outputs = mlp(hidden), mlp.down_proj(F.silu(mlp.gate_proj(hidden)) * mlp.up_proj(hidden))
@@ -24,4 +24,4 @@ def test_with_adapters_two_wide_arrays_are_kept_and_the_gradients_are_those_of_a
     sizes: list[int] = []
     with torch.autograd.graph.saved_tensors_hooks(lambda tensor: sizes.append(tensor.numel()), lambda _: hidden):
         mlp(hidden)
-    assert sizes.count(10 * config.intermediate_size) == 2
+    assert [size for size in sizes if size >= 10 * config.intermediate_size] == [2 * 10 * config.intermediate_size]

@@ -14,7 +14,7 @@ def test_the_chunked_loss_equals_the_plain_cross_entropy(num_positions: int) -> 
     hidden = torch.randn(num_positions, 16, generator=source, dtype=torch.float32).requires_grad_()
     weight = (torch.randn(8200, 16, generator=source) * 0.3).requires_grad_()
     targets = torch.randint(0, 8200, (num_positions,), generator=source)
-    got = head_loss(hidden, weight, targets)
+    got = head_loss(hidden, weight, targets) / num_positions
     got_grads = torch.autograd.grad(got * 3, (hidden, weight))
     expected = F.cross_entropy(F.linear(hidden, weight), targets)
     expected_grads = torch.autograd.grad(expected * 3, (hidden, weight))
@@ -29,7 +29,7 @@ def test_a_frozen_weight_in_16_bits_gives_the_same_loss_and_gradient(vocab_size:
     hidden = torch.randn(300, 16, generator=source).requires_grad_()
     weight = torch.randn(vocab_size, 16, generator=source).bfloat16()
     targets = torch.randint(0, vocab_size, (300,), generator=source)
-    losses = [head_loss(hidden, head, targets) for head in (weight, weight.float())]
+    losses = [head_loss(hidden, head, targets) / len(targets) for head in (weight, weight.float())]
     got, expected = ((loss.detach(), *torch.autograd.grad(loss, hidden)) for loss in losses)
     torch.testing.assert_close(got, expected)
 
@@ -39,7 +39,7 @@ def test_the_chunked_loss_computes_no_gradients_unless_required(monkeypatch: pyt
     hidden, weight = torch.ones(4, 16), torch.ones(8200, 16).requires_grad_()
     with torch.no_grad():
         loss = head_loss(hidden, weight, torch.zeros(4, dtype=torch.int64))
-    assert float(loss) == pytest.approx(9.0119, abs=1e-3)
+    assert float(loss) / 4 == pytest.approx(9.0119, abs=1e-3)
 
 
 @pytest.mark.parametrize("weights", [torch.float32, torch.bfloat16])

@@ -9,10 +9,9 @@ import pytest
 import torch
 
 from bootstrap.creation.new_run import planned_run
+from kernels.frozen_matrix import FrozenMatrix
 from llm_node.cli.reports.descriptions import run_lines
 from llm_node.estimate.forecast import flops_per_token
-from model.architectures.layers.frozen_matrix import FrozenMatrix
-from model.architectures.layers.linear import set_int8
 from model.architectures.streaming import streamed_tensors
 from model.architectures.wrapped.experts import expert_weights, has_experts, prepare_int8_experts
 from model.formats.weights import decode_tensors, encode_weights
@@ -62,8 +61,8 @@ def test_the_gradient_through_frozen_experts_is_that_of_transformers(tmp_path: P
     exact = results(is_trained=True)
     torch.testing.assert_close(results(is_trained=False), exact)
     prepare_int8_experts(experts)
-    torch.testing.assert_close(results(is_trained=False), exact)
-    set_int8(experts, enabled=True)
+    with torch.no_grad():
+        torch.testing.assert_close(experts(hidden, chosen, weights), exact[0])
     for found, expected in zip(results(is_trained=False), exact, strict=True):
         assert 1e-4 < (found - expected).norm() / expected.norm() < 0.05
 

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from model.architectures.layers.linear import Linear
-from model.architectures.layers.precision import Precision
+from model.architectures.lora import use_int8
 from model.architectures.transformer import enable_activation_checkpointing
 from model.architectures.wrapped.experts import has_experts
 from model.architectures.wrapped.wrapped_model import WrappedModel
@@ -20,7 +20,6 @@ from model.data.shards import boundary
 from model.generate import PromptCache, generate, generate_batch
 from model.training.memory_estimate import MemoryEstimate
 from model.training.memory_optimizations import MemoryOptimizations
-from model.training.mixed_precision import MixedPrecision
 from model.training.optimizer import parameter_groups
 from tests.model.architectures.wrapped.families import (
     TOKENS,
@@ -32,6 +31,7 @@ from tests.model.architectures.wrapped.families import (
     their_loss,
     trials_in_this_process,
 )
+from tests.model.data.packed import as_batch, conversations, loss_of_each_alone
 from tests.node.runs import Run
 
 pytestmark = pytest.mark.slow
@@ -84,20 +84,33 @@ def test_a_later_turn_writes_the_same_with_the_cache_of_the_earlier_one(pair: tu
 
 @torch.no_grad()
 def test_packed_conversations_have_the_loss_of_each_alone(pair: tuple[Run, Any]) -> None:
-    conversations = [TOKENS[0, :length] + number for number, length in enumerate([20, 11, 10, 9, 5, 3])]
+    chats = [TOKENS[0, :length] + number for number, length in enumerate([20, 11, 10, 9, 5, 3])]
     edge = boundary(np.dtype("<i4"))
-    stored = np.array([token for tokens in conversations for token in (edge, *tokens.tolist(), edge)], "<i4")
+    stored = np.array([token for tokens in chats for token in (edge, *tokens.tolist(), edge)], "<i4")
     batch = torch.from_numpy(pack(stored, 33).astype(np.int64))
     assert len(batch) == 2
-    total = sum(
-        float(their_loss(pair[1], conversation[None])) * (len(conversation) - 1) for conversation in conversations
-    )
+    total = sum(float(their_loss(pair[1], conversation[None])) * (len(conversation) - 1) for conversation in chats)
     ours = model_of(pair[0])
     assert float(ours.loss(batch)) == pytest.approx(
-        total / sum(len(conversation) - 1 for conversation in conversations), abs=1e-5
+        total / sum(len(conversation) - 1 for conversation in chats), abs=1e-5
     )
-    assert ours.findings.keeps_apart != ours.config.family.startswith(("qwen3_5", "lfm2")), "these need padding"
+    assert ours.findings.keeps_apart != (ours.config.family == "lfm2"), "it needs padding"
     assert ours.findings.keeps_apart or ours.findings.runs_layer_by_layer
+
+
+def test_conversations_that_share_a_row_of_qwen3_5_have_the_gradient_of_each_alone(tmp_path: Path) -> None:
+    """Its linear attention works on chunks of 64 tokens."""
+    ours, theirs = model_of(run_of(tmp_path, "qwen3_5")), load(tmp_path / "model")
+    chats = conversations(70, 65, 64, 30, 9, 3, 2)
+    batch = as_batch(chats, 150)
+    assert ours.plan(batch).ids.shape == (2, 150)
+    found, expected = ours.loss(batch), loss_of_each_alone(lambda ids: theirs(ids).logits, chats)
+    torch.testing.assert_close(found, expected, rtol=0, atol=1e-5)
+    gradients = (
+        torch.autograd.grad(loss, [*layers.parameters()])
+        for loss, layers in ((found, torch.nn.ModuleList(ours.layers)), (expected, theirs.model.language_model.layers))
+    )
+    torch.testing.assert_close(*gradients, rtol=1e-3, atol=1e-5)
 
 
 @torch.no_grad()
@@ -130,7 +143,7 @@ def test_int8_gives_a_slightly_different_gradient(pair: tuple[Run, Any]) -> None
         if name.endswith(("q_norm.weight", "k_norm.weight")):
             parameter.data *= 0.5  # attention in a random Gemma 4 is so sharp that it magnifies rounding errors
     plain = gradient(model)
-    MixedPrecision(model, Precision(int8=True))
+    use_int8(model)
     assert 1e-3 < (gradient(model) - plain).norm() / plain.norm() < 0.3
 
 
@@ -208,9 +221,9 @@ def test_the_estimate_covers_eager_attention_on_a_long_sequence(tmp_path: Path, 
 
 
 def test_a_common_prompt_is_computed_once_with_the_same_loss_and_gradient(pair: tuple[Run, Any]) -> None:
-    conversations = [torch.cat([TOKENS[0, :4], TOKENS[0, 4:7] + number]) for number in range(8)]
+    chats = [torch.cat([TOKENS[0, :4], TOKENS[0, 4:7] + number]) for number in range(8)]
     edge = boundary(np.dtype("<i4"))
-    stored = np.array([token for tokens in conversations for token in (edge, *tokens.tolist(), edge)], "<i4")
+    stored = np.array([token for tokens in chats for token in (edge, *tokens.tolist(), edge)], "<i4")
     batch = torch.from_numpy(pack(stored, 33).astype(np.int64))
     ours = model_of(pair[0])
     ours.head_weight.requires_grad = False  # as with adapters, so that experts have no auxiliary loss
@@ -219,7 +232,7 @@ def test_a_common_prompt_is_computed_once_with_the_same_loss_and_gradient(pair: 
     ours.network.get_input_embeddings().register_forward_hook(lambda _, ids, __: lengths.append(ids[0].numel()))
     found = ours.loss(batch)
     assert (lengths == [24]) == ours.findings.takes_tree
-    assert ours.findings.takes_tree == ours.findings.has_plain_attention
-    expected = torch.stack([ours.loss(conversation[None]) for conversation in conversations]).mean()
+    assert ours.findings.takes_tree == (ours.findings.has_plain_attention and not ours.network.resets_states)
+    expected = torch.stack([ours.loss(conversation[None]) for conversation in chats]).mean()
     torch.testing.assert_close(found, expected)
     torch.testing.assert_close(*(torch.autograd.grad(loss, norm)[0] for loss in (found, expected)))

@@ -12,7 +12,9 @@ from torch import distributed as dist
 
 from averaging.rule.slice import RemoteUpdate
 from model.architectures.layers.precision import Precision
+from model.architectures.wrapped.wrapped_model import WrappedModel
 from model.training.memory_optimizations import MemoryOptimizations
+from model.training.passes import PASSES_BEFORE_COMPILING
 from node.learners.cluster.commands import Cluster
 from node.learners.cluster.rank_model import RankModel
 from node.learners.cluster.sharded_model import ShardedModel
@@ -91,15 +93,17 @@ def test_each_trained_token_counts_the_same_on_all_ranks(two: Cluster, tmp_path:
     assert_trains_like_one(two, run, is_sharded=is_sharded)
 
 
-def test_a_wrapped_model_that_needs_padding_trains_like_in_one_process(
-    two: Cluster, tmp_path: Path, is_sharded: bool
+@pytest.mark.parametrize("family", ["lfm2", "qwen3_5"])
+def test_a_wrapped_model_with_recurrent_layers_trains_like_in_one_process(
+    two: Cluster, tmp_path: Path, family: str, is_sharded: bool
 ) -> None:
-    """Its head is tied, and the ranks have conversations of different lengths."""
-    text = FAMILIES["qwen3_5"].text | {"tie_word_embeddings": True}
-    publish(tmp_path / "model", "qwen3_5", text_config=text, tie_word_embeddings=True)
+    """Its head is tied, and the ranks have conversations of different lengths. LFM2 cannot keep those apart in one row."""
+    tied = {"tie_word_embeddings": True}
+    parts = {"text_config": FAMILIES[family].text | tied} if FAMILIES[family].other_parts else {}
+    publish(tmp_path / "model", family, **tied, **parts)
     settings = {"inner__lr": LR / 10, "inner__sequence_tokens": 64, "inner__step_sequences": 3, "heldout_tokens": 512}
     with trials_in_this_process():
-        run = run_of(tmp_path, "qwen3_5", data=[str(write_conversations(tmp_path / "chats.jsonl"))], **settings)
+        run = run_of(tmp_path, family, data=[str(write_conversations(tmp_path / "chats.jsonl"))], **settings)
     alone, together = learner_on(None, run), learner_on(two, run, is_sharded=is_sharded)
     before = alone.evaluate()
     assert train(together, run, range(3)) == pytest.approx(train(alone, run, range(3)), abs=1e-3)
@@ -164,13 +168,25 @@ def test_an_optimizer_state_of_8_bits_moves_between_a_cluster_and_one_process(
 
 
 @pytest.mark.very_slow
-def test_ranks_with_compiled_layers_reach_the_weights_of_one_process(two: Cluster, run: Run, is_sharded: bool) -> None:
-    assert_trains_like_one(two, run, compiles_layers=True, is_sharded=is_sharded)
-    assert not two.run(compiler_failure)
+def test_ranks_with_compiled_layers_reach_the_weights_of_one_process(
+    two: Cluster, tmp_path: Path, is_sharded: bool
+) -> None:
+    with trials_in_this_process():
+        run = run_of(tmp_path, "granite", inner__lr=LR / 10)
+    alone, together = learner_on(None, run), learner_on(two, run, compiles_layers=True, is_sharded=is_sharded)
+    two.run(compile_after_one_pass)
+    assert train(together, run, range(3)) == pytest.approx(train(alone, run, range(3)), abs=1e-5)
+    assert_same_state(together, alone)
+    assert two.run(has_compiled)
 
 
-def compiler_failure(model: RankModel) -> str:
-    return model._model.compiler.failure
+def compile_after_one_pass(model: RankModel) -> None:
+    model._passes._num_passes = PASSES_BEFORE_COMPILING - 1
+
+
+def has_compiled(model: RankModel) -> bool:
+    assert isinstance(model._model, WrappedModel)
+    return model._model.compiler.is_on and not model._model.compiler.failure
 
 
 def held_bytes(model: ShardedModel) -> list[int]:

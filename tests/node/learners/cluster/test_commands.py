@@ -2,6 +2,7 @@
 
 import multiprocessing
 import threading
+from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 from unittest import mock
@@ -17,6 +18,7 @@ from node.learners.cluster.torchrun import RankPlace
 from node.learners.full_model_learner import FullModelLearner
 from protocol.errors import OutOfMemoryError, UserError
 from protocol.helpers.child_process import ChildEndedError
+from tests.kernels.unchecked import nothing_checked
 from tests.node.learners.cluster.clusters import assert_same_state, cluster_of, learner_on, other_ranks, train
 from tests.node.runs import Run, tiny_run
 from tests.protocol.nodes import free_port
@@ -124,10 +126,11 @@ def test_a_rank_needs_a_gpu_that_computes_correctly(run: Run, gpu: int, words: s
         device_type="cuda",
         manifest=run[0].manifest,
         precision=PLAIN_RECIPE.precision,
-        optimizations=PLAIN_RECIPE.optimizations,
-        compiles_layers=False,
+        uses_triton=False,
+        recipe=lambda device: replace(PLAIN_RECIPE, device=device),
     )
     with (
+        nothing_checked(),
         mock.patch.multiple(
             "node.learners.cluster.rank", dist=mock.Mock(), select_device=mock.Mock(), all_gpus=lambda: [0]
         ),

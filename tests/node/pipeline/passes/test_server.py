@@ -6,6 +6,7 @@ from unittest import mock
 import pytest
 import torch
 
+from model.data.planning import Layout, plan_batch
 from node.pipeline.passes.forwarder import Uplink
 from node.pipeline.passes.messages import NOTICE_PROTOCOL, TASK_PROTOCOL, Notice, Reply, Task
 from node.pipeline.passes.microbatches import MAX_WAITING, MicrobatchLostError
@@ -166,14 +167,14 @@ async def test_another_peer_cannot_cancel_a_microbatch_by_guessing_its_number() 
 @pytest.mark.parametrize("without_tree", [None, 0, 1])
 @virtual
 async def test_stages_compute_a_common_prompt_once_and_weigh_all_targets_equally(without_tree: int | None) -> None:
-    """A stage that compiles its layers, as on a GPU, computes all tokens."""
+    """A stage on a GPU without FlashAttention computes all tokens."""
     groups = [conversations(5) * 6, conversations(9, 8, 7, 5, 3)]
     whole = full_model()
     expected = loss_of_each_alone(whole.logits, [*groups[0], *groups[1]])
     torch.autograd.backward([expected])
     async with Pipeline(3) as pipeline:
         if without_tree is not None:
-            pipeline.at(without_tree).worker.stage.compiler = mock.Mock(is_on=True, call=lambda run, *args: run(*args))
+            vars(pipeline.at(without_tree).worker.stage)["plan"] = lambda tokens: plan_batch(tokens, Layout())
         shapes: list[torch.Size] = []
         pipeline.at(2).worker.stage.layers[0].register_forward_pre_hook(lambda _, args: shapes.append(args[0].shape))
         for chats in groups:

@@ -8,6 +8,7 @@ import torch
 from model.architectures.layers.precision import Precision
 from model.architectures.transformer import enable_activation_checkpointing
 from model.training.flat_parameters import FlatParameters
+from model.training.initial_model import apply_recipe
 from model.training.recipe import Recipe
 from node.pipeline.passes.worker import StageWorker
 from tests.node.pipeline.stages import PER_MICROBATCH, microbatches
@@ -59,7 +60,9 @@ def all_gradients(first: StageWorker, second: StageWorker) -> torch.Tensor:
 def test_stages_of_different_precision_compute_a_gradient_together(precision: Precision, rough: int) -> None:
     workers = [*two_workers()]
     exact = all_gradients(*workers)
-    workers[rough] = StageWorker(workers[rough].stage, Recipe(precision=precision))
+    recipe = Recipe(precision=precision)
+    apply_recipe(workers[rough].stage, recipe)
+    workers[rough] = StageWorker(workers[rough].stage, recipe)
     assert 0.0 < (all_gradients(*workers) - exact).norm() < 0.05 * exact.norm()
 
 

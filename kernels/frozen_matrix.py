@@ -8,8 +8,9 @@ The result of a matmul is allocated before the first chunk. Small results betwee
 glibc's heap, which would then grow by the size of the whole converted matrix.
 """
 
-from collections.abc import Iterator
-from typing import Any, NamedTuple
+import itertools
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -17,7 +18,7 @@ from torch import Tensor, nn
 from kernels import int8
 from kernels.blockwise import NF4_BLOCK, dequantize_mxfp4, dequantize_nf4
 from kernels.float_matmul import few_rows_linear, has_few_rows_kernel, linear
-from model.architectures.layers.precision import matmul_dtype
+from kernels.operation import opaque
 
 NF4_BYTES = 0.5 + 4 / NF4_BLOCK
 """Bytes per value, with the scales. MXFP4 needs 6 % less."""
@@ -95,12 +96,28 @@ def fits_nf4(shape: torch.Size) -> bool:
     return shape[-1] % 2 == 0 and shape[-2:].numel() % NF4_BLOCK == 0
 
 
-def frozen_matmul(input: Tensor, values: Tensor, scales: Tensor | None = None, addend: Tensor | None = None) -> Tensor:
-    """`matmul_transposed` with autograd and autocast. The backward pass keeps no converted weights."""
-    if not torch.is_grad_enabled():  # for one token, `apply` takes as long as a small matmul
-        return matmul_transposed(input.to(matmul_dtype(input)), values, scales, addend)
-    product: Tensor = _FrozenMatmul.apply(input, values, scales, addend)
-    return product
+def are_adjacent(matrices: Sequence[FrozenMatrix]) -> bool:
+    """Whether each matrix has the format of the one before it, and begins in memory where that ends."""
+    return all(all(map(_is_followed_by, *pair, strict=True)) for pair in itertools.pairwise(matrices))
+
+
+def _is_followed_by(tensor: Tensor | None, other: Tensor | None) -> bool:
+    if tensor is None or other is None:
+        return tensor is other
+    is_next = other.storage_offset() == tensor.storage_offset() + tensor.numel() and tensor.dtype == other.dtype
+    return bool(is_next) and tensor.untyped_storage() is other.untyped_storage() and tensor.is_contiguous()
+
+
+def as_one(matrices: Sequence[FrozenMatrix]) -> FrozenMatrix:
+    """A view with the rows of matrices that `are_adjacent`."""
+    if len(matrices) == 1:
+        return matrices[0]
+    values, scales = matrices[0]
+    num_rows = sum(len(matrix.values) for matrix in matrices)
+    return FrozenMatrix(
+        values.as_strided((num_rows, values.shape[1]), values.stride()),
+        None if scales is None else scales.as_strided([len(scales) * num_rows // len(values)], [1]),
+    )
 
 
 def _dequantize(values: Tensor, scales: Tensor | None, dtype: torch.dtype) -> Tensor:
@@ -112,7 +129,7 @@ def _dequantize(values: Tensor, scales: Tensor | None, dtype: torch.dtype) -> Te
 
 def _is_converted_in_chunks(values: Tensor, other: Tensor) -> bool:
     is_ready = values.dtype == other.dtype and values.device == other.device
-    return values.is_cpu and not is_ready and not torch.compiler.is_compiling()
+    return values.is_cpu and not is_ready
 
 
 def _is_one_token(input: Tensor) -> bool:
@@ -125,7 +142,9 @@ def _converted_chunks(matrix: FrozenMatrix, other: Tensor) -> Iterator[tuple[sli
     start = 0
     for chunk in matrix.chunks(_GENERATION_CHUNK_VALUES if _is_one_token(other) else CHUNK_VALUES):
         rows = slice(start, start := start + len(chunk.values))
-        if chunk.scales is None:
+        if not other.is_cpu:
+            yield rows, _dequantize(chunk.values.to(other.device), chunk.scales, other.dtype)
+        elif chunk.scales is None:
             buffer = other.new_empty(chunk.values.shape) if buffer is None else buffer
             yield rows, buffer[: len(chunk.values)].copy_(chunk.values)
         else:
@@ -137,7 +156,7 @@ def matmul_transposed(
 ) -> Tensor:
     """`input` [..., in] times the transpose of a `FrozenMatrix`, in the dtype of `input` and without autograd.
 
-    `addend` [..., out] is added before the product is rounded.
+    `addend` [..., out] is added before the product is rounded, and may be overwritten.
     """
     if values.dtype == torch.int8 and scales is not None:
         return int8.matmul_transposed(
@@ -175,23 +194,23 @@ def matmul(grad: Tensor, values: Tensor, scales: Tensor | None = None) -> Tensor
     return total.to(grad.dtype)
 
 
-# The compiler cannot look into this operator. Otherwise it would keep the converted weight of the forward pass for it.
-_opaque_input_gradient = torch.library.custom_op("llm_node::frozen_input_gradient", matmul, mutates_args=())
-_opaque_input_gradient.register_fake(
-    lambda grad, *matrix: grad.new_empty(*grad.shape[:-1], FrozenMatrix(*matrix).width())
+def product_with(input: Tensor, values: Tensor, scales: Tensor | None, addend: Tensor | None) -> Tensor:
+    """`matmul_transposed`, also in compiled code. The compiler would keep the converted weight for the backward pass."""
+    return (_opaque_product if torch.compiler.is_compiling() else matmul_transposed)(input, values, scales, addend)
+
+
+def input_gradient(grad: Tensor, values: Tensor, scales: Tensor | None) -> Tensor:
+    """`matmul`, also in compiled code."""
+    return (_opaque_gradient if torch.compiler.is_compiling() else matmul)(grad, values, scales)
+
+
+_opaque_product = opaque(
+    lambda input, values, scales, addend: matmul_transposed(
+        input, values, scales, None if addend is None else addend.clone()
+    ),
+    lambda input, values, *others: input.new_empty(*input.shape[:-1], values.shape[0]),
+    like=product_with,
 )
-
-
-class _FrozenMatmul(torch.autograd.Function):
-    @staticmethod
-    def forward(ctx: Any, input: Tensor, values: Tensor, scales: Tensor | None, addend: Tensor | None) -> Tensor:
-        # With `save_for_backward`, activation checkpointing would repeat a layer's last matmul, which no gradient needs.
-        ctx.values = values
-        ctx.scales = scales
-        return matmul_transposed(input.to(matmul_dtype(input)), values, scales, addend)
-
-    @staticmethod
-    def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
-        compute = _opaque_input_gradient if torch.compiler.is_compiling() else matmul
-        grad_input = compute(grads[0], ctx.values, ctx.scales) if ctx.needs_input_grad[0] else None
-        return grad_input, None, None, grads[0] if ctx.needs_input_grad[3] else None
+_opaque_gradient = opaque(
+    matmul, lambda grad, *matrix: grad.new_empty(*grad.shape[:-1], FrozenMatrix(*matrix).width()), like=input_gradient
+)

@@ -3,8 +3,7 @@
 import pytest
 import torch
 
-from model.architectures.layers.frozen_matrix import frozen_matmul
-from model.architectures.layers.linear import Linear
+from kernels.frozen_matrix import matmul, matmul_transposed
 from tests.model.shapes import frozen_in
 
 
@@ -18,16 +17,8 @@ def test_the_chunks_give_the_product_and_the_gradient_of_the_whole(bits: int, er
     assert len([*matrix.chunks()]) == 2
     whole = matrix.dequantize(torch.float32)
     assert (whole - weight).norm() <= error * weight.norm()
-    input, grad = torch.randn(1, num_tokens, 1056, requires_grad=True), torch.randn(1, num_tokens, 2200)
-    product = frozen_matmul(input, *matrix)
+    input, grad = torch.randn(1, num_tokens, 1056), torch.randn(1, num_tokens, 2200)
+    product = matmul_transposed(input, *matrix)
     is_in_bf16 = (bits, num_tokens) == (16, 1)
     assert (product - input @ whole.T).norm() < (2**-8 if is_in_bf16 else 1e-5) * product.norm()
-    torch.testing.assert_close(torch.autograd.grad(product, input, grad)[0], grad @ whole, atol=1e-3, rtol=0)
-
-
-def test_int8_gives_the_same_product_if_it_rounds_the_weight_in_chunks() -> None:
-    torch.manual_seed(0)
-    layer = Linear(1024, 2112, bias=False).requires_grad_(requires_grad=False)
-    layer.uses_int8 = True
-    input = torch.randn(3, 1024)
-    assert torch.equal(layer.bfloat16()(input), layer.float()(input))
+    torch.testing.assert_close(matmul(grad, *matrix), grad @ whole, atol=1e-3, rtol=0)
