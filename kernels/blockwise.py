@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
+from kernels.graphs import is_capturing
 from kernels.operation import HALVES, Operation, Version, in_triton, is_nvidia
 
 NF4_BLOCK, MXFP4_BLOCK, STATE_BLOCK = 64, 32, 256
@@ -135,7 +136,11 @@ dequantize_nf4 = Operation(
 quantize_8bit = Operation(
     _quantize_8bit,
     _values_example,
-    _of_bitsandbytes(lambda values, levels: _operators().quantize_blockwise(values, levels, STATE_BLOCK)),
+    Version(
+        "bitsandbytes",
+        lambda values, levels: _operators().quantize_blockwise(values, levels, STATE_BLOCK),
+        lambda values, levels: not is_capturing(values.device),  # it uses the default stream, so a graph would lack it
+    ),
 )
 dequantize_8bit = Operation(
     _dequantize_8bit,

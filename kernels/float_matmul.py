@@ -22,6 +22,8 @@ _FP16_SHRINK = 256.0
 """A sum over many tokens could exceed the range of fp16."""
 _MIN_ONEDNN_ROWS = 8
 """With fewer, the time goes into reading the weight, and oneDNN is no faster."""
+_ALMOST_ONE = 1 + 2.0**-23
+"""If the addend has the factor 1, cuBLAS on an H200 rounds the product to 16 bits before it adds them."""
 
 
 def linear(input: Tensor, weight: Tensor, addend: Tensor | None = None) -> Tensor:
@@ -34,6 +36,8 @@ def linear(input: Tensor, weight: Tensor, addend: Tensor | None = None) -> Tenso
     if _prefers_onednn(rows):
         product: Tensor = torch.ops.mkldnn._linear_pointwise(rows, weight, None, "none", [], "")
         product = product if added is None else product.add_(added)
+    elif added is not None and added.dtype in HALVES and not added.is_cpu:
+        product = product_plus(rows, weight, added)
     else:
         product = rows @ weight.T if added is None else added.addmm_(rows, weight.T)
     return product.view(*input.shape[:-1], len(weight))
@@ -68,6 +72,25 @@ def _is_onednn_faster() -> bool:
     return is_amd_with_avx512 and hasattr(torch.ops.mkldnn, "_linear_pointwise")
 
 
+def _product_plus(rows: Tensor, weight: Tensor, addend: Tensor) -> Tensor:
+    """`linear` for matrices of 16 bits on a GPU."""
+    return torch.addmm(addend.float(), rows.float(), weight.T.float()).to(rows.dtype)
+
+
+def _plus_in_place(rows: Tensor, weight: Tensor, addend: Tensor) -> Tensor:
+    return addend.addmm_(rows, weight.T, beta=_ALMOST_ONE)
+
+
+def _plus_in_fp32(rows: Tensor, weight: Tensor, addend: Tensor) -> Tensor:
+    return torch.add(torch.mm(rows, weight.T, out_dtype=torch.float32), addend, out=addend)
+
+
+def _cancelling_example(rows: Tensor, *others: Tensor) -> list[Tensor]:
+    """The addend cancels the rounded product, so a version that rounds twice returns zeros. Sums of these integers are exact."""
+    left, right = torch.randint(-32, 33, (2, 256, 256), generator=torch.Generator().manual_seed(0)).float()
+    return [matrix.to(rows.dtype) for matrix in (left, right, -left @ right.T)]
+
+
 def _add_matmul(total: Tensor, left: Tensor, right: Tensor) -> None:
     """Add `left @ right` to the fp32 matrix `total`."""
     if left.dtype == torch.float32:
@@ -97,6 +120,12 @@ def _has_fp32_output(*matrices: Tensor) -> bool:
     return matrices[-1].is_cuda and matrices[-1].dtype in HALVES
 
 
+product_plus = Operation(
+    _product_plus,
+    _cancelling_example,
+    Version("adding in place", _plus_in_place, lambda *matrices: True),
+    Version("cuBLAS", _plus_in_fp32, _has_fp32_output),
+)
 add_matmul = Operation(_add_matmul, _squares, Version("cuBLAS", _add_with_cublas, _has_fp32_output))
 matmul_in_fp32 = Operation(
     _matmul_in_fp32, _squares, Version("cuBLAS", functools.partial(torch.mm, out_dtype=torch.float32), _has_fp32_output)

@@ -32,6 +32,11 @@ def has_graphs(device: torch.device) -> bool:
     return hasattr(torch.get_device_module(device), "CUDAGraph")
 
 
+def is_capturing(device: torch.device) -> bool:
+    """Whether this thread's work on a device now goes into a graph."""
+    return has_graphs(device) and torch.cuda.is_current_stream_capturing()
+
+
 def upload(values: Tensor, device: torch.device, *, into: Tensor | None = None) -> Tensor:
     """Copy a small tensor from the host to a device, without waiting for the work that the device has queued."""
     if device.type in ("cpu", "meta", "mps"):

@@ -35,7 +35,7 @@ from model.hardware.mapped_memory import read_pages, release_pages
 
 _NUM_BUFFERS = 2
 _PINNED_CHUNK_BYTES = 4 << 20
-"""torch rounds pinned memory up to a power of two, and reuses it only for the same size. Equal chunks waste none."""
+"""torch rounds pinned memory up to a power of two, and reuses it only for the same size. Equal chunks suit any batch."""
 
 
 def frozen_matrices(model: ModelPart) -> set[Tensor]:
@@ -291,7 +291,8 @@ class _OffloadedInput:
         self._previous = previous
         self._prefetched: Tensor | None = None
         with self._copying(tensor) as chunks:
-            self._pinned = [chunk.to("cpu", non_blocking=True) for chunk in chunks]
+            pin = functools.partial(torch.empty, _PINNED_CHUNK_BYTES, dtype=torch.uint8, pin_memory=True)
+            self._pinned = [pin().view(chunk.dtype)[: len(chunk)].copy_(chunk, non_blocking=True) for chunk in chunks]
 
     def restore(self) -> Tensor:
         """The tensor on the GPU. This also prefetches the previous input, which the backward pass needs next."""

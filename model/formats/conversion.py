@@ -6,6 +6,7 @@ wrapped_import.py plans the files of wrapped models.
 """
 
 import functools
+import itertools
 import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple, Self
@@ -15,6 +16,7 @@ from torch import Tensor
 
 from kernels.blockwise import NF4_BLOCK
 from kernels.frozen_matrix import CHUNK_VALUES, NF4_BYTES, SCALES_SUFFIX, fits_nf4
+from kernels.threads import in_threads
 from model.architectures.lora import quantizable_weights
 from model.architectures.transformer import Transformer
 from model.formats.pretrained_4bit import Mxfp4Weight, nf4_codes, nf4_scales, unreadable_layout
@@ -37,8 +39,15 @@ class StoredTensor(NamedTuple):
     def chunks(self) -> Iterator[Tensor]:
         """The weight's values as consecutive vectors."""
         weight = self.weight
-        for chunk in torch.split(weight.flatten(), CHUNK_VALUES) if isinstance(weight, Tensor) else weight.chunks():
-            yield self.quantize(chunk) if self.quantize else chunk.to(self.dtype)
+        chunks = torch.split(weight.flatten(), CHUNK_VALUES) if isinstance(weight, Tensor) else weight.chunks()
+        if self.quantize:
+            for some in itertools.batched(chunks, torch.get_num_threads(), strict=False):
+                yield from in_threads(self.quantize, some)
+                for chunk in some:
+                    release_pages(chunk)
+            return
+        for chunk in chunks:
+            yield chunk.to(self.dtype)
             release_pages(chunk)
 
     def whole(self) -> Tensor:

@@ -155,7 +155,7 @@ def take_steps(case: Case, folder: Path, *, compiles: bool) -> Report:
     from torch._dynamo.utils import counters
 
     _start_afresh(compiles=compiles)
-    with trials_in_this_process(), _without_values():
+    with trials_in_this_process(), without_values():
         manifest = manifest_of(case, folder)
         estimate = estimate_of(case, manifest)
         recipe = _recipe(case, estimate, compiles=compiles)
@@ -174,7 +174,7 @@ def take_steps(case: Case, folder: Path, *, compiles: bool) -> Report:
     if isinstance(model, WrappedModel):
         model.compiler.is_on = compiles and model.is_compilable
     num_kernels = []
-    with _without_values(), MachineMeter(os.getpid()) as meter:
+    with without_values(), MachineMeter(os.getpid()) as meter:
         for length in (100, 300, 300, 300):
             num_replays = backend.graphs.num_replays
             list(
@@ -239,7 +239,7 @@ def _start_afresh(*, compiles: bool) -> None:
 
 
 @contextlib.contextmanager
-def _without_values() -> Iterator[None]:
+def without_values() -> Iterator[None]:
     """Replace what reads values from the GPU. Each expert gets one row, which needs as much memory. The stub has no cuDNN."""
     real_error = Operation.error
     with (

@@ -16,7 +16,7 @@ from model.training.initial_model import mapped_initial_model
 from model.training.memory_estimate import GPU_CONTEXT_BYTES
 from node.runtime.compute import release_freed_memory
 from node.runtime.device_choice import Inference, InferenceDevice
-from tests.cuda.steps import Case, manifest_of, take_steps, without_weights
+from tests.cuda.steps import Case, manifest_of, take_steps, without_values, without_weights
 from tests.cuda.stub import RTX_3060, T4
 
 
@@ -33,7 +33,7 @@ def check_beside_peer(case: Case, folder: Path) -> str:
     tokens = np.zeros(manifest.inner.sequence_tokens + 1, dtype=np.int32)
     peaks = []
     # The stub has no values, so the hook that detects an overflow would always find one.
-    with without_weights(manifest), mock.patch("torch.nn.Module.register_forward_hook"):
+    with without_weights(manifest), without_values(), mock.patch("torch.nn.Module.register_forward_hook"):
         for is_shared, precision in [(True, Precision(DTYPES[case.dtype])), (True, FP32), (False, FP32)]:
             device = InferenceDevice("cuda", is_shared=is_shared)
             torch.cuda.reset_peak_memory_stats()

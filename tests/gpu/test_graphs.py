@@ -12,7 +12,12 @@ from torch import Tensor
 
 from bootstrap.creation.new_run import planned_run
 from kernels import checks
+from kernels.float_matmul import product_plus
 from kernels.graphs import Graphs
+from kernels.operation import HALVES, Version
+from model.architectures.layers.precision import Precision
+from model.training.adapter_check import small_layer, surviving_fraction
+from model.training.memory_optimizations import MemoryOptimizations
 from model.training.recipe_trial import RecipeTrial
 from node.learners.full_model_learner import FullModelLearner
 from node.peer.choose_recipe import choose_recipe
@@ -34,8 +39,12 @@ WITH_FLASH = GpuSpec(has_flash_attention=True)
 RATES = 1.0, 0.2, 1.0, 0.05, 0.6
 
 
-def replaying(gpu: Gpu, run: Run, *, precision: str = "bf16", replays: bool = True) -> FullModelLearner:
-    return learner_with(replace(recipe_for(gpu.device, precision, saves_memory=False), replays=replays), run)
+def replaying(
+    gpu: Gpu, run: Run, *, precision: str = "bf16", replays: bool = True, quantized_state: bool = False
+) -> FullModelLearner:
+    recipe = recipe_for(gpu.device, precision, saves_memory=False)
+    optimizations = MemoryOptimizations(quantized_state=quantized_state)
+    return learner_with(replace(recipe, replays=replays, optimizations=optimizations), run)
 
 
 def chats(number: int) -> Tensor:
@@ -51,22 +60,36 @@ def change_in_steps(learner: FullModelLearner) -> Tensor:
 
 
 @on(GpuSpec(), WITH_FLASH)
-@pytest.mark.parametrize("kind", ["muon", "adamw", "int8 adapters", "granite", "qwen3_5"])
+@pytest.mark.parametrize("kind", ["muon", "adamw", "8-bit state", "int8 adapters", "granite", "qwen3_5"])
 @in_own_process
 def test_replayed_steps_with_other_batches_and_rates_equal_eager_ones(gpu: Gpu, tmp_path: Path, kind: str) -> None:
     with trials_in_this_process():
-        if kind in ("muon", "adamw"):
-            run = changed(tiny_run(tmp_path), inner__optimizer=kind)
+        if kind in ("muon", "adamw", "8-bit state"):
+            run = changed(tiny_run(tmp_path), inner__optimizer="adamw" if kind == "adamw" else "muon")
         else:
             run = (
                 run_from(tmp_path, inner__lora_rank=4) if "int8" in kind else run_of(tmp_path, kind, inner__lora_rank=4)
             )
     run = changed(run, inner__trained_tokens=[7, 9]) if run[0].manifest.inner.lora_rank else run
     precision = "int8" if "int8" in kind else "bf16"
-    eager, replayed = (replaying(gpu, run, precision=precision, replays=replays) for replays in (False, True))
+    eager, replayed = (
+        replaying(gpu, run, precision=precision, replays=replays, quantized_state=kind == "8-bit state")
+        for replays in (False, True)
+    )
     expected = change_in_steps(eager)
     assert (change_in_steps(replayed) - expected).norm() < 0.1 * expected.norm()
     assert backend_of(replayed).graphs.num_replays == 2 * (len(RATES) - 1)
+
+
+@on(GpuSpec())
+@in_own_process
+def test_a_small_adapter_is_not_rounded_away(gpu: Gpu) -> None:
+    for dtype in HALVES:
+        assert surviving_fraction(small_layer(gpu.device), Precision(dtype)) == pytest.approx(1, abs=0.1)
+        example = product_plus.example(torch.empty(0, dtype=dtype))
+        assert product_plus.error(product_plus.versions[-1], example, gpu.device) < 0.01
+        rounding_twice = Version("twice", lambda rows, weight, addend: rows @ weight.T + addend, lambda *_: True)
+        assert product_plus.error(rounding_twice, example, gpu.device) > 0.9
 
 
 @on(WITH_FLASH, real=False)

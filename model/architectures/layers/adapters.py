@@ -71,7 +71,7 @@ class _Adapters(torch.autograd.Function):
         if grad_x is not None:
             grad_x.addmm_(grad_low, firsts)
         if ctx.is_gated:
-            grad_x, x = swiglu_backward(x, grad_x)
+            grad_x, x = (None, swiglu(x)) if grad_x is None else swiglu_backward(x, grad_x)
         return grad_x, None, *matmul_in_fp32(grad_low.T, x).chunk(len(seconds)), *grad_seconds
 
 

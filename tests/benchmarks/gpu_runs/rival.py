@@ -84,6 +84,7 @@ def train_with_unsloth(arguments: argparse.Namespace, clock: Clock) -> None:
     import transformers
     import trl
 
+    torch.backends.cuda.enable_cudnn_sdp(False)  # it plans anew for each shape
     options = {"max_seq_length": 1024, "use_gradient_checkpointing": False}
     model, tokenizer = FastLanguageModel.from_pretrained(
         arguments.model, dtype=torch.bfloat16, load_in_4bit=arguments.bits == 4, **options

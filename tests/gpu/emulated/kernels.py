@@ -83,6 +83,9 @@ def _product(spec: GpuSpec, operation: Any, *args: Any, out: Tensor | None = Non
             f"expected all matrices to have the same dtype, but got {[tensor.dtype for tensor in tensors]}"
         )
     result = getattr(torch, operation._opname.removesuffix("_"))(*map(_widened, tensors), **kwargs).to(result_dtype)
+    if operation._opname.startswith("addmm") and tensors[0].ndim == 2 and kwargs.get("beta", 1) == 1:  # as on an H200
+        product = kwargs.get("alpha", 1) * tensors[1].float() @ tensors[2].float()
+        result = tensors[0] + product.to(result_dtype)
     if spec.wrong_in is not None and spec.wrong_in == _DTYPE_NAMES.get(dtype):
         result = spoiled(result)
     return _written(result, tensors[0] if operation._opname.endswith("_") else out)

@@ -43,6 +43,8 @@ class Operations:
         with TORCH_C._DisableAutocast():
             is_captured = self._recorder.graph is not None and not _NO_LAUNCH.fullmatch(name)
             written = [host for _, host in arguments.written]
+            if is_captured and name == "quantize_blockwise":
+                raise RuntimeError("bitsandbytes launches this kernel on the default stream, so a graph would lack it")
             host_result = self._recorder.graph.add(compute, written) if is_captured else compute()
         for tensor, host in arguments.written:
             if (tensor.shape, tensor.stride()) != (host.shape, host.stride()):  # it was resized

@@ -81,13 +81,20 @@ def plug_in(monkeypatch: pytest.MonkeyPatch, *gpus: FakeGpu, kind: str = "cuda")
 def refuse_tensors(monkeypatch: pytest.MonkeyPatch) -> list[torch.device]:
     """Let every copy to a GPU run out of memory; returns a list to which the GPU of each attempt is added."""
     attempts: list[torch.device] = []
-    real_to, real_zeros = torch.Tensor.to, torch.zeros
+    real_to, real_zeros, real_empty_like = torch.Tensor.to, torch.zeros, torch.empty_like
+
+    def refuse(device: object) -> None:
+        if isinstance(device, torch.device) and device.type == "cuda":
+            attempts.append(device)
+            raise torch.OutOfMemoryError("CUDA out of memory")
 
     def to(tensor: torch.Tensor, *args: Any, **kwargs: Any) -> torch.Tensor:
-        if args and isinstance(args[0], torch.device) and args[0].type == "cuda":
-            attempts.append(args[0])
-            raise torch.OutOfMemoryError("CUDA out of memory")
+        refuse(next(iter(args), None))
         return real_to(tensor, *args, **kwargs)
+
+    def empty_like(tensor: torch.Tensor, **kwargs: Any) -> torch.Tensor:
+        refuse(kwargs.get("device"))
+        return real_empty_like(tensor, **kwargs)
 
     def zeros(*args: Any, **kwargs: Any) -> torch.Tensor:
         if str(kwargs.get("device")).startswith("cuda"):
@@ -96,4 +103,5 @@ def refuse_tensors(monkeypatch: pytest.MonkeyPatch) -> list[torch.device]:
 
     monkeypatch.setattr(torch.Tensor, "to", to)
     monkeypatch.setattr(torch, "zeros", zeros)
+    monkeypatch.setattr(torch, "empty_like", empty_like)
     return attempts

@@ -23,6 +23,7 @@ from tests.model.architectures.wrapped.families import run_of, trials_in_this_pr
 @pytest.fixture(autouse=True)
 def _nothing_checked(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(choose_precision, "has_bf16", lambda _: True)
+    monkeypatch.setattr("kernels.int8.is_supported", lambda _: True)
     with nothing_checked():
         yield
 
