@@ -81,7 +81,7 @@ def plug_in(monkeypatch: pytest.MonkeyPatch, *gpus: FakeGpu, kind: str = "cuda")
 def refuse_tensors(monkeypatch: pytest.MonkeyPatch) -> list[torch.device]:
     """Let every copy to a GPU run out of memory; returns a list to which the GPU of each attempt is added."""
     attempts: list[torch.device] = []
-    real_to, real_zeros, real_empty_like = torch.Tensor.to, torch.zeros, torch.empty_like
+    real_to, real_zeros, real_empty = torch.Tensor.to, torch.zeros, torch.empty
 
     def refuse(device: object) -> None:
         if isinstance(device, torch.device) and device.type == "cuda":
@@ -92,9 +92,9 @@ def refuse_tensors(monkeypatch: pytest.MonkeyPatch) -> list[torch.device]:
         refuse(next(iter(args), None))
         return real_to(tensor, *args, **kwargs)
 
-    def empty_like(tensor: torch.Tensor, **kwargs: Any) -> torch.Tensor:
+    def empty(*args: Any, **kwargs: Any) -> torch.Tensor:
         refuse(kwargs.get("device"))
-        return real_empty_like(tensor, **kwargs)
+        return real_empty(*args, **kwargs)
 
     def zeros(*args: Any, **kwargs: Any) -> torch.Tensor:
         if str(kwargs.get("device")).startswith("cuda"):
@@ -103,5 +103,5 @@ def refuse_tensors(monkeypatch: pytest.MonkeyPatch) -> list[torch.device]:
 
     monkeypatch.setattr(torch.Tensor, "to", to)
     monkeypatch.setattr(torch, "zeros", zeros)
-    monkeypatch.setattr(torch, "empty_like", empty_like)
+    monkeypatch.setattr(torch, "empty", empty)
     return attempts
