@@ -33,7 +33,7 @@ from tests.benchmarks.gpu_runs.turns import GO, Contender
 from tests.benchmarks.harness import arguments_for, finish
 from tests.benchmarks.results import Figures, Results
 
-OUR_S, RIVAL_S = 8.0, 3.0
+OUR_S, RIVAL_S = 6.0, 3.0
 """How long each is timed. Ours must include the end of a round, which comes every five seconds."""
 STEP_TOKENS = 3050
 """The real tokens of our default batch for these conversations."""
