@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from kernels.graphs import is_capturing
+from kernels.checks import is_capturing
 from kernels.operation import HALVES, Operation, Version, in_triton, is_nvidia
 
 NF4_BLOCK, MXFP4_BLOCK, STATE_BLOCK = 64, 32, 256

@@ -24,6 +24,21 @@ _problems: dict[tuple[torch.device, Hashable], str] = {}
 _stores: dict[torch.device, Path] = {}
 
 
+class CheckIsDue(BaseException):
+    """Ends the capture of a graph, because a check must wait for the device. Nothing may take it for a failed kernel."""
+
+
+def has_graphs(device: torch.device) -> bool:
+    """Whether torch can capture graphs on this kind of device."""
+    return hasattr(torch.get_device_module(device), "CUDAGraph")
+
+
+def is_capturing(device: torch.device) -> bool:
+    """Whether this thread's work on a device now goes into a graph."""
+    gpu = torch.get_device_module(device)
+    return has_graphs(device) and gpu.is_initialized() and gpu.is_current_stream_capturing()
+
+
 def store_results(device: torch.device, *, folder: Path, hardware: str) -> None:
     """From now on, keep this device's passed checks below a private `folder`. `hardware` names the GPU and its driver."""
     _stores[device] = folder / _digest(hardware + _software())
@@ -44,7 +59,7 @@ def find_problem(name: Hashable, device: torch.device, check: Callable[[], str],
     """
     if (device, name) not in _problems:
         marker = _stores[device] / _digest(repr(name)) if device in _stores else None
-        problem = "" if marker and marker.exists() else _run(check)
+        problem = "" if marker and marker.exists() else _run(check, device)
         if marker and not problem:
             with contextlib.suppress(OSError):  # then the next process checks again
                 marker.parent.mkdir(parents=True, exist_ok=True)
@@ -71,7 +86,9 @@ def first_line(error: Exception) -> str:
     return str(cause).strip().partition("\n")[0] or type(cause).__name__
 
 
-def _run(check: Callable[[], str]) -> str:
+def _run(check: Callable[[], str], device: torch.device) -> str:
+    if is_capturing(device):
+        raise CheckIsDue
     try:
         return check()
     except Exception as error:  # drivers, compilers and the kernels of other packages raise many kinds

@@ -18,23 +18,13 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from kernels.checks import first_line, has_run_out_of_memory
+from kernels.checks import CheckIsDue, first_line, has_run_out_of_memory
 
 logger = logging.getLogger(__name__)
 
 MAX_GRAPHS = 32
 _MAX_FAILURES = 3
 """After this many captures without enough memory, all work runs eagerly. Another program may have caused a single one."""
-
-
-def has_graphs(device: torch.device) -> bool:
-    """Whether torch can capture graphs on this kind of device."""
-    return hasattr(torch.get_device_module(device), "CUDAGraph")
-
-
-def is_capturing(device: torch.device) -> bool:
-    """Whether this thread's work on a device now goes into a graph."""
-    return has_graphs(device) and torch.cuda.is_current_stream_capturing()
 
 
 def upload(values: Tensor, device: torch.device, *, into: Tensor | None = None) -> Tensor:
@@ -123,6 +113,8 @@ class Graphs:
             with self._capturing() as graph:
                 output = function(on_device)
             self._captured[key] = _Captured(graph, on_device, output)
+        except CheckIsDue:
+            pass  # the eager call runs it
         except Exception as error:  # a wrapped model can raise anything; the eager call raises it again if it is real
             self._num_failures += 1 if has_run_out_of_memory(error) else _MAX_FAILURES
             if self._num_failures >= _MAX_FAILURES:

@@ -13,8 +13,7 @@ from importlib import metadata
 
 import torch
 
-from kernels.checks import failed_checks, ignore_stored_results
-from kernels.graphs import has_graphs
+from kernels.checks import failed_checks, has_graphs, ignore_stored_results
 from kernels.operation import triton_devices
 from llm_node.doctor.finding import Finding
 from model.architectures.layers.precision import DTYPES, Precision

@@ -20,6 +20,7 @@ from kernels.checks import first_line
 from model.hardware.torch_builds import compile_remedy
 from protocol.errors import is_out_of_memory
 from protocol.helpers.private_folders import use_private_compile_cache
+from protocol.helpers.safe_text import escaped
 
 logger = logging.getLogger(__name__)
 
@@ -54,7 +55,8 @@ class LayerCompiler:
                 self._failed.add(function)
                 if not self.failure:
                     self.failure = first_line(error)
-                    logger.warning("compiling failed (%s), so training is slower; %s", self.failure, compile_remedy())
+                    cause = escaped(self.failure)
+                    logger.warning("compiling failed (%s), so training is slower; %s", cause, compile_remedy())
         return function(*arguments)
 
 

@@ -31,7 +31,7 @@ _GPU_ALIGNMENT = 64
 _SHAPES_PER_DOUBLING = 8
 """Each fixed shape needs a graph. With this many, rounding up adds 4 % on average."""
 _TARGET_SHAPES = 4
-"""For one U, there are this many values of N. The head takes at most a fifth of a step."""
+"""For one U, there are this many values of N. Few are enough, because the head takes at most a fifth of a step."""
 _MAX_MASKED_FRACTION, _MAX_COPIED_FRACTION = 0.9, 0.8
 """A tree must have at most this fraction of the tokens, because its attention needs a mask, or copies of the keys."""
 
@@ -185,7 +185,7 @@ def _paths(conversations: list[_Conversation], *, shares_prefixes: bool) -> tupl
     """For each conversation, the index of each of its tokens in the one row; and the length of that row."""
     paths = [np.arange(size := len(conversations[0].ids))]
     for (before, _), (ids, _) in itertools.pairwise(conversations):
-        common = min(len(before), len(ids)) * shares_prefixes
+        common = min(len(before), len(ids)) if shares_prefixes else 0
         common = int(np.append(before[:common] != ids[:common], True).argmax())
         paths.append(np.concatenate([paths[-1][:common], np.arange(size, size := size + len(ids) - common)]))
     return paths, size

@@ -15,8 +15,7 @@ import torch
 
 from kernels import int8
 from kernels.adamw import adamw
-from kernels.checks import failed_checks, find_problem
-from kernels.graphs import has_graphs
+from kernels.checks import failed_checks, find_problem, has_graphs
 from kernels.operation import triton_devices
 from model.architectures.layers.precision import DTYPES, FP32, Precision
 from model.architectures.presets import PRESETS
@@ -83,7 +82,9 @@ def late_compiling(trial: RecipeTrial, recipe: Recipe) -> Callable[[], bool] | N
 
     def passes_check() -> bool:
         has_failed = any("FlashAttention" in repr(name) for name in failed_checks(recipe.device))
-        return not (has_failed or recipe_problem(trial, recipe))
+        if has_failed or recipe_problem(trial, recipe):
+            return False
+        return not (recipe.replays and replay_problem(trial, recipe, compiles_layers=True))
 
     return passes_check if recipe.compiles_layers else None
 
@@ -169,12 +170,12 @@ def recipe_problem(trial: RecipeTrial, recipe: Recipe) -> str:
     return find_problem(("gradient", _kernels_of(trial), mode), trial.device, check)
 
 
-def replay_problem(trial: RecipeTrial, recipe: Recipe) -> str:
+def replay_problem(trial: RecipeTrial, recipe: Recipe, *, compiles_layers: bool = False) -> str:
     """Why the steps of a recipe cannot be replayed as graphs; empty if they can. Some wrapped models always wait for the GPU,
     so only our decoder gets a warning."""
     if not has_graphs(trial.device) or recipe.optimizations.num_streamed_layers or recipe.is_sharded:
         return "they do not suit this device or this use of its memory"
-    mode = _without_sizes(recipe)
+    mode = replace(_without_sizes(recipe), compiles_layers=compiles_layers)
     consequence = f"graphs fail on {trial.device} ({{problem}}), so training is slower; {_REPORT}"
     return find_problem(
         ("graphs", _kernels_of(trial), mode),

@@ -72,7 +72,8 @@ class DeviceBackend:
 
     @property
     def loss_batch_size(self) -> int:
-        """Beside the memory of its graphs, a GPU takes only enough to be busy. Weights in files need larger batches."""
+        """Sequences per batch of an evaluation. Graphs keep their memory, so a GPU that has them takes a small batch.
+        Weights that are read from files for each batch need a large one."""
         size = self.gradients.part_sequences
         if self.graphs.is_on and not self.recipe.prepares_int8:
             return min(size, max(1, BUSY_GPU_TOKENS // self._inner.sequence_tokens))

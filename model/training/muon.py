@@ -41,7 +41,7 @@ def in_batches(matrices: Iterable[Tensor], *, is_cpu: bool) -> list[list[Tensor]
 
 
 def is_small_batch(shape: torch.Size, batch_tokens: float) -> bool:
-    """Whether the step of a matrix would cost much, beside its gradient from this many tokens."""
+    """Whether a matrix's step would take long, compared with its gradient from this many tokens."""
     return min(shape) >= _CHEAP_SIDE and batch_tokens < SMALL_BATCH_FACTOR * min(shape)
 
 

@@ -20,7 +20,7 @@ from model.training.mixed_precision import MixedPrecision
 logger = logging.getLogger(__name__)
 
 PASSES_BEFORE_COMPILING = 32
-"""So the owner sees progress first. It is no time, because all ranks of a cluster should compile at once."""
+"""So the owner sees progress first. It counts passes and not seconds, so that all ranks of a cluster compile at once."""
 
 
 class Passes:

@@ -21,8 +21,9 @@ from torch import Tensor
 
 from kernels import int8
 from kernels.blockwise import dequantize_nf4
+from kernels.checks import has_graphs
 from kernels.frozen_matrix import FrozenMatrix, fits_nf4
-from kernels.graphs import Graphs, has_graphs
+from kernels.graphs import Graphs
 from model.architectures.activation_memory import attention_bytes, layer_activation_bytes
 from model.architectures.compiling import LayerCompiler
 from model.architectures.initial_weights import initialise
@@ -144,7 +145,7 @@ class RecipeTrial:
             found = self._change_in_steps(recipe, graphs := Graphs(self.device, is_on=True))
             graphs.release()
         finally:
-            self._clean_up(compiles=False)
+            self._clean_up(compiles=recipe.compiles_layers)
         if graphs.failure or not graphs.num_replays:
             return TrialResult(problem=graphs.failure or "its batches have no fixed shapes")
         error = float((found - expected).norm() / expected.norm())
@@ -155,6 +156,8 @@ class RecipeTrial:
     def _change_in_steps(self, recipe: Recipe, graphs: Graphs) -> Tensor:
         model = self._small_decoder() if isinstance(self.model, ModelSpec) else self._small_wrapped_model()
         apply_recipe(model, recipe)
+        if isinstance(model, WrappedModel):
+            model.compiler.is_on = recipe.compiles_layers
         flat = FlatParameters(model)
         before = flat.theta.to("cpu", torch.float32, copy=True)
         passes = Passes(model, mixed=MixedPrecision(self.device, recipe.precision), graphs=graphs)

@@ -135,7 +135,7 @@ class FullModelLearner(Learner):
         conditions = replace(self.conditions, schedule=lr_scale, gains=self.state.gains)
         if self._site is not None:
             conditions = replace(conditions, site_ratio=self._site.size_ratio)
-        rests = self.compute.duty < 1.0  # the rest follows the time that this thread has taken
+        rests = self.compute.duty < 1.0  # a rest's length comes from this thread's clock, so the step must be over
         stats = yield from self.trainer.step(sequences, conditions=conditions, must_pause=must_pause, waits=rests)
         self.privacy.count_step(noise=self.recipe.noise)
         if stats.tokens:

@@ -1,5 +1,6 @@
 """Steps that are replayed as graphs never wait, and equal eager ones."""
 
+import itertools
 import logging.handlers
 import math
 from dataclasses import replace
@@ -14,8 +15,9 @@ from bootstrap.creation.new_run import planned_run
 from kernels import checks
 from kernels.float_matmul import product_plus
 from kernels.graphs import Graphs
-from kernels.operation import HALVES, Version
+from kernels.operation import HALVES, Operation, Version, random_rows
 from model.architectures.layers.precision import Precision
+from model.training import step_results
 from model.training.adapter_check import small_layer, surviving_fraction
 from model.training.memory_optimizations import MemoryOptimizations
 from model.training.recipe_trial import RecipeTrial
@@ -99,6 +101,7 @@ def test_a_step_never_waits_and_reports_the_one_before_it(gpu: Gpu, tmp_path: Pa
     run = changed(tiny_run(tmp_path), inner__optimizer="muon")
     learner, on_cpu = replaying(gpu, run, replays=replays), learner_on(CPU, run)
     backend_of(learner).gradients.micro_batch_size = backend_of(learner).gradients._max_micro_batch_size = 1
+    vars(step_results)["perf_counter"] = lambda: 0.0  # the emulated GPU computes on the host
     list(learner.train(chats(0)))  # checks the kernels
     (expected,) = on_cpu.train(chats(0))
     for number in range(1, 4):
@@ -123,6 +126,13 @@ def test_a_peer_with_a_duty_cycle_waits_for_its_step_before_it_rests(gpu: Gpu, t
     assert stats is not None
     assert math.isfinite(stats.loss)
     assert stats.device_s == 0
+    learner.compute.duty = 1.0
+    vars(step_results)["perf_counter"] = itertools.count(0, 60).__next__  # as if each step compiled for a minute
+    (next_stats,), (last_stats,) = learner.train(chats(1)), learner.train(chats(2))
+    assert next_stats is not None
+    assert last_stats is not None
+    assert next_stats.loss == stats.loss, "no newer one is known yet"
+    assert last_stats.device_s == 0, "the host's clock has counted that time"
 
 
 @on(GpuSpec())
@@ -170,6 +180,17 @@ def test_work_that_waits_for_the_gpu_runs_eagerly(gpu: Gpu) -> None:
         assert found.item() == number**2
     assert "synchronizing" in graphs.failure
     assert torch.rand(1, device=gpu.device).item() < 1  # a spoilt capture would leave the generator unusable
+
+
+@on(GpuSpec())
+@in_own_process
+def test_a_shape_that_needs_a_new_check_runs_eagerly_once(gpu: Gpu) -> None:
+    version = Version("adding", lambda rows: rows + rows, lambda rows: True, depends_on_widths=True)
+    double = Operation(lambda rows: 2 * rows, lambda rows: [random_rows(rows)], version)
+    graphs = Graphs(gpu.device, is_on=True)
+    for width in (1, 1, 2, 2):
+        assert graphs.run(double, torch.ones(3, width), kind="double", shape=width).sum().item() == 6 * width
+    assert (graphs.num_replays, graphs.failure, checks.failed_checks(gpu.device)) == (2, "", {})
 
 
 def choice_and_warnings(gpu: Gpu) -> tuple[bool, list[str]]:

@@ -21,8 +21,8 @@ class MatmulFormat:
     """Floats, NF4 or MXFP4, as the weights are stored. A frozen weight is converted again for the backward pass."""
 
     def can_join(self, rows: Tensor, matrices: Sequence[FrozenMatrix]) -> bool:
-        """Whether `multiply` takes these matrices together. Trained ones with biases between them are joined when they are
-        converted anyway."""
+        """Whether `multiply` takes these matrices together. They must be adjacent in memory, unless they are trained
+        weights that are copied anyway to change their dtype."""
         weight = matrices[0].values
         return are_adjacent(matrices) or (self is EXACT and weight.requires_grad and weight.dtype != matmul_dtype(rows))
 

@@ -113,6 +113,9 @@ class DeviceModule:
     def is_initialized(self) -> bool:
         return True
 
+    def is_current_stream_capturing(self) -> bool:
+        return self._recorder.graph is not None
+
     def device_count(self) -> int:
         return len(self._specs)
 

@@ -55,7 +55,7 @@ def install(spec: GpuSpec, meter: Meter | None = None) -> Recorder:
         _LIBRARIES["aten"].impl("scaled_dot_product_attention", functools.partial(attention, spec), key)
     _register_autocast()
     replace_compiler(spec)
-    vars(torch.cuda)["is_current_stream_capturing"] = lambda: recorder.graph is not None  # `transformers` asks that
+    vars(torch.cuda)["is_current_stream_capturing"] = module.is_current_stream_capturing  # `transformers` asks that
     if spec.has_flash_attention:
         vars(importlib.import_module("torch.nn.attention.varlen"))["varlen_attn"] = varlen_attention
         vars(importlib.import_module("kernels.attention"))["has_tensor_cores"] = lambda device: device.type == KIND

@@ -51,6 +51,9 @@ class MadeUpTrial(RecipeTrial):
     def check(self, recipe: Recipe) -> TrialResult:
         return TrialResult(problem="it is wrong" * any(word in recipe.mode for word in self.wrong))
 
+    def check_replay(self, recipe: Recipe) -> TrialResult:
+        return TrialResult(problem="they are wrong" * (recipe.compiles_layers and "graphs" in self.wrong))
+
 
 def made_up_trial(device: str, speeds: Sequence[float], wrong: Sequence[str] = ()) -> MadeUpTrial:
     return MadeUpTrial(
@@ -101,6 +104,15 @@ def test_layers_are_compiled_only_if_their_gradient_is_correct(
     assert may_compile is not None
     assert may_compile() == expected
     assert len(caplog.messages) == len(wrong)
+
+
+@pytest.mark.parametrize("replays", [False, True])
+@pytest.mark.expects_warning("graphs fail")
+def test_layers_are_not_compiled_if_their_graphs_would_be_wrong(replays: bool) -> None:
+    recipe = Recipe(device=RTX_4090.device, precision=Precision(torch.bfloat16), compiles_layers=True, replays=replays)
+    may_compile = late_compiling(replace(RTX_4090, wrong=("graphs",)), recipe)
+    assert may_compile is not None
+    assert may_compile() != replays
 
 
 def test_a_gpu_does_not_use_int8_for_narrow_layers_or_a_base_of_4_bits() -> None:
